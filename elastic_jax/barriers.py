@@ -59,7 +59,7 @@ def number(fraction: float, *, over: str = "workers", order: str = "random") -> 
         order: in which pieces arrive. "random": drawn for each worker and step. "reverse": from the last to the first,
             as back-propagation computes the layers of a gradient. "largest_last": an adversary's order, by norm.
     """
-    return _make(_enough_pieces, fraction, over, order, reads_updates=False)
+    return _barrier_from_rule(_enough_pieces, fraction, over, order, reads_updates=False)
 
 
 @descriptions.part(name="barriers.own_norm_sum")
@@ -77,7 +77,9 @@ def own_norm_sum(fraction: float, *, over: str = "layers", order: str = "reverse
     Source: the rule for layers is from the public code of an author of Elastic Consistency,
     github.com/IST-DASLab/horovod (read).
     """
-    barrier = _make(_enough_norm, fraction, over, order, missing_of_own=partial(_of_sum, fraction=fraction))
+    barrier = _barrier_from_rule(
+        _enough_norm, fraction, over, order, missing_of_own=partial(_of_sum, fraction=fraction)
+    )
     return everything(over=over) if fraction == 1 else barrier
 
 
@@ -90,7 +92,9 @@ def own_norm_squared(fraction: float, *, over: str = "layers", order: str = "rev
         over: "workers" or "layers", as in `number`.
         order: as in `number`.
     """
-    barrier = _make(_enough_square, fraction, over, order, missing_of_own=partial(_of_squares, fraction=fraction))
+    barrier = _barrier_from_rule(
+        _enough_square, fraction, over, order, missing_of_own=partial(_of_squares, fraction=fraction)
+    )
     return everything(over=over) if fraction == 1 else barrier
 
 
@@ -105,7 +109,7 @@ def missing_norm(fraction: float, *, over: str = "workers", order: str = "random
         over: "workers" or "layers", as in `number`.
         order: as in `number`.
     """
-    barrier = _make(_little_missing, fraction, over, order)
+    barrier = _barrier_from_rule(_little_missing, fraction, over, order)
     return everything(over=over) if fraction == 0 else barrier._replace(missing_of_all=float(fraction))
 
 
@@ -135,7 +139,7 @@ def trace(recorded: Any, *, over: str = "workers") -> Barrier:
 def check_fits(barrier: Barrier, *, num_workers: int) -> Barrier:
     """Return `barrier`; raise an error if it is a trace of another number of workers."""
     arguments.instance("barrier", barrier, Barrier, "e.g. barriers.own_norm_squared(0.5)")
-    arguments.trace_fits("barrier", barrier.received, num_workers)
+    arguments.check_trace_fits("barrier", barrier.received, num_workers)
     return barrier
 
 
@@ -144,7 +148,7 @@ Rule = Callable[..., Array]
 pieces. `coming` lists each worker's pieces in order of arrival."""
 
 
-def _make(
+def _barrier_from_rule(
     rule: Rule,
     fraction: float,
     over: str,
@@ -164,7 +168,7 @@ def _make(
 def _received(key: Array, step: Array, updates: PyTree, *, rule: Rule, fraction: float, over: str, order: str) -> Array:
     """Return the pieces that arrive until the rule holds."""
     del step
-    coming = _order(key, updates, over=over, order=order)
+    coming = _arrival_order(key, updates, over=over, order=order)
     holds = rule(coming, updates, over=over, fraction=fraction)
     holds = holds.at[:, -1].set(True)
     if over == "workers":
@@ -173,9 +177,9 @@ def _received(key: Array, step: Array, updates: PyTree, *, rule: Rule, fraction:
     return jnp.argsort(coming, axis=1) < num_awaited[:, None]
 
 
-def _order(key: Array, updates: PyTree, *, over: str, order: str) -> Array:
+def _arrival_order(key: Array, updates: PyTree, *, over: str, order: str) -> Array:
     """Return int32[n, m]: the pieces of each worker in the order in which they arrive; of workers, its own first."""
-    norms = jnp.sqrt(_squares(updates, over=over))
+    norms = jnp.sqrt(_piece_norms_sq(updates, over=over))
     n, m = norms.shape
     if order == "random":
         keys = stacked.worker_keys(key, jnp.arange(n, dtype=jnp.int32))
@@ -189,7 +193,7 @@ def _order(key: Array, updates: PyTree, *, over: str, order: str) -> Array:
     return jnp.argsort(arrival_times, axis=1)
 
 
-def _squares(updates: PyTree, *, over: str) -> Array:
+def _piece_norms_sq(updates: PyTree, *, over: str) -> Array:
     """Return ‖·‖² of each piece, [n, m]: the message of sender j, or layer l of the worker's own update."""
     if over == "workers":
         squares = stacked.norms_sq(updates)
@@ -198,13 +202,13 @@ def _squares(updates: PyTree, *, over: str) -> Array:
         return jnp.stack([stacked.norms_sq([leaf]) for leaf in jax.tree.leaves(updates)], axis=1)
 
 
-def _running(values: Array, coming: Array) -> Array:
+def _cumsum_by_arrival(values: Array, coming: Array) -> Array:
     """Return the sums over the first 0, 1, ..., m pieces to arrive: [n, m] -> [n, m + 1]."""
     sums = jnp.cumsum(jnp.take_along_axis(values, coming, axis=1), axis=1)
     return jnp.concatenate([jnp.zeros((values.shape[0], 1), values.dtype), sums], axis=1)
 
 
-def _expected(values: Array, *, over: str) -> Array:
+def _expected_total(values: Array, *, over: str) -> Array:
     """Return the sum over all pieces that a worker expects from its own update: [n, m] -> [n]."""
     return values.shape[1] * jnp.diagonal(values) if over == "workers" else jnp.sum(values, axis=1)
 
@@ -216,13 +220,13 @@ def _enough_pieces(coming: Array, updates: PyTree, *, over: str, fraction: float
 
 
 def _enough_norm(coming: Array, updates: PyTree, *, over: str, fraction: float) -> Array:
-    norms = jnp.sqrt(_squares(updates, over=over))
-    return _running(norms, coming) >= fraction * _expected(norms, over=over)[:, None]
+    norms = jnp.sqrt(_piece_norms_sq(updates, over=over))
+    return _cumsum_by_arrival(norms, coming) >= fraction * _expected_total(norms, over=over)[:, None]
 
 
 def _enough_square(coming: Array, updates: PyTree, *, over: str, fraction: float) -> Array:
-    squares = _squares(updates, over=over)
-    return _running(squares, coming) >= fraction * _expected(squares, over=over)[:, None]
+    squares = _piece_norms_sq(updates, over=over)
+    return _cumsum_by_arrival(squares, coming) >= fraction * _expected_total(squares, over=over)[:, None]
 
 
 def _little_missing(coming: Array, updates: PyTree, *, over: str, fraction: float) -> Array:
@@ -234,7 +238,7 @@ def _little_missing(coming: Array, updates: PyTree, *, over: str, fraction: floa
         late = is_late.astype(gram.dtype)
         missing = products.einsum("nms,st,nmt->nm", late, gram, late)
     else:
-        mean_norms_sq = _squares(pytrees.batch_of_one(stacked.worker_mean(updates)), over=over)
+        mean_norms_sq = _piece_norms_sq(pytrees.batch_of_one(stacked.worker_mean(updates)), over=over)
         missing = products.einsum("nml,l->nm", is_late.astype(mean_norms_sq.dtype), mean_norms_sq[0])
     return missing <= fraction**2 * missing[:, :1]
 

@@ -451,8 +451,8 @@ def bind(
         update_rule,
         message_bits,
         communication or Communication(),
-        extra_traffic or _declared_by(given, "extra_traffic"),
-        extra_cost or _declared_by(given, "extra_cost"),
+        extra_traffic or _first_declaration(given, "extra_traffic"),
+        extra_cost or _first_declaration(given, "extra_cost"),
     )
     return algorithm._replace(
         variant=_module_name(algorithm),
@@ -461,7 +461,7 @@ def bind(
     )
 
 
-def _declared_by(parts: Mapping[str, Any], name: str) -> str | None:
+def _first_declaration(parts: Mapping[str, Any], name: str) -> str | None:
     return next(filter(None, (getattr(part, name, None) for part in parts.values())), None)
 
 
@@ -584,10 +584,10 @@ def marks(kind: type, field: str) -> frozenset[str]:
         if "Stacked" in str(annotation):
             raise
         return frozenset()
-    return frozenset(_within(hint))
+    return frozenset(_collect_marks(hint))
 
 
-def _within(hint: Any) -> set[str]:
+def _collect_marks(hint: Any) -> set[str]:
     """Return the texts in `Stacked[...]`, also inside `Stacked[...] | None` and the like."""
     words = {word for word in getattr(hint, "__metadata__", ()) if isinstance(word, str)}
-    return words.union(*map(_within, get_args(hint)))
+    return words.union(*map(_collect_marks, get_args(hint)))

@@ -150,7 +150,7 @@ def check(clock: Clock | None, *, num_workers: int) -> Clock:
         TypeError, ValueError: it is not a clock, or is for another number of workers.
     """
     checked = exponential() if clock is None else arguments.instance("clock", clock, Clock, "e.g. clocks.exponential()")
-    return arguments.for_workers("clock", checked, num_workers)
+    return arguments.check_num_workers("clock", checked, num_workers)
 
 
 def finite_means(clock: Clock, *, num_workers: int) -> np.ndarray:
@@ -187,7 +187,7 @@ def exponential(mean: float = 1.0) -> Clock:
         mean: seconds, > 0: 1/rate.
     """
     mean = arguments.positive_real("mean", mean)
-    return _alike(
+    return _iid_clock(
         partial(_exponential, shift=0.0, mean=mean),
         mean,
         _Distribution("expon", scale=mean),
@@ -211,7 +211,7 @@ def shifted_exponential(shift: float = 1.0, mean: float = 1.0) -> Clock:
     """
     shift = arguments.non_negative_real("shift", shift)
     mean = arguments.positive_real("mean", mean)
-    return _alike(
+    return _iid_clock(
         partial(_exponential, shift=shift, mean=mean),
         shift + mean,
         _Distribution("expon", loc=shift, scale=mean),
@@ -255,7 +255,7 @@ def pareto(shape: float, scale: float = 1.0) -> Clock:
     """
     shape = arguments.positive_real("shape", shape)
     scale = arguments.positive_real("scale", scale)
-    return _alike(
+    return _iid_clock(
         partial(_pareto, shape=shape, scale=scale),
         scale * (shape / (shape - 1)) if shape > 1 else math.inf,
         _Distribution("pareto", shape, scale=scale),
@@ -276,7 +276,7 @@ def uniform(low: float = 0.0, high: float = 1.0) -> Clock:
     """
     low = arguments.non_negative_real("low", low)
     high = arguments.real("high", high, above=low)
-    return _alike(
+    return _iid_clock(
         partial(_uniform, low=low, high=high),
         low + (high - low) / 2,
         _Distribution("uniform", loc=low, scale=high - low),
@@ -300,7 +300,7 @@ def weibull(shape: float, scale: float = 1.0) -> Clock:
 
     shape = arguments.positive_real("shape", shape)
     scale = arguments.positive_real("scale", scale)
-    return _alike(
+    return _iid_clock(
         partial(_weibull, shape=shape, scale=scale),
         scale * float(special.gamma(1 + 1 / shape)),
         _Distribution("weibull_min", shape, scale=scale),
@@ -323,7 +323,7 @@ def gamma(shape: float, scale: float = 1.0) -> Clock:
     """
     shape = arguments.positive_real("shape", shape)
     scale = arguments.positive_real("scale", scale)
-    return _alike(
+    return _iid_clock(
         partial(_gamma, shape=shape, scale=scale),
         shape * scale,
         _Distribution("gamma", shape, scale=scale),
@@ -344,7 +344,7 @@ def half_normal(scale: float = 1.0) -> Clock:
         scale: seconds, > 0: the root of E X².
     """
     scale = arguments.positive_real("scale", scale)
-    return _alike(
+    return _iid_clock(
         partial(_half_normal, scale=scale),
         scale * math.sqrt(2 / math.pi),
         _Distribution("halfnorm", scale=scale),
@@ -424,7 +424,7 @@ _SURVIVAL: dict[str, Callable[..., np.ndarray]] = {
 """P(X > t) without a shift and with scale 1, by scipy's names."""
 
 
-def _alike(
+def _iid_clock(
     draw: Callable[..., Array],
     mean: float,
     distribution: _Distribution,
@@ -583,7 +583,7 @@ def mean_of_kth(clock: Clock, k: int, num_workers: int) -> float:
     arguments.instance("clock", clock, Clock, "e.g. clocks.exponential()")
     num_workers = arguments.worker_count(num_workers)
     k = arguments.integer("k", k, low=1, high=num_workers)
-    arguments.for_workers("clock", clock, num_workers)
+    arguments.check_num_workers("clock", clock, num_workers)
 
     if clock.known_mean_of_kth is not None:
         closed_form = clock.known_mean_of_kth(k, num_workers)
@@ -591,10 +591,10 @@ def mean_of_kth(clock: Clock, k: int, num_workers: int) -> float:
             return closed_form
     if clock.survival is None:
         raise ValueError("clock has recorded times, or several in a row; it must be one known distribution")
-    return _integral(partial(_is_later, clock=clock, k=k, num_workers=num_workers))
+    return _integrate_survival(partial(_survival_of_kth, clock=clock, k=k, num_workers=num_workers))
 
 
-def _is_later(seconds: float, *, clock: Clock, k: int, num_workers: int) -> float:
+def _survival_of_kth(seconds: float, *, clock: Clock, k: int, num_workers: int) -> float:
     """Return P(X_{K:P} > t)."""
     assert clock.survival is not None
     survival = clock.survival(seconds, num_workers)
@@ -611,7 +611,7 @@ def _is_later(seconds: float, *, clock: Clock, k: int, num_workers: int) -> floa
     return float(probabilities[:k].sum())
 
 
-def _integral(survives: partial[float]) -> float:
+def _integrate_survival(survives: partial[float]) -> float:
     """Integrate a function that falls from 1 to 0 over intervals that double in length; inf if the integral diverges.
 
     For a tail t^{-b} each interval contributes 2^{1-b} times as much as the one before. If contributions still do not
@@ -822,10 +822,10 @@ def recorded(times: Any) -> Clock:
     Args:
         times: for each worker the seconds, > 0, of its gradients: float[n, m], or lists of different lengths.
     """
-    return _replaying(_by_worker(times))
+    return _replay_clock(_check_times(times))
 
 
-def _replaying(rows: list[np.ndarray]) -> Clock:
+def _replay_clock(rows: list[np.ndarray]) -> Clock:
     lengths = np.array([len(row) for row in rows], np.int32)
     max_length = int(lengths.max())
     sizes = {"num_workers": len(rows), "most times of a worker": max_length}
@@ -844,7 +844,7 @@ def _replaying(rows: list[np.ndarray]) -> Clock:
         is_new_shorter=None,
         num_workers=len(rows),
         num_recorded=max_length,
-        unit=_unit(rows),
+        unit=_find_time_unit(rows),
     )
 
 
@@ -871,13 +871,13 @@ def from_csv(path: str | os.PathLike[str], *, num_workers: int | None = None) ->
     if num_workers is not None:
         num_workers = arguments.worker_count(num_workers)
     rows = _read(path, num_workers)
-    for problem in _doubts(rows):
+    for problem in _diagnose_times(rows):
         warnings.warn(f"{path}: {problem}", UserWarning, stacklevel=2)
     lists = [descriptions.Deferred(times.tolist) for times in rows]  # run folders record them in this form
-    return descriptions.remember(_replaying(rows), "clocks.recorded", {"times": lists})
+    return descriptions.remember(_replay_clock(rows), "clocks.recorded", {"times": lists})
 
 
-def _doubts(rows: list[np.ndarray]) -> Iterator[str]:
+def _diagnose_times(rows: list[np.ndarray]) -> Iterator[str]:
     """Yield why the times of the workers are probably not those of their gradients alone."""
     min_length = min(map(len, rows))
     if max(map(len, rows)) > 2 and _is_rising(np.concatenate([np.diff(times[:1000]) for times in rows]), MIN_STEPS - 1):
@@ -914,10 +914,12 @@ def _is_rising(changes: np.ndarray, fewest: int) -> bool:
     return bool(np.sum(changes > 0) >= fewest + 5 * np.sum(changes < 0))
 
 
-def _durations(table: csv_tables.Table, ranks: csv_tables.Column, times: csv_tables.Column) -> csv_tables.Column:
+def _choose_duration_column(
+    table: csv_tables.Table, ranks: csv_tables.Column, times: csv_tables.Column
+) -> csv_tables.Column:
     """Return the column `times`; it prefers another heading if the first one has a running total of that column."""
     table.find(ranks, times, warn=False)
-    for name in times.among(table.headings)[1:]:
+    for name in times.matching_headings(table.headings)[1:]:
         candidate = times._replace(names=(name, *times.names))
         with contextlib.suppress(ValueError):  # a column that is not read may hold anything
             block = next(table.blocks(table.find(ranks, times._replace(low=0), candidate, warn=False)))
@@ -936,9 +938,9 @@ def _read(path: str | os.PathLike[str], num_workers: int | None) -> list[np.ndar
     )
     # the order of preference, if a table has both kinds of headings
     order = -1 if table.locate(*log_columns) and not table.locate(*native_columns) else 1
-    ranks = csv_tables.workers(num_workers, ("worker", "rank")[::order])
-    times = csv_tables.positive(*("seconds", "step_time_ms")[::order], aliases=_TIME, units=csv_tables.SECONDS)
-    columns = table.find(ranks, _durations(table, ranks, times))
+    ranks = csv_tables.worker_column(num_workers, ("worker", "rank")[::order])
+    times = csv_tables.positive_column(*("seconds", "step_time_ms")[::order], aliases=_TIME, units=csv_tables.SECONDS)
+    columns = table.find(ranks, _choose_duration_column(table, ranks, times))
     counters = [index for index, name in enumerate(table.headings) if csv_tables.STEP.fullmatch(name)]
     if len(counters) == 1:
         _, first_row = next(table.rows())
@@ -974,7 +976,7 @@ def _read(path: str | os.PathLike[str], num_workers: int | None) -> list[np.ndar
     return [np.frombuffer(buffers[worker][0]) for worker in range(n)]
 
 
-def _by_worker(times: Any) -> list[np.ndarray]:
+def _check_times(times: Any) -> list[np.ndarray]:
     """Return a float64 vector for each worker."""
     if not isinstance(times, (list, tuple, np.ndarray)) or not len(times):
         raise ValueError(f"times = {arguments.describe(times)}; it must be the times of at least one worker")
@@ -989,7 +991,7 @@ def _by_worker(times: Any) -> list[np.ndarray]:
     return [row.astype(np.float64) for row in rows]
 
 
-def _unit(rows: list[np.ndarray]) -> float | None:
+def _find_time_unit(rows: list[np.ndarray]) -> float | None:
     """Return the largest of 1, 0.1, 0.01, ... of which all times are multiples within float32, or None."""
     longest = max(row.max() for row in rows)
     for digits in range(10):

@@ -70,7 +70,7 @@ def before(optimizer: optax.GradientTransformation, compensation: Compensation |
             squares = jax.tree.map(lambda q, grad: decay * q + (1 - decay) * grad * grad, squares, grads)
             factors = jax.tree.map(lambda q: strength / jnp.sqrt(q + 1e-7), squares)
         missing = jax.tree.map(jnp.zeros_like, grads) if missing is None else missing  # None only in checks
-        corrected = stacked.like(jax.tree.map(_corrected, grads, missing, factors), rounded)
+        corrected = stacked.like(jax.tree.map(_correct_gradient, grads, missing, factors), rounded)
         updates, inner_state = inner.update(corrected, inner_state, params, **others)
         return updates, (squares, inner_state)
 
@@ -82,5 +82,5 @@ def update_rule(compensation: Compensation | None) -> str | None:
     return None if compensation is None else "-α times gradients with delay compensation"
 
 
-def _corrected(grad: Array, missing: Array, factor: Any) -> Array:
+def _correct_gradient(grad: Array, missing: Array, factor: Any) -> Array:
     return grad + factor * grad * grad * missing

@@ -48,14 +48,14 @@ class Accelerator(NamedTuple):
         """Return the bytes that JAX takes: of a GPU 75 %, or the share in $XLA_CLIENT_MEM_FRACTION."""
         if self.platform != "cuda":
             return self.memory
-        name = next(filter(os.environ.get, _SHARES), _SHARES[-1])
+        name = next(filter(os.environ.get, _MEMORY_FRACTION_VARIABLES), _MEMORY_FRACTION_VARIABLES[-1])
         share = os.environ.get(name) or "0.75"
         if not re.fullmatch(r"0?\.0*[1-9]\d*|1(\.0*)?", share):
             raise ValueError(f"${name} = {share} is out of range; it must be a number in (0, 1]")
         return float(share) * self.memory
 
 
-_SHARES = "XLA_CLIENT_MEM_FRACTION", "XLA_PYTHON_CLIENT_MEM_FRACTION"
+_MEMORY_FRACTION_VARIABLES = "XLA_CLIENT_MEM_FRACTION", "XLA_PYTHON_CLIENT_MEM_FRACTION"
 
 
 ACCELERATORS = {
@@ -136,4 +136,4 @@ class Cost(jaxpr_cost.Cost):
 
 def of(program: ClosedJaxpr, args: Sequence[Any] = ()) -> Cost:
     """Return the cost of a program; the values of its flat arguments `args` can determine the length of loops."""
-    return Cost(*jaxpr_cost.of(program, args))
+    return Cost(*jaxpr_cost.program_cost(program, args))

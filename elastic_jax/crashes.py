@@ -119,7 +119,7 @@ def record(model: CrashModel, key: Array, *, num_steps: int, num_workers: int) -
 def check_fits(crashes: CrashModel, *, num_workers: int) -> int:
     """Return `num_workers`; raise an error unless `crashes` fits this number and leaves at least one worker alive."""
     arguments.instance("crashes", crashes, CrashModel, "e.g. crashes.random(1, rate=0.01)")
-    arguments.trace_fits("crashes", crashes.draw, num_workers)
+    arguments.check_trace_fits("crashes", crashes.draw, num_workers)
     arguments.integer("max_crashes", crashes.max_crashes, low=0, high=num_workers - 1)
     return num_workers
 

@@ -87,7 +87,7 @@ def check(deadline: Deadline | None, *, num_workers: int, is_corrected: bool) ->
     """
     checked = uniform() if deadline is None else deadline
     arguments.instance("deadline", checked, Deadline, "e.g. deadlines.uniform()")
-    arguments.for_workers("deadline", checked, num_workers)
+    arguments.check_num_workers("deadline", checked, num_workers)
     if is_corrected and checked.chances is None:
         raise ValueError(
             "deadline has a clock of recorded times, whose probability of reaching a layer is unknown; give a clock "
@@ -171,7 +171,7 @@ def _uniform_chances(num_workers: int, num_layers: int, *, rate: float) -> np.nd
     return np.broadcast_to(probabilities, (num_workers, num_layers))
 
 
-def _limits(seconds: float, num_layers: int) -> np.ndarray:
+def _layer_time_limits(seconds: float, num_layers: int) -> np.ndarray:
     """Return float64[L]: the longest time of a whole gradient with which the last 1, 2, ..., L layers are reached."""
     return seconds * num_layers / np.arange(1, num_layers + 1)
 
@@ -181,12 +181,12 @@ def _after(
 ) -> tuple[Array, Array]:
     workers = jnp.arange(num_workers, dtype=jnp.int32)
     times = clock.draw(key, workers, jnp.broadcast_to(step.astype(jnp.int32), workers.shape))
-    limits = jnp.asarray(_limits(seconds, num_layers), times.dtype)
+    limits = jnp.asarray(_layer_time_limits(seconds, num_layers), times.dtype)
     depths = jnp.sum(times[:, None] <= limits[None], axis=1, dtype=jnp.int32)
     return depths, jnp.minimum(jnp.max(times), seconds).astype(jnp.float32)
 
 
 def _after_chances(num_workers: int, num_layers: int, *, seconds: float, clock: clocks.Clock) -> np.ndarray:
     assert clock.survival is not None
-    prob_too_slow = [clock.survival(limit, num_workers) for limit in _limits(seconds, num_layers)[::-1]]
+    prob_too_slow = [clock.survival(limit, num_workers) for limit in _layer_time_limits(seconds, num_layers)[::-1]]
     return 1.0 - np.stack(prob_too_slow, axis=1)

@@ -51,7 +51,7 @@ class DelayModel(NamedTuple):
 def constant(delay: int) -> DelayModel:
     """Every worker is always exactly `delay` >= 0 steps late."""
     delay = arguments.integer("delay", delay, low=0, high=LONGEST)
-    return _oblivious(partial(_constant, delay=delay), delay, float(delay))
+    return _oblivious_model(partial(_constant, delay=delay), delay, float(delay))
 
 
 @descriptions.part(name="delays.uniform")
@@ -60,7 +60,7 @@ def uniform(max_delay: int, *, min_delay: int = 0) -> DelayModel:
     max_delay = _check_max_delay(max_delay)
     min_delay = arguments.integer("min_delay", min_delay, low=0, high=max_delay)
     draw = partial(_uniform, min_delay=min_delay, max_delay=max_delay)
-    return _oblivious(draw, max_delay, (min_delay + max_delay) / 2)
+    return _oblivious_model(draw, max_delay, (min_delay + max_delay) / 2)
 
 
 @descriptions.part(name="delays.geometric")
@@ -76,7 +76,7 @@ def geometric(mean: float, *, max_delay: int) -> DelayModel:
     mean = arguments.positive_real("mean", mean)
     max_delay = _check_max_delay(max_delay)
     ratio = mean / (1 + mean)
-    return _from_probabilities(ratio ** _up_to(max_delay))
+    return _categorical_model(ratio ** _possible_delays(max_delay))
 
 
 @descriptions.part(name="delays.heavy_tailed")
@@ -89,7 +89,7 @@ def heavy_tailed(shape: float, *, max_delay: int) -> DelayModel:
     """
     shape = arguments.positive_real("shape", shape)
     max_delay = _check_max_delay(max_delay)
-    return _from_probabilities((1.0 + _up_to(max_delay)) ** -(1.0 + shape))
+    return _categorical_model((1.0 + _possible_delays(max_delay)) ** -(1.0 + shape))
 
 
 @descriptions.part(name="delays.alternating")
@@ -99,7 +99,7 @@ def alternating(max_delay: int) -> DelayModel:
     Messages without a delay overtake earlier ones, unless channels preserve the order.
     """
     max_delay = _check_max_delay(max_delay)
-    return _oblivious(partial(_alternating, max_delay=max_delay), max_delay, max_delay / 2)
+    return _oblivious_model(partial(_alternating, max_delay=max_delay), max_delay, max_delay / 2)
 
 
 @descriptions.part(name="delays.largest_late")
@@ -125,8 +125,8 @@ def trace(recorded: Any) -> DelayModel:
     """
     if isinstance(recorded, str | os.PathLike):
         column = csv_tables.Column((), np.int32, 0, 2**31 - 1, "a whole number of steps, in [0, 2^31)")
-        table = csv_tables.by_step(csv_tables.Table(recorded, "a line for each step"), column)
-        model = _oblivious(partial(_trace, recorded=table), int(table.max()), float(table.mean()))
+        table = csv_tables.read_worker_columns(csv_tables.Table(recorded, "a line for each step"), column)
+        model = _oblivious_model(partial(_trace, recorded=table), int(table.max()), float(table.mean()))
         call_arguments = {"recorded": descriptions.Deferred(table.astype, np.int64)}  # as run folders record it
         return descriptions.remember(model, "delays.trace", call_arguments)
 
@@ -145,7 +145,7 @@ def trace(recorded: Any) -> DelayModel:
     mean = float(table.mean())
     table = table.astype(np.int32)
     if table.ndim == 2:
-        return _oblivious(partial(_trace, recorded=table), longest, mean)
+        return _oblivious_model(partial(_trace, recorded=table), longest, mean)
     if table.shape[1] != table.shape[2] or np.any(np.diagonal(table, axis1=1, axis2=2)):
         raise ValueError(
             f"recorded has shape {table.shape}; it must be [num_steps, num_workers, num_workers], with 0 from a worker "
@@ -188,7 +188,7 @@ def check_fits(delays: DelayModel, *, max_delay: int | None, num_workers: int, t
             "delays has a delay for each sender and receiver; here it must have one for each worker, e.g. "
             "delays.uniform(4)"
         )
-    arguments.trace_fits("delays", delays.draw_pairs if delays.is_paired else delays.draw, num_workers)
+    arguments.check_trace_fits("delays", delays.draw_pairs if delays.is_paired else delays.draw, num_workers)
     if max_delay is None:
         return delays.max_delay
     max_delay = _check_max_delay(max_delay)
@@ -201,30 +201,30 @@ def _check_max_delay(max_delay: int) -> int:
     return arguments.integer("max_delay", max_delay, low=0, high=LONGEST)
 
 
-def _oblivious(draw: Callable[[Array, Array, Array], Array], max_delay: int, mean: float) -> DelayModel:
+def _oblivious_model(draw: Callable[[Array, Array, Array], Array], max_delay: int, mean: float) -> DelayModel:
     return DelayModel(draw, partial(_pairs, draw=draw), max_delay, mean)
 
 
-def _up_to(max_delay: int) -> np.ndarray:
+def _possible_delays(max_delay: int) -> np.ndarray:
     """Return 0, ..., max_delay, for a table of probabilities; a draw compares its coin with all of them."""
     return np.arange(arguments.integer("max_delay", max_delay, low=0, high=limits.MOST_IN_STEP) + 1)
 
 
-def _from_probabilities(weights: np.ndarray) -> DelayModel:
+def _categorical_model(weights: np.ndarray) -> DelayModel:
     probabilities = weights / weights.sum()
     mean = float(probabilities @ np.arange(len(weights)))
     thresholds = np.cumsum(probabilities)[:-1].astype(np.float32)
-    return _oblivious(partial(_inverse, thresholds=thresholds), len(weights) - 1, mean)
+    return _oblivious_model(partial(_inverse, thresholds=thresholds), len(weights) - 1, mean)
 
 
 def _pairs(key: Array, step: Array, sizes: Array, *, draw: Callable[[Array, Array, Array], Array]) -> Array:
     """Draw the delays of all senders separately for each receiver."""
     workers = jnp.arange(sizes.shape[0], dtype=jnp.int32)
     delays = jax.vmap(draw, (0, None, None))(stacked.worker_keys(key, workers), step, workers)
-    return _not_to_oneself(delays)
+    return _zero_diagonal(delays)
 
 
-def _not_to_oneself(delays: Array) -> Array:
+def _zero_diagonal(delays: Array) -> Array:
     return jnp.where(jnp.eye(delays.shape[0], dtype=bool), 0, delays)
 
 
@@ -260,7 +260,7 @@ def _largest_late(key: Array, step: Array, sizes: Array, *, max_delay: int) -> A
     n = len(sizes)
     ranks = jnp.sum(sizes[:, None] > sizes[None, :], axis=1)
     late = jnp.where(ranks >= n // 2, max_delay, 0).astype(jnp.int32)
-    return _not_to_oneself(jnp.broadcast_to(late, (n, n)))
+    return _zero_diagonal(jnp.broadcast_to(late, (n, n)))
 
 
 def _trace(key: Array, step: Array, workers: Array, *, recorded: np.ndarray) -> Array:

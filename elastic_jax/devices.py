@@ -95,7 +95,9 @@ def request_cpu_devices(num_devices: int) -> None:
     """
     num_devices = arguments.positive_integer("num_devices", num_devices)
     # XLA aborts if it cannot start a thread
-    limits.check_memory(_DEVICE_BYTES * num_devices, "their threads", {"num_devices": num_devices}, limits.of_addresses)
+    limits.check_memory(
+        _DEVICE_BYTES * num_devices, "their threads", {"num_devices": num_devices}, limits.free_address_space
+    )
     try:
         jax.config.update("jax_num_cpu_devices", num_devices)
     except RuntimeError as error:
@@ -132,13 +134,13 @@ def make_mesh(num_devices: int | None = None, *, devices_per_worker: int = 1) ->
     Raises:
         TypeError, ValueError: naming the argument, its value and its range.
     """
-    available = _in_order_of_processes(jax.devices())
+    available = _sort_by_process(jax.devices())
     if num_devices is None:
         num_devices = len(available)
     elif arguments.integer("num_devices", num_devices, low=1, high=limits.LARGEST) > len(available):
         raise ValueError(
             f"num_devices = {num_devices} is out of range; it must be an integer in [1, {len(available)}], the number "
-            f"of available {_name_of_kind(available[0])}"
+            f"of available {_describe_device_kind(available[0])}"
         )
 
     group_size = arguments.integer("devices_per_worker", devices_per_worker, low=1, high=limits.LARGEST)
@@ -155,7 +157,7 @@ def make_mesh(num_devices: int | None = None, *, devices_per_worker: int = 1) ->
     return Mesh(grid, (AXIS, MODEL_AXIS)[: grid.ndim], axis_types=(AxisType.Auto,) * grid.ndim)
 
 
-def _in_order_of_processes(devices: Sequence[jax.Device]) -> list[jax.Device]:
+def _sort_by_process(devices: Sequence[jax.Device]) -> list[jax.Device]:
     """Sort devices by process, so that the rows that a process provides go to its own workers.
 
     `jax.make_mesh` would order TPUs by their wiring, and use only as many as form a rectangle.
@@ -163,7 +165,7 @@ def _in_order_of_processes(devices: Sequence[jax.Device]) -> list[jax.Device]:
     return sorted(devices, key=lambda device: (device.process_index, device.id))
 
 
-def _name_of_kind(device: jax.Device) -> str:
+def _describe_device_kind(device: jax.Device) -> str:
     if device.platform == "cpu":
         return "devices (request_cpu_devices splits the CPU into several)"
     return f"{device.platform.upper()}s ({device.device_kind})"
@@ -215,7 +217,7 @@ def shardings(state: PyTree, mesh: Mesh) -> PyTree:
         ValueError: the size of a worker axis is not a multiple of the number of devices; the message names the field.
     """
     check_mesh("mesh", mesh)
-    return _shardings(arguments.arrays("state", state), mesh, type(state).__name__)
+    return _infer_shardings(arguments.arrays("state", state), mesh, type(state).__name__)
 
 
 def place(state: PyTree, mesh: Mesh) -> PyTree:
@@ -231,7 +233,7 @@ def place(state: PyTree, mesh: Mesh) -> PyTree:
     Raises:
         TypeError, ValueError: as `shardings`.
     """
-    return jax.tree.map(_put, state, shardings(state, mesh))
+    return jax.tree.map(_place_leaf, state, shardings(state, mesh))
 
 
 def place_data(data: PyTree, mesh: Mesh) -> PyTree:
@@ -245,9 +247,9 @@ def place_data(data: PyTree, mesh: Mesh) -> PyTree:
             number of devices; the message names it.
     """
     check_mesh("mesh", mesh)
-    data = packing.padded(data)
+    data = packing.pad_shards(data)
     _check_rows(arguments.arrays("data", data), mesh, "data")
-    return jax.tree.map(partial(_put, sharding=NamedSharding(mesh, PartitionSpec(AXIS))), data)
+    return jax.tree.map(partial(_place_leaf, sharding=NamedSharding(mesh, PartitionSpec(AXIS))), data)
 
 
 def place_own(data: PyTree, mesh: Mesh) -> PyTree:
@@ -308,7 +310,7 @@ def replicate(tree: PyTree, mesh: Mesh) -> PyTree:
     """Replicate a tree (a key, a set of parameters) on every device of a mesh."""
     check_mesh("mesh", mesh)
     replicated = NamedSharding(mesh, PartitionSpec())
-    return jax.tree.map(lambda leaf: _put(leaf, replicated), arguments.arrays("tree", tree))
+    return jax.tree.map(lambda leaf: _place_leaf(leaf, replicated), arguments.arrays("tree", tree))
 
 
 def gather(tree: PyTree) -> PyTree:
@@ -319,9 +321,9 @@ def gather(tree: PyTree) -> PyTree:
     return jax.tree.map(_read, arguments.arrays("tree", tree))
 
 
-def _shardings(tree: PyTree, mesh: Mesh, name: str) -> PyTree:
+def _infer_shardings(tree: PyTree, mesh: Mesh, name: str) -> PyTree:
     if isinstance(tree, dict):
-        return {key: _shardings(value, mesh, f"{name}[{key!r}]") for key, value in tree.items()}
+        return {key: _infer_shardings(value, mesh, f"{name}[{key!r}]") for key, value in tree.items()}
     if not (isinstance(tree, tuple) and hasattr(tree, "_fields")):
         return jax.tree.map(partial(NamedSharding, mesh), layouts.specs(tree, mesh))
 
@@ -331,7 +333,9 @@ def _shardings(tree: PyTree, mesh: Mesh, name: str) -> PyTree:
         axis = next((axis for mark, axis in _WORKER_AXES.items() if mark in marks), None)
         field_name = f"{name}.{field}"
         field_shardings[field] = (
-            _shardings(value, mesh, field_name) if axis is None else _split(value, mesh, field_name, axis=axis)
+            _infer_shardings(value, mesh, field_name)
+            if axis is None
+            else _worker_shardings(value, mesh, field_name, axis=axis)
         )
         if base.mark(Pooled) in marks:
             specs = pooling.specs(value, mesh, () if axis is None else (*[None] * axis, AXIS))
@@ -339,7 +343,7 @@ def _shardings(tree: PyTree, mesh: Mesh, name: str) -> PyTree:
     return type(tree)(**field_shardings)
 
 
-def _split(tree: PyTree, mesh: Mesh, name: str, *, axis: int) -> PyTree:
+def _worker_shardings(tree: PyTree, mesh: Mesh, name: str, *, axis: int) -> PyTree:
     _check_rows(tree, mesh, name, axis=axis)
     return jax.tree.map(partial(NamedSharding, mesh), layouts.specs(tree, mesh, (*[None] * axis, AXIS)))
 
@@ -353,20 +357,20 @@ def _check_rows(tree: PyTree, mesh: Mesh, name: str, *, axis: int = 0) -> None:
         check_divisible(f"the {ordinal} axis of {leaf_name}", leaf.shape[axis], mesh)
 
 
-def _put(leaf: Any, sharding: NamedSharding) -> Array:
+def _place_leaf(leaf: Any, sharding: NamedSharding) -> Array:
     if arrays.is_key_array(leaf):
         wrap = jax.jit(_wrap, static_argnums=1)
-        return wrap(_put(jax.random.key_data(leaf), sharding), jax.random.key_impl(leaf))
+        return wrap(_place_leaf(jax.random.key_data(leaf), sharding), jax.random.key_impl(leaf))
     if sharding.is_fully_addressable or not getattr(leaf, "is_fully_addressable", True):
         # device_put may share the memory of the original, which donation would then delete; copying before it would
         # put the whole leaf on one device
-        return _copier(sharding)(jax.device_put(leaf, sharding))
+        return _jitted_copy(sharding)(jax.device_put(leaf, sharding))
     values = np.asarray(leaf)
     return jax.make_array_from_callback(values.shape, sharding, lambda index: values[index])
 
 
 @lru_cache(maxsize=256)
-def _copier(sharding: NamedSharding) -> Callable[[Array], Array]:
+def _jitted_copy(sharding: NamedSharding) -> Callable[[Array], Array]:
     return jax.jit(jnp.copy, out_shardings=sharding)
 
 

@@ -107,7 +107,7 @@ def record(model: DropModel, key: Array, *, num_steps: int, num_workers: int) ->
 def check_fits(drops: DropModel, *, num_workers: int) -> int:
     """Return `num_workers`; raise an error if `drops` is a trace of another number of workers."""
     arguments.instance("drops", drops, DropModel, "e.g. drops.random(0.1)")
-    arguments.trace_fits("drops", drops.draw, num_workers)
+    arguments.check_trace_fits("drops", drops.draw, num_workers)
     return num_workers
 
 

@@ -240,7 +240,7 @@ def recording(accelerator: Accelerator) -> Iterator[list[Planned]]:
         NotImplementedError: see `jax_internals.intercept_calls`.
     """
     global _recorder
-    new_recorder = Recorder(accelerator, chip=_chip(accelerator))
+    new_recorder = Recorder(accelerator, chip=_choose_chip(accelerator))
     backend = "gpu" if accelerator.platform == "cuda" else accelerator.platform
     with (
         jax_internals.intercept_calls(new_recorder.answer),
@@ -259,7 +259,7 @@ def recording(accelerator: Accelerator) -> Iterator[list[Planned]]:
             costs.clear()
 
 
-def _chip(accelerator: Accelerator) -> str | None:
+def _choose_chip(accelerator: Accelerator) -> str | None:
     """Return the GPU to compile for; an A100 replaces one that is only known by its figures."""
     chip = next((name for name in _engine.gpu_compiler.CHIPS if name in accelerator.name), "A100")
     return chip if accelerator.platform == "cuda" and _engine.gpu_compiler.devices(chip) else None
@@ -351,7 +351,7 @@ def report(work: Callable[[], object], *, name: str, accelerator: str) -> tuple[
         np.errstate(all="ignore"),
         recording(hardware) as programs,
         stand_ins.allowed() as missing_datasets,
-        _progress(f"lowering all programs of {name} for {hardware.name}", programs),
+        _show_progress(f"lowering all programs of {name} for {hardware.name}", programs),
     ):
         warnings.filterwarnings("ignore", "Mean of empty slice")  # statistics of the ones that programs return
         active_recorder = cast(Recorder, recorder())
@@ -377,11 +377,11 @@ def report(work: Callable[[], object], *, name: str, accelerator: str) -> tuple[
         memory_source = TRACED
 
     title = f"{name}, on {'one' if num_devices == 1 else f'{num_devices} of'} {hardware.name}"
-    _show(program_needs, memory, hours, is_complete=is_complete, title=title, is_spread=num_devices > 1)
+    _show_costs(program_needs, memory, hours, is_complete=is_complete, title=title, is_spread=num_devices > 1)
     for run_name, on_mesh in mesh_runs.items():
         _show_device(run_name, on_mesh)
     page().print(memory_source)
-    if hardware.platform == "cuda" and not _chip(hardware):
+    if hardware.platform == "cuda" and not _choose_chip(hardware):
         page().print(EXTRA)
     if missing_datasets:
         page().print(
@@ -405,7 +405,7 @@ def report(work: Callable[[], object], *, name: str, accelerator: str) -> tuple[
 
 
 @contextmanager
-def _progress(text: str, programs: Sequence[Planned]) -> Iterator[None]:
+def _show_progress(text: str, programs: Sequence[Planned]) -> Iterator[None]:
     """Show what has been recorded so far: in one line of a terminal, or in a new line of a log now and then."""
     console = Console(stderr=True)
     start = time.perf_counter()
@@ -442,7 +442,7 @@ def _show_fit(memory: float, hardware: Accelerator) -> None:
         page().print(f"It fits: a device needs {needed} of its {capacity}.{usable_note}")
     elif memory <= hardware.memory:
         # JAX refuses to have both names
-        variable = next(filter(os.environ.get, costs._SHARES), costs._SHARES[0])
+        variable = next(filter(os.environ.get, costs._MEMORY_FRACTION_VARIABLES), costs._MEMORY_FRACTION_VARIABLES[0])
         fraction_hint = f"Set {variable}={math.ceil(100 * memory / hardware.memory) / 100:g} or more."
         page().print(
             f"It does not fit: a device needs {needed} of its {capacity}.{usable_note} {fraction_hint} {reduce_hint}",
@@ -474,7 +474,7 @@ def needs(programs: Iterable[Planned], accelerator: costs.Accelerator) -> list[N
     return sorted(program_needs, key=attrgetter("hours"), reverse=True)
 
 
-def _show(
+def _show_costs(
     program_needs: list[Need], memory: float, hours: float, *, is_complete: bool, title: str, is_spread: bool
 ) -> None:
     caption = (
@@ -497,7 +497,7 @@ def _show(
             f"{need.num_steps:,}",
             f"{prefix}{need.flops:.1e}",
             f"{need.memory_bytes / 1e9:.2f}",
-            f"{prefix}{_estimated(need.hours)}",
+            f"{prefix}{_format_hours(need.hours)}",
         )
 
     table.add_section()
@@ -505,7 +505,7 @@ def _show(
     prefix = "" if is_complete else "≥ "
     runs = sum(need.num_programs for need in program_needs)
     steps = sum(need.num_steps for need in program_needs)
-    total_hours = f"{prefix}{_estimated(hours)}"
+    total_hours = f"{prefix}{_format_hours(hours)}"
     table.add_row("all", f"{runs:,}", f"{steps:,}", f"{prefix}{total_flops:.1e}", f"{memory / 1e9:.2f}", total_hours)
     page().print(table)
 
@@ -528,6 +528,6 @@ def _show_device(name: str, on_mesh: OnMesh) -> None:
     page().print(table)
 
 
-def _estimated(hours: float) -> str:
+def _format_hours(hours: float) -> str:
     """Return hours with two significant digits, since they rest on an assumed utilisation."""
     return f"{hours:.2f}" if hours < 1 else f"{float(f'{hours:.2g}'):,g}"

@@ -205,13 +205,13 @@ def plain_ticks(axis: Axes, positions: Any) -> None:
     labelled: list[float] = []
     previous = np.inf
     for value, offset in zip(ordered, offsets, strict=True):
-        if previous - offset > DIGIT_WIDTH * len(_plain(value)):
+        if previous - offset > DIGIT_WIDTH * len(_format_tick(value)):
             labelled.append(float(value))
             previous = offset
 
     axis.set_xticks(labelled)
     axis.set_xticks([value for value in ordered.tolist() if value not in labelled], minor=True)
-    axis.xaxis.set_major_formatter(FuncFormatter(_plain))
+    axis.xaxis.set_major_formatter(FuncFormatter(_format_tick))
     axis.xaxis.set_minor_formatter(NullFormatter())
 
 
@@ -231,7 +231,7 @@ def plain_decades(axis: Axes, *, which: Literal["x", "y"] = "y") -> None:
         ticks = ticks[:: -(-len(ticks) // 5)]
 
     scale.set_ticks(ticks)
-    scale.set_major_formatter(FuncFormatter(_plain))
+    scale.set_major_formatter(FuncFormatter(_format_tick))
     scale.set_minor_formatter(NullFormatter())
     axis.tick_params(axis=which, which="minor", left=False, bottom=False)
 
@@ -246,7 +246,7 @@ def legend(figure: Figure, axes: Any, *, columns: int) -> None:
         candidate = figure.legend(
             list(handles_by_label.values()), list(handles_by_label), loc="outside lower center", ncols=num_columns
         )
-        fonts.fit(figure)
+        fonts.add_fallback_fonts(figure)
         if num_columns == 1 or candidate.get_window_extent().width <= figure.bbox.width:
             break
         candidate.remove()
@@ -256,9 +256,9 @@ def save(figure: Figure, path: Path) -> None:
     """Save the figure at print resolution, and close it."""
     from matplotlib import pyplot as plt
 
-    file = files.expanded(path)
+    file = files.expand_path(path)
     _fit_bands(figure)
-    fonts.fit(figure)
+    fonts.add_fallback_fonts(figure)
     figure.savefig(file, dpi=200)
     plt.close(figure)
 
@@ -271,7 +271,7 @@ def save_twice(figure: Figure, path: Path | str) -> list[Path]:
     Raises:
         ValueError: the path is an address, such as gs://bucket/loss.
     """
-    stem = files.expanded(path)
+    stem = files.expand_path(path)
     if stem.suffix.lower() in (".png", ".pdf"):
         stem = stem.with_suffix("")
     stem.parent.mkdir(parents=True, exist_ok=True)
@@ -279,7 +279,7 @@ def save_twice(figure: Figure, path: Path | str) -> list[Path]:
     png = stem.with_name(stem.name + ".png")
 
     _fit_bands(figure)
-    fonts.fit(figure)
+    fonts.add_fallback_fonts(figure)
     figure.savefig(pdf)
     save(figure, png)
     return [png, pdf]
@@ -313,7 +313,7 @@ _SYMBOLS = (
 """Characters that Computer Modern has only in mathematics; text with other ones is set in a similar font."""
 
 
-def _plain(value: float, position: int | None = None) -> str:
+def _format_tick(value: float, position: int | None = None) -> str:
     del position
     if 1e-3 <= value < 1e5:
         return f"{value:g}"

@@ -91,7 +91,7 @@ class Link(NamedTuple):
             num_workers: m >= 1, likewise.
             num_rounds: >= 1, number of all-reduces, one after the other.
         """
-        xp = _numpy_of(num_workers)
+        xp = _array_namespace(num_workers)
         if self.inner is not None:
             members = xp.minimum(num_workers, self.group_size)
             groups = xp.ceil(num_workers / self.group_size)
@@ -99,7 +99,7 @@ class Link(NamedTuple):
             return within_groups + self._replace(inner=None).all_reduce_seconds(bits, groups, num_rounds)
 
         share = (num_workers - 1) / num_workers
-        num_hops = num_workers - 1 if self.all_reduce == "ring" else _log2(num_workers)
+        num_hops = num_workers - 1 if self.all_reduce == "ring" else _ceil_log2(num_workers)
         sent = xp.where(num_workers > 1, 1.0, 0.0) if self.all_reduce == "tree" else share
         return self.seconds(2 * sent * bits, 2 * num_hops * num_rounds)
 
@@ -132,7 +132,10 @@ def link(
         is_half_duplex: whether a worker cannot send and receive at the same time.
     """
     if units.has_unit(latency) or units.has_unit(bandwidth):  # so that a run records the numbers
-        numbers = _number(units.seconds, "latency", latency), _number(units.bandwidth, "bandwidth", bandwidth)
+        numbers = (
+            _parse_quantity(units.seconds, "latency", latency),
+            _parse_quantity(units.bandwidth, "bandwidth", bandwidth),
+        )
         return link(*numbers, all_reduce=all_reduce, is_half_duplex=is_half_duplex)
     latency = arguments.non_negative_real("latency", latency)
     bandwidth = math.inf if bandwidth is None else arguments.positive_real("bandwidth", bandwidth)
@@ -159,13 +162,15 @@ def over_tcp(bandwidth: float | str, latency: float | str | None = None) -> Link
         latency: seconds of one hop, >= 0, or a text such as "5us"; default `EFFECTIVE_LATENCY`.
     """
     if units.has_unit(latency) or units.has_unit(bandwidth):  # so that a run records the numbers
-        return over_tcp(_number(units.bandwidth, "bandwidth", bandwidth), _number(units.seconds, "latency", latency))
+        return over_tcp(
+            _parse_quantity(units.bandwidth, "bandwidth", bandwidth), _parse_quantity(units.seconds, "latency", latency)
+        )
     bandwidth = arguments.positive_real("bandwidth", bandwidth)
     loss = 1 + LOST_BANDWIDTH * max(0.0, math.log(1e9 / bandwidth))
     return link(EFFECTIVE_LATENCY if latency is None else latency, bandwidth / loss)
 
 
-def _number(read: Callable[[str, Any], Any], name: str, value: Any) -> Any:
+def _parse_quantity(read: Callable[[str, Any], Any], name: str, value: Any) -> Any:
     """Return the number in a text with a unit, and anything else unchanged."""
     return read(name, value) if units.has_unit(value) else value
 
@@ -214,16 +219,18 @@ def calibrate(
     """
     n = None if num_workers is None else arguments.integer("num_workers", num_workers, low=2)
     known_latency = (
-        None if latency is None else arguments.non_negative_real("latency", _number(units.seconds, "latency", latency))
+        None
+        if latency is None
+        else arguments.non_negative_real("latency", _parse_quantity(units.seconds, "latency", latency))
     )
 
-    file = files.expanded(path)
+    file = files.expand_path(path)
     text = "".join(text_blocks.Blocks(file)) if file.is_file() else ""
     is_nccl_output = nccl_tests.is_output(text)
     if is_nccl_output:
         num_bytes, seconds, n, num_hosts = nccl_tests.read(file, text, n)
     else:
-        num_bytes, seconds = _timed(file)
+        num_bytes, seconds = _read_timings(file)
         num_hosts = None
     if n is None:
         raise ValueError(f"num_workers is missing; {path} does not say between how many workers it was measured")
@@ -251,21 +258,23 @@ def calibrate(
         )
 
     errors = (hops * per_hop + bits_sent * per_bit) / seconds - 1
-    if warning := _doubt(num_bytes, errors, hops * per_hop / (bits_sent.max() * per_bit)):
+    if warning := _diagnose_fit(num_bytes, errors, hops * per_hop / (bits_sent.max() * per_bit)):
         warnings.warn(f"{path}: {warning}", UserWarning, stacklevel=2)
     return Calibration(link(float(per_hop), 1 / float(per_bit)), n, num_hosts, num_bytes, errors, is_latency_fitted)
 
 
-def _timed(file: Path) -> tuple[np.ndarray, np.ndarray]:
+def _read_timings(file: Path) -> tuple[np.ndarray, np.ndarray]:
     """Return the bytes and the seconds in each line of a table."""
     table = csv_tables.Table(file, "the columns ('bytes', 'seconds')")
-    size = csv_tables.positive("bits", "bytes", aliases="size", units={"bytes": 1.0, "bits": 1 / 8}, is_count=True)
-    time = csv_tables.positive("seconds", aliases="time|duration", units=csv_tables.SECONDS)
+    size = csv_tables.positive_column(
+        "bits", "bytes", aliases="size", units={"bytes": 1.0, "bits": 1 / 8}, is_count=True
+    )
+    time = csv_tables.positive_column("seconds", aliases="time|duration", units=csv_tables.SECONDS)
     num_bytes, seconds = table.read(table.find(size, time))
     return num_bytes, seconds
 
 
-def _doubt(num_bytes: np.ndarray, errors: np.ndarray, latency_over_sending: float) -> str | None:
+def _diagnose_fit(num_bytes: np.ndarray, errors: np.ndarray, latency_over_sending: float) -> str | None:
     """Return why a fit cannot be relied on; the last argument compares the two terms of the largest message."""
     largest = units.as_bytes(num_bytes.max())
     if latency_over_sending > 1:
@@ -328,11 +337,11 @@ there_and_back = round_trip_seconds
 """Alias for programs of earlier versions."""
 
 
-def _numpy_of(value: Numbers) -> Any:
+def _array_namespace(value: Numbers) -> Any:
     """Return the module with the functions for `value`, so that plain numbers are computed in float64."""
     return jnp if isinstance(value, jax.Array) else np
 
 
-def _log2(number: Numbers) -> Any:
+def _ceil_log2(number: Numbers) -> Any:
     """Return ⌈log₂ number⌉; rounding must not add a step to a power of two."""
-    return _numpy_of(number).ceil(_numpy_of(number).log2(number) - 1e-5)
+    return _array_namespace(number).ceil(_array_namespace(number).log2(number) - 1e-5)

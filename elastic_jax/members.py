@@ -104,7 +104,9 @@ def trace(recorded: Any) -> MemberModel:
     """
     if isinstance(recorded, str | os.PathLike):
         file = csv_tables.Table(recorded, "a line for each step")
-        table = csv_tables.by_step(file, csv_tables.Column((), np.bool_, 0, 1, "0 or 1, or True or False", word=_flag))
+        table = csv_tables.read_worker_columns(
+            file, csv_tables.Column((), np.bool_, 0, 1, "0 or 1, or True or False", word=_parse_flag)
+        )
         step = _first_empty_step(table)
         if step is not None:
             raise file.error(step, "all workers are absent; one must be present in each step")
@@ -157,7 +159,7 @@ def from_csv(path: str | os.PathLike[str], *, num_workers: int, step_seconds: fl
     """
     n = arguments.worker_count(num_workers)
     seconds = arguments.positive_real("step_seconds", step_seconds)
-    workers, starts, ends = _sessions(path, n)
+    workers, starts, ends = _read_sessions(path, n)
     if starts.min() >= DAYS[0] and starts.max() <= DAYS[1] and np.any(starts % 1):
         warnings.warn(
             f"{path}: start = {starts[starts % 1 > 0][0]:.10g} is read as seconds. If a spreadsheet wrote it for a "
@@ -217,7 +219,7 @@ def record(model: MemberModel, key: Array, *, num_steps: int, num_workers: int) 
 def check_fits(members: MemberModel, *, num_workers: int) -> int:
     """Return `num_workers`; raise an error if `members` is a trace of another number of workers."""
     arguments.instance("members", members, MemberModel, "e.g. members.random(100, 20)")
-    arguments.trace_fits("members", members.draw, num_workers)
+    arguments.check_trace_fits("members", members.draw, num_workers)
     return num_workers
 
 
@@ -227,16 +229,16 @@ def _first_empty_step(table: np.ndarray) -> int | None:
     return None if has_workers.all() else int(has_workers.argmin())
 
 
-def _flag(cell: str) -> float:
+def _parse_flag(cell: str) -> float:
     return {"true": 1.0, "false": 0.0}.get(cell.casefold(), math.nan)
 
 
-def _sessions(path: str | os.PathLike[str], num_workers: int) -> list[np.ndarray]:
+def _read_sessions(path: str | os.PathLike[str], num_workers: int) -> list[np.ndarray]:
     """Return the worker, start and end of each session; the end is infinite if the cell is empty."""
     table = csv_tables.Table(path, f"the columns {COLUMNS}")
     valid = "a number, or a time such as 2025-01-31 12:00:00"
     start, end = (csv_tables.Column((name,), valid=valid, aliases=f"{name}[_ ]?time") for name in COLUMNS[1:])
-    worker, start, end = table.find(csv_tables.workers(num_workers), start, end._replace(high=math.inf))
+    worker, start, end = table.find(csv_tables.worker_column(num_workers), start, end._replace(high=math.inf))
 
     # Dates with slashes are ambiguous, so they are read twice: with the month first, and with the day first.
     readings = []
@@ -244,7 +246,7 @@ def _sessions(path: str | os.PathLike[str], num_workers: int) -> list[np.ndarray
     slashed = set[str]()
     for excluded_prefix in ("%d/", "%m/"):
         parse_time = partial(
-            _seconds, dates=[date for date in DATES if not date.startswith(excluded_prefix)], slashed=slashed
+            _parse_timestamp, dates=[date for date in DATES if not date.startswith(excluded_prefix)], slashed=slashed
         )
         try:
             readings.append(table.read([worker, start._replace(word=parse_time), end._replace(word=parse_time)]))
@@ -265,7 +267,7 @@ def _sessions(path: str | os.PathLike[str], num_workers: int) -> list[np.ndarray
     return [workers, starts, ends]
 
 
-def _seconds(cell: str, *, dates: list[str], slashed: set[str]) -> float:
+def _parse_timestamp(cell: str, *, dates: list[str], slashed: set[str]) -> float:
     """Return the seconds since 1970 of a time in ISO 8601 or with one of these dates, by default in UTC; else NaN.
 
     `slashed` gets an entry if the order of day and month may matter.

@@ -269,7 +269,7 @@ def update_cosine(every: int) -> Metric:
 
     The metric carries one update of each worker from step to step.
     """
-    return metric(_over_rounds(rounds.cosine), every)
+    return metric(_running_ratio(rounds.cosine), every)
 
 
 @descriptions.part(name="metrics.noise_cosine")
@@ -292,7 +292,7 @@ def update_rank(every: int) -> Metric:
     It is (tr K)²/‖K‖² with K_ij = ⟨Δ^i, Δ^j⟩: 1 if all updates of a round are parallel, and n if they are orthogonal
     and equally long. Rounds and memory are those of `update_cosine`.
     """
-    return metric(_over_rounds(rounds.effective_rank), every)
+    return metric(_running_ratio(rounds.effective_rank), every)
 
 
 @descriptions.part(name="metrics.matrix_rank")
@@ -555,7 +555,7 @@ def _critical_size(pairs: noise.Pairs, *, size: int) -> Array:
     return jnp.where(signal > 0, size * variance / signal, jnp.nan)
 
 
-def _over_rounds(terms: Callable[[PyTree], tuple[Array, Array]]) -> Running:
+def _running_ratio(terms: Callable[[PyTree], tuple[Array, Array]]) -> Running:
     return Running(rounds.start_ratio, partial(_add_to_ratio, terms=terms), rounds.read_ratio)
 
 
@@ -633,7 +633,7 @@ def _has_parallel_time(algorithm: Algorithm | None) -> bool:
 
 
 def _start_times(algorithm: Algorithm, *, clock: Clock | None, link: Link) -> timing.Times:
-    clock_argument = timing.own_times(algorithm)
+    clock_argument = timing.find_clock_argument(algorithm)
     if clock_argument is not None and (clock is not None or clock_argument != "deadline"):
         name, value = ("link", link) if clock is None else ("clock", clock)
         raise ValueError(
@@ -646,7 +646,7 @@ def _start_times(algorithm: Algorithm, *, clock: Clock | None, link: Link) -> ti
 
 def _duration(times: timing.Times, moment: Moment, *, clock: Clock | None, link: Link) -> tuple[timing.Times, Array]:
     assert moment.algorithm is not None
-    if timing.own_times(moment.algorithm) is None:
+    if timing.find_clock_argument(moment.algorithm) is None:
         clock = clocks.check(clock, num_workers=moment.algorithm.num_workers)
     return timing.advance(times, moment, clock=clock, link=link)
 
@@ -658,26 +658,26 @@ def _is_active(moment: Moment) -> Array:
     # the library's variants have a slot for each gradient, which a test checks; that saves tracing the model again
     if algorithm is None or moment.key is None or descriptions.is_ours(algorithm.step):
         return is_active
-    count = _engine.oracle_calls.count(algorithm.step, moment.key, stored.of_variant(moment.state), moment.data)
+    count = _engine.oracle_calls.count(algorithm.step, moment.key, stored.unwrap_sweep_state(moment.state), moment.data)
     return is_active if count is None else is_active * (jnp.float32(count) / len(is_active))
 
 
-def _evaluated(moment: Moment) -> Params:
+def _evaluation_params(moment: Moment) -> Params:
     """Return the parameters at which x_t is evaluated, which some optimisers replace, e.g. by an average."""
     return optimizers.evaluation_params(moment.params, moment.state)
 
 
 def _objective(moment: Moment, *, problem: Problem) -> Array:
-    return problem.objective(_evaluated(moment), _training_data(moment, problem))
+    return problem.objective(_evaluation_params(moment), _training_data(moment, problem))
 
 
 def _grad_norm_sq(moment: Moment, *, problem: Problem) -> Array:
-    return stacked.norm_sq(jax.grad(problem.objective)(_evaluated(moment), _training_data(moment, problem)))
+    return stacked.norm_sq(jax.grad(problem.objective)(_evaluation_params(moment), _training_data(moment, problem)))
 
 
 def _curvature(moment: Moment, *, problem: Problem, num_iterations: int) -> Array:
     data = _training_data(moment, problem)
-    return curvatures.largest(problem.objective, _evaluated(moment), data, num_iterations=num_iterations)
+    return curvatures.largest(problem.objective, _evaluation_params(moment), data, num_iterations=num_iterations)
 
 
 def _test_accuracy(moment: Moment, *, problem: Problem) -> Array:
@@ -688,7 +688,7 @@ def _test_accuracy(moment: Moment, *, problem: Problem) -> Array:
 
 
 def _evaluate(moment: Moment, *, problem: Problem) -> dict[str, Array]:
-    return problem.evaluate(_evaluated(moment))
+    return problem.evaluate(_evaluation_params(moment))
 
 
 def _training_data(moment: Moment, problem: Problem) -> PyTree:

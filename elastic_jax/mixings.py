@@ -113,7 +113,9 @@ def communication(mixing: Mixing, *, period: int = 1, is_sent_first: bool = Fals
 
 
 def _messages_until_mixed(moment: Any, *, mixing: Mixing, period: int) -> sparse_matrices.Entries | None:
-    entries = sparse_matrices.listed(mixing.matrix, base.split_key(moment.key).schedule, moment.num_steps // period)
+    entries = sparse_matrices.list_entries(
+        mixing.matrix, base.split_key(moment.key).schedule, moment.num_steps // period
+    )
     return entries and entries._replace(values=jnp.where(entries.values != 0, 0, -1))
 
 
@@ -217,7 +219,7 @@ def corrected_spread(matrix: np.ndarray, squared: np.ndarray, first: np.ndarray)
     Returns:
         None if the rows do not converge to their mean.
     """
-    return _summed(first, 2 * matrix @ first - first, 2 * matrix, squared)
+    return _sum_impulse_response(first, 2 * matrix @ first - first, 2 * matrix, squared)
 
 
 def heavy_ball_spread(matrix: np.ndarray, momentum: float) -> float | None:
@@ -232,10 +234,12 @@ def heavy_ball_spread(matrix: np.ndarray, momentum: float) -> float | None:
     """
     identity = np.eye(len(matrix))
     transition = matrix + momentum * identity
-    return _summed(matrix, transition @ matrix, transition, momentum * identity)
+    return _sum_impulse_response(matrix, transition @ matrix, transition, momentum * identity)
 
 
-def _summed(first: np.ndarray, second: np.ndarray, one_back: np.ndarray, two_back: np.ndarray) -> float | None:
+def _sum_impulse_response(
+    first: np.ndarray, second: np.ndarray, one_back: np.ndarray, two_back: np.ndarray
+) -> float | None:
     """Return max_i Σ_k Σ_j |(R_k (I - J))_ij| for R_{k+1} = A R_k - B R_{k-1}; None if the sum does not converge."""
     centering = np.eye(len(first)) - 1.0 / len(first)
     previous = first @ centering
@@ -298,7 +302,7 @@ def constant(topology: topologies.Topology) -> Mixing:
     topologies.check(topology)
     matrix = topology.mixing_matrix
     mix = partial(_mix_constant, matrix=matrix, grid=topology.grid)
-    return _of_matrix(mix, matrix, sparse_matrices.num_others(matrix), topologies.mixing_rate(topology))
+    return _constant_mixing(mix, matrix, sparse_matrices.num_others(matrix), topologies.mixing_rate(topology))
 
 
 @descriptions.part(name="mixings.around_ring")
@@ -314,7 +318,7 @@ def average(num_workers: int) -> Mixing:
     limits.check_matrices(1, n, {"num_workers": n})
     matrix = np.full((n, n), 1.0 / n)
     counts = np.full(n, min(1, n - 1), np.int32)
-    return _of_matrix(_mix_average, matrix, counts, 1.0)._replace(is_all_reduce=True)
+    return _constant_mixing(_mix_average, matrix, counts, 1.0)._replace(is_all_reduce=True)
 
 
 @descriptions.part(name="mixings.elastic")
@@ -339,7 +343,9 @@ def elastic(num_workers: int, elasticity: float | None = None) -> Mixing:
     matrix[n, :n] = matrix[:n, n] = a
     matrix[n, n] = 1.0 - n * a
     zeta = max(abs(1 - a), abs(1 - (n + 1) * a)) if n > 1 else abs(1 - 2 * a)
-    return _of_matrix(partial(_mix_elastic, elasticity=a), matrix, sparse_matrices.num_others(matrix), 1.0 - zeta**2)
+    return _constant_mixing(
+        partial(_mix_elastic, elasticity=a), matrix, sparse_matrices.num_others(matrix), 1.0 - zeta**2
+    )
 
 
 def stable_elasticity(elasticity: float | None, *, num_workers: int) -> float:
@@ -383,8 +389,8 @@ def exponential(num_workers: int) -> Mixing:
     """
     n = arguments.worker_count(num_workers)
     limits.check_matrices(3, n, {"num_workers": n})
-    powers = _powers(n)
-    return cycle([(np.eye(n) + sum(_shift(n, power) for power in powers)) / (1 + len(powers))])
+    powers = _powers_of_two_below(n)
+    return cycle([(np.eye(n) + sum(_shift_matrix(n, power) for power in powers)) / (1 + len(powers))])
 
 
 @descriptions.part(name="mixings.one_peer_exponential")
@@ -394,8 +400,8 @@ def one_peer_exponential(num_workers: int) -> Mixing:
     Source: the same as for `exponential`.
     """
     n = arguments.worker_count(num_workers)
-    limits.check_matrices(3 * len(_powers(n)), n, {"num_workers": n})
-    return cycle([(np.eye(n) + _shift(n, power)) / 2 for power in _powers(n)] or [np.eye(n)])
+    limits.check_matrices(3 * len(_powers_of_two_below(n)), n, {"num_workers": n})
+    return cycle([(np.eye(n) + _shift_matrix(n, power)) / 2 for power in _powers_of_two_below(n)] or [np.eye(n)])
 
 
 @descriptions.part(name="mixings.hierarchical")
@@ -418,7 +424,7 @@ def hierarchical(num_groups: int, group_size: int, *, every: int) -> Mixing:
     return cycle([within] * (every - 1) + [np.full((n, n), 1.0 / n)])
 
 
-def _of_matrix(mix: Callable[..., PyTree], matrix: np.ndarray, counts: np.ndarray, contraction: float) -> Mixing:
+def _constant_mixing(mix: Callable[..., PyTree], matrix: np.ndarray, counts: np.ndarray, contraction: float) -> Mixing:
     """Return the mixing that always applies `matrix`, by way of `mix`, and in which row i sends counts[i] messages."""
     return Mixing(
         mix,
@@ -430,11 +436,11 @@ def _of_matrix(mix: Callable[..., PyTree], matrix: np.ndarray, counts: np.ndarra
     )
 
 
-def _powers(num_workers: int) -> list[int]:
+def _powers_of_two_below(num_workers: int) -> list[int]:
     return [2**power for power in range((num_workers - 1).bit_length())]
 
 
-def _shift(num_workers: int, distance: int) -> np.ndarray:
+def _shift_matrix(num_workers: int, distance: int) -> np.ndarray:
     """Return the matrix with which row i becomes row i + distance."""
     return np.roll(np.eye(num_workers), distance, axis=1)
 
@@ -506,7 +512,7 @@ def pairs(topology: topologies.Topology) -> Mixing:
     """
     topologies.check(topology)
     n = topologies.num_workers(topology)
-    return _one_of(_partners([[(int(i), int(j))] for i, j in topologies.edges(topology)], n))
+    return _random_matching_mixing(_partners([[(int(i), int(j))] for i, j in topologies.edges(topology)], n))
 
 
 @descriptions.part(name="mixings.matchings")
@@ -516,7 +522,7 @@ def matchings(topology: topologies.Topology) -> Mixing:
     The edges are split into matchings by edge colouring: as many as the largest degree, or one more. For a complete
     graph with even n these are n - 1 perfect matchings, so that all partners of a worker are equally likely.
     """
-    return _one_of(partners(topology))
+    return _random_matching_mixing(partners(topology))
 
 
 def partners(topology: topologies.Topology) -> np.ndarray:
@@ -558,7 +564,7 @@ def _partners(matchings_as_pairs: list[list[tuple[int, int]]], num_workers: int)
     return table
 
 
-def _one_of(table: np.ndarray) -> Mixing:
+def _random_matching_mixing(table: np.ndarray) -> Mixing:
     """Return the mixing that draws uniformly from matchings int32[c, n]."""
     num_workers = table.shape[1]
     # W = (I + P)/2 is a projection, so E[WᵀW] = E[W]
@@ -618,7 +624,7 @@ def draw_participants(key: Array, *, num_workers: int, num_sampled: int) -> Arra
     """
     if num_sampled == num_workers:  # so that the traced program shows that nothing is random
         return jnp.arange(num_workers, dtype=jnp.int32)
-    return jnp.sort(_engine.shuffles.first(key, num_workers, num_sampled))
+    return jnp.sort(_engine.shuffles.permutation_prefix(key, num_workers, num_sampled))
 
 
 def _mix_sample(key: Array, num_mixings: Array, rows: PyTree, *, draw: Any, num_sampled: int) -> PyTree:
@@ -653,12 +659,12 @@ def _edge_colours(adjacency: np.ndarray) -> list[list[tuple[int, int]]]:
     """
     n = len(adjacency)
     if adjacency.sum() == n * (n - 1):
-        return _tournament(n)
+        return _round_robin(n)
     import networkx  # slow to import, and not needed for a complete graph
 
     graph = networkx.from_numpy_array(np.asarray(adjacency, int))
     line = networkx.line_graph(graph)
-    strategies = (_by_saturation, "largest_first", "smallest_last", "connected_sequential_bfs")
+    strategies = (_dsatur_order, "largest_first", "smallest_last", "connected_sequential_bfs")
     colourings = [networkx.greedy_color(line, strategy=strategy) for strategy in strategies]
     best = min(colourings, key=lambda colouring: len(set(colouring.values())))
 
@@ -669,7 +675,7 @@ def _edge_colours(adjacency: np.ndarray) -> list[list[tuple[int, int]]]:
     return [by_colour[colour] for colour in sorted(by_colour)]
 
 
-def _by_saturation(graph: Any, colours: dict[Any, int]) -> Iterator[Any]:
+def _dsatur_order(graph: Any, colours: dict[Any, int]) -> Iterator[Any]:
     """Order nodes like the strategy "DSATUR" of networkx, but without visiting all edges for each node.
 
     The next node is the one with the most colours among its neighbours; ties are broken by the number of neighbours,
@@ -693,7 +699,7 @@ def _by_saturation(graph: Any, colours: dict[Any, int]) -> Iterator[Any]:
                 )
 
 
-def _tournament(num_players: int) -> list[list[tuple[int, int]]]:
+def _round_robin(num_players: int) -> list[list[tuple[int, int]]]:
     """Pair all players by the circle method; with an odd number, one player rests in each round."""
     players = list(range(num_players + num_players % 2))
     rounds = []
@@ -738,7 +744,7 @@ def matcha(topology: topologies.Topology, budget: float, *, optimal: bool = True
     )
     rates = _best_rates(laplacians, budget) if optimal else np.full(len(laplacians), budget)
     best = optimize.minimize_scalar(
-        partial(_lost, laplacians=laplacians, rates=rates), bounds=(0.0, 1.0), method="bounded"
+        partial(_matcha_residual, laplacians=laplacians, rates=rates), bounds=(0.0, 1.0), method="bounded"
     )
     step = float(best.x)
     return Mixing(
@@ -746,7 +752,7 @@ def matcha(topology: topologies.Topology, budget: float, *, optimal: bool = True
         partial(_matrix, step=step, laplacians=laplacians, rates=rates),
         partial(_num_messages, laplacians=laplacians, rates=rates),
         n,
-        1.0 - _lost(step, laplacians=laplacians, rates=rates) if n > 1 else 1.0,
+        1.0 - _matcha_residual(step, laplacians=laplacians, rates=rates) if n > 1 else 1.0,
         is_drawn=True,
     )
 
@@ -767,7 +773,7 @@ def _best_rates(laplacians: np.ndarray, budget: float) -> np.ndarray:
     return np.clip(np.asarray(rates.value), 0.0, 1.0)
 
 
-def _lost(step: float, *, laplacians: np.ndarray, rates: np.ndarray) -> float:
+def _matcha_residual(step: float, *, laplacians: np.ndarray, rates: np.ndarray) -> float:
     """Return 1 - p, from E[WᵀW] = (I - a L̄)² + a² Σ_l p_l (1 - p_l) L_l²."""
     mean = np.tensordot(rates, laplacians, 1)
     variance = 2 * np.tensordot(rates * (1 - rates), laplacians, 1)  # L² = 2 L for a matching
@@ -792,7 +798,9 @@ def _entries(
     key: Array, num_mixings: Array, *, step: float, laplacians: np.ndarray, rates: np.ndarray
 ) -> sparse_matrices.Entries | None:
     del num_mixings
-    if (edges := sparse_matrices.of_all(laplacians)) is None:  # it has the diagonal, since every worker has a neighbour
+    if (
+        edges := sparse_matrices.union_entries(laplacians)
+    ) is None:  # it has the diagonal, since every worker has a neighbour
         return None
     total = products.tensordot(_draw(key, rates).astype(float), jnp.asarray(edges.values), 1)
     return edges._replace(values=jnp.asarray(edges.rows == edges.columns, float) - step * total)
@@ -809,7 +817,7 @@ def _mix(
     key: Array, num_mixings: Array, rows: PyTree, *, step: float, laplacians: np.ndarray, rates: np.ndarray
 ) -> PyTree:
     matrix = partial(_matrix, step=step, laplacians=laplacians, rates=rates)
-    if len(laplacians[0]) > 1 and (weights := sparse_matrices.listed(matrix, key, num_mixings)):
+    if len(laplacians[0]) > 1 and (weights := sparse_matrices.list_entries(matrix, key, num_mixings)):
         return products.sparse_product(weights, rows)
     return products.product(matrix(key, num_mixings), rows)
 

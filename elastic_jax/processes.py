@@ -111,7 +111,7 @@ def num_in(mesh: Mesh | None) -> int:
     return 1 if mesh is None else len({device.process_index for device in mesh.devices.flat})
 
 
-_spread: ContextVar[set[int]] = ContextVar("_spread")
+_spread_worker_counts: ContextVar[set[int]] = ContextVar("_spread_worker_counts")
 
 
 @contextmanager
@@ -126,12 +126,12 @@ def spreading(mesh: Mesh | None) -> Iterator[set[int]]:
         the numbers of workers of the runs that have used the mesh so far.
     """
     mesh_token = layouts.default_mesh.set(mesh)
-    counts_token = _spread.set(set())
+    counts_token = _spread_worker_counts.set(set())
     try:
-        yield _spread.get()
+        yield _spread_worker_counts.get()
     finally:
         layouts.default_mesh.reset(mesh_token)
-        _spread.reset(counts_token)
+        _spread_worker_counts.reset(counts_token)
 
 
 def get_default_mesh(num_workers: int | None = None) -> Mesh | None:
@@ -140,7 +140,7 @@ def get_default_mesh(num_workers: int | None = None) -> Mesh | None:
     if mesh is None or (num_workers or 0) % layouts.num_groups(mesh):
         return None
     if num_workers is not None:
-        _spread.get().add(num_workers)
+        _spread_worker_counts.get().add(num_workers)
     return mesh
 
 

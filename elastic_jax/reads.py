@@ -200,7 +200,7 @@ def _check_max_delay(max_delay: int) -> int:
     return arguments.integer("max_delay", max_delay, low=0)
 
 
-def _drawn(draw: Callable[[Array, Array], Array], key: Array, writes: PyTree) -> PyTree:
+def _draw_per_leaf(draw: Callable[[Array, Array], Array], key: Array, writes: PyTree) -> PyTree:
     """Return `draw(leaf, key)` for each leaf, with a key of its own."""
     leaves, treedef = jax.tree.flatten(writes)
     key_of = _engine.kernels.leaf_keys(key, len(leaves))
@@ -221,7 +221,7 @@ def _ages(key: Array, step: Array, writes: PyTree, *, max_delay: int) -> PyTree:
         # age by age in a loop: in a single expression XLA would draw the bits again for each age
         return lax.map(lambda age: read_ages >= age, write_ages)
 
-    return _drawn(draw_unseen, key, writes)
+    return _draw_per_leaf(draw_unseen, key, writes)
 
 
 def _masks(key: Array, step: Array, writes: PyTree, *, rate: float) -> PyTree:
@@ -229,13 +229,13 @@ def _masks(key: Array, step: Array, writes: PyTree, *, rate: float) -> PyTree:
         return _oldest(key, step, writes)
     # compared as 32-bit integers, since a conversion to floats would make this half as expensive again
     threshold = jnp.uint32(int(rate * 2**32))
-    return _drawn(lambda leaf, key: jax.random.bits(key, leaf.shape, jnp.uint32) < threshold, key, writes)
+    return _draw_per_leaf(lambda leaf, key: jax.random.bits(key, leaf.shape, jnp.uint32) < threshold, key, writes)
 
 
 def _whole(key: Array, step: Array, writes: PyTree, *, max_delay: int) -> PyTree:
     del step
     age = jax.random.randint(key, (), 0, max_delay + 1, jnp.int32)
-    return _of_rows(age >= jnp.arange(1, max_delay + 1, dtype=jnp.int32), writes)
+    return _broadcast_to_coordinates(age >= jnp.arange(1, max_delay + 1, dtype=jnp.int32), writes)
 
 
 def _oldest(key: Array, step: Array, writes: PyTree) -> PyTree:
@@ -262,7 +262,7 @@ def _trace(key: Array, step: Array, writes: PyTree, *, recorded: np.ndarray) -> 
     return _unflatten(jnp.asarray(recorded)[step % recorded.shape[0]], writes)
 
 
-def _of_rows(is_unseen: Array, writes: PyTree) -> PyTree:
+def _broadcast_to_coordinates(is_unseen: Array, writes: PyTree) -> PyTree:
     """Expand bool[τ] to all coordinates of the writes."""
     return jax.tree.map(
         lambda leaf: jnp.broadcast_to(is_unseen.reshape(-1, *[1] * (leaf.ndim - 1)), leaf.shape), writes

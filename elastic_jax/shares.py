@@ -57,7 +57,7 @@ def check(shares: Shares | Callable[[int], Shares], *, num_workers: int) -> Shar
     resolved: Any = shares(num_workers) if callable(shares) and not isinstance(shares, Shares) else shares
     if not isinstance(resolved, Shares):
         arguments.instance("shares", shares, Shares, "e.g. shares.directed_ring(8)")
-    return arguments.for_workers("shares", resolved, num_workers)
+    return arguments.check_num_workers("shares", resolved, num_workers)
 
 
 def _column_stochastic(name: str, matrix: Any) -> np.ndarray:
@@ -135,20 +135,20 @@ def spread(shares: Shares, *, delay: int = 0) -> float | None:
     sizes = {"delay": delay, "num_workers": shares.num_workers}
     limits.check_matrices(2 * len(shares.matrices), shares.num_workers * (1 + delay), sizes)
 
-    rounds = np.stack([_with_flights(matrix, delay) for matrix in shares.matrices])
+    rounds = np.stack([_augment_with_delay(matrix, delay) for matrix in shares.matrices])
     largest = 0.0
     for phase in range(len(rounds)):
         # A_{t-1}, A_{t-2}, ... for all t with t mod c = phase
         past_rounds = np.roll(rounds, -phase, axis=0)[::-1]
-        limit = _limit(past_rounds)  # step 1
-        phase_spread = None if limit is None else _of_phase(past_rounds, limit, shares.num_workers, phase)
+        limit = _limit_distribution(past_rounds)  # step 1
+        phase_spread = None if limit is None else _max_spread_in_phase(past_rounds, limit, shares.num_workers, phase)
         if phase_spread is None:
             return None
         largest = max(largest, phase_spread)
     return largest if largest > NEGLIGIBLE else 0.0
 
 
-def _with_flights(matrix: np.ndarray, delay: int) -> np.ndarray:
+def _augment_with_delay(matrix: np.ndarray, delay: int) -> np.ndarray:
     """Return A, which acts on the n workers and then on n rows for each of the d rounds in which messages arrive."""
     if not delay:
         return matrix
@@ -162,7 +162,7 @@ def _with_flights(matrix: np.ndarray, delay: int) -> np.ndarray:
     return extended
 
 
-def _limit(past_rounds: np.ndarray) -> np.ndarray | None:
+def _limit_distribution(past_rounds: np.ndarray) -> np.ndarray | None:
     """Return π, float64[N], the limit of all columns of A_{t-1} ... A_{t-m}; None if they have no common limit."""
     power = np.linalg.multi_dot([np.eye(past_rounds.shape[1]), *past_rounds, np.eye(past_rounds.shape[1])])
     for _ in range(64):
@@ -173,14 +173,14 @@ def _limit(past_rounds: np.ndarray) -> np.ndarray | None:
     return None
 
 
-def _of_phase(past_rounds: np.ndarray, limit: np.ndarray, n: int, phase: int) -> float | None:
+def _max_spread_in_phase(past_rounds: np.ndarray, limit: np.ndarray, n: int, phase: int) -> float | None:
     """Return the largest sum over all t of one phase; None if they do not converge within `MOST_ROUNDS`."""
     limit = limit[:n, None]
 
     # step 2: upper bounds of the sums
     total = np.zeros(n)
     upper_bounds = {}
-    for t, product in enumerate(_products(past_rounds, n, MOST_ROUNDS), start=1):
+    for t, product in enumerate(_cumulative_products(past_rounds, n, MOST_ROUNDS), start=1):
         term = np.abs(limit - product).sum(axis=1)
         weights = product.sum(axis=1)
         total += term
@@ -197,21 +197,21 @@ def _of_phase(past_rounds: np.ndarray, limit: np.ndarray, n: int, phase: int) ->
     for rank, t in enumerate(sorted(upper_bounds, key=lambda t: -upper_bounds[t])):
         if upper_bounds[t] <= largest * (1 + PRECISION):
             return max(largest, upper_bounds[t])
-        largest = max(largest, _exactly(past_rounds, n, t) if rank < MOST_EXACT else upper_bounds[t])
+        largest = max(largest, _exact_spread(past_rounds, n, t) if rank < MOST_EXACT else upper_bounds[t])
     return largest
 
 
-def _exactly(past_rounds: np.ndarray, n: int, t: int) -> float:
+def _exact_spread(past_rounds: np.ndarray, n: int, t: int) -> float:
     """Return max_i (1/w_t^i) Σ_{m <= t} Σ_j |w_t^i/n - (R_m)_ij|."""
     totals = np.zeros(n)
-    for product in _products(past_rounds, n, t):
+    for product in _cumulative_products(past_rounds, n, t):
         weights = product.sum(axis=1)
-    for product in _products(past_rounds, n, t):
+    for product in _cumulative_products(past_rounds, n, t):
         totals += np.abs(weights[:, None] / n - product).sum(axis=1)
     return float((totals / weights).max())
 
 
-def _products(past_rounds: np.ndarray, num_workers: int, number: int) -> Iterator[np.ndarray]:
+def _cumulative_products(past_rounds: np.ndarray, num_workers: int, number: int) -> Iterator[np.ndarray]:
     """Yield the blocks of R_1, R_2, ... that act on the workers, float64[n, n]."""
     product = np.eye(num_workers, past_rounds.shape[1])
     for m in range(number):
@@ -232,7 +232,7 @@ def cycle(matrices: Sequence[Any]) -> Shares:
     """
     table = arguments.matrices("matrices", matrices, _column_stochastic)
     _strongly_connected(f"matrices = {len(table)} of shape {table[0].shape}", table)
-    return _in_turn(table)
+    return _cyclic_shares(table)
 
 
 @descriptions.part(name="shares.from_matrix")
@@ -244,7 +244,7 @@ def from_matrix(matrix: Any) -> Shares:
     """
     checked = _column_stochastic("matrix", matrix)
     _strongly_connected(f"matrix = float64{list(checked.shape)}", checked[None])
-    return _in_turn(checked[None])
+    return _cyclic_shares(checked[None])
 
 
 def from_networkx(graph: Any) -> Shares:
@@ -268,14 +268,14 @@ def from_networkx(graph: Any) -> Shares:
     adjacency = networkx.to_numpy_array(graph, weight=None, dtype=float) > 0
     matrix = _equal_shares(adjacency)
     _strongly_connected(f"graph = {graph}", matrix[None])
-    return _in_turn(matrix[None])
+    return _cyclic_shares(matrix[None])
 
 
 @descriptions.part(name="shares.of_topology")
 def of_topology(topology: topologies.Topology) -> Shares:
     """Use the mixing matrix of an undirected graph as shares; all push weights then stay 1."""
     topologies.check(topology)
-    return _in_turn(_column_stochastic("topology", topology.mixing_matrix)[None])
+    return _cyclic_shares(_column_stochastic("topology", topology.mixing_matrix)[None])
 
 
 @descriptions.part(name="shares.directed_ring")
@@ -283,7 +283,7 @@ def directed_ring(num_workers: int) -> Shares:
     """Worker i pushes half to i + 1 modulo n and keeps half."""
     n = arguments.worker_count(num_workers)
     limits.check_matrices(2, n, {"num_workers": n})
-    return _in_turn((np.eye(n) + _to(n, 1))[None] / 2)
+    return _cyclic_shares((np.eye(n) + _shift_matrix(n, 1))[None] / 2)
 
 
 @descriptions.part(name="shares.one_peer_exponential")
@@ -296,7 +296,9 @@ def one_peer_exponential(num_workers: int) -> Shares:
     n = arguments.worker_count(num_workers)
     limits.check_matrices(2 * (n - 1).bit_length(), n, {"num_workers": n})
     distances = [2**power for power in range((n - 1).bit_length())]
-    return _in_turn(np.stack([(np.eye(n) + _to(n, distance)) / 2 for distance in distances] or [np.eye(n)]))
+    return _cyclic_shares(
+        np.stack([(np.eye(n) + _shift_matrix(n, distance)) / 2 for distance in distances] or [np.eye(n)])
+    )
 
 
 @descriptions.part(name="shares.all_to_all")
@@ -307,14 +309,14 @@ def all_to_all(num_workers: int) -> Shares:
     matrices = np.full((1, n, n), 1.0 / n)
     counts = np.full((1, n), min(1, n - 1), np.int32)
     num_messages = partial(_messages_in_turn, counts=counts)
-    return _in_turn(matrices)._replace(push=_push_to_everybody, num_messages=num_messages, is_all_reduce=True)
+    return _cyclic_shares(matrices)._replace(push=_push_to_everybody, num_messages=num_messages, is_all_reduce=True)
 
 
 everybody = all_to_all
 """Alias for programs of earlier versions."""
 
 
-def _in_turn(matrices: np.ndarray) -> Shares:
+def _cyclic_shares(matrices: np.ndarray) -> Shares:
     return Shares(
         partial(_push_in_turn, matrices=matrices),
         partial(_matrix_in_turn, matrices=matrices),
@@ -330,18 +332,18 @@ def _equal_shares(adjacency: np.ndarray) -> np.ndarray:
     return receives / receives.T.sum(axis=1)
 
 
-def _to(num_workers: int, distance: int) -> np.ndarray:
+def _shift_matrix(num_workers: int, distance: int) -> np.ndarray:
     """Return the matrix whose column j has its 1 at j + distance."""
     return np.roll(np.eye(num_workers), distance, axis=0)
 
 
 def _push_in_turn(key: Array, num_rounds: Array, rows: PyTree, *, matrices: np.ndarray) -> tuple[PyTree, PyTree]:
     del key
-    branches = [partial(_push_by, matrix) for matrix in matrices]
+    branches = [partial(_push_with_matrix, matrix) for matrix in matrices]
     return lax.switch(num_rounds % len(matrices), branches, rows) if len(branches) > 1 else branches[0](rows)
 
 
-def _push_by(matrix: np.ndarray, rows: PyTree) -> tuple[PyTree, PyTree]:
+def _push_with_matrix(matrix: np.ndarray, rows: PyTree) -> tuple[PyTree, PyTree]:
     self_shares = matrix.diagonal()
     sent_shares = matrix - np.diag(self_shares)
     sent = (
@@ -387,42 +389,42 @@ def random_peers(num_workers: int) -> Shares:
     )
 
 
-def _receivers(key: Array, num_workers: int) -> Array:
+def _draw_receivers(key: Array, num_workers: int) -> Array:
     """Return int32[n]: the other worker that each one pushes to."""
     workers = jnp.arange(num_workers, dtype=jnp.int32)
     return (workers + jax.random.randint(key, (num_workers,), 1, num_workers, jnp.int32)) % num_workers
 
 
-def _to_others(key: Array, num_workers: int) -> Array:
+def _draw_sent_shares(key: Array, num_workers: int) -> Array:
     """Return float[n receiver, n sender]: 0.5 where a sender has drawn the receiver; 0 if n = 1."""
     if num_workers == 1:
         return jnp.zeros((1, 1))
     workers = jnp.arange(num_workers, dtype=jnp.int32)
-    return jnp.where(workers[:, None] == _receivers(key, num_workers)[None, :], 0.5, 0.0)
+    return jnp.where(workers[:, None] == _draw_receivers(key, num_workers)[None, :], 0.5, 0.0)
 
 
-def _kept_share(num_workers: int) -> float:
+def _self_share(num_workers: int) -> float:
     return 0.5 if num_workers > 1 else 1.0
 
 
 def _push(key: Array, num_rounds: Array, rows: PyTree, *, num_workers: int) -> tuple[PyTree, PyTree]:
     del num_rounds
     if sparse_matrices.is_sparse(2 * num_workers, num_workers**2):
-        sent = products.pushed(rows, _receivers(key, num_workers), 0.5)
+        sent = products.pushed(rows, _draw_receivers(key, num_workers), 0.5)
     else:
-        sent = products.product(_to_others(key, num_workers), rows)
-    return stacked.scale(_kept_share(num_workers), rows), sent
+        sent = products.product(_draw_sent_shares(key, num_workers), rows)
+    return stacked.scale(_self_share(num_workers), rows), sent
 
 
 def _entries(key: Array, num_rounds: Array, *, num_workers: int) -> sparse_matrices.Entries:
     del num_rounds
-    return sparse_matrices.Entries(_receivers(key, num_workers), np.arange(num_workers), np.full(num_workers, 0.5))
+    return sparse_matrices.Entries(_draw_receivers(key, num_workers), np.arange(num_workers), np.full(num_workers, 0.5))
 
 
 @sparse_matrices.listed_by(_entries)
 def _matrix(key: Array, num_rounds: Array, *, num_workers: int) -> Array:
     del num_rounds
-    return _to_others(key, num_workers) + _kept_share(num_workers) * jnp.eye(num_workers)
+    return _draw_sent_shares(key, num_workers) + _self_share(num_workers) * jnp.eye(num_workers)
 
 
 def _num_messages(key: Array, num_rounds: Array, *, num_workers: int) -> Array:

@@ -72,7 +72,7 @@ def zeros(tree: PyTree, *, is_wide: bool = True) -> PyTree:
     def dtype_of(leaf: Array) -> Any:
         return products.wide_dtype(leaf.dtype) if is_wide else leaf.dtype
 
-    if arrays.in_memory(tree) is None:
+    if arrays.as_numpy_if_small(tree) is None:
         return jax.tree.map(lambda leaf: jnp.zeros_like(leaf, dtype_of(leaf)), tree)
     return jax.tree.map(lambda leaf: arrays.zeros(leaf.shape, dtype_of(leaf)), tree)
 
@@ -104,7 +104,7 @@ def broadcast(tree: PyTree, num_workers: int) -> PyTree:
     """Repeat one set of parameters for every worker: [...] -> [n, ...]."""
     num_workers = arguments.integer("num_workers", num_workers, low=1, high=limits.LARGEST)  # or slots
     tree = arguments.arrays("tree", tree)
-    if (numbers := arrays.in_memory(tree, num_workers)) is None:
+    if (numbers := arrays.as_numpy_if_small(tree, num_workers)) is None:
         return _broadcast(tree, num_workers)
     return jax.tree.map(lambda leaf: jax.device_put(np.repeat(leaf[None], num_workers, axis=0)), numbers)
 
@@ -131,7 +131,7 @@ def _weighted_sum(weights: Array, rows: PyTree, num_axes: int, is_pooled: bool) 
         return products.tensordot(*factors, num_axes).astype(leaf.dtype)
 
     is_matrix = weights.ndim == num_axes + 1
-    if is_matrix and pooling.pays(rows, len(weights), 2 * len(weights), num_axes=num_axes):
+    if is_matrix and pooling.reduces_traffic(rows, len(weights), 2 * len(weights), num_axes=num_axes):
         return pooling.combine(of_leaf, rows, weights, num_axes=num_axes, is_pooled=is_pooled)
     return jax.tree.map(lambda leaf: of_leaf(leaf, weights), rows)
 
@@ -175,7 +175,7 @@ def centered(rows: PyTree) -> PyTree:
             rows = jax.tree.map(lambda leaf, one: leaf - one[None], rows, worker_mean(rows))
         return rows
 
-    return pooling.combine(twice, rows) if pooling.pays(rows, num_rows(rows), instead_of=4) else twice(rows)
+    return pooling.combine(twice, rows) if pooling.reduces_traffic(rows, num_rows(rows), instead_of=4) else twice(rows)
 
 
 def take_rows(rows: PyTree, indices: Array | None) -> PyTree:
@@ -183,7 +183,11 @@ def take_rows(rows: PyTree, indices: Array | None) -> PyTree:
     if indices is None:
         return rows
     # a pair costs little either way, and may be read from a pooled field
-    if jnp.ndim(indices) == 1 and len(indices) > 2 and pooling.pays(rows, len(indices), instead_of=2 * len(indices)):
+    if (
+        jnp.ndim(indices) == 1
+        and len(indices) > 2
+        and pooling.reduces_traffic(rows, len(indices), instead_of=2 * len(indices))
+    ):
         return pooling.combine(_take, rows, indices)
     return _read(rows, indices)
 
@@ -223,7 +227,7 @@ def put_rows(rows: PyTree, indices: Array | None, new_rows: PyTree) -> PyTree:
 
     if indices.shape[0] == 1:
         return put_row(rows, indices[0], first(new_rows))
-    if jax.tree.leaves(rows) and pooling.pays(new_rows, num_rows(rows), instead_of=len(indices)):
+    if jax.tree.leaves(rows) and pooling.reduces_traffic(new_rows, num_rows(rows), instead_of=len(indices)):
         is_put = jnp.arange(num_rows(rows), dtype=indices.dtype)[:, None] == indices[None]
         moved = pooling.combine(_take, like(new_rows, rows), jnp.argmax(is_put, axis=1))
         return where_rows(jnp.any(is_put, axis=1), moved, rows)
@@ -408,7 +412,7 @@ def map_rows(function: Callable[..., PyTree], *rows: PyTree, in_turn: bool, is_s
     if is_split and layouts.devices_per_worker(mesh) > 1:
         return jax.jit(jax.vmap(function, spmd_axis_name=axis), inline=True)(*rows)
     own = PartitionSpec(axis)
-    return layouts.on_each(mapped, mesh, own, own)(*rows)
+    return layouts.map_over_devices(mapped, mesh, own, own)(*rows)
 
 
 def num_elements(params: PyTree) -> int:

@@ -46,15 +46,15 @@ class Column(NamedTuple):
     a column of these marks."""
 
 
-class _Added(Column):
+class _TrailingColumn(Column):
     """A column that CSV files have last, so that those of earlier versions keep their places."""
 
 
-class _Note(_Added):
+class _Note(_TrailingColumn):
     """A column that is shown as a line below the table if all its cells are equal."""
 
 
-def _with_notes(columns: Sequence[Column]) -> tuple[list[Column], list[str]]:
+def _split_off_notes(columns: Sequence[Column]) -> tuple[list[Column], list[str]]:
     """Return the columns of the table, and the lines of text that go below it."""
     notes = {c.heading: c.cells[0] for c in columns if isinstance(c, _Note) and len(set(c.cells)) == 1}
     return [c for c in columns if c.heading not in notes], [f"{heading} {text}" for heading, text in notes.items()]
@@ -62,23 +62,23 @@ def _with_notes(columns: Sequence[Column]) -> tuple[list[Column], list[str]]:
 
 def as_rich(columns: Sequence[Column]) -> Table:
     """Return the table for the terminal."""
-    columns, notes = _with_notes(columns)
+    columns, notes = _split_off_notes(columns)
     table = Table(caption="; ".join(notes) or None)
     for column in columns:
         table.add_column(
             Text(texts.visible(column.heading)), justify="right" if _has_numbers(column) else "left", overflow="fold"
         )
-    for line in zip(*(_shown(column, _plain) for column in columns), strict=True):
+    for line in zip(*(_format_cells(column, _format_plain) for column in columns), strict=True):
         table.add_row(*(Text(texts.visible(cell)) for cell in line))
     return table
 
 
 def as_markdown(columns: Sequence[Column]) -> str:
     """Return the table in Markdown."""
-    columns, notes = _with_notes(columns)
+    columns, notes = _split_off_notes(columns)
     rules = ["---:" if _has_numbers(column) else "---" for column in columns]
-    lines = zip(*(_shown(column, _plain, _in_markdown) for column in columns), strict=True)
-    rows = [[_in_markdown(column.heading) for column in columns], rules, *lines]
+    lines = zip(*(_format_cells(column, _format_plain, _escape_markdown) for column in columns), strict=True)
+    rows = [[_escape_markdown(column.heading) for column in columns], rules, *lines]
     return "".join(f"| {' | '.join(row)} |\n" for row in rows) + "".join(f"\n{note}\n" for note in notes)
 
 
@@ -87,13 +87,13 @@ def as_latex(columns: Sequence[Column]) -> str:
 
     Text is shown as it is. A character missing from the document's fonts is shown by its number, with a warning.
     """
-    columns, notes = _with_notes(columns)
+    columns, notes = _split_off_notes(columns)
     footer = "".join(f"\\multicolumn{{{len(columns)}}}{{@{{}}l}}{{{note}}} \\\\\n" for note in notes)
     alignments = "".join("r" if _has_numbers(column) else "l" for column in columns)
     exponents = list(map(_common_exponent, columns))
     scaled = [column._replace(unit=column.unit * 10.0**e) for column, e in zip(columns, exponents, strict=True)]
-    lines = zip(*(_shown(column, _in_mathematics, latex.escaped) for column in scaled), strict=True)
-    rows = [f"{' & '.join(row)} \\\\\n" for row in (map(_stacked, columns, exponents), *lines)]
+    lines = zip(*(_format_cells(column, _format_latex, latex.escape) for column in scaled), strict=True)
+    rows = [f"{' & '.join(row)} \\\\\n" for row in (map(_latex_heading, columns, exponents), *lines)]
     return latex.with_definitions(
         "% \\usepackage{booktabs}; 95 % intervals of the mean over seeds\n"
         f"\\begin{{tabular}}{{@{{}}{alignments}@{{}}}}\n\\toprule\n{rows[0]}\\midrule\n{''.join(rows[1:])}\\bottomrule\n{footer}\\end{{tabular}}\n"
@@ -108,8 +108,8 @@ def save_csv(columns: Sequence[Column], path: Path) -> None:
     main_columns: list[list[object]] = []
     trailing_columns: list[list[object]] = []
     for column in columns:
-        target = trailing_columns if isinstance(column, _Added) else main_columns
-        heading = texts.for_spreadsheet(column.plain_heading or column.heading)
+        target = trailing_columns if isinstance(column, _TrailingColumn) else main_columns
+        heading = texts.escape_formula(column.plain_heading or column.heading)
         if any(isinstance(cell, Band) for cell in column.cells):
             estimates = [map(float, cell) if isinstance(cell, Band) else (cell, None, None) for cell in column.cells]
             for name, ends in zip(("", " low", " high"), zip(*estimates, strict=True), strict=True):
@@ -117,14 +117,14 @@ def save_csv(columns: Sequence[Column], path: Path) -> None:
         else:
             target.append([heading, *column.cells])
     main_columns += [
-        [texts.for_spreadsheet(f"{c.plain_heading or c.heading} is rough"), *c.is_rough]
+        [texts.escape_formula(f"{c.plain_heading or c.heading} is rough"), *c.is_rough]
         for c in columns
         if any(c.is_rough)
     ]
 
-    with files.expanded(path).open("w", newline="", encoding="utf-8", errors="backslashreplace") as file:
+    with files.expand_path(path).open("w", newline="", encoding="utf-8", errors="backslashreplace") as file:
         csv.writer(file).writerows(
-            [_in_csv(cell) for cell in line] for line in zip(*main_columns, *trailing_columns, strict=True)
+            [_format_csv_cell(cell) for cell in line] for line in zip(*main_columns, *trailing_columns, strict=True)
         )
 
 
@@ -133,7 +133,7 @@ FORMS: dict[str, Callable[[Sequence[Column]], str]] = {".tex": as_latex, ".md": 
 
 def check_path(name: str, path: Path | str) -> Path:
     """Return the path of a table, whose suffix must be known; `name` is that of the argument."""
-    file = files.expanded(path, name)
+    file = files.expand_path(path, name)
     arguments.one_of(f"suffix of {name} {file}", file.suffix.lower(), (".csv", *FORMS))
     return file
 
@@ -157,7 +157,9 @@ def _has_numbers(column: Column) -> bool:
     return any(cell is not None and not isinstance(cell, str) for cell in column.cells)
 
 
-def _shown(column: Column, format_number: Callable[[Band], str], escape: Callable[[str], str] = str) -> list[str]:
+def _format_cells(
+    column: Column, format_number: Callable[[Band], str], escape: Callable[[str], str] = str
+) -> list[str]:
     """Return the cells of a column as text."""
     formatted = []
     for row, cell in enumerate(column.cells):
@@ -186,34 +188,34 @@ def _common_exponent(column: Column) -> int:
     return math.floor(math.log10(min(sizes)))
 
 
-def _stacked(column: Column, exponent: int = 0) -> str:
+def _latex_heading(column: Column, exponent: int = 0) -> str:
     """Return a heading for LaTeX; a long one has several lines, so that the table fits on a page."""
     width = max(8, 2 + max(map(len, column.heading.split()), default=0))
-    lines = [latex.escaped(line) for line in textwrap.wrap(column.heading, width)] or [""]
+    lines = [latex.escape(line) for line in textwrap.wrap(column.heading, width)] or [""]
     if exponent:
         lines.append(f"($\\times 10^{{{exponent}}}$)")
     stacked = " \\\\ ".join(lines)
     return stacked if len(lines) == 1 else f"\\shortstack[{'r' if _has_numbers(column) else 'l'}]{{{stacked}}}"
 
 
-def _plain(band: Band) -> str:
+def _format_plain(band: Band) -> str:
     """Return e.g. 0.213 [0.209, 0.217]; numbers without a band with six digits."""
     return f"{float(band.middle):.6g}" if np.isnan(band.low) else bands.as_text(band)
 
 
-def _in_mathematics(band: Band) -> str:
+def _format_latex(band: Band) -> str:
     r"""Return e.g. $0.213 \pm 0.004$, or [low, high] after the estimate if its band is not symmetric.
 
     The last digit is the first one of the band's half width, or its second one if the first is 1 or 2.
     """
     middle, low, high = map(float, band)
     if math.isnan(low):
-        return f"${_power(f'{middle:.6g}' if middle.is_integer() else f'{middle:.4g}')}$"
+        return f"${_latex_scientific(f'{middle:.6g}' if middle.is_integer() else f'{middle:.4g}')}$"
     half_width = (high - low) / 2
     if half_width == 0:
-        return f"${_power(f'{middle:.4g}')} \\pm 0$"
+        return f"${_latex_scientific(f'{middle:.4g}')} \\pm 0$"
     if not math.isfinite(half_width):
-        return "${} \\, [{}, {}]$".format(*(_power(f"{end:.3g}") for end in (middle, low, high)))
+        return "${} \\, [{}, {}]$".format(*(_latex_scientific(f"{end:.3g}") for end in (middle, low, high)))
 
     exponent = math.floor(math.log10(max(abs(middle), half_width)))
     if -5 < exponent < 6:
@@ -226,23 +228,23 @@ def _in_mathematics(band: Band) -> str:
     if math.isclose(high - middle, middle - low, rel_tol=1e-6):
         formula = f"{middle:.{digits}f} \\pm {half_width:.{digits}f}"
         return f"$({formula}) \\cdot 10^{{{exponent}}}$" if exponent else f"${formula}$"
-    low_text = f"{low:.{digits}f}" if round(low, digits) else _power(f"{low:.1g}")
+    low_text = f"{low:.{digits}f}" if round(low, digits) else _latex_scientific(f"{low:.1g}")
     formula = f"{middle:.{digits}f} \\, [{low_text}, {high:.{digits}f}]"
     return f"${formula} \\cdot 10^{{{exponent}}}$" if exponent else f"${formula}$"
 
 
-def _power(number: str) -> str:
+def _latex_scientific(number: str) -> str:
     factor, has_exponent, exponent = number.partition("e")
     return f"{factor} \\cdot 10^{{{int(exponent)}}}" if has_exponent else factor
 
 
-def _in_markdown(text: str) -> str:
+def _escape_markdown(text: str) -> str:
     r"""Escape what Markdown would read as markup; underscores inside words are not markup."""
     line = texts.visible(" ".join(text.split()))
     return re.sub(r"(?<=[^\W_])(_+)(?=[^\W_])|[\\`*\[\]<>|$&~#_]", lambda match: match[1] or f"\\{match[0]}", line)
 
 
-def _in_csv(cell: object) -> object:
+def _format_csv_cell(cell: object) -> object:
     if isinstance(cell, str):
-        return texts.for_spreadsheet(cell)
+        return texts.escape_formula(cell)
     return "" if cell is None or cell != cell else cell

@@ -78,7 +78,7 @@ def from_matrix(matrix: Any, *, name: str = "from_matrix") -> Topology:
         name: of the topology, for messages.
     """
     if _is_sparse(matrix):
-        return from_matrix(_whole("matrix", matrix), name=name)
+        return from_matrix(_densify("matrix", matrix), name=name)
     matrix = arguments.balanced(arguments.square_matrix("matrix", matrix), matrix)
     adjacency = np.abs(matrix) > ROUNDING
     np.fill_diagonal(adjacency, False)
@@ -110,7 +110,7 @@ def from_adjacency(
     """
     arguments.one_of("weights", weights, WEIGHTS)
     if _is_sparse(adjacency):
-        matrix = _whole("adjacency", adjacency)
+        matrix = _densify("adjacency", adjacency)
         if matrix.dtype != bool and not np.isin(matrix[matrix != 0], 1).all():
             invalid_entry = next(entry for entry in matrix[matrix != 0].tolist() if entry != 1)
             raise ValueError(f"adjacency has an entry {invalid_entry}; all must be 0 or 1, as in adjacency != 0")
@@ -130,7 +130,7 @@ def _is_sparse(matrix: Any) -> bool:
     return any(base.__module__.startswith("scipy.sparse") for base in type(matrix).__mro__)
 
 
-def _whole(name: str, matrix: Any) -> np.ndarray:
+def _densify(name: str, matrix: Any) -> np.ndarray:
     """Convert a sparse matrix of SciPy to an array."""
     if matrix.ndim != 2 or matrix.shape[0] != matrix.shape[1]:
         raise ValueError(f"{name} = {matrix.dtype}{list(matrix.shape)}; it must be [n, n] with n >= 1")
@@ -189,7 +189,9 @@ def check(topology: Topology | Callable[[int], Topology], *, num_workers: int | 
     _check_connected(edges, len(matrix), subject)
     deviation = _norm_of_deviations(matrix, weights)
     if deviation > 1 - ROUNDING:
-        raise ValueError(f"{subject} has ‖W - J‖₂ = {deviation:.6g}; it must be below 1{_why_not(matrix, edges)}")
+        raise ValueError(
+            f"{subject} has ‖W - J‖₂ = {deviation:.6g}; it must be below 1{_explain_no_convergence(matrix, edges)}"
+        )
     return resolved
 
 
@@ -255,12 +257,12 @@ def _norm_of_deviations(matrix: np.ndarray, nonzero: sparse_matrices.Entries) ->
 
 
 def _check_connected(edges: sparse_matrices.Entries, num_workers: int, subject: str) -> None:
-    parts = sparse_matrices.num_parts(edges, num_workers)
+    parts = sparse_matrices.num_components(edges, num_workers)
     if parts != 1:
         raise ValueError(f"{subject} falls into {parts} parts; it must be connected")
 
 
-def _why_not(matrix: np.ndarray, edges: sparse_matrices.Entries) -> str:
+def _explain_no_convergence(matrix: np.ndarray, edges: sparse_matrices.Entries) -> str:
     """Explain why a connected graph does not mix to the mean."""
     if sparse_matrices.is_bipartite(edges, len(matrix)) and not matrix.diagonal().any():
         return (
@@ -277,12 +279,16 @@ def _metropolis(adjacency: np.ndarray) -> np.ndarray:
     """W_ij = 1 / (1 + max(d_i, d_j)), d the degrees: workers need to know only the degrees of their neighbours."""
     degrees = adjacency.sum(axis=1)
     edges = sparse_matrices.entries(adjacency)
-    return _with_weights(edges, len(adjacency), 1.0 / (1.0 + np.maximum(degrees[edges.rows], degrees[edges.columns])))
+    return _matrix_from_edge_weights(
+        edges, len(adjacency), 1.0 / (1.0 + np.maximum(degrees[edges.rows], degrees[edges.columns]))
+    )
 
 
 def _max_degree(adjacency: np.ndarray) -> np.ndarray:
     """W_ij = 1 / (1 + max_k d_k)."""
-    return _with_weights(sparse_matrices.entries(adjacency), len(adjacency), 1.0 / (1.0 + adjacency.sum(axis=1).max()))
+    return _matrix_from_edge_weights(
+        sparse_matrices.entries(adjacency), len(adjacency), 1.0 / (1.0 + adjacency.sum(axis=1).max())
+    )
 
 
 def _best_constant(adjacency: np.ndarray) -> np.ndarray:
@@ -293,7 +299,7 @@ def _best_constant(adjacency: np.ndarray) -> np.ndarray:
     if len(adjacency) == 1:
         return np.ones((1, 1))
     smallest, largest = sparse_matrices.laplacian_extremes(adjacency)
-    return _with_weights(sparse_matrices.entries(adjacency), len(adjacency), 2.0 / (smallest + largest))
+    return _matrix_from_edge_weights(sparse_matrices.entries(adjacency), len(adjacency), 2.0 / (smallest + largest))
 
 
 def _fastest(adjacency: np.ndarray) -> np.ndarray:
@@ -323,7 +329,9 @@ def _fastest(adjacency: np.ndarray) -> np.ndarray:
     return _completed(matrix)
 
 
-def _with_weights(edges: sparse_matrices.Entries, num_workers: int, weights: np.ndarray | float) -> np.ndarray:
+def _matrix_from_edge_weights(
+    edges: sparse_matrices.Entries, num_workers: int, weights: np.ndarray | float
+) -> np.ndarray:
     """Return the matrix with these weights of edges, and the diagonal that makes rows sum to 1."""
     matrix = sparse_matrices.empty(num_workers, float)
     matrix[edges.rows, edges.columns] = weights
@@ -383,7 +391,9 @@ def torus(num_rows: int, num_columns: int, *, weights: str = "metropolis") -> To
         )
     workers = np.arange(rows * columns)
     row, column = np.divmod(workers, columns)
-    adjacency = _between(workers, [(row + 1) % rows * columns + column, row * columns + (column + 1) % columns])
+    adjacency = _adjacency_from_edges(
+        workers, [(row + 1) % rows * columns + column, row * columns + (column + 1) % columns]
+    )
     return from_adjacency(adjacency, weights=weights, name=f"torus({rows}, {columns})", grid=(rows, columns))
 
 
@@ -394,7 +404,7 @@ def hypercube(num_workers: int, *, weights: str = "metropolis") -> Topology:
     if n & (n - 1):
         raise ValueError(f"num_workers = {n} is not a power of two; a hypercube has 1, 2, 4, 8, ... workers")
     workers = np.arange(n)
-    adjacency = _between(workers, [workers ^ (1 << digit) for digit in range(n.bit_length() - 1)])
+    adjacency = _adjacency_from_edges(workers, [workers ^ (1 << digit) for digit in range(n.bit_length() - 1)])
     return from_adjacency(adjacency, weights=weights, name=f"hypercube({n})", grid=(2,) * (n.bit_length() - 1) or (1,))
 
 
@@ -438,7 +448,7 @@ def erdos_renyi(num_workers: int, rate: float, *, seed: int = 0, weights: str = 
     for _ in range(MOST_DRAWS):
         upper = np.triu(generator.random((n, n)) < rate, 1)
         adjacency = upper | upper.T
-        if sparse_matrices.num_parts(sparse_matrices.entries(adjacency), n) == 1:
+        if sparse_matrices.num_components(sparse_matrices.entries(adjacency), n) == 1:
             return from_adjacency(adjacency, weights=weights, name=f"erdos_renyi({n}, {rate:g}, seed={seed})")
     raise ValueError(
         f"rate = {rate} is too small: none of {MOST_DRAWS} random graphs on {n} workers is connected; most are for "
@@ -449,10 +459,10 @@ def erdos_renyi(num_workers: int, rate: float, *, seed: int = 0, weights: str = 
 def _circulant(num_workers: int, distances: list[int]) -> np.ndarray:
     """Return bool[n, n]: True for workers at one of the distances on a ring."""
     workers = np.arange(num_workers)
-    return _between(workers, [(workers + distance) % num_workers for distance in distances])
+    return _adjacency_from_edges(workers, [(workers + distance) % num_workers for distance in distances])
 
 
-def _between(workers: np.ndarray, ends: list[np.ndarray]) -> np.ndarray:
+def _adjacency_from_edges(workers: np.ndarray, ends: list[np.ndarray]) -> np.ndarray:
     """Return bool[n, n]: True between workers[k] and each ends[...][k], except from a worker to itself."""
     adjacency = sparse_matrices.empty(len(workers), bool)
     for partners in ends:

@@ -49,14 +49,14 @@ TAIL = 1.2
 PLAIN = "async"
 
 
-def _unequal(num_workers: int) -> clocks.Clock:
+def _unequal_speeds_clock(num_workers: int) -> clocks.Clock:
     speeds = np.geomspace(1.0, 1 / SLOWEST, num_workers)
     return clocks.per_worker(clocks.exponential(), tuple(map(float, speeds / speeds.mean())))
 
 
 CLOCKS: Mapping[str, Callable[[int], clocks.Clock]] = {
     "alike": lambda _: clocks.exponential(),
-    "unequal workers": _unequal,
+    "unequal workers": _unequal_speeds_clock,
     "heavy tails": lambda _: clocks.pareto(TAIL, (TAIL - 1) / TAIL),  # mean 1
 }
 

@@ -133,7 +133,7 @@ SIZES: Mapping[str, Config] = {
 
 def measure(config: Config, run_dir: Path) -> Results:
     """Run all methods on all splits: the gap at the best step size within each budget."""
-    problem_and_splits = cache(partial(_problem, config))
+    problem_and_splits = cache(partial(_build_problem_and_splits, config))
 
     def measure_method(batch_size: int, way: str) -> list[Result]:
         problem, splits_by_alpha = problem_and_splits(batch_size)
@@ -181,7 +181,7 @@ def reported(config: Config, kept: Mapping[str, np.ndarray], budget: str) -> Res
     return {"step_size": float(config.step_sizes[best]), "gap": gaps[: config.num_splits, best]}
 
 
-def _problem(config: Config, batch_size: int) -> tuple[base.Problem, dict[float, Splits]]:
+def _build_problem_and_splits(config: Config, batch_size: int) -> tuple[base.Problem, dict[float, Splits]]:
     """Build the problem and its splits for each α."""
     dataset = data.load(config.dataset)
     problem = logistic.build(num_workers=config.num_workers, dataset=dataset, reg=config.reg, batch_size=batch_size)

@@ -260,10 +260,10 @@ def same_claim(results: Results) -> Claim:
         curves.at(np.log(row["updates"][:, 1:]), np.log(row["excess"][:, 1:]), log_steps) for row in (k_batch, k_async)
     ]
     text = f"f - f* after equally many updates: {K_BATCH} / {K_ASYNC}, geometric mean over updates"
-    return claim(text, bands.of_positive(_mean_ratio, np.exp(np.stack(log_excess, axis=1))), near(1, SAME))
+    return claim(text, bands.of_positive(_geometric_mean_ratio, np.exp(np.stack(log_excess, axis=1))), near(1, SAME))
 
 
-def _mean_ratio(means: np.ndarray) -> float:
+def _geometric_mean_ratio(means: np.ndarray) -> float:
     return float(np.exp(np.mean(np.log(means[0] / means[1]))))
 
 

@@ -318,13 +318,13 @@ def claims(results: Results, config: Config) -> list[Claim]:
                 ends = np.array([np.array(row["seconds"], float) / row["expected"] for row in known]).T
                 names = [row[""].partition(", ")[2] for row in known]
                 text = f"{family}, quadratic, ρ = {rho:g}: crossing / expected, farthest from 1, of {{}}"
-                judged.append(claim(text, bands.Band(*ends), near(1, CLOSE)._replace(strain=_factor), names))
+                judged.append(claim(text, bands.Band(*ends), near(1, CLOSE)._replace(strain=_abs_log_ratio), names))
         if config.model != VGG:
             judged += network_claims(results.where(problem="network", family=family, ρ=max(config.ratios)))
     return judged + cooperative_figures.claims(results.where(problem=VGG))
 
 
-def _factor(ratios: np.ndarray) -> np.ndarray:
+def _abs_log_ratio(ratios: np.ndarray) -> np.ndarray:
     return np.abs(np.log(np.maximum(ratios, 1e-9)))
 
 

@@ -301,7 +301,7 @@ def plot(rows: list[Row], config: Config, path: Path, size: str = "small") -> No
 def draw_folder(config: Config, run_dir: Path) -> Figure:
     """Draw the figure from the files of `save_metrics`."""
     rows = []
-    curves, gaps = (_by_label(run_dir / name) for name in ("metrics.csv", "distances.csv"))
+    curves, gaps = (_read_columns_by_label(run_dir / name) for name in ("metrics.csv", "distances.csv"))
     for label, points in curves.items():
         _, steps, gradients, bits, losses = points.reshape(len(points), config.num_seeds, -1)
         num_active = round(gradients.max() / max(1, steps.max()))
@@ -329,7 +329,7 @@ def draw_folder(config: Config, run_dir: Path) -> Figure:
     return draw(rows, config)
 
 
-def _by_label(path: Path) -> dict[str, np.ndarray]:
+def _read_columns_by_label(path: Path) -> dict[str, np.ndarray]:
     _, *lines = csv.reader(path.read_text(encoding="utf-8").splitlines())
     groups = groupby(lines, itemgetter(0))
     return {

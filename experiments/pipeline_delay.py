@@ -306,7 +306,7 @@ def claims(results: Results, config: Config) -> list[Claim]:
             fresh, late, better = PUBLISHED.get((name, delay), (None, 0.0, 0.0))
             published = None if fresh is None else (late - better) / (late - fresh)
             text = f"{name}, {in_words(delay)}: part of what delay costs that prediction recovers"
-            judged.append(_positive(text, ratios.signed(lost - predicted, lost), published))
+            judged.append(_claim_positive(text, ratios.signed(lost - predicted, lost), published))
 
     first, *others = config.optimizers
     for other in others:
@@ -317,11 +317,11 @@ def claims(results: Results, config: Config) -> list[Claim]:
                 (other_fresh, other_late, _), (first_fresh, first_late, _) = their_losses
                 published = other_late - other_fresh - first_late + first_fresh
             text = f"{in_words(delay)}: what {other} loses minus what {first} loses"
-            judged.append(_positive(text, of(results, other, delay) - of(results, first, delay), published))
+            judged.append(_claim_positive(text, of(results, other, delay) - of(results, first, delay), published))
     return judged
 
 
-def _positive(text: str, judged: Estimates, published: float | None) -> Claim:
+def _claim_positive(text: str, judged: Estimates, published: float | None) -> Claim:
     """Judge whether a number is positive; the claim is a published one if its value is."""
     if published is None:
         return claim(text, judged, above(0))

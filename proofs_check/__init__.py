@@ -67,7 +67,7 @@ def families() -> dict[str, dict[str, ModuleType]]:
     """Return {family: {id: module}}, sorted by id."""
     return {
         family.__name__.rpartition(".")[2]: {
-            module.ID: module for module in sorted(filter(_is_statement, vars(family).values()), key=_by_number)
+            module.ID: module for module in sorted(filter(_is_statement, vars(family).values()), key=_natural_sort_key)
         }
         for family in FAMILIES
     }
@@ -103,7 +103,7 @@ def _is_statement(value: object) -> bool:
     return isinstance(value, ModuleType) and hasattr(value, "ID")
 
 
-def _by_number(module: ModuleType) -> list[tuple[int, str]]:
+def _natural_sort_key(module: ModuleType) -> list[tuple[int, str]]:
     """Sort key that compares numbers as numbers: EC:I2 comes before EC:I10."""
     return [(int(part), "") if part.isdigit() else (0, part) for part in re.split(r"(\d+)", module.ID)]
 

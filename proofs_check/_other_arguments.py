@@ -101,18 +101,18 @@ TOGETHER: Mapping[str, Mapping[str, Any]] = {
 """{argument: arguments to pass together}, for an argument that replaces another one, or that needs it."""
 
 
-def tried() -> list[Setting]:
+def non_default_settings() -> list[Setting]:
     """Return every variant with each argument that has another value and is not set by any part of `settings.PARTS`."""
     covered = {(setting.build, name) for setting in settings.every() for name in setting.arguments}
     return [
         Setting(f"{variant} (another {name})", module.build, arguments)
         for variant, module in settings.variants().items()
         for name, parameter in inspect.signature(module.build).parameters.items()
-        if (arguments := _other(parameter)) and (module.build, name) not in covered
+        if (arguments := _non_default_arguments(parameter)) and (module.build, name) not in covered
     ]
 
 
-def _other(parameter: inspect.Parameter) -> Mapping[str, Any]:
+def _non_default_arguments(parameter: inspect.Parameter) -> Mapping[str, Any]:
     """Return the arguments to pass for another value than the default; {} if there is none here."""
     name = parameter.name
     if isinstance(parameter.default, bool):
@@ -127,11 +127,11 @@ def build(setting: Setting) -> Algorithm:
         return setting.build(KIND.oracle, **{**defaults, **setting.arguments})
 
 
-def pulled_apart(setting: str, algorithm: Algorithm) -> Case:
+def most_distant_case(setting: str, algorithm: Algorithm) -> Case:
     """Return the case, out of several runs, in which a view is furthest from x_t."""
     runs = [
         kinds.lay_out(KIND, algorithm, {"gradients": gradients}, 0)
-        for gradients in (*_gradients(), *kinds.uneven_sequences())
+        for gradients in (*_opposing_gradients(), *kinds.uneven_sequences())
     ]
     furthest = max(runs, key=lambda run: float(run.distances_sq.max()))
     return Case(f"{setting} on gradients that pull apart", algorithm, furthest, KIND.constants, cases.STEP_SIZE)
@@ -139,12 +139,12 @@ def pulled_apart(setting: str, algorithm: Algorithm) -> Case:
 
 def is_random(algorithm: Algorithm) -> bool:
     """Return whether the distances of the views depend on the key, for the same gradients."""
-    first, second = (kinds.lay_out(KIND, algorithm, {"gradients": _gradients()[0]}, seed) for seed in (0, 1))
+    first, second = (kinds.lay_out(KIND, algorithm, {"gradients": _opposing_gradients()[0]}, seed) for seed in (0, 1))
     return not np.array_equal(first.distances_sq, second.distances_sq, equal_nan=True)
 
 
 @cache
-def _gradients() -> np.ndarray:
+def _opposing_gradients() -> np.ndarray:
     """Return gradients of norm 1, [4, T, n, d]: half of the workers, the first, the last, or none has a minus."""
     signs = np.ones((4, KIND.num_workers))
     signs[0, ::2] = -1.0

@@ -17,7 +17,7 @@ ON_DISK = "/var/tmp"
 """The folder of the file, unless TMPDIR names one: many systems keep /tmp in memory."""
 
 
-class _Place(NamedTuple):
+class _FilePosition(NamedTuple):
     """Where an array begins in the file, bytes."""
 
     offset: int
@@ -25,20 +25,22 @@ class _Place(NamedTuple):
 
 def put(tree: Tree) -> Callable[[], Tree]:
     """Move the NumPy arrays of a tree to the file; return a function that reads the tree again."""
-    file = _file()
+    file = _temporary_file()
     leaves, treedef = jax.tree.flatten(tree)
 
-    def write(array: np.ndarray) -> _Place:
+    def write(array: np.ndarray) -> _FilePosition:
         offset = file.seek(0, os.SEEK_END)
         np.save(file, array)
-        return _Place(offset)
+        return _FilePosition(offset)
 
-    def read(position: _Place) -> Any:
+    def read(position: _FilePosition) -> Any:
         file.seek(position.offset)
         return np.load(file)
 
     entries = [write(leaf) if isinstance(leaf, np.ndarray) else leaf for leaf in leaves]
-    return lambda: jax.tree.unflatten(treedef, [read(leaf) if isinstance(leaf, _Place) else leaf for leaf in entries])
+    return lambda: jax.tree.unflatten(
+        treedef, [read(leaf) if isinstance(leaf, _FilePosition) else leaf for leaf in entries]
+    )
 
 
 def cache(function: Callable[Given, Tree]) -> Callable[Given, Tree]:
@@ -48,7 +50,7 @@ def cache(function: Callable[Given, Tree]) -> Callable[Given, Tree]:
 
 
 @functools.cache
-def _file() -> IO[bytes]:
+def _temporary_file() -> IO[bytes]:
     """Return the file of this process, which the system deletes when it ends."""
     is_usable = "TMPDIR" not in os.environ and os.access(ON_DISK, os.W_OK)
     return tempfile.TemporaryFile(dir=ON_DISK if is_usable else None)

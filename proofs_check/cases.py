@@ -131,7 +131,7 @@ class Case(NamedTuple):
 
     def known(self, *names: str) -> tuple[float, ...]:
         """Return constants of the problem that a hypothesis has checked to be known."""
-        return _known(self.constants, *names)
+        return _require_constants(self.constants, *names)
 
     @property
     def consistency_constant_sq(self) -> float | None:
@@ -239,7 +239,7 @@ def sampled(
 
 def sampled_constants(name: str, *constants: str) -> tuple[float, ...]:
     """Return constants of a problem of `SAMPLED_PROBLEMS`, to compute the step size that a theorem prescribes."""
-    return _known(sampled_problem(name).constants, *constants)
+    return _require_constants(sampled_problem(name).constants, *constants)
 
 
 @functools.cache
@@ -258,7 +258,7 @@ def has_layer_barrier(algorithm: Algorithm) -> bool:
 
 def has_layers(algorithm: Algorithm) -> bool:
     """Return whether layers of the parameters are treated differently: by barriers, or by delays of their own."""
-    return has_layer_barrier(algorithm) or view_gaps.LATE_LEAVES in view_gaps.of(algorithm)
+    return has_layer_barrier(algorithm) or view_gaps.LATE_LEAVES in view_gaps.find_reasons(algorithm)
 
 
 def num_layers(algorithm: Algorithm) -> int:
@@ -271,7 +271,7 @@ def num_layers(algorithm: Algorithm) -> int:
 
 def takes_one(algorithm: Algorithm) -> bool:
     """Return whether each step applies one gradient and no correction; known from shapes, before any run."""
-    return trajectories.num_active(algorithm) == 1 and view_gaps.CORRECTED not in view_gaps.of(algorithm)
+    return trajectories.num_active(algorithm) == 1 and view_gaps.CORRECTED not in view_gaps.find_reasons(algorithm)
 
 
 def takes_all(algorithm: Algorithm) -> bool:
@@ -345,7 +345,7 @@ def rerun(case: Case, algorithm: Algorithm, objective: str, *, max_tosses: int =
     return next(of_runs(case.setting, algorithm, runs, case.step_size))
 
 
-def _known(constants: Constants, *names: str) -> tuple[float, ...]:
+def _require_constants(constants: Constants, *names: str) -> tuple[float, ...]:
     values = tuple(getattr(constants, name) for name in names)
     if None in values:
         raise ValueError(f"constants {names} = {values}; all must be known before they are claimed with")

@@ -80,7 +80,7 @@ def compared(
         counts=counts,
         axes=axes,
         has_light_tails=False,
-        test=_is_too_rich if is_one_sided else None,
+        test=_martingale_test_rejects if is_one_sided else None,
     )
 
 
@@ -91,7 +91,7 @@ def excesses(left: Any, right: Any, rounding: Any = 0.0) -> np.ndarray:
         return np.where(np.isfinite(left - right), excess, np.nan)
 
 
-def _is_too_rich(left: np.ndarray, limits: np.ndarray) -> np.ndarray:
+def _martingale_test_rejects(left: np.ndarray, limits: np.ndarray) -> np.ndarray:
     """Return where W of the module's test refutes E left <= limit: float[S, places], float[places] -> bool[places]."""
     gains = left / limits - 1
     wealth = np.max([np.log1p(bet * gains).sum(axis=0) for bet in BETS], axis=0)

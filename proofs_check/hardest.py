@@ -75,9 +75,9 @@ def stored(applies_to: Callable[[Algorithm], bool]) -> Iterator[Case]:
             built for `two_samples`.
     """
     by_name = {setting.name: setting for setting in tried()}
-    by_path = {path: by_name.get(_read(path)[0]["method"]) for path in sorted(FOUND.glob("*.npz"))}
+    by_path = {path: by_name.get(_load_instance(path)[0]["method"]) for path in sorted(FOUND.glob("*.npz"))}
     applicable = (path for path, setting in by_path.items() if setting and applies_to(cases.built(setting)))
-    yield from map(_rerun, cases.subset(applicable, number=1))
+    yield from map(_run_saved_instance, cases.subset(applicable, number=1))
 
 
 def as_case(kind: str, setting: str, step_size: float, variables: kinds.Variables, seed: int) -> Case:
@@ -87,13 +87,13 @@ def as_case(kind: str, setting: str, step_size: float, variables: kinds.Variable
     return Case(f"{setting} on the hardest {kind} that was found", algorithm, run, KINDS[kind].stated, step_size)
 
 
-def _read(path: Path) -> tuple[dict[str, Any], Member]:
+def _load_instance(path: Path) -> tuple[dict[str, Any], Member]:
     with np.load(path) as file:
         return json.loads(str(file["fields"])), Member(file["function."], file["noise"], file["start"], file["optimum"])
 
 
 @functools.cache
-def _rerun(path: Path) -> Case:
-    fields, member = _read(path)
+def _run_saved_instance(path: Path) -> Case:
+    fields, member = _load_instance(path)
     kind = fields["statement"]
     return as_case(kind, fields["method"], fields["notes"]["step_size"], KINDS[kind].variables(member), fields["seed"])

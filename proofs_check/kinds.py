@@ -156,7 +156,7 @@ def _clip_curvature_and_normalize_noise(variables: Variables) -> Variables:
     return {"curvature": jnp.clip(variables["curvature"], -1.0, 1.0), "offset": offset / norm}
 
 
-def _noise_of(n: int) -> Kind:
+def _noise_kind(n: int) -> Kind:
     constants = Constants(smoothness=1.0, grad_variance=1.0, heterogeneity=0.0)
     return Kind(QUADRATICS, n, MAX_TOSSES // n, constants, constants, _start_noise, _clip_curvature_and_normalize_noise)
 
@@ -165,7 +165,7 @@ KINDS: Mapping[str, Kind] = {
     "gradients": Kind(
         GRADIENTS, NUM_WORKERS, NUM_STEPS, Constants(grad_second_moment=1.0), Constants(), _start_gradients, _clip_norms
     ),
-    "noise of two": _noise_of(2),
-    "noise of three": _noise_of(3),
+    "noise of two": _noise_kind(2),
+    "noise of three": _noise_kind(3),
 }
 """{name: kind}."""

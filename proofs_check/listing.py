@@ -12,7 +12,7 @@ import proofs_check
 from elastic_jax._core.usual_names import MARK
 from elastic_jax._reports import terms
 
-_OF_THE_PAPER = {"recalled": "paper as recalled", "second hand": "paper at second hand"}
+_PAPER_LABELS = {"recalled": "paper as recalled", "second hand": "paper at second hand"}
 
 
 def sentence(module: ModuleType) -> str:
@@ -48,7 +48,7 @@ def form(id: str, name: str) -> str:
     word = getattr(module, "OWN_CONSTANTS", "")
     if word and word in name:
         return name.replace("paper", "our constants")
-    return name if module is None else name.replace("paper", _OF_THE_PAPER.get(marks(module)[0], "paper"))
+    return name if module is None else name.replace("paper", _PAPER_LABELS.get(marks(module)[0], "paper"))
 
 
 def about(words: Iterable[str] = ()) -> dict[str, ModuleType]:
@@ -64,14 +64,14 @@ def about(words: Iterable[str] = ()) -> dict[str, ModuleType]:
         id: module
         for family, members in proofs_check.families().items()
         for id, module in members.items()
-        if all(word in _searched(family, module) for word in words)
+        if all(word in _searchable_text(family, module) for word in words)
     }
     if not matches:
         raise ValueError(f"words = {' '.join(words)!r} are in no statement; try one of them, or a part of it")
     return matches
 
 
-def _searched(family: str, module: ModuleType) -> str:
+def _searchable_text(family: str, module: ModuleType) -> str:
     """Return the family as in Python and as in headings, the name, and the text on one line, all in lower case."""
     return " ".join([family, family.replace("_", " "), module.NAME, *(module.__doc__ or "").split()]).casefold()
 

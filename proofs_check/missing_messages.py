@@ -83,15 +83,15 @@ def delay(algorithm: Algorithm) -> int | None:
 
 def fraction_lost(case: Case) -> float | None:
     """Return γ of the compressor, or None without a compressor."""
-    return _of_compressor(case, compressors.residual_fraction)
+    return _compressor_factor(case, compressors.residual_fraction)
 
 
 def norm_factor(case: Case) -> float | None:
     """Return κ of the compressor, or None without a compressor."""
-    return _of_compressor(case, compressors.norm_factor)
+    return _compressor_factor(case, compressors.norm_factor)
 
 
-def _of_compressor(case: Case, factor: Callable[..., float | None]) -> float | None:
+def _compressor_factor(case: Case, factor: Callable[..., float | None]) -> float | None:
     compressor = cases.declared(case.algorithm).get("compressor")
     return None if compressor is None else factor(compressor, case.trajectory.params[0, 0])
 
@@ -124,7 +124,9 @@ def of(case: Case) -> np.ndarray:
     declared = cases.declared(case.algorithm)
     updates = case.trajectory.updates
     if can_crash(case.algorithm):
-        return after_crashes(_recorded(case, crashes.record, "crashes"), is_substituted=declared["substitute"])[None]
+        return after_crashes(_replay_schedule(case, crashes.record, "crashes"), is_substituted=declared["substitute"])[
+            None
+        ]
     if has_barrier(case.algorithm):
         barrier = declared["barrier"]
         received = drawn_again(case, barrier.received, updates, is_adaptive=barrier.is_adaptive)
@@ -135,25 +137,27 @@ def of(case: Case) -> np.ndarray:
         if model.is_adaptive:
             all_delays = drawn_again(case, model.draw_pairs, np.sqrt(trajectory.norms_sq(updates)))
         else:
-            all_delays = _recorded(case, delays.record, "delays")[None]
+            all_delays = _replay_schedule(case, delays.record, "delays")[None]
         return np.array([after_delays(run_delays, is_lost, fifo=declared["fifo"]) for run_delays in all_delays])
     return after_drops(delivered(case), declared)[None]
 
 
 def delivered(case: Case) -> np.ndarray:
     """Return which messages are not dropped: bool[T, n receiver, n sender]."""
-    return _recorded(case, drops.record, "drops")
+    return _replay_schedule(case, drops.record, "drops")
 
 
-def _recorded(case: Case, record: Callable[..., np.ndarray], part: str) -> np.ndarray:
+def _replay_schedule(case: Case, record: Callable[..., np.ndarray], part: str) -> np.ndarray:
     """Return the draws of a declared part, whose schedule does not depend on the samples."""
     run = case.trajectory
     model = cases.declared(case.algorithm)[part]
-    return _recorded_once(record, model, run.is_exact, run.num_steps, case.algorithm.num_workers)
+    return _replay_schedule_cached(record, model, run.is_exact, run.num_steps, case.algorithm.num_workers)
 
 
 @functools.cache
-def _recorded_once(record: Callable[..., np.ndarray], model: Any, is_exact: bool, num_steps: int, n: int) -> np.ndarray:
+def _replay_schedule_cached(
+    record: Callable[..., np.ndarray], model: Any, is_exact: bool, num_steps: int, n: int
+) -> np.ndarray:
     """Return draws that are shared by all statements because they are slow to compile."""
     return record(model, trajectory.run_key(is_exact=is_exact), num_steps=num_steps, num_workers=n)
 
@@ -171,11 +175,11 @@ def drawn_again(case: Case, draw: Callable[..., jax.Array], seen: PyTree, *, is_
     with float64_on_cpu():
         seen = jax.tree.map(lambda leaf: jnp.asarray(leaf if is_adaptive else leaf[:1]), seen)
         keys = schedule_keys(trajectory.run_key(is_exact=run.is_exact), run.num_steps)
-        return np.asarray(_over_runs(draw)(keys, jnp.arange(run.num_steps, dtype=jnp.int32), seen))
+        return np.asarray(_compile_draws(draw)(keys, jnp.arange(run.num_steps, dtype=jnp.int32), seen))
 
 
 @functools.cache
-def _over_runs(draw: Callable[..., jax.Array]) -> Callable[..., jax.Array]:
+def _compile_draws(draw: Callable[..., jax.Array]) -> Callable[..., jax.Array]:
     """Return the program that draws for all runs and steps; it is compiled once for all statements."""
     return jit_fast_compile(jax.vmap(jax.vmap(draw), (None, None, 0)))
 

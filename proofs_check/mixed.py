@@ -101,11 +101,11 @@ def sample_size(algorithm: Algorithm) -> int | None:
 
 def matrices(case: Case) -> np.ndarray:
     """Return W_t, float64[T, r, r], drawn again from the schedule that all runs of the case share."""
-    return _matrices(case.algorithm, is_exact=case.trajectory.is_exact, num_steps=case.trajectory.num_steps)
+    return _draw_matrices(case.algorithm, is_exact=case.trajectory.is_exact, num_steps=case.trajectory.num_steps)
 
 
 @functools.cache
-def _matrices(algorithm: Algorithm, *, is_exact: bool, num_steps: int) -> np.ndarray:
+def _draw_matrices(algorithm: Algorithm, *, is_exact: bool, num_steps: int) -> np.ndarray:
     """Return W_t for runs of an algorithm; cached, because it is slow to compile."""
     mixed = known(algorithm)
     key = trajectory.run_key(is_exact=is_exact)

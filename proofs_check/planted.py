@@ -81,14 +81,16 @@ def older_reads(algorithm: Algorithm) -> Algorithm:
     """Hide the last τ + 1 writes from every read, although the variant declares τ."""
     bound = algorithm.step.keywords  # type: ignore[attr-defined]
     older = {"reads": reads.oldest(bound["max_delay"] + 1), "max_delay": bound["max_delay"] + 1}
-    return algorithm._replace(init=_undeclared(algorithm.init, **older), step=_undeclared(algorithm.step, **older))
+    return algorithm._replace(
+        init=_bind_undeclared(algorithm.init, **older), step=_bind_undeclared(algorithm.step, **older)
+    )
 
 
 def later_delays(algorithm: Algorithm) -> Algorithm:
     """Delay every message by τ + 1 steps, although the variant declares τ."""
     later = algorithm.step.keywords["max_delay"] + 1  # type: ignore[attr-defined]
-    step = _undeclared(algorithm.step, delays=delays.constant(later), max_delay=later)
-    return algorithm._replace(init=_undeclared(algorithm.init, max_delay=later), step=step)
+    step = _bind_undeclared(algorithm.step, delays=delays.constant(later), max_delay=later)
+    return algorithm._replace(init=_bind_undeclared(algorithm.init, max_delay=later), step=step)
 
 
 def later_leaves(algorithm: Algorithm) -> Algorithm:
@@ -98,13 +100,15 @@ def later_leaves(algorithm: Algorithm) -> Algorithm:
     def later(params: Params) -> PyTree:
         return jax.tree.map(lambda delay: delay + 1, declared(params))
 
-    return algorithm._replace(init=_undeclared(algorithm.init, leaf_delays=later))
+    return algorithm._replace(init=_bind_undeclared(algorithm.init, leaf_delays=later))
 
 
 def undeclared_prediction(algorithm: Algorithm) -> Algorithm:
     """Extrapolate views by half of their delay, although the variant declares no prediction."""
     half = {"prediction": 0.5}
-    return algorithm._replace(init=_undeclared(algorithm.init, **half), step=_undeclared(algorithm.step, **half))
+    return algorithm._replace(
+        init=_bind_undeclared(algorithm.init, **half), step=_bind_undeclared(algorithm.step, **half)
+    )
 
 
 def flipped_memories(algorithm: Algorithm) -> Algorithm:
@@ -207,7 +211,7 @@ def _dropping_step(
     )
 
 
-def _undeclared(function: Callable[..., Any], **keywords: Any) -> Callable[..., Any]:
+def _bind_undeclared(function: Callable[..., Any], **keywords: Any) -> Callable[..., Any]:
     """Bind arguments of a function of an algorithm, without declaring them."""
     return partial(_as_given, function=partial(function, **keywords))
 

@@ -116,12 +116,12 @@ def outcome(id: str, *, is_quick: bool = False, algorithm: str | None = None) ->
     controls = module.control() if has_bugs else []
     noticed = bool(controls) and all(control.control_tripped for control in controls) if has_bugs else None
     with cases.sizes(is_quick=is_quick):
-        records = module.check() if algorithm is None else _of_variant(module, algorithm)
+        records = module.check() if algorithm is None else _check_variant(module, algorithm)
     checks = [check._replace(control_tripped=noticed) for check in records]
     return Outcome(id, checks, controls, time.perf_counter() - started_at)
 
 
-def _of_variant(module: ModuleType, algorithm: str) -> list[Check]:
+def _check_variant(module: ModuleType, algorithm: str) -> list[Check]:
     """Return the records of a statement that are about a single variant."""
     with settings.only(algorithm) as name, suppress(settings.NoVariant):
         is_registered = algorithms.variants().get(name) is algorithms.variant(algorithms.underlying(algorithm))
@@ -157,7 +157,7 @@ def outcomes(
     with settings.only(algorithm):  # raise errors about `algorithm` here, and not in another process
         pass
     num_processes = min(arguments.integer("num_processes", num_processes, low=1, high=math.inf), len(ids))
-    prove_one = functools.partial(_one_of_many, ids, is_quick=is_quick, algorithm=algorithm)
+    prove_one = functools.partial(_prove_at_index, ids, is_quick=is_quick, algorithm=algorithm)
     if num_processes <= 1 and algorithm is None:  # a new process also sees changes to the variant's file
         yield from map(prove_one, range(len(ids)))
         return
@@ -167,13 +167,13 @@ def outcomes(
         for _ in range(num_processes)
     ]
     try:
-        yield from _shared(prove_one, len(ids), processes)
+        yield from _map_with_work_stealing(prove_one, len(ids), processes)
     finally:
         for process in processes:
             process.shutdown(wait=False, cancel_futures=True)
 
 
-def _one_of_many(ids: Sequence[str], index: int, *, is_quick: bool, algorithm: str | None) -> Outcome:
+def _prove_at_index(ids: Sequence[str], index: int, *, is_quick: bool, algorithm: str | None) -> Outcome:
     """Run the statement at `index`."""
     result = outcome(ids[index], is_quick=is_quick, algorithm=algorithm)
     if index % KEPT_PROGRAMS == 0:
@@ -181,7 +181,9 @@ def _one_of_many(ids: Sequence[str], index: int, *, is_quick: bool, algorithm: s
     return result
 
 
-def _shared(prove_one: Callable[[int], Outcome], num_tasks: int, processes: Sequence[Executor]) -> Iterator[Outcome]:
+def _map_with_work_stealing(
+    prove_one: Callable[[int], Outcome], num_tasks: int, processes: Sequence[Executor]
+) -> Iterator[Outcome]:
     """Give each process a range of indices; an idle process takes from the end of the longest remaining range."""
     boundaries = [num_tasks * process // len(processes) for process in range(len(processes) + 1)]
     queues = [deque(range(*ends)) for ends in pairwise(boundaries)]
@@ -277,11 +279,13 @@ def table(checks: Sequence[Check], *, is_full: bool = False, is_recorded: bool =
     for check in checks:
         groups.setdefault((check.id, check.name, check.kind, check.setting if is_full else ""), []).append(check)
     for (id, name, kind, _), members in sorted(groups.items(), key=lambda group: not is_violated(group[1])):
-        output.add_row(listing.named(id), listing.form(id, name), KINDS[kind], *map(terms.spelled, _row(members)))
+        output.add_row(
+            listing.named(id), listing.form(id, name), KINDS[kind], *map(terms.spelled, _summary_cells(members))
+        )
     return output
 
 
-def _row(members: Sequence[Check]) -> tuple[str, ...]:
+def _summary_cells(members: Sequence[Check]) -> tuple[str, ...]:
     """Return settings, verdicts, the tightest ratio, its place, and whether all planted bugs were detected."""
     tightest = closest(members)
     noticed = {check.control_tripped for check in members}

@@ -33,7 +33,7 @@ def run(closed: Any, arguments: Sequence[Any], rule: Rule, *, enters_loops: bool
         if (inner := called_program(equation)) is not None:
             return run(inner, operands, rule, enters_loops=enters_loops)
         if enters_loops and equation.primitive.name == "scan":
-            return _scan(equation, operands, rule)
+            return _rewrite_scan(equation, operands, rule)
         if enters_loops and equation.primitive.name == "cond":
             branches = [partial(run, branch, rule=rule) for branch in equation.params["branches"]]
             return list(lax.switch(operands[0], branches, operands[1:]))
@@ -42,7 +42,7 @@ def run(closed: Any, arguments: Sequence[Any], rule: Rule, *, enters_loops: bool
     return jaxprs.walk(closed, arguments, evaluate_equation)
 
 
-def _scan(equation: JaxprEqn, operands: list[Any], rule: Rule) -> list[Any]:
+def _rewrite_scan(equation: JaxprEqn, operands: list[Any], rule: Rule) -> list[Any]:
     constants, first, inputs = (operands[part] for part in parts_of_scan(equation))
 
     def step(carry: list[Any], row: list[Any]) -> tuple[list[Any], list[Any]]:

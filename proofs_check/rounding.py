@@ -47,12 +47,14 @@ def shaken(function: Callable[..., Any]) -> Callable[..., Any]:
         flat = jax.tree.leaves(arguments)
         operand_ids = itertools.count(1)
         levels: dict[Any, int] = {}
-        traced.walk(program, [_VARIABLE] * len(flat), traced.Reading(_level, _level_of_constant), levels)
+        traced.walk(program, [_VARIABLE] * len(flat), traced.Reading(_level_of_result, _level_of_constant), levels)
 
         def rule(equation: JaxprEqn, operands: list[Any]) -> list[Any]:
             if equation.primitive.name in _ROUNDING and levels[equation.outvars[0]] == _VARIABLE:
                 operands = [
-                    _changed(operand, None if isinstance(atom, Literal) else levels[atom], salt, next(operand_ids))
+                    _perturb_if_inexact(
+                        operand, None if isinstance(atom, Literal) else levels[atom], salt, next(operand_ids)
+                    )
                     for operand, atom in zip(operands, equation.invars, strict=True)
                 ]
             return bind(equation, operands)
@@ -62,7 +64,7 @@ def shaken(function: Callable[..., Any]) -> Callable[..., Any]:
     return call
 
 
-def _level(equation: JaxprEqn, levels: list[Any]) -> Any:
+def _level_of_result(equation: JaxprEqn, levels: list[Any]) -> Any:
     highest = max((int(np.max(level, initial=0)) for level in levels), default=_EXACT)
     result: Any = equation.outvars[0].aval
     if highest == _VARIABLE:
@@ -76,7 +78,7 @@ def _level_of_constant(value: Any) -> int:
     return _ROUNDED if jax.typeof(value).dtype == np.float32 else _EXACT
 
 
-def _changed(operand: Any, level: int | None, salt: Any, number: int) -> Any:
+def _perturb_if_inexact(operand: Any, level: int | None, salt: Any, number: int) -> Any:
     """Multiply each entry by a number near 1; `level` is None for a number that is written in the program."""
     dtype = jax.typeof(operand).dtype
     if level is None:  # JAX converts a float32 number while it traces
@@ -84,11 +86,11 @@ def _changed(operand: Any, level: int | None, salt: Any, number: int) -> Any:
             level = _ROUNDED if dtype == np.float64 and float(np.float32(operand)) == float(operand) else _EXACT
     if level == _EXACT or dtype not in (np.float32, np.float64):
         return operand
-    return _moved(operand, salt, np.uint64(number << 20), is_rounded=level == _ROUNDED)
+    return _perturb(operand, salt, np.uint64(number << 20), is_rounded=level == _ROUNDED)
 
 
 @partial(jax.jit, static_argnames="is_rounded")  # traced once for each shape
-def _moved(operand: Array, salt: Array, number: Array, *, is_rounded: bool) -> Array:
+def _perturb(operand: Array, salt: Array, number: Array, *, is_rounded: bool) -> Array:
     wide = operand.astype(jnp.float64)
     bits = lax.bitcast_convert_type(wide, jnp.uint64)
     size: Any = EXAGGERATION * 2.0**-52 if operand.dtype == np.float64 else COARSE

@@ -138,7 +138,7 @@ def compare(
     rounding, counts = (np.broadcast_to(array, shape).ravel() for array in (rounding, counts))
     measured = left.mean(axis=0)
     claimed = right.mean(axis=0)
-    sizes = _sizes(left, right)
+    sizes = _mean_magnitudes(left, right)
     is_seen = np.isfinite(measured - claimed) & (sizes > rounding)
     num_hidden = int(np.sum((sizes > 0) & (sizes <= rounding)))
     if not is_seen.any():
@@ -182,7 +182,7 @@ def compare(
     )
 
 
-def _sizes(left: np.ndarray, right: np.ndarray) -> np.ndarray:
+def _mean_magnitudes(left: np.ndarray, right: np.ndarray) -> np.ndarray:
     """Return the mean magnitude of the larger side at each place: [S, ...] -> [...]."""
     return np.asarray(np.maximum(np.abs(left).mean(axis=0), np.abs(right).mean(axis=0)))
 
@@ -258,7 +258,7 @@ def equal(
     """
     left = np.asarray(left, np.float64)
     right = np.asarray(right, np.float64)
-    return _of_difference(left[None], right[None], scale, axes, is_exact=True)._replace(slack=None)
+    return _compare_for_equality(left[None], right[None], scale, axes, is_exact=True)._replace(slack=None)
 
 
 def same_mean(
@@ -277,18 +277,18 @@ def same_mean(
     """
     left = np.asarray(left, np.float64)
     right = np.broadcast_to(np.asarray(right, np.float64), left.shape)
-    return _of_difference(left, right, scale, axes, is_exact=False)
+    return _compare_for_equality(left, right, scale, axes, is_exact=False)
 
 
 @np.errstate(all="ignore")
-def _of_difference(
+def _compare_for_equality(
     left: np.ndarray, right: np.ndarray, scale: float, axes: Sequence[str], *, is_exact: bool
 ) -> Comparison:
     """Judge E left = E right for [S, ...]. The entries of a step form one array, whose size is that of the largest."""
     if not left.size:
         return _NOTHING
     difference = np.abs((left - right).mean(axis=0))
-    sizes = _sizes(left, right)
+    sizes = _mean_magnitudes(left, right)
     step_axis = axes.index("t") if "t" in axes else None
     sizes = sizes.max(axis=tuple(axis for axis in range(sizes.ndim) if axis != step_axis), keepdims=True)
     rounding = np.maximum(ROUNDING * np.maximum(scale, sizes), LAST_DIGITS * sizes.max())

@@ -70,24 +70,26 @@ def degrees(function: Callable[..., Any], arguments: Sequence[Any], degrees: Seq
     Returns:
         The tree of the results, with the largest degree among the entries of each.
     """
-    return _largest(function, arguments, degrees, Reading(_degree))
+    return _trace_levels(function, arguments, degrees, Reading(_degree_rule))
 
 
 def are_nonnegative(function: Callable[..., Any], *arguments: Any) -> Any:
     """Return the tree of the results, with True for each that is never negative, for any arguments of these shapes."""
-    levels = _largest(function, arguments, [ANY] * len(arguments), Reading(_sign, _sign_of_constant))
+    levels = _trace_levels(function, arguments, [ANY] * len(arguments), Reading(_sign_rule, _sign_of_constant))
     return jax.tree.map(lambda level: not level, levels)
 
 
-def _largest(function: Callable[..., Any], arguments: Sequence[Any], levels: Sequence[Any], reading: Reading) -> Any:
+def _trace_levels(
+    function: Callable[..., Any], arguments: Sequence[Any], levels: Sequence[Any], reading: Reading
+) -> Any:
     program, shapes = jax.make_jaxpr(function, return_shape=True)(*arguments)
     inputs = [level for tree, level in zip(arguments, levels, strict=True) for _ in jax.tree.leaves(tree)]
-    return jax.tree.unflatten(jax.tree.structure(shapes), list(map(_top, walk(program, inputs, reading, {}))))
+    return jax.tree.unflatten(jax.tree.structure(shapes), list(map(_max_level, walk(program, inputs, reading, {}))))
 
 
-def _degree(equation: JaxprEqn, levels: list[Levels]) -> Levels:
+def _degree_rule(equation: JaxprEqn, levels: list[Levels]) -> Levels:
     name = equation.primitive.name
-    highest = _most(levels)
+    highest = _entrywise_max(levels)
     if "callback" in name or name == "rng_uniform":  # it can return anything
         return ANY
     if name in _SUMS or name in ("sub", "neg"):
@@ -106,10 +108,10 @@ def _degree(equation: JaxprEqn, levels: list[Levels]) -> Levels:
         levels = levels[_CHOOSERS[name]]
     elif name == "div":
         levels = levels[1:]
-    return np.where(_most(levels), ANY, highest)
+    return np.where(_entrywise_max(levels), ANY, highest)
 
 
-def _sign(equation: JaxprEqn, levels: list[Levels]) -> Levels:
+def _sign_rule(equation: JaxprEqn, levels: list[Levels]) -> Levels:
     """Return 0 for what is never negative."""
     name = equation.primitive.name
     operands = equation.invars
@@ -129,7 +131,7 @@ def _sign(equation: JaxprEqn, levels: list[Levels]) -> Levels:
         return np.minimum(*levels)
     elif name not in {*_SUMS, "mul", "div", "dot_general", "min", "reduce_max", "reduce_min", "convert_element_type"}:
         return ANY
-    return _most(levels)
+    return _entrywise_max(levels)
 
 
 def _sign_of_constant(value: Any) -> int:
@@ -141,22 +143,24 @@ def _sign_of_constant(value: Any) -> int:
 def walk(closed: Any, inputs: Sequence[Levels], reading: Reading, seen: dict[Any, int]) -> list[Levels]:
     """Return the levels of the results of a closed jaxpr; `seen` receives the largest level of every variable."""
     known: dict[Any, Levels] = {}
-    rule = partial(_results, reading=reading, seen=seen)
+    rule = partial(_propagate_levels, reading=reading, seen=seen)
     results = jaxprs.walk(closed, inputs, rule, constant=reading.of_constant, known=known)
-    seen.update({variable: max(_top(level), seen.get(variable, 0)) for variable, level in known.items()})
+    seen.update({variable: max(_max_level(level), seen.get(variable, 0)) for variable, level in known.items()})
     return results
 
 
-def _results(equation: JaxprEqn, levels: list[Levels], reading: Reading, seen: dict[Any, int]) -> Sequence[Levels]:
+def _propagate_levels(
+    equation: JaxprEqn, levels: list[Levels], reading: Reading, seen: dict[Any, int]
+) -> Sequence[Levels]:
     name = equation.primitive.name
     if (inner := called_program(equation)) is not None:
         return walk(inner, levels, reading, seen)
     if name == "scan":
-        return _of_scan(equation, levels, reading, seen)
+        return _propagate_through_scan(equation, levels, reading, seen)
     if name == "cond":
         branches = [walk(branch, levels[1:], reading, seen) for branch in equation.params["branches"]]
-        predicate_level = reading.of_result(equation, [levels[0]]) if _top(levels[0]) else 0
-        return [_most([predicate_level, *outputs]) for outputs in zip(*branches, strict=True)]
+        predicate_level = reading.of_result(equation, [levels[0]]) if _max_level(levels[0]) else 0
+        return [_entrywise_max([predicate_level, *outputs]) for outputs in zip(*branches, strict=True)]
     if name in _MOVES:
         if not any(map(np.ndim, levels)) and len(set(map(int, levels))) == 1:
             return [levels[0]] * len(equation.outvars)
@@ -166,18 +170,20 @@ def _results(equation: JaxprEqn, levels: list[Levels], reading: Reading, seen: d
         return _MOVES[name](full_levels, **equation.params)
     if name == "reduce_sum" and np.ndim(levels[0]):
         return [np.broadcast_to(levels[0], _shape(equation.invars[0])).max(equation.params["axes"], initial=0)]
-    result = reading.of_result(equation, levels if name in ENTRYWISE else list(map(_top, levels)))
+    result = reading.of_result(equation, levels if name in ENTRYWISE else list(map(_max_level, levels)))
     return [result] * len(equation.outvars)
 
 
-def _of_scan(equation: JaxprEqn, levels: list[Levels], reading: Reading, seen: dict[Any, int]) -> list[Levels]:
+def _propagate_through_scan(
+    equation: JaxprEqn, levels: list[Levels], reading: Reading, seen: dict[Any, int]
+) -> list[Levels]:
     """Follow the carry through the steps of a loop, until its levels stop growing."""
     constants, carry, inputs = (levels[part] for part in parts_of_scan(equation))
     inputs = [np.max(level, axis=0, initial=0) if np.ndim(level) else level for level in inputs]
     for _ in range(max(equation.params["length"], 1)):
         results = walk(equation.params["jaxpr"], [*constants, *carry, *inputs], reading, seen)
         before = carry
-        carry = [_most(pair) for pair in zip(carry, results, strict=False)]
+        carry = [_entrywise_max(pair) for pair in zip(carry, results, strict=False)]
         if all(np.all(old == new) for old, new in zip(before, carry, strict=True)):
             break
     return [*carry, *(level[None] if np.ndim(level) else level for level in results[len(carry) :])]
@@ -206,11 +212,11 @@ _MOVES: dict[str, Callable[..., Sequence[Levels]]] = {
 """Operations that only move entries, and so their levels: x_0 is known in an array of all x_t."""
 
 
-def _most(levels: Sequence[Levels]) -> Levels:
+def _entrywise_max(levels: Sequence[Levels]) -> Levels:
     return reduce(np.maximum, levels, 0)
 
 
-def _top(levels: Levels) -> int:
+def _max_level(levels: Levels) -> int:
     return int(np.max(levels, initial=0))
 
 

@@ -35,7 +35,7 @@ BLOCK = 1024
 
 KEPT_PROGRAMS = 24
 """Number of runs between two calls of `jax.clear_caches`. Most have a program of their own, of about 20 MB."""
-_runs = itertools.count(1)
+_run_counter = itertools.count(1)
 
 UNUSED: dict[str, Any] = dict.fromkeys(("losses", "bits_sent", "elapsed", "num_failures"), ())
 """Fields of `Info` that no statement reads. They are dropped, so that they are not computed."""
@@ -145,7 +145,7 @@ def every_path(
             the number of runs is 2 to the number of coins.
         num_layers: number of equally large leaves that the parameters are split into; the trajectory stores them flat.
     """
-    _limit_programs()
+    _clear_caches_periodically()
     with float64_on_cpu():
         batch = list(objectives.values())
         coefficients = pytrees.stack_on_host(objective.coefficients for objective in batch)
@@ -161,7 +161,7 @@ def every_path(
         keys = step_keys(key_schedule, key_samples[None], num_steps=num_steps)[0]
         seen = jax.device_get(_roll_paths(keys, starts, coefficients, coins, algorithm=algorithm))
 
-        parts = _flat(seen.params, 3), _flat(seen.info.views, 4)
+        parts = _flatten_on_host(seen.params, 3), _flatten_on_host(seen.info.views, 4)
         points = np.concatenate([part.reshape(len(batch), -1, part.shape[-1]) for part in parts], axis=1)
         values, slopes = jax.device_get(_evaluate_paths(points, coefficients))
     return {
@@ -189,28 +189,30 @@ def sampled(
         seed: determines the schedule and the samples.
         has_own_schedules: give each run its own schedule, so that means are over schedules too.
     """
-    _limit_programs()
+    _clear_caches_periodically()
     with float64_on_cpu():
         key_schedule, key_samples = run_key(seed, is_exact=False)
-        key_params = _keys(seed, is_exact=False)[2]
+        key_params = _root_keys(seed, is_exact=False)[2]
         if has_own_schedules:
             key_schedule = split_key(key_schedule, number=num_seeds)
-        params = _double(problem.init(key_params))
-        data = _double(problem.data)
+        params = _to_float64(problem.init(key_params))
+        data = _to_float64(problem.data)
 
         keys = step_keys(key_schedule, split_key(key_samples, number=num_seeds), num_steps=num_steps)
         roll_seeds = _roll_few_steps if num_steps * num_seeds <= FEW_STEPS else _roll_many_steps
         seen = roll_seeds(keys, params, data, algorithm=algorithm)
 
-        parts = [_rows(jax.device_get(tree), lead) for tree, lead in ((seen.params, 2), (seen.info.views, 3))]
+        parts = [
+            _merge_leading_axes(jax.device_get(tree), lead) for tree, lead in ((seen.params, 2), (seen.info.views, 3))
+        ]
         points = jax.tree.map(lambda *leaves: np.concatenate(leaves), *parts)
         values, slopes = evaluated(points, data, objective=problem.objective)
         run = laid_out(jax.device_get(seen), values, slopes, is_exact=False)
         return run._replace(has_own_schedules=has_own_schedules)
 
 
-def _limit_programs() -> None:
-    if next(_runs) % KEPT_PROGRAMS == 0:
+def _clear_caches_periodically() -> None:
+    if next(_run_counter) % KEPT_PROGRAMS == 0:
         jax.clear_caches()
 
 
@@ -221,11 +223,11 @@ def run_key(seed: int = 0, *, is_exact: bool) -> Array:
         seed: as given to `every_path` or `sampled`.
         is_exact: True for runs of `every_path`, False for runs of `sampled`, which all share this schedule.
     """
-    return _keys(seed, is_exact=is_exact)[:2]
+    return _root_keys(seed, is_exact=is_exact)[:2]
 
 
 @functools.cache
-def _keys(seed: int, *, is_exact: bool) -> Array:
+def _root_keys(seed: int, *, is_exact: bool) -> Array:
     return split_key(quick_key(seed), number=2 if is_exact else 3)
 
 
@@ -252,7 +254,7 @@ def roll(keys: Array, params: PyTree, data: PyTree, coins: Array | None, *, algo
 
 
 @functools.cache
-def _traced_once(algorithm: Algorithm) -> Algorithm:
+def _with_cached_traces(algorithm: Algorithm) -> Algorithm:
     """Return the algorithm with functions that are traced only once for arguments of the same types."""
     init, step, global_params = (
         jax.jit(function, inline=True) for function in (algorithm.init, algorithm.step, algorithm.global_params)
@@ -286,7 +288,7 @@ def roll_on(state: Any, keys: Array, data: PyTree, coins: Array | None, *, algor
 @partial(jit_fast_compile, static_argnames="algorithm")
 def _roll_paths(keys: Array, starts: PyTree, data: PyTree, coins: Array, *, algorithm: Algorithm) -> Seen:
     """Run every objective (axis 0) on every path (axis 1)."""
-    algorithm = _traced_once(algorithm)
+    algorithm = _with_cached_traces(algorithm)
     num_objectives = stacked.num_rows(starts)
     # one batch over all pairs, because JAX processes a program again for every mapped axis
     starts, data = jax.tree.map(lambda leaf: jnp.repeat(leaf, len(coins), axis=0), (starts, data))
@@ -326,7 +328,7 @@ def all_coins(num_steps: int, coins_per_step: int, num_workers: int) -> Array:
     return jnp.asarray(np.broadcast_to(coins, (len(paths), num_steps, num_workers)))
 
 
-def _double(tree: PyTree) -> PyTree:
+def _to_float64(tree: PyTree) -> PyTree:
     """Convert floating-point leaves to float64."""
     return jax.tree.map(lambda leaf: jnp.asarray(leaf, jnp.float64) if arrays.has_float_dtype(leaf) else leaf, tree)
 
@@ -344,7 +346,7 @@ def num_active(algorithm: Algorithm, num_layers: int = 1) -> int:
         coefficients = jax.tree.map(np.float64, objective.coefficients)
         params = two_samples.layers(objective.start, num_layers)
         # use the argument types of `every_path`, so that it does not trace the step again
-        algorithm = _traced_once(algorithm)
+        algorithm = _with_cached_traces(algorithm)
         coins = np.ones(algorithm.num_workers)
 
         def one_step(key: Array) -> Array:
@@ -381,12 +383,12 @@ def _evaluate_block(points: PyTree, data: PyTree, objective: Any) -> tuple[Array
     return values, flat(slopes, 1)
 
 
-def _rows(tree: PyTree, lead: int) -> PyTree:
+def _merge_leading_axes(tree: PyTree, lead: int) -> PyTree:
     """Merge the first `lead` axes of each leaf."""
     return jax.tree.map(lambda leaf: leaf.reshape(-1, *leaf.shape[lead:]), tree)
 
 
-def _flat(tree: PyTree, lead: int) -> np.ndarray:
+def _flatten_on_host(tree: PyTree, lead: int) -> np.ndarray:
     """Leaves [lead axes, ...] -> [lead axes, d]."""
     leaves = [np.asarray(leaf, np.float64) for leaf in jax.tree.leaves(tree)]
     return np.concatenate([leaf.reshape(*leaf.shape[:lead], -1) for leaf in leaves], axis=-1)
@@ -394,9 +396,9 @@ def _flat(tree: PyTree, lead: int) -> np.ndarray:
 
 def laid_out(seen: Seen, values: np.ndarray, slopes: np.ndarray, *, is_exact: bool, num_layers: int = 1) -> Trajectory:
     """Build a `Trajectory`; `values` [N] and `slopes` [N, d] are those at all x_t, followed by those at all views."""
-    params = _flat(seen.params, 2)
-    views = _flat(seen.info.views, 3)
-    grads = _flat(seen.info.grads, 3)
+    params = _flatten_on_host(seen.params, 2)
+    views = _flatten_on_host(seen.info.views, 3)
+    grads = _flatten_on_host(seen.info.grads, 3)
     if grads.shape != views.shape:
         raise ValueError(
             f"the oracle returned grads of shape {grads.shape} at views of shape {views.shape}; one for each"
@@ -406,14 +408,14 @@ def laid_out(seen: Seen, values: np.ndarray, slopes: np.ndarray, *, is_exact: bo
         params=params,
         views=views,
         grads=grads,
-        updates=_flat(seen.info.updates, 3),
+        updates=_flatten_on_host(seen.info.updates, 3),
         weights=np.asarray(seen.info.weights, np.float64),
         workers=np.asarray(seen.info.workers, np.int64),
         staleness=np.asarray(seen.info.staleness, np.int64),
-        memories=_flat(seen.memories, 3) if jax.tree.leaves(seen.memories) else None,
-        local_params=_flat(seen.local_params, 3) if jax.tree.leaves(seen.local_params) else None,
-        other_params=_flat(seen.other_params, 3) if jax.tree.leaves(seen.other_params) else None,
-        shifts=_flat(seen.info.shift, 2),
+        memories=_flatten_on_host(seen.memories, 3) if jax.tree.leaves(seen.memories) else None,
+        local_params=_flatten_on_host(seen.local_params, 3) if jax.tree.leaves(seen.local_params) else None,
+        other_params=_flatten_on_host(seen.other_params, 3) if jax.tree.leaves(seen.other_params) else None,
+        shifts=_flatten_on_host(seen.info.shift, 2),
         values=values[:split].reshape(params.shape[:-1]),
         slopes=slopes[:split].reshape(params.shape),
         view_values=values[split:].reshape(views.shape[:-1]),

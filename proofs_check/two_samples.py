@@ -83,21 +83,21 @@ def objectives() -> Mapping[str, Objective]:
     """Return {name: objective}. On each objective some statement is tight or can fail."""
     return {
         # ∇f(x) - ∇f(v) = L (x - v): the descent of theorem 2.1 is an equality
-        "isotropic": _make(curvature=(2.0,) * NUM_COORDINATES),
-        "quadratic": _make(curvature=(2.0, 1.0, 0.5, 0.25)),
+        "isotropic": _build_objective(curvature=(2.0,) * NUM_COORDINATES),
+        "quadratic": _build_objective(curvature=(2.0, 1.0, 0.5, 0.25)),
         # x_0 = x*: the first step of the strongly convex recursion is an equality
-        "at_optimum": _make(curvature=(2.0, 1.0, 0.5, 0.25), start=(0.0,) * NUM_COORDINATES),
-        "log_cosh": _make(curvature=(0.5,) * NUM_COORDINATES, log_cosh=1.5),
+        "at_optimum": _build_objective(curvature=(2.0, 1.0, 0.5, 0.25), start=(0.0,) * NUM_COORDINATES),
+        "log_cosh": _build_objective(curvature=(0.5,) * NUM_COORDINATES, log_cosh=1.5),
         # convex but not strongly convex, c = 0, with a minimiser
-        "convex": _make(log_cosh=1.0),
+        "convex": _build_objective(log_cosh=1.0),
         # not convex, with bounded gradients: M is certified
-        "rational": _make(rational=1.0),
+        "rational": _build_objective(rational=1.0),
         # all gradients, and all their entries, are equal: delays and top-k lose as much as the bounds allow
-        "linear": _make(slope=1.0, offset=(0.0,) * NUM_COORDINATES),
+        "linear": _build_objective(slope=1.0, offset=(0.0,) * NUM_COORDINATES),
     }
 
 
-def _make(
+def _build_objective(
     *,
     curvature: tuple[float, ...] = (0.0,) * NUM_COORDINATES,
     log_cosh: float = 0.0,

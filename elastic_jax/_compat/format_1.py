@@ -9,21 +9,23 @@ from elastic_jax._core import descriptions
 from elastic_jax.base import Algorithm
 
 
-def of_format_1(algorithm: Algorithm) -> dict[str, Any]:
+def format_1_record(algorithm: Algorithm) -> dict[str, Any]:
     """Return the record of an algorithm in run folders of format 1, without fields that they do not have."""
-    data: dict[str, Any] = stripped(descriptions.as_data(algorithm), _NOT_IN_FORMAT_1)
+    data: dict[str, Any] = strip_entries(descriptions.as_data(algorithm), _NOT_IN_FORMAT_1)
     bound = data["global_params"]
     if isinstance(bound, dict) and bound.pop("optimizer", None):  # `step` has it, too
         data["global_params"] = bound if len(bound) > 1 else bound["function"]
     return data
 
 
-def stripped(data: Any, names: Collection[str]) -> Any:
+def strip_entries(data: Any, names: Collection[str]) -> Any:
     """Return plain data without the entries of these names, at any depth."""
     if isinstance(data, dict):
         exempt = {"group_size"} if "function" in data else set()  # an argument of a step, not the field of a link
-        return {name: stripped(value, names) for name, value in data.items() if name not in names or name in exempt}
-    return [stripped(value, names) for value in data] if isinstance(data, list) else data
+        return {
+            name: strip_entries(value, names) for name, value in data.items() if name not in names or name in exempt
+        }
+    return [strip_entries(value, names) for value in data] if isinstance(data, list) else data
 
 
 _NOT_IN_FORMAT_1 = frozenset(

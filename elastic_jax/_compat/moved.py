@@ -156,7 +156,7 @@ def present(module: str) -> str:
     return f"{PACKAGE}.{MOVED.get(module, module)}"
 
 
-def _beside(module: str) -> str | None:
+def _present_name_outside_library(module: str) -> str | None:
     """Return the present name of a module that is in `BESIDE`, or in one of its packages; None for any other."""
     homes = (home + module.removeprefix(old) for old, home in BESIDE.items() if f"{module}.".startswith(f"{old}."))
     return next(homes, None)
@@ -183,7 +183,7 @@ class Finder(MetaPathFinder):
         self, fullname: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
         """Return the spec of a module that has moved, or of one that contained such a module; None for any other."""
-        if _beside(fullname):
+        if _present_name_outside_library(fullname):
             return ModuleSpec(fullname, Former())
         package, _, name = fullname.partition(".")
         if package != PACKAGE or not name:
@@ -204,7 +204,7 @@ class Former(Loader):
     def exec_module(self, module: ModuleType) -> None:
         """Replace `module` in `sys.modules`, where the import system looks it up."""
         former = module.__name__
-        home = _beside(former) or present(former.removeprefix(f"{PACKAGE}."))
+        home = _present_name_outside_library(former) or present(former.removeprefix(f"{PACKAGE}."))
         warnings.warn(f"{former} has moved to {home}", DeprecationWarning, stacklevel=2)
         sys.modules[former] = importlib.import_module(home)
         for around in (home, former.rpartition(".")[0]):

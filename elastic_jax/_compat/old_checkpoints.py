@@ -14,7 +14,7 @@ from elastic_jax._core import checksums
 from elastic_jax.base import PyTree
 
 
-def of_format_1(saved: Mapping[str, Any], template: PyTree, present: Iterable[str]) -> dict[str, str]:
+def match_format_1_leaves(saved: Mapping[str, Any], template: PyTree, present: Iterable[str]) -> dict[str, str]:
     """Return {name in a checkpoint: one of the `present` paths}; leaves with the same name are matched in order."""
     wanted: dict[str, list[str]] = {}
     for (path, _), name in zip(jax.tree.leaves_with_path(template), present, strict=True):
@@ -29,23 +29,25 @@ def of_format_1(saved: Mapping[str, Any], template: PyTree, present: Iterable[st
     return names
 
 
-def of_rearranged(saved: Mapping[str, Any], names: Mapping[str, str], wanted: Mapping[str, Any]) -> dict[str, str]:
+def match_rearranged_leaves(
+    saved: Mapping[str, Any], names: Mapping[str, str], wanted: Mapping[str, Any]
+) -> dict[str, str]:
     """Match the remaining leaves if the tree within a field of the state has changed; return {saved name: path}.
 
     They are matched in order, provided that the field has as many leaves as before, with the same shapes and dtypes.
     """
     known = set(names.values())
-    unmatched = _by_field(sorted(set(saved) - set(names), key=_order))
-    missing = _by_field([path for path, leaf in wanted.items() if path not in known and leaf.size])
+    unmatched = _group_by_field(sorted(set(saved) - set(names), key=_natural_sort_key))
+    missing = _group_by_field([path for path, leaf in wanted.items() if path not in known and leaf.size])
     matches: dict[str, str] = {}
     for field, paths in missing.items():
         old = unmatched.get(field, [])
-        if [_kind(saved[name]) for name in old] == [_kind(wanted[path]) for path in paths]:
+        if [_shape_and_dtype(saved[name]) for name in old] == [_shape_and_dtype(wanted[path]) for path in paths]:
             matches.update(zip(old, paths, strict=True))
     return matches
 
 
-def _by_field(names: Iterable[str]) -> dict[str, list[str]]:
+def _group_by_field(names: Iterable[str]) -> dict[str, list[str]]:
     """Group names by field, e.g. '0.state.opt_states', ignoring the number that format 1 puts first."""
     fields: dict[str, list[str]] = {}
     for name in names:
@@ -53,12 +55,12 @@ def _by_field(names: Iterable[str]) -> dict[str, list[str]]:
     return fields
 
 
-def _order(name: str) -> list[str]:
+def _natural_sort_key(name: str) -> list[str]:
     """Return a sort key that orders leaf numbers and list indices by value."""
     return [part.zfill(9) if part.isdecimal() else part for part in name.split(".")]
 
 
-def _kind(leaf: Any) -> tuple[Any, ...]:
+def _shape_and_dtype(leaf: Any) -> tuple[Any, ...]:
     return tuple(leaf.shape), str(leaf.dtype)
 
 
@@ -66,9 +68,9 @@ def of_workers(leaf: Array, mesh: Mesh | None) -> dict[str, Any]:
     """Return {"axis": worker axis, "crc32": [one for each worker]} of a split array; all processes must call it."""
     del mesh
     axis = next(axis for axis, size in enumerate(leaf.sharding.shard_shape(leaf.shape)) if size < leaf.shape[axis])
-    return {"axis": axis, "crc32": checksums.of_rows(leaf, axis)[0]}
+    return {"axis": axis, "crc32": checksums.checksum_rows(leaf, axis)[0]}
 
 
 def are_as_saved(leaf: Array, saved: Mapping[str, Any]) -> bool:
     """Return whether an array matches the checksums from `of_workers`; if it is split, all processes must call this."""
-    return all(sums == saved["crc32"] for sums in checksums.of_rows(leaf, saved["axis"]))
+    return all(sums == saved["crc32"] for sums in checksums.checksum_rows(leaf, saved["axis"]))

@@ -11,11 +11,11 @@ from elastic_jax import base
 from elastic_jax._core import descriptions
 from elastic_jax._core.descriptions import as_record
 from elastic_jax.base import Params
-from elastic_jax.run._storage.optimizer_trials import responses_of
-from elastic_jax.run._storage.run_records import SHOWN, Records, names_in_build, plain, without
+from elastic_jax.run._storage.optimizer_trials import probe_optimizer
+from elastic_jax.run._storage.run_records import SHOWN, Records, drop_entries, names_in_build, to_plain_data
 
 
-def of_earlier_versions(
+def comparable_records(
     old: Mapping[str, Any], new: Mapping[str, Any], number: int, records: Records
 ) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return what can be compared of a record without "asked", in format `number`, and of today's.
@@ -23,20 +23,20 @@ def of_earlier_versions(
     Format 1 knows the variant and its parts only by their functions, see `RENAMED`, and metrics by name and interval.
     Format 2 has the calls of parts and metrics, and in between what was bound in closures.
     """
-    old_run, new_run = (without(run, (*SHOWN, "asked")) for run in (old, new))
+    old_run, new_run = (drop_entries(run, (*SHOWN, "asked")) for run in (old, new))
     if number == 1:
         for run, whole in ((old_run, old), (new_run, new)):
             intervals = {name: {"every": metric["every"]} for name, metric in whole["metrics"].items()}
             run |= {"algorithm": whole["algorithm"], "measures": intervals}
         return old_run, new_run
 
-    oracle = as_record(base.oracle_of(records.algorithm), partial(_without_our_names, params=records.params))
-    shared = _shared(old["arguments"], new["arguments"] | plain({"oracle": oracle}))
+    oracle = as_record(base.oracle_of(records.algorithm), partial(_hide_library_function, params=records.params))
+    shared = _common_entries(old["arguments"], new["arguments"] | to_plain_data({"oracle": oracle}))
     names = names_in_build(records.algorithm)
     for run, whole, arguments in zip((old_run, new_run), (old, new), shared, strict=True):
         public = {name: value for name, value in whole["arguments"].items() if name in names or not names}
         run["arguments"] = public | arguments
-        run["measures"] = {name: without(call, ("problem",)) for name, call in whole["measures"].items()}
+        run["measures"] = {name: drop_entries(call, ("problem",)) for name, call in whole["measures"].items()}
 
     for name in old_run["measures"].keys() & new_run["measures"].keys():
         old_call = old_run["measures"][name]
@@ -46,13 +46,13 @@ def of_earlier_versions(
     return old_run, new_run
 
 
-def _without_our_names(value: Any, *, params: Params) -> Any:
+def _hide_library_function(value: Any, *, params: Params) -> Any:
     """Describe a function of the library as nothing: only the values that are bound to it are compared."""
     is_ours = inspect.isfunction(value) and value.__module__.partition(".")[0] == descriptions.LIBRARY
-    return {} if is_ours else responses_of(value, params=params)
+    return {} if is_ours else probe_optimizer(value, params=params)
 
 
-def _shared(old: Any, new: Any) -> tuple[Any, Any]:
+def _common_entries(old: Any, new: Any) -> tuple[Any, Any]:
     """Return two records without the entries that only one has, except in calls of parts and of users' functions."""
     if not (isinstance(old, dict) and isinstance(new, dict)):
         return old, new
@@ -61,5 +61,5 @@ def _shared(old: Any, new: Any) -> tuple[Any, Any]:
     new_entries = dict(new) if is_call else {}
     for name in old:
         if name in new:
-            old_entries[name], new_entries[name] = _shared(old[name], new[name])
+            old_entries[name], new_entries[name] = _common_entries(old[name], new[name])
     return old_entries, new_entries

@@ -21,7 +21,7 @@ from elastic_jax.base import Algorithm, Params
 from elastic_jax.run._storage import changes, run_folder, run_records
 
 
-def of_folder(folder: Path | None, algorithm: Algorithm) -> dict[str, Any]:
+def load_legacy_arguments(folder: Path | None, algorithm: Algorithm) -> dict[str, Any]:
     """Return the arguments with which the run in `folder` must continue; {} if it is new, or has today's rules."""
     if folder is None:  # such a run may have a step without a module
         return {}
@@ -35,13 +35,13 @@ def of_folder(folder: Path | None, algorithm: Algorithm) -> dict[str, Any]:
     return {name: value for name, value in corrected.items() if name not in arguments or name in recorded_rules}
 
 
-def applied(algorithm: Algorithm, rules: Mapping[str, Any]) -> Algorithm:
+def legacy_algorithm(algorithm: Algorithm, rules: Mapping[str, Any]) -> Algorithm:
     """Return the algorithm with these arguments, wherever its functions have them bound."""
     if not rules or not isinstance(algorithm.step, partial):  # the stored run is then refused
         return algorithm
     functions = (algorithm.init, algorithm.step, algorithm.consistency_bound)
     memo = dict[int, Any]()
-    init, step, bound = (_bound(function, rules, memo) for function in functions)
+    init, step, bound = (_rebind(function, rules, memo) for function in functions)
     legacy = algorithm._replace(init=init, step=step, consistency_bound=bound)
     return legacy._replace(
         arguments=descriptions.Arguments(base.hyper_parameters(legacy)),
@@ -49,7 +49,7 @@ def applied(algorithm: Algorithm, rules: Mapping[str, Any]) -> Algorithm:
     )
 
 
-def _bound(function: Any, rules: Mapping[str, Any], memo: dict[int, Any]) -> Any:
+def _rebind(function: Any, rules: Mapping[str, Any], memo: dict[int, Any]) -> Any:
     """Return a `partial` with these arguments, also in the functions bound to it; any other value as it is.
 
     `memo` has the results by the id of `function`. What the functions share stays one object, since
@@ -58,17 +58,21 @@ def _bound(function: Any, rules: Mapping[str, Any], memo: dict[int, Any]) -> Any
     if not isinstance(function, partial):
         return function
     old = {name: value for name, value in function.keywords.items() if name != "oracle"}  # which is the user's
-    new = {name: rules[name] if name in rules else _bound(value, rules, memo) for name, value in old.items()}
+    new = {name: rules[name] if name in rules else _rebind(value, rules, memo) for name, value in old.items()}
     is_same = all(new[name] is old[name] for name in old)
     rebound = function if is_same else partial(function.func, *function.args, **{**function.keywords, **new})
     return memo.setdefault(id(function), rebound)
 
 
-def announce(folder: Path | None, algorithm: Algorithm, rules: Mapping[str, Any], params: Params, data: Any) -> None:
+def warn_if_rules_differ(
+    folder: Path | None, algorithm: Algorithm, rules: Mapping[str, Any], params: Params, data: Any
+) -> None:
     """Warn if the rules of the stored run are not those of `algorithm`, unless both give the same program."""
     bound = base.hyper_parameters(algorithm) | dict(algorithm.asked)
     for name, value in rules.items():
-        if bound[name] != value and not _are_same(algorithm, applied(algorithm, {name: value}), params, data):
+        if bound[name] != value and not _have_same_program(
+            algorithm, legacy_algorithm(algorithm, {name: value}), params, data
+        ):
             warnings.warn(
                 f"{folder} was begun by an earlier version, and continues by its old rule, {name}={value!r}; for "
                 f"the corrected one, {name}={bound[name]!r}, start a run in another folder",
@@ -77,7 +81,7 @@ def announce(folder: Path | None, algorithm: Algorithm, rules: Mapping[str, Any]
             )
 
 
-def _are_same(one: Algorithm, other: Algorithm, params: Params, data: Any) -> bool:
+def _have_same_program(one: Algorithm, other: Algorithm, params: Params, data: Any) -> bool:
     def first_step(algorithm: Algorithm, key: Array, params: Params, data: Any) -> Any:
         return algorithm.step(key, algorithm.init(key, params), data)
 

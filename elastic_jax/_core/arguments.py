@@ -23,13 +23,13 @@ import optax
 
 from elastic_jax._core import limits
 from elastic_jax._core.arrays import (
-    borrowed,
+    copy_as,
     dtype_of as _dtype,
     has_float_dtype,
     is_key_array,
     is_source,
-    native,
-    owned,
+    to_native_byte_order,
+    view_as,
 )
 from elastic_jax._engine.jax_internals import Tracer
 from elastic_jax._io import files
@@ -56,7 +56,7 @@ def integer(name: str, value: Any, *, low: int, high: float | None = None) -> in
     number = int(value)
     if number < low:
         raise ValueError(f"{name} = {value!r} is out of range; it must be {valid}")
-    limit = limits.most(name) if high is None else high
+    limit = limits.upper_limit(name) if high is None else high
     if number > limit:
         raise ValueError(f"{name} = {value!r} is out of range; it must be an integer in [{low}, {limit}]")
     return number
@@ -154,7 +154,9 @@ def flag(name: str, value: Any) -> bool:
 def instance(name: str, value: Any, kind: type, hint: str) -> Any:
     """Return `value`, which must be a `kind`; `hint` says how to make one."""
     if not isinstance(value, kind):
-        raise TypeError(f"{name} = {_brief(value)} is a {type(value).__name__}; it must be a {kind.__name__}: {hint}")
+        raise TypeError(
+            f"{name} = {_short_repr(value)} is a {type(value).__name__}; it must be a {kind.__name__}: {hint}"
+        )
     return value
 
 
@@ -165,7 +167,7 @@ def optimizer(name: str, value: Any) -> optax.GradientTransformation:
     return instance(name, value, optax.GradientTransformation, "e.g. optax.sgd(0.1)")
 
 
-def within_record(name: str, value: int, part: str, length: int | None) -> None:
+def check_within_record(name: str, value: int, part: str, length: int | None) -> None:
     """Raise a `ValueError` if a number of steps exceeds the `length` of a recorded part that does not repeat."""
     if length is not None and value > length:
         raise ValueError(
@@ -176,7 +178,7 @@ def within_record(name: str, value: int, part: str, length: int | None) -> None:
 def function(name: str, value: Any, hint: str) -> Any:
     """Return `value`, which must be callable; `hint` gives its signature."""
     if not callable(value):
-        raise TypeError(f"{name} = {_brief(value)} is a {type(value).__name__}; it must be a function {hint}")
+        raise TypeError(f"{name} = {_short_repr(value)} is a {type(value).__name__}; it must be a function {hint}")
     return value
 
 
@@ -191,7 +193,7 @@ def _as_python(value: Any, num_axes: int) -> Any:
         return value
 
 
-def _brief(value: Any) -> str:
+def _short_repr(value: Any) -> str:
     """Return `value` in one line of at most 200 characters, short enough for the explanation after it to be seen."""
     line = " ".join(map(str.strip, repr(value).splitlines()))
     return line if len(line) <= 200 else f"{line[:197]}..."
@@ -278,7 +280,7 @@ def folder(name: str, value: Any) -> Path:
     """Return `value` as the path of a folder, which need not exist; a leading ~ is the home folder."""
     if not isinstance(value, (str, os.PathLike)):
         raise wrong_type(name, value, "the path of a folder")
-    path = files.expanded(value, name)
+    path = files.expand_path(value, name)
     if os.path.exists(path) and not os.path.isdir(path):
         raise ValueError(f"{name} = {value!r} is a file; it must be the path of a folder")
     return path
@@ -291,7 +293,7 @@ def arrays(name: str, tree: Any) -> Any:
     """
     numeric(name, tree)
     is_native = all(getattr(getattr(leaf, "dtype", None), "isnative", True) for leaf in jax.tree.leaves(tree))
-    return tree if is_native else jax.tree.map(native, tree)
+    return tree if is_native else jax.tree.map(to_native_byte_order, tree)
 
 
 READ_FIRST = (
@@ -362,7 +364,7 @@ def flags_of_pairs(name: str, value: Any) -> np.ndarray:
     return table
 
 
-def trace_fits(name: str, function: Any, num_workers: int) -> None:
+def check_trace_fits(name: str, function: Any, num_workers: int) -> None:
     """Raise a `ValueError` if a part's function replays a trace of another number of workers."""
     recorded = getattr(function, "keywords", {}).get("recorded")
     if recorded is not None and recorded.shape[1] != num_workers:
@@ -371,7 +373,7 @@ def trace_fits(name: str, function: Any, num_workers: int) -> None:
         )
 
 
-def for_workers(name: str, part: Any, num_workers: int) -> Any:
+def check_num_workers(name: str, part: Any, num_workers: int) -> Any:
     """Return a part, such as a clock, after checking that it is for `num_workers`, or for any number."""
     if part.num_workers not in (None, num_workers):
         raise ValueError(f"{name} is for {part.num_workers} workers; it must be for num_workers = {num_workers}")
@@ -403,7 +405,7 @@ def floats(name: str, value: Any, shape: tuple[int, ...]) -> Any:
     is_array = jax.tree_util.all_leaves([value]) and jnp.issubdtype(_dtype(value), jnp.floating)
     if not is_array or np.shape(value) != shape:
         raise TypeError(f"{name} = {describe(value)}; it must be a float{list(shape)}")
-    return native(value)
+    return to_native_byte_order(value)
 
 
 def num_positional(function: Callable[..., Any]) -> int:
@@ -472,8 +474,8 @@ def float_params(name: str, params: Any, *, is_copied: bool = True) -> Any:
             )
             raise TypeError(f"{where} = {describe(leaf)}; it must be a floating-point array{hint if is_random else ''}")
 
-    params = jax.tree.map(native, params)
-    convert = owned if is_copied else borrowed
+    params = jax.tree.map(to_native_byte_order, params)
+    convert = copy_as if is_copied else view_as
     return jax.tree.map(lambda leaf: convert(leaf, jax.dtypes.canonicalize_dtype(_dtype(leaf))), params)
 
 
@@ -486,7 +488,7 @@ def keys(name: str, value: Any) -> None:
 def describe(tree: Any) -> str:
     """Return the shapes of a tree as short text: 'float64[3]', "{'w': float64[3]}", 'the str 'a''."""
     if not jax.tree_util.all_leaves([tree]):
-        text = str(jax.tree.map(lambda leaf: _Word(describe(leaf)), tree))
+        text = str(jax.tree.map(lambda leaf: _Unquoted(describe(leaf)), tree))
         return text if len(text) <= MAX_REPR_LENGTH else text[:MAX_REPR_LENGTH] + "..."
     if isinstance(_dtype(tree), np.dtype) and _dtype(tree).kind in "OUS" and not hasattr(tree, "shape"):
         return f"the {type(tree).__name__} {tree!r}"
@@ -497,7 +499,7 @@ MAX_REPR_LENGTH = 300
 """Largest number of characters that an error shows of a tree."""
 
 
-class _Word(str):
+class _Unquoted(str):
     """A string whose repr has no quotes."""
 
     def __repr__(self) -> str:

@@ -16,25 +16,25 @@ SMALL_BYTES = 2**22
 """Size up to which compiling a program for a tree takes longer than copying it."""
 
 
-def copied(array: Array) -> Array:
+def fresh_copy(array: Array) -> Array:
     """Return a copy in newly allocated memory, so that either array can be donated."""
     if isinstance(array, Tracer) or len(array.sharding.device_set) > 1:
         return jnp.array(array, copy=True)
     return jax.device_put(array, may_alias=False)
 
 
-def owned(value: Any, dtype: Any) -> Array:
+def copy_as(value: Any, dtype: Any) -> Array:
     """Return `value` as a newly allocated array of `dtype` that is not weakly typed."""
     if isinstance(value, Array) and value.dtype == dtype and not value.weak_type:
-        return copied(value)
+        return fresh_copy(value)
     return jnp.array(value, dtype, copy=True)
 
 
-def borrowed(value: Any, dtype: Any) -> Any:
+def view_as(value: Any, dtype: Any) -> Any:
     """Return `value` as an array of `dtype` that is not weakly typed, where it is, and if possible without a copy."""
     if not isinstance(value, Array):
-        return np.asarray(value, dtype) if isinstance(value, np.ndarray) else owned(value, dtype)
-    return value if value.dtype == dtype and not value.weak_type else owned(value, dtype)
+        return np.asarray(value, dtype) if isinstance(value, np.ndarray) else copy_as(value, dtype)
+    return value if value.dtype == dtype and not value.weak_type else copy_as(value, dtype)
 
 
 def zeros(shape: tuple[int, ...], dtype: Any) -> Array:
@@ -50,18 +50,18 @@ def of_numbers(numbers: float | Sequence[float], dtype: Any = None) -> Array:
     return jnp.asarray(np.asarray(numbers, dtype))
 
 
-def in_memory(tree: Any, num_copies: int = 1) -> Any:
+def as_numpy_if_small(tree: Any, num_copies: int = 1) -> Any:
     """Return a small tree of JAX arrays as NumPy arrays, without copying them; None if that is not possible.
 
     It is not for arrays that are traced, on an accelerator or bound to a device, nor for keys. If `num_copies` of the
     tree take more than `SMALL_BYTES`, it is left to JAX, which cannot reuse the memory of a donated array from NumPy.
     """
     leaves = jax.tree.leaves(tree)
-    is_small = all(map(_is_in_memory, leaves)) and num_copies * sum(leaf.nbytes for leaf in leaves) <= SMALL_BYTES
+    is_small = all(map(_is_plain_cpu_array, leaves)) and num_copies * sum(leaf.nbytes for leaf in leaves) <= SMALL_BYTES
     return jax.tree.map(np.asarray, tree) if is_small else None
 
 
-def _is_in_memory(leaf: Any) -> bool:
+def _is_plain_cpu_array(leaf: Any) -> bool:
     return (
         isinstance(leaf, Array)
         and not isinstance(leaf, Tracer)
@@ -86,7 +86,7 @@ def is_key_array(value: Any) -> bool:
     return isinstance(value, Array) and has_key_dtype(value)
 
 
-def native(leaf: Any) -> Any:
+def to_native_byte_order(leaf: Any) -> Any:
     """Convert a NumPy array in a foreign byte order to that of this machine, which JAX requires."""
     if isinstance(leaf, np.ndarray | np.generic) and not leaf.dtype.isnative:
         return leaf.astype(leaf.dtype.newbyteorder("="))

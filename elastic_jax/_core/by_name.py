@@ -66,7 +66,7 @@ FOR_ANY_NUMBER = ("mixing", "schedule", "shares", "topology")
 """Parts that may be given as a bare constructor, which `build` then calls with its number of workers."""
 
 
-_MOST_SHOWN = 8
+_MAX_NAMES_SHOWN = 8
 """Largest number of argument names in an error."""
 _EXAMPLE = "trace('times.csv')"
 """An example of a part with a string argument."""
@@ -90,7 +90,7 @@ class OfUpdates(NamedTuple):
 
     def at(self, num_updates: int = 10**9) -> Any:
         """Return its value; by default, one for checks."""
-        return _value("optimizer", _NUM_UPDATES.sub(str(num_updates), self.text))
+        return _parse_value("optimizer", _NUM_UPDATES.sub(str(num_updates), self.text))
 
 
 def assignments(texts: Iterable[str], *, flag: str, of: Sequence[Callable[..., Any]] = ()) -> dict[str, Any]:
@@ -108,14 +108,16 @@ def assignments(texts: Iterable[str], *, flag: str, of: Sequence[Callable[..., A
             raise ValueError(f"{flag} {text!r} cannot be read; it must be NAME=VALUE, e.g. period=8")
         if name in bound:
             warnings.warn(f"{flag} has {name} twice, and only the last value counts", UserWarning, stacklevel=1)
-        bound[name] = _of_kinds(name, value, [kind for function in of for kind in typed.kinds(function, name)])
+        bound[name] = _parse_typed_value(
+            name, value, [kind for function in of for kind in typed.argument_types(function, name)]
+        )
     return bound
 
 
-def _of_kinds(name: str, text: str, kinds: Sequence[Any]) -> Any:
+def _parse_typed_value(name: str, text: str, kinds: Sequence[Any]) -> Any:
     """Return what Python would read if that is of one of these types; else the text as such a type, if possible."""
     is_word = text.isidentifier() and (str in kinds or text.lower() == "none")
-    value = _value("" if is_word else name, text)
+    value = _parse_value("" if is_word else name, text)
     is_list = isinstance(value, tuple | list) and any(typing.get_origin(kind) in typed.LISTS for kind in kinds)
     if value is None or is_list or type(value) in kinds or (type(value) is int and {float, bool} & set(kinds)):
         return value
@@ -155,8 +157,8 @@ def call(function: Callable[..., Any], bound: Mapping[str, Any], *, what: str, *
     return result
 
 
-def _value(name: str, text: str) -> Any:
-    text = units.quoted(text) if name == "link" else text
+def _parse_value(name: str, text: str) -> Any:
+    text = units.quote_quantities(text) if name == "link" else text
     try:
         node = ast.parse(text, mode="eval").body
     except (SyntaxError, ValueError):
@@ -172,16 +174,16 @@ def _value(name: str, text: str) -> Any:
     if isinstance(node, ast.Call) and (PARTS.get(name) == "optax" or name == "step_size"):
         if _NUM_UPDATES.search(text):
             return OfUpdates(text)
-        return _part(name if name in PARTS else "optimizer", node, text)
-    if name in PARTS and (isinstance(node, ast.Call) or _constructor_in(PARTS[name], node)):
-        return _part(name, node, text)
+        return _construct_part(name if name in PARTS else "optimizer", node, text)
+    if name in PARTS and (isinstance(node, ast.Call) or _constructor_name(PARTS[name], node)):
+        return _construct_part(name, node, text)
     try:
-        return _literal(node)
+        return _evaluate_literal(node)
     except ValueError:
         return text
 
 
-def _literal(node: ast.expr, operators: Mapping[Any, Any] = _QUOTIENTS) -> Any:
+def _evaluate_literal(node: ast.expr, operators: Mapping[Any, Any] = _QUOTIENTS) -> Any:
     """Return the value of a Python literal, in which these operators may join numbers, as in 1/64."""
 
     class Computed(ast.NodeTransformer):
@@ -195,7 +197,7 @@ def _literal(node: ast.expr, operators: Mapping[Any, Any] = _QUOTIENTS) -> Any:
     return ast.literal_eval(Computed().visit(copy.deepcopy(node)))
 
 
-def _constructor_in(module: str, node: ast.expr) -> str | None:
+def _constructor_name(module: str, node: ast.expr) -> str | None:
     """Return the name of a constructor, without that of its module, as in `top_k` and `compressors.top_k`."""
     if isinstance(node, ast.Name):
         return node.id
@@ -205,7 +207,7 @@ def _constructor_in(module: str, node: ast.expr) -> str | None:
     return node.attr if ast.unparse(node.value) in prefixes else None
 
 
-def _part(name: str, node: ast.expr, text: str) -> Any:
+def _construct_part(name: str, node: ast.expr, text: str) -> Any:
     module = importlib.import_module(PARTS[name])
     is_optax = PARTS[name] == "optax"
     namespace = vars(module)
@@ -216,7 +218,7 @@ def _part(name: str, node: ast.expr, text: str) -> Any:
             "delayed_nesterov": optimizers.delayed_nesterov,
             "federated": optimizers.federated,
         }
-    function = _constructor_in(PARTS[name], node.func if isinstance(node, ast.Call) else node)
+    function = _constructor_name(PARTS[name], node.func if isinstance(node, ast.Call) else node)
     constructors = [
         attribute
         for attribute, value in namespace.items()
@@ -232,9 +234,11 @@ def _part(name: str, node: ast.expr, text: str) -> Any:
     if not isinstance(node, ast.Call) and name in FOR_ANY_NUMBER:
         return constructor
 
-    positional = [_argument(name, argument, text) for argument in getattr(node, "args", [])]
+    positional = [_evaluate_argument(name, argument, text) for argument in getattr(node, "args", [])]
     keywords = {
-        keyword.arg: _argument(name, keyword.value, text) for keyword in getattr(node, "keywords", []) if keyword.arg
+        keyword.arg: _evaluate_argument(name, keyword.value, text)
+        for keyword in getattr(node, "keywords", [])
+        if keyword.arg
     }
     try:
         inspect.signature(constructor).bind(*positional, **keywords)
@@ -257,11 +261,11 @@ def _part(name: str, node: ast.expr, text: str) -> Any:
     return part
 
 
-def _argument(name: str, node: ast.expr, text: str) -> Any:
+def _evaluate_argument(name: str, node: ast.expr, text: str) -> Any:
     if isinstance(node, ast.Call):
-        return _part(MADE_OF.get(name, name), node, text)
+        return _construct_part(MADE_OF.get(name, name), node, text)
     try:
-        return _literal(node, _ARITHMETIC)
+        return _evaluate_literal(node, _ARITHMETIC)
     except ValueError as error:
         source = ast.get_source_segment(text, node) or ast.unparse(node)
         raise ValueError(
@@ -273,6 +277,6 @@ def _argument(name: str, node: ast.expr, text: str) -> Any:
 def _call(function: Callable[..., Any]) -> str:
     """Return a call with the names of its arguments; with types and defaults it could be longer than a line."""
     names = list(inspect.signature(function).parameters)
-    if len(names) > _MOST_SHOWN:
-        names[_MOST_SHOWN:] = [f"and {len(names) - _MOST_SHOWN} more"]
+    if len(names) > _MAX_NAMES_SHOWN:
+        names[_MAX_NAMES_SHOWN:] = [f"and {len(names) - _MAX_NAMES_SHOWN} more"]
     return f"{function.__name__}({', '.join(names)})"

@@ -24,43 +24,43 @@ def is_split(leaf: Any) -> bool:
     return isinstance(leaf, jax.Array) and not (leaf.is_fully_addressable or leaf.is_fully_replicated)
 
 
-def of_copies(leaf: Any) -> list[str]:
+def checksum_copies(leaf: Any) -> list[str]:
     """Return dtype, shape and CRC-32 of each copy of an array; if it `is_split`, all processes must call this.
 
     Only an array that is split has several: processes that hold the same piece may have different numbers in it.
     """
     if arrays.is_key_array(leaf):
-        return [f"{leaf.dtype} {text}" for text in of_copies(jax.random.key_data(leaf))]
+        return [f"{leaf.dtype} {text}" for text in checksum_copies(jax.random.key_data(leaf))]
     leaf = leaf if isinstance(leaf, jax.Array) else np.asarray(leaf)
-    sums = _no_sums(leaf)
-    for copies, corner, piece in _pieces(leaf):
-        sums[copies] ^= _term(piece, corner, leaf.shape)
-    return [f"{leaf.dtype}{list(leaf.shape)} crc32 {crc:08x}" for crc in _of_all(leaf, sums).tolist()]
+    sums = _zero_sums(leaf)
+    for copies, corner, piece in _local_pieces(leaf):
+        sums[copies] ^= _crc_term(piece, corner, leaf.shape)
+    return [f"{leaf.dtype}{list(leaf.shape)} crc32 {crc:08x}" for crc in _combine_across_processes(leaf, sums).tolist()]
 
 
-def of_rows(leaf: Any, axis: int) -> list[list[str]]:
-    """Return, for each copy as in `of_copies`, the CRC-32 of every slice along `axis`."""
+def checksum_rows(leaf: Any, axis: int) -> list[list[str]]:
+    """Return, for each copy as in `checksum_copies`, the CRC-32 of every slice along `axis`."""
     leaf = jax.random.key_data(leaf) if arrays.is_key_array(leaf) else leaf
-    sums = _no_sums(leaf, leaf.shape[axis])
+    sums = _zero_sums(leaf, leaf.shape[axis])
     shape = np.delete(leaf.shape, axis).tolist()
-    for copies, corner, piece in _pieces(leaf):
+    for copies, corner, piece in _local_pieces(leaf):
         for number, row in enumerate(np.moveaxis(piece, axis, 0), corner[axis]):
-            sums[copies, number] ^= _term(row, np.delete(corner, axis).tolist(), shape)
-    return [[f"{crc:08x}" for crc in copy] for copy in _of_all(leaf, sums).tolist()]
+            sums[copies, number] ^= _crc_term(row, np.delete(corner, axis).tolist(), shape)
+    return [[f"{crc:08x}" for crc in copy] for copy in _combine_across_processes(leaf, sums).tolist()]
 
 
-def _no_sums(leaf: Any, *more: int) -> np.ndarray:
+def _zero_sums(leaf: Any, *more: int) -> np.ndarray:
     """Return zeros uint32[copies, *more]."""
     num_copies = 1 + max(shard.replica_id for shard in leaf.global_shards) if is_split(leaf) else 1
     return np.zeros((num_copies, *more), np.uint32)
 
 
-def _of_all(leaf: Any, sums: np.ndarray) -> np.ndarray:
+def _combine_across_processes(leaf: Any, sums: np.ndarray) -> np.ndarray:
     """Add up the terms of all processes."""
     return np.bitwise_xor.reduce(np.asarray(process_allgather(sums)), axis=0) if is_split(leaf) else sums
 
 
-def _pieces(leaf: Any) -> Iterator[tuple[list[int], tuple[int, ...], np.ndarray]]:
+def _local_pieces(leaf: Any) -> Iterator[tuple[list[int], tuple[int, ...], np.ndarray]]:
     """Yield each different piece in this process: the copies that it belongs to, its first index, and its numbers."""
     if not isinstance(leaf, jax.Array):
         yield [0], (0,) * leaf.ndim, leaf
@@ -75,7 +75,7 @@ def _pieces(leaf: Any) -> Iterator[tuple[list[int], tuple[int, ...], np.ndarray]
         yield [shard.replica_id for shard in shards] if is_split(leaf) else [0], corner, np.asarray(view)
 
 
-def _term(piece: np.ndarray, corner: Sequence[int], shape: Sequence[int]) -> np.uint32:
+def _crc_term(piece: np.ndarray, corner: Sequence[int], shape: Sequence[int]) -> np.uint32:
     """Return what a piece whose first index is `corner` adds to the CRC-32 of an array of this shape."""
     content = np.ascontiguousarray(piece).reshape(-1).view(np.uint8)
     if piece.size in (0, math.prod(shape)):
@@ -91,20 +91,20 @@ def _term(piece: np.ndarray, corner: Sequence[int], shape: Sequence[int]) -> np.
     begins = np.ravel_multi_index([index + first for index, first in zip(indices, corner, strict=True)], shape)
     num_after = (math.prod(shape) - np.ravel(begins)) * piece.itemsize - runs.shape[1]
     for power in range(int(num_after.max()).bit_length()):
-        terms = np.where(num_after >> power & 1, _shifted(terms, power), terms)
+        terms = np.where(num_after >> power & 1, _shift(terms, power), terms)
     return np.uint32(np.bitwise_xor.reduce(terms))
 
 
-def _shifted(sums: np.ndarray, power: int) -> np.ndarray:
+def _shift(sums: np.ndarray, power: int) -> np.ndarray:
     """Return shift(sums, 2^power) of uint32[...]."""
-    first, second, third, fourth = _table(power)
+    first, second, third, fourth = _shift_table(power)
     return first[sums & 255] ^ second[sums >> 8 & 255] ^ third[sums >> 16 & 255] ^ fourth[sums >> 24]
 
 
 @functools.cache
-def _table(power: int) -> np.ndarray:
+def _shift_table(power: int) -> np.ndarray:
     """Return uint32[4, 256]: shift(value, 2^power) for every value of each of the four bytes of a sum."""
     if power:
-        return _shifted(_table(power - 1), power - 1)
+        return _shift(_shift_table(power - 1), power - 1)
     values = [[zlib.crc32(b"\0", value << 8 * byte) for value in range(256)] for byte in range(4)]
     return np.array(values, np.uint32) ^ np.uint32(zlib.crc32(b"\0"))

@@ -69,7 +69,7 @@ def keep_by_default() -> None:
     if cache is None:
         return
     try:
-        folder = ready(cache / "elastic_jax" / "compiled")
+        folder = prepare_folder(cache / "elastic_jax" / "compiled")
     except UnsafeFolderError as error:
         warnings.warn(
             f"compiled programs are not cached: {error}. Or set XDG_CACHE_HOME to a folder of your own, or "
@@ -86,7 +86,7 @@ def keep_by_default() -> None:
     os.environ.setdefault("JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS", "0")
 
 
-def ready(parent: Path) -> Path:
+def prepare_folder(parent: Path) -> Path:
     """Return the folder in `parent` for this machine's processor, after removing broken entries and limiting its size.
 
     Each kind of processor has its own folder, since clusters share home directories, and a program may use instructions
@@ -96,7 +96,7 @@ def ready(parent: Path) -> Path:
         UnsafeFolderError: another user could change it.
         OSError: it cannot be created, or is read-only.
     """
-    folder = _private(parent.absolute() / _processor())
+    folder = _create_private_folder(parent.absolute() / _processor_name())
     stamp = folder.with_name(f"{folder.name}.checked")
     last_check = stamp.stat().st_mtime_ns if stamp.exists() else 0
     if folder.stat().st_mtime_ns >= last_check:  # there are new entries
@@ -107,7 +107,7 @@ def ready(parent: Path) -> Path:
     return folder
 
 
-def _private(path: Path) -> Path:
+def _create_private_folder(path: Path) -> Path:
     """Create a folder to which only the user has access, or close an existing one; return its real path."""
     folder = Path(os.path.realpath(path))
     for level in (*reversed(path.parents), path):
@@ -182,7 +182,7 @@ def _remove_broken_and_old(folder: Path, last: int) -> None:
 
 def _can_be_unpacked(entry: bytes) -> bool:
     """Return whether an entry can be unpacked; JAX compresses with Zstandard if it is installed, else with zlib."""
-    unpack = _zstandard() if entry.startswith(b"\x28\xb5\x2f\xfd") else zlib.decompress
+    unpack = _zstandard_decompressor() if entry.startswith(b"\x28\xb5\x2f\xfd") else zlib.decompress
     if unpack is None:  # written by another environment, and JAX will not read it in this one
         return True
     try:
@@ -192,14 +192,14 @@ def _can_be_unpacked(entry: bytes) -> bool:
     return True
 
 
-def _zstandard() -> Callable[[bytes], object] | None:
+def _zstandard_decompressor() -> Callable[[bytes], object] | None:
     for module in ("compression.zstd", "zstandard"):  # Python has the first from 3.14 on
         with contextlib.suppress(ImportError):
             return importlib.import_module(module).decompress
     return None
 
 
-def _processor() -> str:
+def _processor_name() -> str:
     """Return a name for this kind of processor: its architecture, and a digest of its model and instructions."""
     kind = platform.processor()
     if (file := Path("/proc/cpuinfo")).is_file():
@@ -211,6 +211,6 @@ def _processor() -> str:
 
 if __name__ == "__main__":
     try:
-        print(ready(Path(sys.argv[1]).expanduser()))
+        print(prepare_folder(Path(sys.argv[1]).expanduser()))
     except OSError as refusal:  # an empty JAX_COMPILATION_CACHE_DIR turns the cache off
         sys.exit(f"compiled programs are not cached: {refusal}")

@@ -52,7 +52,7 @@ def part(constructor: Any = None, *, name: str | None = None) -> Any:
         made_by = getattr(instance, "made_by", None)
         if is_argument or (made_by and made_by[0] == recorded):  # a recursive call is recorded already
             return instance
-        return remember(instance, recorded, _given(signature, args, keywords))
+        return remember(instance, recorded, _bind_arguments(signature, args, keywords))
 
     return call
 
@@ -65,7 +65,7 @@ def problem(build: Callable[Given, Made]) -> Callable[Given, Made]:
     @functools.wraps(build)
     def call(*args: Any, **keywords: Any) -> Any:
         instance: Any = build(*args, **keywords)
-        arguments = _given(signature, args, keywords)
+        arguments = _bind_arguments(signature, args, keywords)
         recorded = {argument: value for argument, value in arguments.items() if argument not in _DATA}
         return instance._replace(oracle=remember(instance.oracle, name, recorded))
 
@@ -76,7 +76,7 @@ _DATA = ("dataset", "examples", "test_examples", "labels", "calibration", "const
 """Arguments of problems that hold data or are computed from them. A run has a fingerprint of its data."""
 
 
-def _given(signature: inspect.Signature, args: tuple[Any, ...], keywords: Mapping[str, Any]) -> dict[str, Any]:
+def _bind_arguments(signature: inspect.Signature, args: tuple[Any, ...], keywords: Mapping[str, Any]) -> dict[str, Any]:
     bound = signature.bind(*args, **keywords)
     bound.apply_defaults()
     return dict(bound.arguments)
@@ -123,7 +123,7 @@ def as_record(value: Any, describe: Callable[[Any], Any] | None = None) -> Any:
         return record(value.func) | {name: record(item) for name, item in arguments.items()}
     if hasattr(value, "_asdict"):
         left_out = UNRECORDED.get(type(value).__name__, ())
-        return {name: record(item) for name, item in _fields(value).items() if name not in left_out}
+        return {name: record(item) for name, item in _recorded_fields(value).items() if name not in left_out}
     if isinstance(value, Mapping):
         return {str(name): record(item) for name, item in value.items()}
     if isinstance(value, (list, tuple)):
@@ -131,18 +131,18 @@ def as_record(value: Any, describe: Callable[[Any], Any] | None = None) -> Any:
     if value is None or isinstance(value, (bool, int, float, str)):
         return value
     if hasattr(value, "dtype") and hasattr(value, "shape"):
-        return _array(value)
+        return _array_record(value)
     if callable(value):
-        return _function(value)
+        return _function_record(value)
     return type(value).__name__
 
 
-def _fields(value: Any) -> Mapping[str, Any]:
+def _recorded_fields(value: Any) -> Mapping[str, Any]:
     """Return the fields of a named tuple; one that computes them on demand has a cheaper stand-in for records."""
     return getattr(type(value), "_as_recorded", type(value)._asdict)(value)
 
 
-def _function(function: Any) -> dict[str, Any]:
+def _function_record(function: Any) -> dict[str, Any]:
     name = getattr(function, "__qualname__", type(function).__qualname__)
     is_private = name.startswith("_") or "<" in name
     return {} if is_ours(function) and is_private else {"function": name}
@@ -157,10 +157,10 @@ def checksum(leaf: Any) -> str:
     """Return dtype, shape and CRC-32 of the bytes; without the CRC-32 if an array is split over processes."""
     if arrays.is_key_array(leaf):
         return f"{leaf.dtype} {checksum(jax.random.key_data(leaf))}"
-    return f"{leaf.dtype}{list(leaf.shape)}" if checksums.is_split(leaf) else checksums.of_copies(leaf)[0]
+    return f"{leaf.dtype}{list(leaf.shape)}" if checksums.is_split(leaf) else checksums.checksum_copies(leaf)[0]
 
 
-def _array(array: Any) -> Any:
+def _array_record(array: Any) -> Any:
     has_values = isinstance(array, np.ndarray | np.generic | jax.Array)
     if array.size > LARGEST or not has_values:
         return f"{array.dtype}{list(array.shape)}"
@@ -169,7 +169,7 @@ def _array(array: Any) -> Any:
 
 
 @functools.cache
-def _remembering(kind: Any) -> type:
+def _subclass_with_made_by(kind: Any) -> type:
     """Return a subclass of this named tuple that can store the call that made an instance."""
     members = {"made_by": None, "__reduce__": _reduce, "__module__": kind.__module__, "__doc__": kind.__doc__}
     return type(kind.__name__, (kind,), members)
@@ -191,7 +191,7 @@ def remember(instance: Any, name: str, arguments: dict[str, Any]) -> Any:
         instance = _Partial(instance.func, *instance.args, **instance.keywords)
     else:
         kind: Any = type(instance)
-        instance = (kind if hasattr(instance, "made_by") else _remembering(kind))(*instance)
+        instance = (kind if hasattr(instance, "made_by") else _subclass_with_made_by(kind))(*instance)
     instance.made_by = (name, arguments)
     return instance
 
@@ -214,7 +214,7 @@ def as_data(part: Any) -> Any:
         bound = {name: as_data(value) for name, value in part.keywords.items()}
         return {"function": part.func.__qualname__, **bound}
     if hasattr(part, "_asdict"):
-        return {name: as_data(value) for name, value in _fields(part).items()}
+        return {name: as_data(value) for name, value in _recorded_fields(part).items()}
     if isinstance(part, dict):
         return {str(name): as_data(value) for name, value in part.items()}
     if isinstance(part, (list, tuple)):
@@ -230,14 +230,14 @@ def as_text(part: Any) -> str:
     """Return the same in one line: the first function of a part, which identifies it, with its bound arguments."""
     if hasattr(part, "func") and hasattr(part, "keywords"):
         bound = ", ".join(f"{name}={as_text(value)}" for name, value in part.keywords.items())
-        return f"{_name(part.func)}({bound})"
+        return f"{_display_name(part.func)}({bound})"
     if hasattr(part, "_fields"):
         return as_text(part[0])
     if isinstance(part, (list, tuple)):
         return f"[{', '.join(map(as_text, part))}]"
-    return _name(part) if callable(part) else repr(part)
+    return _display_name(part) if callable(part) else repr(part)
 
 
-def _name(function: Any) -> str:
+def _display_name(function: Any) -> str:
     """Return a function's name for display; a nested function gets the name of the outer one."""
     return getattr(function, "__qualname__", type(function).__name__).partition(".<locals>")[0].strip("_")

@@ -47,7 +47,7 @@ def mesh_of(tree: PyTree) -> AbstractMesh | None:
     return next((mesh for mesh in meshes if AXIS in mesh.auto_axes and mesh.size > 1), None)
 
 
-def for_scatter(*vectors: Any) -> Any:
+def replicate_for_scatter(*vectors: Any) -> Any:
     """Return the indices [m] and the values [m] of `.at[].add` or `.max`, on every device where that is necessary.
 
     On two axes, XLA may split them although the groups do not divide m. It then applies the padding to entry 0, without
@@ -60,14 +60,14 @@ def for_scatter(*vectors: Any) -> Any:
     return jax.lax.with_sharding_constraint(vectors, NamedSharding(mesh, PartitionSpec()))
 
 
-def on_each(function: Callable[..., PyTree], mesh: Any, in_specs: Any, out_specs: Any) -> Callable[..., Any]:
+def map_over_devices(function: Callable[..., PyTree], mesh: Any, in_specs: Any, out_specs: Any) -> Callable[..., Any]:
     """Return a function that runs `function` on each device, with that device's parts of the arguments."""
     # without vma, because a loop in `function` that starts from a constant would be a type error
     spread = jax.shard_map(function, mesh=mesh, in_specs=in_specs, out_specs=out_specs, check_vma=False)
     return jax.jit(spread, inline=True)
 
 
-def places(shape: tuple[int, ...]) -> jax.Array:
+def flat_indices(shape: tuple[int, ...]) -> jax.Array:
     """Return 0, 1, 2, ... in the order of the entries, uint32[...]; unlike a reshaped range, XLA can split it."""
     indices = jnp.zeros(shape, jnp.uint32)
     for axis, length in enumerate(shape):
@@ -88,11 +88,13 @@ def specs(tree: PyTree, mesh: Mesh | AbstractMesh, leading: tuple[str | None, ..
     none. Without a box it is the longest axis of a large leaf, the first of equal ones. Only axes whose size is a
     multiple of the number of devices count.
     """
-    leaf_spec = partial(_spec, size=devices_per_worker(mesh), leading=leading)
-    return jax.tree.map(lambda part: jax.tree.map(partial(leaf_spec, names=_names(part)), part), tree, is_leaf=_is_box)
+    leaf_spec = partial(_leaf_spec, size=devices_per_worker(mesh), leading=leading)
+    return jax.tree.map(
+        lambda part: jax.tree.map(partial(leaf_spec, names=_declared_axes(part)), part), tree, is_leaf=_is_box
+    )
 
 
-def without_constraints(tree: PyTree) -> PyTree:
+def drop_box_constraints(tree: PyTree) -> PyTree:
     """Return the tree with boxes of flax linen that do not constrain their values when a module opens them.
 
     `specs` has placed the values already, and JAX would refuse the names of axes that the mesh does not have.
@@ -105,17 +107,19 @@ def without_constraints(tree: PyTree) -> PyTree:
         return isinstance(part, linen.Partitioned)
 
     def drop_constraint(part: Any) -> Any:
-        return _quiet(part.__class__)(**vars(part)) if is_box(part) else part
+        return _unconstrained_box_type(part.__class__)(**vars(part)) if is_box(part) else part
 
     return jax.tree.map(drop_constraint, tree, is_leaf=is_box)
 
 
 @cache
-def _quiet(box: Any) -> Any:
+def _unconstrained_box_type(box: Any) -> Any:
     return type(box.__name__, (box,), {"unbox": lambda self, *_, **__: self.value})
 
 
-def _spec(leaf: Any, *, size: int, leading: tuple[str | None, ...], names: tuple[Any, ...] | None) -> PartitionSpec:
+def _leaf_spec(
+    leaf: Any, *, size: int, leading: tuple[str | None, ...], names: tuple[Any, ...] | None
+) -> PartitionSpec:
     shape = np.shape(leaf)[len(leading) :]
     axes = [axis for axis, length in enumerate(shape) if size > 1 and length and length % size == 0]
     if names is not None and len(names) <= len(shape):  # a factored moment has fewer axes than its box names
@@ -123,11 +127,13 @@ def _spec(leaf: Any, *, size: int, leading: tuple[str | None, ...], names: tuple
         declared = [axis for axis in axes if named.get(axis)]
         if declared or not any(names):
             axes = [axis for axis in declared if MODEL_AXIS in jax.tree.leaves(named[axis])] or declared
-            return _split(leading, shape, axes)
-    return _split(leading, shape, axes if math.prod(shape) >= SMALLEST_SPLIT and not _is_index(leaf.dtype) else [])
+            return _split_longest_axis(leading, shape, axes)
+    return _split_longest_axis(
+        leading, shape, axes if math.prod(shape) >= SMALLEST_SPLIT and not _is_index(leaf.dtype) else []
+    )
 
 
-def _split(leading: tuple[str | None, ...], shape: tuple[int, ...], axes: list[int]) -> PartitionSpec:
+def _split_longest_axis(leading: tuple[str | None, ...], shape: tuple[int, ...], axes: list[int]) -> PartitionSpec:
     if not axes:
         return PartitionSpec(*leading)
     longest = max(axes, key=shape.__getitem__)
@@ -140,10 +146,10 @@ def _is_index(dtype: Any) -> bool:
 
 
 def _is_box(part: Any) -> bool:
-    return _names(part) is not None
+    return _declared_axes(part) is not None
 
 
-def _names(part: Any) -> tuple[Any, ...] | None:
+def _declared_axes(part: Any) -> tuple[Any, ...] | None:
     """Return the mesh axes that a box of flax declares, after its logical rules; None for anything else."""
     # without an import: if there is a box, its module is loaded
     linen = sys.modules.get("flax.linen")

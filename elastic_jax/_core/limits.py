@@ -45,7 +45,7 @@ LIMITS: Mapping[tuple[str, ...], float] = {
 _MOST = {name: most for names, most in LIMITS.items() for name in names}
 
 
-def most(name: str) -> float:
+def upper_limit(name: str) -> float:
     """Return the limit of an argument; "--num-workers" has that of "num_workers", and "widths[0]" that of "widths"."""
     return _MOST.get(name.removeprefix("--").replace("-", "_").partition("[")[0], LARGEST)
 
@@ -61,26 +61,26 @@ class Memory(NamedTuple):
         return f"{as_text(self.num_bytes)} ({self.source})"
 
 
-def of_addresses() -> Memory:
+def free_address_space() -> Memory:
     """Return the address space that this process has left. Unlike memory, arrays take it before they are written."""
     if sys.platform != "win32":
         import resource  # not on Windows
 
         if (allowed := resource.getrlimit(resource.RLIMIT_AS)[0]) != resource.RLIM_INFINITY:
-            used = 1024 * _number_in("/proc/self/status", r"VmSize:\s*(\d+)", default=0)
+            used = 1024 * _read_number("/proc/self/status", r"VmSize:\s*(\d+)", default=0)
             return Memory(max(0, allowed - used), f"what is left of the {as_text(allowed)} of ulimit -v")
     return Memory(math.inf, "unknown")
 
 
-def of_host() -> Memory:
+def host_memory() -> Memory:
     """Return the memory that this process can have at most, even if no other one needs any."""
-    limits = [of_addresses()]
+    limits = [free_address_space()]
     if sys.platform != "win32":
         installed = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
         # on macOS this file is missing, and the system adds swap space as needed
-        swap = 1024 * _number_in("/proc/meminfo", r"SwapTotal:\s*(\d+)", default=4 * installed / 1024)
+        swap = 1024 * _read_number("/proc/meminfo", r"SwapTotal:\s*(\d+)", default=4 * installed / 1024)
         limits.append(Memory(installed + swap, "memory and swap space of this machine"))
-        limits.append(Memory(_number_in("/sys/fs/cgroup/memory.max", r"(\d+)") + swap, "memory of this container"))
+        limits.append(Memory(_read_number("/sys/fs/cgroup/memory.max", r"(\d+)") + swap, "memory of this container"))
     return min(limits)
 
 
@@ -90,7 +90,7 @@ def of_device() -> Memory:
 
     device = jax.local_devices()[0]
     if device.platform == "cpu":
-        return of_host()
+        return host_memory()
     return Memory((device.memory_stats() or {}).get("bytes_limit") or math.inf, f"memory of one {device.device_kind}")
 
 
@@ -101,9 +101,9 @@ def check_memory(num_bytes: float, what: str, sizes: Mapping[str, Any], of: Call
         num_bytes: a lower bound of the need, so that nothing is refused that fits.
         what: the things that take the memory.
         sizes: {argument: value} of those that the need grows with.
-        of: `of_device` for arrays of JAX; by default they are NumPy's, `of_host`.
+        of: `of_device` for arrays of JAX; by default they are NumPy's, `host_memory`.
     """
-    if num_bytes >= ALWAYS_FITS and num_bytes > (memory := (of or of_host)()).num_bytes:
+    if num_bytes >= ALWAYS_FITS and num_bytes > (memory := (of or host_memory)()).num_bytes:
         listed_sizes = ", ".join(f"{name} = {value}" for name, value in sizes.items())
         raise ValueError(
             f"{listed_sizes}: not enough memory for {what}, at least {as_text(num_bytes)}; the limit is {memory}"
@@ -125,7 +125,7 @@ def as_text(num_bytes: float) -> str:
     return f"{num_bytes / 1e9:,.0f} GB" if 1e11 <= num_bytes < 1e18 else f"{num_bytes / 1e9:.3g} GB"
 
 
-def _number_in(file: str, pattern: str, default: float = math.inf) -> float:
+def _read_number(file: str, pattern: str, default: float = math.inf) -> float:
     try:
         match = re.search(pattern, Path(file).read_text(encoding="ascii"))
     except OSError:

@@ -60,13 +60,13 @@ def init_optimizers(
         num_workers = arguments.worker_count(num_workers)
         check(optimizer, local_params)
         states = jax.vmap(optimizer.init, in_axes=None, axis_size=num_workers)(local_params)
-    return states if key is None else with_own_keys(states, key)
+    return states if key is None else reseed_states(states, key)
 
 
 def init_optimizer(optimizer: optax.GradientTransformation, params: PyTree, key: Array) -> PyTree:
     """Return the state of one optimiser, as `init_optimizers` does for each worker: [...] -> [...]."""
     check(optimizer, params)
-    return with_own_keys(optimizer.init(params), key)
+    return reseed_states(optimizer.init(params), key)
 
 
 def check(optimizer: optax.GradientTransformation, params: PyTree) -> None:
@@ -75,19 +75,19 @@ def check(optimizer: optax.GradientTransformation, params: PyTree) -> None:
     Raises:
         TypeError: it does not; the message has the type of its state and its own error.
     """
-    reason = _reason_against(optimizer, *_kinds(params))
+    reason = _find_incompatibility(optimizer, *_cache_key(params))
     if reason is not None:
         raise TypeError(reason)
 
 
-def _kinds(params: PyTree) -> tuple[Any, tuple[jax.ShapeDtypeStruct, ...]]:
+def _cache_key(params: PyTree) -> tuple[Any, tuple[jax.ShapeDtypeStruct, ...]]:
     """Return the structure of `params`, and the shapes and dtypes of its leaves, as the key of a cache."""
     leaves, treedef = jax.tree.flatten(params)
     return treedef, tuple(jax.ShapeDtypeStruct(jnp.shape(leaf), jnp.result_type(leaf)) for leaf in leaves)
 
 
 @lru_cache(maxsize=64)
-def _reason_against(
+def _find_incompatibility(
     optimizer: optax.GradientTransformation, treedef: Any, leaf_types: tuple[jax.ShapeDtypeStruct, ...]
 ) -> str | None:
     params = jax.tree.unflatten(treedef, leaf_types)
@@ -116,13 +116,13 @@ class Fixed(NamedTuple):
     """For each leaf of the state, whether it is a hyper-parameter: in a field `hyperparams`, or a constant number."""
 
 
-def fixed(optimizer: optax.GradientTransformation, params: PyTree) -> Fixed:
+def find_fixed_leaves(optimizer: optax.GradientTransformation, params: PyTree) -> Fixed:
     """Return the frozen leaves of `params` [...] and the hyper-parameters in the state, from the traced optimiser."""
-    return _fixed(optimizer, *_kinds(params))
+    return _trace_fixed_leaves(optimizer, *_cache_key(params))
 
 
 @lru_cache(maxsize=64)
-def _fixed(
+def _trace_fixed_leaves(
     optimizer: optax.GradientTransformation, treedef: Any, leaf_types: tuple[jax.ShapeDtypeStruct, ...]
 ) -> Fixed:
     params = jax.tree.unflatten(treedef, leaf_types)
@@ -133,12 +133,12 @@ def _fixed(
     unknown = [None] * len(leaf_types)
     are_named = _are_named_hyperparams(state)
     # users may overwrite named hyper-parameters between steps, so a rate of 0 there does not freeze anything
-    first = _engine.constant_propagation.of_results(init, unknown)
+    first = _engine.constant_propagation.propagate(init, unknown)
     values = [None if is_named else value for is_named, value in zip(are_named, first, strict=True)]
     while True:  # every pass but the last one forgets a value
-        results = _engine.constant_propagation.of_results(update, [*unknown, *values, *unknown, None])
+        results = _engine.constant_propagation.propagate(update, [*unknown, *values, *unknown, None])
         earlier = values
-        values = list(map(_engine.constant_propagation.common, values, results[len(leaf_types) :]))
+        values = list(map(_engine.constant_propagation.common_value, values, results[len(leaf_types) :]))
         if values == earlier:
             break
 
@@ -164,7 +164,9 @@ def split_hyperparams(
     """
     leaves, treedef = jax.tree.flatten(states)
     are_fixed = (
-        _are_named_hyperparams(states) if optimizer is None or params is None else fixed(optimizer, params).state
+        _are_named_hyperparams(states)
+        if optimizer is None or params is None
+        else find_fixed_leaves(optimizer, params).state
     )
 
     put_back = partial(jax.tree.map, lambda old, new: old if new is None else new, states)
@@ -213,7 +215,7 @@ def _shapes(tree: PyTree) -> tuple[Any, list[tuple[int, ...]]]:
     return jax.tree.structure(tree), [tuple(jnp.shape(leaf)) for leaf in jax.tree.leaves(tree)]
 
 
-def with_own_keys(states: PyTree, key: Array) -> PyTree:
+def reseed_states(states: PyTree, key: Array) -> PyTree:
     """Return `states` with random keys that depend on `key`, and on the worker if they are stacked.
 
     Args:
@@ -252,18 +254,20 @@ def at_step(
     are not changed. Hyper-parameters are not counts, even if they are integers.
     """
     others, put_back = split_hyperparams(opt_states, optimizer, params)
-    return put_back(_at_step(others, num_steps, optimizer, params))
+    return put_back(_set_schedule_counts(others, num_steps, optimizer, params))
 
 
-def _at_step(
+def _set_schedule_counts(
     states: PyTree, num_steps: Array, optimizer: optax.GradientTransformation | None, params: PyTree
 ) -> PyTree:
-    set_counts = partial(_at_step, num_steps=num_steps, optimizer=optimizer, params=params)
+    set_counts = partial(_set_schedule_counts, num_steps=num_steps, optimizer=optimizer, params=params)
     if isinstance(states, optax.MultiStepsState):
         if optimizer is None:
             return states
         num_updates = num_steps // num_accumulated(optimizer, params)
-        return states._replace(inner_opt_state=_at_step(states.inner_opt_state, num_updates, optimizer, params))
+        return states._replace(
+            inner_opt_state=_set_schedule_counts(states.inner_opt_state, num_updates, optimizer, params)
+        )
 
     parts, treedef = jax.tree.flatten(states, is_leaf=lambda part: part is not states)
     if len(parts) == 1 and parts[0] is states:
@@ -286,11 +290,13 @@ def num_accumulated(optimizer: optax.GradientTransformation, params: PyTree) -> 
     if not optax.tree_utils.tree_get_all_with_path(jax.eval_shape(optimizer.init, params), "gradient_step"):
         return 1
     leaves, treedef = jax.tree.flatten(params)
-    return _num_accumulated_by(optimizer, treedef, tuple((jnp.ndim(leaf), jnp.result_type(leaf)) for leaf in leaves))
+    return _count_until_first_update(
+        optimizer, treedef, tuple((jnp.ndim(leaf), jnp.result_type(leaf)) for leaf in leaves)
+    )
 
 
 @lru_cache(maxsize=64)
-def _num_accumulated_by(
+def _count_until_first_update(
     optimizer: optax.GradientTransformation, treedef: Any, leaf_types: tuple[tuple[int, Any], ...]
 ) -> int:
     def is_waiting(carry: tuple[PyTree, Array]) -> Array:

@@ -36,7 +36,7 @@ def is_default_cpu() -> bool:
     return is_cpu() and jax.default_backend() == "cpu"
 
 
-def of_mesh(mesh: Any) -> AbstractContextManager[None]:
+def tracing_for_mesh(mesh: Any) -> AbstractContextManager[None]:
     """Return a context in which programs are for the devices of a mesh, unless `tracing_for` has chosen others."""
     if not isinstance(mesh, Mesh) or tracing_for.value or mesh.devices.flat[0].platform == current():
         return nullcontext()

@@ -33,10 +33,12 @@ def specs(tree: PyTree, mesh: Mesh | AbstractMesh, leading: tuple[str | None, ..
     size = layouts.num_groups(mesh)
     if size == 1 or not _is_large(tree, len(leading)):
         return usual
-    return jax.tree.map(lambda leaf, spec: _pooled(spec, _axis(leaf, spec, mesh, len(leading))), tree, usual)
+    return jax.tree.map(
+        lambda leaf, spec: _pooled_spec(spec, _pooling_axis(leaf, spec, mesh, len(leading))), tree, usual
+    )
 
 
-def pays(rows: PyTree, num_results: int, instead_of: float, *, num_axes: int = 1) -> bool:
+def reduces_traffic(rows: PyTree, num_results: int, instead_of: float, *, num_axes: int = 1) -> bool:
     """Return whether rows are large, on a mesh, and `combine` makes a device receive fewer than `instead_of` rows."""
     size = layouts.num_groups(layouts.mesh_of(rows))
     if size == 1 or not _is_large(rows, num_axes):
@@ -49,7 +51,7 @@ def pays(rows: PyTree, num_results: int, instead_of: float, *, num_axes: int = 1
 def combine(
     function: Callable[..., Array], rows: PyTree, *operands: Array, num_axes: int = 1, is_pooled: bool = False
 ) -> PyTree:
-    """Return `function(leaf, *operands)` for each leaf, computed on pooled rows; call it only if that `pays`.
+    """Return `function(leaf, *operands)` for each leaf, computed on pooled rows; use it only if `reduces_traffic`.
 
     Args:
         function: [r, ...] -> [k, ...]; it treats all entries alike and separately, whatever their shape.
@@ -67,7 +69,7 @@ def combine(
 
     def combine_block(block: Array, *operands: Array) -> Array:
         shape = block.shape[num_axes:]
-        result = function(_exchanged(block, num_axes, size), *operands)
+        result = function(_flatten_and_exchange(block, num_axes, size), *operands)
         if len(result) % size:
             result = lax.all_gather(result, AXIS, axis=1, tiled=True)
         else:
@@ -77,14 +79,14 @@ def combine(
     def combine_leaf(leaf: Array, spec: PartitionSpec) -> Array:
         if math.prod(leaf.shape[num_axes:]) < size or not arrays.has_float_dtype(leaf):
             return function(leaf, *operands)
-        if is_pooled and _axis(leaf, spec, mesh, num_axes) is not None:
+        if is_pooled and _pooling_axis(leaf, spec, mesh, num_axes) is not None:
             return function(leaf, *operands)
         num_results = len(jax.eval_shape(function, leaf, *operands))
         in_specs = (spec, *[PartitionSpec()] * len(operands))
         out_spec = PartitionSpec(None if num_results % size else AXIS, *spec[num_axes:])
-        return layouts.on_each(combine_block, mesh, in_specs, out_spec)(leaf, *operands)
+        return layouts.map_over_devices(combine_block, mesh, in_specs, out_spec)(leaf, *operands)
 
-    return _with_specs(combine_leaf, rows, mesh, num_axes)
+    return _map_with_specs(combine_leaf, rows, mesh, num_axes)
 
 
 def convert(rows: PyTree, *, to_pooled: bool, may_flatten: bool = False) -> PyTree:
@@ -93,24 +95,24 @@ def convert(rows: PyTree, *, to_pooled: bool, may_flatten: bool = False) -> PyTr
     With `may_flatten`, leaves without an axis to split are pooled, too: as [n, d], in any order and padded with 0.
     """
     mesh = layouts.mesh_of(rows)
-    if mesh is None or not pays(rows, 0, instead_of=math.inf):
+    if mesh is None or not reduces_traffic(rows, 0, instead_of=math.inf):
         return rows
 
     def convert_leaf(leaf: Array, spec: PartitionSpec) -> Array:
-        if (axis := _axis(leaf, spec, mesh, 1)) is not None:
-            pooled = _pooled(spec, axis)
+        if (axis := _pooling_axis(leaf, spec, mesh, 1)) is not None:
+            pooled = _pooled_spec(spec, axis)
             split, joined = (axis, 0) if to_pooled else (0, axis)
             in_spec, out_spec = (spec, pooled) if to_pooled else (pooled, spec)
             exchange = partial(lax.all_to_all, axis_name=AXIS, split_axis=split, concat_axis=joined, tiled=True)
         elif may_flatten:
             in_spec = spec
             out_spec = PartitionSpec(None, (*filter(None, spec[1:]), AXIS))
-            exchange = partial(_exchanged, num_axes=1, size=layouts.num_groups(mesh))
+            exchange = partial(_flatten_and_exchange, num_axes=1, size=layouts.num_groups(mesh))
         else:
             return leaf
-        return layouts.on_each(exchange, mesh, in_spec, out_spec)(leaf)
+        return layouts.map_over_devices(exchange, mesh, in_spec, out_spec)(leaf)
 
-    return _with_specs(convert_leaf, rows, mesh, 1)
+    return _map_with_specs(convert_leaf, rows, mesh, 1)
 
 
 def one_of_equal(rows: PyTree) -> PyTree:
@@ -121,10 +123,10 @@ def one_of_equal(rows: PyTree) -> PyTree:
         return leaf[0]
 
     def first_local_row(leaf: Array, spec: PartitionSpec) -> Array:
-        return layouts.on_each(first, mesh, spec, PartitionSpec(*spec[1:]))(leaf)
+        return layouts.map_over_devices(first, mesh, spec, PartitionSpec(*spec[1:]))(leaf)
 
-    if pays(rows, 0, instead_of=math.inf):
-        return _with_specs(first_local_row, rows, mesh, 1)
+    if reduces_traffic(rows, 0, instead_of=math.inf):
+        return _map_with_specs(first_local_row, rows, mesh, 1)
     return jax.tree.map(first, rows)
 
 
@@ -136,10 +138,12 @@ def common_row(rows: PyTree) -> PyTree:
         return first(rows)
     in_specs = layouts.specs(rows, mesh, (AXIS,))
     out_specs = jax.tree.map(lambda spec: PartitionSpec(*spec[1:]), in_specs)
-    return layouts.on_each(first, mesh, (in_specs,), out_specs)(rows)
+    return layouts.map_over_devices(first, mesh, (in_specs,), out_specs)(rows)
 
 
-def _with_specs(function: Callable[[Array, PartitionSpec], Array], rows: PyTree, mesh: Any, num_axes: int) -> PyTree:
+def _map_with_specs(
+    function: Callable[[Array, PartitionSpec], Array], rows: PyTree, mesh: Any, num_axes: int
+) -> PyTree:
     return jax.tree.map(function, rows, layouts.specs(rows, mesh, (*[None] * (num_axes - 1), AXIS)))
 
 
@@ -148,7 +152,7 @@ def _is_large(tree: PyTree, num_axes: int) -> bool:
     return sum(math.prod(leaf.shape[num_axes:]) for leaf in jax.tree.leaves(tree)) >= layouts.SMALLEST_SPLIT
 
 
-def _axis(leaf: Array, spec: PartitionSpec, mesh: Mesh | AbstractMesh, num_axes: int) -> int | None:
+def _pooling_axis(leaf: Array, spec: PartitionSpec, mesh: Mesh | AbstractMesh, num_axes: int) -> int | None:
     """Return the last axis of a leaf of floats, after the first `num_axes`, of which each device can take a part."""
     if not arrays.has_float_dtype(leaf):
         return None
@@ -159,7 +163,7 @@ def _axis(leaf: Array, spec: PartitionSpec, mesh: Mesh | AbstractMesh, num_axes:
     return None
 
 
-def _pooled(spec: PartitionSpec, axis: int | None) -> PartitionSpec:
+def _pooled_spec(spec: PartitionSpec, axis: int | None) -> PartitionSpec:
     """Move "workers" to `axis`, if there is one."""
     if axis is None:
         return spec
@@ -168,7 +172,7 @@ def _pooled(spec: PartitionSpec, axis: int | None) -> PartitionSpec:
     return PartitionSpec(*names)
 
 
-def _exchanged(block: Array, num_axes: int, size: int) -> Array:
+def _flatten_and_exchange(block: Array, num_axes: int, size: int) -> Array:
     """Flatten a device's rows after `num_axes` axes, pad them with 0, and exchange them for a part of all rows."""
     length = math.prod(block.shape[num_axes:])
     flat = jnp.pad(block.reshape(*block.shape[:num_axes], length), [(0, 0)] * num_axes + [(0, -length % size)])

@@ -90,7 +90,7 @@ def product_or_rolls(
 def entries_in_turn(key: Array, number: Array, *, matrices: np.ndarray) -> sparse_matrices.Entries | None:
     """List the entries of one of the matrices [c, n, n], which are used in turn; see `nonzeros.listed_by`."""
     del key
-    found = sparse_matrices.of_all(matrices)
+    found = sparse_matrices.union_entries(matrices)
     return found and found._replace(values=jnp.asarray(found.values)[number % len(matrices)])
 
 
@@ -147,7 +147,9 @@ def _mixed(
     With `is_sparse`, small rows are pooled, too: XLA would send all of them again for each neighbour.
     """
     num_groups = layouts.num_groups(layouts.mesh_of(rows))
-    if pooling.pays(rows, num_rows, 2 * num_rows) or (is_sparse and num_groups > 1 and num_rows % num_groups == 0):
+    if pooling.reduces_traffic(rows, num_rows, 2 * num_rows) or (
+        is_sparse and num_groups > 1 and num_rows % num_groups == 0
+    ):
         return pooling.combine(of_leaf, rows, *given)
     return jax.tree.map(lambda leaf: of_leaf(leaf, *given), rows)
 
@@ -207,7 +209,7 @@ def _by_entries(leaf: Array, weights: sparse_matrices.Entries, num_results: int,
     if is_left.any():
         hubs, own = np.unique(rows[is_left], return_inverse=True)
         more = _by_entries(numbers, sparse_matrices.Entries(own, columns[is_left], values[is_left]), len(hubs))
-        # not `add`: see `layouts.for_scatter`
+        # not `add`: see `layouts.replicate_for_scatter`
         total = total.at[hubs].set(total[hubs] + more, indices_are_sorted=True, unique_indices=True)
     return total.astype(leaf.dtype)
 

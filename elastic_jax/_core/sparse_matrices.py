@@ -61,10 +61,10 @@ def num_others(matrix: np.ndarray) -> np.ndarray:
 def as_factor(matrix: np.ndarray) -> Any:
     """Return a matrix [n, n] in the form in which `@` with a dense one is fastest."""
     is_large = len(matrix) > WHOLE and is_sparse(4 * int(np.count_nonzero(matrix)), matrix.size)
-    return _sparse(entries(matrix), len(matrix)) if is_large else matrix
+    return _to_csr(entries(matrix), len(matrix)) if is_large else matrix
 
 
-def of_all(matrices: np.ndarray) -> Entries | None:
+def union_entries(matrices: np.ndarray) -> Entries | None:
     """Return the places where any of the matrices [c, n, n] is not zero, with values [c, m]; None if they are many."""
     is_used = np.asarray(matrices.any(axis=0))
     if not is_sparse(int(np.count_nonzero(is_used)), is_used.size):
@@ -87,7 +87,7 @@ def listed_by(listing: Callable[..., Entries | None]) -> Callable[[Function], Fu
     return decorate
 
 
-def listed(function: Callable[..., Any], *args: Any) -> Entries | None:
+def list_entries(function: Callable[..., Any], *args: Any) -> Entries | None:
     """Return the entries of `function(*args)` without making that matrix; None if it cannot list them."""
     bound = function if isinstance(function, partial) else partial(function)
     listing = getattr(bound.func, "listing", None)
@@ -108,11 +108,13 @@ def empty(num_workers: int, dtype: Any) -> np.ndarray:
             f"num_workers = {num_workers} is too many for a graph; it can have {MOST_WORKERS}, since its mixing matrix "
             "is one array"
         )
-    limits.check_memory(8 * num_workers**2, "the mixing matrix", {"num_workers": num_workers}, limits.of_addresses)
+    limits.check_memory(
+        8 * num_workers**2, "the mixing matrix", {"num_workers": num_workers}, limits.free_address_space
+    )
     return np.zeros((num_workers, num_workers), dtype)
 
 
-def num_parts(nonzero: Entries, num_workers: int) -> int:
+def num_components(nonzero: Entries, num_workers: int) -> int:
     """Return the number of connected components of a graph."""
     others = np.bincount(nonzero.rows[nonzero.rows != nonzero.columns], minlength=num_workers)
     if others.max() == num_workers - 1:  # as in complete graphs and stars
@@ -125,7 +127,7 @@ def num_parts(nonzero: Entries, num_workers: int) -> int:
         return len(set(reached.argmax(axis=1)))
     from scipy.sparse import csgraph
 
-    return int(csgraph.connected_components(_sparse(nonzero, num_workers), directed=False, return_labels=False))
+    return int(csgraph.connected_components(_to_csr(nonzero, num_workers), directed=False, return_labels=False))
 
 
 def is_bipartite(nonzero: Entries, num_workers: int) -> bool:
@@ -136,7 +138,7 @@ def is_bipartite(nonzero: Entries, num_workers: int) -> bool:
     sources = np.concatenate([nonzero.rows, nonzero.columns])
     targets = np.concatenate([nonzero.columns, nonzero.rows]) + num_workers
     doubled = Entries(sources, targets, np.ones(len(sources), bool))
-    return num_parts(doubled, 2 * num_workers) == 2 * num_parts(nonzero, num_workers)
+    return num_components(doubled, 2 * num_workers) == 2 * num_components(nonzero, num_workers)
 
 
 def asymmetry(matrix: np.ndarray, nonzero: Entries) -> float:
@@ -155,7 +157,7 @@ def zeta(matrix: np.ndarray, nonzero: Entries) -> float:
     if key not in _NORMS:
         # limited to the time of a dense decomposition
         restarts = min(_RESTARTS, 5 + n**3 // (400 * max(1, len(nonzero.rows))))
-        _NORMS[key] = _largest(_sparse(nonzero, n) if are_few else matrix, restarts)
+        _NORMS[key] = _spectral_radius(_to_csr(nonzero, n) if are_few else matrix, restarts)
     return _NORMS[key]
 
 
@@ -172,41 +174,41 @@ def laplacian_extremes(adjacency: np.ndarray) -> tuple[float, float]:
     rows = np.concatenate([edges.rows, diagonal])
     columns = np.concatenate([edges.columns, diagonal])
     values = np.concatenate([np.full(len(edges.rows), -1 / scale), degrees / scale])
-    scaled = _sparse(Entries(rows, columns, values), len(diagonal))  # L / (2 max d), with eigenvalues in [0, 1]
-    complement = _sparse(Entries(rows, columns, np.where(rows == columns, 1.0, 0.0) - values), len(diagonal))
-    return scale * (1 - _largest(complement, _RESTARTS)), scale * _largest(scaled, _RESTARTS)
+    scaled = _to_csr(Entries(rows, columns, values), len(diagonal))  # L / (2 max d), with eigenvalues in [0, 1]
+    complement = _to_csr(Entries(rows, columns, np.where(rows == columns, 1.0, 0.0) - values), len(diagonal))
+    return scale * (1 - _spectral_radius(complement, _RESTARTS)), scale * _spectral_radius(scaled, _RESTARTS)
 
 
-def _sparse(nonzero: Entries, num_workers: int) -> Any:
+def _to_csr(nonzero: Entries, num_workers: int) -> Any:
     from scipy import sparse
 
     return sparse.csr_array((nonzero.values, (nonzero.rows, nonzero.columns)), shape=(num_workers, num_workers))
 
 
-def _largest(matrix: Any, restarts: int) -> float:
+def _spectral_radius(matrix: Any, restarts: int) -> float:
     """Return the largest |eigenvalue| of a symmetric matrix, except that of the mean; all are in [-1, 1]."""
     from scipy.sparse import linalg
 
     start = np.random.default_rng(0).normal(size=matrix.shape[0])
 
     def apply(vector: np.ndarray) -> np.ndarray:
-        return _centred(matrix @ _centred(vector))
+        return _subtract_mean(matrix @ _subtract_mean(vector))
 
-    residual = np.linalg.norm(apply(start)) / np.linalg.norm(_centred(start))
+    residual = np.linalg.norm(apply(start)) / np.linalg.norm(_subtract_mean(start))
     if residual < 1e-12:  # W = J up to rounding
         return float(residual)
     try:
-        return abs(_extreme(apply, start, maxiter=restarts))
+        return abs(_dominant_eigenvalue(apply, start, maxiter=restarts))
     except linalg.ArpackNoConvergence:
         radii = abs(matrix).sum(axis=1)  # no |eigenvalue| exceeds the largest; each is >= 2 W_ii - radius for some i
         if radii.max() > 1 + _BEYOND / 2:
             return float(np.abs(np.linalg.eigvalsh(np.asarray(matrix @ np.eye(len(start))) - 1 / len(start))).max())
-        highest = _nearest(matrix, 1 + _BEYOND, start)
+        highest = _nearest_eigenvalue(matrix, 1 + _BEYOND, start)
         lowest = 2 * matrix.diagonal() - radii
-        return max(highest, 0.0 if lowest.min() > -highest else -_nearest(matrix, -1 - _BEYOND, start))
+        return max(highest, 0.0 if lowest.min() > -highest else -_nearest_eigenvalue(matrix, -1 - _BEYOND, start))
 
 
-def _nearest(matrix: Any, shift: float, start: np.ndarray) -> float:
+def _nearest_eigenvalue(matrix: Any, shift: float, start: np.ndarray) -> float:
     """Return the eigenvalue of W nearest to `shift`, which is outside their range, ignoring that of the mean."""
     from scipy import sparse
     from scipy.sparse import linalg
@@ -215,10 +217,12 @@ def _nearest(matrix: Any, shift: float, start: np.ndarray) -> float:
     solve = linalg.splu(
         shifted, permc_spec="MMD_AT_PLUS_A", diag_pivot_thresh=0.0, options={"SymmetricMode": True}
     ).solve
-    return shift + 1 / _extreme(lambda vector: _centred(solve(_centred(vector))), start)
+    return shift + 1 / _dominant_eigenvalue(lambda vector: _subtract_mean(solve(_subtract_mean(vector))), start)
 
 
-def _extreme(apply: Callable[[np.ndarray], np.ndarray], start: np.ndarray, maxiter: int | None = None) -> float:
+def _dominant_eigenvalue(
+    apply: Callable[[np.ndarray], np.ndarray], start: np.ndarray, maxiter: int | None = None
+) -> float:
     """Return the eigenvalue of largest magnitude of a symmetric linear function."""
     from scipy.sparse import linalg
 
@@ -228,5 +232,5 @@ def _extreme(apply: Callable[[np.ndarray], np.ndarray], start: np.ndarray, maxit
     return float(vector @ apply(vector) / (vector @ vector))
 
 
-def _centred(vector: np.ndarray) -> np.ndarray:
+def _subtract_mean(vector: np.ndarray) -> np.ndarray:
     return vector - vector.mean()

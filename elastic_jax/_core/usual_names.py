@@ -35,7 +35,7 @@ class Preset(NamedTuple):
 def presets() -> dict[str, Preset]:
     """Return {name: preset}, file by file."""
     by_name = {}
-    for node in (node for file in FILES for node in _body(file)):
+    for node in (node for file in FILES for node in _parse_preset_file(file)):
         if isinstance(node, ast.FunctionDef) and node.decorator_list and isinstance(node.decorator_list[0], ast.Call):
             text = ast.get_docstring(node) or ""
             variant = ast.unparse(node.decorator_list[0].args[0])
@@ -45,7 +45,7 @@ def presets() -> dict[str, Preset]:
     return by_name
 
 
-def _body(file: str) -> list[ast.stmt]:
+def _parse_preset_file(file: str) -> list[ast.stmt]:
     return ast.parse(pkgutil.get_data("elastic_jax", f"presets/{file}.py") or b"").body
 
 
@@ -78,10 +78,12 @@ def _first_citation(docstring: str) -> str:
 def resolved(text: str, variants: Iterable[str]) -> str | None:
     """Return the preset or variant that `text` names, in any letter case and with or without "-", "_" and "_sgd"."""
     names = list(variants)
-    known = {_letters(name.removesuffix("_sgd")): name for name in names}
-    known |= {_letters(name): preset.name for preset in presets().values() for name in (preset.name, preset.usual_name)}
-    return (known | {_letters(name): name for name in names}).get(_letters(text))
+    known = {_normalize_name(name.removesuffix("_sgd")): name for name in names}
+    known |= {
+        _normalize_name(name): preset.name for preset in presets().values() for name in (preset.name, preset.usual_name)
+    }
+    return (known | {_normalize_name(name): name for name in names}).get(_normalize_name(text))
 
 
-def _letters(text: str) -> str:
+def _normalize_name(text: str) -> str:
     return re.sub(r"[-_ !]", "", text.casefold())

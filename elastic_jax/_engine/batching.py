@@ -32,14 +32,14 @@ def follow(program: Jaxpr, differs: Sequence[bool]) -> Flow:
     choices: list[JaxprEqn] = []
 
     def rule(equation: JaxprEqn, operands: list[bool]) -> list[bool]:
-        flow = _of_equation(equation, operands)
+        flow = _follow_equation(equation, operands)
         choices.extend(flow.choices)
         return flow.differs
 
     return Flow(walk(program, differs, rule, constant=lambda _: False), choices)
 
 
-def ways(choice: JaxprEqn) -> tuple[list[Any], list[ClosedJaxpr]]:
+def operands_and_branches(choice: JaxprEqn) -> tuple[list[Any], list[ClosedJaxpr]]:
     """Return the shapes of the operands of a condition or loop, and its parts."""
     return [operand.aval for operand in choice.invars], [
         ClosedJaxpr(part, ()) for part in jaxprs_in_params(choice.params)
@@ -60,7 +60,7 @@ def follow_loop(body: Jaxpr, differs: Sequence[bool], carry: slice) -> Flow:
             return Flow(after + flow.differs[len(after) :], flow.choices)
 
 
-def _of_equation(equation: JaxprEqn, differs: list[bool]) -> Flow:
+def _follow_equation(equation: JaxprEqn, differs: list[bool]) -> Flow:
     name = equation.primitive.name
     params = equation.params
     num_results = len(equation.outvars)
@@ -101,7 +101,7 @@ def vmap(function: Callable[..., Any], is_shared: Sequence[bool]) -> Callable[..
     return call
 
 
-def with_schedule_apart(step: Callable[..., Any]) -> Callable[..., Any]:
+def with_separate_schedule_key(step: Callable[..., Any]) -> Callable[..., Any]:
     """Return `step(keys, ...)` as `step(schedule, keys, ...)`, which reads `schedule[0]` instead of `keys[0]`.
 
     Both are key[2]. `vmap` batches an array as a whole, so a shared key of the schedule needs an array of its own.
@@ -109,13 +109,13 @@ def with_schedule_apart(step: Callable[..., Any]) -> Callable[..., Any]:
 
     def call(schedule: Array, keys: Array, *others: Any) -> Any:
         program, shapes = jax.make_jaxpr(step, return_shape=True)(keys, *others)
-        results = _evaluate(program, jax.tree.leaves((keys, others)), keys, schedule)
+        results = _evaluate_with_schedule_key(program, jax.tree.leaves((keys, others)), keys, schedule)
         return jax.tree.unflatten(jax.tree.structure(shapes), results)
 
     return call
 
 
-def _evaluate(program: Any, arguments: Sequence[Any], keys: Array, schedule: Array) -> list[Any]:
+def _evaluate_with_schedule_key(program: Any, arguments: Sequence[Any], keys: Array, schedule: Array) -> list[Any]:
     """Evaluate a closed jaxpr, but take the first of the two `keys` from `schedule`, also in nested calls."""
 
     def rule(equation: JaxprEqn, operands: list[Any]) -> list[Any]:
@@ -126,7 +126,7 @@ def _evaluate(program: Any, arguments: Sequence[Any], keys: Array, schedule: Arr
         if has_keys and name == "unstack":  # `first, second = keys`, in newer versions of JAX
             return [schedule[0], keys[1]]
         if has_keys and (called := called_program(equation)) is not None:
-            return _evaluate(called, operands, keys, schedule)
+            return _evaluate_with_schedule_key(called, operands, keys, schedule)
         return bind(equation, operands)
 
     return walk(program, arguments, rule)

@@ -21,7 +21,7 @@ import numpy as np
 from elastic_jax._engine import hlo_text
 from elastic_jax._engine.hlo_text import numbers
 
-_FROM_EACH = {
+_SHARE_PER_PEER = {
     "all-reduce": lambda size: 2 / size,
     "all-gather": lambda size: 1 / size,
     "all-to-all": lambda size: 1 / size,
@@ -75,9 +75,9 @@ def traffic(text: str, num_devices: int, devices_per_worker: int = 1) -> Traffic
         total = np.zeros((2, 2, num_devices))
         for instruction in bodies[name]:
             _, shape, operation, rest = instruction
-            if (kind := operation.removesuffix("-start")) in _FROM_EACH:
-                peers = _peers(rest, num_devices)
-                bytes_per_peer = _result_bytes(shape, operation) * _FROM_EACH[kind](1 + peers.sum(axis=1))
+            if (kind := operation.removesuffix("-start")) in _SHARE_PER_PEER:
+                peers = _peer_matrix(rest, num_devices)
+                bytes_per_peer = _result_bytes(shape, operation) * _SHARE_PER_PEER[kind](1 + peers.sum(axis=1))
                 total += bytes_per_peer * np.stack([peers & ~is_within, peers & is_within]).sum(axis=2)
             elif operation == "conditional":
                 branches = np.stack([bytes_received(branch) for branch in instruction.called(hlo_text.BRANCHES)])
@@ -101,20 +101,20 @@ def _result_bytes(shape: str, operation: str) -> float:
     return hlo_text.num_bytes(shape)
 
 
-def _peers(attributes: str, num_devices: int) -> np.ndarray:
+def _peer_matrix(attributes: str, num_devices: int) -> np.ndarray:
     """Return bool[num_devices, num_devices]: whether device i receives from device j, by their places in the mesh."""
     peers = np.zeros((num_devices, num_devices), bool)
     if pairs := re.search(r"source_target_pairs=\{([\d,{} ]*)\}", attributes):
         sources, targets = np.array(numbers(pairs[1]), int).reshape(-1, 2).T
         peers[targets, sources] = True
     else:
-        for group in _groups(attributes.partition("replica_groups=")[2], num_devices):
+        for group in _parse_groups(attributes.partition("replica_groups=")[2], num_devices):
             peers[np.ix_(group, group)] = True
     np.fill_diagonal(peers, val=False)
     return peers
 
 
-def _groups(text: str, num_devices: int) -> list[list[int]]:
+def _parse_groups(text: str, num_devices: int) -> list[list[int]]:
     """Return the groups of devices with which `text` begins, in any of XLA's three notations."""
     if not text or text.startswith(("{}", "{{0}}")):  # the one replica, with all its partitions
         return [list(range(num_devices))]
@@ -123,13 +123,13 @@ def _groups(text: str, num_devices: int) -> list[list[int]]:
     if iota := re.match(rf"\[([\d,]+)\]<={_IOTA}", text):
         return _iota(iota[2], iota[3]).reshape(numbers(iota[1])).tolist()
     if mesh := re.match(rf"mesh\[(.*?)\](?:,? device_ids=\((?:{_IOTA}|([\d, ]+))\))? \{{(.*?)\}}", text):
-        positions = _along_axes(mesh[1], mesh[5])
+        positions = _groups_along_axes(mesh[1], mesh[5])
         ids = _iota(mesh[2], mesh[3]) if mesh[2] else np.array(numbers(mesh[4] or "") or range(positions.size))
         return ids[positions].tolist()
     raise NotImplementedError(f"the compiled program has groups of devices in an unknown notation: {text[:80]}")
 
 
-def _along_axes(mesh: str, axes: str) -> np.ndarray:
+def _groups_along_axes(mesh: str, axes: str) -> np.ndarray:
     """Return int[groups, size]: the places in a mesh, `'a'=4,'b'=2`, that differ only along some axes, `'b','a':(2)2`.
 
     `'a':(p)s` is the middle axis if 'a' is reshaped to [p, s, -1].

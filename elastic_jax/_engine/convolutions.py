@@ -265,12 +265,12 @@ def _convolve_channels_last(inputs: Array, kernel: Array, **settings: Any) -> Ar
 
 def _choose_form(*arrays: Any, **settings: Any) -> Callable[..., Array] | None:
     """Return a faster form of the convolution with these inputs, kernel and result, in the fast order; or None."""
-    if _is_product(*arrays, **settings):
+    if _is_faster_as_product(*arrays, **settings):
         return _multiply_patches
     return narrow_convolutions.choose_form(*arrays, **settings)
 
 
-def _is_product(
+def _is_faster_as_product(
     inputs: Any,
     kernel: Any,
     result: Any,

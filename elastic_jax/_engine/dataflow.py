@@ -36,7 +36,7 @@ def operations(program: Jaxpr, arguments: Sequence[int]) -> list[Operation]:
 
     def rule(equation: JaxprEqn, operands: list[int]) -> list[int]:
         sources = reduce(operator.or_, operands, 0)
-        parts = _parts(equation)
+        parts = _called_programs(equation)
         visited.append(Operation(equation, sources, bool(parts), operands))
         results = [sources] * len(equation.outvars)
         for part in parts:
@@ -49,7 +49,7 @@ def operations(program: Jaxpr, arguments: Sequence[int]) -> list[Operation]:
     return visited
 
 
-def _parts(equation: JaxprEqn) -> list[Jaxpr]:
+def _called_programs(equation: JaxprEqn) -> list[Jaxpr]:
     """Return the programs that an equation calls with its operands: one, or the branches that the first one chooses."""
     signature = len(equation.invars) - (equation.primitive.name == "cond"), len(equation.outvars)
     parts = list(jaxprs_in_params(equation.params))

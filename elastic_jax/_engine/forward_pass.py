@@ -78,7 +78,7 @@ def trace(
             whole, result = jax.make_jaxpr(functools.partial(loss), return_shape=True)(*shapes)  # not an old trace
     except Exception:
         return None
-    program = jaxprs.without_dead_code(whole).jaxpr
+    program = jaxprs.eliminate_dead_code(whole).jaxpr
     return Pass(program, len(jax.tree.leaves(params)), len(jax.tree.leaves(batch)), result)
 
 
@@ -115,7 +115,7 @@ def divides_by_data(traced: Pass, shape: tuple[int, ...]) -> bool:
     """Return whether there is a quotient of this shape, of something learnt over a number of the batch alone."""
     return any(
         operation.equation.primitive.name == "div"
-        and _shape(operation.equation) == shape
+        and _result_shape(operation.equation) == shape
         and operation.operands[0] & ((1 << traced.num_leaves) - 1)
         and operation.operands[1]
         and not operation.operands[1] & ~traced.data
@@ -151,7 +151,7 @@ def check_state(traced: Pass, params: Params, batch: PyTree, *, stacklevel: int)
         ValueError: dropout has a fixed key, or the parameters hold running statistics that the loss ignores.
     """
     operations = traced.operations()
-    variables = _variables(params)
+    variables = _paths_and_variable_classes(params)
     statistics = {
         leaf: path for leaf, (path, kinds) in enumerate(variables) if "BatchStat" in kinds or _RUNNING.search(path)
     }
@@ -186,11 +186,11 @@ def check_state(traced: Pass, params: Params, batch: PyTree, *, stacklevel: int)
     fixed_draws = [
         operation.equation
         for operation in operations
-        if not operation.sources >> traced.num_leaves and _draws(operation.equation)
+        if not operation.sources >> traced.num_leaves and _is_random_draw(operation.equation)
     ]
     if any(map(_is_dropout, fixed_draws)):
         raise ValueError(f"the loss has dropout with a fixed key, so every step would have the same mask. {DROPOUT}")
-    if any(_shape(equation)[:1] in batch_sizes for equation in fixed_draws):
+    if any(_result_shape(equation)[:1] in batch_sizes for equation in fixed_draws):
         warnings.warn(
             f"the loss draws random numbers for its examples from a fixed key, the same in every step. {DROPOUT}",
             UserWarning,
@@ -205,11 +205,11 @@ def training_layer(traced: Pass) -> str | None:
     return "batch normalisation" if normalises_by_batch(traced) else None
 
 
-def _shape(equation: Any) -> tuple[int, ...]:
+def _result_shape(equation: Any) -> tuple[int, ...]:
     return tuple(equation.outvars[0].aval.shape)
 
 
-def _draws(equation: JaxprEqn) -> bool:
+def _is_random_draw(equation: JaxprEqn) -> bool:
     return equation.primitive.name == "random_bits" or jaxprs.random_function(equation) == "_bernoulli"
 
 
@@ -217,7 +217,7 @@ def _is_dropout(equation: JaxprEqn) -> bool:
     return jaxprs.random_function(equation) == "_bernoulli" and bool(jaxprs.callers(equation, "(flax|equinox)"))
 
 
-def _variables(params: Params) -> list[tuple[str, set[str]]]:
+def _paths_and_variable_classes(params: Params) -> list[tuple[str, set[str]]]:
     """Return for each leaf its path, and the classes of the `nnx.Variable` that holds it, if any."""
 
     def kinds(node: Any) -> set[str]:  # by name, because importing nnx takes long

@@ -23,7 +23,7 @@ CHIPS = {
 each; MiB of L2, GHz, GB of memory, and GB/s."""
 
 
-def _description(chip: str) -> str:
+def _target_config(chip: str) -> str:
     """Describe a GPU to XLA. Without the versions of CUDA, it would keep conditions and cuBLAS out of CUDA graphs."""
     capability, cores, float_units, shared, cache, ghz, memory, bandwidth = CHIPS[chip]
     return f"""
@@ -44,7 +44,9 @@ def devices(chip: str, number: int = 1) -> list[Any]:
     jax.devices()  # this loads the plugins
     try:
         shape = f"{math.ceil(number / 8)}x1x{min(number, 8)}"
-        return list(get_topology_desc(chip, "cuda", target_config=_description(chip), topology=shape).devices[:number])
+        return list(
+            get_topology_desc(chip, "cuda", target_config=_target_config(chip), topology=shape).devices[:number]
+        )
     except RuntimeError:  # also if JAX has removed the function
         return []
 

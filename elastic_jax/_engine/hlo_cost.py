@@ -66,7 +66,7 @@ def total(kernels: Sequence[Kernel]) -> Cost:
     return Cost(sum(kernel.cost.num_bytes for kernel in kernels), sum(kernel.cost.num_operations for kernel in kernels))
 
 
-def of_loop(text: str) -> Work:
+def loop_work(text: str) -> Work:
     """Return the work of one device in a program, whose steps are the passes of its outermost loop of unknown length.
 
     Args:
@@ -107,12 +107,12 @@ def of_loop(text: str) -> Work:
                 Kernel(what, Cost(times * cost.num_bytes, times * cost.num_operations)) for what, cost in loop_kernels
             ]
         if instruction.operation == "fusion":
-            return [Kernel(_described(instruction), _cost(bodies[instruction.called("calls")[0]]))]
+            return [Kernel(_describe_instruction(instruction), _kernel_cost(bodies[instruction.called("calls")[0]]))]
         operands = [
             instructions_by_name(computation)[name]._replace(operation="parameter")
             for name in dict.fromkeys(instruction.operands())
         ]
-        return [Kernel(_described(instruction), _cost([*operands, instruction]))]
+        return [Kernel(_describe_instruction(instruction), _kernel_cost([*operands, instruction]))]
 
     always = []
     worst = []
@@ -126,7 +126,7 @@ def of_loop(text: str) -> Work:
     return Work(tuple(always), tuple(worst), tuple(once))
 
 
-def _cost(body: Sequence[Instruction]) -> Cost:
+def _kernel_cost(body: Sequence[Instruction]) -> Cost:
     """Return the cost of a kernel: go back from its result, the last instruction, to the entries that it needs."""
     by_name = {instruction.name: instruction for instruction in body}
 
@@ -183,7 +183,7 @@ def _num_entries(shape: str) -> int:
     return sum(math.prod(sizes) for sizes, _ in hlo_text.arrays(shape))
 
 
-def _described(instruction: Instruction) -> str:
+def _describe_instruction(instruction: Instruction) -> str:
     origin = re.search(r'op_name="(?:[^"]*/)?([^"]+)"', instruction.rest)
     shape = re.sub(r"\{.*?\}|/\*.*?\*/", "", instruction.shape)
     return f"{instruction.name} {shape}" + (f" of {origin[1]}" if origin else "")

@@ -40,11 +40,11 @@ def find(name: str) -> Any:
         raise NotImplementedError(f"JAX {jax.__version__} does not have {HOMES[name]}.{name}") from error
 
 
-def _function(name: str) -> Callable[..., Any]:
+def _lazy_function(name: str) -> Callable[..., Any]:
     return lambda *args, **keywords: find(name)(*args, **keywords)
 
 
-def _class(name: str) -> type:
+def _find_class(name: str) -> type:
     try:
         return find(name)
     except NotImplementedError:
@@ -80,7 +80,7 @@ if TYPE_CHECKING:
     from jax.extend.random import define_prng_impl as define_prng_impl
     from jax.interpreters.partial_eval import dce_jaxpr as dce_jaxpr
 else:
-    globals().update({name: (_class if name[0].isupper() else _function)(name) for name in HOMES})
+    globals().update({name: (_find_class if name[0].isupper() else _lazy_function)(name) for name in HOMES})
 
 COLLECTIVE = re.compile(r" (all-reduce|all-gather|all-to-all|collective-permute|reduce-scatter)(-start)?\(")
 """An operation in which devices communicate, in the text of a compiled program."""

@@ -79,7 +79,7 @@ def equations(jaxpr: Jaxpr) -> Iterator[JaxprEqn]:
             yield from equations(inner)
 
 
-def selects_among_kinds(program: Jaxpr) -> bool:
+def selects_between_key_types(program: Jaxpr) -> bool:
     """Return whether `lax.select` gets keys of two generators, which JAX notices only when it lowers the program."""
     choices: list[Any] = [
         equation.invars[1:] for equation in equations(program) if equation.primitive.name == "select_n"
@@ -119,13 +119,13 @@ def callers(equation: JaxprEqn, package: str) -> set[str]:
     return {frame.function_name for frame in frames if re.search(rf"[/\\]{package}[/\\]", frame.file_name)}
 
 
-def without_dead_code(closed: ClosedJaxpr) -> ClosedJaxpr:
+def eliminate_dead_code(closed: ClosedJaxpr) -> ClosedJaxpr:
     """Return a program with the same arguments, and only the equations that its results need."""
     program, _ = dce_jaxpr(closed.jaxpr, [True] * len(closed.out_avals), instantiate=True)
     return ClosedJaxpr(program, closed.consts)
 
 
-def pruned(function: Callable[[Any], Any]) -> Callable[[Any], Any]:
+def prune_function(function: Callable[[Any], Any]) -> Callable[[Any], Any]:
     """Return `function` without the operations that its result does not need.
 
     JAX does not remove them from the body of a `while_loop`, and XLA does not remove all from a conditional in it.
@@ -133,14 +133,14 @@ def pruned(function: Callable[[Any], Any]) -> Callable[[Any], Any]:
 
     def call(carry: Any) -> Any:
         closed, shapes = jax.make_jaxpr(function, return_shape=True)(carry)
-        needed = without_dead_code(closed)
+        needed = eliminate_dead_code(closed)
         results = eval_jaxpr(needed.jaxpr, needed.consts, *jax.tree.leaves(carry))
         return jax.tree.unflatten(jax.tree.structure(shapes), results)
 
     return call
 
 
-def needed_part(closed: ClosedJaxpr, num_wanted: int) -> tuple[ClosedJaxpr, list[bool], list[bool]]:
+def prune_loop_body(closed: ClosedJaxpr, num_wanted: int) -> tuple[ClosedJaxpr, list[bool], list[bool]]:
     """Reduce the body of a loop, (carry, others) -> carry, to what the first entries of the carry need in any pass.
 
     Returns:
@@ -173,29 +173,29 @@ def lines(program: Any) -> Iterator[str]:
     numbers: dict[Any, int] = {}
 
     def name(value: Any) -> str:
-        return _value(value.val) if isinstance(value, Literal) else str(numbers.setdefault(value, len(numbers)))
+        return _format_value(value.val) if isinstance(value, Literal) else str(numbers.setdefault(value, len(numbers)))
 
     yield f"{list(map(name, jaxpr.invars))} {list(map(name, jaxpr.constvars))}"
-    yield from map(_value, constants)
+    yield from map(_format_value, constants)
     for equation in jaxpr.eqns:
         yield f"{equation.primitive} {list(map(name, equation.invars))}"
         for key, value in sorted(equation.params.items()):
             if not IGNORED.search(key):
                 yield key
-                yield from _parameter(value)
+                yield from _parameter_lines(value)
         yield str([f"{name(value)} {value.aval}" for value in equation.outvars])
     yield str(list(map(name, jaxpr.outvars)))
 
 
-def _parameter(value: Any) -> Iterator[str]:
+def _parameter_lines(value: Any) -> Iterator[str]:
     if isinstance(value, ClosedJaxpr | Jaxpr):
         yield from lines(value)
     elif isinstance(value, tuple | list):
         for item in value:
-            yield from _parameter(item)
+            yield from _parameter_lines(item)
     else:
-        yield re.sub(" at 0x[0-9a-f]+", "", _value(value))
+        yield re.sub(" at 0x[0-9a-f]+", "", _format_value(value))
 
 
-def _value(value: Any) -> str:
+def _format_value(value: Any) -> str:
     return checksum(value) if isinstance(value, np.ndarray | np.generic | jax.Array) else repr(value)

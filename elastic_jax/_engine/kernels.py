@@ -30,7 +30,7 @@ LARGEST_STACKED = 2**14
 """Number of entries up to which a leaf may be stacked with others."""
 FEWEST_STACKED = 12
 """Number of leaves of one shape from which a stack saves more time to compile than its own kernels take."""
-DEAR = frozenset(("random_bits", "top_k", "sort", "scatter", "scatter-add", "dot_general"))
+EXPENSIVE = frozenset(("random_bits", "top_k", "sort", "scatter", "scatter-add", "dot_general"))
 """Operations that take long to compile even if they are repeated, and much longer to run than the copies of a stack."""
 
 
@@ -45,7 +45,7 @@ def map_leaves(function: Callable[..., Any], *lists: Sequence[Array]) -> list[An
     groups: dict[Any, list[int]] = {}
     for index, leaves in enumerate(operands):
         groups.setdefault(tuple(map(jax.typeof, leaves)), []).append(index)
-    if len(groups) == len(operands) or not _applies():
+    if len(groups) == len(operands) or not _should_share_kernels():
         return [function(index, *leaves) for index, leaves in enumerate(operands)]
 
     function = traced_by_shape(function)
@@ -53,14 +53,14 @@ def map_leaves(function: Callable[..., Any], *lists: Sequence[Array]) -> list[An
     is_whole = layouts.devices_per_worker(layouts.mesh_of(operands)) == 1
     for avals, indices in groups.items():
         are_many_small = len(indices) >= FEWEST_STACKED and all(aval.size <= LARGEST_STACKED for aval in avals)
-        if is_whole and are_many_small and _is_dear(function, np.int32(0), *operands[indices[0]]):
+        if is_whole and are_many_small and _is_expensive(function, np.int32(0), *operands[indices[0]]):
             stacks = [jnp.stack([leaves[index] for index in indices]) for leaves in lists]
             # a loop, since some generators draw other numbers under `vmap`
             rows = lax.map(lambda row: function(*row), (np.array(indices, np.int32), *stacks))
-            for index, opaque_index in zip(indices, _in_memory(range(len(indices))), strict=True):
-                results[index] = jax.tree.map(partial(_row, opaque_index), rows)
+            for index, opaque_index in zip(indices, _opaque_indices(range(len(indices))), strict=True):
+                results[index] = jax.tree.map(partial(_take_row, opaque_index), rows)
         else:
-            for index, opaque_index in zip(indices, _in_memory(indices), strict=True):
+            for index, opaque_index in zip(indices, _opaque_indices(indices), strict=True):
                 results[index] = function(opaque_index, *operands[index])
     return [results[index] for index in range(len(operands))]
 
@@ -73,21 +73,21 @@ def map_tree(function: Callable[[Array], Array], tree: Any) -> Any:
 
 def traced_by_shape(function: Callable[..., Any]) -> Callable[..., Any]:
     """Return a function of arrays that is traced once for all calls with equal shapes in the current program."""
-    return jax.jit(partial(function)) if _applies() else function
+    return jax.jit(partial(function)) if _should_share_kernels() else function
 
 
 def leaf_keys(key: Array, number: int) -> Callable[[Any], Array]:
     """Return `partial(jax.random.fold_in, key)` for places below `number`; all keys are derived in one loop."""
     is_plain = number < 2 or not switch.is_on() or platforms.is_gpu()
-    return partial(jax.random.fold_in, key) if is_plain else partial(_row, rows=_folded(key, number))
+    return partial(jax.random.fold_in, key) if is_plain else partial(_take_row, rows=_fold_in_range(key, number))
 
 
 @partial(jax.jit, static_argnums=1, inline=True)
-def _folded(key: Array, number: int) -> Array:
+def _fold_in_range(key: Array, number: int) -> Array:
     return lax.map(partial(jax.random.fold_in, key), np.arange(number, dtype=np.uint32))
 
 
-def _row(index: Any, rows: Array) -> Array:
+def _take_row(index: Any, rows: Array) -> Array:
     """Return `rows[index]`. Under `vmap`, a dynamic slice would need a kernel for its vector of indices."""
     if isinstance(index, int):
         return rows[index]
@@ -95,11 +95,13 @@ def _row(index: Any, rows: Array) -> Array:
     return lax.gather(rows, index[None], numbers, (1, *rows.shape[1:]), mode="promise_in_bounds")
 
 
-def _is_dear(function: Callable[..., Any], *arguments: Any) -> bool:
-    return any(equation.primitive.name in DEAR for equation in equations(jax.make_jaxpr(function)(*arguments).jaxpr))
+def _is_expensive(function: Callable[..., Any], *arguments: Any) -> bool:
+    return any(
+        equation.primitive.name in EXPENSIVE for equation in equations(jax.make_jaxpr(function)(*arguments).jaxpr)
+    )
 
 
-def _in_memory(numbers: Sequence[int]) -> Any:
+def _opaque_indices(numbers: Sequence[int]) -> Any:
     """Return the numbers as int32[] whose values XLA does not know, unless there is only one."""
     known = list(np.array(numbers, np.int32))
     if len(known) == 1:
@@ -108,6 +110,6 @@ def _in_memory(numbers: Sequence[int]) -> Any:
     return lax.cond(lax.optimization_barrier(np.True_), lambda: known, lambda: [np.int32(0)] * len(known))
 
 
-def _applies() -> bool:
+def _should_share_kernels() -> bool:
     """Return whether the engine applies, and a program is traced; outside one, each `jit` would compile its own."""
     return switch.is_on() and not platforms.is_gpu() and isinstance(lax.optimization_barrier(np.True_), Tracer)

@@ -22,7 +22,7 @@ from elastic_jax._engine.jaxprs import jaxprs_in_params, walk
 CONSTANT, LINEAR, OTHER = range(3)
 """The ways in which a value can depend on the gradients and losses."""
 
-_IN_ALL = frozenset(
+_LINEAR_IN_ALL = frozenset(
     (
         *("add", "add_any", "sub", "neg", "copy", "copy_p", "convert_element_type", "real", "reduce_sum", "cumsum"),
         *("broadcast_in_dim", "reshape", "squeeze", "transpose", "rev", "slice", "split", "concatenate", "pad"),
@@ -30,7 +30,7 @@ _IN_ALL = frozenset(
     )
 )
 """Operations that are linear in all their operands together."""
-_IN_ONE = frozenset(("mul", "dot_general", "conv_general_dilated"))
+_BILINEAR = frozenset(("mul", "dot_general", "conv_general_dilated"))
 _CONSTANT_OPERANDS = {
     "div": slice(1, None),
     "select_n": slice(1),
@@ -52,33 +52,33 @@ def is_linear(optimizer: optax.GradientTransformation, params: Any) -> bool:
     num_leaves = len(jax.tree.leaves(params))
     state_kinds = [CONSTANT] * len(jax.tree.leaves(state))
     while True:  # follow the gradients through the state, until nothing changes
-        results = _kinds(program, [*[LINEAR] * num_leaves, *state_kinds, *[CONSTANT] * num_leaves, LINEAR])
+        results = _classify_results(program, [*[LINEAR] * num_leaves, *state_kinds, *[CONSTANT] * num_leaves, LINEAR])
         next_kinds = list(map(max, state_kinds, results[num_leaves:]))
         if next_kinds == state_kinds:
             return OTHER not in results[:num_leaves]
         state_kinds = next_kinds
 
 
-def _kinds(program: Jaxpr, inputs: Sequence[int]) -> list[int]:
-    return walk(program, inputs, _of_equation, constant=lambda _: CONSTANT)
+def _classify_results(program: Jaxpr, inputs: Sequence[int]) -> list[int]:
+    return walk(program, inputs, _classify_equation, constant=lambda _: CONSTANT)
 
 
-def _of_equation(equation: JaxprEqn, operands: list[int]) -> list[int]:
+def _classify_equation(equation: JaxprEqn, operands: list[int]) -> list[int]:
     name = equation.primitive.name
     worst = max(operands, default=CONSTANT)
     inner = list(jaxprs_in_params(equation.params))
     if worst == CONSTANT or name == "is_finite" or (name == "ne" and equation.invars[0] is equation.invars[1]):
         return [CONSTANT] * len(equation.outvars)
     if name == "cond" and operands[0] == CONSTANT:
-        branch_results = [_kinds(branch, operands[1:]) for branch in inner]
+        branch_results = [_classify_results(branch, operands[1:]) for branch in inner]
         return list(map(max, zip(*branch_results, strict=True)))
     if name in ("jit", "pjit", "closed_call", "custom_jvp_call", "custom_vjp_call"):
-        return _kinds(inner[0], operands)
+        return _classify_results(inner[0], operands)
 
     preserves_linearity = (
-        name in _IN_ALL
+        name in _LINEAR_IN_ALL
         or (name == "integer_pow" and equation.params["y"] == 1)
-        or (name in _IN_ONE and CONSTANT in operands)
+        or (name in _BILINEAR and CONSTANT in operands)
         or (name in _CONSTANT_OPERANDS and not any(operands[_CONSTANT_OPERANDS[name]]))
     )
     results: list[Any] = [result.aval for result in equation.outvars]

@@ -36,13 +36,13 @@ def count(step: Callable[..., Any], *args: Any, at_least: bool = False) -> Any:
     With `at_least`, shapes are enough, and the result is the integer that the cheapest branches give.
     """
     with counting(True), jax.disable_jit(False):
-        program = jaxprs.without_dead_code(jax.make_jaxpr(step)(*args))
+        program = jaxprs.eliminate_dead_code(jax.make_jaxpr(step)(*args))
     enclosing = {equation.primitive.name for equation in jaxprs.equations(program.jaxpr) if _has_marker(equation)}
     if not enclosing:
         return None
     if at_least or not enclosing & {"cond", "while"}:
-        return _fewest(program.jaxpr)
-    return _evaluated(program, *jax.tree.leaves(args))[1]  # XLA keeps only what the conditions need
+        return _min_count(program.jaxpr)
+    return _evaluate_and_count(program, *jax.tree.leaves(args))[1]  # XLA keeps only what the conditions need
 
 
 def _is_marker(equation: JaxprEqn) -> bool:
@@ -54,38 +54,40 @@ def _has_marker(equation: JaxprEqn) -> bool:
     return _is_marker(equation) or any(map(_has_marker, nested))
 
 
-def _fewest(program: Any) -> int:
+def _min_count(program: Any) -> int:
     total = 0
     for equation in program.eqns:
-        nested = min(map(_fewest, jaxprs.jaxprs_in_params(equation.params)), default=0)
+        nested = min(map(_min_count, jaxprs.jaxprs_in_params(equation.params)), default=0)
         total += equation.outvars[0].aval.size if _is_marker(equation) else nested * equation.params.get("length", 1)
     return total
 
 
-def _evaluated(program: Any, *inputs: Any) -> tuple[list[Any], Array]:
+def _evaluate_and_count(program: Any, *inputs: Any) -> tuple[list[Any], Array]:
     """Return the results of a program, and the number of gradients on the path that it takes, int32[]."""
     counts = []
 
     def rule(equation: JaxprEqn, operands: list[Any]) -> list[Any]:
-        results, number = _of_equation(equation, operands)
+        results, number = _evaluate_equation(equation, operands)
         counts.append(number)
         return results
 
     return jaxprs.walk(program, inputs, rule), jnp.int32(sum(counts))
 
 
-def _of_equation(equation: JaxprEqn, operands: list[Any]) -> tuple[list[Any], Any]:
+def _evaluate_equation(equation: JaxprEqn, operands: list[Any]) -> tuple[list[Any], Any]:
     kind = equation.primitive.name
     params = equation.params
     if _is_marker(equation) or not _has_marker(equation):
         return jaxprs.bind(equation, operands), operands[0].size if _is_marker(equation) else 0
     if kind == "cond":
-        return lax.switch(operands[0], [partial(_evaluated, branch) for branch in params["branches"]], *operands[1:])
+        return lax.switch(
+            operands[0], [partial(_evaluate_and_count, branch) for branch in params["branches"]], *operands[1:]
+        )
     if kind == "scan":
         constants, start, rows = (operands[part] for part in jaxprs.parts_of_scan(equation))
 
         def scan_body(carry: list[Any], row: list[Any]) -> tuple[list[Any], Any]:
-            results, number = _evaluated(params["jaxpr"], *constants, *carry, *row)
+            results, number = _evaluate_and_count(params["jaxpr"], *constants, *carry, *row)
             return results[: len(carry)], (results[len(carry) :], number)
 
         end, (stacked, numbers) = lax.scan(scan_body, start, rows, params["length"], params["reverse"])
@@ -95,12 +97,12 @@ def _of_equation(equation: JaxprEqn, operands: list[Any]) -> tuple[list[Any], An
         carry_start = body_start + params["body_nconsts"]
 
         def while_cond(carry: list[Any], total: Any) -> tuple[Any, ...]:
-            (should_continue,), number = _evaluated(params["cond_jaxpr"], *operands[:body_start], *carry)
+            (should_continue,), number = _evaluate_and_count(params["cond_jaxpr"], *operands[:body_start], *carry)
             return should_continue, carry, total + number
 
         def while_body(loop: tuple[Any, ...]) -> tuple[Any, ...]:
-            carry, number = _evaluated(params["body_jaxpr"], *operands[body_start:carry_start], *loop[1])
+            carry, number = _evaluate_and_count(params["body_jaxpr"], *operands[body_start:carry_start], *loop[1])
             return while_cond(carry, loop[2] + number)
 
         return lax.while_loop(lambda loop: jnp.any(loop[0]), while_body, while_cond(operands[carry_start:], 0))[1:]
-    return _evaluated(jaxprs.called_program(equation) or params["jaxpr"], *operands)
+    return _evaluate_and_count(jaxprs.called_program(equation) or params["jaxpr"], *operands)

@@ -61,7 +61,7 @@ is_requested = ContextVar("is_requested", default=False)
 
 
 @contextmanager
-def requested(is_wanted: bool = True) -> Iterator[None]:
+def allow_packing(is_wanted: bool = True) -> Iterator[None]:
     """Within this context, `data.shard` may return `Packed` shards."""
     token = is_requested.set(is_wanted)
     try:
@@ -145,7 +145,7 @@ class Packed(Shards):
         def pad_or_stand_in(leaf: Array, whole: jax.ShapeDtypeStruct) -> Any:
             if whole.size > descriptions.LARGEST:
                 return np.broadcast_to(np.zeros((), leaf.dtype), whole.shape)
-            return padded(Packed(self.shape, (self.sizes, self.firsts, self.owners, leaf))).examples
+            return pad_shards(Packed(self.shape, (self.sizes, self.firsts, self.owners, leaf))).examples
 
         return {"examples": jax.tree.map(pad_or_stand_in, self.pool, shapes(self).examples), "sizes": self.sizes}
 
@@ -173,7 +173,7 @@ def _flatten(packed: Packed) -> tuple[list[tuple[Any, Any]], tuple[int, int, int
 jax.tree_util.register_pytree_with_keys(Packed, _flatten, Packed)
 
 
-def padded(data: PyTree) -> PyTree:
+def pad_shards(data: PyTree) -> PyTree:
     """Return any data with leaves [n, ...]: `Packed` shards in them are padded, on the host unless they are traced."""
 
     def pad(shards: Packed) -> Shards:
@@ -181,7 +181,7 @@ def padded(data: PyTree) -> PyTree:
             return shapes(shards)
         return Shards(*(shards if _is_traced(shards) else jax.tree.map(np.asarray, shards)))
 
-    return mapped(pad, data)
+    return map_packed(pad, data)
 
 
 def shapes(data: PyTree) -> PyTree:
@@ -192,12 +192,12 @@ def shapes(data: PyTree) -> PyTree:
         rows = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct((n, longest, *leaf.shape[1:]), leaf.dtype), shards.pool)
         return Shards(rows, jax.ShapeDtypeStruct((n,), shards.sizes.dtype))  # type: ignore[arg-type]
 
-    return mapped(padded_shapes, data)
+    return map_packed(padded_shapes, data)
 
 
-def mapped(function: Callable[[Packed], Shards], data: PyTree) -> PyTree:
+def map_packed(function: Callable[[Packed], Shards], data: PyTree) -> PyTree:
     """Return any data, with `function(shards)` in place of `Packed` shards."""
-    if not is_in(data):
+    if not has_packed_shards(data):
         return data
     return jax.tree.map(lambda part: function(part) if is_packed(part) else part, data, is_leaf=is_packed)
 
@@ -206,19 +206,19 @@ def _is_traced(tree: PyTree) -> bool:
     return any(isinstance(leaf, Tracer) for leaf in jax.tree.leaves(tree))
 
 
-def are_padded_in(program: Jaxpr, data: PyTree) -> bool:
+def pads_all_shards(program: Jaxpr, data: PyTree) -> bool:
     """Return whether a traced program pads the shards of all workers, which it would do in every step."""
-    index_shapes = {(shards.shape[0], shards.shape[2], 1) for shards in _found(data)}
+    index_shapes = {(shards.shape[0], shards.shape[2], 1) for shards in _find_packed(data)}
     gathers = (equation for equation in equations(program) if equation.primitive.name == "gather")
     return any(getattr(equation.invars[1].aval, "shape", None) in index_shapes for equation in gathers)
 
 
-def is_in(data: PyTree) -> bool:
+def has_packed_shards(data: PyTree) -> bool:
     """Return whether `data` are `Packed` shards, or contain some."""
-    return bool(_found(data))
+    return bool(_find_packed(data))
 
 
-def _found(data: PyTree) -> list[Packed]:
+def _find_packed(data: PyTree) -> list[Packed]:
     # JAX warns of a loader unless it is declared a leaf
     parts = jax.tree.leaves(data, is_leaf=lambda part: is_packed(part) or jax.tree_util.all_leaves([part]))
     return [part for part in parts if is_packed(part)]

@@ -35,11 +35,11 @@ def follow(closed: ClosedJaxpr, operands: Sequence[Any]) -> list[Any]:
         UnknownRowsError: see there.
     """
     return jaxprs.walk(
-        closed, operands, lambda equation, inputs: _results(equation, inputs) or [None] * len(equation.outvars)
+        closed, operands, lambda equation, inputs: _follow_equation(equation, inputs) or [None] * len(equation.outvars)
     )
 
 
-def _results(equation: JaxprEqn, operands: list[Any]) -> list[Any] | None:
+def _follow_equation(equation: JaxprEqn, operands: list[Any]) -> list[Any] | None:
     """Return the results of an equation; None if all are unknown."""
     name = equation.primitive.name
     params = equation.params
@@ -57,7 +57,7 @@ def _results(equation: JaxprEqn, operands: list[Any]) -> list[Any] | None:
         changing = operands[len(constants) :]
         if has_table(changing) or has_table(follow(params["jaxpr"], constants + [None] * len(changing))):
             raise UnknownRowsError(name)
-    elif (rows := _first_index(equation, operands)) is None or has_table(operands[1:]):
+    elif (rows := _row_indices(equation, operands)) is None or has_table(operands[1:]):
         raise UnknownRowsError(name)
     else:
         length = equation.invars[0].aval.shape[0]  # type: ignore[attr-defined]  # an array
@@ -65,7 +65,7 @@ def _results(equation: JaxprEqn, operands: list[Any]) -> list[Any] | None:
     return None
 
 
-def _first_index(equation: JaxprEqn, operands: list[Any]) -> Any:
+def _row_indices(equation: JaxprEqn, operands: list[Any]) -> Any:
     """Return the indices along the first axis if an equation reads single rows at known places; else None."""
     name = equation.primitive.name
     params = equation.params

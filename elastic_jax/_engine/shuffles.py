@@ -19,14 +19,14 @@ from jax import Array, lax
 
 from elastic_jax._engine import switch
 
-SORTED = 256
+MAX_SORTED = 256
 """Largest n that is shuffled by sorting, which is quicker to compile."""
 
 
 @partial(jax.jit, static_argnums=(1, 2), inline=True)  # outside of a program, it compiles one instead of dozens
-def first(key: Array, size: int, number: int) -> Array:
+def permutation_prefix(key: Array, size: int, number: int) -> Array:
     """Return `jax.random.permutation(key, size)[:number]` as int32[number], for every key and generator."""
-    if size <= SORTED or not switch.is_on():
+    if size <= MAX_SORTED or not switch.is_on():
         return jax.random.permutation(key, jnp.arange(size, dtype=jnp.int32))[:number]
     round_keys = []
     for _ in range(math.ceil(3 * math.log(size) / math.log(2**32 - 1))):

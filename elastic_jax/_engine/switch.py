@@ -42,16 +42,16 @@ def is_available(trick: str) -> bool:
 
 def is_on() -> bool:
     """Return whether tricks are used: as the innermost `switched` says, or else the environment variable."""
-    return _by_default() if _chosen.value is None else bool(_chosen.value)
+    return _is_on_by_default() if _chosen.value is None else bool(_chosen.value)
 
 
 def switched(is_wanted: bool | None) -> AbstractContextManager[None]:
     """Return a context in which the engine is on or off in this thread; None leaves it as it is."""
     is_wanted = is_on() if is_wanted is None else is_wanted
-    return _chosen(None if is_wanted and _by_default() else is_wanted)
+    return _chosen(None if is_wanted and _is_on_by_default() else is_wanted)
 
 
-def _by_default() -> bool:
+def _is_on_by_default() -> bool:
     text = os.environ.get(VARIABLE, "")
     if (value := _VALUES.get(text.strip().lower())) is None:
         raise ValueError(f"{VARIABLE} = {text!r} cannot be read; it must be 0 or 1")

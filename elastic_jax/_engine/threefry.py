@@ -44,10 +44,10 @@ def _threefry(key: Array, high: Array, low: Array) -> tuple[Array, Array]:
     return first, second
 
 
-def _counted(key: Array, shape: tuple[int, ...]) -> tuple[Array, Array]:
+def _hash_counters(key: Array, shape: tuple[int, ...]) -> tuple[Array, Array]:
     """Apply Threefry to 0, 1, 2, ... in the order of the entries of `shape`."""
     is_split = layouts.devices_per_worker(layouts.mesh_of(key)) > 1
-    low = layouts.places(shape) if is_split else lax.iota(jnp.uint32, math.prod(shape)).reshape(shape)
+    low = layouts.flat_indices(shape) if is_split else lax.iota(jnp.uint32, math.prod(shape)).reshape(shape)
     return _threefry(key, jnp.zeros_like(low), low)
 
 
@@ -56,7 +56,7 @@ def _seed(seed: Array) -> Array:
 
 
 def _split(key: Array, shape: tuple[int, ...]) -> Array:
-    return jnp.stack(_counted(key, shape), axis=-1)
+    return jnp.stack(_hash_counters(key, shape), axis=-1)
 
 
 @partial(jax.jit, inline=True)  # outside of a program, it compiles one instead of three
@@ -73,7 +73,7 @@ def _fold_in_apart(key: Array, data: int) -> Array:
 def _random_bits(key: Array, bit_width: int, shape: tuple[int, ...]) -> Array:
     if math.prod(shape) >= 2**32:
         raise ValueError(f"shape = {shape} has {math.prod(shape)} entries; one draw has at most 2^32 - 1")
-    high, low = _counted(key, shape)
+    high, low = _hash_counters(key, shape)
     if bit_width == 64:
         return (high.astype(jnp.uint64) << np.uint64(32)) | low.astype(jnp.uint64)
     return (high ^ low).astype(DTYPES[bit_width])

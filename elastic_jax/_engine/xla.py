@@ -36,7 +36,7 @@ WITHOUT_A_GPU = {
 DISABLED = "xla_disable_hlo_passes"
 SMALL_LOOPS = "small-while-loop-hoisting"
 TESTED = ("0.10.0", "0.10.2", "0.12.1")
-"""Versions of jaxlib with which hundreds of random loops were right with the options of `in_place`."""
+"""Versions of jaxlib with which hundreds of random loops were right with the options of `in_place_options`."""
 
 
 def jit_fast_compile(
@@ -67,7 +67,7 @@ def quick_flags() -> str:
     return " ".join(f"--{name}={str(value).lower()}" for name, value in known_options(QUICK).items())
 
 
-def for_large_arrays(num_entries: int) -> dict[str, Any]:
+def large_array_options(num_entries: int) -> dict[str, Any]:
     """Return the options that XLA needs for a program in which a device has an array with so many entries.
 
     One of its passes counts the entries of a matrix-vector product in 32 bits, and aborts the process (JAX 0.10.2).
@@ -75,7 +75,7 @@ def for_large_arrays(num_entries: int) -> dict[str, Any]:
     return with_users_flags({DISABLED: "gemv-rewriter"}) if num_entries >= 2**31 else {}
 
 
-def in_place() -> dict[str, Any]:
+def in_place_options() -> dict[str, Any]:
     """Return the options with which XLA writes a row of a table in place, even if a step also reads the old table.
 
     By default, XLA copies the whole table unless the new row depends on everything that reads the old one, which a loss

@@ -22,7 +22,7 @@ def split(text: str) -> tuple[str, str | None]:
     return name.replace("-", "_"), value if equals else None
 
 
-def kinds(function: Callable[..., Any], name: str) -> tuple[Any, ...]:
+def argument_types(function: Callable[..., Any], name: str) -> tuple[Any, ...]:
     """Return the types that an argument may have, by its annotation, else by its default; () if neither says."""
     parameter = inspect.signature(function).parameters.get(name)
     if parameter is None:
@@ -69,7 +69,7 @@ def read(text: str, kind: Any, separators: str = ",:") -> Any:
     elif kind is bool and text.lower() in FLAGS:
         return FLAGS[text.lower()]
     elif kind in (int, float):
-        number = _number(text)
+        number = _parse_number(text)
         if not math.isnan(number) and (kind is float or number.is_integer()):
             return int(text) if kind is int and text.isdigit() else kind(number)
     elif kind is str and text:
@@ -77,18 +77,18 @@ def read(text: str, kind: Any, separators: str = ",:") -> Any:
     raise ValueError(text)
 
 
-def _number(text: str) -> float:
+def _parse_number(text: str) -> float:
     """Return a number, or a quotient such as 1/64; NaN if it divides by 0."""
     numerator, slash, denominator = text.partition("/")
     return float(numerator) / (float(denominator) or math.nan) if slash else float(text)
 
 
-def in_words(kind: Any, separators: str = ",:") -> str:
+def describe_type(kind: Any, separators: str = ",:") -> str:
     """Describe the texts that `read` takes."""
     origin = typing.get_origin(kind)
     parts = typing.get_args(kind)
     if origin is tuple:
-        descriptions = (in_words(part, separators[1:]) for part in parts if part is not ...)
+        descriptions = (describe_type(part, separators[1:]) for part in parts if part is not ...)
         number = "one or more values" if ... in parts else f"{len(parts)} values"
         return f"{number} separated by '{separators[0]}' ({'; '.join(dict.fromkeys(descriptions))})"
-    return " or ".join(in_words(part, separators) for part in parts) if parts else WORDS.get(kind, str(kind))
+    return " or ".join(describe_type(part, separators) for part in parts) if parts else WORDS.get(kind, str(kind))

@@ -92,7 +92,7 @@ class Column(NamedTuple):
     """Indices of its cells in a line. `Table.find` sets them, and the `factor` of the unit."""
     factor: float = 1.0
 
-    def among(self, headings: Sequence[str]) -> list[str]:
+    def matching_headings(self, headings: Sequence[str]) -> list[str]:
         """Return the headings that name this column, best first, or failing that, those that would with a unit."""
         unit = rf"([_ (\[]+|(?!s$))({'|'.join(self.units)})[)\]]?"  # the s of 'times' is not a unit
         with_unit = [name for name in headings if self.units and re.fullmatch(f"({self.aliases}){unit}", name)]
@@ -111,13 +111,13 @@ class Column(NamedTuple):
         return ValueError(f"{path}, line {line}: {culprit}; it must be {self.valid or valid}")
 
 
-def workers(num_workers: int | None, names: tuple[str, ...] = ("worker", "rank")) -> Column:
+def worker_column(num_workers: int | None, names: tuple[str, ...] = ("worker", "rank")) -> Column:
     """Return the column of the workers' numbers."""
     high, valid = (2**31 - 1, "an integer >= 0") if num_workers is None else (num_workers - 1, "")
     return Column((*names, "global_rank", "global rank", "globalrank"), np.int32, 0, high, valid, "worker[_ ]?id")
 
 
-def positive(*names: str, **more: Any) -> Column:
+def positive_column(*names: str, **more: Any) -> Column:
     """Return a column of numbers > 0 that float32 can represent."""
     return Column(names, low=SMALLEST, valid=f"a finite number > 0, from {SMALLEST:.2g} to {LARGEST:.2g}", **more)
 
@@ -127,7 +127,7 @@ class Table:
 
     def __init__(self, path: str | os.PathLike[str], content: str = "a table") -> None:
         """Read the first lines; `content` is what the file must have, for the error if it does not exist."""
-        self.path = files.expanded(path)
+        self.path = files.expand_path(path)
         if not self.path.exists():
             raise FileNotFoundError(f"{self.path} does not exist; it must be a file with {content}")
         self._texts = text_blocks.Blocks(self.path)
@@ -148,7 +148,7 @@ class Table:
             for separator in (*SEPARATORS, " ") if hint.search(line.casefold()) else ():
                 cells = [cell.strip(' "#').casefold() for cell in line.split(separator)]
                 is_remark = header and line.startswith("#") and not self.head[header[0] - 1].startswith("#")
-                if all(column.among(cells) for column in columns) and not is_remark:
+                if all(column.matching_headings(cells) for column in columns) and not is_remark:
                     if not header or line != self.head[header[0] - 1]:  # of repeated headings, the first count
                         header = number, separator
                     break
@@ -165,7 +165,7 @@ class Table:
         located = []
         location = f"{self.path}, line {self.top}"
         for column in columns:
-            names = column.among(self.headings)
+            names = column.matching_headings(self.headings)
             first = column.names[0]
             if not names and column.is_optional:
                 continue
@@ -211,7 +211,9 @@ class Table:
             self.path, self.separator, [column.is_count or column.kind != np.float64 for column in columns]
         )
         for numbers, lines in self.lines():
-            values = self._plain(numbers, lines, columns, signs) or self._parse_cells(numbers, lines, columns, signs)
+            values = self._parse_fast(numbers, lines, columns, signs) or self._parse_cells(
+                numbers, lines, columns, signs
+            )
             yield [
                 (vector * column.factor).astype(int if column.kind is str else column.kind, copy=False)
                 for vector, column in zip(values, columns, strict=True)
@@ -342,7 +344,7 @@ class Table:
             raise min(errors, key=lambda pair: pair[0])[1]
         return values
 
-    def _plain(
+    def _parse_fast(
         self, numbers: Sequence[int], lines: list[str], columns: Sequence[Column], signs: numerals.Signs
     ) -> list[np.ndarray] | None:
         """Parse regular, valid lines with NumPy, ten times as fast as `_parse_cells`; return None for other lines."""
@@ -369,7 +371,7 @@ class Table:
                 np.any(column.is_wrong(matrix) | np.isinf(matrix))
                 for matrix, column in zip(values, columns, strict=True)
             ):
-                rows = numerals.telling(values)
+                rows = numerals.representative_rows(values)
                 self._parse_cells([numbers[row] for row in rows], [lines[row] for row in rows], columns, signs)
                 return None if signs.thousands else [matrix.ravel() for matrix in values]
         return None
@@ -378,9 +380,9 @@ class Table:
 # Tables with a line for each step and a column for each worker.
 
 
-def by_step(table: Table, column: Column) -> np.ndarray:
+def read_worker_columns(table: Table, column: Column) -> np.ndarray:
     """Return the cells of the workers, [T, n]; the table need not have headings."""
-    rows = _below_headings(table, column)
+    rows = _detect_headings(table, column)
     names = table.headings
     location = f"{table.path}, line {max(1, table.top)}"
     has_values = [any(_is_value(row[index], column) for row in rows if row[index:]) for index in range(len(names))]
@@ -410,7 +412,7 @@ def by_step(table: Table, column: Column) -> np.ndarray:
     first_column = ["".join(row[places[0] :][:1]) for row in rows]
     if len(numbered) > 1 and are_consecutive:
         places = [index for *_, index in numbered]
-    elif len(rows) > 2 and len(places) > 1 and not counters and _counts(first_column):
+    elif len(rows) > 2 and len(places) > 1 and not counters and _is_counting_sequence(first_column):
         if len(rows) - 1 <= column.high:
             raise ValueError(
                 f"{location}: the first column counts the lines, so it could be the step or a worker; head it with "
@@ -430,7 +432,7 @@ def by_step(table: Table, column: Column) -> np.ndarray:
     return values.reshape(-1, len(places))
 
 
-def _below_headings(table: Table, column: Column) -> list[list[str]]:
+def _detect_headings(table: Table, column: Column) -> list[list[str]]:
     """Set the headings of a table, "?" if it has none, and return its first lines of data."""
     numbers, rows = zip(*itertools.islice(table.rows(), min(1000, 5 + len(table.head))), strict=True)
     widths = [max((index + 1 for index, cell in enumerate(row) if cell), default=0) for row in rows]
@@ -442,7 +444,9 @@ def _below_headings(table: Table, column: Column) -> list[list[str]]:
     for first, (row, width, below) in enumerate(zip(rows, widths, [*rows[1:], []], strict=True)):
         cells = row[margin:width] or [""]
         needs_headings = len(names) < width  # no line above is wide enough to be the headings
-        is_numbered = needs_headings and below[margin:] and row != below and len(cells) > 1 and _counts(cells)
+        is_numbered = (
+            needs_headings and below[margin:] and row != below and len(cells) > 1 and _is_counting_sequence(cells)
+        )
         is_label = needs_headings and not _is_value(cells[0], column) and below
         is_title = below and (width != widths[first + 1] or not any(_is_value(cell, column) for cell in below))
         is_above_data = (
@@ -471,7 +475,7 @@ def _is_value(cell: str, column: Column) -> bool:
     return bool(is_missing) or numerals.is_number(cell) or not math.isnan(column.word(cell))
 
 
-def _counts(cells: list[str]) -> bool:
+def _is_counting_sequence(cells: list[str]) -> bool:
     """Return whether cells are 0, 1, 2, ... or 1, 2, 3, ..."""
     return any(cells == [str(low + index) for index in range(len(cells))] for low in (0, 1))
 
@@ -499,22 +503,22 @@ def read_lines(
 
 def as_worker(path: object, number: int, cell: str, num_workers: int | None) -> int:
     """Return the number of a worker, in [0, num_workers)."""
-    return int(_as(workers(num_workers), path, number, cell))
+    return int(_parse_cell(worker_column(num_workers), path, number, cell))
 
 
 def as_seconds(path: object, number: int, cell: str, *, low: float = 0.0, above: float | None = None) -> float:
     """Return a finite number >= `low`, and > `above`, that float32 can represent."""
     if above is not None:
         low = max(low, math.nextafter(above, LARGEST))
-    return _as(Column(("seconds",), low=low), path, number, cell)
+    return _parse_cell(Column(("seconds",), low=low), path, number, cell)
 
 
 def as_step(path: object, number: int, cell: str, last: int) -> int:
     """Return the number of an update, in [0, last]."""
-    return int(_as(Column(("read",), int, 0, last), path, number, cell))
+    return int(_parse_cell(Column(("read",), int, 0, last), path, number, cell))
 
 
-def _as(column: Column, path: object, line: int, cell: str) -> float:
+def _parse_cell(column: Column, path: object, line: int, cell: str) -> float:
     value = texts.number(cell)
     if column.is_wrong(np.float64(value)):
         raise column.error(path, line, column.names[0], cell)

@@ -17,7 +17,7 @@ from pathlib import Path
 
 SHARING_SECONDS = 65.0
 """Longest wait for a file of another machine. By default, NFS remembers for up to 60 s that a name was missing."""
-_KNOWN = {
+_SIGNATURES = {
     b"\x93NUMPY": "an array of NumPy; numpy.load reads it",
     b"PK\x03\x04": "a zip archive, such as an Excel workbook or arrays of numpy.savez; save a table as CSV",
     b"\xd0\xcf\x11\xe0": "a workbook or document of old Microsoft Office; save a table as CSV",
@@ -71,7 +71,7 @@ def check_local(name: str, path: str | os.PathLike[str]) -> None:
         raise ValueError(f"{name} = {text!r} is an address, but it must be a local path: {remedy}{local}")
 
 
-def expanded(path: str | os.PathLike[str], name: str = "path") -> Path:
+def expand_path(path: str | os.PathLike[str], name: str = "path") -> Path:
     """Return a user's path; a leading ~ is the home folder, unless a file or folder has that name literally.
 
     Raises:
@@ -149,10 +149,10 @@ def kind(content: bytes) -> str | None:
         if 1 <= num_axes <= 4 and len(content) >= 4 + 4 * num_axes:
             shape = list(struct.unpack_from(f">{num_axes}I", content, 4))
             return f"an IDX file with an array of shape {shape}; elastic_jax.data.idx.read reads it"
-    return next((what for beginning, what in _KNOWN.items() if content.startswith(beginning)), None)
+    return next((what for beginning, what in _SIGNATURES.items() if content.startswith(beginning)), None)
 
 
-def is_wide(head: bytes) -> bool:
+def is_utf_16(head: bytes) -> bool:
     """Return whether text without a byte-order mark is UTF-16: many bytes are zero, or it is not valid UTF-8 text."""
     if 4 * head.count(0) >= max(1, len(head)) or 0 not in head:
         return 0 in head

@@ -106,7 +106,7 @@ def read(path: Path, text: str, num_workers: int | None) -> Timings:
     Raises:
         ValueError: a line is damaged, or the file does not have an all-reduce between several ranks.
     """
-    tables = [table for table in _tables(path, text) if table.rows]
+    tables = [table for table in _parse_tables(path, text) if table.rows]
     if not tables:
         raise ValueError(f"{path} has the headings of nccl-tests, but no line with a time and a size above 0")
     if all(table.num_listed() == 1 for table in tables):
@@ -154,7 +154,7 @@ def _num_ranks(path: Path, table: _Table, num_workers: int | None) -> int:
     return int(num_workers) if num_workers and num_workers in fitting else min(fitting, key=int.bit_count)
 
 
-def _tables(path: Path, text: str) -> Iterator[_Table]:
+def _parse_tables(path: Path, text: str) -> Iterator[_Table]:
     table = _Table()
     partial_row = None
     for number, raw_line in enumerate(text.replace("\t", " ").splitlines(), start=1):
@@ -182,11 +182,11 @@ def _tables(path: Path, text: str) -> Iterator[_Table]:
             cells = row[0].split()
             partial_row = None
             if len(cells) > table.headings.index("busbw"):
-                _add(path, number, table, cells)
+                _add_row(path, number, table, cells)
             else:  # the log has interrupted the line, or the run has ended here
                 partial_row = cells[: table.headings.index("time")]
         elif partial_row and (rest := _REST_OF_ROW.search(line)):
-            _add(
+            _add_row(
                 path,
                 number,
                 table,
@@ -196,7 +196,7 @@ def _tables(path: Path, text: str) -> Iterator[_Table]:
     yield table
 
 
-def _add(path: Path, number: int, table: _Table, cells: list[str]) -> None:
+def _add_row(path: Path, number: int, table: _Table, cells: list[str]) -> None:
     """Add a line to its table, unless nothing was sent or timed."""
     by_heading = dict(reversed(list(zip(table.headings, cells, strict=False))))  # the first of equal headings counts
     operation = by_heading.get("redop", by_heading.get("op", "none"))

@@ -26,7 +26,7 @@ def is_number(cell: str) -> bool:
     return bool(texts.NUMBER.fullmatch(cell.replace(",", ".")) or _GROUPED.fullmatch(cell))
 
 
-def telling(columns: Sequence[np.ndarray]) -> list[int]:
+def representative_rows(columns: Sequence[np.ndarray]) -> list[int]:
     """Return some lines that show how these numbers, each float64[m, k], are written: extreme, whole and other ones."""
     rows: set[int] = set()
     for values in columns:

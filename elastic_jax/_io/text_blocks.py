@@ -25,7 +25,7 @@ class Blocks:
         """Raise a `ValueError` if the file is not text, damaged, or too large."""
         self.path = files.as_input(path)
         self._is_damaged = False
-        self._open = partial(texts.opened, path, texts.piped(path, MOST_BYTES + 1))
+        self._open = partial(texts.open_decompressed, path, texts.read_if_pipe(path, MOST_BYTES + 1))
         with self._open() as stream:
             head = stream.read(100)
             if kind := files.kind(head):
@@ -33,7 +33,7 @@ class Blocks:
             stream.seek(MOST_BYTES)
             if stream.read(1):
                 raise ValueError(f"{path} is too large; it must have at most 1 GiB unpacked, so keep only a part of it")
-        self._encoding = texts.encoding_of(head)
+        self._encoding = texts.detect_encoding(head)
 
     def __iter__(self) -> Iterator[str]:
         line = 1
@@ -47,7 +47,7 @@ class Blocks:
                     )
                 before_damage = text.partition("\ufffd")[0] if "\ufffd" in text and self._encoding else None
                 if not (self._encoding or text.isascii()):  # the line ends keep it from being taken for UTF-16
-                    text, _, before_damage = texts.decoding(b"\n" * 100 + text.encode(errors=errors))
+                    text, _, before_damage = texts.decode_with_details(b"\n" * 100 + text.encode(errors=errors))
                     text = text[100:]
                     before_damage = before_damage and before_damage[100:]
                 if before_damage is not None and not self._is_damaged:

@@ -61,7 +61,7 @@ def read(path: Path) -> str:
     content = unpacked(path)
     if (kind := files.kind(content)) is not None:
         raise ValueError(f"{path} is not text but {kind}")
-    text, encoding, damage = decoding(content)
+    text, encoding, damage = decode_with_details(content)
     if damage is not None:
         warnings.warn(
             f"{path}, line {damage.count(chr(10)) + 1}: a character is damaged, as the text is {encoding.upper()} "
@@ -80,11 +80,11 @@ def lines(text: str) -> list[str]:
 
 def unpacked(path: Path) -> bytes:
     """Return the bytes of a file, decompressed if it was packed by gzip, bzip2 or xz."""
-    with opened(path, piped(path)) as stream:
+    with open_decompressed(path, read_if_pipe(path)) as stream:
         return stream.read()
 
 
-def piped(path: Path, most_bytes: int = -1) -> bytes | None:
+def read_if_pipe(path: Path, most_bytes: int = -1) -> bytes | None:
     """Return the content of a pipe, which can be read only once; None for a file."""
     if path.is_char_device():  # such as /dev/zero, which never ends
         raise ValueError(f"{path} is a device; it must be a file or a pipe")
@@ -93,8 +93,8 @@ def piped(path: Path, most_bytes: int = -1) -> bytes | None:
 
 
 @contextlib.contextmanager
-def opened(path: Path, content: bytes | None) -> Iterator[BinaryIO]:
-    """Yield a stream of the decompressed bytes of a file, or of the `content` that `piped` has returned."""
+def open_decompressed(path: Path, content: bytes | None) -> Iterator[BinaryIO]:
+    """Yield a stream of the decompressed bytes of a file, or of the `content` that `read_if_pipe` has returned."""
     with path.open("rb") if content is None else io.BytesIO(content) as file:
         head = file.read(10)
         file.seek(0)
@@ -113,19 +113,19 @@ def decoded(found: bytes) -> str:
 
     Damaged characters become U+FFFD.
     """
-    return decoding(found)[0]
+    return decode_with_details(found)[0]
 
 
-def encoding_of(head: bytes) -> str | None:
+def detect_encoding(head: bytes) -> str | None:
     """Return the encoding that the first 100 bytes of a text show; None if it is UTF-8 or Windows-1252, unmarked."""
     wide = "utf-16-le" if head[1::2].count(0) >= head[::2].count(0) else "utf-16-be"
-    return next((MARKS[mark] for mark in MARKS if head.startswith(mark)), wide if files.is_wide(head) else None)
+    return next((MARKS[mark] for mark in MARKS if head.startswith(mark)), wide if files.is_utf_16(head) else None)
 
 
-def decoding(content: bytes) -> tuple[str, str, str | None]:
+def decode_with_details(content: bytes) -> tuple[str, str, str | None]:
     """Return the text, its encoding, and the text before the first damaged character, if there is one."""
     mark = next((mark for mark in MARKS if content.startswith(mark)), b"")
-    encoding = encoding_of(content[:100])
+    encoding = detect_encoding(content[:100])
     content = content.removeprefix(mark)
     try:
         return content.decode(encoding or "utf-8"), encoding or "utf-8", None
@@ -153,7 +153,7 @@ def visible(text: object) -> str:
     return _UNUSUAL.sub(lambda match: match[0] if match[0].isprintable() else ascii(match[0])[1:-1], str(text))
 
 
-def for_spreadsheet(text: str) -> str:
+def escape_formula(text: str) -> str:
     """Return `text` for a cell of a CSV file; if a spreadsheet would run it as a formula, with an apostrophe first."""
     return f"'{text}" if text.startswith(("=", "+", "-", "@", "\t", "\r")) and not NUMBER.fullmatch(text) else text
 

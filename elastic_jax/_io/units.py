@@ -39,30 +39,32 @@ _COUNTS = {
 def bandwidth(name: str, value: Any) -> Any:
     """Return bits per second, of a text such as '10Gbit', '10Gbps' or '1.5GB/s'."""
     expected = "bits per second, or have a unit that tells bits from bytes, as in 10Gbit, 10Gbps or 1.25GB/s"
-    return _read(name, value, lambda unit: _bits(_PER_SECOND.sub("", unit)), expected)
+    return _parse_quantity(name, value, lambda unit: _bits_per_unit(_PER_SECOND.sub("", unit)), expected)
 
 
 def seconds(name: str, value: Any) -> Any:
     """Return seconds, of a text such as '5us', '250ms' or '2min'."""
     expected = "seconds, or have one of the units ns, us, ms, s, min and h, as in 250ms"
-    return _read(name, value, lambda unit: _SECONDS.get(unit.casefold()), expected)
+    return _parse_quantity(name, value, lambda unit: _SECONDS.get(unit.casefold()), expected)
 
 
 def share(name: str, value: Any) -> Any:
     """Return a fraction, of a text such as '90%'."""
-    return _read(name, value, {"%": "0.01"}.get, "a fraction or a percentage, as in 0.9 or 90%")
+    return _parse_quantity(name, value, {"%": "0.01"}.get, "a fraction or a percentage, as in 0.9 or 90%")
 
 
 def count(name: str, value: Any) -> Any:
     """Return an integer, of a text such as '7e9', '7B' or '124M'."""
     expected = "a whole number, as in 124000000, 1.24e8, 124M or 7B"
-    return _read(name, value, lambda unit: _COUNTS.get(unit.casefold()), expected, is_whole=True)
+    return _parse_quantity(name, value, lambda unit: _COUNTS.get(unit.casefold()), expected, is_whole=True)
 
 
 def num_bytes(name: str, value: Any) -> Any:
     """Return a whole number of bytes, of a text such as '4MB', which is 4·10⁶, or '4MiB', which is 4·2²⁰."""
     expected = "a whole number of bytes, or have a unit that tells bits from bytes, as in 4MB or 4MiB"
-    return _read(name, value, lambda unit: (bits := _bits(unit)) and bits / 8, expected, is_whole=True)
+    return _parse_quantity(
+        name, value, lambda unit: (bits := _bits_per_unit(unit)) and bits / 8, expected, is_whole=True
+    )
 
 
 def has_unit(value: Any) -> bool:
@@ -71,12 +73,12 @@ def has_unit(value: Any) -> bool:
     return bool(match and match[2])
 
 
-def quoted(call: str) -> str:
+def quote_quantities(call: str) -> str:
     """Put the quantities in a call in quotation marks, so that 'link(5us, 10Gbit)' can be parsed as Python."""
     return _UNQUOTED.sub(r"'\1'", call)
 
 
-def _bits(unit: str) -> Decimal | None:
+def _bits_per_unit(unit: str) -> Decimal | None:
     """Return the bits in a unit of size; None if it is unknown, or if its case may be careless, as in 'gb'."""
     match = _SIZE.fullmatch(unit)
     if match is None or (match["of"] in "bB" and match["prefix"] in ("m", "g", "t")):
@@ -86,7 +88,7 @@ def _bits(unit: str) -> Decimal | None:
     return Decimal((1024 if match["binary"] else 1000) ** power * (8 if is_bytes else 1))
 
 
-def _read(
+def _parse_quantity(
     name: str, value: Any, factor_of: Callable[[str], Decimal | str | None], expected: str, *, is_whole: bool = False
 ) -> Any:
     """Return the number in a text times the factor of its unit, without the rounding errors of a product of floats."""
@@ -104,17 +106,19 @@ def _read(
 
 def as_bandwidth(bits_per_second: float) -> str:
     """Return a text such as '10 Gbit/s'."""
-    return _scaled(bits_per_second, [(1e3**power, f"{prefix}bit/s") for power, prefix in enumerate(["", *"kMGT"])])
+    return _format_with_unit(
+        bits_per_second, [(1e3**power, f"{prefix}bit/s") for power, prefix in enumerate(["", *"kMGT"])]
+    )
 
 
 def as_bytes(number: float) -> str:
     """Return a text such as '134 MB'."""
-    return _scaled(number, [(1.0, "bytes"), (1e3, "kB"), (1e6, "MB"), (1e9, "GB"), (1e12, "TB")])
+    return _format_with_unit(number, [(1.0, "bytes"), (1e3, "kB"), (1e6, "MB"), (1e9, "GB"), (1e12, "TB")])
 
 
 def as_seconds(number: float) -> str:
     """Return a text such as '3.8 ms'."""
-    return _scaled(number, [(1e-6, "us"), (1e-3, "ms"), (1.0, "s")]) if number else "0 s"
+    return _format_with_unit(number, [(1e-6, "us"), (1e-3, "ms"), (1.0, "s")]) if number else "0 s"
 
 
 def as_count(number: int, noun: str) -> str:
@@ -122,13 +126,13 @@ def as_count(number: int, noun: str) -> str:
     return f"{number} {noun}{'s' if number > 1 else ''}"
 
 
-def _scaled(number: float, scales: Sequence[tuple[float, str]]) -> str:
+def _format_with_unit(number: float, scales: Sequence[tuple[float, str]]) -> str:
     number = float(f"{number:.3g}")
     scale, unit = max((pair for pair in scales if pair[0] <= number), default=scales[0])
     return f"{number / scale:g} {unit}"
 
 
-def rounded(number: float, error: float = 0.0, *, most: int = 4) -> str:
+def format_rounded(number: float, error: float = 0.0, *, most: int = 4) -> str:
     """Return a number up to the first digit of its standard `error`, and with at most `most` significant digits."""
     if number == 0 or not math.isfinite(number):
         return f"{number:g}"

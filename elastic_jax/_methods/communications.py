@@ -35,7 +35,7 @@ def of_shares(shares: Shares, *, delay: int) -> Communication:
 
 def _messages_of_neighbours(moment: Any, *, topology: Topology) -> sparse_matrices.Entries | None:
     del moment
-    entries = sparse_matrices.of_all(np.asarray(topology.mixing_matrix)[None])
+    entries = sparse_matrices.union_entries(np.asarray(topology.mixing_matrix)[None])
     return entries and entries._replace(values=jnp.zeros(len(entries.rows), jnp.int32))
 
 
@@ -47,7 +47,7 @@ def _for_neighbours(moment: Any, *, topology: Topology) -> Array:
 
 
 def _messages_until_pushed(moment: Any, *, shares: Shares, delay: int) -> sparse_matrices.Entries | None:
-    entries = sparse_matrices.listed(shares.matrix, base.split_key(moment.key).schedule, moment.num_steps)
+    entries = sparse_matrices.list_entries(shares.matrix, base.split_key(moment.key).schedule, moment.num_steps)
     return entries and entries._replace(values=jnp.where(entries.values != 0, delay, -1))
 
 

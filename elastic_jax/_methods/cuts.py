@@ -51,7 +51,7 @@ def check(fragments: Any, num_fragments: int) -> tuple[Choice, int]:
         if is_mapping
         else zip(stages.leaf_paths(fragments)[0], jax.tree.leaves(fragments), strict=True)
     )
-    entries = tuple((path, _plain(path, number)) for path, number in pairs)
+    entries = tuple((path, _check_fragment_numbers(path, number)) for path, number in pairs)
 
     used = sorted({int(fragment) for _, number in entries for fragment in np.atleast_1d(number)})
     if not used or used != list(range(len(used))) or num_fragments not in (1, len(used)):
@@ -62,7 +62,7 @@ def check(fragments: Any, num_fragments: int) -> tuple[Choice, int]:
     return Listed(entries, is_mapping), len(used)
 
 
-def _plain(path: str, number: Any, high: int | None = None) -> int | tuple[int, ...]:
+def _check_fragment_numbers(path: str, number: Any, high: int | None = None) -> int | tuple[int, ...]:
     """Return the fragment of a leaf, or those of its rows, as integers in [0, high]."""
     name = f"fragments({path!r})"
     if np.ndim(number) == 1:
@@ -74,11 +74,11 @@ def pieces(params: Params, fragments: Choice, num_fragments: int) -> list[Pieces
     """Return the pieces of each fragment, at least one."""
     paths = stages.leaf_paths(params)[0]
     leaves = jax.tree.leaves(params)
-    numbers = _by_size(leaves, num_fragments) if fragments is None else _chosen(fragments, paths)
+    numbers = _assign_by_size(leaves, num_fragments) if fragments is None else _assign_by_path(fragments, paths)
 
     by_fragment: list[Pieces] = [{} for _ in range(num_fragments)]
     for index, (path, leaf, number) in enumerate(zip(paths, leaves, numbers, strict=True)):
-        assigned = np.asarray(_plain(path, number, num_fragments - 1))
+        assigned = np.asarray(_check_fragment_numbers(path, number, num_fragments - 1))
         if assigned.ndim and assigned.shape != leaf.shape[:1]:
             raise ValueError(
                 f"fragments({path!r}) has {len(assigned)} numbers for a leaf of shape {leaf.shape}; "
@@ -97,7 +97,7 @@ def pieces(params: Params, fragments: Choice, num_fragments: int) -> list[Pieces
     return by_fragment
 
 
-def _chosen(fragments: Listed | Callable[[str], Any], paths: list[str]) -> list[Any]:
+def _assign_by_path(fragments: Listed | Callable[[str], Any], paths: list[str]) -> list[Any]:
     """Return the user's value for each path.
 
     A mapping is read as a prefix tree if it fits as one, so that "layer1" does not match "layer10".
@@ -113,10 +113,10 @@ def _chosen(fragments: Listed | Callable[[str], Any], paths: list[str]) -> list[
             f"fragments has the paths {list(numbers)}, and the parameters {paths}; it must be a tree like the "
             "parameters, or a prefix of it, with arrays and not lists for the rows of a leaf"
         )
-    return stages.values("fragments", stages.of_path("fragments", numbers), paths)
+    return stages.values("fragments", stages.as_path_function("fragments", numbers), paths)
 
 
-def _by_size(leaves: list[Any], num_fragments: int) -> list[int]:
+def _assign_by_size(leaves: list[Any], num_fragments: int) -> list[int]:
     """Return the fragment of each leaf: consecutive leaves, with about equal numbers of elements in each fragment."""
     if num_fragments > len(leaves):
         raise ValueError(

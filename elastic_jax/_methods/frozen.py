@@ -25,7 +25,7 @@ from elastic_jax.base import Info, Params, PyTree
 
 def kept_in(*fields: str) -> Callable[[Step], Step]:
     """Decorate a `step`: frozen leaves do not change in these fields of the state, which are trees like x, or ()."""
-    return options.around(partial(_around_step, fields))
+    return options.around(partial(_step_keeping_frozen, fields))
 
 
 def read_from(field: str) -> Callable[[Callable[..., Params]], Callable[..., Params]]:
@@ -37,8 +37,8 @@ def read_from(field: str) -> Callable[[Callable[..., Params]], Callable[..., Par
             state: Any, *, optimizer: optax.GradientTransformation | None = None, **kwargs: Any
         ) -> Params:
             params = global_params(state, **kwargs)
-            are_frozen = () if optimizer is None else _find(optimizer, params)
-            return _chosen(are_frozen, stacked.first(getattr(state, field)), params) if are_frozen else params
+            are_frozen = () if optimizer is None else _frozen_mask(optimizer, params)
+            return _select_leaves(are_frozen, stacked.first(getattr(state, field)), params) if are_frozen else params
 
         signature = inspect.signature(global_params)
         wrapper_signature = inspect.signature(with_frozen_leaves, follow_wrapped=False)
@@ -51,11 +51,11 @@ def read_from(field: str) -> Callable[[Callable[..., Params]], Callable[..., Par
 
 def zero_frozen_leaves(optimizer: optax.GradientTransformation, params: Params, tree: PyTree) -> PyTree:
     """Return a tree like the parameters, with 0 in the leaves that the optimiser freezes."""
-    are_frozen = _find(optimizer, params)
-    return _chosen(are_frozen, stacked.zeros(tree, is_wide=False), tree) if are_frozen else tree
+    are_frozen = _frozen_mask(optimizer, params)
+    return _select_leaves(are_frozen, stacked.zeros(tree, is_wide=False), tree) if are_frozen else tree
 
 
-def _around_step(
+def _step_keeping_frozen(
     fields: tuple[str, ...],
     step: Step,
     key: Array,
@@ -65,27 +65,27 @@ def _around_step(
     optimizer: optax.GradientTransformation,
 ) -> tuple[Any, Info]:
     new_state, info = step(key, state, data)
-    are_frozen = _find(optimizer, info.shift)
+    are_frozen = _frozen_mask(optimizer, info.shift)
     if not are_frozen:
         return new_state, info
 
-    restored = {name: _chosen(are_frozen, getattr(state, name), getattr(new_state, name)) for name in fields}
+    restored = {name: _select_leaves(are_frozen, getattr(state, name), getattr(new_state, name)) for name in fields}
     updates, shift = (
-        _chosen(are_frozen, stacked.zeros(tree, is_wide=False), tree) for tree in (info.updates, info.shift)
+        _select_leaves(are_frozen, stacked.zeros(tree, is_wide=False), tree) for tree in (info.updates, info.shift)
     )
     return new_state._replace(**restored), info._replace(updates=updates, shift=shift)
 
 
-def _find(optimizer: optax.GradientTransformation, params: Params) -> tuple[bool, ...]:
+def _frozen_mask(optimizer: optax.GradientTransformation, params: Params) -> tuple[bool, ...]:
     """Return for each leaf whether it is frozen; () if none is, or if all are.
 
     A step size of 0 freezes all leaves, but such a run should still show how workers mix.
     """
-    are_frozen = opt_states.fixed(optimizer, params).updates
+    are_frozen = opt_states.find_fixed_leaves(optimizer, params).updates
     return are_frozen if any(are_frozen) and not all(are_frozen) else ()
 
 
-def _chosen(are_frozen: tuple[bool, ...], frozen: PyTree, others: PyTree) -> PyTree:
+def _select_leaves(are_frozen: tuple[bool, ...], frozen: PyTree, others: PyTree) -> PyTree:
     """Return the frozen leaves of one tree with the other leaves of another; an empty tree stays empty."""
     leaves, treedef = jax.tree.flatten(others)
     choices = zip(are_frozen, jax.tree.leaves(frozen), leaves, strict=bool(leaves))

@@ -46,7 +46,7 @@ from elastic_jax.base import Oracle, Params, PyTree
 
 ORDERS = ("forward", "names")
 GUESSED = "the order of the layers is guessed from their names"
-MOST_SHOWN = 8
+MAX_NAMES_SHOWN = 8
 """Number of modules in a list of a warning."""
 
 
@@ -72,12 +72,13 @@ def order(oracle: Oracle | None, params: Params, data: PyTree, leaf_order: str) 
         return np.argsort(leaf_ranks, kind="stable").tolist()
 
     if leaf_order != "names" and any(
-        module(path) != module(next_path) and is_by_name(path, next_path)
+        module(path) != module(next_path) and is_ordered_by_name(path, next_path)
         for path, next_path in itertools.pairwise(keys)
     ):
         modules = [module(path) for path in keys]
         warnings.warn(
-            f"{GUESSED}, since the oracle does not show its forward pass: {shown(modules)}. If that is right, pass "
+            f"{GUESSED}, since the oracle does not show its forward pass: {format_names(modules)}. "
+            "If that is right, pass "
             "leaf_order='names'; otherwise use oracles.from_loss, or a list of arrays as parameters",
             UserWarning,
             stacklevel=1,
@@ -110,27 +111,27 @@ def paths(params: Params) -> list[tuple[Any, ...]]:
     return [path[:-1] if path[1:] and getattr(path[-1], "name", "") == "value" else path for path in full_paths]
 
 
-def text(path: Sequence[Any]) -> str:
+def format_path(path: Sequence[Any]) -> str:
     """Return keys as in "block_0/dense/kernel"."""
     return jax.tree_util.keystr(tuple(path), simple=True, separator="/")
 
 
 def module(path: Sequence[Any]) -> str:
     """Return the path of the node that holds a leaf."""
-    return text(path[:-1])
+    return format_path(path[:-1])
 
 
-def is_by_name(path: Sequence[Any], other: Sequence[Any]) -> bool:
+def is_ordered_by_name(path: Sequence[Any], other: Sequence[Any]) -> bool:
     """Return whether only names, and not places in a list, tell which of two leaves is the first."""
     first_difference = next((key for key, other_key in zip(path, other, strict=False) if key != other_key), None)
     return not isinstance(first_difference, SequenceKey)
 
 
-def shown(names: Sequence[str]) -> str:
+def format_names(names: Sequence[str]) -> str:
     """Return the names without repetitions; of many, the first and the last ones."""
     names = list(dict.fromkeys(names))
-    half = MOST_SHOWN // 2
-    return ", ".join(names if len(names) <= MOST_SHOWN else [*names[:half], "...", *names[-half:]])
+    half = MAX_NAMES_SHOWN // 2
+    return ", ".join(names if len(names) <= MAX_NAMES_SHOWN else [*names[:half], "...", *names[-half:]])
 
 
 def sum_if_sent(is_reached: Array, weights: Array, updates: Params) -> Params:

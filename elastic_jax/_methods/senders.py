@@ -27,22 +27,24 @@ def mean(shares: Array, messages: PyTree, *, compressor: Compressor, mean_over: 
     if mean_over == "workers" or not compressor.is_sparse:  # a quantiser sends its zeros, too
         return stacked.weighted_sum(shares, messages)
     if split.has_groups(messages):
-        return split.over_workers(partial(_of_part, shares), messages)
-    return _engine.kernels.map_tree(lambda rows: _divided(*_sums(shares, rows)), messages)
+        return split.over_workers(partial(_sharded_mean, shares), messages)
+    return _engine.kernels.map_tree(lambda rows: _safe_divide(*_total_and_sender_share(shares, rows)), messages)
 
 
-def _sums(shares: Array, rows: Array) -> tuple[Array, Array]:
+def _total_and_sender_share(shares: Array, rows: Array) -> tuple[Array, Array]:
     return stacked.weighted_sum(shares, rows), stacked.weighted_sum(shares, (rows != 0).astype(rows.dtype))
 
 
-def _divided(total: Array, share: Array) -> Array:
+def _safe_divide(total: Array, share: Array) -> Array:
     return total / jnp.where(share > 0, share, 1)
 
 
-def _of_part(shares: Array, local_rows: Array) -> Array:
+def _sharded_mean(shares: Array, local_rows: Array) -> Array:
     """Return a device's part of the mean. Two all-reduces would cost twice as much as the mean of dense messages."""
     if len(local_rows) == 1:
-        return _divided(*_sums(shares, split.parts(local_rows)))
-    sums = jnp.stack(_sums(shares.reshape(-1, len(local_rows))[lax.axis_index(AXIS)], stacked.wide(local_rows)))
+        return _safe_divide(*_total_and_sender_share(shares, split.parts(local_rows)))
+    sums = jnp.stack(
+        _total_and_sender_share(shares.reshape(-1, len(local_rows))[lax.axis_index(AXIS)], stacked.wide(local_rows))
+    )
     parts = split.parts(sums).reshape(lax.axis_size(AXIS), 2, -1)
-    return _divided(*stacked.weighted_sum(jnp.ones(len(parts)), parts).astype(local_rows.dtype))
+    return _safe_divide(*stacked.weighted_sum(jnp.ones(len(parts)), parts).astype(local_rows.dtype))

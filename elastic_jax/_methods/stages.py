@@ -34,16 +34,16 @@ def leaf_delays(delays: Any, num_stages: Any, leaf_stages: Any, leaf_order: Any,
         num_stages = NUM_STAGES if num_stages is None else arguments.positive_integer("num_stages", num_stages)
         if leaf_stages is None:
             return partial(_of_layers, num_stages=num_stages, leaf_order=leaf_order, oracle=oracle)
-        return partial(_of_stages, num_stages=num_stages, stage_of=of_path("leaf_stages", leaf_stages))
+        return partial(_of_stages, num_stages=num_stages, stage_of=as_path_function("leaf_stages", leaf_stages))
     for name, value in (("num_stages", num_stages), ("leaf_stages", leaf_stages)):
         if value is not None:
             raise ValueError(f"{name} = {value!r} and leaf_delays= are both given; give one of them")
     if callable(delays) or isinstance(delays, Mapping):
-        return partial(_of_paths, delay_of=of_path("leaf_delays", delays))
+        return partial(_of_paths, delay_of=as_path_function("leaf_delays", delays))
     return partial(_constant, delay=arguments.integer("leaf_delays", delays, low=0))
 
 
-def of_path(name: str, value: Any) -> Callable[[str], int]:
+def as_path_function(name: str, value: Any) -> Callable[[str], int]:
     """Return a function of paths, which may be given as a mapping from parts of paths."""
     if isinstance(value, Mapping):
         return partial(_number_of_part, name=name, parts=dict(value))
@@ -84,7 +84,9 @@ def values(name: str, function: Callable[[str], Any], paths: list[str]) -> list[
     return [function(path) for path in paths]
 
 
-def _numbers(name: str, function: Callable[[str], int], paths: list[str], *, high: int | None = None) -> list[int]:
+def _integer_values(
+    name: str, function: Callable[[str], int], paths: list[str], *, high: int | None = None
+) -> list[int]:
     """Return the number of each path in [0, high]."""
     pairs = zip(paths, values(name, function, paths), strict=True)
     return [arguments.integer(f"{name}({path!r})", number, low=0, high=high) for path, number in pairs]
@@ -106,12 +108,12 @@ def _constant(params: Params, *, delay: int) -> PyTree:
 
 def _of_paths(params: Params, *, delay_of: Callable[[str], int]) -> PyTree:
     paths, treedef = leaf_paths(params)
-    return treedef.unflatten(_numbers("leaf_delays", delay_of, paths))
+    return treedef.unflatten(_integer_values("leaf_delays", delay_of, paths))
 
 
 def _of_stages(params: Params, *, num_stages: int, stage_of: Callable[[str], int]) -> PyTree:
     paths, treedef = leaf_paths(params)
-    stages = _numbers("leaf_stages", stage_of, paths, high=num_stages - 1)
+    stages = _integer_values("leaf_stages", stage_of, paths, high=num_stages - 1)
     return treedef.unflatten([num_stages - 1 - stage for stage in stages])
 
 
@@ -121,18 +123,20 @@ def _of_layers(params: Params, *, num_stages: int, leaf_order: str, oracle: Orac
     keys = layers.paths(params)
     shapes = [np.shape(leaf) for leaf in jax.tree.leaves(params)]
     ranks = layers.ranks(oracle, params) if leaf_order == "forward" else None
-    stages = _by_names(paths, shapes, num_stages) if ranks is None else _by_ranks(keys, shapes, num_stages, ranks)
+    stages = (
+        _cut_by_names(paths, shapes, num_stages) if ranks is None else _cut_by_ranks(keys, shapes, num_stages, ranks)
+    )
     if leaf_order == "forward":
-        _warn_of_guess(keys, stages, ranks or [0] * len(keys))
+        _warn_if_order_guessed(keys, stages, ranks or [0] * len(keys))
     return treedef.unflatten([num_stages - 1 - stage for stage in stages])
 
 
-def _by_ranks(keys: list[Any], shapes: list[tuple[int, ...]], num_stages: int, ranks: Sequence[int]) -> list[int]:
+def _cut_by_ranks(keys: list[Any], shapes: list[tuple[int, ...]], num_stages: int, ranks: Sequence[int]) -> list[int]:
     """Cut the leaves in the order of their ranks. A bias is in the stage of the kernel or scale before it."""
-    order = sorted(range(len(keys)), key=lambda leaf: (ranks[leaf], _first_number(layers.text(keys[leaf]))))
+    order = sorted(range(len(keys)), key=lambda leaf: (ranks[leaf], _first_number(layers.format_path(keys[leaf]))))
     owners = {order[0]: order[0]}
     for previous, leaf in itertools.pairwise(order):
-        is_bias = len(shapes[leaf]) < len(shapes[previous]) or layers.text(keys[leaf][-1:]) == "bias"
+        is_bias = len(shapes[leaf]) < len(shapes[previous]) or layers.format_path(keys[leaf][-1:]) == "bias"
         owners[leaf] = owners[previous] if is_bias and keys[leaf][:-1] == keys[previous][:-1] else leaf
 
     # a layer's leaves keep the order of the tree, so that names which are in the right order give the same stages
@@ -141,18 +145,20 @@ def _by_ranks(keys: list[Any], shapes: list[tuple[int, ...]], num_stages: int, r
     return [int(stages[owners[leaf]]) for leaf in range(len(keys))]
 
 
-def _warn_of_guess(keys: list[Any], stages: list[int], ranks: Sequence[int]) -> None:
+def _warn_if_order_guessed(keys: list[Any], stages: list[int], ranks: Sequence[int]) -> None:
     """Warn if nothing but their names has put two leaves into different stages."""
     order = sorted(range(len(keys)), key=lambda leaf: (ranks[leaf], stages[leaf]))
     if any(
-        ranks[one] == ranks[other] and stages[one] != stages[other] and layers.is_by_name(keys[one], keys[other])
+        ranks[one] == ranks[other]
+        and stages[one] != stages[other]
+        and layers.is_ordered_by_name(keys[one], keys[other])
         for one, other in itertools.pairwise(order)
     ):
-        modules = [layers.text(path[:-1] or path) for path in keys]
+        modules = [layers.format_path(path[:-1] or path) for path in keys]
         if len(set(modules)) == 1:
-            modules = list(map(layers.text, keys))
+            modules = list(map(layers.format_path, keys))
         names = {stage: [modules[leaf] for leaf in order if stages[leaf] == stage] for stage in stages}
-        summary = "; ".join(f"stage {stage}: {layers.shown(names[stage])}" for stage in sorted(names))
+        summary = "; ".join(f"stage {stage}: {layers.format_names(names[stage])}" for stage in sorted(names))
         warnings.warn(
             f"{layers.GUESSED}, since the forward pass cannot be read from the oracle: {summary}. Give leaf_stages, "
             "or leaf_order='names' if this is right",
@@ -176,7 +182,7 @@ def equal_stages(order: Any, shapes: list[tuple[int, ...]], num_stages: int) -> 
     return stages
 
 
-def _by_names(paths: list[str], shapes: list[tuple[int, ...]], num_stages: int) -> list[int]:
+def _cut_by_names(paths: list[str], shapes: list[tuple[int, ...]], num_stages: int) -> list[int]:
     """Sort leaves by the first number in their paths, and cut them into stages with about equal numbers of entries.
 
     A bias, which comes before its kernel in the tree, is then moved to the stage of the kernel.
@@ -195,4 +201,4 @@ def _by_names(paths: list[str], shapes: list[tuple[int, ...]], num_stages: int) 
 def leaf_paths(params: Params) -> tuple[list[str], Any]:
     """Return the path of each leaf, and the structure of the tree."""
     leaves, treedef = jax.tree_util.tree_flatten_with_path(params)
-    return [layers.text(path) for path, _ in leaves], treedef
+    return [layers.format_path(path) for path, _ in leaves], treedef

@@ -11,7 +11,7 @@ from jax import Array
 from elastic_jax import base, stacked
 from elastic_jax.base import Params
 
-_OF_WORKERS = frozenset(map(base.mark, (base.Unmixed, base.Undelivered, base.Pushed)))
+_LOCAL_PARAMS_MARKS = frozenset(map(base.mark, (base.Unmixed, base.Undelivered, base.Pushed)))
 
 
 class Swept(NamedTuple):
@@ -28,14 +28,14 @@ class Swept(NamedTuple):
         return getattr(self.state, name)
 
 
-def of_variant(state: Any) -> Any:
+def unwrap_sweep_state(state: Any) -> Any:
     """Return the state that a variant's `step` takes, also in a sweep."""
     return state.state if isinstance(state, Swept) else state
 
 
 def model(state: Any, global_params: Params) -> Params:
     """Return the field that is marked `Served`, or named `server_params`; without one, `global_params` themselves."""
-    state = of_variant(state)
+    state = unwrap_sweep_state(state)
     for name in getattr(state, "_fields", ()):
         # other annotations are not evaluated, since a user's may have names that exist only inside a function
         mentions_served = "served" in str(getattr(type(state), "__annotations__", {}).get(name)).lower()
@@ -67,7 +67,7 @@ def params(state: Any, global_params: Params, *, axis: int) -> Params:
     for name in getattr(state, "_fields", ()):
         marks = base.marks(type(state), name)
         rows = getattr(state, name)
-        if marks & _OF_WORKERS and jax.tree.leaves(rows):
+        if marks & _LOCAL_PARAMS_MARKS and jax.tree.leaves(rows):
             presence = is_present(state)
             if presence is not None:
                 take = jax.vmap(stacked.take_row) if axis else stacked.take_row

@@ -54,7 +54,7 @@ def moved(communication: Communication, period: int, first_exchange: int | None)
 
 
 def _messages_later(moment: Any, *, waits: Any, steps: int) -> Any:
-    return _later(moment, waits=partial(sparse_matrices.listed, waits), steps=steps)
+    return _later(moment, waits=partial(sparse_matrices.list_entries, waits), steps=steps)
 
 
 @sparse_matrices.listed_by(_messages_later)

@@ -27,30 +27,30 @@ USUAL = ("params", "opt_state", "opt_states")
 
 
 @functools.cache
-def of(algorithm: Algorithm) -> frozenset[str]:
+def find_reasons(algorithm: Algorithm) -> frozenset[str]:
     """Return the reasons why views differ from x_t, empty if they never do. Uses shapes alone and computes nothing."""
     return with_params(algorithm, jnp.zeros(7))
 
 
 def with_params(algorithm: Algorithm, params: Params) -> frozenset[str]:
-    """Return the same as `of`, for parameters of any structure.
+    """Return the same as `find_reasons`, for parameters of any structure.
 
     If no field of a `State` is marked, every field outside `USUAL` that grows with the parameters may be a reason. The
     result then contains the names of these fields, which do not match any statement.
     """
-    state = _shapes(algorithm, params)
+    state = _state_shapes(algorithm, params)
     names = getattr(state, "_fields", ())
     marks = {name: base.marks(type(state), name) for name in names}
     if any(base.mark(base.NotInViews) in field_marks or field_marks & base.REASONS for field_marks in marks.values()):
         return frozenset().union(*(marks[name] & base.REASONS for name in names if _has_floats(getattr(state, name))))
 
-    larger = _shapes(algorithm, jax.tree.map(_longer, params))
+    larger = _state_shapes(algorithm, jax.tree.map(_grow_last_axis, params))
     return frozenset(
         name for name in names if name not in USUAL and _sizes(getattr(state, name)) != _sizes(getattr(larger, name))
     )
 
 
-def unmarked(reasons: frozenset[str]) -> str | None:
+def missing_marks_hint(reasons: frozenset[str]) -> str | None:
     """Return an instruction to mark fields if some reasons are names of fields, else None."""
     if not (names := reasons - base.REASONS):
         return None
@@ -60,11 +60,11 @@ def unmarked(reasons: frozenset[str]) -> str | None:
     )
 
 
-def _shapes(algorithm: Algorithm, params: Params) -> Any:
+def _state_shapes(algorithm: Algorithm, params: Params) -> Any:
     return jax.eval_shape(algorithm.init, jax.random.key(0), params)
 
 
-def _longer(leaf: Any) -> jax.ShapeDtypeStruct:
+def _grow_last_axis(leaf: Any) -> jax.ShapeDtypeStruct:
     """Return the shape of a leaf with one more element along its last axis."""
     shape = jnp.shape(leaf)
     return jax.ShapeDtypeStruct((*shape[:-1], (shape[-1] if shape else 1) + 1), leaf.dtype)

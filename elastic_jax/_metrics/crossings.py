@@ -8,13 +8,13 @@ ROUGH = 0.2
 """Distance of two measurements, as a fraction of the steps so far, above which a number between them is rough."""
 
 
-def first(goal: float, positions: np.ndarray, values: np.ndarray, *, rises: bool = False) -> float:
+def first_crossing(goal: float, positions: np.ndarray, values: np.ndarray, *, rises: bool = False) -> float:
     """Return where a curve first reaches `goal`: [m], [m] -> []; inf if it never does.
 
     Values that are not finite are left out. Between two measurements, the logarithm of a positive curve that falls is
     interpolated, since losses fall by a factor rather than by a difference.
     """
-    positions, values = finite(positions, values)
+    positions, values = drop_non_finite(positions, values)
     if rises:
         goal = -goal
         values = -values
@@ -37,7 +37,7 @@ def rough_bracket(
     that equals the goal is the crossing if the curve passes through it. If it is the best one, the curve may have been
     at this level long before.
     """
-    steps, excess = finite(steps, goal - values if rises else values - goal)
+    steps, excess = drop_non_finite(steps, goal - values if rises else values - goal)
     reached = np.flatnonzero(excess <= 0)
     if not reached.size:
         return None
@@ -54,19 +54,19 @@ def are_far_apart(before: float, after: float) -> bool:
     return after - before > max(1, ROUGH * after)
 
 
-def finite(positions: np.ndarray, values: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+def drop_non_finite(positions: np.ndarray, values: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     """Leave out the measurements that are not finite: [m], [m] -> [k], [k]."""
     is_finite = np.isfinite(values)
     return positions[is_finite], values[is_finite]
 
 
-def first_lost(steps: np.ndarray, values: np.ndarray) -> float | None:
+def divergence_step(steps: np.ndarray, values: np.ndarray) -> float | None:
     """Return the step from which on no measurement is finite: [m], [m] -> []; None if the last one is."""
     index = 1 + np.flatnonzero(np.isfinite(values)).max(initial=-1)
     return steps[index].item() if index < len(steps) else None
 
 
-def rough_text(what: str, between: tuple[float, float], remedy: str) -> str:
+def interpolation_warning(what: str, between: tuple[float, float], remedy: str) -> str:
     """Return the warning for a rough number, to follow a name; `what` is e.g. "reached loss 0.5"."""
     return (
         f"{what} between its measurements at steps {between[0]:.0f} and {between[1]:.0f}, so ≈ marks an interpolated "

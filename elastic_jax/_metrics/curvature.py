@@ -27,14 +27,14 @@ def largest(
         return jax.grad(objective)(x, data)
 
     def iterate(_: int, carry: tuple[Params, Array]) -> tuple[Params, Array]:
-        hessian_product = jax.jvp(gradient, (params,), (_normalized(carry[0]),))[1]
+        hessian_product = jax.jvp(gradient, (params,), (_normalize(carry[0]),))[1]
         return hessian_product, jnp.sqrt(stacked.norm_sq(hessian_product))
 
     initial_direction = optax.tree_utils.tree_random_like(jax.random.key(0), params)
     return lax.fori_loop(0, num_iterations, iterate, (initial_direction, jnp.zeros_like(stacked.norm_sq(params))))[1]
 
 
-def _normalized(direction: Params) -> Params:
+def _normalize(direction: Params) -> Params:
     """Return v/‖v‖, or 0 for v = 0."""
     norm = jnp.sqrt(stacked.norm_sq(direction))
     return stacked.scale(1 / jnp.where(norm > 0, norm, 1), direction)

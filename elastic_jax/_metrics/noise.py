@@ -69,15 +69,15 @@ def add(pairs: Pairs, info: Info) -> Pairs:
     n = stacked.num_rows(pairs.deviations)
     if n < 2 or info.workers.shape[0] != n:
         return pairs
-    return add_rows(pairs, info.grads, are_together(info))
+    return add_rows(pairs, info.grads, all_share_view(info))
 
 
-def are_together(info: Info) -> Array:
+def all_share_view(info: Info) -> Array:
     """Return whether all n workers, the slots of `info`, have computed at the same view: bool[]."""
-    return is_everyone(info) & has_common_view(info.views)
+    return all_active(info) & has_common_view(info.views)
 
 
-def is_everyone(info: Info) -> Array:
+def all_active(info: Info) -> Array:
     """Return whether the slots of `info` are all workers in order: bool[]."""
     return jnp.all(info.workers == jnp.arange(info.workers.shape[0], dtype=jnp.int32))
 
@@ -122,13 +122,13 @@ def has_common_view(views: PyTree) -> Array:
 
 def heterogeneity(pairs: Pairs) -> Array:
     """Return ζ² and the ends of its band: float[3]."""
-    return _with_band(pairs, pairs.sums[:, 0])
+    return _mean_with_band(pairs, pairs.sums[:, 0])
 
 
 def grad_variance(pairs: Pairs) -> Array:
     """Return σ² and the ends of its band: float[3]."""
     n = stacked.num_rows(pairs.deviations)
-    return _with_band(pairs, pairs.sums[:, 1] - pairs.sums[:, 0] * n / max(n - 1, 1))
+    return _mean_with_band(pairs, pairs.sums[:, 1] - pairs.sums[:, 0] * n / max(n - 1, 1))
 
 
 def signal_and_noise(pairs: Pairs) -> tuple[Array, Array]:
@@ -142,7 +142,7 @@ def signal_and_noise(pairs: Pairs) -> tuple[Array, Array]:
     return mean_sq - variance / n, variance
 
 
-def _with_band(pairs: Pairs, sums: Array) -> Array:
+def _mean_with_band(pairs: Pairs, sums: Array) -> Array:
     """Return the mean over all pairs, and a band from the means of full blocks; NaN before `NUM_BLOCKS` are full."""
     num_pairs, length, num_full = (
         number.astype(sums.dtype) for number in (pairs.num_pairs, pairs.length, pairs.num_pairs // pairs.length)

@@ -43,8 +43,8 @@ def start(algorithm: Algorithm, params: Params) -> Alignment:
 
 def add(alignment: Alignment, algorithm: Algorithm, state: PyTree, new_state: PyTree, info: Info) -> Alignment:
     """Return the sum after one more step, which changes nothing without an outer momentum."""
-    momentum = find(algorithm, state, alignment.pseudo_grad)
-    new_momentum = find(algorithm, new_state, alignment.pseudo_grad)
+    momentum = find_momentum(algorithm, state, alignment.pseudo_grad)
+    new_momentum = find_momentum(algorithm, new_state, alignment.pseudo_grad)
     if momentum is None or new_momentum is None:
         return alignment
     mean_update = stacked.weighted_sum(info.weights, stacked.only_rows(info.workers >= 0, stacked.wide(info.updates)))
@@ -70,7 +70,7 @@ def read(alignment: Alignment) -> Array:
     return alignment.total / alignment.num_updates.astype(alignment.total.dtype)
 
 
-def find(algorithm: Algorithm, state: PyTree, params: Params) -> Params | None:
+def find_momentum(algorithm: Algorithm, state: PyTree, params: Params) -> Params | None:
     """Return the momentum of the outer optimiser, [...]; None if there is none for all parameters.
 
     It is recognised by its shape, since the momenta of workers have a worker axis. If each fragment of the parameters

@@ -46,9 +46,9 @@ def add(current: Round, info: Info) -> tuple[Round, Array]:
     """Add the updates of a step; also return whether `current` was finished before it, bool[]."""
     if info.workers.shape[0] != stacked.num_rows(current.moves):
         return current, jnp.zeros((), bool)
-    is_common = noise.are_together(info)
+    is_common = noise.all_share_view(info)
     earlier = jax.tree.map(lambda leaf: jnp.where(is_common, 0, leaf), current.moves)
-    has_begun = (current.has_begun | is_common) & noise.is_everyone(info)
+    has_begun = (current.has_begun | is_common) & noise.all_active(info)
     return Round(stacked.add(earlier, info.updates), has_begun), current.has_begun & is_common
 
 

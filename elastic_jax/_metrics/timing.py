@@ -55,7 +55,7 @@ class Times(NamedTuple):
     """float32[D + 1]. Row t' mod D + 1: when x_t' existed, for workers that read old parameters."""
 
 
-def own_times(algorithm: Algorithm) -> str | None:
+def find_clock_argument(algorithm: Algorithm) -> str | None:
     """Return the name of the hyper-parameter with which an algorithm determines its own times; None without one."""
     from elastic_jax import deadlines, schedules  # which import much, and not every run has simulated seconds
 
@@ -69,7 +69,7 @@ def own_times(algorithm: Algorithm) -> str | None:
     return next((name for name, is_timed in has_clock.items() if is_timed), None)
 
 
-def _are_leaving(algorithm: Algorithm) -> bool:
+def _has_changing_members(algorithm: Algorithm) -> bool:
     """Return whether workers leave and return, so that those without a gradient in a step are absent."""
     return getattr(base.hyper_parameters(algorithm).get("members"), "is_changing", False)
 
@@ -127,30 +127,34 @@ def step(times: Times, now: Array | float, moment: Any, seconds: Array, link: Li
     # begin: b^i, when x_{t-s} existed if i reads old parameters
     begun = times.ready
     if communication.reads_old:
-        readers, available_at = layouts.for_scatter(active, times.params[(t - info.staleness) % num_rows])
+        readers, available_at = layouts.replicate_for_scatter(active, times.params[(t - info.staleness) % num_rows])
         begun = begun.at[readers].max(available_at, mode="drop")
 
     # compute: a^i = b^i + X^i
-    ended = begun + _of_all(seconds.astype(dtype), active, begun)
+    ended = begun + _scatter_to_workers(seconds.astype(dtype), active, begun)
 
     # communicate: when everything has arrived
-    bits = _of_all(info.bits_sent.astype(dtype), active, begun)
-    is_present = _of_all(jnp.ones_like(active), active, begun) > 0 if _are_leaving(moment.algorithm) else None
+    bits = _scatter_to_workers(info.bits_sent.astype(dtype), active, begun)
+    is_present = (
+        _scatter_to_workers(jnp.ones_like(active), active, begun) > 0
+        if _has_changing_members(moment.algorithm)
+        else None
+    )
     sent = begun if communication.is_sent_first else ended
     arrivals = times.arrivals
     free = times.free
     if communication.waits is not None:
-        arrivals = _one_by_one(arrivals, link, sent, bits, t, _messages(communication.waits, moment))
+        arrivals = _simulate_point_to_point(arrivals, link, sent, bits, t, _list_messages(communication.waits, moment))
     elif communication.collective != "none":
         is_reached = jnp.zeros(bits.shape, bool)
-        for size, operation_bits in _operations(communication, moment, bits, is_present):
-            free, gets_result = _together(
+        for size, operation_bits in _list_collectives(communication, moment, bits, is_present):
+            free, gets_result = _simulate_collective(
                 communication, link, jnp.maximum(sent, free), free, operation_bits.astype(dtype), size
             )
             is_reached |= gets_result
         # workers that read old parameters wait for them at the beginning of a step instead
         if not communication.reads_old:
-            arrivals = _with_later(arrivals, t + 1 + communication.max_wait, jnp.where(is_reached, free, -jnp.inf))
+            arrivals = _add_arrivals(arrivals, t + 1 + communication.max_wait, jnp.where(is_reached, free, -jnp.inf))
 
     # wait: b^i = max(a^i, arrivals), T = max_i b^i
     row = (t + 1) % num_rows
@@ -158,24 +162,24 @@ def step(times: Times, now: Array | float, moment: Any, seconds: Array, link: Li
     step_end = jnp.maximum(now, jnp.max(jnp.maximum(ready, free) if communication.reads_old else ready))
     if is_present is not None:  # a worker that returns begins when all others can
         ready = jnp.where(is_present, ready, step_end)
-    numbers = times.numbers + _of_all(jnp.ones(active.shape, times.numbers.dtype), active, begun)
+    numbers = times.numbers + _scatter_to_workers(jnp.ones(active.shape, times.numbers.dtype), active, begun)
     # a row of arrivals need not be cleared: its workers have waited for it, so that it is in their past
     return Times(numbers, ready, arrivals, free, times.params.at[row].set(step_end)), step_end
 
 
-def _of_all(values: Array, active: Array, like: Array) -> Array:
+def _scatter_to_workers(values: Array, active: Array, like: Array) -> Array:
     """Return the values [k] of the active workers, and 0 for the others: [n]."""
-    active, values = layouts.for_scatter(active, values)
+    active, values = layouts.replicate_for_scatter(active, values)
     return jnp.zeros(like.shape, values.dtype).at[active].add(values, mode="drop")
 
 
-def _with_later(arrivals: Array, step: Array, times: Array) -> Array:
+def _add_arrivals(arrivals: Array, step: Array, times: Array) -> Array:
     """Return `arrivals` in which the workers also wait for `times` float[n] before this step."""
     row = step % len(arrivals)
     return arrivals.at[row].set(jnp.maximum(arrivals[row], times))
 
 
-def _operations(
+def _list_collectives(
     communication: Communication, moment: Any, bits: Array, is_present: Array | None
 ) -> Sequence[tuple[int, Array]]:
     """Return the collective operations of a step, in the form of `Communication.levels`.
@@ -191,7 +195,7 @@ def _operations(
     return [(len(bits), jnp.where((bits > 0) | listens, bits, -1))]
 
 
-def _together(
+def _simulate_collective(
     communication: Communication, link: Link, ready: Array, free: Array, bits: Array, size: int
 ) -> tuple[Array, Array]:
     """Let the senders of each group of `size` workers wait for each other: C = max_i a^i + seconds of the operation.
@@ -217,7 +221,7 @@ def _together(
 
 def _all_reduce_seconds(link: Link, bits: Array, is_sender: Array, num_rounds: int) -> Any:
     """Return float[G]: first within each group of the link that has senders bool[G, size], then between these."""
-    largest_group, num_groups = _spread(link, is_sender, bits.dtype)
+    largest_group, num_groups = _group_occupancy(link, is_sender, bits.dtype)
     between_groups = link._replace(inner=None).all_reduce_seconds(bits, num_groups, num_rounds)
     if link.inner is None:
         return between_groups
@@ -226,48 +230,50 @@ def _all_reduce_seconds(link: Link, bits: Array, is_sender: Array, num_rounds: i
 
 def _all_gather_seconds(link: Link, bits: Array, is_sender: Array) -> Any:
     """Return float[G]: the messages go around a ring of the senders bool[G, size], at the pace of its slowest hop."""
-    ring_seconds = link._replace(inner=None).all_gather_seconds(bits, _count(is_sender, bits.dtype))
+    ring_seconds = link._replace(inner=None).all_gather_seconds(bits, _count_at_least_one(is_sender, bits.dtype))
     if link.inner is None:
         return ring_seconds
-    is_inside = _spread(link, is_sender, bits.dtype)[1] == 1
+    is_inside = _group_occupancy(link, is_sender, bits.dtype)[1] == 1
     return jnp.where(is_inside, _all_gather_seconds(link.inner, bits, is_sender), ring_seconds)
 
 
-def _spread(link: Link, is_sender: Array, dtype: Any) -> tuple[Array, Array]:
+def _group_occupancy(link: Link, is_sender: Array, dtype: Any) -> tuple[Array, Array]:
     """Return for each row of senders how many are in the link's fullest group, and in how many groups they are."""
     if link.inner is None:
-        return jnp.ones(len(is_sender), dtype), _count(is_sender, dtype)
+        return jnp.ones(len(is_sender), dtype), _count_at_least_one(is_sender, dtype)
     groups = np.arange(is_sender.size, dtype=np.int32).reshape(is_sender.shape) // min(link.group_size, is_sender.size)
     groups -= groups[:, :1]
     count = partial(jax.ops.segment_sum, num_segments=int(groups.max()) + 1, indices_are_sorted=True)
     counts = jax.vmap(count)(is_sender.astype(dtype), groups)
-    return jnp.maximum(jnp.max(counts, axis=1), 1), _count(counts > 0, dtype)
+    return jnp.maximum(jnp.max(counts, axis=1), 1), _count_at_least_one(counts > 0, dtype)
 
 
-def _count(is_counted: Array, dtype: Any) -> Array:
+def _count_at_least_one(is_counted: Array, dtype: Any) -> Array:
     return jnp.maximum(jnp.sum(is_counted, axis=1, dtype=dtype), 1)
 
 
-def _messages(waits: Any, moment: Any) -> sparse_matrices.Entries:
+def _list_messages(waits: Any, moment: Any) -> sparse_matrices.Entries:
     """Return receivers, senders and their entry of `waits`: a list [m] if they are few, else [n, 1], [1, n], [n, n]."""
     workers = jnp.arange(moment.algorithm.num_workers, dtype=jnp.int32)
     # with few workers, a maximum over all pairs is faster than a scatter
     if sparse_matrices.is_sparse(2 * len(workers), len(workers) ** 2):
-        entries = sparse_matrices.listed(waits, moment)
+        entries = sparse_matrices.list_entries(waits, moment)
         if entries:
             return sparse_matrices.Entries(*(jnp.asarray(field, jnp.int32) for field in entries))
     return sparse_matrices.Entries(workers[:, None], workers[None], waits(moment))
 
 
-def _one_by_one(
+def _simulate_point_to_point(
     arrivals: Array, link: Link, sent: Array, bits: Array, t: Array, messages: sparse_matrices.Entries
 ) -> Array:
     """Let each worker wait for the messages that it needs: a^j + L + q^j/B."""
     receivers, senders, waits = messages
     num_rows = len(arrivals)
-    is_awaited = (waits >= 0) & _at(bits > 0, senders) & (receivers != senders)
-    arrived = jnp.where(is_awaited, _at(sent, senders) + _message_seconds(link, bits, messages, is_awaited), -jnp.inf)
-    arrived, waits, receivers = layouts.for_scatter(arrived, waits, receivers)
+    is_awaited = (waits >= 0) & _gather_senders(bits > 0, senders) & (receivers != senders)
+    arrived = jnp.where(
+        is_awaited, _gather_senders(sent, senders) + _message_seconds(link, bits, messages, is_awaited), -jnp.inf
+    )
+    arrived, waits, receivers = layouts.replicate_for_scatter(arrived, waits, receivers)
 
     if num_rows > 1:
         return arrivals.at[(t + 1 + waits) % num_rows, receivers].max(arrived)
@@ -280,13 +286,13 @@ def _message_seconds(link: Link, bits: Array, messages: sparse_matrices.Entries,
     """Return L + q^j/B of each message; all that leave a group of the link share its uplink."""
     receivers, senders, _ = messages
     if link.inner is None:
-        return _at(link.exchange_seconds(bits), senders)
+        return _gather_senders(link.exchange_seconds(bits), senders)
 
     def count_per_sender(is_counted: Array) -> Array:
         ones = is_counted.astype(bits.dtype)
         if ones.ndim == 2:
             return jnp.sum(ones.T, axis=1)
-        ones, owners = layouts.for_scatter(ones, senders)
+        ones, owners = layouts.replicate_for_scatter(ones, senders)
         return jax.ops.segment_sum(ones, owners, len(bits))
 
     size = min(link.group_size, len(bits))
@@ -295,9 +301,9 @@ def _message_seconds(link: Link, bits: Array, messages: sparse_matrices.Entries,
     outgoing_bits = bits * count_per_sender(is_awaited & ~is_inside) / jnp.maximum(count_per_sender(is_awaited), 1)
     uplink_bits = jax.ops.segment_sum(outgoing_bits, groups, int(groups[-1]) + 1, indices_are_sorted=True)[groups]
     inner_seconds = _message_seconds(link.inner, bits - outgoing_bits, messages, is_awaited & is_inside)
-    return jnp.where(is_inside, inner_seconds, _at(link.exchange_seconds(uplink_bits), senders))
+    return jnp.where(is_inside, inner_seconds, _gather_senders(link.exchange_seconds(uplink_bits), senders))
 
 
-def _at(values: Any, senders: Array) -> Any:
-    """Return the values [n] of the senders of `_messages`."""
+def _gather_senders(values: Any, senders: Array) -> Any:
+    """Return the values [n] of the senders of `_list_messages`."""
     return values[None] if senders.ndim == 2 else values[senders]

@@ -12,7 +12,7 @@ class _Abridged(str):
     short: str
 
 
-def text(whole: str, short: str) -> str:
+def with_short_form(whole: str, short: str) -> str:
     """Return `whole`, which remembers its short form."""
     abridged = _Abridged(whole)
     abridged.short = short
@@ -24,7 +24,7 @@ def short(whole: str) -> str:
     return getattr(whole, "short", whole)
 
 
-def schedules(texts: Sequence[str]) -> list[str]:
+def shorten_schedules(texts: Sequence[str]) -> list[str]:
     """Return the texts with schedules as "0.01, cosine", unless different ones would then look the same."""
     shortened = [_SCHEDULE.sub(r"\2, \1", whole) for whole in texts]
     return shortened if len(set(shortened)) == len(set(texts)) else list(texts)

@@ -154,7 +154,7 @@ class Interrupts:
     """Name of the signal, e.g. 'SIGINT'; None if there was none."""
 
 
-_of_main_thread = [Interrupts()]
+_main_thread_requests = [Interrupts()]
 """The requests noted by the contexts of the main thread, innermost last."""
 
 
@@ -165,7 +165,7 @@ def interrupts() -> Iterator[Interrupts]:
     Only the main thread receives signals. Contexts in other threads share what the main thread notes.
     """
     if threading.current_thread() is not threading.main_thread():
-        yield _of_main_thread[-1]
+        yield _main_thread_requests[-1]
         return
     request = Interrupts()
     old_handlers: dict[signal.Signals, Any] = {}
@@ -178,10 +178,10 @@ def interrupts() -> Iterator[Interrupts]:
 
     for signum in (signal.SIGINT, signal.SIGTERM):
         old_handlers[signum] = signal.signal(signum, record_signal)
-    _of_main_thread.append(request)
+    _main_thread_requests.append(request)
     try:
         yield request
     finally:
-        _of_main_thread.pop()
+        _main_thread_requests.pop()
         for signum, handler in old_handlers.items():
             signal.signal(signum, handler)

@@ -12,7 +12,7 @@ from typing import Any
 
 
 @functools.cache
-def of(owner: type) -> dict[str, str]:
+def read_docstrings(owner: type) -> dict[str, str]:
     """Return the docstrings of the fields of a dataclass and of its bases, which Python keeps only in the source."""
     docs = {}
     for cls in filter(dataclasses.is_dataclass, reversed(owner.__mro__)):

@@ -18,7 +18,7 @@ _NOT_UNICODE = re.compile(r"cm[a-z]+10|Last ?Resort|STIX(NonUni|Size)|.*Emoji", 
 """Fonts whose glyphs are not the characters that they stand for, or are pictures that Matplotlib cannot draw."""
 
 
-def fit(figure: Figure) -> None:
+def add_fallback_fonts(figure: Figure) -> None:
     """Give each text the fonts that it needs; a character that no font has is shown by its number, with a warning."""
     missing: dict[str, None] = {}
     for text in figure.findobj(Text):
@@ -31,7 +31,7 @@ def fit(figure: Figure) -> None:
         for letter in dict.fromkeys(content):
             if letter.isascii() or any(ord(letter) in _characters(family) for family in families):
                 continue
-            if (fallback := _family_with(letter)) is not None:
+            if (fallback := _find_font_for(letter)) is not None:
                 families.append(fallback)
             else:
                 missing[letter] = None
@@ -46,7 +46,7 @@ def fit(figure: Figure) -> None:
         )
 
 
-def _family_with(letter: str) -> str | None:
+def _find_font_for(letter: str) -> str | None:
     """Return a font that has a character; Matplotlib's own come first, so that figures are alike on all machines."""
     regular = {font.name for font in font_manager.fontManager.ttflist if font.weight == 400}
     installed = sorted(name for name in regular if not _NOT_UNICODE.match(name))

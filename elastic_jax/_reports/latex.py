@@ -21,7 +21,7 @@ _GREEK = (
     "alpha beta gamma delta epsilon zeta eta theta iota kappa lamda mu nu xi pi rho sigma tau upsilon phi chi psi omega"
 )
 _GREEK_CAPITALS = "Gamma Delta Theta Lamda Xi Pi Sigma Upsilon Phi Psi Omega"
-_KNOWN = {
+_CODES = {
     **{letter: letter for letter in map(chr, range(0x20, 0x180)) if letter.isprintable() and letter not in "ĦħĸĿŀŉŦŧſ"},
     **{letter: letter for letter in "—‘’“”…•†‡‰€™"},
     **{letter: f"{{\\fontencoding{{T1}}\\selectfont {letter}}}" for letter in "«»‹›„‚ÐÞðþĄąĐđĘęĮįŊŋŲųǪǫ˛"},
@@ -55,22 +55,22 @@ _SCRIPTS = {"<super>": "\\textsuperscript", "<sub>": "\\textsubscript"}
 _LIGATURE = re.compile(r"(?<=-)(?=[-—])|(?<=,)(?=,)|(?<=[!?])(?=‘)")
 """Places between characters that TeX would merge, as it makes a dash of --."""
 
-_OTHER = r"""\providecommand{\unicodeletter}[2]{% the character U+#1, #2 in UTF-8; its number if it is missing
+_FALLBACK_MACRO = r"""\providecommand{\unicodeletter}[2]{% the character U+#1, #2 in UTF-8; its number if it is missing
   \ifdefined\Umathchar \iffontchar\font"#1 \symbol{"#1}\else[U+#1]\fi
   \else\ifcsname u8:\pdfunescapehex{#2}\endcsname \csname u8:\pdfunescapehex{#2}\endcsname\else[U+#1]\fi\fi}%
 """
 """XeLaTeX and LuaLaTeX have a character if their font has it, and pdfLaTeX if a package has declared it."""
 
 
-def escaped(text: str) -> str:
+def escape(text: str) -> str:
     """Return the code that shows `text` in one line; pass the finished code through `with_definitions`."""
     letters = unicodedata.normalize("NFC", texts.visible(" ".join(text.split())))
     code = ""
-    for script, run in itertools.groupby(re.findall(".[\u0300-\u036f]*", letters), _script):
+    for script, run in itertools.groupby(re.findall(".[\u0300-\u036f]*", letters), _script_command):
         if script:
-            code += f"{script}{{{escaped(unicodedata.normalize('NFKC', ''.join(run)))}}}"
+            code += f"{script}{{{escape(unicodedata.normalize('NFKC', ''.join(run)))}}}"
             continue
-        for letter in map(_letter, run):
+        for letter in map(_escape_letter, run):
             if code and _LIGATURE.match(code[-1] + letter, 1):
                 code += "{}"
             code += letter
@@ -90,21 +90,21 @@ def with_definitions(code: str) -> str:
         UserWarning,
         stacklevel=3,
     )
-    return _OTHER + code
+    return _FALLBACK_MACRO + code
 
 
-def _script(letter: str) -> str | None:
+def _script_command(letter: str) -> str | None:
     """Return the command for a superscript such as ³ or a subscript such as ₂; None for other characters."""
     return None if letter in "™ªº" else _SCRIPTS.get(unicodedata.decomposition(letter[0]).partition(" ")[0])
 
 
-def _letter(letter: str) -> str:
+def _escape_letter(letter: str) -> str:
     """Return the code of a character with the accents that follow it."""
-    if letter in _KNOWN:
-        return _KNOWN[letter]
+    if letter in _CODES:
+        return _CODES[letter]
     base, *accents = list(unicodedata.normalize("NFD", letter))
     if base.isascii() and base.isalpha() and len(accents) == 1 and accents[0] in _ACCENTS:
         return f"\\{_ACCENTS[accents[0]]}{{{base}}}"
     return "".join(
-        _KNOWN.get(char, f"\\unicodeletter{{{ord(char):04X}}}{{{char.encode().hex().upper()}}}") for char in letter
+        _CODES.get(char, f"\\unicodeletter{{{ord(char):04X}}}{{{char.encode().hex().upper()}}}") for char in letter
     )

@@ -18,13 +18,13 @@ PACKAGES = ("elastic-jax", "jax", "jaxlib", "flax", "optax", "numpy")
 def machine() -> str:
     """Return the devices and the processor as text."""
     devices = jax.devices()
-    processor = _of_processor("model name") or platform.processor() or platform.machine()
+    processor = _read_cpuinfo("model name") or platform.processor() or platform.machine()
     return f"{len(devices)} x {devices[0].device_kind} ({devices[0].platform}), {processor}, {platform.system()}"
 
 
 def cores() -> str:
     """Return the number and family of the cores, which a processor's name may not include: "2 cores of family 25"."""
-    family = _of_processor("cpu family")
+    family = _read_cpuinfo("cpu family")
     return f"{os.cpu_count()} cores" + (f" of family {family}" if family else "")
 
 
@@ -49,7 +49,7 @@ def versions() -> dict[str, str]:
     return installed | {"elastic-jax": __version__}  # the metadata of an editable installation can be older
 
 
-def _of_processor(field: str) -> str | None:
+def _read_cpuinfo(field: str) -> str | None:
     """Return a field of the first processor in /proc/cpuinfo; None if there is none."""
     path = Path("/proc/cpuinfo")
     lines = path.read_text(encoding="utf-8").splitlines() if path.exists() else []

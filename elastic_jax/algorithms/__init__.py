@@ -53,7 +53,7 @@ def variant(name: str) -> ModuleType:
     from elastic_jax._core import arguments  # imports JAX, and names can be listed without it
 
     name = spelled(name)
-    packages = _homes()
+    packages = _variant_packages()
     if name in packages:
         return importlib.import_module(f"{packages[name]}.{name}")
 
@@ -81,19 +81,21 @@ def variant(name: str) -> ModuleType:
 
 def spelled(name: str) -> str:
     """Return a name as the library spells it: "diloco" for "DiLoCo", "fedbuff_sgd" for "FedBuff"; others unchanged."""
-    if name in _homes() or name in registry.installed(GROUP):
+    if name in _variant_packages() or name in registry.installed(GROUP):
         return name
-    return usual_names.resolved(name, _homes()) or name
+    return usual_names.resolved(name, _variant_packages()) or name
 
 
 def underlying(name: str) -> str:
     """Return the name of the variant that a preset calls; for any other name, `spelled(name)`."""
     name = spelled(name)
-    preset = None if name in _homes() or name in registry.installed(GROUP) else usual_names.presets().get(name)
+    preset = (
+        None if name in _variant_packages() or name in registry.installed(GROUP) else usual_names.presets().get(name)
+    )
     return name if preset is None else preset.variant
 
 
-def _homes() -> dict[str, str]:
+def _variant_packages() -> dict[str, str]:
     return {name: family.__name__ for family in FAMILIES for name in registry.names(family.__name__)}
 
 

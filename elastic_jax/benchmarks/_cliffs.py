@@ -184,7 +184,7 @@ def _runner(job: Job) -> Callable[..., run.Result]:
     return start
 
 
-def _step(job: Job) -> Callable[[], float]:
+def _step_timer(job: Job) -> Callable[[], float]:
     """Measure a step of one seed in the second chunk of a run: the first one compiles, and touches new memory."""
     start = _runner(job)
 
@@ -196,7 +196,7 @@ def _step(job: Job) -> Callable[[], float]:
     return milliseconds
 
 
-def _objective(job: Job) -> Callable[[], float]:
+def _objective_timer(job: Job) -> Callable[[], float]:
     problem = _classifier(job)[0]
     evaluate = partial(problem.objective, problem.init(jax.random.key(0)), problem.data)
     return lambda: 1e3 * timing.medians([evaluate], 1)[0]
@@ -213,7 +213,7 @@ def _objective_memory(job: Job) -> Callable[[], float]:
     return lambda: size / 1e6
 
 
-def _first_step(job: Job) -> float:
+def _time_first_step(job: Job) -> float:
     """Return the seconds of a run of one step, which are those of tracing and compiling."""
     start = _runner(job)
     begin = time.perf_counter()
@@ -238,7 +238,7 @@ def _start_cold() -> None:
     jax.config.update("jax_platforms", "cpu")
 
 
-def _in_new_process(function: Callable[[Job], float], job: Job) -> Callable[[], float]:
+def _subprocess_meter(function: Callable[[Job], float], job: Job) -> Callable[[], float]:
     def measure_once() -> float:
         with ProcessPoolExecutor(1, multiprocessing.get_context("spawn"), _start_cold) as process:
             return process.submit(function, job).result()
@@ -246,7 +246,7 @@ def _in_new_process(function: Callable[[Job], float], job: Job) -> Callable[[], 
     return measure_once
 
 
-def _plan(job: Job) -> Callable[[], float]:
+def _plan_timer(job: Job) -> Callable[[], float]:
     def seconds() -> float:
         with tempfile.TemporaryDirectory(prefix="elastic_jax_") as folder:
             flags = "--num-workers", str(job.num_workers), "--figure", str(Path(folder, "plan"))
@@ -256,12 +256,12 @@ def _plan(job: Job) -> Callable[[], float]:
     return seconds
 
 
-STEP = Meter(_step, "ms")
-OBJECTIVE = Meter(_objective, "ms")
+STEP = Meter(_step_timer, "ms")
+OBJECTIVE = Meter(_objective_timer, "ms")
 OBJECTIVE_MEMORY = Meter(_objective_memory, "MB", 1)
-PEAK_MEMORY = Meter(partial(_in_new_process, _peak_memory), "MB", 1)
-COMPILATION = Meter(partial(_in_new_process, _first_step), "s", MOST_PROCESSES)
-PLANNING = Meter(_plan, "s", MOST_PROCESSES)
+PEAK_MEMORY = Meter(partial(_subprocess_meter, _peak_memory), "MB", 1)
+COMPILATION = Meter(partial(_subprocess_meter, _time_first_step), "s", MOST_PROCESSES)
+PLANNING = Meter(_plan_timer, "s", MOST_PROCESSES)
 
 
 def _case(subject: str, what: str, against: str, limit: float, job: Job, meter: Meter = STEP, **changes: Any) -> Case:
@@ -271,7 +271,7 @@ def _case(subject: str, what: str, against: str, limit: float, job: Job, meter: 
     return Case(f"{subject}: {variant}{what} ({names[job.widths]})", against, limit, meter, job, changes)
 
 
-def _many_workers() -> Iterator[Case]:
+def _many_worker_cases() -> Iterator[Case]:
     server = Job("parameter_server_sgd", 256)
     elastic = "asynchronous_elastic_averaging_sgd"
     job = server._replace(widths=WIDE, metric=lambda *_: metrics.consistency_distance_sq(1))
@@ -286,7 +286,7 @@ def _many_workers() -> Iterator[Case]:
     yield _case("delays", "up to 128", "up to 8", 2, job, arguments={"delays": delays.uniform(8)})
 
 
-def _sampled_clients() -> Iterator[Case]:
+def _sampling_cases() -> Iterator[Case]:
     ten = {"num_sampled": 10}
     scaffold = Job("scaffold_sgd", 1000, SMALL, ten, batch_size=16)
     fedavg = scaffold._replace(variant="federated_averaging_sgd")
@@ -305,7 +305,7 @@ def _sampled_clients() -> Iterator[Case]:
         yield _case("data.batches", what, "data on the device", 2, job, is_host_fed=False)
 
 
-def _seeds() -> Iterator[Case]:
+def _seed_cases() -> Iterator[Case]:
     top_k = {"compressor": compressors.top_k(0.05), "error_feedback": True}
     for what, job in (
         ("DiLoCo with top 5 %, period 25", Job("outer_optimizer_sgd", 4, DEEP, top_k | {"period": 25}, chunk=25)),
@@ -316,7 +316,7 @@ def _seeds() -> Iterator[Case]:
         yield _case("seeds", f"{what}, each of 4 seeds", "one seed", 1.3, job._replace(seeds=4), seeds=None)
 
 
-def _graphs() -> Iterator[Case]:
+def _graph_cases() -> Iterator[Case]:
     for what, mixing in (
         ("a random graph of mean degree 12", lambda n: mixings.constant(topologies.erdos_renyi(n, min(1, 12 / n)))),
         ("matchings of a ring", lambda n: mixings.matchings(topologies.ring(n))),
@@ -327,7 +327,7 @@ def _graphs() -> Iterator[Case]:
     yield Case(name, "8 workers", 3, PLANNING, Job(num_workers=80), {"num_workers": 8})
 
 
-def _shards() -> Iterator[Case]:
+def _shard_cases() -> Iterator[Case]:
     many = Job(num_workers=1000, widths=SMALL, batch_size=16, num_examples=60_000)
     few = Job(num_workers=500, widths=WIDE, batch_size=4, num_examples=10_000, alpha=0.1)
     for job in (*(many._replace(alpha=alpha) for alpha in (0.5, 0.1, 0.01)), few):
@@ -336,7 +336,7 @@ def _shards() -> Iterator[Case]:
             yield _case("objective", f"{what}, {quantity}", "equal shards", 1.5, job, meter, alpha=None)
 
 
-def _sparse_messages() -> Iterator[Case]:
+def _sparse_message_cases() -> Iterator[Case]:
     for variant in ("sparta_sgd", "demo_sgd"):
         job = Job(variant, widths=MANY_LEAVES)
         yield _case("compiling", "8 workers", "`synchronous_sgd`", 3, job, COMPILATION, variant="synchronous_sgd")
@@ -344,4 +344,11 @@ def _sparse_messages() -> Iterator[Case]:
     yield _case("sparse averaging", "8 workers", "`local_sgd`", 4.5, job, variant="local_sgd")
 
 
-CASES = (*_many_workers(), *_sampled_clients(), *_seeds(), *_graphs(), *_shards(), *_sparse_messages())
+CASES = (
+    *_many_worker_cases(),
+    *_sampling_cases(),
+    *_seed_cases(),
+    *_graph_cases(),
+    *_shard_cases(),
+    *_sparse_message_cases(),
+)

@@ -93,7 +93,7 @@ def measure(
         return time.perf_counter() - start
 
     sides = [time_library_loop, lambda steps: hand_loop.seconds(steps, 1), lambda steps: hand_loop.seconds(steps, 2)]
-    lengths = [_calibrate(side) for side in sides]
+    lengths = [_calibrate_round_length(side) for side in sides]
     rounds = [[side(length) / length for side, length in zip(sides, lengths, strict=True)] for _ in range(num_rounds)]
     step, *hand_seconds = map(median, zip(*rounds, strict=True))
 
@@ -113,7 +113,7 @@ def measure(
         compile_s=compile_s,
         state_bytes=state_bytes,
         formula_bytes=formula_bytes,
-        limit=_limit(workload, num_devices) if devices_per_worker == 1 else None,
+        limit=_promised_ratio(workload, num_devices) if devices_per_worker == 1 else None,
         devices_per_worker=devices_per_worker,
     )
 
@@ -127,7 +127,7 @@ def is_disturbed(row: Row, others: Iterable[Row]) -> bool:
     return any(row.ideal_ms > BUSY * other.ideal_ms for other in others if work(other) == work(row))
 
 
-def _calibrate(side: Any) -> int:
+def _calibrate_round_length(side: Any) -> int:
     """Return the number of steps in a round; the first call is for warming up."""
     side(1)
     length = 1
@@ -136,7 +136,7 @@ def _calibrate(side: Any) -> int:
     return max(1, round(length * ROUND_SECONDS / seconds))
 
 
-def _limit(workload: str, num_devices: int) -> float | None:
+def _promised_ratio(workload: str, num_devices: int) -> float | None:
     if jax.default_backend() != "cpu":
         return None
     if num_devices > 1:

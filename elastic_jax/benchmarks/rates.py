@@ -55,57 +55,73 @@ class Rate:
 def all_rates(num_rounds: int) -> list[Rate]:
     """Measure every mechanism over `num_rounds` rounds."""
     return [
-        _at_least("noiseless quadratic d=100, n=8", _steps_per_second(0.0, None, 400_000, num_rounds), "steps/s", 2e6),
-        _at_least("the same with gaussian noise", _steps_per_second(1.0, None, 100_000, num_rounds), "steps/s", 9e4),
-        _at_least("the same, 64 seeds vmapped", _steps_per_second(1.0, 64, 3000, num_rounds), "seed-steps/s", 1.5e5),
-        _at_most("convolution gradient in a loop / outside", _convolution_ratio(num_rounds), "ratio", 1.5),
-        _at_most("worker mean / matrix-vector product, n=8, d=10⁶", _mean_ratio(num_rounds), "ratio", 1.2),
-        _at_most("delayed SGD at d=10⁶, ring of τ=64 / of τ=16", _ring_ratio(num_rounds), "ratio", 1.3),
-        _at_most(
+        _rate_with_minimum(
+            "noiseless quadratic d=100, n=8", _steps_per_second(0.0, None, 400_000, num_rounds), "steps/s", 2e6
+        ),
+        _rate_with_minimum(
+            "the same with gaussian noise", _steps_per_second(1.0, None, 100_000, num_rounds), "steps/s", 9e4
+        ),
+        _rate_with_minimum(
+            "the same, 64 seeds vmapped", _steps_per_second(1.0, 64, 3000, num_rounds), "seed-steps/s", 1.5e5
+        ),
+        _rate_with_maximum("convolution gradient in a loop / outside", _convolution_ratio(num_rounds), "ratio", 1.5),
+        _rate_with_maximum("worker mean / matrix-vector product, n=8, d=10⁶", _mean_ratio(num_rounds), "ratio", 1.2),
+        _rate_with_maximum(
+            "delayed SGD at d=10⁶, ring of τ=64 / of τ=16", _ring_buffer_ratio(num_rounds), "ratio", 1.3
+        ),
+        _rate_with_maximum(
             "gossip on a ring, logistic 784x10, a worker's step at n=1024 / at n=128",
-            _ring_of(num_rounds),
+            _gossip_scaling_ratio(num_rounds),
             "ratio",
             1.3,
         ),
-        _at_least("meetings of a swarm, quadratic d=100, n=64", _meetings_per_second(num_rounds), "meetings/s", 1e4),
-        _at_most("a meeting of two of n=64 / of n=8, d=10⁶", _meeting_ratio(num_rounds), "ratio", 1.3),
-        _at_most("8-bit lattice, d=10⁶, in one program / a pass over memory", _lattice_ratio(num_rounds), "passes", 3),
-        _at_most(
+        _rate_with_minimum(
+            "meetings of a swarm, quadratic d=100, n=64", _meetings_per_second(num_rounds), "meetings/s", 1e4
+        ),
+        _rate_with_maximum("a meeting of two of n=64 / of n=8, d=10⁶", _meeting_ratio(num_rounds), "ratio", 1.3),
+        _rate_with_maximum(
+            "8-bit lattice, d=10⁶, in one program / a pass over memory", _lattice_ratio(num_rounds), "passes", 3
+        ),
+        _rate_with_maximum(
             "8-bit lattice, d=10⁶, encoded in one program and decoded in another / a pass",
             _lattice_ratio(num_rounds, is_split=True),
             "passes",
             3,
         ),
-        *(_events(name, None, num_rounds) for name in TRAINED),
-        *(_events(name, 1000, num_rounds) for name in TRAINED),
-        *(_events_alone(name, num_rounds) for name in ALONE),
-        *(_selection(fraction, num_rounds) for fraction in (0.001, 0.01, 0.1)),
-        _at_most("checks at every step, 200 seeds, 1000 steps, d=50, n=8", _seconds_of_checks(num_rounds), "s", 20),
-        _at_most("local AdamW on a CNN, n=8, checked at every step / unchecked", _checks_ratio(num_rounds), "ratio", 2),
+        *(_training_event_rate(name, None, num_rounds) for name in TRAINED),
+        *(_training_event_rate(name, 1000, num_rounds) for name in TRAINED),
+        *(_schedule_event_rate(name, num_rounds) for name in ALONE),
+        *(_top_k_rate(fraction, num_rounds) for fraction in (0.001, 0.01, 0.1)),
+        _rate_with_maximum(
+            "checks at every step, 200 seeds, 1000 steps, d=50, n=8", _seconds_of_checks(num_rounds), "s", 20
+        ),
+        _rate_with_maximum(
+            "local AdamW on a CNN, n=8, checked at every step / unchecked", _checks_ratio(num_rounds), "ratio", 2
+        ),
     ]
 
 
-def _events(name: str, seeds: int | None, num_rounds: int) -> Rate:
+def _training_event_rate(name: str, seeds: int | None, num_rounds: int) -> Rate:
     title = f"events of {name}, quadratic d=20, n=64{'' if seeds is None else f', {seeds} seeds vmapped'}"
     num_steps = 8000 if seeds is None else 100
-    return _at_least(title, per_second(name, num_rounds, seeds=seeds, num_steps=num_steps), "events/s", 1e5)
+    return _rate_with_minimum(title, per_second(name, num_rounds, seeds=seeds, num_steps=num_steps), "events/s", 1e5)
 
 
-def _events_alone(name: str, num_rounds: int) -> Rate:
+def _schedule_event_rate(name: str, num_rounds: int) -> Rate:
     title = f"events of a schedule alone, {name}, n=10⁴"
-    return _at_least(title, per_second_alone(name, num_rounds), "events/s", 1e4)
+    return _rate_with_minimum(title, per_second_alone(name, num_rounds), "events/s", 1e4)
 
 
-def _selection(fraction: float, num_rounds: int) -> Rate:
+def _top_k_rate(fraction: float, num_rounds: int) -> Rate:
     name = f"top {fraction:.1%} of 8 x 10⁶ / the best bare selection"
-    return _at_most(name, relaxed.selection_ratio(fraction, num_rounds), "ratio", 1.3)
+    return _rate_with_maximum(name, relaxed.selection_ratio(fraction, num_rounds), "ratio", 1.3)
 
 
-def _at_least(name: str, value: float, unit: str, limit: float) -> Rate:
+def _rate_with_minimum(name: str, value: float, unit: str, limit: float) -> Rate:
     return Rate(name, value, unit, f">= {limit:g}", value >= limit)
 
 
-def _at_most(name: str, value: float, unit: str, limit: float) -> Rate:
+def _rate_with_maximum(name: str, value: float, unit: str, limit: float) -> Rate:
     return Rate(name, value, unit, f"<= {limit:g}", value <= limit)
 
 
@@ -141,12 +157,12 @@ def _meeting_ratio(num_rounds: int) -> float:
 
     def meetings(num_workers: int) -> Callable[[], Any]:
         algorithm = swarm_sgd.build(oracles.from_grad(_pull), num_workers=num_workers, local_steps=1)
-        return _steps(algorithm, jnp.ones(1_000_000), jnp.zeros((num_workers, 1)), 50)
+        return _step_runner(algorithm, jnp.ones(1_000_000), jnp.zeros((num_workers, 1)), 50)
 
-    return _ratio(meetings(64), meetings(8), num_rounds)
+    return _time_ratio(meetings(64), meetings(8), num_rounds)
 
 
-def _steps(algorithm: base.Algorithm, params: Any, data: Any, num_steps: int) -> Callable[[], Any]:
+def _step_runner(algorithm: base.Algorithm, params: Any, data: Any, num_steps: int) -> Callable[[], Any]:
     """Return a function that takes `num_steps` steps; each call continues in the memory of the one before."""
     (state, data, key), _ = timing.begin(algorithm, params, data, None)
     steps = jax.jit(partial(timing.take_steps, algorithm), donate_argnums=0)
@@ -178,7 +194,7 @@ def _lattice_ratio(num_rounds: int, *, is_split: bool = False) -> float:
     def round_trip() -> Any:
         return decode(key, encode(key, message), reference) if is_split else fused(message, reference)
 
-    return _ratio(round_trip, lambda: one_pass(message), num_rounds, calls=100)
+    return _time_ratio(round_trip, lambda: one_pass(message), num_rounds, calls=100)
 
 
 def _convolution_ratio(num_rounds: int) -> float:
@@ -197,7 +213,7 @@ def _convolution_ratio(num_rounds: int) -> float:
 
     outside = jax.jit(once)
     inside = jax.jit(lambda *start: lax.fori_loop(0, 8, lambda _, carry: once(*carry), start))
-    return _ratio(lambda: inside(kernel, images), lambda: outside(kernel, images), num_rounds) / 8
+    return _time_ratio(lambda: inside(kernel, images), lambda: outside(kernel, images), num_rounds) / 8
 
 
 def _mean_ratio(num_rounds: int) -> float:
@@ -205,28 +221,28 @@ def _mean_ratio(num_rounds: int) -> float:
     weights = jnp.full(8, 1 / 8)
     product = jax.jit(lambda rows, weights: jnp.dot(weights, rows, precision=lax.Precision.HIGHEST))
     mean = jax.jit(stacked.worker_mean)
-    return _ratio(lambda: mean(rows), lambda: product(rows, weights), num_rounds, calls=100)
+    return _time_ratio(lambda: mean(rows), lambda: product(rows, weights), num_rounds, calls=100)
 
 
-def _ring_ratio(num_rounds: int) -> float:
+def _ring_buffer_ratio(num_rounds: int) -> float:
     """Compare a long with a short ring, both larger than caches; the ratio should be 1, as only one row is written."""
 
     def steps(max_delay: int) -> Callable[[], Any]:
         algorithm = delayed_sgd.build(oracles.from_grad(_pull), num_workers=1, delays=delays.constant(max_delay))
-        return _steps(algorithm, jnp.ones(1_000_000), jnp.zeros((1, 1)), 100)
+        return _step_runner(algorithm, jnp.ones(1_000_000), jnp.zeros((1, 1)), 100)
 
-    return _ratio(steps(64), steps(16), num_rounds)
+    return _time_ratio(steps(64), steps(16), num_rounds)
 
 
-def _ring_of(num_rounds: int, *, many: int = 1024, few: int = 128) -> float:
+def _gossip_scaling_ratio(num_rounds: int, *, many: int = 1024, few: int = 128) -> float:
     """Return the time per worker of a gossip step with many workers over that with few; 1 if it is linear in n."""
 
     def step(num_workers: int) -> Callable[[], Any]:
         problem = workloads.WORKLOADS["logistic 784x10"](num_workers, None).problem
         algorithm = gossip_sgd.build(problem.oracle, num_workers=num_workers)
-        return _steps(algorithm, problem.init(jax.random.key(0)), problem.data, 1)
+        return _step_runner(algorithm, problem.init(jax.random.key(0)), problem.data, 1)
 
-    return _ratio(step(many), step(few), num_rounds) * few / many
+    return _time_ratio(step(many), step(few), num_rounds) * few / many
 
 
 def _pull(params: Array, batch: Array) -> Array:
@@ -234,7 +250,7 @@ def _pull(params: Array, batch: Array) -> Array:
     return params - batch
 
 
-def _ratio(first: Callable[[], Any], second: Callable[[], Any], num_rounds: int, calls: int = 3) -> float:
+def _time_ratio(first: Callable[[], Any], second: Callable[[], Any], num_rounds: int, calls: int = 3) -> float:
     """Return the median seconds of `first` over those of `second`, called alternately."""
     ours, other = timing.medians([first, second], num_rounds, calls=calls)
     return ours / other
@@ -256,7 +272,7 @@ def _checks_ratio(num_rounds: int) -> float:
     algorithm = local_sgd.build(problem.oracle, num_workers=8, optimizer=optax.adamw(1e-3))
     bare = partial(run.run, algorithm, params, problem.data, num_steps=40, key=key, progress=False)
     checked = partial(bare, metrics={live.NAME: live.metric(live.checks(algorithm, params), 10)})
-    return _ratio(lambda: checked().state, lambda: bare().state, num_rounds, calls=1)
+    return _time_ratio(lambda: checked().state, lambda: bare().state, num_rounds, calls=1)
 
 
 def per_second(name: str, num_rounds: int, *, seeds: int | None = None, num_steps: int = 8000) -> float:

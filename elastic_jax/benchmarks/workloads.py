@@ -35,7 +35,7 @@ def quadratics(dim: int, noise: float, num_workers: int, mesh: Mesh | None) -> W
     """A diagonal quadratic with gaussian noise."""
     del mesh  # not needed: the oracle is elementwise over workers, so it is enough to place the data
     problem = quadratic.build(num_workers=num_workers, dim=dim, noise=noise)
-    return Workload(problem, partial(_quadratic, noise=noise), None, True)
+    return Workload(problem, partial(_quadratic_value_and_grad, noise=noise), None, True)
 
 
 def supervised(build: Callable[..., base.Problem], num_workers: int, mesh: Mesh | None) -> Workload:
@@ -45,7 +45,7 @@ def supervised(build: Callable[..., base.Problem], num_workers: int, mesh: Mesh 
     return Workload(problem, bound["value_and_grad"], bound["batch_size"], bound["takes_key"])
 
 
-def _on_images(
+def _image_workload(
     build: Callable[..., base.Problem], side: int, channels: int, num_workers: int, mesh: Mesh | None, /, **options: Any
 ) -> Workload:
     """A model of random images, built with these further arguments."""
@@ -67,15 +67,17 @@ def _transformer(*, num_workers: int, mesh: Mesh | None) -> base.Problem:
 WORKLOADS: Mapping[str, Callable[[int, Mesh | None], Workload]] = {
     "quadratic d=100": partial(quadratics, 100, 1.0),
     "quadratic d=10000": partial(quadratics, 10_000, 1.0),
-    "logistic 784x10": partial(_on_images, mlp.build, 28, 1, widths=(), batch_size=32),
-    "mlp 784-128-128-10": partial(_on_images, mlp.build, 28, 1, widths=(128, 128), batch_size=32),
-    "cnn 16-32-64": partial(_on_images, cnn.build, 32, 3, channels=(16, 32, 64), batch_size=16),
-    "resnet-20": partial(_on_images, resnet.build, 32, 3, batch_size=8),
+    "logistic 784x10": partial(_image_workload, mlp.build, 28, 1, widths=(), batch_size=32),
+    "mlp 784-128-128-10": partial(_image_workload, mlp.build, 28, 1, widths=(128, 128), batch_size=32),
+    "cnn 16-32-64": partial(_image_workload, cnn.build, 32, 3, channels=(16, 32, 64), batch_size=16),
+    "resnet-20": partial(_image_workload, resnet.build, 32, 3, batch_size=8),
     "transformer 2x64": partial(supervised, _transformer),
 }
 
 
-def _quadratic(params: Array, batch: Mapping[str, Array], key: Array, *, noise: float) -> tuple[Array, Array]:
+def _quadratic_value_and_grad(
+    params: Array, batch: Mapping[str, Array], key: Array, *, noise: float
+) -> tuple[Array, Array]:
     offset = params - batch["centres"]
     slope = batch["curvatures"] * offset
     scale = noise / jnp.sqrt(jnp.asarray(params.size, params.dtype))

@@ -178,7 +178,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     atexit.register(gc.freeze)  # otherwise Python spends time at exit looking for cycles in JAX's objects
     try:
         _refuse_addresses(command, argv)
-        _check_repeated(command, argv)
+        _warn_if_repeated(command, argv)
         _refuse_large(command)
         for flag in ("json", "html", "markdown"):
             if (file := getattr(command, flag, None)) is not None:
@@ -188,12 +188,12 @@ def main(argv: Sequence[str] | None = None) -> None:
             with command.switched() if isinstance(command, Engine) else nullcontext():
                 result, status = command.execute()
             if command.json is not None and writes:
-                _write(command.json, texts.as_json(result))
+                _write_json(command.json, texts.as_json(result))
     except FloatingPointError as error:
         _print_error(f"elastic-jax: {error}")
         sys.exit(1)
     except Exception as error:
-        message = _in_users_build(error) or _user_message(error, argv)
+        message = _describe_user_code_error(error) or _user_message(error, argv)
         if message is None:
             raise
         _print_error(f"elastic-jax: {message}")
@@ -230,7 +230,7 @@ def _show_help(argv: Sequence[str]) -> None:
     if argv[0] == "reproduce":
         show_fields([word for word in argv[1:] if word not in ("-h", "--help")])
     if argv[0] in (*commands, "-h", "--help"):
-        print(_help.of_command(argv[0], commands[argv[0]]) if argv[0] in commands else _help.OVERVIEW)
+        print(_help.format_help(argv[0], commands[argv[0]]) if argv[0] in commands else _help.OVERVIEW)
         sys.exit(0)
 
 
@@ -257,7 +257,7 @@ def _refuse_addresses(command: Any, argv: Sequence[str]) -> None:
                 files.check_local(name, value)
 
 
-def _check_repeated(command: Any, argv: Sequence[str]) -> None:
+def _warn_if_repeated(command: Any, argv: Sequence[str]) -> None:
     """Warn if a list is repeated, since the parser keeps only its last values."""
     for flag in ("--set", "--runs", "--period") if isinstance(command, Plan) else ("--set", "--problem-set"):
         if sum(word.partition("=")[0] == flag for word in argv) > 1:
@@ -290,28 +290,28 @@ def _check_writable(flag: str, file: Path) -> None:
         raise ValueError(f"{flag} {file} cannot be written: permission denied")
 
 
-def _write(file: Path, text: str) -> None:
+def _write_json(file: Path, text: str) -> None:
     try:
         file.write_text(text, encoding="utf-8")
     except OSError as error:
         raise OSError(f"--json {file} cannot be written: {error.strerror}") from error
 
 
-_format_other = warnings.formatwarning
+_default_format_warning = warnings.formatwarning
 
 
 def _format_warning(message: Warning | str, category: type[Warning], *args: Any, **kwargs: Any) -> str:
     """Return a warning for users without the line of code that gave it; others keep it."""
     if category is UserWarning:
         return f"warning: {texts.visible(message)}\n"
-    return texts.visible(_format_other(message, category, *args, **kwargs))
+    return texts.visible(_default_format_warning(message, category, *args, **kwargs))
 
 
 def _print_error(text: str) -> None:
     print(texts.visible(text), file=sys.stderr)
 
 
-def _in_users_build(error: Exception) -> str | None:
+def _describe_user_code_error(error: Exception) -> str | None:
     """Return an error of a user's own `build` or `load` with the user's lines that led to it; None for any other."""
     libraries = (sys.prefix, sys.base_prefix, "<", *(f"{PACKAGES / name}{os.sep}" for name in NAMES))
     frames = [frame for frame in traceback.extract_tb(error.__traceback__) if not frame.filename.startswith(libraries)]
@@ -330,14 +330,14 @@ def _user_message(error: BaseException, argv: Sequence[str] = ()) -> str | None:
     if isinstance(error, OSError) and error.strerror:
         return f"{error.strerror}: {error.filename}" if error.filename else error.strerror
     if isinstance(error, MemoryError) or re.match(r"RESOURCE_EXHAUSTED|INTERNAL.*Out of memory", str(error)):  # XLA's
-        return _out_of_memory(error, argv)
+        return _describe_out_of_memory(error, argv)
     frame = traceback.extract_tb(error.__traceback__)[-1]
     if any(Path(frame.filename).is_relative_to(PACKAGES / name) for name in NAMES):
         return str(error)
     return None
 
 
-def _out_of_memory(error: BaseException, argv: Sequence[str]) -> str:
+def _describe_out_of_memory(error: BaseException, argv: Sequence[str]) -> str:
     """Return a line with the large numbers of the command, what could not be allocated, and the limit."""
     from elastic_jax._core import limits
 
@@ -348,7 +348,7 @@ def _out_of_memory(error: BaseException, argv: Sequence[str]) -> str:
             flag = word
         if re.search(r"(?<![\w.])\d{4}", word):
             large.append(word if word == flag else f"{flag} {word}")
-    memory = limits.of_host() if isinstance(error, MemoryError) else limits.of_device()
+    memory = limits.host_memory() if isinstance(error, MemoryError) else limits.of_device()
 
     message = "not enough memory"
     if large:

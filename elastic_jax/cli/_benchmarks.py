@@ -44,11 +44,11 @@ def bench(flags: Bench) -> tuple[dict[str, Any], int]:
         raise ValueError(f"--cliffs is given with {'--peers' if flags.peers else '--first-result'}; give one of them")
 
     if flags.peers:
-        measure = _peers
+        measure = _bench_peers
     elif flags.first_result:
-        measure = _first_result
+        measure = _bench_first_result
     else:
-        measure = _steps if flags.cliffs is None else _cliff_ratios
+        measure = _bench_steps if flags.cliffs is None else _bench_cliffs
     failures = list[Failure]()
     record, is_missed = measure(flags, rounds, failures)
 
@@ -63,7 +63,7 @@ def bench(flags: Bench) -> tuple[dict[str, Any], int]:
     return record, int(is_missed or bool(failures))
 
 
-def _steps(flags: Bench, rounds: int, failures: list[Failure]) -> tuple[dict[str, Any], bool]:
+def _bench_steps(flags: Bench, rounds: int, failures: list[Failure]) -> tuple[dict[str, Any], bool]:
     """Time the steps of variants, relaxations and single mechanisms, and the cliffs."""
     for name in flags.algorithms:
         algorithms.variant(name)
@@ -92,7 +92,7 @@ def _steps(flags: Bench, rounds: int, failures: list[Failure]) -> tuple[dict[str
 
     def write_markdown() -> None:
         if flags.markdown is not None:  # write after each measurement, in case the compiler aborts the process
-            flags.markdown.write_text(_markdown(rows, mechanism_rates) + other_sections, encoding="utf-8")
+            flags.markdown.write_text(_markdown_page(rows, mechanism_rates) + other_sections, encoding="utf-8")
 
     def measure_row(measure: Callable[..., grid.Row], *case: Any) -> None:
         attempt = partial(measure, *case, num_rounds=rounds, devices_per_worker=per_worker)
@@ -119,11 +119,11 @@ def _steps(flags: Bench, rounds: int, failures: list[Failure]) -> tuple[dict[str
         page().print(_table("single mechanisms", RATE_COLUMNS, map(_rate_cells, mechanism_rates), missed_rates))
 
     record = {"rows": [asdict(row) for row in rows], "rates": [asdict(rate) for rate in mechanism_rates]}
-    cliffs, is_missed = _cliff_ratios(flags, rounds, failures) if flags.rates else ({"cliffs": []}, False)
+    cliffs, is_missed = _bench_cliffs(flags, rounds, failures) if flags.rates else ({"cliffs": []}, False)
     return record | cliffs, any(missed) or is_missed
 
 
-def _cliff_ratios(flags: Bench, rounds: int, failures: list[Failure]) -> tuple[dict[str, Any], bool]:
+def _bench_cliffs(flags: Bench, rounds: int, failures: list[Failure]) -> tuple[dict[str, Any], bool]:
     """Measure what people run against jobs that need as much."""
     cases = {case.name: case for case in _cliffs.choose("--cliffs", flags.cliffs or ())}
     rows = list[_cliffs.Row]()
@@ -145,7 +145,7 @@ def _cliff_ratios(flags: Bench, rounds: int, failures: list[Failure]) -> tuple[d
     return {"cliffs": [row._asdict() for row in rows]}, any(missed)
 
 
-def _peers(flags: Bench, rounds: int, failures: list[Failure]) -> tuple[dict[str, Any], bool]:
+def _bench_peers(flags: Bench, rounds: int, failures: list[Failure]) -> tuple[dict[str, Any], bool]:
     """Time the same work in other libraries; each side is a program in its own environment."""
     rows = list[peers.Row]()
     for comparison in track(peers.COMPARISONS, "timing", console=page()):
@@ -162,7 +162,7 @@ def _peers(flags: Bench, rounds: int, failures: list[Failure]) -> tuple[dict[str
     return {"peers": [row._asdict() for row in rows]}, False
 
 
-def _first_result(flags: Bench, rounds: int, failures: list[Failure]) -> tuple[dict[str, Any], bool]:
+def _bench_first_result(flags: Bench, rounds: int, failures: list[Failure]) -> tuple[dict[str, Any], bool]:
     """Time whole commands, to see how long users wait for a first result."""
     waits = list[_first_results.Wait]()
     try:
@@ -262,7 +262,7 @@ def _table(title: str, columns: Sequence[str], rows: Iterable[Sequence[str]], is
     return table
 
 
-def _markdown(rows: Sequence[grid.Row], measured: Sequence[rates.Rate]) -> str:
+def _markdown_page(rows: Sequence[grid.Row], measured: Sequence[rates.Rate]) -> str:
     versions = ", ".join(f"{name} {version}" for name, version in provenance.versions().items())
     paragraphs = [
         "# Benchmark tables",

@@ -29,10 +29,10 @@ def tighten(words: Sequence[str], *, folder: Path, seed: int, algorithm: str | N
             console.print(line)
     for what, reason in left_out.items():
         console.print(f"Left out: {what}: {reason}.")
-    return {"instances": list(map(_row, results))}, int(any(result.verdict == "exceeded" for result in results))
+    return {"instances": list(map(_as_record, results))}, int(any(result.verdict == "exceeded" for result in results))
 
 
-def _row(result: Judged) -> dict[str, Any]:
+def _as_record(result: Judged) -> dict[str, Any]:
     fields = result.instance._asdict() | result._asdict()
     del fields["instance"], fields["variables"]
     return fields | {"is_exact": result.is_exact, "is_tight": result.verdict == "attained"}
@@ -92,7 +92,7 @@ def _find(
         raise ValueError(f"algorithm = {algorithm!r} has no bound above 0 to approach")
     if not wanted:
         asked = " ".join(words)
-        hint = _statements.file_for(asked) or "; try shared_memory_sgd"
+        hint = _statements.suggest_file(asked) or "; try shared_memory_sgd"
         raise ValueError(f"settings = {asked!r} matches no setting{hint}")
 
     tightest = []

@@ -25,7 +25,7 @@ CAVEAT = (
 )
 
 
-def measures(metric: str, every: int) -> dict[str, metrics.Metric]:
+def distance_metrics(metric: str, every: int) -> dict[str, metrics.Metric]:
     """Return the metrics of a distance and its bounds; none for another metric."""
     if metric not in LABELS:
         return {}
@@ -41,7 +41,7 @@ def _largest_grad_sq(every: int) -> metrics.Metric:
     return metrics.metric(metrics.Running(lambda: jnp.zeros(()), update), every)
 
 
-def check_has_constant(algorithm: base.Algorithm) -> None:
+def check_constant_step_size(algorithm: base.Algorithm) -> None:
     """Raise a `ValueError` unless distances can be divided by a single α."""
     if not isinstance(base.hyper_parameters(algorithm).get("step_size"), int | float) or algorithm.update_rule:
         raise ValueError(

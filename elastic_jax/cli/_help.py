@@ -58,23 +58,25 @@ GROUPS = {
 """The flags that come after the usual ones."""
 
 
-def of_command(name: str, command: type) -> str:
+def format_help(name: str, command: type) -> str:
     """Return the help of a command, which is a dataclass of its flags."""
     hints = get_type_hints(command, include_extras=True)
-    docs = field_docs.of(command)
-    entries = {field.name: _entry(field, hints[field.name], docs.get(field.name, "")) for field in fields(command)}
+    docs = field_docs.read_docstrings(command)
+    entries = {
+        field.name: _format_flag(field, hints[field.name], docs.get(field.name, "")) for field in fields(command)
+    }
     grouped = sum(GROUPS.values(), ())
     usual = [flag for flag in entries if flag not in grouped]
     usual.sort(key=lambda flag: entries[flag].startswith("  -"))  # positional arguments first
 
-    parts = [f"usage: elastic-jax {name} ...", *map(_wrapped, inspect.cleandoc(command.__doc__ or "").split("\n\n"))]
+    parts = [f"usage: elastic-jax {name} ...", *map(_wrap, inspect.cleandoc(command.__doc__ or "").split("\n\n"))]
     for title, flags in {"usual arguments": usual, **GROUPS}.items():
         if group_entries := [entries[flag] for flag in flags if flag in entries]:
             parts.append("\n".join([f"{title}:", *group_entries]))
     return "\n\n".join(parts)
 
 
-def _entry(field: Field[Any], kind: Any, text: str) -> str:
+def _format_flag(field: Field[Any], kind: Any, text: str) -> str:
     notes = getattr(kind, "__metadata__", ())
     overrides = {key: metavar for note in notes for key in ("metavar", "help") if (metavar := getattr(note, key, None))}
     if notes:
@@ -97,9 +99,9 @@ def _entry(field: Field[Any], kind: Any, text: str) -> str:
         text += " (required)"
     elif kind is not bool and default not in (None, ""):
         text += f" (default: {default})"
-    return f"  {head}\n{_wrapped(text, ' ' * 6)}"
+    return f"  {head}\n{_wrap(text, ' ' * 6)}"
 
 
-def _wrapped(text: str, indent: str = "") -> str:
+def _wrap(text: str, indent: str = "") -> str:
     width = max(40, min(shutil.get_terminal_size().columns, 120) - len(indent))
     return textwrap.indent(textwrap.fill(text, width, break_on_hyphens=False, break_long_words=False), indent)

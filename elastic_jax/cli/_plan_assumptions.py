@@ -12,7 +12,7 @@ from elastic_jax.cli._plan_inputs import NOT_SET, Inputs
 from elastic_jax.cli._plan_methods import Methods, takes_period
 from elastic_jax.cli._plan_output import num_parameters
 from elastic_jax.links import Link
-from elastic_jax.planning._horizon import call_of
+from elastic_jax.planning._horizon import constructor_arguments
 from elastic_jax.planning._rows import broadcasts_buffers
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ PLAUSIBLE_STEPS = (1e-5, 100.0)
 """Seconds of a gradient; for a model with fewer than 10⁹ parameters, at most a tenth of the upper end."""
 FEWEST_PARAMETERS = 1000
 """A smaller number is more likely millions or billions."""
-_OF_ONE_VECTOR = "taken for one vector"
+_ONE_VECTOR_REMARK = "taken for one vector"
 """Words of the remark that a method's messages would be far smaller or larger with layers, which is a warning."""
 
 
@@ -41,9 +41,9 @@ class Assumption(NamedTuple):
     """For people: the value, where it comes from, and how to replace it."""
 
 
-def assumed(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[Assumption]:
+def list_assumptions(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[Assumption]:
     """Yield all that was assumed."""
-    yield from _of_link(flags, inputs)
+    yield from _link_assumptions(flags, inputs)
     if flags.step_times is None:
         yield Assumption(
             "step_time_spread",
@@ -66,12 +66,12 @@ def assumed(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[Assumptio
             planning.STEPS_OF_WORK,
             f"{planning.STEPS_OF_WORK:,} gradients of each worker; --num-steps gives the length of your training",
         )
-    for remark, names, text in _remarks(methods):
-        if _OF_ONE_VECTOR not in remark:
+    for remark, names, text in _group_remarks(methods):
+        if _ONE_VECTOR_REMARK not in remark:
             yield Assumption("remark", names, text)
 
 
-def _remarks(methods: Methods) -> Iterator[tuple[str, list[str], str]]:
+def _group_remarks(methods: Methods) -> Iterator[tuple[str, list[str], str]]:
     """Yield each remark of the rows once, with the names that it is about, and a line with both."""
     remarks: dict[str, list[str]] = {}
     for name, row in zip(methods.names, methods.rows, strict=True):
@@ -82,12 +82,12 @@ def _remarks(methods: Methods) -> Iterator[tuple[str, list[str], str]]:
         yield remark, names, f"{subject}: {remark}"
 
 
-def _of_link(flags: Plan, inputs: Inputs) -> Iterator[Assumption]:
+def _link_assumptions(flags: Plan, inputs: Inputs) -> Iterator[Assumption]:
     link = inputs.link
     fit = inputs.calibration
     if not any(math.isfinite(level.bandwidth) for level in _levels(link)):
         yield Assumption("bandwidth", None, "unlimited bandwidth; --bandwidth or --calibrate gives that of your link")
-    if _has_latency_of_tcp(flags, inputs):
+    if _assumes_tcp_latency(flags, inputs):
         yield Assumption(
             "latency",
             links.EFFECTIVE_LATENCY,
@@ -128,11 +128,11 @@ def _of_link(flags: Plan, inputs: Inputs) -> Iterator[Assumption]:
 
 def _levels(link: Link) -> list[Link]:
     """Return the links between and inside groups, as they were made."""
-    arguments = call_of(link)
+    arguments = constructor_arguments(link)
     return [*_levels(arguments["outer"]), *_levels(arguments["inner"])] if "outer" in arguments else [link]
 
 
-def _over_tcp(link: Link) -> list[tuple[Link, Mapping[str, Any]]]:
+def _tcp_levels(link: Link) -> list[tuple[Link, Mapping[str, Any]]]:
     """Return the levels that `links.over_tcp` has made, with its arguments."""
     calls = [(level, getattr(level, "made_by", None)) for level in _levels(link)]
     return [(level, call[1]) for level, call in calls if call and call[0] == "links.over_tcp"]
@@ -140,13 +140,13 @@ def _over_tcp(link: Link) -> list[tuple[Link, Mapping[str, Any]]]:
 
 def _throughputs(link: Link) -> list[tuple[float, float]]:
     """Return the nominal bandwidth of each level over TCP, and the one that is assumed to be reached."""
-    return [(arguments["bandwidth"], level.bandwidth) for level, arguments in _over_tcp(link)]
+    return [(arguments["bandwidth"], level.bandwidth) for level, arguments in _tcp_levels(link)]
 
 
-def _has_latency_of_tcp(flags: Plan, inputs: Inputs) -> bool:
+def _assumes_tcp_latency(flags: Plan, inputs: Inputs) -> bool:
     if inputs.calibration is not None:
         return flags.latency is None and not inputs.calibration.is_latency_fitted and inputs.link.latency > 0
-    return any(arguments["latency"] is None for _, arguments in _over_tcp(inputs.link))
+    return any(arguments["latency"] is None for _, arguments in _tcp_levels(inputs.link))
 
 
 def _how_to_give_latency(flags: Plan) -> str:
@@ -159,14 +159,14 @@ def _is_ring_assumed(flags: Plan, link: Link) -> bool:
 
 def warnings(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[str]:
     """Yield inputs without an effect, values that are probably in another unit, and decisive assumptions."""
-    yield from unused(flags, inputs, methods)
-    yield from _implausible(flags, inputs)
+    yield from unused_input_warnings(flags, inputs, methods)
+    yield from _implausible_value_warnings(flags, inputs)
     if inputs.num_workers > 1:
-        yield from _deciding(flags, inputs, methods)
-        yield from (text for remark, _, text in _remarks(methods) if _OF_ONE_VECTOR in remark)
+        yield from _decisive_assumption_warnings(flags, inputs, methods)
+        yield from (text for remark, _, text in _group_remarks(methods) if _ONE_VECTOR_REMARK in remark)
 
 
-def unused(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[str]:
+def unused_input_warnings(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[str]:
     """Yield the inputs that have no effect. They are not errors, since a script may give all methods the same flags."""
     variants = list(dict.fromkeys(row.algorithm for row in methods.rows))
     none_of = f"none of {', '.join(variants)}"
@@ -199,7 +199,7 @@ def unused(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[str]:
             yield f"--set has {name} twice, and only the last one counts"
 
 
-def _deciding(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[str]:
+def _decisive_assumption_warnings(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[str]:
     link = inputs.link
     fit = inputs.calibration
     n = inputs.num_workers
@@ -213,7 +213,7 @@ def _deciding(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[str]:
         is_measured = fit is not None and fit.num_workers == n  # then any algorithm gives the measured times
         # only a ring has as many hops in a round
         has_ring = row.latency_share * row.seconds_per_step * row.period > 1.5 * (n - 1) * link.latency
-        if _has_latency_of_tcp(flags, inputs):
+        if _assumes_tcp_latency(flags, inputs):
             yield (
                 f"the assumed latency of {units.as_seconds(links.EFFECTIVE_LATENCY)} a hop decides the result: latency "
                 f"is {cost}. It was fitted to TCP, and fast networks need microseconds; {_how_to_give_latency(flags)}"
@@ -239,19 +239,19 @@ def _deciding(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[str]:
         )
 
 
-def _implausible(flags: Plan, inputs: Inputs) -> Iterator[str]:
+def _implausible_value_warnings(flags: Plan, inputs: Inputs) -> Iterator[str]:
     """Yield warnings about values far from those of real clusters, except for values typed with a unit."""
     source = "--link" if flags.link is not None else flags.calibrate
     nominal = {reached: bandwidth for bandwidth, reached in _throughputs(inputs.link)}
     for level in _levels(inputs.link):
         rate = nominal.get(level.bandwidth, level.bandwidth)
-        if math.isfinite(rate) and not _is_within(rate, PLAUSIBLE_BANDWIDTHS, flags.bandwidth):
+        if math.isfinite(rate) and not _is_plausible(rate, PLAUSIBLE_BANDWIDTHS, flags.bandwidth):
             yield (
                 f"{source or '--bandwidth'} gives a bandwidth of {units.as_bandwidth(rate)}, which is implausible; a "
                 "bare number is bits per second, so write the unit, as in 10Gbit"
             )
         is_fitted = inputs.calibration is not None and flags.latency is None
-        if level.latency and not is_fitted and not _is_within(level.latency, PLAUSIBLE_LATENCIES, flags.latency):
+        if level.latency and not is_fitted and not _is_plausible(level.latency, PLAUSIBLE_LATENCIES, flags.latency):
             yield (
                 f"{'--latency' if flags.link is None else '--link'} gives a latency of "
                 f"{units.as_seconds(level.latency)} a hop, which is implausible; a bare number is seconds, so write "
@@ -265,7 +265,7 @@ def _implausible(flags: Plan, inputs: Inputs) -> Iterator[str]:
     shortest, longest = PLAUSIBLE_STEPS
     if size < 1e9:
         longest /= 10
-    if not _is_within(seconds, (shortest, longest), flags.step_seconds):
+    if not _is_plausible(seconds, (shortest, longest), flags.step_seconds):
         remedy = "check the unit in its heading" if flags.step_times else "a bare number is seconds, so write the unit"
         yield (
             f"{flags.step_times or '--step-seconds'} gives {units.as_seconds(seconds)} for a gradient of {size:,} "
@@ -275,5 +275,5 @@ def _implausible(flags: Plan, inputs: Inputs) -> Iterator[str]:
         yield f"--num-parameters {size} is implausibly few; millions and billions are written as in 124M and 7B"
 
 
-def _is_within(number: float, ends: tuple[float, float], typed: float | str | None) -> bool:
+def _is_plausible(number: float, ends: tuple[float, float], typed: float | str | None) -> bool:
     return units.has_unit(typed) or ends[0] <= number < ends[1]

@@ -25,7 +25,7 @@ NOT_SET = {
     "oracle": "a plan computes no gradients",
 }
 """{argument of variants that --set cannot change: why, or what to do instead}."""
-_FARTHEST = 1e12
+_MAX_MAGNITUDE = 1e12
 """Limit of times, and of their inverses, within which a simulation in float32 neither overflows nor gives 0."""
 
 
@@ -60,14 +60,14 @@ def read(flags: Plan) -> Inputs:
         TypeError, ValueError: naming the flag that is missing or wrong.
     """
     variants = list(dict.fromkeys(name.strip() for name in flags.algorithm.split(",") if name.strip()))
-    _check_together(flags, variants)
-    _count("--num-workers", flags.num_workers, high=planning.MOST_WORKERS)
+    _check_flag_combination(flags, variants)
+    _parse_count("--num-workers", flags.num_workers, high=planning.MOST_WORKERS)
 
-    runs = _runs(flags)
-    clock = _clock(flags)
+    runs = _read_runs(flags)
+    clock = _read_clock(flags)
     run_workers = [stored.config.get("algorithm", {}).get("num_workers") for stored in runs.values()]
     num_workers = next((n for n in (flags.num_workers, clock.num_workers, *run_workers) if n is not None), None)
-    link, calibration = _link(flags, num_workers)
+    link, calibration = _read_link(flags, num_workers)
     if num_workers is None:
         if calibration is None:
             raise ValueError("--num-workers is missing; give it, or --step-times FILE, whose workers are counted")
@@ -79,23 +79,23 @@ def read(flags: Plan) -> Inputs:
     share = units.share("--compute-share", flags.compute_share)
     return Inputs(
         num_workers=num_workers,
-        num_parameters=_count("--num-parameters", flags.num_parameters, high=planning.MOST_PARAMETERS),
+        num_parameters=_parse_count("--num-parameters", flags.num_parameters, high=planning.MOST_PARAMETERS),
         params=None if flags.model is None else planning.shapes_of(flags.model),
         clock=clock,
         link=link,
-        bound=_bound(flags),
+        bound=_parse_variant_arguments(flags),
         bits_per_number=flags.bits_per_number,
         buffer_bytes=buffer_bytes,
         calibration=calibration,
         variants=variants,
-        periods=_periods(flags.period),
+        periods=_parse_periods(flags.period),
         runs=runs,
         compute_share=None if share is None else arguments.real("--compute-share", share, above=0.0, below=1.0),
-        num_steps=_count("--num-steps", flags.num_steps, high=planning.MOST_STEPS_OF_WORK),
+        num_steps=_parse_count("--num-steps", flags.num_steps, high=planning.MOST_STEPS_OF_WORK),
     )
 
 
-def _check_together(flags: Plan, variants: list[str]) -> None:
+def _check_flag_combination(flags: Plan, variants: list[str]) -> None:
     if (flags.num_parameters is None) == (flags.model is None):
         raise ValueError("give the size of the model: either --num-parameters or --model")
     if (flags.step_times is None) == (flags.step_seconds is None):
@@ -108,7 +108,7 @@ def _check_together(flags: Plan, variants: list[str]) -> None:
             raise ValueError(f"{first} and {second} are both given; give one of them")
 
 
-def _runs(flags: Plan) -> dict[str, StoredRun]:
+def _read_runs(flags: Plan) -> dict[str, StoredRun]:
     if not flags.runs:
         return {}
     from elastic_jax import comparisons  # which imports Matplotlib, and a refusal must be quick
@@ -116,22 +116,24 @@ def _runs(flags: Plan) -> dict[str, StoredRun]:
     return comparisons.read(flags.runs)
 
 
-def _clock(flags: Plan) -> Clock:
+def _read_clock(flags: Plan) -> Clock:
     if flags.step_times is not None:
         return clocks.from_csv(flags.step_times, num_workers=flags.num_workers)
     seconds = units.seconds("--step-seconds", flags.step_seconds)
-    return clocks.constant(arguments.real("--step-seconds", seconds, low=1 / _FARTHEST, high=_FARTHEST))
+    return clocks.constant(arguments.real("--step-seconds", seconds, low=1 / _MAX_MAGNITUDE, high=_MAX_MAGNITUDE))
 
 
-def _link(flags: Plan, num_workers: int | None) -> tuple[Link, links.Calibration | None]:
+def _read_link(flags: Plan, num_workers: int | None) -> tuple[Link, links.Calibration | None]:
     latency = units.seconds("--latency", flags.latency)
     if latency is not None:
-        latency = arguments.real("--latency", latency, low=0.0, high=_FARTHEST)
+        latency = arguments.real("--latency", latency, low=0.0, high=_MAX_MAGNITUDE)
     if flags.calibrate is not None:
         calibration = links.calibrate(flags.calibrate, num_workers=num_workers, latency=latency)
         return calibration.link, calibration
     if flags.bandwidth is not None:
-        bandwidth = arguments.real("--bandwidth", units.bandwidth("--bandwidth", flags.bandwidth), low=1 / _FARTHEST)
+        bandwidth = arguments.real(
+            "--bandwidth", units.bandwidth("--bandwidth", flags.bandwidth), low=1 / _MAX_MAGNITUDE
+        )
         return links.over_tcp(bandwidth, latency), None
     if flags.link is None:
         return links.link(latency or 0.0), None
@@ -139,7 +141,7 @@ def _link(flags: Plan, num_workers: int | None) -> tuple[Link, links.Calibration
     return arguments.instance("--link", link, Link, "e.g. 'link(5us, 10Gbit)'"), None
 
 
-def _bound(flags: Plan) -> dict[str, Any]:
+def _parse_variant_arguments(flags: Plan) -> dict[str, Any]:
     """Return the arguments of --set, without those that other flags decide."""
     bound: dict[str, Any] = {}
     for text in flags.set:  # one at a time, since a plan has its own warning about repeated names
@@ -149,11 +151,11 @@ def _bound(flags: Plan) -> dict[str, Any]:
     return {name: value for name, value in bound.items() if name not in NOT_SET}
 
 
-def _count(flag: str, value: int | str | None, *, high: int) -> int | None:
+def _parse_count(flag: str, value: int | str | None, *, high: int) -> int | None:
     return None if value is None else arguments.integer(flag, units.count(flag, value), low=1, high=high)
 
 
-def _periods(text: str) -> list[int]:
+def _parse_periods(text: str) -> list[int]:
     parts = [part.strip() for part in text.split(",") if part.strip()]
     try:
         periods = [units.count("--period", part) for part in parts]

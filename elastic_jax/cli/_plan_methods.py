@@ -10,7 +10,7 @@ from elastic_jax import algorithms, planning
 from elastic_jax._core import arguments
 from elastic_jax.cli._plan_inputs import Inputs
 from elastic_jax.planning import Row, SmallestPeriod, ToLoss
-from elastic_jax.planning._decision import names_of
+from elastic_jax.planning._decision import unique_names
 
 if TYPE_CHECKING:
     from elastic_jax.cli.plan import Plan
@@ -35,8 +35,10 @@ def predict(flags: Plan, inputs: Inputs) -> Methods:
         ValueError: none of them takes an argument of --set, or a curve is missing.
     """
     if inputs.runs:
-        return _of_runs(flags, inputs)
-    periods = dict.fromkeys(inputs.variants, inputs.periods) if flags.curves is None else _of_curves(flags, inputs)
+        return _predict_for_runs(flags, inputs)
+    periods = (
+        dict.fromkeys(inputs.variants, inputs.periods) if flags.curves is None else _periods_from_curves(flags, inputs)
+    )
     _check_arguments(inputs, list(periods))
     with_period = {name: values for name, values in periods.items() if takes_period(name)}
     rows = planning.plan(list(periods), periods=with_period, has_shares=True, **inputs.settings())
@@ -45,8 +47,10 @@ def predict(flags: Plan, inputs: Inputs) -> Methods:
     if flags.curves is not None:
         to_loss = planning.to_loss(rows, planning.curves_from_csv(flags.curves, rows), flags.loss)
     share = inputs.compute_share
-    smallest = {name: planning.period_for(share, name, **_settings_of(name, inputs)) for name in with_period if share}
-    return Methods(rows, names_of(rows), to_loss, [smallest.get(row.algorithm) for row in rows])
+    smallest = {
+        name: planning.period_for(share, name, **_variant_settings(name, inputs)) for name in with_period if share
+    }
+    return Methods(rows, unique_names(rows), to_loss, [smallest.get(row.algorithm) for row in rows])
 
 
 def takes_period(variant: str) -> bool:
@@ -59,14 +63,14 @@ def arguments_of(variant: str) -> list[str]:
     return list(inspect.signature(algorithms.variant(variant).build).parameters)
 
 
-def _of_curves(flags: Plan, inputs: Inputs) -> dict[str, list[int]]:
+def _periods_from_curves(flags: Plan, inputs: Inputs) -> dict[str, list[int]]:
     """Return {variant: periods}. One without a curve for --period is left out; if it is named, it has its default."""
     assert flags.curves is not None
     periods = planning.periods_of_curves(flags.curves, inputs.variants, inputs.periods)
     return {name: values for name, values in periods.items() if values or inputs.variants or not takes_period(name)}
 
 
-def _of_runs(flags: Plan, inputs: Inputs) -> Methods:
+def _predict_for_runs(flags: Plan, inputs: Inputs) -> Methods:
     planned = planning.plan_runs(list(inputs.runs.values()), has_shares=True, **inputs.settings())
     rows = dict(zip(inputs.runs, planned, strict=True))
     if any(row.period in inputs.periods for row in planned):
@@ -75,7 +79,7 @@ def _of_runs(flags: Plan, inputs: Inputs) -> Methods:
         }
     _check_arguments(inputs, [row.algorithm for row in rows.values()])
     smallest = [
-        planning.period_for_run(inputs.compute_share, inputs.runs[name], **_settings_of(row.algorithm, inputs))
+        planning.period_for_run(inputs.compute_share, inputs.runs[name], **_variant_settings(row.algorithm, inputs))
         if inputs.compute_share is not None and takes_period(row.algorithm)
         else None
         for name, row in rows.items()
@@ -90,7 +94,7 @@ def _check_arguments(inputs: Inputs, variants: Sequence[str]) -> None:
         arguments.one_of("--set: argument of these variants", argument, sorted(known))
 
 
-def _settings_of(variant: str, inputs: Inputs) -> dict[str, Any]:
+def _variant_settings(variant: str, inputs: Inputs) -> dict[str, Any]:
     """Return the settings without the arguments that are meant for other variants."""
     bound = {name: value for name, value in inputs.bound.items() if name in arguments_of(variant)}
     return {**inputs.settings(), "bound": bound}

@@ -22,7 +22,7 @@ _MOST_LISTED = 16
 """Largest number of workers whose step times are all printed."""
 
 
-def what_was_read(flags: Plan, inputs: Inputs) -> Iterator[str]:
+def describe_inputs(flags: Plan, inputs: Inputs) -> Iterator[str]:
     """Yield lines on the workers, the model and the link, in which a wrong unit shows."""
     workers = units.as_count(inputs.num_workers, "worker")
     if flags.step_times is None:
@@ -35,9 +35,9 @@ def what_was_read(flags: Plan, inputs: Inputs) -> Iterator[str]:
         else:
             times = f"from {scale * means.min():.4g} to {scale * means.max():.4g}"
         yield f"{workers}, mean step times {times} {unit}"
-    yield f"{num_parameters(inputs):,} parameters; link: {_described(inputs.link)}"
+    yield f"{num_parameters(inputs):,} parameters; link: {_describe_link(inputs.link)}"
     if inputs.calibration is not None:
-        yield f"{flags.calibrate}: {_fit(inputs.calibration)}"
+        yield f"{flags.calibrate}: {_describe_fit(inputs.calibration)}"
 
 
 def num_parameters(inputs: Inputs) -> int:
@@ -45,15 +45,15 @@ def num_parameters(inputs: Inputs) -> int:
     return inputs.num_parameters or stacked.num_elements(inputs.params)
 
 
-def _described(link: Link) -> str:
+def _describe_link(link: Link) -> str:
     rate = units.as_bandwidth(link.bandwidth) if math.isfinite(link.bandwidth) else "unlimited bandwidth"
     text = f"{rate}, {units.as_seconds(link.latency)} a hop"
     if link.inner is not None:
-        text += f" between groups of {link.group_size}, and inside {_described(link.inner)}"
+        text += f" between groups of {link.group_size}, and inside {_describe_link(link.inner)}"
     return text
 
 
-def _fit(calibration: links.Calibration) -> str:
+def _describe_fit(calibration: links.Calibration) -> str:
     sizes = calibration.num_bytes
     errors = abs(calibration.errors)
     between = f"between {calibration.num_workers} workers"
@@ -84,13 +84,13 @@ def table(methods: Methods, inputs: Inputs) -> Table:
     for name, row, smallest in zip(methods.names, methods.rows, methods.smallest, strict=True):
         relative_error = row.standard_error / row.seconds_per_step
         cells = [name] if inputs.runs else []
-        cells += [row.algorithm, str(row.period), units.rounded(row.seconds_per_step, row.standard_error)]
+        cells += [row.algorithm, str(row.period), units.format_rounded(row.seconds_per_step, row.standard_error)]
         if has_rounds:
-            cells.append(units.rounded(row.seconds_per_round, relative_error * row.seconds_per_round))
+            cells.append(units.format_rounded(row.seconds_per_round, relative_error * row.seconds_per_round))
         cells += [
             _percent(row.compute_share, relative_error * row.compute_share),
             _percent(row.straggler_share, relative_error * (1 - row.straggler_share)),
-            units.rounded(row.bits_per_step / 1e6),
+            units.format_rounded(row.bits_per_step / 1e6),
         ]
         if share is not None:
             cells.append("–" if smallest is None else str(smallest.period or "none"))
@@ -102,7 +102,7 @@ def _percent(share: float, error: float) -> str:
     return f"{share:.0%}" if error >= 0.01 else f"{share:.1%}"
 
 
-def missing_periods(methods: Methods) -> list[str]:
+def explain_missing_periods(methods: Methods) -> list[str]:
     """Return a line for each "none" in the table, with its reason."""
     lines = (
         f"none for {name if methods.to_loss and name != row.label else row.algorithm}, since {smallest.reason}"

@@ -23,7 +23,7 @@ def check(flags: Check) -> tuple[dict[str, Any], int]:
     started_at = time.perf_counter()
     run = recorded.load(flags.what)
     name = texts.visible(Path(flags.what).name)
-    sources, registered_ids = _statements.split(flags.statement)
+    sources, registered_ids = _statements.split_files_and_ids(flags.statement)
     if registered_ids or any(source.instances for source in sources):
         raise ValueError(f"--statement {' '.join(flags.statement)} has to be files with left(run) and right(run)")
     if sources:  # its sides can read any array

@@ -48,7 +48,7 @@ from elastic_jax.metrics import Metric
 from elastic_jax.problems import supervised
 from elastic_jax.run import _launch
 from elastic_jax.run._doubts import DISTANCE_BETWEEN, shared_by_seeds
-from elastic_jax.run._footprint import share
+from elastic_jax.run._footprint import bytes_per_device
 from elastic_jax.run._results import add_final
 from elastic_jax.run._storage import run_folder
 from elastic_jax.run._sweeps import Build
@@ -108,15 +108,15 @@ def prepare(flags: Train, problem: Problem | None = None, tuned_in: Path | None 
     algorithm = build(**bound)
     every = arguments.positive_integer("--measure-every", flags.measure_every)
     if not flags.dry_run:
-        _launch.check_state(algorithm, problem.init, mesh)
+        _launch.check_state_fits(algorithm, problem.init, mesh)
 
-    params, key = begin(flags, problem)
+    params, key = init_params_and_key(flags, problem)
     if not flags.dry_run and any(isinstance(value, by_name.OfUpdates) for value in bound.values()):
         algorithm = with_num_updates(build, params, problem, num_steps)(**bound)
 
     objective_every = _intervals.choose_for_objective(flags, algorithm, params, problem, run_dir)
-    run_metrics = measures(problem, every, times, objective_every) | further_measures(flags.measure, problem, every)
-    run_metrics |= distance_between(algorithm, params, every)
+    run_metrics = measures(problem, every, times, objective_every) | requested_metrics(flags.measure, problem, every)
+    run_metrics |= off_period_distance_metric(algorithm, params, every)
     start = partial(
         run.run,
         algorithm,
@@ -126,7 +126,7 @@ def prepare(flags: Train, problem: Problem | None = None, tuned_in: Path | None 
         key=key,
         seeds=None if flags.num_seeds == 1 else arguments.positive_integer("--num-seeds", flags.num_seeds),
         seed_strategy=flags.seed_strategy,
-        metrics=without_newer_metrics(run_metrics, run_dir),
+        metrics=drop_newer_metrics(run_metrics, run_dir),
         mesh=mesh,
         run_dir=run_dir,
         checkpoint_every=flags.checkpoint_every,
@@ -157,7 +157,7 @@ def parse_arguments(flags: Train | Sweep) -> tuple[dict[str, Any], dict[str, Any
             raise ValueError(f"--{name} and --set {name}=... are both given; give one of them")
         value = by_name.assignments([f"{name}={text}"], flag=f"--{name}")[name]
         if name == "clock" and isinstance(value, str):
-            if not os.path.isfile(files.expanded(value)):  # unlike Path.is_file, it takes any name
+            if not os.path.isfile(files.expand_path(value)):  # unlike Path.is_file, it takes any name
                 raise ValueError(f"--clock {text!r} is neither a file nor a clock, such as 'exponential(0.1)'")
             value = clocks.from_csv(value, num_workers=flags.num_workers)
         if name in inspect.signature(build).parameters:
@@ -182,7 +182,7 @@ def problem_of(
     if mesh is not None and "mesh" in parameters:
         fixed["mesh"] = mesh
 
-    custom_load, load_keywords = _loader_of(module, is_needed=flags.data is not None)
+    custom_load, load_keywords = _find_custom_loader(module, is_needed=flags.data is not None)
     bound = by_name.assignments(
         flags.problem_set, flag="--problem-set", of=[module.build, module.load] if load_keywords else [module.build]
     )
@@ -210,14 +210,14 @@ def problem_of(
 
     if flags.problem in problems.names():
         are_ours = {descriptions.is_ours(algorithms.variant(name).build) for name in variants}
-        with packing.requested(are_ours == {True}):
+        with packing.allow_packing(are_ours == {True}):
             return by_name.call(module.build, bound, what=flags.problem, **fixed)
     if takes_kwargs:
         fixed |= {name: bound.pop(name) for name in list(bound) if name not in parameters}
-    return _users_problem(flags.problem, module, bound, fixed)
+    return _build_user_problem(flags.problem, module, bound, fixed)
 
 
-def _loader_of(module: ModuleType, *, is_needed: bool) -> tuple[Callable[..., Any] | None, list[str]]:
+def _find_custom_loader(module: ModuleType, *, is_needed: bool) -> tuple[Callable[..., Any] | None, list[str]]:
     """Return a problem's own `load(name, root, ...)` for --data, and its keyword-only arguments.
 
     In a user's file, a `load` may be anything else, such as NumPy's. If it is the user's and data are needed, a warning
@@ -252,7 +252,7 @@ def _loader_of(module: ModuleType, *, is_needed: bool) -> tuple[Callable[..., An
     return None, []
 
 
-def _users_problem(what: str, module: ModuleType, bound: Mapping[str, Any], fixed: Mapping[str, Any]) -> Problem:
+def _build_user_problem(what: str, module: ModuleType, bound: Mapping[str, Any], fixed: Mapping[str, Any]) -> Problem:
     """Call the `build` of a user's problem and check the result, which remembers the call for the run folder."""
     parameters = inspect.signature(module.build).parameters
     if "oracle" in list(parameters)[:1]:
@@ -323,7 +323,7 @@ def build_variant(variant: str, fixed: Mapping[str, Any], oracle: Any, /, **boun
     return by_name.call(partial(algorithms.variant(variant).build, oracle), bound, what=variant, **fixed)
 
 
-def begin(flags: Train | Sweep, problem: Problem) -> tuple[Params, Array]:
+def init_params_and_key(flags: Train | Sweep, problem: Problem) -> tuple[Params, Array]:
     """Return the initial parameters [...] and the key of the run; a dry run allocates none."""
     seed = arguments.integer("--seed", flags.seed, low=-(2**63), high=2**63 - 1)
     key_params, key_run = jit_fast_compile(_split)(jax.random.key(seed))
@@ -368,11 +368,11 @@ def measures(
         "total_gradients": metrics.total_gradients(every),
         "total_bits": metrics.total_bits(every),
         "total_seconds": metrics.total_seconds(every, **(times or {})),
-        "objective": metrics.objective(problem, rarely or _rarely(every)),
+        "objective": metrics.objective(problem, rarely or _objective_interval(every)),
     }
 
 
-def _rarely(every: int) -> int:
+def _objective_interval(every: int) -> int:
     return min(10 * every, limits.LARGEST)
 
 
@@ -394,7 +394,7 @@ OF_OBJECTIVE = ("grad_norm_sq", "curvature", "test_accuracy")
 """Names for `--measure`; those of the objective need a pass over the data, and are part of every tenth measurement."""
 
 
-def further_measures(names: Sequence[str], problem: Problem, every: int) -> dict[str, Metric]:
+def requested_metrics(names: Sequence[str], problem: Problem, every: int) -> dict[str, Metric]:
     """Return the metrics that `--measure` names; without batches, the critical batch size counts gradients."""
     for name in names:
         arguments.one_of("--measure", name, OF_GRADIENTS + OF_OBJECTIVE)
@@ -402,14 +402,14 @@ def further_measures(names: Sequence[str], problem: Problem, every: int) -> dict
     return {
         name: getattr(metrics, name)(every, **options.get(name, {}))
         if name in OF_GRADIENTS
-        else getattr(metrics, name)(problem, _rarely(every))
+        else getattr(metrics, name)(problem, _objective_interval(every))
         for name in names
     }
 
 
-def distance_between(algorithm: Algorithm, params: Params, every: int) -> dict[str, Metric]:
+def off_period_distance_metric(algorithm: Algorithm, params: Params, every: int) -> dict[str, Metric]:
     """Return a second metric of the distance, for runs whose regular measurements might all follow averagings."""
-    takes_turns = algorithm.communication.is_parallel_time or timing.own_times(algorithm) == "clock"
+    takes_turns = algorithm.communication.is_parallel_time or timing.find_clock_argument(algorithm) == "clock"
     # such workers do not all average at once, and their x is a costly mean over the idle ones too
     if every == 1 or (takes_turns and view_gaps.UNMIXED in view_gaps.with_params(algorithm, params)):
         return {}
@@ -424,7 +424,7 @@ def _coprime_interval(every: int) -> int:
     return min(interval, limits.LARGEST)
 
 
-def without_newer_metrics(run_metrics: Mapping[str, Metric], run_dir: Path, *more: str) -> dict[str, Metric]:
+def drop_newer_metrics(run_metrics: Mapping[str, Metric], run_dir: Path, *more: str) -> dict[str, Metric]:
     """Leave out the default metrics that a stored run was begun without, since a resumed run keeps its metrics."""
     config = run_folder.read_config(run_dir / run_folder.CONFIG)
     stored = run_metrics if config is None else config["run"].get("metrics", {})
@@ -534,9 +534,10 @@ def _describe_layout(mesh: Mesh | None, algorithm: Algorithm, params: Params) ->
     workers = units.as_count(algorithm.num_workers // num_groups, "worker")
     text = (
         f"{mesh.size} devices in {units.as_count(num_groups, 'group')} of {size}, with {workers} in a group: a device "
-        f"holds {units.as_bytes(share([state], mesh))} of the {units.as_bytes(stacked.num_bytes(state))} of a state"
+        f"holds {units.as_bytes(bytes_per_device([state], mesh))} "
+        f"of the {units.as_bytes(stacked.num_bytes(state))} of a state"
     )
-    if share([params], mesh) == stacked.num_bytes(params):
+    if bytes_per_device([params], mesh) == stacked.num_bytes(params):
         needed = f"{layouts.SMALLEST_SPLIT:,} entries and an axis that {size} divides"
         text += f"; no parameter is split, since none has {needed}"
     return text
@@ -555,8 +556,8 @@ def _describe_strategy(problem: Problem, algorithm: Algorithm, params: Params) -
 
 # Stage 4: evaluate and report the result.
 
-_OF_ONE_STEP = ("loss", "consistency_distance_sq", "consensus_distance_sq", "staleness", "grad_second_moment")
-_IN_WORDS = {
+_SINGLE_STEP_METRICS = ("loss", "consistency_distance_sq", "consensus_distance_sq", "staleness", "grad_second_moment")
+_LABELS = {
     "loss": "loss of the batches",
     "consistency_distance_sq": "squared distance ‖x − v‖²",
     "consensus_distance_sq": "squared distance between views",
@@ -591,8 +592,8 @@ def _report_result(flags: Train, prepared: Prepared, result: run.Result, remarks
             band = bands.Band(*result.history[name][1][-1])
         is_missing = np.isnan(band.middle) or (name == "total_seconds" and band.middle == 0)  # without a clock
         is_exact = name not in WITH_BANDS and np.ptp(per_seed) == 0
-        label = _IN_WORDS.get(name, name.replace("_", " "))
-        if name in _OF_ONE_STEP:
+        label = _LABELS.get(name, name.replace("_", " "))
+        if name in _SINGLE_STEP_METRICS:
             label += " in that step"
         if not is_missing:
             table.add_row(label, f"{band.middle:.6g}" if is_exact else bands.as_text(band))
@@ -619,7 +620,7 @@ def _report_result(flags: Train, prepared: Prepared, result: run.Result, remarks
         "metrics": history,
         "final": {"num_steps": result.num_steps, **final},
         "run_dir": str(run_dir),
-        "layout": layout_of(mesh),
+        "layout": layout_record(mesh),
     }
 
 
@@ -654,7 +655,7 @@ def describe_seeds(flags: Train | Sweep, num_seeds: int) -> str:
     return f"{num_seeds} seeds share {shared_by_seeds({'own_starts': flags.own_starts})}" if num_seeds > 1 else ""
 
 
-def layout_of(mesh: Mesh | None) -> dict[str, int]:
+def layout_record(mesh: Mesh | None) -> dict[str, int]:
     """Return {num_devices, devices_per_worker, num_processes} for the record of a command."""
     return {
         "num_devices": 1 if mesh is None else mesh.size,

@@ -41,14 +41,14 @@ def tighten(file: str, *, folder: Path, seed: int, algorithm: str | None) -> tup
         table.add_row(row["method"], row["verdict"], *numbers, f"{row['seconds']:.0f}")
     console.print(table)
     for row in rows:
-        console.print(f"{row['method']}: {row['reason'] or _sentence(row)}.")
+        console.print(f"{row['method']}: {row['reason'] or _describe_stall(row)}.")
     console.print(f"The search covers {covers(statement)}.")
     if any(row["verdict"] == "not found" for row in rows):
         console.print('"not found" proves nothing: a search can miss a stall.')
     return {"instances": [], "statement": statement.name, "stalls": rows}, int(any(not row["reason"] for row in rows))
 
 
-_EMPTY: dict[str, Any] = dict.fromkeys(
+_EMPTY_ROW: dict[str, Any] = dict.fromkeys(
     ("grad_norm_sq", "value", "length", "start", "point", "radius", "num_runs", "num_repeats", "file", "reason")
 )
 
@@ -58,15 +58,19 @@ def _search(statement: Statement, method: Method, *, folder: Path, seed: int) ->
     search = class_stalls.search if statement.objective is None else stalls.of_statement
     stall: Any = search(statement, method, seed=seed)
     if isinstance(stall, stalls.NoStall):
-        return _EMPTY | {"verdict": stall.verdict, "reason": str(stall)}
-    row = _EMPTY | {name: value for name, value in stall._asdict().items() if name in _EMPTY} | {"verdict": "stalls"}
+        return _EMPTY_ROW | {"verdict": stall.verdict, "reason": str(stall)}
+    row = (
+        _EMPTY_ROW
+        | {name: value for name, value in stall._asdict().items() if name in _EMPTY_ROW}
+        | {"verdict": "stalls"}
+    )
     if statement.objective is None:
         row["start"] = stall.instance.member.start
         row["file"] = str(saved.save(stall.instance, folder / statement.name / "stalls"))
     return row | {name: np.asarray(row[name]).tolist() for name in ("start", "point")}
 
 
-def _sentence(row: dict[str, Any]) -> str:
+def _describe_stall(row: dict[str, Any]) -> str:
     """Say from where a method stalls, and how robust that is."""
     start = stalls.as_text(row["start"])
     functions = "" if row["file"] is None else f"; the functions are in {row['file']}"

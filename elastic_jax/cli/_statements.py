@@ -22,7 +22,7 @@ from proofs_check.worst_cases import judging, refutations, saved, shown
 from proofs_check.worst_cases.shown import Case
 
 
-class Own(NamedTuple):
+class StatementFile(NamedTuple):
     """A statement file, and the counterexamples to run again."""
 
     statement: Statement
@@ -30,7 +30,7 @@ class Own(NamedTuple):
     instances: Sequence[Path]
 
 
-def split(ids: Iterable[str]) -> tuple[list[Own], list[str]]:
+def split_files_and_ids(ids: Iterable[str]) -> tuple[list[StatementFile], list[str]]:
     """Return the statements of the user's own among `ids`, and the ids of registered ones.
 
     An id has a colon, EC:I2; a file ends with .py, and a module has a dot, my_package.my_theorem.
@@ -40,28 +40,28 @@ def split(ids: Iterable[str]) -> tuple[list[Own], list[str]]:
     modules = [file for file in files if not file.endswith(".npz")]
     if instances and len(modules) != 1:
         raise ValueError(f"{instances[0]} is a counterexample; give it with the file of its statement, ./my_theorem.py")
-    user_files = loaded(modules, instances)
+    user_files = load_files(modules, instances)
     registered = [id for id in ids if id not in files]
     for id in registered:
-        if hint := file_for(id):
+        if hint := suggest_file(id):
             raise ValueError(f"id = {id!r} is unknown{hint}")
     return user_files, registered
 
 
-def loaded(files: Sequence[str], instances: Sequence[Path] = ()) -> list[Own]:
+def load_files(files: Sequence[str], instances: Sequence[Path] = ()) -> list[StatementFile]:
     """Load statement files, whose names have to differ."""
-    user_files = [Own(statements.load(file), file, instances) for file in files]
+    user_files = [StatementFile(statements.load(file), file, instances) for file in files]
     if len({source.statement.name for source in user_files}) < len(user_files):
         raise ValueError(f"{' '.join(files)} has two statements of the same name; give each once")
     return user_files
 
 
-def file_for(name: str) -> str:
+def suggest_file(name: str) -> str:
     """Return the end of an error that suggests the file of a statement for its name; "" if there is none."""
     return f"; did you mean ./{name}.py?" if name.isidentifier() and Path(f"{name}.py").is_file() else ""
 
 
-def outcomes(user_files: Iterable[Own], *, is_quick: bool) -> Iterator[Outcome]:
+def outcomes(user_files: Iterable[StatementFile], *, is_quick: bool) -> Iterator[Outcome]:
     """Check the user's statements, on their counterexamples if they have any."""
     for source in user_files:
         if source.instances:
@@ -82,7 +82,9 @@ def with_method(statement: Statement, algorithm: str | None) -> Statement:
     )
 
 
-def sources(user_files: Iterable[Own], results: Iterable[Outcome] = (), page: Path | None = None) -> dict[str, Source]:
+def sources(
+    user_files: Iterable[StatementFile], results: Iterable[Outcome] = (), page: Path | None = None
+) -> dict[str, Source]:
     """Return what a page shows of each statement, with its worst violation among the outcomes in `results`.
 
     A random problem that violates a statement is saved next to the `page`, in a folder PAGE_counterexamples. The
@@ -104,7 +106,7 @@ def sources(user_files: Iterable[Own], results: Iterable[Outcome] = (), page: Pa
     return by_name
 
 
-def _counterexample(source: Own, outcome: Outcome) -> Case | None:
+def _counterexample(source: StatementFile, outcome: Outcome) -> Case | None:
     """Return the worst violation of a statement; None if there is none."""
     check = report.closest(outcome.checks)
     if check is None or check.verdict != "violated":
@@ -121,17 +123,17 @@ SIDES = "measured / claimed: the mean of left(run) over that of its bound, right
 CAPTION = f"{SIDES} vacuous: both sides are 0. planted bug: the same check has to fail if the bound is just too small."
 
 
-def show(console: Console, user_files: Iterable[Own], checks: Sequence[Check]) -> None:
+def show(console: Console, user_files: Iterable[StatementFile], checks: Sequence[Check]) -> None:
     """Print a table and sentences for each of the user's statements."""
     for source in user_files:
-        by_method = _by_method(source, checks)
+        by_method = _group_by_method(source, checks)
         console.print(_table(source, by_method))
         for line in _notes(source, by_method):
             console.print(line)
         console.print()
 
 
-def _table(source: Own, by_method: dict[str, list[Check]]) -> Table:
+def _table(source: StatementFile, by_method: dict[str, list[Check]]) -> Table:
     """Return a table with a row for each method."""
     output = Table(
         "method",
@@ -156,7 +158,7 @@ def _table(source: Own, by_method: dict[str, list[Check]]) -> Table:
     return output
 
 
-def _by_method(source: Own, checks: Iterable[Check]) -> dict[str, list[Check]]:
+def _group_by_method(source: StatementFile, checks: Iterable[Check]) -> dict[str, list[Check]]:
     """Return the records of a statement, as {method: records}; methods with a violation come first."""
     by_method: dict[str, list[Check]] = {}
     for check in checks:
@@ -165,7 +167,7 @@ def _by_method(source: Own, checks: Iterable[Check]) -> dict[str, list[Check]]:
     return dict(sorted(by_method.items(), key=lambda pair: not report.is_violated(pair[1])))
 
 
-def _notes(source: Own, by_method: dict[str, list[Check]]) -> Iterator[str]:
+def _notes(source: StatementFile, by_method: dict[str, list[Check]]) -> Iterator[str]:
     """Yield a sentence for each method for which a statement is violated, undecided or skipped, with the reason.
 
     The last lines say what was covered, and name the command to continue with.

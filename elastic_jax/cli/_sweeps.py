@@ -31,13 +31,13 @@ from elastic_jax.cli.flags import Devices, DryRun, Flags, of_band, plain
 from elastic_jax.cli.train import Train
 from elastic_jax.run._storage import run_folder
 from elastic_jax.run._sweeps import (
-    TOLD,
+    METRICS_SEE_VARIANT,
     Readable,
-    _points as grid_points,
+    _grid_points as grid_points,
     add_earlier_points,
     can_widen,
+    find_varying_number,
     labelled_values,
-    numbers_in,
 )
 
 if TYPE_CHECKING:
@@ -66,7 +66,7 @@ _RATE = re.compile(r"^(optimizer=\w+\((\w+_schedule\((0\.?0?,)?)?)[\d.e-]+")
 
 def sweep(flags: Sweep) -> tuple[dict[str, Any], int]:
     """Tune each variant, and compare several; return the record, and status 1 if one of them always diverges."""
-    variants = _variants(flags)
+    variants = _flags_by_variant(flags)
     arguments.one_of("--metric", flags.metric, ("objective", "loss", *ACCURACIES, *_distances.LABELS))
     _check_comparison(flags, len(variants))
     is_distance = flags.metric in _distances.LABELS
@@ -77,7 +77,7 @@ def sweep(flags: Sweep) -> tuple[dict[str, Any], int]:
     arguments.positive_integer("--measure-every", flags.measure_every)
     if flags.final_seeds is not None:
         arguments.positive_integer("--final-seeds", flags.final_seeds)
-    plans = [_plan(variant) for variant in variants.values()]
+    plans = [_plan_grid(variant) for variant in variants.values()]
     if flags.widen and not any(can_widen(plan.over) for plan in plans):
         raise ValueError("--widen needs an argument with two or more real values, e.g. --over step_size=0.01,0.1")
 
@@ -88,17 +88,17 @@ def sweep(flags: Sweep) -> tuple[dict[str, Any], int]:
         )
         problem = build()
         tuning_problem = build(is_tuning=True) if flags.metric == "validation_accuracy" else problem
-    _runs.further_measures(flags.measure, problem, 1)  # refuses unknown names before the tuning
+    _runs.requested_metrics(flags.measure, problem, 1)  # refuses unknown names before the tuning
 
     name = _runs.name_of(flags if len(variants) == 1 else replace(flags, algorithm=""))
     if is_distance or flags.metric in ACCURACIES:  # so that a sweep by the objective can have the same flags
         name += f"-{flags.metric}"
     run_dir = arguments.folder("--run-dir", flags.run_dir or Path("runs") / f"sweep-{name.removeprefix('-')}")
     if flags.dry_run:
-        work = partial(_start_all, [replace(variant, run_dir=run_dir) for variant in variants.values()], problem)
+        work = partial(_dry_run_all, [replace(variant, run_dir=run_dir) for variant in variants.values()], problem)
         return dry_run.report(work, name="the sweep", accelerator=flags.accelerator)
 
-    layout = {"layout": _runs.layout_of(mesh)}
+    layout = {"layout": _runs.layout_record(mesh)}
     try:
         if len(variants) == 1:
             (variant,) = variants.values()
@@ -125,21 +125,23 @@ def _check_comparison(flags: Sweep, num_variants: int) -> None:
         arguments.one_of("--log", flags.log or "none", comparisons.LOG)
 
 
-def _start_all(variants: Sequence[Sweep], problem: Problem) -> None:
+def _dry_run_all(variants: Sequence[Sweep], problem: Problem) -> None:
     """Start the runs of a sweep in a dry run, in which the first point stands for the best, and no grid is widened."""
     if len(variants) == 1:
-        _start(variants[0], _plan(variants[0]), problem, None)
+        _train_grid(variants[0], _plan_grid(variants[0]), problem, None)
         return
     for flags in variants:
-        parts = [part for part, _ in _with_equal_gradients(flags, problem, _runs.begin(flags, problem)[0])]
-        swept = [_start(part, plan, problem, None).texts(0) for part in parts if (plan := _plan(part)).over]
-        _runs.prepare(_at_best(parts[0], swept[0] if swept else {}, Path(str(flags.run_dir))), problem).start()
+        parts = [
+            part for part, _ in _equalize_gradient_budget(flags, problem, _runs.init_params_and_key(flags, problem)[0])
+        ]
+        swept = [_train_grid(part, plan, problem, None).texts(0) for part in parts if (plan := _plan_grid(part)).over]
+        _runs.prepare(_final_run_flags(parts[0], swept[0] if swept else {}, Path(str(flags.run_dir))), problem).start()
 
 
 # Which arguments each variant gets.
 
 
-def _variants(flags: Sweep) -> dict[str, Sweep]:
+def _flags_by_variant(flags: Sweep) -> dict[str, Sweep]:
     """Return {name: the flags of a sweep of this variant alone}; a variant of the user has the name of its module."""
     names, sources = zip(*(_split_label(text.strip()) for text in flags.algorithm.split(",")), strict=True)
     if repeated := [name for name in names if names.count(name) > 1]:
@@ -150,7 +152,9 @@ def _variants(flags: Sweep) -> dict[str, Sweep]:
         name: inspect.signature(algorithms.variant(text).build).parameters
         for name, text in zip(names, sources, strict=True)
     }
-    parsed = {flag: [_split(text, flag, names) for text in getattr(flags, flag)] for flag in ("over", "set")}
+    parsed = {
+        flag: [_split_variant_prefix(text, flag, names) for text in getattr(flags, flag)] for flag in ("over", "set")
+    }
 
     variants = {}
     for name, text in zip(names, sources, strict=True):
@@ -160,7 +164,7 @@ def _variants(flags: Sweep) -> dict[str, Sweep]:
         for flag, parts in parsed.items():
             for owner, argument, assignment in parts:
                 if owner == name or (not owner and argument not in overridden):
-                    _check_taken(f"--{flag} {argument}", name, argument, parameters)
+                    _check_variant_accepts(f"--{flag} {argument}", name, argument, parameters)
                     chosen[flag] += (assignment,)
         step_size = None if "step_size" in overridden else flags.step_size
         variants[name] = replace(flags, algorithm=text, step_size=step_size, over=chosen["over"], set=chosen["set"])
@@ -178,7 +182,7 @@ def _split_label(text: str) -> tuple[str, str]:
     return label, match[2].strip()
 
 
-def _split(text: str, flag: str, names: Sequence[str]) -> tuple[str, str, str]:
+def _split_variant_prefix(text: str, flag: str, names: Sequence[str]) -> tuple[str, str, str]:
     """Split "local_sgd.period=8" into ("local_sgd", "period", "period=8"); "" means all variants."""
     left, equals, value = text.partition("=")
     owner, dot, argument = left.rpartition(".")
@@ -192,7 +196,7 @@ def _split(text: str, flag: str, names: Sequence[str]) -> tuple[str, str, str]:
     )
 
 
-def _check_taken(
+def _check_variant_accepts(
     what: str, name: str, argument: str, signatures: Mapping[str, Mapping[str, inspect.Parameter]]
 ) -> None:
     """Raise an error if a variant does not have an argument that others in the list have."""
@@ -220,8 +224,8 @@ class Plan(NamedTuple):
     """Arguments of the metric of simulated seconds."""
 
 
-def _plan(flags: Sweep) -> Plan:
-    over, num_seeds = _points(flags)
+def _plan_grid(flags: Sweep) -> Plan:
+    over, num_seeds = _parse_grid(flags)
     bound, times = _runs.parse_arguments(flags)
     fixed = {"num_workers": flags.num_workers} | ({} if flags.step_size is None else {"step_size": flags.step_size})
     for name in over:
@@ -230,7 +234,7 @@ def _plan(flags: Sweep) -> Plan:
     return Plan(over, num_seeds, partial(_runs.build_variant, flags.algorithm, fixed, **bound), times)
 
 
-def _points(flags: Sweep) -> tuple[dict[str, Any], int]:
+def _parse_grid(flags: Sweep) -> tuple[dict[str, Any], int]:
     """Return {name: values} of `--over`, and the number of seeds."""
     over: dict[str, Any] = {}
     for text in flags.over:
@@ -241,7 +245,7 @@ def _points(flags: Sweep) -> tuple[dict[str, Any], int]:
             )
         if name in over:
             raise ValueError(f"--over {name} is given twice; give all its values at once")
-        over[name] = _values(name, values, algorithms.variant(flags.algorithm).build)
+        over[name] = _parse_values(name, values, algorithms.variant(flags.algorithm).build)
     num_seeds = arguments.positive_integer("--num-seeds", flags.num_seeds)
     if "seed" not in over:
         return over, num_seeds
@@ -253,7 +257,7 @@ def _points(flags: Sweep) -> tuple[dict[str, Any], int]:
     return over, len(seeds)
 
 
-def _values(name: str, text: str, build: Callable[..., Algorithm]) -> list[Any] | dict[str, Any]:
+def _parse_values(name: str, text: str, build: Callable[..., Algorithm]) -> list[Any] | dict[str, Any]:
     """Parse the values of one argument; values that are parts, such as 'adam(0.1)', are labelled with their text."""
     if bounds := RANGE.fullmatch(text):
         integers = range(int(bounds[1]), int(bounds[2]))
@@ -287,27 +291,27 @@ def _split_at_commas(text: str) -> Iterable[str]:
 def _tune(flags: Sweep, plan: Plan, problem: Problem) -> dict[str, Any]:
     """Train at every point; print the table, and return {config, metric, points, best, run_dir, figures}."""
     run_dir = Path(str(flags.run_dir))
-    add_earlier_points(run_dir, lambda over: _points(replace(flags, over=tuple(over), num_seeds=1))[0])
+    add_earlier_points(run_dir, lambda over: _parse_grid(replace(flags, over=tuple(over), num_seeds=1))[0])
     is_known = flags.metric == "objective" and problem.constants.optimum is not None
     optimal_value = problem.constants.optimal_value if is_known else None
     if flags.metric not in _distances.LABELS:
-        return _record(flags, _start(flags, plan, problem, run_dir), run_dir, optimal_value)
+        return _report_grid(flags, _train_grid(flags, plan, problem, run_dir), run_dir, optimal_value)
     grid = labelled_values(plan.over)
     weights = _runs.sizes_as_weights(flags, problem, run_dir / "0")
     point_algorithms = [point.algorithm for point in grid_points(partial(plan.build, problem.oracle, **weights), grid)]
     if flags.metric == "consistency_constant":
         for algorithm in point_algorithms:
-            _distances.check_has_constant(algorithm)
-    result = _start(flags, plan, problem, run_dir)
+            _distances.check_constant_step_size(algorithm)
+    result = _train_grid(flags, plan, problem, run_dir)
     bounds = _distances.bounds(
-        result, flags.metric, point_algorithms, _runs.begin(flags, problem)[0], problem.constants
+        result, flags.metric, point_algorithms, _runs.init_params_and_key(flags, problem)[0], problem.constants
     )
-    return _record(flags, result, run_dir, bounds=bounds)
+    return _report_grid(flags, result, run_dir, bounds=bounds)
 
 
-def _start(flags: Sweep, plan: Plan, problem: Problem, run_dir: Path | None) -> run.Sweep:
+def _train_grid(flags: Sweep, plan: Plan, problem: Problem, run_dir: Path | None) -> run.Sweep:
     """Train at every point; `run_dir` is None in a dry run."""
-    params, key = _runs.begin(flags, problem)
+    params, key = _runs.init_params_and_key(flags, problem)
     first_run = Path(str(flags.run_dir)) / "0"
     weights = _runs.sizes_as_weights(flags, problem, first_run)
     plain_build = partial(plan.build.func, *plan.build.args, problem.oracle, **weights)
@@ -319,8 +323,8 @@ def _start(flags: Sweep, plan: Plan, problem: Problem, run_dir: Path | None) -> 
     (first,) = grid_points(build, {name: values[:1] for name, values in labelled_values(plan.over).items()})
     objective_every = _intervals.choose_for_objective(flags, first.algorithm, params, problem, first_run)
     run_metrics = _runs.measures(problem, flags.measure_every, plan.times, objective_every)
-    run_metrics |= _runs.distance_between(first.algorithm, params, flags.measure_every)
-    run_metrics |= _distances.measures(flags.metric, flags.measure_every)
+    run_metrics |= _runs.off_period_distance_metric(first.algorithm, params, flags.measure_every)
+    run_metrics |= _distances.distance_metrics(flags.metric, flags.measure_every)
     if flags.metric in ACCURACIES:
         run_metrics[flags.metric] = metrics.test_accuracy(problem, run_metrics["objective"].every)
     elif _has_accuracy(problem, params):
@@ -335,7 +339,7 @@ def _start(flags: Sweep, plan: Plan, problem: Problem, run_dir: Path | None) -> 
         key=key,
         seeds=None if plan.num_seeds == 1 else plan.num_seeds,
         seed_strategy=flags.seed_strategy,
-        metrics=_runs.without_newer_metrics(run_metrics, first_run, "test_accuracy"),
+        metrics=_runs.drop_newer_metrics(run_metrics, first_run, "test_accuracy"),
         mesh=flags.mesh(flags.num_workers),
         run_dir=run_dir,
         checkpoint_every=None if run_dir is None else flags.checkpoint_every,
@@ -353,12 +357,12 @@ def _has_accuracy(problem: Problem, params: Params) -> bool:
         return False
 
 
-def _bands(result: run.Sweep, metric: str) -> list[Band]:
+def _final_bands(result: run.Sweep, metric: str) -> list[Band]:
     diverged = Band(*(np.array(np.inf),) * 3)
     return [bands.of_metric(metric, row) if np.isfinite(row).all() else diverged for row in result.last(metric)]
 
 
-def _record(
+def _report_grid(
     flags: Sweep,
     result: run.Sweep,
     run_dir: Path,
@@ -377,8 +381,8 @@ def _record(
     names = list(result.points[0])
     labels = [result.texts(index) for index in range(len(result.points))]
     last = result.last(metric)
-    values = _bands(result, metric)
-    accuracies = _bands(result, "test_accuracy") if "test_accuracy" in result.final.keys() - {metric} else []
+    values = _final_bands(result, metric)
+    accuracies = _final_bands(result, "test_accuracy") if "test_accuracy" in result.final.keys() - {metric} else []
     order = np.argsort(result._costs(metric).mean(axis=1), kind="stable")
     has_best = bool(np.isfinite(values[order[0]].middle))
 
@@ -389,7 +393,7 @@ def _record(
     tuned_by = [f"tuned by {ACCURACIES[metric]}"] if metric in ACCURACIES else []
     seeds = _runs.describe_seeds(flags, num_seeds) or "one seed"
     table = Table(*names, caption="; ".join([*truncation_note, seeds, *tuned_by]))
-    short_labels = [abridged.schedules([point[name] for point in labels]) for name in names]
+    short_labels = [abridged.shorten_schedules([point[name] for point in labels]) for name in names]
     headings = [f"{metric} over {result.num_steps} steps" if bounds else result._label(metric)]
     if optimal_value is not None:
         headings.append("f − f*")
@@ -425,7 +429,7 @@ def _record(
         writer = csv.writer(file)
         writer.writerow([*names, metric, "low", "high", *extra_columns[0]])
         for point, band, extras in zip(labels, values, extra_columns, strict=True):
-            writer.writerow([*map(texts.for_spreadsheet, point.values()), *map(float, band), *extras.values()])
+            writer.writerow([*map(texts.escape_formula, point.values()), *map(float, band), *extras.values()])
     with figures.paper(flags.style, font=flags.font):
         figure = (
             _distances.draw(result, metric, bounds)
@@ -480,7 +484,7 @@ def _as_assignments(point: Mapping[str, str]) -> list[str]:
 def _is_at_edge(name: str, best: Mapping[str, Any], points: Sequence[Mapping[str, Any]]) -> bool:
     """Return whether parts such as "sgd(0.1)" differ in one number, and the best one has the smallest or largest."""
     tried = list(dict.fromkeys(point[name] for point in points))
-    parts = numbers_in(tried)
+    parts = find_varying_number(tried)
     return parts is not None and parts[0][tried.index(best[name])] in (min(parts[0]), max(parts[0]))
 
 
@@ -492,10 +496,10 @@ def _tune_and_compare(
 ) -> tuple[dict[str, Any], int]:
     """Tune all variants with equal numbers of gradients, then train each at its best point with other seeds."""
     run_dir = Path(str(flags.run_dir))
-    params, _ = _runs.begin(flags, problem)
+    params, _ = _runs.init_params_and_key(flags, problem)
     with counting_seconds("counting gradients"):  # for all variants first, so that a refused value stops none halfway
         parts = {
-            name: list(_with_equal_gradients(replace(variant, run_dir=run_dir / name), problem, params))
+            name: list(_equalize_gradient_budget(replace(variant, run_dir=run_dir / name), problem, params))
             for name, variant in variants.items()
         }
 
@@ -507,7 +511,7 @@ def _tune_and_compare(
         results = []
         for part, num_gradients in variant_parts:
             print_line(f"\n{name}: {part.num_steps} steps of {units.as_count(num_gradients, 'gradient')}")
-            plan = _plan(part)
+            plan = _plan_grid(part)
             if plan.over:
                 records.append(_tune(part, plan, tuning_problem))
                 best = records[-1]["best"]
@@ -556,16 +560,16 @@ def _compare_at_best(
     folders: list[Path] = []
     labels: dict[str, str] = {}
     shared = set.intersection(*({*flags.set} for flags, _ in tuned))
-    for number, ((flags, best), legend) in enumerate(zip(tuned, _legend(tuned), strict=True), 1):
+    for number, ((flags, best), legend) in enumerate(zip(tuned, _legend_labels(tuned), strict=True), 1):
         folder = run_dir / "best" / best["algorithm"]
         print_line(f"run {number} of {len(tuned)}: {best['algorithm']}")
-        train_flags = _with_grad_norm(_at_best(flags, best["point"], folder), problem)
-        if _finishes(train_flags, problem, flags.run_dir):
+        train_flags = _with_grad_norm(_final_run_flags(flags, best["point"], folder), problem)
+        if _try_final_run(train_flags, problem, flags.run_dir):
             folders.append(folder)
             tuned_settings = [f"{name}={text}" for name, text in best["point"].items() if name != "step_size"]
             name = " ".join([best["algorithm"], *tuned_settings])  # the table has a column for step sizes
             full_name = " ".join([name, *(text for text in flags.set if text not in shared)])
-            labels[abridged.text(full_name, legend)] = name
+            labels[abridged.with_short_form(full_name, legend)] = name
     if not folders:
         return None
 
@@ -589,7 +593,7 @@ def _compare_at_best(
     return record
 
 
-def _legend(tuned: Sequence[tuple[Sweep, Mapping[str, Any]]]) -> list[str]:
+def _legend_labels(tuned: Sequence[tuple[Sweep, Mapping[str, Any]]]) -> list[str]:
     """Return the names of the variants with the arguments that differ, but for step sizes; a label replaces `--set`."""
     all_settings = [[*_as_assignments(best["point"]), *flags.set] for flags, best in tuned]
     shared = set.intersection(*({_RATE.sub(r"\1", text) for text in settings} for settings in all_settings))
@@ -600,16 +604,16 @@ def _legend(tuned: Sequence[tuple[Sweep, Mapping[str, Any]]]) -> list[str]:
         entries.append(
             " ".join([best["algorithm"], *(text for text in differing if not text.startswith("step_size="))])
         )
-    return abridged.schedules(entries)
+    return abridged.shorten_schedules(entries)
 
 
-def _with_equal_gradients(flags: Sweep, problem: Problem, params: Params) -> Iterator[tuple[Sweep, int]]:
+def _equalize_gradient_budget(flags: Sweep, problem: Problem, params: Params) -> Iterator[tuple[Sweep, int]]:
     """Yield a sweep whose points use T n gradients each, and the number of gradients in each of its steps.
 
     If an argument changes that number, there is a sweep for each of its values, as all runs of a sweep have the same
     number of steps.
     """
-    plan = _plan(flags)
+    plan = _plan_grid(flags)
 
     grid = labelled_values(plan.over) if plan.over else {}
     for choice in itertools.product(*grid.values()):  # refuses invalid values
@@ -617,7 +621,7 @@ def _with_equal_gradients(flags: Sweep, problem: Problem, params: Params) -> Ite
     first = {name: pairs[0][1] for name, pairs in grid.items()}
     stored = [run_folder.read_config(file) for file in Path(str(flags.run_dir)).glob(f"**/0/{run_folder.CONFIG}")]
     # a stored sweep that did not count the calls of the oracle keeps its numbers of steps
-    is_uncounted = any(config and TOLD not in config["run"]["config"] for config in stored)
+    is_uncounted = any(config and METRICS_SEE_VARIANT not in config["run"]["config"] for config in stored)
 
     def num_gradients(point: dict[str, Any]) -> int:
         algorithm = plan.build(problem.oracle, **first | point)
@@ -648,7 +652,7 @@ def _with_equal_gradients(flags: Sweep, problem: Problem, params: Params) -> Ite
             measure_every=_as_interval(flags, flags.measure_every * flags.num_workers // gradients),
             run_dir=Path(str(flags.run_dir)) / folder,
         )
-        yield replace(part, widen=flags.widen and can_widen(_plan(part).over)), gradients
+        yield replace(part, widen=flags.widen and can_widen(_plan_grid(part).over)), gradients
 
 
 def _save_points(file: Path, records: Sequence[Mapping[str, Any]]) -> None:
@@ -667,17 +671,17 @@ def _save_points(file: Path, records: Sequence[Mapping[str, Any]]) -> None:
         writer.writerows(rows)
 
 
-def _at_best(flags: Sweep, point: Mapping[str, str], run_dir: Path) -> Train:
+def _final_run_flags(flags: Sweep, point: Mapping[str, str], run_dir: Path) -> Train:
     """Return the flags of a run at a point, with a seed whose runs are not those of the sweep."""
     shared = {field.name: getattr(flags, field.name) for field in (*fields(Flags), *fields(Devices), *fields(DryRun))}
     changes: dict[str, Any] = {
         "set": (*flags.set, *_as_assignments(point)),
         "seed": -1 - flags.seed,
-        "num_seeds": flags.final_seeds or max(FEWEST_SEEDS, _plan(flags).num_seeds),
+        "num_seeds": flags.final_seeds or max(FEWEST_SEEDS, _plan_grid(flags).num_seeds),
         "run_dir": run_dir,
         "regression": flags.regression,
         "measure": flags.measure,
-        "measure_every": _measure_every(flags, run_dir),
+        "measure_every": _final_run_interval(flags, run_dir),
     }
     return Train(**(shared | changes))
 
@@ -689,7 +693,7 @@ def _with_grad_norm(flags: Train, problem: Problem) -> Train:
     return replace(flags, measure=tuple(dict.fromkeys([*flags.measure, "grad_norm_sq"]))) if is_measured else flags
 
 
-def _measure_every(flags: Sweep, run_dir: Path) -> int:
+def _final_run_interval(flags: Sweep, run_dir: Path) -> int:
     """Return an interval at which a final run measures a cheap objective at least `FEWEST_POINTS` times.
 
     A run that has begun with that of the sweep, as in earlier versions, keeps it.
@@ -705,7 +709,7 @@ def _as_interval(flags: Sweep, num_steps: int) -> int:
     return type(flags.measure_every)(max(1, num_steps))
 
 
-def _finishes(flags: Train, problem: Problem, tuned_in: Path | None = None) -> bool:
+def _try_final_run(flags: Train, problem: Problem, tuned_in: Path | None = None) -> bool:
     """Train, or return at once if it has been done; return whether all runs were finite."""
     run_dir = Path(str(flags.run_dir))
     try:

@@ -45,17 +45,18 @@ def _cells(reached: ToLoss) -> tuple[str, str]:
     if reached.between is not None:
         before, after = reached.between
         return (
-            f"≈{_rounded(max(1, round(reached.steps)), 2)} ({before:.0f} to {after:.0f})",
-            f"≈{_rounded(reached.seconds, 2)} ({_rounded(low, 3)} to {_rounded(high, 3)})",
+            f"≈{_format_significant(max(1, round(reached.steps)), 2)} ({before:.0f} to {after:.0f})",
+            f"≈{_format_significant(reached.seconds, 2)} "
+            f"({_format_significant(low, 3)} to {_format_significant(high, 3)})",
         )
     if reached.band is None:
-        return str(steps), _rounded(reached.seconds, 3)
+        return str(steps), _format_significant(reached.seconds, 3)
     return (
         f"{steps} [{math.floor(reached.band[0])}, {math.ceil(reached.band[1])}]",
-        f"{_rounded(reached.seconds, 3)} [{_rounded(low, 3)}, {_rounded(high, 3)}]",
+        f"{_format_significant(reached.seconds, 3)} [{_format_significant(low, 3)}, {_format_significant(high, 3)}]",
     )
 
 
-def _rounded(number: float, digits: int) -> str:
+def _format_significant(number: float, digits: int) -> str:
     """Return a number with so many significant digits, e.g. 1200 rather than 1.2e+03."""
     return f"{float(f'{number:.{digits}g}'):g}"

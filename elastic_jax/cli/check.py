@@ -81,7 +81,7 @@ class Check:
         except (ValueError, ImportError) as error:
             if _is_statement(Path(self.what)):
                 raise ValueError(f"{self.what} is a statement; elastic-jax prove {self.what} checks it") from None
-            if (framework := _framework_of(Path(self.what))) is None:
+            if (framework := _detect_framework(Path(self.what))) is None:
                 raise
             raise ValueError(
                 f"{self.what} is written with {framework}; give a variant written with elastic_jax, to which "
@@ -109,10 +109,10 @@ class Check:
             table.add_row(law, *(str(count or "") for count in counts), explanation, style="red" if counts[1] else None)
         console.print(table)
 
-        if not self.at_scale and (warning := _of_cost(module)):
+        if not self.at_scale and (warning := _idle_cost_warning(module)):
             console.print(warning, highlight=False, style="yellow")
         step_size = _stable_step_size(module)
-        console.print(_describe(step_size), highlight=False)
+        console.print(_describe_step_size(step_size), highlight=False)
         if all(finding.verdict == laws.UNMET for finding in findings if finding.law == "updates"):
             console.print("The law `updates` does not apply, so test your equations against a step computed by hand.")
         console.print(_verdict(findings), highlight=False, soft_wrap=True, style="bold")
@@ -131,7 +131,7 @@ def _verdict(findings: Sequence[Finding]) -> str:
     return f"Passed: {name} obeys all {len(applying)} laws that apply to it."
 
 
-def _of_cost(module: ModuleType) -> str | None:
+def _idle_cost_warning(module: ModuleType) -> str | None:
     """Return a warning if every step of a variant's defaults passes over the parameters of idle workers."""
     from elastic_jax.laws import Case, cost
 
@@ -155,7 +155,7 @@ def _stable_step_size(module: ModuleType) -> dict[str, Any]:
     return {"largest": largest, "ratio": largest / stability.OF_SYNCHRONOUS, "reason": ""}
 
 
-def _describe(step_size: dict[str, Any]) -> str:
+def _describe_step_size(step_size: dict[str, Any]) -> str:
     if step_size["largest"] is None:
         return f"Largest stable step size on x²/2: not defined for the defaults, since {step_size['reason']}."
     return (
@@ -170,7 +170,7 @@ def _is_statement(file: Path) -> bool:
     return all(re.search(rf"^def {side}\(", text, re.MULTILINE) for side in ("left", "right"))
 
 
-def _framework_of(file: Path) -> str | None:
+def _detect_framework(file: Path) -> str | None:
     """Return the framework that a file imports instead of JAX; None if there is none, or no such file."""
     try:
         text = file.read_text(encoding="utf-8")
@@ -222,7 +222,7 @@ class New:
             flag = "--statement" if self.statement else "--problem"
             raise ValueError(f"--like {self.like} is for variants; leave it out with {flag}")
         path = Path(f"{name}.py")
-        if _is_module(name):
+        if _is_installed_module(name):
             raise ValueError(
                 f"name = {self.name!r} is an installed module, which programs in this folder would no longer find; "
                 f"give another name, such as my_{name.lower()}"
@@ -260,7 +260,7 @@ class New:
         return {"path": str(path)}, 0
 
 
-def _is_module(name: str) -> bool:
+def _is_installed_module(name: str) -> bool:
     """Return whether Python finds a module of this name outside the current folder."""
     elsewhere = [folder for folder in sys.path if Path(folder or ".").resolve() != Path.cwd()]
     return name in sys.stdlib_module_names or PathFinder.find_spec(name, elsewhere) is not None

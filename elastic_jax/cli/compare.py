@@ -88,17 +88,17 @@ class Compare(Look):
             raise ValueError("no run to compare; give run folders, e.g. runs/local_sgd-cnn-digits-0")
         for file in self.table:
             tables.check_path("--table", file)
-        after = [_assigned("--after", text, "WHAT=AMOUNT, e.g. bits=1e9") for text in self.after]
+        after = [_parse_named_number("--after", text, "WHAT=AMOUNT, e.g. bits=1e9") for text in self.after]
         with counting_seconds("reading measurements"):
             runs = self._apply_labels(comparisons.read(self.runs))
-            metrics = _split(self.metric, runs) or [comparisons.shared_metric(runs)]
-            goals = [_assigned("--reach", text, "a number, or METRIC=VALUE") for text in self.reach]
+            metrics = _split_metrics(self.metric, runs) or [comparisons.shared_metric(runs)]
+            goals = [_parse_named_number("--reach", text, "a number, or METRIC=VALUE") for text in self.reach]
             reach = [(name or metrics[0], value) for name, value in goals]
             rows = comparisons.compare(runs, metrics, after=after, reach=reach)
-            convergence_metrics = _runs.of_convergence(runs) if self.metric is None else []
+            convergence_metrics = _runs.convergence_metrics(runs) if self.metric is None else []
 
         extra_columns = [
-            tables.Column(name, [_runs.last(run, name) for run in runs.values()], undefined="diverged")
+            tables.Column(name, [_runs.final_band(run, name) for run in runs.values()], undefined="diverged")
             for name in convergence_metrics
         ]
         if tuned_by:
@@ -111,7 +111,7 @@ class Compare(Look):
             print_line(line)
 
         with self.drawing():
-            labeled_runs = runs if self.label else {_with_settings(row): runs[row.name] for row in rows}
+            labeled_runs = runs if self.label else {_legend_label(row): runs[row.name] for row in rows}
             drawn_metrics = convergence_metrics if _runs.GAP in convergence_metrics else metrics + convergence_metrics
             files = figures.save_twice(
                 comparisons.draw(labeled_runs, drawn_metrics, x=self.x, log=self.log), self.figure
@@ -125,7 +125,7 @@ class Compare(Look):
                 print_line(f"{kind}: {', '.join(map(str, paths))}")
         return {
             "metric": metrics[0],
-            "runs": [_record(row) for row in rows],
+            "runs": [_row_record(row) for row in rows],
             "figures": [str(file) for file in files],
             "tables": [str(file) for file in written],
         }, 0
@@ -147,20 +147,20 @@ class Compare(Look):
         return dict(zip(self.label, runs.values(), strict=True))
 
 
-def _with_settings(row: Row) -> str:
+def _legend_label(row: Row) -> str:
     """Return the name of a run for the legend, with the settings in which it differs if they fit."""
     settings = " ".join(f"{name}={text}" for name, text in row.settings.items() if text and f"{text}-" not in row.name)
     return f"{row.name}: {settings}" if 0 < len(settings) <= 80 else row.name
 
 
-def _split(metric: str | None, runs: Mapping[str, StoredRun]) -> list[str] | None:
+def _split_metrics(metric: str | None, runs: Mapping[str, StoredRun]) -> list[str] | None:
     """Return the metrics in a flag; a name with a comma is not split if a run has measured it."""
     if metric is None or any(run.name_of(metric) for run in runs.values()):
         return metric and [metric]  # type: ignore[return-value]
     return [name.strip() for name in metric.split(",") if name.strip()]
 
 
-def _assigned(flag: str, text: str, valid: str) -> tuple[str, float]:
+def _parse_named_number(flag: str, text: str, valid: str) -> tuple[str, float]:
     """Parse NAME=NUMBER."""
     name, _, number = text.rpartition("=")
     try:
@@ -169,7 +169,7 @@ def _assigned(flag: str, text: str, valid: str) -> tuple[str, float]:
         raise ValueError(f"{flag} {text!r} cannot be read; it must be {valid}") from None
 
 
-def _record(row: Row) -> dict[str, Any]:
+def _row_record(row: Row) -> dict[str, Any]:
     """Return a row for JSON."""
     from elastic_jax.cli.flags import of_band
 
@@ -241,7 +241,7 @@ class Plot(Look):
         with counting_seconds("reading measurements"):
             run = comparisons._runs.with_gap(_results.read(self.run))
         with self.drawing():
-            figure = comparisons.draw_run(run, _split(self.metric, {"": run}), x=self.x, log=self.log)
+            figure = comparisons.draw_run(run, _split_metrics(self.metric, {"": run}), x=self.x, log=self.log)
             return figures.save_twice(figure, self.figure or self.run / "curves")
 
     def _plot_experiment(self) -> list[Path]:

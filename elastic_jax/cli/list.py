@@ -44,8 +44,8 @@ class List:
         table = Table("variant", "usual name, paper", "family", "idea", "arguments of its own")
         table.columns[0].no_wrap = True
         for variant in registered:
-            known_as = f"{variant.usual_name}\n{_cited(variant)}"
-            table.add_row(variant.name, known_as, variant.family, variant.idea, _quoted(variant.arguments))
+            known_as = f"{variant.usual_name}\n{_citation(variant)}"
+            table.add_row(variant.name, known_as, variant.family, variant.idea, _join_as_code(variant.arguments))
         entry_points = registry.installed(algorithms.GROUP)
         for name, point in entry_points.items():
             table.add_row(name, "", INSTALLED, f"registered by {point.dist.name if point.dist else point.module}", "")
@@ -53,7 +53,7 @@ class List:
         presets = usual_names.presets().values()
         preset_table = Table("preset", "usual name", "variant", "paper")
         for preset in presets:
-            preset_table.add_row(*preset[:3], _cited(preset))
+            preset_table.add_row(*preset[:3], _citation(preset))
         page().print(table, preset_table)
 
         if self.write_tables:
@@ -96,10 +96,10 @@ class Variant(NamedTuple):
 def variants() -> list[Variant]:
     """Return all registered variants in order. Their files are parsed, since importing them would take seconds."""
     packages = [family.__name__ for family in algorithms.FAMILIES]
-    return [_variant(package, name) for package in packages for name in registry.names(package)]
+    return [_parse_variant(package, name) for package in packages for name in registry.names(package)]
 
 
-def _variant(package: str, name: str) -> Variant:
+def _parse_variant(package: str, name: str) -> Variant:
     tree = ast.parse(pkgutil.get_data(package, f"{name}.py") or b"")
     [build] = [node.args for node in tree.body if isinstance(node, ast.FunctionDef) and node.name == "build"]
     [limit] = [
@@ -148,10 +148,10 @@ def variants_table() -> str:
     ]
     for variant in variants():
         path = "../" + variant.module.replace(".", "/") + ".py"
-        idea = "<br>".join(filter(None, (variant.idea, _quoted(variant.arguments))))
+        idea = "<br>".join(filter(None, (variant.idea, _join_as_code(variant.arguments))))
         needs, copes_with = (", ".join(labels) or "–" for labels in properties(variant.name))
-        limit = "–" if variant.limit is None else _quoted(variant.limit) or "its defaults"
-        known_as = f"{variant.usual_name}<br>{_linked(_cited(variant))}"
+        limit = "–" if variant.limit is None else _join_as_code(variant.limit) or "its defaults"
+        known_as = f"{variant.usual_name}<br>{_link_arxiv_ids(_citation(variant))}"
         if variant.presets:
             known_as += f"<br>[presets](#all-presets): {', '.join(variant.presets)}"
         cells = f"[`{variant.name}`]({path})<br>{known_as}", idea, variant.family, needs, copes_with, limit
@@ -162,7 +162,7 @@ def variants_table() -> str:
 def presets_table() -> str:
     """Return the table of presets in Markdown."""
     rows = [
-        f"| `{preset.name}`<br>calls `{preset.variant}` | {preset.usual_name}<br>{_linked(_cited(preset))} "
+        f"| `{preset.name}`<br>calls `{preset.variant}` | {preset.usual_name}<br>{_link_arxiv_ids(_citation(preset))} "
         f"| {preset.equals or '–'} |"
         for preset in usual_names.presets().values()
     ]
@@ -177,38 +177,38 @@ def traffic_table() -> str:
     for name, module in algorithms.variants().items():
         for case, reason in traffic.declared(name, module):
             rows.setdefault(reason, []).append(case.name)
-    lines = [f"| {_quoted(names)} | {reason} |" for reason, names in rows.items()]
+    lines = [f"| {_join_as_code(names)} | {reason} |" for reason, names in rows.items()]
     return "\n".join(["| variant | why |", "|---|---|", *lines]) if lines else "No variant of the library declares any."
 
 
-def _cited(method: Variant | usual_names.Preset) -> str:
+def _citation(method: Variant | usual_names.Preset) -> str:
     return f"{method.paper} ({method.mark})"
 
 
-def _linked(paper: str) -> str:
+def _link_arxiv_ids(paper: str) -> str:
     return re.sub(r"arXiv (\S+)", r"[arXiv \1](https://arxiv.org/abs/\1)", paper)
 
 
 def with_table(text: str) -> str:
     """Return `text` with an updated table between the two marks; raise a `ValueError` if the marks are missing."""
-    return _between(text, *MARKS, variants_table())
+    return _replace_between(text, *MARKS, variants_table())
 
 
 def with_presets(text: str) -> str:
     """Do the same for the table of presets."""
-    return _between(text, *PRESET_MARKS, presets_table())
+    return _replace_between(text, *PRESET_MARKS, presets_table())
 
 
 def with_traffic(text: str) -> str:
     """Do the same for the table of variants with extra traffic."""
-    return _between(text, *TRAFFIC_MARKS, traffic_table())
+    return _replace_between(text, *TRAFFIC_MARKS, traffic_table())
 
 
-def _between(text: str, begin: str, end: str, table: str) -> str:
+def _replace_between(text: str, begin: str, end: str, table: str) -> str:
     if begin not in text or end not in text:
         raise ValueError(f"the page does not have a place for its table; it must have the lines {begin} and {end}")
     return text.partition(begin)[0] + f"{begin}\n{table}\n{end}" + text.partition(end)[2]
 
 
-def _quoted(names: list[str]) -> str:
+def _join_as_code(names: list[str]) -> str:
     return ", ".join(f"`{name}`" for name in names)

@@ -83,18 +83,18 @@ class Plan:
         from elastic_jax.cli import _plan_assumptions, _plan_inputs, _plan_methods, _plan_output, _to_loss
 
         inputs = _plan_inputs.read(self)
-        for line in _plan_output.what_was_read(self, inputs):
+        for line in _plan_output.describe_inputs(self, inputs):
             print_line(line)
 
         with counting_seconds("simulating"):
             methods = _plan_methods.predict(self, inputs)
         rows, names, to_loss, _ = methods
         page().print(_plan_output.table(methods, inputs))
-        for line in _plan_output.missing_periods(methods):
+        for line in _plan_output.explain_missing_periods(methods):
             print_line(line)
         print_line(_to_loss.report(dict(zip(names, to_loss, strict=True))) if to_loss else NOT_TO_A_LOSS)
 
-        assumptions = list(_plan_assumptions.assumed(self, inputs, methods))
+        assumptions = list(_plan_assumptions.list_assumptions(self, inputs, methods))
         warnings = list(_plan_assumptions.warnings(self, inputs, methods))
         print_line("assumed:")
         for assumption in assumptions:

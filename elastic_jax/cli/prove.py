@@ -56,7 +56,7 @@ class Prove:
         from elastic_jax.cli import _statements
         from proofs_check import page as pages, record, report
 
-        sources, registered_ids = _statements.split(self.ids)
+        sources, registered_ids = _statements.split_files_and_ids(self.ids)
         sources = [
             source._replace(statement=_statements.with_method(source.statement, self.algorithm)) for source in sources
         ]
@@ -176,9 +176,11 @@ class Tighten:
 
         for name in self.settings:
             if "." not in name or name.endswith(".npz"):
-                hint = _statements.file_for(name) or "; give files such as ./my_theorem.py, or only words of settings"
+                hint = (
+                    _statements.suggest_file(name) or "; give files such as ./my_theorem.py, or only words of settings"
+                )
                 raise ValueError(f"settings = {' '.join(self.settings)!r} has {name!r}, which is not a statement{hint}")
-        sources = _statements.loaded(self.settings)  # an error in the last file shows before the first search
+        sources = _statements.load_files(self.settings)  # an error in the last file shows before the first search
         options: dict[str, Any] = {"folder": self.folder, "seed": self.seed, "algorithm": self.algorithm}
         if self.stalls:
             results = [_stalls.tighten(source.file, **options) for source in sources]

@@ -87,7 +87,7 @@ class Reproduce(Engine, Distributed):
                 raise ValueError(
                     f"{problem}; e.g. elastic-jax reproduce families_on_digits --smoke, or reproduce --list"
                 )
-            name, papers = _find(experiments, self.name) if self.name else ("", ())
+            name, papers = _find_experiment(experiments, self.name) if self.name else ("", ())
             if not is_run and (self.list or name != self.name or not name):
                 return listing.show(papers), 0
             if name != self.name and len(papers) > 1:
@@ -145,12 +145,12 @@ def show_fields(words: Sequence[str]) -> None:
         from experiments.parts import listing
 
         try:
-            listing.show_fields(_find(experiments, words[0])[0])
+            listing.show_fields(_find_experiment(experiments, words[0])[0])
         except ValueError as error:
             print(texts.visible(error))
 
 
-def _find(experiments: Any, text: str) -> tuple[str, Sequence[Any]]:
+def _find_experiment(experiments: Any, text: str) -> tuple[str, Sequence[Any]]:
     """Return the experiment that a text names, or the main one of the first paper that it names; and the papers."""
     from experiments.parts import papers
 

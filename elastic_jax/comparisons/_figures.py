@@ -58,15 +58,20 @@ def draw(
     metrics = _runs.shared_metrics(runs, metric)
     panels: list[tuple[str, str, dict[str, tuple[np.ndarray, np.ndarray]], dict[str, np.ndarray]]] = []
     for name in metrics:
-        curves = {label: _runs.measured(run, name, _MAX_POINTS) for label, run in runs.items()}
-        for cost in _costs(runs, x):
-            spent = {label: _runs.spent(runs[label], cost, steps) for label, (steps, _) in curves.items()}
+        curves = {label: _runs.metric_curve(run, name, _MAX_POINTS) for label, run in runs.items()}
+        for cost in _measured_costs(runs, x):
+            spent = {label: _runs.cumulative_cost(runs[label], cost, steps) for label, (steps, _) in curves.items()}
             x_values = {
                 label: amounts.mean(axis=0) / COSTS[cost].unit
                 for label, amounts in spent.items()
                 if amounts is not None
             }
-            if cost == "gradients" and x is None and len(metrics) > 1 and _is_rescaled(x_values, panels[-1][3]):
+            if (
+                cost == "gradients"
+                and x is None
+                and len(metrics) > 1
+                and _is_proportional_to_steps(x_values, panels[-1][3])
+            ):
                 continue
             panels.append((name, COSTS[cost].title, curves, x_values))
 
@@ -83,7 +88,7 @@ def draw(
         _set_scale(axis, "x", x_values.values(), min(ends) > 0 and max(ends) > 10 * min(ends), log)
         for style, (label, (_, values)) in zip(itertools.cycle(figures.CURVES), curves.items(), strict=False):
             if label in x_values:
-                positions = _visible(axis, x_values[label])
+                positions = _mask_for_log_axis(axis, x_values[label])
                 look = {**style, "marker": "o"} if len(positions) == 1 else style
                 legend_label = figures.plain_text(abridged.short(label))
                 figures.draw(axis, positions, bands.of_metric(name, values), label=legend_label, **look)
@@ -98,15 +103,19 @@ def draw(
     return figure
 
 
-def _is_rescaled(x_values: Mapping[str, np.ndarray], steps: Mapping[str, np.ndarray]) -> bool:
+def _is_proportional_to_steps(x_values: Mapping[str, np.ndarray], steps: Mapping[str, np.ndarray]) -> bool:
     """Return whether all runs spend equally much in a step, so that a panel would repeat that of the steps."""
     return len({round(amounts[-1] / max(1, steps[label][-1]), 6) for label, amounts in x_values.items()}) == 1
 
 
-def _costs(runs: Mapping[str, StoredRun], x: str | None) -> list[str]:
+def _measured_costs(runs: Mapping[str, StoredRun], x: str | None) -> list[str]:
     """Return the horizontal axes on which at least one run has a curve."""
     chosen = COSTS if x is None else (arguments.one_of("x", x, COSTS),)
-    costs = [cost for cost in chosen if any(_runs.spent(run, cost, np.array([0])) is not None for run in runs.values())]
+    costs = [
+        cost
+        for cost in chosen
+        if any(_runs.cumulative_cost(run, cost, np.array([0])) is not None for run in runs.values())
+    ]
     if not costs:
         raise ValueError(f"x = {x!r}: {x} were not measured in {', '.join(runs)}; they need metrics.total_{x}")
     return costs
@@ -134,18 +143,18 @@ def draw_run(
     runs = {str(run.folder): run}
     if metric is not None:
         names = [run.name_of(name) or name for name in _runs.shared_metrics(runs, metric)]
-    (cost,) = _costs(runs, x)
+    (cost,) = _measured_costs(runs, x)
 
     figure, axes = figures.flat_panels(len(names[:MAX_PANELS]), height=1.7)
     for axis, label in zip(axes, names, strict=False):
-        steps, values = _runs.subsample(*_doubts.drawn_curve(run, label), _MAX_POINTS)
+        steps, values = _runs.subsample(*_doubts.curve_for_plot(run, label), _MAX_POINTS)
         rows = np.moveaxis(values, 1, 0).reshape(len(steps), -1)
-        spent = _runs.spent(run, cost, steps)
+        spent = _runs.cumulative_cost(run, cost, steps)
         assert spent is not None
         means = rows.mean(axis=1)
         _set_scale(axis, "y", [means], label in _VANISHING or _is_log_useful([means]), log)
         _set_scale(axis, "x", [spent], False, log)
-        positions = _visible(axis, spent.mean(axis=0) / COSTS[cost].unit)
+        positions = _mask_for_log_axis(axis, spent.mean(axis=0) / COSTS[cost].unit)
         axis.fill_between(
             positions, rows.min(axis=1), rows.max(axis=1), color=figures.COLORS[0], alpha=0.18, linewidth=0
         )
@@ -178,7 +187,7 @@ def draw_sweep(sweep: Sweep, metric: str = "objective", *, optimal_value: float 
     x_name = next((name for name, value in sweep.points[0].items() if isinstance(value, (int, float))), None)
     lines: dict[str, list[int]] = {}
     varied = [name for name in texts[0] if name != x_name and len({point[name] for point in texts}) > 1]
-    labels = abridged.schedules([" ".join(f"{name}={point[name]}" for name in varied) for point in texts])
+    labels = abridged.shorten_schedules([" ".join(f"{name}={point[name]}" for name in varied) for point in texts])
     for index, label in enumerate(labels):
         lines.setdefault(label, []).append(index)
     best = {label: indices[int(np.argmin(costs[indices]))] for label, indices in lines.items()}
@@ -242,7 +251,7 @@ def _set_scale(axis: Axes, which: str, values: Iterable[np.ndarray], is_useful: 
     axis.set(**{f"{which}scale": "log" if is_possible else "linear"})
 
 
-def _visible(axis: Axes, positions: np.ndarray) -> np.ndarray:
+def _mask_for_log_axis(axis: Axes, positions: np.ndarray) -> np.ndarray:
     """Return horizontal positions, with NaN for those that a logarithmic axis does not have."""
     return np.where(positions > 0, positions, np.nan) if axis.get_xscale() == "log" else positions
 

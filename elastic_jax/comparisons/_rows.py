@@ -16,7 +16,7 @@ from elastic_jax.comparisons import _runs, _settings
 from elastic_jax.comparisons._runs import COSTS, TOTALS
 from elastic_jax.run import _doubts
 from elastic_jax.run._results import StoredRun
-from elastic_jax.tables import Column, _Added, _Note
+from elastic_jax.tables import Column, _Note, _TrailingColumn
 
 
 class Row(NamedTuple):
@@ -82,7 +82,7 @@ def compare(
         arguments.one_of("cost in `after`", cost, COSTS)
         arguments.positive_real(f"{cost} in `after`", amount)
     goals = {
-        (name, arguments.real(f"{name} in `reach`", value)): _runs.rises(runs, _runs.shared_metric(runs, name))
+        (name, arguments.real(f"{name} in `reach`", value)): _runs.is_increasing(runs, _runs.shared_metric(runs, name))
         for name, value in reach
     }
 
@@ -91,10 +91,12 @@ def compare(
     differing = [key for key in names if len({run_settings.get(key, "") for run_settings in settings.values()}) > 1]
 
     rows: list[Row] = []
-    for (name, run), other_problem in zip(runs.items(), _doubts.other_problems(list(runs.values())), strict=True):
+    for (name, run), other_problem in zip(
+        runs.items(), _doubts.problem_mismatch_warnings(list(runs.values())), strict=True
+    ):
         num_steps = _doubts.num_steps(run)
         totals = {total: run.along(total, np.array([num_steps])) for total in TOTALS}
-        values = {metric: _runs.last(run, metric) for metric in metrics}
+        values = {metric: _runs.final_band(run, metric) for metric in metrics}
         amounts = [(metric, *spent) for spent in after for metric in metrics]
         row = Row(
             name=name,
@@ -104,9 +106,9 @@ def compare(
             value=values[metrics[0]],
             step_size=_settings.step_size(run.config),
             values=values,
-            after={key: _runs.after(run, *key) for key in amounts},
+            after={key: _runs.value_at_budget(run, *key) for key in amounts},
             reach={
-                goal: {cost: _runs.until(run, *goal, cost, rises=rises) for cost in COSTS}
+                goal: {cost: _runs.cost_to_reach(run, *goal, cost, rises=rises) for cost in COSTS}
                 for goal, rises in goals.items()
             },
             rough={
@@ -117,22 +119,22 @@ def compare(
             undefined=frozenset(
                 metric for metric, value in values.items() if np.isnan(value.middle) and _runs.is_finite(run)
             ),
-            num_seeds=len(_runs.measured(run, metrics[0])[1]),
+            num_seeds=len(_runs.metric_curve(run, metrics[0])[1]),
             rough_after={key: between for key in amounts if (between := _runs.rough_value(run, *key))},
-            unfinished=_unfinished(run, metrics),
+            unfinished=_describe_unfinished(run, metrics),
         )
         row = _Row(*row._replace(remarks=tuple(filter(None, [other_problem, *_remarks(row, run)]))))
         row.seeds_share = _doubts.shared_by_seeds(run.config) if row.num_seeds > 1 and "data" in run.config else ""
         has_accuracy = run.name_of("test_accuracy") not in (None, *map(run.name_of, metrics))
-        row.test_accuracy = _runs.last(run, "test_accuracy") if has_accuracy else None
+        row.test_accuracy = _runs.final_band(run, "test_accuracy") if has_accuracy else None
         rows.append(row)
     return rows
 
 
-def _unfinished(run: StoredRun, metrics: Sequence[str]) -> str | None:
+def _describe_unfinished(run: StoredRun, metrics: Sequence[str]) -> str | None:
     if _doubts.early_end(run) is None or _doubts.diverged_at(run) is not None:
         return None
-    return ", ".join(f"{name} of step {_runs.measured(run, name)[0][-1]}" for name in metrics)
+    return ", ".join(f"{name} of step {_runs.metric_curve(run, name)[0][-1]}" for name in metrics)
 
 
 def _remarks(row: Row, run: StoredRun) -> Iterator[str | None]:
@@ -144,9 +146,12 @@ def _remarks(row: Row, run: StoredRun) -> Iterator[str | None]:
         hint = f"; --measure {name} gives a curve" if name == "test_accuracy" else ""
         yield f"has its {name} only after the last step{hint}"
     for (name, goal), between in row.rough.items():
-        yield crossings.rough_text(f"reached {name} {goal:g}", between, _doubts.remedy(run))
+        yield crossings.interpolation_warning(f"reached {name} {goal:g}", between, _doubts.measure_more_often_hint(run))
     spent = {f"had spent {amount:g} {cost}": between for (_, cost, amount), between in row.rough_after.items()}
-    yield from (crossings.rough_text(what, between, _doubts.remedy(run)) for what, between in spent.items())
+    yield from (
+        crossings.interpolation_warning(what, between, _doubts.measure_more_often_hint(run))
+        for what, between in spent.items()
+    )
     for (name, goal), costs in row.reach.items():
         if (steps := costs["steps"]) is not None and steps.middle == 0:
             yield f"has reached {name} {goal:g} before its first step"
@@ -170,7 +175,9 @@ def table(
             " ".join(f"{name}={text}" for name, text in row.settings.items() if text and name != "step_size")
             for row in rows
         ]
-        columns.append(Column("started with", list(map(abridged.text, texts, abridged.schedules(texts)))))
+        columns.append(
+            Column("started with", list(map(abridged.with_short_form, texts, abridged.shorten_schedules(texts))))
+        )
     columns.append(Column("step size", [row.step_size for row in rows], plain_heading="step_size"))
     for cost in costs.values():
         totals = [row.num_steps if cost.total is None else row.totals[cost.total] for row in rows]
@@ -198,7 +205,9 @@ def table(
     if len({row.num_seeds for row in rows}) > 1:
         columns.append(Column("seeds", [row.num_seeds for row in rows]))
     columns.append(Column("unfinished", [row.unfinished or "" for row in rows]))
-    columns.append(_Added("test_accuracy", [getattr(row, "test_accuracy", None) for row in rows], undefined="diverged"))
+    columns.append(
+        _TrailingColumn("test_accuracy", [getattr(row, "test_accuracy", None) for row in rows], undefined="diverged")
+    )
     columns.append(_Note("seeds share", [getattr(row, "seeds_share", "") for row in rows]))
 
     filled = [column for column in columns if any(cell not in (None, "") for cell in column.cells)]

@@ -65,7 +65,7 @@ def read(folders: Sequence[Path | str]) -> dict[str, StoredRun]:
         if requested.count(path) > 1:
             raise ValueError(f"{path} is given twice")
 
-    paths = list(dict.fromkeys(path for folder in requested for path in _runs_in(folder) or [folder]))
+    paths = list(dict.fromkeys(path for folder in requested for path in _find_run_folders(folder) or [folder]))
     runs = {}
     for path in paths:
         run = _results.read(path)
@@ -107,12 +107,12 @@ def with_gap(run: StoredRun) -> StoredRun:
     )
 
 
-def of_convergence(runs: Mapping[str, StoredRun]) -> list[str]:
+def convergence_metrics(runs: Mapping[str, StoredRun]) -> list[str]:
     """Return those of f - f* and ‖∇f‖² that all runs have."""
     return [name for name in (GAP, "grad_norm_sq") if all(run.name_of(name) for run in runs.values())]
 
 
-def _runs_in(folder: Path) -> list[Path]:
+def _find_run_folders(folder: Path) -> list[Path]:
     """Return the run folders in a folder that is not one itself, by name; runs without measurements are left out."""
     if (folder / run_folder.CONFIG).exists():
         return []
@@ -146,10 +146,10 @@ def shared_metrics(runs: Mapping[str, StoredRun], metric: str | Sequence[str] | 
     return [shared_metric(runs, name) for name in metric]
 
 
-def measured(run: StoredRun, metric: str, most: int | None = None) -> tuple[np.ndarray, np.ndarray]:
+def metric_curve(run: StoredRun, metric: str, most: int | None = None) -> tuple[np.ndarray, np.ndarray]:
     """Return steps int64[m] and the metric's mean over entries float64[S, m]; for a figure, at most `most` points."""
     name = run.name_of(metric) or metric
-    steps, values = _doubts.curve(run, name) if most is None else subsample(*_doubts.drawn_curve(run, name), most)
+    steps, values = _doubts.curve(run, name) if most is None else subsample(*_doubts.curve_for_plot(run, name), most)
     return steps, values.mean(axis=2)
 
 
@@ -173,9 +173,9 @@ def subsample(steps: np.ndarray, values: np.ndarray, most: int) -> tuple[np.ndar
     return steps[indices], values[:, indices]
 
 
-def last(run: StoredRun, metric: str) -> Band:
+def final_band(run: StoredRun, metric: str) -> Band:
     """Return a metric's last mean over seeds with its band; NaN if the run diverged, and did not measure it then."""
-    steps, values = measured(run, metric)
+    steps, values = metric_curve(run, metric)
     diverged_at = _doubts.diverged_at(run)
     is_outdated = diverged_at is not None and (steps[-1] < diverged_at or run.divergence is not None)
     return Band(*(np.asarray(np.nan),) * 3) if is_outdated else bands.of_metric(metric, values[:, -1])
@@ -186,7 +186,7 @@ def is_finite(run: StoredRun) -> bool:
     return any(map(run.name_of, ("loss", "objective"))) and _doubts.diverged_at(run) is None
 
 
-def spent(run: StoredRun, cost: str, steps: np.ndarray) -> np.ndarray | None:
+def cumulative_cost(run: StoredRun, cost: str, steps: np.ndarray) -> np.ndarray | None:
     """Return what a run had spent before each of these steps: [m] -> float64[S, m]; None if it was not measured.
 
     Seconds count as not measured if they are all 0, since no clock has simulated them.
@@ -198,16 +198,16 @@ def spent(run: StoredRun, cost: str, steps: np.ndarray) -> np.ndarray | None:
     return None if end is None or (cost == "seconds" and not end.any()) else run.along(total, steps)
 
 
-def after(run: StoredRun, metric: str, cost: str, amount: float) -> Band | None:
+def value_at_budget(run: StoredRun, metric: str, cost: str, amount: float) -> Band | None:
     """Return a metric when a run had spent an amount: the mean over seeds with its band.
 
     It is NaN if the run had ended before, ∞ if it had diverged, and None if the cost was not measured.
     """
-    steps, values = measured(run, metric)
+    steps, values = metric_curve(run, metric)
     # the last measurement of a finished run is that of its last step; in other runs, nothing is known beyond it
     end = _doubts.num_steps(run) if _doubts.early_end(run) is None else steps[-1]
-    amounts = spent(run, cost, steps)
-    ends = spent(run, cost, np.array([end]))
+    amounts = cumulative_cost(run, cost, steps)
+    ends = cumulative_cost(run, cost, np.array([end]))
     if amounts is None or ends is None or not has_curve(run, metric):
         return None
     if amount > ends.mean():
@@ -216,15 +216,15 @@ def after(run: StoredRun, metric: str, cost: str, amount: float) -> Band | None:
     is_positive = not np.any(values <= 0)  # losses fall by a factor rather than by a difference
     heights = np.log(values) if is_positive else values
     seeds = zip(np.broadcast_to(amounts, values.shape), heights, strict=True)
-    reached = np.array([_interpolated(amount, *curve) for curve in seeds])
+    reached = np.array([_interpolate(amount, *curve) for curve in seeds])
     if is_positive:
         reached = np.exp(reached)
     return bands.of_metric(metric, reached) if np.isfinite(reached).all() else Band(*(np.asarray(np.inf),) * 3)
 
 
-def _interpolated(x: float, xs: np.ndarray, values: np.ndarray) -> float:
+def _interpolate(x: float, xs: np.ndarray, values: np.ndarray) -> float:
     """Return the value at `x`, from the finite measurements: [m], [m] -> []; ∞ if all later ones are not finite."""
-    finite_xs, finite_values = crossings.finite(xs, values)
+    finite_xs, finite_values = crossings.drop_non_finite(xs, values)
     if not finite_values.size or (x > finite_xs[-1] and not np.isfinite(values[-1])):
         return np.inf
     return float(np.interp(x, finite_xs, finite_values))
@@ -232,8 +232,8 @@ def _interpolated(x: float, xs: np.ndarray, values: np.ndarray) -> float:
 
 def rough_value(run: StoredRun, metric: str, cost: str, amount: float) -> tuple[int, int] | None:
     """Return the steps of the measurements between which an amount was spent, if they are far apart and differ."""
-    steps, means = crossings.finite(*_doubts.mean_curve(run, metric))
-    amounts = spent(run, cost, steps)
+    steps, means = crossings.drop_non_finite(*_doubts.mean_curve(run, metric))
+    amounts = cumulative_cost(run, cost, steps)
     if amounts is None or np.any(amounts.mean(axis=0) == amount):
         return None
     index = int(np.searchsorted(amounts.mean(axis=0), amount))
@@ -243,19 +243,19 @@ def rough_value(run: StoredRun, metric: str, cost: str, amount: float) -> tuple[
     return between if crossings.are_far_apart(*between) else None
 
 
-def until(run: StoredRun, metric: str, goal: float, cost: str, *, rises: bool = False) -> Band | None:
+def cost_to_reach(run: StoredRun, metric: str, goal: float, cost: str, *, rises: bool = False) -> Band | None:
     """Return what a run had spent when the metric's mean over seeds first reached a goal, with its band.
 
     It is ∞ if the run did not reach the goal, and None if the cost was not measured. The band is missing if the
     goal would not be reached without one of the seeds. Between two measurements, the logarithm of a positive metric is
     interpolated.
     """
-    steps, values = measured(run, metric)
-    amounts = spent(run, cost, steps)
+    steps, values = metric_curve(run, metric)
+    amounts = cumulative_cost(run, cost, steps)
     if amounts is None or not has_curve(run, metric):
         return None
     pairs = np.stack([np.broadcast_to(amounts, values.shape), values], axis=1)
-    return bands.of_time(lambda means: crossings.first(goal, means[0], means[1], rises=rises), pairs)
+    return bands.of_time(lambda means: crossings.first_crossing(goal, means[0], means[1], rises=rises), pairs)
 
 
 def rough_crossing(run: StoredRun, metric: str, goal: float, *, rises: bool = False) -> tuple[int, int] | None:
@@ -264,9 +264,9 @@ def rough_crossing(run: StoredRun, metric: str, goal: float, *, rises: bool = Fa
     return between and (int(between[0]), int(between[1]))
 
 
-def rises(runs: Mapping[str, StoredRun], metric: str) -> bool:
+def is_increasing(runs: Mapping[str, StoredRun], metric: str) -> bool:
     """Return whether a metric gets larger in training, such as an accuracy: in most runs it does. A loss never does."""
     if metric in ("loss", "objective"):
         return False
-    changes = [np.diff(measured(run, metric)[1].mean(axis=0)[[0, -1]])[0] for run in runs.values()]
+    changes = [np.diff(metric_curve(run, metric)[1].mean(axis=0)[[0, -1]])[0] for run in runs.values()]
     return bool(np.sum(np.sign(np.nan_to_num(changes))) > 0)

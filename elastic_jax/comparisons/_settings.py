@@ -38,15 +38,17 @@ def step_size(config: Mapping[str, Any]) -> str:
         with contextlib.suppress(ValueError, TypeError):  # today's optax may not have this optimiser
             parts = closures.transforms(by_name.assignments(texts, flag="--set")["optimizer"])
 
-    full_text = ", ".join(dict.fromkeys(_rates(parts or [])))
+    full_text = ", ".join(dict.fromkeys(_describe_rates(parts or [])))
     schedules = [part for part in parts or [] if part["part"].endswith("schedule") and "init_value" in part]
     if not schedules:
         return full_text
     largest = max(part.get(name, 0) for part in schedules for name in ("init_value", "end_value"))
-    return abridged.text(full_text, ", ".join([f"{largest:g}", *dict.fromkeys(map(_kind, schedules))]))
+    return abridged.with_short_form(
+        full_text, ", ".join([f"{largest:g}", *dict.fromkeys(map(_schedule_kind, schedules))])
+    )
 
 
-def _kind(schedule: Mapping[str, Any]) -> str:
+def _schedule_kind(schedule: Mapping[str, Any]) -> str:
     if schedule.get("end_value", 0) > schedule["init_value"]:
         return "warm-up"
     return "linear" if schedule.get("power") == 1 else str(schedule["part"]).partition("_")[0]
@@ -56,7 +58,7 @@ def _is_rate(part: Mapping[str, Any]) -> bool:
     return part["part"] in ("scale", "scale_by_learning_rate") or part["part"].endswith("schedule")
 
 
-def _rates(parts: Sequence[Mapping[str, Any]]) -> list[str]:
+def _describe_rates(parts: Sequence[Mapping[str, Any]]) -> list[str]:
     """Return schedules and factors of the updates; factors of 1 only set their sign."""
     schedules = [
         f"{part['value']:g}" if part["part"] == "constant_schedule" else _as_text(part) or ""

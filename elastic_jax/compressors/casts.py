@@ -29,7 +29,7 @@ def float16() -> Compressor:
     bucket, if the leaves are in the order of `model.parameters()`. Otherwise the last bits of the mean can differ.
     Source: `ddp_comm_hooks.default_hooks` of PyTorch 2.13 (read).
     """
-    return _cast("float16", UNKNOWN)
+    return _cast_compressor("float16", UNKNOWN)
 
 
 @descriptions.part(name="compressors.bfloat16")
@@ -43,10 +43,10 @@ def bfloat16() -> Compressor:
     against PyTorch, which refuses this hook on gloo.
     Source: `ddp_comm_hooks.default_hooks` of PyTorch 2.13 (read).
     """
-    return _cast("bfloat16", partial(constant, value=1.0 - 2.0**-16))
+    return _cast_compressor("bfloat16", partial(constant, value=1.0 - 2.0**-16))
 
 
-def _cast(dtype: str, contraction_factor: Any) -> Compressor:
+def _cast_compressor(dtype: str, contraction_factor: Any) -> Compressor:
     return Compressor(
         encode=partial(_encode_cast, dtype=dtype),
         decode=decode_whole,
@@ -60,7 +60,7 @@ def _cast(dtype: str, contraction_factor: Any) -> Compressor:
     )
 
 
-def _rounded(leaf: Array, dtype: str) -> Array:
+def _round_to(leaf: Array, dtype: str) -> Array:
     """Cast by way of float32, as PyTorch does; without the barriers, XLA may skip a cast that is undone later."""
     single = lax.optimization_barrier(leaf.astype(jnp.float32)) if leaf.dtype == jnp.float64 else leaf
     return lax.optimization_barrier(single.astype(dtype))
@@ -68,7 +68,7 @@ def _rounded(leaf: Array, dtype: str) -> Array:
 
 def _encode_cast(key: Array | None, message: PyTree, *, dtype: str) -> PyTree:
     del key
-    return jax.tree.map(lambda leaf: _rounded(leaf, dtype).astype(leaf.dtype), message)
+    return jax.tree.map(lambda leaf: _round_to(leaf, dtype).astype(leaf.dtype), message)
 
 
 def _bits_half(message: PyTree) -> int:
@@ -84,7 +84,7 @@ def _mean(rows: PyTree, factors: tuple[Array, ...], num_steps: Array, *, dtype: 
     """Average the workers' rows by a ring all-reduce in half precision; see `AllReduce.mean`."""
     leaves, treedef = jax.tree.flatten(rows)
     n = len(leaves[0])
-    shares = [_rounded(_rounded(leaf, dtype).astype(jnp.float32) / n, dtype) for leaf in leaves]
+    shares = [_round_to(_round_to(leaf, dtype).astype(jnp.float32) / n, dtype) for leaf in leaves]
 
     # after its first step, DDP arranges the bucket in the order in which the gradients were ready
     if split.has_groups(rows):
@@ -92,12 +92,12 @@ def _mean(rows: PyTree, factors: tuple[Array, ...], num_steps: Array, *, dtype: 
         trees = (jax.tree.unflatten(treedef, flat) for flat in (shares, ends))  # flax's boxes tell the layout
         sums = jax.tree.leaves(split.over_workers(_sum_in_order, *trees))
     else:
-        sums = lax.cond(num_steps == 0, lambda: _in_bucket(shares), lambda: _in_bucket(shares[::-1])[::-1])
+        sums = lax.cond(num_steps == 0, lambda: _sum_as_bucket(shares), lambda: _sum_as_bucket(shares[::-1])[::-1])
     mean = [total.astype(leaf.dtype) for total, leaf in zip(sums, leaves, strict=True)]
     return jax.tree.unflatten(treedef, mean), _encode_cast(None, rows, dtype=dtype), factors
 
 
-def _in_bucket(leaves: list[Array]) -> list[Array]:
+def _sum_as_bucket(leaves: list[Array]) -> list[Array]:
     """Return the sums over the workers of leaves [n, ...] that are sent as one vector."""
     total = _ring_sum(jnp.concatenate([leaf.reshape(len(leaf), leaf[0].size) for leaf in leaves], axis=1))
     parts = jnp.split(total, np.cumsum([leaf[0].size for leaf in leaves])[:-1])

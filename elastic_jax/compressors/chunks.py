@@ -76,20 +76,24 @@ def apply(
     """
     regions = _regions(leaf, longest, divisor)
     if not split.is_split(leaf):
-        return split.whole(partial(_of_leaf, function, regions), leaf, key)
+        return split.whole(partial(_apply_to_leaf, function, regions), leaf, key)
     bands = split.bands(leaf, (regions[0][0].length, regions[0][1].length))
-    return bands.replace(partial(_of_band, function, regions, bands), leaf, key)
+    return bands.replace(partial(_apply_to_band, function, regions, bands), leaf, key)
 
 
-def _of_leaf(function: Callable[[Any, Array], Array], regions: list[Region], leaf: Array, key: Array | None) -> Array:
+def _apply_to_leaf(
+    function: Callable[[Any, Array], Array], regions: list[Region], leaf: Array, key: Array | None
+) -> Array:
     matrix = leaf.reshape(shape(leaf))
     blocks: dict[Parts, list[Array]] = {rows: [] for rows, _ in regions}
     for index, (rows, columns) in enumerate(regions):
-        blocks[rows].append(_changed(partial(function, _keys(key, index, rows, columns)), matrix, rows, columns))
+        blocks[rows].append(
+            _apply_to_region(partial(function, _chunk_keys(key, index, rows, columns)), matrix, rows, columns)
+        )
     return jnp.block(list(blocks.values())).astype(leaf.dtype).reshape(leaf.shape)
 
 
-def _of_band(
+def _apply_to_band(
     function: Callable[[Any, Array], Array], regions: list[Region], bands: split.Bands, band: Array, key: Array | None
 ) -> Array:
     """Replace the chunks of one band, with the keys that they have in the whole leaf."""
@@ -97,7 +101,7 @@ def _of_band(
     result = band
     for index, region in enumerate(regions):
         parts = region[bands.axis]
-        keys = _keys(key, index, *region)
+        keys = _chunk_keys(key, index, *region)
         # Shorter last chunks belong to one device, which has just treated them as whole ones. The others drop theirs.
         owner, start = divmod(parts.start, bands.length)
         local = parts._replace(start=start) if parts.start else parts._replace(number=bands.length // parts.length)
@@ -109,14 +113,14 @@ def _of_band(
             grid = np.arange(rows.number)[:, None] * region[1].number + np.arange(columns.number)
             keys = keys[first_key + grid.reshape(-1).astype(np.int32)]
 
-        block = _changed(partial(function, keys), band, rows, columns)
+        block = _apply_to_region(partial(function, keys), band, rows, columns)
         if parts.start:
             block = jnp.where(device == owner, block, result[rows.all, columns.all])
         result = result.at[rows.all, columns.all].set(block)
     return result
 
 
-def _changed(function: Callable[[Array], Array], matrix: Array, rows: Parts, columns: Parts) -> Array:
+def _apply_to_region(function: Callable[[Array], Array], matrix: Array, rows: Parts, columns: Parts) -> Array:
     """Return one region of a matrix, with `function` applied to its chunks."""
     region = matrix[rows.all, columns.all]
     grid = region.reshape(rows.number, rows.length, columns.number, columns.length).swapaxes(1, 2)
@@ -124,7 +128,7 @@ def _changed(function: Callable[[Array], Array], matrix: Array, rows: Parts, col
     return new_grid.swapaxes(1, 2).reshape(region.shape)
 
 
-def _keys(key: Array | None, index: int, rows: Parts, columns: Parts) -> Array | None:
+def _chunk_keys(key: Array | None, index: int, rows: Parts, columns: Parts) -> Array | None:
     return None if key is None else jax.random.split(jax.random.fold_in(key, index), rows.number * columns.number)
 
 
@@ -132,18 +136,18 @@ def _regions(leaf: Any, longest: int = SIDE**2, divisor: int | None = None) -> l
     """Return the regions of a leaf whose chunks have equal sizes: at most four."""
     num_rows, num_columns = shape(leaf)
     if divisor is not None:
-        return [(_equal_parts(num_rows, divisor), _equal_parts(num_columns, divisor))]
+        return [(_divide_axis_evenly(num_rows, divisor), _divide_axis_evenly(num_columns, divisor))]
     longest = SIDE if len(leaf.shape) > 1 else longest
-    return [(rows, columns) for rows in _parts(num_rows, SIDE) for columns in _parts(num_columns, longest)]
+    return [(rows, columns) for rows in _divide_axis(num_rows, SIDE) for columns in _divide_axis(num_columns, longest)]
 
 
-def _parts(side: int, longest: int) -> list[Parts]:
+def _divide_axis(side: int, longest: int) -> list[Parts]:
     length = math.ceil(side / math.ceil(side / longest))
     number, rest = divmod(side, length)
     full = Parts(0, number, length)
     return [full, Parts(number * length, 1, rest)] if rest else [full]
 
 
-def _equal_parts(side: int, longest: int) -> Parts:
+def _divide_axis_evenly(side: int, longest: int) -> Parts:
     length = next(divisor for divisor in range(min(side, longest), 0, -1) if side % divisor == 0)
     return Parts(0, side // length, length)

@@ -289,7 +289,7 @@ def contracted(compressor: Compressor) -> Compressor:
     """
     arguments.instance("compressor", compressor, Compressor, "e.g. compressors.qsgd(4)")
     check_decodes_alone("compressor", compressor)
-    _variance(jax.ShapeDtypeStruct((1,), jnp.float32), compressor=compressor)
+    _require_variance_factor(jax.ShapeDtypeStruct((1,), jnp.float32), compressor=compressor)
     return Compressor(
         encode=partial(_encode_contracted, compressor=compressor),
         decode=partial(_decode, compressor=compressor),
@@ -303,7 +303,7 @@ def contracted(compressor: Compressor) -> Compressor:
     )
 
 
-def _variance(message: PyTree, *, compressor: Compressor) -> float:
+def _require_variance_factor(message: PyTree, *, compressor: Compressor) -> float:
     variance = compressor.variance_factor(message)
     if variance is None:
         raise ValueError(
@@ -319,14 +319,14 @@ def _encode_contracted(key: Array, message: PyTree, *, compressor: Compressor) -
 
 
 def _decode(key: Array, code: PyTree, reference: PyTree, *, compressor: Compressor) -> PyTree:
-    divisor = 1.0 + _variance(reference, compressor=compressor)
+    divisor = 1.0 + _require_variance_factor(reference, compressor=compressor)
     return stacked.scale(1.0 / divisor, compressor.decode(key, code, reference))
 
 
 def _contraction_of_contracted(message: PyTree, *, compressor: Compressor) -> float:
-    return 1.0 / (1.0 + _variance(message, compressor=compressor))
+    return 1.0 / (1.0 + _require_variance_factor(message, compressor=compressor))
 
 
 def _variance_left(message: PyTree, *, compressor: Compressor) -> float | None:
     """Return 0 if nothing is divided, else None, because dividing makes the compressor biased."""
-    return 0.0 if _variance(message, compressor=compressor) == 0 else None
+    return 0.0 if _require_variance_factor(message, compressor=compressor) == 0 else None

@@ -87,7 +87,7 @@ def terngrad(*, scope: str = "leaf") -> Compressor:
 
 @any_shape
 def _qsgd(key: Array, vector: Array, *, num_levels: int) -> Array:
-    ratios, largest = _relative(vector)
+    ratios, largest = _normalize_by_max(vector)
     root = jnp.maximum(jnp.sqrt(jnp.sum(ratios * ratios)), 1)  # ‖w‖₂/‖w‖∞
     exact = jnp.minimum(jnp.abs(ratios) / root * num_levels, num_levels)
     lower = jnp.floor(exact)
@@ -99,12 +99,12 @@ def _qsgd(key: Array, vector: Array, *, num_levels: int) -> Array:
 
 @any_shape
 def _terngrad(key: Array, vector: Array) -> Array:
-    ratios, largest = _relative(vector)
+    ratios, largest = _normalize_by_max(vector)
     is_sent = jax.random.uniform(key, vector.shape, ratios.dtype) < jnp.abs(ratios)
     return (jnp.sign(ratios) * is_sent.astype(ratios.dtype) * largest).astype(vector.dtype)
 
 
-def _relative(vector: Array) -> tuple[Array, Array]:
+def _normalize_by_max(vector: Array) -> tuple[Array, Array]:
     """Return w/‖w‖∞ and ‖w‖∞, so that squares neither overflow nor underflow; zeros stay zeros."""
     exact = wide(vector)
     largest = jnp.max(jnp.abs(exact))
@@ -164,7 +164,7 @@ def powers_of_two(num_bits: int = 4, *, scope: str = "leaf") -> Compressor:
 @any_shape
 def _powers_of_two(key: Array, vector: Array, *, num_powers: int) -> Array:
     del key
-    ratios, largest = _relative(vector)
+    ratios, largest = _normalize_by_max(vector)
     mantissas, exponents = jnp.frexp(jnp.abs(ratios))  # ratio = mantissa 2^exponent, mantissa in [1/2, 1)
     nearest = jnp.where(mantissas < 0.75, exponents - 1, exponents)
     powers = jnp.ldexp(jnp.ones_like(ratios), jnp.maximum(nearest, 1 - num_powers))
@@ -280,7 +280,7 @@ def _two_means(key: Array, vector: Array) -> Array:
 @any_shape
 def _sign_l2(key: Array, vector: Array) -> Array:
     del key
-    ratios, largest = _relative(vector)
+    ratios, largest = _normalize_by_max(vector)
     return (largest * jnp.sqrt(jnp.mean(ratios * ratios))).astype(vector.dtype) * _signs(vector)
 
 
@@ -329,7 +329,7 @@ def four_means(*, scope: str = "leaf") -> Compressor:
 @any_shape
 def _four_means(key: Array, vector: Array) -> Array:
     del key
-    ratios, largest = _relative(vector)
+    ratios, largest = _normalize_by_max(vector)
     centered = ratios - jnp.mean(ratios)
     deviation = jnp.sqrt(jnp.mean(centered * centered))
     bins = jnp.clip(jnp.round(centered / jnp.where(deviation == 0, 1, 1.5 * deviation)), -2, 1)
@@ -377,7 +377,9 @@ def top_k(fraction: float, *, scope: str = "leaf", values: Compressor | None = N
         bits=partial(_bits_indexed, fraction=fraction),
         contraction=partial(_kept_fraction, fraction=fraction),
     )._replace(is_sparse=True)
-    return _with(values, selection, total_of(scope, partial(_num_indexed, fraction=fraction)), whole=scope == "model")
+    return _add_value_compressor(
+        values, selection, total_of(scope, partial(_num_indexed, fraction=fraction)), whole=scope == "model"
+    )
 
 
 @descriptions.part(name="compressors.chunk_top_k")
@@ -412,10 +414,12 @@ def chunk_top_k(k: int, *, chunk_size: int = 64, values: Compressor | None = Non
         is_sparse=True,
         gathers="nothing",
     )
-    return _with(values, selection, partial(_num_of_counts, **settings), whole=False)
+    return _add_value_compressor(values, selection, partial(_num_of_counts, **settings), whole=False)
 
 
-def _with(values: Any, selection: Compressor, count_entries: Callable[[PyTree], int], *, whole: bool) -> Compressor:
+def _add_value_compressor(
+    values: Any, selection: Compressor, count_entries: Callable[[PyTree], int], *, whole: bool
+) -> Compressor:
     if values is None:
         return selection
     arguments.instance("values", values, Compressor, "e.g. compressors.four_means()")
@@ -435,7 +439,7 @@ def _chunk_top_k(key: Array, message: PyTree, *, k: int, divisor: int) -> PyTree
     )
 
 
-def _counts(message: PyTree, k: int, divisor: int) -> list[tuple[int, int, int, int]]:
+def _chunk_counts(message: PyTree, k: int, divisor: int) -> list[tuple[int, int, int, int]]:
     """Return (number of chunks, entries of each, those that are kept, bits of a number) of each leaf."""
     return [
         (number, size, min(k, size), 8 * leaf.dtype.itemsize)
@@ -446,18 +450,18 @@ def _counts(message: PyTree, k: int, divisor: int) -> list[tuple[int, int, int, 
 
 def _num_of_counts(message: PyTree, *, k: int, divisor: int) -> int:
     """Return the number of entries that `chunk_top_k` sends."""
-    return sum(number * num_sent for number, _, num_sent, _ in _counts(message, k, divisor))
+    return sum(number * num_sent for number, _, num_sent, _ in _chunk_counts(message, k, divisor))
 
 
 def _bits_of_counts(message: PyTree, *, k: int, divisor: int) -> int:
     """Return the bits that `chunk_top_k` sends: a number and an index for each entry."""
-    counts = _counts(message, k, divisor)
+    counts = _chunk_counts(message, k, divisor)
     return sum(number * num_sent * (width + (size - 1).bit_length()) for number, size, num_sent, width in counts)
 
 
 def _kept_of_counts(message: PyTree, *, k: int, divisor: int) -> float:
     """Return δ of `chunk_top_k`."""
-    return min((num_sent / size for _, size, num_sent, _ in _counts(message, k, divisor)), default=1.0)
+    return min((num_sent / size for _, size, num_sent, _ in _chunk_counts(message, k, divisor)), default=1.0)
 
 
 @descriptions.part(name="compressors.random_k")
@@ -575,8 +579,8 @@ def by_digits(magnitudes: Array, k: int) -> Array:
     size = magnitudes.size
     width = 8 * magnitudes.dtype.itemsize
     bits = lax.bitcast_convert_type(magnitudes, jnp.dtype(f"uint{width}"))
-    value_shifts = _shifts(width)
-    index_shifts = _shifts((size - 1).bit_length())
+    value_shifts = _digit_shifts(width)
+    index_shifts = _digit_shifts((size - 1).bit_length())
     shifts = jnp.asarray(value_shifts + index_shifts, jnp.uint32)
 
     def next_digit(carry: tuple[Array, Array, Array]) -> tuple[Array, Array, Array]:
@@ -609,6 +613,6 @@ _OPEN = 0
 """The status of an entry whose digits so far are those of the k-th largest; 1 is kept, and -1 is not."""
 
 
-def _shifts(num_bits: int) -> list[int]:
+def _digit_shifts(num_bits: int) -> list[int]:
     """Return the lowest bit of each digit of a number, from the highest digit down; the last two may overlap."""
     return [*range(num_bits - _DIGIT, 0, -_DIGIT), 0]

@@ -138,20 +138,22 @@ def _bound(
 def _encode_lattice(
     key: Array, message: PyTree, *, distance: float | Array | None, num_levels: int, rounding: str, is_rotated: bool
 ) -> PyTree:
-    signs = _signs(key) if is_rotated else None
+    signs = _sign_seeds(key) if is_rotated else None
     shifts = seed(key, SHIFTS)
     coins = seed(key, COINS)
-    width = _width(num_levels)
+    width = _code_width(num_levels)
 
     def encode_leaf(start: Start, leaf: Array) -> Array:
         is_packed = is_rotated or not split.is_split(leaf)  # a word would hold codes of several devices
         x = _coordinates(signs, leaf, start) if is_packed else wide(leaf)
         period = _period(distance, x.dtype, num_levels, rounding)
         phases = _phases(x, period) - _shifts(shifts, start, x, num_levels)
-        colours = _colours(phases, _roundings(coins, start, x, rounding), num_levels)
+        colours = _colours(phases, _rounding_offsets(coins, start, x, rounding), num_levels)
         return pack(colours, width) if is_packed else colours.astype(word(width)[0])
 
-    return jax.tree.unflatten(jax.tree.structure(message), _each(encode_leaf, _leaves("message", message)))
+    return jax.tree.unflatten(
+        jax.tree.structure(message), _map_with_offsets(encode_leaf, _float_leaves("message", message))
+    )
 
 
 def _decode_lattice(
@@ -164,8 +166,8 @@ def _decode_lattice(
     rounding: str,
     is_rotated: bool,
 ) -> PyTree:
-    leaves = _leaves("reference", reference)
-    width = _width(num_levels)
+    leaves = _float_leaves("reference", reference)
+    width = _code_width(num_levels)
     treedef = jax.tree.structure(reference)
     code_shapes = [
         packed(leaf.size, width)
@@ -174,7 +176,7 @@ def _decode_lattice(
         for leaf in leaves
     ]
     arguments.like("code", code, jax.tree.unflatten(treedef, code_shapes), "its form")
-    signs = _signs(key) if is_rotated else None
+    signs = _sign_seeds(key) if is_rotated else None
     shifts = seed(key, SHIFTS)
 
     def decode_leaf(start: Start, leaf: Array, words: Array) -> Array:
@@ -191,7 +193,7 @@ def _decode_lattice(
             moves = rotate_back(moves, signs, start)
         return (wide(leaf.reshape(y.shape)) + moves).astype(leaf.dtype).reshape(leaf.shape)
 
-    return jax.tree.unflatten(treedef, _each(decode_leaf, leaves, jax.tree.leaves(code)))
+    return jax.tree.unflatten(treedef, _map_with_offsets(decode_leaf, leaves, jax.tree.leaves(code)))
 
 
 def _num_failures(
@@ -206,7 +208,7 @@ def _num_failures(
 ) -> Array:
     """Count entries farther than q s/2 from the message; correct ones are within s, wrong ones beyond (q - 1) s."""
     arguments.like("decoded", decoded, message, "message")
-    signs = _signs(key) if is_rotated else None
+    signs = _sign_seeds(key) if is_rotated else None
 
     def count_failures(start: Start, leaf: Array, decoded_leaf: Array) -> Array:
         difference = wide(decoded_leaf) - wide(leaf)
@@ -215,13 +217,16 @@ def _num_failures(
         period = _period(distance, difference.dtype, num_levels, rounding)
         return jnp.sum(~(jnp.abs(difference) <= period / 2), dtype=jnp.int32)  # counts NaN, too
 
-    return sum(_each(count_failures, _leaves("message", message), jax.tree.leaves(decoded)), jnp.zeros((), jnp.int32))
+    return sum(
+        _map_with_offsets(count_failures, _float_leaves("message", message), jax.tree.leaves(decoded)),
+        jnp.zeros((), jnp.int32),
+    )
 
 
 def _norm(difference: PyTree, *, is_rotated: bool) -> Array:
-    leaves = _leaves("difference", difference)
+    leaves = _float_leaves("difference", difference)
     size = stacked.num_elements(leaves)
-    dtype = _widest(difference)
+    dtype = _widest_dtype(difference)
 
     def leaf_norm(leaf: Array) -> Array:
         if is_rotated:
@@ -232,11 +237,11 @@ def _norm(difference: PyTree, *, is_rotated: bool) -> Array:
 
 
 def _bits(message: PyTree, *, num_levels: int, is_running: bool) -> int:
-    words = [packed(leaf.size, _width(num_levels)) for leaf in jax.tree.leaves(message)]
-    return 8 * stacked.num_bytes(words) + (8 * _widest(message).itemsize if is_running else 0)
+    words = [packed(leaf.size, _code_width(num_levels)) for leaf in jax.tree.leaves(message)]
+    return 8 * stacked.num_bytes(words) + (8 * _widest_dtype(message).itemsize if is_running else 0)
 
 
-def _leaves(name: str, tree: PyTree) -> list[Array]:
+def _float_leaves(name: str, tree: PyTree) -> list[Array]:
     """Return the leaves, after checking that they are floats."""
     leaves = []
     for path, leaf in jax.tree_util.tree_leaves_with_path(tree):
@@ -245,7 +250,7 @@ def _leaves(name: str, tree: PyTree) -> list[Array]:
     return leaves
 
 
-def _each(function: Callable[..., Array], leaves: list[Array], *others: list[Array]) -> list[Array]:
+def _map_with_offsets(function: Callable[..., Array], leaves: list[Array], *others: list[Array]) -> list[Array]:
     """Return `function(start, leaf, *others)` for each leaf, with the number of entries before it."""
     starts = np.cumsum([0, *(leaf.size for leaf in leaves)]).astype(np.uint32)
 
@@ -255,7 +260,7 @@ def _each(function: Callable[..., Array], leaves: list[Array], *others: list[Arr
     return _engine.kernels.map_leaves(apply_to_leaf, leaves, *others)
 
 
-def _widest(tree: PyTree) -> np.dtype:
+def _widest_dtype(tree: PyTree) -> np.dtype:
     """Return the dtype that can hold all leaves in the precision used for computing."""
     widths = [max(leaf.dtype.itemsize, 4) for leaf in jax.tree.leaves(tree)]
     return np.dtype(f"float{8 * max(widths, default=4)}")
@@ -267,7 +272,7 @@ def _coordinates(signs: Signs, leaf: Array, start: Start) -> Array:
     return vector if signs is None else rotate(vector, signs, start)
 
 
-def _signs(key: Array) -> tuple[Words, Words]:
+def _sign_seeds(key: Array) -> tuple[Words, Words]:
     return seed(key, SIGNS), seed(key, LAST_SIGNS)
 
 
@@ -282,7 +287,7 @@ def _period(distance: float | Array | None, dtype: np.dtype, num_levels: int, ro
     return bound * (num_levels * side(1.0, num_levels, rounding) * (1 + 16 * float(jnp.finfo(dtype).eps)))
 
 
-def _width(num_levels: int) -> int:
+def _code_width(num_levels: int) -> int:
     return (num_levels - 1).bit_length()
 
 
@@ -313,7 +318,7 @@ def _shifts(words: Words, start: Start, vector: Array, num_levels: int) -> Array
     return uniform // uniform.dtype.type(num_levels)
 
 
-def _roundings(words: Words, start: Start, vector: Array, rounding: str) -> Array:
+def _rounding_offsets(words: Words, start: Start, vector: Array, rounding: str) -> Array:
     """Return the offset to add before truncation: one half, or a random number for every coordinate."""
     if rounding == "stochastic":
         return _random_words(words, start, vector)
@@ -333,8 +338,8 @@ def _colours(phases: Array, roundings: Array, num_levels: int) -> Array:
     width = 8 * phases.dtype.itemsize
     half = uint(width // 2)
     mask = uint(2 ** (width // 2) - 1)
-    if num_levels == 2 ** _width(num_levels):
-        return (phases + (roundings >> uint(_width(num_levels)))) >> uint(width - _width(num_levels))
+    if num_levels == 2 ** _code_width(num_levels):
+        return (phases + (roundings >> uint(_code_width(num_levels)))) >> uint(width - _code_width(num_levels))
     low = ((phases & mask) * uint(num_levels) + (roundings & mask)) >> half
     colours = ((phases >> half) * uint(num_levels) + low + (roundings >> half)) >> half
     return jnp.where(colours == uint(num_levels), uint(0), colours)
@@ -344,8 +349,8 @@ def _points(colours: Array, num_levels: int) -> Array:
     """Return c/q 2^w, rounded to the nearest integer: uint[d] -> uint[d]."""
     uint = colours.dtype.type
     width = 8 * colours.dtype.itemsize
-    if num_levels == 2 ** _width(num_levels):
-        return colours << uint(width - _width(num_levels))
+    if num_levels == 2 ** _code_width(num_levels):
+        return colours << uint(width - _code_width(num_levels))
     quotient, remainder = divmod(2**width, num_levels)
     return colours * uint(quotient) + (colours * uint(remainder) + uint(num_levels // 2)) // uint(num_levels)
 
@@ -388,12 +393,12 @@ def rotate(vector: Array, words: tuple[Words, Words], start: Start) -> Array:
         words: two results of `seed`, for the signs of the blocks and for those of the last block.
         start: number of coordinates of the message before this vector.
     """
-    size, block, blocks_end = _parts(vector)
-    blocks = _hadamard(_signed(vector[:blocks_end], words[0], start), block, is_inverse=False)
+    size, block, blocks_end = _block_layout(vector)
+    blocks = _hadamard(_flip_signs(vector[:blocks_end], words[0], start), block, is_inverse=False)
     if blocks_end == size:
         return blocks
     mixed = lax.dynamic_update_slice(vector, blocks, (0,))
-    last = _hadamard(_signed(mixed[-block:], words[1], start), block, is_inverse=False)
+    last = _hadamard(_flip_signs(mixed[-block:], words[1], start), block, is_inverse=False)
     return lax.dynamic_update_slice(mixed, last, (size - block,))
 
 
@@ -405,11 +410,11 @@ def rotate_back(vector: Array, words: tuple[Words, Words], start: Start) -> Arra
         words: those of `rotate`.
         start: that of `rotate`.
     """
-    size, block, blocks_end = _parts(vector)
+    size, block, blocks_end = _block_layout(vector)
     if blocks_end < size:
-        last = _signed(_hadamard(vector[-block:], block, is_inverse=True), words[1], start)
+        last = _flip_signs(_hadamard(vector[-block:], block, is_inverse=True), words[1], start)
         vector = lax.dynamic_update_slice(vector, last, (size - block,))
-    blocks = _signed(_hadamard(vector[:blocks_end], block, is_inverse=True), words[0], start)
+    blocks = _flip_signs(_hadamard(vector[:blocks_end], block, is_inverse=True), words[0], start)
     return blocks if blocks_end == size else lax.dynamic_update_slice(vector, blocks, (0,))
 
 
@@ -425,7 +430,7 @@ def largest_rotated(vector: Array, *, num_coordinates: int, failure: float) -> A
         num_coordinates: N, the number of coordinates of the whole message.
         failure: δ, the probability that any of the N coordinates exceeds the bound.
     """
-    size, block, blocks_end = _parts(vector)
+    size, block, blocks_end = _block_layout(vector)
     if not size:
         return jnp.zeros((), vector.dtype)
     largest = jnp.max(jnp.abs(vector))
@@ -437,13 +442,13 @@ def largest_rotated(vector: Array, *, num_coordinates: int, failure: float) -> A
     return factor * jnp.sqrt(longest_sq) * largest
 
 
-def _parts(vector: Array) -> tuple[int, int, int]:
+def _block_layout(vector: Array) -> tuple[int, int, int]:
     """Return d, B, and the number of coordinates in whole blocks."""
     block = block_size(vector.size)
     return vector.size, block, vector.size // block * block
 
 
-def _signed(vector: Array, words: Words, start: Start) -> Array:
+def _flip_signs(vector: Array, words: Words, start: Start) -> Array:
     is_minus = scrambled_bits(words, start, vector.size) >> np.uint32(31)
     return jnp.where(is_minus == 0, vector, -vector)
 
@@ -590,21 +595,21 @@ def bits(words: Words, start: Start, size: int) -> Array:
     firsts = lax.iota(jnp.uint32, size // length) * np.uint32(length) + _counter(start)
     columns = np.arange(length, dtype=np.uint32) * FIRST
     mixed = ((FIRST * firsts + words[0])[:, None] + columns[None]).reshape(-1)
-    return _hashed(mixed, words)
+    return _finish_hash(mixed, words)
 
 
 def _bits_like(words: Words, start: Start, leaf: Array) -> Array:
     """Return `bits` for the coordinates of a vector, or of a split leaf: uint32[...]."""
     if leaf.ndim == 1 and not split.is_split(leaf):
         return bits(words, start, leaf.size)
-    return _hashed(FIRST * (split.numbers(leaf.shape) + _counter(start)) + words[0], words)
+    return _finish_hash(FIRST * (split.numbers(leaf.shape) + _counter(start)) + words[0], words)
 
 
 def _counter(start: Start) -> Any:
     return start if isinstance(start, Array) else np.uint32(start % 2**32)
 
 
-def _hashed(mixed: Array, words: Words) -> Array:
+def _finish_hash(mixed: Array, words: Words) -> Array:
     mixed = mixed ^ (mixed >> np.uint32(15))
     return SECOND * (mixed + words[1])
 

@@ -110,7 +110,9 @@ def shared_step(
     leaves, treedef = jax.tree.flatten(rows)
     is_factored = [sides(jax.ShapeDtypeStruct(leaf.shape[1:], leaf.dtype), rank, rate) for leaf in leaves]
     matrices = list(itertools.compress(leaves, is_factored))
-    factored = iter(_engine.kernels.map_leaves(lambda _, leaf, factor: _in_factors(leaf, factor), matrices, factors))
+    factored = iter(
+        _engine.kernels.map_leaves(lambda _, leaf, factor: _shared_power_iteration(leaf, factor), matrices, factors)
+    )
 
     results = [
         next(factored) if is_matrix else (stacked.worker_mean(leaf), leaf, None)
@@ -126,12 +128,12 @@ def _mean(rows: PyTree, factors: tuple[Array, ...], num_steps: Array, **settings
     return shared_step(rows, factors, **settings)
 
 
-def _in_factors(rows: Array, factor: Array) -> tuple[Array, Array, Array]:
+def _shared_power_iteration(rows: Array, factor: Array) -> tuple[Array, Array, Array]:
     """Return P Qᵀ, each worker's P Pᵀ M and the new Q, for one leaf [n, ..., b]."""
     matrices = split.reshaped(rows, (rows.shape[0], -1, rows.shape[-1]))
     mean = stacked.worker_mean(matrices)
     left = orthonormal(products.matmul(mean, factor.astype(mean.dtype)))
-    new_factor = _right(mean, left)
+    new_factor = _right_factor(mean, left)
     sent = products.einsum("ar,nrb->nab", left, split.by_columns(products.einsum("ar,nab->nrb", left, matrices)))
     product = products.matmul(left, new_factor.T)
     return split.reshaped(product, rows.shape[1:]), split.reshaped(sent, rows.shape), new_factor.astype(factor.dtype)
@@ -150,7 +152,7 @@ def orthonormal(matrix: Array) -> Array:
     return jnp.asarray(split.whole(lambda thin: jnp.linalg.qr(thin)[0], wide(matrix)), matrix.dtype)
 
 
-def _right(matrix: Array, left: Array) -> Array:
+def _right_factor(matrix: Array, left: Array) -> Array:
     """Return Mᵀ P [b, r]. Where M is split, so is the product: else XLA may gather M instead of this thin matrix."""
     right = products.matmul(matrix.T, left)
     return split.by_columns(right.T).T if split.shared_mesh(matrix) else right
@@ -158,7 +160,7 @@ def _right(matrix: Array, left: Array) -> Array:
 
 def _encode(key: Array, message: PyTree, *, rank: int, num_iterations: int, rate: float = 1.0) -> PyTree:
     def compress_leaf(index: Any, leaf: Array) -> Array | None:
-        return _of_rank(key_of(index), leaf, rank, num_iterations) if sides(leaf, rank, rate) else None
+        return _low_rank_approximation(key_of(index), leaf, rank, num_iterations) if sides(leaf, rank, rate) else None
 
     leaves, treedef = jax.tree.flatten(message)
     key_of = _engine.kernels.leaf_keys(key, len(leaves))
@@ -166,12 +168,12 @@ def _encode(key: Array, message: PyTree, *, rank: int, num_iterations: int, rate
     return jax.tree.unflatten(treedef, [leaf if sent is None else sent for leaf, sent in pairs])
 
 
-def _of_rank(key: Array, leaf: Array, rank: int, num_iterations: int) -> Array:
+def _low_rank_approximation(key: Array, leaf: Array, rank: int, num_iterations: int) -> Array:
     matrix = split.reshaped(wide(leaf), (-1, leaf.shape[-1]))
     right = jax.random.normal(key, (matrix.shape[1], rank), matrix.dtype)
     for _ in range(num_iterations):
         left = orthonormal(products.matmul(matrix, right))
-        right = _right(matrix, left)
+        right = _right_factor(matrix, left)
     return split.reshaped(products.matmul(left, right.T), leaf.shape).astype(leaf.dtype)
 
 

@@ -78,7 +78,7 @@ def _bits(
     message: PyTree, *, selection: Compressor, values: Compressor, num_kept: Callable[[PyTree], int], whole: bool
 ) -> int:
     """Return the bits of the indices, which are those of the selection without its numbers, and of the values."""
-    value_shapes = _kept(message, num_kept, whole=whole)
+    value_shapes = _value_shapes(message, num_kept, whole=whole)
     return selection.bits(message) - 8 * stacked.num_bytes(value_shapes) + values.bits(value_shapes)
 
 
@@ -86,11 +86,11 @@ def _contraction(
     message: PyTree, *, selection: Compressor, values: Compressor, num_kept: Callable[[PyTree], int], whole: bool
 ) -> float | None:
     selection_factor = selection.contraction_factor(message)
-    values_factor = values.contraction_factor(_kept(message, num_kept, whole=whole))
+    values_factor = values.contraction_factor(_value_shapes(message, num_kept, whole=whole))
     return None if selection_factor is None or values_factor is None else selection_factor * values_factor
 
 
-def _kept(message: PyTree, num_kept: Callable[[PyTree], int], *, whole: bool) -> list[jax.ShapeDtypeStruct]:
+def _value_shapes(message: PyTree, num_kept: Callable[[PyTree], int], *, whole: bool) -> list[jax.ShapeDtypeStruct]:
     """Return the shapes of the numbers that are sent, one vector per leaf or one for the whole model."""
     leaves = [leaf for leaf in jax.tree.leaves(message) if leaf.size]
     if whole and leaves:

@@ -44,7 +44,7 @@ def whole(function: Callable[..., PyTree], *trees: PyTree) -> Any:
     """Return `function(*trees)`; devices that share a worker gather the arguments, and each computes all of it."""
     if (mesh := shared_mesh(trees)) is None:
         return function(*trees)
-    return layouts.on_each(function, mesh, PartitionSpec(), PartitionSpec())(*trees)
+    return layouts.map_over_devices(function, mesh, PartitionSpec(), PartitionSpec())(*trees)
 
 
 def after(before: Array | None, function: Callable[[Array, Array], Array], key: Array, leaf: Array) -> Array:
@@ -61,7 +61,7 @@ def after(before: Array | None, function: Callable[[Array, Array], Array], key: 
         return lax.dynamic_slice_in_dim(result, lax.axis_index(MODEL_AXIS) * shard.shape[axis], shard.shape[axis], axis)
 
     specs = (None if before is None else layouts.specs(before, mesh), PartitionSpec(), spec)
-    return layouts.on_each(gather_and_apply, mesh, specs, spec)(before, key, leaf)
+    return layouts.map_over_devices(gather_and_apply, mesh, specs, spec)(before, key, leaf)
 
 
 def numbers(shape: tuple[int, ...], start: int = 0) -> Array:
@@ -71,7 +71,7 @@ def numbers(shape: tuple[int, ...], start: int = 0) -> Array:
             f"a leaf of shape {shape} ends at entry {start + math.prod(shape):,}, but this compressor can number "
             f"at most {MOST_ENTRIES:,}; use one that works by chunks"
         )
-    return layouts.places(shape) + np.uint32(start)
+    return layouts.flat_indices(shape) + np.uint32(start)
 
 
 def largest(magnitudes: PyTree, k: int) -> PyTree:
@@ -94,10 +94,10 @@ def largest(magnitudes: PyTree, k: int) -> PyTree:
             for bits, index in zip(patterns, indices, strict=True)
         ]
 
-    threshold = _highest(
+    threshold = _bisect_bits(
         lambda value: count([bits >= value for bits in patterns]) >= np.uint32(k), word, 8 * word.itemsize
     )
-    end = _highest(lambda end: count(select(end)) <= np.uint32(k), np.dtype("uint32"), int(starts[-1]).bit_length())
+    end = _bisect_bits(lambda end: count(select(end)) <= np.uint32(k), np.dtype("uint32"), int(starts[-1]).bit_length())
 
     # In a loop of one pass, so that XLA reads the numbers that were counted. Otherwise it may compute them again for
     # each use of a mask, with other rounding, and the k-th largest is sent by one use and not by another.
@@ -108,7 +108,7 @@ def largest(magnitudes: PyTree, k: int) -> PyTree:
     return jax.tree.unflatten(treedef, masks)
 
 
-def _highest(holds: Callable[[Array], Array], dtype: np.dtype, num_bits: int) -> Array:
+def _bisect_bits(holds: Callable[[Array], Array], dtype: np.dtype, num_bits: int) -> Array:
     """Return the highest unsigned integer of `num_bits` bits for which a condition holds that holds for all below."""
 
     def try_bit(prefix: Array, bit: Array) -> tuple[Array, None]:
@@ -140,18 +140,18 @@ def nonzeros(leaf: Array, number: int) -> tuple[Array, Callable[[Array], Array]]
     """Return the non-zero entries of a leaf in order, then zeros: [number]; and a function that puts others there."""
     if is_split(leaf):
         return bands(leaf).nonzeros(leaf, number)
-    indices, values = whole(partial(_taken, number=number), leaf)
-    return values, partial(whole, partial(_put, leaf.shape), indices)
+    indices, values = whole(partial(_take_nonzeros, number=number), leaf)
+    return values, partial(whole, partial(_scatter, leaf.shape), indices)
 
 
-def _taken(leaf: Array, number: int) -> tuple[Array, Array]:
+def _take_nonzeros(leaf: Array, number: int) -> tuple[Array, Array]:
     """Return the places of the first `number` non-zero entries, d where there are fewer, and their values."""
     vector = leaf.reshape(-1)
     indices = jnp.searchsorted(jnp.cumsum(vector != 0, dtype=jnp.int32), jnp.arange(1, number + 1, dtype=jnp.int32))
     return indices, vector.at[indices].get(mode="fill", fill_value=0)
 
 
-def _put(shape: tuple[int, ...], indices: Array, values: Array) -> Array:
+def _scatter(shape: tuple[int, ...], indices: Array, values: Array) -> Array:
     return jnp.zeros(math.prod(shape), values.dtype).at[indices].set(values, mode="drop").reshape(shape)
 
 
@@ -172,7 +172,9 @@ class Bands(NamedTuple):
     def replace(self, function: Callable[..., Array], leaf: Array, *shared: PyTree) -> Array:
         """Return the leaf with every band replaced by `function(band, *shared)`."""
         specs = (self._spec(self.axis), *[PartitionSpec()] * len(shared))
-        return self._to_leaf(layouts.on_each(function, self.mesh, specs, specs[0])(self._to_bands(leaf), *shared))
+        return self._to_leaf(
+            layouts.map_over_devices(function, self.mesh, specs, specs[0])(self._to_bands(leaf), *shared)
+        )
 
     def nonzeros(self, leaf: Array, number: int) -> tuple[Array, Callable[[Array], Array]]:
         """Return what `nonzeros` does; the devices share only these numbers."""
@@ -182,7 +184,7 @@ class Bands(NamedTuple):
         )
 
         def gather_nonzeros(band: Array) -> tuple[Array, tuple[Array, Array]]:
-            indices, local_values = _taken(band, min(number, band.size))
+            indices, local_values = _take_nonzeros(band, min(number, band.size))
             runs = band if self.axis else band.reshape(1, -1)  # entries that are consecutive in the leaf
             counts = lax.all_gather(jnp.sum(runs != 0, axis=1, dtype=jnp.int32), MODEL_AXIS, axis=1)
             ends = jnp.cumsum(counts.reshape(-1), dtype=jnp.int32).reshape(-1, num_devices)
@@ -190,20 +192,20 @@ class Bands(NamedTuple):
             num_on_other_devices = ends[:, device] - jnp.cumsum(counts[:, device], dtype=jnp.int32)  # before each run
             ranks = jnp.arange(len(local_values), dtype=jnp.int32) + num_on_other_devices[indices // runs.shape[1]]
             ranks = jnp.where(indices < band.size, ranks, number)
-            return lax.psum(_put((number,), ranks, local_values), MODEL_AXIS), (indices, ranks)
+            return lax.psum(_scatter((number,), ranks, local_values), MODEL_AXIS), (indices, ranks)
 
         def scatter_values(positions: tuple[Array, Array], values: Array) -> Array:
             indices, ranks = positions
-            return _put(band_shape, indices, values[ranks])
+            return _scatter(band_shape, indices, values[ranks])
 
         spec = self._spec(self.axis)
         per_device = self._spec(0)
         shared = PartitionSpec()
-        entries, positions = layouts.on_each(gather_nonzeros, self.mesh, spec, (shared, per_device))(
+        entries, positions = layouts.map_over_devices(gather_nonzeros, self.mesh, spec, (shared, per_device))(
             self._to_bands(leaf)
         )
         return entries, lambda values: self._to_leaf(
-            layouts.on_each(scatter_values, self.mesh, (per_device, shared), spec)(positions, values)
+            layouts.map_over_devices(scatter_values, self.mesh, (per_device, shared), spec)(positions, values)
         )
 
     def _to_bands(self, leaf: Array) -> Array:
@@ -268,19 +270,19 @@ def over_workers(function: Callable[..., Array], rows: PyTree, *others: PyTree) 
         if not leaf.size:
             return leaf[0]
         row_spec = PartitionSpec(*spec[1:])
-        return layouts.on_each(reduce_shard, mesh, (spec, *[row_spec] * len(extras)), row_spec)(leaf, *extras)
+        return layouts.map_over_devices(reduce_shard, mesh, (spec, *[row_spec] * len(extras)), row_spec)(leaf, *extras)
 
     return jax.tree.map(reduce_leaf, rows, layouts.specs(rows, mesh, (AXIS,)), *others)
 
 
 def parts(own: Array) -> Array:
     """In `over_workers`, exchange rows for this device's part of all devices' rows: [r, s] -> [g r, ⌈s/g⌉]."""
-    return lax.all_to_all(_padded(own), AXIS, 1, 0, tiled=True)
+    return lax.all_to_all(_pad_to_mesh_axis(own), AXIS, 1, 0, tiled=True)
 
 
 def own_part(vector: Array) -> Array:
     """In `over_workers`, return this device's part of a vector that all have: [s] -> [⌈s/g⌉]."""
-    return _padded(vector[None]).reshape(lax.axis_size(AXIS), -1)[lax.axis_index(AXIS)]
+    return _pad_to_mesh_axis(vector[None]).reshape(lax.axis_size(AXIS), -1)[lax.axis_index(AXIS)]
 
 
 def has_groups(rows: PyTree) -> bool:
@@ -289,5 +291,5 @@ def has_groups(rows: PyTree) -> bool:
     return mesh is not None and len(jax.tree.leaves(rows)[0]) % layouts.num_groups(mesh) == 0
 
 
-def _padded(rows: Array) -> Array:
+def _pad_to_mesh_axis(rows: Array) -> Array:
     return jnp.pad(rows, ((0, 0), (0, -rows.shape[1] % lax.axis_size(AXIS))))

@@ -44,7 +44,10 @@ def load_path(path: Path, *, target: str | None, regression: bool | None, test_e
     # The features are all other columns that have a number in their first 1,000 rows.
     target_and_worker = table.find(target_column, WORKER)
     numeric_indices = {
-        index for _, row in itertools.islice(table.rows(), 1000) for index, cell in enumerate(row) if _is_value(cell)
+        index
+        for _, row in itertools.islice(table.rows(), 1000)
+        for index, cell in enumerate(row)
+        if _is_number_or_bool(cell)
     }
     other_headings = {
         index: name
@@ -110,5 +113,5 @@ def _warn_of_misspellings(path: Path, words: np.ndarray) -> None:
             return
 
 
-def _is_value(cell: str) -> bool:
+def _is_number_or_bool(cell: str) -> bool:
     return numerals.is_number(cell) or cell.lower() in TRUTH

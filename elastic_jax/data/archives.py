@@ -49,8 +49,8 @@ def load_path(path: Path, *, regression: bool | None = None, test_every: int | N
     files.check_local("path", path)
     try:
         with path.open("rb") as file, np.load(file) as archive:  # np.load leaves a damaged file open
-            names = _names(path, archive.files)
-            arrays = {name: _numbers(path, name, archive) for name in names.values()}
+            names = _match_array_names(path, archive.files)
+            arrays = {name: _read_numeric_array(path, name, archive) for name in names.values()}
     except (OSError, EOFError, MemoryError, NotImplementedError, zipfile.BadZipFile, zlib.error) as error:
         raise ValueError(f"{path} is damaged, or does not fit in memory ({error})") from error
     if unused := [name for name in archive.files if name not in arrays]:
@@ -64,8 +64,8 @@ def load_path(path: Path, *, regression: bool | None = None, test_every: int | N
     for part in dict.fromkeys(part for part, _ in names):
         x = names[part, "x"]
         y = names[part, "y"]
-        inputs.append(_channels_last(f"{path}: {x}", arrays[x]))
-        targets.append(_one_each(arrays[y]))
+        inputs.append(_to_channels_last(f"{path}: {x}", arrays[x]))
+        targets.append(_to_target_vector(arrays[y]))
         if not arrays[x].ndim or targets[-1].shape != arrays[x].shape[:1]:
             raise ValueError(
                 f"{path}: {x} has shape {list(arrays[x].shape)} and {y} {list(arrays[y].shape)}; they must be [m, ...] "
@@ -82,7 +82,7 @@ def load_path(path: Path, *, regression: bool | None = None, test_every: int | N
     return dataset
 
 
-def _names(path: Path, available: list[str]) -> dict[tuple[str, str], str]:
+def _match_array_names(path: Path, available: list[str]) -> dict[tuple[str, str], str]:
     """Return {("train", "x"): "train_images", ...}, the training part first; ("", "x") for names without a part."""
     names: dict[tuple[str, str], str] = {}
     for name in available:
@@ -105,7 +105,7 @@ def _names(path: Path, available: list[str]) -> dict[tuple[str, str], str]:
     return {key: names[key] for key in required}
 
 
-def _numbers(path: Path, name: str, archive: Any) -> np.ndarray:
+def _read_numeric_array(path: Path, name: str, archive: Any) -> np.ndarray:
     try:
         array = archive[name]
     except (ValueError, SyntaxError) as error:  # Python objects, or a damaged header
@@ -117,7 +117,7 @@ def _numbers(path: Path, name: str, archive: Any) -> np.ndarray:
     return array.astype(np.int8) if array.dtype == bool else array
 
 
-def _channels_last(description: str, inputs: np.ndarray) -> np.ndarray:
+def _to_channels_last(description: str, inputs: np.ndarray) -> np.ndarray:
     """Convert inputs to uint8 or float32, and images to [m, height, width, channels]."""
     if inputs.dtype != np.uint8:
         inputs = as_float32(description, np.atleast_1d(inputs))
@@ -129,7 +129,7 @@ def _channels_last(description: str, inputs: np.ndarray) -> np.ndarray:
     return inputs
 
 
-def _one_each(targets: np.ndarray) -> np.ndarray:
+def _to_target_vector(targets: np.ndarray) -> np.ndarray:
     """Convert targets [m, 1] or one-hot [m, classes] to [m]."""
     if targets.ndim != 2:
         return targets

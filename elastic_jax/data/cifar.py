@@ -58,9 +58,9 @@ VARIANTS = {
 def load(name: str, root: Path) -> Dataset:
     """Load CIFAR-10 ("cifar10") or CIFAR-100 ("cifar100"): 50,000 and 10,000 images uint8[32, 32, 3]."""
     variant = VARIANTS[name]
-    folder = find_folder(name, root, variant.folders, partial(_holds, variant=variant))
+    folder = find_folder(name, root, variant.folders, partial(_contains_files, variant=variant))
     hint = fetch_hint(name, root)
-    suffix = ".bin" if _holds(folder, variant, suffixes=(".bin",)) else ""
+    suffix = ".bin" if _contains_files(folder, variant, suffixes=(".bin",)) else ""
 
     parts = [read(folder / f"{stem}{suffix}", variant, hint) for stem in variant.train_files]
     test_images, test_labels = read(folder / f"{variant.test_file}{suffix}", variant, hint)
@@ -110,7 +110,7 @@ def _read_binary(path: Path, variant: Variant, hint: str) -> tuple[np.ndarray, n
 
 def _read_pickle(path: Path, variant: Variant, hint: str) -> tuple[np.ndarray, np.ndarray]:
     batch = pickles.load(path, hint)
-    entries = {_text(key): value for key, value in batch.items()} if isinstance(batch, dict) else {}
+    entries = {_decode_key(key): value for key, value in batch.items()} if isinstance(batch, dict) else {}
     if "data" not in entries or variant.label_key not in entries:
         raise ValueError(f"{path} must contain 'data' and {variant.label_key!r}, but has {sorted(entries)}; {hint}")
 
@@ -129,10 +129,10 @@ def _read_pickle(path: Path, variant: Variant, hint: str) -> tuple[np.ndarray, n
         raise ValueError(f"{path} is corrupt: a label has more than 63 bits; {hint}") from None
 
 
-def _text(key: object) -> str:
+def _decode_key(key: object) -> str:
     return key.decode("latin-1") if isinstance(key, bytes) else str(key)
 
 
-def _holds(folder: Path, variant: Variant, suffixes: tuple[str, ...] = (".bin", "")) -> bool:
+def _contains_files(folder: Path, variant: Variant, suffixes: tuple[str, ...] = (".bin", "")) -> bool:
     stems = (*variant.train_files, variant.test_file)
     return any((folder / f"{stem}{suffix}").is_file() for stem in stems for suffix in suffixes)

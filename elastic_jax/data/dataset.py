@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from elastic_jax._core import arguments
-from elastic_jax._core.arrays import native
+from elastic_jax._core.arrays import to_native_byte_order
 from elastic_jax._io import files
 
 ROOT_VARIABLE = "ELASTIC_JAX_DATA"
@@ -108,7 +108,7 @@ def check(dataset: Any) -> Dataset:
             _check_classes(f"dataset.{part}_targets", targets, dataset.num_classes)
 
     is_native = all(array.dtype.isnative for array in dataset[1:5])
-    return dataset if is_native else Dataset(*map(native, dataset))
+    return dataset if is_native else Dataset(*map(to_native_byte_order, dataset))
 
 
 def _check_classes(name: str, targets: np.ndarray, num_classes: int) -> None:
@@ -127,7 +127,7 @@ def default_root(root: str | os.PathLike[str] | None = None) -> Path:
     if root is not None and not isinstance(root, (str, os.PathLike)):
         raise arguments.wrong_type("root", root, "the path of a folder, or None")
     name = "root" if root else f"${ROOT_VARIABLE}"
-    return files.expanded(root or os.environ.get(ROOT_VARIABLE) or "~/.cache/elastic_jax", name)
+    return files.expand_path(root or os.environ.get(ROOT_VARIABLE) or "~/.cache/elastic_jax", name)
 
 
 def fetch_hint(name: str, root: Path) -> str:
@@ -163,7 +163,7 @@ def find_folder(name: str, root: Path, folders: Iterable[str], is_here: Callable
         if candidate.is_dir() and is_here(candidate):
             return candidate
 
-    contents = "; ".join(f"{folder} holds {_listing(folder)}" for folder in candidates if folder.is_dir())
+    contents = "; ".join(f"{folder} holds {_summarize_folder(folder)}" for folder in candidates if folder.is_dir())
     raise FileNotFoundError(
         f"{name} is not in {root}; {fetch_hint(name, root)} (it may also be in a folder {' or '.join(folders)} there; "
         f"{contents})"
@@ -182,7 +182,7 @@ def find_file(
         raise arguments.wrong_type("name", name, f"{own!r}, or the path of {kinds}")
     if name == own:
         return find_folder(own, root, [own], lambda folder: (folder / file).is_file()) / file
-    for path in (files.expanded(name, "name"), root / name):
+    for path in (files.expand_path(name, "name"), root / name):
         if is_found(path):
             return files.as_input(path)
     raise FileNotFoundError(
@@ -261,11 +261,11 @@ def from_parts(
 def as_float32(what: str, values: np.ndarray) -> np.ndarray:
     """Convert values [m, ...]; refuse those that overflow, and warn if rounding hides how a feature varies."""
     if len(values) and not np.can_cast(values.dtype, np.float32):
-        _check_range(what, values.min(axis=0).astype(float), values.max(axis=0).astype(float))
+        _check_float32_range(what, values.min(axis=0).astype(float), values.max(axis=0).astype(float))
     return values.astype(np.float32)
 
 
-def _check_range(description: str, low: np.ndarray, high: np.ndarray) -> None:
+def _check_float32_range(description: str, low: np.ndarray, high: np.ndarray) -> None:
     magnitude = np.maximum(-low, high)
     float32_info = np.finfo(np.float32)
     if np.any(magnitude > float32_info.max):
@@ -300,7 +300,7 @@ def check_labels(labels: np.ndarray, num_classes: int, path: Path, how: str) -> 
         )
 
 
-def _listing(folder: Path) -> str:
+def _summarize_folder(folder: Path) -> str:
     names = sorted(entry.name for entry in folder.iterdir())
     listing = ", ".join(names[:6])
     if len(names) > 6:

@@ -16,14 +16,14 @@ from elastic_jax.data.dataset import Dataset, stratified_test
 
 def load() -> Dataset:
     """Return float32[8, 8, 1] in [0, 1] (17 grey levels), 10 labels; every fifth image of a label is for testing."""
-    pixels, targets = _read()
+    pixels, targets = _read_pixels_and_labels()
     inputs = (pixels / 16).astype(np.float32).reshape(-1, 8, 8, 1)
     targets = targets.astype(np.int32)
     is_test = stratified_test(targets)
     return Dataset("digits", inputs[~is_test], targets[~is_test], inputs[is_test], targets[is_test], 10)
 
 
-def _read() -> tuple[np.ndarray, np.ndarray]:
+def _read_pixels_and_labels() -> tuple[np.ndarray, np.ndarray]:
     """Return float64[1797, 64] in 0 ... 16 and labels, without importing scikit-learn, which takes over a second."""
     spec = importlib.util.find_spec("sklearn")
     folders = spec.submodule_search_locations if spec else None

@@ -55,20 +55,20 @@ def download(
     task = progress.add_task(path.name, total=None)
     num_failed = 0
     has_restarted = False
-    most_bytes = _size(part)  # a server that cannot resume sends the same bytes again, which is not progress
+    most_bytes = _size_or_zero(part)  # a server that cannot resume sends the same bytes again, which is not progress
 
     while True:
         was_resumed = part.exists()
         try:
-            _receive(url, part, lambda done, total: progress.update(task, completed=done, total=total))
+            _download_remaining(url, part, lambda done, total: progress.update(task, completed=done, total=total))
         except (OSError, http.client.HTTPException) as error:
             reason = str(error) or type(error).__name__
             if isinstance(error, urllib.error.HTTPError):
                 reason = f"the server answers {error.code} {error.reason}"
-            num_failed = 0 if _size(part) > most_bytes else num_failed + 1
-            most_bytes = max(most_bytes, _size(part))
+            num_failed = 0 if _size_or_zero(part) > most_bytes else num_failed + 1
+            most_bytes = max(most_bytes, _size_or_zero(part))
             if num_failed >= num_tries or not _is_transient(error):
-                partial_note = f"; {_size(part)} bytes are kept in {part}" if part.exists() else ""
+                partial_note = f"; {_size_or_zero(part)} bytes are kept in {part}" if part.exists() else ""
                 raise ConnectionError(f"{url}: {reason}{partial_note}") from error
             time.sleep(wait * 2 ** max(0, num_failed - 1))
             continue
@@ -85,7 +85,7 @@ def download(
         most_bytes = 0
 
 
-def _size(path: Path) -> int:
+def _size_or_zero(path: Path) -> int:
     return path.stat().st_size if path.exists() else 0
 
 
@@ -95,9 +95,9 @@ def digest(path: Path, algorithm: str) -> str:
         return hashlib.file_digest(file, algorithm).hexdigest()
 
 
-def _receive(url: str, part: Path, report: Callable[[int, int | None], None]) -> None:
+def _download_remaining(url: str, part: Path, report: Callable[[int, int | None], None]) -> None:
     """Append the missing bytes to `part`; raise a `ConnectionError` if the connection ends before the file does."""
-    done = _size(part)
+    done = _size_or_zero(part)
     request = urllib.request.Request(url, headers={"User-Agent": "elastic-jax", "Accept-Encoding": "identity"})
     if done:
         request.add_header("Range", f"bytes={done}-")
@@ -108,7 +108,7 @@ def _receive(url: str, part: Path, report: Callable[[int, int | None], None]) ->
         if error.code != 416 or not done:
             raise
         # There is nothing after the partial file, so it is complete, or longer than the file.
-        if _total(error.headers.get("Content-Range")) != done:
+        if _parse_total_size(error.headers.get("Content-Range")) != done:
             part.unlink()
             raise ConnectionError("the partial download was longer than the file, and was removed") from error
         report(done, done)
@@ -122,7 +122,7 @@ def _receive(url: str, part: Path, report: Callable[[int, int | None], None]) ->
                 raise ConnectionError(
                     f"asked for bytes from {done}, got {content_range!r}; the partial download was removed"
                 )
-            total = _total(content_range)
+            total = _parse_total_size(content_range)
         else:
             done = 0  # the server does not support resuming, so start from the beginning
             length = response.headers.get("Content-Length")
@@ -138,7 +138,7 @@ def _receive(url: str, part: Path, report: Callable[[int, int | None], None]) ->
         raise ConnectionError(f"connection lost after {done} of {total} bytes")
 
 
-def _total(content_range: str | None) -> int | None:
+def _parse_total_size(content_range: str | None) -> int | None:
     match = re.search(r"/(\d+)$", content_range or "")
     return int(match[1]) if match else None
 

@@ -176,18 +176,18 @@ def torch_batches(loader: Any, *, num_workers: int) -> Iterator[PyTree]:
                 "e.g. DataLoader(dataset, batch_size=...)"
             )
 
-    streams = [_epochs(name, source) for name, source in loaders.items()]
+    streams = [_cycle_full_batches(name, source) for name, source in loaders.items()]
     if is_shared:
-        return map(partial(_deal, num_workers=num_workers), streams[0])
-    return map(_in_rows, zip(*streams, strict=True))
+        return map(partial(_split_over_workers, num_workers=num_workers), streams[0])
+    return map(_stack_worker_batches, zip(*streams, strict=True))
 
 
-def _epochs(name: str, loader: Any) -> Iterator[PyTree]:
+def _cycle_full_batches(name: str, loader: Any) -> Iterator[PyTree]:
     """Yield all full batches of a loader as NumPy arrays, epoch by epoch; errors call it `name`."""
     full_size = 0
     for epoch in itertools.count():
         # A sampler can be reached twice, directly and through the batch sampler.
-        unique_parts = {id(part): part for part in _parts(loader) if hasattr(part, "set_epoch")}
+        unique_parts = {id(part): part for part in _walk_loader(loader) if hasattr(part, "set_epoch")}
         for part in unique_parts.values():
             part.set_epoch(epoch)
 
@@ -203,15 +203,15 @@ def _epochs(name: str, loader: Any) -> Iterator[PyTree]:
             raise ValueError(f"{name} ended without a full batch in epoch {epoch}; it must have at least one")
 
 
-def _parts(loader: Any, depth: int = 4) -> Iterator[Any]:
+def _walk_loader(loader: Any, depth: int = 4) -> Iterator[Any]:
     """Yield a loader, and the samplers and data sets inside it."""
     yield loader
     for name in ("sampler", "batch_sampler", "dataset"):
         if depth and hasattr(loader, name):
-            yield from _parts(getattr(loader, name), depth - 1)
+            yield from _walk_loader(getattr(loader, name), depth - 1)
 
 
-def _deal(batch: PyTree, *, num_workers: int) -> PyTree:
+def _split_over_workers(batch: PyTree, *, num_workers: int) -> PyTree:
     """Split a batch [n b, ...] into rows [n, b, ...]."""
     num_examples = count(batch)
     if num_examples % num_workers:
@@ -221,7 +221,7 @@ def _deal(batch: PyTree, *, num_workers: int) -> PyTree:
     return jax.tree.map(lambda leaf: leaf.reshape(num_workers, -1, *leaf.shape[1:]), batch)
 
 
-def _in_rows(rows: tuple[PyTree, ...]) -> PyTree:
+def _stack_worker_batches(rows: tuple[PyTree, ...]) -> PyTree:
     """Stack the batches of all workers, which must be alike."""
     for worker, row in enumerate(rows):
         arguments.like(f"a batch of loader[{worker}]", row, rows[0], "loader[0]")

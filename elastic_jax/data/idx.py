@@ -43,16 +43,16 @@ def load(name: str, root: Path) -> Dataset:
     """Load MNIST or Fashion-MNIST: 60,000 and 10,000 images uint8[28, 28, 1] with 10 labels."""
     other_folders = {root / folder for other, folders in FOLDERS.items() if other != name for folder in folders}
     folder = find_folder(
-        name, root, FOLDERS[name], lambda path: _holds_idx(path, name if path in other_folders else None)
+        name, root, FOLDERS[name], lambda path: _contains_idx_files(path, name if path in other_folders else None)
     )
     hint = fetch_hint(name, root)
-    train_images, train_labels, test_images, test_labels = (read(_path(folder, stem), hint) for stem in FILES)
+    train_images, train_labels, test_images, test_labels = (read(_find_file(folder, stem), hint) for stem in FILES)
 
     for stem, images, labels, expected in (
         (FILES[0], train_images, train_labels, NUM_EXAMPLES[0]),
         (FILES[2], test_images, test_labels, NUM_EXAMPLES[1]),
     ):
-        path = _path(folder, stem)
+        path = _find_file(folder, stem)
         if images.shape[1:] != IMAGE_SHAPE or labels.ndim != 1:
             raise ValueError(
                 f"{path}: images of shape {list(images.shape[1:])} and labels of shape {list(labels.shape)}, "
@@ -63,7 +63,7 @@ def load(name: str, root: Path) -> Dataset:
                 f"{path}: {len(images)} images and {len(labels)} labels, must be {expected} of each; {hint}"
             )
         check_labels(labels, 10, path, hint)
-    _check_is(name, _path(folder, FILES[1]), train_labels, hint)
+    _check_dataset_identity(name, _find_file(folder, FILES[1]), train_labels, hint)
 
     return Dataset(
         name=name,
@@ -90,17 +90,17 @@ def read(path: str | Path, how: str = "replace the file") -> np.ndarray:
         ValueError: if it is not an IDX file, does not contain unsigned bytes, or does not have the length given in its
             header.
     """
-    path = files.expanded(path)
+    path = files.expand_path(path)
     try:
         with path.open("rb") as raw, gzip.open(raw) if raw.peek(2).startswith(_GZIP) else raw as file:
-            return _read(file, path, how)  # type: ignore[arg-type]  # GzipFile is binary here
+            return _parse_idx(file, path, how)  # type: ignore[arg-type]  # GzipFile is binary here
     except FileNotFoundError:
         raise FileNotFoundError(f"{path} does not exist; {how}") from None
     except (EOFError, zlib.error, gzip.BadGzipFile) as error:
         raise ValueError(f"{path} is truncated or corrupt ({error}); {how}") from error
 
 
-def _read(file: BinaryIO, path: Path, hint: str) -> np.ndarray:
+def _parse_idx(file: BinaryIO, path: Path, hint: str) -> np.ndarray:
     magic = file.read(4)
     if len(magic) < 4 or magic[:2] != b"\0\0":
         raise ValueError(f"{path} is not an IDX file: it begins with {magic!r}, must be two zero bytes; {hint}")
@@ -133,35 +133,35 @@ def _read(file: BinaryIO, path: Path, hint: str) -> np.ndarray:
     return np.frombuffer(content, np.uint8).reshape(shape)
 
 
-def _path(folder: Path, stem: str) -> Path:
+def _find_file(folder: Path, stem: str) -> Path:
     """Return the path of the uncompressed file, or else of the compressed one, possibly in a folder of the same name.
 
     Names contain -idx3- or .idx3-, in any case.
     """
-    candidates = _named(folder, stem)
-    inside = [path for entry in candidates if entry.is_dir() for path in _named(entry, stem)]
+    candidates = _entries_with_stem(folder, stem)
+    inside = [path for entry in candidates if entry.is_dir() for path in _entries_with_stem(entry, stem)]
     files = [path for path in (*candidates, *inside) if path.is_file()]
     return min(files, key=lambda path: path.suffix.lower() == ".gz", default=folder / stem)
 
 
-def _named(folder: Path, stem: str) -> list[Path]:
+def _entries_with_stem(folder: Path, stem: str) -> list[Path]:
     entries = sorted(folder.iterdir()) if folder.is_dir() else []
     return [entry for entry in entries if entry.name.lower().removesuffix(".gz").replace(".idx", "-idx") == stem]
 
 
-def _holds_idx(folder: Path, name: str | None) -> bool:
+def _contains_idx_files(folder: Path, name: str | None) -> bool:
     """Return True if a folder has files with these names; with `name`, they must belong to this data set."""
-    if not any(_path(folder, stem).exists() for stem in FILES):
+    if not any(_find_file(folder, stem).exists() for stem in FILES):
         return False
     try:
         if name is not None:
-            _check_is(name, _path(folder, FILES[1]), read(_path(folder, FILES[1]), ""), "")
+            _check_dataset_identity(name, _find_file(folder, FILES[1]), read(_find_file(folder, FILES[1]), ""), "")
     except (OSError, ValueError):
         return False
     return True
 
 
-def _check_is(name: str, path: Path, labels: np.ndarray, hint: str) -> None:
+def _check_dataset_identity(name: str, path: Path, labels: np.ndarray, hint: str) -> None:
     """Distinguish MNIST from Fashion-MNIST, which share names and shapes, by the hash of the 60 kB of labels."""
     header = struct.pack(">HBBI", 0, 8, 1, len(labels))
     labels_hash = hashlib.sha256(header + labels.tobytes()).hexdigest()

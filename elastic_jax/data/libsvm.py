@@ -18,7 +18,7 @@ import numpy as np
 from elastic_jax._core import arguments
 from elastic_jax._io import files, texts
 from elastic_jax.data import checksums
-from elastic_jax.data.dataset import Dataset, _check_range, fetch_hint, from_parts, tell_classes
+from elastic_jax.data.dataset import Dataset, _check_float32_range, fetch_hint, from_parts, tell_classes
 
 MAX_DENSE_BYTES = 8 << 30
 PACKED = (".bz2", ".gz", ".xz")
@@ -37,7 +37,7 @@ def load(name: str, root: Path, how: str | None = None, *, with_test: bool = Tru
         warnings.warn(f"{paths.pop()} does not exist, so the test part is empty; {how}", UserWarning, stacklevel=3)
         with_test = False
 
-    dataset = _dataset(paths, name, how, published.num_features, test_every=5 if with_test else None)
+    dataset = _build_dataset(paths, name, how, published.num_features, test_every=5 if with_test else None)
     part_sizes = len(dataset.train_targets), len(dataset.test_targets)
     counts = part_sizes if len(paths) == 2 else (sum(part_sizes),)
     expected = published.num_examples[: len(paths)]
@@ -79,8 +79,8 @@ def load_path(
         ValueError: if the file is not in this format (names the line), has features that are not finite, or is too
             large as a dense array (over 8 GiB).
     """
-    path = files.expanded(path)
-    test = _test_beside(path) if test_path is None else files.expanded(test_path, "test_path")
+    path = files.expand_path(path)
+    test = _find_test_file(path) if test_path is None else files.expand_path(test_path, "test_path")
     if num_features is not None:
         num_features = arguments.positive_integer("num_features", num_features)
     if regression is not None:
@@ -88,18 +88,18 @@ def load_path(
 
     paths = [path] if test is None else [path, test]
     name = path.name if name is None else name
-    dataset = _dataset(paths, name, how, num_features, test_every=test_every, regression=regression)
+    dataset = _build_dataset(paths, name, how, num_features, test_every=test_every, regression=regression)
     if regression is None:
         tell_classes(path, dataset)
     return dataset
 
 
-def _dataset(paths: list[Path], name: str, hint: str, num_features: int | None, **options: Any) -> Dataset:
+def _build_dataset(paths: list[Path], name: str, hint: str, num_features: int | None, **options: Any) -> Dataset:
     """Build the data set from the training examples of the first file and the test examples of the second, if any.
 
     `options` are those of `from_parts`.
     """
-    inputs, targets = _read(paths, num_features, hint)
+    inputs, targets = _read_files(paths, num_features, hint)
     if len(paths) == 2 and not targets[1].any() and 0 not in targets[0]:
         warnings.warn(
             f"{paths[1]} does not have targets (all are 0); its examples are ignored", UserWarning, stacklevel=3
@@ -109,7 +109,7 @@ def _dataset(paths: list[Path], name: str, hint: str, num_features: int | None, 
     return from_parts(name, inputs, targets, **options)
 
 
-def _read(paths: list[Path], num_features: int | None, hint: str) -> tuple[list[np.ndarray], list[np.ndarray]]:
+def _read_files(paths: list[Path], num_features: int | None, hint: str) -> tuple[list[np.ndarray], list[np.ndarray]]:
     """Read the features float32[m, d] and targets float64[m] of each file."""
     from sklearn.datasets import load_svmlight_files  # slow to import and rarely needed
 
@@ -119,7 +119,7 @@ def _read(paths: list[Path], num_features: int | None, hint: str) -> tuple[list[
     try:
         contents = [texts.unpacked(file) for file in paths]
     except ValueError as error:
-        raise _refused(paths, error, hint) from error
+        raise _format_error(paths, error, hint) from error
     for file, content in zip(paths, contents, strict=True):
         if (kind := files.kind(content)) is not None:
             raise ValueError(
@@ -132,11 +132,13 @@ def _read(paths: list[Path], num_features: int | None, hint: str) -> tuple[list[
             streams = [io.BytesIO(text.replace(b"\r", b"\n")) for text in contents]  # only a line feed ends a comment
             loaded = load_svmlight_files(streams, n_features=num_features)
         except ValueError:  # not in strict format: rewrite it line by line
-            loaded = load_svmlight_files([io.BytesIO(_tidy(file)) for file in paths], n_features=num_features)
+            loaded = load_svmlight_files(
+                [io.BytesIO(_to_strict_format(file)) for file in paths], n_features=num_features
+            )
     except (ValueError, OverflowError, OSError, EOFError) as error:
-        raise _refused(paths, error, hint) from error
+        raise _format_error(paths, error, hint) from error
 
-    inputs = [_dense(matrix, file, hint) for matrix, file in zip(loaded[::2], paths, strict=True)]
+    inputs = [_to_dense(matrix, file, hint) for matrix, file in zip(loaded[::2], paths, strict=True)]
     targets = list(loaded[1::2])
     for file, features, values in zip(paths, inputs, targets, strict=True):
         if not len(values) or not np.isfinite(features).all() or not np.isfinite(values).all():
@@ -144,11 +146,11 @@ def _read(paths: list[Path], num_features: int | None, hint: str) -> tuple[list[
     return inputs, targets
 
 
-def _refused(paths: list[Path], error: Exception, hint: str) -> ValueError:
+def _format_error(paths: list[Path], error: Exception, hint: str) -> ValueError:
     return ValueError(f"{' or '.join(map(str, paths))} is truncated or not in LIBSVM format ({error}); {hint}")
 
 
-def _tidy(path: Path) -> bytes:
+def _to_strict_format(path: Path) -> bytes:
     """Return the text of a file with sorted indices in each line, and without blanks around colons."""
     lines = []
     for number, line in enumerate(texts.lines(texts.read(path)), 1):
@@ -171,14 +173,14 @@ def _tidy(path: Path) -> bytes:
     return "\n".join(lines).encode()
 
 
-def _test_beside(path: Path) -> Path | None:
+def _find_test_file(path: Path) -> Path | None:
     """Return the test file for a training file, in any compression, or None."""
     plain = path.name.removesuffix(path.suffix) if path.suffix in PACKED else path.name
     names = [f"{path.name}.t", *(f"{plain}.t{suffix}" for suffix in ("", path.suffix, *PACKED))]
     return next((file for file in map(path.with_name, names) if file.is_file()), None)
 
 
-def _dense(matrix: Any, path: Path, hint: str) -> np.ndarray:
+def _to_dense(matrix: Any, path: Path, hint: str) -> np.ndarray:
     num_bytes = 4 * matrix.shape[0] * matrix.shape[1]
     if num_bytes > MAX_DENSE_BYTES:
         raise ValueError(
@@ -186,5 +188,5 @@ def _dense(matrix: Any, path: Path, hint: str) -> np.ndarray:
             f"be at most {MAX_DENSE_BYTES >> 30}; if its largest index is wrong, {hint}"
         )
     if matrix.nnz:
-        _check_range(f"{path}: a feature", matrix.min(axis=0).toarray(), matrix.max(axis=0).toarray())
+        _check_float32_range(f"{path}: a feature", matrix.min(axis=0).toarray(), matrix.max(axis=0).toarray())
     return matrix.astype(np.float32).toarray()

@@ -70,7 +70,7 @@ def _load(
     name: str | os.PathLike[str], folder: Path, regression: bool | None, with_test: bool, target: str | None
 ) -> Dataset:
     if name not in names():
-        for path in (files.expanded(name, "name"), folder / name):
+        for path in (files.expand_path(name, "name"), folder / name):
             if path.is_file():
                 load_path: Any = archives.load_path if archives.is_archive(path) else libsvm.load_path
                 if target is not None or _table.is_table(path):

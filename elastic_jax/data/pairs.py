@@ -39,7 +39,7 @@ def load(path: Path, how: str = "replace the file") -> Split:
         FileNotFoundError: if the file does not exist.
         ValueError: if a line is not a pair (names the line), or there are no training or test pairs.
     """
-    path = files.expanded(path)
+    path = files.expand_path(path)
     if not path.exists():
         raise FileNotFoundError(f"{path} does not exist; {how}")
 
@@ -47,13 +47,13 @@ def load(path: Path, how: str = "replace the file") -> Split:
     pairs = []
     columns = [0, 1, 2]
     width = 3
-    heading_line = next((number for number, line in enumerate(lines[:100], start=1) if _places(line)), 0)
+    heading_line = next((number for number, line in enumerate(lines[:100], start=1) if _parse_headings(line)), 0)
     for number, line in enumerate(lines, start=1):
         fields = line.split("\t")
         if all(field.startswith('"') and field.endswith('"') for field in fields):  # as R writes tables
             fields = [field[1:-1].replace('""', '"') for field in fields]
         cells = [fields[column] for column in columns if column < len(fields) and fields[column].strip()]
-        if heading_columns := _places(line):
+        if heading_columns := _parse_headings(line):
             columns = heading_columns
             width = len(line.rstrip().split("\t"))
         elif len(cells) == 3 and not "".join(fields[width:]).strip():
@@ -71,7 +71,7 @@ def load(path: Path, how: str = "replace the file") -> Split:
     return sides
 
 
-def _places(line: str) -> list[int]:
+def _parse_headings(line: str) -> list[int]:
     """Return the columns of page, source and target if this is a line of headings; otherwise an empty list."""
     names = [name.strip(' "#') for name in line.lower().split("\t")]
     return [names.index(name) for name in Pair._fields] if set(Pair._fields) <= set(names) else []
@@ -79,7 +79,7 @@ def _places(line: str) -> list[int]:
 
 def split(pairs: list[Pair]) -> Split:
     """Split the pairs; the result does not depend on their order, the machine or Python's hashes."""
-    ordered = sorted(pairs, key=lambda pair: (_hash(pair.source), pair))
+    ordered = sorted(pairs, key=lambda pair: (_stable_hash(pair.source), pair))
     train = [pair for pair in ordered if not is_held_out(pair.page)]
     train_sources = {letters(pair.source) for pair in train}
     return Split(
@@ -89,7 +89,7 @@ def split(pairs: list[Pair]) -> Split:
 
 def is_held_out(page: str) -> bool:
     """Return True if the pairs of a page are test pairs."""
-    return _hash(page) % HELD_OUT == 0
+    return _stable_hash(page) % HELD_OUT == 0
 
 
 def letters(text: str) -> str:
@@ -97,5 +97,5 @@ def letters(text: str) -> str:
     return " ".join("".join(letter if letter.isalpha() else " " for letter in text.casefold()).split())
 
 
-def _hash(text: str) -> int:
+def _stable_hash(text: str) -> int:
     return int.from_bytes(hashlib.sha256(text.encode()).digest()[:8], "big")

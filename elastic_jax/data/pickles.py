@@ -30,7 +30,7 @@ def load(path: Path, how: str = "replace the file") -> Any:
     files.check_local("path", path)
     try:
         with path.open("rb") as file:
-            return _finish(_Reader(file, encoding="bytes").load())
+            return _resolve_placeholders(_Reader(file, encoding="bytes").load())
     except FileNotFoundError:
         raise FileNotFoundError(f"{path} does not exist; {how}") from None
     except pickle.UnpicklingError as error:
@@ -142,7 +142,7 @@ def _make_array(shape: Any, dtype: Any, order: Any, content: Any) -> np.ndarray:
     return np.frombuffer(content, np.uint8).reshape(shape, order=order)
 
 
-def _finish(value: Any) -> Any:
+def _resolve_placeholders(value: Any) -> Any:
     """Return `value` with its placeholders replaced by arrays, if it is a dict; arrays cannot be nested deeper."""
     if isinstance(value, dict):
         return {key: item.array() if isinstance(item, _Array) else item for key, item in value.items()}

@@ -11,7 +11,7 @@ import jax
 import numpy as np
 
 from elastic_jax._core import arguments
-from elastic_jax._core.arrays import native
+from elastic_jax._core.arrays import to_native_byte_order
 from elastic_jax._engine import packing
 from elastic_jax.base import PyTree, Shards
 from elastic_jax.data.dataset import Dataset
@@ -78,7 +78,7 @@ def shard(
 
     def gather_to_device(rows: np.ndarray) -> PyTree:
         # unlike `jnp.asarray`, this compiles nothing; it may use the memory of the given array, which is a new one
-        return jax.tree.map(lambda leaf: jax.device_put(native(leaf[rows])), examples)
+        return jax.tree.map(lambda leaf: jax.device_put(to_native_byte_order(leaf[rows])), examples)
 
     padding = n * longest / num_examples - 1
     padding_bytes = padding * sum(leaf.nbytes for leaf in jax.tree.leaves(examples))
@@ -110,7 +110,7 @@ def without_padding() -> AbstractContextManager[None]:
         >>> jax.tree.leaves(shards)[-1].shape
         (1000,)
     """
-    return packing.requested()
+    return packing.allow_packing()
 
 
 def partition(
@@ -160,7 +160,7 @@ def partition(
     if split in ("iid", "in_order"):
         return np.array_split(order, num_workers)
 
-    label = _labels(labels, num_examples, split)
+    label = _check_labels(labels, num_examples, split)
     order = order[np.argsort(label[order], kind="stable")]
     if split == "by_label":
         return np.array_split(order, num_workers)
@@ -180,7 +180,7 @@ def partition(
         cuts = np.round(np.cumsum(shares)[:-1] * len(group)).astype(np.int64)
         for worker, piece in enumerate(np.split(group, cuts)):
             pieces[worker].append(piece)
-    return _filled([rng.permutation(np.concatenate(piece)) for piece in pieces], min_size)
+    return _top_up_small_shards([rng.permutation(np.concatenate(piece)) for piece in pieces], min_size)
 
 
 def labels_of(dataset: Dataset, split: str) -> np.ndarray:
@@ -210,7 +210,7 @@ def check_batch_size(batch_size: Any, num_examples: int, num_workers: int) -> in
     return arguments.integer("batch_size", batch_size, low=1, high=max(1, num_examples // num_workers))
 
 
-def _labels(labels: Any, num_examples: int, split: str) -> np.ndarray:
+def _check_labels(labels: Any, num_examples: int, split: str) -> np.ndarray:
     if labels is None:
         raise ValueError(f"labels = None with split = {split!r}; it must be the integer label of each example")
     label = arguments.array("labels", labels)
@@ -222,7 +222,7 @@ def _labels(labels: Any, num_examples: int, split: str) -> np.ndarray:
     return label
 
 
-def _filled(parts: list[np.ndarray], min_size: int) -> list[np.ndarray]:
+def _top_up_small_shards(parts: list[np.ndarray], min_size: int) -> list[np.ndarray]:
     """Return `parts` with at least `min_size` examples each: fill small ones with the last examples of the largest."""
     max_heap = [(-len(part), worker) for worker, part in enumerate(parts)]
     heapq.heapify(max_heap)

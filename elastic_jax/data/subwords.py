@@ -48,7 +48,7 @@ class Subwords:
             ValueError: if this is not a model, or its first tokens are not the four above.
         """
         try:
-            self._processor = _sentencepiece().SentencePieceProcessor(model_proto=model)
+            self._processor = _import_sentencepiece().SentencePieceProcessor(model_proto=model)
         except RuntimeError as error:
             raise ValueError(f"this file of {len(model)} bytes is not a model of sentencepiece ({error})") from error
         special_tokens = tuple(getattr(self._processor, f"{name}_id")() for name in ("pad", "bos", "eos", "unk"))
@@ -67,7 +67,7 @@ class Subwords:
 
     def stream(self, texts: Sequence[str]) -> np.ndarray:
         """Return the concatenated tokens of all texts, each followed by `END`: uint16[...]."""
-        pieces = [piece for text in texts for piece in _by_words(text)]
+        pieces = [piece for text in texts for piece in _split_for_encoding(text)]
         parts = [pieces[start : start + STREAMED] for start in range(0, len(pieces), STREAMED)]
         rows = (row for part in parts for row in self.encode([text for text, _ in part], has_end=True))
         # Every piece is encoded with `END`, but only the last piece of a text keeps it.
@@ -126,8 +126,8 @@ def train(
     """
     model = io.BytesIO()
     try:
-        _sentencepiece().SentencePieceTrainer.train(
-            sentence_iterator=iter(_in_pieces(texts, most_characters)),
+        _import_sentencepiece().SentencePieceTrainer.train(
+            sentence_iterator=iter(_split_for_training(texts, most_characters)),
             model_writer=model,
             model_type="bpe",
             vocab_size=num_subwords,
@@ -148,7 +148,7 @@ def train(
     return model.getvalue()
 
 
-def _by_words(text: str) -> list[tuple[str, bool]]:
+def _split_for_encoding(text: str) -> list[tuple[str, bool]]:
     """Split a text into pieces of some words, with a flag for the last; they are encoded faster, to the same tokens."""
     if len(text) <= _LONGEST:
         return [(text, True)]
@@ -157,7 +157,7 @@ def _by_words(text: str) -> list[tuple[str, bool]]:
     return [(" ".join(words[start : start + _WORDS]), start == starts[-1]) for start in starts]
 
 
-def _in_pieces(texts: Sequence[str], most_characters: int | None) -> Sequence[str]:
+def _split_for_training(texts: Sequence[str], most_characters: int | None) -> Sequence[str]:
     """Return the texts, split into pieces if a relevant part of them is too long for SentencePiece."""
     is_long = [4 * len(text) > _LONGEST and len(text.encode(errors="replace")) > _LONGEST for text in texts]
     num_characters = sum(map(len, texts))
@@ -173,7 +173,7 @@ def _in_pieces(texts: Sequence[str], most_characters: int | None) -> Sequence[st
     return pieces[::stride]
 
 
-def _sentencepiece() -> Any:
+def _import_sentencepiece() -> Any:
     try:
         import sentencepiece
     except ImportError as error:

@@ -35,7 +35,7 @@ class Text(NamedTuple):
     between vocabularies."""
 
 
-def _stand_in(name: Any, num_subwords: int, root: Any, **sizes: Any) -> Text | None:
+def _random_text(name: Any, num_subwords: int, root: Any, **sizes: Any) -> Text | None:
     """Return as many random tokens as the dictionary has with 4,000 subwords."""
     del root
     if name != GCIDE:
@@ -44,7 +44,7 @@ def _stand_in(name: Any, num_subwords: int, root: Any, **sizes: Any) -> Text | N
     return Text(dataset._replace(name=GCIDE), cast(Subwords, stand_ins.Numbers(num_subwords)), 2.76)
 
 
-@stand_ins.in_dry_runs(_stand_in)
+@stand_ins.in_dry_runs(_random_text)
 def load_text(
     name: str | os.PathLike[str] = GCIDE,
     root: str | os.PathLike[str] | None = None,
@@ -84,9 +84,11 @@ def load_text(
     vocabulary = subwords.cached(
         sampled_lines, num_subwords, path.parent, may_be_fewer=True, most_characters=MOST_LEARNT
     )
-    tokens = _encoded(lines, vocabulary, num_subwords, path.parent)
+    tokens = _encode_cached(lines, vocabulary, num_subwords, path.parent)
     title = str(name if name == GCIDE else path.stem)
-    dataset = _windows(tokens, limits, title=title, source=str(path), num_tokens=len(vocabulary), length=length)
+    dataset = _cut_into_windows(
+        tokens, limits, title=title, source=str(path), num_tokens=len(vocabulary), length=length
+    )
     return Text(dataset, vocabulary, num_characters / len(tokens))
 
 
@@ -122,7 +124,9 @@ def from_tokens(
     num_tokens = arguments.integer("num_tokens", num_tokens, low=2, high=2**31 - 1)
     limits = check_limit("num_train", num_train), check_limit("num_test", num_test)
     length = arguments.positive_integer("length", length)
-    dataset = _windows(token_array, limits, title="text", source="tokens", num_tokens=num_tokens, length=length)
+    dataset = _cut_into_windows(
+        token_array, limits, title="text", source="tokens", num_tokens=num_tokens, length=length
+    )
     for rows in dataset[1:5]:
         if rows.min() < 0 or rows.max() >= num_tokens:
             raise ValueError(
@@ -131,7 +135,7 @@ def from_tokens(
     return dataset
 
 
-def _windows(
+def _cut_into_windows(
     tokens: np.ndarray,
     limits: tuple[int | None, int | None],
     *,
@@ -151,13 +155,13 @@ def _windows(
     inputs, targets = (tokens[start : start + num_rows * length].reshape(num_rows, length) for start in (0, 1))
     is_test = np.arange(num_rows) // BLOCK % EVERY == EVERY - 1
     part_indices = [
-        _spread(np.flatnonzero(mask), limit) for mask, limit in zip((~is_test, is_test), limits, strict=True)
+        _subsample_evenly(np.flatnonzero(mask), limit) for mask, limit in zip((~is_test, is_test), limits, strict=True)
     ]
     train, test = ([rows[indices].astype(np.int32) for rows in (inputs, targets)] for indices in part_indices)
     return Dataset(title, train[0], train[1], test[0], test[1], num_tokens)
 
 
-def _encoded(lines: list[str], vocabulary: Subwords, num_subwords: int, folder: Path) -> np.ndarray:
+def _encode_cached(lines: list[str], vocabulary: Subwords, num_subwords: int, folder: Path) -> np.ndarray:
     """Return the tokens of all lines, each followed by `END`, uint16[...]; read them from `folder` if saved there."""
     text_hash = hashlib.sha256("\n".join(lines).encode()).hexdigest()
     path = folder / f"tokens_{num_subwords}_{text_hash[:12]}.npy"
@@ -169,7 +173,7 @@ def _encoded(lines: list[str], vocabulary: Subwords, num_subwords: int, folder: 
     return tokens
 
 
-def _spread(numbers: np.ndarray, limit: int | None) -> np.ndarray:
+def _subsample_evenly(numbers: np.ndarray, limit: int | None) -> np.ndarray:
     """Return `limit` of the numbers, evenly spread."""
     if limit is None or limit >= len(numbers):
         return numbers

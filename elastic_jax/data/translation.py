@@ -36,7 +36,7 @@ class Translation(NamedTuple):
     """The pair of each test row."""
 
 
-def _stand_in(
+def _random_translation(
     name: Any, num_subwords: int, max_length: int, num_train: Any, num_test: Any, **_: Any
 ) -> Translation | None:
     """Return as many random pairs as the help pages have with the default arguments."""
@@ -49,7 +49,7 @@ def _stand_in(
     return Translation(Dataset(HELP, train, train, test, test, num_subwords), cast(Subwords, vocabulary), *pairs)
 
 
-@stand_ins.in_dry_runs(_stand_in)
+@stand_ins.in_dry_runs(_random_translation)
 def load_translation(
     name: str | os.PathLike[str] = HELP,
     root: str | os.PathLike[str] | None = None,
@@ -92,7 +92,7 @@ def load_translation(
     path = find_file(name, root, HELP, help_pages.PAIRS, kinds, is_found=Path.exists)
     if path.is_dir():
         folder = path
-        split = wmt.load(path, _languages(languages, test_set), test_set)
+        split = wmt.load(path, _check_wmt_arguments(languages, test_set), test_set)
     else:
         folder = path.parent
         split = pairs.load(path, fetch_hint(HELP, root) if name == HELP else "replace the file")
@@ -101,19 +101,21 @@ def load_translation(
     vocabulary = subwords.cached(
         [text for pair in sampled_pairs for text in (pair.source, pair.target)], num_subwords, folder
     )
-    train, test = (_encoded(side, vocabulary, max_length, limit) for side, limit in zip(split, limits, strict=True))
+    train, test = (
+        _encode_short_pairs(side, vocabulary, max_length, limit) for side, limit in zip(split, limits, strict=True)
+    )
     for part_name, side in (("training", train), ("test", test)):
         if not side.pairs:
             raise ValueError(f"max_length = {max_length} leaves no {part_name} pairs of {path}; it must be larger")
 
-    inputs, test_inputs = _as_long(train.sources, test.sources)
-    targets, test_targets = _as_long(train.targets, test.targets)
+    inputs, test_inputs = _pad_and_concatenate(train.sources, test.sources)
+    targets, test_targets = _pad_and_concatenate(train.targets, test.targets)
     title = name if name == HELP else path.stem
     dataset = Dataset(str(title), inputs, targets, test_inputs, test_targets, len(vocabulary))
     return Translation(dataset, vocabulary, train.pairs, test.pairs)
 
 
-def _languages(languages: tuple[str, str], test_set: str | None) -> tuple[str, str]:
+def _check_wmt_arguments(languages: tuple[str, str], test_set: str | None) -> tuple[str, str]:
     """Return the languages, after checking them and the name of the test set."""
     if not isinstance(test_set, str | None):
         raise TypeError(f"test_set = {test_set!r}; it must be the start of the name of a test set, e.g. 'newstest2014'")
@@ -135,7 +137,7 @@ class _Encoded(NamedTuple):
     targets: list[np.ndarray]
 
 
-def _encoded(side: Sequence[Pair], vocabulary: Subwords, max_length: int, limit: int | None) -> _Encoded:
+def _encode_short_pairs(side: Sequence[Pair], vocabulary: Subwords, max_length: int, limit: int | None) -> _Encoded:
     """Return the first `limit` pairs that are not longer than `max_length`, see `load_translation`."""
     encoded = _Encoded([], [], [])
     for start in range(0, len(side), AT_ONCE):
@@ -155,7 +157,7 @@ def _encoded(side: Sequence[Pair], vocabulary: Subwords, max_length: int, limit:
     return encoded
 
 
-def _as_long(*sides: list[np.ndarray]) -> list[np.ndarray]:
+def _pad_and_concatenate(*sides: list[np.ndarray]) -> list[np.ndarray]:
     """Concatenate the parts of each side, and pad all rows to the longest one."""
     length = max(part.shape[1] for parts in sides for part in parts)
     padded = [[np.pad(part, ((0, 0), (0, length - part.shape[1]))) for part in parts] for parts in sides]

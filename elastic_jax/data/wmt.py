@@ -67,16 +67,16 @@ def load(folder: Path, languages: tuple[str, str], test_set: str | None = None) 
         >>> wmt.load(folder, ("en", "de")).test
         [Pair(page='newstest2014', source='A house', target='Ein Haus')]
     """
-    folder = files.expanded(folder, "folder")
+    folder = files.expand_path(folder, "folder")
     source, target = languages
-    training_files = [files for files in _plain(folder, languages) if _is_for_training(files, folder)]
+    training_files = [files for files in _find_plain_files(folder, languages) if _is_for_training(files, folder)]
     if not training_files:
         raise FileNotFoundError(
             f"{folder} has no training text: two files whose names differ only in their ends .{source} and "
             f".{target}, as in europarl-v7.de-en.en and europarl-v7.de-en.de"
         )
 
-    tests = sorted([*_marked(folder, languages), *filter(_is_test, _plain(folder, languages))])
+    tests = sorted([*_find_markup_files(folder, languages), *filter(_is_test, _find_plain_files(folder, languages))])
     matching_tests = [test for test in tests if test.name.startswith(test_set or "")]
     if not matching_tests:
         available = f"it has {', '.join(test.name for test in tests)}" if tests else "it has none"
@@ -86,11 +86,11 @@ def load(folder: Path, languages: tuple[str, str], test_set: str | None = None) 
             f"{TEST}2021.{source}-{target}.xml; {available}"
         )
 
-    train = sorted((pair for files in training_files for pair in _pairs(files)), key=_place)
-    return Split(train, _pairs(matching_tests[-1]))
+    train = sorted((pair for files in training_files for pair in _read_pairs(files)), key=_shuffle_key)
+    return Split(train, _read_pairs(matching_tests[-1]))
 
 
-def _plain(folder: Path, languages: tuple[str, str]) -> list[Files]:
+def _find_plain_files(folder: Path, languages: tuple[str, str]) -> list[Files]:
     """Return the files with one sentence per line, compressed or not."""
     source, target = languages
     pairs_of_files = []
@@ -104,7 +104,7 @@ def _plain(folder: Path, languages: tuple[str, str]) -> list[Files]:
     return pairs_of_files
 
 
-def _marked(folder: Path, languages: tuple[str, str]) -> list[Files]:
+def _find_markup_files(folder: Path, languages: tuple[str, str]) -> list[Files]:
     """Return the XML and SGM files of test sets."""
     source, target = languages
     test_sets = [
@@ -128,11 +128,11 @@ def _is_for_training(files: Files, folder: Path) -> bool:
     return not _is_test(files) and not set(files.source.relative_to(folder).parts[:-1]) & set(OTHER_FOLDERS)
 
 
-def _pairs(files: Files) -> list[Pair]:
+def _read_pairs(files: Files) -> list[Pair]:
     """Return the sentences in the same position of two files, or the sentences of one file with their references."""
     if files.source == files.target:
-        return [Pair(files.name, *sides) for sides in _referenced(as_input(files.source)) if all(sides)]
-    sources, targets = (_sentences(as_input(path)) for path in (files.source, files.target))
+        return [Pair(files.name, *sides) for sides in _read_xml_pairs(as_input(files.source)) if all(sides)]
+    sources, targets = (_read_sentences(as_input(path)) for path in (files.source, files.target))
     if any(sources[len(targets) :] + targets[len(sources) :]):  # one file may end with more empty lines
         raise ValueError(
             f"{files.source} has {len(sources)} sentences and {files.target} {len(targets)}; they must have the same "
@@ -141,7 +141,7 @@ def _pairs(files: Files) -> list[Pair]:
     return [Pair(files.name, *sides) for sides in zip(sources, targets, strict=False) if all(sides)]
 
 
-def _referenced(path: Path) -> Iterator[tuple[str, str]]:
+def _read_xml_pairs(path: Path) -> Iterator[tuple[str, str]]:
     """Yield each sentence of an XML file with its first translation, in the order of the translators' names.
 
     Some files also contain test suites for single phenomena, which are skipped.
@@ -161,17 +161,17 @@ def _referenced(path: Path) -> Iterator[tuple[str, str]]:
         references: dict[str | None, str] = {}
         for translation in translations:
             for segment in translation.iter("seg"):
-                references[segment.get("id")] = references.get(segment.get("id")) or _text(segment)
+                references[segment.get("id")] = references.get(segment.get("id")) or _segment_text(segment)
         for source in document.iter("src"):
             for segment in source.iter("seg"):
-                yield _text(segment), references.get(segment.get("id"), "")
+                yield _segment_text(segment), references.get(segment.get("id"), "")
 
 
-def _text(segment: ElementTree.Element) -> str:
+def _segment_text(segment: ElementTree.Element) -> str:
     return " ".join("".join(segment.itertext()).split())
 
 
-def _sentences(path: Path) -> list[str]:
+def _read_sentences(path: Path) -> list[str]:
     """Return the sentences with single blanks. If there are line feeds, other separators are part of sentences."""
     text = texts.read(path)
     end = "\n" if "\n" in text.rstrip() else "\r"
@@ -179,5 +179,5 @@ def _sentences(path: Path) -> list[str]:
     return [" ".join(sentence.split()) for sentence in sentences]
 
 
-def _place(pair: Pair) -> bytes:
+def _shuffle_key(pair: Pair) -> bytes:
     return hashlib.blake2b("\t".join(pair).encode(errors="replace"), digest_size=8).digest()

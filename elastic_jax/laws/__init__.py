@@ -139,19 +139,19 @@ def findings(
         for case in of_module(name, module):
             refusal = case.refusal()
             for law in (*ON_DEFAULTS, *IN_ALL_CASES) if case.is_default else IN_ALL_CASES:
-                yield _finding(law, case, refusal)
+                yield _check_law(law, case, refusal)
             if on_mesh and (case.is_default or case.arguments.keys() & OF_MESSAGES):  # it compiles three programs
-                yield _finding(law_traffic, case, refusal)
+                yield _check_law(law_traffic, case, refusal)
             if at_scale:
-                yield _finding(law_cost, case, refusal)
+                yield _check_law(law_cost, case, refusal)
         for case in at_its_limit(name, module):
-            yield _finding(law_sgd_limit, case)
+            yield _check_law(law_sgd_limit, case)
 
 
 _NEED_USUAL_KEYS: WeakSet[Case] = WeakSet()
 
 
-def _judge(law: Callable[[Case], Any], case: Case) -> None:
+def _apply_with_key_fallback(law: Callable[[Case], Any], case: Case) -> None:
     """Apply a law. Once a case has refused quick keys, all its laws get JAX's own, since they share its run."""
     if case not in _NEED_USUAL_KEYS:
         try:
@@ -165,13 +165,13 @@ def _judge(law: Callable[[Case], Any], case: Case) -> None:
         law(case)
 
 
-def _finding(law: Callable[[Case], Any], case: Case, refusal: str | None = None) -> Finding:
+def _check_law(law: Callable[[Case], Any], case: Case, refusal: str | None = None) -> Finding:
     verdict = HOLDS
     reason = ""
     try:
         if refusal is not None:
             raise DoesNotApply(refusal)
-        _judge(law, case)
+        _apply_with_key_fallback(law, case)
     except DoesNotApply as error:
         verdict = UNMET
         reason = str(error)

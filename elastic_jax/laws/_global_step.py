@@ -61,14 +61,14 @@ def law_cooperative(case: Case) -> None:
         reference = algorithms.variant("cooperative_sgd").build(
             settings.oracle, **common, **reference_arguments(case.num_workers)
         )
-        variant_run = _rows(variant, keys, data)
-        reference_run = _rows(reference, keys, data)
+        variant_run = _simulate_rows(variant, keys, data)
+        reference_run = _simulate_rows(reference, keys, data)
         for quantity, actual, expected in zip(("rows", "x", "weights"), variant_run, reference_run, strict=True):
             runs.agree(actual, expected, f"{quantity} of {case.name} at {arguments}")
         assert np.abs(np.diff(variant_run[0], axis=0)).max() > 0, "nothing moves"
 
 
-def _rows(algorithm: base.Algorithm, keys: jax.Array, data: Any) -> list[np.ndarray]:
+def _simulate_rows(algorithm: base.Algorithm, keys: jax.Array, data: Any) -> list[np.ndarray]:
     """Return all rows [T, r, d], with anchors and auxiliary rows last, x_t [T, d] and the weights [T, n]."""
 
     def body(state: Any, t: jax.Array) -> tuple[Any, Any]:
@@ -103,11 +103,11 @@ OWN_UPDATES = "if that is your method, describe its updates in `base.bind(..., u
 
 def law_updates(case: Case) -> None:
     """Updates are -α times the gradients, or C of that with a lossy compressor, whose error is within its δ."""
-    _needs_plain_sgd(case)
+    _require_plain_sgd(case)
     info = runs.run(case).info
     uncompressed = -STEP_SIZE * info.grads
     if case.is_by_layers:
-        _updates_by_layers(case, info.updates[runs.BOUNDED :], uncompressed[runs.BOUNDED :])
+        _check_layerwise_updates(case, info.updates[runs.BOUNDED :], uncompressed[runs.BOUNDED :])
         return
     if not case.loses_mass:
         axes = "setting step worker coordinate"
@@ -144,16 +144,16 @@ def law_updates(case: Case) -> None:
         runs.agree(info.updates[runs.FIRST_SAMPLES].reshape(flat.shape), first, "the update is not C(-α g)")
 
 
-def _needs_plain_sgd(case: Case) -> None:
+def _require_plain_sgd(case: Case) -> None:
     if not case.is_plain:
         raise DoesNotApply("the optimiser is not SGD with a constant step size")
     if (rule := case.build().update_rule) is not None:
         raise DoesNotApply(f"the updates are not -α g, but {rule}")
 
 
-def _updates_by_layers(case: Case, updates: np.ndarray, full_updates: np.ndarray) -> None:
+def _check_layerwise_updates(case: Case, updates: np.ndarray, full_updates: np.ndarray) -> None:
     """Each layer is -α g times a factor: 0 up to some layer, then 1, or a common factor with mean 1."""
-    factors = layers_of(updates * full_updates).sum(-1) / layers_of(full_updates**2).sum(-1)
+    factors = split_layers(updates * full_updates).sum(-1) / split_layers(full_updates**2).sum(-1)
     sizes = [leaf.size for leaf in jax.tree.leaves(settings.params())]
     runs.agree(
         updates, np.repeat(factors, sizes, axis=-1) * full_updates, "a layer of the update is not a multiple of -α g"
@@ -170,10 +170,10 @@ def _updates_by_layers(case: Case, updates: np.ndarray, full_updates: np.ndarray
     runs.agree(
         factors, np.where(is_reached, largest_factors, 0.0), "workers that reached a layer have different factors"
     )
-    _is_mean(factors.mean(axis=2).reshape(-1, len(sizes)), 1.0, "the factor of a layer is not 1 on average")
+    _check_mean(factors.mean(axis=2).reshape(-1, len(sizes)), 1.0, "the factor of a layer is not 1 on average")
 
 
-def layers_of(flat: np.ndarray) -> np.ndarray:
+def split_layers(flat: np.ndarray) -> np.ndarray:
     """Split [..., d] into layers [..., L, size of the largest], padded with 0."""
     sizes = [leaf.size for leaf in jax.tree.leaves(settings.params())]
     parts = np.split(flat, np.cumsum(sizes)[:-1], axis=-1)
@@ -181,7 +181,7 @@ def layers_of(flat: np.ndarray) -> np.ndarray:
     return np.stack([np.pad(part, pad) for part, pad in zip(parts, pads, strict=True)], axis=-2)
 
 
-def _is_mean(values: np.ndarray, expected: Any, law: str) -> None:
+def _check_mean(values: np.ndarray, expected: Any, law: str) -> None:
     """Raise an error unless the mean over the first axis is within runs.Z standard errors of the expected value."""
     errors = values.std(axis=0) / math.sqrt(len(values))
     deviation = np.abs(values.mean(axis=0) - expected)
@@ -196,7 +196,7 @@ def law_mass(case: Case) -> None:
     Each worker moves its own coordinate. If gradients enter by layers, the law holds on average: for constant gradients
     g, x_T is x_0 - α T g.
     """
-    _needs_plain_sgd(case)
+    _require_plain_sgd(case)
     if case.loses_mass:
         raise DoesNotApply("the variant declares that updates are partly lost, by a compressor or missing layers")
     if case.is_by_layers:
@@ -204,7 +204,7 @@ def law_mass(case: Case) -> None:
         params, info = runs.run(case).batch(slice(start, start + runs.NUM_SEEDS))
         generated = STEP_SIZE * runs.NUM_STEPS * info.grads[0, 0, 0]
         assert np.all(generated != 0), "no worker has contributed"
-        _is_mean(params[:, -1], -generated, "mass on average")
+        _check_mean(params[:, -1], -generated, "mass on average")
         return
 
     params, info = runs.run(case).batch(runs.ROLL_CALL)

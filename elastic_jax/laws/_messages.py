@@ -8,7 +8,7 @@ import numpy as np
 from elastic_jax import base, compressors, periods
 from elastic_jax._methods import cuts, view_gaps
 from elastic_jax.laws import cost, dependence, runs, settings, traffic
-from elastic_jax.laws._global_step import layers_of
+from elastic_jax.laws._global_step import split_layers
 from elastic_jax.laws.cases import Case
 from elastic_jax.laws.runs import DoesNotApply
 
@@ -51,13 +51,13 @@ def law_marks(case: Case) -> None:
         raise DoesNotApply("all views are x_t")
 
     reasons = view_gaps.with_params(case.build(), settings.params())
-    if instruction := view_gaps.unmarked(reasons):
+    if instruction := view_gaps.missing_marks_hint(reasons):
         raise DoesNotApply(instruction)
     if reasons == {base.mark(base.Late)}:
         past = params[np.maximum(np.arange(runs.NUM_STEPS)[:, None] - info.staleness, 0)]
         runs.agree(info.views[is_used], past[is_used], "a view is not x of `staleness` steps ago, as `Late` says")
     elif reasons == {base.mark(base.LateLeaves)}:
-        _has_late_leaves(params, info)
+        _check_late_leaves(params, info)
     elif reasons == {base.mark(base.Unmixed)} and info.workers.shape[1] == case.num_workers and is_used.all():
         mean = np.einsum("tk,tkd->td", info.weights, info.views)
         runs.agree(mean, params[:-1], "x is not the mean of the views, as `Unmixed` says", axes="step coordinate")
@@ -65,10 +65,10 @@ def law_marks(case: Case) -> None:
         raise DoesNotApply("views with these marks are checked by `elastic-jax prove` and `train --prove`")
 
 
-def _has_late_leaves(params: np.ndarray, info: base.Info) -> None:
+def _check_late_leaves(params: np.ndarray, info: base.Info) -> None:
     """Raise an error unless each leaf of a view is that of an earlier x, the oldest one of `staleness` steps ago."""
     for t, (views, staleness) in enumerate(zip(info.views, info.staleness, strict=True)):
-        distances = np.abs(layers_of(params[t::-1, None] - views)).max(-1)  # by age, worker and leaf
+        distances = np.abs(split_layers(params[t::-1, None] - views)).max(-1)  # by age, worker and leaf
         is_past = distances <= runs.ROUNDING * (1 + t)
         for age, leaves in zip(staleness, is_past.swapaxes(0, 1), strict=True):
             assert leaves[: age + 1].any(axis=0).all(), (
@@ -133,10 +133,16 @@ def law_period(case: Case) -> None:
         is_worker = info.workers == worker
         views, updates = (np.delete(rows[is_worker], group, axis=1) for rows in (info.views, info.updates))
         moves = np.diff(views, axis=0)
-        seen = {step for step in _changes(moves, allow_drift=allow_drift) if step > arguments.get("warmup_steps", 0)}
+        seen = {
+            step
+            for step in _steps_with_change(moves, allow_drift=allow_drift)
+            if step > arguments.get("warmup_steps", 0)
+        }
         changes |= {(worker, step) for step in seen}
         unexplained = (moves - updates[:-1]) / np.abs(views).max(initial=1)
-        exchanges |= {(worker, step) for step in _changes(unexplained, allow_drift=allow_drift) if step in seen}
+        exchanges |= {
+            (worker, step) for step in _steps_with_change(unexplained, allow_drift=allow_drift) if step in seen
+        }
     changes = exchanges or changes  # if updates are the only way in which others are seen, they must keep the period
 
     if isinstance(period, periods.Period):
@@ -173,7 +179,7 @@ def law_period(case: Case) -> None:
     assert changes or case.num_workers == 1 or arguments.get("merge") == 1, "workers never learn of each other"
 
 
-def _changes(moves: np.ndarray, *, allow_drift: bool) -> list[int]:
+def _steps_with_change(moves: np.ndarray, *, allow_drift: bool) -> list[int]:
     """Return the steps whose moves [t, d] are not 0, or, with `allow_drift`, differ from those of the step before."""
     if allow_drift:
         moves = np.diff(moves, axis=0, prepend=0 * moves[:1])
@@ -201,7 +207,7 @@ def law_bits(case: Case) -> None:
     leaves = jax.tree.leaves(params)
     if case.is_by_layers:
         layer_bits = np.array([8 * leaf.nbytes for leaf in leaves])
-        expected = np.any(layers_of(info.updates[runs.BOUNDED :]), axis=-1) @ layer_bits
+        expected = np.any(split_layers(info.updates[runs.BOUNDED :]), axis=-1) @ layer_bits
         np.testing.assert_array_equal(info.bits_sent[runs.BOUNDED :], expected, "bits are not those of the layers sent")
         return
 

@@ -20,17 +20,17 @@ MEAN_TOLERANCE = 0.02
 
 def law_half_precision(case: Case) -> None:
     """If gradients are 0 on average, parameters in bfloat16 stay as close to the start as those in float32."""
-    narrow = _mean_after(case, jnp.bfloat16)
-    wide = _mean_after(case, jnp.float32)
+    narrow = _final_mean(case, jnp.bfloat16)
+    wide = _final_mean(case, jnp.float32)
     assert abs(narrow - wide) <= MEAN_TOLERANCE, (
         f"half precision: parameters of {START} are {narrow:.3g} on average after {MANY_STEPS} steps in bfloat16, and "
         f"{wide:.3g} in float32"
     )
 
 
-def _mean_after(case: Case, dtype: jnp.dtype) -> float:
+def _final_mean(case: Case, dtype: jnp.dtype) -> float:
     # 1/3 is not exact in half precision, unlike 1/4
-    algorithm = case.build(_noise, step_size=0.01, num_workers=3)
+    algorithm = case.build(_noise_oracle, step_size=0.01, num_workers=3)
 
     def run_and_average(params: jax.Array) -> jax.Array:
         state = algorithm.init(quick_keys.quick_key(1), params)
@@ -44,7 +44,9 @@ def _step_key(t: jax.Array) -> jax.Array:
     return base.step_key(quick_keys.quick_key(2), t)
 
 
-def _noise(keys: jax.Array, views: jax.Array, data: tuple[()], workers: jax.Array) -> tuple[jax.Array, jax.Array]:
+def _noise_oracle(
+    keys: jax.Array, views: jax.Array, data: tuple[()], workers: jax.Array
+) -> tuple[jax.Array, jax.Array]:
     """Return gradients with mean 0, as a stacked oracle."""
     del data
     draws = jax.vmap(lambda key: jax.random.normal(key, views.shape[1:], jnp.float32))(keys)

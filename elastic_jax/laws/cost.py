@@ -120,11 +120,11 @@ ADVICE = (
 Metrics = Callable[[base.Algorithm, base.Params], Mapping[str, metrics.Metric]]
 
 
-def _in_every_step(*_: Any) -> Mapping[str, metrics.Metric]:
+def _view_metrics(*_: Any) -> Mapping[str, metrics.Metric]:
     return {"distance": metrics.consistency_distance_sq(1), "constant": metrics.consistency_constant(100)}
 
 
-def _now_and_then(*_: Any) -> Mapping[str, metrics.Metric]:
+def _train_metrics(*_: Any) -> Mapping[str, metrics.Metric]:
     factories = (
         metrics.loss,
         metrics.consistency_distance_sq,
@@ -138,8 +138,8 @@ def _now_and_then(*_: Any) -> Mapping[str, metrics.Metric]:
 
 
 METRICS: Mapping[str, Metrics] = {
-    "metrics of the views in every step": _in_every_step,
-    "the metrics of `elastic-jax train`": _now_and_then,
+    "metrics of the views in every step": _view_metrics,
+    "the metrics of `elastic-jax train`": _train_metrics,
 }
 
 
@@ -195,12 +195,12 @@ def at_a_glance(case: Case) -> Fault | None:
     """Return a fault if every step of a few workers passes over the rows of all, at sizes that compile quickly."""
     if num_active(case, GLANCE[0]) != num_active(case, GLANCE[1]):
         return None
-    return next(_growth(functools.partial(measure, case), GLANCE, "{} workers", ("always",)), None)
+    return next(_growth_faults(functools.partial(measure, case), GLANCE, "{} workers", ("always",)), None)
 
 
 def of_workers(case: Case, measured: Metrics | None = None, whens: tuple[str, ...] = (*WHEN,)) -> list[Fault]:
     """Return the faults in which the work for each gradient, or for each message, grows with the number of workers."""
-    growth = functools.partial(_growth, lambda n: measure(case, n, measured), WORKERS, "{} workers", whens)
+    growth = functools.partial(_growth_faults, lambda n: measure(case, n, measured), WORKERS, "{} workers", whens)
     worker_faults = list(growth())
     if worker_faults and not worker_faults[0].reason and all(num_active(case, n) == n for n in WORKERS):
         # A dense mixing has n² messages. To count them takes a run, so this is left until it matters.
@@ -221,7 +221,7 @@ def of_delays(case: Case, measured: Metrics | None = None, whens: tuple[str, ...
     for name in inspect.signature(case.module.build).parameters:
         if name in LATE and name not in case.arguments:
             with contextlib.suppress(DoesNotApply):
-                delay_faults += _growth(
+                delay_faults += _growth_faults(
                     functools.partial(measure_with_delay, name), DELAYS, f"`{name}` up to {{}}", whens
                 )
     return delay_faults
@@ -258,7 +258,7 @@ def of_seeds(case: Case, strategy: str = "auto") -> list[Fault]:
     single = measure(case, n)
     if strategy == "auto":
         with jax.enable_x64(False):
-            strategy = _seeds.plan(single.algorithm, _key(), PARAMS, _data(n), seeds=NUM_SEEDS).strategy
+            strategy = _seeds.plan(single.algorithm, _key(), PARAMS, _data_shape(n), seeds=NUM_SEEDS).strategy
     if strategy == "loop":
         return []
 
@@ -271,7 +271,7 @@ def of_seeds(case: Case, strategy: str = "auto") -> list[Fault]:
     return [Fault(f"{what}; most in {vmapped.kernel('always', int(ratios.argmax()))}", None)]
 
 
-def _growth(
+def _growth_faults(
     measure_at: Callable[[int], Measured],
     sizes: tuple[int, int],
     size_template: str,
@@ -316,33 +316,38 @@ def measure(
 
 @functools.lru_cache(maxsize=8)
 def _measure(case: Case, num_workers: int, measured: Metrics | None, is_tiny: bool, seeds: int | None) -> Measured:
-    algorithm = _built(case, num_workers)
+    algorithm = _build_algorithm(case, num_workers)
     params = TINY if is_tiny else PARAMS
     with jax.enable_x64(False):  # as users run it
-        if measured in METRICS.values() and view_gaps.of(algorithm) & SUMMED:
-            algorithm = algorithm._replace(global_params=functools.partial(_without_the_sum, algorithm))
+        if measured in METRICS.values() and view_gaps.find_reasons(algorithm) & SUMMED:
+            algorithm = algorithm._replace(global_params=functools.partial(_zero_global_params, algorithm))
         run_metrics = measured(algorithm, params) if measured else None
         loop = compile_loop(
-            algorithm, params, _data(num_workers), metrics=run_metrics, options=known_options(AS_USUAL), seeds=seeds
+            algorithm,
+            params,
+            _data_shape(num_workers),
+            metrics=run_metrics,
+            options=known_options(AS_USUAL),
+            seeds=seeds,
         )
-    return Measured(algorithm, hlo_cost.of_loop(loop.as_text() or ""), num_active(case, num_workers))
+    return Measured(algorithm, hlo_cost.loop_work(loop.as_text() or ""), num_active(case, num_workers))
 
 
-def _without_the_sum(algorithm: base.Algorithm, state: base.PyTree) -> base.Params:
+def _zero_global_params(algorithm: base.Algorithm, state: base.PyTree) -> base.Params:
     """Return zeros instead of x, so that the sum over workers, which a metric may cost, is not counted."""
     return stacked.zeros(jax.eval_shape(algorithm.global_params, state))
 
 
 def num_active(case: Case, num_workers: int) -> int:
     """Return k, the number of gradients in a step."""
-    algorithm = _built(case, num_workers)
+    algorithm = _build_algorithm(case, num_workers)
     with jax.enable_x64(False):
         state = jax.eval_shape(algorithm.init, _key(), PARAMS)
-        return int(jax.eval_shape(traced_once(algorithm), _key(), state, _data(num_workers))[1].workers.size)
+        return int(jax.eval_shape(traced_once(algorithm), _key(), state, _data_shape(num_workers))[1].workers.size)
 
 
 @functools.lru_cache(maxsize=8)
-def _built(case: Case, num_workers: int) -> base.Algorithm:
+def _build_algorithm(case: Case, num_workers: int) -> base.Algorithm:
     try:
         with jax.enable_x64(False):
             algorithm = case.build(oracles.from_loss(_loss), num_workers=num_workers)
@@ -356,7 +361,7 @@ def _key() -> Array:
     return keys.unrolled(jax.random.key(0))
 
 
-def _data(num_workers: int) -> jax.ShapeDtypeStruct:
+def _data_shape(num_workers: int) -> jax.ShapeDtypeStruct:
     return jax.ShapeDtypeStruct((num_workers, 2), np.float32)
 
 

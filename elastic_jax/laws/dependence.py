@@ -53,18 +53,18 @@ def faults(case: Case) -> Iterator[str]:
         return  # every gradient comes with enough bits to send it whole
 
     keys, data = runs.batch_of(case.num_workers)
-    keys, data = _take((keys, data), np.full(len(keys), runs.FIRST_SAMPLES))
+    keys, data = _take_on_host((keys, data), np.full(len(keys), runs.FIRST_SAMPLES))
     init, step = runs.programs(case)
     states = init(keys)[0]
     steps_done = 0
-    for start in _starts(case):
+    for start in _window_starts(case):
         for t in range(steps_done, start):
             states, _ = step(states, np.int32(t), keys, data)
         steps_done = start
-        yield from _in_window(case, states, start, keys, data)
+        yield from _window_faults(case, states, start, keys, data)
 
 
-def _starts(case: Case) -> list[int]:
+def _window_starts(case: Case) -> list[int]:
     """Return the first steps of all windows."""
     defaults = [parameter.default for parameter in inspect.signature(case.module.build).parameters.values()]
     arguments = [*defaults, *base.hyper_parameters(case.build()).values()]
@@ -75,7 +75,7 @@ def _starts(case: Case) -> list[int]:
     return [*STARTS, *sorted(period - WINDOW // 2 for period in long_periods)]
 
 
-def _in_window(case: Case, states: Any, start: int, keys: jax.Array, data: settings.Setting) -> Iterator[str]:
+def _window_faults(case: Case, states: Any, start: int, keys: jax.Array, data: settings.Setting) -> Iterator[str]:
     """Follow copies of a run from a step on; `states`, `keys` and `data` are the same for the whole batch."""
     n = case.num_workers
     num_copies = len(keys)
@@ -84,7 +84,7 @@ def _in_window(case: Case, states: Any, start: int, keys: jax.Array, data: setti
     plus, minus = 1 + n + np.arange((num_copies - 1 - n) // (2 * n) * 2 * n).reshape(2, n, -1)
     rng = np.random.default_rng(start)
     numbers_per_bit = _numbers_per_bit(case)
-    budgets = [_Learnt(plus.shape[1]) for _ in range(n)]
+    budgets = [_InformationBudget(plus.shape[1]) for _ in range(n)]
 
     for t in range(start, start + WINDOW):
         push = data.push.copy()
@@ -97,7 +97,7 @@ def _in_window(case: Case, states: Any, start: int, keys: jax.Array, data: setti
 
         workers = np.asarray(info.workers)
         bits = np.asarray(info.bits_sent)
-        values, owners, names = _watched(states, np.asarray(info.views), workers[0], n)
+        values, owners, names = _gather_worker_values(states, np.asarray(info.views), workers[0], n)
         has_same_workers = np.all(workers == workers[0], axis=1)
         is_silent = has_same_workers & ~bits.any(axis=1) & ~bits[0].any()
         is_watched = np.isfinite(values).all(axis=0) & (owners >= 0)
@@ -110,7 +110,8 @@ def _in_window(case: Case, states: Any, start: int, keys: jax.Array, data: setti
             differs = np.abs(changed - baseline) > runs.ROUNDING * scale
             if is_silent[large[worker]] and differs.any():
                 yield (
-                    f"in step {t + 1}, {_listed(names[is_other][differs])} of worker {owners[is_other][differs][0]} "
+                    f"in step {t + 1}, {_join_names(names[is_other][differs])} "
+                    f"of worker {owners[is_other][differs][0]} "
                     f"began to depend on worker {worker}, but no bits were sent"
                 )
 
@@ -124,15 +125,15 @@ def _in_window(case: Case, states: Any, start: int, keys: jax.Array, data: setti
                 yield (
                     f"in steps {start + 1} to {t + 1}, the others received at least {budget.rank} numbers from "
                     f"worker {worker}, but its bits are those of {budget.num_sent:.3g}; in step {t + 1}, "
-                    f"new ones arrived in {_listed(names[is_other][is_new])}"
+                    f"new ones arrived in {_join_names(names[is_other][is_new])}"
                 )
 
         sources = np.arange(num_copies)
         sources[large[~is_silent[large]]] = 0  # after a message, the copy begins again
-        states = _take(states, sources)
+        states = _take_on_host(states, sources)
 
 
-class _Learnt:
+class _InformationBudget:
     """The numbers that the others have received from one worker, and those that its bits explain."""
 
     def __init__(self, num_pairs: int) -> None:
@@ -193,19 +194,23 @@ def _numbers_per_bit(case: Case) -> float:
     return float(message_bits(settings.params(jnp.float32)) / message_bits(settings.params()) / 32)
 
 
-def _watched(states: Any, views: np.ndarray, workers: np.ndarray, n: int) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+def _gather_worker_values(
+    states: Any, views: np.ndarray, workers: np.ndarray, n: int
+) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
     """Return all numbers that belong to a worker [b, m], and for each its worker int[m] and its field's name [m]."""
     parts = [("the view", views, workers)]
     # if workers change places, rows may belong to the places
     if len(workers) != n or np.all((workers == np.arange(n)) | (workers < 0)):
-        parts += [(f"`{name}`", rows, np.arange(n)) for name, rows in _rows(states) if rows.shape[1:2] == (n,)]
+        parts += [
+            (f"`{name}`", rows, np.arange(n)) for name, rows in _stacked_leaves(states) if rows.shape[1:2] == (n,)
+        ]
     values = [rows.reshape(len(rows), -1).astype(float) for _, rows, _ in parts]
     owners = [np.repeat(row_owners, rows[0, 0].size) for _, rows, row_owners in parts]
     names = np.repeat([name for name, _, _ in parts], [len(part_owners) for part_owners in owners])
     return np.hstack(values), np.concatenate(owners), names
 
 
-def _rows(states: Any) -> Iterator[tuple[str, np.ndarray]]:
+def _stacked_leaves(states: Any) -> Iterator[tuple[str, np.ndarray]]:
     """Yield the leaves [b, rows, ...] of the fields that are marked as stacked, with the names of the fields."""
     for name in getattr(states, "_fields", ()):
         marks = _marks(type(states), name)
@@ -223,10 +228,10 @@ def _rows(states: Any) -> Iterator[tuple[str, np.ndarray]]:
 _marks: Any = functools.lru_cache(maxsize=64)(base.marks)
 
 
-def _listed(names: np.ndarray) -> str:
+def _join_names(names: np.ndarray) -> str:
     return " and ".join(dict.fromkeys(names.tolist()))
 
 
-def _take(batch: Any, indices: np.ndarray) -> Any:
+def _take_on_host(batch: Any, indices: np.ndarray) -> Any:
     """Return these elements of a batch; with NumPy, for which nothing is compiled."""
     return jax.tree.map(lambda leaf: (leaf if arrays.has_key_dtype(leaf) else np.asarray(leaf))[indices], batch)

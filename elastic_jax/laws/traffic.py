@@ -157,7 +157,7 @@ def measure(case: Case, num_workers: int, num_groups: int, devices_per_worker: i
     received = collectives.traffic(loop.as_text() or "", mesh.size, devices_per_worker).between_workers
     always, dearest = np.array(received) * devices_per_worker / stacked.num_bytes(PARAMS)
     where = f"with {num_workers} workers on {' x '.join(map(str, mesh.devices.shape))} devices"
-    return Measured(where, num_groups, algorithm, _sent(case, num_workers), always, dearest)
+    return Measured(where, num_groups, algorithm, _cached_messages(case, num_workers), always, dearest)
 
 
 def _mesh(num_groups: int, devices_per_worker: int) -> Mesh:
@@ -175,7 +175,7 @@ def _loss(params: base.Params, batch: Array) -> Array:
 
 
 @functools.lru_cache(maxsize=4)
-def _sent(case: Case, num_workers: int) -> Sent:
+def _cached_messages(case: Case, num_workers: int) -> Sent:
     return sent(case, num_workers, PARAMS)
 
 

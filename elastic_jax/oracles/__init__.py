@@ -82,7 +82,7 @@ def from_loss(
         [[-1.0], [-3.0]]
     """
     arguments.function("loss", loss, "(params, batch) -> float[]")
-    worker_fn = one_worker.OfLoss(one_worker.from_loss, loss=loss, **_in_parts(num_microbatches, batch_size))
+    worker_fn = one_worker.OfLoss(one_worker.from_loss, loss=loss, **_microbatch_keywords(num_microbatches, batch_size))
     return _build(worker_fn, batch_size, takes_key, strategy, chunk, mesh)
 
 
@@ -113,7 +113,9 @@ def from_value_and_grad(
     """
     arguments.function("value_and_grad", value_and_grad, "(params, batch) -> (loss, grad)")
     worker_fn = partial(
-        one_worker.from_value_and_grad, value_and_grad=value_and_grad, **_in_parts(num_microbatches, batch_size)
+        one_worker.from_value_and_grad,
+        value_and_grad=value_and_grad,
+        **_microbatch_keywords(num_microbatches, batch_size),
     )
     return _build(worker_fn, batch_size, takes_key, strategy, chunk, mesh)
 
@@ -144,7 +146,7 @@ def from_grad(
         TypeError, ValueError: as `from_loss`.
     """
     arguments.function("grad", grad, "(params, batch) -> gradient")
-    worker_fn = partial(one_worker.from_grad, grad=grad, **_in_parts(num_microbatches, batch_size))
+    worker_fn = partial(one_worker.from_grad, grad=grad, **_microbatch_keywords(num_microbatches, batch_size))
     return _build(worker_fn, batch_size, takes_key, strategy, chunk, mesh)
 
 
@@ -160,7 +162,7 @@ def check_data(oracle: Any, data: PyTree, num_workers: int) -> None:
         TypeError, ValueError: if leaves are not [n, ...], if data should be a `base.Shards`, or if a batch is larger
             than the smallest shard.
     """
-    if _is_ours(oracle):
+    if _is_library_oracle(oracle):
         num_workers = arguments.worker_count(num_workers)
         batches.check(data, batch_size=oracle.keywords["batch_size"], num_workers=num_workers)
 
@@ -176,11 +178,11 @@ def check_loss(oracle: Any, params: Params, data: PyTree) -> None:
     Raises:
         ValueError: flax's dropout has a fixed key, or the parameters hold running statistics that the loss ignores.
     """
-    wrapper = _of_loss(oracle)
+    wrapper = _find_loss_wrapper(oracle)
     if wrapper is None or wrapper.batch is not None or descriptions.is_ours(wrapper.keywords["loss"]):
         return
-    if traced := _traced(oracle, params, data):
-        _engine.forward_pass.check_state(traced, params, _batch(oracle, data), stacklevel=2)
+    if traced := _trace_forward_pass(oracle, params, data):
+        _engine.forward_pass.check_state(traced, params, _batch_shapes(oracle, data), stacklevel=2)
 
 
 def leaf_ranks(oracle: Any, params: Params, data: PyTree = None) -> tuple[int, ...] | None:
@@ -193,24 +195,24 @@ def leaf_ranks(oracle: Any, params: Params, data: PyTree = None) -> tuple[int, .
         params: [...]; only shapes and dtypes matter.
         data: the data of the step; an oracle of `supervised.build` does not need them.
     """
-    wrapper = _of_loss(oracle)
+    wrapper = _find_loss_wrapper(oracle)
     if wrapper is None or (data is None and wrapper.batch is None):
         return None
     shapes = jax.eval_shape(lambda tree: tree, params)
     cache_key = [(jax.tree_util.keystr(path), leaf.shape) for path, leaf in jax.tree_util.tree_leaves_with_path(shapes)]
     if wrapper.ranks[0] != cache_key:
         _engine.forward_pass.check_ranks()
-        traced = _traced(oracle, shapes, data, is_needed=True)
+        traced = _trace_forward_pass(oracle, shapes, data, is_needed=True)
         wrapper.ranks = cache_key, traced and _engine.forward_pass.ranks(traced)
     return wrapper.ranks[1]
 
 
-def _of_loss(oracle: Any) -> one_worker.OfLoss | None:
-    function = oracle.keywords["value_and_grad"] if _is_ours(oracle) else None
+def _find_loss_wrapper(oracle: Any) -> one_worker.OfLoss | None:
+    function = oracle.keywords["value_and_grad"] if _is_library_oracle(oracle) else None
     return function if isinstance(function, one_worker.OfLoss) else None
 
 
-def _batch(oracle: Any, data: PyTree) -> PyTree:
+def _batch_shapes(oracle: Any, data: PyTree) -> PyTree:
     """Return the shapes of one worker's batch."""
     known_shapes = oracle.keywords["value_and_grad"].batch
     size = oracle.keywords["batch_size"]
@@ -225,29 +227,31 @@ def _batch(oracle: Any, data: PyTree) -> PyTree:
     return jax.tree.map(batch_shape, data if size is None else getattr(data, "examples", ()))
 
 
-def _traced(oracle: Any, params: Params, data: PyTree, *, is_needed: bool = False) -> _engine.forward_pass.Pass | None:
+def _trace_forward_pass(
+    oracle: Any, params: Params, data: PyTree, *, is_needed: bool = False
+) -> _engine.forward_pass.Pass | None:
     loss = oracle.keywords["value_and_grad"].keywords["loss"]
     return _engine.forward_pass.trace(
-        loss, params, _batch(oracle, data), takes_key=oracle.keywords["takes_key"], is_needed=is_needed
+        loss, params, _batch_shapes(oracle, data), takes_key=oracle.keywords["takes_key"], is_needed=is_needed
     )
 
 
-def _users_loss(oracle: Any, params: Params, data: PyTree) -> Any:
+def _user_loss_jaxpr(oracle: Any, params: Params, data: PyTree) -> Any:
     """Return the jaxpr of the user's loss in an oracle from `from_loss`; None if there is none, or it fails."""
-    wrapper = _of_loss(oracle)
+    wrapper = _find_loss_wrapper(oracle)
     if wrapper is None or descriptions.is_ours(wrapper.keywords["loss"]):
         return None
     key = [jax.eval_shape(jax.random.key, 0)] if oracle.keywords["takes_key"] else []
     try:
         # a new `partial` keeps JAX from reusing a cached trace
-        return jax.make_jaxpr(partial(wrapper.keywords["loss"]))(params, _batch(oracle, data), *key)
+        return jax.make_jaxpr(partial(wrapper.keywords["loss"]))(params, _batch_shapes(oracle, data), *key)
     except Exception:  # a wrapped step may give it other data
         return None
 
 
 def batch_size(oracle: Oracle) -> int | None:
     """Return the number of examples in a worker's mini-batch; None if the oracle does not draw any."""
-    return oracle.keywords["batch_size"] if _is_ours(oracle) else None
+    return oracle.keywords["batch_size"] if _is_library_oracle(oracle) else None
 
 
 class Choice(NamedTuple):
@@ -272,7 +276,7 @@ def chosen_strategy(oracle: Oracle, views: PyTree, data: PyTree) -> Choice | Non
         views: [k, ...]; only shapes and dtypes matter, so you can pass the `Info.views` of `jax.eval_shape(step, ...)`.
         data: the data of the step; again, only shapes and dtypes matter.
     """
-    if not _is_ours(oracle):
+    if not _is_library_oracle(oracle):
         return None
     settings = oracle.keywords
     k = stacked.num_rows(arguments.arrays("views", views))
@@ -319,7 +323,7 @@ def time_strategies(oracle: Oracle, params: Params, data: PyTree, *, num_workers
     Raises:
         TypeError, ValueError: if the oracle is not from this module, or the data do not fit it.
     """
-    if not _is_ours(oracle):
+    if not _is_library_oracle(oracle):
         raise TypeError(f"oracle = {oracle!r} has no strategies; it must be made by elastic_jax.oracles")
     check_data(oracle, data, num_workers)
 
@@ -342,7 +346,7 @@ def _median_seconds(evaluate: Callable[[], Any]) -> float:
     return statistics.median(timeit.repeat(lambda: jax.block_until_ready(evaluate()), number=1, repeat=7))
 
 
-def _in_parts(num_microbatches: int, batch_size: int | None) -> dict[str, Any]:
+def _microbatch_keywords(num_microbatches: int, batch_size: int | None) -> dict[str, Any]:
     """Return the checked argument for `one_worker`; none if it is 1, since old records list all that is bound."""
     num_microbatches = arguments.positive_integer("num_microbatches", num_microbatches)
     if batch_size is not None:
@@ -381,7 +385,7 @@ def _build(
     )
 
 
-def _is_ours(oracle: Any) -> TypeGuard[partial[Any]]:
+def _is_library_oracle(oracle: Any) -> TypeGuard[partial[Any]]:
     return isinstance(oracle, partial) and oracle.func is _evaluate
 
 

@@ -37,13 +37,13 @@ def draw(
     if workers is not None and workers.shape[0] == count_workers(data):
         workers = None
     if batch_size is None:
-        batches = packing.padded(data) if workers is None else _rows(data, workers)
+        batches = packing.pad_shards(data) if workers is None else _take_rows(data, workers)
         return (batches, keys) if takes_key else (batches,)
 
     shards = _check_shards(data, batch_size)
     key_pairs = jax.vmap(jax.random.split)(keys) if takes_key else None
     keys_batch = keys if key_pairs is None else key_pairs[:, 0]
-    sizes = shards.sizes if workers is None else _rows(shards.sizes, workers)
+    sizes = shards.sizes if workers is None else _take_rows(shards.sizes, workers)
     indices = jax.vmap(lambda key, size: jax.random.randint(key, (batch_size,), 0, size, dtype=jnp.int32))(
         keys_batch, sizes
     )
@@ -55,7 +55,7 @@ def draw(
         pool_indices = offsets[:, None] + indices
         batches = jax.tree.map(lambda leaf: jnp.asarray(leaf).at[pool_indices].get(mode="fill"), shards.pool)
     else:
-        batches = jax.tree.map(lambda leaf: _examples(leaf, workers, indices), shards.examples)
+        batches = jax.tree.map(lambda leaf: _take_examples(leaf, workers, indices), shards.examples)
     return (batches,) if key_pairs is None else (batches, key_pairs[:, 1])
 
 
@@ -87,7 +87,7 @@ def count_workers(data: PyTree) -> int | None:
     return rows.pop()[0] if rows else None
 
 
-def _rows(data: PyTree, workers: Array) -> PyTree:
+def _take_rows(data: PyTree, workers: Array) -> PyTree:
     """Return leaf[workers] of each leaf; a worker that is out of range reads NaN."""
 
     def take(leaf: Any) -> Any:
@@ -98,7 +98,7 @@ def _rows(data: PyTree, workers: Array) -> PyTree:
     return jax.tree.map(take, data, is_leaf=packing.is_packed)
 
 
-def _examples(leaf: Array, workers: Array | None, indices: Array) -> Array:
+def _take_examples(leaf: Array, workers: Array | None, indices: Array) -> Array:
     """Return leaf[worker, indices[worker]]: [n, m, ...] and int32[k, b] -> [k, b, ...]."""
     if workers is None:
         # gather from each worker's own row, which needs no communication if rows are on different devices

@@ -38,14 +38,18 @@ def spread(
     """Draw the batches of k workers and evaluate them; if they do not divide over the groups, all devices do each."""
     k = keys.shape[0]
     num_groups = layouts.num_groups(mesh)
-    evaluate = partial(_with_quiet_boxes, evaluate)
+    evaluate = partial(_evaluate_unconstrained, evaluate)
     if num_groups == 1 or k % num_groups:
         rows = (views, *draw(keys, data, workers))
         is_large = stacked.num_elements(views) >= k * layouts.SMALLEST_SPLIT  # else exchanging takes longer
         if layouts.devices_per_worker(mesh) > 1:
             with jax.sharding.use_abstract_mesh(mesh.abstract_mesh):  # a loss may constrain its activations
-                return _together(evaluate, mesh, mesh.axis_names, rows)
-        return _together(evaluate, mesh, mesh.axis_names, rows) if is_large and mesh.size > 1 else evaluate(rows)
+                return _evaluate_data_parallel(evaluate, mesh, mesh.axis_names, rows)
+        return (
+            _evaluate_data_parallel(evaluate, mesh, mesh.axis_names, rows)
+            if is_large and mesh.size > 1
+            else evaluate(rows)
+        )
 
     by_worker = PartitionSpec(layouts.AXIS)
     # without vma, because a scan in the user's loss that starts from a constant would be a type error
@@ -53,8 +57,8 @@ def spread(
         jax.shard_map, mesh=mesh, in_specs=by_worker, out_specs=by_worker, axis_names={layouts.AXIS}, check_vma=False
     )
     if layouts.devices_per_worker(mesh) > 1:
-        evaluate = partial(_together, evaluate, mesh, (layouts.MODEL_AXIS,))
-    if batches.count_workers(data) in (None, k) and not packing.is_in(data):
+        evaluate = partial(_evaluate_data_parallel, evaluate, mesh, (layouts.MODEL_AXIS,))
+    if batches.count_workers(data) in (None, k) and not packing.has_packed_shards(data):
         # all workers are active: each group has the data of its own workers, and draws only from them
         return map_over_groups(lambda keys, views, data: evaluate((views, *draw(keys, data, None))))(keys, views, data)
 
@@ -63,10 +67,10 @@ def spread(
     return map_over_groups(evaluate)((views, *draw(keys, data, workers)))
 
 
-def _with_quiet_boxes(evaluate: Evaluate, rows: tuple[PyTree, ...]) -> tuple[Array, PyTree]:
+def _evaluate_unconstrained(evaluate: Evaluate, rows: tuple[PyTree, ...]) -> tuple[Array, PyTree]:
     """Evaluate without the sharding constraints of flax's boxes; the gradients get the boxes of the views."""
     views, *rest = rows
-    losses, grads = evaluate((layouts.without_constraints(views), *rest))
+    losses, grads = evaluate((layouts.drop_box_constraints(views), *rest))
     return losses, jax.tree.unflatten(jax.tree.structure(views), jax.tree.leaves(grads))
 
 
@@ -75,7 +79,7 @@ def measured(measure: Callable[[Any, PyTree], Any], mesh: AbstractMesh | None, p
     if mesh is None or layouts.devices_per_worker(mesh) == 1:
         return measure(params, batch)
     with jax.sharding.use_abstract_mesh(mesh):
-        return measure(layouts.without_constraints(params), jax.tree.map(by_example, batch))
+        return measure(layouts.drop_box_constraints(params), jax.tree.map(by_example, batch))
 
 
 def by_example(rows: Array) -> Array:
@@ -86,11 +90,11 @@ def by_example(rows: Array) -> Array:
     mesh = jax.sharding.get_abstract_mesh()
     if layouts.MODEL_AXIS not in mesh.auto_axes:
         return rows
-    axes = _dividing(len(rows), mesh, mesh.auto_axes)
+    axes = _dividing_axes(len(rows), mesh, mesh.auto_axes)
     return lax.with_sharding_constraint(rows, PartitionSpec(axes)) if axes else rows
 
 
-def _dividing(size: int, mesh: Mesh | AbstractMesh, axes: tuple[str, ...]) -> tuple[str, ...]:
+def _dividing_axes(size: int, mesh: Mesh | AbstractMesh, axes: tuple[str, ...]) -> tuple[str, ...]:
     """Return all of these axes if their devices divide `size`, else the last if its devices do, else none."""
     for candidate in (axes, axes[-1:]):
         if size % math.prod(mesh.shape[axis] for axis in candidate) == 0:
@@ -98,7 +102,9 @@ def _dividing(size: int, mesh: Mesh | AbstractMesh, axes: tuple[str, ...]) -> tu
     return ()
 
 
-def _together(evaluate: Evaluate, mesh: Mesh, axes: tuple[str, ...], rows: tuple[PyTree, ...]) -> tuple[Array, PyTree]:
+def _evaluate_data_parallel(
+    evaluate: Evaluate, mesh: Mesh, axes: tuple[str, ...], rows: tuple[PyTree, ...]
+) -> tuple[Array, PyTree]:
     """Return `evaluate(rows)`, with the examples of each batch split over as many of these mesh axes as divide them."""
     views, batch, *rest = rows
     context_mesh = jax.sharding.get_abstract_mesh()  # in `shard_map`, the mesh whose first axis is manual
@@ -110,7 +116,7 @@ def _together(evaluate: Evaluate, mesh: Mesh, axes: tuple[str, ...], rows: tuple
         return jax.tree.map(constrain, tree, layouts.specs(tree, mesh, (None,)))
 
     def shard_by_example(leaf: Array) -> Array:
-        batch_axes = _dividing(leaf.shape[1], mesh, axes) if leaf.ndim > 1 else ()
+        batch_axes = _dividing_axes(leaf.shape[1], mesh, axes) if leaf.ndim > 1 else ()
         return constrain(leaf, PartitionSpec(None, batch_axes)) if batch_axes else leaf
 
     losses, grads = evaluate((shard_like_state(views), jax.tree.map(shard_by_example, batch), *rest))

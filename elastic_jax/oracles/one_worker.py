@@ -61,7 +61,7 @@ def from_value_and_grad(
     """Return the checked result of `value_and_grad(params, *batch) -> (float[], [...])`."""
 
     def evaluate_batch(params: Params, *batch: Any) -> tuple[Array, Params, None]:
-        result = _call("value_and_grad", value_and_grad, params, *batch)
+        result = _call_user_function("value_and_grad", value_and_grad, params, *batch)
         loss, grad = arguments.pair("value_and_grad(params, batch)", result, "(loss, grad)")
         return arguments.floats("loss", loss, ()), arguments.like("grad", grad, params, "params"), None
 
@@ -74,7 +74,9 @@ def from_grad(
     """Return 0 as the loss, or NaN if the gradient is not finite, and the gradient `grad(params, *batch)`."""
 
     def evaluate_batch(params: Params, *batch: Any) -> tuple[Array, Params, None]:
-        gradient = arguments.like("grad(params, batch)", _call("grad", grad, params, *batch), params, "params")
+        gradient = arguments.like(
+            "grad(params, batch)", _call_user_function("grad", grad, params, *batch), params, "params"
+        )
         leaves = jax.tree.leaves(gradient)
         is_finite = jnp.stack([jnp.all(jnp.isfinite(leaf)) for leaf in leaves]).all()
         dtype = jnp.result_type(leaves[0])
@@ -85,7 +87,7 @@ def from_grad(
 
 def _loss(loss: Callable[..., Any], params: Params, *batch: Any) -> tuple[Array, Array | None]:
     """Return the loss, and its weight; None if it has none."""
-    result = _call("loss", loss, params, *batch)
+    result = _call_user_function("loss", loss, params, *batch)
     if isinstance(result, Weighted):
         if jnp.shape(result.weight) != ():
             raise TypeError(f"the loss has the weight {arguments.describe(result.weight)}; it must be one number")
@@ -99,7 +101,7 @@ def _loss(loss: Callable[..., Any], params: Params, *batch: Any) -> tuple[Array,
     return arguments.floats("loss(params, batch)", result, ()), None
 
 
-def _call(name: str, function: Callable[..., Any], params: Params, *batch: Any) -> Any:
+def _call_user_function(name: str, function: Callable[..., Any], params: Params, *batch: Any) -> Any:
     """Return `function(params, *batch)`; if it fails, raise an error with its arguments and the cause."""
     try:
         return function(params, *batch)

@@ -99,7 +99,11 @@ def resolve(
     program = jax.make_jaxpr(function)(*one_row).jaxpr
     num_products = _engine.jaxprs.count(program, "dot_general")
     if has_convolution or num_products >= DEEP_MATRIX_PRODUCTS:
-        group = None if is_spread else _group(k, group_size, _engine.convolutions.count_equations(function, *one_row))
+        group = (
+            None
+            if is_spread
+            else _unrolled_group_size(k, group_size, _engine.convolutions.count_equations(function, *one_row))
+        )
         return Resolved("map" if group is None else "unrolled", has_convolution, group)
 
     # the largest intermediate is an activation if it is larger than the parameters
@@ -109,7 +113,7 @@ def resolve(
     return Resolved("vmap", False, chunk)
 
 
-def _group(k: int, max_size: int, num_equations: int) -> int | None:
+def _unrolled_group_size(k: int, max_size: int, num_equations: int) -> int | None:
     """Return how many of k workers to unroll at a time (at least two groups if k >= 4), or None if it is too much."""
     size = GROUP_SIZE if k >= 2 * GROUP_SIZE else k
     return size if size <= max_size and size * num_equations <= UNROLLED_EQUATIONS else None
@@ -130,8 +134,8 @@ def evaluate(
     mapped: Callable[..., Any] = partial(_MAPPINGS[resolved.mapping], function)
     if resolved.chunk is not None:
         shares_kernels = resolved.mapping == "unrolled" and _engine.is_on()
-        loop = partial(_unrolled_in_loop, function) if shares_kernels else partial(_in_loop, mapped)
-        mapped = partial(_in_groups, mapped, loop, resolved.chunk)
+        loop = partial(_loop_over_unrolled_groups, function) if shares_kernels else partial(_loop_over_groups, mapped)
+        mapped = partial(_evaluate_in_groups, mapped, loop, resolved.chunk)
     if resolved.rewrites_convolutions:
         # a vmap by the caller, e.g. over seeds, must not create grouped convolutions again
         mapped = jax.custom_batching.sequential_vmap(_engine.convolutions.canonicalize(mapped))
@@ -142,7 +146,7 @@ def pmap(evaluate: Callable[..., Any], rows: tuple[PyTree, ...], num_devices: in
     """Return `evaluate(rows)`, with the rows split over devices: leaves [k, ...] -> leaves [k, ...]."""
     compile_collectives_again()
     parts = jax.tree.map(lambda leaf: leaf.reshape(num_devices, -1, *leaf.shape[1:]), rows)
-    return _merge(jax.pmap(evaluate)(parts))
+    return _merge_groups(jax.pmap(evaluate)(parts))
 
 
 def num_pmap_devices(k: int) -> int:
@@ -161,7 +165,7 @@ def _vmap(function: Callable[..., Any], *rows: PyTree) -> Any:
     return jax.vmap(function)(*rows)
 
 
-def _unrolled(function: Callable[..., Any], *rows: PyTree) -> Any:
+def _unroll(function: Callable[..., Any], *rows: PyTree) -> Any:
     results = [function(*pytrees.take(rows, i)) for i in range(stacked.num_rows(rows))]
     return jax.tree.map(lambda *leaves: jnp.stack(leaves), *results)
 
@@ -170,10 +174,10 @@ def _map(function: Callable[..., Any], *rows: PyTree) -> Any:
     return lax.map(lambda row: function(*row), rows)
 
 
-_MAPPINGS = {"vmap": _vmap, "unrolled": _unrolled, "map": _map}
+_MAPPINGS = {"vmap": _vmap, "unrolled": _unroll, "map": _map}
 
 
-def _in_groups(
+def _evaluate_in_groups(
     mapped: Callable[..., Any], loop: Callable[[int, tuple[PyTree, ...]], Any], chunk: int, /, *rows: PyTree
 ) -> Any:
     """Return `mapped(*rows)`, evaluated on `chunk` rows at a time by `loop`, and then on the rest."""
@@ -187,13 +191,13 @@ def _in_groups(
     return stacked.concatenate(results, mapped(*pytrees.take(rows, slice(num_grouped, None))))
 
 
-def _in_loop(mapped: Callable[..., Any], chunk: int, rows: tuple[PyTree, ...]) -> Any:
+def _loop_over_groups(mapped: Callable[..., Any], chunk: int, rows: tuple[PyTree, ...]) -> Any:
     groups = jax.tree.map(lambda leaf: leaf.reshape(-1, chunk, *leaf.shape[1:]), rows)
-    return _merge(lax.map(lambda group: mapped(*group), groups))
+    return _merge_groups(lax.map(lambda group: mapped(*group), groups))
 
 
-def _unrolled_in_loop(function: Callable[..., Any], chunk: int, rows: tuple[PyTree, ...]) -> Any:
-    """Return `_unrolled(function, *rows)`, in groups whose members share compiled kernels.
+def _loop_over_unrolled_groups(function: Callable[..., Any], chunk: int, rows: tuple[PyTree, ...]) -> Any:
+    """Return `_unroll(function, *rows)`, in groups whose members share compiled kernels.
 
     XLA compiles equal kernels once, and those of two members are equal if only the arguments differ. Therefore each
     member reads the numbers of its rows from an array. These are in falling order, because XLA replaces an array of
@@ -215,6 +219,6 @@ def _unrolled_in_loop(function: Callable[..., Any], chunk: int, rows: tuple[PyTr
     return lax.scan(evaluate_group, results, tuple(indices.T))[0]
 
 
-def _merge(tree: PyTree) -> PyTree:
+def _merge_groups(tree: PyTree) -> PyTree:
     """Reshape [groups, rows, ...] to [groups * rows, ...]."""
     return jax.tree.map(lambda leaf: leaf.reshape(-1, *leaf.shape[2:]), tree)

@@ -29,7 +29,7 @@ def loss_curve(stored: StoredRun) -> Curve:
 
     The curve of a run that has diverged ends with a loss that is not finite.
     """
-    metric = _metric(stored)
+    metric = _loss_metric(stored)
     if metric is None:
         raise ValueError(f"{stored.folder} has measured neither the objective nor the loss")
     steps, losses = _doubts.mean_curve(stored, metric)
@@ -39,7 +39,7 @@ def loss_curve(stored: StoredRun) -> Curve:
     return np.append(steps[steps < diverged_at], diverged_at), np.append(losses[steps < diverged_at], np.nan)
 
 
-def _metric(run: StoredRun) -> str | None:
+def _loss_metric(run: StoredRun) -> str | None:
     return next((name for name in _METRICS if run.name_of(name)), None)
 
 
@@ -55,7 +55,7 @@ def curves_from_csv(path: str | os.PathLike[str], rows: Sequence[Row]) -> list[C
         FileNotFoundError: the file does not exist.
         ValueError: a line is wrong (its number is given), or the file does not have a curve for one of the rows.
     """
-    file = files.expanded(path)
+    file = files.expand_path(path)
     points = _read_curves(file)
     for row in rows:
         if (row.algorithm, row.period) not in points:
@@ -82,7 +82,7 @@ def periods_of_curves(
         ValueError: a line is wrong; its number is given.
     """
     by_variant: dict[str, list[int]] = {}
-    for algorithm, period in _read_curves(files.expanded(path)):
+    for algorithm, period in _read_curves(files.expand_path(path)):
         by_variant.setdefault(algorithm, []).append(period)
     by_variant = {name: by_variant.get(name, []) for name in variants or by_variant}
     if not periods:
@@ -102,7 +102,9 @@ def _read_curves(file: Path) -> dict[tuple[str, int], list[tuple[float, float]]]
         csv_tables.Column(("algorithm",), str, valid="the name of a variant"),
         csv_tables.Column(("period",), np.int64, 1, 2**53, "an integer >= 1"),
         csv_tables.Column(("steps",), low=0, valid="a number >= 0", aliases=csv_tables.STEP.pattern, is_count=True),
-        csv_tables.Column(("loss",), low=-math.inf, high=math.inf, valid="a number, or nan or inf", word=_diverged),
+        csv_tables.Column(
+            ("loss",), low=-math.inf, high=math.inf, valid="a number, or nan or inf", word=_parse_non_finite
+        ),
     )
     values = table.read(columns)
     names = list(table.words)
@@ -116,7 +118,7 @@ def _read_curves(file: Path) -> dict[tuple[str, int], list[tuple[float, float]]]
     return points
 
 
-def _diverged(cell: str) -> float:
+def _parse_non_finite(cell: str) -> float:
     return math.inf if cell.lower().lstrip("+-") in _NOT_FINITE else math.nan
 
 
@@ -164,17 +166,19 @@ def to_loss(rows: Sequence[Row], curves: Sequence[Curve | StoredRun], loss: floa
     if len(rows) != len(curves):
         raise ValueError(f"curves has {len(curves)} curves; it must have one for each of the {len(rows)} rows")
     runs = [curve for curve in curves if isinstance(curve, StoredRun)]
-    shared = next((name for name in _METRICS if all(run.name_of(name) for run in runs if _metric(run))), None)
-    problems = iter(_doubts.other_problems(runs))
+    shared = next((name for name in _METRICS if all(run.name_of(name) for run in runs if _loss_metric(run))), None)
+    problems = iter(_doubts.problem_mismatch_warnings(runs))
     histories = [
-        _of_run(curve, shared, next(problems)) if isinstance(curve, StoredRun) else _of_curve(*curve)
+        _history_from_run(curve, shared, next(problems))
+        if isinstance(curve, StoredRun)
+        else _history_from_curve(*curve)
         for curve in curves
     ]
     goal = _default_goal(histories) if loss is None else arguments.real("loss", loss)
-    return [_reached(goal, history, row.seconds_per_step) for row, history in zip(rows, histories, strict=True)]
+    return [_time_to_goal(goal, history, row.seconds_per_step) for row, history in zip(rows, histories, strict=True)]
 
 
-class _Course(NamedTuple):
+class _LossHistory(NamedTuple):
     """The losses of a method, with what is known about them."""
 
     steps: np.ndarray
@@ -192,37 +196,37 @@ class _Course(NamedTuple):
 
     def falls(self) -> bool:
         """Return whether the curve ends below its start; a single loss after some steps counts as such."""
-        steps, means = crossings.finite(self.steps, self.means())
+        steps, means = crossings.drop_non_finite(self.steps, self.means())
         return bool(steps[0] > 0 if len(steps) == 1 else len(steps) and means[-1] < means[0])
 
 
-def _of_curve(steps: np.ndarray, losses: np.ndarray) -> _Course:
+def _history_from_curve(steps: np.ndarray, losses: np.ndarray) -> _LossHistory:
     steps = np.asarray(steps)
     losses = np.asarray(losses, np.float64)
-    diverged_at = crossings.first_lost(steps, losses)
-    return _Course(steps, losses[None], None if diverged_at is None else f"diverged by step {diverged_at:.0f}")
+    diverged_at = crossings.divergence_step(steps, losses)
+    return _LossHistory(steps, losses[None], None if diverged_at is None else f"diverged by step {diverged_at:.0f}")
 
 
-def _of_run(run: StoredRun, shared_metric: str | None, other_problem: str | None) -> _Course:
-    metric = _metric(run)
+def _history_from_run(run: StoredRun, shared_metric: str | None, other_problem: str | None) -> _LossHistory:
+    metric = _loss_metric(run)
     if metric is None:
-        return _Course(np.empty(0), np.empty((1, 0)), "has measured neither the objective nor the loss")
+        return _LossHistory(np.empty(0), np.empty((1, 0)), "has measured neither the objective nor the loss")
     remarks = [] if other_problem is None else [other_problem]
     if metric == "loss":
         others = "all runs are compared" if shared_metric else "it is compared with the objective of others"
         remarks.append(f"has not measured the objective, so {others} by the loss of single batches, which is noisy")
     steps, values = run.history[str(run.name_of(shared_metric or metric))]
-    return _Course(
+    return _LossHistory(
         steps,
         values.mean(axis=2),
         _doubts.early_end(run),
         tuple(remarks),
-        _doubts.remedy(run),
+        _doubts.measure_more_often_hint(run),
         other_problem is not None,
     )
 
 
-def _default_goal(histories: Sequence[_Course]) -> float:
+def _default_goal(histories: Sequence[_LossHistory]) -> float:
     """Return the lowest loss that all sound curves reach; without any, that all of the least doubtful ones do."""
     flaws = {
         number: (not history.falls(), history.has_other_problem, history.early_end is not None)
@@ -232,26 +236,26 @@ def _default_goal(histories: Sequence[_Course]) -> float:
     if not flaws:
         raise ValueError("no curve has a finite loss; runs must have measured the objective or the loss")
     soundest = [histories[number] for number, flaw in flaws.items() if flaw == min(flaws.values())]
-    return max(float(crossings.finite(history.steps, history.means())[1].min()) for history in soundest)
+    return max(float(crossings.drop_non_finite(history.steps, history.means())[1].min()) for history in soundest)
 
 
-def _reached(goal: float, history: _Course, seconds_per_step: float) -> ToLoss:
+def _time_to_goal(goal: float, history: _LossHistory, seconds_per_step: float) -> ToLoss:
     steps = history.steps
     means = history.means()
     remarks = list(history.remarks)
-    known_steps, known = crossings.finite(steps, means)
+    known_steps, known = crossings.drop_non_finite(steps, means)
     num_gaps = np.sum(steps < known_steps.max(initial=-1)) - max(0, len(known) - 1)
     if num_gaps:
         remarks.append(f"is not finite in {num_gaps} of its {len(steps)} measurements, which are left out")
 
-    crossing = bands.of_time(partial(crossings.first, goal, steps), history.losses)
+    crossing = bands.of_time(partial(crossings.first_crossing, goal, steps), history.losses)
     if not np.isfinite(crossing.middle):
         lowest = f"got no lower than {known.min():.6g} by step {known_steps[-1]:.0f}" if len(known) else "is empty"
         return ToLoss(goal, None, None, reason=history.early_end or lowest, remarks=tuple(remarks))
 
     between = crossings.rough_bracket(goal, steps, means)
     if between is not None:
-        remarks.append(crossings.rough_text(f"reached a loss of {goal:.4g}", between, history.remedy))
+        remarks.append(crossings.interpolation_warning(f"reached a loss of {goal:.4g}", between, history.remedy))
     if crossing.middle == 0:
         remarks.append(f"starts at a loss of {known[0]:.4g}, and so needs no step; choose a lower loss")
     if history.early_end is not None:

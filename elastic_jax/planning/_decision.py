@@ -74,25 +74,25 @@ def decide(
     if to_loss is not None and num_steps is not None:
         raise ValueError("to_loss and num_steps are both given; give one of them")
 
-    labels = names_of(rows, names)
+    labels = unique_names(rows, names)
     if to_loss is None:
         num_steps = STEPS_OF_WORK if num_steps is None else num_steps
         num_steps = arguments.integer("num_steps", num_steps, low=1, high=MOST_STEPS_OF_WORK)
-        times = [_time(row, num_steps * row.seconds_per_round) for row in rows]
+        times = [_time_with_error(row, num_steps * row.seconds_per_round) for row in rows]
         work = f"for {num_steps:,} gradient{'s' if num_steps > 1 else ''} of each worker"
     else:
         times = [
-            _time(row, estimate.seconds, estimate.range_of_seconds())
+            _time_with_error(row, estimate.seconds, estimate.range_of_seconds())
             for row, estimate in zip(rows, to_loss, strict=True)
         ]
         work = f"to a loss of {to_loss[0].loss:.4g}"
-        if reason := _why_none(to_loss, labels):
+        if reason := _explain_no_winner(to_loss, labels):
             return Decision(None, (), None, None, False, None, None, reason)
 
     best, *others = sorted(range(len(rows)), key=lambda index: times[index].seconds)
     ties = tuple(labels[index] for index in others if times[best].is_tied_with(times[index]))
     is_rough = to_loss is not None and to_loss[best].between is not None
-    limit, cause = _limit(rows[best])
+    limit, cause = _find_bottleneck(rows[best])
 
     name = labels[best]
     if rows[best].algorithm not in name:
@@ -100,13 +100,13 @@ def decide(
     duration = f"{times[best].as_text(is_rough=is_rough)} {work}"
     verdict = f"The fastest is {name}, with {duration}" if others else f"{name} takes {duration}"
     is_equal = all(times[labels.index(tie)].seconds <= times[best].seconds * (1 + TIE) for tie in ties)
-    tied = f", tied{'' if is_equal else ' within the uncertainty'} with {_listed(ties)}" if ties else ""
+    tied = f", tied{'' if is_equal else ' within the uncertainty'} with {_join_truncated(ties)}" if ties else ""
     worker = rows[best].slowest_worker if limit == "stragglers" else None
     sentence = f"{verdict}{tied}; it is limited by {cause}."
     return Decision(labels[best], ties, times[best].seconds, num_steps, is_rough, limit, worker, sentence)
 
 
-def names_of(rows: Sequence[Row], names: Sequence[str] | None = None) -> list[str]:
+def unique_names(rows: Sequence[Row], names: Sequence[str] | None = None) -> list[str]:
     """Return a distinct name for each row: of `names`, or its label; those that are repeated get a number."""
     labels = [row.label or row.algorithm for row in rows] if names is None else list(names)
     if len(labels) != len(rows):
@@ -135,7 +135,7 @@ class _Time(NamedTuple):
         max_digits = 2 if is_rough else 3
 
         def format_in_unit(scale: int, unit: str) -> str:
-            number = units.rounded(self.seconds / scale, error / scale, most=max_digits)
+            number = units.format_rounded(self.seconds / scale, error / scale, most=max_digits)
             return f"{number} {unit}{'' if number == '1' else 's'}"
 
         text = format_in_unit(scale, unit)
@@ -149,31 +149,31 @@ class _Time(NamedTuple):
             scale, unit = (60, "minute") if self.seconds >= 120 else (1, "second")
             notes.append(format_in_unit(scale, unit))
         if is_rough:
-            low, high = (units.rounded(end / scale, most=2) for end in (self.low, self.high))
+            low, high = (units.format_rounded(end / scale, most=2) for end in (self.low, self.high))
             notes.append(f"rough: between {low} and {high} {unit}s")
         return f"{text} ({'; '.join(notes)})" if notes else text
 
 
-def _time(row: Row, seconds: float | None, ends: tuple[float, float] | None = None) -> _Time:
+def _time_with_error(row: Row, seconds: float | None, ends: tuple[float, float] | None = None) -> _Time:
     if seconds is None:
         return _Time(math.inf, 0.0, math.inf, math.inf)
     return _Time(seconds, seconds * row.standard_error / row.seconds_per_step, *(ends or (seconds, seconds)))
 
 
-def _why_none(to_loss: Sequence[ToLoss], names: Sequence[str]) -> str | None:
+def _explain_no_winner(to_loss: Sequence[ToLoss], names: Sequence[str]) -> str | None:
     """Return a sentence on why the times to a loss do not tell which method is the fastest; None if they do."""
     goal = f"a loss of {to_loss[0].loss:.4g}"
     if all(estimate.seconds is None for estimate in to_loss):
         reasons = [
             f"{name} {estimate.reason or 'does not reach it'}" for name, estimate in zip(names, to_loss, strict=True)
         ]
-        return f"None of the methods reaches {goal}: {_listed(reasons)}."
+        return f"None of the methods reaches {goal}: {_join_truncated(reasons)}."
     if all(estimate.steps == 0 for estimate in to_loss):
         return f"None of the methods is the fastest, since all start at {goal} or below; choose a lower one."
     return None
 
 
-def _limit(row: Row) -> tuple[str, str]:
+def _find_bottleneck(row: Row) -> tuple[str, str]:
     """Return `Decision.limit`, and the same in words."""
     slow = "stragglers" if row.slowest_worker is None else f"rank {row.slowest_worker}"
     share, limit, cause, remedy = max(
@@ -189,6 +189,6 @@ def _limit(row: Row) -> tuple[str, str]:
     return "computing", f"computing ({row.compute_share:.0%} of the time){then}"
 
 
-def _listed(names: Sequence[str]) -> str:
+def _join_truncated(names: Sequence[str]) -> str:
     more = f" and {len(names) - _MOST_NAMED} more" if len(names) > _MOST_NAMED else ""
     return "; ".join(names[:_MOST_NAMED]) + more

@@ -10,7 +10,7 @@ import numpy as np
 
 from elastic_jax._io import units
 from elastic_jax.links import Link
-from elastic_jax.planning._decision import names_of
+from elastic_jax.planning._decision import unique_names
 from elastic_jax.planning._rows import BANDWIDTHS, Row
 
 if TYPE_CHECKING:
@@ -40,7 +40,7 @@ def draw(rows: Sequence[Row], link: Link, names: Sequence[str] | None = None) ->
 
     figure, axes = figures.panels(1, 1, height=3.0)
     axis = axes.flat[0]
-    curves = _merged(rows, names_of(rows, names))
+    curves = _merge_equal_curves(rows, unique_names(rows, names))
     for number, (shares, labels) in enumerate(curves):
         axis.semilogx(
             BANDWIDTHS,
@@ -70,7 +70,7 @@ def draw(rows: Sequence[Row], link: Link, names: Sequence[str] | None = None) ->
     return figure
 
 
-def _merged(rows: Sequence[Row], names: Sequence[str]) -> list[tuple[np.ndarray, list[str]]]:
+def _merge_equal_curves(rows: Sequence[Row], names: Sequence[str]) -> list[tuple[np.ndarray, list[str]]]:
     """Return each distinct curve with its names, of which all but the first begin with '='."""
     curves: list[tuple[np.ndarray, list[str]]] = []
     for row, name in zip(rows, names, strict=True):

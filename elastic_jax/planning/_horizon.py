@@ -40,7 +40,7 @@ class Horizon(NamedTuple):
     """Not steps: the rough cost of simulating one step, to which a worker adds 1."""
 
 
-def of(name: str, algorithm: Algorithm, num_active: int) -> Horizon:
+def compute_horizon(name: str, algorithm: Algorithm, num_active: int) -> Horizon:
     """Return the horizon of a method with `num_active` gradients in a step.
 
     Raises:
@@ -48,7 +48,7 @@ def of(name: str, algorithm: Algorithm, num_active: int) -> Horizon:
     """
     n = algorithm.num_workers
     communication = algorithm.communication
-    numbers = list(_numbers({**base.hyper_parameters(algorithm), **algorithm.asked}))
+    numbers = list(_numeric_arguments({**base.hyper_parameters(algorithm), **algorithm.asked}))
     check_workers(name, algorithm, n)
 
     periods = {
@@ -62,7 +62,7 @@ def of(name: str, algorithm: Algorithm, num_active: int) -> Horizon:
     ]
     cycle_label = " and ".join(periods) + " together" if periods else "its mixing"
     cycles = {**periods, **traces, cycle_label: communication.cycle}
-    has_own_times = timing.own_times(algorithm) in ("clock", "schedule")
+    has_own_times = timing.find_clock_argument(algorithm) in ("clock", "schedule")
     if has_own_times:  # workers arrive in turn
         cycles["num_workers"] = n // math.gcd(n, num_active)
 
@@ -81,7 +81,7 @@ def of(name: str, algorithm: Algorithm, num_active: int) -> Horizon:
 
     cycle = 1
     for steps in sorted(cycles.values(), reverse=True):
-        cycle = together(cycle, steps)
+        cycle = common_cycle(cycle, steps)
     work = 4 + n // 32 if has_own_times else 24 + n + (width - n) // 8
     return Horizon(
         max([0, *starts.values(), *traces.values()]), cycle, math.ceil(max(event_intervals, default=0)), work
@@ -90,7 +90,7 @@ def of(name: str, algorithm: Algorithm, num_active: int) -> Horizon:
 
 def check_workers(name: str, algorithm: Algorithm, num_workers: int) -> None:
     """Raise a `ValueError` if these are too many workers for a method of this kind."""
-    if timing.own_times(algorithm) in ("clock", "schedule"):  # each of n arrivals looks at n workers
+    if timing.find_clock_argument(algorithm) in ("clock", "schedule"):  # each of n arrivals looks at n workers
         limit = math.isqrt(MOST_WORK)
     else:
         limit = MOST_IN_GRAPH if algorithm.communication.waits else MOST_WORKERS
@@ -98,18 +98,18 @@ def check_workers(name: str, algorithm: Algorithm, num_workers: int) -> None:
         raise ValueError(f"num_workers = {num_workers} is out of range for {name}; a plan takes at most {limit}")
 
 
-def call_of(part: Any) -> Mapping[str, Any]:
+def constructor_arguments(part: Any) -> Mapping[str, Any]:
     """Return the arguments with which a part of the library was made; none for anything else."""
     return (getattr(part, "made_by", None) or ("", {}))[1]
 
 
-def together(first: int, second: int) -> int:
+def common_cycle(first: int, second: int) -> int:
     """Return the steps after which two cycles both repeat; if that takes too long, a multiple of `first` only."""
     common = math.lcm(first, second)
     return common if common <= max(2**16, first, second) else first * -(-second // first)
 
 
-def _numbers(bound: Mapping[str, Any]) -> Iterator[tuple[str, str, Any]]:
+def _numeric_arguments(bound: Mapping[str, Any]) -> Iterator[tuple[str, str, Any]]:
     """Yield (argument, name, value) for the arguments, and for what the function of each part has bound."""
     for label, value in bound.items():
         if hasattr(value, "_fields"):

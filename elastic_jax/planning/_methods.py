@@ -17,7 +17,7 @@ from elastic_jax.base import Algorithm, Params
 from elastic_jax.clocks import Clock
 from elastic_jax.periods import Period
 from elastic_jax.planning import _simulation
-from elastic_jax.planning._horizon import MOST_PERIOD, call_of
+from elastic_jax.planning._horizon import MOST_PERIOD, constructor_arguments
 from elastic_jax.planning._simulation import Case, oracle
 
 REPLACED = ("oracle", "num_workers", "clock", "link")
@@ -46,11 +46,11 @@ class Method(NamedTuple):
     def make(self, case: Case) -> Algorithm:
         """Build it; if it has its own times, with the clock and the link of this cluster."""
         algorithm = self._build(case)
-        holder = timing.own_times(algorithm)
+        holder = timing.find_clock_argument(algorithm)
         if holder is None or self.takes("clock"):
             return algorithm
         part = base.hyper_parameters(self._build(case._replace(link=links.link())))[holder]  # a link would alter it
-        if not self.takes(holder) or call_of(part).get("clock", "recorded") is not None:
+        if not self.takes(holder) or constructor_arguments(part).get("clock", "recorded") is not None:
             raise ValueError(
                 f"{self.name} has its clock in {holder}=, which a plan cannot replace; leave that clock out, or "
                 "measure the time in a run, with metrics.total_seconds"
@@ -68,10 +68,12 @@ class Method(NamedTuple):
 def with_clock(part: Any, clock: Clock | None) -> Any:
     """Make a schedule or a deadline again, with another clock."""
     module, _, constructor = part.made_by[0].rpartition(".")
-    return getattr(importlib.import_module(f"elastic_jax.{module}"), constructor)(**{**call_of(part), "clock": clock})
+    return getattr(importlib.import_module(f"elastic_jax.{module}"), constructor)(
+        **{**constructor_arguments(part), "clock": clock}
+    )
 
 
-def methods(
+def configure_methods(
     variants: Sequence[str],
     *,
     num_workers: int,
@@ -90,7 +92,7 @@ def methods(
         else:
             configured.append(method._replace(bound=accepted))
         if tried and "period" in accepted:
-            unused(f"period = {accepted['period']!r} is given besides the periods {tried}; give one of them")
+            warn_unused(f"period = {accepted['period']!r} is given besides the periods {tried}; give one of them")
 
     if isinstance(periods, Mapping):
         asked = [
@@ -101,7 +103,7 @@ def methods(
     for named, names, values in asked:
         if any(period != 1 for period in values) and not any(method.takes("period") for method in named):
             cause = "takes no period" if named else "is not among the methods"
-            unused(f"period = {', '.join(map(str, values))} has no effect: {names} {cause}; leave it out")
+            warn_unused(f"period = {', '.join(map(str, values))} has no effect: {names} {cause}; leave it out")
 
     for method in configured:
         for name, value in method.bound.items():
@@ -115,13 +117,13 @@ def check_bound(bound: Mapping[str, Any], among: Sequence[Method]) -> dict[str, 
     known = sorted({name for method in among for name in inspect.signature(method.build).parameters})
     for name in bound:
         if name in REPLACED:
-            unused(f"{name} is an input of the whole plan, and has no effect as an argument of its methods")
+            warn_unused(f"{name} is an input of the whole plan, and has no effect as an argument of its methods")
         else:
             arguments.one_of("argument of these variants", name, known)
     return {name: value for name, value in bound.items() if name not in REPLACED}
 
 
-def unused(message: str) -> None:
+def warn_unused(message: str) -> None:
     """Warn that an input has no effect."""
     warnings.warn(message, UnusedInputWarning, stacklevel=4)
 
@@ -155,7 +157,7 @@ def as_vectors(algorithm: Algorithm, vector: jax.ShapeDtypeStruct) -> tuple[Para
         num_vectors = 1
     try:
         if vector.size > 2**30:
-            _simulation.num_active(algorithm, _split(vector, num_vectors))
+            _simulation.num_active(algorithm, _split_evenly(vector, num_vectors))
     except OverflowError:  # indices of a compressor are int32
         num_vectors *= -(-vector.size // (num_vectors * 2**30))
         if num_vectors > _MOST_VECTORS:
@@ -164,10 +166,10 @@ def as_vectors(algorithm: Algorithm, vector: jax.ShapeDtypeStruct) -> tuple[Para
                 f"{_MOST_VECTORS * 2**30}"
             ) from None
         remarks.append(f"The model was cut into {num_vectors} vectors, since one is too long for its compressor.")
-    return _split(vector, num_vectors), tuple(remarks)
+    return _split_evenly(vector, num_vectors), tuple(remarks)
 
 
-def _split(vector: jax.ShapeDtypeStruct, num_vectors: int) -> Params:
+def _split_evenly(vector: jax.ShapeDtypeStruct, num_vectors: int) -> Params:
     parts = [
         jax.ShapeDtypeStruct(((vector.size + index) // num_vectors,), vector.dtype) for index in range(num_vectors)
     ]

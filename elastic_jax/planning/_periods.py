@@ -53,18 +53,18 @@ def period_for(
     most = arguments.integer("most", most, low=1, high=_horizon.MOST_PERIOD)
     bound = {name: value for name, value in (bound or {}).items() if name != "period"}
     n = arguments.integer("num_workers", settings.get("num_workers"), low=1, high=_horizon.MOST_WORKERS)
-    (method,) = _methods.methods([variant], num_workers=n, periods=(), bound=bound)
+    (method,) = _methods.configure_methods([variant], num_workers=n, periods=(), bound=bound)
     bound = dict(method.bound)
     if not method.takes("period"):
-        _methods.unused(f"{variant} takes no period; a smallest period needs a variant such as local_sgd")
+        _methods.warn_unused(f"{variant} takes no period; a smallest period needs a variant such as local_sgd")
         (only,) = plan([variant], bound=bound, **settings)
-        return SmallestPeriod(1) if only.compute_share >= share else SmallestPeriod(None, _reason(only))
+        return SmallestPeriod(1) if only.compute_share >= share else SmallestPeriod(None, _explain_low_share(only))
     cluster = Case(settings.get("clock"), links.check(settings.get("link")))  # type: ignore[arg-type]  # `plan` checks
 
     def first_valid(periods: Iterable[int]) -> int | None:
         for period in periods:
             with contextlib.suppress(ValueError):
-                _horizon.of(variant, method._replace(bound={**bound, "period": period}).make(cluster), n)
+                _horizon.compute_horizon(variant, method._replace(bound={**bound, "period": period}).make(cluster), n)
                 return period
         return None
 
@@ -93,10 +93,10 @@ def period_for(
         elif attempt >= 4 and attempt % 2 == 0:
             guess = math.isqrt(low * high)
     assert row is not None
-    return SmallestPeriod(high) if high <= most else SmallestPeriod(None, _reason(row))
+    return SmallestPeriod(high) if high <= most else SmallestPeriod(None, _explain_low_share(row))
 
 
-def _reason(row: Row) -> str:
+def _explain_low_share(row: Row) -> str:
     """Return why workers do not compute for longer, given the row of the largest period."""
     slow = "workers wait for the slowest" if row.slowest_worker is None else f"rank {row.slowest_worker} is slower"
     causes = {

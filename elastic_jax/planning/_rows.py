@@ -120,14 +120,14 @@ def plan(
     cluster = Case(clock, links.check(link))
     buffer_bits = 8 * arguments.integer("buffer_bytes", buffer_bytes, low=0, high=MOST_PARAMETERS)
 
-    methods = _methods.methods(
+    methods = _methods.configure_methods(
         [variants] if isinstance(variants, str) else variants,
         num_workers=num_workers,
         periods=periods,
         bound=arguments.mapping("bound", bound, "{argument: value}") if bound else {},
     )
-    prepared = [_checked(method, cluster, shapes, is_vector=num_parameters is not None) for method in methods]
-    return [_row(method, cluster, buffer_bits, has_shares=has_shares) for method in prepared]
+    prepared = [_prepare_method(method, cluster, shapes, is_vector=num_parameters is not None) for method in methods]
+    return [_predict_row(method, cluster, buffer_bits, has_shares=has_shares) for method in prepared]
 
 
 def broadcasts_buffers(name: str) -> bool:
@@ -135,7 +135,7 @@ def broadcasts_buffers(name: str) -> bool:
     return algorithms.underlying(name) in algorithms.families()["synchronous"]
 
 
-class _Checked(NamedTuple):
+class _PreparedMethod(NamedTuple):
     """A method that is within the limits."""
 
     method: Method
@@ -145,7 +145,7 @@ class _Checked(NamedTuple):
     remarks: tuple[str, ...]
 
 
-def _checked(method: Method, cluster: Case, shapes: Params, *, is_vector: bool) -> _Checked:
+def _prepare_method(method: Method, cluster: Case, shapes: Params, *, is_vector: bool) -> _PreparedMethod:
     if method.num_workers > _horizon.MOST_IN_GRAPH:  # a large graph takes long to build, so ask a small one first
         small = None
         with contextlib.suppress(ValueError):  # its arguments may be for this number of workers only
@@ -162,14 +162,14 @@ def _checked(method: Method, cluster: Case, shapes: Params, *, is_vector: bool) 
     shapes, remarks = _methods.as_vectors(algorithm, shapes) if is_vector else (shapes, ())
     num_active = _simulation.num_active(algorithm, shapes)
     means = cluster.clock.means(n)
-    time_source = timing.own_times(algorithm)
+    time_source = timing.find_clock_argument(algorithm)
     gradients = float(np.sum(means.max() / means)) if time_source in ("clock", "schedule") else n
     simulate = partial(
         _simulation.simulate,
         method.name,
         method.make,
         shapes=shapes,
-        horizon=_horizon.of(method.name, algorithm, num_active),
+        horizon=_horizon.compute_horizon(method.name, algorithm, num_active),
         steps_per_gradient=gradients / num_active,
     )
 
@@ -184,22 +184,22 @@ def _checked(method: Method, cluster: Case, shapes: Params, *, is_vector: bool) 
         time_source in ("clock", "schedule") or communication.collective == "server"
     ):
         remarks += ("All its messages take the link between groups.",)
-    return _Checked(method, algorithm, period, simulate, remarks)
+    return _PreparedMethod(method, algorithm, period, simulate, remarks)
 
 
-def _row(prepared: _Checked, cluster: Case, buffer_bits: int, *, has_shares: bool) -> Row:
+def _predict_row(prepared: _PreparedMethod, cluster: Case, buffer_bits: int, *, has_shares: bool) -> Row:
     """Compare the cluster with others, in each of which one cause of waiting is missing."""
     method, algorithm, period, simulate, remarks = prepared
     n = algorithm.num_workers
     clock, link = cluster
-    has_own_times = timing.own_times(algorithm) is not None
+    has_own_times = timing.find_clock_argument(algorithm) is not None
     means = clock.means(n)
     slowest = int(np.argmax(means))
     bandwidths = BANDWIDTHS[:: 8 if has_own_times else 4].tolist() if has_shares else []
 
     cases: dict[Any, Case] = {"given": cluster}
     if link.takes_time:
-        cases |= {name: Case(clock, _without(link, name)) for name in ("latency", "bandwidth")}
+        cases |= {name: Case(clock, _idealize_link(link, name)) for name in ("latency", "bandwidth")}
     if clock.order != "in turn" or np.ptp(means) > 0:
         cases["steady"] = Case(clocks.constant(float(means.mean())), link)
         if has_own_times:
@@ -207,7 +207,7 @@ def _row(prepared: _Checked, cluster: Case, buffer_bits: int, *, has_shares: boo
     if n > 1 and means[slowest] > 1.01 * np.partition(means, -2)[-2]:
         mean_of_others = float(np.delete(means, slowest).mean())
         cases["slowest"] = Case(
-            clock._replace(draw=partial(_replaced, clock, slowest, mean_of_others), unit=None), link
+            clock._replace(draw=partial(_draw_with_fixed_worker, clock, slowest, mean_of_others), unit=None), link
         )
     cases |= {bandwidth: Case(clock, link._replace(bandwidth=bandwidth)) for bandwidth in bandwidths}
 
@@ -220,7 +220,7 @@ def _row(prepared: _Checked, cluster: Case, buffer_bits: int, *, has_shares: boo
     if buffer_bits > bits and n > 1:
         remarks += ("It does not broadcast buffers, so that their bytes do not count.",)
     by_case = {
-        name: result._replace(seconds=result.seconds + bits / _among(case.link, n).bandwidth)
+        name: result._replace(seconds=result.seconds + bits / _slowest_link(case.link, n).bandwidth)
         for (name, case), result in zip(cases.items(), results, strict=True)
     }
     actual = by_case["given"]
@@ -230,17 +230,17 @@ def _row(prepared: _Checked, cluster: Case, buffer_bits: int, *, has_shares: boo
         return max(0.0, 1 - (other.seconds / other.gradients) / (actual.seconds / actual.gradients))
 
     # a method that cancels late gradients uses those that are shorter than the mean
-    max_share = max(1.0, _share(by_case["unlinked"], n)) if "unlinked" in by_case else 1.0
+    max_share = max(1.0, _compute_share(by_case["unlinked"], n)) if "unlinked" in by_case else 1.0
     by_bandwidth = {link.bandwidth: actual} | {bandwidth: by_case[bandwidth] for bandwidth in bandwidths}
     return Row(
         algorithm=method.name,
         period=period,
         seconds_per_step=actual.seconds,
         seconds_per_round=actual.seconds * (n / actual.gradients),
-        compute_share=min(1.0, _share(actual, n) / max_share),
+        compute_share=min(1.0, _compute_share(actual, n) / max_share),
         bits_per_step=actual.bits / n,
         straggler_share=saved_share("steady"),
-        shares=np.minimum(1.0, _shares(by_bandwidth, n) / max_share) if has_shares else None,
+        shares=np.minimum(1.0, _interpolate_shares(by_bandwidth, n) / max_share) if has_shares else None,
         label=f"{method.name}, period {period}" if method.takes("period") else method.name,
         latency_share=saved_share("latency"),
         bandwidth_share=saved_share("bandwidth"),
@@ -253,27 +253,29 @@ def _row(prepared: _Checked, cluster: Case, buffer_bits: int, *, has_shares: boo
     )
 
 
-def _share(means: Means, num_workers: int) -> float:
+def _compute_share(means: Means, num_workers: int) -> float:
     """Return the compute share; above 1 by rounding, or by gradients that were begun before the first step."""
     return means.computing / (num_workers * means.seconds)
 
 
-def _shares(nodes: Mapping[float, Means], num_workers: int) -> np.ndarray:
+def _interpolate_shares(nodes: Mapping[float, Means], num_workers: int) -> np.ndarray:
     """Interpolate the compute share at `BANDWIDTHS`: seconds are piecewise linear in the inverse of the bandwidth."""
-    known = sorted((1 / bandwidth, 1 / _share(means, num_workers)) for bandwidth, means in nodes.items())
+    known = sorted((1 / bandwidth, 1 / _compute_share(means, num_workers)) for bandwidth, means in nodes.items())
     return 1 / np.interp(1 / BANDWIDTHS, *np.transpose(known))
 
 
-def _without(link: Link, cause: str) -> Link:
+def _idealize_link(link: Link, cause: str) -> Link:
     """Return a link without "latency", or without a limit of "bandwidth"; in groups, too."""
     changed = link._replace(latency=0.0) if cause == "latency" else link._replace(bandwidth=math.inf)
-    return changed._replace(inner=link.inner and _without(link.inner, cause))
+    return changed._replace(inner=link.inner and _idealize_link(link.inner, cause))
 
 
-def _among(link: Link, num_workers: int) -> Link:
+def _slowest_link(link: Link, num_workers: int) -> Link:
     """Return the slowest link between the first workers."""
-    return _among(link.inner, num_workers) if link.inner and num_workers <= link.group_size else link
+    return _slowest_link(link.inner, num_workers) if link.inner and num_workers <= link.group_size else link
 
 
-def _replaced(clock: Clock, worker: int, seconds: float, key: Array, workers: Array, numbers: Array) -> Array:
+def _draw_with_fixed_worker(
+    clock: Clock, worker: int, seconds: float, key: Array, workers: Array, numbers: Array
+) -> Array:
     return jnp.where(workers == worker, seconds, clock.draw(key, workers, numbers))

@@ -44,7 +44,7 @@ def plan_runs(
     **settings: Any,
 ) -> list[Row]:
     """Do the same for several runs; each argument in `bound` counts for those whose variants take it."""
-    methods = [_method(stored, num_workers, bound or {}, settings) for stored in runs]
+    methods = [_recover_method(stored, num_workers, bound or {}, settings) for stored in runs]
     _methods.check_bound(bound or {}, [method for method, _ in methods])
     rows = []
     for method, replaced in methods:
@@ -60,11 +60,11 @@ def period_for_run(
     share: float, stored: StoredRun, *, num_workers: int, bound: Mapping[str, Any] | None = None, **settings: Any
 ) -> SmallestPeriod:
     """Call `period_for` with the variant and the arguments of a run; the others are as in `plan_run`."""
-    method, _ = _method(stored, num_workers, bound or {}, settings)
+    method, _ = _recover_method(stored, num_workers, bound or {}, settings)
     return period_for(share, method.name, num_workers=num_workers, bound=method.bound, **settings)
 
 
-def _method(
+def _recover_method(
     stored: StoredRun, num_workers: int, bound: Mapping[str, Any], settings: Mapping[str, Any]
 ) -> tuple[_methods.Method, list[str]]:
     """Return the method of a run, and the names of its arguments that `bound` replaces."""
@@ -99,16 +99,16 @@ def _method(
         )
 
     replaced = [argument for argument, value in overrides.items() if _differs(argument, value, recorded)]
-    return method._replace(bound=_for_model(arguments, settings.get("params")) | overrides), replaced
+    return method._replace(bound=_adapt_to_model(arguments, settings.get("params")) | overrides), replaced
 
 
 def _differs(name: str, value: Any, recorded: Mapping[str, Any]) -> bool:
     return name in recorded and not name.endswith(_WITHOUT_EFFECT) and descriptions.as_record(value) != recorded[name]
 
 
-def _for_model(arguments: dict[str, Any], params: Any) -> dict[str, Any]:
+def _adapt_to_model(arguments: dict[str, Any], params: Any) -> dict[str, Any]:
     """Return arguments without the names of the run's layers, which another model does not have, and its clocks."""
-    arguments = {name: _without_clock(value) for name, value in arguments.items() if not name.endswith("stages")}
+    arguments = {name: _remove_clock(value) for name, value in arguments.items() if not name.endswith("stages")}
     if not isinstance(arguments.get("leaf_delays", 0), int):  # only a delay of all leaves hides messages
         del arguments["leaf_delays"]
     if params is None and arguments.get("fragments") is not None:
@@ -116,8 +116,8 @@ def _for_model(arguments: dict[str, Any], params: Any) -> dict[str, Any]:
     return arguments
 
 
-def _without_clock(part: Any) -> Any:
-    return part if _horizon.call_of(part).get("clock") is None else _methods.with_clock(part, None)
+def _remove_clock(part: Any) -> Any:
+    return part if _horizon.constructor_arguments(part).get("clock") is None else _methods.with_clock(part, None)
 
 
 def _recorded_arguments(
@@ -134,13 +134,13 @@ def _recorded_arguments(
     for name in inspect.signature(method.build).parameters:
         if not (name in (*_methods.REPLACED, *overrides, *added) or name.endswith(_WITHOUT_EFFECT)):
             try:
-                arguments |= _from_record(name, recorded[name])
+                arguments |= _parse_recorded_argument(name, recorded[name])
             except (KeyError, TypeError, ValueError):
                 unknown.append(name)
     return arguments, unknown
 
 
-def _from_record(name: str, value: Any) -> dict[str, Any]:
+def _parse_recorded_argument(name: str, value: Any) -> dict[str, Any]:
     """Return arguments from the record of one: plain data, or a part such as {"part": "compressors.top_k", ...}."""
     if not isinstance(value, dict):
         return {name: value}
@@ -156,12 +156,14 @@ def _from_record(name: str, value: Any) -> dict[str, Any]:
         return {name: value.get("delay")}
     if name == "fragments":  # their number is recorded, too
         return {}
-    return by_name.assignments([f"{name}={_call(value)}"], flag="--set")
+    return by_name.assignments([f"{name}={_format_call(value)}"], flag="--set")
 
 
-def _call(value: Any) -> str:
+def _format_call(value: Any) -> str:
     """Return a recorded part as a call, such as "top_k(fraction=0.01)", without its clock."""
     if not isinstance(value, dict):
         return repr(value)
-    arguments = ", ".join(f"{name}={_call(item)}" for name, item in value.items() if name not in ("part", "clock"))
+    arguments = ", ".join(
+        f"{name}={_format_call(item)}" for name, item in value.items() if name not in ("part", "clock")
+    )
     return f"{value['part'].rpartition('.')[2]}({arguments})"

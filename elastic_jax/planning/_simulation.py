@@ -120,7 +120,7 @@ def simulate(
     affordable_steps = int(effort * _WORK) // horizon.work
     log_steps = math.ceil(clock.num_recorded * steps_per_gradient)
     if log_steps > effort * _WORK_OF_LOG * affordable_steps:
-        sampled = partial(_in_stretches, length=max(64, horizon.cycle), num_recorded=clock.num_recorded)
+        sampled = partial(_draw_in_stretches, length=max(64, horizon.cycle), num_recorded=clock.num_recorded)
         clocks = {id(case.clock): case.clock._replace(draw=partial(sampled, case.clock)) for case in cases}
         cases = [case._replace(clock=clocks[id(case.clock)]) for case in cases]
         log_steps = 0
@@ -128,7 +128,7 @@ def simulate(
 
     # A batch consists of whole cycles of the method and whole passes through a log.
     wanted_steps = max(NUM_STEPS // MIN_ROUNDS, horizon.rare, math.ceil(4 * steps_per_gradient))
-    cycle = _horizon.together(horizon.cycle, max(1, log_steps))
+    cycle = _horizon.common_cycle(horizon.cycle, max(1, log_steps))
     batch = cycle * max(1, -(-min(wanted_steps, affordable_steps // MIN_ROUNDS) // cycle))
     burn_in = min(max(wanted_steps, 16 * horizon.rare), affordable_steps // 4)
     if MIN_ROUNDS * horizon.rare > affordable_steps:
@@ -136,11 +136,13 @@ def simulate(
 
     with platforms.float64_on_cpu():  # sums of many steps need float64
         algorithm = make(cases[0])
-        advance, has_losses = _compiled(name, algorithm, cases, shapes)
+        advance, has_losses = _compile_simulation(name, algorithm, cases, shapes)
         advance(horizon.start + max(2 * horizon.cycle, burn_in))
         batches = [advance(batch), advance(batch)]
         max_batches = max(2, affordable_steps // batch)
-        is_exact = partial(_is_exact, length=batch, tolerance=TOLERANCE / effort, is_alone=algorithm.num_workers == 1)
+        is_exact = partial(
+            _has_converged, length=batch, tolerance=TOLERANCE / effort, is_alone=algorithm.num_workers == 1
+        )
         while len(batches) < max_batches and not is_exact(batches):
             batches += [advance(batch) for _ in range(min(len(batches), max_batches - len(batches)))]
     if has_losses:
@@ -161,7 +163,7 @@ def simulate(
     ]
 
 
-def _is_exact(batches: list[_Sums], length: int, tolerance: float, *, is_alone: bool) -> bool:
+def _has_converged(batches: list[_Sums], length: int, tolerance: float, *, is_alone: bool) -> bool:
     exchanges = MIN_ROUNDS if is_alone else sum(batch.exchanges for batch in batches)
     error = _relative_error(batches)
     if error == 0 and exchanges and length * len(batches) >= NUM_STEPS:  # the batches repeat, as passes of a log do
@@ -181,14 +183,16 @@ def _relative_error(batches: list[_Sums]) -> float:
     return error if error > 1e-6 else 0.0  # clocks round to float32
 
 
-def _in_stretches(clock: Clock, key: Array, workers: Array, numbers: Array, *, length: int, num_recorded: int) -> Array:
+def _draw_in_stretches(
+    clock: Clock, key: Array, workers: Array, numbers: Array, *, length: int, num_recorded: int
+) -> Array:
     """Draw recorded times in stretches whose beginnings, multiples of the golden ratio, are spread evenly."""
     fractions = ((numbers // length).astype(jnp.float64) * (math.sqrt(5) - 1) / 2) % 1
     return clock.draw(key, workers, (fractions * num_recorded).astype(jnp.int32) + numbers % length)
 
 
 @or_usual_keys
-def _compiled(
+def _compile_simulation(
     name: str, algorithm: Algorithm, cases: Sequence[Case], shapes: Params
 ) -> tuple[Callable[[int], _Sums], bool]:
     """Return a function that takes a number of further steps and returns their sums, and whether losses matter."""
@@ -201,7 +205,7 @@ def _compiled(
 
     carry_shapes = jax.eval_shape(start)
     num_timing_leaves = len(jax.tree.leaves(carry_shapes[0]))
-    step, is_needed, (has_losses, has_gradients) = _engine.jaxprs.needed_part(
+    step, is_needed, (has_losses, has_gradients) = _engine.jaxprs.prune_loop_body(
         jax.make_jaxpr(partial(_step, algorithm, cases, key))(carry_shapes, _DATA), num_timing_leaves
     )
     if has_gradients:
@@ -241,7 +245,7 @@ def _step(algorithm: Algorithm, cases: Sequence[Case], key: Array, carry: Any, d
     moment = metrics.Moment(t, None, None, info, state, new_state, data, step_key, algorithm)
 
     is_active = info.workers >= 0
-    time_source = timing.own_times(algorithm)
+    time_source = timing.find_clock_argument(algorithm)
     means = jnp.asarray(cases[0].clock.means(algorithm.num_workers), jnp.float64)
     expected = jnp.sum(means[info.workers], where=is_active)
     if time_source in ("clock", "schedule"):
@@ -255,10 +259,10 @@ def _step(algorithm: Algorithm, cases: Sequence[Case], key: Array, carry: Any, d
         seconds = jnp.stack([drawn[id(case.clock)] for case in cases]).astype(jnp.float64)
 
         def advance_time(times: timing.Times, now: Array, seconds: Array, numbers: Array) -> tuple[timing.Times, Array]:
-            return timing.step(times, now, moment, seconds, _with_numbers(cases[0].link, numbers))
+            return timing.step(times, now, moment, seconds, _unflatten_link(cases[0].link, numbers))
 
         times, now = jax.vmap(advance_time)(
-            times, sums.seconds, seconds, jnp.array([_numbers(case.link) for case in cases])
+            times, sums.seconds, seconds, jnp.array([_flatten_link(case.link) for case in cases])
         )
         computing = expected if time_source else jnp.sum(seconds, axis=1, where=is_active[None])
 
@@ -267,11 +271,11 @@ def _step(algorithm: Algorithm, cases: Sequence[Case], key: Array, carry: Any, d
     return (_Sums(now, *(old + new for old, new in zip(sums[1:], increments, strict=True))), t + 1, times), new_state
 
 
-def _numbers(link: Link | None) -> list[float]:
+def _flatten_link(link: Link | None) -> list[float]:
     """Return the latency and the bandwidth of a link, and of those inside it."""
-    return [] if link is None else [link.latency, link.bandwidth, *_numbers(link.inner)]
+    return [] if link is None else [link.latency, link.bandwidth, *_flatten_link(link.inner)]
 
 
-def _with_numbers(link: Link, numbers: Any) -> Link:
-    inner = link.inner and _with_numbers(link.inner, numbers[2:])
+def _unflatten_link(link: Link, numbers: Any) -> Link:
+    inner = link.inner and _unflatten_link(link.inner, numbers[2:])
     return link._replace(latency=numbers[0], bandwidth=numbers[1], inner=inner)

@@ -32,7 +32,7 @@ def fedavg(oracle: Oracle, **more: Any) -> Algorithm:
     arXiv 1602.05629 (second hand).
     Equals: Flower 1.42, `FedAvg`; FedJAX 0.0.17, `federated_averaging`.
     """
-    return _rounds(oracle, **more)
+    return _build_federated(oracle, **more)
 
 
 @calls(federated_averaging_sgd, sets=(*_SERVER, "proximal"))
@@ -45,7 +45,7 @@ def fedprox(oracle: Oracle, *, mu: float = 0.01, **more: Any) -> Algorithm:
     Keyword Args:
         mu: μ >= 0, gradient / parameter units.
     """
-    return _rounds(oracle, proximal=arguments.non_negative_real("mu", mu), **more)
+    return _build_federated(oracle, proximal=arguments.non_negative_real("mu", mu), **more)
 
 
 @calls(federated_averaging_sgd, sets=_CLIENTS)
@@ -58,7 +58,7 @@ def fedopt(oracle: Oracle, *, server_optimizer: optax.GradientTransformation | N
     Keyword Args:
         server_optimizer: an optax optimiser, whose schedules count rounds; default none, which is FedAvg.
     """
-    return _rounds(oracle, server_optimizer=server_optimizer, **more)
+    return _build_federated(oracle, server_optimizer=server_optimizer, **more)
 
 
 @calls(federated_averaging_sgd, sets=_SERVER)
@@ -76,7 +76,7 @@ def fedavgm(
         server_momentum: in [0, 1). Flower's default is 0, which is FedAvg.
     """
     momentum = arguments.decay_factor("server_momentum", server_momentum)
-    return _rounds(oracle, server_optimizer=optax.sgd(_size(server_step_size), momentum), **more)
+    return _build_federated(oracle, server_optimizer=optax.sgd(_check_step_size(server_step_size), momentum), **more)
 
 
 @calls(federated_averaging_sgd, sets=_SERVER)
@@ -102,10 +102,10 @@ def fedadam(
         tau: τ > 0, added to the root of the second moment.
         convention: "flower", see `optimizers.federated`; or "optax", for `optax.adam`.
     """
-    server = optimizers.federated("adam", _size(server_step_size), b1=b1, b2=b2, tau=tau)
+    server = optimizers.federated("adam", _check_step_size(server_step_size), b1=b1, b2=b2, tau=tau)
     if arguments.one_of("convention", convention, CONVENTIONS) == "optax":
         server = optax.adam(server_step_size, b1, b2, tau)
-    return _rounds(oracle, server_optimizer=server, **more)
+    return _build_federated(oracle, server_optimizer=server, **more)
 
 
 @calls(federated_averaging_sgd, sets=_SERVER)
@@ -131,10 +131,10 @@ def fedyogi(
         tau: τ > 0, added to the root of the second moment.
         convention: "flower", see `optimizers.federated`; or "optax", for `optax.yogi`.
     """
-    server = optimizers.federated("yogi", _size(server_step_size), b1=b1, b2=b2, tau=tau)
+    server = optimizers.federated("yogi", _check_step_size(server_step_size), b1=b1, b2=b2, tau=tau)
     if arguments.one_of("convention", convention, CONVENTIONS) == "optax":
         server = optax.yogi(server_step_size, b1, b2, tau)
-    return _rounds(oracle, server_optimizer=server, **more)
+    return _build_federated(oracle, server_optimizer=server, **more)
 
 
 @calls(federated_averaging_sgd, sets=_SERVER)
@@ -148,13 +148,13 @@ def fedadagrad(oracle: Oracle, *, server_step_size: StepSize = 0.1, tau: float =
         server_step_size: η > 0, a float or an optax schedule over the rounds.
         tau: τ > 0, added to the root of the second moment.
     """
-    server = optimizers.federated("adagrad", _size(server_step_size), b1=0.0, tau=tau)
-    return _rounds(oracle, server_optimizer=server, **more)
+    server = optimizers.federated("adagrad", _check_step_size(server_step_size), b1=0.0, tau=tau)
+    return _build_federated(oracle, server_optimizer=server, **more)
 
 
-def _rounds(oracle: Oracle, **more: Any) -> Algorithm:
+def _build_federated(oracle: Oracle, **more: Any) -> Algorithm:
     return federated_averaging_sgd.build(oracle, opt_states_at_joining="reset", **more)
 
 
-def _size(server_step_size: StepSize) -> StepSize:
+def _check_step_size(server_step_size: StepSize) -> StepSize:
     return arguments.step_size("server_step_size", server_step_size)

@@ -67,7 +67,7 @@ def periodic_averaging(oracle: Oracle, *, period: int = 4, warmup_steps: int = 0
         period: H >= 1, steps.
         warmup_steps: w >= 0, first steps in which nothing is sent.
     """
-    return local_sgd.build(oracle, period=period, first_exchange=_steps(warmup_steps) + 1, **more)
+    return local_sgd.build(oracle, period=period, first_exchange=_check_warmup(warmup_steps) + 1, **more)
 
 
 @calls(local_sgd, sets=("first_exchange",))
@@ -86,7 +86,7 @@ def post_local_sgd(
         group_size: a divisor of n, the size of the hook's `subgroup`, in which gradients are still averaged after the
             warm-up; 1 is `post_local_gradient_allreduce=False`.
     """
-    first = _steps(warmup_steps) + 1
+    first = _check_warmup(warmup_steps) + 1
     return local_sgd.build(
         oracle, period=period, warmup_steps=warmup_steps, first_exchange=first, group_size=group_size, **more
     )
@@ -118,7 +118,7 @@ def hierarchical_averaging(
         warmup_steps: >= 0, first steps whose averagings are left out.
     """
     h = arguments.positive_integer("period", period)
-    w = _steps(warmup_steps)
+    w = _check_warmup(warmup_steps)
     H = arguments.integer("global_period", global_period, low=h)
     n = arguments.worker_count(num_workers)
     if H % h:
@@ -139,5 +139,5 @@ def hierarchical_averaging(
     )
 
 
-def _steps(warmup_steps: int) -> int:
+def _check_warmup(warmup_steps: int) -> int:
     return arguments.integer("warmup_steps", warmup_steps, low=0, high=2**30)

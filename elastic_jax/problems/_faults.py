@@ -30,7 +30,7 @@ def find(
 
     A loss that cannot be traced yields nothing, because the first training step reports its error.
     """
-    shapes = _shapes(init, jax.random.key(0))
+    shapes = _try_eval_shape(init, jax.random.key(0))
     if shapes is None or not all(arrays.has_float_dtype(leaf) for leaf in jax.tree.leaves(shapes)):
         return  # the algorithm's `init` refuses them
     loss_trace = forward_pass.trace(loss, shapes, batch, takes_key=takes_key)
@@ -38,7 +38,7 @@ def find(
         return
     forward_pass.check_state(loss_trace, shapes, batch, stacklevel=4)
 
-    prepared = shapes if prepare is None else _shapes(prepare, shapes)
+    prepared = shapes if prepare is None else _try_eval_shape(prepare, shapes)
     batch_size = jax.tree.leaves(batch)[0].shape[0]
     for name, measure in measures.items():
         measure_trace: Any = measure and forward_pass.trace(measure, prepared, batch)
@@ -65,7 +65,7 @@ def find(
             yield f"the loss divides by a total of its batch, but {name} by one of each example. {_means.WEIGHTS}"
 
 
-def _shapes(function: Callable[..., PyTree], argument: Any) -> PyTree:
+def _try_eval_shape(function: Callable[..., PyTree], argument: Any) -> PyTree:
     """Return the shapes of a function's result; None if it fails."""
     try:
         return jax.eval_shape(partial(function), argument)  # a new partial bypasses JAX's cache of traces

@@ -16,8 +16,8 @@ from elastic_jax.base import Oracle, Params, Shards
 from elastic_jax.data import splits
 from elastic_jax.problems.finite_sum import Loss
 
-_OF_SPLIT = "num_workers", "split", "alpha", "seed"
-_OF_ORACLE = "strategy", "chunk", "num_microbatches", "mesh"
+_SPLIT_ARGUMENTS = "num_workers", "split", "alpha", "seed"
+_ORACLE_ARGUMENTS = "strategy", "chunk", "num_microbatches", "mesh"
 
 
 def check_batch_size(batch_size: Any, num_examples: int, num_workers: int) -> int | None:
@@ -48,13 +48,13 @@ def shards_and_oracle(
     dataset = given["dataset"]
     if isinstance(dataset, data.Dataset) and dataset.workers is not None:
         labels = splits.labels_of(dataset, given["split"])
-    shards = data.shard(examples, labels=labels, min_size=size or 1, **{name: given[name] for name in _OF_SPLIT})
-    return shards, oracle(loss, batch_size=size, **{name: given[name] for name in _OF_ORACLE}), size
+    shards = data.shard(examples, labels=labels, min_size=size or 1, **{name: given[name] for name in _SPLIT_ARGUMENTS})
+    return shards, oracle(loss, batch_size=size, **{name: given[name] for name in _ORACLE_ARGUMENTS}), size
 
 
 def shared(given: Mapping[str, Any]) -> dict[str, Any]:
     """Select the arguments for `supervised.build` from the `locals()` of a network's `build`."""
-    return {name: given[name] for name in ("dataset", "batch_size", *_OF_SPLIT, *_OF_ORACLE)}
+    return {name: given[name] for name in ("dataset", "batch_size", *_SPLIT_ARGUMENTS, *_ORACLE_ARGUMENTS)}
 
 
 def oracle(loss: Loss, *, batch_size: int | None, num_microbatches: int = 1, **options: Any) -> Oracle:

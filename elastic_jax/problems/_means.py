@@ -80,10 +80,10 @@ def fault(
         measure: the user's, if any. It is at fault only if it gives the loss of each example alone, without a weight.
         is_sum_meant: True if a sum is as good as a mean, as for batches of one example.
     """
-    pairs = pytrees.take(examples, _pairs(examples))
-    probe_pairs = xla.jit_fast_compile(lambda x, pairs: lax.map(partial(_tried, loss, measure, x), pairs))
+    pairs = pytrees.take(examples, _choose_probe_pairs(examples))
+    probe_pairs = xla.jit_fast_compile(lambda x, pairs: lax.map(partial(_probe_pair, loss, measure, x), pairs))
     try:
-        results = jax.tree.map(partial(np.asarray, dtype=np.float64), probe_pairs(_random(shapes), pairs))
+        results = jax.tree.map(partial(np.asarray, dtype=np.float64), probe_pairs(_random_params(shapes), pairs))
     except Exception:  # the loss may need a batch of another size
         return None
 
@@ -113,7 +113,7 @@ def fault(
     return None
 
 
-def _tried(loss: Callable[..., Any], measure: Any, params: Params, pair: PyTree) -> tuple[Any, ...]:
+def _probe_pair(loss: Callable[..., Any], measure: Any, params: Params, pair: PyTree) -> tuple[Any, ...]:
     """Return the loss of (a, b); of (a, a) and (b, b); the mean of these; the loss of a and of b; what is measured."""
 
     def batch_losses(*rows: list[int]) -> Any:
@@ -134,7 +134,7 @@ def _tried(loss: Callable[..., Any], measure: Any, params: Params, pair: PyTree)
     )
 
 
-def _pairs(examples: PyTree) -> np.ndarray:
+def _choose_probe_pairs(examples: PyTree) -> np.ndarray:
     """Return int[p, 2]: random examples, and for each leaf those with the least and the greatest sum.
 
     The latter find the one example that is padded, or that has a rare class.
@@ -146,7 +146,7 @@ def _pairs(examples: PyTree) -> np.ndarray:
     return np.array([*extremes, *np.random.default_rng(0).integers(len(leaves[0]), size=(NUM_RANDOM_PAIRS, 2))])
 
 
-def _random(shapes: Params) -> Params:
+def _random_params(shapes: Params) -> Params:
     """Return parameters at which layers keep the size of their inputs; vectors are positive, as scales must be."""
     random = np.random.default_rng(0)
 

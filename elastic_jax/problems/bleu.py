@@ -30,12 +30,12 @@ def corpus_bleu(outputs: Sequence[str], references: Sequence[str]) -> float:
         raise ValueError(
             f"outputs has {len(outputs)} texts, references {len(references)}; both must have the same number, >= 1"
         )
-    return float(_metric().corpus_score(list(outputs), [list(references)]).score)
+    return float(_load_bleu_metric().corpus_score(list(outputs), [list(references)]).score)
 
 
 def signature() -> str:
     """Return the settings and version of `sacrebleu`, which should be reported with a score."""
-    metric = _metric()
+    metric = _load_bleu_metric()
     metric.corpus_score(["a b c d"], [["a b c d"]])  # the signature is only available after scoring
     return str(metric.get_signature())
 
@@ -48,7 +48,7 @@ def _check_texts(name: str, texts: Any) -> None:
         raise TypeError(f"{name} = {preview} is not a list of texts, such as ['one sentence', 'another']")
 
 
-def _metric() -> Any:
+def _load_bleu_metric() -> Any:
     try:
         from sacrebleu.metrics.bleu import BLEU
     except ImportError as error:

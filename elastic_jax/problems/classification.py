@@ -39,11 +39,11 @@ def loss(
 ) -> Array:
     """Return the training loss of (inputs [b, ...], targets int[b]), float[]: mean cross-entropy + λ/2 ‖x‖²."""
     inputs, targets = batch
-    inputs = _normalise(inputs, mean, std, flax_modules.dtype(params))
+    inputs = _normalize(inputs, mean, std, flax_modules.dtype(params))
     variables = {"params": params}
     logits, _ = flax_modules.apply(module, variables, inputs, is_bfloat16=is_bfloat16, mutable=["batch_stats"])
     cross_entropy = jnp.mean(optax.softmax_cross_entropy_with_integer_labels(logits, targets))
-    return cross_entropy + _penalty(params, weight_decay) if weight_decay else cross_entropy
+    return cross_entropy + _l2_penalty(params, weight_decay) if weight_decay else cross_entropy
 
 
 def augmented_loss(params: Params, batch: PyTree, key: Array, **bound: Any) -> Array:
@@ -55,10 +55,10 @@ def augmented_loss(params: Params, batch: PyTree, key: Array, **bound: Any) -> A
 def penalised(variables: PyTree, batch: PyTree, *, weight_decay: float, **bound: Any) -> dict[str, Array]:
     """Return the values of `measure`, with λ/2 ‖x‖² added to the loss of each example."""
     values = measure(variables, batch, **bound)
-    return {**values, "loss": values["loss"] + _penalty(variables["params"], weight_decay)}
+    return {**values, "loss": values["loss"] + _l2_penalty(variables["params"], weight_decay)}
 
 
-def _penalty(params: Params, weight_decay: float) -> Array:
+def _l2_penalty(params: Params, weight_decay: float) -> Array:
     return jnp.asarray(weight_decay / 2, flax_modules.dtype(params)) * stacked.norm_sq(params)
 
 
@@ -67,7 +67,7 @@ def measure(
 ) -> dict[str, Array]:
     """Return the cross-entropy and accuracy of each example at evaluation: {"loss", "accuracy": float[b]}."""
     inputs, targets = batch
-    inputs = _normalise(inputs, mean, std, flax_modules.dtype(variables["params"]))
+    inputs = _normalize(inputs, mean, std, flax_modules.dtype(variables["params"]))
     logits = flax_modules.apply(module, variables, inputs)
     return {
         "loss": optax.softmax_cross_entropy_with_integer_labels(logits, targets),
@@ -81,7 +81,7 @@ def prepare(
     """Return the variables for evaluation: parameters, and batch statistics over `calibration` [r, b, ...]."""
     if not jax.tree.leaves(calibration):
         return {"params": params}
-    inputs = _normalise(calibration, mean, std, flax_modules.dtype(params))
+    inputs = _normalize(calibration, mean, std, flax_modules.dtype(params))
     return {"params": params, "batch_stats": normalization.batch_statistics(module, params, inputs)}
 
 
@@ -202,7 +202,7 @@ def channel_moments(inputs: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     return mean.astype(np.float32), np.where(varies, std, 1.0).astype(np.float32)
 
 
-def _normalise(inputs: Array, mean: np.ndarray, std: np.ndarray, dtype: jnp.dtype) -> Array:
+def _normalize(inputs: Array, mean: np.ndarray, std: np.ndarray, dtype: jnp.dtype) -> Array:
     """Return (inputs - mean) / std by channel, in `dtype`."""
     shape = (1,) * (inputs.ndim - 1) + mean.shape
     return (inputs.astype(dtype) - mean.astype(dtype).reshape(shape)) / std.astype(dtype).reshape(shape)

@@ -101,21 +101,21 @@ def _write(params: Params, sources: Array, *, module: Transformer, max_length: i
         past = []
         for i, cache in enumerate(state.past):
             layer = params[f"decoder_{i}"]
-            normed = _norm(layer["LayerNorm_0"], hidden)
+            normed = _layer_norm(layer["LayerNorm_0"], hidden)
             new_entry = _keys_and_values(layer[TO_ITSELF], normed)
-            past.append(jax.tree.map(partial(_put, position=state.place), cache, new_entry))
+            past.append(jax.tree.map(partial(_set_position, position=state.place), cache, new_entry))
             hidden = hidden + _attend(layer[TO_ITSELF], normed, past[-1], is_past)
-            normed = _norm(layer["LayerNorm_1"], hidden)
+            normed = _layer_norm(layer["LayerNorm_1"], hidden)
             hidden = hidden + _attend(layer[TO_SOURCE], normed, source_caches[i], is_word)
-            inner = nn.relu(_dense(layer["Dense_0"], _norm(layer["LayerNorm_2"], hidden)))
+            inner = nn.relu(_dense(layer["Dense_0"], _layer_norm(layer["LayerNorm_2"], hidden)))
             hidden = hidden + _dense(layer["Dense_1"], inner)
 
-        hidden = _norm(params["decoder_norm"], hidden)
+        hidden = _layer_norm(params["decoder_norm"], hidden)
         logits = hidden @ (params["embedding"]["embedding"].T if module.is_tied else params["last"]["kernel"])
         # sentences consist of words and END, so PADDING and START are excluded
         token = jnp.argmax(logits.at[:, jnp.array([PADDING, START])].set(-jnp.inf), axis=-1).astype(jnp.int32)
         token = jnp.where(_has_ended(state.last), PADDING, token)
-        return Writing(state.place + 1, token, _put(state.written, token, position=state.place), past)
+        return Writing(state.place + 1, token, _set_position(state.written, token, position=state.place), past)
 
     start = Writing(
         place=jnp.zeros((), jnp.int32),
@@ -130,7 +130,7 @@ def _has_ended(last: Array) -> Array:
     return (last == END) | (last == PADDING)
 
 
-def _put(rows: Array, update: Array, *, position: Array) -> Array:
+def _set_position(rows: Array, update: Array, *, position: Array) -> Array:
     return lax.dynamic_update_index_in_dim(rows, update, position, 1)
 
 
@@ -159,5 +159,5 @@ def _dense(dense: Params, hidden: Array) -> Array:
     return hidden @ dense["kernel"] + dense["bias"][None]
 
 
-def _norm(norm: Params, hidden: Array) -> Array:
+def _layer_norm(norm: Params, hidden: Array) -> Array:
     return flax_modules.apply(nn.LayerNorm(), {"params": norm}, hidden)

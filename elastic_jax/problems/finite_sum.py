@@ -55,10 +55,10 @@ class Moments(NamedTuple):
 
 def enumerate_grads(problem: Problem, params: Params) -> Params:
     """Return the gradient of every example of every worker at `params` [...]: [n, m, ...]; padding repeats examples."""
-    return jax.vmap(partial(_grads, problem, params))(problem.data.examples)
+    return jax.vmap(partial(_per_example_grads, problem, params))(problem.data.examples)
 
 
-def _grads(problem: Problem, params: Params, examples: PyTree) -> Params:
+def _per_example_grads(problem: Problem, params: Params, examples: PyTree) -> Params:
     """Return the gradient of each of the examples [m, ...]."""
     value_and_grad = problem.oracle.keywords["value_and_grad"]  # type: ignore[attr-defined]  # of oracles.from_loss
 
@@ -75,8 +75,8 @@ def moments(problem: Problem, params: Params) -> Moments:
     """Return the exact mean, variance and second moment of the stochastic gradients at `params`."""
     batch_size = oracles.batch_size(problem.oracle) or math.inf  # full gradients have no variance
     if isinstance(problem.data, Packed):
-        grads = stacked.wide(_grads(problem, params, problem.data.pool))
-        return _moments_of_pool(grads, problem.data, batch_size)
+        grads = stacked.wide(_per_example_grads(problem, params, problem.data.pool))
+        return _packed_moments(grads, problem.data, batch_size)
 
     grads = stacked.wide(enumerate_grads(problem, params))
     sizes = problem.data.sizes
@@ -92,7 +92,7 @@ def moments(problem: Problem, params: Params) -> Moments:
     return Moments(mean, variance, variance + jnp.sum(flat_mean**2, axis=1))
 
 
-def _moments_of_pool(grads: Params, shards: Packed, batch_size: float) -> Moments:
+def _packed_moments(grads: Params, shards: Packed, batch_size: float) -> Moments:
     """Return the moments from the gradients [m, ...] of all examples."""
 
     def mean_per_worker(values: Array) -> Array:
@@ -233,7 +233,7 @@ def examples(dataset: Source | None, *, num_examples: int, dim: int, num_classes
     """
     dtype = np.dtype(jnp.result_type(float))
     if dataset is not None:
-        return _given(dataset, dtype)
+        return _convert_dataset(dataset, dtype)
     num_examples = arguments.positive_integer("num_examples", num_examples)
     dim = arguments.positive_integer("dim", dim)
     random = arguments.seeded_generator(seed)
@@ -284,13 +284,16 @@ def row_norms_sq(features: np.ndarray) -> np.ndarray:
     return np.einsum("md,md->m", features, features)
 
 
-def _given(dataset: Source, dtype: np.dtype[Any]) -> Examples:
+def _convert_dataset(dataset: Source, dtype: np.dtype[Any]) -> Examples:
     if isinstance(dataset, data.Dataset):
         data.check(dataset)
         test_examples = None
         if len(dataset.test_inputs):
-            test_examples = (jnp.asarray(_flattened(dataset.test_inputs, dtype)), jnp.asarray(dataset.test_targets))
-        features = _flattened(dataset.train_inputs, dtype)
+            test_examples = (
+                jnp.asarray(_to_feature_matrix(dataset.test_inputs, dtype)),
+                jnp.asarray(dataset.test_targets),
+            )
+        features = _to_feature_matrix(dataset.train_inputs, dtype)
         return Examples(features, dataset.train_targets, test_examples, dataset.num_classes)
 
     hint = 'e.g. data.load("digits"), or a pair (inputs [m, ...], targets [m])'
@@ -303,13 +306,13 @@ def _given(dataset: Source, dtype: np.dtype[Any]) -> Examples:
             "be [m, ...] and [m] with the same m >= 1"
         )
     if not np.issubdtype(targets.dtype, np.integer):
-        return Examples(_flattened(inputs, dtype), targets.astype(dtype), None, 0)
+        return Examples(_to_feature_matrix(inputs, dtype), targets.astype(dtype), None, 0)
     if targets.min() < 0:
         raise ValueError(f"dataset has the label {targets.min()}; labels must be 0, 1, ..., C - 1")
-    return Examples(_flattened(inputs, dtype), targets.astype(np.int32), None, int(targets.max()) + 1)
+    return Examples(_to_feature_matrix(inputs, dtype), targets.astype(np.int32), None, int(targets.max()) + 1)
 
 
-def _flattened(inputs: np.ndarray, dtype: np.dtype[Any]) -> np.ndarray:
+def _to_feature_matrix(inputs: np.ndarray, dtype: np.dtype[Any]) -> np.ndarray:
     if not np.isfinite(inputs).all():
         raise ValueError("dataset has inputs that are not finite; every one must be a finite number")
     scale = 255.0 if inputs.dtype == np.uint8 else 1.0

@@ -186,7 +186,7 @@ def load(
     return sequences.chain(num_words=5, length=length)._replace(num_classes=num_subwords)
 
 
-def _block_size(batch_size: int | None, num_microbatches: int, mesh: Mesh | None, *, is_large: bool) -> int:
+def _evaluation_block_size(batch_size: int | None, num_microbatches: int, mesh: Mesh | None, *, is_large: bool) -> int:
     """Return the rows that are evaluated at once: no more for each device than in training, if memory is short.
 
     The logits of 256 rows of 1,024 tokens take 34 GB with a vocabulary of 32,000.
@@ -304,6 +304,6 @@ def build(
         measure=partial(measure, **bound),
         test_measure=partial(measure, module=module, tokens_per_target=test_tokens),
         labels=np.arange(num_rows) * min(NUM_SECTIONS, num_rows) // num_rows,
-        block_size=_block_size(batch_size, num_microbatches, mesh, is_large=is_rematerialized or is_scanned),
+        block_size=_evaluation_block_size(batch_size, num_microbatches, mesh, is_large=is_rematerialized or is_scanned),
         **_gradients.shared(locals()),
     )

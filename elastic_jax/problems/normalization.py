@@ -103,7 +103,7 @@ def check(module: nn.Module, inputs: jax.ShapeDtypeStruct) -> None:
     It also raises if the module needs random numbers. This only traces the module.
     """
     try:
-        _, wrong_settings = _traced(module, inputs)
+        _, wrong_settings = _inspect_batch_norms(module, inputs)
     except errors.InvalidRngError as error:
         raise ValueError(
             f"module draws random numbers, as dropout does; use supervised.build for it. {_engine.forward_pass.DROPOUT}"
@@ -118,10 +118,10 @@ def check(module: nn.Module, inputs: jax.ShapeDtypeStruct) -> None:
 
 def has_batch_statistics(module: nn.Module, inputs: jax.ShapeDtypeStruct) -> bool:
     """Return True if any layer of `module` normalises over the batch."""
-    return _traced(module, inputs)[0]
+    return _inspect_batch_norms(module, inputs)[0]
 
 
-def _traced(module: nn.Module, inputs: jax.ShapeDtypeStruct) -> tuple[bool, list[str]]:
+def _inspect_batch_norms(module: nn.Module, inputs: jax.ShapeDtypeStruct) -> tuple[bool, list[str]]:
     """Return whether `module` has batch statistics, and the wrong settings of its `BatchNorm`s during training."""
     try:
         hash(module)

@@ -31,14 +31,14 @@ def copying(
         num_test: >= 1, pairs.
         seed: >= 0, of the words and lengths.
     """
-    return _task("copying", 1, num_words, max_length, num_train, num_test, seed)
+    return _copy_or_reverse_task("copying", 1, num_words, max_length, num_train, num_test, seed)
 
 
 def reversal(
     *, num_words: int = 13, max_length: int = 8, num_train: int = 2048, num_test: int = 256, seed: int = 0
 ) -> data.Dataset:
     """Return a task whose target is the reversed source; the arguments are those of `copying`."""
-    return _task("reversal", -1, num_words, max_length, num_train, num_test, seed)
+    return _copy_or_reverse_task("reversal", -1, num_words, max_length, num_train, num_test, seed)
 
 
 def chain(
@@ -71,7 +71,7 @@ def chain(
         chosen = rng.choice(len(SUCCESSORS), num_rows, p=SUCCESSORS)
         words[:, position + 1] = successors[words[:, position], chosen]
     tokens = words + FIRST_WORD
-    return _dataset("chain", tokens[:, :-1], tokens[:, 1:], num_train, num_words)
+    return _split_train_test("chain", tokens[:, :-1], tokens[:, 1:], num_train, num_words)
 
 
 SUCCESSORS = (0.7, 0.2, 0.1)
@@ -82,10 +82,10 @@ def check(dataset: data.Dataset) -> data.Dataset:
     """Return `dataset` with int32 rows; raise an error if these are not rows of tokens below `num_classes`."""
     data.check(dataset)
     return dataset._replace(
-        train_inputs=_rows(dataset, "train_inputs"),
-        train_targets=_rows(dataset, "train_targets"),
-        test_inputs=_rows(dataset, "test_inputs"),
-        test_targets=_rows(dataset, "test_targets"),
+        train_inputs=_check_token_rows(dataset, "train_inputs"),
+        train_targets=_check_token_rows(dataset, "train_targets"),
+        test_inputs=_check_token_rows(dataset, "test_inputs"),
+        test_targets=_check_token_rows(dataset, "test_targets"),
     )
 
 
@@ -94,7 +94,7 @@ def lengths(rows: np.ndarray) -> np.ndarray:
     return (rows != PADDING).sum(axis=1).astype(np.int32)
 
 
-def _rows(dataset: data.Dataset, name: str) -> np.ndarray:
+def _check_token_rows(dataset: data.Dataset, name: str) -> np.ndarray:
     tokens = np.asarray(getattr(dataset, name))
     if tokens.ndim != 2 or not np.issubdtype(tokens.dtype, np.integer):
         raise ValueError(
@@ -109,7 +109,7 @@ def _rows(dataset: data.Dataset, name: str) -> np.ndarray:
     return tokens.astype(np.int32)
 
 
-def _task(
+def _copy_or_reverse_task(
     name: str, direction: int, num_words: int, max_length: int, num_train: int, num_test: int, seed: int
 ) -> data.Dataset:
     num_words = arguments.integer("num_words", num_words, low=1, high=limits.LARGEST - FIRST_WORD)
@@ -127,10 +127,12 @@ def _task(
     for source, target, size in zip(sources, targets, sizes, strict=True):
         target[:size] = source[:size][::direction]
         target[size] = END
-    return _dataset(name, sources, targets, num_train, num_words)
+    return _split_train_test(name, sources, targets, num_train, num_words)
 
 
-def _dataset(name: str, inputs: np.ndarray, targets: np.ndarray, num_train: int, num_words: int) -> data.Dataset:
+def _split_train_test(
+    name: str, inputs: np.ndarray, targets: np.ndarray, num_train: int, num_words: int
+) -> data.Dataset:
     """Return a data set whose first `num_train` rows are for training, and the others for testing."""
     train = slice(num_train)
     test = slice(num_train, None)

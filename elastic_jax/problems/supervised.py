@@ -333,9 +333,11 @@ def _objective(
     block_size: int,
 ) -> Array:
     prepared = params if prepare is None else prepare(params, calibration)
-    measure = partial(_differentiable, measure=measure)
+    measure = partial(_nan_safe_loss, measure=measure)
     examples = pytrees.batch_of_one(shards.pool) if isinstance(shards, packing.Packed) else shards.examples
-    losses = _values(prepared, examples, layouts.mesh_of(params), measure=measure, block_size=block_size)["loss"]
+    losses = _measure_in_blocks(prepared, examples, layouts.mesh_of(params), measure=measure, block_size=block_size)[
+        "loss"
+    ]
     if isinstance(shards, packing.Packed):
         return _means.of_workers(pytrees.take(losses, 0), shards)
 
@@ -353,11 +355,11 @@ def _evaluate(
 ) -> dict[str, Array]:
     prepared = params if prepare is None else prepare(params, calibration)
     rows = pytrees.batch_of_one(examples)
-    values = _values(prepared, rows, layouts.mesh_of(params), measure=measure, block_size=block_size)
-    return {f"test_{name}": _mean(value) for name, value in values.items()}
+    values = _measure_in_blocks(prepared, rows, layouts.mesh_of(params), measure=measure, block_size=block_size)
+    return {f"test_{name}": _mean_over_examples(value) for name, value in values.items()}
 
 
-def _mean(values: Array | Weighted) -> Array:
+def _mean_over_examples(values: Array | Weighted) -> Array:
     """Return the mean of [1, m]; NaN if all weights are 0."""
     if not isinstance(values, Weighted):
         return jnp.mean(values)
@@ -365,7 +367,7 @@ def _mean(values: Array | Weighted) -> Array:
     return jnp.mean(mean.value, where=mean.weight != 0)
 
 
-def _values(
+def _measure_in_blocks(
     prepared: Any, rows: PyTree, mesh: AbstractMesh | None, *, measure: Measure, block_size: int
 ) -> dict[str, Any]:
     """Return the values of `measure` for all examples in `rows` [n, m, ...], block by block: {name: float[n, m]}."""
@@ -382,14 +384,14 @@ def _values(
             lambda leaf: leaf.at[:, columns].get(mode="promise_in_bounds").reshape(-1, *leaf.shape[2:]), rows
         )
         # in a loop on a CPU, convolutions that are not channels-last would be slow
-        values = _checked(_engine.convolutions.canonicalize(measure)(prepared, block), n * width)
+        values = _check_weighted_shapes(_engine.convolutions.canonicalize(measure)(prepared, block), n * width)
         return jax.tree.map(lambda value: stacked.wide(value).reshape(n, width), values)
 
     blocks = lax.map(measure_block, jnp.arange(0, m, width, dtype=jnp.int32))
     return jax.tree.map(lambda value: jnp.moveaxis(value, 0, 1).reshape(n, -1)[:, :m], blocks)
 
 
-def _checked(values: Mapping[str, Any], size: int) -> dict[str, Any]:
+def _check_weighted_shapes(values: Mapping[str, Any], size: int) -> dict[str, Any]:
     for name, value in values.items():
         if isinstance(value, Weighted) and not jnp.shape(value.value) == jnp.shape(value.weight) == (size,):
             raise TypeError(
@@ -399,10 +401,10 @@ def _checked(values: Mapping[str, Any], size: int) -> dict[str, Any]:
     return dict(values)
 
 
-def _differentiable(prepared: Any, block: PyTree, *, measure: Measure) -> dict[str, Any]:
+def _nan_safe_loss(prepared: Any, block: PyTree, *, measure: Measure) -> dict[str, Any]:
     """Return {"loss": ...} of a block, such that the 0/0 of an example of weight 0 does not reach gradients of f."""
     size = len(jax.tree.leaves(block)[0])
-    loss = _checked(measure(prepared, block), size)["loss"]
+    loss = _check_weighted_shapes(measure(prepared, block), size)["loss"]
     if not isinstance(loss, Weighted):
         return {"loss": loss}
 

@@ -70,7 +70,7 @@ class Transformer(nn.Module):
 
     def encode(self, sources: Array) -> Array:
         """Map sources int[b, s] to the memory [b, s, width]."""
-        mask = _attend_to_words(sources, sources)
+        mask = _padding_mask(sources, sources)
         hidden = self._embed(sources)
         for layer in self.encoder:
             hidden = layer(hidden, mask)
@@ -79,7 +79,7 @@ class Transformer(nn.Module):
     def decode(self, memory: Array, sources: Array, before: Array) -> Array:
         """Return the logits [b, t, num_tokens] of the token that follows each position of `before` int[b, t]."""
         mask = nn.make_causal_mask(before, dtype=bool)
-        source_mask = _attend_to_words(before, sources)
+        source_mask = _padding_mask(before, sources)
         hidden = self._embed(before)
         for layer in self.decoder:
             hidden = layer(hidden, mask, memory, source_mask)
@@ -92,7 +92,7 @@ class Transformer(nn.Module):
         return self.width**0.5 * embedded + encodings[None]
 
 
-def _attend_to_words(queries: Array, sources: Array) -> Array:
+def _padding_mask(queries: Array, sources: Array) -> Array:
     """Return the mask bool[b, 1, t, s] that lets each query [b, t] see the sources [b, s] without padding."""
     return nn.make_attention_mask(jnp.ones_like(queries, bool), sources != PADDING, jnp.logical_and, dtype=bool)
 

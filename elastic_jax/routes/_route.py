@@ -185,7 +185,7 @@ def follow(declared: Route, arguments: Mapping[str, Any], moment: Any) -> Flow:
     """Return what the step of a `metrics.Moment` must do."""
     info = moment.info
     keys = base.split_key(moment.key)
-    state = stored.of_variant(moment.state)
+    state = stored.unwrap_sweep_state(moment.state)
     step = Step(moment.num_steps, keys, state, moment.data, moment.params, info.updates, info.shift, move_of(info))
     with jax.numpy_dtype_promotion("standard"):
         return call_with(declared.flow, arguments, step)

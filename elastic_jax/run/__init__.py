@@ -139,7 +139,10 @@ def run(
             what its method is for, for example because it is shorter than a period; a schedule restarts, or ends
             before the run; or seeds share a loader.
     """
-    with _engine.switched(None if engine is None else arguments.flag("engine", engine)), platforms.of_mesh(mesh):
+    with (
+        _engine.switched(None if engine is None else arguments.flag("engine", engine)),
+        platforms.tracing_for_mesh(mesh),
+    ):
         return launch(
             algorithm,
             params,

@@ -14,7 +14,7 @@ from elastic_jax.run._results import StoredRun
 
 DISTANCE_BETWEEN = "consistency_distance_sq_between"
 """Name under which commands measure the distance at further steps, since the usual ones may all follow averagings."""
-SAME_START = 0.01
+START_TOLERANCE = 0.01
 """Largest relative difference between the objectives of one problem at the same parameters. It is not 0, since the
 examples that are left over when data are split depend on the number of workers."""
 
@@ -32,7 +32,7 @@ def curve(run: StoredRun, name: str) -> tuple[np.ndarray, np.ndarray]:
     return steps + (name in map(run.name_of, ("total_gradients", "total_bits", "total_seconds"))), values
 
 
-def drawn_curve(run: StoredRun, name: str) -> tuple[np.ndarray, np.ndarray]:
+def curve_for_plot(run: StoredRun, name: str) -> tuple[np.ndarray, np.ndarray]:
     """Return `curve`; that of the distance also has the measurements of `DISTANCE_BETWEEN`."""
     steps, values = curve(run, name)
     if name != "consistency_distance_sq" or DISTANCE_BETWEEN not in run.history:
@@ -65,10 +65,10 @@ def diverged_at(run: StoredRun) -> int | None:
     if (divergence := run.divergence) is not None:
         return divergence.step
     objective = mean_curve(run, "objective")
-    objective_step = crossings.first_lost(*objective)
-    loss_step = crossings.first_lost(*mean_curve(run, "loss"))
+    objective_step = crossings.divergence_step(*objective)
+    loss_step = crossings.divergence_step(*mean_curve(run, "loss"))
     # the loss is also NaN in a step in which no worker is active
-    if loss_step is not None and np.any(crossings.finite(*objective)[0] >= loss_step):
+    if loss_step is not None and np.any(crossings.drop_non_finite(*objective)[0] >= loss_step):
         loss_step = None
     return min((int(step) for step in (objective_step, loss_step) if step is not None), default=None)
 
@@ -76,13 +76,13 @@ def diverged_at(run: StoredRun) -> int | None:
 def early_end(run: StoredRun) -> str | None:
     """Return why a run does not have a final result, e.g. "diverged at step 12"; None if it has one."""
     if (step := diverged_at(run)) is not None:
-        return f"diverged {'at' if run.divergence else 'by'} step {step}{_which_seeds(run)}"
+        return f"diverged {'at' if run.divergence else 'by'} step {step}{_describe_diverged_seeds(run)}"
     taken = num_steps(run)
     planned = run.config.get("num_steps", 0)
     return f"has measured only {taken} of its {planned} steps" if taken < planned else None
 
 
-def _which_seeds(run: StoredRun) -> str:
+def _describe_diverged_seeds(run: StoredRun) -> str:
     if (divergence := run.divergence) is not None:  # all seeds stop with the first, so the others are not known
         return "" if divergence.seed is None else f" in seed {divergence.seed}"
     last_values = [curve(run, name)[1][:, -1].mean(axis=1) for name in map(run.name_of, ("objective", "loss")) if name]
@@ -101,7 +101,7 @@ def shared_by_seeds(config: Mapping[str, Any]) -> str:
     return " and ".join(name for name in is_shared if is_shared[name]) or "only what their loaders share"
 
 
-def remedy(run: StoredRun) -> str:
+def measure_more_often_hint(run: StoredRun) -> str:
     """Return how this run could be measured more often."""
     every = (run.config.get("config") or {}).get("measure_every")
     if every in (None, 1):  # `train` cannot measure the objective more often than every 10 steps
@@ -109,10 +109,10 @@ def remedy(run: StoredRun) -> str:
     return "to measure more often, train with a smaller --measure-every"
 
 
-def other_problems(runs: Sequence[StoredRun]) -> list[str | None]:
+def problem_mismatch_warnings(runs: Sequence[StoredRun]) -> list[str | None]:
     """Return for each run a warning, to follow its name, if its problem is not that of most runs; otherwise None."""
-    reference = max(runs, key=lambda run: sum(_difference(run, other) is None for other in runs), default=None)
-    differences = [reference and _difference(run, reference) for run in runs]
+    reference = max(runs, key=lambda run: sum(_problem_difference(run, other) is None for other in runs), default=None)
+    differences = [reference and _problem_difference(run, reference) for run in runs]
     return [
         f"has another problem than {reference.folder.name} ({difference}), so their losses may not be comparable"
         if reference and difference
@@ -121,10 +121,10 @@ def other_problems(runs: Sequence[StoredRun]) -> list[str | None]:
     ]
 
 
-def _difference(run: StoredRun, other: StoredRun) -> str | None:
+def _problem_difference(run: StoredRun, other: StoredRun) -> str | None:
     """Return a sign that two runs minimise different functions; None if their folders show none."""
-    problem = _problem(run)
-    other_problem = _problem(other)
+    problem = _recorded_problem(run)
+    other_problem = _recorded_problem(other)
     for name in problem:
         if problem[name] and other_problem[name] and problem[name] != other_problem[name]:
             return (
@@ -138,12 +138,12 @@ def _difference(run: StoredRun, other: StoredRun) -> str | None:
     has_same_start = "params" in run.config and run.config["params"] == other.config.get("params")
     has_same_start &= not (run.config.get("own_starts") or other.config.get("own_starts"))
     is_comparable = has_same_start and len(starts) == 2 and np.isfinite(starts).all()
-    if is_comparable and not math.isclose(starts[0], starts[1], rel_tol=SAME_START):
+    if is_comparable and not math.isclose(starts[0], starts[1], rel_tol=START_TOLERANCE):
         return f"an objective of {starts[0]:.4g} instead of {starts[1]:.4g} at the same parameters"
     return None
 
 
-def _problem(run: StoredRun) -> dict[str, Any]:
+def _recorded_problem(run: StoredRun) -> dict[str, Any]:
     """Return what a folder records of its problem; None or [] for what it does not."""
     flags = run.config.get("config") or {}
     train_flags = flags if {"algorithm", "problem"} <= flags.keys() else {}

@@ -69,7 +69,7 @@ def plan(
     leaves, treedef = jax.tree.flatten((given, inputs))
     cache_key = program, treedef, tuple(leaves)
     if cache_key not in recorder.known:
-        recorder.known[cache_key] = _costs(*cache_key, recorder)
+        recorder.known[cache_key] = _step_and_metric_costs(*cache_key, recorder)
     step_cost, metric_costs = recorder.known[cache_key]
 
     lane_cost = step_cost.times(num_steps)
@@ -90,13 +90,13 @@ def plan(
     loop_key = name, mesh, num_batched, step_cost, tuple(metric_costs.items()), tuple(leaves)
     if (mesh is not None or recorder.chip) and loop_key not in recorder.known:
         start = params if point is None else (point, params)
-        recorder.known[loop_key] = _footprint.of_loop(
+        recorder.known[loop_key] = _footprint.loop_footprint(
             program.algorithm, start, data, mesh=mesh, metrics=dict(program.metrics), seeds=num_batched
         )
     if mesh is None and recorder.chip:
         memory_bytes = recorder.known[loop_key].memory + (0 if num_batched else lanes - 1) * stacked.num_bytes(state)
     elif mesh is not None:
-        on_mesh = _on_mesh(recorder.known[loop_key], params if keeps_params else (), mesh, lanes)
+        on_mesh = _device_requirements(recorder.known[loop_key], params if keeps_params else (), mesh, lanes)
         memory_bytes = on_mesh.state_bytes + on_mesh.loop_bytes
         recorder.devices_per_worker = on_mesh.devices_per_worker
     recorder.programs.append(dry_run.Planned(name, num_steps, total_cost, memory_bytes, on_mesh))
@@ -123,14 +123,14 @@ def plan(
     )
 
 
-def _on_mesh(footprint: _footprint.Footprint, params: Params, mesh: Mesh, num_lanes: int) -> dry_run.OnMesh:
+def _device_requirements(footprint: _footprint.Footprint, params: Params, mesh: Mesh, num_lanes: int) -> dry_run.OnMesh:
     """Return the needs of a device, given those of one lane; it holds the states of all, which step in turn."""
     return dry_run.OnMesh(
         num_devices=mesh.size,
         devices_per_worker=layouts.devices_per_worker(mesh),
         state_bytes=num_lanes * footprint.state,
         loop_bytes=footprint.memory - footprint.state,
-        start_bytes=_footprint.share([params], mesh),
+        start_bytes=_footprint.bytes_per_device([params], mesh),
         between_workers_bytes=footprint.between_workers,
         between_workers_always_bytes=footprint.between_workers_always,
         within_worker_bytes=footprint.within_worker,
@@ -138,7 +138,7 @@ def _on_mesh(footprint: _footprint.Footprint, params: Params, mesh: Mesh, num_la
     )
 
 
-def _costs(
+def _step_and_metric_costs(
     program: Program, treedef: Any, leaves: tuple[Any, ...], recorder: dry_run.Recorder
 ) -> tuple[Cost, dict[str, Cost]]:
     """Return the cost of a step, and of each metric; also have the whole program lowered."""

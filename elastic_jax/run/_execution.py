@@ -73,7 +73,7 @@ def execute(
             if scratch:
                 is_due = in_any_process(mesh, time.perf_counter() - saved_at > scratch.seconds)
             if checkpoints is not None and loop.divergence is None and is_due:
-                _save(loop, checkpoints)
+                _save_checkpoint(loop, checkpoints)
                 saved_at = time.perf_counter()
 
         is_worth_saving = not scratch or in_any_process(
@@ -81,7 +81,7 @@ def execute(
         )
         # a diverged run is not saved: it would only diverge again
         if checkpoints is not None and loop.divergence is None and loop.done and is_worth_saving:
-            _save(loop, checkpoints)
+            _save_checkpoint(loop, checkpoints)
         seconds = time.perf_counter() - start
         progress_display.close()
         if checkpoints is not None:
@@ -90,7 +90,7 @@ def execute(
 
     if scratch:  # further runs follow, so a signal in the last chunk must not be lost
         is_stopped = in_any_process(mesh, interruption.name is not None)
-    result = _result(loop, seconds, compile_seconds, strategy)
+    result = _collect_result(loop, seconds, compile_seconds, strategy)
     if result.num_failures:
         warnings.warn(
             f"{result.num_failures} messages were decoded wrongly, since sender and receiver were farther apart than "
@@ -109,7 +109,7 @@ def execute(
     return result
 
 
-def _save(loop: Loop, checkpoints: Checkpoints) -> None:
+def _save_checkpoint(loop: Loop, checkpoints: Checkpoints) -> None:
     notes = {"feed": loop.feed.state_at(loop.done), "batches": loop.feed.checksums_at(loop.done)}
     loop.history.save_binary()  # first, so that no checkpoint is ahead of its measurements
     checkpoints.save(loop.done, loop.cores(), notes)
@@ -125,7 +125,7 @@ def _save_partial(loop: Loop, checkpoints: Checkpoints | None) -> None:
             return  # the error came within a chunk, maybe between two seeds
         loop.drain()
         loop.history.flush()
-        _save(loop, checkpoints)
+        _save_checkpoint(loop, checkpoints)
         checkpoints.wait()
 
 
@@ -172,7 +172,7 @@ def _stack_states(*states: PyTree) -> PyTree:
     """Return the states of the seeds as one, [S, ...]; large ones are deleted leaf by leaf, to make room for it."""
     if stacked.num_bytes(states) > arrays.SMALL_BYTES:
         return jax.tree.map(_stack_and_delete, *states)
-    if (host_states := arrays.in_memory(states)) is None:
+    if (host_states := arrays.as_numpy_if_small(states)) is None:
         return _stack_on_device(*states)
     return jax.tree.map(lambda *leaves: jax.device_put(np.stack(leaves)), *host_states)
 
@@ -189,7 +189,7 @@ def _stack_on_device(*states: PyTree) -> PyTree:
     return jax.tree.map(lambda *leaves: jnp.stack(leaves), *states)
 
 
-def _result(loop: Loop, seconds: float, compile_seconds: float, strategy: str | None) -> Result:
+def _collect_result(loop: Loop, seconds: float, compile_seconds: float, strategy: str | None) -> Result:
     final = loop.final_values()  # before the states of the seeds are stacked, which may delete them
     states = [core.state for core in loop.cores()]
     state = _stack_states(*states) if strategy == "loop" else states[0]

@@ -171,7 +171,7 @@ def _check_shared_rows(name: str, batch: PyTree) -> None:
         if leaf.is_fully_addressable:
             continue
         # if one group has all devices, the leaf is not split, and each process knows only its own checksum
-        sums = [zlib.crc32(text.encode()) >> 1 for text in checksums.of_copies(leaf)]
+        sums = [zlib.crc32(text.encode()) >> 1 for text in checksums.checksum_copies(leaf)]
         if len(np.unique(processes.exchange(leaf.sharding.mesh, sums))) > 1:
             raise ValueError(
                 f"{name}{jax.tree_util.keystr(path)} differs between processes that share a worker; each must pass all "

@@ -47,21 +47,21 @@ def start_lane(
     """
     mesh = program.mesh
     if mesh is None and is_small and not is_resumed:
-        state = _first_state(program, axes, keys, init_keys, jax.device_put(params))
+        state = _init_lane_state(program, axes, keys, init_keys, jax.device_put(params))
         return Lane(keys, *_program.start(program, given, state))
 
     leaves, treedef = jax.tree.flatten(given)
-    first_core = _first_core(program, axes, treedef, tuple(leaves))
+    first_core = _core_initializer(program, axes, treedef, tuple(leaves))
     if mesh is None:
         shardings = None
         buffers = _program.make(program.metrics, given.values)
     else:
         shardings = devices.shardings(jax.eval_shape(first_core, *pytrees.shapes((keys, init_keys, params))), mesh)
-        buffers = _zeros_on(mesh, jax.eval_shape(partial(_program.make, program.metrics, given.values)))
+        buffers = _replicated_zeros(mesh, jax.eval_shape(partial(_program.make, program.metrics, given.values)))
         keys, init_keys = devices.replicate((keys, init_keys), mesh)
 
     def create() -> LoopCarry:
-        core: LoopCarry = jax.jit(first_core, out_shardings=shardings)(keys, init_keys, _placed(params, mesh))
+        core: LoopCarry = jax.jit(first_core, out_shardings=shardings)(keys, init_keys, _place_params(params, mesh))
         return jax.block_until_ready(core)  # so that the parameters are released before the next lane gets them
 
     if not is_resumed:
@@ -72,28 +72,30 @@ def start_lane(
     return Lane(keys, core, buffers, create)
 
 
-def _first_state(program: Program, axes: Any, keys: Array, init_keys: Array, params: Params) -> PyTree:
+def _init_lane_state(program: Program, axes: Any, keys: Array, init_keys: Array, params: Params) -> PyTree:
     create = partial(first_state, program.algorithm)
     return (jax.jit(jax.vmap(create, (0, 0, axes))) if program.is_batched else create)(keys, init_keys, params)
 
 
 @lru_cache(maxsize=32)
-def _first_core(program: Program, axes: Any, treedef: Any, shape_leaves: tuple[Any, ...]) -> Callable[..., LoopCarry]:
+def _core_initializer(
+    program: Program, axes: Any, treedef: Any, shape_leaves: tuple[Any, ...]
+) -> Callable[..., LoopCarry]:
     """Return `first_core(keys, init_keys, params)`: the same object for all lanes, so that it is compiled once."""
 
     def first_core(keys: Array, init_keys: Array, params: Params) -> LoopCarry:
-        state = _first_state(program, axes, keys, init_keys, params)
+        state = _init_lane_state(program, axes, keys, init_keys, params)
         return _program.start(program, jax.tree.unflatten(treedef, shape_leaves), state, is_owned=True)[0]
 
     return first_core
 
 
-def _placed(params: Params, mesh: Mesh | None) -> Params:
+def _place_params(params: Params, mesh: Mesh | None) -> Params:
     """Return the parameters on the mesh; without a copy if they are there already, however they are split."""
     meshes = (getattr(getattr(leaf, "sharding", None), "mesh", None) for leaf in jax.tree.leaves(params))
     return params if mesh is None or all(leaf_mesh == mesh for leaf_mesh in meshes) else devices.place(params, mesh)
 
 
-def _zeros_on(mesh: Mesh, shapes: PyTree) -> PyTree:
+def _replicated_zeros(mesh: Mesh, shapes: PyTree) -> PyTree:
     replicated = NamedSharding(mesh, PartitionSpec())
     return jax.tree.map(lambda leaf: jnp.zeros(leaf.shape, leaf.dtype, device=replicated), shapes)

@@ -65,7 +65,7 @@ from elastic_jax import _engine, base, devices, dry_run, keys, oracles, stacked
 from elastic_jax._core import arguments, layouts, platforms
 from elastic_jax._core.tracing import or_usual_keys
 from elastic_jax._engine import collectives, packing
-from elastic_jax._engine.xla import for_large_arrays
+from elastic_jax._engine.xla import large_array_options
 from elastic_jax._io import units
 from elastic_jax.base import Algorithm, Params, PyTree
 from elastic_jax.metrics import Metric
@@ -139,11 +139,13 @@ def footprint(
     data = arguments.arrays("data", data)
     metrics = arguments.mapping("metrics", metrics, "{name: metric}")
     oracles.check_data(base.oracle_of(algorithm), data, algorithm.num_workers)
-    with platforms.of_mesh(mesh):
-        return of_loop(algorithm, params, data, mesh=mesh, metrics=check_metrics(metrics))
+    with platforms.tracing_for_mesh(mesh):
+        return loop_footprint(algorithm, params, data, mesh=mesh, metrics=check_metrics(metrics))
 
 
-def of_loop(algorithm: Algorithm, params: Params, data: PyTree, *, mesh: Mesh | None, **loop_options: Any) -> Footprint:
+def loop_footprint(
+    algorithm: Algorithm, params: Params, data: PyTree, *, mesh: Mesh | None, **loop_options: Any
+) -> Footprint:
     """Return `footprint` for checked arguments of `compile_loop`; in a dry run, by the GPU's compiler if it has one."""
     state = jax.eval_shape(algorithm.init, jax.random.key(0), params)
     recorder = dry_run.recorder()
@@ -156,7 +158,7 @@ def of_loop(algorithm: Algorithm, params: Params, data: PyTree, *, mesh: Mesh | 
             recorder.chip = None
             reason = str(error).partition("\n")[0]
             warnings.warn(f"the dry run continues without the GPU's compiler: {reason}", RuntimeWarning, stacklevel=1)
-    loop = loop or compile_with(options=for_large_arrays(max(leaf.size for leaf in jax.tree.leaves(state))))
+    loop = loop or compile_with(options=large_array_options(max(leaf.size for leaf in jax.tree.leaves(state))))
 
     text = loop.as_text()
     buffers = loop.memory_analysis()
@@ -165,7 +167,7 @@ def of_loop(algorithm: Algorithm, params: Params, data: PyTree, *, mesh: Mesh | 
     between, within = collectives.traffic(text, 1 if mesh is None else mesh.size, layouts.devices_per_worker(mesh))
     output_bytes = buffers.output_size_in_bytes - buffers.alias_size_in_bytes  # the others overwrite donated arguments
     return Footprint(
-        state=share([state], mesh),
+        state=bytes_per_device([state], mesh),
         memory=buffers.argument_size_in_bytes + output_bytes + buffers.temp_size_in_bytes,
         between_workers=between.most,
         between_workers_always=between.least,
@@ -206,9 +208,9 @@ def compile_loop(
 
     core, rows = jax.eval_shape(partial(_program.start, program, _program.shapes(program, key, state, data)), state)
     if mesh is not None:
-        core = jax.tree.map(_on, core, devices.shardings(core, mesh))
-        rows, key = jax.tree.map(partial(_on, sharding=NamedSharding(mesh, PartitionSpec())), (rows, key))
-        data = jax.tree.map(partial(_on, sharding=NamedSharding(mesh, PartitionSpec(layouts.AXIS))), data)
+        core = jax.tree.map(_with_sharding, core, devices.shardings(core, mesh))
+        rows, key = jax.tree.map(partial(_with_sharding, sharding=NamedSharding(mesh, PartitionSpec())), (rows, key))
+        data = jax.tree.map(partial(_with_sharding, sharding=NamedSharding(mesh, PartitionSpec(layouts.AXIS))), data)
 
     not_donated = key, data, *[np.int32(0)] * 3, np.True_  # the last four are `begin`, `end`, `last` and `may_stop`
     if chip is not None:
@@ -218,11 +220,11 @@ def compile_loop(
     return lowered.compile(dict(options) if options else None)
 
 
-def _on(leaf: jax.ShapeDtypeStruct, sharding: NamedSharding) -> jax.ShapeDtypeStruct:
+def _with_sharding(leaf: jax.ShapeDtypeStruct, sharding: NamedSharding) -> jax.ShapeDtypeStruct:
     return jax.ShapeDtypeStruct(leaf.shape, leaf.dtype, sharding=sharding)
 
 
-def share(trees: Sequence[PyTree], mesh: Mesh | None) -> int:
+def bytes_per_device(trees: Sequence[PyTree], mesh: Mesh | None) -> int:
     """Return the bytes that one device holds of these trees."""
     if mesh is None:
         return stacked.num_bytes(trees)

@@ -20,7 +20,7 @@ REMEDY = (
 )
 
 
-def announce(algorithm: Algorithm, params: Params, mesh: Mesh | None) -> None:
+def warn_if_compressors_gather(algorithm: Algorithm, params: Params, mesh: Mesh | None) -> None:
     """Warn of each compressor among the arguments of a variant for which a device gathers many entries."""
     size = layouts.devices_per_worker(mesh)
     if mesh is None or size == 1:
@@ -35,7 +35,8 @@ def announce(algorithm: Algorithm, params: Params, mesh: Mesh | None) -> None:
         if stacked.num_elements(gathered) > LARGE:
             num_bytes = 2 * stacked.num_bytes(gathered) * (algorithm.num_workers // layouts.num_groups(mesh))
             warnings.warn(
-                f"{name} = {_call(part)} cannot work on leaves that are split over the {size} devices of a worker, so "
+                f"{name} = {_describe_compressor(part)} cannot work on leaves that are split "
+                f"over the {size} devices of a worker, so "
                 f"each device gathers {what} a message. With the result, that takes at least "
                 f"{units.as_bytes(num_bytes)} of its memory, however many devices share a worker. {REMEDY}",
                 UserWarning,
@@ -43,7 +44,7 @@ def announce(algorithm: Algorithm, params: Params, mesh: Mesh | None) -> None:
             )
 
 
-def _call(compressor: compressors.Compressor) -> str:
+def _describe_compressor(compressor: compressors.Compressor) -> str:
     """Return the call that made a compressor; or its `encode`, if it was put together by hand."""
     name, arguments = getattr(compressor, "made_by", None) or ("", {})
     if not name:

@@ -23,14 +23,14 @@ from elastic_jax._compat import old_rules
 from elastic_jax._core import arguments, arrays, descriptions, layouts, limits, platforms, pytrees
 from elastic_jax._core.tracing import or_usual_keys, traced_once
 from elastic_jax._engine import packing
-from elastic_jax._engine.jaxprs import selects_among_kinds
+from elastic_jax._engine.jaxprs import selects_between_key_types
 from elastic_jax.base import Algorithm, Params, Problem, PyTree
 from elastic_jax.metrics import Metric, Running
 from elastic_jax.run import _dry_runs, _gathering, _outcome, _program, _reading, _seeds, _updates
 from elastic_jax.run._execution import execute, resume
 from elastic_jax.run._feed import Feed
 from elastic_jax.run._first_lanes import start_lane
-from elastic_jax.run._footprint import share
+from elastic_jax.run._footprint import bytes_per_device
 from elastic_jax.run._loop import Loop
 from elastic_jax.run._peers import together
 from elastic_jax.run._program import (
@@ -63,7 +63,7 @@ LANE_BYTES = 1024
 """Bytes that are counted for the keys, measurements and Python objects of a lane, whatever its state."""
 BATCH_SHARE = 0.8
 """Share of the memory that a batch of lanes may fill, since the estimate can be too low and omits cuDNN's workspace."""
-MOST_STACKED = 256
+MAX_STACKED_KEYS = 256
 """Largest number of seeds whose keys are made one by one; stacking thousands of arrays takes minutes to compile."""
 
 
@@ -132,28 +132,28 @@ def launch(
     those of the second, and so on. `described` is recorded instead of `algorithm`.
     """
     # 1. check
-    options = _checked(keywords, described or algorithm)
+    options = _check_options(keywords, described or algorithm)
     donated = [leaf for leaf in jax.tree.leaves(params) if options.donate_params and isinstance(leaf, Array)]
-    starts = starts_of(params, options.key, options.seeds, options.share_schedule)
+    starts = starting_points(params, options.key, options.seeds, options.share_schedule)
     param_shapes = pytrees.shapes(starts[0])
 
     # 2. lay out, by the rules that a stored run began with; a sweep has applied them to its `build`
-    rules = old_rules.of_folder(None if options.scratch else options.run_dir, described or algorithm)
-    executed = algorithm if described else old_rules.applied(algorithm, rules)
+    rules = old_rules.load_legacy_arguments(None if options.scratch else options.run_dir, described or algorithm)
+    executed = algorithm if described else old_rules.legacy_algorithm(algorithm, rules)
     variant = described or executed
     layout = _lay_out(executed, variant, param_shapes, data, points, options)
 
     # 3. warn
     if described is None:
-        old_rules.announce(options.run_dir, algorithm, rules, starts[0], layout.feed.data)
-    _gathering.announce(variant, starts[0], layout.program.mesh)
-    is_too_short = _warn(_outcome.shortfalls(variant, param_shapes, options.num_steps))
+        old_rules.warn_if_rules_differ(options.run_dir, algorithm, rules, starts[0], layout.feed.data)
+    _gathering.warn_if_compressors_gather(variant, starts[0], layout.program.mesh)
+    is_too_short = _warn_first(_outcome.short_run_warnings(variant, param_shapes, options.num_steps))
     if recorder := dry_run.recorder():
         return _record_dry_run(recorder, layout, variant, starts[0], points, options)
 
     # 4. open the folder, 5. create the loop, 6. train
-    with _opened(layout, variant, starts, points, options, rules) as checkpoints:
-        loop = _begin(layout, starts, points, options, is_resumed=bool(checkpoints and checkpoints.steps()))
+    with _open_run_folder(layout, variant, starts, points, options, rules) as checkpoints:
+        loop = _create_loop(layout, starts, points, options, is_resumed=bool(checkpoints and checkpoints.steps()))
         if checkpoints:
             _restore_checkpoint(loop, checkpoints, options)
         if donated:
@@ -161,15 +161,19 @@ def launch(
         result = _train_and_save(loop, checkpoints, layout, data, points, options)
 
     compared_starts = [] if donated or is_too_short else starts
-    _warn(_outcome.doubts(variant, compared_starts, result, may_diverge=options.on_divergence == "continue"))
-    _warn(_updates.schedule_warnings(variant, result.state, result.num_steps))
+    _warn_first(
+        _outcome.final_params_warnings(
+            variant, compared_starts, result, may_diverge=options.on_divergence == "continue"
+        )
+    )
+    _warn_first(_updates.schedule_warnings(variant, result.state, result.num_steps))
     return result
 
 
 # 1. Check the options, and find the starting points.
 
 
-def _checked(keywords: dict[str, Any], algorithm: Algorithm) -> Options:
+def _check_options(keywords: dict[str, Any], algorithm: Algorithm) -> Options:
     """Return the options as plain integers, paths and mappings; raise an error that names one that is wrong."""
     run_dir = keywords.get("run_dir")
     if isinstance(run_dir, Scratch):
@@ -191,7 +195,9 @@ def _checked(keywords: dict[str, Any], algorithm: Algorithm) -> Options:
 
     for name, part in base.hyper_parameters(algorithm).items():
         if isinstance(part, tuple):
-            arguments.within_record("num_steps", options.num_steps, name, getattr(part, "num_recorded_rounds", None))
+            arguments.check_within_record(
+                "num_steps", options.num_steps, name, getattr(part, "num_recorded_rounds", None)
+            )
     if every is not None and options.run_dir is None:
         raise ValueError(f"checkpoint_every = {every} needs a run_dir to save into")
     arguments.flag("share_schedule", options.share_schedule)
@@ -213,7 +219,7 @@ def _checked(keywords: dict[str, Any], algorithm: Algorithm) -> Options:
     return options
 
 
-def starts_of(params: Params, key: Array, seeds: int | None = None, share_schedule: bool = False) -> list[Params]:
+def starting_points(params: Params, key: Array, seeds: int | None = None, share_schedule: bool = False) -> list[Params]:
     """Return the one starting point [...] of all seeds; or, of a function `init(key)`, that of each seed."""
     starts = [params]
     if is_function(params) and dry_run.recorder():
@@ -255,7 +261,7 @@ def _lay_out(
 ) -> Layout:
     """Choose the devices, how lanes are computed, and when losses are checked; refuse a run that is too large."""
     start = (points[0], params) if points else params
-    key, state = _first_state(algorithm, options.key, start)
+    key, state = _trace_init(algorithm, options.key, start)
     is_small = stacked.num_bytes(state) <= SMALL_STATE_BYTES
 
     # devices
@@ -271,9 +277,9 @@ def _lay_out(
     # data
     is_plain = not _engine.is_on()
     if is_plain:
-        data = packing.padded(data)
+        data = packing.pad_shards(data)
     elif mesh is None:
-        data = _reading.padded_if_read_so(algorithm, options.metrics, key, state, data)
+        data = _reading.pad_shards_if_needed(algorithm, options.metrics, key, state, data)
     feed = _open_feed(data, mesh, options, is_saved=folder is not None)
     oracles.check_data(base.oracle_of(algorithm), feed.data, algorithm.num_workers)
     oracles.check_loss(base.oracle_of(algorithm), params, feed.data)
@@ -282,16 +288,18 @@ def _lay_out(
     check_memory = partial(_check_memory, variant, params, options.seeds, len(points))
     lanes = (len(points) or 1) * (options.seeds or 1)
     num_lanes = lanes if options.seeds or (points and options.has_point_axis) else None
-    state_bytes = lanes * (share((state, _carried(algorithm, options.metrics, params)), mesh) + LANE_BYTES)
+    state_bytes = lanes * (
+        bytes_per_device((state, _metric_carry_shapes(algorithm, options.metrics, params)), mesh) + LANE_BYTES
+    )
     check_memory(state_bytes, "the state")
 
     # the program of one lane
     checks_per_chunk = options.check == "chunks" or (options.check == "auto" and is_small and not feed.is_host_fed)
-    metrics = tuple((name, _as_begun(name, metric, folder)) for name, metric in options.metrics.items())
+    metrics = tuple((name, _match_stored_metric(name, metric, folder)) for name, metric in options.metrics.items())
     may_stop = options.on_divergence != "continue"
     computes_losses = may_stop and (is_plain or not checks_per_chunk)
     program = Program(algorithm, metrics, False, computes_losses, mesh, is_plain=is_plain)
-    key, state, step_shapes = _first_step(program, options.key, start, feed.data)
+    key, state, step_shapes = _trace_step(program, options.key, start, feed.data)
 
     # lanes in one batch, or in a loop
     strategy = None if num_lanes is None else options.seed_strategy
@@ -328,7 +336,7 @@ def _lay_out(
 
 
 @or_usual_keys
-def _first_state(algorithm: Algorithm, key: Array, start: PyTree) -> tuple[Array, PyTree]:
+def _trace_init(algorithm: Algorithm, key: Array, start: PyTree) -> tuple[Array, PyTree]:
     """Return the key in the fastest form that `init` takes, and the shapes of the state."""
     key = keys.unrolled(key)
     return key, jax.eval_shape(algorithm.init, init_key(key), start)
@@ -354,7 +362,7 @@ def _open_feed(data: Any, mesh: Mesh | None, options: Options, *, is_saved: bool
     return feed
 
 
-def _carried(algorithm: Algorithm, metrics: Mapping[str, Metric], params: Params) -> list[PyTree]:
+def _metric_carry_shapes(algorithm: Algorithm, metrics: Mapping[str, Metric], params: Params) -> list[PyTree]:
     """Return the shapes of what the metrics of one lane carry from step to step."""
     start = partial(_program.start_of, algorithm=algorithm, params=params)
     return [jax.eval_shape(partial(start, metric)) for metric in metrics.values() if _program.is_carried(metric)]
@@ -388,16 +396,16 @@ def _large_arguments(algorithm: Algorithm) -> dict[str, int]:
     return {names[value]: value for value in sorted(names, reverse=True)[:3]} | {"num_workers": algorithm.num_workers}
 
 
-def check_state(algorithm: Algorithm, init: Callable[[Array], Params], mesh: Mesh | None = None) -> None:
+def check_state_fits(algorithm: Algorithm, init: Callable[[Array], Params], mesh: Mesh | None = None) -> None:
     """Raise a `ValueError` if the state cannot fit into memory, before `init(key)` takes long to draw parameters."""
     key = jax.random.key(0)
     params = jax.eval_shape(partial(init), key)
     if stacked.num_bytes(params) >= limits.ALWAYS_FITS:
-        num_bytes = share((params, jax.eval_shape(algorithm.init, key, params)), mesh)
+        num_bytes = bytes_per_device((params, jax.eval_shape(algorithm.init, key, params)), mesh)
         _check_memory(algorithm, params, None, 0, num_bytes, "the parameters and the state")
 
 
-def _as_begun(name: str, metric: Metric, folder: Path | None) -> Metric:
+def _match_stored_metric(name: str, metric: Metric, folder: Path | None) -> Metric:
     """Return the metric with the entries that a stored run has, if they may differ between versions, as checks do."""
     resumed = getattr(metric, "resumed", None)
     if not (resumed and folder):
@@ -408,16 +416,16 @@ def _as_begun(name: str, metric: Metric, folder: Path | None) -> Metric:
 
 
 @or_usual_keys
-def _first_step(program: Program, key: Array, start: PyTree, data: PyTree) -> tuple[Array, PyTree, Shapes]:
+def _trace_step(program: Program, key: Array, start: PyTree, data: PyTree) -> tuple[Array, PyTree, Shapes]:
     """Return the fastest key that `init`, the step and all metrics take, and the shapes of the state and results."""
     key = keys.unrolled(key)
     state = jax.eval_shape(program.algorithm.init, init_key(key), start)
     step_shapes = _dry_runs.shapes(program, key, state, data)
-    if selects_among_kinds(traced_once(program.algorithm).trace(key, state, data).jaxpr.jaxpr):
+    if selects_between_key_types(traced_once(program.algorithm).trace(key, state, data).jaxpr.jaxpr):
         raise TypeError("the step selects between keys of different generators; they must be of one")
     for _, metric in program.metrics:
         if isinstance(metric.measure, Running) and not descriptions.is_plain_call(metric):
-            _program.traced_value(program, metric, key, state, data)
+            _program.trace_metric(program, metric, key, state, data)
     return key, state, step_shapes
 
 
@@ -439,7 +447,7 @@ def _batch_fits(program: Program, key: Array, state: PyTree, data: PyTree, num_l
 # 3. Warn before the first step. A dry run ends here.
 
 
-def _warn(reasons: Iterable[str]) -> bool:
+def _warn_first(reasons: Iterable[str]) -> bool:
     """Warn of the first reason; return whether there is one."""
     if reason := next(iter(reasons), None):
         warnings.warn(reason, UserWarning, stacklevel=4)
@@ -476,7 +484,7 @@ def _record_dry_run(
 
 
 @contextmanager
-def _opened(
+def _open_run_folder(
     layout: Layout,
     described: Algorithm,
     starts: Sequence[Params],
@@ -513,12 +521,12 @@ def _opened(
         **({run_records.OLD_RULES: rules} if rules else {}),
     }
 
-    checksums = changes.of_loader(feed.batches, feed.data, mesh) if feed.is_host_fed else {}
+    checksums = changes.loader_checksums(feed.batches, feed.data, mesh) if feed.is_host_fed else {}
     if processes.writes(mesh) and not options.scratch:
         start = (points[0], params) if points else params
         try:
             with _engine.switched(True):  # the checksums must not depend on the switch
-                checksums |= changes.of_functions(program, described, options.key, start, params, feed.data)
+                checksums |= changes.function_checksums(program, described, options.key, start, params, feed.data)
         except Exception as error:
             if not program.is_plain:  # else this failure may be why the user has turned the engine off
                 raise
@@ -542,7 +550,7 @@ def _opened(
 # 5. Create the loop, from scratch or from a checkpoint.
 
 
-def _begin(
+def _create_loop(
     layout: Layout, seed_params: list[Params], points: Sequence[PyTree], options: Options, *, is_resumed: bool
 ) -> Loop:
     """Return the loop before its first step, with a key and an initial state, or its shapes, for each lane."""
@@ -556,9 +564,9 @@ def _begin(
 
     # keys of the lanes; a batch counts as one lane
     num_seeds = options.seeds or 1
-    if is_batched and num_seeds > MOST_STACKED:
+    if is_batched and num_seeds > MAX_STACKED_KEYS:
         seed_indices = np.tile(np.arange(num_seeds, dtype=np.int32), len(points) or 1)
-        lane_keys, init_keys = ([batch] for batch in _keys_of_seeds(key, seed_indices, options.share_schedule))
+        lane_keys, init_keys = ([batch] for batch in _batched_seed_keys(key, seed_indices, options.share_schedule))
     else:
         seed_keys = [seed_key(key, seed, options.share_schedule) for seed in range(options.seeds or 0)] or [key]
         lane_keys = seed_keys * (len(points) or 1)
@@ -574,12 +582,12 @@ def _begin(
     seed_params = seed_params * (num_seeds // len(seed_params))
     starts = [(point, start) for point in points for start in seed_params] or seed_params
     if is_batched:
-        batch_params = params if params_axis is None else _points_stacked(seed_params * (len(points) or 1), 1)
-        starts = [(_points_stacked(points, num_seeds), batch_params)] if points else [batch_params]
+        batch_params = params if params_axis is None else _stack_for_lanes(seed_params * (len(points) or 1), 1)
+        starts = [(_stack_for_lanes(points, num_seeds), batch_params)] if points else [batch_params]
         lane_shapes = jax.tree.map(lambda leaf: leaf.update(shape=(layout.num_lanes, *leaf.shape)), lane_shapes)
 
     # first states
-    lane_bytes = stacked.num_bytes((layout.state, _carried(program.algorithm, options.metrics, params)))
+    lane_bytes = stacked.num_bytes((layout.state, _metric_carry_shapes(program.algorithm, options.metrics, params)))
     is_cheap_to_copy = lane_bytes * ((layout.num_lanes or 1) if is_batched else 1) <= arrays.SMALL_BYTES
     if points and not is_batched:  # `init` must see traced numbers, like the step: a known 0 can give another state
         is_cheap_to_copy = False
@@ -602,13 +610,13 @@ def _begin(
 
 
 @partial(jax.jit, static_argnums=2)
-def _keys_of_seeds(key: Array, seeds: Array, share_schedule: bool) -> tuple[Array, Array]:
+def _batched_seed_keys(key: Array, seeds: Array, share_schedule: bool) -> tuple[Array, Array]:
     """Return the keys of steps and of `init` for seeds int32[S]; in a loop, since `vmap` changes some kinds of keys."""
     seed_keys = jax.lax.map(lambda seed: _seed_key(key, seed, share_schedule), seeds)
     return seed_keys, jax.lax.map(init_key, seed_keys)
 
 
-def _points_stacked(points: Sequence[PyTree], num_seeds: int) -> PyTree:
+def _stack_for_lanes(points: Sequence[PyTree], num_seeds: int) -> PyTree:
     """Stack trees along a new first axis, with each repeated for its seeds."""
     return jax.tree.map(lambda *leaves: jax.device_put(np.repeat(np.stack(leaves), num_seeds, axis=0)), *points)
 
@@ -617,7 +625,7 @@ def _restore_checkpoint(loop: Loop, checkpoints: Checkpoints, options: Options) 
     """Move the loop to the newest checkpoint, if there is one."""
     resume(loop, checkpoints, progress=options.progress)
     shared = loop.program.shared
-    if shared is not None and loop.done and not _seeds.holds(shared, loop.cores()[0].state):
+    if shared is not None and loop.done and not _seeds.shared_leaves_agree(shared, loop.cores()[0].state):
         loop.program = loop.program._replace(shared=None)  # the stored seeds differ where they were expected to agree
 
 

@@ -84,10 +84,12 @@ class Loop:
     def _prepare_windows(self) -> None:
         """Find out whether steps read only some rows of the host's batches."""
         if self.feed.has_rows and not self.program.is_plain:
-            inputs = _reading.Given(*self._arguments(self.lanes[0], self.done))
-            self._windows = _reading.window_memory(self.program, inputs)
+            inputs = _reading.LoopInputs(*self._arguments(self.lanes[0], self.done))
+            self._windows = _reading.allocate_windows(self.program, inputs)
         if self._windows is not None:
-            self.feed.data = jax.tree.map(arrays.copied, self.feed.data)  # NumPy's memory cannot be written in place
+            self.feed.data = jax.tree.map(
+                arrays.fresh_copy, self.feed.data
+            )  # NumPy's memory cannot be written in place
 
     def compile(self, meanwhile: Callable[[], None] | None = None) -> float:
         """Compile by running a chunk of zero steps; return the seconds it took.
@@ -161,7 +163,7 @@ class Loop:
             last = self.num_steps - 1
             if begin <= last < end and last % metric.every:
                 steps = np.append(steps, last)
-            rows = [jax.tree.map(partial(_rows, num=len(steps)), lane.buffers[name]) for lane in self.lanes]
+            rows = [jax.tree.map(partial(_copy_first_rows, num=len(steps)), lane.buffers[name]) for lane in self.lanes]
             self.history.append(name, steps, self._stack_lanes(rows, axis=1))
         self.drained = end
 
@@ -240,7 +242,7 @@ class Loop:
     def _advance(self, lane: Lane, end: int) -> Array:
         """Start the steps of one lane up to `end`; return an array to wait for."""
         if self._windows is not None:
-            inputs = _reading.Given(*self._arguments(lane, end))
+            inputs = _reading.LoopInputs(*self._arguments(lane, end))
             lane.core, lane.buffers, _, self.feed.data, *_ = _reading.advance(
                 self.program, inputs, self.feed.rows, self._windows
             )
@@ -293,7 +295,7 @@ class Loop:
 
         For 8 workers and a quadratic in 100 dimensions, this is 4 times as fast as a check in every step.
         """
-        starts = [_copy(lane.core) for lane in self.lanes]
+        starts = [_copy_core(lane.core) for lane in self.lanes]
         self._advance_all(end)
         for lane_index, (lane, start) in enumerate(zip(self.lanes, starts, strict=True)):
             if self._next_non_finite(lane) is not None:
@@ -305,7 +307,7 @@ class Loop:
 
     def _bisect(self, lane_index: int, start: LoopCarry, end: int) -> None:
         """Find the first step with a non-finite loss, from `start` to `end`."""
-        lane = Lane(self.lanes[lane_index].keys, _copy(start), self.lanes[lane_index].buffers)
+        lane = Lane(self.lanes[lane_index].keys, _copy_core(start), self.lanes[lane_index].buffers)
         last_finite = start
         low = self.done
         high = end
@@ -314,7 +316,7 @@ class Loop:
 
         while high - low > 1:
             middle = (low + high) // 2
-            lane.core = _copy(last_finite)
+            lane.core = _copy_core(last_finite)
             self._advance(lane, middle)
             if self._next_non_finite(lane) is None:
                 last_finite = lane.core
@@ -322,7 +324,7 @@ class Loop:
             else:
                 high = middle
 
-        lane.core = _copy(last_finite)
+        lane.core = _copy_core(last_finite)
         self._advance(lane, high)
         seed_and_worker = self._next_non_finite(lane)
         self.lanes[lane_index].buffers = lane.buffers
@@ -345,7 +347,7 @@ def _num_cores() -> int:
 
 
 @jax.jit
-def _copy(core: LoopCarry) -> LoopCarry:
+def _copy_core(core: LoopCarry) -> LoopCarry:
     return jax.tree.map(jnp.copy, core)
 
 
@@ -358,6 +360,6 @@ def _first_non_finite(losses: Any, workers: Any) -> tuple[int, int] | None:
     return int(index[0]), int(np.asarray(workers)[tuple(index)])
 
 
-def _rows(buffer: Array, num: int) -> np.ndarray:
+def _copy_first_rows(buffer: Array, num: int) -> np.ndarray:
     """Copy the first rows out of a buffer, which will be donated."""
     return np.array(np.asarray(buffer)[:num])

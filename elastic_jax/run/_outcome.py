@@ -19,7 +19,7 @@ from elastic_jax.base import Algorithm, Params, PyTree
 from elastic_jax.run._program import Program
 from elastic_jax.run._results import Result
 
-MOSTLY = 0.5
+MAX_UNMOVED_FRACTION = 0.5
 """Share of the entries in half precision above which a warning says that they have not moved."""
 
 
@@ -44,13 +44,21 @@ def final_values(program: Program, state: PyTree, data: PyTree) -> dict[str, PyT
     return jax.lax.with_sharding_constraint(values, NamedSharding(program.mesh, PartitionSpec()))
 
 
-def shortfalls(algorithm: Algorithm, start: Params, num_steps: int) -> Iterator[str]:
+def short_run_warnings(algorithm: Algorithm, start: Params, num_steps: int) -> Iterator[str]:
     """Yield what the arguments of a method keep it from doing in a run of this length."""
     arguments = base.hyper_parameters(algorithm)
-    period = _integer(arguments, "period")
-    warmup = _integer(arguments, "warmup_steps")
-    regular_length = period * (_integer(arguments, "global_period") or 1) // (_integer(arguments, "num_fragments") or 1)
-    first_end = _integer(arguments, "first_exchange") or _integer(arguments, "first_averaging") or regular_length
+    period = _integer_argument(arguments, "period")
+    warmup = _integer_argument(arguments, "warmup_steps")
+    regular_length = (
+        period
+        * (_integer_argument(arguments, "global_period") or 1)
+        // (_integer_argument(arguments, "num_fragments") or 1)
+    )
+    first_end = (
+        _integer_argument(arguments, "first_exchange")
+        or _integer_argument(arguments, "first_averaging")
+        or regular_length
+    )
     if num_steps <= warmup:
         yield f"the run never leaves its warm-up: num_steps = {num_steps}, and warmup_steps = {warmup}"
     elif num_steps < first_end:
@@ -59,10 +67,10 @@ def shortfalls(algorithm: Algorithm, start: Params, num_steps: int) -> Iterator[
     lifetime = num_steps
     cause = f"num_steps = {num_steps}"
     if "reset" in (arguments.get("opt_states_at_joining"), arguments.get("opt_states_at_averaging")) and period:
-        longest = max(_integer(arguments, "period", max), first_end)
+        longest = max(_integer_argument(arguments, "period", max), first_end)
         lifetime, cause = min((lifetime, cause), (longest, f"it is reset after each period of {longest} steps"))
     elif "schedule" in arguments and "local_steps" in arguments:  # each job has a new optimiser
-        lifetime = _integer(arguments, "local_steps", max)
+        lifetime = _integer_argument(arguments, "local_steps", max)
         cause = f"it is reset after local_steps = {lifetime}"
 
     optimizer = arguments.get("optimizer")
@@ -72,24 +80,26 @@ def shortfalls(algorithm: Algorithm, start: Params, num_steps: int) -> Iterator[
             yield f"the run never applies an update: optax.MultiSteps needs {needed} gradients, but {cause}"
 
 
-def _integer(arguments: Mapping[str, Any], name: str, choose: Any = min) -> int:
+def _integer_argument(arguments: Mapping[str, Any], name: str, choose: Any = min) -> int:
     """Return an integer argument, or `choose` among those of the workers; 0 if it is anything else."""
     value = arguments.get(name)
     values = value if type(value) is tuple else (value,)
     return int(choose(values)) if {type(item) for item in values} == {int} else 0
 
 
-def doubts(algorithm: Algorithm, starts: Sequence[Params], result: Result, *, may_diverge: bool) -> Iterator[str]:
+def final_params_warnings(
+    algorithm: Algorithm, starts: Sequence[Params], result: Result, *, may_diverge: bool
+) -> Iterator[str]:
     """Yield what is wrong with the last parameters; without `starts`, only that they are not finite."""
     if result.divergence is not None:
         return
     if not may_diverge and not _is_finite(result):
         yield f"the parameters are not finite after step {result.num_steps - 1}; a smaller step size may help"
     elif starts:
-        yield from _standstills(algorithm, starts, result)
+        yield from _unmoved_model_warnings(algorithm, starts, result)
 
 
-def _standstills(algorithm: Algorithm, starts: Sequence[Params], result: Result) -> Iterator[str]:
+def _unmoved_model_warnings(algorithm: Algorithm, starts: Sequence[Params], result: Result) -> Iterator[str]:
     """Yield a warning if a server's model has not moved, or most of a model in half precision; frozen leaves aside."""
     model = stored.model(result.state, result.params)
     optimizer = base.hyper_parameters(algorithm).get("optimizer")
@@ -105,37 +115,37 @@ def _standstills(algorithm: Algorithm, starts: Sequence[Params], result: Result)
 
     half_precision = [index for index, (_, new) in enumerate(pairs) if new.dtype.itemsize < 4]
     if half_precision and isinstance(optimizer, optax.GradientTransformation):
-        are_frozen = opt_states.fixed(optimizer, start).updates
+        are_frozen = opt_states.find_fixed_leaves(optimizer, start).updates
         half_precision = [index for index in half_precision if not are_frozen[index]]
 
     subject = "the model" if model is result.params else "the server's model"
-    unmoved = 1 - _share(_has_moved, [pairs[index] for index in half_precision]) if half_precision else 0
-    if unmoved > MOSTLY:
+    unmoved = 1 - _fraction_of_entries(_has_moved, [pairs[index] for index in half_precision]) if half_precision else 0
+    if unmoved > MAX_UNMOVED_FRACTION:
         yield (
             f"the run never moved most of {subject}: {unmoved:.0%} of its {pairs[half_precision[0]][1].dtype} entries "
             "are unchanged, as when small steps round away; keep the parameters in float32"
         )
-    elif model is not result.params and not _share(_has_moved, pairs):
+    elif model is not result.params and not _fraction_of_entries(_has_moved, pairs):
         yield f"the run never changed {subject}, so the final values are those of the start"
 
 
 def _is_finite(result: Result) -> bool:
     """Return whether x and the server's model are finite."""
     leaves = jax.tree.leaves((result.params, stored.model(result.state, result.params)))
-    return not _share(_is_lost, [(leaf,) for leaf in leaves])
+    return not _fraction_of_entries(_is_non_finite, [(leaf,) for leaf in leaves])
 
 
 def _has_moved(xp: Any, old: Any, new: Any) -> Any:
     return xp.broadcast_to(old.astype(new.dtype), new.shape) != new
 
 
-def _is_lost(xp: Any, leaf: Any) -> Any:
+def _is_non_finite(xp: Any, leaf: Any) -> Any:
     return ~xp.isfinite(leaf)
 
 
-def _share(test: Callable[..., Any], leaves: Sequence[tuple[Any, ...]]) -> float:
+def _fraction_of_entries(test: Callable[..., Any], leaves: Sequence[tuple[Any, ...]]) -> float:
     """Return the share of entries that pass `test(numpy, *leaves)`; small arrays on a CPU do not need a program."""
-    host_leaves = arrays.in_memory(leaves)
+    host_leaves = arrays.as_numpy_if_small(leaves)
     if host_leaves is None:
         count = _count_on_device(test, leaves)
     else:

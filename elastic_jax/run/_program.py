@@ -16,8 +16,8 @@ from jax.stages import Wrapped
 from elastic_jax import _engine, base, devices, stacked
 from elastic_jax._core import arguments, arrays, limits, pytrees
 from elastic_jax._core.tracing import traced_once as traced_once
-from elastic_jax._engine.jaxprs import pruned
-from elastic_jax._engine.xla import in_place, jit_fast_compile
+from elastic_jax._engine.jaxprs import prune_function
+from elastic_jax._engine.xla import in_place_options, jit_fast_compile
 from elastic_jax.base import Algorithm, Info, Params, PyTree
 from elastic_jax.metrics import Metric, Moment, Running, Total, check_measure
 from elastic_jax.run import _reference
@@ -87,14 +87,14 @@ def step(program: Program, keys: Array, num_steps: Array, state: PyTree, data: P
     key_arguments = [keys]
     is_shared = [shared.key]
     if shared.schedule:
-        one_step = _engine.batching.with_schedule_apart(one_step)
+        one_step = _engine.batching.with_separate_schedule_key(one_step)
         key_arguments = [keys, keys]
         is_shared = [True, False]
     batched_step = _engine.batching.vmap(lambda *inputs: one_step(*inputs, data), [*is_shared, *shared.state])
     return batched_step(*key_arguments, state)
 
 
-def _of_all_seeds(program: Program, measure: Callable[..., PyTree], carried: PyTree = ()) -> Callable[..., PyTree]:
+def _map_over_seeds(program: Program, measure: Callable[..., PyTree], carried: PyTree = ()) -> Callable[..., PyTree]:
     """Return `measure([carried,] key, state, new_state, info)` for one run or for all seeds."""
     shared = program.shared
     if not program.is_batched or shared is None:
@@ -141,7 +141,7 @@ def separately_evaluated(
     names = []
     key = base.step_key(keys, t)
     for name, metric in program.metrics:
-        value = partial(_value_of_one, program.algorithm, metric, t)
+        value = partial(_measure_one_seed, program.algorithm, metric, t)
         is_condition_costly = metric.every >= APART and not program.is_checked
         would_copy_state = (
             metric.every > 1 and not is_small and _reads_states(value, (data, key), state, new_state, info)
@@ -177,7 +177,7 @@ def value_if_due(
     data: PyTree,
 ) -> PyTree:
     """Return the measurement of one step, or zeros if none is due; for a `Total`, return what the step adds."""
-    measure = partial(_value, program, metric, num_steps, keys, state, new_state, info, data)
+    measure = partial(_measure, program, metric, num_steps, keys, state, new_state, info, data)
     if metric.every == 1 or isinstance(metric.measure, Total):
         return measure()
     return lax.cond(is_due(metric, num_steps, last), measure, partial(zeros_like, jax.eval_shape(measure)))
@@ -200,15 +200,15 @@ def update_running(
     def update_one(carried: PyTree, key: Array, state: PyTree, new_state: PyTree, info: Info) -> PyTree:
         moment = moment_of(program.algorithm, num_steps, data, key, state, new_state, info)._replace(is_last=is_last)
         if isinstance(metric.measure, Total):
-            return _carried_and_added(metric.measure, carried, moment)
+            return _update_total(metric.measure, carried, moment)
         new = cast(Running, metric.measure).update(carried, moment)
         return arguments.like("update(carried, moment)", new, carried, "start()")
 
     keys = _step_keys(program, keys, num_steps)
-    return _of_all_seeds(program, update_one, carried)(carried, keys, state, new_state, info)
+    return _map_over_seeds(program, update_one, carried)(carried, keys, state, new_state, info)
 
 
-def _carried_and_added(total: Total, carried: PyTree, moment: Moment) -> tuple[PyTree, Array]:
+def _update_total(total: Total, carried: PyTree, moment: Moment) -> tuple[PyTree, Array]:
     """Return the new value that a `Total` with a `start` carries, and what the step adds to the sum."""
     call = "measure.per_step(carried, moment)"
     new, added = arguments.pair(call, total.per_step(carried, moment), "(carried, what the step adds)")
@@ -254,20 +254,20 @@ def measured_step(program: Program, keys: Array, state: PyTree, data: PyTree) ->
     values = {
         name: read(program._replace(is_batched=False), metric, start_of(metric, program.algorithm, params))
         if isinstance(metric.measure, Running)
-        else _value(program, metric, t, keys, state, new_state, info, data)
+        else _measure(program, metric, t, keys, state, new_state, info, data)
         for name, metric in program.metrics
     }
     return Shapes(info.losses, info.workers, values)
 
 
-def traced_value(program: Program, metric: Metric, keys: Array, state: PyTree, data: PyTree) -> Any:
+def trace_metric(program: Program, metric: Metric, keys: Array, state: PyTree, data: PyTree) -> Any:
     """Return the jaxpr of what a metric of one run measures or carries after the first step."""
     t = jax.ShapeDtypeStruct((), jnp.int32)
     new_state, info = jax.eval_shape(traced_once(program.algorithm), keys, state, data)
-    return jax.make_jaxpr(partial(_value_of_one, program.algorithm, metric))(t, data, keys, state, new_state, info)
+    return jax.make_jaxpr(partial(_measure_one_seed, program.algorithm, metric))(t, data, keys, state, new_state, info)
 
 
-def _value(
+def _measure(
     program: Program,
     metric: Metric,
     num_steps: Array,
@@ -278,12 +278,12 @@ def _value(
     data: PyTree,
 ) -> PyTree:
     """Return what a metric measures at one step, of one run or of all seeds."""
-    measure_one = partial(_value_of_one, program.algorithm, metric, num_steps, data)
+    measure_one = partial(_measure_one_seed, program.algorithm, metric, num_steps, data)
     keys = _step_keys(program, keys, num_steps)
-    return _of_all_seeds(program, measure_one)(keys, state, new_state, info)
+    return _map_over_seeds(program, measure_one)(keys, state, new_state, info)
 
 
-def _value_of_one(
+def _measure_one_seed(
     algorithm: Algorithm,
     metric: Metric,
     num_steps: Array,
@@ -298,7 +298,7 @@ def _value_of_one(
     if isinstance(measure, Running):  # this function is only called for the shapes of the result
         return measure.update(start_of(metric, algorithm, moment.params), moment)
     if isinstance(measure, Total) and measure.start is not None:
-        return _carried_and_added(measure, start_of(metric, algorithm), moment)[1]
+        return _update_total(measure, start_of(metric, algorithm), moment)[1]
     if isinstance(measure, Total):
         return jnp.sum(arguments.one_array("measure.per_step(moment)", measure.per_step(moment)))
     return jax.tree.map(jnp.asarray, arguments.arrays("measure(moment)", measure(moment)))
@@ -325,16 +325,16 @@ def make(metrics: tuple[tuple[str, Metric], ...], values: Mapping[str, PyTree]) 
     for name, metric in metrics:
         value = (values[name], values[name]) if isinstance(metric.measure, Total) else values[name]
         rows = min(MAX_ROWS, max(2, MAX_BYTES // max(1, stacked.num_bytes(value))))
-        buffers[name] = jax.tree.map(partial(_empty, rows + 1), value)
+        buffers[name] = jax.tree.map(partial(_zero_rows, rows + 1), value)
     return buffers
 
 
 def num_rows(every: int, begin: Any, end: Any) -> Any:
     """Return how many multiples of `every` are in [begin, end), for begin >= 0."""
-    return _num_before(every, end) - _num_before(every, begin)
+    return _num_multiples_below(every, end) - _num_multiples_below(every, begin)
 
 
-def _num_before(every: int, end: Any) -> Any:
+def _num_multiples_below(every: int, end: Any) -> Any:
     """Return ⌈end / every⌉, written so that it cannot overflow."""
     if not isinstance(end, Array):
         return -(-end // every)
@@ -358,7 +358,7 @@ def furthest(metrics: tuple[tuple[str, Metric], ...], made: Mapping[str, PyTree]
     return min(ends)
 
 
-def _empty(num: int, shape: Any) -> Array:
+def _zero_rows(num: int, shape: Any) -> Array:
     return arrays.zeros((num, *shape.shape), shape.dtype)
 
 
@@ -401,14 +401,14 @@ def start(
             totals[name] = (_zeros_like(given.values[name]), _zeros_like(given.values[name]))
         if is_carried(metric):
             value = start_of(metric, program.algorithm, _shapes_of_params(program, state))
-            carried = jax.tree.map(partial(_repeated, seeds=seeds), value)
+            carried = jax.tree.map(partial(_repeat_for_seeds, seeds=seeds), value)
             if begun := getattr(metric, "begun", None):  # the live checks note what the first state holds
                 carried = (jax.vmap(begun) if program.is_batched else begun)(carried, state)
             totals[name] = (*totals[name], carried) if isinstance(metric.measure, Total) else carried
 
     core = LoopCarry(
         num_steps=arrays.zeros((), jnp.int32),
-        state=state if is_owned else jax.tree.map(arrays.copied, state),
+        state=state if is_owned else jax.tree.map(arrays.fresh_copy, state),
         totals=totals,
         losses=_zeros_like(given.losses),
         workers=_zeros_like(given.workers),
@@ -421,7 +421,9 @@ def start(
 def compiled(program: Program) -> Wrapped:
     """Return `advance` under `jit`, with core and buffers donated; runs of the same program share it."""
     return jax.jit(
-        partial(advance, program), donate_argnums=(0, 1), compiler_options={} if program.is_plain else in_place()
+        partial(advance, program),
+        donate_argnums=(0, 1),
+        compiler_options={} if program.is_plain else in_place_options(),
     )
 
 
@@ -435,12 +437,12 @@ def probe(program: Program, keys: Array, core: LoopCarry, data: PyTree) -> tuple
     """Return the losses and workers of the next step, without changing the state."""
     info = step(program, keys, core.num_steps, core.state, data)[1]
     if program.mesh is None:
-        return _losses(info), info.workers
+        return _active_losses(info), info.workers
     replicated = NamedSharding(program.mesh, PartitionSpec())  # because every process reads them
-    return lax.with_sharding_constraint((_losses(info), info.workers), replicated)
+    return lax.with_sharding_constraint((_active_losses(info), info.workers), replicated)
 
 
-def _losses(info: Info) -> Array:
+def _active_losses(info: Info) -> Array:
     """Return the losses with 0 in empty slots, which say nothing about divergence."""
     return jnp.where(info.workers >= 0, info.losses, jnp.zeros_like(info.losses))
 
@@ -477,7 +479,7 @@ def advance(
         partial(_measure_and_step, program, keys, data, begin, end, last, may_stop),
         (core, rows),
     )
-    core, rows = _kept_in_place(program, *carry)
+    core, rows = _constrain_shardings(program, *carry)
     return core, rows, jnp.copy(core.num_steps)
 
 
@@ -502,11 +504,11 @@ def _measure_and_step(
     core, rows = carry
     separate_metrics = [(name, metric) for name, metric in program.metrics if name in program.apart]
     one_step: Callable[..., Any] = partial(_step, program, keys, data, begin, last)
-    measure: Callable[..., Any] = partial(_measure_apart, program, keys, data, begin, last)
+    measure: Callable[..., Any] = partial(_measure_separately, program, keys, data, begin, last)
     if program.mesh is not None and not program.is_plain and _engine.is_available("pruning"):
         # an unused field of `Info` could cost an all-reduce
-        one_step = pruned(one_step)
-        measure = pruned(measure)
+        one_step = prune_function(one_step)
+        measure = prune_function(measure)
     if not separate_metrics:
         return one_step(carry)
 
@@ -522,7 +524,7 @@ def _measure_and_step(
     return lax.while_loop(partial(_should_continue, program, next_due, may_stop), one_step, (core, rows))
 
 
-def _measure_apart(
+def _measure_separately(
     program: Program, keys: Array, data: PyTree, begin: Array, last: Array, carry: tuple[Array, LoopCarry, PyTree]
 ) -> tuple[Array, LoopCarry, PyTree]:
     """Evaluate the step once, and write all separate metrics that are due."""
@@ -533,7 +535,7 @@ def _measure_apart(
     for name, metric in program.metrics:
         if name in program.apart:
             value = value_if_due(program, metric, t, last, keys, core.state, new_state, info, data)
-            new_rows[name] = _written(program, rows[name], num_rows(metric.every, begin, t), value)
+            new_rows[name] = _write_row(program, rows[name], num_rows(metric.every, begin, t), value)
     # Without the barrier XLA sees the core as a constant of the loop, and copies it twice.
     return jnp.zeros((), bool), lax.optimization_barrier(core), {**rows, **new_rows}
 
@@ -549,7 +551,7 @@ def _step(program: Program, keys: Array, data: PyTree, begin: Array, last: Array
         if is_carried(metric)
     }
 
-    take_step = partial(_measured_together, program, metrics, t, last)
+    take_step = partial(_step_with_metrics, program, metrics, t, last)
     if program.is_plain:
         plain = partial(_reference.step, program.algorithm, metrics, t, last)
         take_step = partial(jax.vmap(plain, (0, 0, None)) if program.is_batched else plain)
@@ -560,24 +562,24 @@ def _step(program: Program, keys: Array, data: PyTree, begin: Array, last: Array
     for name, metric in metrics.items():
         value = values[name]
         if isinstance(metric.measure, Total):
-            value = _add(core.totals[name][:2], value)
+            value = _compensated_add(core.totals[name][:2], value)
             high, low = (jnp.where(_remainder(t, metric.every) == 0, jnp.zeros_like(part), part) for part in value)
             totals[name] = (high, low, carried[name]) if name in carried else (high, low)
         # written at every step: a condition would keep XLA from updating the buffer in place
-        new_rows[name] = _written(program, rows[name], num_rows(metric.every, begin, t), value)
+        new_rows[name] = _write_row(program, rows[name], num_rows(metric.every, begin, t), value)
 
     new_core = LoopCarry(
         num_steps=t + 1,
         state=new_state,
         totals=totals,
-        losses=_losses(info) if program.is_checked else core.losses,
+        losses=_active_losses(info) if program.is_checked else core.losses,
         workers=info.workers if program.is_checked else core.workers,
         num_failures=core.num_failures + jnp.sum(info.num_failures, dtype=jnp.int32),
     )
-    return _kept_in_place(program, new_core, {**rows, **new_rows})
+    return _constrain_shardings(program, new_core, {**rows, **new_rows})
 
 
-def _measured_together(
+def _step_with_metrics(
     program: Program,
     metrics: Mapping[str, Metric],
     t: Array,
@@ -603,7 +605,7 @@ def _measured_together(
     return (new_state, carried), values, info
 
 
-def _written(program: Program, buffer: PyTree, row: Array, value: PyTree) -> PyTree:
+def _write_row(program: Program, buffer: PyTree, row: Array, value: PyTree) -> PyTree:
     """Write a row. On a mesh, first replicate the value, or XLA splits the buffer and gathers it at every step."""
     if program.mesh is None:
         return stacked.put_row(buffer, row, value)
@@ -615,12 +617,12 @@ def _zeros_like(shapes: PyTree) -> PyTree:
     return jax.tree.map(lambda shape: arrays.zeros(shape.shape, shape.dtype), shapes)
 
 
-def _repeated(value: Array, seeds: tuple[int, ...]) -> Array:
+def _repeat_for_seeds(value: Array, seeds: tuple[int, ...]) -> Array:
     """Return the value for every seed, if there are any: [...] -> [...] or [S, ...]."""
     return jnp.array(jnp.broadcast_to(value, (*seeds, *value.shape)), copy=True)
 
 
-def _kept_in_place(program: Program, core: LoopCarry, rows: dict[str, PyTree]) -> Carry:
+def _constrain_shardings(program: Program, core: LoopCarry, rows: dict[str, PyTree]) -> Carry:
     """Keep core and buffers sharded as `devices.place` does, so that the next chunk can use the same program."""
     if program.mesh is None:
         return core, rows
@@ -628,7 +630,7 @@ def _kept_in_place(program: Program, core: LoopCarry, rows: dict[str, PyTree]) -
     return lax.with_sharding_constraint((core, rows), shardings)
 
 
-def _add(total: tuple[Array, Array], value: Array) -> tuple[Array, Array]:
+def _compensated_add(total: tuple[Array, Array], value: Array) -> tuple[Array, Array]:
     """Add to a compensated sum: Knuth's two-sum gives the rounding error, which is added to the compensation."""
     old, compensation = total
     new = old + value

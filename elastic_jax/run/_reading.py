@@ -48,21 +48,21 @@ Memory = list[list[np.ndarray]]
 """For some windows and each leaf of the data [steps, k, b, ...]. New memory would take longer than filling it."""
 
 
-def padded_if_read_so(
+def pad_shards_if_needed(
     algorithm: Algorithm, metrics: Mapping[str, Metric], key: Array, state: PyTree, data: PyTree
 ) -> PyTree:
     """Return the data, with all shards padded if a user's oracle, step or metric needs them so; else as they are."""
-    if not packing.is_in(data):
+    if not packing.has_packed_shards(data):
         return data
     program = Program(algorithm, tuple(metrics.items()), False, True, None)
     try:
         traced = jax.make_jaxpr(partial(_program.measured_step, program))(key, state, data)
     except Exception:  # such as `vmap` over the workers; any other error will come again
-        return packing.padded(data)
-    return packing.padded(data) if packing.are_padded_in(traced.jaxpr, data) else data
+        return packing.pad_shards(data)
+    return packing.pad_shards(data) if packing.pads_all_shards(traced.jaxpr, data) else data
 
 
-class Given(NamedTuple):
+class LoopInputs(NamedTuple):
     """The arguments of `_program.advance` after the program."""
 
     core: LoopCarry
@@ -75,7 +75,7 @@ class Given(NamedTuple):
     may_stop: Any
 
 
-def window_memory(program: Program, inputs: Given) -> Memory | None:
+def allocate_windows(program: Program, inputs: LoopInputs) -> Memory | None:
     """Return memory for the rows of the windows in flight and the next one; None if steps need whole batches."""
     n = program.algorithm.num_workers
     if n <= FEW_WORKERS or processes.num_in(program.mesh) > 1 or not _engine.is_available("prefetching of rows"):
@@ -90,10 +90,10 @@ def window_memory(program: Program, inputs: Given) -> Memory | None:
     pairs = zip(predicted, jax.tree.leaves(inputs.data), strict=True)
     row_shapes = [jax.ShapeDtypeStruct((workers.shape[1], *leaf.shape[1:]), leaf.dtype) for workers, leaf in pairs]
     length = max(1, min(WINDOW_BYTES // max(1, stacked.num_bytes(row_shapes)), LONGEST_WINDOW, predicted[0].shape[0]))
-    return [[_aligned((length, *rows.shape), rows.dtype) for rows in row_shapes] for _ in range(NUM_AHEAD + 1)]
+    return [[_aligned_zeros((length, *rows.shape), rows.dtype) for rows in row_shapes] for _ in range(NUM_AHEAD + 1)]
 
 
-def _aligned(shape: tuple[int, ...], dtype: np.dtype[Any]) -> np.ndarray:
+def _aligned_zeros(shape: tuple[int, ...], dtype: np.dtype[Any]) -> np.ndarray:
     """Return zeros that begin at a multiple of 64 bytes, which a CPU device reads without a copy."""
     size = math.prod(shape) * dtype.itemsize
     memory = np.zeros(size + 64, np.uint8)
@@ -101,7 +101,7 @@ def _aligned(shape: tuple[int, ...], dtype: np.dtype[Any]) -> np.ndarray:
     return memory[offset : offset + size].view(dtype).reshape(shape)
 
 
-def advance(program: Program, inputs: Given, draw: Draw, memory: Memory) -> Given:
+def advance(program: Program, inputs: LoopInputs, draw: Draw, memory: Memory) -> LoopInputs:
     """Take the steps of `_program.advance` window by window; core, buffers and data are donated."""
     done = int(inputs.core.num_steps)
     end = int(inputs.end)
@@ -118,7 +118,7 @@ def advance(program: Program, inputs: Given, draw: Draw, memory: Memory) -> Give
             draw(first, workers, rows)
             workers = [np.resize(indices, (length, indices.shape[1])) for indices in workers]
             window = _Window(np.int32(first), np.int32(start), workers, rows)
-            core, buffers, table, reached = _compiled(program)(*inputs._replace(end=np.int32(until)), window)
+            core, buffers, table, reached = _jit_advance(program)(*inputs._replace(end=np.int32(until)), window)
             inputs = inputs._replace(core=core, buffers=buffers, data=table)
             in_flight.append((reached, until))
             # the memory of the oldest window is used next
@@ -142,16 +142,16 @@ class _Window(NamedTuple):
     """[length, k, b, ...]."""
 
 
-def _next_core(program: Program, inputs: Given) -> tuple[LoopCarry, dict[str, PyTree]]:
+def _next_core(program: Program, inputs: LoopInputs) -> tuple[LoopCarry, dict[str, PyTree]]:
     """Take one step with all measurements, and no loop around it."""
     core, buffers, keys, data, begin, _, last, _ = inputs
     return _program._step(program._replace(apart=()), keys, data, begin, last, (core, buffers))
 
 
 @partial(jax.jit, static_argnums=0, inline=True)
-def _workers(program: Program, inputs: Given) -> list[Array]:
+def _rows_read_next(program: Program, inputs: LoopInputs) -> list[Array]:
     """Return the rows that the next step and its measurements read, int32[k] for each leaf of the data."""
-    traced = _engine.jaxprs.without_dead_code(jax.make_jaxpr(partial(_next_core, program))(inputs))
+    traced = _engine.jaxprs.eliminate_dead_code(jax.make_jaxpr(partial(_next_core, program))(inputs))
     if traced.effects:  # they would happen twice
         raise _engine.rows_read.UnknownRowsError("effects")
 
@@ -165,18 +165,20 @@ def _workers(program: Program, inputs: Given) -> list[Array]:
 
 
 @partial(jax.jit, static_argnums=0)
-def _prefetch(program: Program, inputs: Given) -> list[Array]:
-    """Return `_workers` of the steps up to `end`, int32[`HORIZON`, k]; [1, k] if later ones depend on the data."""
+def _prefetch(program: Program, inputs: LoopInputs) -> list[Array]:
+    """Return `_rows_read_next` up to step `end`, int32[`HORIZON`, k]; [1, k] if later ones depend on the data."""
     first = inputs.core.num_steps
-    next_workers = _workers(program, inputs)
+    next_workers = _rows_read_next(program, inputs)
 
     def take_step(predicted: list[Array], core: LoopCarry, data: PyTree) -> tuple[list[Array], LoopCarry]:
         step_inputs = inputs._replace(core=core, data=data)
         write = partial(lax.dynamic_update_index_in_dim, index=core.num_steps - first, axis=0)
-        return jax.tree.map(write, predicted, _workers(program, step_inputs)), _next_core(program, step_inputs)[0]
+        return jax.tree.map(write, predicted, _rows_read_next(program, step_inputs)), _next_core(program, step_inputs)[
+            0
+        ]
 
     carry = [jnp.zeros((HORIZON, len(workers)), jnp.int32) for workers in next_workers], inputs.core
-    step, is_needed, is_read = _engine.jaxprs.needed_part(
+    step, is_needed, is_read = _engine.jaxprs.prune_loop_body(
         jax.make_jaxpr(take_step)(*carry, inputs.data), len(next_workers)
     )
     if any(is_read):
@@ -191,13 +193,13 @@ def _prefetch(program: Program, inputs: Given) -> list[Array]:
 
 
 @lru_cache(maxsize=32)
-def _compiled(program: Program) -> Callable[..., Any]:
-    return jax.jit(partial(_advance, program), donate_argnums=(0, 1, 3), compiler_options=xla.in_place())
+def _jit_advance(program: Program) -> Callable[..., Any]:
+    return jax.jit(partial(_advance, program), donate_argnums=(0, 1, 3), compiler_options=xla.in_place_options())
 
 
 def _advance(program: Program, *arguments: Any) -> tuple[LoopCarry, dict[str, PyTree], PyTree, Array]:
     """Take the steps of a window while they read the predicted rows; return core, buffers, table and steps taken."""
-    inputs = Given(*arguments[:-1])
+    inputs = LoopInputs(*arguments[:-1])
     window = arguments[-1]
 
     def current_row(core: LoopCarry, tree: PyTree) -> PyTree:
@@ -207,7 +209,7 @@ def _advance(program: Program, *arguments: Any) -> tuple[LoopCarry, dict[str, Py
     def should_continue(carry: tuple[LoopCarry, PyTree, PyTree]) -> Array:
         core = carry[0]
         t = core.num_steps
-        actual = _workers(program, inputs._replace(core=core))
+        actual = _rows_read_next(program, inputs._replace(core=core))
         is_predicted = jnp.all(jnp.concatenate(actual) == jnp.concatenate(current_row(core, window.workers)))
         has_rows = (t >= window.first) & (is_predicted | (t == window.certain))
         return has_rows & _program._should_continue(program, inputs.end, inputs.may_stop, carry[:2])
@@ -222,5 +224,5 @@ def _advance(program: Program, *arguments: Any) -> tuple[LoopCarry, dict[str, Py
         return *_program.advance(program, *step_inputs)[:2], table
 
     start = inputs.core, inputs.buffers, inputs.data
-    core, buffers, table = lax.while_loop(_engine.jaxprs.pruned(should_continue), take_step, start)
+    core, buffers, table = lax.while_loop(_engine.jaxprs.prune_function(should_continue), take_step, start)
     return core, buffers, table, jnp.copy(core.num_steps)

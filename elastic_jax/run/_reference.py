@@ -16,7 +16,7 @@ from jax import Array, lax
 from elastic_jax import _engine, base
 from elastic_jax.base import Algorithm, Info, Params, PyTree
 from elastic_jax.metrics import Metric, Moment, Running, Total
-from elastic_jax.run._start import first_carried, first_state, init_key, is_carried, moment_of
+from elastic_jax.run._start import first_state, init_key, init_metric_carry, is_carried, moment_of
 
 Metrics = Mapping[str, Metric]
 Carry = tuple[PyTree, dict[str, PyTree]]
@@ -34,7 +34,7 @@ def run(
     with _engine.switched(False):
         state = first_state(algorithm, key, init_key(key), params)
         carried = {
-            name: first_carried(metric, algorithm, state) for name, metric in metrics.items() if is_carried(metric)
+            name: init_metric_carry(metric, algorithm, state) for name, metric in metrics.items() if is_carried(metric)
         }
         (state, _), values = lax.scan(advance, (state, carried), jnp.arange(num_steps, dtype=jnp.int32))
 
@@ -67,10 +67,10 @@ def step(
         elif isinstance(measure, Total):
             values[name] = jnp.sum(measure.per_step(moment))
         else:
-            values[name] = _if_due((t % every == 0) | (t == last), measure, moment)
+            values[name] = _measure_if_due((t % every == 0) | (t == last), measure, moment)
     return (new_state, carried), jax.tree.map(jnp.asarray, values), info
 
 
-def _if_due(is_due: Array, measure: Callable[[Moment], PyTree], moment: Moment) -> Any:
+def _measure_if_due(is_due: Array, measure: Callable[[Moment], PyTree], moment: Moment) -> Any:
     zeros = jax.tree.map(jnp.zeros_like, jax.eval_shape(lambda: measure(moment)))
     return lax.cond(is_due, lambda: measure(moment), lambda: zeros)

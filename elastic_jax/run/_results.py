@@ -113,7 +113,7 @@ class Interrupted(KeyboardInterrupt):
 # Results of sweeps.
 
 
-def _find(metric: str, names: Collection[str]) -> str | None:
+def _find_metric(metric: str, names: Collection[str]) -> str | None:
     """Return a metric's name among these; "test_accuracy" and "test.test_accuracy" stand for each other."""
     if metric in names:
         return metric
@@ -122,7 +122,7 @@ def _find(metric: str, names: Collection[str]) -> str | None:
     return matches[0] if len(matches) == 1 else None
 
 
-def _leaves(trees: Mapping[str, PyTree]) -> dict[str, Any]:
+def _leaves_by_label(trees: Mapping[str, PyTree]) -> dict[str, Any]:
     """Return the values of metrics by their names, and the leaves of those that are dicts by their labels."""
     leaves = {name: tree for name, tree in trees.items() if not isinstance(tree, Mapping)}
     for name, tree in trees.items():
@@ -180,9 +180,9 @@ class Sweep(NamedTuple):
         curves = {
             label: (steps, leaf)
             for name, (steps, tree) in self.history.items()
-            for label, leaf in _leaves({name: tree}).items()
+            for label, leaf in _leaves_by_label({name: tree}).items()
         }
-        steps, tree = curves[arguments.one_of("metric", _find(metric, list(curves)) or metric, curves)]
+        steps, tree = curves[arguments.one_of("metric", _find_metric(metric, list(curves)) or metric, curves)]
         values = np.asarray(tree, np.float64)
         values = values[:, None] if self.num_seeds is None else values
         return steps, values.reshape(*values.shape[:3], -1).mean(axis=3)
@@ -194,8 +194,8 @@ class Sweep(NamedTuple):
             metric: as in `curves`.
         """
         values = self.curves(metric)[1][:, :, -1]
-        final = _leaves(self.final)
-        if name := _find(metric, final):
+        final = _leaves_by_label(self.final)
+        if name := _find_metric(metric, final):
             values = np.asarray(final[name], np.float64).reshape(*values.shape, -1).mean(axis=2)
         leaves = [leaf.reshape(*values.shape, -1) for leaf in (values, *jax.tree.leaves(self.params))]
         return np.where(np.all([np.isfinite(leaf).all(axis=2) for leaf in leaves], axis=0), values, np.inf)
@@ -210,7 +210,8 @@ class Sweep(NamedTuple):
 
     def _label(self, metric: str) -> str:
         """Return the heading of what `last` returns."""
-        return f"{metric} {'after' if _find(metric, _leaves(self.final)) else 'in the last of'} {self.num_steps} steps"
+        when = "after" if _find_metric(metric, _leaves_by_label(self.final)) else "in the last of"
+        return f"{metric} {when} {self.num_steps} steps"
 
     def texts(self, place: int) -> dict[str, str]:
         """Return {name: value as text} of one point, for display."""
@@ -308,7 +309,7 @@ class StoredRun(NamedTuple):
 
     def name_of(self, metric: str) -> str | None:
         """Return the name under which the run has measured a metric of `elastic_jax.metrics`; None if it has not."""
-        if match := _find(metric, self.history):
+        if match := _find_metric(metric, self.history):
             return match
         for name, measure in self.config.get("measures", {}).items():
             if measure.get("part") == f"metrics.{metric}" and name in self.history:

@@ -101,7 +101,7 @@ def plan(
     step = traced_once(algorithm)
     keys_differ = [not shares_key]
     if shares_schedule:
-        step = _engine.batching.with_schedule_apart(step)
+        step = _engine.batching.with_separate_schedule_key(step)
         keys_differ = [False, True]
     program = jax.make_jaxpr(step)(*[keys] * len(keys_differ), state, data).jaxpr
     inputs_differ = [*keys_differ, *state_differs, *[False] * len(jax.tree.leaves(data))]
@@ -111,7 +111,7 @@ def plan(
     is_equal = tuple(not differs for differs in flow.differs)
     shared = Shared(shares_key, shares_schedule, is_equal[: len(state_differs)], is_equal[len(state_differs) :])
 
-    wasted_bytes = sum(map(_bytes_of_all_ways, flow.choices))
+    wasted_bytes = sum(map(_bytes_of_all_branches, flow.choices))
     if platforms.is_cpu():
         # Batches save only the overhead of small operations, and make convolutions grouped ones, which are slow.
         max_bytes = max(SMALL_STATE_BYTES, LOOP_BYTES * (seeds or 1) * (num_points or 1))
@@ -122,17 +122,17 @@ def plan(
     return Plan("loop" if is_slow or not is_batchable else "vmap", shared)
 
 
-def _bytes_of_all_ways(choice: JaxprEqn) -> float:
+def _bytes_of_all_branches(choice: JaxprEqn) -> float:
     """Return the bytes that a batched condition or loop moves for a lane: it copies its operands and runs all parts."""
-    operands, parts = _engine.batching.ways(choice)
+    operands, parts = _engine.batching.operands_and_branches(choice)
     return stacked.num_bytes(operands) + sum(costs.of(part).num_bytes for part in parts)
 
 
-def holds(shared: Shared, state: PyTree) -> bool:
+def shared_leaves_agree(shared: Shared, state: PyTree) -> bool:
     """Return whether the shared leaves of a state [S, ...] are equal; other code may have stored it."""
     leaves = (leaf for leaf, is_shared in zip(jax.tree.leaves(state), shared.state, strict=True) if is_shared)
-    return all(len({row.tobytes() for row in _numbers(leaf)}) == 1 for leaf in leaves)
+    return all(len({row.tobytes() for row in _to_numpy(leaf)}) == 1 for leaf in leaves)
 
 
-def _numbers(leaf: Any) -> np.ndarray:
+def _to_numpy(leaf: Any) -> np.ndarray:
     return np.asarray(jax.random.key_data(leaf) if arrays.has_key_dtype(leaf) else leaf)

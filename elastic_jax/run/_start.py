@@ -11,7 +11,7 @@ from jax import Array
 
 from elastic_jax import base
 from elastic_jax._core import arguments, pytrees
-from elastic_jax._core.opt_states import with_own_keys
+from elastic_jax._core.opt_states import reseed_states
 from elastic_jax._methods.stored import Swept
 from elastic_jax.base import Algorithm, Info, Params, PyTree
 from elastic_jax.metrics import Metric, Moment, Running, Total
@@ -39,7 +39,7 @@ def first_state(algorithm: Algorithm, key: Array, key_of_init: Array, params: Pa
 def with_sample_keys(state: PyTree, key: Array) -> PyTree:
     """Return the state with optimiser keys derived from the samples' key; its own keys stay the schedule's."""
     parts, treedef = jax.tree.flatten(state, is_leaf=lambda part: part is not state)
-    return jax.tree.unflatten(treedef, [part if hasattr(part, "dtype") else with_own_keys(part, key) for part in parts])
+    return jax.tree.unflatten(treedef, [part if hasattr(part, "dtype") else reseed_states(part, key) for part in parts])
 
 
 def moment_of(
@@ -75,7 +75,7 @@ def start_of(metric: Metric, algorithm: Algorithm | None = None, params: Params 
     return jax.tree.map(jnp.asarray, arguments.arrays("start()", start(*start_arguments)))
 
 
-def first_carried(metric: Metric, algorithm: Algorithm, state: PyTree) -> PyTree:
+def init_metric_carry(metric: Metric, algorithm: Algorithm, state: PyTree) -> PyTree:
     """Return the value that a metric carries into step 0 of a run with this first state."""
     value = start_of(metric, algorithm, jax.eval_shape(algorithm.global_params, state))
     begun = getattr(metric, "begun", None)  # the live checks note what the first state holds

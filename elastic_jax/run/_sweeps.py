@@ -32,7 +32,7 @@ from elastic_jax._methods.stored import Swept as Swept
 from elastic_jax.base import Algorithm, Info, Params, PyTree
 from elastic_jax.metrics import Metric
 from elastic_jax.run._feed import is_host_fed
-from elastic_jax.run._launch import launch, starts_of
+from elastic_jax.run._launch import launch, starting_points
 from elastic_jax.run._results import Result, Sweep
 from elastic_jax.run._start import is_function
 from elastic_jax.run._storage import run_folder
@@ -45,7 +45,7 @@ Kind = tuple[str, ...]
 
 POINTS = "points.json"
 """File of a sweep: {folder of a program: the values of each of its points, as text}."""
-TOLD = "metrics_see_variant"
+METRICS_SEE_VARIANT = "metrics_see_variant"
 """Key in the record of a program whose metrics know its arguments and its communication. A stored one without the key
 continues without them, since its checkpoints have the shapes that follow from that."""
 MAX_WIDENINGS = 8
@@ -143,15 +143,17 @@ def sweep(
             raise ValueError(f"widen = {widen!r} needs a name with two or more real numbers in over, e.g. [0.01, 0.1]")
     run_dir = None if run_dir is None else arguments.folder("run_dir", run_dir)
 
-    points = _points(build, grid)
+    points = _grid_points(build, grid)
     arguments.keys("key", key)
     init = params
-    (params,) = starts_of(params, key)
+    (params,) = starting_points(params, key)
     first_folder = None if run_dir is None else run_dir / "0"
-    if rules := old_rules.of_folder(first_folder, points[0].algorithm):  # added points must be comparable, too
-        old_rules.announce(first_folder, points[0].algorithm, rules, params, data)
-        build = partial(_by_old_rules, build, rules)
-        points = _points(build, grid)
+    if rules := old_rules.load_legacy_arguments(
+        first_folder, points[0].algorithm
+    ):  # added points must be comparable, too
+        old_rules.warn_if_rules_differ(first_folder, points[0].algorithm, rules, params, data)
+        build = partial(_build_with_old_rules, build, rules)
+        points = _grid_points(build, grid)
 
     dtypes = {leaf.dtype for leaf in jax.tree.leaves(params)}
     # as data, a number gets a dtype, which could change that of parameters with another one
@@ -159,25 +161,25 @@ def sweep(
         name for name, pairs in grid.items() if _are_numbers(value for _, value in pairs) and len(dtypes) == 1
     ]
     dtype = min(dtypes, key=str)
-    traced = _traceable(build, points[0].values, pytrees.shapes(params), data, real_names)
+    traced = _traceable_names(build, points[0].values, pytrees.shapes(params), data, real_names)
 
     algorithms: dict[tuple[Kind, bool], Algorithm] = {}
     compiled: set[tuple[Kind, int]] = set()
 
     def run_program(group: Sequence[Point], folder: str, recorded: Mapping[str, Any]) -> Result:
         """Run these points, which differ only in traced numbers, in one program."""
-        (kind,) = _by_program(group, traced)
+        (kind,) = _group_by_program(group, traced)
         first = group[0]
         fixed = {name: value for name, value in first.values.items() if name not in traced}
         compiled.add((kind, len(group)))
         program_dir = None if run_dir is None else run_dir / folder
         stored = run_folder.read_run_record(program_dir)
-        is_told = stored is None or TOLD in (stored.get("config") or {})
-        algorithm = _with_points(partial(build, **fixed), first.algorithm, is_told=is_told)
+        is_told = stored is None or METRICS_SEE_VARIANT in (stored.get("config") or {})
+        algorithm = _swept_algorithm(partial(build, **fixed), first.algorithm, is_told=is_told)
         # points that are added later use the same object, and with it the compiled program
         algorithm = algorithms.setdefault((kind, is_told), algorithm)
 
-        with _engine.switched(engine), platforms.of_mesh(mesh):
+        with _engine.switched(engine), platforms.tracing_for_mesh(mesh):
             result = launch(
                 algorithm,
                 init if is_function(init) else params,
@@ -196,7 +198,7 @@ def sweep(
                 config={
                     **(config or {}),
                     **recorded,
-                    **({TOLD: True} if is_told else {}),
+                    **({METRICS_SEE_VARIANT: True} if is_told else {}),
                     "points": [{name: point.values[name] for name in traced} for point in group],
                 },
                 config_defaults=config_defaults,
@@ -211,10 +213,10 @@ def sweep(
 
     def run_points(added: Sequence[Point], heading: str, *, is_first: bool) -> None:
         output_folder = run_dir if processes.writes(processes.get_default_mesh() if mesh is None else mesh) else None
-        programs = _programs(run_dir, added, traced, is_first=is_first)
+        programs = _assign_programs(run_dir, added, traced, is_first=is_first)
         for number, program in enumerate(programs, 1):
             if announce is not None:
-                announce(f"{heading} {number} of {len(programs)}: {_summary(program.points)}")
+                announce(f"{heading} {number} of {len(programs)}: {_describe_points(program.points)}")
             # a folder of an earlier version may hold other points, which `launch` refuses
             is_new = output_folder is not None and not (output_folder / program.folder / run_folder.CONFIG).exists()
             if output_folder is not None and is_new:
@@ -230,17 +232,17 @@ def sweep(
     for widening in range(1, 1 + (0 if widen is None else MAX_WIDENINGS)):
         means = _merge_results(points, groups, results, seeds)._costs(str(widen)).mean(axis=1)
         best = points[int(np.argmin(means))]
-        wider = _widened(build, grid, best, readers, has_diverged=bool(np.isinf(means).all()))
+        wider = _widen_grid(build, grid, best, readers, has_diverged=bool(np.isinf(means).all()))
         if wider == grid:
             break
         tried = {point.texts for point in points}
         grid = wider
-        points = _points(build, wider)
+        points = _grid_points(build, wider)
         added = [point for point in points if point.texts not in tried]
         run_points(added, f"widening {widening}, program", is_first=False)
 
     ranges = {name: [value for _, value in pairs] for name, pairs in grid.items() if _has_ends(pairs)}
-    ends = {name: _limits(partial(build, **points[0].values), name, tried) for name, tried in ranges.items()}
+    ends = {name: _hard_limits(partial(build, **points[0].values), name, tried) for name, tried in ranges.items()}
     return _merge_results(points, groups, results, seeds)._replace(num_programs=len(compiled), limits=ends)
 
 
@@ -257,7 +259,7 @@ class Point(NamedTuple):
         return tuple(map(descriptions.as_text, self.labels.values()))
 
 
-def _points(build: Build, grid: Grid) -> list[Point]:
+def _grid_points(build: Build, grid: Grid) -> list[Point]:
     """Return every combination; the last name changes fastest."""
     points = []
     for choice in itertools.product(*grid.values()):
@@ -267,11 +269,11 @@ def _points(build: Build, grid: Grid) -> list[Point]:
     return points
 
 
-def _by_old_rules(build: Build, rules: Mapping[str, Any], /, **point: Any) -> Algorithm:
-    return old_rules.applied(build(**point), rules)
+def _build_with_old_rules(build: Build, rules: Mapping[str, Any], /, **point: Any) -> Algorithm:
+    return old_rules.legacy_algorithm(build(**point), rules)
 
 
-def _by_program(points: Iterable[Point], traced: Sequence[str]) -> dict[Kind, list[Point]]:
+def _group_by_program(points: Iterable[Point], traced: Sequence[str]) -> dict[Kind, list[Point]]:
     """Group points that differ only in traced numbers."""
     groups: dict[Kind, list[Point]] = {}
     for point in points:
@@ -280,7 +282,7 @@ def _by_program(points: Iterable[Point], traced: Sequence[str]) -> dict[Kind, li
     return groups
 
 
-def _summary(group: Sequence[Point]) -> str:
+def _describe_points(group: Sequence[Point]) -> str:
     """Return the values of some points as short text, such as "step_size=0.01,0.1 period=8"."""
     assignments = []
     for name in group[0].labels:
@@ -302,7 +304,9 @@ class Program(NamedTuple):
     """The part of its configuration that records the grid of that time, which may have been smaller."""
 
 
-def _programs(run_dir: Path | None, points: Sequence[Point], traced: Sequence[str], *, is_first: bool) -> list[Program]:
+def _assign_programs(
+    run_dir: Path | None, points: Sequence[Point], traced: Sequence[str], *, is_first: bool
+) -> list[Program]:
     """Divide points into programs. Those that were started before, with some of these points, are resumed."""
     remaining = {point.texts: point for point in points}
     stored = {} if run_dir is None else read_points(run_dir)
@@ -314,7 +318,7 @@ def _programs(run_dir: Path | None, points: Sequence[Point], traced: Sequence[st
             recorded_grid = {"over": recorded["over"]} if "over" in recorded else {}
             programs.append(Program(folder, [remaining.pop(point_texts) for point_texts in texts], recorded_grid))
 
-    for number, group in enumerate(_by_program(points, traced).values()):
+    for number, group in enumerate(_group_by_program(points, traced).values()):
         if new_points := [point for point in group if point.texts in remaining]:
             folder = str(number)
             texts = [point.texts for point in new_points]
@@ -384,7 +388,7 @@ def _readers(over: Mapping[str, Any]) -> dict[str, Callable[[str], Any]]:
 _NUMBER = re.compile(r"(?<![\w.])-?(?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?(?![\w.])")
 
 
-def numbers_in(texts: Sequence[Any]) -> tuple[list[float], Callable[[float], str]] | None:
+def find_varying_number(texts: Sequence[Any]) -> tuple[list[float], Callable[[float], str]] | None:
     """Return the number in which texts differ, and a function that puts another one in its place.
 
     It is None if they differ in more than one real number.
@@ -414,7 +418,7 @@ def can_widen(over: Mapping[str, Any]) -> bool:
     """Return whether a name has two or more real numbers, or parts that differ in one."""
     if not over:
         return False
-    has_parts = any(numbers_in(list(over[name])) for name in _readers(over))
+    has_parts = any(find_varying_number(list(over[name])) for name in _readers(over))
     return has_parts or any(map(_is_range, labelled_values(over).values()))
 
 
@@ -428,7 +432,7 @@ def _has_ends(pairs: Sequence[tuple[Any, Any]]) -> bool:
     return _is_range(pairs) or (len(pairs) > 2 and all(type(item) is int for pair in pairs for item in pair))
 
 
-def _widened(
+def _widen_grid(
     build: Build, grid: Grid, best: Point, readers: Mapping[str, Callable[[str], Any]], *, has_diverged: bool
 ) -> Grid:
     """Add a number beyond each end at which the best point is, or at all lower ends if every run has diverged.
@@ -438,7 +442,7 @@ def _widened(
     wider = dict(grid)
     for name, pairs in grid.items():
         labels = [label for label, _ in pairs]
-        parts = numbers_in(labels) if name in readers else None
+        parts = find_varying_number(labels) if name in readers else None
         if parts is None and not _is_range(pairs):
             continue
         numbers = [value for _, value in pairs] if parts is None else parts[0]
@@ -463,7 +467,7 @@ def _widened(
     return wider
 
 
-def _limits(build: Build, name: str, tried: Sequence[float]) -> tuple[float, ...]:
+def _hard_limits(build: Build, name: str, tried: Sequence[float]) -> tuple[float, ...]:
     """Return the smallest and the largest number, unless `build` accepts one a little beyond."""
     limits = []
     for end, direction in ((min(tried), -1), (max(tried), 1)):
@@ -508,7 +512,9 @@ def labelled_values(over: Any) -> Grid:
                     f"over[{name!r}] has {text} twice; values that look the same need labels, {{label: value}}"
                 )
     return {
-        name: list(values.items()) if isinstance(values, Mapping) else [(_plain(value),) * 2 for value in values]
+        name: list(values.items())
+        if isinstance(values, Mapping)
+        else [(_to_python_scalar(value),) * 2 for value in values]
         for name, values in values_by_name.items()
     }
 
@@ -527,7 +533,7 @@ def _length(values: Any) -> int:
     return len(values)
 
 
-def _plain(value: Any) -> Any:
+def _to_python_scalar(value: Any) -> Any:
     is_number = isinstance(value, np.generic | np.ndarray | Array) and value.ndim == 0
     return value.item() if is_number else value
 
@@ -538,8 +544,8 @@ def _are_numbers(values: Iterable[Any]) -> bool:
     return float in kinds and kinds <= {int, float}
 
 
-def _with_points(build: Build, example: Algorithm, *, is_told: bool = True) -> Algorithm:
-    """Return an algorithm that calls `build` with the point in its state wherever it is traced; see `TOLD`."""
+def _swept_algorithm(build: Build, example: Algorithm, *, is_told: bool = True) -> Algorithm:
+    """Return an algorithm that calls `build` with the point in its state when traced; see `METRICS_SEE_VARIANT`."""
     swept = example._replace(
         init=partial(_init, build=build),
         step=partial(_step, build=build, oracle=base.oracle_of(example)),
@@ -563,7 +569,9 @@ def _global_params(state: Swept, *, build: Build) -> Params:
     return build(**state.point).global_params(state.state)
 
 
-def _traceable(build: Build, point: Mapping[str, Any], params: Params, data: PyTree, names: Sequence[str]) -> list[str]:
+def _traceable_names(
+    build: Build, point: Mapping[str, Any], params: Params, data: PyTree, names: Sequence[str]
+) -> list[str]:
     """Return those of the names whose values can be passed to one program together as data."""
     traceable: list[str] = []
     dtype = jax.tree.leaves(params)[0].dtype

@@ -13,7 +13,7 @@ from elastic_jax import keys
 from elastic_jax.base import Algorithm, Params, PyTree
 from elastic_jax.run._launch import launch
 from elastic_jax.run._results import Result
-from elastic_jax.run._sweeps import Build, Swept, _with_points
+from elastic_jax.run._sweeps import Build, Swept, _swept_algorithm
 
 
 class Tunable:
@@ -38,7 +38,7 @@ class Tunable:
         """
         concrete = self._build(**point)
         if self._algorithm is None:
-            self._algorithm = _with_points(self._build, concrete)._replace(init=self._init)
+            self._algorithm = _swept_algorithm(self._build, concrete)._replace(init=self._init)
         dtype = jax.tree.leaves(params)[0].dtype
         numbers = {name: jnp.asarray(value, dtype) for name, value in point.items()}
         options |= {"on_divergence": "continue", "config": point, "has_point_axis": False}

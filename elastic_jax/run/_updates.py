@@ -55,10 +55,10 @@ def num_updates(
     def simulate(params: Params, data: PyTree) -> tuple[list[Array], Array]:
         def step(state: PyTree, t: Array) -> tuple[PyTree, Array]:
             state, _ = algorithm.step(jax.random.key(t), state, data)
-            return state, jnp.array([0, *map(jnp.max, _counts(state, "_Counter"))]).max()
+            return state, jnp.array([0, *map(jnp.max, _find_counts(state, "_Counter"))]).max()
 
         state, largest = lax.scan(step, algorithm.init(jax.random.key(0), params), jnp.arange(num_steps))
-        return _counts(state, "_Counter"), largest
+        return _find_counts(state, "_Counter"), largest
 
     counts, largest = jax.device_get(jit_fast_compile(simulate)(params, data))
     if counts and np.all(np.diff(largest) >= 0):
@@ -67,7 +67,7 @@ def num_updates(
     return int(np.max(largest if counts else base.hyper_parameters(algorithm).get("local_steps", 1)))
 
 
-def _counts(state: PyTree, *kinds: str) -> list[Array]:
+def _find_counts(state: PyTree, *kinds: str) -> list[Array]:
     """Return the counts in the optimiser states of these types."""
     nodes = jax.tree.leaves(state, is_leaf=lambda node: type(node).__name__ in kinds)
     return [node[0] for node in nodes if isinstance(node, tuple)]
@@ -82,7 +82,7 @@ def _typical_count(counts: list[Any], num_steps: int) -> int:
 def schedule_warnings(algorithm: Algorithm, state: PyTree, num_steps: int) -> Iterator[str]:
     """Yield a warning for each schedule that has restarted, or has ended before the run with this last state."""
     build_arguments = base.hyper_parameters(algorithm)
-    state = stored.of_variant(state)
+    state = stored.unwrap_sweep_state(state)
     names = [name for name, value in build_arguments.items() if isinstance(value, optax.GradientTransformation)]
     fields = state._asdict() if hasattr(state, "_asdict") else {"": state}
     # `outer_opt_state` belongs to `outer_optimizer`, and a field without such a prefix to `optimizer`
@@ -92,7 +92,7 @@ def schedule_warnings(algorithm: Algorithm, state: PyTree, num_steps: int) -> It
         opt_states = [
             fields[field] for field, owner in owners.items() if name == (owner if owner in names else "optimizer")
         ]
-        counts = _counts(opt_states, "ScaleByScheduleState", "WrappedScheduleState")
+        counts = _find_counts(opt_states, "ScaleByScheduleState", "WrappedScheduleState")
         for schedule in closures.schedules(build_arguments[name]) if opt_states else ():
             length = _typical_count(devices.gather(counts), num_steps) if counts else num_steps
             sampled_counts = np.unique(np.linspace(0, max(0, length - 1), 200).astype(np.int32))

@@ -71,7 +71,7 @@ def pure(
         num_jobs: c, in [1, n]; default n.
         clock: of `clocks`; default exponential with mean 1 second.
     """
-    return _assigning("pure", num_workers, num_awaited, num_jobs, clock)
+    return _assignment_schedule("pure", num_workers, num_awaited, num_jobs, clock)
 
 
 @descriptions.part(name="schedules.random")
@@ -86,7 +86,7 @@ def random(
         num_jobs: c >= 1; default n.
         clock: of `clocks`; default exponential with mean 1 second.
     """
-    return _assigning("random", num_workers, num_awaited, num_jobs, clock)
+    return _assignment_schedule("random", num_workers, num_awaited, num_jobs, clock)
 
 
 @descriptions.part(name="schedules.shuffled")
@@ -101,7 +101,7 @@ def shuffled(
         num_jobs: c >= 1; default n.
         clock: of `clocks`; default exponential with mean 1 second.
     """
-    return _assigning("shuffled", num_workers, num_awaited, num_jobs, clock)
+    return _assignment_schedule("shuffled", num_workers, num_awaited, num_jobs, clock)
 
 
 @descriptions.part(name="schedules.shuffled_once")
@@ -116,10 +116,12 @@ def shuffled_once(
         num_jobs: c >= 1; default n.
         clock: of `clocks`; default exponential with mean 1 second.
     """
-    return _assigning("shuffled_once", num_workers, num_awaited, num_jobs, clock)
+    return _assignment_schedule("shuffled_once", num_workers, num_awaited, num_jobs, clock)
 
 
-def _assigning(rule: str, num_workers: int, num_awaited: int, num_jobs: int | None, clock: Clock | None) -> Schedule:
+def _assignment_schedule(
+    rule: str, num_workers: int, num_awaited: int, num_jobs: int | None, clock: Clock | None
+) -> Schedule:
     n = arguments.worker_count(num_workers)
     max_jobs = n if rule == "pure" else None
     c = n if num_jobs is None else arguments.integer("num_jobs", num_jobs, low=1, high=max_jobs)
@@ -160,7 +162,7 @@ def _start_assigned(
         num_assigned=jnp.zeros((), jnp.int32) if is_shuffled else (),
     )
     slots = jnp.arange(num_jobs, dtype=jnp.int32)
-    return _assign(key, state, slots, jnp.zeros((), jnp.int32), message_seconds, rule=rule, clock=clock)
+    return _assign_jobs(key, state, slots, jnp.zeros((), jnp.int32), message_seconds, rule=rule, clock=clock)
 
 
 def _next_round(
@@ -180,12 +182,12 @@ def _next_round(
         remaining_times=clock.snap_to_unit(state.remaining_times - elapsed, message_seconds),
         busy_times=clock.snap_to_unit(jnp.maximum(state.busy_times - elapsed, 0.0), message_seconds),
     )
-    new_state = _assign(key, advanced_state, slots, t + 1, message_seconds, rule=rule, clock=clock)
+    new_state = _assign_jobs(key, advanced_state, slots, t + 1, message_seconds, rule=rule, clock=clock)
     next_reads = jnp.full(num_awaited, t + 1, jnp.int32)
     return new_state, by_worker(arrived, read_steps, slots, next_reads, elapsed)
 
 
-def _assign(
+def _assign_jobs(
     key: Array, state: Assigned, slots: Array, version: Array, message_seconds: float, *, rule: str, clock: Clock
 ) -> Assigned:
     """Assign new jobs at x of `version` to these slots, one after the other."""

@@ -14,7 +14,7 @@ from jax import Array, lax
 
 from elastic_jax import keys
 from elastic_jax._core import arguments, descriptions, limits
-from elastic_jax._core.arrays import native
+from elastic_jax._core.arrays import to_native_byte_order
 from elastic_jax._core.tracing import or_usual_keys
 from elastic_jax._io import csv_tables
 from elastic_jax.base import PyTree
@@ -36,7 +36,7 @@ def record(schedule: Schedule, key: Array, num_rounds: int, *, message_seconds: 
     """
     arguments.instance("schedule", schedule, Schedule, "e.g. schedules.k_async(8, 2)")
     num_rounds = arguments.positive_integer("num_rounds", num_rounds)
-    arguments.within_record("num_rounds", num_rounds, "schedule", schedule.num_recorded_rounds)
+    arguments.check_within_record("num_rounds", num_rounds, "schedule", schedule.num_recorded_rounds)
     sizes = {"num_rounds": num_rounds, "num_awaited": schedule.num_awaited}
     limits.check_memory(num_rounds * (4 + 24 * schedule.num_awaited), "the record", sizes, limits.of_device)
     seconds = arguments.non_negative_real("message_seconds", message_seconds)
@@ -64,7 +64,7 @@ def replay(table: Round, *, num_workers: int) -> Schedule:
     """
     arguments.instance("table", table, Round, "e.g. schedules.record(schedule, key, 100)")
     n = arguments.worker_count(num_workers)
-    leaves: list[Any] = [native(np.asarray(leaf)) for leaf in table]
+    leaves: list[Any] = [to_native_byte_order(np.asarray(leaf)) for leaf in table]
     table = Round(*leaves)
     staleness = np.arange(len(table.workers), dtype=np.int32)[:, None] - table.read_steps
     _check(table, staleness, n)
@@ -137,7 +137,7 @@ def _read(path: str | os.PathLike[str], num_workers: int, num_awaited: int) -> t
         units=csv_tables.SECONDS,
     )
     read = csv_tables.Column((READ,), np.int32, 0, 2**31 - 1, is_optional=True)
-    times, workers, *reads = table.read(table.find(seconds, csv_tables.workers(num_workers), read))
+    times, workers, *reads = table.read(table.find(seconds, csv_tables.worker_column(num_workers), read))
 
     hint = "they count from the start, and clocks.from_csv reads durations of steps"
     for row in 1 + np.flatnonzero(times[1:] < times[:-1])[:1]:
@@ -147,13 +147,13 @@ def _read(path: str | os.PathLike[str], num_workers: int, num_awaited: int) -> t
         warnings.warn(f"{path}: workers arrive repeatedly at the same seconds; {hint}", UserWarning, stacklevel=3)
 
     if not reads:
-        return workers, _last_reads(workers, num_awaited), times
+        return workers, _infer_read_steps(workers, num_awaited), times
     for row in np.flatnonzero(reads[0] > np.arange(len(times), dtype=np.int32) // num_awaited)[:1]:
         raise table.error(row, f"read = {reads[0][row]}; it must be an integer in [0, {row // num_awaited}]")
     return workers, reads[0], times
 
 
-def _last_reads(workers: np.ndarray, num_awaited: int) -> np.ndarray:
+def _infer_read_steps(workers: np.ndarray, num_awaited: int) -> np.ndarray:
     """Return the number of updates that each worker has read, if it reads when its previous gradient arrives."""
     order = np.argsort(workers, kind="stable").astype(np.int32)
     is_same = np.diff(workers[order]) == 0

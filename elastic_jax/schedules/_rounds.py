@@ -29,7 +29,7 @@ def keep(schedule: Schedule, found: Round, t: Array, params: PyTree, new_params:
 
     m = len(found.kept_slots)
     if m > 2 * schedule.num_awaited:  # one entry for each worker that may read; most repeat a slot
-        slots, indices = layouts.for_scatter(found.kept_slots, jnp.arange(m, dtype=jnp.int32))
+        slots, indices = layouts.replicate_for_scatter(found.kept_slots, jnp.arange(m, dtype=jnp.int32))
         last_write = jnp.full(schedule.num_slots, -1, jnp.int32).at[slots].max(indices)
         is_kept = last_write >= 0
         is_new = found.next_reads[last_write] > t

@@ -86,4 +86,4 @@ def check(schedule: Any, *, num_workers: int) -> Schedule:
     resolved: Any = schedule(num_workers) if callable(schedule) and not isinstance(schedule, Schedule) else schedule
     if not isinstance(resolved, Schedule):
         arguments.instance("schedule", schedule, Schedule, "e.g. schedules.k_async(8, 2)")
-    return arguments.for_workers("schedule", resolved, num_workers)
+    return arguments.check_num_workers("schedule", resolved, num_workers)

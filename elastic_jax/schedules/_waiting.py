@@ -51,7 +51,7 @@ def k_sync(num_workers: int, num_awaited: int = 1, *, clock: Clock | None = None
         num_awaited: K, in [1, n].
         clock: of `clocks`; default exponential with mean 1 second.
     """
-    return _waiting(num_workers, num_awaited, clock, rule="k_sync")
+    return _waiting_schedule(num_workers, num_awaited, clock, rule="k_sync")
 
 
 @descriptions.part(name="schedules.k_batch_sync")
@@ -63,7 +63,7 @@ def k_batch_sync(num_workers: int, num_awaited: int = 1, *, clock: Clock | None 
         num_awaited: K >= 1.
         clock: of `clocks`; default exponential with mean 1 second.
     """
-    return _waiting(num_workers, num_awaited, clock, rule="k_batch_sync")
+    return _waiting_schedule(num_workers, num_awaited, clock, rule="k_batch_sync")
 
 
 @descriptions.part(name="schedules.k_batch_fresh")
@@ -75,7 +75,7 @@ def k_batch_fresh(num_workers: int, num_awaited: int = 1, *, clock: Clock | None
         num_awaited: K >= 1.
         clock: of `clocks`; default exponential with mean 1 second.
     """
-    return _waiting(num_workers, num_awaited, clock, rule="k_batch_fresh")
+    return _waiting_schedule(num_workers, num_awaited, clock, rule="k_batch_fresh")
 
 
 @descriptions.part(name="schedules.k_async")
@@ -87,7 +87,7 @@ def k_async(num_workers: int, num_awaited: int = 1, *, clock: Clock | None = Non
         num_awaited: K, in [1, n].
         clock: of `clocks`; default exponential with mean 1 second.
     """
-    return _waiting(num_workers, num_awaited, clock, rule="k_async")
+    return _waiting_schedule(num_workers, num_awaited, clock, rule="k_async")
 
 
 @descriptions.part(name="schedules.k_batch_async")
@@ -103,7 +103,7 @@ def k_batch_async(
         members: which workers are present in each step, from `members`; default all, always. What a worker was
             computing when it left is lost, and when it returns, it reads x_t.
     """
-    schedule = _waiting(num_workers, num_awaited, clock, rule="k_batch_async")
+    schedule = _waiting_schedule(num_workers, num_awaited, clock, rule="k_batch_async")
     n = schedule.num_workers
     if members is None:
         return schedule
@@ -123,7 +123,7 @@ def k_batch_async(
     )
 
 
-def _waiting(num_workers: int, num_awaited: int, clock: Clock | None, *, rule: str) -> Schedule:
+def _waiting_schedule(num_workers: int, num_awaited: int, clock: Clock | None, *, rule: str) -> Schedule:
     n = arguments.worker_count(num_workers)
     may_repeat = "batch" in rule
     is_async = rule.endswith("_async")

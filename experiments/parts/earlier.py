@@ -43,12 +43,12 @@ def opened(question: str, size: str, config: Any, run_dir: Path) -> Answer | Non
         ValueError: the answer or a piece is damaged.
     """
     checksum = SET_UPS.get(script_of(question)[0], {}).get(size)
-    if checksum is None or changes_of(question, size, config) or checksum != _checksum(run_dir / record.CONFIG):
+    if checksum is None or changes_of(question, size, config) or checksum != _config_checksum(run_dir / record.CONFIG):
         return None
 
     console = page()
     is_finished = (run_dir / "answer.json").exists()
-    answer = _stored_answer(run_dir / "answer.json") if is_finished else Answer(question, size, (), 0.0)
+    answer = _read_answer(run_dir / "answer.json") if is_finished else Answer(question, size, (), 0.0)
     table = (run_dir / "table.md").read_text(encoding="utf-8") if (run_dir / "table.md").exists() else ""
     pieces = sorted(path.stem for path in (run_dir / record.PIECES).glob("*.npz"))
     resume_hint = "" if is_finished else "To finish it, run the same command with 0.1.0 (commit efac0cb). "
@@ -66,14 +66,14 @@ def opened(question: str, size: str, config: Any, run_dir: Path) -> Answer | Non
     return replace(answer, table=table, words=words, seconds=answer.seconds or record.seconds(run_dir))
 
 
-def _checksum(path: Path) -> int | None:
+def _config_checksum(path: Path) -> int | None:
     try:
         return zlib.crc32(json.dumps(json.loads(path.read_text(encoding="utf-8")), sort_keys=True).encode())
     except (OSError, ValueError):  # a new folder, or a damaged one, which `record.open_folder` reports
         return None
 
 
-def _stored_answer(path: Path) -> Answer:
+def _read_answer(path: Path) -> Answer:
     try:
         stored = json.loads(path.read_text(encoding="utf-8"))
         values = {field.name: stored[field.name] for field in fields(Answer) if field.name in stored}

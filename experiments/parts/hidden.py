@@ -17,12 +17,14 @@ def tell(figure: Figure) -> Figure:
     all_lines = [line for axis in figure.axes for line in axis.get_lines()]
     for axis in figure.axes:
         axis.autoscale_view()
-        curves = [line for line in axis.get_lines() if line.get_linestyle() != "None" and len(_points(line)) > 2]
+        curves = [
+            line for line in axis.get_lines() if line.get_linestyle() != "None" and len(_panel_coordinates(line)) > 2
+        ]
         notes = []
         for index, line in enumerate(curves):
             for cover in curves[:index:-1]:  # the later curves, topmost first
                 if _covers(cover, line):
-                    notes.append(f"{_name(line, all_lines)} lies under {_name(cover, all_lines)}")
+                    notes.append(f"{_legend_label(line, all_lines)} lies under {_legend_label(cover, all_lines)}")
                     break
 
         width = int(22 * figure.get_figwidth() * axis.get_position().width)
@@ -31,7 +33,7 @@ def tell(figure: Figure) -> Figure:
     return figure
 
 
-def _name(line: Line2D, curves: list[Line2D]) -> str:
+def _legend_label(line: Line2D, curves: list[Line2D]) -> str:
     """Return the label of a line, or else that of one with the same look, which may be in another panel."""
     style = line.get_color(), line.get_linestyle()
     same_style = [curve for curve in curves if (curve.get_color(), curve.get_linestyle()) == style]
@@ -39,7 +41,7 @@ def _name(line: Line2D, curves: list[Line2D]) -> str:
     return next((f"“{label}”" for label in labels if not label.startswith("_")), "a line")
 
 
-def _points(line: Line2D) -> np.ndarray:
+def _panel_coordinates(line: Line2D) -> np.ndarray:
     """Return float[m, 2], the finite points as shares of the panel."""
     assert line.axes is not None
     points = (line.get_transform() - line.axes.transAxes).transform(np.asarray(line.get_xydata(), float))
@@ -48,8 +50,8 @@ def _points(line: Line2D) -> np.ndarray:
 
 def _covers(upper: Line2D, lower: Line2D) -> bool:
     """Return whether a line is near another all along, and leaves no gaps in which that one shows."""
-    x, y = _points(upper).T
-    lower_x, lower_y = _points(lower).T
+    x, y = _panel_coordinates(upper).T
+    lower_x, lower_y = _panel_coordinates(lower).T
     if upper.get_linestyle() not in ("-", lower.get_linestyle()) or upper.get_color() == lower.get_color():
         return False
     return bool(np.all(np.diff(x) >= 0) and np.all(np.abs(np.interp(lower_x, x, y, np.inf, np.inf) - lower_y) < NEAR))

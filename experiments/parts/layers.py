@@ -48,7 +48,7 @@ def measure(function: Callable[..., Any], params: Params, *inputs: Any) -> Costs
                 order.append(layer)
         else:
             layer = order[-1] if order else 0
-        operations[layer] += _operations(equation)
+        operations[layer] += _count_operations(equation)
 
     assert sorted(order) == list(range(len(leaves))), "a leaf is not used"
     return Costs(
@@ -58,7 +58,7 @@ def measure(function: Callable[..., Any], params: Params, *inputs: Any) -> Costs
     )
 
 
-def _operations(equation: Any) -> int:
+def _count_operations(equation: Any) -> int:
     size = math.prod(equation.outvars[0].aval.shape)
     if equation.primitive.name == "conv_general_dilated":
         kernel = equation.invars[1].aval.shape

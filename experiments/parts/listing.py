@@ -25,7 +25,8 @@ def show(chosen: Sequence[papers.Paper] = ()) -> dict[str, Any]:
     listing = []
     for title, link, figures in groups:
         summaries = [
-            {"name": name, "reproduces": list(rows), **_costs(entries[name])} for name, rows in figures.items()
+            {"name": name, "reproduces": list(rows), **_question_and_costs(entries[name])}
+            for name, rows in figures.items()
         ]
         listing.append({"title": title, "link": link, "experiments": summaries})
 
@@ -56,7 +57,7 @@ def show(chosen: Sequence[papers.Paper] = ()) -> dict[str, Any]:
     return {"papers": listing}
 
 
-def _costs(entry: dict[str, Any]) -> dict[str, Any]:
+def _question_and_costs(entry: dict[str, Any]) -> dict[str, Any]:
     planned = entry["paper"] or {}
     return {
         "question": entry["question"],

@@ -104,7 +104,7 @@ def on_a_ring(
     def next_beginnings(done: np.ndarray, _: int) -> np.ndarray:
         return np.maximum(np.maximum(np.roll(done, 1, axis=1), np.roll(done, -1, axis=1)), done) + exchange
 
-    return _rounds(random, compute, next_beginnings, num_workers=num_workers, span=span, seeds=seeds)
+    return _simulate_rounds(random, compute, next_beginnings, num_workers=num_workers, span=span, seeds=seeds)
 
 
 def with_one_peer(
@@ -115,7 +115,7 @@ def with_one_peer(
     def next_beginnings(done: np.ndarray, number: int) -> np.ndarray:
         return np.maximum(done, np.roll(done, -_distance(number, num_workers), axis=1)) + message(link)
 
-    return _rounds(random, compute, next_beginnings, num_workers=num_workers, span=span, seeds=seeds)
+    return _simulate_rounds(random, compute, next_beginnings, num_workers=num_workers, span=span, seeds=seeds)
 
 
 def pushing(
@@ -129,7 +129,7 @@ def pushing(
         link_free[:] = sent
         return np.maximum(done, np.roll(sent, -_distance(number, num_workers), axis=1) + link.latency)
 
-    return _rounds(random, compute, next_beginnings, num_workers=num_workers, span=span, seeds=seeds)
+    return _simulate_rounds(random, compute, next_beginnings, num_workers=num_workers, span=span, seeds=seeds)
 
 
 def asking(
@@ -153,8 +153,8 @@ def asking(
         span: what is measured.
         is_exclusive: if false, a worker answers any number at once, and workers wait only for their own exchange.
     """
-    times = _endless(lambda: compute.draw(random, num_steps, (BLOCK,)))
-    others = _endless(lambda: random.integers(num_workers - 1, size=BLOCK))
+    times = _stream_draws(lambda: compute.draw(random, num_steps, (BLOCK,)))
+    others = _stream_draws(lambda: random.integers(num_workers - 1, size=BLOCK))
     is_busy = [False] * num_workers
     # {waiting worker: (turn of its request, its partner)}, stored at both workers
     queues: list[dict[int, tuple[int, int]]] = [{} for _ in range(num_workers)]
@@ -182,7 +182,7 @@ def asking(
                 del queues[requester][requester], queues[partner][requester]
                 start_exchange(now, requester, partner)
 
-    return _simulate(events, after_steps, after_meeting, span, num_steps)
+    return _simulate_events(events, after_steps, after_meeting, span, num_steps)
 
 
 def waiting(
@@ -203,12 +203,12 @@ def waiting(
     """
     if num_workers % 2:
         raise ValueError(f"num_workers = {num_workers}; must be even")
-    times = _endless(lambda: compute.draw(random, num_steps, (BLOCK,)))
+    times = _stream_draws(lambda: compute.draw(random, num_steps, (BLOCK,)))
     waits_for_it = [-1] * num_workers
     free = list(range(num_workers))  # workers that compute and are not picked
     slots = list(range(num_workers))  # in `free`
     events = [(next(times), worker, -1) for worker in range(num_workers)]
-    uniforms = _endless(lambda: random.random(BLOCK))
+    uniforms = _stream_draws(lambda: random.random(BLOCK))
 
     def take(worker: int) -> None:
         """Remove a worker from `free` in constant time, by moving the last entry into its slot."""
@@ -233,13 +233,15 @@ def waiting(
             free.append(worker)
             heapq.heappush(events, (now + next(times), worker, -1))
 
-    return _simulate(events, after_steps, after_meeting, span, num_steps)
+    return _simulate_events(events, after_steps, after_meeting, span, num_steps)
 
 
 _Handler = Callable[[float, int, int], None]
 
 
-def _simulate(events: list[Any], after_steps: _Handler, after_meeting: _Handler, span: Span, num_steps: int) -> Timed:
+def _simulate_events(
+    events: list[Any], after_steps: _Handler, after_meeting: _Handler, span: Span, num_steps: int
+) -> Timed:
     """Handle events (time, worker, partner; -1: it computes) in order; at first there is one for each worker."""
     num_workers = len(events)
     heapq.heapify(events)
@@ -283,7 +285,7 @@ def without_waiting(compute: Compute, exchange: float, *, num_steps: int) -> flo
     return compute.mean + exchange / num_steps
 
 
-def _rounds(
+def _simulate_rounds(
     random: np.random.Generator,
     compute: Compute,
     next_beginnings: Callable[[np.ndarray, int], np.ndarray],
@@ -310,7 +312,7 @@ def _distance(number: int, num_workers: int) -> int:
     return int(2 ** (number % (num_workers - 1).bit_length()))
 
 
-def _endless(draw: Callable[[], np.ndarray]) -> Iterator[Any]:
+def _stream_draws(draw: Callable[[], np.ndarray]) -> Iterator[Any]:
     """Yield the numbers of one block after the other."""
     while True:
         yield from draw().tolist()

@@ -98,13 +98,13 @@ def draws(mixing: mixings.Mixing) -> tuple[Draws, ...]:
         partners = keywords["partners"]
         return (tuple((1 / len(partners), (identity + identity[row]) / 2) for row in partners),)
     if "laplacians" in keywords:
-        return (_activated(keywords["laplacians"], keywords["rates"], keywords["step"]),)
+        return (_enumerate_active_matchings(keywords["laplacians"], keywords["rates"], keywords["step"]),)
     key = jax.random.key(0)
     cycle_length = 1 if mixing.constant_matrix is not None else mixing.block
     return tuple(((1.0, np.asarray(mixing.matrix(key, jnp.int32(k)), np.float64)),) for k in range(cycle_length))
 
 
-def _activated(laplacians: np.ndarray, rates: np.ndarray, step: float) -> Draws:
+def _enumerate_active_matchings(laplacians: np.ndarray, rates: np.ndarray, step: float) -> Draws:
     """Return a matrix for every set of active matchings."""
     outcomes = []
     for active in itertools.product((False, True), repeat=len(rates)):
@@ -134,7 +134,7 @@ def stationary(mixed: Mixed) -> Moments:
     """
     (((_, matrix),),) = mixed.cycle
     starts = []
-    decays, noises = (np.diagonal(term, axis1=1, axis2=2)[:, :-1] for term in _recursion(mixed))
+    decays, noises = (np.diagonal(term, axis1=1, axis2=2)[:, :-1] for term in _recursion_matrices(mixed))
     for decay, noise in zip(decays, noises, strict=True):
         transition = matrix * decay**mixed.period
         spectral_radius = np.abs(np.linalg.eigvals(transition)).max()
@@ -142,7 +142,7 @@ def stationary(mixed: Mixed) -> Moments:
             raise ValueError(f"α = {mixed.step_size:g} is unstable: a period multiplies rows by {spectral_radius:.4g}")
         accumulated_noise = np.diag(sum(decay ** (2 * step) for step in range(mixed.period)) * noise)
         starts.append(linalg.solve_discrete_lyapunov(transition, matrix @ accumulated_noise @ matrix.T))
-    moments = _follow(mixed, np.pad(starts, ((0, 0), (0, 1), (0, 1))), mixed.period)
+    moments = _propagate_moments(mixed, np.pad(starts, ((0, 0), (0, 1), (0, 1))), mixed.period)
     return Moments(moments.mean.mean(axis=0), moments.workers.mean(axis=0))
 
 
@@ -150,7 +150,7 @@ def path(mixed: Mixed, start: np.ndarray, num_steps: int) -> Moments:
     """Return the moments of x_0, ..., x_{T-1}, [T, d], if all rows start at `start` [d]."""
     num_rows = len(mixed.cycle[0][0][1])
     rows = np.stack([*[np.asarray(start, np.float64)] * num_rows, np.ones(len(start))], axis=1)
-    return _follow(mixed, rows[:, :, None] * rows[:, None, :], num_steps)
+    return _propagate_moments(mixed, rows[:, :, None] * rows[:, None, :], num_steps)
 
 
 def worst_network_error(matrix: np.ndarray, period: int) -> float:
@@ -177,7 +177,7 @@ def network_error(matrix: np.ndarray, period: int, *, num_workers: int) -> float
     return float(2 * np.trace(period_mean[:num_workers, :num_workers]) / num_workers)
 
 
-def _recursion(mixed: Mixed) -> tuple[np.ndarray, np.ndarray]:
+def _recursion_matrices(mixed: Mixed) -> tuple[np.ndarray, np.ndarray]:
     """Return D and α² s P: [d, r + 1, r + 1]."""
     num_workers, dim = mixed.curvatures.shape
     decays = np.tile(np.eye(len(mixed.cycle[0][0][1]) + 1), (dim, 1, 1))
@@ -189,9 +189,9 @@ def _recursion(mixed: Mixed) -> tuple[np.ndarray, np.ndarray]:
     return decays, noise
 
 
-def _follow(mixed: Mixed, moments: np.ndarray, num_steps: int) -> Moments:
+def _propagate_moments(mixed: Mixed, moments: np.ndarray, num_steps: int) -> Moments:
     """Follow the recursion from S_0 [d, r + 1, r + 1], which is right after a mixing or at the start."""
-    decays, noise = _recursion(mixed)
+    decays, noise = _recursion_matrices(mixed)
     cycle = [
         [(probability, linalg.block_diag(matrix, 1)) for probability, matrix in outcomes] for outcomes in mixed.cycle
     ]

@@ -157,25 +157,27 @@ def judged(network: Network, found: Mapping[str, np.ndarray]) -> dict[str, np.nd
     The training loss is that of all examples, with equal weights. All runs share the compiled program.
     """
     problem = network.problem
-    params = _params(network, found[PARAMS])
+    params = _unravel_params(network, found[PARAMS])
     held_out = {name: np.asarray(value, np.float64) for name, value in problem.evaluate(params).items()}
-    worker_accuracies = [float(problem.evaluate(_params(network, row))["test_accuracy"]) for row in found["views"][-1]]
+    worker_accuracies = [
+        float(problem.evaluate(_unravel_params(network, row))["test_accuracy"]) for row in found["views"][-1]
+    ]
     train_loss = np.asarray(problem.objective(params, problem.data), np.float64)
     return {"train_loss": train_loss, **held_out, "of_workers": np.array(worker_accuracies)}
 
 
-def _params(network: Network, vector: np.ndarray) -> base.Params:
+def _unravel_params(network: Network, vector: np.ndarray) -> base.Params:
     example, unravel = ravel_pytree(network.problem.init(jax.random.key(0)))
     return unravel(jnp.asarray(vector, example.dtype))
 
 
 def dissimilarity(network: Network, vector: np.ndarray, shards: base.Shards) -> np.ndarray:
     """Return (1/n) Σ_i ‖∇f_i - ∇f‖² and ‖∇f‖² at `vector`, one of `PARAMS`: float64[2], gradient units squared."""
-    params = _params(network, vector)
+    params = _unravel_params(network, vector)
     objective = network.problem.objective
     grads = np.stack(
         [
-            _gradient(params, _of_one(shards, worker), objective=objective)
+            _gradient(params, _worker_shard(shards, worker), objective=objective)
             for worker in range(network.problem.num_workers)
         ]
     )
@@ -183,7 +185,7 @@ def dissimilarity(network: Network, vector: np.ndarray, shards: base.Shards) -> 
     return np.array([((grads - mean) ** 2).sum(axis=1).mean(), (mean**2).sum()])
 
 
-def _of_one(shards: base.Shards, worker: int) -> base.Shards:
+def _worker_shard(shards: base.Shards, worker: int) -> base.Shards:
     return jax.tree.map(lambda leaf: leaf[worker : worker + 1], shards)
 
 

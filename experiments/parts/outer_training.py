@@ -121,7 +121,7 @@ class Trainer:
         self.seed = seed
         loaded = replace(sizes, num_test=2 * sizes.num_test)
         network = one_network.build(loaded, num_workers=sizes.num_workers, batch_size=sizes.batch_size)
-        self.problem, self.other = (_problem(sizes, network.dataset, half) for half in (0, 1))
+        self.problem, self.other = (_build_problem(sizes, network.dataset, half) for half in (0, 1))
         self.shards = one_network.split(network, alphas, num_seeds=num_seeds, seed=seed)
         self.program = cache(self._program)
 
@@ -151,7 +151,7 @@ class Trainer:
         )
 
 
-def _problem(sizes: Sizes, images: data.Dataset, half: int) -> base.Problem:
+def _build_problem(sizes: Sizes, images: data.Dataset, half: int) -> base.Problem:
     """Build the problem, which evaluates on the first or the second half of the held-out images."""
     part = slice(half * sizes.num_test, (half + 1) * sizes.num_test)
     images = images._replace(test_inputs=images.test_inputs[part], test_targets=images.test_targets[part])

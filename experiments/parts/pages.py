@@ -39,17 +39,17 @@ def write(root: Path) -> None:
 def read_answers(root: Path) -> dict[str, dict[str, Any]]:
     """Return the stored answers by experiment; a new one may have none."""
     folder = root / "docs" / "experiments"
-    return {name: _read(folder, name) for name in experiments.names() if (folder / f"{name}.json").exists()}
+    return {name: _read_json(folder, name) for name in experiments.names() if (folder / f"{name}.json").exists()}
 
 
 def take(root: Path, name: str, run_dir: Path) -> None:
     """Copy the results of a run to the documentation; of size smoke, only the points."""
     folder = root / "docs" / "experiments"
-    answer = _read(run_dir, "answer")
+    answer = _read_json(run_dir, "answer")
     points = "metrics.csv" if (run_dir / "metrics.csv").exists() else "points.csv"
     files = {"answer.json": f"{name}.json", points: f"{name}.csv", "figure.png": f"{name}.png"}
     if answer["size"] == "smoke":
-        commit = _read(folder, name)["commit"]
+        commit = _read_json(folder, name)["commit"]
         if answer["commit"] != commit:
             raise ValueError(f"{run_dir} is from commit {answer['commit']}; it must be from the result's, {commit}")
         files = {points: f"smoke/{name}.csv"}
@@ -57,7 +57,7 @@ def take(root: Path, name: str, run_dir: Path) -> None:
         shutil.copyfile(run_dir / source, folder / target)
 
 
-def _read(folder: Path, name: str) -> dict[str, Any]:
+def _read_json(folder: Path, name: str) -> dict[str, Any]:
     return json.loads((folder / f"{name}.json").read_text(encoding="utf-8"))
 
 
@@ -74,19 +74,21 @@ def page(name: str, answer: dict[str, Any], before: str = "") -> str:
     alt_text = figure[1] if figure else (script.plot.__doc__ or "").strip().splitlines()[0]
     caption = re.search(r"\.png\)\n\n(\*[^*\n]+\*)\n", before)
     begin, end = MARKS
-    prose = before.partition(begin)[2].partition(end)[0].strip() or _escaped(_body(script.__doc__ or ""))
+    prose = before.partition(begin)[2].partition(end)[0].strip() or _escape_markdown(
+        _docstring_body(script.__doc__ or "")
+    )
     command = f"elastic-jax reproduce {name} --size {answer['size']}"
     parts = [
         f"# {terms.spelled(script.QUESTION)}",
         f"**{script.ANSWER}**",
-        _sources(name),
+        _describe_sources(name),
         f"![{alt_text}]({name}.png)",
         caption[1] if caption else "",
         terms.spelled(answer["table"].strip()),
         f"{begin}\n{prose}\n{end}",
         f"## Claims\n\n{terms.spelled(claims_table(name, answer['claims']))}",
-        f"## Repeat it\n\n```\n{command}\n```\n\n{_provenance(name, answer)}",
-        _configuration(name),
+        f"## Repeat it\n\n```\n{command}\n```\n\n{_describe_provenance(name, answer)}",
+        _configuration_section(name),
     ]
     return "\n\n".join(part for part in parts if part) + "\n"
 
@@ -95,9 +97,9 @@ def claims_table(name: str, claims: Iterable[dict[str, Any]]) -> str:
     """Return the table of an experiment's claims: source, expected value, and measured value with its band."""
     lines = [
         (
-            _escaped(claim["claim"]),
+            _escape_markdown(claim["claim"]),
             papers.source(name, claim),
-            _escaped(claim["expected"]),
+            _escape_markdown(claim["expected"]),
             papers.measured(claim),
             _describe_verdict(name, claim),
         )
@@ -113,7 +115,7 @@ def _describe_verdict(name: str, claim: dict[str, Any]) -> str:
     return {judging.FAILS: "**fails**", judging.UNDECIDED: "*undecided*"}.get(judging.verdict(claim), judging.HOLDS)
 
 
-def _sources(name: str) -> str:
+def _describe_sources(name: str) -> str:
     """Return the papers of an experiment, with what it reproduces of each."""
     paragraphs = (
         f"Paper: [{paper.title}]({paper.link}) ({paper.mark}). Reproduced here: {'; '.join(paper.experiments[name])}."
@@ -122,28 +124,28 @@ def _sources(name: str) -> str:
     return "\n\n".join(paragraphs) or "This question is our own; the experiment does not reproduce a figure of a paper."
 
 
-def _configuration(name: str) -> str:
+def _configuration_section(name: str) -> str:
     """Return the cost of size paper, and the table of all fields."""
     sizes = experiments.experiment(name).SIZES
     hours, memory = catalogue.cost_of_paper(catalogue.read()[name])
-    lines = [(f"`{field}`", *map(_escaped, others)) for field, *others in settings.lines(sizes)]
+    lines = [(f"`{field}`", *map(_escape_markdown, others)) for field, *others in settings.lines(sizes)]
     table = tables.as_markdown(("field", *sizes, "meaning"), lines, numbers=False)
     cost = f"A dry run estimates size `paper` at {hours} h and {memory} GB on one NVIDIA H100. " if hours != "–" else ""
     return f"## Configuration\n\n{cost}`--set NAME=VALUE` changes any field.\n\n{table}".strip()
 
 
-def _body(docstring: str) -> str:
+def _docstring_body(docstring: str) -> str:
     return docstring.partition("\n")[2].strip()
 
 
-def _escaped(text: str) -> str:
+def _escape_markdown(text: str) -> str:
     """Escape asterisks and bars, except in lines of code."""
     return "\n".join(
         line if line.startswith("    ") else line.replace("*", r"\*").replace("|", r"\|") for line in text.splitlines()
     )
 
 
-def _provenance(name: str, answer: dict[str, Any]) -> str:
+def _describe_provenance(name: str, answer: dict[str, Any]) -> str:
     versions = ", ".join(f"{package} {version}" for package, version in answer["versions"].items())
     environment = f"{answer['machine']}, at commit {answer['commit']}, with {versions}"
     files = f"[Every point]({name}.csv), [the answer]({name}.json) and [the script](../../experiments/{name}.py)"

@@ -73,18 +73,18 @@ SMALL = "much smaller models, trained for a short time"
 TO_THE_END = "a much smaller model and data set, trained to the end"
 
 
-def _diloco(name: str, compared: str) -> Row:
+def _diloco_row(name: str, compared: str) -> Row:
     """Make the row of a DiLoCo figure or table whose claims compare both sign and value."""
     return Adapted(name, "low_communication_training", compared, SMALL, compared)
 
 
-def _incomplete(name: str, changed: str, *others: str) -> Row:
+def _diloco_protocol_row(name: str, changed: str, *others: str) -> Row:
     """Make the row of a DiLoCo figure or table that is run under the paper's protocol."""
     set_up = "; ".join(["the paper's protocol, with a 25th of its steps and a much smaller model and batch", *others])
     return Row(name, "incomplete_outer_gradients", changed, set_up, f"({changed}).*published")
 
 
-def _pipeline(name: str, compared: str) -> Row:
+def _pipeline_row(name: str, compared: str) -> Row:
     """Make the row of a comparison whose claims compare both sign and value."""
     return Adapted(name, "pipeline_delay", compared, f"{SMALL}, with AdamW instead of AdamH", compared)
 
@@ -354,26 +354,30 @@ PAPERS = (
         "https://arxiv.org/abs/2311.08105",
         "read",
         (
-            _incomplete("Table 2: comparison with one worker and data-parallel training", "one worker|data-parallel"),
-            _diloco("Table 2 in a short run without pretraining", "equal steps: perplexity"),
-            _diloco("Table 3: numbers of workers, different shards", "DiLoCo, (8 workers|16 / 4|different)"),
+            _diloco_protocol_row(
+                "Table 2: comparison with one worker and data-parallel training", "one worker|data-parallel"
+            ),
+            _diloco_row("Table 2 in a short run without pretraining", "equal steps: perplexity"),
+            _diloco_row("Table 3: numbers of workers, different shards", "DiLoCo, (8 workers|16 / 4|different)"),
             Row("Table 4: model sizes", set_up="up to 400 M parameters, more than two cores can train"),
             Row(
                 "Table 6: pruned outer gradients",
                 set_up="the paper prunes by sign, [our experiment](experiments/incomplete_outer_gradients.md) by size",
             ),
-            _incomplete("Figure 3: pretraining steps", "^0 % pretrained"),
-            _diloco("Figure 4: averaging periods", "DiLoCo, H ="),
+            _diloco_protocol_row("Figure 3: pretraining steps", "^0 % pretrained"),
+            _diloco_row("Figure 4: averaging periods", "DiLoCo, H ="),
             Adapted(
                 "Figure 6: outer optimisers",
                 "outer_momentum",
                 "Nesterov: loss of averaging",
                 "a small CNN on images, trained for a short time",
             ),
-            _incomplete("Figure 6: Nesterov momentum against averaging", "averaging")._replace(
+            _diloco_protocol_row("Figure 6: Nesterov momentum against averaging", "averaging")._replace(
                 size="the paper's values are not available"
             ),
-            _incomplete("Figure 8: lost outer gradients", "50 % lost", "a lost gradient counts as 0 in the mean"),
+            _diloco_protocol_row(
+                "Figure 8: lost outer gradients", "50 % lost", "a lost gradient counts as 0 in the mean"
+            ),
         ),
         authors="Douillard",
     ),
@@ -404,9 +408,9 @@ PAPERS = (
         "https://github.com/marin-community/marin/issues/6431",
         "read",
         (
-            _pipeline("Muon with weight prediction", "^Muon, .*published"),
-            _pipeline("Adam with weight prediction", "^AdamW, .*published"),
-            _pipeline("Muon tolerates more delay than Adam", "^τ = .*published"),
+            _pipeline_row("Muon with weight prediction", "^Muon, .*published"),
+            _pipeline_row("Adam with weight prediction", "^AdamW, .*published"),
+            _pipeline_row("Muon tolerates more delay than Adam", "^τ = .*published"),
         ),
     ),
 )
@@ -456,7 +460,7 @@ def page(answers: Answers) -> str:
     differing = []
     for name, answer in answers.items():
         for claim in answer["claims"]:
-            cells = _link(name), _plain(claim["claim"]), _plain(claim["expected"]), measured(claim)
+            cells = _link(name), _escape_markdown(claim["claim"]), _escape_markdown(claim["expected"]), measured(claim)
             if difference := find_difference(name, claim):
                 differing.append((*cells, difference))
             elif claim.get("source") == judging.PAPER and not claim["holds"]:
@@ -485,8 +489,8 @@ def line(row: Row, answers: Answers) -> tuple[str, ...]:
     sign_claims = matching(claims, row.sign)
     size_claims = matching(claims, row.size)
     reason = NOT_RUN if row.size == LARGE else f"unknown: {row.size}"
-    size = _verdict(size_claims, is_of_our_size) if size_claims else reason
-    sign = _verdict(sign_claims, lambda claim: claim["holds"])
+    size = _summarize_agreement(size_claims, is_of_our_size) if size_claims else reason
+    sign = _summarize_agreement(sign_claims, lambda claim: claim["holds"])
     if any(find_difference(row.experiment, claim) for claim in sign_claims):
         sign += f"; {DIFFERS}"
     if row.is_ours:
@@ -531,7 +535,7 @@ def is_of_our_size(claim: Mapping[str, Any]) -> bool:
     return bool(claim["low"] <= float(published[1]) <= claim["high"] if published else claim["holds"])
 
 
-def _verdict(claims: Sequence[Mapping[str, Any]], agrees: Callable[[Mapping[str, Any]], bool]) -> str:
+def _summarize_agreement(claims: Sequence[Mapping[str, Any]], agrees: Callable[[Mapping[str, Any]], bool]) -> str:
     verdicts = [judging.verdict({**claim, "holds": agrees(claim)}) for claim in claims]
     if len(set(verdicts)) == 1:
         return {judging.HOLDS: "yes", judging.FAILS: "no"}.get(verdicts[0], verdicts[0])
@@ -550,7 +554,7 @@ def measured(claim: Mapping[str, Any]) -> str:
     return f"{middle:.4g}" if low == high else f"{middle:.4g} [{low:.4g}, {high:.4g}]"
 
 
-def _plain(text: str) -> str:
+def _escape_markdown(text: str) -> str:
     return text.replace("*", r"\*").replace("|", r"\|")
 
 

@@ -59,7 +59,7 @@ def open_folder(run_dir: Path, config: Config, *, size: str) -> Config:
         with jobs.take_turn(run_dir):
             _, has_grown = _reconcile(run_dir, config, size)  # another job may have come first
             if has_grown and processes.writes(mesh):
-                _extend(run_dir)
+                _invalidate_seed_dependent_pieces(run_dir)
             write_atomically(run_dir / CONFIG, json.dumps(set_ups.describe(config, size), indent=2) + "\n")
             (run_dir / PIECES).mkdir(exist_ok=True)
         processes.exchange(mesh, (0,))
@@ -73,7 +73,7 @@ def _reconcile(run_dir: Path, config: Config, size: str) -> tuple[Config, bool]:
     return config, False
 
 
-def _extend(run_dir: Path) -> None:
+def _invalidate_seed_dependent_pieces(run_dir: Path) -> None:
     """Set aside the pieces that depend on the number of seeds; raise `InUse` if a job is computing any piece."""
     unfinished = list((run_dir / PIECES).glob(f"*{jobs.RUNNING}"))
     with ExitStack() as locks:

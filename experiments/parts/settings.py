@@ -126,11 +126,11 @@ def changed(config: Config, given: Sequence[str]) -> Config:
         short_name, value = assignments.split(text)
         if value is None:
             raise ValueError(f"--set {text} has no value; write NAME=VALUE, e.g. --set {next(iter(fields))}=...")
-        name = _full_name(short_name, fields)
+        name = _resolve_field_name(short_name, fields)
         if name in seen:
             raise ValueError(f"--set has {name} twice; give it once, and write a list as {name}=1,2")
         seen.add(name)
-        config = _replaced(config, name, _checked(name, value, fields[name]))
+        config = _replace_nested_field(config, name, _parse_and_validate(name, value, fields[name]))
     return config
 
 
@@ -152,7 +152,7 @@ def carried_over(config: Config, original: Config, other: Config) -> Config:
 def with_values(config: Config, values: Mapping[str, Any]) -> Config:
     """Return `config` with {name: value}, whose names are those of `of`."""
     for name, value in values.items():
-        config = _replaced(config, name, value)
+        config = _replace_nested_field(config, name, value)
     return config
 
 
@@ -186,24 +186,31 @@ def lines(sizes: Mapping[str, Any]) -> Iterator[tuple[str, ...]]:
     """Yield for each field its name, its value at each size, and its meaning."""
     fields_by_size = [of(config) for config in sizes.values()]
     for name, field in {name: field for fields in fields_by_size for name, field in fields.items()}.items():
-        values = [as_text(_quoted(fields[name].value)) or "–" if name in fields else "–" for fields in fields_by_size]
+        values = [
+            as_text(_quote_names_with_commas(fields[name].value)) or "–" if name in fields else "–"
+            for fields in fields_by_size
+        ]
         shows_all_choices = any(
             set(field.choices) <= set(fields[name].value)
             for fields in fields_by_size
             if name in fields and field.choices
         )
-        choices = f" Any of {', '.join(_quoted(field.choices))}." if field.choices and not shows_all_choices else ""
-        yield name, *values, _meaning(name.rpartition(".")[2], field.owner) + choices
+        choices = (
+            f" Any of {', '.join(_quote_names_with_commas(field.choices))}."
+            if field.choices and not shows_all_choices
+            else ""
+        )
+        yield name, *values, _describe_field(name.rpartition(".")[2], field.owner) + choices
 
 
-def _quoted(value: Any) -> Any:
+def _quote_names_with_commas(value: Any) -> Any:
     """Put the names of a list that have a comma in quotes."""
     if not isinstance(value, tuple):
         return value
     return tuple(f"'{item}'" if isinstance(item, str) and "," in item else item for item in value)
 
 
-def _full_name(short: str, fields: Mapping[str, Field]) -> str:
+def _resolve_field_name(short: str, fields: Mapping[str, Field]) -> str:
     if short in fields:
         return short
     matching = [name for name in fields if name.endswith(f".{short}")]
@@ -216,18 +223,20 @@ def _full_name(short: str, fields: Mapping[str, Field]) -> str:
     raise ValueError(f"--set {short} is not a field of this experiment;{hint} Its fields are {', '.join(fields)}")
 
 
-def _replaced(config: Any, name: str, value: Any) -> Any:
+def _replace_nested_field(config: Any, name: str, value: Any) -> Any:
     first, _, rest = name.partition(".")
     if rest:
-        value = _replaced(getattr(config, first), rest, value)
+        value = _replace_nested_field(getattr(config, first), rest, value)
     return dataclasses.replace(config, **{first: value})
 
 
-def _checked(name: str, text: str, field: Field) -> Any:
+def _parse_and_validate(name: str, text: str, field: Field) -> Any:
     try:
         value = assignments.read(text, field.kind)
     except ValueError:
-        raise ValueError(f"--set {name}={text} is not valid; it must be {assignments.in_words(field.kind)}") from None
+        raise ValueError(
+            f"--set {name}={text} is not valid; it must be {assignments.describe_type(field.kind)}"
+        ) from None
     if field.choices:  # a name may be given as tables and figures show it
         spellings = {terms.spelled(choice): choice for choice in field.choices}
         value = tuple(spellings.get(item, item) for item in value)
@@ -236,10 +245,10 @@ def _checked(name: str, text: str, field: Field) -> Any:
     if any(item in (math.inf, -math.inf) for item in new) and "alpha" not in name and math.inf not in old:
         raise ValueError(f"--set {name}={text} is out of range; it must be finite")  # α = ∞ is the i.i.d. split
     if old and not new:
-        raise ValueError(f"--set {name}={text} is empty; it must be {assignments.in_words(field.kind)}")
+        raise ValueError(f"--set {name}={text} is empty; it must be {assignments.describe_type(field.kind)}")
     unknown = [item for item in new if item not in field.choices]
     if field.choices and unknown:
-        valid = as_text(_quoted(field.choices))
+        valid = as_text(_quote_names_with_commas(field.choices))
         raise ValueError(f"--set {name} has the unknown {unknown[0]!r}; give any of {valid} (no blank after a comma)")
 
     # A field is a count if its name says so. Other ranges are checked by the functions that get the values.
@@ -253,9 +262,9 @@ def _checked(name: str, text: str, field: Field) -> Any:
     return value
 
 
-def _meaning(name: str, owner: type) -> str:
+def _describe_field(name: str, owner: type) -> str:
     """Return a field's docstring, completed from `USUAL` if it is missing or only a symbol."""
-    docstring = field_docs.of(owner).get(name, "")
+    docstring = field_docs.read_docstrings(owner).get(name, "")
     usual = USUAL.get(name.replace("network_", ""), "")
     if " " in docstring or not usual:
         return docstring

@@ -53,7 +53,7 @@ def _oracle(keys: Array, views: Array, data: Blocks, workers: Array, /, *, reg: 
     return losses + 0.5 * reg * jnp.sum(views**2, axis=1), grads.reshape(views.shape) + reg * views
 
 
-def _of_seeds(params: Array, data: Blocks) -> tuple[Array, Array]:
+def _batched_losses_and_grads(params: Array, data: Blocks) -> tuple[Array, Array]:
     """Return the losses [S, n] and gradients [S, n d] at params [S, n d], without the l2 term."""
     margins = sparse_product(data.signed, params.T)
     losses = sparse_product(data.means, jax.nn.softplus(-margins))
@@ -63,7 +63,7 @@ def _of_seeds(params: Array, data: Blocks) -> tuple[Array, Array]:
 @jax.custom_batching.custom_vmap
 def _of_one(params: Array, data: Blocks) -> tuple[Array, Array]:
     """Return the losses [n] and gradients [n d] of one seed, without the l2 term."""
-    losses, grads = _of_seeds(params[None], data)
+    losses, grads = _batched_losses_and_grads(params[None], data)
     return losses[0], grads[0]
 
 
@@ -71,4 +71,4 @@ def _of_one(params: Array, data: Blocks) -> tuple[Array, Array]:
 def _mapped(size: int, is_mapped: Any, params: Array, data: Blocks) -> tuple[tuple[Array, Array], tuple[bool, bool]]:
     """Make seeds the columns of one product; JAX's own rule would repeat the matrices for each."""
     del size, is_mapped
-    return _of_seeds(params, data), (True, True)
+    return _batched_losses_and_grads(params, data), (True, True)

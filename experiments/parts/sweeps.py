@@ -82,11 +82,11 @@ def search(cost: Callable[[float], float], start: float) -> dict[float, float]:
         cost: function of the step size; not finite if the run diverges.
         start: > 0; its cost is finite, or that of half of it is.
     """
-    costs = {start: _finite(cost(start))}
+    costs = {start: _finite_or_inf(cost(start))}
     best = start
     for factor in (2.0, 0.5):
         while best * factor not in costs:
-            new_cost = costs[best * factor] = _finite(cost(best * factor))
+            new_cost = costs[best * factor] = _finite_or_inf(cost(best * factor))
             # The smaller step size wins a tie, so it needs a neighbour too; a plateau ends the search.
             wins_tie = factor < 1 and new_cost == costs[best] and list(costs.values()).count(new_cost) == 2
             if new_cost >= costs[best] and not wins_tie:
@@ -116,5 +116,5 @@ def best(costs: Mapping[float, float]) -> float:
     return min(costs, key=costs.__getitem__)
 
 
-def _finite(cost: float) -> float:
+def _finite_or_inf(cost: float) -> float:
     return cost if math.isfinite(cost) else math.inf

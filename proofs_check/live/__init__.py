@@ -108,7 +108,7 @@ def metric(checks: Sequence[Check], every: int = 1) -> Metric:
     A resumed run continues with the checks that it began with, also if this version of the library has others.
     """
     labels = [check.label for check in checks if check.measure is not None]
-    live_metric = _metric(checks, every, [carry.DISTANCES, carry.SUMS, *labels])
+    live_metric = _metric_for_labels(checks, every, [carry.DISTANCES, carry.SUMS, *labels])
     live_metric.resumed = partial(_resume_metric, checks, every)
     return cast(Metric, live_metric)
 
@@ -116,13 +116,13 @@ def metric(checks: Sequence[Check], every: int = 1) -> Metric:
 def _resume_metric(checks: Sequence[Check], every: int, leaves: Sequence[str], recorded: Any) -> Any:
     """Return the metric of a stored run, from the leaves of its measurements or else its record; None if it is new."""
     if leaves:
-        return _metric(checks, every, [leaf.partition(".")[0] for leaf in leaves])
+        return _metric_for_labels(checks, every, [leaf.partition(".")[0] for leaf in leaves])
     if isinstance(recorded, dict) and "checks" in recorded:  # it was stopped before it saved a measurement
-        return _metric(checks, every, [carry.DISTANCES, carry.SUMS, *recorded["checks"]])
+        return _metric_for_labels(checks, every, [carry.DISTANCES, carry.SUMS, *recorded["checks"]])
     return None
 
 
-def _metric(checks: Sequence[Check], every: int, labels: Sequence[str]) -> Any:
+def _metric_for_labels(checks: Sequence[Check], every: int, labels: Sequence[str]) -> Any:
     """Return the metric with a record under each of these labels that belongs to a check."""
     pairs = zip(carry.labels_among(checks, labels), checks, strict=True)
     measures = {label: check.measure for label, check in pairs if label is not None}

@@ -200,10 +200,12 @@ def update(
         for label, measure in measures.items()
         if measure and (has_flow or not needs_route(measure))
     }
-    new |= {label: _updated(carried[label], comparison, moment.num_steps) for label, comparison in comparisons.items()}
+    new |= {
+        label: _update_record(carried[label], comparison, moment.num_steps) for label, comparison in comparisons.items()
+    }
 
     if DISTANCES in carried:
-        new[DISTANCES] = _farthest(jnp.where(is_after_measurement, -1, carried[DISTANCES]), step)
+        new[DISTANCES] = _update_max_distances(jnp.where(is_after_measurement, -1, carried[DISTANCES]), step)
         finest = {
             label: jnp.where(comparison.is_measured, comparison.resolution, jnp.inf)
             for label, comparison in comparisons.items()
@@ -217,7 +219,7 @@ def update(
     return new
 
 
-def _farthest(previous: Array, step: Step) -> Array:
+def _update_max_distances(previous: Array, step: Step) -> Array:
     """Return the largest ‖x - v‖² of each worker, including this step: float32[w] -> float32[w]."""
     distances = stacked.distances_sq(step.info.views, step.params).astype(jnp.float32)
     is_worker_slot = (
@@ -231,7 +233,7 @@ def read(carried: dict[str, PyTree]) -> dict[str, PyTree]:
     return {name: value for name, value in carried.items() if name not in (LEDGER, ACCOUNTS)}
 
 
-def _updated(record: Record, comparison: Comparison, num_steps: Array) -> Record:
+def _update_record(record: Record, comparison: Comparison, num_steps: Array) -> Record:
     # unlike a > b, ~(a <= b) is true for NaN
     is_worse = comparison.is_measured & ~(comparison.ratio <= record.worst) & ~jnp.isnan(record.worst)
     is_worse |= comparison.is_measured & (record.worst_step < 0)

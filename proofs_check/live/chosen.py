@@ -47,18 +47,18 @@ def chosen(algorithm: Algorithm, params: Params, problem: Problem | None) -> tup
 
     variant = Variant(algorithm, params)
     view_check = views.check(variant.reasons, variant.fields, variant.declared)
-    plan = _plan(variant, problem) if view_check.measure is not None else None
+    plan = _plan_large_tables(variant, problem) if view_check.measure is not None else None
     checks = [
         Check("finite", "x and the views are finite", steps.is_finite),
-        *_limits(variant),
-        *_updates(variant),
-        *_corrections(variant),
+        *_limit_checks(variant),
+        *_update_checks(variant),
+        *_correction_checks(variant),
         view_check,
-        *_kept(variant),
-        _unless(variant.no_route, "route", "updates reach the views as declared", routed.follows_route),
-        *_optimizers(variant),
-        *_bounds(variant),
-        _descent(problem),
+        *_conservation_checks(variant),
+        _skip_if(variant.no_route, "route", "updates reach the views as declared", routed.follows_route),
+        *_optimizer_checks(variant),
+        *_bound_checks(variant),
+        _descent_check(problem),
         *(Check(id, "not checked during a run", reason=reason) for id, reason in NEVER.items()),
     ]
     n = algorithm.num_workers
@@ -68,7 +68,7 @@ def chosen(algorithm: Algorithm, params: Params, problem: Problem | None) -> tup
     )
 
 
-def _plan(variant: Variant, problem: Problem | None) -> Plan | None:
+def _plan_large_tables(variant: Variant, problem: Problem | None) -> Plan | None:
     """Return the large tables of a variant whose views are checked; None if there are none."""
     names = {*ledger.OF_ROWS, *BALANCES} - {"memories"}
     if view_gaps.UNMIXED in variant.reasons or view_gaps.UNSEEN in variant.reasons:  # see `tables.is_mean`
@@ -109,12 +109,12 @@ def _num_active(variant: Variant, problem: Problem | None) -> int:
         return 1
 
 
-def _unless(reason: str, id: str, what: str, measure: Callable[[Step], Comparison]) -> Check:
+def _skip_if(reason: str, id: str, what: str, measure: Callable[[Step], Comparison]) -> Check:
     """Return the check, skipped if there is a reason."""
     return Check(id, what, reason=reason) if reason else Check(id, what, measure)
 
 
-def _limits(variant: Variant) -> Iterator[Check]:
+def _limit_checks(variant: Variant) -> Iterator[Check]:
     """Check the weights, and the declared limits on ages, missing messages and crashed workers."""
     algorithm = variant.algorithm
     declared = variant.declared
@@ -148,7 +148,7 @@ def _limits(variant: Variant) -> Iterator[Check]:
             yield Check("EC:P8", "no more missing than the budget", partial(steps.has_few_missing, most=int(budget)))
 
 
-def _updates(variant: Variant) -> Iterator[Check]:
+def _update_checks(variant: Variant) -> Iterator[Check]:
     """Check how x moves by the updates, and how the updates follow from the gradients."""
     declared = variant.declared
     what = "u = -α g"
@@ -169,7 +169,7 @@ def _updates(variant: Variant) -> Iterator[Check]:
     elif declared.get("error_feedback", True) or declared["lost"] == 0 or view_gaps.UNMIXED in variant.reasons:
         yield Check("updates", what, steps.is_plain)
     else:
-        yield _unless(variant.not_contracted, "EC:P6", "‖u + α g‖² <= γ ‖α g‖²", steps.is_contracted)
+        yield _skip_if(variant.not_contracted, "EC:P6", "‖u + α g‖² <= γ ‖α g‖²", steps.is_contracted)
 
 
 def _has_duals(variant: Variant) -> bool:
@@ -177,24 +177,24 @@ def _has_duals(variant: Variant) -> bool:
     return "duals" in variant.fields and not hasattr(variant.state, "second_moments")
 
 
-def _corrections(variant: Variant) -> Iterator[Check]:
+def _correction_checks(variant: Variant) -> Iterator[Check]:
     """Check what is kept to correct gradients or messages: duals, trackers, controls, memories and estimates."""
     fields = variant.fields
     if hasattr(variant.state, "second_moments"):
         partial_step_reason = "with second moments, a dual moves only part of the way to the negative gradient"
         reason = partial_step_reason if "second_moments" in fields else variant.not_sgd
-        yield _unless(reason, "AD:I1", "π' = -g", steps.has_learnt)
+        yield _skip_if(reason, "AD:I1", "π' = -g", steps.has_learnt)
     for rows, (mean, what) in BALANCES.items():
         if rows in fields and (rows != "duals" or _has_duals(variant)):
-            yield _unless(variant.not_sgd, "CM:I1", what, partial(steps.has_balance, rows=rows, mean=mean))
+            yield _skip_if(variant.not_sgd, "CM:I1", what, partial(steps.has_balance, rows=rows, mean=mean))
     if variant.compressor is not None and "memories" in fields:
-        reason = _holds_more(variant) or variant.not_contracted
-        yield _unless(reason, "EC:P7", "‖e'‖² <= γ ‖e + u‖²", steps.has_small_memories)
+        reason = _why_memories_hold_more(variant) or variant.not_contracted
+        yield _skip_if(reason, "EC:P7", "‖e'‖² <= γ ‖e + u‖²", steps.has_small_memories)
     if variant.compressor is not None and "estimates" in fields:
-        yield _unless(variant.not_contracted, "EC:P6", "‖x - x̂'‖² <= γ ‖x - x̂‖²", steps.has_near_estimates)
+        yield _skip_if(variant.not_contracted, "EC:P6", "‖x - x̂'‖² <= γ ‖x - x̂‖²", steps.has_near_estimates)
 
 
-def _holds_more(variant: Variant) -> str:
+def _why_memories_hold_more(variant: Variant) -> str:
     """Return why a memory can hold more than a compressor leaves of one update, or "" if it cannot."""
     if view_gaps.UNMIXED in variant.reasons:
         return "a message has the updates of several steps"
@@ -202,7 +202,7 @@ def _holds_more(variant: Variant) -> str:
     return "gradients decide which workers send" if is_adaptive else ""
 
 
-def _kept(variant: Variant) -> Iterator[Check]:
+def _conservation_checks(variant: Variant) -> Iterator[Check]:
     """Check that no update is lost, and the mean of gradient tables, if the state has all that they consist of."""
     fields = variant.fields
     has_messages = "pendings" in fields or {"messages", "due_steps"} <= fields
@@ -212,17 +212,17 @@ def _kept(variant: Variant) -> Iterator[Check]:
         yield Check("FS:I1", "mean of the tables", steps.has_mean_of_tables)
 
 
-def _optimizers(variant: Variant) -> Iterator[Check]:
+def _optimizer_checks(variant: Variant) -> Iterator[Check]:
     """Check the workers' optimiser states, if a variant with a route has an argument that says what becomes of them."""
     declared = variant.declared
     has_states = "opt_states" in variant.fields and {"optimizer", "period"} <= declared.keys()
     if variant.no_route != UNDECLARED and has_states and optimizers.ARGUMENTS & declared.keys():
         is_shared = declared.get("warmup_steps") or declared.get("group_size", 1) > 1
         reason = "workers average their gradients before their optimisers" if is_shared else ""
-        yield _unless(reason, "optimizers", "states are kept, averaged or reset", optimizers.has_declared_states)
+        yield _skip_if(reason, "optimizers", "states are kept, averaged or reset", optimizers.has_declared_states)
 
 
-def _bounds(variant: Variant) -> Iterator[Check]:
+def _bound_checks(variant: Variant) -> Iterator[Check]:
     """Check the variant's `consistency_bound`, unless it only holds on average, and the bound of its route.
 
     In checkpoints and records, the first bound that a run has is EC:P4; see `Verdict.statement`.
@@ -239,7 +239,7 @@ def _bounds(variant: Variant) -> Iterator[Check]:
         yield Check(id, routed.BOUND, partial(routed.is_within_accounts, has_drift=has_drift))
 
 
-def _descent(problem: Problem | None) -> Check:
+def _descent_check(problem: Problem | None) -> Check:
     id = "EC:P1"
     what = "f(x') <= f(x) + ⟨∇f(x), x' - x⟩ + (L/2) ‖x' - x‖²"
     if problem is None or problem.constants.smoothness is None:

@@ -115,12 +115,12 @@ def fingerprint(row: Sequence[Array]) -> Array:
         for axis in range(words.ndim):  # flattening would gather a leaf that is split over devices
             stride = np.uint32(math.prod(words.shape[axis + 1 :]) % 2**32)
             indices += stride * lax.broadcasted_iota(jnp.uint32, words.shape, axis)
-        total += jnp.sum(_mixed(words + indices * np.uint32(0x9E3779B1)), dtype=jnp.uint32)
+        total += jnp.sum(_mix_bits(words + indices * np.uint32(0x9E3779B1)), dtype=jnp.uint32)
         offset += words.size
     return total
 
 
-def _mixed(words: Array) -> Array:
+def _mix_bits(words: Array) -> Array:
     """Return a bijection of uint32 in which each bit affects all others: the finaliser of MurmurHash3."""
     for shift, factor in ((16, 0x85EBCA6B), (13, 0xC2B2AE35)):
         words = (words ^ (words >> shift)) * np.uint32(factor)

@@ -90,14 +90,14 @@ def unheard(step: Step) -> Comparison:
     enters_x = is_alive if step.substitute else jnp.any(hears & is_survivor[:, None], axis=0)
     added = _missing_updates(step, enters_x[None, :] & ~hears & is_survivor[:, None])
     has_right_survivors = rounding.holds(jnp.all(is_survivor == step.new_state.is_alive))
-    return rounding.worst(_is_received(step), _gap_grows_by(step, added, is_survivor), has_right_survivors)
+    return rounding.worst(_views_match_received(step), _gap_grows_by(step, added, is_survivor), has_right_survivors)
 
 
 def dropped(step: Step) -> Comparison:
     """For each worker i, x - y^i grows by the updates that are permanently lost in this step: `num_missing` grows."""
     num_missing = step.state.num_missing
     added = _missing_updates(step, step.new_state.num_missing > num_missing)
-    return rounding.worst(_is_received(step), _gap_grows_by(step, added, jnp.ones(num_missing.shape[0], bool)))
+    return rounding.worst(_views_match_received(step), _gap_grows_by(step, added, jnp.ones(num_missing.shape[0], bool)))
 
 
 def late(step: Step) -> Comparison:
@@ -106,13 +106,17 @@ def late(step: Step) -> Comparison:
     Which ones are late is computed again by the barrier, from the key of the step.
     """
     is_late = ~layers.received(step.barrier, step.schedule_key, step.num_steps, step.info.updates, step.layer_order)
-    missing = _missing_updates(step, is_late) if step.barrier.over == "workers" else _late_layers(step, is_late)
+    missing = (
+        _missing_updates(step, is_late) if step.barrier.over == "workers" else _missing_layer_updates(step, is_late)
+    )
     difference = jax.tree.map(lambda x, rows: x[None] - rows, step.new_params, step.new_state.received_params)
     errors = stacked.subtract(difference, missing)
-    return rounding.worst(_is_received(step), rounding.close(step, errors, num_terms=rounding.num_terms(step.moment)))
+    return rounding.worst(
+        _views_match_received(step), rounding.close(step, errors, num_terms=rounding.num_terms(step.moment))
+    )
 
 
-def _late_layers(step: Step, is_late: Array) -> PyTree:
+def _missing_layer_updates(step: Step, is_late: Array) -> PyTree:
     """The mean update in the layers that are late for each worker, less its own update with stand-ins: [n, ...]."""
     updates = step.info.updates
     means = stacked.worker_mean(updates)
@@ -144,7 +148,7 @@ def _gap_grows_by(step: Step, added: PyTree, applies_to: Array) -> Comparison:
     return rounding.close(step, applicable, num_terms=rounding.num_terms(step.moment))
 
 
-def _is_received(step: Step) -> Comparison:
+def _views_match_received(step: Step) -> Comparison:
     """v_t^i = y_t^i in every used slot: a view is what the worker has received."""
     difference = stacked.subtract(step.info.views, step.state.received_params)
     return rounding.close(step, rounding.only_used(step.info.workers, difference))

@@ -34,7 +34,7 @@ def has_declared_states(step: Step) -> Comparison:
     return rounding.same(actual, expected, before, stepped, num_terms=len(info.workers), params=step.params)
 
 
-def _reset(step: Step, rows: PyTree, num_steps: jax.Array) -> PyTree:
+def _reset_states(step: Step, rows: PyTree, num_steps: jax.Array) -> PyTree:
     """Return new states for the parameters `rows`, whose schedules continue at `num_steps`."""
     states = stacked.init_optimizers(step.optimizer, rows, base.split_key(step.key).samples)
     return stacked.at_step(states, num_steps, step.optimizer, step.params)
@@ -46,17 +46,17 @@ def _states_at_start(step: Step, states: PyTree) -> PyTree:
     if rule := step.declared.get("opt_states_at_joining"):
         is_reset = timetables.is_due(t, step.period, step.declared.get("first_exchange")) & (rule == "reset")
         continued_states = stacked.at_step(states, t, step.optimizer, step.params)
-        return stacked.where(is_reset, _reset(step, step.info.views, t), continued_states)
+        return stacked.where(is_reset, _reset_states(step, step.info.views, t), continued_states)
     if not getattr(step.state, "membership", ()):
         return states
 
     was_present = step.state.membership.is_present
-    returning = _reset(step, step.info.views, t) if step.opt_states_at_return == "reset" else states
+    returning = _reset_states(step, step.info.views, t) if step.opt_states_at_return == "reset" else states
     if step.opt_states_at_return == "copied":
         stays = was_present & (step.info.workers >= 0)
         copies = stacked.broadcast(stacked.take_row(states, jnp.argmax(stays)), len(stays))
         returning = stacked.where(jnp.any(stays), copies, states)
-        returning = opt_states.with_own_keys(returning, base.split_key(step.key).samples)
+        returning = opt_states.reseed_states(returning, base.split_key(step.key).samples)
     return stacked.where_rows(was_present, states, stacked.at_step(returning, t, step.optimizer, step.params))
 
 
@@ -78,7 +78,7 @@ def _states_at_end(step: Step, states: PyTree) -> PyTree:
         is_counted = is_due
 
     if rule == "reset":
-        return stacked.where_rows(is_due, _reset(step, step.new_state.local_params, step.num_steps + 1), states)
+        return stacked.where_rows(is_due, _reset_states(step, step.new_state.local_params, step.num_steps + 1), states)
     shares = averagings.shares_of(is_counted, jnp.asarray(step.declared.get("worker_weights", (1.0,) * n)))
 
     def average(leaf: jax.Array) -> PyTree:

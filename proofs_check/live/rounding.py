@@ -125,15 +125,15 @@ def measure_step(
     updates = only_used(info.workers, info.updates)
     grads = only_used(info.workers, info.grads)
     large_fields = frozenset() if audit is None else audit.plan.fields
-    stored_trees = [moment.params, moment.new_params, *_fields(moment, KEPT, large_fields), *sizes]
+    stored_trees = [moment.params, moment.new_params, *_params_like_fields(moment, KEPT, large_fields), *sizes]
     if large_fields.intersection(KEPT):
         stored_trees.append(only_used(info.workers, info.views))
-    sent_trees = [updates, *_fields(moment, SENT, large_fields)]
+    sent_trees = [updates, *_params_like_fields(moment, SENT, large_fields)]
     stored_sizes = largest_in_each(stored_trees)
     sent_sizes = largest_in_each(sent_trees)
 
     # x and a copy of it are rounded by half an eps each, and so are the sums that are added to them
-    step_drift = eps(moment.params) * (_greatest(stored_sizes) + num_terms(moment) * _greatest(sent_sizes))
+    step_drift = eps(moment.params) * (_maximum(stored_sizes) + num_terms(moment) * _maximum(sent_sizes))
     return Step(
         moment=moment,
         sizes=jax.tree.unflatten(
@@ -143,7 +143,7 @@ def measure_step(
         largest_grad=jnp.maximum(largest_grad, jnp.max(stacked.norms_sq(grads)).astype(jnp.float32)),
         drift=drift + step_drift,
         audit=audit,
-        largest_update=_greatest(largest_in_each([updates])),
+        largest_update=_maximum(largest_in_each([updates])),
     )
 
 
@@ -157,15 +157,15 @@ def num_terms(moment: Moment) -> float:
     state = moment.state
     k = moment.info.workers.shape[0]
     count = float(k)
-    if _has(state, "memories"):
+    if _has_field(state, "memories"):
         n = stacked.num_rows(state.memories)
         count += n * n / k  # (1/k) Σ_i e^i
     for name in ("pendings", "local_params", "pushed_params"):
-        if _has(state, name):
+        if _has_field(state, name):
             count += stacked.num_rows(getattr(state, name))
-    if _has(state, "writes"):
+    if _has_field(state, "writes"):
         count += stacked.num_rows(state.writes) ** 2
-    if _has(state, "messages"):
+    if _has_field(state, "messages"):
         num_slots, n = jax.tree.leaves(state.messages)[0].shape[:2]
         count += num_slots**2 * n  # (1/n) Σ over slots and senders
     return count
@@ -182,7 +182,7 @@ def close(step: Step, difference: PyTree, *, num_terms: float = 0.0, drift: Arra
     """
     leaves = jax.tree.leaves(difference)
     sizes = jax.tree.leaves(step.sizes)
-    residuals = [_largest(leaf) for leaf in leaves]
+    residuals = [_max_abs(leaf) for leaf in leaves]
     allowed = []
     for leaf, size in zip(leaves, sizes, strict=True):
         limits = jnp.finfo(leaf.dtype)
@@ -191,9 +191,9 @@ def close(step: Step, difference: PyTree, *, num_terms: float = 0.0, drift: Arra
 
     # the limit of a float64 leaf that is 0, as in a layer that no worker reached, is 0 in float32
     ratios = [jnp.where(residual == 0, 0, residual / limit) for residual, limit in zip(residuals, allowed, strict=True)]
-    is_measured = jnp.isfinite(_greatest(sizes)) & ~((_greatest(sizes) == 0) & (_greatest(residuals) == 0))
-    resolution = jnp.where(step.largest_update > 0, _greatest(allowed) / step.largest_update, jnp.inf)
-    return Comparison(_greatest(ratios), is_measured, resolution=resolution.astype(jnp.float32))
+    is_measured = jnp.isfinite(_maximum(sizes)) & ~((_maximum(sizes) == 0) & (_maximum(residuals) == 0))
+    resolution = jnp.where(step.largest_update > 0, _maximum(allowed) / step.largest_update, jnp.inf)
+    return Comparison(_maximum(ratios), is_measured, resolution=resolution.astype(jnp.float32))
 
 
 def at_most(step: Step, measured: Array, claimed: Array, *, scale: Array | float = 0.0) -> Comparison:
@@ -232,16 +232,16 @@ def same(actual: PyTree, expected: PyTree, *sources: PyTree, num_terms: int = 0,
         target = jnp.asarray(expected_leaf).astype(leaf.dtype)
         errors: Any = jnp.inf
         if arrays.has_float_dtype(leaf):
-            size = _greatest(
-                [_largest(jnp.where(jnp.isfinite(values), values, 0)) for values in (target, *source_leaves)]
+            size = _maximum(
+                [_max_abs(jnp.where(jnp.isfinite(values), values, 0)) for values in (target, *source_leaves)]
             )
             tiny = max(float(jnp.finfo(dtype).tiny) for dtype in (leaf.dtype, jnp.float32))
             relative = (ALLOWANCE + 2 * num_terms) * eps((leaf, size, params))
             resolution = max(resolution, relative)
             allowed = relative * size + 1e3 * tiny
             errors = jnp.where(jnp.isnan(target), 0, leaf - target).astype(jnp.float32) / allowed
-        ratios.append(_largest(jnp.where(leaf == target, 0, errors)))
-    return Comparison(_greatest(ratios), jnp.ones((), bool), resolution=np.float32(resolution))
+        ratios.append(_max_abs(jnp.where(leaf == target, 0, errors)))
+    return Comparison(_maximum(ratios), jnp.ones((), bool), resolution=np.float32(resolution))
 
 
 def holds(is_so: Array) -> Comparison:
@@ -255,7 +255,7 @@ def worst(*comparisons: Comparison) -> Comparison:
     notes = {name: note for comparison in comparisons for name, note in comparison.notes.items()}
     is_measured = reduce(jnp.logical_or, [comparison.is_measured for comparison in comparisons])
     return Comparison(
-        _greatest(ratios), is_measured, notes, _greatest([comparison.resolution for comparison in comparisons])
+        _maximum(ratios), is_measured, notes, _maximum([comparison.resolution for comparison in comparisons])
     )
 
 
@@ -264,11 +264,11 @@ def only_used(workers: Array, rows: PyTree) -> PyTree:
     return stacked.only_rows(workers >= 0, rows)
 
 
-def _has(state: Any, name: str) -> bool:
+def _has_field(state: Any, name: str) -> bool:
     return bool(jax.tree.leaves(getattr(state, name, ())))
 
 
-def _fields(moment: Moment, names: Sequence[str], excluded: frozenset[str]) -> list[PyTree]:
+def _params_like_fields(moment: Moment, names: Sequence[str], excluded: frozenset[str]) -> list[PyTree]:
     """Return the named fields of the old and the new state that have the tree structure of the parameters."""
     names = [name for name in names if name not in excluded]
     structure: Any = jax.tree.structure(moment.params)
@@ -278,15 +278,15 @@ def _fields(moment: Moment, names: Sequence[str], excluded: frozenset[str]) -> l
 
 def largest_in_each(trees: Sequence[PyTree]) -> list[Array]:
     """Return the largest magnitude in any of the trees, for each leaf of the parameters."""
-    leaves = [[_largest(leaf) for leaf in jax.tree.leaves(tree)] for tree in trees]
-    return [_greatest(list(sizes)) for sizes in zip(*leaves, strict=True)]
+    leaves = [[_max_abs(leaf) for leaf in jax.tree.leaves(tree)] for tree in trees]
+    return [_maximum(list(sizes)) for sizes in zip(*leaves, strict=True)]
 
 
-def _largest(leaf: Array) -> Array:
+def _max_abs(leaf: Array) -> Array:
     return jnp.max(jnp.abs(leaf), initial=0).astype(jnp.float32)
 
 
-def _greatest(numbers: list[Array]) -> Array:
+def _maximum(numbers: list[Array]) -> Array:
     return reduce(jnp.maximum, numbers)
 
 

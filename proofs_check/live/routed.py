@@ -64,18 +64,18 @@ def follows_route(step: Step) -> Comparison:
     comparisons = [rounding.same(getattr(step.new_state, name), value) for name, value in flow.schedule.items()]
     comparisons += [rounding.same(getattr(step.info, name), value) for name, value in flow.info.items()]
     if flow.views is not None:
-        comparisons.append(_compare(step, *rounding.only_used(step.info.workers, (step.info.views, flow.views))))
+        comparisons.append(_compare_params(step, *rounding.only_used(step.info.workers, (step.info.views, flow.views))))
 
     params = {name: value for name, value in flow.params.items() if jax.tree.leaves(value)}
     step = rounding.relative_to(step, step.sizes, *(getattr(step.state, name) for name in params))
-    comparisons += [_compare(step, getattr(step.new_state, name), value) for name, value in params.items()]
+    comparisons += [_compare_params(step, getattr(step.new_state, name), value) for name, value in params.items()]
     for name, (indices, rows) in flow.rows.items():
         if jax.tree.leaves(rows):
             comparisons += _compare_rows(step, name, indices, rows)
     return rounding.worst(rounding.holds(jnp.array(True)), *comparisons)
 
 
-def _compare(step: Step, actual: PyTree, expected: PyTree) -> Comparison:
+def _compare_params(step: Step, actual: PyTree, expected: PyTree) -> Comparison:
     """Compare trees like the parameters, in the precision of these. Frozen leaves do not take the route."""
     errors = stacked.like(stacked.subtract(actual, expected), step.params)
     if step.declared.get("optimizer") is not None:
@@ -87,6 +87,6 @@ def _compare_rows(step: Step, field: str, indices: Array, rows: PyTree) -> Itera
     """The step turns these rows of a table, as they were last written, into `rows`, and changes no other."""
     table = getattr(step.new_state, field)
     old_rows = stacked.take_rows(getattr(step.state, field), indices)
-    yield _compare(rounding.relative_to(step, step.sizes, old_rows), stacked.take_rows(table, indices), rows)
+    yield _compare_params(rounding.relative_to(step, step.sizes, old_rows), stacked.take_rows(table, indices), rows)
     yield tables.were_read(step, field, indices, old_rows)
     yield tables.are_stored(step, field, indices, lambda index: stacked.take_row(table, index))

@@ -137,7 +137,7 @@ class Summary:
         from elastic_jax import figures
 
         if jax.process_index() == 0:
-            path = files.expanded(folder)
+            path = files.expand_path(folder)
             names = "constant", "bound", "reason", "distance_in_updates", "bound_in_updates", "is_consistent"
             answer = {name: getattr(self, name) for name in names}
             with figures.paper():

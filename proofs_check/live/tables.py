@@ -38,12 +38,12 @@ def ledger_of(plan: Plan, state: PyTree, has_route: bool = False) -> Ledger:
         for field in fields
         for rows in {leaf.shape[0] for leaf in jax.tree.leaves(getattr(state, field, ()))}
     }
-    params, sizes = _mean(plan, state) if plan.has_mean else ((), [])
+    params, sizes = _global_params_and_sizes(plan, state) if plan.has_mean else ((), [])
     error = ledger.mean_error(state) if "tables" in plan.fields else ()
     return Ledger(jnp.ones((), bool), fingerprints, params, sizes, error)
 
 
-def _mean(plan: Plan, state: PyTree) -> tuple[Params, list[Array]]:
+def _global_params_and_sizes(plan: Plan, state: PyTree) -> tuple[Params, list[Array]]:
     """Return x of a state, and for each leaf the largest magnitude in the tables of which it is a sum."""
     return stacked.wide(plan.algorithm.global_params(state)), rounding.largest_in_each(ledger.summed(plan, state))
 
@@ -69,7 +69,9 @@ def measure_step(plan: Plan, old: Ledger, moment: Moment, largest_grad: Array, d
     updates = stacked.wide(rounding.only_used(info.workers, info.updates))
     move = stacked.add(stacked.weighted_sum(info.weights, updates), info.shift)
     expected = stacked.add(old.params, move)
-    new_params, sizes = lax.cond(audit.is_due, partial(_mean, plan, moment.new_state), lambda: (expected, old.sizes))
+    new_params, sizes = lax.cond(
+        audit.is_due, partial(_global_params_and_sizes, plan, moment.new_state), lambda: (expected, old.sizes)
+    )
     params = stacked.where(old.is_known, old.params, stacked.subtract(new_params, move))
     moment = moment._replace(params=stacked.like(params, info.views), new_params=stacked.like(new_params, info.views))
     step = rounding.measure_step(moment, largest_grad, drift, audit, [sizes, old.sizes])
@@ -115,7 +117,7 @@ def were_read(step: Step, field: str, indices: Array, rows: PyTree, is_used: Arr
         rows: a tree like the parameters. Where rings differ in length, those of one length, and None for the others.
         is_used: bool[k], the rows to compare; default all.
     """
-    step, num_rows, leaves = _of_leaves(step, field, rows)
+    step, num_rows, leaves = _select_leaves(step, field, rows)
     is_used = jnp.ones(indices.shape, bool) if is_used is None else is_used
     table = ledger.leaves(step.state, field, num_rows)
     if not is_large(step, field):
@@ -143,7 +145,7 @@ def are_stored(
         row: `row(index int32[]) -> [...]`, what is written there; a tree as in `were_read`.
         is_ring: whether steps write one row after the other. A row then has its turn just before it is overwritten.
     """
-    step, num_rows, _ = _of_leaves(step, field, jax.eval_shape(row, indices[0]))
+    step, num_rows, _ = _select_leaves(step, field, jax.eval_shape(row, indices[0]))
     old, new = (ledger.leaves(state, field, num_rows) for state in (step.state, step.new_state))
     all_rows = jnp.arange(num_rows, dtype=jnp.int32)
     is_written = jnp.zeros(num_rows, bool).at[jnp.where(indices < 0, num_rows, indices)].set(True, mode="drop")
@@ -176,7 +178,7 @@ def are_stored(
     return rounding.worst(written, rounding.holds(is_intact))._replace(notes={name: new_fingerprints})
 
 
-def _of_leaves(step: Step, field: str, rows: PyTree) -> tuple[Step, int, Sequence[Array]]:
+def _select_leaves(step: Step, field: str, rows: PyTree) -> tuple[Step, int, Sequence[Array]]:
     """Return the step with the sizes of the leaves that `rows` has, the length of their table, and these leaves."""
     structure: Any = jax.tree.structure(step.sizes)
     indices = [index for index, leaf in enumerate(structure.flatten_up_to(rows)) if leaf is not None]

@@ -56,39 +56,41 @@ def check(reasons: frozenset[str], fields: frozenset[str], declared: Mapping[str
     if reasons == {view_gaps.LATE} and "history" in fields:
         return Check("EC:I2", "v is x of `staleness` steps ago", _past)
     if reasons - {view_gaps.PREDICTED} == {view_gaps.LATE_LEAVES} and "leaf_delays" in declared:
-        return Check("PL:I1", "each leaf of v is that of x as many steps ago as it is late", _late_leaves)
+        return Check("PL:I1", "each leaf of v is that of x as many steps ago as it is late", _compare_late_leaves)
     if "schedule" in declared and reasons <= {view_gaps.LATE}:
         what = "v is x of `staleness` steps ago, as the schedule drawn anew says; so is what is kept"
-        return Check("EC:I2", what, _scheduled)
+        return Check("EC:I2", what, _compare_with_schedule)
     if "schedule" in declared and reasons == {view_gaps.DOWNLOADED} and "local_steps" in declared:
         what = "v is x of `staleness` steps ago, as the schedule drawn anew says, and the worker's own steps since"
-        return Check("EC:I2", what, partial(_scheduled, field="downloaded_params", number=declared["local_steps"]))
+        return Check(
+            "EC:I2", what, partial(_compare_with_schedule, field="downloaded_params", number=declared["local_steps"])
+        )
     if reasons - {view_gaps.CORRECTED} == {view_gaps.LATE} and {"snapshots", "read_steps"} <= fields:
-        return Check("EC:I2", "v is x of `staleness` steps ago", _snapshot)
+        return Check("EC:I2", "v is x of `staleness` steps ago", _compare_with_snapshots)
     if reasons == {view_gaps.UNSENT}:
         return Check("EC:I7", "x - v = mean of the memories", _unsent)
     if reasons == {view_gaps.UNMIXED, view_gaps.BEGUN}:
-        return Check("EC:I11", "v = own parameters when it began, x their mean now", _begun)
+        return Check("EC:I11", "v = own parameters when it began, x their mean now", _compare_with_read_params)
     if reasons - {view_gaps.ANCHORED} == {view_gaps.UNMIXED}:
         return Check("EC:I11", "v = own parameters, whose mean is x", _unmixed)
     if reasons == {view_gaps.UNMIXED, view_gaps.UNSENT}:
         return Check("EC:I11", "v = own parameters; x = mean of these and the memories", _unmixed)
     if reasons == {view_gaps.PUSHED} and "shares" in declared:
         what = "v = numerator over its weight; x = their mean with what is in flight; weights are pushed, and sum to n"
-        return Check("PS:I1", what, _pushed)
+        return Check("PS:I1", what, _compare_push_sum)
     if reasons - {view_gaps.UNSENT} == {view_gaps.UNSEEN} and "reads" in declared:
         id = "EC:I9" if view_gaps.UNSENT in reasons else "EC:I6"
-        return Check(id, "x - v = unseen coordinates of recent writes", _unseen)
+        return Check(id, "x - v = unseen coordinates of recent writes", _compare_unseen_writes)
     if reasons - {view_gaps.UNSENT, view_gaps.SUBSTITUTED} == {view_gaps.UNDELIVERED}:
-        undelivered = _of_undelivered(reasons, fields, declared)
+        undelivered = _choose_message_check(reasons, fields, declared)
         if undelivered is not None:
             return undelivered
 
     reason = f"views differ from x_t by what is {', '.join(sorted(reasons))}, and no check here knows how much that is"
-    return Check("EC:I", DIFFERENCE, reason=view_gaps.unmarked(reasons) or reason)
+    return Check("EC:I", DIFFERENCE, reason=view_gaps.missing_marks_hint(reasons) or reason)
 
 
-def _of_undelivered(reasons: frozenset[str], fields: frozenset[str], declared: Mapping[str, Any]) -> Check | None:
+def _choose_message_check(reasons: frozenset[str], fields: frozenset[str], declared: Mapping[str, Any]) -> Check | None:
     is_unsent = view_gaps.UNSENT in reasons
     substitution_id = "EC:I3" if declared["substitute"] else None
     if "pendings" in fields and not is_unsent:
@@ -120,7 +122,7 @@ def _past(step: Step) -> Comparison:
     return rounding.worst(tables.were_read(step, "history", slots, step.info.views), storage_check)
 
 
-def _late_leaves(step: Step) -> Comparison:
+def _compare_late_leaves(step: Step) -> Comparison:
     """Each leaf of a view is read from its ring buffer, and extrapolated if `older_params` are stored.
 
     The step stores x_{t+1}, and what it has read as the new `older_params`.
@@ -156,7 +158,7 @@ def _late_leaves(step: Step) -> Comparison:
     return rounding.worst(rounding.close(step, errors), rounding.holds(has_right_ages), *comparisons)
 
 
-def _snapshot(step: Step) -> Comparison:
+def _compare_with_snapshots(step: Step) -> Comparison:
     """A view is the x that its worker read `staleness` steps ago; workers that read in this step store x_{t+1}."""
     t = step.num_steps
     workers = step.info.workers
@@ -173,7 +175,7 @@ def _snapshot(step: Step) -> Comparison:
     )
 
 
-def _scheduled(step: Step, *, field: str = "snapshots", number: int | tuple[int, ...] = 1) -> Comparison:
+def _compare_with_schedule(step: Step, *, field: str = "snapshots", number: int | tuple[int, ...] = 1) -> Comparison:
     """Workers, views, staleness and seconds match the schedule, which is drawn again from the key of the step.
 
     Workers that read in this step must also store what they read, x_t or x_{t+1}.
@@ -240,7 +242,7 @@ def _unsent(step: Step) -> Comparison:
     return differs_by(step, stacked.broadcast(held, k))
 
 
-def _begun(step: Step) -> Comparison:
+def _compare_with_read_params(step: Step) -> Comparison:
     """A view is the worker's row when it started the gradient, and x is the mean of all current rows.
 
     Workers that finish a gradient in this step read their new row.
@@ -268,7 +270,7 @@ def _unmixed(step: Step) -> Comparison:
     local = state.local_params
     num_rows = stacked.num_rows(local)
     if isinstance(getattr(state, "membership", None), membership.Membership):
-        return _unmixed_of_present(step)
+        return _compare_with_present_workers(step)
 
     all_active = info.workers.shape[0] == num_rows
     # A step may change any row, so that fingerprints are of no use. XLA reads the rows once if the step takes the same.
@@ -293,7 +295,7 @@ def _unmixed(step: Step) -> Comparison:
     return rounding.worst(rounding.close(step, errors), tables.is_mean(step, weighted_mean))
 
 
-def _unmixed_of_present(step: Step) -> Comparison:
+def _compare_with_present_workers(step: Step) -> Comparison:
     """Views are the rows of the workers that stay, and x is the mean of the rows that were present before the step."""
     state = step.state
     n = step.info.workers.shape[0]
@@ -304,7 +306,7 @@ def _unmixed_of_present(step: Step) -> Comparison:
     return rounding.worst(rounding.close(step, errors), _is_mean(step, mean))
 
 
-def _pushed(step: Step) -> Comparison:
+def _compare_push_sum(step: Step) -> Comparison:
     """A view times its push-sum weight is the numerator, and x is the mean of all numerators with those in flight.
 
     Weights are positive and add up to n. The shares are drawn again from the key of the step, and must turn the old
@@ -337,7 +339,7 @@ def _pushed(step: Step) -> Comparison:
     )
 
 
-def _unseen(step: Step) -> Comparison:
+def _compare_unseen_writes(step: Step) -> Comparison:
     """x_t - v_t is the part of the last τ writes that the read model hides, plus the sum of all memories.
 
     The read model is drawn again from the key of the step. The ring buffer of writes must store the newest one.

@@ -46,12 +46,12 @@ def errors(
         seeds: as there.
         is_rough: take fewer runs and digits, to choose among problems rather than to judge one.
     """
-    rows, weights = _rows(found, NUM_ROWS // 16 if is_rough else NUM_ROWS)
+    rows, weights = _representative_runs(found, NUM_ROWS // 16 if is_rough else NUM_ROWS)
     problems = np.arange(len(rows))[:, None]
     with claims.as_numpy():
         keys = chosen.keys_of(seed + problems[:, 0] if seeds is None else seeds)[problems, rows]
         inputs = members, keys, np.asarray(chosen.signs(seed))[rows]
-        program = partial(_shaken, statement, method, family)
+        program = partial(_perturbed_sides, statement, method, family)
         salts = range(1 if is_rough else NUM_SALTS)
         perturbed = [evaluation.one_by_one(partial(program, salt), *inputs) for salt in salts]
 
@@ -62,7 +62,7 @@ def errors(
         return np.nan_to_num(np.einsum("r,mr...->m...", weights, changes), nan=np.inf, posinf=np.inf)
 
 
-def _rows(sides: Sides, number: int) -> tuple[np.ndarray, np.ndarray]:
+def _representative_runs(sides: Sides, number: int) -> tuple[np.ndarray, np.ndarray]:
     """Return the runs that stand for all, int[m, R], and their weights in the mean, float[R]."""
     num_problems, num_runs = sides.left.shape[:2]
     if num_runs <= 2 * number:
@@ -74,7 +74,7 @@ def _rows(sides: Sides, number: int) -> tuple[np.ndarray, np.ndarray]:
 
 
 @partial(jit_fast_compile, static_argnames=("statement", "method", "family"))
-def _shaken(
+def _perturbed_sides(
     statement: Statement, method: Method, family: Family, salt: Array, member: Member, keys: Array, signs: Array
 ) -> Sides:
     sides = partial(evaluation.sides, statement, method, family, keys=keys, signs=signs)

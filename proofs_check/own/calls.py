@@ -13,7 +13,7 @@ from jax import Array
 
 from proofs_check.claims import UnknownError
 
-_NEEDS_VALUES = (
+_TRACER_ERRORS = (
     jax.errors.ConcretizationTypeError,
     jax.errors.TracerArrayConversionError,
     jax.errors.TracerIntegerConversionError,
@@ -27,7 +27,7 @@ def sides(left: Callable[[Any], Any], right: Callable[[Any], Any], run: Any) -> 
         UnknownError: the run does not have what a side reads.
         ValueError: a side raises an error or returns something else than numbers, or their shapes do not fit.
     """
-    values = [_numbers("left(run)", left, run), _numbers("right(run)", right, run)]
+    values = [_evaluate_side("left(run)", left, run), _evaluate_side("right(run)", right, run)]
     shapes = [value.shape for value in values]
     # [T] and [T, 1] would become [T, T], which compares every step with every other
     have_same_axes = () in shapes or len(shapes[0]) == len(shapes[1])
@@ -38,7 +38,7 @@ def sides(left: Callable[[Any], Any], right: Callable[[Any], Any], run: Any) -> 
     return jnp.broadcast_to(values[0], shape), jnp.broadcast_to(values[1], shape)
 
 
-def _numbers(call: str, side: Callable[[Any], Any], run: Any) -> Array:
+def _evaluate_side(call: str, side: Callable[[Any], Any], run: Any) -> Array:
     value = reported(call, side, run)
     _check_indices(call, side, run)
     if value is None:
@@ -59,17 +59,17 @@ def reported(call: str, function: Callable[[Any], Any], run: Any) -> Any:
     except UnknownError:
         raise
     except Exception as error:
-        raise ValueError(f"{call} fails{_line(function, error)}: {_reason(error)}") from error
+        raise ValueError(f"{call} fails{_error_location(function, error)}: {_describe_error(error)}") from error
 
 
-def _line(function: Callable[[Any], Any], error: Exception) -> str:
+def _error_location(function: Callable[[Any], Any], error: Exception) -> str:
     file = getattr(getattr(function, "__code__", None), "co_filename", None)
     lines = [frame.lineno for frame in traceback.extract_tb(error.__traceback__) if frame.filename == file]
     return f" in line {lines[-1]}" if lines else ""
 
 
-def _reason(error: Exception) -> str:
-    if isinstance(error, _NEEDS_VALUES):
+def _describe_error(error: Exception) -> str:
+    if isinstance(error, _TRACER_ERRORS):
         return "`if`, float() and NumPy cannot read the arrays of a run; use jax.numpy, with jnp.where instead of `if`"
     return f"{type(error).__name__}: {str(error).partition(chr(10))[0]}"
 
@@ -91,6 +91,6 @@ def _check_indices(call: str, side: Callable[[Any], Any], run: Any) -> None:
         with np.errstate(all="ignore"):
             side(_Outline(run))
     except IndexError as error:
-        raise ValueError(f"{call} fails{_line(side, error)}: {error}") from error
+        raise ValueError(f"{call} fails{_error_location(side, error)}: {error}") from error
     except Exception:  # it needs what only JAX's arrays have
         return

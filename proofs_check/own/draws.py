@@ -70,7 +70,7 @@ def uses(run: Callable[..., Any], flag: Array, *arguments: Any) -> list[Use]:
     In the traced program all that depends on a random number depends on `flag`, bool[]; its value is ignored.
     """
     walk = _Walk(flag=flag)
-    _traced(run, arguments, walk)
+    _trace_and_walk(run, arguments, walk)
     return walk.uses
 
 
@@ -80,13 +80,13 @@ def within(cells: Cells, most_shared: int, run: Callable[..., Any], *arguments: 
     `most_shared` is the largest number of thresholds of the run that one operation compares one number with.
     """
     walk = _Walk(cells=cells, most_shared=most_shared)
-    return _traced(run, arguments, walk), walk.cells
+    return _trace_and_walk(run, arguments, walk), walk.cells
 
 
-def _traced(run: Callable[..., Any], arguments: Sequence[Any], walk: _Walk) -> Any:
+def _trace_and_walk(run: Callable[..., Any], arguments: Sequence[Any], walk: _Walk) -> Any:
     closed, shapes = jax.make_jaxpr(run, return_shape=True)(*arguments)
     # numbers that nothing depends on, such as the time of a clock that no worker waits for, must not count
-    program = jaxprs.without_dead_code(closed)
+    program = jaxprs.eliminate_dead_code(closed)
     results = walk.evaluate(program, jax.tree.leaves(arguments))
     return jax.tree.unflatten(jax.tree.structure(shapes), list(map(walk.as_array, results)))
 
@@ -158,13 +158,13 @@ class _Walk:
             return bind(equation, operands)
         if has_uniform and (results := self._evaluate_on_uniform(equation, operands, program)) is not None:
             return results
-        if name in ("jit", "pjit") and not _sampler(equation):
+        if name in ("jit", "pjit") and not _sampler_name(equation):
             return self.evaluate(equation.params["jaxpr"], operands)
 
         operands = list(map(self.as_array, operands))
         if has_keys and name in ("scan", "cond"):
             return self._scan(equation, operands) if name == "scan" else self._cond(equation, operands)
-        if not _draws(equation):
+        if not _consumes_keys(equation):
             return bind(equation, operands)
         if (drawn := self._evaluate_draw(equation, operands)) is not None:
             return [drawn]
@@ -184,7 +184,7 @@ class _Walk:
                 sources.append(None)
             return bind(inner, inputs)
 
-        if not (sampler := _sampler(equation)):
+        if not (sampler := _sampler_name(equation)):
             return None
         is_call = sampler != "random_bits"
         [values] = (
@@ -235,7 +235,7 @@ class _Walk:
             return [first._replace(values=values, identities=identities) for values, identities in moved]
         if name == "convert_element_type" and np.can_cast(first.values.dtype, equation.params["new_dtype"]):
             return [first._replace(values=bind(equation, [first.values])[0])]
-        if (ordering := _ordered(equation, program)) is None:
+        if (ordering := _ordering_use(equation, program)) is None:
             return None
         kind, axis = ordering
         rows = jnp.moveaxis(first.identities, axis, -1)
@@ -251,7 +251,7 @@ class _Walk:
         limits = jnp.broadcast_to((jnp.asarray(threshold, jnp.float64) - uniform.low) / uniform.span, actual.shape)
         self._record_use(Use("compared", identities.ravel(), limits.ravel()))
         if self.most_shared and actual.size:
-            self.cells = _divided(self.cells, self.most_shared, identities.ravel(), limits.ravel())
+            self.cells = _split_cells(self.cells, self.most_shared, identities.ravel(), limits.ravel())
         asks_below = (equation.primitive.name in ("lt", "le")) == is_first
         return self._substitute_midpoints(identities, actual, lambda u: (u < limits) == asks_below)
 
@@ -304,7 +304,7 @@ class _Walk:
         return list(results)
 
 
-def _divided(cells: Cells, max_cuts: int, identities: Array, limits: Array) -> Cells:
+def _split_cells(cells: Cells, max_cuts: int, identities: Array, limits: Array) -> Cells:
     """Divide each cell at the thresholds of its number, [N] each, and keep the part that its next digit names."""
     low = cells.low[:, None]
     high = cells.high[:, None]
@@ -320,14 +320,14 @@ def _is_key(atom: Any) -> bool:
     return marked_keys.is_numbered(atom.aval.dtype)
 
 
-def _draws(equation: JaxprEqn) -> bool:
+def _consumes_keys(equation: JaxprEqn) -> bool:
     """Return whether an operation, or one within it, computes anything but keys from keys."""
     if inner := list(jaxprs.jaxprs_in_params(equation.params)):
-        return any(_draws(operation) for program in inner for operation in program.eqns)
+        return any(_consumes_keys(operation) for program in inner for operation in program.eqns)
     return any(map(_is_key, equation.invars)) and not all(map(_is_key, equation.outvars))
 
 
-def _sampler(equation: JaxprEqn) -> str:
+def _sampler_name(equation: JaxprEqn) -> str:
     """Return "random_bits", "_uniform" or "_randint" for these operations of `jax.random`, and else ""."""
     name = jaxprs.random_function(equation) or equation.primitive.name
     is_known = name == "random_bits" or (name in ("_uniform", "_randint") and len(equation.invars) == 3)
@@ -344,7 +344,7 @@ def _readers(program: Jaxpr, variable: Any) -> list[JaxprEqn | None]:
     return readers
 
 
-def _ordered(equation: JaxprEqn, program: Jaxpr) -> tuple[str, int] | None:
+def _ordering_use(equation: JaxprEqn, program: Jaxpr) -> tuple[str, int] | None:
     """Return the kind of use and the axis, if an operation reads nothing but the order of its first operand."""
     name = equation.primitive.name
     params = equation.params
@@ -356,10 +356,10 @@ def _ordered(equation: JaxprEqn, program: Jaxpr) -> tuple[str, int] | None:
         return "order", params["dimension"]
     last = equation.outvars[1].aval.ndim - 1  # type: ignore[attr-defined]
     axis = params.get("axis", last)
-    return "subset" if axis in (-1, last) and _only_marks(program, equation.outvars[1]) else "top", axis
+    return "subset" if axis in (-1, last) and _only_scatters_constant(program, equation.outvars[1]) else "top", axis
 
 
-def _only_marks(program: Jaxpr, indices: Any) -> bool:
+def _only_scatters_constant(program: Jaxpr, indices: Any) -> bool:
     """Return whether indices [..., k] are used for nothing but `array.at[indices].set(one number)`."""
     derived = {indices}
     constant = set()

@@ -30,7 +30,7 @@ def is_one_sided(statement: Statement, method: Method) -> bool:
         return False
     paths = evaluation.paths_of(statement, method)
     with claims.as_numpy():
-        sides = jax.jit(partial(_sides, statement, method))  # so that it is traced once
+        sides = jax.jit(partial(_sides_on_any_function, statement, method))  # so that it is traced once
         inputs = evaluation.probe(statement, paths.num_steps), paths.keys(0)[0], paths.signs(0)[0]
         key_degrees = np.array([[traced.ANY if statement.averages_schedules else 0, traced.ANY]])
         sign_degree = traced.ANY if statement.constants.grad_variance else 0
@@ -38,7 +38,9 @@ def is_one_sided(statement: Statement, method: Method) -> bool:
         return bool(traced.are_nonnegative(sides, *inputs)[0]) and not is_random[1]
 
 
-def _sides(statement: Statement, method: Method, member: Member, keys: Array, signs: Array) -> tuple[Array, Array]:
+def _sides_on_any_function(
+    statement: Statement, method: Method, member: Member, keys: Array, signs: Array
+) -> tuple[Array, Array]:
     """Return both sides of a run on functions of which only f >= f* is known."""
     family = members.family(statement)
     family = family if family.evaluate is None else evaluation.ANY_FUNCTIONS

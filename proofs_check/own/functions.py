@@ -105,7 +105,7 @@ _POWERS = {"scales": 1, "centres": 1, "tilts": 1, "offsets": 2, "lowest": 2}
 """{field of a function: the power of s by which `scaled` multiplies it}."""
 
 
-def _lowest(heights: Array) -> Array:
+def _ridge_minimum(heights: Array) -> Array:
     """Return min φ for heights [K + 1] whose outer ones are positive.
 
     φ is quadratic between knots, so its minimum is at a knot, or where φ' vanishes within an interval.
@@ -154,7 +154,9 @@ def ridges(
         rotation = rotation * jnp.where(jnp.diagonal(triangle) < 0, -1.0, 1.0)  # keep the first direction
         heights = jnp.clip(raw_heights, -1.0, 1.0)
         heights = heights.at[:, jnp.array([0, -1])].set(jnp.clip(heights[:, jnp.array([0, -1])], 0.05, 1.0))
-        lowest = scales**2 @ jax.vmap(_lowest)(heights)  # directions are orthogonal: each φ_k has its own minimum
+        lowest = scales**2 @ jax.vmap(_ridge_minimum)(
+            heights
+        )  # directions are orthogonal: each φ_k has its own minimum
         return Ridges(jnp.zeros(()), rotation.T * smoothness**0.5, heights, scales, tilts, lowest)
 
     is_wide = raw_directions.shape[0] < raw_directions.shape[1]

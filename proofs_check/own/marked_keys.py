@@ -48,7 +48,7 @@ def marked(keys: Array, marks: Any, *, are_numbered: bool = False) -> Array:
 
     A mark is 0 or a `mode`. With `are_numbered` it may also be 1 + the number of an outcome, below 2^24.
     """
-    return jax.random.wrap_key_data(_joined(jax.random.key_data(keys), marks), impl=_generator(are_numbered))
+    return jax.random.wrap_key_data(_attach_marks(jax.random.key_data(keys), marks), impl=_prng_impl(are_numbered))
 
 
 def mode(number: Array) -> Array:
@@ -63,7 +63,7 @@ def is_numbered(dtype: Any) -> bool:
 
 def outcome(keys: Array) -> Array:
     """Return the number of the outcome that some of the keys have: key[...] -> int64[]."""
-    return jnp.max(_outcomes(keys)).astype(jnp.int64) - 1
+    return jnp.max(_outcome_marks(keys)).astype(jnp.int64) - 1
 
 
 def identities(keys: Array, shape: tuple[int, ...]) -> Array:
@@ -72,11 +72,13 @@ def identities(keys: Array, shape: tuple[int, ...]) -> Array:
     It is 1 + the first 32 bits of the number, so it is the same wherever and in whatever shape a key is used.
     """
     words = jax.random.key_data(keys).reshape(-1, 2)
-    bits = jax.vmap(lambda key: jax.random.bits(_plain(key), shape, jnp.uint32))(words).reshape((*keys.shape, *shape))
-    return jnp.where(_outcomes(keys).reshape(keys.shape + (1,) * len(shape)) > 0, bits.astype(jnp.int64) + 1, 0)
+    bits = jax.vmap(lambda key: jax.random.bits(_unmarked_key(key), shape, jnp.uint32))(words).reshape(
+        (*keys.shape, *shape)
+    )
+    return jnp.where(_outcome_marks(keys).reshape(keys.shape + (1,) * len(shape)) > 0, bits.astype(jnp.int64) + 1, 0)
 
 
-def _outcomes(keys: Array) -> Array:
+def _outcome_marks(keys: Array) -> Array:
     """Return 1 + the number of the outcome of each key, or 0."""
     words = jax.random.key_data(keys)
     marks = words[..., 0] ^ words[..., 1]
@@ -84,19 +86,19 @@ def _outcomes(keys: Array) -> Array:
 
 
 @functools.cache
-def _generator(are_numbered: bool) -> Any:
+def _prng_impl(are_numbered: bool) -> Any:
     name = "numbered" if are_numbered else "marked"
     return define_prng_impl(
         key_shape=(2,), seed=_seed, split=_split, random_bits=_bits, fold_in=_fold_in, name=name, tag=name
     )
 
 
-def _joined(words: Array, marks: Any) -> Array:
+def _attach_marks(words: Array, marks: Any) -> Array:
     """uint32[..., 1] -> [..., 2]. Without a mark both words are equal, so the last one is that of `quick_keys`, too."""
     return jnp.concatenate([words, words ^ jnp.asarray(marks, jnp.uint32)[..., None]], axis=-1)
 
 
-def _plain(key: Array) -> Array:
+def _unmarked_key(key: Array) -> Array:
     return jax.random.wrap_key_data(key[:1], impl=quick_keys())
 
 
@@ -105,24 +107,24 @@ _traced_once = functools.partial(jax.jit, inline=True)
 
 
 def _seed(seed: Array) -> Array:
-    return _joined(jax.random.key_data(quick_key(seed)), 0)
+    return _attach_marks(jax.random.key_data(quick_key(seed)), 0)
 
 
 @functools.partial(_traced_once, static_argnums=1)
 def _split(key: Array, shape: tuple[int, ...]) -> Array:
-    return _joined(jax.random.key_data(jax.random.split(_plain(key), shape)), key[0] ^ key[1])
+    return _attach_marks(jax.random.key_data(jax.random.split(_unmarked_key(key), shape)), key[0] ^ key[1])
 
 
 @_traced_once
 def _fold_in(key: Array, number: Array) -> Array:
-    return _joined(jax.random.key_data(jax.random.fold_in(_plain(key), number)), key[0] ^ key[1])
+    return _attach_marks(jax.random.key_data(jax.random.fold_in(_unmarked_key(key), number)), key[0] ^ key[1])
 
 
 @functools.partial(_traced_once, static_argnums=(1, 2))
 def _bits(key: Array, width: int, shape: tuple[int, ...]) -> Array:
     size = math.prod(shape)
     mark = key[0] ^ key[1]
-    ordinary = jax.random.bits(_plain(key), (size,), f"uint{width}")
+    ordinary = jax.random.bits(_unmarked_key(key), (size,), f"uint{width}")
     if not size:
         return ordinary.reshape(shape)
     mode_index = (mark >> _SHIFT) - 1
@@ -132,8 +134,8 @@ def _bits(key: Array, width: int, shape: tuple[int, ...]) -> Array:
     is_graded = mode_index // 12 % 2 == 1
     grouping = mode_index // 24
 
-    key_hash = jax.random.bits(_plain(~key), (), jnp.uint32)
-    choices = jax.random.bits(_plain(jnp.where(grouping == 1, mark, key_hash)[None]), (size,), jnp.uint32)
+    key_hash = jax.random.bits(_unmarked_key(~key), (), jnp.uint32)
+    choices = jax.random.bits(_unmarked_key(jnp.where(grouping == 1, mark, key_hash)[None]), (size,), jnp.uint32)
     choice = jnp.where(grouping == 2, choices[0], choices)
     is_extreme = (mark >> _SHIFT > 0) & (key_hash >> 27 > 0) & (choice % 32 < jnp.asarray(_RATES)[rate])
     is_high = jnp.where(side == 2, choice >> 31, side) == 1

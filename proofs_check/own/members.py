@@ -112,11 +112,11 @@ def unusual(
     free = raw(statement, num_steps, generator, kind)
     n = statement.num_workers
     d = statement.dim
-    vector = _profile(d, generator)
+    vector = _draw_unit_vector(d, generator)
     log_size = decades * np.log(10)
-    free["start"] = np.linalg.norm(free["start"]) * (_profile(d, generator) if kind % 4 == 3 else vector)
+    free["start"] = np.linalg.norm(free["start"]) * (_draw_unit_vector(d, generator) if kind % 4 == 3 else vector)
     if "gradients" in free:
-        pattern = np.outer(_profile(num_steps, generator), _profile(n, generator))[..., None]
+        pattern = np.outer(_draw_unit_vector(num_steps, generator), _draw_unit_vector(n, generator))[..., None]
         pattern = np.ones_like(pattern) if kind % 4 < 2 else pattern / np.abs(pattern).max()
         return free | {"gradients": pattern * vector, "log_size": min(log_size, 0.0), "log_start": log_size}
 
@@ -124,7 +124,7 @@ def unusual(
         free["directions"] *= (4 / d) ** 0.5
         free["directions"][0] = free["noise"][0] = vector
     if generator.random() < 0.5:
-        free["tilts"] = np.outer(_profile(n, generator), vector) + 1e-3 * free["tilts"]
+        free["tilts"] = np.outer(_draw_unit_vector(n, generator), vector) + 1e-3 * free["tilts"]
     far, flat, linear = generator.uniform(0, FARTHEST * np.log(10), 3) ** 2 / 35 * (generator.random(3) < 0.15)
     return free | {
         "log_size": free["log_size"] + log_size,
@@ -135,7 +135,7 @@ def unusual(
     }
 
 
-def _profile(size: int, generator: np.random.Generator) -> np.ndarray:
+def _draw_unit_vector(size: int, generator: np.random.Generator) -> np.ndarray:
     """Return a unit vector, float[size]: one entry, equal ones, alternating ones, two levels, a power law, or any."""
     indices = np.arange(size)
     num_high = np.floor(size ** generator.random())

@@ -86,10 +86,10 @@ def of(run: Callable[[Array, Any], Any], keys: Array, inputs: Any, *, most: int)
     groups = []
     num_outcomes = 1
     try:
-        for group in _groups(_uses(run, keys, inputs), most):
+        for group in _independent_groups(_find_uses(run, keys, inputs), most):
             if len(group.values) > 1:
                 groups.append(group)
-                num_outcomes = _at_most(num_outcomes * len(group.values), most)
+                num_outcomes = _check_count(num_outcomes * len(group.values), most)
     except _TooManyError:
         return None
 
@@ -105,13 +105,13 @@ def of(run: Callable[[Array, Any], Any], keys: Array, inputs: Any, *, most: int)
     return Outcomes(num_outcomes, identities, strides, radices.repeat(sizes), values, probabilities, shared)
 
 
-def _at_most(number: int, most: int) -> int:
+def _check_count(number: int, most: int) -> int:
     if number > most:
         raise _TooManyError
     return number
 
 
-def _uses(run: Callable[[Array, Any], Any], keys: Array, inputs: Any) -> list[Use]:
+def _find_uses(run: Callable[[Array, Any], Any], keys: Array, inputs: Any) -> list[Use]:
     """Return the uses in NumPy's arrays; `limits` and `is_needed` are None where they depend on the run."""
     collect_uses = jax.jit(partial(draws.uses, run))
     arguments = (jnp.asarray(True), keys, inputs)
@@ -125,7 +125,7 @@ def _uses(run: Callable[[Array, Any], Any], keys: Array, inputs: Any) -> list[Us
     return jax.device_get(jit_fast_compile(collect_constant_parts)(*arguments)) if degrees else []
 
 
-def _groups(uses: Sequence[Use], most: int) -> Iterator[_Group]:
+def _independent_groups(uses: Sequence[Use], most: int) -> Iterator[_Group]:
     """Yield independent groups of all numbers."""
     kinds: dict[int, str] = {}
     for use in uses:
@@ -133,13 +133,13 @@ def _groups(uses: Sequence[Use], most: int) -> Iterator[_Group]:
         for identity in np.setdiff1d(use.identities, 0)[: MOST_NUMBERS + 1].tolist():
             if kind == "other" or kinds.setdefault(identity, kind) != kind:
                 raise _TooManyError
-        _at_most(len(kinds), MOST_NUMBERS)
-    yield from _of_thresholds([use for use in uses if use.kind == "below"], most)
-    yield from _of_integers([use for use in uses if use.kind == "integer"], most)
-    yield from _of_orders([use for use in uses if use.kind in ("order", "top", "subset")], most)
+        _check_count(len(kinds), MOST_NUMBERS)
+    yield from _threshold_groups([use for use in uses if use.kind == "below"], most)
+    yield from _integer_groups([use for use in uses if use.kind == "integer"], most)
+    yield from _order_groups([use for use in uses if use.kind in ("order", "top", "subset")], most)
 
 
-def _limits(uses: Sequence[Use]) -> dict[int, set[Any]]:
+def _limits_by_identity(uses: Sequence[Use]) -> dict[int, set[Any]]:
     """Return {identity: its limits}, with None for those that depend on the run."""
     by_identity = defaultdict(set)
     for use in uses:
@@ -152,20 +152,20 @@ def _limits(uses: Sequence[Use]) -> dict[int, set[Any]]:
     return by_identity
 
 
-def _of_thresholds(uses: Sequence[Use], most: int) -> Iterator[_Group]:
-    for identity, limits in _limits(uses).items():
+def _threshold_groups(uses: Sequence[Use], most: int) -> Iterator[_Group]:
+    for identity, limits in _limits_by_identity(uses).items():
         if None in limits:
             counts = np.concatenate([np.sum(use.identities == identity, axis=-1).ravel() for use in uses]).tolist()
-            radix = _at_most(math.prod(count + 1 for count in counts), most)
+            radix = _check_count(math.prod(count + 1 for count in counts), most)
             yield _Group([identity], np.full((radix, 1), np.nan), 1.0, max(counts))
         else:
             ends = np.array([0.0, *sorted(limit for limit in limits if 0 < limit < 1), 1.0])
-            lengths = np.diff(list(map(_as_written, ends)))
+            lengths = np.diff(list(map(_undo_float32_rounding, ends)))
             by_probability = np.argsort(-lengths, kind="stable")  # so that the first run is a typical one
             yield _Group([identity], (ends[:-1] + ends[1:])[by_probability, None] / 2, lengths[by_probability])
 
 
-def _as_written(limit: float) -> float:
+def _undo_float32_rounding(limit: float) -> float:
     """Return 0.001 for the float32 that is nearest to it, and 1/3 for that of 1/3: a claim has these numbers."""
     single = np.float32(limit)
     if float(single) != limit:
@@ -174,14 +174,14 @@ def _as_written(limit: float) -> float:
     return simple if np.float32(simple) == single else float(str(single))
 
 
-def _of_integers(uses: Sequence[Use], most: int) -> Iterator[_Group]:
-    for identity, (number, *others) in _limits(uses).items():
+def _integer_groups(uses: Sequence[Use], most: int) -> Iterator[_Group]:
+    for identity, (number, *others) in _limits_by_identity(uses).items():
         if number is None or others:
             raise _TooManyError
-        yield _Group([identity], (np.arange(_at_most(number, most))[:, None] + 0.5) / number, 1 / number)
+        yield _Group([identity], (np.arange(_check_count(number, most))[:, None] + 0.5) / number, 1 / number)
 
 
-def _of_orders(uses: Sequence[Use], most: int) -> Iterator[_Group]:
+def _order_groups(uses: Sequence[Use], most: int) -> Iterator[_Group]:
     rows = {
         (use.kind, use.k, tuple(row))
         for use in uses
@@ -203,8 +203,8 @@ def _of_orders(uses: Sequence[Use], most: int) -> Iterator[_Group]:
         if others or kind == "order" or len(row) > size:
             kind = "top"
             k = size
-        num_outcomes = _at_most(math.comb(size, k) if kind == "subset" else math.perm(size, k), most)
-        _at_most(num_outcomes * size, 16 * most)  # the size of the table
+        num_outcomes = _check_count(math.comb(size, k) if kind == "subset" else math.perm(size, k), most)
+        _check_count(num_outcomes * size, 16 * most)  # the size of the table
         selections = itertools.combinations if kind == "subset" else itertools.permutations
         largest = np.array(list(selections(range(size), k)))
         ranks = np.tile(np.arange(size), (num_outcomes, 1))

@@ -74,12 +74,12 @@ class Paths(NamedTuple):
     def keys_of(self, seeds: Any) -> Array:
         """Return `keys` for each of several seeds: int64[m] -> key[m, S, T + 1, 2]."""
         with claims.as_numpy():
-            keys: Array = _keys(self._replace(batch=0), jnp.asarray(seeds, jnp.int64), self.batch)
+            keys: Array = _keys_for_seeds(self._replace(batch=0), jnp.asarray(seeds, jnp.int64), self.batch)
         return keys
 
 
 @partial(jax.jit, static_argnums=0)
-def _keys(paths: Paths, seeds: Array, batch: Array) -> Array:
+def _keys_for_seeds(paths: Paths, seeds: Array, batch: Array) -> Array:
     def keys_for_seed(seed: Array) -> Array:
         root_keys = jax.random.split(quick_key(seed))
         batch_keys = lax.select(batch == 0, root_keys, jax.vmap(jax.random.fold_in, (0, None))(root_keys, batch))

@@ -104,9 +104,9 @@ def of(seen: Seen, statement: Statement, method: Method, algorithm: Algorithm, f
             return functions.of_views(views, info.workers)[name == "view_slopes"]
         if name in ("memories", "local_params", "other_params"):
             tree = getattr(seen, name)
-            return _known(name, flat(tree, 2) if jax.tree.leaves(tree) else None)
+            return _require_known(name, flat(tree, 2) if jax.tree.leaves(tree) else None)
         if name == "optimum":
-            return _known(name, functions.optimum)
+            return _require_known(name, functions.optimum)
         if name == "params":
             return params
         if name == "views":
@@ -117,7 +117,7 @@ def of(seen: Seen, statement: Statement, method: Method, algorithm: Algorithm, f
             return getattr(info, name)
         if name == "shifts":
             return flat(info.shift, 1)
-        return _known(name, constants.get(name))
+        return _require_known(name, constants.get(name))
 
     return Run(read, functions.mean, method.given)
 
@@ -144,7 +144,7 @@ def numbers(statement: Statement, method: Method, algorithm: Algorithm, params: 
     }
 
 
-def _known(name: str, value: Any) -> Any:
+def _require_known(name: str, value: Any) -> Any:
     if value is None:
         raise claims.UnknownError(name)
     return value

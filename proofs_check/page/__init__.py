@@ -48,7 +48,7 @@ def write(
     own: Mapping[str, articles.Source] | None = None,
 ) -> None:
     """Write the page that `render` returns to `path`, and create missing folders."""
-    path = files.expanded(path)
+    path = files.expand_path(path)
     path.parent.mkdir(parents=True, exist_ok=True)
     text = render(outcomes, seconds=seconds, folder=path.resolve().parent, lead=lead, own=own)
     path.write_text(texts.visible(text), encoding="utf-8")
@@ -108,9 +108,9 @@ def render(
     noun = "statements" if len(by_id) > 1 else "statement"
     return Template(TEMPLATE.read_text(encoding="utf-8")).substitute(
         title="The theory, measured" if has_registered else f"Your {noun}, measured",
-        verdict=_verdict(outcomes, len(user_outcomes)),
-        facts=_facts(outcomes, seconds),
-        origin=_origin(),
+        verdict=_render_verdict_counts(outcomes, len(user_outcomes)),
+        facts=_render_totals(outcomes, seconds),
+        origin=_render_provenance(),
         lead=lead,
         contents=CONTENTS.format("many" if has_registered else "few", contents) if has_headings else "",
         violated=render_articles({"violated": violated}),
@@ -121,7 +121,7 @@ def render(
     )
 
 
-def _verdict(outcomes: Sequence[Outcome], num_own: int) -> str:
+def _render_verdict_counts(outcomes: Sequence[Outcome], num_own: int) -> str:
     """Return the number of statements with each verdict. Buttons show only those; the style sheet does it."""
     total = num_own if num_own == len(outcomes) else len(proofs_check.statements()) + num_own
     counts = Counter(map(status, outcomes))
@@ -140,7 +140,7 @@ def _verdict(outcomes: Sequence[Outcome], num_own: int) -> str:
     return f"{share} {noun} about distributed SGD, checked at every step of every run: {' &ensp;'.join(labels)}"
 
 
-def _facts(outcomes: Sequence[Outcome], seconds: float) -> str:
+def _render_totals(outcomes: Sequence[Outcome], seconds: float) -> str:
     verdicts = Counter(check.verdict for outcome in outcomes for check in outcome.checks)
     bugs = [control for outcome in outcomes for control in outcome.controls]
     num_noticed = sum(control.control_tripped is True for control in bugs)
@@ -150,14 +150,14 @@ def _facts(outcomes: Sequence[Outcome], seconds: float) -> str:
         if verdicts[verdict] or verdict == "violated"
     }
     facts |= {"planted bugs noticed": f"{num_noticed} of {len(bugs)}"} if bugs else {"bugs planted": "0"}
-    facts["time taken"] = _duration(seconds)
+    facts["time taken"] = _format_duration(seconds)
     tiles = (
         f'<li class="tile"><b>{value}</b><span class="soft small">{name}</span></li>' for name, value in facts.items()
     )
     return "".join(tiles)
 
 
-def _origin() -> str:
+def _render_provenance() -> str:
     entries = {
         "date": datetime.datetime.now().astimezone().strftime("%Y-%m-%d %H:%M %Z"),
         "commit": provenance.commit(),
@@ -167,6 +167,6 @@ def _origin() -> str:
     return "".join(f"<dt>{name}</dt><dd>{escape(value)}</dd>" for name, value in entries.items())
 
 
-def _duration(seconds: float) -> str:
+def _format_duration(seconds: float) -> str:
     minutes, rest = divmod(round(seconds), 60)
     return f"{minutes} min {rest} s" if minutes else f"{rest} s"

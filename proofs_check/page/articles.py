@@ -81,21 +81,21 @@ def article(outcome: Outcome, by_id: Mapping[str, Outcome], source: Source) -> s
         text += f"<pre>{escape(source.code)}</pre></div>" if source.code else "</div>"
     else:
         title = title.replace(outcome.id, listing.named(outcome.id), 1)
-        text = "".join(_section(part, by_id) for part in parts)
+        text = "".join(_render_section(part, by_id) for part in parts)
 
     members = sorted(forms(outcome.checks).values(), key=lambda checks: not report.is_violated(checks))
     wording = WITHOUT_PROOF if source.is_own and verdict == "holds" else ""
     return (
         f'<article id="{anchor(outcome.id)}" class="is-{verdict}">'
         f'<div class="head"><h3>{source.shown(title)}</h3>{badge(verdict, wording)}</div>'
-        f"{file}{source.counterexample or _finding(outcome, source)}"
-        f'{_covers(outcome.checks)}<div class="text">{text}</div>'
-        f'<h4>Measured / claimed</h4><div class="figures">{"".join(map(_figure, members))}</div>'
-        f"{_bugs(outcome.controls)}{_hypotheses(outcome.checks)}{_left_out(outcome.checks)}</article>"
+        f"{file}{source.counterexample or _render_finding(outcome, source)}"
+        f'{_render_coverage(outcome.checks)}<div class="text">{text}</div>'
+        f'<h4>Measured / claimed</h4><div class="figures">{"".join(map(_render_figure, members))}</div>'
+        f"{_render_bugs(outcome.controls)}{_render_hypotheses(outcome.checks)}{_render_inconclusive(outcome.checks)}</article>"
     )
 
 
-def _finding(outcome: Outcome, source: Source) -> str:
+def _render_finding(outcome: Outcome, source: Source) -> str:
     """Say where a statement is violated, why it is undecided, or that a user's statement is not proved."""
     verdict = status(outcome)
     if verdict == "holds" and source.is_own:
@@ -107,7 +107,7 @@ def _finding(outcome: Outcome, source: Source) -> str:
     return f'<p class="found {verdict}">{escape(describe(report.closest(checks) or checks[0]))}</p>'
 
 
-def _covers(checks: Sequence[Check]) -> str:
+def _render_coverage(checks: Sequence[Check]) -> str:
     covered = report.covered(checks)
     return f'<p class="soft small">Tried for {escape(covered)}.</p>' if covered else ""
 
@@ -134,10 +134,10 @@ def sections(text: str) -> tuple[str, list[Section]]:
     return title.rstrip("."), parts
 
 
-def _section(section: Section, by_id: Mapping[str, Outcome]) -> str:
+def _render_section(section: Section, by_id: Mapping[str, Outcome]) -> str:
     tail = f' <span class="tail">{escape(section.tail)}</span>' if section.tail else ""
     heading = f"<h4>{section.heading}{tail}</h4>"
-    linked = _linked(escape(section.body), by_id)
+    linked = _add_markup(escape(section.body), by_id)
     if section.heading == "Statement":
         return f'<div class="wide">{heading}<pre>{linked}</pre></div>'
     paragraphs = "".join(f"<p>{paragraph}</p>" for paragraph in linked.split("\n\n"))
@@ -145,7 +145,7 @@ def _section(section: Section, by_id: Mapping[str, Outcome]) -> str:
     return f'<div{wide}>{heading}<div class="small">{paragraphs}</div></div>'
 
 
-def _linked(text: str, by_id: Mapping[str, Outcome]) -> str:
+def _add_markup(text: str, by_id: Mapping[str, Outcome]) -> str:
     """Turn the ids of other statements into links, and text in backquotes into code."""
     pieces = re.split(r"`([^`]+)`", text)
     pieces[::2] = map(typeset, pieces[::2])
@@ -158,7 +158,7 @@ def _linked(text: str, by_id: Mapping[str, Outcome]) -> str:
     return re.sub(r"[A-Z]{2}:[A-Z]+[0-9]+(?:\.[0-9]+)?(?:&#x27;)?", link, "".join(pieces))
 
 
-def _figure(members: Sequence[Check]) -> str:
+def _render_figure(members: Sequence[Check]) -> str:
     """Return the figure for one form of the statement: verdict counts, the tightest setting, and the plot."""
     tightest = report.closest(members)
     state = form_status(members)
@@ -174,7 +174,7 @@ def _figure(members: Sequence[Check]) -> str:
     )
 
 
-def _bugs(controls: Sequence[Check]) -> str:
+def _render_bugs(controls: Sequence[Check]) -> str:
     items = "".join(
         f"<li>{escape(control.setting.removeprefix('planted: '))} "
         f"{badge('holds', 'noticed') if control.control_tripped else badge('violated', 'MISSED')}</li>"
@@ -183,7 +183,7 @@ def _bugs(controls: Sequence[Check]) -> str:
     return f'<h4>Planted bugs</h4><ul class="bugs small">{items or "<li>none were planted</li>"}</ul>'
 
 
-def _hypotheses(checks: Sequence[Check]) -> str:
+def _render_hypotheses(checks: Sequence[Check]) -> str:
     """List the hypotheses, and in how many settings each one holds."""
     tried = Counter(hypothesis.name for check in checks for hypothesis in check.hypotheses)
     holds = Counter(hypothesis.name for check in checks for hypothesis in check.hypotheses if hypothesis.holds)
@@ -194,7 +194,7 @@ def _hypotheses(checks: Sequence[Check]) -> str:
     return f"<details><summary>{len(tried)} {noun}</summary><ul>{items}</ul></details>"
 
 
-def _left_out(checks: Sequence[Check]) -> str:
+def _render_inconclusive(checks: Sequence[Check]) -> str:
     """List the settings that were undecided, skipped or vacuous, grouped by reason."""
     groups: dict[str, list[str]] = {}
     for check in checks:

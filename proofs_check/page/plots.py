@@ -35,7 +35,7 @@ def ratios(checks: Sequence[Check]) -> str:
     Returns:
         An <svg> of class "plot"; "" if nothing was measured.
     """
-    lines = [(check, _points(check)) for check in checks]
+    lines = [(check, _ratio_points(check)) for check in checks]
     lines = [(check, points) for check, points in lines if points]
     if not lines:
         return ""
@@ -48,8 +48,11 @@ def ratios(checks: Sequence[Check]) -> str:
     last = max(step for _, points in lines for step, _ in points)
     axis = _Axis(largest, max(last, 1), values)
     body = [axis.render("step t" if has_steps else "settings, in order")]
-    body += [_line(check, points, axis) for check, points in sorted(lines, key=lambda line: max(r for _, r in line[1]))]
-    return _plot(f"measured / claimed in {len(lines)} settings; the largest is {largest:.3g}", "".join(body))
+    body += [
+        _render_line(check, points, axis)
+        for check, points in sorted(lines, key=lambda line: max(r for _, r in line[1]))
+    ]
+    return _render_svg(f"measured / claimed in {len(lines)} settings; the largest is {largest:.3g}", "".join(body))
 
 
 def steps(values: Sequence[float], label: str) -> str:
@@ -65,8 +68,8 @@ def steps(values: Sequence[float], label: str) -> str:
     points = " ".join(
         f"{_x(step, last):.1f},{ground - (ground - TOP) * value / top:.1f}" for step, value in enumerate(values)
     )
-    frame = _frame([(ground, "0"), (TOP, f"{top:.3g}")], last, "step t")
-    return _plot(label, f'{frame}<polyline class="line exact" points="{points}"/>')
+    frame = _render_frame([(ground, "0"), (TOP, f"{top:.3g}")], last, "step t")
+    return _render_svg(label, f'{frame}<polyline class="line exact" points="{points}"/>')
 
 
 def sides(curves: np.ndarray, marked: int, label: str, *, floor: float | None) -> str:
@@ -96,7 +99,7 @@ def sides(curves: np.ndarray, marked: int, label: str, *, floor: float | None) -
     if is_log and (curves < 10**low).any():
         ticks[y(low)] = f"≤ {ticks[y(low)]}"
 
-    body = [_frame(list(ticks.items()), last, label)]
+    body = [_render_frame(list(ticks.items()), last, label)]
     for curve, kind in zip(scaled, ("exact", "bound"), strict=True):
         points = [None if np.isnan(value) else f"{_x(t, last):.1f},{y(value):.1f}" for t, value in enumerate(curve)]
         # after a gap the pen moves, and draws a line of no length, which shows a value between two gaps
@@ -104,10 +107,10 @@ def sides(curves: np.ndarray, marked: int, label: str, *, floor: float | None) -
         body.append(f'<path class="line side {kind}" d="{"".join(moves)}"/>')
     rings = (y(value) for value in scaled[:, marked] if not np.isnan(value))
     body += [f'<circle class="marked" cx="{_x(marked, last):.1f}" cy="{height:.1f}" r="4"/>' for height in rings]
-    return _plot(f"both sides of the claim; it is violated at {marked}", "".join(body))
+    return _render_svg(f"both sides of the claim; it is violated at {marked}", "".join(body))
 
 
-def _plot(label: str, body: str) -> str:
+def _render_svg(label: str, body: str) -> str:
     return f'<svg class="plot" viewBox="0 0 {WIDTH} {HEIGHT}" role="img" aria-label="{escape(label)}">{body}</svg>'
 
 
@@ -115,7 +118,7 @@ def _x(step: float, last: int) -> float:
     return LEFT + (WIDTH - LEFT - RIGHT) * step / last
 
 
-def _frame(ticks: Sequence[tuple[float, str]], last: int, label: str) -> str:
+def _render_frame(ticks: Sequence[tuple[float, str]], last: int, label: str) -> str:
     """Return a horizontal line for each (height, text), and the first and the last step with a label between them."""
     lines = "".join(
         f'<line class="grid" x1="{LEFT}" x2="{WIDTH - RIGHT}" y1="{height:.1f}" y2="{height:.1f}"/>'
@@ -165,17 +168,17 @@ class _Axis:
             else:
                 ticks = [(0, "0"), (0.5, "0.5"), (1, "1")]
         claim = f'<line class="claim" x1="{LEFT}" x2="{WIDTH - RIGHT}" y1="{self.y(1):.1f}" y2="{self.y(1):.1f}"/>'
-        return _frame([(self.y(ratio), text) for ratio, text in ticks], self.last, label) + claim
+        return _render_frame([(self.y(ratio), text) for ratio, text in ticks], self.last, label) + claim
 
 
-def _points(check: Check) -> list[tuple[int, float]]:
+def _ratio_points(check: Check) -> list[tuple[int, float]]:
     """Return (step, ratio) for each step with a ratio; a single point at step 0 if the record has no steps."""
     if check.ratios:
         return [(step, ratio) for step, ratio in enumerate(check.ratios) if ratio is not None and math.isfinite(ratio)]
     return [(0, check.ratio)] if check.ratio is not None and math.isfinite(check.ratio) else []
 
 
-def _line(check: Check, points: Sequence[tuple[int, float]], axis: _Axis) -> str:
+def _render_line(check: Check, points: Sequence[tuple[int, float]], axis: _Axis) -> str:
     kind = "exact" if check.is_exact else "sampled"
     if check.verdict == "violated":
         kind = "violated"

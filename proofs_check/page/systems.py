@@ -31,7 +31,7 @@ def section(table: Table, by_id: Mapping[str, Outcome], prefix: str) -> str:
     headings = "".join(f'<th scope="col">{escape(heading)}</th>' for heading in (*table.headings, "measured / claimed"))
     rows = "".join(
         f'<tr class="part"><th colspan="4" scope="colgroup">{escape(title)}</th></tr>'
-        + "".join(_row(row, by_id, prefix) for row in members)
+        + "".join(_render_row(row, by_id, prefix) for row in members)
         for title, members in parts
         if members
     )
@@ -43,24 +43,26 @@ def section(table: Table, by_id: Mapping[str, Outcome], prefix: str) -> str:
     )
 
 
-def _row(row: Row, by_id: Mapping[str, Outcome], prefix: str) -> str:
+def _render_row(row: Row, by_id: Mapping[str, Outcome], prefix: str) -> str:
     measured = []
     for id in row.ids:
         if id not in by_id:
             measured.append(f"<p>{escape(id)} {badge('absent')}</p>")
             continue
         measured.append(f'<p><a href="#{anchor(id)}">{escape(id)}</a> {badge(status(by_id[id]))}</p>')
-        measured += [_measured(listing.form(id, name), checks) for (name, _), checks in forms(by_id[id].checks).items()]
+        measured += [
+            _render_ratio(listing.form(id, name), checks) for (name, _), checks in forms(by_id[id].checks).items()
+        ]
     passed = [check for id in row.ids if id in by_id for check in by_id[id].checks if check.verdict == "holds"]
     return (
         f'<tr><th scope="row">{escape(row.system)}<span class="soft small">{escape(row.why)}</span>'
-        f'<span class="variants">{_variants(passed, prefix)}</span></th>'
+        f'<span class="variants">{_render_variant_links(passed, prefix)}</span></th>'
         f'<td class="formula">{escape(row.papers) or "–"}</td><td class="formula">{escape(row.proved) or "–"}</td>'
         f"<td>{''.join(measured)}</td></tr>"
     )
 
 
-def _measured(name: str, members: Sequence[Check]) -> str:
+def _render_ratio(name: str, members: Sequence[Check]) -> str:
     """Return the line for one form of a bound: its largest ratio, as a bar and a number, and where it was measured."""
     tightest = report.closest(members)
     state = form_status(members)
@@ -87,7 +89,7 @@ def _measured(name: str, members: Sequence[Check]) -> str:
     return f'<div class="measured"><span>{escape(name)}</span>{bar}<span class="number">{value}</span>{where}</div>'
 
 
-def _variants(checks: Sequence[Check], prefix: str) -> str:
+def _render_variant_links(checks: Sequence[Check], prefix: str) -> str:
     """Return links to the code of all variants in these settings."""
     variants = algorithms.variants()
     names = dict.fromkeys(check.setting.split(" ")[0] for check in checks)

@@ -36,7 +36,7 @@ class RecordedRun(runs.Run):
             noise: as `recorded.measure_noise` returns it, for σ² and ζ² that the file does not have.
         """
         scalars = {name: value.item() for name, value in steps.run.others.items() if value.size == 1}
-        super().__init__(self._find, _evaluate, _Given(scalars))
+        super().__init__(self._find, _raise_no_function, _Given(scalars))
         self._steps = steps
         self._noise = noise
         self.names_read: set[str] = set()
@@ -95,7 +95,7 @@ class _Given(dict[str, Any]):
         raise claims.UnknownError(f"the run does not have the array {name!r}")
 
 
-def _evaluate(_: Array) -> tuple[Array, Array]:
+def _raise_no_function(_: Array) -> tuple[Array, Array]:
     raise claims.UnknownError("a recorded run does not have a function f for run.value(x)")
 
 
@@ -107,31 +107,31 @@ def required(steps: Steps, name: str) -> Any:
     return value
 
 
-def _step_size(steps: Steps) -> float:
+def _read_step_size(steps: Steps) -> float:
     sizes = required(steps, "step_size")
     if np.any(sizes != sizes[0]):
         raise claims.UnknownError(f"the step size is not constant, but from {sizes.min():.3g} to {sizes.max():.3g}")
     return float(sizes[0])
 
 
-def _smoothness(steps: Steps) -> float:
+def _read_smoothness(steps: Steps) -> float:
     """Return the largest curvature of the run, since that at x_0 is often much smaller."""
     return float(required(steps, "smoothness").max())
 
 
-def _views(steps: Steps) -> Array:
+def _read_views(steps: Steps) -> Array:
     if steps.views(0) is None:
         raise claims.UnknownError("the run does not have the array 'views'")
     return jnp.asarray(steps.over(steps.views))
 
 
-def _updates(steps: Steps) -> Array:
+def _read_updates(steps: Steps) -> Array:
     if not steps.has_updates:
         raise claims.UnknownError("the run does not have the array 'updates'")
     return jnp.asarray(steps.over(steps.updates))
 
 
-def _second_moment(steps: Steps) -> float:
+def _read_second_moment(steps: Steps) -> float:
     """Return M², or ‖g‖² of the longest gradient if the file does not have it."""
     if steps.run.grad_second_moment is not None:
         return steps.run.grad_second_moment
@@ -151,11 +151,11 @@ def longest_gradient(steps: Steps) -> float | None:
 _READERS: dict[str, Callable[[Steps], Any]] = {
     "num_workers": lambda steps: steps.num_workers,
     "lowest": lambda _: 0.0,  # `values` are relative to f*
-    "step_size": _step_size,
-    "smoothness": _smoothness,
-    "grad_second_moment": _second_moment,
-    "views": _views,
-    "updates": _updates,
+    "step_size": _read_step_size,
+    "smoothness": _read_smoothness,
+    "grad_second_moment": _read_second_moment,
+    "views": _read_views,
+    "updates": _read_updates,
     "memories": lambda steps: jnp.asarray(required(steps, "memories")[:-1], float),
 }
 """Values that are not simply an array of the file."""

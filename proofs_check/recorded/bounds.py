@@ -69,7 +69,7 @@ class Form(NamedTuple):
 
 
 GRADIENTS = Form("EC:X7 gradients", "mean ‖∇f(x_t)‖²", nonconvex.mean_slope_sq, telescoped.sharp_slopes, 1)
-_OF_CONVEX = (
+_CONVEX_FORMS = (
     Form("EC:X7 distance", "‖x_T - x*‖²", convex.last_distance_sq, telescoped.sharp_distance, 4),
     Form("EC:X7 gaps", "mean f(v_t) - f*", convex.mean_gap, telescoped.gaps, 4),
 )
@@ -82,15 +82,15 @@ def bounds(steps: Steps, noise: Noise | str) -> list[Bound]:
         steps: the steps of the run.
         noise: as `recorded.measure_noise` returns it.
     """
-    forms = [GRADIENTS, *(_OF_CONVEX if steps.run.strong_convexity is not None else ())]
+    forms = [GRADIENTS, *(_CONVEX_FORMS if steps.run.strong_convexity is not None else ())]
     with claims.as_numpy():
-        return [_bound(steps, noise, form) for form in forms]
+        return [_evaluate_bound(steps, noise, form) for form in forms]
 
 
-def _bound(steps: Steps, noise: Noise | str, form: Form) -> Bound:
+def _evaluate_bound(steps: Steps, noise: Noise | str, form: Form) -> Bound:
     run = RecordedRun(steps, noise)
     try:
-        if reason := next(_violated(steps, noise, run, form), ""):
+        if reason := next(_violated_assumptions(steps, noise, run, form), ""):
             return form.skipped(reason)
         claimed = float(form.right(run))
     except claims.UnknownError as unknown:
@@ -116,7 +116,7 @@ def conditions(smoothness: float, *, num_active: int, has_same_data: bool = Fals
     return f"{bounded}, and gradients are unbiased with independent noise"
 
 
-def _violated(steps: Steps, noise: Noise | str, run: RecordedRun, form: Form) -> Iterator[str]:
+def _violated_assumptions(steps: Steps, noise: Noise | str, run: RecordedRun, form: Form) -> Iterator[str]:
     """Yield the assumptions of a theorem that do not hold in this run."""
     recorded = steps.run
     step_size = run.step_size
@@ -131,12 +131,12 @@ def _violated(steps: Steps, noise: Noise | str, run: RecordedRun, form: Form) ->
         yield "some gradients do not enter x, or not with the weight 1/k"
     if 1 < steps.num_active < steps.num_workers:
         yield f"only {steps.num_active} of {steps.num_workers} workers compute in a step"
-    if (t := _not_sgd(steps, grads, step_size)) is not None:
+    if (t := _first_non_sgd_step(steps, grads, step_size)) is not None:
         yield f"x does not move by -α times the mean gradient at t = {t}; the theorems are for plain SGD"
     if step_size * run.L * form.divisor > 1 + 1e-6:
         cap = "1/L" if form.divisor == 1 else f"1/({form.divisor}L)"
         yield f"α = {step_size:.3g} is above {cap} = {1 / (form.divisor * run.L):.3g}, with the largest L of the run"
-    if form is _OF_CONVEX[0] and not run.c > 0:
+    if form is _CONVEX_FORMS[0] and not run.c > 0:
         yield "f is not strongly convex"
     if form is not GRADIENTS and steps.num_active > 1:
         if isinstance(noise, str):
@@ -145,7 +145,7 @@ def _violated(steps: Steps, noise: Noise | str, run: RecordedRun, form: Form) ->
             yield f"workers have different data: ζ² = {float(noise.heterogeneity.middle):.3g}"
 
 
-def _not_sgd(steps: Steps, grads: np.ndarray, step_size: float) -> int | None:
+def _first_non_sgd_step(steps: Steps, grads: np.ndarray, step_size: float) -> int | None:
     """Return the first step in which x_{t+1} is not x_t - α Σ_i w^i g^i up to rounding; None if there is none."""
     for t in range(steps.run.num_steps):
         old = steps.params(t)

@@ -52,17 +52,17 @@ def outcomes(steps: Steps, *, setting: str = "the recorded run") -> list[Outcome
     """
     checks_by_id: dict[str, list[Check]] = {}
     started_at = time.perf_counter()
-    for id, name, kind, missing, measure in _statements(steps):
+    for id, name, kind, missing, measure in _applicable_statements(steps):
         hypotheses = [Hypothesis(array, False, "not in the file") for array in missing]
         if not hypotheses and kind != "equality":
-            hypotheses = [*_known_to_be_bounded(steps), *_assumed(steps, measure)]
-        check = _judged(steps, measure, (id, name, kind, setting), hypotheses)
+            hypotheses = [*_common_hypotheses(steps), *_specific_hypotheses(steps, measure)]
+        check = _judge_statement(steps, measure, (id, name, kind, setting), hypotheses)
         checks_by_id.setdefault(id, []).append(check)
     seconds = time.perf_counter() - started_at
     return [Outcome(id, checks, [], seconds / len(checks_by_id)) for id, checks in checks_by_id.items()]
 
 
-def _statements(steps: Steps) -> Iterator[tuple[str, str, str, list[str], Measure]]:
+def _applicable_statements(steps: Steps) -> Iterator[tuple[str, str, str, list[str], Measure]]:
     """Return (id, form, kind, missing arrays, measure) for each statement that concerns the run."""
     run = steps.run
     missing_updates = [] if steps.has_updates else ["updates"]
@@ -97,7 +97,7 @@ def _statements(steps: Steps) -> Iterator[tuple[str, str, str, list[str], Measur
         yield "EC:E2", "s M", "upper", missing_updates, _is_within_ages
 
 
-def _known_to_be_bounded(steps: Steps) -> Iterator[Hypothesis]:
+def _common_hypotheses(steps: Steps) -> Iterator[Hypothesis]:
     """Yield the hypotheses of all bounds: weights sum to at most 1, and no gradient is longer than a given M."""
     run = steps.run
     total = float(steps.over(lambda t: np.abs(steps.weights(t)).sum()).max())
@@ -109,7 +109,7 @@ def _known_to_be_bounded(steps: Steps) -> Iterator[Hypothesis]:
         yield Hypothesis("no gradient is longer than M", holds, f"one has length {longest}, M is {limit:.4g}")
 
 
-def _assumed(steps: Steps, measure: Measure) -> Iterator[Hypothesis]:
+def _specific_hypotheses(steps: Steps, measure: Measure) -> Iterator[Hypothesis]:
     """Yield the further hypotheses of single bounds."""
     run = steps.run
     if measure is _is_within_ages and run.memories is not None:
@@ -124,10 +124,12 @@ def _assumed(steps: Steps, measure: Measure) -> Iterator[Hypothesis]:
         yield Hypothesis("rows of W sum to 1", is_stochastic, f"one is off by {error:.3g}")
 
 
-def _judged(steps: Steps, measure: Measure, names: tuple[str, str, str, str], hypotheses: list[Hypothesis]) -> Check:
+def _judge_statement(
+    steps: Steps, measure: Measure, names: tuple[str, str, str, str], hypotheses: list[Hypothesis]
+) -> Check:
     """Return the record with this id, form, kind and setting, and with the number of steps that it covers."""
     sides = functools.cache(lambda: steps.over(lambda t: measure(steps, t)).T)
-    check = record.judge(*names, hypotheses, lambda: _compared(steps, *sides()[:3]), steps=steps.run.num_steps)
+    check = record.judge(*names, hypotheses, lambda: _compare_sides(steps, *sides()[:3]), steps=steps.run.num_steps)
     if check.verdict == "skipped":
         return check
 
@@ -141,7 +143,7 @@ def _judged(steps: Steps, measure: Measure, names: tuple[str, str, str, str], hy
     return check._replace(reason=_HIDDEN, where="") if check.verdict == "vacuous" else check
 
 
-def _compared(steps: Steps, measured: np.ndarray, claimed: np.ndarray, rounding: np.ndarray) -> Comparison:
+def _compare_sides(steps: Steps, measured: np.ndarray, claimed: np.ndarray, rounding: np.ndarray) -> Comparison:
     comparison = evidence.compared(measured[None], claimed[None], rounding=rounding, is_exact=True)
     # an infinite or undefined result of finite numbers is a mistake of the program, and not an overflow
     for t in np.flatnonzero(~np.isfinite(measured[: steps.first_overflow]))[:1]:
@@ -149,13 +151,13 @@ def _compared(steps: Steps, measured: np.ndarray, claimed: np.ndarray, rounding:
     return comparison
 
 
-def _equal(errors: np.ndarray, allowed: np.ndarray, effects: np.ndarray) -> Sides:
+def _equality_sides(errors: np.ndarray, allowed: np.ndarray, effects: np.ndarray) -> Sides:
     """Return the sides of an equality. It tests nothing if rounding hides the `effects` that it is about."""
     sides = Sides(*worst(errors, allowed), effect=float(np.max(np.abs(effects))))
     return LEFT_OUT if sides.measured <= sides.claimed and np.all(np.abs(effects) <= allowed) else sides
 
 
-def _closest(measured: np.ndarray, claimed: np.ndarray, rounding: np.ndarray) -> Sides:
+def _worst_worker_sides(measured: np.ndarray, claimed: np.ndarray, rounding: np.ndarray) -> Sides:
     """Return the worker with the largest excess beyond rounding or, if there is none, the largest measured value."""
     excess = measured - claimed - rounding
     worker = int(np.argmax(excess if np.any(excess > 0) else measured))
@@ -174,13 +176,13 @@ def _moves_by_updates(steps: Steps, t: int) -> Sides:
     if steps.run.overlapped_writes is not None:  # x_t may be computed as x_0 plus a sum, whose terms are that large
         allowed += steps.rounding(params=steps.params(0))
     if steps.run.memories is not None:
-        before, after = _memories(steps, t)
+        before, after = _active_memories(steps, t)
         error += (weights * (after - before)).sum(axis=0)
         allowed += steps.rounding(memories=(np.abs(before) + np.abs(after)).sum(axis=0))
-    return _equal(error, allowed, moves)
+    return _equality_sides(error, allowed, moves)
 
 
-def _memories(steps: Steps, t: int) -> tuple[np.ndarray, np.ndarray]:
+def _active_memories(steps: Steps, t: int) -> tuple[np.ndarray, np.ndarray]:
     """Return the memories of the workers that are active in step t, before and after it, both [k, d]."""
     memories = steps.run.memories
     workers = steps.run.workers[t]
@@ -190,13 +192,13 @@ def _memories(steps: Steps, t: int) -> tuple[np.ndarray, np.ndarray]:
 
 def _memory_contracts(steps: Steps, t: int) -> Sides:
     """‖e_{t+1}^i‖ <= √γ ‖e_t^i + u_t^i‖ for the worker closest to violating it; γ = 1 if it is not given."""
-    before, after = _memories(steps, t)
+    before, after = _active_memories(steps, t)
     updates = steps.updates(t)
     contraction = steps.run.contraction_factor
     lost = 1.0 if contraction is None else 1 - contraction
     rounding = steps.rounding(memories=np.abs(before) + np.abs(after), updates=updates)
     measured, uncompressed, slack = np.linalg.norm([after, before + updates, rounding], axis=2)
-    return _closest(measured, lost**0.5 * uncompressed, slack)
+    return _worst_worker_sides(measured, lost**0.5 * uncompressed, slack)
 
 
 def _view_has_age(steps: Steps, t: int) -> Sides:
@@ -216,7 +218,7 @@ def _view_has_age(steps: Steps, t: int) -> Sides:
     read_steps = t - ages[ages <= t]
     expected = run.params[read_steps].astype(np.float64)
     later = run.params[read_steps + 1].astype(np.float64)
-    return _equal(views - expected, steps.rounding(views=views, params=expected), later - expected)
+    return _equality_sides(views - expected, steps.rounding(views=views, params=expected), later - expected)
 
 
 def _is_within_ages(steps: Steps, t: int) -> Sides:
@@ -229,7 +231,9 @@ def _is_within_ages(steps: Steps, t: int) -> Sides:
     claimed = ages * steps.longest_update + held
     # each of the s steps rounds x, and all can do so in the same direction
     drift = ages * steps.num_active / 2 * float(steps.limits("params").eps) * np.linalg.norm(steps.params(t))
-    return _closest(distances, claimed, _slack(steps, t) + drift + steps.rounding(updates=claimed, memories=held))
+    return _worst_worker_sides(
+        distances, claimed, _distance_tolerance(steps, t) + drift + steps.rounding(updates=claimed, memories=held)
+    )
 
 
 def _view_has_writes(steps: Steps, t: int) -> Sides:
@@ -271,7 +275,7 @@ def _is_within_memories(steps: Steps, t: int) -> Sides:
     return Sides(float(np.linalg.norm(constant.held_back(steps, t))), claimed, float(rounding))
 
 
-def _slack(steps: Steps, t: int) -> float:
+def _distance_tolerance(steps: Steps, t: int) -> float:
     """Return the largest rounding error of the distance of a view from x_t."""
     params = steps.params(t)
     return float(np.linalg.norm(np.maximum(steps.rounding(params=params), steps.rounding(views=params))))
@@ -282,7 +286,7 @@ def _is_mean(steps: Steps, t: int) -> Sides:
     rows = steps.rows(t)
     params = steps.params(t)
     allowed = steps.rounding(params=params, views=np.abs(rows).mean(axis=0))
-    return _equal(params - rows.mean(axis=0), allowed, rows)
+    return _equality_sides(params - rows.mean(axis=0), allowed, rows)
 
 
 def _keeps_mean(steps: Steps, t: int) -> Sides:
@@ -292,7 +296,7 @@ def _keeps_mean(steps: Steps, t: int) -> Sides:
     rows = steps.rows(t)
     updates = steps.updates(t)
     allowed = steps.rounding(params=abs(old) + abs(new), views=abs(rows).mean(0), updates=abs(updates).mean(0))
-    return _equal(new - old - updates.mean(axis=0), allowed, abs(updates) + abs(rows - old))
+    return _equality_sides(new - old - updates.mean(axis=0), allowed, abs(updates) + abs(rows - old))
 
 
 def _mixing_error(steps: Steps, t: int, sizes: np.ndarray) -> np.ndarray:
@@ -306,7 +310,7 @@ def _is_mixed(steps: Steps, t: int) -> Sides:
         return LEFT_OUT
     with_updates, without_updates, sizes = steps.mixed(t)
     expected = without_updates if steps.combines_first else with_updates
-    return _equal(steps.rows(t + 1) - expected, _mixing_error(steps, t, sizes), expected - steps.rows(t))
+    return _equality_sides(steps.rows(t + 1) - expected, _mixing_error(steps, t, sizes), expected - steps.rows(t))
 
 
 def _spread_contracts(steps: Steps, t: int) -> Sides:

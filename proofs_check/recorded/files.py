@@ -114,19 +114,19 @@ def load(path: str | Path) -> Recording:
         ValueError: if it was not written by `numpy.savez`, or if an array does not fit the others; the message has its
             name and both shapes.
     """
-    path = files.expanded(path)
+    path = files.expand_path(path)
     try:
         # np.load(path) would leave a broken file open
         with path.open("rb") as file, np.load(file, allow_pickle=False) as saved:
             if not isinstance(saved, np.lib.npyio.NpzFile):
                 raise ValueError(f"{path} has a single array; save a run with numpy.savez(file, params=..., ...)")
-            arrays = {name: _read(saved, name, path) for name in saved.files}
+            arrays = {name: _read_array(saved, name, path) for name in saved.files}
     except (zipfile.BadZipFile, EOFError) as error:
         raise ValueError(f"{path} is not a complete file of numpy.savez: {error}") from error
     return of_arrays(arrays, name=str(path))
 
 
-def _read(saved: Any, name: str, path: Path) -> np.ndarray:
+def _read_array(saved: Any, name: str, path: Path) -> np.ndarray:
     try:
         return np.asarray(saved[name])
     except ValueError as error:
@@ -153,10 +153,10 @@ def of_arrays(arrays: dict[str, Any], *, name: str = "the run") -> Recording:
         if value.dtype.kind not in "fiub" and not jnp.issubdtype(value.dtype, jnp.floating):  # such as bfloat16
             raise ValueError(f"{key} in {name} has dtype {value.dtype}; it must hold numbers")
 
-    sizes = _sizes(known, name)
+    sizes = _infer_axis_sizes(known, name)
     shape = sizes["T"], sizes["k"]
     defaults = {"weights": np.broadcast_to(1 / shape[1], shape), "workers": np.broadcast_to(np.arange(shape[1]), shape)}
-    fitted = {key: _fit(key, value, sizes, name) for key, value in known.items()}
+    fitted = {key: _fit_to_axes(key, value, sizes, name) for key, value in known.items()}
     other_arrays = {other: np.asarray(arrays[other]) for other in others}
     run = Recording(**{**defaults, **fitted}, ignored=others, others=other_arrays)
     _check_shared_memory(run, name)
@@ -187,7 +187,7 @@ def _check_shared_memory(run: Recording, name: str) -> None:
             raise ValueError(f"{key} in {name} is {values[t]} at t = {t}; it must be in [0, {label} = {limits[t]}]")
 
 
-def _sizes(known: dict[str, np.ndarray], name: str) -> dict[str, int]:
+def _infer_axis_sizes(known: dict[str, np.ndarray], name: str) -> dict[str, int]:
     """Return {axis: size} for all axes. k and n are 1 if no array determines them."""
     params = known["params"]
     if params.ndim < 1 or len(params) < 2:
@@ -205,7 +205,7 @@ def _sizes(known: dict[str, np.ndarray], name: str) -> dict[str, int]:
     return sizes | {"n": sizes["k"] if memories is None or memories.ndim < 2 else memories.shape[1]}
 
 
-def _fit(key: str, value: np.ndarray, sizes: dict[str, int], name: str) -> Any:
+def _fit_to_axes(key: str, value: np.ndarray, sizes: dict[str, int], name: str) -> Any:
     """Reshape or broadcast an array to its axes in `AXES`, or raise a ValueError that names it."""
     axes = AXES[key]
     shape = tuple(sizes[axis] for axis in axes)

@@ -65,7 +65,7 @@ def measure_noise(steps: Steps) -> Noise | str:
         return f"they need {NUM_BLOCKS + 1} steps in which all workers have the same view; this run has {num_usable}"
     heterogeneity = np.asarray(products)
     variance = np.asarray(spreads) - heterogeneity * n / (n - 1)
-    return Noise(_over_blocks(variance), _over_blocks(heterogeneity), len(products))
+    return Noise(_batch_means_band(variance), _batch_means_band(heterogeneity), len(products))
 
 
 def num_equal_steps(steps: Steps) -> int:
@@ -88,7 +88,7 @@ def _has_common_view(steps: Steps, t: int) -> bool:
         return views is None or bool(np.abs(views - views[0]).max() <= 8 * steps.eps * np.abs(views).max())
 
 
-def _over_blocks(values: np.ndarray) -> Band:
+def _batch_means_band(values: np.ndarray) -> Band:
     """Return the mean of all values, with the band of the means of `NUM_BLOCKS` parts."""
     band = bands.of_mean(np.array([block.mean() for block in np.array_split(values, NUM_BLOCKS)]))
     offset = values.mean() - band.middle  # blocks may differ by one value in length

@@ -39,13 +39,13 @@ def outcome(statement: Statement, steps: Steps, noise: Noise | str, *, setting: 
     started_at = time.perf_counter()
     try:
         with claims.as_numpy():
-            check = _judged(statement, steps, noise, setting)
+            check = _judge_statement(statement, steps, noise, setting)
     except claims.UnknownError as unknown:
         check = record.skip(statement.name, "one run", "upper", setting, str(unknown))
     return Outcome(statement.name, [check], [], time.perf_counter() - started_at)
 
 
-def _judged(statement: Statement, steps: Steps, noise: Noise | str, setting: str) -> Check:
+def _judge_statement(statement: Statement, steps: Steps, noise: Noise | str, setting: str) -> Check:
     run = RecordedRun(steps, noise)
 
     def compare(*, adds_up: bool = False) -> Comparison:
@@ -55,11 +55,11 @@ def _judged(statement: Statement, steps: Steps, noise: Noise | str, setting: str
 
     tests = _hypotheses(statement, steps, run)
     check = record.judge(statement.name, "one run", "upper", setting, tests, compare, steps=run.num_steps)
-    check = check._replace(covers=_covers(statement, steps, run))
+    check = check._replace(covers=_describe_coverage(statement, steps, run))
     if check.verdict != "violated":
         return check
 
-    doubt = next(_doubts(statement, steps, run), "")
+    doubt = next(_undecided_reasons(statement, steps, run), "")
     if not doubt and compare(adds_up=True).holds:
         doubt = _ADDS_UP
     if not doubt:
@@ -81,7 +81,7 @@ def _hypotheses(statement: Statement, steps: Steps, run: RecordedRun) -> list[Hy
     return tests
 
 
-def _covers(statement: Statement, steps: Steps, run: RecordedRun) -> str:
+def _describe_coverage(statement: Statement, steps: Steps, run: RecordedRun) -> str:
     """Return the sizes of the run, and what is taken on trust."""
     text = f"one run with {steps.sizes}, taken to be one of METHODS"
     if statement.constants.smoothness is not None:
@@ -93,7 +93,7 @@ def _covers(statement: Statement, steps: Steps, run: RecordedRun) -> str:
     return text
 
 
-def _doubts(statement: Statement, steps: Steps, run: RecordedRun) -> Iterator[str]:
+def _undecided_reasons(statement: Statement, steps: Steps, run: RecordedRun) -> Iterator[str]:
     """Yield the reasons for which an excess in this run does not refute the statement."""
     constants = statement.constants
     recorded = steps.run

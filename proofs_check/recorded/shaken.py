@@ -23,7 +23,7 @@ from proofs_check.recorded.steps import Steps
 NUM_PATTERNS = 6
 """Patterns of signs. In the first two all are equal, in the others they are random."""
 
-_OF_PARAMS = ("values", "slopes", "grads", "updates")
+_DERIVED_FROM_PARAMS = ("values", "slopes", "grads", "updates")
 """Arrays that are computed from parameters."""
 
 
@@ -75,7 +75,7 @@ class _Shaken(RecordedRun):
         # f - f* is a difference, whose terms do not fall with it
         sizes = np.fmax.accumulate(np.abs(values)) if name == "values" else values
         errors = self._steps.rounding(**{"grads" if name.endswith("second_moment") else name: sizes})
-        if name in _OF_PARAMS and self._has_function:
+        if name in _DERIVED_FROM_PARAMS and self._has_function:
             errors = errors + self._propagated_error(name, values).reshape(-1, *[1] * (values.ndim - 1))
         changed: np.ndarray = values + self._signs(values.shape) * errors
         if name not in ("params", "views"):

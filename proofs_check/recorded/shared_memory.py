@@ -63,7 +63,7 @@ def follow(run: Recording, write: Callable[[int], np.ndarray], *, eps: float, al
     memory = run.params[0].astype(np.float64)
     num_ended = 0
     drift = np.zeros_like(memory)
-    collided = _Doubtful.empty(len(memory))
+    collided = _UncertainWrites.empty(len(memory))
     for t in np.lexsort((overlaps, read_starts)).tolist():
         for r in range(num_ended, read_starts[t]):
             memory = memory + write(r)
@@ -87,12 +87,12 @@ def follow(run: Recording, write: Callable[[int], np.ndarray], *, eps: float, al
             num_lost = int(np.sum(np.abs(seen) > 2 * rounding))
             memory = memory + seen + np.clip(np.nan_to_num(error), -rounding, rounding)
             drift = np.zeros_like(memory)
-            collided = _Doubtful.empty(len(memory))
+            collided = _UncertainWrites.empty(len(memory))
         window = collided.length + sum(float(np.linalg.norm(update)) for update in unseen)
         yield Read(t, error, rounding, memory + sum(unseen) - view, collided.number + len(unseen), window, num_lost)
 
 
-class _Doubtful(NamedTuple):
+class _UncertainWrites(NamedTuple):
     """Terms of which a view may have any entries."""
 
     terms: tuple[np.ndarray, ...]
@@ -105,16 +105,16 @@ class _Doubtful(NamedTuple):
     high: np.ndarray
 
     @staticmethod
-    def empty(size: int) -> _Doubtful:
+    def empty(size: int) -> _UncertainWrites:
         """Return no terms, for vectors of this size."""
-        return _Doubtful((), 0, 0.0, np.zeros(size), np.zeros(size))
+        return _UncertainWrites((), 0, 0.0, np.zeros(size), np.zeros(size))
 
-    def plus(self, term: np.ndarray) -> _Doubtful:
+    def plus(self, term: np.ndarray) -> _UncertainWrites:
         """Return these terms and one more."""
         low = self.low + np.minimum(term, 0)
         high = self.high + np.maximum(term, 0)
         length = self.length + float(np.linalg.norm(term))
-        return _Doubtful((*self.terms, term)[-MOST_TRIED:], self.number + 1, length, low, high)
+        return _UncertainWrites((*self.terms, term)[-MOST_TRIED:], self.number + 1, length, low, high)
 
     def nearest(self, wanted: np.ndarray) -> np.ndarray:
         """Return the sum of some of the terms that is nearest to `wanted`, separately in each entry."""

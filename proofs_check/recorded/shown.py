@@ -25,7 +25,7 @@ def lines(run: Recording, measured: Measured | None) -> list[str]:
         sentences = ["B is unknown: the file does not have views, staleness or memories."]
     else:
         what = "B = max ‖x - v‖ / α" if measured.has_step_size else "max ‖x - v‖ (B needs step_size)"
-        sentences = [f"{what} = {measured.largest:.4g}, at step {measured.where}; {_growth(measured.growth)}."]
+        sentences = [f"{what} = {measured.largest:.4g}, at step {measured.where}; {_describe_growth(measured.growth)}."]
     if run.ignored:
         sentences.append(f"Ignored arrays with unknown names: {', '.join(run.ignored)}.")
     return sentences
@@ -92,7 +92,7 @@ def warning_lines(found: Sequence[str]) -> list[str]:
     return [f"Warning: {warning}" for warning in found]
 
 
-def _growth(growth: float | None) -> str:
+def _describe_growth(growth: float | None) -> str:
     if growth is None:
         return "its growth is unknown"
     change = f"its maximum in the last quarter of the run is {growth:.2f} times that in the second quarter"

@@ -30,15 +30,15 @@ def eps(run: Recording) -> float:
 
     Runs are often saved in a more precise dtype than they were computed in.
     """
-    return float(_limits_of_run(run).eps)
+    return float(_run_finfo(run).eps)
 
 
-def _limits_of_run(run: Recording) -> Any:
+def _run_finfo(run: Recording) -> Any:
     arrays = (run.params, run.views, run.updates, run.grads, run.memories)
-    return _limits(*(array for array in arrays if array is not None))
+    return _coarsest_exact_finfo(*(array for array in arrays if array is not None))
 
 
-def _limits(*arrays: np.ndarray) -> Any:
+def _coarsest_exact_finfo(*arrays: np.ndarray) -> Any:
     """Return `finfo` of the least precise dtype that represents these arrays exactly."""
     for dtype in PRECISIONS:
         with np.errstate(all="ignore"):
@@ -47,12 +47,12 @@ def _limits(*arrays: np.ndarray) -> Any:
     return jnp.finfo(np.float64)
 
 
-def _own_limits(values: Any) -> Any:
+def _infer_finfo(values: Any) -> Any:
     """Return `finfo` of the dtype in which one array was computed, as far as it shows that."""
     array = np.asarray(values)
     sample = array.flat[np.linspace(0, array.size - 1, 1009).astype(int)].astype(np.float64)
     if len(np.unique(np.abs(sample))) > FEW:
-        return _limits(array)
+        return _coarsest_exact_finfo(array)
     return jnp.finfo(array.dtype if jnp.issubdtype(array.dtype, jnp.floating) else np.float64)
 
 
@@ -77,7 +77,7 @@ class Steps:
         """Determine the precision of the run."""
         self.run = run
         self.num_active = run.weights.shape[1]
-        self._finest = _limits_of_run(run)
+        self._finest = _run_finfo(run)
         self.eps = float(self._finest.eps)
         self._known_limits: dict[str, Any] = {}
 
@@ -86,7 +86,7 @@ class Steps:
         if name not in self._known_limits:
             sources = _SOURCES.get("grads" if name == "updates" and self.run.updates is None else name, (name,))
             arrays = [getattr(self.run, source, self.run.others.get(source)) for source in sources]
-            candidates = [self._finest, *(_own_limits(array) for array in arrays if array is not None)]
+            candidates = [self._finest, *(_infer_finfo(array) for array in arrays if array is not None)]
             self._known_limits[name] = max(candidates, key=lambda limits: float(limits.eps))
         return self._known_limits[name]
 
@@ -100,7 +100,7 @@ class Steps:
         for name, values in terms.items():
             limits = self.limits(name)
             relative = max(roundings * self.eps, (1 + self.num_active / 2) * float(limits.eps))
-            total = total + relative * np.abs(values) + roundings * _underflow(limits)
+            total = total + relative * np.abs(values) + roundings * _underflow_error(limits)
         return total
 
     @cached_property
@@ -192,12 +192,12 @@ class Steps:
         run = self.run
         if run.overlapped_writes is None or run.views is None or not self.has_updates:
             return {}
-        limits = _limits(run.views)  # `params` is a sum that the recorder may have taken more precisely
+        limits = _coarsest_exact_finfo(run.views)  # `params` is a sum that the recorder may have taken more precisely
         reads = shared_memory.follow(
             run, lambda t: self.weights(t) @ self.updates(t), eps=float(limits.eps), allowance=ALLOWANCE
         )
         with np.errstate(all="ignore"):
-            return {read.step: _in_numbers(read, _underflow(limits)) for read in reads}
+            return {read.step: _summarize_read(read, _underflow_error(limits)) for read in reads}
 
     @property
     def num_lost(self) -> int:
@@ -232,12 +232,12 @@ class Steps:
             return np.asarray([function(t) for t in range(self.run.num_steps)], np.float64)
 
 
-def _underflow(limits: Any) -> float:
+def _underflow_error(limits: Any) -> float:
     """Return the error of a number near 0: hardware flushes subnormal numbers to 0, except in float16."""
     return float(limits.smallest_subnormal if limits.dtype == np.float16 else limits.tiny)
 
 
-def _in_numbers(read: shared_memory.Read, underflow: float) -> SharedRead:
+def _summarize_read(read: shared_memory.Read, underflow: float) -> SharedRead:
     rounding = read.rounding + (ALLOWANCE + read.num_unseen) * underflow
     distance, slack = (float(np.linalg.norm(vector)) for vector in (read.gap, rounding))
     return SharedRead(worst(read.error, rounding), distance, slack, read.num_unseen, read.window, read.num_lost)

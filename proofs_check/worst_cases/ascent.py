@@ -67,7 +67,7 @@ def search(statement: Statement, method: Method, *, sizes: Sizes | None = None, 
     """
     paths = evaluation.paths_of(statement, method)
     family = members.family(statement)
-    sizes = sizes or _sizes(statement, paths)
+    sizes = sizes or _default_sizes(statement, paths)
     scanned = scans.scan(statement, method, seed, sizes.num_screened)
     if isinstance(scanned, str):
         return scanned
@@ -76,7 +76,7 @@ def search(statement: Statement, method: Method, *, sizes: Sizes | None = None, 
     seeds = scanned.seeds
     best = scanned.worst
     if np.isfinite(scanned.heights).any():  # or else the sides are 0 or infinite everywhere, up to rounding
-        start_indices, places = _starts(scanned, sizes.num_climbed)
+        start_indices, places = _choose_starts(scanned, sizes.num_climbed)
         starts = scans.rows(scanned.variables, start_indices)
         seeds = np.tile(seeds[start_indices], 2)
         with claims.as_numpy():
@@ -102,14 +102,14 @@ def search(statement: Statement, method: Method, *, sizes: Sizes | None = None, 
     return measured(statement, method, family, scans.rows(batch, best), int(seeds[best]))
 
 
-def _sizes(statement: Statement, paths: Paths) -> Sizes:
+def _default_sizes(statement: Statement, paths: Paths) -> Sizes:
     largest = Sizes(None, 64, 300) if paths.num_runs == 1 else Sizes()
     affordable_steps = WORK // scans.work(statement, paths._replace(num_runs=min(paths.num_runs, BATCH)))
     num_climbed = int(np.clip(affordable_steps // largest.num_ascents, 4, largest.num_climbed))
     return Sizes(None, num_climbed, int(np.clip(affordable_steps // num_climbed, 32, largest.num_ascents)))
 
 
-def _starts(scanned: Scan, num_starts: int) -> tuple[np.ndarray, np.ndarray]:
+def _choose_starts(scanned: Scan, num_starts: int) -> tuple[np.ndarray, np.ndarray]:
     """Return the problems to start from, int[number], and the places that each follows, bool[number, places]."""
     heights = scanned.heights
     problems = np.arange(len(heights))

@@ -153,7 +153,9 @@ def run_again(statement: Statement, method: Method, chosen: Class, cycle: Cycle,
     algorithm = evaluation.algorithm(statement, method, SIMILAR)
     length = cycle.length
     with claims.as_numpy():
-        member, params, value, slope = jax.device_get(_run(data, chosen=chosen, algorithm=algorithm, length=length))
+        member, params, value, slope = jax.device_get(
+            _run_on_interpolants(data, chosen=chosen, algorithm=algorithm, length=length)
+        )
         inputs = (member, np.zeros(algorithm.num_workers))
         slope_sq = float(slope @ slope)
         if cycle.has_memory:
@@ -170,8 +172,8 @@ def run_again(statement: Statement, method: Method, chosen: Class, cycle: Cycle,
             if isinstance(stall, str):
                 unreached = f"the search proposes a cycle with ‖∇f‖² = {slope_sq:.3g}, but no start that leads to it"
                 return stall if stall.verdict == "undecided" else NoStall(unreached, "undecided")
-            instance = _instance(statement, method, member._replace(start=stall.start))
-            point = _padded(stall.point, statement.dim)
+            instance = _padded_instance(statement, method, member._replace(start=stall.start))
+            point = _pad_to_dimension(stall.point, statement.dim)
             return Stall(stall.grad_norm_sq, stall.value, point, stall.length, None, stall.radius, instance)
 
         starts = params[::length]
@@ -186,24 +188,26 @@ def run_again(statement: Statement, method: Method, chosen: Class, cycle: Cycle,
         state = algorithm.init(quick_key(0), jnp.asarray(member.start))
         if doubt := lasting.doubt(algorithm, inputs, state, step=0, length=length, window=2 * length, is_closed=False):
             return stalls.undecided(slope_sq, doubt)
-    instance = _instance(statement, method, member)
+    instance = _padded_instance(statement, method, member)
     return Stall(slope_sq, float(value), np.asarray(instance.member.start), length, num_repeats, None, instance)
 
 
-def _instance(statement: Statement, method: Method, member: Member) -> Instance:
+def _padded_instance(statement: Statement, method: Method, member: Member) -> Instance:
     """Return the problem in the statement's dimension. It is in the same class, and further coordinates stay at 0."""
-    pad = partial(_padded, dim=statement.dim)
+    pad = partial(_pad_to_dimension, dim=statement.dim)
     function = member.function
     function = function._replace(mean_centres=pad(function.mean_centres), centres=pad(function.centres))
     return Instance(statement.name, method.name, SIMILAR, Member(function, *map(pad, member[1:])), seed=0)
 
 
-def _padded(points: Any, dim: int) -> Any:
+def _pad_to_dimension(points: Any, dim: int) -> Any:
     return np.pad(points, [(0, 0)] * (points.ndim - 1) + [(0, dim - points.shape[-1])])
 
 
 @partial(jit_fast_compile, static_argnames=("chosen", "algorithm", "length"))
-def _run(data: Data, *, chosen: Class, algorithm: Algorithm, length: int) -> tuple[Member, Array, Array, Array]:
+def _run_on_interpolants(
+    data: Data, *, chosen: Class, algorithm: Algorithm, length: int
+) -> tuple[Member, Array, Array, Array]:
     """Return functions through the points, x_t float64[NUM_REPEATS c + 1, d], and f - f* and ∇f at x_0."""
     mean = interpolation.through(data.points, data.slopes[0], data.values[0], chosen.smoothness, chosen.convexity)
     δ = chosen.dissimilarity or chosen.smoothness  # h needs a class, even if no worker has it

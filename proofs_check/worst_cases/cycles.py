@@ -84,14 +84,14 @@ def of(algorithm: Algorithm, length: int) -> Cycle | str:
     if max(np.abs(run.params[:, 0] - 1).max(), np.abs(run.views[..., 0] - 1).max()) > ROUNDING:
         return "its parameters do not move with x_0"
 
-    start, last, end = (_sums(run, cycle, cycle, length) for cycle in (0, num_cycles - 2, num_cycles - 1))
+    start, last, end = (_cycle_weights(run, cycle, cycle, length) for cycle in (0, num_cycles - 2, num_cycles - 1))
     rounding = ROUNDING * float(np.abs(run.params[:, 1:]).max())
     if np.abs(end - last).max() > rounding:
         return f"it remembers its start for more than {FADING} steps"
 
     point_ids = np.arange(length * n + 1)
     while True:  # views with equal sums are at the same point, where a worker has one gradient, which changes the sums
-        sums = _by_point(last, point_ids, n)
+        sums = _sum_by_point(last, point_ids, n)
         is_equal = np.abs(sums[:, None] - sums).max(axis=(2, 3)) <= rounding
         merged_ids = np.argmax(is_equal, axis=1)
         if np.array_equal(merged_ids, point_ids):
@@ -99,7 +99,7 @@ def of(algorithm: Algorithm, length: int) -> Cycle | str:
         point_ids = merged_ids
 
     points = np.unique(point_ids)
-    closing = _by_point(_sums(run, num_cycles - 1, num_cycles - 2, length) - last, point_ids, n)
+    closing = _sum_by_point(_cycle_weights(run, num_cycles - 1, num_cycles - 2, length) - last, point_ids, n)
     return Cycle(
         weights=sums[points][..., points],
         closing=closing[..., points],
@@ -109,7 +109,7 @@ def of(algorithm: Algorithm, length: int) -> Cycle | str:
     )
 
 
-def _sums(run: Ledger, cycle: int, origin: int, length: int) -> np.ndarray:
+def _cycle_weights(run: Ledger, cycle: int, origin: int, length: int) -> np.ndarray:
     """Return the weights of the c n gradients in the views of a cycle, and in its first x_t: float64[c n + 1, c n].
 
     Points are relative to the first x_t of the cycle `origin`, and gradients repeat in every cycle.
@@ -119,7 +119,7 @@ def _sums(run: Ledger, cycle: int, origin: int, length: int) -> np.ndarray:
     return points[:, 1:].reshape(len(points), -1, len(views)).sum(axis=1)
 
 
-def _by_point(sums: np.ndarray, point_ids: np.ndarray, num_workers: int) -> np.ndarray:
+def _sum_by_point(sums: np.ndarray, point_ids: np.ndarray, num_workers: int) -> np.ndarray:
     """Add up the weights of gradients that a worker has at the same point: [m, c n] -> [m, n, c n + 1]."""
     total = np.zeros((len(sums), num_workers, len(point_ids)))
     for slot, point_id in enumerate(point_ids[:-1]):

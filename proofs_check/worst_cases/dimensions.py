@@ -30,7 +30,9 @@ def others(statement: Statement, method: Method) -> list[int]:
         return []
     per_entry = scans.work(statement, evaluation.paths_of(statement, method)) // statement.dim
     large = LARGE if per_entry * LARGE <= WORK else MODERATE
-    denominators = (Fraction(fraction).limit_denominator(10**6).denominator for _, fraction in _fractions(method))
+    denominators = (
+        Fraction(fraction).limit_denominator(10**6).denominator for _, fraction in _compressor_fractions(method)
+    )
     divisible = math.lcm(large, _num_layers(statement, method) * math.lcm(*denominators))
     if divisible <= LARGEST_DIMENSION:
         large = divisible
@@ -42,7 +44,7 @@ def remarks(statement: Statement, method: Method) -> Iterator[str]:
     size = statement.dim // _num_layers(statement, method)
     if statement.dimension == "any":
         return
-    for name, fraction in _fractions(method):
+    for name, fraction in _compressor_fractions(method):
         num_sent = num_kept(fraction, size)
         if not math.isclose(num_sent, fraction * size):
             yield (
@@ -55,7 +57,7 @@ def _num_layers(statement: Statement, method: Method) -> int:
     return cases.num_layers(evaluation.algorithm(statement, method, members.family(statement)))
 
 
-def _fractions(method: Method) -> list[tuple[str, float]]:
+def _compressor_fractions(method: Method) -> list[tuple[str, float]]:
     """Return the name and the fraction of each compressor among the arguments, also inside other parts."""
 
     def find_fractions(record: Any) -> Iterator[tuple[str, float]]:

@@ -116,19 +116,21 @@ def run(
             states, data, jnp.int32(first_step), algorithm=algorithm, unravel=unravel, num_steps=window
         )
         history = jax.device_get(history)
-        verdicts = [_judge(Seen(*rows), smallest=smallest, is_strict=is_strict) for rows in zip(*history, strict=True)]
+        verdicts = [
+            _detect_cycle(Seen(*rows), smallest=smallest, is_strict=is_strict) for rows in zip(*history, strict=True)
+        ]
         if all(has_settled for has_settled, _ in verdicts):
             break
     have_settled, cycles = zip(*verdicts, strict=True)
     return Ends(history.params[:, -1], cycles, np.array(have_settled), states, first_step + window)
 
 
-def _judge(history: Seen, *, smallest: float, is_strict: bool) -> tuple[bool, Cycle | None]:
+def _detect_cycle(history: Seen, *, smallest: float, is_strict: bool) -> tuple[bool, Cycle | None]:
     """Return whether a run has settled in its last W steps, and its cycle if ∇f is not zero there."""
     if not (np.isfinite(history.params).all() and np.isfinite(history.slopes_sq).all()):
         return True, None
     rounding = ROUNDING * np.abs(history.params).max()
-    is_counted = _counting(history.apart_sq <= (1000 * rounding) ** 2)
+    is_counted = _counted_steps(history.apart_sq <= (1000 * rounding) ** 2)
     if history.slopes_sq[is_counted].max() <= smallest:
         return True, None
 
@@ -151,7 +153,7 @@ def _judge(history: Seen, *, smallest: float, is_strict: bool) -> tuple[bool, Cy
     return True, Cycle(points, float(history.slopes_sq[first]), float(history.values[first]))
 
 
-def _counting(agree: np.ndarray) -> np.ndarray:
+def _counted_steps(agree: np.ndarray) -> np.ndarray:
     """Return the steps, bool[W], in which workers come together; else those in which they agree; else all."""
     starts_to_agree = agree & ~np.concatenate([[True], agree[:-1]])
     return next((steps for steps in (starts_to_agree, agree) if steps.any()), np.ones_like(agree))

@@ -52,15 +52,15 @@ def of(functions: Sequence[Interpolant], tilts: Array) -> Interpolants:
     if convexity < 0:
         if len(functions) > 1:
             raise ValueError("the minimum of the mean of several functions that are not convex is unknown")
-        return raw._replace(tilts=tilts - jnp.mean(tilts, axis=0), lowest=_lowest(functions[0])[0])
-    value, slope = _at_once(raw, jnp.array(-1), jnp.zeros_like(centres[0, 0]))
+        return raw._replace(tilts=tilts - jnp.mean(tilts, axis=0), lowest=_lowest_jitted(functions[0])[0])
+    value, slope = _evaluate_jitted(raw, jnp.array(-1), jnp.zeros_like(centres[0, 0]))
     return raw._replace(tilts=tilts - slope, lowest=value)
 
 
 def limited(function: Interpolants, limit: float) -> Interpolants:
     """Return the problem with smaller tilts if (1/n) Σ_i ‖∇f_i(0) - ∇f(0)‖² exceeds a limit; f stays the same."""
     slopes = jnp.stack(
-        [_at_once(function, jnp.array(i), function.centres[0, 0] * 0)[1] for i in range(len(function.tilts))]
+        [_evaluate_jitted(function, jnp.array(i), function.centres[0, 0] * 0)[1] for i in range(len(function.tilts))]
     )
     differences = slopes - jnp.mean(slopes, axis=0)
     heterogeneity = jnp.mean(jnp.sum(differences**2, axis=1))
@@ -84,8 +84,8 @@ def _evaluate(function: Interpolants, worker: Array, x: Array) -> tuple[Array, A
     return value + tilt @ x - function.lowest, slope + tilt
 
 
-_at_once = jit_fast_compile(_evaluate)
-_lowest = jit_fast_compile(interpolation.lowest)
+_evaluate_jitted = jit_fast_compile(_evaluate)
+_lowest_jitted = jit_fast_compile(interpolation.lowest)
 
 INTERPOLANTS = Family("functions through points", _evaluate)
 FAMILIES: dict[Family, Any] = {INTERPOLANTS: Interpolants}

@@ -47,12 +47,12 @@ def judged(statement: Statement, instance: Instance, setting: str, tests: Sequen
         check = judge(sides, known=known)
 
     max_seeds = min(MOST_SEEDS, WORK // scans.work(statement, paths._replace(num_runs=1)))
-    while _is_open(check) and 2 * check.seeds <= max_seeds and known.is_one_sided():
+    while _needs_more_seeds(check) and 2 * check.seeds <= max_seeds and known.is_one_sided():
         check = judge(saved.run(statement, instance, num_seeds=2 * check.seeds), known=known)
     return check
 
 
-def _is_open(check: Check) -> bool:
+def _needs_more_seeds(check: Check) -> bool:
     """Return whether a sample exceeds the claim by two standard errors, so that a larger one could refute it."""
     return not check.is_exact and check.verdict in ("holds", "undecided") and (check.slack or 0.0) < -2
 

@@ -36,7 +36,7 @@ def call(function: Callable[[], Any], change: Change) -> Any:
     def rule(equation: JaxprEqn, operands: list[Any]) -> list[Any]:
         results = bind(equation, operands)
         if _is_kink(equation, results):
-            return [change(SIGNS[equation.primitive.name], _compared(equation, operands), results[0])]
+            return [change(SIGNS[equation.primitive.name], _broadcastable_operands(equation, operands), results[0])]
         return results
 
     program, shapes = jax.make_jaxpr(function, return_shape=True)()
@@ -48,7 +48,7 @@ def _is_kink(equation: JaxprEqn, results: Sequence[Any]) -> bool:
     return is_extremum and arrays.has_float_dtype(results[0]) and results[0].size <= MAX_SIZE
 
 
-def _compared(equation: JaxprEqn, operands: Sequence[Any]) -> list[Array]:
+def _broadcastable_operands(equation: JaxprEqn, operands: Sequence[Any]) -> list[Array]:
     """Return the operands so that they broadcast with the result: axes that are reduced come first."""
     axes = equation.params.get("axes")
     return list(operands) if axes is None else [jnp.moveaxis(operands[0], axes, range(len(axes)))]

@@ -75,16 +75,16 @@ def doubt(
 
     # find the shortest stride over which every array repeats or changes steadily
     for stride in range(length, window // 2 + 1, length):
-        changes = [0 if history is None else _change(history, stride, rounding / 1000) for history in histories]
+        changes = [0 if history is None else _steady_change(history, stride, rounding / 1000) for history in histories]
         if all(change is not None for change in changes):
             break
     else:
         return f"the rest of the method's state does not repeat within {window // 2} steps"
 
     # jump to half a window before each target, so that the run crosses it
-    for target in _targets(algorithm):
+    for target in _target_steps(algorithm):
         num_strides = (target - window // 2 - step - window) // stride
-        later = [_put_forward(leaf, change, num_strides) for leaf, change in zip(leaves, changes, strict=True)]
+        later = [_extrapolate(leaf, change, num_strides) for leaf, change in zip(leaves, changes, strict=True)]
         if num_strides > 0 and all(leaf is not None for leaf in later):
             actual = np.asarray(advance(jax.tree.unflatten(structure, later))[1][0])
             if not np.abs(actual - expected).max() <= rounding:
@@ -92,7 +92,7 @@ def doubt(
     return ""
 
 
-def _change(history: np.ndarray, stride: int, rounding: float) -> np.ndarray | None:
+def _steady_change(history: np.ndarray, stride: int, rounding: float) -> np.ndarray | None:
     """Return s_t - s_{t-P} for an array of the state, [W + 1, ...], with 0 where it repeats; None if it is unsteady."""
     first, second, third = np.nan_to_num(history[-1 - 2 * stride :: stride].astype(np.float64), posinf=0, neginf=0)
     tolerance = 0.0
@@ -103,7 +103,7 @@ def _change(history: np.ndarray, stride: int, rounding: float) -> np.ndarray | N
     return np.where(np.abs(third - second) > tolerance, third - second, 0.0)
 
 
-def _put_forward(leaf: Array, change: Any, num_strides: int) -> Array | None:
+def _extrapolate(leaf: Array, change: Any, num_strides: int) -> Array | None:
     """Return an array of the state after `num_strides` more strides; None if it is a count that would overflow."""
     if not np.any(change):
         return leaf
@@ -113,7 +113,7 @@ def _put_forward(leaf: Array, change: Any, num_strides: int) -> Array | None:
     return jnp.asarray(later.astype(leaf.dtype))
 
 
-def _targets(algorithm: Algorithm) -> list[int]:
+def _target_steps(algorithm: Algorithm) -> list[int]:
     """Return the steps around which a cycle is tried. An argument such as a long period acts only at its own step."""
     integer_arguments = [
         value for value in jax.tree.leaves(dict(base.hyper_parameters(algorithm))) if isinstance(value, int)

@@ -117,7 +117,7 @@ def _take_slots(rows: Array, workers: Array) -> Array:
     return rows[jnp.arange(workers.shape[0])]
 
 
-_take_slots_jitted = jax.jit(_take_slots)  # a program of its own, so that `_num_calls` finds it
+_take_slots_jitted = jax.jit(_take_slots)  # a program of its own, so that `_count_oracle_calls` finds it
 
 
 def record(
@@ -148,11 +148,11 @@ def record(
         raise ValueError(_ANOTHER_ORACLE)
 
     with float64_on_cpu():
-        keys = _keys(np.asarray(seed), num_steps=num_steps) if keys is None else keys
-        run = _compiled(algorithm, jax.ShapeDtypeStruct(keys.shape, keys.dtype), num_layers)
+        keys = _step_keys_jitted(np.asarray(seed), num_steps=num_steps) if keys is None else keys
+        run = _compile_if_linear(algorithm, jax.ShapeDtypeStruct(keys.shape, keys.dtype), num_layers)
         if isinstance(run, str):
             return run
-        unit_vectors, random_vectors = _vectors(1 + num_steps * num_slots(algorithm, num_layers))
+        unit_vectors, random_vectors = _probe_vectors(1 + num_steps * num_slots(algorithm, num_layers))
         unit_run = jax.device_get(run(keys, unit_vectors))
         weights = unit_run.params[0], unit_run.views[0]
         if is_tested:
@@ -179,37 +179,39 @@ class _Points(NamedTuple):
     staleness: Array
 
 
-_keys = jax.jit(step_keys, static_argnames="num_steps")
+_step_keys_jitted = jax.jit(step_keys, static_argnames="num_steps")
 
 
 def _run(keys: Array, vectors: Array, *, algorithm: Algorithm, num_layers: int) -> _Points:
     """Run T steps from x_0 = `vectors[0]`, [d], on the gradients `vectors[1:]`, [T k, d]."""
     rows = vectors[1:].reshape(len(keys) - 1, -1, vectors.shape[1])
-    rollout = trajectory.roll(keys, _layers(vectors[0], num_layers), (), rows, algorithm=algorithm)
+    rollout = trajectory.roll(keys, _repeat_per_layer(vectors[0], num_layers), (), rows, algorithm=algorithm)
     params, views = (jnp.stack(jax.tree.leaves(tree)) for tree in (rollout.params, rollout.info.views))
     return _Points(params, views, rollout.info.workers, rollout.info.staleness)
 
 
-def _layers(vector: Array, num_layers: int) -> PyTree:
+def _repeat_per_layer(vector: Array, num_layers: int) -> PyTree:
     return vector if num_layers == 1 else [vector] * num_layers
 
 
 @functools.lru_cache(maxsize=64)
 def num_slots(algorithm: Algorithm, num_layers: int = 1) -> int:
     """Return k, the number of gradients in a step of an algorithm that is built with `oracle`."""
-    return base.num_active(algorithm, _layers(jnp.zeros(1), num_layers), ((), jnp.zeros((1, 1))))
+    return base.num_active(algorithm, _repeat_per_layer(jnp.zeros(1), num_layers), ((), jnp.zeros((1, 1))))
 
 
 @functools.lru_cache(maxsize=64)
-def _compiled(algorithm: Algorithm, keys: jax.ShapeDtypeStruct, num_layers: int) -> Callable[..., _Points] | str:
+def _compile_if_linear(
+    algorithm: Algorithm, keys: jax.ShapeDtypeStruct, num_layers: int
+) -> Callable[..., _Points] | str:
     """Compile `_run`; return the reason as text if a step calls the oracle more than once, or is not linear."""
     run = partial(_run, algorithm=algorithm, num_layers=num_layers)
     num_steps = len(keys) - 1
-    vectors = _vectors(1 + num_steps * num_slots(algorithm, num_layers))[0]
+    vectors = _probe_vectors(1 + num_steps * num_slots(algorithm, num_layers))[0]
     options = xla.with_users_flags(xla.known_options(xla.QUICK))
     program = jax.jit(run, compiler_options=options).trace(keys, vectors)
 
-    num_calls = _num_calls(program.jaxpr.jaxpr)
+    num_calls = _count_oracle_calls(program.jaxpr.jaxpr)
     if not num_calls:
         raise ValueError(_ANOTHER_ORACLE)
     if num_calls != num_steps:
@@ -220,19 +222,19 @@ def _compiled(algorithm: Algorithm, keys: jax.ShapeDtypeStruct, num_layers: int)
     return program.lower().compile()
 
 
-def _num_calls(program: jax_internals.Jaxpr) -> float:
+def _count_oracle_calls(program: jax_internals.Jaxpr) -> float:
     """Return how many times a program calls `_take_slots`; infinity if it does so in a while loop."""
     total = 0.0
     for equation in program.eqns:
         if equation.params.get("name") == _take_slots.__name__:
             total += 1
-        elif inner := sum(map(_num_calls, jaxprs.jaxprs_in_params(equation.params))):
+        elif inner := sum(map(_count_oracle_calls, jaxprs.jaxprs_in_params(equation.params))):
             total += inner * (np.inf if equation.primitive.name == "while" else equation.params.get("length", 1))
     return total
 
 
 @functools.lru_cache(maxsize=8)
-def _vectors(number: int) -> tuple[np.ndarray, np.ndarray]:
+def _probe_vectors(number: int) -> tuple[np.ndarray, np.ndarray]:
     """Return the unit vectors, and random vectors of norm 0.1 to 1, as rows: float64[number, number] both."""
     generator = np.random.default_rng(0)
     random_vectors = generator.standard_normal((number, number))

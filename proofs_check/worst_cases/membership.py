@@ -113,11 +113,11 @@ def measure(evaluate: Evaluate, given: np.ndarray, *, smoothness: float, seed: i
         What was measured; NaN if a value or a slope is infinite or NaN.
     """
     extent = max(float(np.linalg.norm(given - given.mean(0), axis=1).max()), np.finfo(float).tiny)
-    starts = _starts(given, extent, np.random.default_rng(seed))
+    starts = _sample_points(given, extent, np.random.default_rng(seed))
     if not all(np.isfinite(array).all() for array in evaluate(np.concatenate([given, starts]))):
         return Measured(np.nan, np.nan, np.nan, extent)
 
-    points = np.concatenate([given, starts, _partners(evaluate, starts, 2 * DISTANCE * extent)])
+    points = np.concatenate([given, starts, _extreme_curvature_partners(evaluate, starts, 2 * DISTANCE * extent)])
     values, slopes = evaluate(points)
     curvatures = _curvatures(points, values, slopes, DISTANCE * extent)
     # f falls by at least ‖∇f‖²/(2L) in a gradient step from any point
@@ -125,7 +125,7 @@ def measure(evaluate: Evaluate, given: np.ndarray, *, smoothness: float, seed: i
     return Measured(float(curvatures.min()), float(curvatures.max()), reachable, extent)
 
 
-def _starts(points: np.ndarray, extent: float, generator: np.random.Generator) -> np.ndarray:
+def _sample_points(points: np.ndarray, extent: float, generator: np.random.Generator) -> np.ndarray:
     """Return points near the given ones and between them, in turn."""
     first, second = points[generator.integers(len(points), size=(2, NUM_SAMPLES))]
     near = generator.standard_normal(first.shape) * extent * 10 ** generator.uniform(-3, 0, (NUM_SAMPLES, 1))
@@ -133,7 +133,7 @@ def _starts(points: np.ndarray, extent: float, generator: np.random.Generator) -
     return first + np.where(np.arange(NUM_SAMPLES)[:, None] % 2, near, between)
 
 
-def _partners(evaluate: Evaluate, starts: np.ndarray, distance: float) -> np.ndarray:
+def _extreme_curvature_partners(evaluate: Evaluate, starts: np.ndarray, distance: float) -> np.ndarray:
     """Return two partners of each point, in the directions in which the slopes change least and most."""
     num_points, dim = starts.shape
     basis = np.linalg.svd(starts, full_matrices=False)[2][:MOST_DIRECTIONS] if dim > MOST_DIRECTIONS else np.eye(dim)

@@ -53,12 +53,12 @@ def figure(case: Case, *, headline: str) -> Figure:
     or the last x_t where that is unknown; and the gradients of the first run.
     """
     table = case.gradients(most_rows=12, most_columns=8)
-    header = _above(case, headline)
-    footer = _below(case, table)
+    header = _header_lines(case, headline)
+    footer = _footer_lines(case, table)
     heights = [LINE * len(header), PLOTS, LINE * (len(table.steps) + 1), LINE * len(footer)]
     fig, axes = figures.panels(4, 2, height=sum(heights) + 0.3, height_ratios=heights)
     for row, lines in ((0, header), (3, footer)):
-        _write(figures.merged(fig, axes[row]), lines)
+        _draw_text(figures.merged(fig, axes[row]), lines)
     has_function = case.instance.family.evaluate is not None
     _draw_sides(axes[1, 0] if has_function else figures.merged(fig, axes[1]), case)
     if has_function:
@@ -67,7 +67,7 @@ def figure(case: Case, *, headline: str) -> Figure:
     return fig
 
 
-def _lines(text: str, width: int, **style: Any) -> list[Line]:
+def _wrap_text(text: str, width: int, **style: Any) -> list[Line]:
     """Break a text into lines of at most `width` characters."""
     lines = [part for line in texts.visible(text).splitlines() for part in textwrap.wrap(line, width)]
     if len(lines) > MOST_LINES:
@@ -75,23 +75,23 @@ def _lines(text: str, width: int, **style: Any) -> list[Line]:
     return [(line, style) for line in lines]
 
 
-def _above(case: Case, headline: str) -> list[Line]:
+def _header_lines(case: Case, headline: str) -> list[Line]:
     statement = case.statement
     color = RED if case.check.verdict == "violated" else "black"
-    lines = _lines(headline, 100, weight="bold", color=color) + _lines(f"Claim: {statement.claim}", 110)
+    lines = _wrap_text(headline, 100, weight="bold", color=color) + _wrap_text(f"Claim: {statement.claim}", 110)
     sides = (("measured", statement.left, "left"), ("≤ claimed", statement.right, "right"))
     for (label, side, name), side_color in zip(sides, figures.COLORS, strict=False):
-        for number, (line, style) in enumerate(_lines(shown.code(side, name), 94, color=side_color, **_CODE)):
+        for number, (line, style) in enumerate(_wrap_text(shown.code(side, name), 94, color=side_color, **_CODE)):
             lines.append((f"{'' if number else label:>9}   {line}", style))
     return lines
 
 
-def _below(case: Case, table: Gradients) -> list[Line]:
+def _footer_lines(case: Case, table: Gradients) -> list[Line]:
     file = "" if case.file is None else f"The whole problem is in {case.file.name}."
-    return _lines(f"{table.note} {file}".strip(), 120, color=figures.GREY, size=7) or [("", {})]
+    return _wrap_text(f"{table.note} {file}".strip(), 120, color=figures.GREY, size=7) or [("", {})]
 
 
-def _write(axis: Axes, lines: list[Line]) -> None:
+def _draw_text(axis: Axes, lines: list[Line]) -> None:
     """Fill a panel with text, from the left edge of the figure. Dollars and backslashes stay what they are."""
     axis.set_axis_off()
     transform = blended_transform_factory(axis.figure.transSubfigure, axis.transAxes)
@@ -133,10 +133,10 @@ def _draw_sides(axis: Axes, case: Case) -> None:
     if (floor := case.floor()) is not None:
         axis.set(yscale="log", ylim=(floor / 2, 2 * np.nanmax(curves)))
     else:
-        _label_in_full(axis.yaxis)
+        _use_full_tick_labels(axis.yaxis)
 
 
-def _label_in_full(scale: Any) -> None:
+def _use_full_tick_labels(scale: Any) -> None:
     """Give each tick its own exponent: a common factor in the corner is easily missed."""
     scale.set_major_locator(MaxNLocator(5))
     scale.set_major_formatter(
@@ -145,7 +145,7 @@ def _label_in_full(scale: Any) -> None:
 
 
 @partial(jit_fast_compile, static_argnames="family")
-def _values(member: Member, points: Array, *, family: Family) -> Array:
+def _objective_values(member: Member, points: Array, *, family: Family) -> Array:
     return functions.mean(family, member, points)[0]
 
 
@@ -164,15 +164,17 @@ def _draw_function(axis: Axes, case: Case) -> None:
     grid = np.linspace(low - 0.1 * (high - low), high + 0.1 * (high - low), 200)
     points = np.concatenate([origin + grid[:, None] * direction, params])
     with claims.as_numpy():
-        line_values, run_values = np.split(_values(instance.member, points, family=instance.family), [len(grid)])
+        line_values, run_values = np.split(
+            _objective_values(instance.member, points, family=instance.family), [len(grid)]
+        )
 
     axis.plot(grid, line_values, color=figures.GREY, label="f on this line")
     axis.plot(positions, run_values, marker="o", linewidth=0.6, color=figures.COLORS[2], label="$f(x_t)$ of the run")
     axis.annotate("$x_0$", (positions[0], run_values[0]), textcoords="offset points", xytext=(-12, 0))
     axis.set(xlabel=f"position on the line from ${name}$ to $x_0$", ylabel="$f - f^*$", title="The function")
     axis.legend()
-    _label_in_full(axis.xaxis)
-    _label_in_full(axis.yaxis)
+    _use_full_tick_labels(axis.xaxis)
+    _use_full_tick_labels(axis.yaxis)
 
 
 def _draw_gradients(axis: Axes, table: Gradients) -> None:

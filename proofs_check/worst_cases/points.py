@@ -91,7 +91,7 @@ def search(statement: Statement, method: Method, *, seed: int = 0) -> Found | st
                 break
         if not outcomes:
             return "SLSQP did not find a function that satisfies all conditions"
-        return _run_again(problem, max(outcomes, key=quotients.height), seed)
+        return _run_on_interpolants(problem, max(outcomes, key=quotients.height), seed)
 
 
 def _starts(problem: Problem, random_runs: Queries) -> Iterator[Variables]:
@@ -100,10 +100,10 @@ def _starts(problem: Problem, random_runs: Queries) -> Iterator[Variables]:
     kinds = np.arange(len(heights)) % 4
     for group in ((2, 3), (1,), (0,)):
         indices = np.flatnonzero(np.isin(kinds, group))
-        yield _data(problem, random_runs, int(indices[heights[indices].argmax()]))
+        yield _perturbed_start(problem, random_runs, int(indices[heights[indices].argmax()]))
 
 
-def _data(problem: Problem, random_runs: Queries, number: int) -> Variables:
+def _perturbed_start(problem: Problem, random_runs: Queries, number: int) -> Variables:
     """Return the values and gradients of a random function, slightly changed."""
     L = problem.smoothness
     layout = problem.layout
@@ -136,7 +136,7 @@ def _data(problem: Problem, random_runs: Queries, number: int) -> Variables:
     )
 
 
-def _run_again(problem: Problem, outcome: Outcome, seed: int) -> Found:
+def _run_on_interpolants(problem: Problem, outcome: Outcome, seed: int) -> Found:
     """Run the method on functions through the points that were found."""
     functions = [interpolation.through(*data, problem.smoothness, problem.convexity) for data in outcome.functions]
     zeros = jnp.zeros_like(outcome.start)

@@ -39,7 +39,7 @@ def of_class(statement: Statement, instance: Instance) -> list[Hypothesis]:
 
     def evaluate(worker: int, points: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         with claims.as_numpy():
-            values, slopes = _evaluated(family, member, points, jnp.full(len(points), worker))
+            values, slopes = _evaluate_workers(family, member, points, jnp.full(len(points), worker))
         return np.asarray(values), np.asarray(slopes)
 
     def worker_slopes(points: np.ndarray) -> np.ndarray:
@@ -74,7 +74,7 @@ def of_class(statement: Statement, instance: Instance) -> list[Hypothesis]:
     return hypotheses
 
 
-_evaluated = jit_fast_compile(functions.of_workers, static_argnames="family")
+_evaluate_workers = jit_fast_compile(functions.of_workers, static_argnames="family")
 
 
 def __getattr__(name: str) -> Any:

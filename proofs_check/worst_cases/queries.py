@@ -66,7 +66,7 @@ def random(statement: Statement, method: Method, keys: Array, signs: Array, *, n
             return functions.mean(RIDGES, member, points)
 
         is_convex = statement.constants.strong_convexity is not None
-        evaluate_views = partial(evaluation._of_views, RIDGES, member)
+        evaluate_views = partial(evaluation._evaluate_at_views, RIDGES, member)
         evaluators = runs.Functions(evaluate_mean, evaluate_views, member.optimum if is_convex else None)
         rollout = evaluation.roll(statement, method, RIDGES, member, keys, signs)
         run = runs.of(rollout, statement, method, evaluation.algorithm(statement, method, RIDGES), evaluators)

@@ -96,7 +96,7 @@ def examine(problem: Problem, variables: Variables) -> Structure:
         return result
 
     jax.eval_shape(lambda variables: free_runs.run(problem, variables, record_sign).left, variables)
-    program = jit_fast_compile(lambda variables, additions: _plain(problem, variables, additions)[0])
+    program = jit_fast_compile(lambda variables, additions: _run_with_extrema(problem, variables, additions)[0])
     no_additions = np.zeros(len(signs))
 
     affects_sides = []
@@ -117,8 +117,8 @@ def examine(problem: Problem, variables: Variables) -> Structure:
         additions = np.where(np.arange(len(signs)) == index, 1e-4, 0.0)
         growth = _ratios(program(variables, additions))[place] - base_ratios[place]
         kinks.append(Kink(sign, bool(growth * sign < 0)))
-    heights = [height(program(candidate, no_additions)) for candidate in _scaled(variables)]
-    return Structure(is_needed, kinks, _edge(heights) is not None)
+    heights = [height(program(candidate, no_additions)) for candidate in _scaled_copies(variables)]
+    return Structure(is_needed, kinks, _plateau_edge(heights) is not None)
 
 
 def climber(problem: Problem, kinks: Sequence[Kink]) -> Callable[[Variables, float], Outcome | None]:
@@ -127,7 +127,7 @@ def climber(problem: Problem, kinks: Sequence[Kink]) -> Callable[[Variables, flo
     Its second argument is the distance of the start from where left / right depends on the scale, 1 for there. Its
     programs are compiled once for all starts.
     """
-    run = jit_fast_compile(partial(_plain, problem))
+    run = jit_fast_compile(partial(_run_with_extrema, problem))
 
     @partial(jit_fast_compile, static_argnames="unravel")
     def program(flat: Array, numbers: Numbers, *, unravel: Callable[[Array], Any]) -> Any:
@@ -140,9 +140,9 @@ def climber(problem: Problem, kinks: Sequence[Kink]) -> Callable[[Variables, flo
         return results, slopes
 
     def climb(start: Variables, distance: float) -> Outcome | None:
-        candidates = _scaled(start)
+        candidates = _scaled_copies(start)
         growth = GROWTH
-        edge = _edge([height(run(candidate)[0]) for candidate in candidates])
+        edge = _plateau_edge([height(run(candidate)[0]) for candidate in candidates])
         variables = candidates[len(candidates) // 2] if edge is None else candidates[edge].times(distance)
         outcome, extrema = run(variables)
 
@@ -152,7 +152,7 @@ def climber(problem: Problem, kinks: Sequence[Kink]) -> Callable[[Variables, flo
         num_failures = 0
         for _ in range(NUM_ROUNDS):
             place = int(_ratios(outcome).argmax())
-            limit = growth * float(_oriented(outcome)[1][place])
+            limit = growth * float(_oriented_sides(outcome)[1][place])
             scale = limit if best is None else limit * max(quotient, 1e-3)
             length = float(np.linalg.norm(variables.start)) + 1e-9
             free = [value for value, kink in zip(extrema, kinks, strict=True) if kink.is_free]
@@ -176,14 +176,16 @@ def climber(problem: Problem, kinks: Sequence[Kink]) -> Callable[[Variables, flo
             if gain <= SETTLED * abs(quotient):
                 break
             quotient = height(outcome)
-            if float(_oriented(outcome)[1][place]) > 0.99 * limit:
+            if float(_oriented_sides(outcome)[1][place]) > 0.99 * limit:
                 growth **= 2
         return best
 
     return climb
 
 
-def _plain(problem: Problem, variables: Variables, additions: Array | None = None) -> tuple[Outcome, list[Array]]:
+def _run_with_extrema(
+    problem: Problem, variables: Variables, additions: Array | None = None
+) -> tuple[Outcome, list[Array]]:
     """Return a run and the minima and maxima in its sides; `additions` float[kinks] are added to them."""
     extrema: list[Array] = []
 
@@ -195,7 +197,7 @@ def _plain(problem: Problem, variables: Variables, additions: Array | None = Non
     return free_runs.run(problem, variables, change), extrema
 
 
-def _oriented(outcome: Outcome) -> tuple[Array, Array]:
+def _oriented_sides(outcome: Outcome) -> tuple[Array, Array]:
     """Return both sides with right >= 0: the claim left <= right is also -right <= -left."""
     left = outcome.left
     right = outcome.right
@@ -204,18 +206,18 @@ def _oriented(outcome: Outcome) -> tuple[Array, Array]:
 
 def _ratios(outcome: Outcome) -> np.ndarray:
     """Return left / right at all places; -inf where it is not a number."""
-    left, right = map(np.asarray, _oriented(outcome))
+    left, right = map(np.asarray, _oriented_sides(outcome))
     with np.errstate(all="ignore"):
         return np.nan_to_num(left / (right + 1e-12 * abs(left)), nan=-np.inf, posinf=-np.inf)
 
 
-def _scaled(variables: Variables) -> list[Variables]:
+def _scaled_copies(variables: Variables) -> list[Variables]:
     """Return the data in scales with ‖x_0‖ from 1e-3 to 1e3; it is 1 in the middle."""
     length = float(np.linalg.norm(variables.start))
     return [variables.times(scale / length) for scale in 10.0 ** np.arange(-3, 3.1, 0.25)]
 
 
-def _edge(heights: Sequence[float]) -> int | None:
+def _plateau_edge(heights: Sequence[float]) -> int | None:
     """Return the first scale next to which left / right falls; None if it is the same in all scales."""
     is_high = np.array(heights) >= (1 - 1e-3) * max(heights)
     is_edge = is_high[1:-1] & ~(is_high[:-2] & is_high[2:])
@@ -238,7 +240,7 @@ def _objective_and_margins(
         return relative * unit
 
     outcome = free_runs.run(problem, variables.times(numbers.length), change)
-    left, right = (side[numbers.place] for side in _oriented(outcome))
+    left, right = (side[numbers.place] for side in _oriented_sides(outcome))
     objective = (left - numbers.quotient * right) / numbers.scale
     slack = 1 - right / numbers.limit
     return jnp.concatenate(

@@ -113,14 +113,14 @@ def form(rate: Rate) -> str:
 
 
 def _named_side(side: Side, method: Method, rate: Rate, run: runs.Run) -> Any:
-    return side(Named(run, partial(_declared, method, rate)))
+    return side(Named(run, partial(_declared_value, method, rate)))
 
 
-def _declared(method: Method, rate: Rate, name: str) -> Any:
+def _declared_value(method: Method, rate: Rate, name: str) -> Any:
     """Return a value that the arguments of a method declare, such as the contraction of its mixing, or None."""
     if name in rate.known:
         return rate.known[name]
-    if name not in claims.NAMES or name in _OF_FUNCTIONS:
+    if name not in claims.NAMES or name in _FUNCTION_CLASS_NAMES:
         return None
     constants = rate.constants._replace(grad_second_moment=1.0, grad_variance=rate.constants.grad_variance or 0.0)
     algorithm = method.build(_no_oracle, rate.num_workers)
@@ -135,7 +135,7 @@ def _no_oracle(*_: Any) -> Any:
     raise AssertionError("only what the algorithm declares is read")
 
 
-_OF_FUNCTIONS = frozenset(
+_FUNCTION_CLASS_NAMES = frozenset(
     ("variance", "second_moment", "L", "c", "optimum", "lowest", "step_size", "num_workers", "heterogeneity")
 )
 """Names that a run of one's own has from its class of functions."""
@@ -204,22 +204,26 @@ def fallen(run: runs.Run) -> Array:
 
 # Where each rate is attacked.
 
-_NOT, _CONVEX, _STRONG = (Constants(smoothness=1.0, strong_convexity=c, heterogeneity=0.0) for c in (None, 0.0, 0.1))
-_BOUNDED = _NOT._replace(grad_second_moment=1.0)
+_NONCONVEX, _CONVEX, _STRONG = (
+    Constants(smoothness=1.0, strong_convexity=c, heterogeneity=0.0) for c in (None, 0.0, 0.1)
+)
+_BOUNDED = _NONCONVEX._replace(grad_second_moment=1.0)
 _ONLY_BOUNDED = Constants(grad_second_moment=1.0)
-_UNLIKE, _UNLIKE_CONVEX = (constants._replace(heterogeneity=1.0) for constants in (_NOT, _CONVEX))
+_HETEROGENEOUS, _HETEROGENEOUS_CONVEX = (constants._replace(heterogeneity=1.0) for constants in (_NONCONVEX, _CONVEX))
 
 
-_ROUND = _STRONG._replace(strong_convexity=0.9, grad_variance=1.0)
+_WELL_CONDITIONED = _STRONG._replace(strong_convexity=0.9, grad_variance=1.0)
 """With exact gradients, the distance to x* would vanish long before the prescribed horizon."""
 
 
-def _final(num_steps: int, num_gradients: int = 1) -> float:
+def _prescribed_step_size(num_steps: int, num_gradients: int = 1) -> float:
     """Return α = 2 log(T m)/(c T) for c = 0.9."""
     return float(2 * np.log(num_steps * num_gradients) / (0.9 * num_steps))
 
 
-def _forms(id: str, variant: str, arguments: Mapping[str, Any], *forms: tuple[int, float, Constants]) -> list[Rate]:
+def _rates_for_claims(
+    id: str, variant: str, arguments: Mapping[str, Any], *forms: tuple[int, float, Constants]
+) -> list[Rate]:
     """Return a rate for each (place in CLAIMS, α, class of functions)."""
     return [
         Rate(id, form, variant, {**arguments, "step_size": step_size}, constants)
@@ -227,7 +231,7 @@ def _forms(id: str, variant: str, arguments: Mapping[str, Any], *forms: tuple[in
     ]
 
 
-def _at_limit(variant: str, arguments: Mapping[str, Any], step_size: Side) -> tuple[str, dict[str, Any]]:
+def _configure_step_size(variant: str, arguments: Mapping[str, Any], step_size: Side) -> tuple[str, dict[str, Any]]:
     """Return a variant that mixes two workers, and its arguments with the α of a theorem for L = 1."""
     algorithm = algorithms.variant(variant).build(_no_oracle, num_workers=2, **arguments)
     return variant, {**arguments, "step_size": float(step_size(network.declared(algorithm, 1.0)))}
@@ -238,35 +242,64 @@ _LATE = {"delays": delays.constant(1)}
 _MEMORY = {"compressor": compressors.top_k(0.25), "error_feedback": True}
 _SYNC = {"num_awaited": 2, "step_size": 0.5}
 _PAIRS = {"topology": topologies.complete(4), "local_steps": 1, "step_size": 0.1}
-_ELASTIC = _at_limit("elastic_averaging_sgd", {"period": 2}, network_error.largest_step_size)
-_of_swarm = partial(Rate, num_workers=4, averages_schedules=True)
+_ELASTIC = _configure_step_size("elastic_averaging_sgd", {"period": 2}, network_error.largest_step_size)
+_swarm_rate = partial(Rate, num_workers=4, averages_schedules=True)
 
 RATES = (
-    *_forms("EC:T2.1", "parameter_server_sgd", _SINGLE, (0, 1.0, _NOT), (1, 1 / 6, _NOT)),
-    *_forms("EC:T2.2", "delayed_sgd", _LATE, (0, 1.0, _NOT), (1, 1 / 8, _NOT)),
-    *_forms("EC:T2.3", "parameter_server_sgd", _SINGLE, (0, 0.25, _STRONG), (1, 0.25, _CONVEX), (2, 0.1 / 3, _STRONG)),
-    *_forms("EC:T2.4", "delayed_sgd", _LATE, (0, 0.25, _STRONG), (1, 0.25, _CONVEX), (2, 0.1 / 8, _STRONG)),
-    *_forms("EC:X7", "delayed_sgd", _LATE, (0, 1.0, _NOT), (1, 1 / 8, _NOT)),
-    *_forms("EC:X7", "delayed_sgd", _LATE, (2, 0.25, _STRONG), (3, 0.1 / 8, _STRONG), (4, 0.25, _CONVEX)),
+    *_rates_for_claims("EC:T2.1", "parameter_server_sgd", _SINGLE, (0, 1.0, _NONCONVEX), (1, 1 / 6, _NONCONVEX)),
+    *_rates_for_claims("EC:T2.2", "delayed_sgd", _LATE, (0, 1.0, _NONCONVEX), (1, 1 / 8, _NONCONVEX)),
+    *_rates_for_claims(
+        "EC:T2.3", "parameter_server_sgd", _SINGLE, (0, 0.25, _STRONG), (1, 0.25, _CONVEX), (2, 0.1 / 3, _STRONG)
+    ),
+    *_rates_for_claims("EC:T2.4", "delayed_sgd", _LATE, (0, 0.25, _STRONG), (1, 0.25, _CONVEX), (2, 0.1 / 8, _STRONG)),
+    *_rates_for_claims("EC:X7", "delayed_sgd", _LATE, (0, 1.0, _NONCONVEX), (1, 1 / 8, _NONCONVEX)),
+    *_rates_for_claims("EC:X7", "delayed_sgd", _LATE, (2, 0.25, _STRONG), (3, 0.1 / 8, _STRONG), (4, 0.25, _CONVEX)),
     # the shortest horizons for which the prescribed step sizes are within their limits
     *(
-        Rate("EC:T2.1", form, "parameter_server_sgd", {**_SINGLE, "step_size": 1 / 6}, _NOT, num_steps=36)
+        Rate("EC:T2.1", form, "parameter_server_sgd", {**_SINGLE, "step_size": 1 / 6}, _NONCONVEX, num_steps=36)
         for form in (2, 3)
     ),
-    *(Rate("EC:T2.2", form, "delayed_sgd", {**_LATE, "step_size": 1 / 8}, _NOT, num_steps=128) for form in (2, 3)),
-    Rate("EC:T2.3", 4, "parameter_server_sgd", {**_SINGLE, "step_size": _final(24)}, _ROUND, num_steps=24),
-    Rate("EC:T2.4", 4, "delayed_sgd", {**_LATE, "step_size": _final(106, 2)}, _ROUND, num_steps=106),
-    Rate("EC:E1'", 0, "parameter_server_sgd", {**_SINGLE, "step_size": 0.5}, _NOT, known={"oldest": 1}),
-    Rate("EC:E1'", 1, "asynchronous_sgd", {**_LATE, "step_size": 0.5}, _NOT, known={"most_missing": 1}),
-    Rate("EC:E1'", 2, "synchronous_sgd", {**_MEMORY, "step_size": 0.1}, _NOT, known={"fraction_lost": 0.75}),
-    *_forms("CO:T1", "local_sgd", {"period": 2}, (1, 1.0, _NOT)),
-    *_forms("CO:T2", "local_sgd", {"period": 2}, (1, 0.5, _NOT), (2, 0.2, _NOT), (3, 0.5, _NOT)),
-    *_forms("CO:T3", "local_sgd", {"period": 2}, (2, 0.2, _UNLIKE), (3, 0.1, _UNLIKE)),
-    *_forms("CO:T5", "local_sgd", {"period": 2}, (2, 0.25, _STRONG), (3, 0.25, _STRONG)),
-    *_forms("CO:T5", "local_sgd", {"period": 2}, (4, 0.25, _CONVEX), (5, 0.25, _CONVEX)),
-    *_forms("CO:T6", "local_sgd", {"period": 2}, (1, 0.125, _UNLIKE_CONVEX), (2, 0.125, _UNLIKE_CONVEX)),
     *(
-        Rate("CO:T7", form, *_at_limit(variant, arguments, heterogeneous_sharp.largest_step_size), _UNLIKE, num_steps=6)
+        Rate("EC:T2.2", form, "delayed_sgd", {**_LATE, "step_size": 1 / 8}, _NONCONVEX, num_steps=128)
+        for form in (2, 3)
+    ),
+    Rate(
+        "EC:T2.3",
+        4,
+        "parameter_server_sgd",
+        {**_SINGLE, "step_size": _prescribed_step_size(24)},
+        _WELL_CONDITIONED,
+        num_steps=24,
+    ),
+    Rate(
+        "EC:T2.4",
+        4,
+        "delayed_sgd",
+        {**_LATE, "step_size": _prescribed_step_size(106, 2)},
+        _WELL_CONDITIONED,
+        num_steps=106,
+    ),
+    Rate("EC:E1'", 0, "parameter_server_sgd", {**_SINGLE, "step_size": 0.5}, _NONCONVEX, known={"oldest": 1}),
+    Rate("EC:E1'", 1, "asynchronous_sgd", {**_LATE, "step_size": 0.5}, _NONCONVEX, known={"most_missing": 1}),
+    Rate("EC:E1'", 2, "synchronous_sgd", {**_MEMORY, "step_size": 0.1}, _NONCONVEX, known={"fraction_lost": 0.75}),
+    *_rates_for_claims("CO:T1", "local_sgd", {"period": 2}, (1, 1.0, _NONCONVEX)),
+    *_rates_for_claims(
+        "CO:T2", "local_sgd", {"period": 2}, (1, 0.5, _NONCONVEX), (2, 0.2, _NONCONVEX), (3, 0.5, _NONCONVEX)
+    ),
+    *_rates_for_claims("CO:T3", "local_sgd", {"period": 2}, (2, 0.2, _HETEROGENEOUS), (3, 0.1, _HETEROGENEOUS)),
+    *_rates_for_claims("CO:T5", "local_sgd", {"period": 2}, (2, 0.25, _STRONG), (3, 0.25, _STRONG)),
+    *_rates_for_claims("CO:T5", "local_sgd", {"period": 2}, (4, 0.25, _CONVEX), (5, 0.25, _CONVEX)),
+    *_rates_for_claims(
+        "CO:T6", "local_sgd", {"period": 2}, (1, 0.125, _HETEROGENEOUS_CONVEX), (2, 0.125, _HETEROGENEOUS_CONVEX)
+    ),
+    *(
+        Rate(
+            "CO:T7",
+            form,
+            *_configure_step_size(variant, arguments, heterogeneous_sharp.largest_step_size),
+            _HETEROGENEOUS,
+            num_steps=6,
+        )
         for form in (1, 2)
         for variant, arguments in (
             ("local_sgd", {"period": 3}),
@@ -276,15 +309,15 @@ RATES = (
     ),
     *(
         # both forms are the same without noise
-        Rate("CO:T8", form, *_ELASTIC, _NOT._replace(grad_variance=1.0), num_steps=4)
+        Rate("CO:T8", form, *_ELASTIC, _NONCONVEX._replace(grad_variance=1.0), num_steps=4)
         for form in (1, 2)
     ),
     *(
         Rate(
             "CO:T9",
             0,
-            *_at_limit(variant, arguments, partial(linear_speedup.step_size, num_steps=80)),
-            _NOT,
+            *_configure_step_size(variant, arguments, partial(linear_speedup.step_size, num_steps=80)),
+            _NONCONVEX,
             num_steps=80,
         )
         for variant, arguments in (
@@ -293,11 +326,11 @@ RATES = (
         )
     ),
     Rate("SG:T1", "K-sync", "k_sync_sgd", _SYNC, _STRONG, left=last_value, right=contracted_value),
-    Rate("SG:T2", "K-sync", "k_sync_sgd", _SYNC, _NOT, left=mean_slope_sq, right=mean_square),
-    _of_swarm("SW:E1", "closed form", "swarm_sgd", _PAIRS, _ONLY_BOUNDED, left=spread, right=closed_spread),
-    _of_swarm("SW:E1", "of the paper", "swarm_sgd", _PAIRS, _ONLY_BOUNDED, left=spread, right=spread_of_paper),
-    _of_swarm("SW:T1", "closed form", "swarm_sgd", _PAIRS, _BOUNDED, num_steps=16, left=mean_slope_sq, right=swarm),
-    _of_swarm(
+    Rate("SG:T2", "K-sync", "k_sync_sgd", _SYNC, _NONCONVEX, left=mean_slope_sq, right=mean_square),
+    _swarm_rate("SW:E1", "closed form", "swarm_sgd", _PAIRS, _ONLY_BOUNDED, left=spread, right=closed_spread),
+    _swarm_rate("SW:E1", "of the paper", "swarm_sgd", _PAIRS, _ONLY_BOUNDED, left=spread, right=spread_of_paper),
+    _swarm_rate("SW:T1", "closed form", "swarm_sgd", _PAIRS, _BOUNDED, num_steps=16, left=mean_slope_sq, right=swarm),
+    _swarm_rate(
         "SW:T1", "Γ measured", "swarm_sgd", _PAIRS, _BOUNDED, num_steps=16, left=mean_slope_sq, right=swarm_measured
     ),
 )

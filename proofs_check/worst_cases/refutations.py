@@ -31,11 +31,11 @@ def section(case: Case) -> str:
         plot = f"<figure><figcaption><b>Both sides</b><br>{legend}</figcaption>{svg}</figure>"
     return (
         f'<section class="refutation"><h4>Counterexample</h4><p>{escape(report.violation(check))}</p>'
-        f'{_inequality(case)}<div class="figures">{plot}{_gradients(case)}</div></section>'
+        f'{_inequality_html(case)}<div class="figures">{plot}{_gradients_html(case)}</div></section>'
     )
 
 
-def _inequality(case: Case) -> str:
+def _inequality_html(case: Case) -> str:
     """Return the code of both sides with the claimed sign, above their values with the sign that was found."""
     statement = case.statement
     measured, claimed = report.apart(case.check.measured, case.check.claimed)
@@ -52,13 +52,13 @@ def _inequality(case: Case) -> str:
     )
 
 
-def _gradients(case: Case) -> str:
+def _gradients_html(case: Case) -> str:
     table = case.gradients(most_rows=MOST_ROWS, most_columns=MOST_COLUMNS)
     labels = {"step t": table.steps, "worker": table.workers, "age of the view": table.ages}
     labels = {name: column for name, column in labels.items() if column.any() or column is table.steps}
     headings = [*labels, *(f"g[{coordinate}]" for coordinate in table.coordinates), "‖g‖"]
     rows = [
-        _row([column[row] for column in labels.values()], [*entries, table.norms[row]])
+        _row_html([column[row] for column in labels.values()], [*entries, table.norms[row]])
         for row, entries in enumerate(table.entries)
     ]
     for row in table.gaps[::-1]:
@@ -76,7 +76,7 @@ def _gradients(case: Case) -> str:
     )
 
 
-def _row(labels: list[np.integer], numbers: list[float]) -> str:
+def _row_html(labels: list[np.integer], numbers: list[float]) -> str:
     cells = [
         *(f'<th scope="row">{label}</th>' for label in labels),
         *(f"<td>{number + 0.0:.4g}</td>" for number in numbers),

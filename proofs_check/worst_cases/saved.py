@@ -133,11 +133,11 @@ def method_of(statement: Statement, instance: Instance) -> Method:
 
 def with_delays(method: Method, table: np.ndarray) -> Method:
     """Return a method with a table of delays, int32[T, n], instead of random ones."""
-    return _with_delays(method, tuple(map(tuple, table.tolist())))
+    return _cached_method_with_delays(method, tuple(map(tuple, table.tolist())))
 
 
 @cache
-def _with_delays(method: Method, table: tuple[tuple[int, ...], ...]) -> Method:
+def _cached_method_with_delays(method: Method, table: tuple[tuple[int, ...], ...]) -> Method:
     """Return the same object for the same delays, so that it is compiled once."""
     model = delays.trace(table)
     original = method.given.get("delays")
@@ -198,12 +198,12 @@ def first_steps(statement: Statement, instance: Instance) -> tuple[np.ndarray, .
     with claims.as_numpy():
         keys = run_paths.keys(instance.seed)[0]
         signs = run_paths.signs(instance.seed)[0]
-        arrays = _steps(instance.member, keys, signs, statement=statement, method=method, family=instance.family)
+        arrays = _record_steps(instance.member, keys, signs, statement=statement, method=method, family=instance.family)
         return tuple(map(np.asarray, arrays))
 
 
 @partial(jit_fast_compile, static_argnames=("statement", "method", "family"))
-def _steps(
+def _record_steps(
     member: Member, keys: Array, signs: Array, *, statement: Statement, method: Method, family: Family
 ) -> tuple[Array, ...]:
     rollout = evaluation.roll(statement, method, family, member, keys, signs)

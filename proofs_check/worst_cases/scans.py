@@ -109,12 +109,12 @@ def measure(
     with claims.as_numpy(), np.errstate(all="ignore"):
         left = sides.left.mean(axis=1)
         right = sides.right.mean(axis=1)
-        ratios = np.asarray(_ratios(statement, left - errors, right + errors, sides.second_moment))
+        ratios = np.asarray(_reduced_ratios(statement, left - errors, right + errors, sides.second_moment))
         return np.where((np.maximum(abs(left), abs(right)) > 100 * errors) | (ratios > 1), ratios, -np.inf)
 
 
 @partial(jit_fast_compile, static_argnums=0)
-def _ratios(statement: Statement, left: Array, right: Array, second_moments: Array) -> Array:
+def _reduced_ratios(statement: Statement, left: Array, right: Array, second_moments: Array) -> Array:
     return jax.vmap(partial(reduced, statement))(evaluation.ratios(left, right), second_moments)
 
 
@@ -134,11 +134,11 @@ def preferring_near(heights: np.ndarray, decades: np.ndarray) -> np.ndarray:
 def constrained(statement: Statement, variables: Variables) -> Member:
     """Return `members.constrained` for a batch, in NumPy arrays."""
     with claims.as_numpy():
-        return jax.device_get(_constrained(statement, variables))
+        return jax.device_get(_constrain_batch(statement, variables))
 
 
 @partial(jit_fast_compile, static_argnums=0)
-def _constrained(statement: Statement, variables: Variables) -> Member:
+def _constrain_batch(statement: Statement, variables: Variables) -> Member:
     return jax.vmap(partial(members.constrained, statement))(variables)
 
 

@@ -76,7 +76,7 @@ def search(statement: Statement, method: Method, *, sizes: Sizes = SIZES, seed: 
     """
     paths = evaluation.paths_of(statement, method)
     family = members.family(statement)
-    allowed = _allowed(statement, method)
+    allowed = _allowed_delays(statement, method)
     if isinstance(allowed, str):
         return allowed
 
@@ -84,7 +84,11 @@ def search(statement: Statement, method: Method, *, sizes: Sizes = SIZES, seed: 
     shape = (paths.num_steps, statement.num_workers)
     num_runs = min(paths.num_runs, ascent.BATCH)
     is_complete = len(allowed) ** (shape[0] * shape[1]) * num_runs <= MAX_RUNS
-    tables = _every(allowed, shape) if is_complete else _first(allowed, shape, generator, max(16, 128 // num_runs))
+    tables = (
+        _all_tables(allowed, shape)
+        if is_complete
+        else _initial_tables(allowed, shape, generator, max(16, 128 // num_runs))
+    )
     try:
         counts = facts.counting(statement, method)
     except claims.UnknownError as unknown:
@@ -103,13 +107,13 @@ def search(statement: Statement, method: Method, *, sizes: Sizes = SIZES, seed: 
 
         variables = scans.rows(starts, heights.argmax(axis=1))
         climb = partial(_climb, keys=keys[:, 0], signs=signs, problem=problem, num_ascents=sizes.num_ascents)
-        best = _Best(tables, *jax.device_get(climb(variables, tables)))
+        best = _Population(tables, *jax.device_get(climb(variables, tables)))
         for _ in range(0 if is_complete else sizes.num_rounds):
             # each table of the best quarter gets four mutations
             parents = np.argsort(-best.heights, kind="stable")[: len(tables) // 4].repeat(4)[: len(tables)]
-            mutations = _changed(best.tables[parents], allowed, generator)
+            mutations = _mutate_tables(best.tables[parents], allowed, generator)
             variables = scans.rows(best.variables, parents)
-            best = best.merge(_Best(mutations, *jax.device_get(climb(variables, mutations))), len(tables))
+            best = best.merge(_Population(mutations, *jax.device_get(climb(variables, mutations))), len(tables))
         index = int(best.heights.argmax())
         member = jax.tree.map(np.asarray, members.constrained(statement, scans.rows(best.variables, index)))
 
@@ -122,14 +126,14 @@ def search(statement: Statement, method: Method, *, sizes: Sizes = SIZES, seed: 
     return Scheduled(table, delayed_method, result, is_complete)
 
 
-class _Best(NamedTuple):
+class _Population(NamedTuple):
     """Tables of delays int32[m, T, n], with the variables [m, ...] and the height [m] that ascent reaches with each."""
 
     tables: np.ndarray
     variables: Variables
     heights: np.ndarray
 
-    def merge(self, other: _Best, number: int) -> _Best:
+    def merge(self, other: _Population, number: int) -> _Population:
         """Return the `number` highest of both, the highest first."""
         both = jax.tree.map(lambda *leaves: np.concatenate(leaves), self, other)
         highest = np.argsort(-np.nan_to_num(both.heights, nan=-np.inf), kind="stable")[:number]
@@ -198,7 +202,7 @@ def _climb(
     return climbing.climb(height_of, starts, inputs, num_ascents=num_ascents)
 
 
-def _allowed(statement: Statement, method: Method) -> np.ndarray | str:
+def _allowed_delays(statement: Statement, method: Method) -> np.ndarray | str:
     """Return the delays that a method can have, or the reason why they cannot be chosen."""
     model = method.given.get("delays")
     if not isinstance(model, DelayModel):
@@ -215,12 +219,14 @@ def _allowed(statement: Statement, method: Method) -> np.ndarray | str:
     return allowed if len(allowed) > 1 and model.mean > 0 else "the delays are not random"
 
 
-def _every(allowed: np.ndarray, shape: tuple[int, int]) -> np.ndarray:
+def _all_tables(allowed: np.ndarray, shape: tuple[int, int]) -> np.ndarray:
     """Return all tables, int32[m, T, n]."""
     return np.array(list(itertools.product(allowed, repeat=shape[0] * shape[1])), np.int32).reshape(-1, *shape)
 
 
-def _first(allowed: np.ndarray, shape: tuple[int, int], generator: np.random.Generator, number: int) -> np.ndarray:
+def _initial_tables(
+    allowed: np.ndarray, shape: tuple[int, int], generator: np.random.Generator, number: int
+) -> np.ndarray:
     """Return constants, saw-tooths and random tables, int32[number, T, n]."""
     tables = allowed[generator.integers(len(allowed), size=(number, *shape))]
     steps = np.arange(shape[0])[:, None]
@@ -230,7 +236,7 @@ def _first(allowed: np.ndarray, shape: tuple[int, int], generator: np.random.Gen
     return tables.astype(np.int32)
 
 
-def _changed(tables: np.ndarray, allowed: np.ndarray, generator: np.random.Generator) -> np.ndarray:
+def _mutate_tables(tables: np.ndarray, allowed: np.ndarray, generator: np.random.Generator) -> np.ndarray:
     """Return the tables with two random entries changed."""
     flat = tables.reshape(len(tables), -1).copy()
     for row in flat:

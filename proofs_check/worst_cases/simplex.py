@@ -25,7 +25,7 @@ CHANGES_PER_CENTRE = 20
 """Largest number of changes of the active set, for each centre. Random problems with 40 centres take up to 12."""
 
 
-class _Active(NamedTuple):
+class _ActiveSet(NamedTuple):
     weights: Array
     """float[N]. w."""
     is_active: Array
@@ -62,7 +62,7 @@ def weights(point: Array, centres: Array, offsets: Array, curvature: Array) -> A
         top = jnp.mean(heights, where=is_active)
         return jnp.where(is_active, 0, heights - top)
 
-    def update_active_set(state: _Active) -> _Active:
+    def update_active_set(state: _ActiveSet) -> _ActiveSet:
         is_active = state.is_active
         entering = state.entering
         # ρ: the affine combination of active centres that is closest to c_p
@@ -92,13 +92,13 @@ def weights(point: Array, centres: Array, offsets: Array, curvature: Array) -> A
 
     def select_constraint(
         weights: Array, is_active: Array, entering: Array, is_added: Array, num_changes: Array
-    ) -> _Active:
+    ) -> _ActiveSet:
         """Continue with the same constraint until it has been added, then with the most violated one."""
         violated = violations(weights, is_active)
         entering = jnp.where(is_added, jnp.argmax(violated), entering)
-        return _Active(weights, is_active, entering, violated[entering], is_added, num_changes)
+        return _ActiveSet(weights, is_active, entering, violated[entering], is_added, num_changes)
 
-    def is_unsolved(state: _Active) -> Array:
+    def is_unsolved(state: _ActiveSet) -> Array:
         return ~state.is_added | (state.violation > tolerance)
 
     best = indices == jnp.argmin(squares / 2 + offsets)

@@ -87,7 +87,7 @@ LONGER = 10
 MOST_DOUBTS = 3
 """The search ends after this many cycles that it could not confirm."""
 
-_DRAWS = "the method or its oracle is random, and a draw that this run did not have may end it"
+_RANDOMNESS_DOUBT = "the method or its oracle is random, and a draw that this run did not have may end it"
 
 
 class NoStall(str):
@@ -168,7 +168,7 @@ def search(
     generator = arguments.seeded_generator(seed)
 
     with float64_on_cpu():
-        lowest, highest, unravel = _corners(low, high)
+        lowest, highest, unravel = _flatten_box(low, high)
         starts = generator.uniform(lowest, highest, (num_starts, len(lowest)))
         slopes_sq = ends.slopes_sq(algorithm, data, starts, unravel=unravel)
         smallest = ends.STATIONARY * float(slopes_sq.max(where=np.isfinite(slopes_sq), initial=0.0))
@@ -203,16 +203,20 @@ def search(
             for start, proposed in zip(starts, outcome.cycles, strict=True):
                 if proposed is None or len(doubts) >= MOST_DOUBTS:
                     continue
-                cycle = _confirmed(run, start, proposed)
+                cycle = _confirm_cycle(run, start, proposed)
                 if isinstance(cycle, Cycle):
-                    radius = _radius(run, start, diagonal * np.geomspace(1e-12, 0.1, num_starts), generator)
-                    return _stall(start, cycle, unravel, radius=radius, num_runs=num_runs + num_starts)
+                    radius = _basin_radius(run, start, diagonal * np.geomspace(1e-12, 0.1, num_starts), generator)
+                    return _unravel_stall(start, cycle, unravel, radius=radius, num_runs=num_runs + num_starts)
                 if cycle is not None:
                     doubts.append(cycle)
 
             far = FAR * diagonal
             end_points = np.clip(np.nan_to_num(outcome.places, nan=far), lowest - far, highest + far)
-            pairs = _pair(starts, end_points, generator) if pairs is None else _halve(pairs, starts, end_points)
+            pairs = (
+                _pair_starts(starts, end_points, generator)
+                if pairs is None
+                else _bisect_pairs(pairs, starts, end_points)
+            )
 
     reason = f"none of {num_runs} runs stalls"
     if num_diverged:
@@ -222,12 +226,12 @@ def search(
     return doubts[0] if doubts else NoStall(f"{reason}; ‖∇f‖² <= {smallest:.2g} counts as 0")
 
 
-def _confirmed(run: partial[ends.Ends], start: np.ndarray, proposed: Cycle) -> Cycle | NoStall | None:
+def _confirm_cycle(run: partial[ends.Ends], start: np.ndarray, proposed: Cycle) -> Cycle | NoStall | None:
     """Return the cycle that a run from `start` keeps, or the reason to doubt it; None if it ends without one."""
     algorithm, data = run.args
     options = run.keywords
     if lasting.is_random(algorithm, options["unravel"](jnp.asarray(start)), data):
-        return undecided(proposed.grad_norm_sq, _DRAWS)
+        return undecided(proposed.grad_norm_sq, _RANDOMNESS_DOUBT)
 
     outcome = run(start[None], num_steps=LONGER * options["num_steps"], is_strict=True)
     (cycle,) = outcome.cycles
@@ -248,7 +252,9 @@ def undecided(grad_norm_sq: float, doubt: str) -> NoStall:
     return NoStall(f"a run seems to stay in a cycle with ‖∇f‖² = {grad_norm_sq:.3g}, but {doubt}", "undecided")
 
 
-def _radius(run: partial[ends.Ends], start: np.ndarray, distances: np.ndarray, generator: np.random.Generator) -> float:
+def _basin_radius(
+    run: partial[ends.Ends], start: np.ndarray, distances: np.ndarray, generator: np.random.Generator
+) -> float:
     """Return the largest of K distances up to which a start in a random direction runs into a cycle, or 0."""
     directions = generator.standard_normal((len(distances), len(start)))
     perturbed = run(start + distances[:, None] * directions / np.linalg.norm(directions, axis=1, keepdims=True))
@@ -316,7 +322,7 @@ class Pairs(NamedTuple):
         return bool(np.any(~is_resolved & (np.linalg.norm(self.places[0] - self.places[1], axis=-1) > smallest)))
 
 
-def _pair(starts: np.ndarray, end_points: np.ndarray, generator: np.random.Generator) -> Pairs:
+def _pair_starts(starts: np.ndarray, end_points: np.ndarray, generator: np.random.Generator) -> Pairs:
     """Give each start float64[K, d] the one among eight others whose end is farthest away."""
     others = generator.integers(len(starts), size=(8, len(starts)))
     farthest = np.argmax(np.linalg.norm(end_points[others] - end_points, axis=2), axis=0)
@@ -324,14 +330,14 @@ def _pair(starts: np.ndarray, end_points: np.ndarray, generator: np.random.Gener
     return Pairs(np.stack([starts, starts[partners]]), np.stack([end_points, end_points[partners]]))
 
 
-def _halve(pairs: Pairs, middles: np.ndarray, end_points: np.ndarray) -> Pairs:
+def _bisect_pairs(pairs: Pairs, middles: np.ndarray, end_points: np.ndarray) -> Pairs:
     """Replace the start of each pair whose end is closer to that of the middle."""
     distances = np.linalg.norm(pairs.places - end_points, axis=2)
     is_closer = np.stack([distances[0] <= distances[1], distances[0] > distances[1]])[..., None]
     return Pairs(np.where(is_closer, middles, pairs.starts), np.where(is_closer, end_points, pairs.places))
 
 
-def _stall(
+def _unravel_stall(
     start: np.ndarray, cycle: Cycle, unravel: Callable[[Array], Params], *, radius: float, num_runs: int
 ) -> Stall:
     """Lay out the parameters as the method has them."""
@@ -348,7 +354,7 @@ def _stall(
     )
 
 
-def _corners(low: Params, high: Params) -> tuple[np.ndarray, np.ndarray, Callable[[Array], Params]]:
+def _flatten_box(low: Params, high: Params) -> tuple[np.ndarray, np.ndarray, Callable[[Array], Params]]:
     """Return both corners of the box as float64[d], and the function that lays out [d] as they are."""
     low = arguments.float_params("low", low)
     high = arguments.float_params("high", high)

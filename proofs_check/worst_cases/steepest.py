@@ -98,9 +98,9 @@ def search(cycle: Cycle, chosen: Class, generator: np.random.Generator, *, dim: 
 
     layout = _layout(cycle, has_difference=chosen.dissimilarity > 0)._replace(dim=dim)
     margins = partial(_margins, layout=layout, chosen=chosen)
-    objective = _numpy(jax.value_and_grad(lambda variables: -layout.data(variables).slope_sq))
-    constraints = _numpy(margins)
-    jacobian = _numpy(jax.jacfwd(margins))
+    objective = _compile_for_scipy(jax.value_and_grad(lambda variables: -layout.data(variables).slope_sq))
+    constraints = _compile_for_scipy(margins)
+    jacobian = _compile_for_scipy(jax.jacfwd(margins))
 
     best = None
     smallest = SMALLEST * chosen.smoothness
@@ -151,7 +151,7 @@ def _margins(variables: Array, *, layout: Layout, chosen: Class) -> Array:
     return jnp.concatenate(conditions)
 
 
-def _numpy(function: Callable[[Array], Any]) -> Callable[[np.ndarray], Any]:
+def _compile_for_scipy(function: Callable[[Array], Any]) -> Callable[[np.ndarray], Any]:
     """Compile a function for SciPy."""
     compiled = jit_fast_compile(function)
     return lambda variables: jax.tree.map(np.asarray, compiled(jnp.asarray(variables)))

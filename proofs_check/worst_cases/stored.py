@@ -43,7 +43,7 @@ def closest(rate: Rate) -> Closest | None:
     """Run the stored worst case of a rate again; None if there is none."""
     statement = rates.statement(rate)
     [method] = statement.methods.values()
-    path = _in_ascii(saved.path_of(statement.name, method.name, FOUND))
+    path = _ascii_path(saved.path_of(statement.name, method.name, FOUND))
     if not path.exists():
         return None
     instance = saved.load(path)
@@ -67,7 +67,7 @@ def search(rate: Rate, *, seed: int = 0) -> str:
         if worst.check.ratio <= stored_ratio:
             instance = saved.load(stored.path)
     path = saved.save(instance._replace(notes={"limit": worst.limit}), FOUND)
-    path.replace(_in_ascii(path))
+    path.replace(_ascii_path(path))
 
     way = "" if worst.found is None else worst.found.way
     summary = (
@@ -76,7 +76,7 @@ def search(rate: Rate, *, seed: int = 0) -> str:
     return f"{statement.name}: {summary} by {way}, {worst.seconds:.0f} s"
 
 
-def _in_ascii(path: Path) -> Path:
+def _ascii_path(path: Path) -> Path:
     """Spell out the letter of a form's name, since tools such as `git ls-files | xargs` fail on it."""
     return path.with_name(path.name.replace("Γ", "Gamma"))
 

@@ -53,7 +53,7 @@ class Layout(NamedTuple):
 
 def lay_out(found: Forms, of_forms: Sequence[Form], constants: Constants, num_workers: int) -> Layout:
     """Return the variables that some forms depend on, for the class of functions of a statement."""
-    needed = np.flatnonzero(_needed(found, of_forms))
+    needed = np.flatnonzero(_needed_evaluations(found, of_forms))
     is_tilted = num_workers > 1 and bool(constants.heterogeneity)
     num_functions = 1 if num_workers == 1 or constants.heterogeneity is not None else num_workers
     max_free = 1 + num_workers + num_functions * (len(needed) + 1)
@@ -106,7 +106,7 @@ def lay_out(found: Forms, of_forms: Sequence[Form], constants: Constants, num_wo
     )
 
 
-def _needed(sides: Forms, forms: Sequence[Form]) -> np.ndarray:
+def _needed_evaluations(sides: Forms, forms: Sequence[Form]) -> np.ndarray:
     """Return which evaluations the forms read, and those that their points depend on: bool[p]."""
     used = np.zeros(len(sides.points) + 1, bool)
     for form in forms:

@@ -13,7 +13,7 @@ import pytest
 from elastic_jax import algorithms, keys, metrics, mixings, oracles, presets, stacked
 from elastic_jax._core import arguments
 from elastic_jax._engine import hlo_cost, shuffles
-from elastic_jax._engine.jaxprs import without_dead_code
+from elastic_jax._engine.jaxprs import eliminate_dead_code
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.algorithms import federated_averaging_sgd, local_sgd, scaffold_sgd
 from elastic_jax.laws.quick_keys import quick_key
@@ -126,7 +126,7 @@ def test_no_kernel_of_a_step_passes_over_a_table_of_all_clients(name):
     build, measured = RUNS[name]
     algorithm = build(ORACLE, num_workers=1000, num_sampled=4)
     loop = compile_loop(algorithm, PARAMS, np.ones((1000, 1), "f"), metrics=measured)
-    largest = max(hlo_cost.of_loop(loop.as_text()).worst, key=lambda kernel: kernel.cost.num_bytes)
+    largest = max(hlo_cost.loop_work(loop.as_text()).worst, key=lambda kernel: kernel.cost.num_bytes)
     assert largest.cost.num_bytes < 1000 * stacked.num_bytes(PARAMS) / 4, largest.what
 
 
@@ -135,7 +135,7 @@ def test_init_makes_no_rows_for_all_workers_that_it_throws_away(name):
     """Outside of `jit`, as users and small runs call it, every array of the traced program is allocated."""
     algorithm = algorithms.variant(name).build(ORACLE, num_workers=16)
     init = jax.make_jaxpr(algorithm.init)(quick_key(0), PARAMS)
-    made, needed = (sum(size >= 16 * PARAMS.size for size in sizes(each)) for each in (init, without_dead_code(init)))
+    made, needed = (sum(size >= 16 * PARAMS.size for size in sizes(each)) for each in (init, eliminate_dead_code(init)))
     assert made == needed
 
 

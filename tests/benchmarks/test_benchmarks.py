@@ -94,7 +94,7 @@ def test_a_row_of_a_busy_machine_is_measured_again_and_then_named(tmp_path, monk
 )
 def test_tables_say_error_feedback_and_keep_the_names_of_users(name, shown):
     row = grid.Row(name, "p", 4, "cpu", 1, 1.0, 1.0, 1.0, 4, 1.0, 8, 8, None)
-    assert f"| {shown} | p |" in _benchmarks._markdown([row], [])
+    assert f"| {shown} | p |" in _benchmarks._markdown_page([row], [])
 
 
 def test_every_timed_relaxation_can_be_built():
@@ -210,9 +210,9 @@ def test_a_python_is_tried_before_it_is_used(tmp_path, monkeypatch):
     monkeypatch.setattr(peers, "NEWEST_PYTHON", 98)
     monkeypatch.setenv("PATH", str(tmp_path / "shims"), prepend=os.pathsep)
     monkeypatch.setenv("PYENV_ROOT", str(tmp_path))
-    assert peers._python(97) == str(tmp_path / "versions/3.97.1/bin/python")
+    assert peers._find_python(97) == str(tmp_path / "versions/3.97.1/bin/python")
     with pytest.raises(RuntimeError, match=r"^it needs Python 3\.98 or newer"):
-        peers._python(98)
+        peers._find_python(98)
     with pytest.raises(RuntimeError, match=r"^pyenv: command not found$"):
         peers._run(tmp_path / "shims/python3.98", "-m", "venv", tmp_path / "new")
 

@@ -26,7 +26,7 @@ from tools.accelerator import (
     report,
     trajectories,
 )
-from tools.accelerator.cases import BFLOAT16, EXACT, VARIANTS, Trajectory, of_model
+from tools.accelerator.cases import BFLOAT16, EXACT, VARIANTS, Trajectory, model_case
 from tools.accelerator.parts import Part
 
 pytestmark = pytest.mark.slow
@@ -112,10 +112,10 @@ def test_an_incomplete_line_is_read_later(tmp_path):
     file = tmp_path / "findings"
     file.write_text('{"case": "first"}\n{"case": "sec')
     with file.open() as lines:
-        assert [each.case for each in parts._whole(lines)] == ["first"]
+        assert [each.case for each in parts._read_new_findings(lines)] == ["first"]
         with file.open("a") as rest:
             rest.write('ond"}\n')
-        assert [each.case for each in parts._whole(lines)] == ["second"]
+        assert [each.case for each in parts._read_new_findings(lines)] == ["second"]
 
 
 def test_without_a_device_no_other_part_runs(tmp_path, planted, capsys):
@@ -136,32 +136,32 @@ def trajectory(**changes):
 def test_a_result_beyond_its_tolerance_is_reported():
     """The error in the last step is relative to the distance that the reference has moved."""
     reference = trajectory()
-    same = agreement.compared("same", reference, reference, 1e-5)
+    same = agreement.compare_trajectories("same", reference, reference, 1e-5)
     assert (same.value, same.is_met) == (0, True)
     params = reference.params + np.array([[0, 0], [0, 0], [0, 0], [0.02, 0.02]], np.float32)
-    other = agreement.compared("other", reference._replace(params=params), reference, 1e-3)
+    other = agreement.compare_trajectories("other", reference._replace(params=params), reference, 1e-3)
     assert other.value == pytest.approx(0.01)
     assert not other.is_met
-    lost = agreement.compared("lost", reference._replace(params=params * np.nan), reference, 1e-3)
+    lost = agreement.compare_trajectories("lost", reference._replace(params=params * np.nan), reference, 1e-3)
     assert not lost.is_met
 
 
 @pytest.mark.usefixtures("as_users_run")
 def test_rounded_layers_are_noticed():
     """The limit must catch an accelerator that computes in bfloat16 instead of float32."""
-    exact, rounded = (trajectories.follow(of_model("language_model", each), "small") for each in (EXACT, BFLOAT16))
-    assert agreement.compared("itself", exact, exact, agreement.MODEL_LIMIT).is_met
-    assert not agreement.compared("rounded", rounded, exact, agreement.MODEL_LIMIT).is_met
+    exact, rounded = (trajectories.follow(model_case("language_model", each), "small") for each in (EXACT, BFLOAT16))
+    assert agreement.compare_trajectories("itself", exact, exact, agreement.MODEL_LIMIT).is_met
+    assert not agreement.compare_trajectories("rounded", rounded, exact, agreement.MODEL_LIMIT).is_met
 
 
 @pytest.mark.usefixtures("as_users_run")
 def test_a_device_that_holds_more_than_its_footprint_is_noticed(monkeypatch):
     """A CPU does not count its peak, so one is planted."""
     mesh = devices.make_mesh(4, devices_per_worker=2)
-    state = meshes.held("state", mesh, "small")
+    state = meshes.measure_device_memory("state", mesh, "small")
     assert state.value == pytest.approx(1, rel=1e-3)
     monkeypatch.setattr(meshes, "peak_bytes", lambda _: 2 * state.details["footprint"]["memory"])
-    peak = meshes.held("peak", mesh, "small")
+    peak = meshes.measure_device_memory("peak", mesh, "small")
     assert (peak.value, peak.is_met) == (2, False)
 
 
@@ -169,7 +169,9 @@ def test_a_device_that_holds_more_than_its_footprint_is_noticed(monkeypatch):
 def test_devices_that_compute_another_gradient_are_noticed(monkeypatch):
     spread = on_mesh.spread
     monkeypatch.setattr(on_mesh, "spread", lambda *given: jax.tree.map(lambda leaf: 1.01 * leaf, spread(*given)))
-    found = meshes.compared("planted", "outer_optimizer_sgd", devices.make_mesh(4, devices_per_worker=2), "small")
+    found = meshes.compare_with_one_device(
+        "planted", "outer_optimizer_sgd", devices.make_mesh(4, devices_per_worker=2), "small"
+    )
     assert found.is_met is False
 
 
@@ -188,8 +190,8 @@ def test_another_schedule_is_counted():
 def test_a_replay_that_differs_in_one_bit_is_reported():
     params = trajectory().params.copy()
     params[2, 0] = np.nextafter(params[2, 0], np.float32(2))
-    assert agreement.replayed("same", trajectory(), [trajectory()] * 2, "").is_met
-    other = agreement.replayed("other", trajectory(), [trajectory(), trajectory(params=params)], "")
+    assert agreement.compare_replays("same", trajectory(), [trajectory()] * 2, "").is_met
+    other = agreement.compare_replays("other", trajectory(), [trajectory(), trajectory(params=params)], "")
     assert (other.value, other.is_met) == (1, False)
 
 

@@ -50,22 +50,22 @@ def nothing_is_created(tmp_path, monkeypatch):
 @pytest.mark.parametrize("form", [str, Path, os.path.abspath, Path("runs").joinpath])
 def test_an_address_is_recognised_in_all_forms(address, form):
     with pytest.raises(ValueError, match=f"^run_dir = .* {REFUSAL}"):
-        files.expanded(form(address), "run_dir")
+        files.expand_path(form(address), "run_dir")
 
 
 @pytest.mark.parametrize(
     "path", ["C:/runs", "C://runs", "lr:0.1/run", "lr:/run", "runs/12:30", "gs/run", "gs:1", "a//b"]
 )
 def test_a_colon_does_not_make_an_address(path):
-    assert files.expanded(path) == Path(path)
+    assert files.expand_path(path) == Path(path)
 
 
 def test_a_folder_that_an_address_became_is_reached_by_its_absolute_path(tmp_path):
     stored = tmp_path / "gs:" / "bucket"
     stored.mkdir(parents=True)
     with pytest.raises(ValueError, match=f"the local one of this name is {stored}$"):
-        files.expanded("gs://bucket")
-    assert files.expanded(stored) == stored
+        files.expand_path("gs://bucket")
+    assert files.expand_path(stored) == stored
     stored.rmdir()
     stored.parent.rmdir()
 

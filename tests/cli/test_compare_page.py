@@ -15,7 +15,7 @@ from trees import assert_close
 
 from elastic_jax import base, data, run, stacked
 from elastic_jax.oracles import batches
-from elastic_jax.run._launch import starts_of
+from elastic_jax.run._launch import starting_points
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("as_users_run")]
 PAGE = (Path(__file__).parents[2] / "docs/compare.md").read_text(encoding="utf-8")
@@ -53,7 +53,7 @@ def plain_loop(problem, key):
         updates, state = optimizer.update(jax.grad(loss)(params, *batch), state, params)
         return optax.apply_updates(params, updates), state
 
-    (params,) = starts_of(problem.init, key)
+    (params,) = starting_points(problem.init, key)
     state = optimizer.init(params)
     for t in range(240):
         params, state = step(params, state, base.step_key(key, t))

@@ -56,7 +56,7 @@ pytestmark = pytest.mark.slow
 
 HUGE = (10**8, 10**9, 2**31 - 1, 2**31, 10**10, 10**20)
 MEMORY = limits.Memory(10**9, "of this test")
-OF_HOST = limits.of_host
+OF_HOST = limits.host_memory
 KEY = jax.random.key(0)
 PARAMS = {"weight": jnp.ones((6, 10)), "bias": jnp.ones(40)}
 CONSTANTS = base.Constants(smoothness=1.0, grad_variance=1.0, grad_second_moment=1.0, heterogeneity=1.0)
@@ -66,7 +66,7 @@ BUILDS = {name: algorithms.variant(name).build for name in [*algorithms.variants
 @pytest.fixture(autouse=True)
 def little_memory(monkeypatch):
     """Let the library see 1 GB. On Linux, an allocation that it misses fails, instead of filling the machine."""
-    monkeypatch.setattr(limits, "of_host", lambda: MEMORY)
+    monkeypatch.setattr(limits, "host_memory", lambda: MEMORY)
     if sys.platform != "linux":
         yield
         return
@@ -118,7 +118,9 @@ def oracle(keys, views, data, workers):
 
 def seconds_of(algorithm):
     """Return the metric of simulated seconds, which keeps the messages that are on their way."""
-    return {"seconds": metrics.total_seconds(1, clock=None if timing.own_times(algorithm) else clocks.constant())}
+    return {
+        "seconds": metrics.total_seconds(1, clock=None if timing.find_clock_argument(algorithm) else clocks.constant())
+    }
 
 
 @pytest.fixture
@@ -137,7 +139,7 @@ def start(monkeypatch):
         bound = algorithm.consistency_bound(CONSTANTS, PARAMS)
         assert bound is None or bound >= 0
 
-    monkeypatch.setattr(_launch, "_begin", small)
+    monkeypatch.setattr(_launch, "_create_loop", small)
     return start
 
 
@@ -308,7 +310,7 @@ def test_products_of_sizes_name_their_factors(build, given, start):
 @pytest.mark.parametrize("share_schedule", [False, True])
 def test_many_seeds_get_the_same_keys_from_one_program(share_schedule, monkeypatch):
     def given_to_lane(most):
-        monkeypatch.setattr(_launch, "MOST_STACKED", most)
+        monkeypatch.setattr(_launch, "MAX_STACKED_KEYS", most)
         monkeypatch.setattr(_launch, "start_lane", started := mock.Mock(side_effect=Begun))
         with pytest.raises(Begun):
             run.sweep(LOCAL, over={"step_size": [0.1, 0.2]}, seeds=3, share_schedule=share_schedule, **RUN)

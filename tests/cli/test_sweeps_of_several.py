@@ -57,7 +57,7 @@ def test_an_argument_with_a_prefix_replaces_that_for_all(tmp_path, monkeypatch):
         set=("local_sgd.period=8", "my_swept_sgd.rate=2"),
         over=("seed=0:2", "my_swept_sgd.step_size=0.1,0.2"),
     )
-    local, own = _sweeps._variants(flags).values()
+    local, own = _sweeps._flags_by_variant(flags).values()
     assert (local.algorithm, local.step_size, local.set, local.over) == ("local_sgd", 0.5, ("period=8",), ("seed=0:2",))
     assert (own.algorithm, own.step_size) == ("./my_swept_sgd.py", None)
     assert (own.set, own.over) == (("rate=2",), ("seed=0:2", "step_size=0.1,0.2"))
@@ -149,5 +149,5 @@ def test_a_variant_that_diverges_with_the_other_seeds_is_left_out(tmp_path, caps
     """Also if the command is started again."""
     flags = Train("local_sgd", "quadratic", num_workers=2, num_steps=9, step_size=1e30, run_dir=tmp_path / "local_sgd")
     problem = problems.problem("quadratic").build(num_workers=2)
-    assert [_sweeps._finishes(flags, problem) for _ in range(2)] == [False, False]
+    assert [_sweeps._try_final_run(flags, problem) for _ in range(2)] == [False, False]
     assert capsys.readouterr().out.count("local_sgd is left out of the comparison") == 2

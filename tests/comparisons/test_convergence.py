@@ -39,7 +39,7 @@ def test_the_minimum_is_known_only_for_the_data_of_the_problem(is_own, tmp_path)
     sgd = algorithms.synchronous_sgd.build(problem.oracle, num_workers=2)
     given = {"num_steps": 2, "key": jax.random.key(0), "metrics": {"f": metrics.objective(problem, 1)}}
     run.run(sgd, problem.init(given["key"]), (problem if is_own else other).data, run_dir=tmp_path, **given)
-    assert _runs.of_convergence(comparisons.read([tmp_path])) == ["suboptimality"] * is_own
+    assert _runs.convergence_metrics(comparisons.read([tmp_path])) == ["suboptimality"] * is_own
 
 
 def test_gaps_and_their_intervals_stay_positive():

@@ -397,7 +397,7 @@ def test_messages_can_be_mapped_over():
 @pytest.mark.parametrize("size", [0, 1, 8, 100, 5000])
 def test_a_rotation_is_orthogonal_and_invertible(size):
     """‖R v‖ = ‖v‖, ⟨R v, R w⟩ = ⟨v, w⟩ and R⁻¹ R v = v. Different keys give different rotations."""
-    words = module._signs(KEY)
+    words = module._sign_seeds(KEY)
     rotate, back = (jax.jit(each, static_argnums=2) for each in (module.rotate, module.rotate_back))
     v, w = np.random.default_rng(0).normal(size=(2, size))
     turned, other = (np.asarray(rotate(each, words, 7)) for each in (v, w))
@@ -406,13 +406,13 @@ def test_a_rotation_is_orthogonal_and_invertible(size):
     np.testing.assert_allclose(turned @ other, v @ w, atol=1e-10)
     np.testing.assert_allclose(back(turned, words, 7), v, atol=1e-12)
     if size > 3:
-        assert not np.allclose(turned, rotate(v, module._signs(jax.random.key(1)), 7))
+        assert not np.allclose(turned, rotate(v, module._sign_seeds(jax.random.key(1)), 7))
         assert not np.allclose(back(turned, words, 8), v)
     if size == 8:
         np.testing.assert_allclose(np.abs(rotate(np.eye(size)[3], words, 7)), size**-0.5, rtol=1e-12)
 
 
-TURNED = jax.jit(jax.vmap(lambda key, v: module.rotate(v, module._signs(key), 0), (0, None)))
+TURNED = jax.jit(jax.vmap(lambda key, v: module.rotate(v, module._sign_seeds(key), 0), (0, None)))
 
 
 @pytest.mark.parametrize("size", [5, 5000])

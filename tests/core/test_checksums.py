@@ -31,12 +31,12 @@ def test_every_layout_has_the_checksum_of_the_whole_array(dtype):
     mesh = devices.make_mesh(4, devices_per_worker=2)
     for spec in SPECS:
         split = jax.device_put(whole, NamedSharding(mesh, spec))
-        assert checksums.of_copies(split) == [f"{whole.dtype}[6, 12, 250] crc32 {crc(whole)}"], spec
+        assert checksums.checksum_copies(split) == [f"{whole.dtype}[6, 12, 250] crc32 {crc(whole)}"], spec
         for axis in (0, 1):
-            assert checksums.of_rows(split, axis) == [[crc(row) for row in np.moveaxis(whole, axis, 0)]], spec
+            assert checksums.checksum_rows(split, axis) == [[crc(row) for row in np.moveaxis(whole, axis, 0)]], spec
 
 
 @pytest.mark.parametrize("array", [np.float32(2), np.zeros((4, 0)), np.arange(6.0).reshape(2, 3).T, np.arange(9)[::2]])
 def test_scalars_empty_arrays_and_views(array):
     expected = [f"{array.dtype}{list(array.shape)} crc32 {crc(array)}"]
-    assert checksums.of_copies(array) == checksums.of_copies(jax.device_put(array)) == expected
+    assert checksums.checksum_copies(array) == checksums.checksum_copies(jax.device_put(array)) == expected

@@ -48,7 +48,7 @@ PAIRS, STRIDED, HALVES = [[0, 1], [2, 3], [4, 5], [6, 7]], [[0, 2, 4, 6], [1, 3,
     ],
 )
 def test_groups_are_read_in_each_notation(text, groups):
-    assert collectives._groups(f"{text}, dimensions={{0}}, to_apply=%add", 8) == groups
+    assert collectives._parse_groups(f"{text}, dimensions={{0}}, to_apply=%add", 8) == groups
 
 
 def test_an_unknown_text_is_not_taken_for_silence():

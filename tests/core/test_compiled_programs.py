@@ -32,11 +32,11 @@ def write(folder, name, entry, age=0):
 @pytest.mark.parametrize("pack", [zlib.compress, zstandard.compress])
 def test_a_truncated_entry_is_deleted_and_complete_ones_stay(tmp_path, pack):
     """A killed process can leave a truncated entry, which JAX would try to read again and again."""
-    folder = compilation_cache.ready(tmp_path)
+    folder = compilation_cache.prepare_folder(tmp_path)
     whole = write(folder, "whole", pack(bytes(range(256))))
     half = write(folder, "half", pack(bytes(range(256)))[:HALF])
     other = write(folder, "other", b"no entry").rename(folder / "notes.txt")
-    assert compilation_cache.ready(tmp_path) == folder
+    assert compilation_cache.prepare_folder(tmp_path) == folder
     assert whole.exists()
     assert not half.exists()
     assert other.exists()
@@ -44,43 +44,43 @@ def test_a_truncated_entry_is_deleted_and_complete_ones_stay(tmp_path, pack):
 
 def test_only_new_entries_are_read(tmp_path, monkeypatch):
     """The folder may hold a gigabyte."""
-    folder = compilation_cache.ready(tmp_path)
+    folder = compilation_cache.prepare_folder(tmp_path)
     read = []
     monkeypatch.setattr(compilation_cache, "_can_be_unpacked", lambda entry: read.append(entry) or True)
     write(folder, "first", b"first")
-    compilation_cache.ready(tmp_path)
+    compilation_cache.prepare_folder(tmp_path)
     assert read == [b"first"]
     write(folder, "second", b"second")
     os.utime(folder / "first-cache", (1, 1))
-    compilation_cache.ready(tmp_path)
+    compilation_cache.prepare_folder(tmp_path)
     assert read == [b"first", b"second"]
 
 
 def test_the_least_recently_used_entries_are_deleted_first(tmp_path, monkeypatch):
     """Each entry counts at least `MIN_BYTES`."""
     monkeypatch.setattr(compilation_cache, "MAX_BYTES", 2 * compilation_cache.MIN_BYTES)
-    folder = compilation_cache.ready(tmp_path)
+    folder = compilation_cache.prepare_folder(tmp_path)
     paths = [write(folder, str(age), zlib.compress(b""), age=age) for age in (300, 100, 200)]
-    compilation_cache.ready(tmp_path)
+    compilation_cache.prepare_folder(tmp_path)
     assert [path.exists() for path in paths] == [False, True, True]
 
 
 def test_a_huge_entry_does_not_replace_the_others(tmp_path, monkeypatch):
     """It is the newest one, so the others would be deleted first."""
     monkeypatch.setattr(compilation_cache, "MAX_BYTES", 2 * compilation_cache.MIN_BYTES)
-    folder = compilation_cache.ready(tmp_path)
+    folder = compilation_cache.prepare_folder(tmp_path)
     old = write(folder, "old", zlib.compress(b""), age=100)
     huge = write(folder, "huge", zlib.compress(bytes(2 * compilation_cache.MIN_BYTES), level=0))
-    compilation_cache.ready(tmp_path)
+    compilation_cache.prepare_folder(tmp_path)
     assert old.exists()
     assert not huge.exists()
 
 
 def test_another_processor_has_another_folder(tmp_path, monkeypatch):
     """It cannot execute programs that were compiled for another one."""
-    folder = compilation_cache.ready(tmp_path)
+    folder = compilation_cache.prepare_folder(tmp_path)
     monkeypatch.setattr(compilation_cache.platform, "machine", lambda: "another")
-    assert compilation_cache.ready(tmp_path) != folder
+    assert compilation_cache.prepare_folder(tmp_path) != folder
 
 
 def kept_by(tmp_path, **environment):

@@ -18,7 +18,7 @@ import pytest
 from elastic_jax import oracles
 from elastic_jax._core import opt_states, registry
 from elastic_jax._engine import constant_propagation, dataflow, forward_pass, jax_internals, switch, xla
-from elastic_jax._engine.xla import in_place
+from elastic_jax._engine.xla import in_place_options
 
 pytestmark = pytest.mark.slow
 
@@ -116,10 +116,10 @@ WITH_FLAGS = {
 @pytest.mark.parametrize("is_in_a_file", [False, True])
 @pytest.mark.parametrize("flags", WITH_FLAGS)
 def test_options_do_not_override_the_users_flags(flags, is_in_a_file, tmp_path, monkeypatch):
-    assert in_place(), "XLA has read its flags before they are changed"
+    assert in_place_options(), "XLA has read its flags before they are changed"
     (tmp_path / "flags").write_text(flags)
     monkeypatch.setenv("XLA_FLAGS", str(tmp_path / "flags") if is_in_a_file else flags)
-    assert in_place() == WITH_FLAGS[flags]
+    assert in_place_options() == WITH_FLAGS[flags]
 
 
 FROM_THE_CACHE = """
@@ -176,17 +176,17 @@ def test_programs_with_several_collectives_on_the_cpu_do_not_come_from_the_cache
 
 
 def test_a_small_loop_reads_the_old_value():
-    assert xla.keeps_order(tuple(in_place().items()))
+    assert xla.keeps_order(tuple(in_place_options().items()))
 
 
 def test_another_version_of_xla_is_tested_before_it_writes_in_place(monkeypatch):
     """It may have renamed the pass that loses the order, since XLA ignores unknown names."""
     monkeypatch.setattr(xla, "TESTED", ())
-    assert in_place()
+    assert in_place_options()
     monkeypatch.setattr(xla, "SMALL_LOOPS", "a-former-name")
     with pytest.warns(RuntimeWarning, match="cannot safely write tables in place"):
-        assert in_place() == {}
-    assert in_place() == {}
+        assert in_place_options() == {}
+    assert in_place_options() == {}
 
 
 WITHOUT_A_NAME = """
@@ -226,11 +226,11 @@ def test_without_one_of_its_names_jax_still_runs_the_library(name):
 def test_what_decides_a_result_fails_loudly(monkeypatch):
     """As if JAX had renamed an operation, or the call."""
     monkeypatch.setattr(constant_propagation, "_CALLS", ())
-    monkeypatch.setattr(dataflow, "_parts", lambda _: [])
-    for check in (constant_propagation._check_itself, forward_pass.check_ranks):
+    monkeypatch.setattr(dataflow, "_called_programs", lambda _: [])
+    for check in (constant_propagation._self_test, forward_pass.check_ranks):
         check.cache_clear()
     with pytest.raises(NotImplementedError, match="which leaves an optimiser freezes"):
-        opt_states.fixed(optax.sgd(0.1), jnp.zeros(2))
+        opt_states.find_fixed_leaves(optax.sgd(0.1), jnp.zeros(2))
     with pytest.raises(NotImplementedError, match="the order of a model's layers"):
         oracles.leaf_ranks(oracles.from_loss(jnp.dot), jnp.zeros(2), jnp.zeros((1, 2)))
 

@@ -130,10 +130,10 @@ def test_tables_written_by_programs_are_read_quickly(form, tmp_path, monkeypatch
         return [descriptions.as_record(clock), descriptions.as_record(schedule)]
 
     with monkeypatch.context() as changed:
-        changed.setattr(csv_tables.Table, "_plain", lambda *_: None)
+        changed.setattr(csv_tables.Table, "_parse_fast", lambda *_: None)
         expected = found()
-    plain, taken = csv_tables.Table._plain, []
-    monkeypatch.setattr(csv_tables.Table, "_plain", lambda *given: taken.append(plain(*given)) or taken[-1])
+    plain, taken = csv_tables.Table._parse_fast, []
+    monkeypatch.setattr(csv_tables.Table, "_parse_fast", lambda *given: taken.append(plain(*given)) or taken[-1])
     assert found() == expected
     assert [values is not None for values in taken] == [True, True]
     assert expected[0] == {"part": "clocks.recorded", "times": [[0.5, 2.0], [1234.25]]}
@@ -189,7 +189,7 @@ def test_tables_are_the_same_whole_and_line_by_line(rows, separator, end):
     with tempfile.TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as changed:
         path = pathlib.Path(folder, "some.csv")
         quickly = list(found(path))
-        changed.setattr(csv_tables.Table, "_plain", lambda *_: None)
+        changed.setattr(csv_tables.Table, "_parse_fast", lambda *_: None)
         assert quickly == list(found(path))
 
 

@@ -83,7 +83,7 @@ READERS = {
     "all-reduces": Reader(
         ["bytes", "seconds"],
         lambda rng, _: [2 ** rng.randint(8, 22), real(rng, 9)],
-        lambda path: np.transpose(links._timed(path)).tolist(),
+        lambda path: np.transpose(links._read_timings(path)).tolist(),
         list,
     ),
     "loss curves": Reader(

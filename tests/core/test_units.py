@@ -56,9 +56,9 @@ def test_what_is_printed_is_read_back():
 
 
 def test_digits_end_at_the_first_of_the_error():
-    shown = [units.rounded(0.257134, error) for error in (0.0, 1e-9, 0.002, 0.03, 5.0)]
+    shown = [units.format_rounded(0.257134, error) for error in (0.0, 1e-9, 0.002, 0.03, 5.0)]
     assert shown == ["0.2571", "0.2571", "0.257", "0.26", "0.3"]
-    assert units.rounded(123456.0, 2000.0) == "123,000"
+    assert units.format_rounded(123456.0, 2000.0) == "123,000"
 
 
 def test_links_take_units_and_record_numbers():

@@ -21,7 +21,7 @@ def of_step(step, after=lambda table: table):
         return after(lax.fori_loop(np.int32(0), num_steps, step, table))
 
     lowered = jax.jit(loop, donate_argnums=0).lower(jax.ShapeDtypeStruct((N, D), np.float32), np.int32(0))
-    return [hlo_cost.total(kernels) for kernels in hlo_cost.of_loop(lowered.compile().as_text())]
+    return [hlo_cost.total(kernels) for kernels in hlo_cost.loop_work(lowered.compile().as_text())]
 
 
 def about(number):
@@ -73,4 +73,4 @@ def test_work_after_the_loop_is_apart():
 
 def test_a_text_in_another_form_is_refused():
     with pytest.raises(NotImplementedError, match="0 entry computations"):
-        hlo_cost.of_loop("module @jit_loop {}")
+        hlo_cost.loop_work("module @jit_loop {}")

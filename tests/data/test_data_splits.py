@@ -391,7 +391,7 @@ def test_a_source_without_a_length_is_refused():
 def test_small_shards_are_topped_up_from_the_largest():
     """The largest shard gives its last examples, and the first one if several are equally large."""
     parts = [np.arange(0, 1), np.arange(1, 6), np.arange(6, 11), np.arange(11, 11)]
-    found = [part.tolist() for part in splits._filled(parts, 2)]
+    found = [part.tolist() for part in splits._top_up_small_shards(parts, 2)]
     assert found == [[0, 5], [1, 2, 3, 4], [6, 7, 8], [9, 10]]
 
 

@@ -286,5 +286,5 @@ def test_programs_that_need_float64_start_on_the_cpu():
 def test_devices_are_ordered_by_process():
     """Worker 0 is in process 0, whatever JAX's own order is. A mesh can have any number of devices."""
     found = [SimpleNamespace(process_index=number % 2, id=number) for number in range(6)]
-    assert [device.id for device in devices._in_order_of_processes(found)] == [0, 2, 4, 1, 3, 5]
+    assert [device.id for device in devices._sort_by_process(found)] == [0, 2, 4, 1, 3, 5]
     assert devices.make_mesh(3).devices.tolist() == jax.devices()[:3]

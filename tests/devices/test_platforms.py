@@ -34,7 +34,11 @@ def test_only_one_module_chooses_by_the_backend():
 
 def test_a_program_for_the_cpu_of_a_machine_with_a_tpu_takes_the_branches_of_a_cpu(monkeypatch):
     monkeypatch.setattr(jax, "default_backend", lambda: "tpu")
-    for context in (jax.default_device("cpu"), platforms.of_mesh(devices.make_mesh(2)), platforms.float64_on_cpu()):
+    for context in (
+        jax.default_device("cpu"),
+        platforms.tracing_for_mesh(devices.make_mesh(2)),
+        platforms.float64_on_cpu(),
+    ):
         assert platforms.current() == "tpu"
         with context:
             assert platforms.is_cpu()

@@ -116,7 +116,7 @@ def test_a_run_starts_resumes_and_ends_with_its_share(name, seeds, tmp_path, mon
         assert share <= max(peaks) <= 1.5 * share
         assert share == (seeds or 1) * {"no mesh": 14, "4 x 1": 5, "2 x 2": 4}[name] * stacked.num_bytes(PARAMS)
     with monkeypatch.context() as patch:  # a resumed run does not even create a first state
-        patch.setattr(_first_lanes, "_placed", pytest.fail)
+        patch.setattr(_first_lanes, "_place_params", pytest.fail)
         found = train(mesh, num_steps=3, run_dir=tmp_path, seeds=seeds)
     np.testing.assert_equal(*devices.gather([found.state, train(mesh, num_steps=3, seeds=seeds).state]))
 
@@ -165,7 +165,7 @@ def test_a_large_state_starts_with_the_bits_of_a_small_one(name, monkeypatch):
     variant = algorithms.variant(name)
     parts = {"clock": clocks.gamma(2.0)} if "clock" in inspect.signature(variant.build).parameters else {}
     algorithm = variant.build(oracles.from_loss(loss), num_workers=NUM_WORKERS, **parts)
-    monkeypatch.setattr(_outcome, "doubts", lambda *_, **__: ())
+    monkeypatch.setattr(_outcome, "final_params_warnings", lambda *_, **__: ())
     monkeypatch.setattr(
         _launch, "execute", lambda loop, *_: SimpleNamespace(state=devices.gather(loop.cores()), num_steps=0)
     )
@@ -180,7 +180,7 @@ def test_a_large_state_starts_with_the_bits_of_a_small_one(name, monkeypatch):
 def test_a_run_is_refused_by_the_share_of_a_device(name, share, monkeypatch):
     """Shares are of the state and the gradients, in sets of parameters."""
     monkeypatch.setattr(limits, "ALWAYS_FITS", 0)
-    monkeypatch.setattr(_outcome, "doubts", lambda *_, **__: ())
+    monkeypatch.setattr(_outcome, "final_params_warnings", lambda *_, **__: ())
     monkeypatch.setattr(_launch, "execute", lambda *_: SimpleNamespace(state=(), num_steps=0))
     size = stacked.num_bytes(PARAMS)
     monkeypatch.setattr(limits, "of_device", lambda: limits.Memory((share + 0.1) * size, "of this test"))

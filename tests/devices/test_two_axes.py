@@ -129,7 +129,7 @@ def test_other_meshes_give_it_too(variant, shape):
 
 
 def _counted(workers):
-    return timing._of_all(jnp.ones(5), workers, jnp.zeros(4))
+    return timing._scatter_to_workers(jnp.ones(5), workers, jnp.zeros(4))
 
 
 def _begun(workers):
@@ -146,7 +146,9 @@ def _kept(workers):
 
 def _arrived(workers):
     messages = sparse_matrices.Entries(workers, workers - 1, jnp.zeros(5, jnp.int32))
-    return timing._one_by_one(jnp.full((1, 4), -9.0), links.link(), jnp.arange(1.0, 5), jnp.ones(4), 0, messages)
+    return timing._simulate_point_to_point(
+        jnp.full((1, 4), -9.0), links.link(), jnp.arange(1.0, 5), jnp.ones(4), 0, messages
+    )
 
 
 @pytest.mark.ci

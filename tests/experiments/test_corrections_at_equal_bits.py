@@ -70,7 +70,7 @@ def test_all_ways_spend_what_their_messages_cost(tmp_path):
     """Check the copies of the parameters that a worker sends per step, and the seconds on both networks."""
     config = dataclasses.replace(CONFIG, exponents=(3,), num_splits=1)
     record.open_folder(tmp_path, config, size="smoke")
-    problem, splits = corrections._problem(config, 32)
+    problem, splits = corrections._build_problem_and_splits(config, 32)
     least = corrections.lowest(config, problem, splits[0.1])["values"]
     for way, copies in {"gossip SGD": 2, "gradient tracking": 4, "local SGD": 1 / 8}.items():
         found = corrections.trace(config, corrections.tracer(config, problem, way), splits[0.1], least)

@@ -244,7 +244,7 @@ class TestOneNetwork:
         again = one_network.train(network, algorithm, splits[0.1][0], measured, num_steps=7, seed=0, number=1)
         assert np.abs(again["params"] - found[1]["params"]).max() > 1e-3
         judged = one_network.judged(network, found[0])
-        params = one_network._params(network, found[0]["params"])
+        params = one_network._unravel_params(network, found[0]["params"])
         logits_right = network.problem.evaluate(params)["test_accuracy"]
         assert judged["test_accuracy"] == pytest.approx(float(logits_right))
         assert judged["of_workers"].shape == (2,)

@@ -55,7 +55,7 @@ def of_train(command):
             lambda options: _footprint.compile_loop(algorithm, params, problem.data, options=options, **given),
             depth=lambda: 1 + bool(spy.call_args.args[1].args[0].apart),
         )
-    counts["share"] = counts["copied"] / _footprint.share([spy.call_args.args[2][0].state], mesh)
+    counts["share"] = counts["copied"] / _footprint.bytes_per_device([spy.call_args.args[2][0].state], mesh)
     return counts, text
 
 

@@ -68,7 +68,7 @@ def late(max_delay, **more):
 def test_late_messages_cost_the_same_whatever_the_longest_delay():
     def num_bytes(max_delay):
         loop = compile_loop(late(max_delay), jax.ShapeDtypeStruct((100_000,), np.float32), np.ones((4, 1), np.float32))
-        return hlo_cost.total(hlo_cost.of_loop(loop.as_text()).worst).num_bytes
+        return hlo_cost.total(hlo_cost.loop_work(loop.as_text()).worst).num_bytes
 
     assert num_bytes(128) < 1.1 * num_bytes(8)
 

@@ -173,7 +173,7 @@ WAYS_TO_MOVE = {
 @pytest.mark.parametrize("way", WAYS_TO_FREEZE | WAYS_TO_MOVE)
 def test_a_leaf_is_frozen_if_it_can_never_move(way):
     optimizer = (WAYS_TO_FREEZE | WAYS_TO_MOVE)[way]
-    assert opt_states.fixed(optimizer, PARAMS).updates == (way in WAYS_TO_FREEZE, False)
+    assert opt_states.find_fixed_leaves(optimizer, PARAMS).updates == (way in WAYS_TO_FREEZE, False)
 
 
 def test_a_rounded_mean_at_the_server_is_noticed(monkeypatch):
@@ -185,8 +185,8 @@ def test_a_rounded_mean_at_the_server_is_noticed(monkeypatch):
 
 def test_a_frozen_leaf_that_is_overlooked_is_noticed(monkeypatch):
     """Negative control."""
-    right = opt_states.fixed
-    monkeypatch.setattr(opt_states, "fixed", lambda *given: right(*given)._replace(updates=(False, False)))
+    right = opt_states.find_fixed_leaves
+    monkeypatch.setattr(opt_states, "find_fixed_leaves", lambda *given: right(*given)._replace(updates=(False, False)))
     with pytest.raises(AssertionError, match="Not equal"):
         test_frozen_weights_stay("presets.diloco", False)
 

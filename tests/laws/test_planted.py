@@ -45,7 +45,7 @@ def test_a_bug_inside_a_strategy_is_caught(monkeypatch):
     def mixed_up(mapped, in_loop, chunk, /, *rows):
         return mapped(*jax.tree.map(lambda leaf: leaf[::-1], rows))
 
-    monkeypatch.setattr(strategies, "_in_groups", mixed_up)
+    monkeypatch.setattr(strategies, "_evaluate_in_groups", mixed_up)
     with pytest.raises(AssertionError, match="groups of 3"):
         laws.law_strategies(DEFAULTS[0])
     gradients_at = _contract._gradients_at.__wrapped__

@@ -79,7 +79,7 @@ def test_the_command_checks_the_law_only_if_asked(monkeypatch):
 
 def test_a_buffer_of_measurements_that_is_gathered_is_caught(monkeypatch):
     """Unless a value for each worker is replicated before it is written, XLA splits the whole buffer."""
-    monkeypatch.setattr(_program, "_written", lambda _, *given: stacked.put_row(*given))
+    monkeypatch.setattr(_program, "_write_row", lambda _, *given: stacked.put_row(*given))
     with pytest.raises(AssertionError, match="even if the method sends nothing"):
         laws.law_traffic(Case("", VARIANTS["local_sgd"]))
 

@@ -187,7 +187,7 @@ def test_edges_are_coloured_as_by_networkx():
     for seed in range(20):
         graph = networkx.line_graph(networkx.gnp_random_graph(9, 0.5, seed=seed))
         expected = networkx.greedy_color(graph, strategy="DSATUR")
-        assert list(networkx.greedy_color(graph, strategy=mixings._by_saturation).items()) == list(expected.items())
+        assert list(networkx.greedy_color(graph, strategy=mixings._dsatur_order).items()) == list(expected.items())
 
 
 def test_matcha_spends_its_budget_on_the_important_edges():

@@ -345,15 +345,17 @@ def test_components_are_those_of_networkx(n):
     """A path has the longest distances; edges may be given in one direction only."""
     for graph in (networkx.path_graph(n), networkx.empty_graph(n), networkx.gnm_random_graph(n, n // 2, seed=0)):
         edges = sparse_matrices.entries(np.triu(networkx.to_numpy_array(graph)))
-        assert sparse_matrices.num_parts(edges, n) == networkx.number_connected_components(graph)
+        assert sparse_matrices.num_components(edges, n) == networkx.number_connected_components(graph)
 
 
 def test_the_norm_of_a_graph_is_computed_once(monkeypatch):
     """This holds for any number of parts that the graph passes through on its way to an algorithm."""
     found = []
-    largest = sparse_matrices._largest
+    largest = sparse_matrices._spectral_radius
     monkeypatch.setattr(sparse_matrices, "_NORMS", {})
-    monkeypatch.setattr(sparse_matrices, "_largest", lambda *given: found.append(given[0].shape) or largest(*given))
+    monkeypatch.setattr(
+        sparse_matrices, "_spectral_radius", lambda *given: found.append(given[0].shape) or largest(*given)
+    )
     oracle = oracles.from_loss(lambda x, batch: jnp.sum((x - batch) ** 2))
     algorithm = gossip_sgd.build(oracle, num_workers=2100, mixing=mixings.constant(topologies.torus(42, 50)))
     zeta = 0.6 + 0.4 * np.cos(2 * np.pi / 50)

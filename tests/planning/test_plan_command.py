@@ -159,7 +159,7 @@ def effect(monkeypatch):
             try:
                 inputs = _plan_inputs.read(flags := Plan(**given))
                 methods = _plan_methods.predict(flags, inputs)
-                unused = list(_plan_assumptions.unused(flags, inputs, methods))
+                unused = list(_plan_assumptions.unused_input_warnings(flags, inputs, methods))
                 known[key] = repr((methods, inputs.num_steps if methods.to_loss is None else None, unused))
             except ValueError:
                 known[key] = None
@@ -193,7 +193,7 @@ def test_each_flag_has_an_effect_with_each_other_or_is_named(start, effect):
 def test_an_ignored_flag_is_noticed(effect, monkeypatch):
     """Negative control."""
     monkeypatch.setattr(_plan_inputs, "EXCLUSIVE", ())
-    monkeypatch.setattr(_plan_assumptions, "unused", lambda *_: ())
+    monkeypatch.setattr(_plan_assumptions, "unused_input_warnings", lambda *_: ())
     assert {("latency", "link"), ("num_steps", "curves")} <= set(ignored(STARTS["without a link"], effect))
 
 

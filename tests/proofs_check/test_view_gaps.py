@@ -34,9 +34,9 @@ def _start(key, params):
 def test_reasons_are_fields_of_the_state_that_hold_parameters():
     """Counters, flags and times are no reason; a memory that is switched off is none; an unknown field is its own."""
     algorithm = planted.dropping_sgd(two_samples.oracle, num_workers=2, step_size=0.1)
-    assert view_gaps.of(algorithm) == frozenset()
-    assert view_gaps.of(algorithm._replace(init=_start)) == {"anchor"}
-    found = {view_gaps.of(cases.built(setting)) for setting in settings.every()}
+    assert view_gaps.find_reasons(algorithm) == frozenset()
+    assert view_gaps.find_reasons(algorithm._replace(init=_start)) == {"anchor"}
+    found = {view_gaps.find_reasons(cases.built(setting)) for setting in settings.every()}
     assert {
         frozenset(),
         frozenset({view_gaps.LATE}),
@@ -70,8 +70,8 @@ def test_a_mark_says_what_a_field_does_to_views():
     """Where one field is marked, the others are no reason; and what is marked is none while it is empty."""
     algorithm = planted.dropping_sgd(two_samples.oracle, num_workers=2, step_size=0.1)
     late = algorithm._replace(init=lambda _, params: _Marked(params, params, params))
-    assert view_gaps.of(late) == {view_gaps.LATE}
-    assert view_gaps.of(algorithm._replace(init=lambda _, params: _Marked(params, params, ()))) == frozenset()
+    assert view_gaps.find_reasons(late) == {view_gaps.LATE}
+    assert view_gaps.find_reasons(algorithm._replace(init=lambda _, params: _Marked(params, params, ()))) == frozenset()
     assert view_gaps.with_params(late, {"rate": jnp.float32(0), "rows": jnp.zeros((2, 3))}) == {view_gaps.LATE}
 
 

@@ -68,9 +68,11 @@ def uninterrupted(name):
 def test_a_stored_run_can_be_resumed(kind, name, tmp_path, unpacked):
     folder = copied(name, tmp_path, unpacked[kind])
     algorithm = stored_runs.algorithm_of(name)
-    rules = old_rules.of_folder(folder, algorithm)
+    rules = old_rules.load_legacy_arguments(folder, algorithm)
     whole = (
-        stored_runs.start(name, END, algorithm=old_rules.applied(algorithm, rules)) if rules else uninterrupted(name)
+        stored_runs.start(name, END, algorithm=old_rules.legacy_algorithm(algorithm, rules))
+        if rules
+        else uninterrupted(name)
     )
     found = stored_runs.start(name, END, folder)
     if HALF in name:  # earlier versions rounded more often, so their results differ
@@ -146,7 +148,7 @@ def test_functions_in_records_of_format_1_are_known():
     """A private function can be renamed if `RENAMED` contains its former name."""
 
     def recorded(part):
-        return format_1.of_format_1(part) if hasattr(part, "global_params") else descriptions.as_data(part)
+        return format_1.format_1_record(part) if hasattr(part, "global_params") else descriptions.as_data(part)
 
     now = {text: json.loads(json.dumps(recorded(eval(text)), default=repr)) for text in PARTS}
     assert [found for text in PARTS for found in comparison.differences(PARTS[text], now[text], text, now[text])] == []

@@ -207,8 +207,8 @@ def test_other_batches_are_refused(name, tmp_path):
 
 @pytest.mark.slow
 def test_of_large_examples_only_some_rows_are_read(monkeypatch):
-    monkeypatch.setattr(changes, "MOST_BYTES", EXAMPLES.nbytes // 3)
-    sums = [changes._of_examples(np.where(row == EXAMPLES // 4, -1, EXAMPLES)) for row in (1, 2, 4)]
+    monkeypatch.setattr(changes, "MAX_BYTES", EXAMPLES.nbytes // 3)
+    sums = [changes._examples_checksum(np.where(row == EXAMPLES // 4, -1, EXAMPLES)) for row in (1, 2, 4)]
     assert sums[0] == sums[1] != sums[2]
 
 
@@ -239,7 +239,7 @@ for kind, names in (("logistic", sys.argv[1:]), ("cnn", ["local_sgd"]), ("transf
     for name in names:
         algorithm = algorithms.variant(name).build(problem.oracle, num_workers=4)
         program = _program.Program(algorithm, (("f", metrics.objective(problem, 1)),), False, True, None)
-        sums[f"{kind} {name}"] = changes.of_functions(program, algorithm, key, params, params, problem.data)
+        sums[f"{kind} {name}"] = changes.function_checksums(program, algorithm, key, params, params, problem.data)
 print(json.dumps(sums))
 """
 

@@ -214,10 +214,10 @@ BUGS = {
     "convolutions": (SYNCHRONOUS._replace(model=convolving), changed(convolutions, "_convolve", lambda x: 1.001 * x)),
     "groups of workers": (
         Job("local_sgd", model=convolving),
-        changed(strategies, "_unrolled_in_loop", partial(jax.tree.map, partial(jnp.flip, axis=0))),
+        changed(strategies, "_loop_over_unrolled_groups", partial(jax.tree.map, partial(jnp.flip, axis=0))),
     ),
-    "kernels": (Job("ef_sgd", SPARSE, num_layers=3), changed(kernels, "_in_memory", lambda x: x[::-1])),
-    "keys of leaves": (Job("ef_sgd", SPARSE), changed(kernels, "_folded", lambda rows: rows[::-1])),
+    "kernels": (Job("ef_sgd", SPARSE, num_layers=3), changed(kernels, "_opaque_indices", lambda x: x[::-1])),
+    "keys of leaves": (Job("ef_sgd", SPARSE), changed(kernels, "_fold_in_range", lambda rows: rows[::-1])),
     "shared seeds": (SYNCHRONOUS._replace(seeds=2, seed_strategy="vmap"), changed(_seeds, "plan", shares_all)),
     "threads": (SYNCHRONOUS._replace(seeds=2, seed_strategy="loop"), (_loop.Loop, "_advance_all", skips_a_lane)),
     "no padding": (
@@ -227,7 +227,7 @@ BUGS = {
     "rows of batches": (SAMPLED._replace(feed="loader"), changed(Batches, "_draw", np.zeros_like)),
     "rare metrics": (
         Job("local_sgd"),
-        (_program, "_measure_apart", lambda *given: (jnp.zeros((), bool), *given[-1][1:])),
+        (_program, "_measure_separately", lambda *given: (jnp.zeros((), bool), *given[-1][1:])),
     ),
 }
 
@@ -259,7 +259,7 @@ def test_a_bug_in_a_trick_is_noticed_and_the_switch_avoids_it(trick, monkeypatch
     "job", [SYNCHRONOUS, drawn("fedbuff_sgd")._replace(devices_per_worker=2, seed_strategy="auto")]
 )
 def test_the_plain_loop_has_no_options_of_xla_and_gives_the_same(job, monkeypatch):
-    monkeypatch.setattr(_program, "in_place", None)
+    monkeypatch.setattr(_program, "in_place_options", None)
     assert_agree(job.by_run(jax.random.key(0), engine=False), job.by_reference(jax.random.key(0)))
 
 
@@ -371,7 +371,7 @@ def test_the_flag_resumes_a_run_with_its_proofs(tmp_path, monkeypatch):
     command = ("train", "--algorithm", "delayed_sgd", "--problem", "quadratic", "--prove", "--json")
     assert exit_status(*command, "whole.json", "--num-steps", 20, "--run-dir", "whole") == 0
     assert exit_status(*command, "plain.json", "--num-steps", 11) == 0
-    monkeypatch.setattr(_program, "_measured_together", lambda *_: pytest.fail("the engine is on"))
+    monkeypatch.setattr(_program, "_step_with_metrics", lambda *_: pytest.fail("the engine is on"))
     assert exit_status(*command, "plain.json", "--num-steps", 20, "--no-engine") == 0
     whole, plain = (json.loads((tmp_path / f"{name}.json").read_text()) for name in ("whole", "plain"))
     assert plain["final"]["objective"] == pytest.approx(whole["final"]["objective"], rel=1e-5)

@@ -85,13 +85,13 @@ def test_every_variant_with_few_active_workers_gets_only_their_rows(name):
     algorithm = algorithms.variant(name).build(oracle, num_workers=N)
     program, given = shapes_of_run(algorithm, X, next(feed()))
     if max(asked) <= N // 2:
-        assert len(_reading.window_memory(program, given)[0][0]) == _reading.LONGEST_WINDOW
+        assert len(_reading.allocate_windows(program, given)[0][0]) == _reading.LONGEST_WINDOW
 
 
 def shapes_of_run(algorithm, params, batch):
     program, state = _program.Program(algorithm, (), False, True, None), jax.eval_shape(algorithm.init, KEY, params)
     core, rows = jax.eval_shape(partial(_program.start, program, _program.shapes(program, KEY, state, batch)), state)
-    return program, _reading.Given(core, rows, KEY, batch, *[np.int32(0)] * 3, np.True_)
+    return program, _reading.LoopInputs(core, rows, KEY, batch, *[np.int32(0)] * 3, np.True_)
 
 
 @pytest.mark.slow
@@ -102,7 +102,7 @@ def test_neither_the_batch_nor_the_state_is_copied():
     program, given = shapes_of_run(algorithm, {"w": jnp.zeros(1000)}, batch)
     rows = [leaf[:4, None] for leaf in batch.values()]
     window = _reading._Window(np.int32(0), np.int32(0), [np.zeros((4, 1), np.int32)] * 2, rows)
-    for lowered in (_reading._compiled(program).lower(*given, window), _reading._prefetch.lower(program, given)):
+    for lowered in (_reading._jit_advance(program).lower(*given, window), _reading._prefetch.lower(program, given)):
         text = lowered.compile().as_text()
         assert not re.search(r"\[256,(1,)?1000\]\S* copy\(", text)
     assert "1000]" not in text

@@ -247,7 +247,7 @@ def test_a_compensated_total_keeps_small_terms_in_single_precision() -> None:
     """A thousand ones are added to 2²⁴ in float32, where they would vanish without compensation."""
     total = (jnp.float32(2**24), jnp.float32(0))
     total = jax.jit(
-        lambda total: jax.lax.fori_loop(0, 1000, lambda _, pair: _program._add(pair, jnp.float32(1)), total)
+        lambda total: jax.lax.fori_loop(0, 1000, lambda _, pair: _program._compensated_add(pair, jnp.float32(1)), total)
     )(total)
     assert float(total[0]) + float(total[1]) == 2**24 + 1000
 

@@ -90,7 +90,7 @@ def test_an_optimiser_is_identified_by_its_program_or_its_behaviour(first, secon
 
 def described(optimizer):
     params = {"w": np.zeros((3, 2), np.float32), "b": np.zeros(3, np.float32)}
-    return json.loads(json.dumps(optimizer_trials.responses_of(optimizer, params=params)))
+    return json.loads(json.dumps(optimizer_trials.probe_optimizer(optimizer, params=params)))
 
 
 @pytest.mark.slow
@@ -154,7 +154,7 @@ def test_a_variant_is_recorded_by_the_arguments_of_its_build(case):
     """If this fails, give `base.bind` the arguments that no function takes as `asked`."""
     # the step size stands for the optimiser, and a run resumes whether it is warned or not
     names = inspect.signature(case.module.build).parameters.keys() - {"optimizer", "own_optimizers"}
-    assert run_records._asked(case.build(), lambda _: None).keys() == {"variant", *names}
+    assert run_records._record_build_call(case.build(), lambda _: None).keys() == {"variant", *names}
 
 
 @pytest.mark.slow
@@ -313,7 +313,7 @@ def test_a_truncated_row_is_ignored(folder):
 
 def test_a_flipped_bit_is_detected_and_the_previous_checkpoint_is_used(folder, monkeypatch):
     """Storage may change data without an error, which is simulated on reading."""
-    of_copies = checksums.of_copies
+    of_copies = checksums.checksum_copies
     seen = []
 
     def changed(leaf):

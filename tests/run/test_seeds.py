@@ -85,7 +85,7 @@ def test_a_batch_keeps_every_condition_or_the_loss_is_noticed(name):
     algorithm = build(algorithms.variant(name))
     alone, batched = conditions_in_a_batch(algorithm, KEY, seeds=3)
     with pytest.MonkeyPatch.context() as patch:  # every lost condition counts
-        patch.setattr(_seeds, "_bytes_of_all_ways", lambda _: np.inf)
+        patch.setattr(_seeds, "_bytes_of_all_branches", lambda _: np.inf)
         strategy, shared = _seeds.plan(algorithm, KEY, PARAMS, CENTERS, seeds=3)
     assert any(shared.state)
     assert batched == alone or strategy == "loop"
@@ -265,7 +265,7 @@ def test_chunks_of_many_looped_seeds_grow_although_the_first_is_mostly_overhead(
 @pytest.mark.slow
 def test_the_measurements_of_looped_seeds_count_as_memory(monkeypatch):
     monkeypatch.setattr(limits, "of_device", lambda: limits.Memory(2**30, "this test"))
-    monkeypatch.setattr(_launch, "_begin", pytest.fail)
+    monkeypatch.setattr(_launch, "_create_loop", pytest.fail)
     with pytest.raises(ValueError, match=r"seeds = 10000.*the state and the measurements"):
         start(build(local_sgd), seeds=10_000, seed_strategy="loop", metrics={"loss": metrics.loss(1)})
 

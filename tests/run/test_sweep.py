@@ -128,7 +128,7 @@ def test_nothing_lies_beyond_the_range_of_an_argument():
     """A choice between True and a number is not a range, either."""
     build = functools.partial(outer_optimizer_sgd.build, print, num_workers=N, compressor=compressors.top_k(0.5))
     for tried, limits in (([0.5, 1.0], (1.0,)), ([0.5, 0.9], ())):
-        assert _sweeps._limits(build, "error_feedback", tried) == limits
+        assert _sweeps._hard_limits(build, "error_feedback", tried) == limits
     for tried, limits, edges in (
         ([0.5, 1.0], (), ("x",)),
         ([0.5, 1.0], (1.0,), ()),
@@ -249,11 +249,11 @@ def test_a_grid_continues_as_it_is_spaced(numbers, expected):
 
 
 def test_parts_that_differ_in_one_real_number_have_a_range():
-    numbers, with_number = _sweeps.numbers_in(["sgd(0.1,momentum=0.9)", "sgd(3e-2,momentum=0.9)"])
+    numbers, with_number = _sweeps.find_varying_number(["sgd(0.1,momentum=0.9)", "sgd(3e-2,momentum=0.9)"])
     assert numbers == [0.1, 0.03]
     assert with_number(0.3) == "sgd(0.3,momentum=0.9)"
     for texts in (["sgd(0.1)"], ["sgd(0.1)", "adam(0.2)"], ["f(0.1,1)", "f(0.2,2)"], ["f(1)", "f(2)"], [0.1, 0.2]):
-        assert _sweeps.numbers_in(texts) is None
+        assert _sweeps.find_varying_number(texts) is None
 
 
 @pytest.mark.slow

@@ -91,8 +91,8 @@ def test_a_sweep_is_widened_until_its_best_point_is_inside_and_resumes(tmp_path)
     assert [point["step_size"] for point in sweep.points] == sizes
     assert_measured(sweep, [by_hand(KEY, size) for size in sizes])
 
-    points = _sweeps._points(build, _sweeps.labelled_values({"step_size": [*sizes, 0.5]}))
-    programs = _sweeps._programs(tmp_path, points, ["step_size"], is_first=True)
+    points = _sweeps._grid_points(build, _sweeps.labelled_values({"step_size": [*sizes, 0.5]}))
+    programs = _sweeps._assign_programs(tmp_path, points, ["step_size"], is_first=True)
     found = [(len(program.points), (tmp_path / program.folder).exists()) for program in programs]
     assert found == [(2, True), (1, True), (1, True), (1, False)]
 
@@ -103,7 +103,7 @@ def test_a_sweep_is_widened_until_its_best_point_is_inside_and_resumes(tmp_path)
 )
 def test_the_ends_of_a_grid_that_are_limits_of_the_argument(name, values, limits):
     has_ends = _sweeps._has_ends(_sweeps.labelled_values({name: values})[name])
-    assert (_sweeps._limits(build, name, values) if has_ends else None) == limits
+    assert (_sweeps._hard_limits(build, name, values) if has_ends else None) == limits
 
 
 def test_the_plain_reference():
@@ -147,5 +147,5 @@ def test_a_dry_run_has_the_steps_of_the_run_and_its_cost_grows_with_the_seeds():
 def test_a_stored_leaf_is_only_shared_if_all_seeds_agree():
     shared = SimpleNamespace(state=(True, True, False))
     same, different = jnp.array([3, 3]), jnp.array([3, 4])
-    assert _seeds.holds(shared, (same, same, different))
-    assert not _seeds.holds(shared, (same, different, same))
+    assert _seeds.shared_leaves_agree(shared, (same, same, different))
+    assert not _seeds.shared_leaves_agree(shared, (same, different, same))

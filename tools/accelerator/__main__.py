@@ -13,7 +13,7 @@ from pathlib import Path
 from elastic_jax._io import texts
 from tools.accelerator import parts
 from tools.accelerator.findings import Finding
-from tools.accelerator.report import NO_ACCELERATOR, Report, measured
+from tools.accelerator.report import NO_ACCELERATOR, Report, format_value
 
 MINUTES = 9.0
 SECONDS_TO_END = 20.0
@@ -71,7 +71,7 @@ def measure(report: Report, chosen: Sequence[parts.Part], seconds: float) -> Non
 def _show(finding: Finding) -> None:
     verdict = {True: "ok  ", False: "NO  ", None: "    "}[finding.is_met]
     limit = "" if finding.limit is None else f"limit {finding.limit:.3g}"
-    result = ", ".join(filter(None, (measured(finding), limit, finding.note)))
+    result = ", ".join(filter(None, (format_value(finding), limit, finding.note)))
     print(texts.visible(f"  {verdict}{finding.case}: {result}"), flush=True)
 
 

@@ -23,7 +23,7 @@ from functools import partial
 import numpy as np
 
 from tools.accelerator import sides
-from tools.accelerator.cases import BFLOAT16, DEFAULT, EXACT, TIMED, VARIANTS, Trajectory, of_model
+from tools.accelerator.cases import BFLOAT16, DEFAULT, EXACT, TIMED, VARIANTS, Trajectory, model_case
 from tools.accelerator.findings import Finding, attempt
 
 ON_CPU = {"JAX_PLATFORMS": "cpu"}
@@ -56,7 +56,7 @@ def variants(size: str) -> Iterator[Finding]:
                 run = on_device(case)
                 reference = on_cpu(case)
                 num_different += schedule_differences(run, reference)
-                return compared(f"{relaxed.CASES[case][0]} ({case})", run, reference, VARIANT_LIMIT)
+                return compare_trajectories(f"{relaxed.CASES[case][0]} ({case})", run, reference, VARIANT_LIMIT)
 
             yield attempt(case, compare)
     yield Finding("active workers and staleness, all variants", num_different, "entries differ", 0)
@@ -67,10 +67,10 @@ def model(size: str, name: str) -> Iterator[Finding]:
 
     Args:
         size: "small" or "full".
-        name: as `cases.of_model` takes it.
+        name: as `cases.model_case` takes it.
     """
     precisions = (EXACT, BFLOAT16) if size == "small" else (EXACT, BFLOAT16, DEFAULT)  # a CPU rounds no factors
-    cases = {precision: of_model(name, precision) for precision in precisions}
+    cases = {precision: model_case(name, precision) for precision in precisions}
     references = [cases[EXACT], cases[BFLOAT16]]
     with (
         sides.computing(size, list(cases.values()), {}) as on_device,
@@ -83,7 +83,7 @@ def model(size: str, name: str) -> Iterator[Finding]:
                 limit = MODEL_LIMIT
                 if precision != EXACT:
                     limit = BFLOAT16_FACTOR * distance(on_cpu(cases[BFLOAT16]), reference)
-                return compared(case, on_device(case), reference, limit)
+                return compare_trajectories(case, on_device(case), reference, limit)
 
             yield attempt(case, compare)
 
@@ -101,7 +101,7 @@ def options(size: str) -> Iterator[Finding]:
                 yield Finding(f"{case}, {name}", distance(changed(case), reference), "relative", MODEL_LIMIT, note)
 
 
-def compared(case: str, run: Trajectory, reference: Trajectory, limit: float) -> Finding:
+def compare_trajectories(case: str, run: Trajectory, reference: Trajectory, limit: float) -> Finding:
     """Return the distance after the last step, with that after the first in the note."""
     first = distance(run, reference, 1)
     last = distance(run, reference)
@@ -125,7 +125,7 @@ def replays(size: str, platform: str) -> Iterator[Finding]:
     environment = {"JAX_ENABLE_COMPILATION_CACHE": "false"}  # each process compiles for itself
     if platform == "gpu":
         environment["XLA_FLAGS"] = f"{os.environ.get('XLA_FLAGS', '')} {FLAG}".strip()
-    cases = [of_model(name, DEFAULT) for name in REPLAYED[size]]
+    cases = [model_case(name, DEFAULT) for name in REPLAYED[size]]
     runs: list[dict[str, Trajectory]] = []
     for _ in range(1 + NUM_REPLAYS):
         with sides.computing(size, cases, environment) as get:
@@ -133,10 +133,10 @@ def replays(size: str, platform: str) -> Iterator[Finding]:
     note = f"{NUM_REPLAYS} replays" + (f", {FLAG}" if platform == "gpu" else "")
     for case in cases:
         first, *others = (run[case] for run in runs)
-        yield attempt(case, partial(replayed, case, first, others, note))
+        yield attempt(case, partial(compare_replays, case, first, others, note))
 
 
-def replayed(case: str, run: Trajectory, others: list[Trajectory], note: str) -> Finding:
+def compare_replays(case: str, run: Trajectory, others: list[Trajectory], note: str) -> Finding:
     """Compare bits, so that NaN equals itself and 0 differs from -0."""
     bits = run.params.view(np.uint32)
     num_different = sum(int(np.sum(replay.params.view(np.uint32) != bits)) for replay in others)

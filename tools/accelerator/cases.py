@@ -29,7 +29,7 @@ DEFAULT = "float32 as JAX rounds products"
 BFLOAT16 = "bfloat16"
 
 
-def of_model(name: str, precision: str) -> str:
+def model_case(name: str, precision: str) -> str:
     """Return the case of a model ("cnn", "resnet" or "language_model") in one of these precisions."""
     return f"{name}, {precision}"
 

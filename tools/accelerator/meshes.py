@@ -49,16 +49,16 @@ def two_axes(size: str, platform: str) -> Iterator[Finding]:
     where = f"{num_devices} devices, {per_worker} a worker"
 
     case = f"memory of a device, {where}"
-    yield attempt(case, partial(held, case, mesh, size))
+    yield attempt(case, partial(measure_device_memory, case, mesh, size))
     for variant in COMPARED:
         case = f"{variant}, {where}"
-        yield attempt(case, partial(compared, case, variant, mesh, size))
+        yield attempt(case, partial(compare_with_one_device, case, variant, mesh, size))
 
 
-def held(case: str, mesh: Mesh, size: str) -> Finding:
+def measure_device_memory(case: str, mesh: Mesh, size: str) -> Finding:
     """Compare the peak of the fullest device with `run.footprint`; if devices do not count it, compare the state."""
     model = {**LARGE_MODELS[size], "is_scanned": True}
-    problem, algorithm = _built("outer_optimizer_sgd", model, mesh, period=2, optimizer=optax.adamw(1e-4))
+    problem, algorithm = _build_training("outer_optimizer_sgd", model, mesh, period=2, optimizer=optax.adamw(1e-4))
     params = problem.init(jax.random.key(0))
     expected = run.footprint(algorithm, params, problem.data, mesh=mesh)
     state = _train(algorithm, problem, params, mesh).state
@@ -83,19 +83,21 @@ def peak_bytes(mesh: Mesh) -> int | None:
     return max((device.memory_stats() or {}).get("peak_bytes_in_use", 0) for device in mesh.local_devices) or None
 
 
-def compared(case: str, variant: str, mesh: Mesh, size: str) -> Finding:
+def compare_with_one_device(case: str, variant: str, mesh: Mesh, size: str) -> Finding:
     """Return the relative distance of a run on the mesh from that on one device, with products in full precision."""
     final_params = []
     with jax.default_matmul_precision("highest"):
         for run_mesh in (mesh, None):
-            problem, algorithm = _built(variant, MODELS[size], run_mesh, step_size=0.05, **COMPARED[variant])
+            problem, algorithm = _build_training(variant, MODELS[size], run_mesh, step_size=0.05, **COMPARED[variant])
             start = problem.init(jax.random.key(0))
-            final_params.append(_flat(_train(algorithm, problem, start, run_mesh).params))
-    distance = float(np.linalg.norm(final_params[0] - final_params[1]) / np.linalg.norm(final_params[1] - _flat(start)))
+            final_params.append(_flatten(_train(algorithm, problem, start, run_mesh).params))
+    distance = float(
+        np.linalg.norm(final_params[0] - final_params[1]) / np.linalg.norm(final_params[1] - _flatten(start))
+    )
     return Finding(case, distance, "relative", agreement.MODEL_LIMIT, f"from one device, after {NUM_STEPS} steps")
 
 
-def _built(
+def _build_training(
     variant: str, model: Mapping[str, Any], mesh: Mesh | None, **options: Any
 ) -> tuple[base.Problem, base.Algorithm]:
     problem = language_model.build(num_workers=NUM_WORKERS, batch_size=BATCH_SIZE, mesh=mesh, **model)
@@ -115,5 +117,5 @@ def _train(algorithm: base.Algorithm, problem: base.Problem, params: base.Params
     )
 
 
-def _flat(params: base.Params) -> np.ndarray:
+def _flatten(params: base.Params) -> np.ndarray:
     return np.concatenate([np.ravel(leaf) for leaf in jax.tree.leaves(devices.gather(params))])

@@ -70,12 +70,12 @@ class Part(NamedTuple):
                 )
                 try:
                     while process.poll() is None and time.monotonic() - start < seconds:
-                        yield from _whole(lines)
+                        yield from _read_new_findings(lines)
                         time.sleep(POLL_SECONDS)
                     status = process.poll()
                 finally:
                     _kill(process)
-                yield from _whole(lines)
+                yield from _read_new_findings(lines)
             if status != 0:
                 yield _failure(status, seconds, log.read_text(encoding="utf-8", errors="replace"))
 
@@ -97,7 +97,7 @@ PARTS = (
 """The first one describes the device. The longest come last, so that they are the ones to run out of time."""
 
 
-def _whole(lines: TextIO) -> Iterator[Finding]:
+def _read_new_findings(lines: TextIO) -> Iterator[Finding]:
     """Yield the findings written since the last call; a line that is still being written waits for the next one."""
     offset = lines.tell()
     while (line := lines.readline()).endswith("\n"):

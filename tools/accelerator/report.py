@@ -79,12 +79,12 @@ class Report:
         return "\n".join(lines) + "\n"
 
 
-def measured(finding: Finding) -> str:
+def format_value(finding: Finding) -> str:
     """Return the value with its unit; "" if there is none."""
     return "" if finding.value is None else f"{finding.value:.3g} {finding.unit}".strip()
 
 
 def _cells(part: str, finding: Finding) -> tuple[str, ...]:
     limit = "" if finding.limit is None else f"{finding.limit:.3g}"
-    cells = (part, finding.case, measured(finding), limit, WITHIN[finding.is_met], finding.note)
+    cells = (part, finding.case, format_value(finding), limit, WITHIN[finding.is_met], finding.note)
     return tuple(texts.visible(" ".join(cell.split())).replace("|", "\\|") for cell in cells)

@@ -33,10 +33,10 @@ def against_ideal(size: str) -> Iterator[Finding]:
     """Time each workload with `benchmarks.grid`."""
     for workload, num_workers in WORKLOADS[size]:
         case = f"{ALGORITHM}, {workload}, n={num_workers}"
-        yield attempt(case, partial(_beside_ideal, case, workload, num_workers, NUM_ROUNDS[size]))
+        yield attempt(case, partial(_time_against_ideal, case, workload, num_workers, NUM_ROUNDS[size]))
 
 
-def _beside_ideal(case: str, workload: str, num_workers: int, num_rounds: int) -> Finding:
+def _time_against_ideal(case: str, workload: str, num_workers: int, num_rounds: int) -> Finding:
     row = grid.measure(ALGORITHM, workload, num_workers, 1, num_rounds=num_rounds)
     note = f"{row.ratio:.2f} of the ideal loop's {row.ideal_ms:.3g} ms; compiled in {row.compile_s:.0f} s"
     return Finding(case, row.step_ms, "ms a step", note=note, details=dataclasses.asdict(row))
@@ -53,10 +53,10 @@ def rounds(size: str, platform: str) -> Iterator[Finding]:
     os.environ["XLA_PYTHON_CLIENT_PREALLOCATE"] = "false"  # both programs hold memory of the same GPU
     for comparison in peers.COMPARISONS:
         if comparison.peer == peers.DRJAX:
-            yield attempt(comparison.work, partial(_beside_drjax, comparison, NUM_ROUNDS[size]))
+            yield attempt(comparison.work, partial(_time_against_drjax, comparison, NUM_ROUNDS[size]))
 
 
-def _beside_drjax(comparison: peers.Comparison, num_rounds: int) -> Finding:
+def _time_against_drjax(comparison: peers.Comparison, num_rounds: int) -> Finding:
     """Time one piece of work in both libraries, in turn."""
     row = peers.compare_in(Path(sys.executable), comparison, num_rounds=num_rounds)
     note = f"DrJAX needs {row.theirs_ms:.3g} ms, {row.ratio:.2g} times as long"

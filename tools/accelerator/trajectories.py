@@ -38,25 +38,25 @@ def follow(case: str, size: str) -> Trajectory:
     """Compute a case on the default device.
 
     Args:
-        case: one of `cases.VARIANTS` or `cases.TIMED`, or as `cases.of_model` names it.
+        case: one of `cases.VARIANTS` or `cases.TIMED`, or as `cases.model_case` names it.
         size: of models, "small" or "full"; small ones are compiled quickly and run slowly.
     """
     if case in TIMED:
-        return _timed(case, size)
+        return _time_variant(case, size)
     if case in relaxed.CASES:
         variant, parts = relaxed.CASES[case]
         problem = quadratic.build(num_workers=relaxed.NUM_WORKERS, dim=1000)
         build = algorithms.variant(variant).build
         algorithm = build(problem.oracle, num_workers=relaxed.NUM_WORKERS, step_size=0.05, **parts)
-        return _follow(algorithm, problem, VARIANT_STEPS, size)
+        return _record_steps(algorithm, problem, VARIANT_STEPS, size)
     model, _, precision = case.partition(", ")
-    problem = _model(model, size, is_bfloat16=precision == BFLOAT16)
+    problem = _build_model(model, size, is_bfloat16=precision == BFLOAT16)
     algorithm = local_sgd.build(problem.oracle, num_workers=problem.num_workers, step_size=0.05)
     with jax.default_matmul_precision("highest" if precision == EXACT else "default"):
-        return _follow(algorithm, problem, MODEL_STEPS, size)
+        return _record_steps(algorithm, problem, MODEL_STEPS, size)
 
 
-def _timed(variant: str, size: str) -> Trajectory:
+def _time_variant(variant: str, size: str) -> Trajectory:
     problem = problems.problem("mlp").build(num_workers=8, widths=(8,) if size == "small" else (2048, 2048))
     algorithm = algorithms.variant(variant).build(problem.oracle, num_workers=8)
     key = jax.random.key(0)
@@ -64,12 +64,12 @@ def _timed(variant: str, size: str) -> Trajectory:
     train = partial(run.run, algorithm, start, problem.data, key=key, progress=False)
     with jax.default_matmul_precision("highest"):
         results = [train(num_steps=VARIANT_STEPS) for _ in range(5)]
-    ends = np.stack([_flat(start), _flat(results[0].params)])
+    ends = np.stack([_flatten(start), _flatten(results[0].params)])
     unknown = np.zeros((0, 0), np.int32)
     return Trajectory(ends, unknown, unknown, float(np.median([result.seconds for result in results])))
 
 
-def _model(name: str, size: str, *, is_bfloat16: bool) -> base.Problem:
+def _build_model(name: str, size: str, *, is_bfloat16: bool) -> base.Problem:
     options = dict(MODELS[name][size])
     if name != "language_model":
         digits = data.load("digits")
@@ -82,7 +82,7 @@ def _model(name: str, size: str, *, is_bfloat16: bool) -> base.Problem:
     return build(num_workers=MODEL_WORKERS[size], **options)
 
 
-def _follow(algorithm: base.Algorithm, problem: base.Problem, num_steps: int, size: str) -> Trajectory:
+def _record_steps(algorithm: base.Algorithm, problem: base.Problem, num_steps: int, size: str) -> Trajectory:
     params = problem.init(jax.random.key(0))
     start, _ = timing.begin(algorithm, params, problem.data, None)
 
@@ -90,13 +90,13 @@ def _follow(algorithm: base.Algorithm, problem: base.Problem, num_steps: int, si
     def steps(state: Any, data: Any, key: Array) -> Any:
         def step(state: Any, t: Array) -> Any:
             state, info = algorithm.step(base.step_key(key, t), state, data)
-            return state, (_flat(algorithm.global_params(state)), info.workers, info.staleness)
+            return state, (_flatten(algorithm.global_params(state)), info.workers, info.staleness)
 
         return lax.scan(step, state, jnp.arange(num_steps, dtype=jnp.int32))[1]
 
     later, workers, staleness = map(np.asarray, steps(*start))
-    return Trajectory(np.concatenate([_flat(params)[None], later]), workers, staleness)
+    return Trajectory(np.concatenate([_flatten(params)[None], later]), workers, staleness)
 
 
-def _flat(params: base.Params) -> Array:
+def _flatten(params: base.Params) -> Array:
     return jnp.concatenate([leaf.reshape(-1) for leaf in jax.tree.leaves(params)])

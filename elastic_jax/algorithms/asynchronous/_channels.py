@@ -32,7 +32,7 @@ def due(state: Any) -> PyTree:
     messages = state.messages
     is_large = len(is_due) > FEW_SLOTS and stacked.num_elements(state.received_params) > FEW_ENTRIES * len(is_due[0])
     is_on_one_cpu = platforms.is_cpu() and layouts.mesh_of(messages) is None
-    return _one_by_one(is_due, messages) if is_large and is_on_one_cpu else _by_product(is_due, messages)
+    return _one_by_one(is_due, messages) if is_large and is_on_one_cpu else _sum_due_by_product(is_due, messages)
 
 
 def missing(state: Any) -> PyTree:
@@ -89,7 +89,7 @@ def lose(key: Array, state: Any, messages: PyTree, *, drops: DropModel, max_lost
     )
 
 
-def _by_product(is_due: Array, messages: PyTree) -> PyTree:
+def _sum_due_by_product(is_due: Array, messages: PyTree) -> PyTree:
     weights = jnp.where(is_due.transpose(1, 0, 2), 1.0 / is_due.shape[1], 0.0)
     return stacked.pooled_sum(weights, messages, num_axes=2)
 
@@ -109,7 +109,7 @@ def _one_by_one(is_due: Array, messages: PyTree) -> PyTree:
 
 
 # JAX cannot differentiate a loop of unknown length in reverse mode
-_one_by_one.defjvp(lambda primals, tangents: (_one_by_one(*primals), _by_product(primals[0], tangents[1])))
+_one_by_one.defjvp(lambda primals, tangents: (_one_by_one(*primals), _sum_due_by_product(primals[0], tangents[1])))
 
 
 @jax.custom_batching.custom_vmap

@@ -136,7 +136,9 @@ def step(
     function = jax.random.randint(jax.random.fold_in(keys.samples, _FUNCTION), (), 0, num_functions, jnp.int32)
 
     # compute: g = ∇f_ij(v)
-    batch, is_valid = (data, worker >= 0) if num_functions == 1 else _function(data, worker, function, num_functions)
+    batch, is_valid = (
+        (data, worker >= 0) if num_functions == 1 else _select_example(data, worker, function, num_functions)
+    )
     losses, grads = oracle(stacked.worker_keys(keys.samples, arrival.workers), views, batch, arrival.workers)
 
     # communicate: h = g - a^ij, a^ij = g
@@ -267,7 +269,7 @@ def _replace_entry(tables: PyTree, index: Array, grad: PyTree, is_valid: Array) 
     return grad, change, jax.tree.map(lambda leaf, table: leaf.reshape(table.shape), entries, tables)
 
 
-def _function(data: PyTree, worker: Array, function: Array, num_functions: int) -> tuple[Shards, Array]:
+def _select_example(data: PyTree, worker: Array, function: Array, num_functions: int) -> tuple[Shards, Array]:
     """Return shards with only example `function`, int32[], of each machine, and whether this machine has q, bool[]."""
     if not isinstance(data, Shards):  # the message omits the values, which may be gigabytes
         raise TypeError(

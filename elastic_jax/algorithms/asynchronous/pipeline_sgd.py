@@ -81,7 +81,7 @@ def init(
     return State(
         num_steps=jnp.zeros((), jnp.int32),
         history=jax.tree.map(lambda leaf, delay: stacked.broadcast(leaf, delay + 1), params, leaf_delays(params)),
-        older_params=jax.tree.map(jnp.array, params) if _is_on(prediction) else (),
+        older_params=jax.tree.map(jnp.array, params) if _may_predict(prediction) else (),
         opt_states=stacked.init_optimizers(optimizer, params, key, num_workers=num_workers),
     )
 
@@ -103,8 +103,8 @@ def step(
     params = global_params(state)
 
     # read: v_ℓ = x_{s,ℓ} + p τ_ℓ (x_{s,ℓ} - x_{s-1,ℓ}); x_s is the oldest entry, which x_{t+1} will replace
-    old_params = _entries(state.history, t + 1)
-    view = _predicted(old_params, state, prediction) if _is_on(prediction) else old_params
+    old_params = _read_history(state.history, t + 1)
+    view = _predict_params(old_params, state, prediction) if _may_predict(prediction) else old_params
     views = stacked.broadcast(view, num_workers)
 
     # compute: g^i = g_i(v, ξ^i), u^i = -α g^i
@@ -122,7 +122,7 @@ def step(
         history=jax.tree.map(
             lambda ring, new: stacked.put_row(ring, (t + 1) % ring.shape[0], new), state.history, new_params
         ),
-        older_params=old_params if _is_on(prediction) else (),
+        older_params=old_params if _may_predict(prediction) else (),
         opt_states=opt_states,
     )
     return new_state, base.info(
@@ -139,7 +139,7 @@ def step(
 
 def global_params(state: State) -> Params:
     """x_t: the newest entries of the ring buffers."""
-    return _entries(state.history, state.num_steps)
+    return _read_history(state.history, state.num_steps)
 
 
 def consistency_bound(
@@ -246,17 +246,17 @@ def build(
     return worker_optimizers.checked(algorithm, optimizer, own_optimizers, worker_optimizers.STALE)
 
 
-def _entries(history: Params, step: Array) -> Params:
+def _read_history(history: Params, step: Array) -> Params:
     """Return the entry for a step from the ring buffer of each leaf."""
     return jax.tree.map(lambda ring: stacked.take_row(ring, step % ring.shape[0]), history)
 
 
-def _is_on(prediction: Any) -> bool:
+def _may_predict(prediction: Any) -> bool:
     """Return whether p may be positive; a traced number, as in a sweep, may be."""
     return not isinstance(prediction, float) or prediction > 0
 
 
-def _predicted(old_params: Params, state: State, prediction: float) -> Params:
+def _predict_params(old_params: Params, state: State, prediction: float) -> Params:
     """Return x_{s,ℓ} + p τ_ℓ (x_{s,ℓ} - x_{s-1,ℓ})."""
     moves = stacked.subtract(stacked.wide(old_params), state.older_params)
     ahead = jax.tree.map(lambda move, ring: stacked.scale(prediction * (ring.shape[0] - 1), move), moves, state.history)

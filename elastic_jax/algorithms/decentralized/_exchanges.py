@@ -82,7 +82,7 @@ def exchange(
     num_failures = jnp.zeros(partners.shape, jnp.int32)
     if quantizer is not None:
         pair_distances = jnp.maximum(distances, distances[partners]) if has_distances(quantizer) else ()
-        received, num_failures = _of_each(
+        received, num_failures = _map_rows(
             quantizer, partial(_decode, quantizer=quantizer), keys[partners], sent, references, pair_distances
         )
     if resend:
@@ -133,8 +133,8 @@ def _norms(quantizer: Compressor | None, rows: PyTree) -> Array:
     """Return float32[k], the norms of the rows in the norm of the quantiser."""
     assert quantizer is not None
     assert quantizer.nearness is not None
-    return jnp.asarray(_of_each(quantizer, quantizer.nearness.norm, rows), jnp.float32)
+    return jnp.asarray(_map_rows(quantizer, quantizer.nearness.norm, rows), jnp.float32)
 
 
-def _of_each(quantizer: Compressor, function: Callable[..., PyTree], *rows: PyTree) -> PyTree:
+def _map_rows(quantizer: Compressor, function: Callable[..., PyTree], *rows: PyTree) -> PyTree:
     return stacked.map_rows(function, *rows, in_turn=False, is_split=quantizer.gathers != "message")

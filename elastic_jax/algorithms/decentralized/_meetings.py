@@ -81,7 +81,7 @@ def edges(topology: topologies.Topology) -> Meetings:
     topologies.check(topology)
     n = topologies.num_workers(topology)
     pairs = topologies.edges(topology)
-    _check_someone(topology)
+    _require_two_workers(topology)
 
     # with n = 2 all workers are active, so they must stay in order, see `all_active`
     table = pairs if n == 2 else np.concatenate([pairs, pairs[:, ::-1]])
@@ -108,7 +108,7 @@ def matchings(topology: topologies.Topology) -> Meetings:
     Apart: G' <= ρ (G + √n α H M) with ρ = √(1 - p), so G <= √n α H M ρ/(1 - ρ).
     """
     mixing = mixings.matchings(topology)
-    _check_someone(topology)
+    _require_two_workers(topology)
     table = mixings.partners(topology)
     n = mixing.num_rows
     return Meetings(
@@ -193,7 +193,7 @@ def pick_one_per_pair(key: Array, partners: Array) -> Array:
     return (coins > coins[partners]) | (is_tie & (positions < partners))
 
 
-def _check_someone(topology: topologies.Topology) -> None:
+def _require_two_workers(topology: topologies.Topology) -> None:
     n = topologies.num_workers(topology)
     if n < 2:
         raise ValueError(

@@ -85,7 +85,7 @@ def init(
 ) -> State:
     """Initial state: every worker starts from `params` [...], and all estimates are exact."""
     params = arguments.float_params("params", params)
-    _known_step_size(consensus_step_size, compressor, params)
+    _resolve_step_size(consensus_step_size, compressor, params)
     local_params = stacked.broadcast(params, num_workers)
     return State(
         num_steps=jnp.zeros((), jnp.int32),
@@ -125,12 +125,12 @@ def step(
     # communicate: x̂^i = x̂^i + C(x^i - x̂^i), x^i = x^i + γ Σ_j W_ij (x̂^j - x̂^i), in the order of `quantize_first`
     params = stacked.first(views)
     correct = partial(_correct, compressor=compressor, keys=stacked.worker_keys(key_messages, workers))
-    size = _known_step_size(consensus_step_size, compressor, params)
+    size = _resolve_step_size(consensus_step_size, compressor, params)
     if quantize_first:
         estimates = correct(estimates, local_params)
-        local_params = _draw_near(local_params, estimates, topology, size)
+        local_params = _consensus_step(local_params, estimates, topology, size)
     else:
-        local_params = _draw_near(local_params, estimates, topology, size)
+        local_params = _consensus_step(local_params, estimates, topology, size)
         estimates = correct(estimates, local_params)
 
     # apply
@@ -175,7 +175,7 @@ def consistency_bound(
         return 0.0
     if compressor.contraction_factor(params) != 1:
         return None
-    size = _known_step_size(consensus_step_size, compressor, params)
+    size = _resolve_step_size(consensus_step_size, compressor, params)
     mixing = mixings.constant(topologies.lazy(topology, size))
     missing = mixings.spread(mixing, period=1, num_workers=num_workers, is_late=not quantize_first)
     return bounds.of_missing_updates(missing, step_size, constants)
@@ -243,7 +243,7 @@ def build(
     )
 
 
-def _known_step_size(consensus_step_size: float | None, compressor: compressors.Compressor, params: PyTree) -> float:
+def _resolve_step_size(consensus_step_size: float | None, compressor: compressors.Compressor, params: PyTree) -> float:
     """Return γ for parameters [...] of these shapes."""
     if consensus_step_size is not None:
         return consensus_step_size
@@ -261,6 +261,6 @@ def _correct(estimates: PyTree, rows: PyTree, *, compressor: compressors.Compres
     return stacked.add(estimates, compressors.compress_rows(compressor, keys, stacked.subtract(rows, estimates)))
 
 
-def _draw_near(rows: PyTree, estimates: PyTree, topology: topologies.Topology, size: float) -> PyTree:
+def _consensus_step(rows: PyTree, estimates: PyTree, topology: topologies.Topology, size: float) -> PyTree:
     """Return x^i + γ Σ_j W_ij (x̂^j - x̂^i)."""
     return stacked.add(rows, stacked.scale(-size, topologies.differences(topology, estimates)))

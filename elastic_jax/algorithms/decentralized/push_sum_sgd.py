@@ -95,7 +95,7 @@ def step(
     workers = jnp.arange(num_workers, dtype=jnp.int32)
 
     # read: v^i = x^i / w^i
-    views = _quotients(state.pushed_params, state.push_weights)
+    views = _divide_by_weights(state.pushed_params, state.push_weights)
 
     # compute: g^i = g_i(v^i, ξ^i), u^i = -α g^i, y^i = x^i + u^i
     losses, grads = oracle(stacked.worker_keys(key_samples, workers), views, data, workers)
@@ -218,7 +218,7 @@ def build(
     )
 
 
-def _quotients(rows: PyTree, weights: Array) -> PyTree:
+def _divide_by_weights(rows: PyTree, weights: Array) -> PyTree:
     """Return x^i / w^i for every worker: [n, ...] and float[n] -> [n, ...]."""
 
     def divide_leaf(leaf: Array) -> Array:

@@ -154,7 +154,7 @@ def step(
     resend = resend and _exchanges.has_distances(quantizer)
 
     # read: v^i = x^i
-    selected = _take(state, meeting)
+    selected = _select_workers(state, meeting)
     views = selected.local_params
     if step_weights is not None:
         count = _meetings.steps_per_worker(state.num_steps, num_workers, local_steps, distribution)
@@ -165,18 +165,18 @@ def step(
     # compute: g^i = g_i(v^i, ξ^i), u^i = -α g^i, x^i = x^i + u^i
     losses, grads = oracle(stacked.worker_keys(keys.samples, workers), views, data, workers)
     updates, opt_states = stacked.update_optimizers(optimizer, grads, selected.opt_states, views, losses)
-    scaled_updates, weights = _weighted(updates, workers, step_weights, num_workers)
-    stepped = _moved(selected, scaled_updates, opt_states, is_active, quantizer)
+    scaled_updates, weights = _scale_updates(updates, workers, step_weights, num_workers)
+    stepped = _apply_updates(selected, scaled_updates, opt_states, is_active, quantizer)
 
     # communicate, after the last local step: x^i = (x^i + Q(x^j))/2
     def meet() -> tuple[State, Array]:
-        kept, sent = _offered(stepped, mode)
+        kept, sent = _prepare_exchange(stepped, mode)
         sender_keys = stacked.worker_keys(keys.messages, workers)
         received = _exchanges.exchange(
             sender_keys, sent, kept, stepped.distances, partners, quantizer=quantizer, resend=resend
         )
         average = stacked.scale(0.5, stacked.add(kept, received.rows))
-        merged = _merged(keys.schedule, stepped, average, mode)
+        merged = _merge_average(keys.schedule, stepped, average, mode)
         return merged._replace(distances=received.distances), received.num_failures
 
     met, num_failures = stacked.if_due(is_due, meet, lambda: (stepped, jnp.zeros_like(partners)))
@@ -200,7 +200,7 @@ def step(
         shift=None if is_conserved else stacked.weighted_sum(jnp.full_like(weights, 1.0 / num_workers), change),
         num_failures=jnp.zeros_like(partners) if resend else num_failures,
     )
-    new_state = _put(state, meeting, met)._replace(num_steps=state.num_steps + 1, **upcoming)
+    new_state = _write_back(state, meeting, met)._replace(num_steps=state.num_steps + 1, **upcoming)
     return new_state, info if is_active is None else options.without_idle(info, is_active, global_params(state))
 
 
@@ -313,28 +313,28 @@ def build(
         step_weights=None if parallel else _meetings.balancing(topology, balanced=balanced),
         communication=base.Communication(waits=_waits, is_sent_first=mode != "blocking", is_parallel_time=True),
         asked={"topology": topology, "parallel": parallel, "balanced": balanced},
-        extra_cost=None if distribution == "fixed" or parallel else _OF_WAITING,
+        extra_cost=None if distribution == "fixed" or parallel else _EXTRA_COST,
     )
 
 
-_OF_WAITING = "the view of a worker that waits for its partner is x, the mean of all; only metrics and checks read it"
-_OF_WORKERS = ("local_params", "base_params", "last_batches", "distances", "meeting_steps", "opt_states")
+_EXTRA_COST = "the view of a worker that waits for its partner is x, the mean of all; only metrics and checks read it"
+_WORKER_FIELDS = ("local_params", "base_params", "last_batches", "distances", "meeting_steps", "opt_states")
 
 
-def _take(state: State, meeting: _meetings.Meetings) -> State:
+def _select_workers(state: State, meeting: _meetings.Meetings) -> State:
     """Return the state with only the rows of the k workers that meet next."""
     rows = None if meeting.all_active else state.next_workers
-    return state._replace(**{name: stacked.take_rows(getattr(state, name), rows) for name in _OF_WORKERS})
+    return state._replace(**{name: stacked.take_rows(getattr(state, name), rows) for name in _WORKER_FIELDS})
 
 
-def _put(state: State, meeting: _meetings.Meetings, selected: State) -> State:
+def _write_back(state: State, meeting: _meetings.Meetings, selected: State) -> State:
     """Write back the rows of the k workers that meet next."""
     rows = None if meeting.all_active else state.next_workers
-    fields = {name: stacked.put_rows(getattr(state, name), rows, getattr(selected, name)) for name in _OF_WORKERS}
+    fields = {name: stacked.put_rows(getattr(state, name), rows, getattr(selected, name)) for name in _WORKER_FIELDS}
     return state._replace(**fields)
 
 
-def _weighted(updates: PyTree, workers: Array, table: tuple[float, ...] | None, n: int) -> tuple[PyTree, Array]:
+def _scale_updates(updates: PyTree, workers: Array, table: tuple[float, ...] | None, n: int) -> tuple[PyTree, Array]:
     """Return w_i u^i, and the weights w_i/n of the updates in x."""
     if table is None:
         return updates, jnp.full(len(workers), 1.0 / n)
@@ -342,7 +342,9 @@ def _weighted(updates: PyTree, workers: Array, table: tuple[float, ...] | None, 
     return stacked.scale_rows(weights, updates), weights / n
 
 
-def _moved(selected: State, updates: PyTree, opt_states: PyTree, is_active: Array | None, quantizer: Any) -> State:
+def _apply_updates(
+    selected: State, updates: PyTree, opt_states: PyTree, is_active: Array | None, quantizer: Any
+) -> State:
     """Return the rows after x^i = x^i + u^i; workers that have not begun their steps yet stay where they are."""
     if is_active is not None:
         updates = stacked.only_rows(is_active, updates)
@@ -353,13 +355,13 @@ def _moved(selected: State, updates: PyTree, opt_states: PyTree, is_active: Arra
     )
 
 
-def _offered(selected: State, mode: str) -> tuple[PyTree, PyTree]:
+def _prepare_exchange(selected: State, mode: str) -> tuple[PyTree, PyTree]:
     """Return what workers average and what they send: x^i twice, s^i twice, or s^i and s^i - U_last^i."""
     params = selected.local_params if mode == "blocking" else selected.base_params
     return params, stacked.subtract(params, selected.last_batches) if mode == "lagged" else params
 
 
-def _merged(key: Array, selected: State, average: PyTree, mode: str) -> State:
+def _merge_average(key: Array, selected: State, average: PyTree, mode: str) -> State:
     """Return the rows after a meeting: x^i is the average, plus U^i unless they block."""
     if mode == "blocking":
         return selected._replace(local_params=average)

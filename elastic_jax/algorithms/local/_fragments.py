@@ -108,7 +108,7 @@ def start(
 ) -> PyTree:
     """Return the states of the outer optimisers, one per fragment."""
     return tuple(
-        stacked.init_optimizer(optimizer, _in_tree(_take(params, pieces), pieces=pieces, like=params), key)
+        stacked.init_optimizer(optimizer, _embed_in_tree(_take(params, pieces), pieces=pieces, like=params), key)
         for pieces in cuts.pieces(params, fragments, num_fragments)
     )
 
@@ -117,7 +117,7 @@ def _update(
     optimizer: Any, opt_state: PyTree, params: PyTree, grads: PyTree, *, pieces: Pieces, like: Params
 ) -> tuple[PyTree, PyTree]:
     """Apply the optimiser to one fragment, which it sees within the tree of the parameters."""
-    grads, params = (_in_tree(leaves, pieces=pieces, like=like) for leaves in (grads, params))
+    grads, params = (_embed_in_tree(leaves, pieces=pieces, like=like) for leaves in (grads, params))
     updates, opt_state = stacked.update_optimizer(optimizer, grads, opt_state, params)
     return _take(updates, dict.fromkeys(pieces)), opt_state
 
@@ -142,7 +142,7 @@ def _put(tree: PyTree, pieces: Pieces, values: list[Array], *, axis: int = 0) ->
     return jax.tree.unflatten(treedef, leaves)
 
 
-def _in_tree(values: list[Array], *, pieces: Pieces, like: Params) -> Params:
+def _embed_in_tree(values: list[Array], *, pieces: Pieces, like: Params) -> Params:
     """Return the tree `like` with `values` in place of the leaves of these pieces, and all other leaves empty.
 
     A user's optimiser can then find its parameters by name, and does not store a state for the others.

@@ -83,7 +83,11 @@ def _means(worker_weights: tuple[float, ...], size: int, rows: PyTree) -> PyTree
         matrix = np.where(groups == np.unique(groups)[:, None], weights.ravel(), 0.0)
         return stacked.take_slots(stacked.weighted_sum(jnp.asarray(matrix), rows), jnp.asarray(groups))
 
-    return pooling.combine(means, rows) if pooling.pays(rows, len(groups), instead_of=2 * len(weights)) else means(rows)
+    return (
+        pooling.combine(means, rows)
+        if pooling.reduces_traffic(rows, len(groups), instead_of=2 * len(weights))
+        else means(rows)
+    )
 
 
 def communication(warmup_steps: int, group_size: int, *, num_workers: int) -> Communication:

@@ -114,7 +114,7 @@ def step(
     # communicate: x^i = Σ_j W_{k,ij} y^j if t + 1 is a multiple of H, else y^i
     is_due = timetables.is_due(state.num_steps + 1, period, first_exchange)
     num_mixings = timetables.num_exchanges(state.num_steps, period, first_exchange)
-    mix = partial(_with_auxiliary, partial(mixing.mix, key_schedule, num_mixings))
+    mix = partial(_mix_with_auxiliary, partial(mixing.mix, key_schedule, num_mixings))
 
     # apply
     local_params, auxiliary_params = stacked.if_due(is_due, mix, lambda *same: same, *stepped, is_buffered=True)
@@ -234,7 +234,7 @@ def build(
     )
 
 
-def _with_auxiliary(mix: Callable[[PyTree], PyTree], rows: PyTree, auxiliary: PyTree) -> tuple[PyTree, PyTree]:
+def _mix_with_auxiliary(mix: Callable[[PyTree], PyTree], rows: PyTree, auxiliary: PyTree) -> tuple[PyTree, PyTree]:
     """Mix the rows of the workers [n, ...] together with the auxiliary ones [v, ...], which may be ()."""
     if not jax.tree.leaves(auxiliary):
         return mix(rows), auxiliary

@@ -57,7 +57,7 @@ ADDED = {"last_average": _servers.mean_of_clients}
 
 OPT_STATES = ("kept", "reset")
 
-_SAMPLED = "every step moves the optimiser states of the participants, which stay on the devices of their workers"
+_EXTRA_TRAFFIC = "every step moves the optimiser states of the participants, which stay on the devices of their workers"
 
 
 class State(NamedTuple):
@@ -265,7 +265,7 @@ def build(
         step_size=size,
         update_rule=None if proximal is None else "steps along the gradients and a proximal term",
         communication=base.Communication("server"),
-        extra_traffic=_SAMPLED if num_sampled < num_workers and size is None else None,
+        extra_traffic=_EXTRA_TRAFFIC if num_sampled < num_workers and size is None else None,
     )
 
 

@@ -301,7 +301,7 @@ def build(
     global_period = arguments.positive_integer("global_period", global_period)
     merge = arguments.zero_to_one("merge", merge)
     first_exchange = timetables.check(first_exchange)
-    first_group_exchange = _first_in_groups(first_group_exchange, first_exchange, period, global_period)
+    first_group_exchange = _check_group_exchange(first_group_exchange, first_exchange, period, global_period)
     levels = partial(_levels, size=num_workers // num_groups, every=period * global_period, first=first_exchange)
     return base.bind(
         (init, step, global_params, consistency_bound),
@@ -322,7 +322,9 @@ def build(
     )
 
 
-def _first_in_groups(requested: int | None, first_exchange: int | None, period: int, global_period: int) -> int | None:
+def _check_group_exchange(
+    requested: int | None, first_exchange: int | None, period: int, global_period: int
+) -> int | None:
     """Return `first_group_exchange` after checking it, or its default; None if that is H₁, as without T."""
     first = timetables.check(requested, "first_group_exchange")
     if first is None:

@@ -61,7 +61,7 @@ SGD_LIMIT: Mapping[str, Any] = {"period": 1}
 EXACT: tuple[Mapping[str, Any], ...] = ({"period": 4}, {"period": 4, "num_sampled": 2})
 """Arguments with which workers with different data converge to the optimum, if gradients are exact."""
 
-_SAMPLED = "every step reads the controls of the participants, which stay on the devices of their workers"
+_EXTRA_TRAFFIC = "every step reads the controls of the participants, which stay on the devices of their workers"
 
 
 class State(NamedTuple):
@@ -129,13 +129,13 @@ def step(
     losses, grads = oracle(stacked.worker_keys(keys.samples, workers), views, data, workers)
     updates, own_states = stacked.update_optimizers(optimizer, grads, own_states, views, losses)
     own_controls = stacked.take_rows(state.controls, rows)
-    differences = _less(own_controls, state.mean_control)
+    differences = _subtract_from_rows(own_controls, state.mean_control)
     corrections = stacked.scale(duals.step_size_now(step_size, state.num_steps), differences)
     stepped_params = stacked.add(stacked.add(views, updates), corrections)
 
     # communicate, every H steps: x^i = z = z + ε mean(y^i - z), q^i = q^i - q + (z - y^i)/(α H), q = mean(q^i)
     def serve() -> tuple[PyTree, ...]:
-        changes = _less(*stacked.wide((stepped_params, state.round_start)))
+        changes = _subtract_from_rows(*stacked.wide((stepped_params, state.round_start)))
         z = stacked.add(state.round_start, stacked.scale(server_step_size, stacked.worker_mean(changes)))
         size = duals.step_size_of_round(step_size, state.num_steps, period, first_exchange)
         new_controls = stacked.subtract(differences, stacked.scale(1.0 / size, changes))
@@ -254,10 +254,10 @@ def build(
         server_step_size=arguments.positive_real("server_step_size", server_step_size),
         step_size=size,
         communication=base.Communication("server"),
-        extra_traffic=_SAMPLED if num_sampled < num_workers else None,
+        extra_traffic=_EXTRA_TRAFFIC if num_sampled < num_workers else None,
     )
 
 
-def _less(rows: PyTree, params: PyTree) -> PyTree:
+def _subtract_from_rows(rows: PyTree, params: PyTree) -> PyTree:
     """Subtract one set of parameters [...] from each of the rows [c, ...]."""
     return jax.tree.map(lambda leaf, other: leaf - other[None], rows, params)

@@ -21,15 +21,15 @@ from elastic_jax.compressors import chunks
 
 def transform(rows: PyTree, divisor: int | None) -> PyTree:
     """Replace each chunk by its frequencies: [n, ...] -> [n, ...]; `divisor` is that of `chunks.apply`."""
-    return _in_chunks(rows, divisor, is_inverse=False)
+    return _chunked_dct(rows, divisor, is_inverse=False)
 
 
 def inverse(rows: PyTree, divisor: int | None) -> PyTree:
     """Undo `transform`: [n, ...] -> [n, ...]."""
-    return _in_chunks(rows, divisor, is_inverse=True)
+    return _chunked_dct(rows, divisor, is_inverse=True)
 
 
-def _in_chunks(rows: PyTree, divisor: int | None, *, is_inverse: bool) -> PyTree:
+def _chunked_dct(rows: PyTree, divisor: int | None, *, is_inverse: bool) -> PyTree:
     def transform_chunks(keys: None, blocks: Array) -> Array:
         del keys
         numbers = products.wide(blocks)

@@ -47,7 +47,7 @@ ROUTE = _routes.crashes
 
 _FEW = 32
 """Number of workers up to which n sums of n updates cost less than a condition that avoids them."""
-_IN_A_CRASH = "in a step with a crash, each survivor adds up its own selection of the n updates"
+_EXTRA_COST = "in a step with a crash, each survivor adds up its own selection of the n updates"
 
 
 class State(NamedTuple):
@@ -245,6 +245,6 @@ def build(
         crashes=crashes,
         substitute=substitute,
         step_size=size,
-        extra_cost=_IN_A_CRASH,
+        extra_cost=_EXTRA_COST,
     )
     return worker_optimizers.checked(algorithm, optimizer, own_optimizers)

@@ -45,7 +45,7 @@ ROUTE = _routes.barrier
 CORRECTED: Mapping[str, Any] = {"leaf_order": "names"}
 """Runs that were stored without this argument took the order of the layers from their names."""
 
-_OWN_SELECTIONS = "each worker adds up its own selection of the n updates, those that are late for it"
+_EXTRA_COST = "each worker adds up its own selection of the n updates, those that are late for it"
 
 
 class State(NamedTuple):
@@ -241,7 +241,7 @@ def build(
         leaf_order=arguments.one_of("leaf_order", leaf_order, layers.ORDERS),
         step_size=size,
         communication=base.Communication(waits=partial(_waits, barrier=barrier), max_wait=1),
-        extra_cost=_OWN_SELECTIONS if barrier.over == "workers" else None,
+        extra_cost=_EXTRA_COST if barrier.over == "workers" else None,
     )
     return worker_optimizers.checked(algorithm, optimizer, own_optimizers)
 

@@ -112,7 +112,7 @@ def step(
         second_moments = jax.tree.map(
             lambda old, new: decay * old + (1.0 - decay) * new**2, state.second_moments, residuals
         )
-        step_sizes = _shares(second_moments, state.num_steps, sigma, rho=rho, decay=decay, epsilon=epsilon)
+        step_sizes = _adaptive_step_sizes(second_moments, state.num_steps, sigma, rho=rho, decay=decay, epsilon=epsilon)
         moves = jax.tree.map(lambda size, residual: -size * residual, step_sizes, residuals)
     else:
         second_moments = ()
@@ -237,7 +237,7 @@ def _penalty(num_steps: Array, step_size: StepSize | None, penalty: float | None
     return 1.0 / step_size(num_steps)
 
 
-def _shares(
+def _adaptive_step_sizes(
     second_moments: PyTree, num_steps: Array, sigma: float | Array, *, rho: float, decay: float, epsilon: float
 ) -> PyTree:
     """Return 1/(σ + ρ (√q̂ + ε)), q̂ = q/(1 - β^{t+1}): the step size of each parameter."""

@@ -135,7 +135,7 @@ def step(
         grads=grads,
         updates=updates,
         weights=weights,
-        bits_sent=_bits_of_last(layers.arranged(state.params, order))[depths],
+        bits_sent=_bits_by_depth(layers.arranged(state.params, order))[depths],
         elapsed=seconds,
     )
 
@@ -217,7 +217,7 @@ def build(
     return worker_optimizers.checked(algorithm, optimizer, own_optimizers)
 
 
-def _bits_of_last(params: Params) -> Array:
+def _bits_by_depth(params: Params) -> Array:
     """Return float32[L + 1]: the bits of the last 0, 1, ..., L layers."""
     sizes = [8 * stacked.num_bytes(leaf) for leaf in jax.tree.leaves(params)]
     return jnp.asarray(np.cumsum([0, *reversed(sizes)]), jnp.float32)

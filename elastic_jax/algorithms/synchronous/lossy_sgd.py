@@ -140,11 +140,11 @@ def step(
 
     # communicate: R^i, with at most `max_missing` drops
     is_delivered = drops.draw(keys.schedule, state.num_steps, num_workers)
-    is_delivered = _within_budget(is_delivered, state.num_missing, piggyback=piggyback, max_missing=max_missing)
+    is_delivered = _limit_drops(is_delivered, state.num_missing, piggyback=piggyback, max_missing=max_missing)
     num_messages = _num_messages(state.num_missing).astype(jnp.float32) if piggyback else 1.0
 
     # apply: y^i = y^i + (1/n) Σ_R u^j, and what was dropped is sent again or lost
-    deliver = _with_piggyback if piggyback else _without_piggyback
+    deliver = _deliver_or_queue if piggyback else _deliver_or_lose
     new_state = deliver(state, stacked.pool(updates), is_delivered, substitute=substitute)
     return new_state._replace(num_steps=state.num_steps + 1, opt_states=opt_states), base.info(
         workers=workers,
@@ -158,7 +158,7 @@ def step(
     )
 
 
-def _with_piggyback(state: State, updates: PyTree, is_delivered: Array, *, substitute: bool) -> State:
+def _deliver_or_queue(state: State, updates: PyTree, is_delivered: Array, *, substitute: bool) -> State:
     """y^i = y^i + (1/n) Σ_R (P^ij + u^j); for j outside R, P^ij = P^ij + u^j and S^ij = S^ij + u^i."""
     shares = jnp.where(is_delivered, 1.0 / len(is_delivered), 0.0)
     # two sums, so that P^ij + u^j is computed only once, to be stored
@@ -168,13 +168,13 @@ def _with_piggyback(state: State, updates: PyTree, is_delivered: Array, *, subst
     stand_ins = jax.tree.map(lambda old, new: old + new[:, None], state.stand_ins, updates) if substitute else ()
     return state._replace(
         received_params=stacked.add(state.received_params, stacked.add(resent, sent)),
-        pendings=_keep(~is_delivered, pendings),
-        stand_ins=_keep(~is_delivered, stand_ins),
+        pendings=_mask_channels(~is_delivered, pendings),
+        stand_ins=_mask_channels(~is_delivered, stand_ins),
         num_missing=jnp.where(is_delivered, 0, state.num_missing + 1),
     )
 
 
-def _without_piggyback(state: State, updates: PyTree, is_delivered: Array, *, substitute: bool) -> State:
+def _deliver_or_lose(state: State, updates: PyTree, is_delivered: Array, *, substitute: bool) -> State:
     """y^i = y^i + (1/n) Σ_R u^j + (1 - |R|/n) u^i, x = x + (1/n) Σ_j u^j."""
     n = len(is_delivered)
     shares = jnp.where(is_delivered, 1.0 / n, 0.0)
@@ -313,7 +313,7 @@ def build(
     return worker_optimizers.checked(algorithm, optimizer, own_optimizers)
 
 
-def _within_budget(is_delivered: Array, num_missing: Array, *, piggyback: bool, max_missing: int | None) -> Array:
+def _limit_drops(is_delivered: Array, num_missing: Array, *, piggyback: bool, max_missing: int | None) -> Array:
     """Return which messages are delivered, bool[n, n]: a receiver's drops beyond `max_missing` do not happen."""
     if max_missing is None:
         return is_delivered
@@ -331,7 +331,7 @@ def _num_messages(num_missing: Array) -> Array:
     return num_pending + jnp.any((num_missing == 0) & is_other, axis=0).astype(jnp.int32)
 
 
-def _keep(is_kept: Array, rows: PyTree) -> PyTree:
+def _mask_channels(is_kept: Array, rows: PyTree) -> PyTree:
     """Return rows [n, n, ...] where `is_kept`, bool[n, n], else 0."""
     return jax.tree.map(
         lambda leaf: jnp.where(is_kept.reshape(*is_kept.shape, *[1] * (leaf.ndim - 2)), leaf, jnp.zeros_like(leaf)),

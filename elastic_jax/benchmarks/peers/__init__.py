@@ -107,10 +107,10 @@ def compare_in(python: Path, comparison: Comparison, *, num_rounds: int) -> Row:
         RuntimeError: a program ends early; the message has its error.
     """
     with (
-        _served(Path(sys.executable), "ours.py", comparison.ours) as ours,
-        _served(python, comparison.peer.script, comparison.theirs) as theirs,
+        _start_program(Path(sys.executable), "ours.py", comparison.ours) as ours,
+        _start_program(python, comparison.peer.script, comparison.theirs) as theirs,
     ):
-        seconds = [(_ask(ours), _ask(theirs)) for _ in range(num_rounds)]
+        seconds = [(_request_timing(ours), _request_timing(theirs)) for _ in range(num_rounds)]
     our_ms, their_ms = (1e3 * median(column) for column in zip(*seconds, strict=True))
     return Row(comparison.work, comparison.peer.name, our_ms, their_ms, their_ms / our_ms)
 
@@ -121,13 +121,13 @@ def environment(peer: Peer, folder: Path) -> Path:
     python = home / "bin" / "python"
     if not (home / "complete").exists():
         shutil.rmtree(home, ignore_errors=True)
-        _run(_python(peer.minor), "-m", "venv", home)
+        _run(_find_python(peer.minor), "-m", "venv", home)
         _run(python, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", *peer.packages)
         (home / "complete").touch()
     return python
 
 
-def _python(minor: int) -> str:
+def _find_python(minor: int) -> str:
     if sys.version_info >= (3, minor):
         return sys.executable
     pyenv_versions = Path(os.environ.get("PYENV_ROOT") or "~/.pyenv").expanduser() / "versions"
@@ -142,10 +142,10 @@ def _python(minor: int) -> str:
 def _run(*command: str | Path) -> None:
     process = subprocess.run(command, capture_output=True, encoding="utf-8", errors="replace", check=False)
     if process.returncode:
-        raise RuntimeError(_reason(process.stderr) or f"{command[0]} failed")
+        raise RuntimeError(_error_line(process.stderr) or f"{command[0]} failed")
 
 
-def _reason(errors: str) -> str:
+def _error_line(errors: str) -> str:
     """Return the line with the reason: the last one of a traceback, otherwise the first that is not a warning."""
     lines = [line for line in errors.strip().splitlines() if not line.startswith("WARNING")]
     if any(line.startswith("Traceback") for line in lines):
@@ -154,30 +154,30 @@ def _reason(errors: str) -> str:
 
 
 @contextmanager
-def _served(python: Path, script: str, arguments: Sequence[str]) -> Iterator[subprocess.Popen[str]]:
-    """Start a program that answers `_ask`, and kill it at the end."""
+def _start_program(python: Path, script: str, arguments: Sequence[str]) -> Iterator[subprocess.Popen[str]]:
+    """Start a program that answers `_request_timing`, and kill it at the end."""
     command = [str(python), str(PROGRAMS / script), *arguments]
     with tempfile.TemporaryFile("w+", encoding="utf-8", errors="replace") as errors:
         process = subprocess.Popen(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors, encoding="utf-8"
         )
         try:
-            if _answer(process) != "ready":
+            if _read_reply(process) != "ready":
                 errors.seek(0)
-                raise RuntimeError(f"{script}: {_reason(errors.read()) or 'it ended early'}")
+                raise RuntimeError(f"{script}: {_error_line(errors.read()) or 'it ended early'}")
             yield process
         finally:
             process.kill()
             process.communicate()
 
 
-def _ask(process: subprocess.Popen[str]) -> float:
+def _request_timing(process: subprocess.Popen[str]) -> float:
     assert process.stdin is not None
     process.stdin.write("go\n")
     process.stdin.flush()
-    return float(_answer(process) or "nan")
+    return float(_read_reply(process) or "nan")
 
 
-def _answer(process: subprocess.Popen[str]) -> str:
+def _read_reply(process: subprocess.Popen[str]) -> str:
     assert process.stdout is not None
     return process.stdout.readline().strip()

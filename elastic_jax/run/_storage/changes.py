@@ -56,12 +56,12 @@ VERSIONS = ("jax", "optax")
 SOURCES = ("optimizers.py", "stacked.py", "_core/products.py")
 """Files of this library that decide which operations are traced."""
 BATCHES = "the examples, split, batch size or seed of data.batches"
-MOST_BYTES = 2**30
+MAX_BYTES = 2**30
 """Bytes that are read of a larger array of examples on the host, as evenly spaced rows."""
 
 
 @or_usual_keys
-def of_functions(
+def function_checksums(
     program: Program, described: Algorithm, key: Array, start: PyTree, params: Params, data: PyTree
 ) -> dict[str, str]:
     """Return {what: checksum} of the loss, the algorithm's functions, and the metrics whose record does not say all.
@@ -87,17 +87,17 @@ def of_functions(
         }
         for name, metric in program.metrics:
             if not descriptions.is_plain_call(metric):
-                programs[f"the metric {name!r}"] = _program.traced_value(program, metric, key, state, data)
-        loss = oracles._users_loss(base.hyper_parameters(described).get("oracle"), params, data)
+                programs[f"the metric {name!r}"] = _program.trace_metric(program, metric, key, state, data)
+        loss = oracles._user_loss_jaxpr(base.hyper_parameters(described).get("oracle"), params, data)
 
     sums = {
-        what: _summed(_engine.jaxprs.lines(jaxpr), f"{jax_version}, {_devices(program.mesh)}")
+        what: _checksum_lines(_engine.jaxprs.lines(jaxpr), f"{jax_version}, {_describe_devices(program.mesh)}")
         for what, jaxpr in programs.items()
     }
-    return sums if loss is None else {"the loss": _summed(_engine.jaxprs.lines(loss), jax_version), **sums}
+    return sums if loss is None else {"the loss": _checksum_lines(_engine.jaxprs.lines(loss), jax_version), **sums}
 
 
-def of_loader(batches: Iterator[PyTree], first: PyTree, mesh: Mesh | None) -> dict[str, str]:
+def loader_checksums(batches: Iterator[PyTree], first: PyTree, mesh: Mesh | None) -> dict[str, str]:
     """Return {what: checksum} of data that come batch by batch; all processes must call this.
 
     Args:
@@ -108,29 +108,33 @@ def of_loader(batches: Iterator[PyTree], first: PyTree, mesh: Mesh | None) -> di
     get_state = getattr(batches, "get_state", None)
     position = get_state() if callable(get_state) else {"next_index": 1}
     position = position.get("next_index", position) if isinstance(position, dict) else position
-    leaves = [text for leaf in jax.tree.leaves(first) for text in checksums.of_copies(leaf)[:1]]
-    sums = {"the first batch of the data": _summed(leaves, f"the loader at {zlib.crc32(repr(position).encode()):08x}")}
+    leaves = [text for leaf in jax.tree.leaves(first) for text in checksums.checksum_copies(leaf)[:1]]
+    sums = {
+        "the first batch of the data": _checksum_lines(
+            leaves, f"the loader at {zlib.crc32(repr(position).encode()):08x}"
+        )
+    }
     if isinstance(batches, Batches):
         is_alone = processes.num_in(mesh) == 1  # else the layout decides whose examples these are
-        layout = "one process" if is_alone else f"{processes.num_in(mesh)} processes, {_devices(mesh)}"
-        sums[BATCHES] = _summed(map(_of_examples, jax.tree.leaves(batches.source())), layout)
+        layout = "one process" if is_alone else f"{processes.num_in(mesh)} processes, {_describe_devices(mesh)}"
+        sums[BATCHES] = _checksum_lines(map(_examples_checksum, jax.tree.leaves(batches.source())), layout)
     return sums
 
 
-def _of_examples(leaf: np.ndarray) -> str:
-    return f"{len(leaf)} {checksum(leaf[:: 1 + leaf.nbytes // MOST_BYTES])}"
+def _examples_checksum(leaf: np.ndarray) -> str:
+    return f"{len(leaf)} {checksum(leaf[:: 1 + leaf.nbytes // MAX_BYTES])}"
 
 
-def _devices(mesh: Mesh | None) -> str:
+def _describe_devices(mesh: Mesh | None) -> str:
     return "1 device" if mesh is None else f"{mesh.size} devices, {layouts.devices_per_worker(mesh)} per worker"
 
 
-def between(old: Mapping[str, str], new: Mapping[str, str]) -> list[str]:
+def find_changes(old: Mapping[str, str], new: Mapping[str, str]) -> list[str]:
     """Return what has changed between two sets of checksums, as far as they can be compared."""
     return [what for what in new if what in old and are_comparable(old[what], new[what]) and old[what] != new[what]]
 
 
-def kept(old: Mapping[str, str], new: Mapping[str, str]) -> dict[str, str]:
+def merge_checksums(old: Mapping[str, str], new: Mapping[str, str]) -> dict[str, str]:
     """Return the checksums to store: the first ones stay while they can be compared, as the first results do."""
     return {**old, **{what: text for what, text in new.items() if not are_comparable(old.get(what, ""), text)}}
 
@@ -144,18 +148,22 @@ def of_function(function: Callable[..., Any], *arguments: Any) -> str:
     """
     with jax.disable_jit(False):  # also while the user debugs with JIT disabled
         program = jax.make_jaxpr(function)(*arguments)
-    versions = {name: provenance.versions()[name] for name in VERSIONS} | {"elastic_jax.optimizers": _own_checksum()}
-    return _summed(_engine.jaxprs.lines(program), ", ".join(f"{name} {version}" for name, version in versions.items()))
+    versions = {name: provenance.versions()[name] for name in VERSIONS} | {
+        "elastic_jax.optimizers": _sources_checksum()
+    }
+    return _checksum_lines(
+        _engine.jaxprs.lines(program), ", ".join(f"{name} {version}" for name, version in versions.items())
+    )
 
 
-def _summed(lines: Iterable[str], condition: str) -> str:
+def _checksum_lines(lines: Iterable[str], condition: str) -> str:
     """Return the CRC-32 of lines, and the condition under which it can be compared."""
     text = "\n".join(lines)
     return f"crc32 {zlib.crc32(text.encode()):08x} with {condition}"
 
 
 @cache
-def _own_checksum() -> str:
+def _sources_checksum() -> str:
     """Return the CRC-32 of `SOURCES`, which may change between two commits of the same version."""
     folder = Path(__file__).parents[2]
     return f"{zlib.crc32(b''.join((folder / name).read_bytes() for name in SOURCES)):08x}"

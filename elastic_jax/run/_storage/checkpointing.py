@@ -37,7 +37,7 @@ from jax import Array
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from elastic_jax import processes, stacked
-from elastic_jax._compat.old_checkpoints import are_as_saved, of_format_1, of_rearranged
+from elastic_jax._compat.old_checkpoints import are_as_saved, match_format_1_leaves, match_rearranged_leaves
 from elastic_jax._core import arrays, checksums, platforms
 from elastic_jax._core.checksums import is_split as is_split
 from elastic_jax._io import files
@@ -52,7 +52,7 @@ FEW_BYTES = 2**24
 """Size up to which the copies that a checkpoint needs on the host do not matter."""
 UNFINISHED = ".orbax-checkpoint-tmp"
 """Part of the name that orbax gives a checkpoint while it is being written."""
-_FAST = "key<ufry>"
+_FAST_KEY_DTYPE = "key<ufry>"
 """The dtype of `keys.unrolled`."""
 _UNREADABLE = ".unreadable"
 """Suffix for a checkpoint that could not be read; it is renamed when the run saves its next one."""
@@ -84,7 +84,7 @@ class Checkpoints:
         Raises:
             OSError: the folder cannot be written to.
         """
-        folder = self.folder = files.expanded(folder, "folder").resolve()
+        folder = self.folder = files.expand_path(folder, "folder").resolve()
         self._mesh = mesh
         self._saves_alone = processes.num_in(mesh) == 1 < jax.process_count()
         self._num_kept = num_kept
@@ -141,7 +141,7 @@ class Checkpoints:
         return handler(**limits) if is_raw else ocp.StandardCheckpointHandler(**limits)
 
     def __enter__(self) -> Checkpoints:
-        logging.getLogger("absl").addFilter(is_news)
+        logging.getLogger("absl").addFilter(should_log)
         return self
 
     def __exit__(
@@ -158,7 +158,7 @@ class Checkpoints:
             ):
                 self._manager.close()
         finally:
-            logging.getLogger("absl").removeFilter(is_news)
+            logging.getLogger("absl").removeFilter(should_log)
 
     @contextlib.contextmanager
     def _explain_write_errors(self) -> Iterator[None]:
@@ -166,7 +166,7 @@ class Checkpoints:
         try:
             yield
         except (ValueError, OSError) as error:  # TensorStore's error for a full disk is a ValueError
-            silence()
+            silence_failed_futures()
             reason = str(error).partition(" [os_error_code")[0].rpartition(": ")[2]
             raise OSError(f"no checkpoint can be written to {self.folder}: {reason}") from error
 
@@ -197,13 +197,13 @@ class Checkpoints:
             raise ValueError(f"num_steps = {num_steps}, but {self.folder} has a checkpoint of step {steps[-1]}")
 
         # orbax does not accept empty leaves
-        leaves = {name: _with_usual_keys(leaf) for name, leaf in by_path(tree).items() if leaf.size}
-        sums = {name: checksums.of_copies(leaf)[0] for name, leaf in leaves.items()}
+        leaves = {name: _with_usual_keys(leaf) for name, leaf in leaves_by_path(tree).items() if leaf.size}
+        sums = {name: checksums.checksum_copies(leaf)[0] for name, leaf in leaves.items()}
         metadata = {"format": WHOLE, "checksums": sums, "notes": dict(notes or {})}
 
         # a process that saves alone may have to put a whole leaf on one device
-        sizes = list(map(stacked.num_bytes if self._saves_alone else _bytes_of_piece, leaves.values()))
-        in_flight = _in_flight(sizes)
+        sizes = list(map(stacked.num_bytes if self._saves_alone else _shard_bytes, leaves.values()))
+        in_flight = _max_bytes_in_flight(sizes)
         if in_flight > self._bytes_in_flight:  # a manager keeps the limit that it was made with
             self._bytes_in_flight = in_flight
             if "_manager" in vars(self):
@@ -262,7 +262,7 @@ class Checkpoints:
             contents = None
             reason = "another process cannot"
             try:
-                with told_once():
+                with suppress_repeated_errors():
                     contents = self._read(num_steps, template)
             except NewerFormat:
                 raise
@@ -272,7 +272,7 @@ class Checkpoints:
 
             # processes compute checksums together, so all must have read their pieces
             if processes.exchange(self._mesh, (contents is not None,)).all() and contents is not None:
-                damaged = _damaged(contents.leaves, contents.metadata)
+                damaged = _find_damaged_leaves(contents.leaves, contents.metadata)
                 if not processes.exchange(self._mesh, (len(damaged),)).any():
                     return num_steps, contents.tree()
                 reason = f"{damaged[0]} is not what was saved" if damaged else reason
@@ -288,7 +288,7 @@ class Checkpoints:
             raise ValueError(f"none of the checkpoints {steps} can be read; the last error is above") from failure
         return None
 
-    def _read(self, num_steps: int, template: PyTree) -> _Found:
+    def _read(self, num_steps: int, template: PyTree) -> _Contents:
         """Return the saved leaves, on the devices of those of the template."""
         import orbax.checkpoint as ocp
 
@@ -299,31 +299,33 @@ class Checkpoints:
             raise NewerFormat(f"checkpoint {num_steps} in {self.folder}", saved_format, FORMAT)
         saved = self._manager.item_metadata(num_steps).tree
         template, create = template if isinstance(template, Deferred) else (template, None)
-        wanted = by_path(template)
+        wanted = leaves_by_path(template)
 
         # find the path in the template for each saved leaf
         if saved_format == 1:
-            paths = of_format_1(saved, template, wanted)
+            paths = match_format_1_leaves(saved, template, wanted)
         else:
             paths = {name: name for name in saved if name in wanted}
-        paths |= of_rearranged(saved, paths, wanted)
+        paths |= match_rearranged_leaves(saved, paths, wanted)
 
         if create is not None and (missing := wanted.keys() - paths.values()):
-            wanted |= {name: leaf for name, leaf in by_path(create()).items() if name in missing}
+            wanted |= {name: leaf for name, leaf in leaves_by_path(create()).items() if name in missing}
             template = jax.tree.unflatten(jax.tree.structure(template), wanted.values())
 
         # read all leaves in their saved dtypes, those with a path to the devices of the template
-        like = {name: _in_format_of(leaf, wanted.get(paths.get(name, ""))) for name, leaf in saved.items()}
+        like = {name: _restore_target(leaf, wanted.get(paths.get(name, ""))) for name, leaf in saved.items()}
         # Version 0.2 saved fast keys under a name that orbax cannot look up, so only their data are read.
-        is_raw = self._saves_alone or any(_FAST in checksum for checksum in metadata.get("checksums", {}).values())
+        is_raw = self._saves_alone or any(
+            _FAST_KEY_DTYPE in checksum for checksum in metadata.get("checksums", {}).values()
+        )
         args = restore_args(like) if is_raw else ocp.args.StandardRestore(like)
         # A device may have to unpack a whole leaf for its piece. Unlike the manager, a handler waits for no process.
-        reader = self._handler(_in_flight(list(map(stacked.num_bytes, like.values()))), is_raw=is_raw)
+        reader = self._handler(_max_bytes_in_flight(list(map(stacked.num_bytes, like.values()))), is_raw=is_raw)
         leaves = reader.restore(self._manager.directory / str(num_steps) / "default", args=args)
-        return _Found({name: _as_keys(leaf, like[name]) for name, leaf in leaves.items()}, metadata, paths, template)
+        return _Contents({name: _as_keys(leaf, like[name]) for name, leaf in leaves.items()}, metadata, paths, template)
 
 
-class _Found(NamedTuple):
+class _Contents(NamedTuple):
     """The contents of a checkpoint, and where they belong."""
 
     leaves: dict[str, Any]
@@ -334,33 +336,34 @@ class _Found(NamedTuple):
 
     def tree(self) -> PyTree:
         """Return the template with the saved values; each leaf is released as soon as it is converted."""
-        wanted = by_path(self.template)
+        wanted = leaves_by_path(self.template)
         restored = {}
         for name, path in self.paths.items():
-            restored[path] = _as_wide_as(self.leaves.pop(name), wanted[path])
-            if str(wanted[path].dtype) == _FAST:
+            restored[path] = _widen_dtype(self.leaves.pop(name), wanted[path])
+            if str(wanted[path].dtype) == _FAST_KEY_DTYPE:
                 restored[path] = _as_keys(jax.random.key_data(restored[path]), wanted[path])
-            if _is_unbound(wanted[path]):
-                restored[path] = _unbound(restored[path])
+            if _is_uncommitted(wanted[path]):
+                restored[path] = _uncommit(restored[path])
         return completed(self.template, restored)
 
 
-def _bytes_of_piece(leaf: Any) -> int:
+def _shard_bytes(leaf: Any) -> int:
     """Return the bytes of a leaf on one device."""
     shape = leaf.sharding.shard_shape(leaf.shape) if isinstance(leaf, jax.Array) else leaf.shape
     return stacked.num_bytes(leaf) // math.prod(leaf.shape) * math.prod(shape)
 
 
-def _in_flight(sizes: list[int]) -> int:
+def _max_bytes_in_flight(sizes: list[int]) -> int:
     """Return how many bytes of pieces with these sizes orbax may work on at a time; by default it would copy all."""
     return max(FEW_BYTES, sum(sizes) // 8, *sizes)
 
 
-def _damaged(leaves: Mapping[str, Any], metadata: Mapping[str, Any]) -> list[str]:
+def _find_damaged_leaves(leaves: Mapping[str, Any], metadata: Mapping[str, Any]) -> list[str]:
     """Return the names of the leaves that do not match the checksums that were saved with them."""
     whole = {
         name: name in leaves
-        and set(checksums.of_copies(_with_usual_keys(leaves[name]))) == {saved.replace(_FAST, "key<fry>")}
+        and set(checksums.checksum_copies(_with_usual_keys(leaves[name])))
+        == {saved.replace(_FAST_KEY_DTYPE, "key<fry>")}
         for name, saved in metadata.get("checksums", {}).items()
     }
     by_worker = {
@@ -370,12 +373,12 @@ def _damaged(leaves: Mapping[str, Any], metadata: Mapping[str, Any]) -> list[str
     return [name for name, is_intact in (whole | by_worker).items() if not is_intact]
 
 
-def _in_format_of(saved: Any, wanted: Any) -> Any:
+def _restore_target(saved: Any, wanted: Any) -> Any:
     """Return the form in which to read a leaf: as `wanted`, but in its saved float dtype, which the checksum is of."""
     if wanted is None:  # it is only checked
         return np.empty(saved.shape, saved.dtype)
     dtype = saved.dtype if arrays.has_float_dtype(wanted) else wanted.dtype
-    if _is_unbound(wanted):
+    if _is_uncommitted(wanted):
         return jax.ShapeDtypeStruct(wanted.shape, dtype, sharding=arrays.zeros((), bool).sharding)
     if dtype == wanted.dtype:
         return wanted
@@ -384,7 +387,7 @@ def _in_format_of(saved: Any, wanted: Any) -> Any:
 
 def _with_usual_keys(leaf: Any) -> Any:
     """Return the engine's fast keys as JAX's own, which draw the same numbers; orbax cannot read the former."""
-    is_fast = str(leaf.dtype) == _FAST
+    is_fast = str(leaf.dtype) == _FAST_KEY_DTYPE
     return jax.random.wrap_key_data(jax.random.key_data(leaf), impl="threefry2x32") if is_fast else leaf
 
 
@@ -395,20 +398,20 @@ def _as_keys(leaf: Any, wanted: Any) -> Any:
     return jax.random.wrap_key_data(leaf, impl=jax.random.key_impl(jnp.zeros((), wanted.dtype)))
 
 
-def _is_unbound(leaf: Any) -> bool:
+def _is_uncommitted(leaf: Any) -> bool:
     return isinstance(leaf, jax.ShapeDtypeStruct) and leaf.sharding is None
 
 
-def _unbound(leaf: Any) -> Array:
+def _uncommit(leaf: Any) -> Array:
     """Replace an array by one that is not bound to a device; those read from disk are, which causes recompilation."""
     if arrays.has_key_dtype(leaf):
-        return _as_keys(_unbound(jax.random.key_data(leaf)), leaf)
+        return _as_keys(_uncommit(jax.random.key_data(leaf)), leaf)
     values = np.array(leaf)
     leaf.delete()  # orbax still refers to it
     return jax.block_until_ready(jnp.asarray(values))
 
 
-def _as_wide_as(leaf: Any, wanted: Any) -> Any:
+def _widen_dtype(leaf: Any, wanted: Any) -> Any:
     """Return `leaf` in the float dtype of the state if that is wider, and unchanged otherwise."""
     is_wider = arrays.has_float_dtype(wanted) and wanted.dtype.itemsize > leaf.dtype.itemsize
     return leaf.astype(wanted.dtype) if is_wider else leaf
@@ -428,14 +431,14 @@ def completed(template: PyTree, found: Mapping[str, Any]) -> PyTree:
         ValueError: a leaf is missing, and its module does not say how to compute it.
     """
     leaves, treedef = jax.tree.flatten(template)
-    names = list(by_path(template))
+    names = list(leaves_by_path(template))
     found = {name: leaf for name, leaf in zip(names, leaves, strict=True) if not leaf.size} | dict(found)
     tree = jax.tree.unflatten(treedef, [found.get(name, leaf) for name, leaf in zip(names, leaves, strict=True)])
     are_saved = [name in found for name in names]
     if all(are_saved):
         return tree
 
-    tree, is_found = _with_added_fields(tree, jax.tree.unflatten(treedef, are_saved))
+    tree, is_found = _compute_added_fields(tree, jax.tree.unflatten(treedef, are_saved))
     missing = [name for name, is_there in zip(names, jax.tree.leaves(is_found), strict=True) if not is_there]
     if missing:
         raise ValueError(
@@ -445,15 +448,15 @@ def completed(template: PyTree, found: Mapping[str, Any]) -> PyTree:
     return tree
 
 
-def _with_added_fields(tree: PyTree, is_found: PyTree) -> tuple[PyTree, PyTree]:
+def _compute_added_fields(tree: PyTree, is_found: PyTree) -> tuple[PyTree, PyTree]:
     """Compute added fields, innermost first; return the tree, and a tree with True for each leaf that has its value."""
     if isinstance(tree, dict):
-        pairs = {name: _with_added_fields(tree[name], is_found[name]) for name in tree}
+        pairs = {name: _compute_added_fields(tree[name], is_found[name]) for name in tree}
         return {name: pair[0] for name, pair in pairs.items()}, {name: pair[1] for name, pair in pairs.items()}
     if not isinstance(tree, (list, tuple)):
         return tree, is_found
 
-    children = [_with_added_fields(*pair) for pair in zip(tree, is_found, strict=True)]
+    children = [_compute_added_fields(*pair) for pair in zip(tree, is_found, strict=True)]
     values = [pair[0] for pair in children]
     flags = [pair[1] for pair in children]
     kind: Any = type(tree)
@@ -497,7 +500,7 @@ def _remove_old_unreadable(folder: Path) -> None:
             shutil.rmtree(path, ignore_errors=True)
 
 
-def by_path(tree: PyTree) -> dict[str, Any]:
+def leaves_by_path(tree: PyTree) -> dict[str, Any]:
     """Return the leaves by path, e.g. '0.state.local_params.kernel'; special characters are percent-encoded."""
     leaves = jax.tree.leaves_with_path(tree)
     return {
@@ -539,10 +542,10 @@ def save_args(leaves: Mapping[str, jax.Array]) -> Any:
     """Return the arguments that save {name: leaf}, each as one of several copies, of which only this is written."""
     import orbax.checkpoint as ocp
 
-    return ocp.args.PyTreeSave({name: _with_copies(leaf) for name, leaf in leaves.items()})
+    return ocp.args.PyTreeSave({name: _present_as_replicated(leaf) for name, leaf in leaves.items()})
 
 
-def _with_copies(leaf: jax.Array) -> jax.Array:
+def _present_as_replicated(leaf: jax.Array) -> jax.Array:
     """Return the leaf on a mesh whose first axis also has devices of other processes."""
     others = [device for device in jax.devices() if device.process_index != jax.process_index()]
     sharding = leaf.sharding
@@ -578,13 +581,13 @@ def restore_args(like: Mapping[str, Any]) -> Any:
 # too. These functions suppress such repeated reports.
 
 
-def silence() -> None:
+def silence_failed_futures() -> None:
     """Drop the messages that failed futures write to the log when they are deleted."""
-    logging.getLogger("asyncio").addFilter(is_news)
+    logging.getLogger("asyncio").addFilter(should_log)
 
 
 @contextlib.contextmanager
-def told_once() -> Iterator[None]:
+def suppress_repeated_errors() -> Iterator[None]:
     """Raise the first error of a read, and suppress messages of its other parts, which find their event loop closed."""
     original_hook = sys.unraisablehook
 
@@ -596,13 +599,13 @@ def told_once() -> Iterator[None]:
     try:
         yield
     except Exception:
-        silence()
+        silence_failed_futures()
         time.sleep(0.1)  # until the other parts have ended
         raise
     finally:
         sys.unraisablehook = original_hook
 
 
-def is_news(record: logging.LogRecord) -> bool:
+def should_log(record: logging.LogRecord) -> bool:
     """Return False for log records with the traceback of an error, which orbax also raises, or about waiting for it."""
     return record.exc_info is None and not str(record.msg).startswith("Waiting for previous save")

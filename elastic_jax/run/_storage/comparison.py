@@ -23,7 +23,7 @@ PROBE_TOLERANCE = 1e-4
 """Relative tolerance for recorded trial updates of optimisers, which depend on rounding."""
 _TRIAL = re.compile(r"\.trial(_of_\w+)?\[")
 """Matches the path of a recorded trial update."""
-_MORE = ("trial_of_steps", "trial_of_sizes", "program")
+_NEWER_ENTRIES = ("trial_of_steps", "trial_of_sizes", "program")
 """Entries that the first records of optimisers do not have; they have only "trial"."""
 ROUNDING = 1e-14
 """Relative tolerance for numbers computed from the user's arguments, possibly on another machine."""
@@ -36,7 +36,7 @@ SOLVED_ROUNDING = 1e-7
 def differences(old: Any, new: Any, path: str = "", defaults: Any = None) -> Iterator[str]:
     """Yield the differences between two pieces of plain data as 'path: old -> new'.
 
-    Entries of `_MORE` that an old optimiser record does not have are not reported.
+    Entries of `_NEWER_ENTRIES` that an old optimiser record does not have are not reported.
 
     Args:
         old: the stored record. A missing entry stands for its default, or for None.
@@ -46,14 +46,14 @@ def differences(old: Any, new: Any, path: str = "", defaults: Any = None) -> Ite
             arguments of parts are looked up in their constructors.
     """
     if isinstance(old, dict) and isinstance(new, dict):
-        known_defaults = {**(defaults if isinstance(defaults, dict) else {}), **_defaults_of(new.get("part"))}
-        unrecorded = {name for name in _MORE if "trial" in old and name not in old}
+        known_defaults = {**(defaults if isinstance(defaults, dict) else {}), **_constructor_defaults(new.get("part"))}
+        unrecorded = {name for name in _NEWER_ENTRIES if "trial" in old and name not in old}
         for name in [*old, *(name for name in new if name not in old and name not in unrecorded)]:
             where = f"{path}.{name}" if path else str(name)
             if name in old and name in new:
                 yield from differences(old[name], new[name], where, known_defaults.get(name))
             elif name in old or json.dumps(known_defaults.get(name)) != json.dumps(new[name]):
-                yield f"{where}: {_shown(old, name)} -> {_shown(new, name)}"
+                yield f"{where}: {_format_entry(old, name)} -> {_format_entry(new, name)}"
     elif isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
         item_differences = (
             difference
@@ -74,7 +74,7 @@ def _is_same(old: Any, new: Any, path: str) -> bool:
             return math.isclose(old, new, rel_tol=PROBE_TOLERANCE, abs_tol=1e-12)
         return math.isclose(old, new, rel_tol=SOLVED_ROUNDING if _SOLVED.search(path) else ROUNDING)
     if not (isinstance(old, str) and isinstance(new, str)):
-        return _is_read_otherwise(old, new)
+        return _was_parsed_differently(old, new)
     if path in ("config.algorithm", "config.problem", "config.data", "config.clock"):  # such as ./p.py and p.py
         return os.path.realpath(os.path.expanduser(old)) == os.path.realpath(os.path.expanduser(new))
     if path.endswith(".program"):
@@ -84,14 +84,14 @@ def _is_same(old: Any, new: Any, path: str) -> bool:
     return new in RENAMED.get(old, ())
 
 
-def _is_read_otherwise(old: Any, new: Any) -> bool:
+def _was_parsed_differently(old: Any, new: Any) -> bool:
     """Return whether an earlier version has read the same NAME=VALUE as another type, with the same meaning."""
     if new is True:  # every text was true
         return isinstance(old, str) and assignments.FLAGS.get(old.lower(), False)
     return (old, new) == ("none", None) or (type(old) in (int, float) and new in (old, str(old), [old]))
 
 
-def _defaults_of(part: Any) -> dict[str, Any]:
+def _constructor_defaults(part: Any) -> dict[str, Any]:
     """Return the defaults of a constructor's arguments as recorded, given its recorded name, e.g. "delays.uniform"."""
     module, _, name = str(part).rpartition(".")
     try:
@@ -110,5 +110,5 @@ def _defaults_of(part: Any) -> dict[str, Any]:
     }
 
 
-def _shown(values: Mapping[str, Any], name: str) -> str:
+def _format_entry(values: Mapping[str, Any], name: str) -> str:
     return json.dumps(values[name]) if name in values else "(absent)"

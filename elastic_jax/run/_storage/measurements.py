@@ -181,11 +181,11 @@ class History:
     def _load_arrays(self, span: Span) -> bool:
         """Do the same as `load` from the binary arrays; return False if these do not match the file."""
         path = cast(Path, self._path)
-        index = index_of(path)
+        index = read_index(path)
         mark = None if index is None else index.saved.get(span.done)
         if index is None or mark is None or index.leaves != self._columns.leaves:
             return False
-        stored = rows_of(path, index, mark)
+        stored = read_binary_rows(path, index, mark)
         columns = self._empty_columns(span)
         if stored is None or len(stored) != len(columns):  # two leaves share a name, which `read` reports
             return False
@@ -197,7 +197,7 @@ class History:
         if self._writes:
             os.truncate(path, mark.size)
             if any(len(retained) < len(complete) for retained, complete in zip(resumed_rows, stored, strict=True)):
-                mark = cut(path, mark, columns, span)
+                mark = truncate_table(path, mark, columns, span)
             self._columns.begin(mark, resumed_rows, span.done, index.saved)
         values = [leaf.unpack(rows) for leaf, rows in zip(index.leaves, resumed_rows, strict=True)]
         self._continue_from([rows["step"].copy() for rows in resumed_rows], values)
@@ -559,16 +559,16 @@ class Columns:
             (self._folder / INDEX).unlink()
 
 
-def index_of(table: Path) -> Index | None:
+def read_index(table: Path) -> Index | None:
     """Return the index of the binary arrays; None if it does not match the table.
 
     The table may have further rows at its end: a process can die, or another can read, between the two writes.
     """
     try:
         record = json.loads((table.parent / FOLDER / INDEX).read_text(encoding="utf-8"))
-        leaves = tuple(Leaf(**_with_tuples(leaf)) for leaf in record["leaves"])
-        newest = Mark(**_with_tuples(record["newest"]))
-        saved = {int(done): Mark(**_with_tuples(mark)) for done, mark in record["saved"].items()}
+        leaves = tuple(Leaf(**_lists_to_tuples(leaf)) for leaf in record["leaves"])
+        newest = Mark(**_lists_to_tuples(record["newest"]))
+        saved = {int(done): Mark(**_lists_to_tuples(mark)) for done, mark in record["saved"].items()}
         if record["format"] != FORMAT or _checksum(table, newest.size) != newest.checksum:
             return None
         if any(int(row[0]) <= newest.step for row in rows(table, start=newest.size)):
@@ -580,8 +580,8 @@ def index_of(table: Path) -> Index | None:
 
 def curves(table: Path) -> Curves | None:
     """Return the curves of a table from the binary arrays, as `of_file` does from text; None if the text is needed."""
-    index = index_of(table)
-    stored = None if index is None else rows_of(table, index, index.newest)
+    index = read_index(table)
+    stored = None if index is None else read_binary_rows(table, index, index.newest)
     if index is None or stored is None:
         return None
     curves_by_label: Curves = {}
@@ -598,7 +598,7 @@ def curves(table: Path) -> Curves | None:
     return curves_by_label
 
 
-def rows_of(table: Path, index: Index, mark: Mark) -> list[np.ndarray] | None:
+def read_binary_rows(table: Path, index: Index, mark: Mark) -> list[np.ndarray] | None:
     """Return the rows of each leaf up to a mark; None if they do not match its checksums."""
     leaf_rows = []
     for number, (leaf, count, checksum) in enumerate(zip(index.leaves, mark.counts, mark.checksums, strict=True)):
@@ -612,14 +612,14 @@ def rows_of(table: Path, index: Index, mark: Mark) -> list[np.ndarray] | None:
     return leaf_rows
 
 
-def mark_at(table: Path, tail: int, step: int) -> Mark:
+def end_mark(table: Path, tail: int, step: int) -> Mark:
     """Return the mark at the end of a rewritten table, without counts; `tail` is -1 if the last step has no rows."""
     size = table.stat().st_size
     tail = size if tail < 0 else tail
     return Mark(size, _checksum(table, size) or 0, tail, _checksum(table, tail) or 0, step, (), ())
 
 
-def pieces(path: Path, size: int) -> Iterator[bytes]:
+def read_pieces(path: Path, size: int) -> Iterator[bytes]:
     """Yield the first `size` bytes of a file in pieces, or the whole file if it is shorter."""
     with path.open("rb") as file:
         while size and (piece := file.read(min(size, PIECE))):
@@ -627,14 +627,14 @@ def pieces(path: Path, size: int) -> Iterator[bytes]:
             size -= len(piece)
 
 
-def _with_tuples(record: Mapping[str, Any]) -> dict[str, Any]:
+def _lists_to_tuples(record: Mapping[str, Any]) -> dict[str, Any]:
     return {name: tuple(value) if isinstance(value, list) else value for name, value in record.items()}
 
 
 def _checksum(path: Path, size: int) -> int | None:
     """Return the CRC-32 of the first `size` bytes; None if the file is shorter."""
     checksum = 0
-    for piece in pieces(path, size):
+    for piece in read_pieces(path, size):
         checksum = zlib.crc32(piece, checksum)
         size -= len(piece)
     return None if size else checksum
@@ -765,18 +765,18 @@ def read(path: Path, columns: Mapping[str, Column], span: Span, *, writes: bool)
     finally:
         if writes:
             draft.unlink(missing_ok=True)
-    return values, mark_at(path, tail, span.done - 1)
+    return values, end_mark(path, tail, span.done - 1)
 
 
-def cut(path: Path, mark: Mark, columns: Mapping[str, Column], span: Span) -> Mark:
+def truncate_table(path: Path, mark: Mark, columns: Mapping[str, Column], span: Span) -> Mark:
     """Drop the rows after a mark, and those of the last steps that are not kept; return the new end of the table."""
     tail_rows = [row for row in rows(path, start=mark.tail) if span.keeps(int(row[0]), columns[row[2]].every)]
     draft = path.with_suffix(".tmp")
     with draft.open("wb") as file:
-        file.writelines(pieces(path, mark.tail))
+        file.writelines(read_pieces(path, mark.tail))
         header = [] if mark.tail else [COLUMNS]
         file.write("".join(map(_csv_line, header + tail_rows)).encode())
         file.flush()
         os.fsync(file.fileno())
     draft.replace(path)
-    return mark_at(path, mark.tail, span.done - 1)
+    return end_mark(path, mark.tail, span.done - 1)

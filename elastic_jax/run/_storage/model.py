@@ -16,14 +16,14 @@ from elastic_jax._core import arguments
 from elastic_jax.base import Params
 from elastic_jax.run._start import is_function
 from elastic_jax.run._storage import run_folder
-from elastic_jax.run._storage.checkpointing import by_path
+from elastic_jax.run._storage.checkpointing import leaves_by_path
 
 FILE = "params.npz"
 
 
 def save(folder: Path | None, params: Params) -> None:
     """Write the parameters, one leaf at a time; processes that do not write call this with None."""
-    leaves = ((name, np.asarray(devices.gather(leaf))) for name, leaf in by_path({"params": params}).items())
+    leaves = ((name, np.asarray(devices.gather(leaf))) for name, leaf in leaves_by_path({"params": params}).items())
     if folder is None:
         for _ in leaves:  # all processes take part in gathering
             pass
@@ -66,7 +66,7 @@ def load_params(folder: Path | str, like: Params = None, *, seed: int = 0) -> Pa
         return unflatten_dict({tuple(map(unquote, name.split("."))): leaf for name, leaf in leaves.items()})["params"]
 
     like = jax.eval_shape(partial(like), jax.random.key(0)) if is_function(like) else like
-    wanted = by_path({"params": like})
+    wanted = leaves_by_path({"params": like})
     for name in leaves | wanted:
         stored_shape, wanted_shape = (
             np.shape(arrays[name]) if name in arrays else "missing" for arrays in (leaves, wanted)

@@ -30,13 +30,13 @@ _SIZES = (1e-4, 1e-2, 1e2, 1e4)
 """Scale factors of the gradients in the trials with small and large gradients."""
 
 
-def responses_of(value: Any, *, params: Params) -> Any:
+def probe_optimizer(value: Any, *, params: Params) -> Any:
     """Return how an optimiser or optax schedule responds to fixed inputs; None for any other value."""
     with jax.numpy_dtype_promotion("standard"), jax.numpy_rank_promotion("allow"):
         if isinstance(value, optax.GradientTransformation):
             try:
                 responses = jit_fast_compile(partial(_trial_updates, value))(_small_params(params))
-                program = of_function(partial(_update, value), pytrees.shapes(params))
+                program = of_function(partial(_first_update, value), pytrees.shapes(params))
             except Exception as error:  # some optimisers need inputs that only a run has
                 return {"trial": type(error).__name__}
             return {name: np.asarray(response).tolist() for name, response in responses.items()} | {"program": program}
@@ -62,17 +62,21 @@ def _trial_updates(optimizer: optax.GradientTransformation, params: Params) -> d
     def trial(count: Array, size: Array) -> Array:
         trial_state = jax.tree.map(partial(_with_count, count), state)
         gradients = jax.tree.map(lambda leaf: leaf * size.astype(leaf.dtype), _varied_gradients(params, 2.0))
-        return _sum(respond(gradients, trial_state)[0])
+        return _weighted_sum(respond(gradients, trial_state)[0])
 
     counts = jnp.asarray([*COUNTS, *_MORE_COUNTS, *(1 for _ in _SIZES)], jnp.int32)
     sizes = jnp.asarray([*(1.0 for _ in (*COUNTS, *_MORE_COUNTS)), *_SIZES], jnp.float32)
     at_counts, at_more_counts, scaled = jnp.split(
         jax.vmap(trial)(counts, sizes), np.cumsum([len(COUNTS), len(_MORE_COUNTS)])
     )
-    return {"trial": jnp.append(at_counts, _sum(first)), "trial_of_steps": at_more_counts, "trial_of_sizes": scaled}
+    return {
+        "trial": jnp.append(at_counts, _weighted_sum(first)),
+        "trial_of_steps": at_more_counts,
+        "trial_of_sizes": scaled,
+    }
 
 
-def _update(optimizer: optax.GradientTransformation, params: Params) -> Any:
+def _first_update(optimizer: optax.GradientTransformation, params: Params) -> Any:
     return _one_update(optimizer, params, params, optimizer.init(params))
 
 
@@ -96,7 +100,7 @@ def _varied_gradients(params: Params, frequency: float) -> Params:
     return jax.tree.unflatten(treedef, gradients)
 
 
-def _sum(updates: PyTree) -> Array:
+def _weighted_sum(updates: PyTree) -> Array:
     weighted = jax.tree.map(
         lambda leaf, weight: jnp.sum(leaf * weight).astype(jnp.float32), updates, _varied_gradients(updates, 3.0)
     )

@@ -29,7 +29,7 @@ from jax.sharding import Mesh
 
 from elastic_jax import processes
 from elastic_jax._compat import old_records
-from elastic_jax._compat.format_1 import stripped
+from elastic_jax._compat.format_1 import strip_entries
 from elastic_jax._core import checksums, descriptions
 from elastic_jax._engine import packing
 from elastic_jax._io import files
@@ -37,7 +37,14 @@ from elastic_jax._reports import provenance
 from elastic_jax.base import PyTree
 from elastic_jax.run._storage import changes
 from elastic_jax.run._storage.comparison import differences
-from elastic_jax.run._storage.run_records import MAY_CHANGE, Plain, Records, identifying, plain, without
+from elastic_jax.run._storage.run_records import (
+    MAY_CHANGE,
+    Plain,
+    Records,
+    drop_entries,
+    identifying_entries,
+    to_plain_data,
+)
 
 FORMAT = 2
 CONFIG = "config.json"
@@ -155,10 +162,10 @@ def open_folder(folder: Path, config: Records | Mapping[str, Any]) -> None:
     stored = read_config(path)
     sums = records.checksums if isinstance(records, Records) else {}
     old_sums = {} if stored is None else stored.get("checksums", {})
-    record["checksums"] = changes.kept(old_sums, sums)
+    record["checksums"] = changes.merge_checksums(old_sums, sums)
     if stored is not None:
-        _check_same(folder, stored, record, records)
-        _check_unchanged(folder, changes.between(old_sums, sums), stored["environment"], environment)
+        _check_same_config(folder, stored, record, records)
+        _report_changed_checksums(folder, changes.find_changes(old_sums, sums), stored["environment"], environment)
         earlier = stored.get("earlier_environments", [])
         if stored["environment"] != environment:
             earlier = [*earlier, stored["environment"]]
@@ -179,20 +186,22 @@ def _users_files(config: Mapping[str, Any]) -> dict[str, str]:
 def _differences(stored: Mapping[str, Any], run: Mapping[str, Any], records: Records | Plain) -> list[str]:
     """Return the differences between a stored configuration and `run`, which is the record of `records`."""
     old = stored["run"]
-    new = plain(run)
+    new = to_plain_data(run)
     stored_format = stored.get("format", 1)
     if isinstance(records, Records):
         if "asked" in old:
-            old, new = map(identifying, (old, new))
+            old, new = map(identifying_entries, (old, new))
         else:
-            old, new = old_records.of_earlier_versions(old, new, stored_format, records)
-    old, new = (stripped(without(record, (*MAY_CHANGE, "backend")), {"mesh"}) for record in (old, new))
+            old, new = old_records.comparable_records(old, new, stored_format, records)
+    old, new = (strip_entries(drop_entries(record, (*MAY_CHANGE, "backend")), {"mesh"}) for record in (old, new))
     if not list(differences(old, new)):
         return []
-    return _first_of_each(differences(old, new, defaults=plain(records.defaults(stored_format))))
+    return _drop_repeated(differences(old, new, defaults=to_plain_data(records.defaults(stored_format))))
 
 
-def _check_same(folder: Path, stored: Mapping[str, Any], record: Mapping[str, Any], records: Records | Plain) -> None:
+def _check_same_config(
+    folder: Path, stored: Mapping[str, Any], record: Mapping[str, Any], records: Records | Plain
+) -> None:
     mismatches = _differences(stored, record["run"], records)
     if mismatches and "checksums" not in stored and isinstance(records, Records):
         # earlier versions knew an algorithm only by its functions, which the user may have wrapped
@@ -214,7 +223,9 @@ def _check_same(folder: Path, stored: Mapping[str, Any], record: Mapping[str, An
     )
 
 
-def _check_unchanged(folder: Path, changed: Sequence[str], old: Mapping[str, Any], new: Mapping[str, Any]) -> None:
+def _report_changed_checksums(
+    folder: Path, changed: Sequence[str], old: Mapping[str, Any], new: Mapping[str, Any]
+) -> None:
     """Refuse other data. Warn of other functions, since they may compute the same in another way."""
     if changes.BATCHES in changed and _rounds_alike(old, new):
         raise ConfigMismatch(
@@ -234,7 +245,7 @@ def _warn(message: str) -> None:
     warnings.warn(message, UserWarning, stacklevel=4)
 
 
-def _first_of_each(mismatches: Iterable[str]) -> list[str]:
+def _drop_repeated(mismatches: Iterable[str]) -> list[str]:
     """Return the differences without repetitions: metrics record the arguments of the problem again."""
     firsts: dict[tuple[str, str], str] = {}
     for line in mismatches:
@@ -255,8 +266,8 @@ def fingerprint(tree: PyTree) -> list[str]:
     It does not depend on where the leaves are, nor on whether the padding of shards is stored. If leaves are split over
     processes, all of them must call this.
     """
-    leaves = jax.tree.leaves_with_path(packing.mapped(packing.Packed.checksums, tree))
-    sums = [(path, leaf if isinstance(leaf, str) else checksums.of_copies(leaf)[0]) for path, leaf in leaves]
+    leaves = jax.tree.leaves_with_path(packing.map_packed(packing.Packed.checksums, tree))
+    sums = [(path, leaf if isinstance(leaf, str) else checksums.checksum_copies(leaf)[0]) for path, leaf in leaves]
     return [f"{jax.tree_util.keystr(path)} {text}".strip() for path, text in sums]
 
 

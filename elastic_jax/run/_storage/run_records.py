@@ -43,12 +43,12 @@ from typing import Any, NamedTuple
 import optax
 
 from elastic_jax import base
-from elastic_jax._compat.format_1 import of_format_1
+from elastic_jax._compat.format_1 import format_1_record
 from elastic_jax._core import closures, descriptions
 from elastic_jax._core.descriptions import as_record
 from elastic_jax.base import Algorithm, Params, Problem
 from elastic_jax.metrics import Metric
-from elastic_jax.run._storage.optimizer_trials import responses_of
+from elastic_jax.run._storage.optimizer_trials import probe_optimizer
 
 EXTENDABLE = "num_steps"
 """Setting that may grow: a run can be extended."""
@@ -82,12 +82,12 @@ class Plain(NamedTuple):
         return {}
 
 
-def identifying(run: Mapping[str, Any]) -> dict[str, Any]:
+def identifying_entries(run: Mapping[str, Any]) -> dict[str, Any]:
     """Return the entries of a record that identify the run."""
-    return without(run, (*SHOWN, "asked")) | dict(run.get("asked", {}))
+    return drop_entries(run, (*SHOWN, "asked")) | dict(run.get("asked", {}))
 
 
-def without(config: Mapping[str, Any], names: tuple[str, ...]) -> dict[str, Any]:
+def drop_entries(config: Mapping[str, Any], names: tuple[str, ...]) -> dict[str, Any]:
     """Return the record without these entries, and without the command-line flags that may change."""
     remaining = {name: value for name, value in config.items() if name not in names}
     if isinstance(remaining.get("config"), dict):
@@ -95,7 +95,7 @@ def without(config: Mapping[str, Any], names: tuple[str, ...]) -> dict[str, Any]
     return remaining
 
 
-def plain(config: Mapping[str, Any]) -> dict[str, Any]:
+def to_plain_data(config: Mapping[str, Any]) -> dict[str, Any]:
     return dict(json.loads(json.dumps(config, default=repr)))
 
 
@@ -122,21 +122,25 @@ class Records(NamedTuple):
     def compared(self, number: int) -> dict[str, Any]:
         """Return, in the given format, the settings that must not change when a run is resumed."""
         whole = self.whole(number)
-        return without(whole, ("asked", "arguments", "measures", "optimizers")) if number == 1 else identifying(whole)
+        return (
+            drop_entries(whole, ("asked", "arguments", "measures", "optimizers"))
+            if number == 1
+            else identifying_entries(whole)
+        )
 
     def whole(self, number: int) -> dict[str, Any]:
         """Return the complete record, which has the entries of every format."""
         del number
-        responses = _responses(self.params)
+        responses = _cached_probe(self.params)
         bound = base.hyper_parameters(self.algorithm)
         optimizers = {name: value for name, value in bound.items() if isinstance(value, optax.GradientTransformation)}
-        measures = as_record(dict(self.metrics), partial(_by_call, responses=None))
+        measures = as_record(dict(self.metrics), partial(_describe_by_call, responses=None))
         return {
             "config": self.config,
-            "asked": {"arguments": _asked(self.algorithm, responses), "measures": measures},
+            "asked": {"arguments": _record_build_call(self.algorithm, responses), "measures": measures},
             **self.settings,
-            "algorithm": of_format_1(self.algorithm),
-            "arguments": _arguments(self.algorithm, bound, responses),
+            "algorithm": format_1_record(self.algorithm),
+            "arguments": _record_arguments(self.algorithm, bound, responses),
             "measures": {name: as_record(metric) for name, metric in self.metrics},
             "metrics": {name: descriptions.as_data(metric) for name, metric in self.metrics},
             "optimizers": {name: closures.transforms(value) for name, value in optimizers.items()},
@@ -147,7 +151,7 @@ class Records(NamedTuple):
         default = _with_default_arguments(self.algorithm)
         algorithm_defaults: dict[str, Any] = {}
         if default is not None and number == 1:
-            algorithm_defaults = {"algorithm": of_format_1(default)}
+            algorithm_defaults = {"algorithm": format_1_record(default)}
         elif default is not None:
             algorithm_defaults = {"arguments": of_algorithm(default, self.params)}
         return {
@@ -166,10 +170,10 @@ def of_algorithm(algorithm: Algorithm, params: Params) -> dict[str, Any]:
         algorithm: of a variant's `build`.
         params: [...], only their shapes matter.
     """
-    return _asked(algorithm, _responses(params))
+    return _record_build_call(algorithm, _cached_probe(params))
 
 
-def _asked(algorithm: Algorithm, responses: Describe) -> dict[str, Any]:
+def _record_build_call(algorithm: Algorithm, responses: Describe) -> dict[str, Any]:
     """Return `of_algorithm`. A user's `build` can be edited, so all that it binds counts as an argument."""
     bound = base.hyper_parameters(algorithm)
     declared = algorithm.arguments
@@ -182,7 +186,7 @@ def _asked(algorithm: Algorithm, responses: Describe) -> dict[str, Any]:
     names = names_in_build(algorithm)
     if names and names <= arguments.keys():
         arguments = {name: value for name, value in arguments.items() if name in names or name in rebound}
-    return _arguments(algorithm, arguments, partial(_by_call, responses=responses))
+    return _record_arguments(algorithm, arguments, partial(_describe_by_call, responses=responses))
 
 
 def names_in_build(algorithm: Algorithm) -> set[str]:
@@ -192,27 +196,30 @@ def names_in_build(algorithm: Algorithm) -> set[str]:
     return set(inspect.signature(module.build).parameters) - _ONLY_WARN if is_ours else set()
 
 
-def _arguments(algorithm: Algorithm, values: Mapping[str, Any], describe: Describe) -> dict[str, Any]:
+def _record_arguments(algorithm: Algorithm, values: Mapping[str, Any], describe: Describe) -> dict[str, Any]:
     is_plain_sgd = isinstance(values.get("step_size"), float)
     recorded = {name: value for name, value in values.items() if not (is_plain_sgd and name == "optimizer")}
     return {"variant": algorithm.name, **as_record(recorded, describe)}
 
 
-def _by_call(value: Any, *, responses: Describe | None) -> Any:
+def _describe_by_call(value: Any, *, responses: Describe | None) -> Any:
     """Describe an oracle or a problem by the call that made it, and an optimiser by its `responses`."""
     call = getattr(value.oracle if isinstance(value, Problem) else value, "made_by", None)
     if call is None:
         return None if responses is None else responses(value)
-    return {"part": call[0], **as_record(call[1], partial(_by_call, responses=responses))}
+    return {"part": call[0], **as_record(call[1], partial(_describe_by_call, responses=responses))}
 
 
-def _responses(params: Params) -> Describe:
+def _cached_probe(params: Params) -> Describe:
     """Return `responses_of` for these parameters, computed once for each optimiser."""
     cache: dict[int, tuple[Any, Any]] = {}
 
     def describe(value: Any) -> Any:
         if id(value) not in cache:
-            cache[id(value)] = value, responses_of(value, params=params)  # with the value, so that its id is not reused
+            cache[id(value)] = (
+                value,
+                probe_optimizer(value, params=params),
+            )  # with the value, so that its id is not reused
         return cache[id(value)][1]
 
     return describe

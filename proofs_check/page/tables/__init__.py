@@ -11,24 +11,24 @@ from proofs_check.page.tables.table import (
 )
 
 
-def _cells(line: str) -> list[str]:
+def _split_cells(line: str) -> list[str]:
     return [cell.strip() for cell in line.split("|")[1:-1]]
 
 
-def _row(line: str) -> Row:
-    system, why, papers, proved, ids = _cells(line)
+def _parse_row(line: str) -> Row:
+    system, why, papers, proved, ids = _split_cells(line)
     return Row(system, why, papers, proved, tuple(ids.split(", ")))
 
 
-def _table(name: str, title: str, text: str) -> Table:
+def _parse_table(name: str, title: str, text: str) -> Table:
     """Read one section, and offer it under the name of the module that it once had."""
     lead, *sections = text.strip().split("\n\n### ")
     about, symbols = lead.split("\n\n")
     parts = []
     for section in sections:
         heading, _, header, _, *lines = section.splitlines()
-        parts.append((heading, tuple(map(_row, lines))))
-    system, _, papers, proved, _ = _cells(header)
+        parts.append((heading, tuple(map(_parse_row, lines))))
+    system, _, papers, proved, _ = _split_cells(header)
     table = Table(title, about, symbols, tuple(parts), (system, papers, proved))
     module = sys.modules[f"{__name__}.{name}"] = ModuleType(f"{__name__}.{name}")
     vars(module)["TABLE"] = globals()[name.upper()] = table
@@ -37,4 +37,4 @@ def _table(name: str, title: str, text: str) -> Table:
 
 _TEXT = Path(__file__).with_name("bounds.md").read_text(encoding="utf-8")
 _SECTIONS = re.findall(r"^## (.*?) <!-- (\w+) -->$(.*?)(?=^## |\Z)", _TEXT, re.MULTILINE | re.DOTALL)
-TABLES = tuple(_table(name, title, text) for title, name, text in _SECTIONS)
+TABLES = tuple(_parse_table(name, title, text) for title, name, text in _SECTIONS)

@@ -166,7 +166,7 @@ def theorem(run: Runs) -> np.ndarray:
     block_biases = biases_in_blocks(run)
     prefixes_sq = norms_sq(np.cumsum(block_biases, axis=2) - block_biases).mean(axis=(1, 2))
     in_flight_sq = norms_sq(run.in_flight(biases(run, run.read))).mean(axis=1)
-    return _closed(run, norms_sq(block_biases.mean(axis=2)).mean(axis=1), prefixes_sq + in_flight_sq)
+    return _closed_form_bound(run, norms_sq(block_biases.mean(axis=2)).mean(axis=1), prefixes_sq + in_flight_sq)
 
 
 def in_turn(run: Runs) -> np.ndarray:
@@ -175,10 +175,10 @@ def in_turn(run: Runs) -> np.ndarray:
     steps = np.arange(NUM_WORKERS)
     prefixes_sq = n * runs.heterogeneity(run.targets) * np.minimum(steps, n - steps).mean()
     largest = largest_biases(run.targets)[run.job_workers[:, run.first, None]]
-    return _closed(run, 0.0, prefixes_sq + norms_sq(run.in_flight(largest)).mean(axis=1))
+    return _closed_form_bound(run, 0.0, prefixes_sq + norms_sq(run.in_flight(largest)).mean(axis=1))
 
 
-def _closed(run: Runs, sums_sq: np.ndarray | float, others_sq: np.ndarray) -> np.ndarray:
+def _closed_form_bound(run: Runs, sums_sq: np.ndarray | float, others_sq: np.ndarray) -> np.ndarray:
     """Return (12/5) [Δ/(α T) + L α σ² + mean ‖Φ_b/τ‖²] + 15 L² α² [(C + τ) σ² + mean (ν_m² + s_m²)]."""
     rest = (run.most + NUM_WORKERS) * run.noise**2 + others_sq
     return 12 / 5 * (_gain_and_noise(run) + sums_sq) + 15 * (SMOOTHNESS * run.step_size) ** 2 * rest

@@ -54,16 +54,16 @@ def tried() -> Iterator[Recording]:
     """Yield runs of schedules, all possible permutations, and those that schedules draw."""
     for label in cases.subset(LABELS, number=1):
         yield runs.case(label)._replace(claims=("each has one",))
-    yield _all(itertools.permutations(range(NUM_WORKERS)), "all {} permutations")
-    yield _drawn()
+    yield _enumerated_orders_case(itertools.permutations(range(NUM_WORKERS)), "all {} permutations")
+    yield _sampled_orders_case()
 
 
-def _all(orders: Iterator[tuple[int, ...]], text: str) -> Recording:
+def _enumerated_orders_case(orders: Iterator[tuple[int, ...]], text: str) -> Recording:
     possible = np.array(list(orders))
     return Recording(text.format(len(possible)), possible, len(possible), NUM_WORKERS, True, OF_ALL)
 
 
-def _drawn(plant: Plant | None = None) -> Recording:
+def _sampled_orders_case(plant: Plant | None = None) -> Recording:
     case = runs.case("shuffled", clock=clocks.exponential(), plant=plant, num_steps=10 * NUM_WORKERS, num_seeds=200)
     return case._replace(claims=("drawn",))
 
@@ -89,13 +89,13 @@ def law(_: object) -> np.ndarray:
     return STEPS * (NUM_WORKERS - STEPS) / (NUM_WORKERS - 1) * SPREAD_SQ
 
 
-def _each_has_one(job_order: Callable[[Runs], np.ndarray]) -> Claim:
+def _one_job_each_claim(job_order: Callable[[Runs], np.ndarray]) -> Claim:
     return Claim("each has one", "equality", lambda run: counts(job_order(run)), lambda _: 1, axes=("block", "worker"))
 
 
 OF_ALL = ("prefix", "average", "any order")
 CLAIMS = (
-    _each_has_one(lambda run: run.job_workers),
+    _one_job_each_claim(lambda run: run.job_workers),
     Claim("prefix", "equality", lambda orders: prefixes(orders).mean(axis=0), law),
     Claim("average", "equality", lambda orders: prefixes(orders).mean(), lambda _: (NUM_WORKERS + 1) / 6 * SPREAD_SQ),
     Claim(
@@ -113,14 +113,16 @@ def bugs() -> Bugs:
     """Plant workers drawn independently for each job, blocks in order of arrival, and draws with replacement."""
     random = partial(planted.as_rule, rule="random")
     correct = runs.case("shuffled")
-    by_arrival = _each_has_one(
+    by_arrival = _one_job_each_claim(
         lambda run: np.take_along_axis(run.job_workers, np.argsort(run.places, kind="stable"), 1)
     )
-    shifted = _each_has_one(lambda run: run.job_workers[:, NUM_WORKERS - 2 :])
+    shifted = _one_job_each_claim(lambda run: run.job_workers[:, NUM_WORKERS - 2 :])
     yield Bug("each job is for a worker drawn uniformly", runs.case("shuffled", plant=random), CLAIMS[:1])
     yield Bug("blocks are counted in the order of arrival", correct, [by_arrival])
     yield Bug("blocks begin with the first update", correct, [shifted])
-    drawn = _drawn(random)
+    drawn = _sampled_orders_case(random)
     yield Bug(f"workers are drawn with replacement, {drawn.setting}", drawn)
-    with_replacement = _all(itertools.product(range(NUM_WORKERS), repeat=NUM_WORKERS), "all sequences")
+    with_replacement = _enumerated_orders_case(
+        itertools.product(range(NUM_WORKERS), repeat=NUM_WORKERS), "all sequences"
+    )
     yield Bug(f"workers are drawn with replacement, {with_replacement.setting}", with_replacement)

@@ -48,7 +48,7 @@ def as_rule(algorithm: Algorithm, *, rule: str, **given: int) -> Algorithm:
     schedule = cases.declared(algorithm)["schedule"]
     arguments = {name: schedule.init.keywords[name] for name in ("num_jobs", "clock")}
     make_schedule = getattr(schedules, rule)
-    return _with(
+    return _replace_schedule(
         algorithm, make_schedule(algorithm.num_workers, num_awaited=schedule.num_awaited, **{**arguments, **given})
     )
 
@@ -57,16 +57,16 @@ def wrong_data(algorithm: Algorithm) -> Algorithm:
     """Compute each new job on the data of the worker that has just arrived, not on those of its own worker."""
     schedule: Schedule = cases.declared(algorithm)["schedule"]
 
-    def init(key: Array, seconds: float) -> _Remembering:
+    def init(key: Array, seconds: float) -> _StateWithSources:
         state = schedule.init(key, seconds)
-        return _Remembering(state, state.workers)
+        return _StateWithSources(state, state.workers)
 
-    def next_round(key: Array, state: _Remembering, t: Array, seconds: float) -> tuple[_Remembering, Round]:
+    def next_round(key: Array, state: _StateWithSources, t: Array, seconds: float) -> tuple[_StateWithSources, Round]:
         new_state, this_round = schedule.next_round(key, state.right, t, seconds)
         sources = state.sources.at[this_round.slots].set(state.workers[this_round.slots])
-        return _Remembering(new_state, sources), this_round._replace(workers=state.sources[this_round.slots])
+        return _StateWithSources(new_state, sources), this_round._replace(workers=state.sources[this_round.slots])
 
-    return _with(algorithm, schedule._replace(init=init, next_round=next_round))
+    return _replace_schedule(algorithm, schedule._replace(init=init, next_round=next_round))
 
 
 def not_restarted(algorithm: Algorithm) -> Algorithm:
@@ -81,16 +81,16 @@ def not_restarted(algorithm: Algorithm) -> Algorithm:
         pauses = jnp.where(~is_new & is_idle[new_state.workers], PAUSE, 0.0).astype(jnp.float32)
         return new_state._replace(remaining_times=new_state.remaining_times + pauses), this_round
 
-    return _with(algorithm, schedule._replace(next_round=next_round))
+    return _replace_schedule(algorithm, schedule._replace(next_round=next_round))
 
 
-def _with(algorithm: Algorithm, schedule: Schedule) -> Algorithm:
+def _replace_schedule(algorithm: Algorithm, schedule: Schedule) -> Algorithm:
     return algorithm._replace(
         init=partial(algorithm.init, schedule=schedule), step=partial(algorithm.step, schedule=schedule)
     )
 
 
-class _Remembering(NamedTuple):
+class _StateWithSources(NamedTuple):
     """The state of a schedule, and the worker whose data each job uses."""
 
     right: schedules.Assigned

@@ -207,7 +207,7 @@ def case(
     """
     setting = {**SETTINGS, **ALONE}[label]
     targets = drawn_targets() if targets is None else targets
-    algorithm = _built(setting, clock, oracle or bounded_grads, len(targets), step_size)
+    algorithm = _cached_algorithm(setting, clock, oracle or bounded_grads, len(targets), step_size)
     with float64_on_cpu():
         key_schedule, key_samples = trajectory.split_key(quick_key(seed), number=2)
         if not is_one_schedule:
@@ -233,7 +233,9 @@ def case(
 
 
 @functools.cache
-def _built(setting: Setting, clock: Clock, oracle: Any, num_workers: int, step_size: float) -> base.Algorithm:
+def _cached_algorithm(
+    setting: Setting, clock: Clock, oracle: Any, num_workers: int, step_size: float
+) -> base.Algorithm:
     """Build an algorithm; cases that differ only in seeds, data or starting point share its program."""
     make_schedule = getattr(schedules, setting.rule)
     schedule = make_schedule(num_workers, num_awaited=setting.num_awaited, num_jobs=setting.num_jobs, clock=clock)

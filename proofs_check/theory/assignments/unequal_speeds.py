@@ -55,7 +55,7 @@ def tried() -> Iterator[Recording]:
     yield _case("pure")
     yield _case("shuffled")
     for smaller, larger in pairwise(("shuffled", "random", "pure")):
-        yield _both(smaller, larger)
+        yield _paired_case(smaller, larger)
 
 
 def _case(label: str, plant: Plant | None = None, *, seed: int = 0) -> Recording:
@@ -73,7 +73,7 @@ def _case(label: str, plant: Plant | None = None, *, seed: int = 0) -> Recording
     return case._replace(claims=("shares", "floor") if label == "pure" else ("no floor",))
 
 
-def _both(smaller: str, larger: str, plant: Plant | None = None) -> Recording:
+def _paired_case(smaller: str, larger: str, plant: Plant | None = None) -> Recording:
     """Return runs of two rules, with a bug in the first."""
     first = _case(smaller, plant, seed=1)
     second = _case(larger, seed=1)
@@ -131,4 +131,4 @@ def bugs() -> Bugs:
     for name in in_turn.claims:
         yield Bug(f"the next job is for the next of a permutation, {name}", in_turn, [name])
     yield Bug("the next job is for who has come, no floor", _case("shuffled", pure))
-    yield Bug("shuffled jobs are for who has come", _both("shuffled", "random", pure))
+    yield Bug("shuffled jobs are for who has come", _paired_case("shuffled", "random", pure))

@@ -141,7 +141,7 @@ def of_fractions(w: np.ndarray, c: np.ndarray) -> np.ndarray:
 _projection = always("⟨C, w⟩ = ‖C‖²", lambda w, c: np.sum(c * w, axis=-1), lambda _, c: norms_sq(c))
 _unbiased = on_average("E C = w", lambda _, c: c, lambda w, _: w)
 _ratio = NUM_ENTRIES / NUM_KEPT
-_of_random_k = on_average("E‖w - C‖²", lost, lambda w, _: (1 - 1 / _ratio) * norms_sq(w))
+_random_k_error = on_average("E‖w - C‖²", lost, lambda w, _: (1 - 1 / _ratio) * norms_sq(w))
 
 IDENTITIES: dict[str, list[Claim]] = {
     "identity": [always("C = w", lambda _, c: c, lambda w, _: w)],
@@ -150,7 +150,7 @@ IDENTITIES: dict[str, list[Claim]] = {
         always("‖w‖² = ‖C‖² + ‖w - C‖²", lambda w, _: norms_sq(w), lambda w, c: norms_sq(c) + lost(w, c)),
         always("‖w - C‖²", lost, lambda w, _: np.sort(w**2, axis=-1)[:, : NUM_ENTRIES - NUM_KEPT].sum(axis=-1)),
     ],
-    "random_k": [always("‖w - C‖²", lost, not_kept), _of_random_k],
+    "random_k": [always("‖w - C‖²", lost, not_kept), _random_k_error],
     "random_k scaled": [
         always("d/k times the unscaled", lambda _, c: c, lambda _, c: _ratio * sent(RANDOM_K, num_draws=len(c))),
         _unbiased,
@@ -176,7 +176,7 @@ IDENTITIES: dict[str, list[Claim]] = {
     "contracted random_k": [
         # 1 + ω = d/k
         always("(1 + ω) C = Q", lambda _, c: _ratio * c, lambda _, c: sent(SCALED_RANDOM_K, num_draws=len(c))),
-        _of_random_k,
+        _random_k_error,
     ],
 }
 """{compressor: its identities}."""
@@ -206,8 +206,8 @@ def control() -> list[Check]:
     """Plant another compressor for each one, sign(0) = 0, and levels rounded to the nearest instead of at random."""
     bugs = {f"{other} taken for {label}": (label, COMPRESSORS[other]) for label, other in MISTAKEN.items()}
     for label in ("scaled_sign", "sign_l2"):
-        bugs[f"sign(0) = 0 in {label}"] = (label, COMPRESSORS[label]._replace(decode=_without_zeros))
-    bugs["levels rounded to the nearest"] = ("qsgd", COMPRESSORS["qsgd"]._replace(encode=_to_nearest))
+        bugs[f"sign(0) = 0 in {label}"] = (label, COMPRESSORS[label]._replace(decode=_decode_keeping_zeros))
+    bugs["levels rounded to the nearest"] = ("qsgd", COMPRESSORS["qsgd"]._replace(encode=_round_to_nearest))
     return [record.planted(worst(judged(*arguments)), bug) for bug, arguments in bugs.items()]
 
 
@@ -225,12 +225,12 @@ def worst(checks: list[Check]) -> Check:
     return next((check for check in checks if check.verdict == "violated"), checks[0])
 
 
-def _without_zeros(key: jax.Array, code: tuple[jax.Array], reference: tuple[jax.Array]) -> tuple[jax.Array]:
+def _decode_keeping_zeros(key: jax.Array, code: tuple[jax.Array], reference: tuple[jax.Array]) -> tuple[jax.Array]:
     del key
     return jax.tree.map(lambda entry, leaf: jnp.where(leaf == 0, 0, entry), code, reference)
 
 
-def _to_nearest(key: jax.Array, message: tuple[jax.Array]) -> tuple[jax.Array]:
+def _round_to_nearest(key: jax.Array, message: tuple[jax.Array]) -> tuple[jax.Array]:
     del key
     (vector,) = message
     unit = jnp.linalg.norm(vector) / NUM_LEVELS

@@ -147,7 +147,7 @@ def sampled(
     problem = _problem()
     for setting in _settings(chosen, error_feedback=error_feedback):
         algorithm = settings.build(setting, problem.oracle, problem.num_workers, cases.STEP_SIZE)
-        if view_gaps.of(algorithm) == ({view_gaps.UNSENT} if error_feedback else set()):
+        if view_gaps.find_reasons(algorithm) == ({view_gaps.UNSENT} if error_feedback else set()):
             run = trajectory.sampled(algorithm, problem, num_steps=num_steps, num_seeds=num_seeds)
             text = f"{setting.name} on quadratic, {num_seeds} seeds"
             yield Case(text, algorithm, run, problem.constants, cases.STEP_SIZE)

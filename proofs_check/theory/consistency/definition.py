@@ -54,26 +54,29 @@ def check() -> list[Check]:
     """Test every setting over all paths and the defaults over seeds; on fixed gradients, every other argument too."""
     checks = [result for case in tried() for result in claims.judged(ID, CLAIMS, case)]
     for setting in cases.subset(settings.every(), number=2):
-        result = _judge_given(setting)
+        result = _judge_on_fixed_gradients(setting)
         if result.verdict == "violated" and _other_arguments.is_random(_other_arguments.build(setting)):
             reason = "one random run exceeds the bound, which is on their mean; `elastic-jax check` tests that"
             result = record.skip(ID, GIVEN, "upper", setting.name, reason)._replace(is_exact=True)
         checks.append(result)
-    return checks + [_judge_given(setting) for setting in cases.subset(_other_arguments.tried(), number=4)]
+    return checks + [
+        _judge_on_fixed_gradients(setting)
+        for setting in cases.subset(_other_arguments.non_default_settings(), number=4)
+    ]
 
 
 def control() -> list[Check]:
     """Plant a bound that is too small by a tenth where it is nearly attained, and one without messages in flight."""
     tightest = claims.closest(CLAIMS[0], cases.exact(("linear",)))
-    late = next(setting for setting in _other_arguments.tried() if "overlap" in setting.arguments)
+    late = next(setting for setting in _other_arguments.non_default_settings() if "overlap" in setting.arguments)
     understated = claims.judged(ID, [CLAIMS[0].times(0.9)], tightest)[0]
     return [
         record.planted(understated, "bound understated by a tenth"),
-        record.planted(_judge_given(late, overlap=0), "bound without the steps that a message takes"),
+        record.planted(_judge_on_fixed_gradients(late, overlap=0), "bound without the steps that a message takes"),
     ]
 
 
-def _judge_given(setting: Setting, **understated: int) -> Check:
+def _judge_on_fixed_gradients(setting: Setting, **understated: int) -> Check:
     """Test the bound in M alone, on gradients that are opposed or uneven; `understated` replaces its arguments."""
     skip = partial(record.skip, ID, GIVEN, "upper", setting.name)
     try:
@@ -84,5 +87,5 @@ def _judge_given(setting: Setting, **understated: int) -> Check:
         return skip(str(error))._replace(is_exact=True)
     if bound is None:
         return skip("consistency_bound is None")._replace(is_exact=True)
-    case = _other_arguments.pulled_apart(setting.name, algorithm)
+    case = _other_arguments.most_distant_case(setting.name, algorithm)
     return claims.judged(ID, [Claim(GIVEN, "upper", left, right, ("promised",))], case)[0]

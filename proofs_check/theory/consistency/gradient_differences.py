@@ -48,7 +48,7 @@ def _pairs(values: Array) -> tuple[Array, Array]:
     return values[:, i], values[:, j]
 
 
-def _where_used(run: Run, values: Array) -> Array:
+def _mask_unused_pairs(run: Run, values: Array) -> Array:
     """Set values [T, P] to 0 for pairs with an unused slot."""
     i, j = _pairs(run.workers >= 0)
     return jnp.where(i & j, values, 0)
@@ -57,20 +57,20 @@ def _where_used(run: Run, values: Array) -> Array:
 def difference_sq(run: Run) -> Array:
     """Return ‖G_t^i - G_t^j‖²."""
     i, j = _pairs(run.grads)
-    return _where_used(run, norms_sq(i - j))
+    return _mask_unused_pairs(run, norms_sq(i - j))
 
 
 def of_views(run: Run) -> Array:
     """Return ‖ξ^i‖² + ‖ξ^j‖² + L² ‖v^i - v^j‖²."""
     noise_i, noise_j = _pairs(norms_sq(run.noises))
     view_i, view_j = _pairs(run.views)
-    return _where_used(run, noise_i + noise_j + run.L**2 * norms_sq(view_i - view_j))
+    return _mask_unused_pairs(run, noise_i + noise_j + run.L**2 * norms_sq(view_i - view_j))
 
 
 def stated(run: Run) -> Array:
     """Return 2 σ² + 2 L² (‖x - v^i‖² + ‖x - v^j‖²)."""
     i, j = _pairs(run.distances_sq)
-    return _where_used(run, 2 * run.variance + 2 * run.L**2 * (i + j))
+    return _mask_unused_pairs(run, 2 * run.variance + 2 * run.L**2 * (i + j))
 
 
 def has_pairs(case: Case) -> Hypothesis:

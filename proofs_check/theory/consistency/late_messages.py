@@ -33,15 +33,15 @@ NAME = "bound for late messages"
 
 def has_only_delays(algorithm: Algorithm) -> bool:
     """Return whether messages are late and uncompressed, and none is lost."""
-    return _is_whole(algorithm) and cases.declared(algorithm)["drops"].max_consecutive == 0
+    return _is_late_and_uncompressed(algorithm) and cases.declared(algorithm)["drops"].max_consecutive == 0
 
 
 def has_delays_and_drops(algorithm: Algorithm) -> bool:
     """Return whether messages are late and uncompressed, and some may be lost."""
-    return _is_whole(algorithm) and cases.declared(algorithm)["drops"].max_consecutive != 0
+    return _is_late_and_uncompressed(algorithm) and cases.declared(algorithm)["drops"].max_consecutive != 0
 
 
-def _is_whole(algorithm: Algorithm) -> bool:
+def _is_late_and_uncompressed(algorithm: Algorithm) -> bool:
     return missing_messages.has_delays(algorithm) and not missing_messages.is_compressed(algorithm)
 
 

@@ -50,12 +50,12 @@ def loses_for_ever(algorithm: Algorithm) -> bool:
     return lost is None or lost > 0
 
 
-def _lost(case: Case) -> np.ndarray:
+def _compression_errors(case: Case) -> np.ndarray:
     """Return G_t - Q_t."""
     return case.trajectory.grads + case.trajectory.updates / case.step_size
 
 
-claims.OF_RUNS["biases"] = lambda case: hypotheses.given_past(_lost(case))
+claims.OF_RUNS["biases"] = lambda case: hypotheses.given_past(_compression_errors(case))
 tried = claims.tried("linear", "rational", "quadratic", applies_to=loses_for_ever)
 
 
@@ -69,7 +69,7 @@ def moves_by_updates(case: Case) -> Hypothesis:
 def is_orthogonal(case: Case) -> Hypothesis:
     """Check that all gradients are the same, and that what is lost of them is orthogonal to what is sent."""
     grads = case.trajectory.grads
-    lost = _lost(case)
+    lost = _compression_errors(case)
     is_constant = bool(np.all(grads == grads[:1, :1]) and np.all(lost == lost[:1, :1]))
     product = float(np.abs(np.sum(lost * (grads - lost), axis=-1)).max())
     holds = is_constant and product <= statistics.ROUNDING

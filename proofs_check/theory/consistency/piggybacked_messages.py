@@ -87,16 +87,16 @@ def transient(run: Run) -> Array:
     mean = jnp.cumsum(tails)
     square = jnp.cumsum((2 * run.t - 1) * tails)
     others = run.num_workers - 1
-    return _share(run) * (others * (square - mean**2) + (others * mean) ** 2)[:, None]
+    return _message_size_sq(run) * (others * (square - mean**2) + (others * mean) ** 2)[:, None]
 
 
 def uniform(run: Run) -> Array:
     """Return (α/n)² M² ((n - 1) q + (n - 1)² q²) / (1 - q)²."""
     missing = (run.num_workers - 1) * run.drop_rate
-    return _share(run) * (missing + missing**2) / (1 - run.drop_rate) ** 2
+    return _message_size_sq(run) * (missing + missing**2) / (1 - run.drop_rate) ** 2
 
 
-def _share(run: Run) -> Array:
+def _message_size_sq(run: Run) -> Array:
     return (run.step_size / run.num_workers) ** 2 * run.second_moment
 
 

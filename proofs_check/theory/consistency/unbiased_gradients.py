@@ -81,18 +81,22 @@ def control() -> list[Check]:
 def _judge(case: Case, num_hidden: int = 0) -> list[Check]:
     """Return the records for every past, or those with examples; the last `num_hidden` of them are not counted."""
     forms: dict[str, Callable[[Case], Comparison]] = {
-        "given the past": partial(_given_past, is_weighted=False),
-        "as they enter": partial(_given_past, is_weighted=True),
-        "views": _views,
+        "given the past": partial(_compare_given_past, is_weighted=False),
+        "as they enter": partial(_compare_given_past, is_weighted=True),
+        "views": _compare_views,
     }
     if not case.trajectory.is_exact:
-        enumerated = partial(_enumerated, num_hidden=num_hidden)
-        forms = {"by enumeration": enumerated, "of some example": _nearest, "over seeds": _over_seeds}
+        enumerated = partial(_compare_by_enumeration, num_hidden=num_hidden)
+        forms = {
+            "by enumeration": enumerated,
+            "of some example": _compare_with_nearest_example,
+            "over seeds": _compare_over_seeds,
+        }
     assumed = [hypotheses.is_homogeneous(case.constants)]
     return [case.judge(ID, name, "equality", assumed, compare) for name, compare in forms.items()]
 
 
-def _given_past(case: Case, is_weighted: bool) -> Comparison:
+def _compare_given_past(case: Case, is_weighted: bool) -> Comparison:
     run = case.trajectory
     factors = hypotheses.is_used(run) * (run.weights[..., None] if is_weighted else 1.0)
     left, right = (hypotheses.given_past(factors * vectors) for vectors in (run.grads, run.view_slopes))
@@ -100,13 +104,13 @@ def _given_past(case: Case, is_weighted: bool) -> Comparison:
     return statistics.equal(left, right, scale=scale, axes=_AXES)
 
 
-def _views(case: Case) -> Comparison:
+def _compare_views(case: Case) -> Comparison:
     run = case.trajectory
     expected_views = hypotheses.given_past(run.views)
     return statistics.equal(run.views, expected_views, scale=run.scale, axes=_AXES)
 
 
-def _over_seeds(case: Case) -> Comparison:
+def _compare_over_seeds(case: Case) -> Comparison:
     """Average over the steps of a run first. Their noises are uncorrelated, so this gives few but sensitive tests."""
     run = case.trajectory
     is_used = hypotheses.is_used(run)
@@ -114,33 +118,33 @@ def _over_seeds(case: Case) -> Comparison:
     return statistics.same_mean(left, right, axes=("i", "coordinate"))
 
 
-def _enumerated(case: Case, num_hidden: int) -> Comparison:
+def _compare_by_enumeration(case: Case, num_hidden: int) -> Comparison:
     """Compare the mean over all examples, without the last `num_hidden` ones, with ∇f at the view."""
-    grads = _of_every_example(case)
+    grads = _per_example_grads(case)
     means = grads[..., : grads.shape[-2] - num_hidden, :].mean(axis=-2)
     slopes = case.trajectory.view_slopes[:NUM_RUNS_ENUMERATED]
     return statistics.equal(means, slopes, axes=_AXES)
 
 
-def _nearest(case: Case) -> Comparison:
+def _compare_with_nearest_example(case: Case) -> Comparison:
     """Compare G_t^i with the closest gradient of an example."""
     is_used = hypotheses.is_used(case.trajectory)[:NUM_RUNS_ENUMERATED]
     recorded = case.trajectory.grads[:NUM_RUNS_ENUMERATED]
-    grads = _of_every_example(case)
+    grads = _per_example_grads(case)
     nearest_indices = np.abs(grads - recorded[..., None, :]).max(axis=-1).argmin(axis=-1)
     nearest = np.take_along_axis(grads, nearest_indices[..., None, None], axis=-2)[..., 0, :]
     return statistics.equal(nearest * is_used, recorded * is_used, axes=_AXES)
 
 
-def _of_every_example(case: Case) -> np.ndarray:
+def _per_example_grads(case: Case) -> np.ndarray:
     """Return the gradients of all m examples at the views of a few runs, [R, T, k, m, d]; all workers share them."""
     views = case.trajectory.views[:NUM_RUNS_ENUMERATED]
     with float64_on_cpu():
-        grads = np.asarray(_compiled()(jnp.asarray(views.reshape(-1, views.shape[-1]))))
+        grads = np.asarray(_per_example_grad_fn()(jnp.asarray(views.reshape(-1, views.shape[-1]))))
     return grads.reshape(*views.shape[:-1], *grads.shape[1:])
 
 
 @functools.cache
-def _compiled() -> Callable[[Array], Array]:
+def _per_example_grad_fn() -> Callable[[Array], Array]:
     problem = cases.sampled_problem(FINITE_SUM)
     return jax.jit(jax.vmap(lambda params: finite_sum.enumerate_grads(problem, params)[0]))

@@ -39,15 +39,15 @@ def tried(
 
 def moment(name: str, kind: str, constant: Side, *assumes: Assumption) -> Claim:
     """Return the claim with M², the largest second moment of a gradient, for b = `constant`."""
-    return _within(name, kind, constant, lambda run: run.second_moment, assumes)
+    return _distance_claim(name, kind, constant, lambda run: run.second_moment, assumes)
 
 
 def variance(name: str, kind: str, constant: Side, *assumes: Assumption) -> Claim:
     """Return the claim with σ², the variance of a gradient, for b = `constant` and identical workers."""
-    return _within(name, kind, constant, lambda run: run.variance, (*assumes, "identical"))
+    return _distance_claim(name, kind, constant, lambda run: run.variance, (*assumes, "identical"))
 
 
-def _within(name: str, kind: str, constant: Side, size_sq: Side, assumes: tuple[Assumption, ...]) -> Claim:
+def _distance_claim(name: str, kind: str, constant: Side, size_sq: Side, assumes: tuple[Assumption, ...]) -> Claim:
     def right(run: Run) -> Array:
         return (run.step_size * constant(run)) ** 2 * size_sq(run)
 

@@ -94,7 +94,7 @@ def ties(name: str, gossip: np.ndarray, elasticities: np.ndarray | None = None, 
         sweep,
         len(all_elasticities),
         is_exact=True,
-        claims=_OF_MATRICES,
+        claims=_MATRIX_CLAIMS,
     )
 
 
@@ -109,10 +109,10 @@ def tried() -> Iterator[Recording]:
     yield ties("W = I, n = 4", np.eye(4))
     yield ties("W = J, n = 3", np.full((3, 3), 1 / 3))
     yield ties("two workers that nearly swap", np.array([[0.1, 0.9], [0.9, 0.1]]))
-    yield from _of_runs()
+    yield from _run_cases()
 
 
-def _of_runs(plant: Plant = planted.nothing) -> Iterator[Recording]:
+def _run_cases(plant: Plant = planted.nothing) -> Iterator[Recording]:
     parts = {"a ring and an anchor": {"mixing": with_anchor, "num_auxiliary": 1, "period": PERIOD}}
     anchored = [(setting, algorithm) for setting, algorithm in runs.every(parts=parts) if setting.arguments]
     for setting, algorithm in cases.subset(anchored, number=1):
@@ -166,10 +166,10 @@ CLAIMS = (
         axes=("t",),
     ),
 )
-_OF_MATRICES = CLAIMS[:-1]
+_MATRIX_CLAIMS = CLAIMS[:-1]
 
 
-def _pulled_from_before(gossip: np.ndarray, elasticity: float) -> np.ndarray:
+def _tie_before_gossip(gossip: np.ndarray, elasticity: float) -> np.ndarray:
     """Return V with W - a I for (1 - a) W, as a bug: the workers are pulled from where they were before the gossip."""
     matrix = tied(gossip, elasticity)
     matrix[:-1, :-1] = gossip - elasticity * np.eye(len(gossip))
@@ -181,10 +181,10 @@ def bugs() -> Bugs:
     eigenvalues, any_a, best_a, no_better, _ = CLAIMS
     W = np.asarray(mixings.around_ring(8).constant_matrix)
     ring = partial(ties, "a ring of 8", W)
-    yield Bug("W - a I for (1 - a) W", ring(tie=_pulled_from_before), [eigenvalues, any_a])
+    yield Bug("W - a I for (1 - a) W", ring(tie=_tie_before_gossip), [eigenvalues, any_a])
     yield Bug("no gossip", ring(tie=lambda gossip, a: tied(np.eye(len(gossip)), a)), [eigenvalues, any_a, best_a])
     yield Bug("n for n + 1", ring(), [replace(any_a, right=lambda sweep: zeta(sweep, more=0) ** 2)])
     yield Bug("a = 2/(n + 2), the best without gossip", ring(tie=lambda gossip, _: tied(gossip, 0.2)), [best_a])
     yield Bug("the minimum overstated by a thousandth", ring(), [best_a.times(1.001), no_better.times(1.001)])
-    yield Bug("mixing one step late", next(_of_runs(planted.late_mixing)))
-    yield Bug("mixing in every step", next(_of_runs(planted.mixing_every_step)))
+    yield Bug("mixing one step late", next(_run_cases(planted.late_mixing)))
+    yield Bug("mixing in every step", next(_run_cases(planted.mixing_every_step)))

@@ -51,61 +51,65 @@ SIZES = [(n, c) for n in NUMBERS for c in range(1, n + 1)]
 
 def check() -> list[Check]:
     """Test all subsets of several sizes, and every variant that samples."""
-    sampling = cases.subset(runs.every(_samples), number=1)
-    return [_factor(), _projection(), *(_of_run(setting.name, algorithm) for setting, algorithm in sampling)]
+    sampling = cases.subset(runs.every(_samples_workers), number=1)
+    return [
+        _check_factor(),
+        _check_projection(),
+        *(_check_run(setting.name, algorithm) for setting, algorithm in sampling),
+    ]
 
 
 def control() -> list[Check]:
     """Plant samples that copy their first member, (n - c)/n instead of (n - c)/(n - 1), and wrong mixing steps."""
-    setting, algorithm = runs.every(_samples)[0]
+    setting, algorithm = runs.every(_samples_workers)[0]
     return [
-        record.planted(_factor(num_others=0), "the share (n - c)/n that is not sampled"),
-        record.planted(_projection(_from_the_first), "the sample takes its first member"),
-        record.planted(_factor(_from_the_first), "the sample takes its first member"),
-        record.planted(_of_run(setting.name, planted.late_mixing(algorithm)), "mixing one step late"),
-        record.planted(_of_run(setting.name, planted.mixing_every_step(algorithm)), "averaging every step"),
-        record.planted(_of_run(setting.name, planted.summing(algorithm)), "rows are multiplied by n"),
+        record.planted(_check_factor(num_others=0), "the share (n - c)/n that is not sampled"),
+        record.planted(_check_projection(_copy_first_matrix), "the sample takes its first member"),
+        record.planted(_check_factor(_copy_first_matrix), "the sample takes its first member"),
+        record.planted(_check_run(setting.name, planted.late_mixing(algorithm)), "mixing one step late"),
+        record.planted(_check_run(setting.name, planted.mixing_every_step(algorithm)), "averaging every step"),
+        record.planted(_check_run(setting.name, planted.summing(algorithm)), "rows are multiplied by n"),
     ]
 
 
-def _samples(algorithm: Algorithm) -> bool:
+def _samples_workers(algorithm: Algorithm) -> bool:
     return runs.is_mixed(algorithm) and mixed.sample_size(algorithm) is not None
 
 
 Draw = Callable[[int, tuple[int, ...]], np.ndarray]
 
 
-def _averaging(num_rows: int, sample: tuple[int, ...]) -> np.ndarray:
+def _averaging_matrix(num_rows: int, sample: tuple[int, ...]) -> np.ndarray:
     """Return W_S."""
     matrix = np.eye(num_rows)
     matrix[np.ix_(sample, sample)] = 1.0 / len(sample)
     return matrix
 
 
-def _from_the_first(num_rows: int, sample: tuple[int, ...]) -> np.ndarray:
+def _copy_first_matrix(num_rows: int, sample: tuple[int, ...]) -> np.ndarray:
     """Return W with a bug: the sampled rows become copies of the first of them."""
     matrix = np.eye(num_rows)
     matrix[list(sample)] = np.eye(num_rows)[sample[0]]
     return matrix
 
 
-def _all(num_rows: int, size: int, make_matrix: Draw = _averaging) -> np.ndarray:
+def _subset_matrices(num_rows: int, size: int, make_matrix: Draw = _averaging_matrix) -> np.ndarray:
     """Return the matrices of all subsets: float64[C(n, c), n, n]."""
     return np.array([make_matrix(num_rows, sample) for sample in combinations(range(num_rows), size)])
 
 
-def _of_subsets(form: str, measured: list[float], claimed: list[float]) -> Check:
+def _judge_subsets(form: str, measured: list[float], claimed: list[float]) -> Check:
     compare = partial(statistics.equal, np.array(measured), np.array(claimed))
     return record.judge(ID, form, "equality", f"all subsets, n in {NUMBERS}", [], compare)
 
 
-def _factor(make_matrix: Draw = _averaging, *, num_others: int = 1) -> Check:
+def _check_factor(make_matrix: Draw = _averaging_matrix, *, num_others: int = 1) -> Check:
     """Compare the mean factor over all subsets, and the p of the library, with (n - c)/(n - `num_others`)."""
     measured = []
     claimed = []
     for n, c in SIZES:
         deviations = mixed.apart(rows.far_apart(n))
-        remaining = mixed.apart(_all(n, c, make_matrix) @ deviations)
+        remaining = mixed.apart(_subset_matrices(n, c, make_matrix) @ deviations)
         measured.append(np.square(remaining).sum(axis=(1, 2)).mean() / np.square(deviations).sum())
         measured.append(1 - mixings.sampled(n, c).contraction)
         claimed += [(n - c) / (n - num_others)] * 2
@@ -113,27 +117,27 @@ def _factor(make_matrix: Draw = _averaging, *, num_others: int = 1) -> Check:
         # a random pair is one of the n (n - 1)/2 edges
         measured.append(1 - mixings.pairs(topologies.complete(n)).contraction)
         claimed.append((n - 2) / (n - num_others))
-    return _of_subsets("factor", measured, claimed)
+    return _judge_subsets("factor", measured, claimed)
 
 
-def _projection(make_matrix: Draw = _averaging) -> Check:
+def _check_projection(make_matrix: Draw = _averaging_matrix) -> Check:
     """Compare W_S with its transpose and its square, and the sums of its rows and columns with 1."""
     measured = []
     claimed = []
-    for matrix in (matrix for n, c in SIZES for matrix in _all(n, c, make_matrix)):
+    for matrix in (matrix for n, c in SIZES for matrix in _subset_matrices(n, c, make_matrix)):
         measured += [*matrix.T.ravel(), *(matrix @ matrix).ravel(), *matrix.sum(axis=0), *matrix.sum(axis=1)]
         claimed += [*matrix.ravel(), *matrix.ravel(), *np.ones(2 * len(matrix))]
-    return _of_subsets("projection", measured, claimed)
+    return _judge_subsets("projection", measured, claimed)
 
 
-def _of_run(name: str, algorithm: Algorithm) -> Check:
+def _check_run(name: str, algorithm: Algorithm) -> Check:
     steps = 3 * mixed.known(algorithm).period
     setting = f"{name} without gradients, n = {algorithm.num_workers}"
-    compare = partial(_drawn, algorithm, steps)
+    compare = partial(_compare_applied_matrices, algorithm, steps)
     return record.judge(ID, "of a run", "equality", setting, [], compare, seeds=NUM_RUNS, steps=steps)
 
 
-def _drawn(algorithm: Algorithm, num_steps: int) -> Comparison:
+def _compare_applied_matrices(algorithm: Algorithm, num_steps: int) -> Comparison:
     """Compare the matrix that each step applies with the nearest possible one and with the declared one."""
     mixing, period, *_ = mixed.known(algorithm)
     n = algorithm.num_workers
@@ -145,7 +149,7 @@ def _drawn(algorithm: Algorithm, num_steps: int) -> Comparison:
     step_matrices = [mixed.without_grads(algorithm, np.eye(n), keys[:, [t]], first=t)[:, 1] for t in range(num_steps)]
     applied = np.stack(step_matrices, axis=1)
 
-    choices = _all(n, size)
+    choices = _subset_matrices(n, size)
     nearest = choices[np.abs(applied[:, :, None] - choices).max(axis=(3, 4)).argmin(axis=2)]
     with float64_on_cpu():
         draw = jax.vmap(jax.vmap(lambda key: mixing.matrix(base.split_key(key).schedule, jnp.zeros((), jnp.int32))))

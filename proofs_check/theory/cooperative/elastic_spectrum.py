@@ -49,10 +49,10 @@ MARGIN = 1e-6
 
 def check() -> list[Check]:
     """Test matrices of several sizes, and every variant with an anchor."""
-    checks = [_of_matrices(form) for form in FORMS]
+    checks = [_check_matrices(form) for form in FORMS]
     # the matrix is W_a, whatever the name of the argument
     tied = runs.every(lambda algorithm: runs.has_auxiliary(algorithm) and _elasticity(algorithm) is not None)
-    return [*checks, *(_of_run(setting.name, algorithm) for setting, algorithm in cases.subset(tied, number=1))]
+    return [*checks, *(_check_run(setting.name, algorithm) for setting, algorithm in cases.subset(tied, number=1))]
 
 
 def control() -> list[Check]:
@@ -60,13 +60,13 @@ def control() -> list[Check]:
     setting, algorithm = runs.every(runs.has_springs)[0]
     bug = "the anchor is drawn to workers that have moved already"
     return [
-        record.planted(_of_matrices("spectrum", is_moved=True), bug),
-        record.planted(_of_matrices("best", strength=1.8), "a = 1.8/(n + 2)"),
-        record.planted(_of_matrices("stable", widened=2 * MARGIN), "a stable range that is a little wider"),
-        record.planted(_of_run(setting.name, planted.moved_anchor(algorithm)), bug),
-        record.planted(_of_run(setting.name, planted.late_mixing(algorithm)), "mixing one step late"),
-        record.planted(_of_run(setting.name, planted.mixing_every_step(algorithm)), "averaging every step"),
-        record.planted(_of_run(setting.name, planted.summing(algorithm)), "rows are multiplied by n"),
+        record.planted(_check_matrices("spectrum", is_moved=True), bug),
+        record.planted(_check_matrices("best", strength=1.8), "a = 1.8/(n + 2)"),
+        record.planted(_check_matrices("stable", widened=2 * MARGIN), "a stable range that is a little wider"),
+        record.planted(_check_run(setting.name, planted.moved_anchor(algorithm)), bug),
+        record.planted(_check_run(setting.name, planted.late_mixing(algorithm)), "mixing one step late"),
+        record.planted(_check_run(setting.name, planted.mixing_every_step(algorithm)), "averaging every step"),
+        record.planted(_check_run(setting.name, planted.summing(algorithm)), "rows are multiplied by n"),
     ]
 
 
@@ -77,10 +77,10 @@ def _elasticity(algorithm: Algorithm) -> float | None:
     if W is None or len(W) != n + 1:
         return None
     a = float(W[0, n])
-    return a if np.allclose(W, _matrix(n, a), atol=1e-12) else None
+    return a if np.allclose(W, _reference_matrix(n, a), atol=1e-12) else None
 
 
-def _matrix(n: int, a: float, *, is_moved: bool = False) -> np.ndarray:
+def _reference_matrix(n: int, a: float, *, is_moved: bool = False) -> np.ndarray:
     """Return W_a as defined in the setting, written out row by row."""
     matrix = np.diag([1.0 - a] * n + [1.0 - n * a])
     matrix[:n, n] = matrix[n, :n] = a
@@ -89,56 +89,60 @@ def _matrix(n: int, a: float, *, is_moved: bool = False) -> np.ndarray:
     return matrix
 
 
-def _declared(num_workers: int, a: float | None) -> np.ndarray:
+def _library_matrix(num_workers: int, a: float | None) -> np.ndarray:
     """Return the matrix that the library declares."""
     return np.asarray(mixings.elastic(num_workers, a).constant_matrix)
 
 
-def _spectrum(*, is_moved: bool = False) -> Comparison:
+def _compare_spectrum(*, is_moved: bool = False) -> Comparison:
     measured = []
     claimed = []
     for n in NUMBERS:
         for a in (share * 2 / (n + 1) for share in SHARES):
-            matrix = _matrix(n, a, is_moved=True) if is_moved else _declared(n, a)
+            matrix = _reference_matrix(n, a, is_moved=True) if is_moved else _library_matrix(n, a)
             measured += [*sorted(np.linalg.eigvals(matrix).real), 1 - mixings.elastic(n, a).contraction]
             claimed += [*sorted([1.0, *[1 - a] * (n - 1), 1 - (n + 1) * a]), max(abs(1 - a), abs(1 - (n + 1) * a)) ** 2]
     return statistics.equal(np.array(measured), np.array(claimed))
 
 
-def _stable(*, widened: float = 0.0) -> Comparison:
+def _compare_stable_range(*, widened: float = 0.0) -> Comparison:
     """Test at both ends of the range, inside and outside, whether rows converge and whether the library accepts a."""
     measured = []
     claimed = []
     for n in NUMBERS:
         for end, side in ((0.0, -1), (0.0, 1), (2.0, -1), (2.0, 1)):
             a = (end + side * MARGIN) / (n + 1)
-            measured.append([zeta_of(_matrix(n, a)) < 1, _takes(n, a)])
+            measured.append([zeta_of(_reference_matrix(n, a)) < 1, _accepts_elasticity(n, a)])
             claimed.append([0 < a < (2 + widened) / (n + 1)] * 2)
     return statistics.equal(np.array(measured, float), np.array(claimed, float), axes=("place", "of"))
 
 
-def _best(*, strength: float | None = None) -> Comparison:
+def _compare_best_elasticity(*, strength: float | None = None) -> Comparison:
     """Compare the default a, its ζ, and the smallest ζ over a fine grid of a."""
     measured = []
     claimed = []
     for n in NUMBERS:
-        default = _declared(n, None if strength is None else strength / (n + 2))
+        default = _library_matrix(n, None if strength is None else strength / (n + 2))
         # the grid contains a*
-        least = min(float(zeta_of(_matrix(n, share * 2 / (n + 2)))) for share in np.linspace(0.01, 1.1, 110))
+        least = min(float(zeta_of(_reference_matrix(n, share * 2 / (n + 2)))) for share in np.linspace(0.01, 1.1, 110))
         measured += [default[0, n], zeta_of(default), least]
         claimed += [2 / (n + 2), n / (n + 2), n / (n + 2)]
     return statistics.equal(np.array(measured), np.array(claimed))
 
 
-FORMS: Mapping[str, Callable[..., Comparison]] = {"spectrum": _spectrum, "stable": _stable, "best": _best}
+FORMS: Mapping[str, Callable[..., Comparison]] = {
+    "spectrum": _compare_spectrum,
+    "stable": _compare_stable_range,
+    "best": _compare_best_elasticity,
+}
 
 
-def _of_matrices(form: str, **bug: float) -> Check:
+def _check_matrices(form: str, **bug: float) -> Check:
     setting = f"mixings.elastic, n in {NUMBERS}"
     return record.judge(ID, form, "equality", setting, [], partial(FORMS[form], **bug))
 
 
-def _takes(num_workers: int, a: float) -> bool:
+def _accepts_elasticity(num_workers: int, a: float) -> bool:
     try:
         mixings.elastic(num_workers, a)
     except ValueError:
@@ -146,13 +150,15 @@ def _takes(num_workers: int, a: float) -> bool:
     return True
 
 
-def _of_run(name: str, algorithm: Algorithm) -> Check:
+def _check_run(name: str, algorithm: Algorithm) -> Check:
     setting = f"{name} without gradients, n = {algorithm.num_workers}"
     steps = 2 * mixed.known(algorithm).period
-    return record.judge(ID, "of a run", "equality", setting, [], partial(_contracts, algorithm, steps), steps=steps)
+    return record.judge(
+        ID, "of a run", "equality", setting, [], partial(_compare_contraction, algorithm, steps), steps=steps
+    )
 
 
-def _contracts(algorithm: Algorithm, num_steps: int) -> Comparison:
+def _compare_contraction(algorithm: Algorithm, num_steps: int) -> Comparison:
     """Compare rows after each step from unit vectors, and the two modes of rows that are far apart."""
     n = algorithm.num_workers
     a = _elasticity(algorithm)
@@ -162,7 +168,7 @@ def _contracts(algorithm: Algorithm, num_steps: int) -> Comparison:
     # unit vectors become the products of the matrices so far
     products = mixed.without_grads(algorithm, np.eye(n + 1), rows.keys(num_runs=1, num_steps=num_steps))[0]
     num_mixings = np.arange(num_steps + 1) // period
-    powers = [np.linalg.matrix_power(_matrix(n, a), number) for number in num_mixings]
+    powers = [np.linalg.matrix_power(_reference_matrix(n, a), number) for number in num_mixings]
 
     # rows that are far apart show differences between workers, and the anchor against their mean, separately
     mixed_rows = products @ rows.far_apart(n + 1)

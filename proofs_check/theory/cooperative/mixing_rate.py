@@ -51,7 +51,7 @@ SAMPLED_DECAY = 0.1
 """Random mixings are tested until the bound has fallen to this fraction. Later, rare runs dominate the mean."""
 
 
-def _two_squares() -> topologies.Topology:
+def _barbell_graph() -> topologies.Topology:
     """Return two complete halves joined by one edge, whose matching should be active more often than others."""
     half = NUM_ROWS // 2
     adjacency = np.kron(np.eye(2), np.ones((half, half)) - np.eye(half))
@@ -83,7 +83,7 @@ MIXINGS: Mapping[str, Callable[[], Mixing]] = {
     "matchings, a star": lambda: mixings.matchings(topologies.star(NUM_ROWS)),
     "sampled": partial(mixings.sampled, NUM_ROWS, 3),
     "matcha": lambda: mixings.matcha(topologies.ring(NUM_ROWS), 0.5, optimal=False),
-    "matcha, optimal": lambda: mixings.matcha(_two_squares(), 0.5, optimal=True),
+    "matcha, optimal": lambda: mixings.matcha(_barbell_graph(), 0.5, optimal=True),
 }
 """{label: function that builds the mixing}, for all constructors of `mixings`."""
 
@@ -93,8 +93,11 @@ NEED_CVXPY = ("matcha, optimal",)
 
 def check() -> list[Check]:
     """Test every mixing, and every variant with mixed rows."""
-    checks = [result for name in cases.subset(MIXINGS, number=2) for result in _of_mixing(name)]
-    return [*checks, *(_of_run(setting.name, algorithm) for setting, algorithm in cases.subset(runs.every(), number=1))]
+    checks = [result for name in cases.subset(MIXINGS, number=2) for result in _check_mixing(name)]
+    return [
+        *checks,
+        *(_check_run(setting.name, algorithm) for setting, algorithm in cases.subset(runs.every(), number=1)),
+    ]
 
 
 def control() -> list[Check]:
@@ -103,20 +106,20 @@ def control() -> list[Check]:
     for name in ("around_ring", "hierarchical", "sampled"):
         p = MIXINGS[name]().contraction
         if p < 1 - statistics.ROUNDING:
-            overstated = _of_mixing(name, contraction=p + 0.1 * (1 - p))
+            overstated = _check_mixing(name, contraction=p + 0.1 * (1 - p))
             checks += [record.planted(result, "1 - p understated by a tenth") for result in overstated]
-        checks.append(record.planted(_of_mixing(name, contraction=0.9 * p)[1], "p understated by a tenth"))
+        checks.append(record.planted(_check_mixing(name, contraction=0.9 * p)[1], "p understated by a tenth"))
     for bug, plant, applies_to in (
         ("what is due is left out", planted.never_mixing, runs.is_gossip),
         ("rows are multiplied by n", planted.summing, runs.is_gossip),
         ("mixing one step late", planted.starting_late, runs.is_late_average),
     ):
         setting, algorithm = runs.every(applies_to)[0]
-        checks.append(record.planted(_of_run(setting.name, plant(algorithm)), bug))
+        checks.append(record.planted(_check_run(setting.name, plant(algorithm)), bug))
     return checks
 
 
-def _of_mixing(name: str, *, contraction: float | None = None) -> list[Check]:
+def _check_mixing(name: str, *, contraction: float | None = None) -> list[Check]:
     """Test one of `MIXINGS`, with its own p or with another one; skipped if its solver is not installed."""
     if name in NEED_CVXPY and importlib.util.find_spec("cvxpy") is None:
         forms = {"any rows": "upper", "the worst rows": "equality"}
@@ -124,19 +127,19 @@ def _of_mixing(name: str, *, contraction: float | None = None) -> list[Check]:
         return [record.skip(ID, form, kind, name, reason)._replace(is_exact=True) for form, kind in forms.items()]
 
     p = MIXINGS[name]().contraction if contraction is None else contraction
-    products, held_out = np.split(_blocks(name), 2)
+    products, held_out = np.split(_block_products(name), 2)
     if np.all(products == products[:1]):
         # a deterministic mixing: every key gives the same matrices
         products = held_out = products[:1]
     judge = partial(record.judge, ID, setting=name, hypotheses=[], seeds=len(products), is_exact=len(products) == 1)
     return [
-        judge("any rows", "upper", compare=partial(_any_rows, p, products, held_out)),
-        judge("the worst rows", "equality", compare=partial(_worst_rows, p, products, held_out)),
+        judge("any rows", "upper", compare=partial(_compare_any_rows, p, products, held_out)),
+        judge("the worst rows", "equality", compare=partial(_compare_worst_rows, p, products, held_out)),
     ]
 
 
 @functools.cache
-def _blocks(name: str) -> np.ndarray:
+def _block_products(name: str) -> np.ndarray:
     """Return W_{k+b-1} ... W_k for k = 0, ..., b - 1: float64[S, b, r, r]."""
     with float64_on_cpu():
         mixing = MIXINGS[name]()
@@ -150,30 +153,30 @@ def _blocks(name: str) -> np.ndarray:
     return np.stack(products, axis=1)
 
 
-def _worst(held_out: np.ndarray) -> np.ndarray:
+def _slowest_modes(held_out: np.ndarray) -> np.ndarray:
     """Return the unit vector that shrinks least on average for each k, float64[b, r], from separate draws."""
     centered = held_out - 1.0 / held_out.shape[-1]
     squares = np.einsum("skji,skjl->kil", centered, centered) / len(held_out)
     return np.linalg.eigh(squares)[1][..., -1]
 
 
-def _left(products: np.ndarray, vectors: np.ndarray) -> np.ndarray:
+def _remaining_fraction(products: np.ndarray, vectors: np.ndarray) -> np.ndarray:
     """Return ‖(I - J) Π x‖²/‖(I - J) x‖², float64[S, b], with a separate vector for each k."""
     centered = products - 1.0 / products.shape[-1]
     deviations = vectors - vectors.mean(axis=1, keepdims=True)
     return np.square(np.einsum("skij,kj->ski", centered, deviations)).sum(axis=2) / np.square(deviations).sum(axis=1)
 
 
-def _any_rows(p: float, products: np.ndarray, held_out: np.ndarray) -> Comparison:
+def _compare_any_rows(p: float, products: np.ndarray, held_out: np.ndarray) -> Comparison:
     """Test unit vectors, the worst rows, and rows that are far apart."""
     vectors = [*np.eye(NUM_ROWS), *rows.far_apart(NUM_ROWS).T]
-    candidates = [_worst(held_out), *(np.tile(vector, (products.shape[1], 1)) for vector in vectors)]
-    measured = np.stack([_left(products, candidate) for candidate in candidates], axis=2)
+    candidates = [_slowest_modes(held_out), *(np.tile(vector, (products.shape[1], 1)) for vector in vectors)]
+    measured = np.stack([_remaining_fraction(products, candidate) for candidate in candidates], axis=2)
     return statistics.at_most(measured, 1 - p, is_exact=len(products) == 1, scale=1.0, axes=("k", "vector"))
 
 
-def _worst_rows(p: float, products: np.ndarray, held_out: np.ndarray) -> Comparison:
-    remaining = _left(products, _worst(held_out))
+def _compare_worst_rows(p: float, products: np.ndarray, held_out: np.ndarray) -> Comparison:
+    remaining = _remaining_fraction(products, _slowest_modes(held_out))
     worst = remaining[:, [int(remaining.mean(axis=0).argmax())]]
     if len(products) == 1:
         # add 1 to both sides: for p = 1 nothing is left, so rounding must be relative to the rows' size of 1
@@ -181,13 +184,13 @@ def _worst_rows(p: float, products: np.ndarray, held_out: np.ndarray) -> Compari
     return statistics.same_mean(worst, 1 - p, scale=1.0, axes=("k",))
 
 
-def _of_run(name: str, algorithm: Algorithm) -> Check:
+def _check_run(name: str, algorithm: Algorithm) -> Check:
     setting = f"{name} without gradients, n = {algorithm.num_workers}"
-    compare = partial(_decay, algorithm)
+    compare = partial(_compare_decay, algorithm)
     return record.judge(ID, "decay", "upper", setting, [], compare, seeds=NUM_RUNS, is_exact=False, steps=NUM_STEPS)
 
 
-def _decay(algorithm: Algorithm) -> Comparison:
+def _compare_decay(algorithm: Algorithm) -> Comparison:
     """Compare the differences between rows after each step with those at the start."""
     mixing, period, *_ = mixed.known(algorithm)
     keys = rows.keys(num_runs=NUM_RUNS, num_steps=NUM_STEPS)

@@ -25,13 +25,13 @@ def nothing(algorithm: Algorithm) -> Algorithm:
 @bug
 def late_mixing(step: Taken) -> Any:
     """Mix one step late: when t is a multiple of H, instead of t + 1."""
-    return _counting_from(step, step.state.num_steps - 1)
+    return _step_with_count(step, step.state.num_steps - 1)
 
 
 @bug
 def starting_late(step: Taken) -> Any:
     """Mix one step late, but not at t = 0, so that there is never more mixing than declared."""
-    return _counting_from(step, jnp.maximum(step.state.num_steps - 1, 0))
+    return _step_with_count(step, jnp.maximum(step.state.num_steps - 1, 0))
 
 
 @bug
@@ -82,7 +82,7 @@ def without_momentum(step: Taken) -> Any:
     return step.again(anchor_decay=0.0)
 
 
-def _counting_from(step: Taken, num_steps: Array) -> Any:
+def _step_with_count(step: Taken, num_steps: Array) -> Any:
     new_state, info = step.again(step.state._replace(num_steps=num_steps))
     return new_state._replace(num_steps=step.state.num_steps + 1), info
 

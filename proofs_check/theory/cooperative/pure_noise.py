@@ -79,7 +79,7 @@ def control() -> list[Check]:
         ]
 
     setting, algorithm = runs.every(_has_modes)[0]
-    understated = record.judge(ID, "modes", "equality", setting.name, [], partial(_modes, algorithm, power=1))
+    understated = record.judge(ID, "modes", "equality", setting.name, [], partial(_compare_modes, algorithm, power=1))
     return [*checks, record.planted(understated, "|λ| instead of λ²")]
 
 
@@ -117,39 +117,39 @@ def _judge(name: str, algorithm: Algorithm) -> list[Check]:
             [is_average],
             partial(equal, period_means, np.full(len(period_means), (H - 1) / 2 * (n - 1))),
         ),
-        judge("modes", [has_modes], partial(_modes, algorithm)),
+        judge("modes", [has_modes], partial(_compare_modes, algorithm)),
     ]
     if not has_modes.holds:
         return checks
 
     setting = f"{name}, normal noise"
     steps = 2 * NUM_PERIODS * H
-    compare = partial(_five_percent, algorithm, num_steps=steps)
+    compare = partial(_compare_sampled_spread, algorithm, num_steps=steps)
     measured = record.judge(ID, "measured", "upper", setting, [], compare, seeds=DIM, is_exact=False, steps=steps)
     return [*checks, measured]
 
 
-def _modes(algorithm: Algorithm, *, power: int = 2) -> Comparison:
+def _compare_modes(algorithm: Algorithm, *, power: int = 2) -> Comparison:
     """Compare the formula with covariances that have become periodic."""
     W = noise.constant_matrix(algorithm)
     H = mixed.known(algorithm).period
     is_due = (np.arange(80 * H) + 1) % H == 0
     mixings = np.where(is_due[:, None, None], W, np.eye(len(W)))
     covariances = noise.covariances(mixings, mixings, num_workers=algorithm.num_workers)
-    return statistics.equal(covariances[-H:].mean(), np.array(_stationary(algorithm, power=power)), scale=1.0)
+    return statistics.equal(covariances[-H:].mean(), np.array(_stationary_spread(algorithm, power=power)), scale=1.0)
 
 
-def _five_percent(algorithm: Algorithm, *, num_steps: int) -> Comparison:
+def _compare_sampled_spread(algorithm: Algorithm, *, num_steps: int) -> Comparison:
     """Compare the mean over the second half of a run with the formula."""
     case = noise.normal(algorithm, step_size=cases.STEP_SIZE, num_steps=num_steps, dim=DIM)
     measured = noise.spread(case)[num_steps // 2 :].mean() / DIM
-    claimed = _stationary(algorithm)
+    claimed = _stationary_spread(algorithm)
     if claimed <= statistics.ROUNDING:
         return statistics.equal(np.array([measured]), np.array([claimed]), scale=1.0)
     return statistics.at_most(np.array([[abs(measured / claimed - 1)]]), LARGEST_ERROR, is_exact=True, axes=("mean",))
 
 
-def _stationary(algorithm: Algorithm, *, power: int = 2) -> float:
+def _stationary_spread(algorithm: Algorithm, *, power: int = 2) -> float:
     """Return Σ_m s_m² [(H/2)(1 + λ_m²)/(1 - λ_m²) - 1/2]; any `power` of |λ_m| other than 2 is a bug."""
     H = mixed.known(algorithm).period
     eigenvalues, noises = noise.modes(algorithm)

@@ -69,7 +69,7 @@ def tried() -> Iterator[Recording]:
     for form in FORMS:
         for name, algorithm in cases.subset(_algorithms(form), number=2):
             for objective in OBJECTIVES:
-                yield _beside_sgd(form, name, algorithm, objective)
+                yield _record_with_reference(form, name, algorithm, objective)
 
 
 def bugs() -> Bugs:
@@ -86,7 +86,7 @@ def bugs() -> Bugs:
         ),
     ):
         name, algorithm = next((name, algorithm) for name, algorithm in _algorithms(form) if applies_to(algorithm))
-        yield Bug(bug, _beside_sgd(form, name, plant(algorithm), OBJECTIVES[0]))
+        yield Bug(bug, _record_with_reference(form, name, plant(algorithm), OBJECTIVES[0]))
 
 
 def _algorithms(form: str) -> list[tuple[str, Algorithm]]:
@@ -97,7 +97,7 @@ def _algorithms(form: str) -> list[tuple[str, Algorithm]]:
     return list(by_variant.items())
 
 
-def _beside_sgd(form: str, name: str, algorithm: Algorithm, objective: str) -> Recording:
+def _record_with_reference(form: str, name: str, algorithm: Algorithm, objective: str) -> Recording:
     """Run an algorithm over all paths, and compute what its rows are in the special case."""
     case = runs.on_paths(name, algorithm, objective, max_tosses=MAX_TOSSES)
     run = case.trajectory

@@ -100,11 +100,11 @@ def pathwise(
         plant: plants a bug in each algorithm.
     """
     for setting, _ in cases.subset(every(applies_to, parts=parts), number=1):
-        yield _over_seeds(setting, plant)
+        yield _sampled_case(setting, plant)
 
 
 @_stash.cache
-def _over_seeds(setting: Setting, plant: Plant) -> Case:
+def _sampled_case(setting: Setting, plant: Plant) -> Case:
     problem = cases.sampled_problem(PROBLEM)
     algorithm = plant(settings.build(setting, problem.oracle, problem.num_workers, cases.STEP_SIZE))
     run = trajectory.sampled(algorithm, problem, num_steps=NUM_STEPS, num_seeds=NUM_SEEDS)

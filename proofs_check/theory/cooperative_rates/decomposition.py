@@ -97,7 +97,7 @@ CLAIMS = (
 )
 
 
-def _without_auxiliary(side: Side) -> Side:
+def _ignore_auxiliary_rows(side: Side) -> Side:
     """Return a side that takes the number of workers for the number of rows, as a bug, so that η is α."""
     return lambda run: side(Run(lambda name: getattr(run, "num_workers" if name == "num_rows" else name)))
 
@@ -113,7 +113,7 @@ def bugs() -> Bugs:
     yield Bug(
         "α taken for η",
         tied,
-        [replace(per_step, left=_without_auxiliary(per_step.left), right=_without_auxiliary(per_step.right))],
+        [replace(per_step, left=_ignore_auxiliary_rows(per_step.left), right=_ignore_auxiliary_rows(per_step.right))],
     )
     yield Bug("neither noise nor distances", case.believing(grad_variance=0.0), [summed.without(mean_distance_sq)])
     yield Bug("another α than is declared", case._replace(step_size=case.step_size / 2), expected="skipped")

@@ -53,12 +53,12 @@ EXACT: Mapping[str, Mapping[str, Any]] = {
 SAMPLED: Mapping[str, Mapping[str, Any]] = {"H = 4, a = 0.2": {"period": 4, "elasticity": 0.2}}
 """{label: arguments} for eight workers."""
 
-_exact = partial(mixed_runs.exact, parts=EXACT, step_size=network_error.largest_step_size)
+_exact_cases = partial(mixed_runs.exact, parts=EXACT, step_size=network_error.largest_step_size)
 
 
 def tried() -> Iterator[Case]:
     """Yield elastic averaging after every step and less often, each with the largest step size."""
-    yield from _exact("isotropic", "rational", "at_optimum")
+    yield from _exact_cases("isotropic", "rational", "at_optimum")
     yield from mixed_runs.sampled("nonconvex_logistic", SAMPLED, step_size=network_error.largest_step_size)
 
 
@@ -114,13 +114,13 @@ CLAIMS = (
 def bugs() -> Bugs:
     """Plant α for η, another b, bounds without σ or the starting point, and violated hypotheses."""
     error, *theorems = CLAIMS
-    case, at_optimum = (next(_exact(name, applies_to=runs.waits)) for name in ("rational", "at_optimum"))
+    case, at_optimum = (next(_exact_cases(name, applies_to=runs.waits)) for name in ("rational", "at_optimum"))
     yield Bug("α taken for η", case, [error], misread={"num_rows": 2 / 3})
     yield Bug("the published b taken for that of CO:T2", case, [replace(error, right=published)])
     yield Bug("σ left out", at_optimum, theorems, misread={"variance": 0.0})
     yield Bug("the starting point left out", case, theorems, misread={"values": 0.0, "lowest": 0.0})
     yield Bug("α a hundredth above the cap", case.believing(smoothness=2.02), theorems, "skipped")
-    weak = next(_exact("rational", parts={"a = 0.4": {"period": 2, "elasticity": 0.4}}))
+    weak = next(_exact_cases("rational", parts={"a = 0.4": {"period": 2, "elasticity": 0.4}}))
     yield Bug("another elasticity", weak, expected="skipped")
-    moved = next(_exact("rational", applies_to=runs.has_springs, plant=planted.moved_anchor))
+    moved = next(_exact_cases("rational", applies_to=runs.has_springs, plant=planted.moved_anchor))
     yield Bug("the anchor is drawn to workers that have moved already", moved, theorems, "skipped")

@@ -110,23 +110,25 @@ def tried() -> Iterator[Recording]:
     """Yield all kinds of workers."""
     for workers, period in cases.subset(SETTINGS, number=2):
         has_bias = workers == _DIFFERENT and period > 1
-        yield _recorded(workers, period)._replace(claims=("stays", "reached", "bias" if has_bias else "optimum"))
+        yield _record_iterates(workers, period)._replace(claims=("stays", "reached", "bias" if has_bias else "optimum"))
 
 
 def bugs() -> Bugs:
     """Plant H - 1 for H, x* for x_∞, averages too often or too late, sums instead of means, and different workers."""
     for bug, believed in (("H - 1 mistaken for H", 4), ("the optimum taken for the fixed point", 1)):
-        yield Bug(bug, _recorded(_DIFFERENT, 5, believed=believed), ["stays", "reached", "bias"])
+        yield Bug(bug, _record_iterates(_DIFFERENT, 5, believed=believed), ["stays", "reached", "bias"])
     for bug, plant in (
         ("averaging after every step", planted.mixing_every_step),
         ("averaging one step late", planted.starting_late),
         ("workers that add up their parameters", planted.summing),
     ):
-        yield Bug(bug, _recorded(_DIFFERENT, 5, plant=plant), ["stays"])
-    yield Bug("workers that differ in A and b", _recorded(_DIFFERENT, 2), ["optimum"])
+        yield Bug(bug, _record_iterates(_DIFFERENT, 5, plant=plant), ["stays"])
+    yield Bug("workers that differ in A and b", _record_iterates(_DIFFERENT, 2), ["optimum"])
 
 
-def _recorded(workers: str, period: int, *, believed: int | None = None, plant: Plant = planted.nothing) -> Recording:
+def _record_iterates(
+    workers: str, period: int, *, believed: int | None = None, plant: Plant = planted.nothing
+) -> Recording:
     """Run both starting points.
 
     Args:

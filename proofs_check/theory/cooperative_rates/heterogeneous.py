@@ -49,15 +49,15 @@ def _applies_to(algorithm: Algorithm) -> bool:
     return network.has_one_matrix(algorithm) and (runs.waits(algorithm) or not runs.is_average(algorithm))
 
 
-_exact = partial(mixed_runs.exact, applies_to=_applies_to, is_tilted=True)
+_exact_cases = partial(mixed_runs.exact, applies_to=_applies_to, is_tilted=True)
 
 
 def tried() -> Iterator[Case]:
     """Yield periodic and elastic averaging and gossip, after every step or less often."""
-    yield from _exact("quadratic", "rational")
+    yield from _exact_cases("quadratic", "rational")
     yield from mixed_runs.sampled("different nonconvex_logistic")
     yield from mixed_runs.sampled("different nonconvex_logistic", instances.drawn(), has_own_schedules=True)
-    for case in _exact("noise_alone"):  # f is constant, so the other forms compare with zero
+    for case in _exact_cases("noise_alone"):  # f is constant, so the other forms compare with zero
         yield case._replace(claims=("spread",))
 
 
@@ -91,14 +91,14 @@ def _cap(formula: str, root: float, length: Side = network.length) -> claims.Ass
 
 
 _ASSUMED = (*network.MODEL, network.comes_together, network.is_whole)
-_gentle = below("the root of η L <= 1", lambda run: run.num_rows / (run.num_workers * run.L))
+_effective_step_cap = below("the root of η L <= 1", lambda run: run.num_rows / (run.num_workers * run.L))
 CLAIMS = (
     Claim(
         "measured",
         "upper",
         mean_slope_sq,
         lambda run: network.synchronous(run, run.values[-1]) + run.L**2 * network.distances_sq(run).mean(),
-        (*_ASSUMED, _gentle),
+        (*_ASSUMED, _effective_step_cap),
     ),
     Claim(
         "spread",
@@ -107,13 +107,19 @@ CLAIMS = (
         spread_bound,
         (*_ASSUMED, _cap("6 (α L k)² < 1", 1 - 1e-9)),
     ),
-    Claim("theorem, proved", "upper", mean_slope_sq, proved, (*_ASSUMED, _gentle, _cap("6 (α L k)² <= 1/4", 0.5))),
+    Claim(
+        "theorem, proved",
+        "upper",
+        mean_slope_sq,
+        proved,
+        (*_ASSUMED, _effective_step_cap, _cap("6 (α L k)² <= 1/4", 0.5)),
+    ),
     Claim(
         "theorem, simpler",
         "upper",
         mean_slope_sq,
         lambda run: combined(run, divergence(run, network.length(run) + 1)),
-        (*_ASSUMED, _gentle, _cap("6 (α L H/(1 - ζ))² <= 1/4", 0.5, lambda run: network.length(run) + 1)),
+        (*_ASSUMED, _effective_step_cap, _cap("6 (α L H/(1 - ζ))² <= 1/4", 0.5, lambda run: network.length(run) + 1)),
         applies_to=network.has_one_matrix,
     ),
 )
@@ -122,7 +128,9 @@ CLAIMS = (
 def bugs() -> Bugs:
     """Plant bounds without κ, σ or the starting point, mixings that move the mean, and α above the caps."""
     measured, spread, *theorems = CLAIMS
-    pure_noise, case = (next(_exact(name, applies_to=runs.is_late_average)) for name in ("noise_alone", "rational"))
+    pure_noise, case = (
+        next(_exact_cases(name, applies_to=runs.is_late_average)) for name in ("noise_alone", "rational")
+    )
     yield Bug("κ left out", pure_noise.believing(heterogeneity=0.0), [spread])
     yield Bug("κ and σ left out", pure_noise.believing(heterogeneity=0.0, grad_variance=0.0), [spread])
     yield Bug("the starting point left out", case, [measured, *theorems], misread={"values": 0.0, "lowest": 0.0})

@@ -83,17 +83,17 @@ def largest_step_size(run: Run) -> Any:
     return 1 / (run.L * max(run.num_workers / run.num_rows, (2 * factor(run)) ** 0.5))
 
 
-_exact = partial(mixed_runs.exact, parts=EXACT, step_size=largest_step_size, is_tilted=True)
+_exact_cases = partial(mixed_runs.exact, parts=EXACT, step_size=largest_step_size, is_tilted=True)
 
 
 def tried() -> Iterator[Case]:
     """Yield periodic averaging, and gossip with and without an anchor, each with the largest step size."""
-    yield from _exact("quadratic", "rational")
-    yield from map(_drifting, _exact("quadratic", applies_to=runs.is_late_average))
+    yield from _exact_cases("quadratic", "rational")
+    yield from map(_drift_only_case, _exact_cases("quadratic", applies_to=runs.is_late_average))
     yield from mixed_runs.sampled("different nonconvex_logistic", SAMPLED, step_size=largest_step_size)
 
 
-def _drifting(case: Case) -> Case:
+def _drift_only_case(case: Case) -> Case:
     """Run the algorithm of a case without noise from x_0 = x*, so that only κ is left of the bound.
 
     f(x) = Σ_j 2 log cosh x_j - x_j is not symmetric about x*, so workers that drift apart move their mean.
@@ -142,14 +142,16 @@ CLAIMS = (
 def bugs() -> Bugs:
     """Plant bounds without κ, σ, H or the starting point, a mean that moves, and violated hypotheses."""
     spread, *theorems = CLAIMS
-    case, at_optimum = (next(_exact(name, applies_to=runs.is_late_average)) for name in ("rational", "at_optimum"))
-    drifting = _drifting(case)
+    case, at_optimum = (
+        next(_exact_cases(name, applies_to=runs.is_late_average)) for name in ("rational", "at_optimum")
+    )
+    drifting = _drift_only_case(case)
     yield Bug("κ left out", drifting, misread={"heterogeneity": 0.0, "slopes": 0.0})
     yield Bug("H = 1 for H = 3", drifting, misread={"period": 1 / 3})
     yield Bug("a twentieth of the bound on the spread", drifting, [spread.times(0.05)])
     yield Bug("σ and κ left out", at_optimum, theorems, misread={"variance": 0.0, "heterogeneity": 0.0})
     yield Bug("the starting point left out", case, theorems, misread={"values": 0.0, "lowest": 0.0})
-    gossip = next(_exact("at_optimum", applies_to=lambda algorithm: not runs.waits(algorithm)))
+    gossip = next(_exact_cases("at_optimum", applies_to=lambda algorithm: not runs.waits(algorithm)))
     yield Bug("ζ = 0 for ζ = 1/2", gossip, [spread], misread={"contraction": 1 / 0.75})
     yield Bug("α a hundredth above the cap", case.believing(smoothness=2.02), expected="skipped")
     yield from mixed_runs.with_moved_mean("rational", is_tilted=True)

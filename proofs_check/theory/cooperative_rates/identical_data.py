@@ -56,15 +56,15 @@ STEP_SIZE = 0.125
 SAMPLED_STEP_SIZE = 0.25
 """α: 1/(4 L) for the sampled quadratics."""
 
-_exact = partial(mixed_runs.exact, applies_to=runs.is_average, step_size=STEP_SIZE)
+_exact_cases = partial(mixed_runs.exact, applies_to=runs.is_average, step_size=STEP_SIZE)
 
 
 def tried() -> Iterator[Case]:
     """Yield averages after every step, every second and every third step, and every fourth step over seeds."""
-    yield from _exact("at_optimum", "quadratic", "isotropic", "log_cosh", "convex")
+    yield from _exact_cases("at_optimum", "quadratic", "isotropic", "log_cosh", "convex")
     yield from mixed_runs.sampled("quadratic", instances.AVERAGING, step_size=SAMPLED_STEP_SIZE)
     yield from mixed_runs.sampled("round quadratic", instances.AVERAGING, step_size=SAMPLED_STEP_SIZE)
-    for case in _exact("noise_alone"):  # f is constant, so the other forms compare with zero
+    for case in _exact_cases("noise_alone"):  # f is constant, so the other forms compare with zero
         yield case._replace(claims=("drift", "one step"))
 
 
@@ -165,7 +165,7 @@ CLAIMS = (
 def bugs() -> Bugs:
     """Plant late, missing or rare mixing, a wrong H or σ, missing terms, and violated hypotheses."""
     drifts, one_step, *sums = CLAIMS
-    periodic_cases = partial(_exact, applies_to=runs.is_late_average)
+    periodic_cases = partial(_exact_cases, applies_to=runs.is_late_average)
     pure_noise, at_optimum, case, nonconvex = (
         next(periodic_cases(name)) for name in ("noise_alone", "at_optimum", "isotropic", "rational")
     )

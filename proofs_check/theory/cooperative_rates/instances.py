@@ -104,7 +104,7 @@ _nonconvex = problems.problem("nonconvex_logistic").build
 _identical_nonconvex = partial(cases.replicated, partial(_nonconvex, dim=4, num_examples=32))
 
 
-def _from_optimum(problem: Problem) -> Problem:
+def _start_at_optimum(problem: Problem) -> Problem:
     return problem._replace(init=lambda _: problem.constants.optimum)
 
 
@@ -114,7 +114,7 @@ PROBLEMS: Mapping[str, Callable[[], Problem]] = {
     "round quadratic": _round,
     "nonconvex_logistic": partial(_identical_nonconvex, num_workers=NUM_WORKERS),
     "round quadratic of two": partial(_round, num_workers=2),
-    "round quadratic of two, from x*": lambda: _from_optimum(_round(num_workers=2)),
+    "round quadratic of two, from x*": lambda: _start_at_optimum(_round(num_workers=2)),
     "nonconvex_logistic of two": partial(_identical_nonconvex, num_workers=2),
     "different quadratics": partial(_quadratic, dim=6, curvature_spread=0.5),
     "different nonconvex_logistic": partial(_nonconvex, num_workers=NUM_WORKERS, dim=4, num_examples=64),

@@ -54,7 +54,9 @@ def step_size(run: Run, num_steps: int) -> Any:
     return run.num_rows / (run.L * (run.num_workers * num_steps) ** 0.5)
 
 
-def _sampled(name: str, parts: Mapping[str, Mapping[str, Any]] = SETTINGS, *, shorter: int = 0) -> Iterator[Case]:
+def _shortest_horizon_cases(
+    name: str, parts: Mapping[str, Mapping[str, Any]] = SETTINGS, *, shorter: int = 0
+) -> Iterator[Case]:
     """Yield cases with the shortest horizon, or `shorter` steps less, and the step size for it."""
     return mixed_runs.sampled(
         name,
@@ -67,7 +69,7 @@ def _sampled(name: str, parts: Mapping[str, Mapping[str, Any]] = SETTINGS, *, sh
 def tried() -> Iterator[Case]:
     """Yield periodic averaging, and gossip with and without an anchor, each for its shortest horizon."""
     for name in (ROUND, FROM_OPTIMUM, "nonconvex_logistic of two"):
-        yield from _sampled(name)
+        yield from _shortest_horizon_cases(name)
 
 
 def is_long(case: Case) -> Hypothesis:
@@ -101,7 +103,7 @@ CLAIMS = (
 def bugs() -> Bugs:
     """Plant a bound that is too small, bounds without σ or the starting point, α for η, and too short a horizon."""
     [claim] = CLAIMS
-    averaging, _, anchored = (partial(_sampled, parts=dict([setting])) for setting in SETTINGS.items())
+    averaging, _, anchored = (partial(_shortest_horizon_cases, parts=dict([setting])) for setting in SETTINGS.items())
     case, tied = (next(make(ROUND)) for make in (averaging, anchored))
     yield Bug("a third of the bound", case, [claim.times(1 / 3)])
     yield Bug("the starting point left out", case, misread={"values": 0.0, "lowest": 0.0})

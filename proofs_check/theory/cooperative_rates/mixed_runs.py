@@ -54,14 +54,14 @@ def exact(
     oracle = instances.tilted_oracle if is_tilted else two_samples.oracle
     applicable = runs.every(applies_to, parts=parts, num_workers=2)
     for setting, built in cases.subset((pair for pair in applicable if pair[0].arguments), number=1):
-        alpha = _chosen(step_size, built, SMOOTHNESS)
+        alpha = _resolve_value(step_size, built, SMOOTHNESS)
         algorithm = plant(settings.build(setting, oracle, 2, alpha))
         for name in names:
             case = runs.on_paths(setting.name, algorithm, name, step_size=alpha, max_tosses=MAX_TOSSES)
             yield tilted(case, f"{setting.name} on {name}") if is_tilted else case
 
 
-def _chosen(value: Any, algorithm: Algorithm, smoothness: float | None) -> Any:
+def _resolve_value(value: Any, algorithm: Algorithm, smoothness: float | None) -> Any:
     """Return `value`, or call it on the algorithm's declared constants if it is a function."""
     return value(network.declared(algorithm, smoothness)) if callable(value) else value
 
@@ -108,12 +108,14 @@ def sampled(
     problem = instances.problem(name)
     applicable = runs.every(parts=instances.sampled() if parts is None else parts, num_workers=problem.num_workers)
     for setting, built in cases.subset([pair for pair in applicable if pair[0].arguments], number=1):
-        alpha, steps = (_chosen(value, built, problem.constants.smoothness) for value in (step_size, num_steps))
-        yield _sample(setting, name, alpha, steps, has_own_schedules)
+        alpha, steps = (_resolve_value(value, built, problem.constants.smoothness) for value in (step_size, num_steps))
+        yield _sampled_case(setting, name, alpha, steps, has_own_schedules)
 
 
 @_stash.cache
-def _sample(setting: settings.Setting, name: str, step_size: float, num_steps: int, has_own_schedules: bool) -> Case:
+def _sampled_case(
+    setting: settings.Setting, name: str, step_size: float, num_steps: int, has_own_schedules: bool
+) -> Case:
     problem = instances.problem(name)
     algorithm = settings.build(setting, problem.oracle, problem.num_workers, step_size)
     run = trajectory.sampled(

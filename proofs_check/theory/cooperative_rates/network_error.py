@@ -70,7 +70,9 @@ def tried() -> Iterator[Case]:
     yield from mixed_runs.sampled("nonconvex_logistic", instances.drawn(), has_own_schedules=True)
 
 
-def _on_noise(label: str, arguments: Mapping[str, Any], num_workers: int = 8, plant: Plant = planted.nothing) -> Case:
+def _pure_noise_case(
+    label: str, arguments: Mapping[str, Any], num_workers: int = 8, plant: Plant = planted.nothing
+) -> Case:
     name = f"{label}, noise alone, n = {num_workers}"
     case = mixed_runs.on_noise(name, arguments, num_workers, NUM_STEPS_OF_NOISE, plant)
     return case._replace(claims=(NOISE_ALONE,))
@@ -88,7 +90,7 @@ def noises() -> Iterator[Case]:
         ("H = 2, springs of a = 0.2", {"period": 2, "elasticity": 0.2}),
     ]
     for label, arguments in cases.subset(applicable, number=1):
-        yield _on_noise(label, arguments)
+        yield _pure_noise_case(label, arguments)
 
 
 def noise_sharp(run: Run) -> Array:
@@ -104,7 +106,7 @@ def spread_bound(run: Run) -> Array:
     return noise_sharp(run) + 2 * run.step_size**2 * network.length(run) ** 2 * slope_spread.mean()
 
 
-def _root(run: Run, square: Any) -> Any:
+def _solve_for_step_size(run: Run, square: Any) -> Any:
     """Return the largest α with η L + square · (α L)² <= 1."""
     share = run.num_workers / run.num_rows
     return 2 / (run.L * (share + (share**2 + 4 * square) ** 0.5))
@@ -112,12 +114,16 @@ def _root(run: Run, square: Any) -> Any:
 
 def largest_step_size(run: Run) -> Any:
     """Return the largest α with η L + 5 (α L H/(1 - ζ))² <= 1."""
-    return _root(run, 5 * (network.length(run) + 1) ** 2)
+    return _solve_for_step_size(run, 5 * (network.length(run) + 1) ** 2)
 
 
 small = below("the root of η L + 5 (α L H/(1 - ζ))² <= 1", largest_step_size)
-_of_proof = below("the root of η L + 2 (α L k)² <= 1", lambda run: _root(run, 2 * network.length(run) ** 2))
-_of_average = below("the root of α L + α² L² H (H - 1) <= 1", lambda run: _root(run, run.period * (run.period - 1)))
+_proved_step_cap = below(
+    "the root of η L + 2 (α L k)² <= 1", lambda run: _solve_for_step_size(run, 2 * network.length(run) ** 2)
+)
+_averaging_step_cap = below(
+    "the root of α L + α² L² H (H - 1) <= 1", lambda run: _solve_for_step_size(run, run.period * (run.period - 1))
+)
 ASSUMED = (*network.MODEL, "identical", network.comes_together, network.is_whole)
 _theorem = partial(Claim, kind="upper", left=mean_slope_sq)
 NOISE_ALONE = Claim(
@@ -132,7 +138,7 @@ CLAIMS = (
     _theorem(
         "theorem, proved",
         right=lambda run: network.synchronous(run, run.values[-1]) + run.L**2 * noise_sharp(run),
-        assumes=(*ASSUMED, _of_proof),
+        assumes=(*ASSUMED, _proved_step_cap),
     ),
     _theorem(
         "theorem, published",
@@ -143,7 +149,7 @@ CLAIMS = (
     _theorem(
         "theorem, W = J",
         right=network.error,
-        assumes=(*ASSUMED, _of_average),
+        assumes=(*ASSUMED, _averaging_step_cap),
         applies_to=runs.is_average,
     ),
 )
@@ -162,8 +168,8 @@ def bugs() -> Bugs:
             partial(planted.with_period, period=2),
         ),
     ):
-        yield Bug(bug, _on_noise("", arguments, 4, plant))
-    averaged, lazy = (_on_noise("", arguments, 4) for arguments in (averaging, gossip))
+        yield Bug(bug, _pure_noise_case("", arguments, 4, plant))
+    averaged, lazy = (_pure_noise_case("", arguments, 4) for arguments in (averaging, gossip))
     yield Bug("H understated by one", averaged, misread={"period": 2 / 3})
     # 1 - p = ζ² is 0.25, and 0.16 if ζ is a fifth smaller
     yield Bug("ζ understated by a fifth", lazy, misread={"contraction": 0.84 / 0.75})

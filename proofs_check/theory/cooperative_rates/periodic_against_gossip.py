@@ -59,64 +59,76 @@ PERIODS = (2, 3, 5)
 SHARES = (0.4, 0.6, 0.75)
 """ζ of lazy averages, on both sides of √((H - 1)/(H + 1)) = 0.58, 0.71, 0.82."""
 
-_record = partial(record.judge, ID, steps=NUM_STEPS)
+_judge = partial(record.judge, ID, steps=NUM_STEPS)
 
 
 def check() -> list[Check]:
     """Test the formulas, lazy averages, a ring and a torus against three periods, and the mean on quadratics."""
-    local = [_local(period) for period in cases.subset(PERIODS, number=1)]
-    lazy = [_lazy(share) for share in cases.subset(SHARES, number=2)]
-    graphs = [_gossip("a ring", mixings.around_ring), _gossip("a torus", mixings.constant(topologies.torus(2, 4)))]
+    local = [_local_sgd_case(period) for period in cases.subset(PERIODS, number=1)]
+    lazy = [_lazy_gossip_case(share) for share in cases.subset(SHARES, number=2)]
+    graphs = [
+        _gossip_case("a ring", mixings.around_ring),
+        _gossip_case("a torus", mixings.constant(topologies.torus(2, 4))),
+    ]
     return [
-        *_formulas(),
-        *(_floor(case) for case in (*local, *lazy, *graphs)),
-        *(_ordered("all modes alike", case, other) for case in lazy for other in local),
-        *(_ordered("below", case, other) for case in (*lazy, *graphs) for other in local),
-        *(_ordered("above", case, other) for case in graphs for other in local),
-        *_means("quadratic", "isotropic"),
+        *_check_formulas(),
+        *(_check_floor(case) for case in (*local, *lazy, *graphs)),
+        *(_check_floor_order("all modes alike", case, other) for case in lazy for other in local),
+        *(_check_floor_order("below", case, other) for case in (*lazy, *graphs) for other in local),
+        *(_check_floor_order("above", case, other) for case in graphs for other in local),
+        *_check_means("quadratic", "isotropic"),
     ]
 
 
 def control() -> list[Check]:
     """Plant H for H - 1, mixing too often, too rarely or too late, ζ for every mode, and a non-quadratic objective."""
-    ring = _gossip("", mixings.around_ring)
-    quick = _lazy(0.4)
-    slow = _lazy(0.75)
+    ring = _gossip_case("", mixings.around_ring)
+    quick = _lazy_gossip_case(0.4)
+    slow = _lazy_gossip_case(0.75)
     bugs = {
-        "averaging after every step, where a period is declared": _local(3, planted.mixing_every_step),
-        "averaging one step late": _local(3, planted.starting_late),
-        "no averaging": _local(3, planted.never_mixing),
-        "gossip in every second step, where every step is declared": _lazy(0.6, partial(planted.with_period, period=2)),
+        "averaging after every step, where a period is declared": _local_sgd_case(3, planted.mixing_every_step),
+        "averaging one step late": _local_sgd_case(3, planted.starting_late),
+        "no averaging": _local_sgd_case(3, planted.never_mixing),
+        "gossip in every second step, where every step is declared": _lazy_gossip_case(
+            0.6, partial(planted.with_period, period=2)
+        ),
     }
     return [
-        *(record.planted(result, "H for H - 1") for result in _formulas(extra=1)),
-        *(record.planted(_floor(case), bug) for bug, case in bugs.items()),
-        record.planted(_floor(ring, is_slowest=True), "ζ for every mode of a ring"),
+        *(record.planted(result, "H for H - 1") for result in _check_formulas(extra=1)),
+        *(record.planted(_check_floor(case), bug) for bug, case in bugs.items()),
+        record.planted(_check_floor(ring, is_slowest=True), "ζ for every mode of a ring"),
         record.planted(
-            _ordered("all modes alike", quick._replace(algorithm=slow.algorithm), _local(3)), "ζ overstated"
+            _check_floor_order("all modes alike", quick._replace(algorithm=slow.algorithm), _local_sgd_case(3)),
+            "ζ overstated",
         ),
-        record.planted(_ordered("below", slow._replace(algorithm=quick.algorithm), _local(3)), "ζ understated"),
-        record.planted(_ordered("above", slow, _local(2)), "modes that are all alike", expected="skipped"),
-        record.planted(_ordered("below", ring, _local(3)), "a ring that mixes too slowly", expected="skipped"),
-        *(record.planted(result, "no quadratic") for result in _means("log_cosh")),
+        record.planted(
+            _check_floor_order("below", slow._replace(algorithm=quick.algorithm), _local_sgd_case(3)), "ζ understated"
+        ),
+        record.planted(
+            _check_floor_order("above", slow, _local_sgd_case(2)), "modes that are all alike", expected="skipped"
+        ),
+        record.planted(
+            _check_floor_order("below", ring, _local_sgd_case(3)), "a ring that mixes too slowly", expected="skipped"
+        ),
+        *(record.planted(result, "no quadratic") for result in _check_means("log_cosh")),
     ]
 
 
-def _local(period: int, plant: Plant = planted.nothing) -> Case:
+def _local_sgd_case(period: int, plant: Plant = planted.nothing) -> Case:
     arguments = {"period": period, **instances.LOCAL}
     return mixed_runs.on_noise(f"averaging, H = {period}", arguments, NUM_WORKERS, NUM_STEPS, plant)
 
 
-def _gossip(label: str, mixing: Any, plant: Plant = planted.nothing) -> Case:
+def _gossip_case(label: str, mixing: Any, plant: Plant = planted.nothing) -> Case:
     arguments = {"period": 1, "mixing": mixing, **instances.GOSSIP}
     return mixed_runs.on_noise(label, arguments, NUM_WORKERS, NUM_STEPS, plant)
 
 
-def _lazy(share: float, plant: Plant = planted.nothing) -> Case:
-    return _gossip(f"lazy, ζ = {share}", partial(instances.lazy, share=share), plant)
+def _lazy_gossip_case(share: float, plant: Plant = planted.nothing) -> Case:
+    return _gossip_case(f"lazy, ζ = {share}", partial(instances.lazy, share=share), plant)
 
 
-def _formulas(*, extra: int = 0) -> list[Check]:
+def _check_formulas(*, extra: int = 0) -> list[Check]:
     """Test the criterion on the formulas of CO:T2, for H up to 50."""
     H = np.arange(2, 51)[:, None]
     crossing = (H - 1) / (H + 1)
@@ -128,8 +140,8 @@ def _formulas(*, extra: int = 0) -> list[Check]:
     same = partial(statistics.equal, noise_of(H + extra, 1.0), noise_of(1, 1 - crossing), axes=("H - 2",))
     ordered = partial(statistics.at_most, smaller[None], larger[None], is_exact=True, axes=("H - 2", "100 ζ²"))
     return [
-        _record("crossing", "equality", "the formulas, H = 2 to 50", [], same),
-        _record("criterion", "upper", "the formulas, H = 2 to 50", [], ordered),
+        _judge("crossing", "equality", "the formulas, H = 2 to 50", [], same),
+        _judge("criterion", "upper", "the formulas, H = 2 to 50", [], ordered),
     ]
 
 
@@ -138,12 +150,12 @@ def _modes_sq(case: Case) -> np.ndarray:
     return noise.modes(case.algorithm)[0] ** 2
 
 
-def _last(case: Case) -> float:
+def _last_period_spread(case: Case) -> float:
     """Return the mean of C over the last period."""
     return float(noise.spread(case)[-mixed.known(case.algorithm).period :].mean()) / NUM_WORKERS
 
 
-def _floor(case: Case, *, is_slowest: bool = False) -> Check:
+def _check_floor(case: Case, *, is_slowest: bool = False) -> Check:
     """Compare the mean of C, over all periods of averaging or at the end of gossip, with its formula."""
     declared = mixed.known(case.algorithm)
     modes_sq = _modes_sq(case)
@@ -153,14 +165,14 @@ def _floor(case: Case, *, is_slowest: bool = False) -> Check:
     else:
         if is_slowest:
             modes_sq = np.full(len(modes_sq), modes_sq.max())
-        measured = _last(case)
+        measured = _last_period_spread(case)
         claimed = (modes_sq / (1 - modes_sq)).sum() / NUM_WORKERS
-    return _record(
+    return _judge(
         "floors", "equality", case.setting, [], partial(statistics.equal, np.array([measured]), np.array([claimed]))
     )
 
 
-def _ordered(form: str, gossip: Case, averaging: Case) -> Check:
+def _check_floor_order(form: str, gossip: Case, averaging: Case) -> Check:
     """Compare the floor of gossip with that of averaging, in the order that the form claims."""
     modes_sq = _modes_sq(gossip)
     period = mixed.known(averaging.algorithm).period
@@ -177,11 +189,13 @@ def _ordered(form: str, gossip: Case, averaging: Case) -> Check:
         ],
     }[form]
     smaller, larger = (averaging, gossip) if form == "all modes alike" and not is_below else (gossip, averaging)
-    compare = partial(statistics.at_most, np.array([_last(smaller)]), _last(larger), is_exact=True)
-    return _record(f"floors, {form}", "upper", f"{gossip.setting}, H = {period}, noise alone", assumed, compare)
+    compare = partial(
+        statistics.at_most, np.array([_last_period_spread(smaller)]), _last_period_spread(larger), is_exact=True
+    )
+    return _judge(f"floors, {form}", "upper", f"{gossip.setting}, H = {period}, noise alone", assumed, compare)
 
 
-def _means(*names: str) -> Iterator[Check]:
+def _check_means(*names: str) -> Iterator[Check]:
     """Compare x_t of gossip with that of averaging, on the same coins."""
     for name in names:
         averaging, gossip = (
@@ -189,4 +203,4 @@ def _means(*names: str) -> Iterator[Check]:
             for applies_to in (runs.is_late_average, runs.is_gossip)
         )
         same = partial(statistics.equal, gossip, averaging, axes=("s", "t", "d"))
-        yield _record("mean on quadratics", "equality", f"two workers on {name}, all paths", [], same)
+        yield _judge("mean on quadratics", "equality", f"two workers on {name}, all paths", [], same)

@@ -42,7 +42,7 @@ class _State(NamedTuple):
     kept: Array
 
 
-def _with_memory(plant: Plant) -> Plant:
+def _add_bug_memory(plant: Plant) -> Plant:
     """Return a bug whose steps have a `_State`."""
 
     def plant_with_memory(algorithm: Algorithm) -> Algorithm:
@@ -54,7 +54,7 @@ def _with_memory(plant: Plant) -> Plant:
     return plant_with_memory
 
 
-@_with_memory
+@_add_bug_memory
 @bug
 def at_own_params(step: Taken) -> Any:
     """Compute gradients at the workers' own parameters w^i of the previous round instead of x."""
@@ -70,7 +70,7 @@ def at_own_params(step: Taken) -> Any:
     return _State(new_state, local_params), info
 
 
-@_with_memory
+@_add_bug_memory
 @bug
 def mean_first(step: Taken) -> Any:
     """Make the global step before the local ones, so that x is that of the previous round."""

@@ -64,11 +64,11 @@ def tried() -> Iterator[Recording]:
         yield run(name, build, "mean square", num_functions=SIZE[1], **EARLY)
         yield rate(name)
     for name, module in settings.variants().items():
-        if _only_applies(module):
+        if _is_plain_parameter_server(module):
             yield run(name, module.build, "the floor")
 
 
-def _only_applies(module: ModuleType) -> bool:
+def _is_plain_parameter_server(module: ModuleType) -> bool:
     """Return whether the server of a variant only applies each gradient as it arrives."""
     plain = {"oracle", "num_workers", "step_size", "optimizer", "clock", "link"}
     if inspect.signature(module.build).parameters.keys() - {"compensation"} != plain:  # None by default

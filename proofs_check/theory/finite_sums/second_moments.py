@@ -107,7 +107,7 @@ def predicted(problem: LeastSquares, start: np.ndarray, step_size: float, num_st
     distances_sq = []
     for _ in range(num_steps + 1):
         distances_sq.append(np.trace(moments[:d, :d]))
-        moments = _after(arrivals, moments)
+        moments = _propagate_moments(arrivals, moments)
     return np.array(distances_sq)
 
 
@@ -121,11 +121,11 @@ def largest_eigenvalue(problem: LeastSquares, step_size: float) -> float:
     arrivals = maps(problem, step_size)
     moments = np.eye(arrivals.shape[1])
     for _ in range(1000):
-        moments = _after(arrivals, moments / np.trace(moments))
+        moments = _propagate_moments(arrivals, moments / np.trace(moments))
     return float(np.trace(moments))
 
 
-def _after(arrivals: np.ndarray, moments: np.ndarray) -> np.ndarray:
+def _propagate_moments(arrivals: np.ndarray, moments: np.ndarray) -> np.ndarray:
     """Return the mean of A E[z zᵀ] Aᵀ over all arrivals."""
     return np.mean(arrivals @ moments @ arrivals.transpose(0, 2, 1), axis=0)
 

@@ -60,7 +60,7 @@ ACCOUNTS = (
 
 def has_account(case: Case) -> Hypothesis:
     """Check that the identity covers all reasons why views differ from x_t."""
-    reasons = view_gaps.of(case.algorithm)
+    reasons = view_gaps.find_reasons(case.algorithm)
     holds = any(reasons <= account for account in ACCOUNTS)
     return Hypothesis("account of what is pending", holds, f"views lack what is {sorted(reasons)}")
 
@@ -94,8 +94,8 @@ def messages(run: Run) -> Array:
     return run.views + sent[:, None] - sent[run.t[:, None] - run.staleness] + held[:, None]
 
 
-def _account(algorithm: Algorithm) -> claims.Side:
-    reasons = view_gaps.of(algorithm)
+def _select_account(algorithm: Algorithm) -> claims.Side:
+    reasons = view_gaps.find_reasons(algorithm)
     if view_gaps.UNMIXED in reasons:
         return own_parameters
     if view_gaps.UNSEEN in reasons:
@@ -105,18 +105,18 @@ def _account(algorithm: Algorithm) -> claims.Side:
     return messages
 
 
-def _of(account: claims.Side) -> Claim:
+def _conservation_claim(account: claims.Side) -> Claim:
     return Claim(
         "at every step",
         "equality",
         lambda run: run.generated[:-1, None],
         account,
         ("plain", has_account),
-        applies_to=lambda algorithm: _account(algorithm) is account,
+        applies_to=lambda algorithm: _select_account(algorithm) is account,
     )
 
 
-CLAIMS = tuple(_of(account) for account in (own_parameters, writes, layers, undelivered, messages))
+CLAIMS = tuple(_conservation_claim(account) for account in (own_parameters, writes, layers, undelivered, messages))
 
 
 def bugs() -> Bugs:
@@ -139,4 +139,4 @@ def bugs() -> Bugs:
 
 
 def _differs_only_by(reason: str, algorithm: Algorithm) -> bool:
-    return view_gaps.of(algorithm) == {reason}
+    return view_gaps.find_reasons(algorithm) == {reason}

@@ -45,15 +45,15 @@ tried = claims.tried("rational", seeds=("nonconvex_logistic",), applies_to=crash
 
 def before(run: Run) -> Array:
     """Return which messages are missing from the views of the workers that survive the step."""
-    return _of_survivors(run, run.missing[:-1])
+    return _keep_survivors(run, run.missing[:-1])
 
 
 def after(run: Run) -> Array:
     """Return which messages are missing from the same views one step later."""
-    return _of_survivors(run, run.missing[1:])
+    return _keep_survivors(run, run.missing[1:])
 
 
-def _of_survivors(run: Run, missing: Array) -> Array:
+def _keep_survivors(run: Run, missing: Array) -> Array:
     return jnp.reshape(missing & (run.workers >= 0)[1:, :, None, None], (len(missing), -1))
 
 

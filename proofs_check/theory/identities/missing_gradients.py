@@ -32,7 +32,7 @@ NAME = "missing gradients"
 
 def reads_are_stale(algorithm: Algorithm) -> bool:
     """Return whether views are past global parameters, and differ from x_t for no other reason."""
-    return view_gaps.of(algorithm) == {view_gaps.LATE}
+    return view_gaps.find_reasons(algorithm) == {view_gaps.LATE}
 
 
 def messages_are_missing(algorithm: Algorithm) -> bool:

@@ -36,10 +36,10 @@ def product(run: Run) -> Array:
 
 def polarised(run: Run) -> Array:
     """Return -‖a‖²/2 - ‖b‖²/2 + ‖a - b‖²/2."""
-    return _polarised(run, run.view_slopes)
+    return _polarization_terms(run, run.view_slopes)
 
 
-def _polarised(run: Run, b: Array) -> Array:
+def _polarization_terms(run: Run, b: Array) -> Array:
     a = run.slopes[:-1, None]
     return (norms_sq(a - b) - norms_sq(a) - norms_sq(b)) / 2
 
@@ -60,7 +60,7 @@ CLAIMS = (Claim("at every view", "equality", product, polarised, scale=scale),)
 def bugs() -> Bugs:
     """Plant a missing view error, one of the wrong sign, and gradients of another step."""
     case = next(case for case in cases.exact(("rational",)) if case.trajectory.distances_sq.any())
-    later = replace(CLAIMS[0], right=lambda run: _polarised(run, jnp.roll(run.view_slopes, -1, axis=0)))
+    later = replace(CLAIMS[0], right=lambda run: _polarization_terms(run, jnp.roll(run.view_slopes, -1, axis=0)))
     yield Bug("the error of the view left out", case, [CLAIMS[0].without(error)])
     yield Bug("the error of the view subtracted", case, [CLAIMS[0].without(lambda run: 2 * error(run))])
     yield Bug("gradients of another step on the right", case, [later])

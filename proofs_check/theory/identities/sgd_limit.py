@@ -68,7 +68,9 @@ def check() -> list[Check]:
     """Test every registered variant, with linear and non-linear gradients."""
     limits = {name: getattr(module, "SGD_LIMIT", None) for name, module in settings.variants().items()}
     names = cases.subset([name for name, limit in limits.items() if limit is not None], number=4)
-    checks = [result for name in names for case in _at_limit(name) for result in claims.judged(ID, CLAIMS, case)]
+    checks = [
+        result for name in names for case in _run_at_sgd_limit(name) for result in claims.judged(ID, CLAIMS, case)
+    ]
     return checks + [
         record.skip(ID, str(claim.name), "equality", name, "SGD_LIMIT is None")._replace(is_exact=True)
         for name, limit in limits.items()
@@ -81,12 +83,12 @@ def bugs() -> Bugs:
     """Plant late views, half of the gradients lost in every other step, and another step size."""
     late = next(cases.exact(("rational",), applies_to=reads_are_stale))
     lossy = next(cases.dropping(("rational",)))
-    yield Bug("views that are late", _beside_loop(late, "rational"), CLAIMS[:2])
-    yield Bug("half of the gradients lost", _beside_loop(lossy, "rational"))
-    yield Bug("α halved", _beside_loop(lossy._replace(step_size=lossy.step_size / 2), "rational"))
+    yield Bug("views that are late", _pair_with_reference(late, "rational"), CLAIMS[:2])
+    yield Bug("half of the gradients lost", _pair_with_reference(lossy, "rational"))
+    yield Bug("α halved", _pair_with_reference(lossy._replace(step_size=lossy.step_size / 2), "rational"))
 
 
-def _at_limit(name: str) -> Iterator[Recording]:
+def _run_at_sgd_limit(name: str) -> Iterator[Recording]:
     """Run a variant with its `SGD_LIMIT` on each of `OBJECTIVES`."""
     module = settings.variants()[name]
     arguments = {"num_workers": cases.NUM_WORKERS_EXACT, "step_size": cases.STEP_SIZE, **module.SGD_LIMIT}
@@ -94,10 +96,12 @@ def _at_limit(name: str) -> Iterator[Recording]:
         algorithm = module.build(two_samples.oracle, **arguments)
     objectives = {objective: two_samples.objectives()[objective] for objective in OBJECTIVES}
     runs = trajectory.every_path(algorithm, objectives, max_tosses=8)
-    return map(_beside_loop, cases.of_runs(f"{name} at its limit", algorithm, runs, cases.STEP_SIZE), OBJECTIVES)
+    return map(
+        _pair_with_reference, cases.of_runs(f"{name} at its limit", algorithm, runs, cases.STEP_SIZE), OBJECTIVES
+    )
 
 
-def _beside_loop(case: Case, objective: str) -> Recording:
+def _pair_with_reference(case: Case, objective: str) -> Recording:
     """Run the loop on an objective of `two_samples` with the coins of a case."""
     run = case.trajectory
     problem = two_samples.objectives()[objective]

@@ -29,7 +29,7 @@ _NAMES = ("rational", "quadratic")
 tried = claims.tried(*_NAMES, losing=_NAMES, seeds=("quadratic",))
 
 
-def _to(name: str, point: Side, start: Side = lambda run: run.params[:-1]) -> Claim:
+def _distance_claim(name: str, point: Side, start: Side = lambda run: run.params[:-1]) -> Claim:
     """Return the claim for the distance to `point`; the right side uses `start` as x_t."""
 
     def right(run: Run) -> Array:
@@ -43,14 +43,14 @@ def _to(name: str, point: Side, start: Side = lambda run: run.params[:-1]) -> Cl
 
 
 _POINTS: dict[str, Side] = {"to x_0": lambda run: run.params[0], "to x*": lambda run: run.optimum}
-CLAIMS = [_to(name, point) for name, point in _POINTS.items()]
+CLAIMS = [_distance_claim(name, point) for name, point in _POINTS.items()]
 
 
 def bugs() -> Bugs:
     """Plant a divisor that is not the declared one, views instead of x_t, and an unknown x*."""
     averaged = next(cases.dropping(("rational",), divisor="present"))
     stale = next(case for case in cases.exact(("rational",)) if case.trajectory.distances_sq.any())
-    at_views = [_to(name, point, lambda run: run.views[:, 0]) for name, point in _POINTS.items()]
+    at_views = [_distance_claim(name, point, lambda run: run.views[:, 0]) for name, point in _POINTS.items()]
     yield Bug("divisor |I_t|", averaged)
     yield Bug("the distance to the views on the right", stale, at_views)
     yield Bug("x* unknown", averaged.believing(optimum=None), CLAIMS[1:], "skipped")

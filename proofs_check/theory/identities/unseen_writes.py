@@ -35,7 +35,7 @@ NAME = "unseen writes"
 
 def writes_are_unseen(algorithm: Algorithm) -> bool:
     """Return whether views are missing parts of the last writes, and differ from x_t for no other reason."""
-    return view_gaps.of(algorithm) == {view_gaps.UNSEEN}
+    return view_gaps.find_reasons(algorithm) == {view_gaps.UNSEEN}
 
 
 tried = claims.tried("rational", applies_to=writes_are_unseen)
@@ -47,7 +47,7 @@ def by_age(written: Array, num_ages: int) -> Array:
     return jnp.where(steps[..., None] >= 0, written[..., np.maximum(steps, 0), :], 0)
 
 
-def _unseen(case: Case) -> np.ndarray:
+def _redraw_unseen_mask(case: Case) -> np.ndarray:
     """Draw the unseen coordinates again, bool[S or 1, T, τ, d]; they differ between runs if the model is adaptive."""
     run = case.trajectory
     model = cases.declared(case.algorithm)["reads"]
@@ -60,7 +60,7 @@ def _unseen(case: Case) -> np.ndarray:
     return missing_messages.drawn_again(case, model.draw, recent_writes, is_adaptive=model.is_adaptive)
 
 
-claims.OF_RUNS["unseen"] = _unseen
+claims.OF_RUNS["unseen"] = _redraw_unseen_mask
 
 
 def hidden(run: Run, written: Array) -> Array:

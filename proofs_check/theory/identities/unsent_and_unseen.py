@@ -36,7 +36,7 @@ NAME = "error feedback in shared memory"
 
 def has_both(algorithm: Algorithm) -> bool:
     """Return whether views are missing parts of the last writes and what compression held back, but nothing else."""
-    return view_gaps.of(algorithm) == {view_gaps.UNSEEN, view_gaps.UNSENT}
+    return view_gaps.find_reasons(algorithm) == {view_gaps.UNSEEN, view_gaps.UNSENT}
 
 
 tried = claims.tried("rational", applies_to=has_both)

@@ -36,7 +36,7 @@ NAME = "error memory in the view"
 
 def has_error_feedback(algorithm: Algorithm) -> bool:
     """Return whether views differ from x_t only by what error feedback keeps in memories."""
-    return view_gaps.of(algorithm) == {view_gaps.UNSENT}
+    return view_gaps.find_reasons(algorithm) == {view_gaps.UNSENT}
 
 
 tried = claims.tried("rational", applies_to=has_error_feedback)

@@ -198,11 +198,13 @@ def share_of_contraction(run: Watched) -> np.ndarray:
     return rho**2 * delta / 82 / (1 - np.maximum(row_factor, estimate_factor))
 
 
-_every_run = partial(Claim, in_every_run=True, scale=runs.scale, axes=("t",))
+_pathwise_claim = partial(Claim, in_every_run=True, scale=runs.scale, axes=("t",))
 CLAIMS = (
-    _every_run("rows", "tight", lambda run: norms(run)[0, :, 1:], lambda run: next_norms(run)[0]),
-    _every_run("estimates", "upper", lambda run: norms(run)[1, :, 1:], lambda run: next_norms(run)[1], (is_pathwise,)),
-    _every_run("both", "upper", lambda run: norms(run)[0, :, 1:], from_start, (is_pathwise,)),
+    _pathwise_claim("rows", "tight", lambda run: norms(run)[0, :, 1:], lambda run: next_norms(run)[0]),
+    _pathwise_claim(
+        "estimates", "upper", lambda run: norms(run)[1, :, 1:], lambda run: next_norms(run)[1], (is_pathwise,)
+    ),
+    _pathwise_claim("both", "upper", lambda run: norms(run)[0, :, 1:], from_start, (is_pathwise,)),
     Claim("decay", "upper", lambda run: squares(run)[:, 1:], decayed, scale=runs.scale, axes=("t",)),
     Claim("factors", "upper", share_of_contraction, lambda _: 1.0, in_every_run=True, axes=()),
 )

@@ -40,7 +40,7 @@ def scaled_pushes(step: Taken, *, kept: float = 1.0, sent: float = 1.0) -> Any:
         retained, received = step.bound["shares"].push(key, num_rounds, rows)
         return stacked.scale(kept, retained), stacked.scale(sent, received)
 
-    return _with_push(step, push)
+    return _rerun_with_push(step, push)
 
 
 lossy_pushes = partial(scaled_pushes, sent=0.9)
@@ -58,7 +58,7 @@ def transposed_shares(step: Taken) -> Any:
         diagonal = jnp.diag(jnp.diag(matrix))
         return stacked.weighted_sum(diagonal, rows), stacked.weighted_sum(matrix - diagonal, rows)
 
-    return _with_push(step, push)
+    return _rerun_with_push(step, push)
 
 
 @bug
@@ -80,5 +80,5 @@ def nothing_arrives(compressor: Compressor) -> Compressor:
     return compressor._replace(decode=decode)
 
 
-def _with_push(step: Taken, push: Callable[..., Any]) -> Any:
+def _rerun_with_push(step: Taken, push: Callable[..., Any]) -> Any:
     return step.again(shares=step.bound["shares"]._replace(push=push))

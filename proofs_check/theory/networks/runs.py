@@ -93,9 +93,9 @@ def scale(run: Watched) -> float:
 def drawn(run: Watched) -> np.ndarray:
     """Draw the shares of each step again from the keys of the schedules: float64[S, T, n, n]."""
     with float64_on_cpu():
-        return np.asarray(_draw(run.keys[:, :-1, 0], matrix=run.shares.matrix), np.float64)
+        return np.asarray(_draw_matrices(run.keys[:, :-1, 0], matrix=run.shares.matrix), np.float64)
 
 
 @partial(jit_fast_compile, static_argnames="matrix")
-def _draw(keys: Array, *, matrix: Callable[[Array, Array], Array]) -> Array:
+def _draw_matrices(keys: Array, *, matrix: Callable[[Array, Array], Array]) -> Array:
     return jax.vmap(jax.vmap(matrix), (0, None))(keys, jnp.arange(keys.shape[1], dtype=jnp.int32))

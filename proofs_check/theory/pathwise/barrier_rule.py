@@ -31,7 +31,7 @@ ID = "EC:P10"
 NAME = "barrier rule"
 
 
-def _barrier(algorithm: Algorithm) -> Barrier | None:
+def _barrier_without_substitution(algorithm: Algorithm) -> Barrier | None:
     """Return the barrier, or None if late parts have substitutes."""
     arguments = cases.declared(algorithm)
     return arguments["barrier"] if "barrier" in arguments and not arguments["substitute"] else None
@@ -39,22 +39,22 @@ def _barrier(algorithm: Algorithm) -> Barrier | None:
 
 def is_of_own(algorithm: Algorithm) -> bool:
     """Return whether the rule bounds the late part of a worker's own message."""
-    barrier = _barrier(algorithm)
+    barrier = _barrier_without_substitution(algorithm)
     return barrier is not None and barrier.missing_of_own is not None
 
 
 def is_of_all(algorithm: Algorithm) -> bool:
     """Return whether the rule bounds the late part of all messages together."""
-    barrier = _barrier(algorithm)
+    barrier = _barrier_without_substitution(algorithm)
     return barrier is not None and barrier.missing_of_own is None and barrier.missing_of_all < 1
 
 
-def _fraction(case: Case) -> float:
+def _allowed_late_fraction(case: Case) -> float:
     barrier = cases.declared(case.algorithm)["barrier"]
     return float(barrier.missing_of_own(cases.NUM_LAYERS) if barrier.missing_of_own else barrier.missing_of_all)
 
 
-claims.NAMES["fraction_late"] = _fraction
+claims.NAMES["fraction_late"] = _allowed_late_fraction
 tried = claims.tried(
     "rational", "linear", "quadratic", applies_to=lambda algorithm: is_of_own(algorithm) or is_of_all(algorithm)
 )

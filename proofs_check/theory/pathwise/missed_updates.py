@@ -61,11 +61,13 @@ def tried(*, plant: Plant = watched.unchanged, having: str = "num_workers") -> I
             route = _route.find(algorithm)
             if isinstance(route, str):
                 continue
-            distances, bounds = jax.device_get(jit_fast_compile(partial(_roll, plant(algorithm), route))())
+            distances, bounds = jax.device_get(
+                jit_fast_compile(partial(_scan_distances_and_bounds, plant(algorithm), route))()
+            )
         yield Recording(name, watched.Watched(distances=distances[None], bounds=bounds[None]), 1, NUM_STEPS)
 
 
-def _roll(algorithm: base.Algorithm, route: _route.Route) -> Any:
+def _scan_distances_and_bounds(algorithm: base.Algorithm, route: _route.Route) -> Any:
     """Return both sides, float64[T, k]."""
     data = problem.quadratics(algorithm.num_workers)
     key = jax.random.key(0)

@@ -31,12 +31,14 @@ ID = "EC:P4"
 NAME = "norms of missing messages"
 
 
-def _is_whole(algorithm: Algorithm) -> bool:
+def _has_uncompressed_messages(algorithm: Algorithm) -> bool:
     return missing_messages.are_known(algorithm) and not missing_messages.is_compressed(algorithm)
 
 
 tried = claims.tried(
-    "linear", "rational", applies_to=lambda algorithm: reads_are_stale(algorithm) or _is_whole(algorithm)
+    "linear",
+    "rational",
+    applies_to=lambda algorithm: reads_are_stale(algorithm) or _has_uncompressed_messages(algorithm),
 )
 
 

@@ -56,10 +56,10 @@ PREDICTIONS = {LATE: 0.0, FEEDBACK: 1.0}
 def tried() -> Iterator[Recording]:
     """Yield both forms for every variant with such delays."""
     for form in PREDICTIONS:
-        yield from _runs(form)
+        yield from _record_runs(form)
 
 
-def _runs(form: str, *, plant: Plant = watched.unchanged) -> Iterator[Recording]:
+def _record_runs(form: str, *, plant: Plant = watched.unchanged) -> Iterator[Recording]:
     random = np.random.default_rng(0)
     size = len(DELAYS) * LEAF_SIZE
     matrix = random.standard_normal((size, size)) / size**0.5
@@ -126,17 +126,17 @@ def error_feedback(run: SimpleNamespace) -> np.ndarray:
     return np.array(visited)[None]
 
 
-def _claim(form: str, loop: Any) -> Claim:
+def _matches_loop_claim(form: str, loop: Any) -> Claim:
     return Claim(form, "equality", lambda run: run.views[None], loop, axes=("t", "coordinate"))
 
 
-CLAIMS = (_claim(LATE, late_gradients), _claim(FEEDBACK, error_feedback))
+CLAIMS = (_matches_loop_claim(LATE, late_gradients), _matches_loop_claim(FEEDBACK, error_feedback))
 
 
 def bugs() -> Bugs:
     """Plant delays of τ + 1 in both, and compare each method with the loop of the other one."""
     for form in PREDICTIONS:
-        for case in _runs(form, plant=planted.later_leaves):
+        for case in _record_runs(form, plant=planted.later_leaves):
             yield Bug(f"{form}: leaves one step later than declared", case)
     for case, other in zip(tried(), reversed(CLAIMS), strict=True):
         yield Bug(f"{case.claims[0]} mistaken for {other.name}", case, [other])

@@ -34,7 +34,7 @@ NAME = "late leaves"
 
 def has_late_leaves(algorithm: Algorithm) -> bool:
     """Return whether leaves of a view are late, and views differ from x_t for no other reason than prediction."""
-    return {view_gaps.LATE_LEAVES} <= view_gaps.of(algorithm) <= {view_gaps.LATE_LEAVES, view_gaps.PREDICTED}
+    return {view_gaps.LATE_LEAVES} <= view_gaps.find_reasons(algorithm) <= {view_gaps.LATE_LEAVES, view_gaps.PREDICTED}
 
 
 tried = claims.tried("rational", applies_to=has_late_leaves)

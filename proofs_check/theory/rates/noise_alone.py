@@ -51,20 +51,20 @@ def _applies_to(algorithm: Algorithm) -> bool:
     return has_only_delays(algorithm) and not missing_messages.is_substituted(algorithm)
 
 
-def _form(algorithm: Algorithm) -> str:
+def _claim_name(algorithm: Algorithm) -> str:
     """Return the name of the claim about an algorithm."""
     if reads_are_stale(algorithm) or writes_are_unseen(algorithm):
         return "single steps"
     return "late messages" if missing_messages.are_known(algorithm) else "error feedback"
 
 
-def _oldest(case: Case) -> int:
+def _max_unseen_age(case: Case) -> int:
     """Return τ, the number of last gradients that may be unseen, as declared or as in this schedule."""
     arguments = cases.declared(case.algorithm)
     return int(arguments["reads"].max_delay) if "reads" in arguments else int(case.trajectory.staleness.max())
 
 
-claims.NAMES["oldest"] = _oldest
+claims.NAMES["oldest"] = _max_unseen_age
 tried = claims.tried(
     "quadratic", "rational", seeds=("nonconvex_logistic",), applies_to=_applies_to, step_size=STEP_SIZE
 )
@@ -101,7 +101,12 @@ def held_back(run: Run) -> Array:
 def _claim(name: str, right: claims.Side, cap: claims.Assumption) -> Claim:
     assumed = ("plain", "all heard", *steps.MODEL, cap)
     return Claim(
-        name, "upper", nonconvex.mean_slope_sq, right, assumed, applies_to=lambda algorithm: _form(algorithm) == name
+        name,
+        "upper",
+        nonconvex.mean_slope_sq,
+        right,
+        assumed,
+        applies_to=lambda algorithm: _claim_name(algorithm) == name,
     )
 
 

@@ -63,15 +63,17 @@ def paper_slopes(run: Run) -> Array:
 def sharp_distance(run: Run) -> Array:
     """Return the contracted D_0 plus α² σ²/m + 3 α L d_t² of each step, contracted by the later steps."""
     a = run.step_size
-    return _unrolled(run, a**2 * run.variance / steps.num_averaged(run) + 3 * a * run.L * steps.distances_sq(run))
+    return _unroll_recursion(
+        run, a**2 * run.variance / steps.num_averaged(run) + 3 * a * run.L * steps.distances_sq(run)
+    )
 
 
 def paper_distance(run: Run) -> Array:
     """Return the same sum with the constants of the paper's proof."""
-    return _unrolled(run, contraction_step.paper_errors(run))
+    return _unroll_recursion(run, contraction_step.paper_errors(run))
 
 
-def _unrolled(run: Run, errors: Array) -> Array:
+def _unroll_recursion(run: Run, errors: Array) -> Array:
     return convex.contracted(run) + errors @ (1 - run.step_size * run.c / 2) ** run.t[::-1]
 
 

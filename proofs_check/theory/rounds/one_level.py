@@ -75,7 +75,7 @@ CLAIMS = tuple(Claim(form, "equality", runs.results, diloco, axes=("round",)) fo
 
 
 @bug
-def _halfway(step: Taken, *, level: str) -> Any:
+def _halve_averaging_step(step: Taken, *, level: str) -> Any:
     """Take only half of the step of a level that averages."""
     return step.again(**{level: optax.sgd(0.5)})
 
@@ -84,5 +84,5 @@ def bugs() -> Bugs:
     """Plant groups that move only half of the way to their mean, and an outer level that does."""
     averaging = {"groups average": "group_optimizer", "one group": "outer_optimizer"}
     for form, level in averaging.items():
-        for case in tried(plant=partial(_halfway, level=level), forms=[form]):
+        for case in tried(plant=partial(_halve_averaging_step, level=level), forms=[form]):
             yield Bug(f"half of the way to the mean ({case.setting})", case)

@@ -83,20 +83,20 @@ CLAIMS = (
 
 
 @bug
-def _counting_at_once(step: Taken) -> Any:
+def _count_returning_workers(step: Taken) -> Any:
     """Count workers in the round in which they return."""
     membership = step.state.membership._replace(is_counted=jnp.ones(runs.NUM_WORKERS, bool))
     return step.again(step.state._replace(membership=membership))
 
 
 @bug
-def _keeping_every_round(step: Taken) -> Any:
+def _keep_every_round(step: Taken) -> Any:
     """Accept the result of a single worker."""
     return step.again(min_members=1)
 
 
 @bug
-def _computing_while_absent(step: Taken) -> Any:
+def _include_absent_workers(step: Taken) -> Any:
     """Let absent workers take part."""
     return step.again(members=members.trace([[True] * runs.NUM_WORKERS]))
 
@@ -106,8 +106,8 @@ def bugs() -> Bugs:
     yield from watched.in_all(
         leaving,
         {
-            "a worker counts when it returns ({setting})": _counting_at_once,
-            "a lost round is kept ({setting})": _keeping_every_round,
+            "a worker counts when it returns ({setting})": _count_returning_workers,
+            "a lost round is kept ({setting})": _keep_every_round,
         },
     )
-    yield from watched.in_all(beside_others, {"absent workers take part ({setting})": _computing_while_absent})
+    yield from watched.in_all(beside_others, {"absent workers take part ({setting})": _include_absent_workers})

@@ -47,15 +47,17 @@ def tried(*, late: int = 1) -> Iterator[Recording]:
     """
     for sizes in cases.subset(SIZES, number=2):
         num_groups, n, period, every = sizes
-        for name, algorithm in _algorithms(num_groups, n, period, every * late):
+        for name, algorithm in _build_two_level_variants(num_groups, n, period, every * late):
             num_steps = period * every * late
-            impulse_response = _run("", algorithm, np.eye(num_steps * n).reshape(1, num_steps, n, -1)).runs
+            impulse_response = _run_with_gradients(
+                "", algorithm, np.eye(num_steps * n).reshape(1, num_steps, n, -1)
+            ).runs
             signs = np.where(impulse_response.params[0, -2] > impulse_response.views[0, -1, 0], 1.0, -1.0)
             setting = f"{name} ({n} workers, {num_groups} groups, H₁ = {period}, H₂ = {every})"
-            yield _run(setting, algorithm, signs.reshape(1, num_steps, n, 1), sizes=sizes)
+            yield _run_with_gradients(setting, algorithm, signs.reshape(1, num_steps, n, 1), sizes=sizes)
 
 
-def _algorithms(num_groups: int, n: int, period: int, every: int) -> Iterator[tuple[str, Algorithm]]:
+def _build_two_level_variants(num_groups: int, n: int, period: int, every: int) -> Iterator[tuple[str, Algorithm]]:
     defaults = {"num_workers": n, "step_size": STEP_SIZE, "period": period}
     groups = {"num_groups": num_groups, "global_period": every, "outer_optimizer": optax.sgd(1.0)}
     mixed = {"mixing": mixings.hierarchical(num_groups, n // num_groups, every=every)}
@@ -64,7 +66,7 @@ def _algorithms(num_groups: int, n: int, period: int, every: int) -> Iterator[tu
             yield name, build(_oracle, **defaults, **arguments)
 
 
-def _run(setting: str, algorithm: Algorithm, grads: np.ndarray, **known: Any) -> Recording:
+def _run_with_gradients(setting: str, algorithm: Algorithm, grads: np.ndarray, **known: Any) -> Recording:
     """Run with the gradients float64[1, T, n, d], whatever the views."""
     keys = watched.keys(num_runs=1, num_steps=grads.shape[1])
     return watched.record(setting, algorithm, np.zeros((1, grads.shape[-1])), keys, grads, **known)

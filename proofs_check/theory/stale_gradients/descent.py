@@ -56,15 +56,15 @@ def norms_kept(levels: Levels) -> np.ndarray:
 
 def any_step(levels: Levels) -> np.ndarray:
     """Return the bound with p₀ (1 - α L χ)."""
-    return _with_gain(levels, levels.setting.sure_share * (1 - levels.setting.share))
+    return _descent_bound(levels, levels.setting.sure_share * (1 - levels.setting.share))
 
 
 def paper(levels: Levels) -> np.ndarray:
     """Return the bound with p₀/2."""
-    return _with_gain(levels, levels.setting.sure_share / 2)
+    return _descent_bound(levels, levels.setting.sure_share / 2)
 
 
-def _with_gain(levels: Levels, gain: float) -> np.ndarray:
+def _descent_bound(levels: Levels, gain: float) -> np.ndarray:
     setting = levels.setting
     descent = (1 - levels.gammas + gain) * levels.slopes_sq[:, :-1]
     return levels.values[:, :-1] - setting.step_size / 2 * descent + setting.noise_floor
@@ -85,13 +85,13 @@ def bugs() -> Bugs:
         ("workers that never read again", planted.never_reading_again, "K-batch-async", CLAIMS[2:]),
     ):
         yield Bug(name, runs.sampled(QUADRATICS[label], plant).recorded(), claims)
-    printed = CLAIMS[0].without(_lost_in_print)
+    printed = CLAIMS[0].without(_term_missing_in_paper)
     yield Bug("χ = (M_G + 1)/K", runs.exact(QUADRATICS["K-sync"]).recorded(), [printed])
     fast = runs.exact(QUADRATICS["K-sync, twice as fast"]).recorded()
     yield Bug("α above the limit", fast, CLAIMS[2:], "skipped")
 
 
-def _lost_in_print(levels: Levels) -> np.ndarray:
+def _term_missing_in_paper(levels: Levels) -> np.ndarray:
     """Return (α²/2) L (1 - 1/K) V_t, by which the bound is lower with χ = (M_G + 1)/K."""
     setting = levels.setting
     return setting.step_size**2 / 2 * setting.smoothness * (1 - 1 / setting.num_awaited) * levels.view_slopes_sq

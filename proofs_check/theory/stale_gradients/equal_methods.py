@@ -126,16 +126,16 @@ PAIRS = {
 def tried() -> Iterator[Recording]:
     """Yield all pairs."""
     for label in cases.subset(PAIRS, number=4):
-        yield _run(label, PAIRS[label])
+        yield _run_pair(label, PAIRS[label])
 
 
-def _run(label: str, pair: Pair) -> Recording:
-    both = tuple(_watched(method, pair.clock, pair.is_replayed, pair.is_silent) for method in pair[:2])
+def _run_pair(label: str, pair: Pair) -> Recording:
+    both = tuple(_run_method(method, pair.clock, pair.is_replayed, pair.is_silent) for method in pair[:2])
     return Recording(label, both, NUM_RUNS, NUM_STEPS, claims=CLAIMS[:1] if pair.is_silent else ())
 
 
 @functools.cache
-def _watched(method: str, clock: Clock | None, is_replayed: bool, is_silent: bool) -> Watched:
+def _run_method(method: str, clock: Clock | None, is_replayed: bool, is_silent: bool) -> Watched:
     variant, *words = method.split()
     arguments = by_name.assignments(words, flag=method)
     if "schedule" in arguments:
@@ -202,4 +202,4 @@ def bugs() -> Bugs:
         "C = 0.001": Pair("k_async_sgd num_awaited=2 staleness_compensation=0.001", "k_async_sgd num_awaited=2"),
     }
     for name, pair in wrong.items():
-        yield Bug(name, _run(name, pair), CLAIMS[:1])
+        yield Bug(name, _run_pair(name, pair), CLAIMS[:1])

@@ -61,7 +61,7 @@ def fresh_share(levels: Levels) -> np.ndarray:
     return levels.fresh_shares[:, 1:]
 
 
-def _of_recursion(name: str, measure: Callable[[Levels], np.ndarray], *axes: str) -> Claim:
+def _exact_mean_claim(name: str, measure: Callable[[Levels], np.ndarray], *axes: str) -> Claim:
     """Return the claim that a quantity has the mean that follows from the recursion."""
     return Claim(
         name, "equality", measure, lambda levels: measure(runs.exact(levels.setting)), of_means=True, axes=axes
@@ -69,9 +69,9 @@ def _of_recursion(name: str, measure: Callable[[Levels], np.ndarray], *axes: str
 
 
 CLAIMS = (
-    _of_recursion("parameters", parameters, "t", "which"),
-    _of_recursion("views", views, "which"),
-    _of_recursion("fresh share", fresh_share, "t"),
+    _exact_mean_claim("parameters", parameters, "t", "which"),
+    _exact_mean_claim("views", views, "which"),
+    _exact_mean_claim("fresh share", fresh_share, "t"),
 )
 
 

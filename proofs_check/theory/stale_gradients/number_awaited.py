@@ -79,17 +79,17 @@ TIMES: Mapping[str, Times] = {
 }
 
 
-def _linear(start: float, fallen: float, num_workers: int) -> float:
+def _linear_growth(start: float, fallen: float, num_workers: int) -> float:
     return min(start * float(np.sqrt(fallen)), float(num_workers))
 
 
-def _logarithm(start: float, fallen: float, num_workers: int, *, more: int = 0) -> float:
+def _logarithm_growth(start: float, fallen: float, num_workers: int, *, more: int = 0) -> float:
     """Return K for logarithmic times; the root uses `more` workers more than c does."""
     c = start**2 / (num_workers - start) * fallen
     return float((-c + np.sqrt(c**2 + 4 * c * (num_workers + more))) / 2)
 
 
-def _root(start: float, fallen: float, num_workers: int, *, slope: Callable[[float, int], float]) -> float:
+def _solve_for_k(start: float, fallen: float, num_workers: int, *, slope: Callable[[float, int], float]) -> float:
     """Solve K² d(K) = K₀² d(K₀) F₀/F numerically; return n if the solution is larger."""
 
     def excess(k: float) -> float:
@@ -107,9 +107,9 @@ def _pareto_slope(k: float, num_workers: int) -> float:
     return float(TIMES["Pareto"](k, num_workers) * rate)
 
 
-_power = partial(_root, slope=lambda k, n: (n - k) ** -(1 + 1 / SHAPE))
-_harmonic = partial(_root, slope=lambda k, n: scipy.special.polygamma(1, n - k + 1))
-_pareto = partial(_root, slope=_pareto_slope)
+_power_growth = partial(_solve_for_k, slope=lambda k, n: (n - k) ** -(1 + 1 / SHAPE))
+_harmonic_growth = partial(_solve_for_k, slope=lambda k, n: scipy.special.polygamma(1, n - k + 1))
+_pareto_growth = partial(_solve_for_k, slope=_pareto_slope)
 
 
 class Rule(NamedTuple):
@@ -127,11 +127,11 @@ class Rule(NamedTuple):
 
 
 RULES = (
-    Rule("linear", TIMES["linear"], _linear, library=(clocks.gamma(3.0), "k_batch_async")),
-    Rule("logarithm", TIMES["logarithm"], _logarithm, library=(clocks.exponential(2.0), "k_sync")),
-    Rule("power", TIMES["power"], _power, library=(clocks.pareto(SHAPE), "k_async")),
-    Rule("harmonic", TIMES["harmonic"], _harmonic, clocks.exponential()),
-    Rule("Pareto", TIMES["Pareto"], _pareto, clocks.pareto(SHAPE)),
+    Rule("linear", TIMES["linear"], _linear_growth, library=(clocks.gamma(3.0), "k_batch_async")),
+    Rule("logarithm", TIMES["logarithm"], _logarithm_growth, library=(clocks.exponential(2.0), "k_sync")),
+    Rule("power", TIMES["power"], _power_growth, library=(clocks.pareto(SHAPE), "k_async")),
+    Rule("harmonic", TIMES["harmonic"], _harmonic_growth, clocks.exponential()),
+    Rule("Pareto", TIMES["Pareto"], _pareto_growth, clocks.pareto(SHAPE)),
     Rule("uniform", TIMES["uniform"], clock=clocks.uniform()),
 )
 
@@ -140,7 +140,7 @@ def tried() -> Iterator[Recording]:
     """Yield all rules; each is tested for two numbers of workers, three K₀ and four losses."""
     for rule in RULES:
         yield Recording(rule.name, rule, is_exact=True)
-    yield _harmonic_between(_logarithm, partial(_logarithm, more=1))
+    yield _harmonic_between(_logarithm_growth, partial(_logarithm_growth, more=1))
 
 
 def bound(times: Times, k: Any, start: float, fallen: float, num_workers: int) -> np.ndarray:
@@ -157,14 +157,14 @@ def bound(times: Times, k: Any, start: float, fallen: float, num_workers: int) -
     return np.asarray(times(k, num_workers) / (fallen * start**2 * slope) + 1 / k)
 
 
-def _in_settings(measure: Callable[..., Any]) -> np.ndarray:
+def _map_over_settings(measure: Callable[..., Any]) -> np.ndarray:
     """Return `measure(K₀, F₀/F, n)` for all settings, float64[1, N, ...]."""
     return np.array([[measure(*setting) for setting in SETTINGS]], np.float64)
 
 
 def at_best(rule: Rule) -> np.ndarray:
     """Return u at the K of the rule."""
-    return _in_settings(
+    return _map_over_settings(
         lambda start, fallen, n: [
             bound(rule.times, min(rule.grown(start, fallen, n), n * (1 - 1e-9)), start, fallen, n)
         ]
@@ -173,7 +173,7 @@ def at_best(rule: Rule) -> np.ndarray:
 
 def at_others(rule: Rule) -> np.ndarray:
     """Return u at each K of a grid."""
-    return _in_settings(
+    return _map_over_settings(
         lambda start, fallen, n: bound(rule.times, np.linspace(1.0, n * (1 - 1e-9), 20_001), start, fallen, n)
     )
 
@@ -185,12 +185,12 @@ def at_neighbours(rule: Rule) -> np.ndarray:
         below = np.floor(rule.grown(start, fallen, n))
         return bound(rule.times, np.clip([below, below + 1], 1, n - 1), start, fallen, n).min()
 
-    return _in_settings(measure)
+    return _map_over_settings(measure)
 
 
 def at_whole(rule: Rule) -> np.ndarray:
     """Return the smallest u of all whole K < n."""
-    return _in_settings(lambda start, fallen, n: bound(rule.times, np.arange(1.0, n), start, fallen, n).min())
+    return _map_over_settings(lambda start, fallen, n: bound(rule.times, np.arange(1.0, n), start, fallen, n).min())
 
 
 def at_whole_by_formula(rule: Rule) -> np.ndarray:
@@ -211,24 +211,24 @@ def of_library(rule: Rule) -> np.ndarray:
         growth = schedules.growth(clock, n, int(start), rule=server_rule)
         return growth.awaited(jnp.float32(fallen), jnp.float32(1.0), jnp.int32(int(start)))
 
-    return _in_settings(measure)
+    return _map_over_settings(measure)
 
 
 def rounded(rule: Rule, *, up_from: float = 0.5) -> np.ndarray:
     """Return the rule's K for whole K₀, rounded up from this fraction."""
-    return _in_settings(
+    return _map_over_settings(
         lambda start, fallen, n: np.clip(np.floor(rule.grown(int(start), fallen, n) + 1 - up_from), int(start), n)
     )
 
 
-def _by(growth: Growth) -> Callable[[Any], np.ndarray]:
-    return lambda _: _in_settings(growth)
+def _growth_as_side(growth: Growth) -> Callable[[Any], np.ndarray]:
+    return lambda _: _map_over_settings(growth)
 
 
 def _harmonic_between(low: Growth, high: Growth) -> Recording:
     """Return the case that the K for harmonic times is between those of two rules."""
-    too_few = Claim("too few", "upper", _by(low), _by(_harmonic))
-    not_by_much = Claim("not by much", "upper", _by(_harmonic), _by(high))
+    too_few = Claim("too few", "upper", _growth_as_side(low), _growth_as_side(_harmonic_growth))
+    not_by_much = Claim("not by much", "upper", _growth_as_side(_harmonic_growth), _growth_as_side(high))
     return Recording("harmonic", None, is_exact=True, claims=(too_few, not_by_much))
 
 
@@ -242,15 +242,15 @@ CLAIMS = (
 
 def bugs() -> Bugs:
     """Plant a missing root, F and F₀ exchanged, other times, n + 1 for n, the exponent 1/a, and a wrong K."""
-    slower = partial(_root, slope=lambda k, n: (n - k) ** (-1 / SHAPE))
+    slower = partial(_solve_for_k, slope=lambda k, n: (n - k) ** (-1 / SHAPE))
     for name, times, growth in (
         ("no root is taken", "linear", lambda k, fallen, n: min(k * fallen, float(n))),
         ("F/F₀ for F₀/F", "linear", lambda k, fallen, _: max(k / np.sqrt(fallen), 1.0)),
-        ("the linear rule where times grow as logarithms", "logarithm", _linear),
-        ("n + 1 for n in the root", "logarithm", partial(_logarithm, more=1)),
-        ("the rule for logarithms where times are harmonic", "harmonic", _logarithm),
+        ("the linear rule where times grow as logarithms", "logarithm", _linear_growth),
+        ("n + 1 for n in the root", "logarithm", partial(_logarithm_growth, more=1)),
+        ("the rule for logarithms where times are harmonic", "harmonic", _logarithm_growth),
         ("the exponent 1/a for 1 + 1/a", "power", slower),
-        ("the rule for powers where times are Pareto's", "Pareto", _power),
+        ("the rule for powers where times are Pareto's", "Pareto", _power_growth),
     ):
         yield Bug(name, Recording(name, Rule("minimal", TIMES[times], growth), is_exact=True), CLAIMS[:1])
 
@@ -265,6 +265,6 @@ def bugs() -> Bugs:
     for rule in RULES[:3]:
         yield Bug("K rounded down", Recording(rule.name, rule), [rounded_down])
 
-    too_large = Rule("", TIMES["harmonic"], lambda k, fallen, n: min(_harmonic(k, fallen, n) + 1.5, float(n)))
+    too_large = Rule("", TIMES["harmonic"], lambda k, fallen, n: min(_harmonic_growth(k, fallen, n) + 1.5, float(n)))
     yield Bug("K off by 1.5", Recording("one more", too_large), CLAIMS[3:4])
-    yield Bug("the two exchanged", _harmonic_between(partial(_logarithm, more=1), _logarithm))
+    yield Bug("the two exchanged", _harmonic_between(partial(_logarithm_growth, more=1), _logarithm_growth))

@@ -69,18 +69,22 @@ CLAIMS = (
 def tried() -> Iterator[Recording]:
     """Yield two variants, each with three numbers of workers, at both limits; nothing grows for K = 3."""
     for variant, n in itertools.product(("k_sync_sgd", "k_async_sgd"), (5, 8, 3)):
-        yield _case(variant, n, n / 2)._replace(claims=CLAIMS[:2])
-        yield _case(variant, n, CORRECTED)._replace(claims=CLAIMS[2:])
+        yield _run_without_noise(variant, n, n / 2)._replace(claims=CLAIMS[:2])
+        yield _run_without_noise(variant, n, CORRECTED)._replace(claims=CLAIMS[2:])
 
 
 def bugs() -> Bugs:
     """Plant each limit where the other one belongs, and a K for which nothing grows."""
-    yield Bug("the corrected limit instead of the printed", _case("k_async_sgd", 8, CORRECTED, 8 / 2), CLAIMS[:2])
-    yield Bug("the printed limit instead of the corrected", _case("k_async_sgd", 8, 8 / 2, CORRECTED), CLAIMS[2:])
-    yield Bug("K = 4, where nothing grows", _case("k_sync_sgd", 4, 4 / 2), CLAIMS[1:2], "skipped")
+    yield Bug(
+        "the corrected limit instead of the printed", _run_without_noise("k_async_sgd", 8, CORRECTED, 8 / 2), CLAIMS[:2]
+    )
+    yield Bug(
+        "the printed limit instead of the corrected", _run_without_noise("k_async_sgd", 8, 8 / 2, CORRECTED), CLAIMS[2:]
+    )
+    yield Bug("K = 4, where nothing grows", _run_without_noise("k_sync_sgd", 4, 4 / 2), CLAIMS[1:2], "skipped")
 
 
-def _case(variant: str, n: int, step_size: float, believed: float | None = None) -> Recording:
+def _run_without_noise(variant: str, n: int, step_size: float, believed: float | None = None) -> Recording:
     """Run a variant with K = n without noise; the runs are all the same. `believed` replaces α in the claims."""
     setting = Setting(variant, n, n, step_size, curvature=(1.0, 1.0), noise=0.0, growth=0.0)
     levels = runs.sampled(setting, num_seeds=2, num_steps=12)

@@ -132,15 +132,15 @@ def recursion(seen: Compensated) -> np.ndarray:
     """Return the bound with ᾱ_t + p₀ α/2."""
     means = seen.step_sizes.mean(axis=2)
     setting = seen.setting
-    return _contracted(seen, means + setting.fresh_share * setting.step_size / 2)
+    return _contraction_bound(seen, means + setting.fresh_share * setting.step_size / 2)
 
 
 def paper(seen: Compensated) -> np.ndarray:
     """Return the bound with ᾱ_t (1 + p₀/2)."""
-    return _contracted(seen, seen.step_sizes.mean(axis=2) * (1 + seen.setting.fresh_share / 2))
+    return _contraction_bound(seen, seen.step_sizes.mean(axis=2) * (1 + seen.setting.fresh_share / 2))
 
 
-def _contracted(seen: Compensated, rate: np.ndarray) -> np.ndarray:
+def _contraction_bound(seen: Compensated, rate: np.ndarray) -> np.ndarray:
     return (1 - seen.setting.convexity * rate) * seen.found.values[:, :-1] + seen.errors
 
 

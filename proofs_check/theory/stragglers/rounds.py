@@ -45,7 +45,7 @@ class Timing(NamedTuple):
     """float64[n, L + 1]: the probabilities of 0, 1, ..., L."""
 
 
-def _of(
+def _timing_from_clock(
     cdf: Callable[[np.ndarray], np.ndarray],
     clock: clocks.Clock,
     speeds: tuple[float, ...] = (1.0,) * NUM_WORKERS,
@@ -59,12 +59,12 @@ def _of(
     return Timing(deadlines.after(SECONDS, clock), exactly)
 
 
-def _exponential(seconds: np.ndarray) -> np.ndarray:
+def _exponential_cdf(seconds: np.ndarray) -> np.ndarray:
     """Return P(X <= seconds) for X with density e^-x."""
     return -np.expm1(-seconds)
 
 
-def _gamma(seconds: np.ndarray) -> np.ndarray:
+def _gamma_cdf(seconds: np.ndarray) -> np.ndarray:
     """Return P(X <= seconds) for a sum X of three independent times, each with density 2 e^-2x."""
     return 1 - np.exp(-2 * seconds) * (1 + 2 * seconds + 2 * seconds**2)
 
@@ -72,14 +72,14 @@ def _gamma(seconds: np.ndarray) -> np.ndarray:
 TIMINGS: Mapping[str, Timing] = {
     "uniform depths": Timing(deadlines.uniform(), np.tile([0.0, *[1 / NUM_LAYERS] * NUM_LAYERS], (NUM_WORKERS, 1))),
     "some stragglers": Timing(deadlines.uniform(0.25), np.tile([0.0, 1 / 12, 1 / 12, 10 / 12], (NUM_WORKERS, 1))),
-    "exponential times": _of(_exponential, clocks.exponential()),
-    "gamma times": _of(_gamma, clocks.gamma(3.0, 0.5)),
+    "exponential times": _timing_from_clock(_exponential_cdf, clocks.exponential()),
+    "gamma times": _timing_from_clock(_gamma_cdf, clocks.gamma(3.0, 0.5)),
     "no deadline": Timing(deadlines.none(), np.tile([*[0.0] * NUM_LAYERS, 1.0], (NUM_WORKERS, 1))),
 }
 CUT = {label: TIMINGS[label] for label in ("uniform depths", "exponential times")}
 """Timings with which some workers do not reach all layers, for planted bugs."""
 ENTRIES = ("number",)
-UNLIKE = _of(_exponential, clocks.exponential(), (1.0, 2.0, 4.0))
+UNLIKE = _timing_from_clock(_exponential_cdf, clocks.exponential(), (1.0, 2.0, 4.0))
 """Workers with different speeds."""
 
 
@@ -128,7 +128,7 @@ def every(
         make = partial(build, _oracle, num_workers=NUM_WORKERS, step_size=STEP_SIZE, is_corrected=is_corrected)
         for label, timing in cases.subset(timings.items(), number=2):
             for is_exact in (True, False) if with_draws else (True,):
-                run = _round(make, timing, change(timing.deadline), is_exact=is_exact)
+                run = _run_round(make, timing, change(timing.deadline), is_exact=is_exact)
                 setting = f"{name}, {label}, " + ("all depths" if is_exact else f"{NUM_SEEDS} draws")
                 yield Recording(setting, run, len(run.moved), num_steps=1, is_exact=is_exact)
 
@@ -161,7 +161,9 @@ def are_alike(run: Round) -> Hypothesis:
     return Hypothesis("workers alike", alike, f"chances of whole gradients {run.timing.depths[:, -1]}")
 
 
-def _round(make: Callable[..., Algorithm], timing: Timing, deadline: deadlines.Deadline, *, is_exact: bool) -> Round:
+def _run_round(
+    make: Callable[..., Algorithm], timing: Timing, deadline: deadlines.Deadline, *, is_exact: bool
+) -> Round:
     depths = np.zeros((0, NUM_WORKERS))
     probabilities = np.full(NUM_SEEDS, 1 / NUM_SEEDS)
     used_deadline = deadline
@@ -171,24 +173,24 @@ def _round(make: Callable[..., Algorithm], timing: Timing, deadline: deadlines.D
         probabilities = timing.depths[np.arange(NUM_WORKERS), depths].prod(axis=1)
         depths = depths[probabilities > 0]
         probabilities = probabilities[probabilities > 0]
-        used_deadline = deadline._replace(draw=partial(_handed_out, depths=depths))
+        used_deadline = deadline._replace(draw=partial(_look_up_depths, depths=depths))
 
     with float64_on_cpu():
         params, data = jax.tree.map(jnp.asarray, (layers(START), layers(GRADS)))
         keys = jax.random.split(quick_key(0 if is_exact else 1), len(probabilities))
-        batched_step = jax.vmap(partial(_one, algorithm=make(deadline=used_deadline)), (0, 0, None, None))
+        batched_step = jax.vmap(partial(_take_one_step, algorithm=make(deadline=used_deadline)), (0, 0, None, None))
         new_params = jit_fast_compile(batched_step)(keys, np.arange(len(keys), dtype=np.int32), params, data)
     return Round(timing, deadline, np.asarray(new_params) - START, probabilities, depths)
 
 
-def _one(key: Array, number: Array, params: PyTree, data: PyTree, *, algorithm: Algorithm) -> Array:
+def _take_one_step(key: Array, number: Array, params: PyTree, data: PyTree, *, algorithm: Algorithm) -> Array:
     """Return x_1 after one step, with `number` as the step count."""
     state = algorithm.init(key, params)._replace(num_steps=number)
     state, _ = algorithm.step(base.step_key(key, 0), state, data)
     return jnp.concatenate(jax.tree.leaves(algorithm.global_params(state)))
 
 
-def _handed_out(key: Array, step: Array, num_workers: int, num_layers: int, *, depths: np.ndarray) -> Any:
+def _look_up_depths(key: Array, step: Array, num_workers: int, num_layers: int, *, depths: np.ndarray) -> Any:
     """Return the depths for the step count."""
     del key, num_workers, num_layers
     return jnp.asarray(depths, jnp.int32)[step], jnp.zeros((), jnp.float32)

@@ -56,23 +56,23 @@ CLAIMS = (EXACT, DRAWN, NONE)
 def bugs() -> Bugs:
     """Plant a missing or wrong 1/(1 - p), the rule of the released code, and workers with different speeds."""
     for bug, cases in {
-        "1/(1 - p) is left out": tried(timings=rounds.CUT, change=_no_correction),
-        "1/(1 - p) is that of the layer before": tried(timings=rounds.CUT, change=_layer_before),
+        "1/(1 - p) is left out": tried(timings=rounds.CUT, change=_drop_correction),
+        "1/(1 - p) is that of the layer before": tried(timings=rounds.CUT, change=_use_previous_layer_chances),
         "stragglers hold the old layer, as in the released code": rounds.every(is_corrected=False, timings=rounds.CUT),
     }.items():
         yield from (Bug(bug, case, CLAIMS[:2]) for case in cases)
     for case in tried(timings={"different speeds": rounds.UNLIKE}, with_draws=False):
         yield Bug("different speeds", case, [replace(EXACT, assumes=())])
         yield Bug("different speeds", case, [EXACT], "skipped")
-    for case in tried(timings=rounds.CUT, with_draws=False, change=_layer_before):
+    for case in tried(timings=rounds.CUT, with_draws=False, change=_use_previous_layer_chances):
         yield Bug("the part knows the chances of the layer before", case, [NONE])
 
 
-def _no_correction(deadline: deadlines.Deadline) -> deadlines.Deadline:
+def _drop_correction(deadline: deadlines.Deadline) -> deadlines.Deadline:
     return deadline._replace(chances=deadlines.none().chances)
 
 
-def _layer_before(deadline: deadlines.Deadline) -> deadlines.Deadline:
+def _use_previous_layer_chances(deadline: deadlines.Deadline) -> deadlines.Deadline:
     def shifted_chances(num_workers: int, num_layers: int) -> np.ndarray:
         assert deadline.chances is not None
         chances = deadline.chances(num_workers, num_layers)

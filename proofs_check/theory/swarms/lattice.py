@@ -86,7 +86,7 @@ class Lattice(NamedTuple):
         return PERIODS * self.num_levels * self.side
 
 
-def _ends() -> tuple[np.ndarray, np.ndarray]:
+def _message_and_receiver() -> tuple[np.ndarray, np.ndarray]:
     """Return x and y, float64[18] each, on a grid on which y_∞ is exact; the first nine entries are y_∞ apart."""
     sizes = np.round(np.logspace(-3, 3, NUM_ENTRIES) * 2**20) / 2**20
     indices = np.arange(NUM_ENTRIES)
@@ -96,12 +96,12 @@ def _ends() -> tuple[np.ndarray, np.ndarray]:
     return y + DISTANCE * offsets * signs, y
 
 
-X, Y = _ends()
+X, Y = _message_and_receiver()
 """The message and the receiver."""
 
 
 @functools.cache
-def _decoded(
+def _decode_over_shifts(
     lattice: Lattice, *, position: float = 1.0, far: float = 0.0, short: float = 1.0
 ) -> tuple[np.ndarray, np.ndarray]:
     """Return the decoded x for every shift, float64[S, d], and the number of counted failures, int32[S].
@@ -116,11 +116,11 @@ def _decoded(
         keys = jax.random.split(quick_key(0), NUM_DRAWS)
         message = jnp.asarray(X + far)
         receiver = jnp.asarray(X + position * (Y - X) + far)
-        return jax.device_get(_sent(lattice, short)(keys, message, receiver))
+        return jax.device_get(_compile_round_trip(lattice, short)(keys, message, receiver))
 
 
 @functools.cache
-def _sent(lattice: Lattice, short: float) -> Callable[..., tuple[jax.Array, jax.Array]]:
+def _compile_round_trip(lattice: Lattice, short: float) -> Callable[..., tuple[jax.Array, jax.Array]]:
     """Return a compiled `(keys, message, receiver) -> (decoded, number of failures)`, shared by all receivers."""
     right = compressors.lattice(lattice.num_levels, distance=short * lattice.distance, rounding=lattice.rounding)
     compressor = lattice.plant(right)
@@ -135,17 +135,17 @@ def _sent(lattice: Lattice, short: float) -> Callable[..., tuple[jax.Array, jax.
 
 def errors(lattice: Lattice) -> np.ndarray:
     """Return z - x."""
-    return _decoded(lattice)[0] - X
+    return _decode_over_shifts(lattice)[0] - X
 
 
 def far_errors(lattice: Lattice) -> np.ndarray:
     """Return z - x for both ends moved by 2000 q s."""
-    return _decoded(lattice, far=lattice.far)[0] - (X + lattice.far)
+    return _decode_over_shifts(lattice, far=lattice.far)[0] - (X + lattice.far)
 
 
 def at_other_receivers(lattice: Lattice) -> np.ndarray:
     """Return z at y and half way between, [S, 2, d]."""
-    return np.stack([_decoded(lattice, position=position)[0] for position in (1.0, 0.5)], axis=1)
+    return np.stack([_decode_over_shifts(lattice, position=position)[0] for position in (1.0, 0.5)], axis=1)
 
 
 def variance(lattice: Lattice) -> float:
@@ -155,7 +155,7 @@ def variance(lattice: Lattice) -> float:
 
 def off_by(lattice: Lattice) -> np.ndarray:
     """Return by how many periods the point that y decodes is off, for cells of side 0.8 s."""
-    by_y, by_x = (_decoded(lattice, position=position, short=SHORT)[0] for position in (1.0, 0.0))
+    by_y, by_x = (_decode_over_shifts(lattice, position=position, short=SHORT)[0] for position in (1.0, 0.0))
     return (by_y - by_x) / (lattice.num_levels * SHORT * lattice.side)
 
 
@@ -195,7 +195,7 @@ CLAIMS = (
     _equality(
         "one point",
         left=at_other_receivers,
-        right=lambda lattice: _decoded(lattice, position=0.0)[0][:, None],
+        right=lambda lattice: _decode_over_shifts(lattice, position=0.0)[0][:, None],
         axes=("receiver", "entry"),
     ),
     _equality("far away", left=far_errors, right=errors, scale=lambda lattice: lattice.far + np.abs(X)),
@@ -204,7 +204,7 @@ CLAIMS = (
     _equality("period", left=off_by, right=lambda lattice: np.round(off_by(lattice))),
     _equality(
         "failures",
-        left=lambda lattice: _decoded(lattice, short=SHORT)[1],
+        left=lambda lattice: _decode_over_shifts(lattice, short=SHORT)[1],
         right=lambda lattice: is_off(lattice).sum(axis=-1),
     ),
     _equality(
@@ -236,36 +236,36 @@ def bugs() -> Bugs:
     qsgd = compressors.qsgd(4)
     with_side_of_nearest = Lattice(4, "stochastic", DISTANCE * 2 / 3)
     for bug, lattice, noticed_by in (
-        ("the receiver has a shift of its own", nearest(plant=_own_shift), both),
-        ("decoded near the mean of the receiver, not near the receiver", nearest(plant=_near_its_mean), both),
+        ("the receiver has a shift of its own", nearest(plant=_decode_with_other_shift), both),
+        ("decoded near the mean of the receiver, not near the receiver", nearest(plant=_decode_near_mean), both),
         ("cells of side 0.8 s", nearest(SHORT * DISTANCE), (*both, "variance")),
         ("random rounding with the side of the nearest", with_side_of_nearest, ("one point", "variance")),
         ("rounded at random for to the nearest", nearest(plant=lambda _: at_random), ("at the boundary", "variance")),
-        ("one shift for all messages", nearest(plant=_one_shift), ("mean", "variance")),
+        ("one shift for all messages", nearest(plant=_use_fixed_shift), ("mean", "variance")),
         ("levels of a norm, not of the distance", nearest(plant=lambda _: qsgd), ("at the boundary", "far away")),
-        ("all of a message counted if one is off", nearest(plant=_all_counted), ("failures",)),
+        ("all of a message counted if one is off", nearest(plant=_count_all_entries_as_failed), ("failures",)),
         ("cells of side 0.9 · 0.8 s", nearest(0.9 * DISTANCE), ("period", "rate of failures")),
     ):
         for name in noticed_by:
             yield Bug(f"{bug} ({name})", case(lattice), [name])
 
 
-def _own_shift(right: Compressor) -> Compressor:
+def _decode_with_other_shift(right: Compressor) -> Compressor:
     return right._replace(decode=lambda key, *args: right.decode(jax.random.fold_in(key, 1), *args))
 
 
-def _near_its_mean(right: Compressor) -> Compressor:
+def _decode_near_mean(right: Compressor) -> Compressor:
     return right._replace(decode=lambda key, code, y: right.decode(key, code, jnp.full_like(y, jnp.mean(y))))
 
 
-def _one_shift(right: Compressor) -> Compressor:
+def _use_fixed_shift(right: Compressor) -> Compressor:
     return right._replace(
         encode=lambda _, message: right.encode(quick_key(0), message),
         decode=lambda _, *args: right.decode(quick_key(0), *args),
     )
 
 
-def _all_counted(right: Compressor) -> Compressor:
+def _count_all_entries_as_failed(right: Compressor) -> Compressor:
     assert right.nearness is not None
     counts = right.nearness.num_failures
     wrong = right.nearness._replace(num_failures=lambda *args: jnp.where(counts(*args) > 0, NUM_ENTRIES, 0))

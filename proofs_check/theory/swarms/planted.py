@@ -26,28 +26,32 @@ def one_sided(step: Taken, *, share: float = 0.5, is_ordered: bool = False) -> A
         share: fraction of the way.
         is_ordered: whether the worker with the smaller number always reads.
     """
-    params = _reached(step)
+    params = _params_before_meeting(step)
     workers = step.state.next_workers
     is_reader = (workers < workers[::-1]) if is_ordered else jnp.array([True, False])
-    return _at_meetings(step, jnp.where(is_reader[:, None], params + share * (params[::-1] - params), params))
+    return _override_meeting_result(
+        step, jnp.where(is_reader[:, None], params + share * (params[::-1] - params), params)
+    )
 
 
 @bug
 def counted_twice(step: Taken) -> Any:
     """Add the last step of a turn a second time at the meeting."""
-    return _at_meetings(step, step.new_state.local_params[step.state.next_workers] + step.info.updates)
+    return _override_meeting_result(step, step.new_state.local_params[step.state.next_workers] + step.info.updates)
 
 
 @bug
 def half_way(step: Taken) -> Any:
     """Let workers that meet go only half of the way to their mean."""
-    return _at_meetings(step, (_reached(step) + step.new_state.local_params[step.state.next_workers]) / 2)
+    return _override_meeting_result(
+        step, (_params_before_meeting(step) + step.new_state.local_params[step.state.next_workers]) / 2
+    )
 
 
 @bug
 def never_meeting(step: Taken) -> Any:
     """Let workers that meet keep their parameters."""
-    return _at_meetings(step, _reached(step))
+    return _override_meeting_result(step, _params_before_meeting(step))
 
 
 @bug
@@ -65,13 +69,13 @@ def nothing_lags(step: Taken) -> Any:
     return new_state._replace(last_batches=last_batches), info
 
 
-def _at_meetings(step: Taken, rows: Array) -> Any:
+def _override_meeting_result(step: Taken, rows: Array) -> Any:
     """Return the new state, in which workers that have just met have `rows` [2, ...]."""
     is_due = jnp.max(step.state.remaining_steps) == 1
     overwritten = step.new_state.local_params.at[step.state.next_workers].set(rows)
     return step.new_state._replace(local_params=jnp.where(is_due, overwritten, step.new_state.local_params))
 
 
-def _reached(step: Taken) -> Array:
+def _params_before_meeting(step: Taken) -> Array:
     """Return the parameters of the two workers just before they meet, [2, ...]."""
     return step.state.local_params[step.state.next_workers] + step.info.updates

@@ -159,7 +159,7 @@ def recorded(
         with float64_on_cpu():
             keys = jax.random.split(quick_key(0), num_seeds)
             initial_params = np.zeros(data.shape) if start is None else start
-            roll = jax.vmap(partial(_roll, algorithm=algorithm, num_steps=num_steps), (0, None, None))
+            roll = jax.vmap(partial(_scan_turns, algorithm=algorithm, num_steps=num_steps), (0, None, None))
             turns, is_due = jax.device_get(jit_fast_compile(roll)(keys, jnp.asarray(initial_params), jnp.asarray(data)))
 
         # Keep the steps that end a turn; the stable sort moves them to the front, in order.
@@ -202,7 +202,7 @@ def is_exact(run: Turns) -> Hypothesis:
     return Hypothesis("nothing is quantised", run.declared["quantizer"] is None, f"{run.declared['quantizer']}")
 
 
-def _roll(
+def _scan_turns(
     key: Array, start: Array, data: Array, *, algorithm: Algorithm, num_steps: int
 ) -> tuple[tuple[Array, ...], Array]:
     """Return the arrays of `Turns` up to each step, and whether the turn ends with it."""

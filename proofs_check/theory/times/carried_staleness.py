@@ -114,7 +114,7 @@ def algorithms() -> dict[str, Algorithm]:
     by_label = {}
     for label, part in PARTS.items():
         for name, build in settings.builds(*part):
-            make = partial(build, _ones, num_workers=NUM_WORKERS, step_size=1.0)
+            make = partial(build, _constant_oracle, num_workers=NUM_WORKERS, step_size=1.0)
             declared = cases.declared(make())
             if not isinstance(declared.get("schedule"), Schedule):
                 continue
@@ -132,9 +132,11 @@ def run(label: str, algorithm: Algorithm, plant: Plant = lambda right: right) ->
     schedule = cases.declared(algorithm)["schedule"]
     with float64_on_cpu():
         keys = trajectory.split_key(quick_key(0), number=NUM_SEEDS)
-        run_seed = partial(_roll, algorithm=plant(algorithm), schedule=schedule)
+        run_seed = partial(_scan_with_schedule, algorithm=plant(algorithm), schedule=schedule)
         seen = jax.device_get(jit_fast_compile(jax.vmap(run_seed))(keys))
-    return Recording(f"{label}, hyper-exponential", seen._replace(num_each=_each(schedule)), NUM_SEEDS, NUM_STEPS)
+    return Recording(
+        f"{label}, hyper-exponential", seen._replace(num_each=_total_age_per_update(schedule)), NUM_SEEDS, NUM_STEPS
+    )
 
 
 def tried() -> Iterator[Recording]:
@@ -147,23 +149,23 @@ def bugs() -> Bugs:
     """Plant slots that are written too late, too early, or for another job, and updates that take too long."""
     by_label = algorithms()
     for label, plant, description in (
-        ("k_batch_async_sgd (K = 4)", _old_for_the_last, "whose push completes the update reads the old x"),
-        ("k_async_sgd (K = 4)", _new_for_all, "a worker that continues is given the new x"),
-        ("scheduled_sgd (shuffled, b = 2)", _in_other_slots, "what was read is kept for another job"),
+        ("k_batch_async_sgd (K = 4)", _give_last_worker_old_params, "whose push completes the update reads the old x"),
+        ("k_async_sgd (K = 4)", _refresh_all_snapshots, "a worker that continues is given the new x"),
+        ("scheduled_sgd (shuffled, b = 2)", _rotate_snapshots, "what was read is kept for another job"),
     ):
         case = run(label, by_label[label], plant)
         yield from (Bug(f"{description}, {label}, {name}", case, [name]) for name in ("views", "conserved"))
     label = "k_sync_sgd (K = 4)"
-    yield Bug("messages are counted twice", run(label, by_label[label], _slow), ["seconds"])
+    yield Bug("messages are counted twice", run(label, by_label[label], _double_elapsed_time), ["seconds"])
 
 
-def _ones(keys: Array, views: PyTree, data: PyTree, workers: Array) -> tuple[Array, PyTree]:
+def _constant_oracle(keys: Array, views: PyTree, data: PyTree, workers: Array) -> tuple[Array, PyTree]:
     """Return gradients of -1."""
     del keys, data
     return jnp.zeros(workers.shape[0], views.dtype), -jnp.ones_like(views)
 
 
-def _roll(key: Array, *, algorithm: Algorithm, schedule: Schedule) -> Seen:
+def _scan_with_schedule(key: Array, *, algorithm: Algorithm, schedule: Schedule) -> Seen:
     keys = jax.vmap(partial(base.step_key, key))(jnp.arange(NUM_STEPS + 1, dtype=jnp.int32))
 
     def advance(carry: Any, key: Array) -> tuple[Any, Seen]:
@@ -190,7 +192,7 @@ def _roll(key: Array, *, algorithm: Algorithm, schedule: Schedule) -> Seen:
     return seen._replace(params=jnp.concatenate([seen.params, state.params]))
 
 
-def _each(schedule: Schedule) -> int:
+def _total_age_per_update(schedule: Schedule) -> int:
     """Return A. If workers can arrive twice and the server does not assign jobs, only the K-th reads x_{t+1}."""
     if not schedule.num_slots:
         return schedule.num_awaited
@@ -201,20 +203,20 @@ def _each(schedule: Schedule) -> int:
 
 
 @bug
-def _old_for_the_last(step: Taken) -> Any:
+def _give_last_worker_old_params(step: Taken) -> Any:
     return step.new_state._replace(snapshots=jnp.minimum(step.new_state.snapshots, step.state.params[None]))
 
 
 @bug
-def _new_for_all(step: Taken) -> Any:
+def _refresh_all_snapshots(step: Taken) -> Any:
     return step.new_state._replace(snapshots=jnp.zeros_like(step.new_state.snapshots) + step.new_state.params[None])
 
 
 @bug
-def _in_other_slots(step: Taken) -> Any:
+def _rotate_snapshots(step: Taken) -> Any:
     return step.new_state._replace(snapshots=jnp.roll(step.new_state.snapshots, 1, axis=0))
 
 
 @bug
-def _slow(step: Taken) -> Any:
+def _double_elapsed_time(step: Taken) -> Any:
     return step.new_state, step.info._replace(elapsed=2 * step.info.elapsed)

@@ -142,7 +142,7 @@ def make(rule: str, num_awaited: int, clock: Clock, **given: int) -> Schedule:
 
 def roll(schedule: Schedule, num_rounds: int, num_seeds: int = 1) -> Run:
     """Run a schedule several times, each time with its own key."""
-    return _run(lambda _: schedule, jnp.zeros(num_seeds), num_rounds)
+    return _run_schedules(lambda _: schedule, jnp.zeros(num_seeds), num_rounds)
 
 
 def on_tables(
@@ -153,10 +153,10 @@ def on_tables(
     def schedule(table: Array) -> Schedule:
         return plant(make(rule, num_awaited, by_number(table), **given))
 
-    return _run(schedule, jnp.asarray(times), num_rounds)._replace(rule=rule)
+    return _run_schedules(schedule, jnp.asarray(times), num_rounds)._replace(rule=rule)
 
 
-def _run(make_schedule: Callable[[Array], Schedule], inputs: Array, num_rounds: int) -> Run:
+def _run_schedules(make_schedule: Callable[[Array], Schedule], inputs: Array, num_rounds: int) -> Run:
     """Run `make_schedule(row)` for each row of `inputs`, each with its own key."""
 
     def scan_rounds(key: Array, row: Array) -> Any:

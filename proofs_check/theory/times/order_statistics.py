@@ -102,20 +102,20 @@ class Times(NamedTuple):
 
 def means(times: Times, moment: int) -> np.ndarray:
     """Return `mean_of_kth` of all places with a finite moment of this order."""
-    return np.array([_mean(times.clock, k, n) for n, k in times.places(moment)])
+    return np.array([_cached_mean_of_kth(times.clock, k, n) for n, k in times.places(moment)])
 
 
-_mean = functools.cache(clocks.mean_of_kth)
+_cached_mean_of_kth = functools.cache(clocks.mean_of_kth)
 
 
 def by_survival(times: Times, num_workers: int, k: int) -> float:
     """Return ∫ P(fewer than K are done by t) dt."""
-    _, late, weights = _on_pieces(times.clock, num_workers)
+    _, late, weights = _survival_quadrature(times.clock, num_workers)
     return math.fsum((fewer(late, k) * weights).ravel())
 
 
 @functools.cache
-def _on_pieces(clock: Clock, num_workers: int) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+def _survival_quadrature(clock: Clock, num_workers: int) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
     """Return the start of each piece, P(X > t) of each worker at Gauss nodes [pieces, nodes, n], and their weights.
 
     Pieces end at powers of 2 from 2^-60 to 2^150 and wherever P(X > t) of one of `CLOCKS` has a kink or a jump.
@@ -198,9 +198,9 @@ def doublings(times: Times) -> np.ndarray:
     """Return what each doubling from 2 to 2^30 seconds adds, [1, places, 29]; 0 if the library's mean is finite."""
     added = []
     for n, k in sorted({*times.places()} - {*times.places(1)}):
-        starts, late, weights = _on_pieces(times.clock, n)
+        starts, late, weights = _survival_quadrature(times.clock, n)
         integrals = (fewer(late, k) * weights).sum(axis=1)[(starts >= 2) & (starts < 2**30)]
-        added.append(integrals * math.isinf(_mean(times.clock, k, n)))
+        added.append(integrals * math.isinf(_cached_mean_of_kth(times.clock, k, n)))
     return np.array([added])
 
 
@@ -240,13 +240,17 @@ def bugs() -> Bugs:
     exponential, pareto, weibull = (CLOCKS[name] for name in ("exponential", "Pareto", "Weibull, 2"))
 
     def logarithm(k: int, n: int) -> float:
-        return 2 * math.log(n / (n - k)) if k < n else _mean(exponential, k, n)
+        return 2 * math.log(n / (n - k)) if k < n else _cached_mean_of_kth(exponential, k, n)
 
     for name, mean, description in (
-        ("exponential", lambda k, n: _mean(exponential, n - k + 1, n), "K counts from the slow end"),
-        ("Pareto", lambda k, n: _mean(pareto, n - k + 1, n), "K counts from the slow end"),
+        ("exponential", lambda k, n: _cached_mean_of_kth(exponential, n - k + 1, n), "K counts from the slow end"),
+        ("Pareto", lambda k, n: _cached_mean_of_kth(pareto, n - k + 1, n), "K counts from the slow end"),
         ("exponential", logarithm, "log(n/(n - K)) for H_n - H_{n-K}"),
-        ("Weibull, 2", lambda k, n: _mean(weibull, k, n) / scipy.special.gamma(1.5), "the scale is taken for the mean"),
+        (
+            "Weibull, 2",
+            lambda k, n: _cached_mean_of_kth(weibull, k, n) / scipy.special.gamma(1.5),
+            "the scale is taken for the mean",
+        ),
     ):
         exact, drawn = both(name, CLOCKS[name]._replace(known_mean_of_kth=mean))
         yield Bug(f"{description}, {name}", exact, ["survival"])

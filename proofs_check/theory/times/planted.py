@@ -92,28 +92,28 @@ def as_k_async(schedule: Schedule) -> Schedule:
 
 def one_more(schedule: Schedule) -> Schedule:
     """Make the server wait for K + 1 gradients."""
-    return schedule._replace(next_round=_given(schedule.next_round, num_awaited=schedule.num_awaited + 1))
+    return schedule._replace(next_round=_bind_keywords(schedule.next_round, num_awaited=schedule.num_awaited + 1))
 
 
 def slowed(schedule: Schedule) -> Schedule:
     """Make gradients take 20 % longer than the clock says."""
-    return _at_speeds(schedule, (1 / 1.2,) * schedule.num_workers)
+    return _set_worker_speeds(schedule, (1 / 1.2,) * schedule.num_workers)
 
 
 def hurried(schedule: Schedule) -> Schedule:
     """Make gradients take a quarter of the time that the clock says."""
-    return _at_speeds(schedule, (4.0,) * schedule.num_workers)
+    return _set_worker_speeds(schedule, (4.0,) * schedule.num_workers)
 
 
 def one_hurried(schedule: Schedule) -> Schedule:
     """Make the last worker four times as fast as the others."""
-    return _at_speeds(schedule, (*[1.0] * (schedule.num_workers - 1), 4.0))
+    return _set_worker_speeds(schedule, (*[1.0] * (schedule.num_workers - 1), 4.0))
 
 
-def _at_speeds(schedule: Schedule, speeds: tuple[float, ...]) -> Schedule:
+def _set_worker_speeds(schedule: Schedule, speeds: tuple[float, ...]) -> Schedule:
     clock = clocks.per_worker(_clock(schedule), speeds)
     return schedule._replace(
-        init=_given(schedule.init, clock=clock), next_round=_given(schedule.next_round, clock=clock)
+        init=_bind_keywords(schedule.init, clock=clock), next_round=_bind_keywords(schedule.next_round, clock=clock)
     )
 
 
@@ -121,6 +121,6 @@ def _clock(schedule: Schedule) -> clocks.Clock:
     return schedule.next_round.keywords["clock"]  # type: ignore[attr-defined]
 
 
-def _given(function: Callable[..., Any], **keywords: Any) -> Callable[..., Any]:
+def _bind_keywords(function: Callable[..., Any], **keywords: Any) -> Callable[..., Any]:
     """Return the function with these arguments bound as well."""
     return partial(function, **keywords)

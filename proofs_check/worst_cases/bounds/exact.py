@@ -39,7 +39,7 @@ def worst(algorithm: Algorithm, seeds: Sequence[int]) -> Worst | str:
     """Return the worst schedule, or why an algorithm, built with `ledger.oracle`, is not linear."""
     ledgers: list[Ledger] = []
     for seed in seeds:
-        weights = _record(algorithm, seed, is_tested=not ledgers)
+        weights = _record_ledger(algorithm, seed, is_tested=not ledgers)
         if isinstance(weights, str):
             return weights
         ledgers.append(weights)
@@ -77,7 +77,7 @@ def limit(instance: Instance) -> float | tuple[str, ...]:
     statement = instances.statement(KIND, instance.setting, instance.step_size)
     method = statement.methods[instance.setting]
     algorithm = instances.build(KIND, instance.setting, instance.step_size)
-    weights = _record(build(instance.setting, instance.step_size), instance.seed)
+    weights = _record_ledger(build(instance.setting, instance.step_size), instance.seed)
 
     reasons = []
     if not evaluation.has_one_schedule(statement, method):
@@ -91,12 +91,12 @@ def limit(instance: Instance) -> float | tuple[str, ...]:
 
     if np.abs(weights.params[:-1, None, 0] - weights.views[..., 0]).max() > ledger.ROUNDING:
         return ("the distances of its views depend on x_0",)
-    if not _has_weights(algorithm, weights):
+    if not _ledger_predicts_run(algorithm, weights):
         return (f"it has other weights for d = {kinds.NUM_COORDINATES} than for many parameters",)
     return float(weights.largest_distances.max()) ** 2 / instances.bound(kinds.KINDS[KIND], algorithm)
 
 
-def _has_weights(algorithm: Algorithm, weights: Ledger) -> bool:
+def _ledger_predicts_run(algorithm: Algorithm, weights: Ledger) -> bool:
     """Return whether a ledger, which is recorded with d = 1 + T k, predicts a random run in the d of instances."""
     kind = kinds.KINDS[KIND]
     shape = (kinds.NUM_STEPS, kinds.NUM_WORKERS, kinds.NUM_COORDINATES)
@@ -115,7 +115,7 @@ def with_tree_distances(instance: Instance) -> Instance:
     """Return an instance with the largest and the mean tree distance of its schedule; None where it is not defined."""
     if instance.kind != KIND:
         return instance
-    weights = _record(build(instance.setting, instance.step_size), instance.seed)
+    weights = _record_ledger(build(instance.setting, instance.step_size), instance.seed)
     distances = None if isinstance(weights, str) else weights.tree_distances
     if distances is None or not len(distances):
         return instance._replace(largest_tree_distance=None, mean_tree_distance=None)
@@ -127,7 +127,7 @@ def build(setting: str, step_size: float) -> Algorithm:
     return instances.build(KIND, setting, step_size, ledger.oracle)
 
 
-def _record(algorithm: Algorithm, seed: int, *, is_tested: bool = True) -> Ledger | str:
+def _record_ledger(algorithm: Algorithm, seed: int, *, is_tested: bool = True) -> Ledger | str:
     return ledger.record(
         algorithm, num_steps=kinds.NUM_STEPS, seed=seed, num_layers=kinds.num_layers(algorithm), is_tested=is_tested
     )

@@ -81,11 +81,11 @@ def load(path: Path) -> Instance:
 
 def statement(kind: str, setting: str, step_size: float) -> Statement:
     """Return the claim E‖x_t - v_t^i‖² <= α² B² for all t and i, with the bound that a setting declares."""
-    return _statement(kind, setting_of(setting), step_size)
+    return _cached_statement(kind, setting_of(setting), step_size)
 
 
 @functools.cache  # the same object, so that it is compiled once
-def _statement(kind: str, setting: Setting, step_size: float) -> Statement:
+def _cached_statement(kind: str, setting: Setting, step_size: float) -> Statement:
     spec = KINDS[kind]
     declared_bound = bound(spec, build(kind, setting.name, step_size))
     module = next(variant for variant in settings.variants().values() if variant.build is setting.build)

@@ -116,7 +116,7 @@ def _search(kind: str, setting: str, sizes: Sizes, seed: int) -> Instance | str:
             seeds_tried = range(seed, seed + (1 if has_one_schedule else sizes.num_screened))
             worst = exact.worst(exact.build(setting, step_size), seeds_tried)
             if not isinstance(worst, str):
-                if reason := _left_out(algorithm, worst.ledger.largest_distances, worst.largest_staleness):
+                if reason := _reason_to_skip(algorithm, worst.ledger.largest_distances, worst.largest_staleness):
                     return reason
                 if instance := exact.instance(setting, step_size, worst):
                     return instance
@@ -125,7 +125,7 @@ def _search(kind: str, setting: str, sizes: Sizes, seed: int) -> Instance | str:
         starts = jax.vmap(spec.allowed)(jax.tree.map(jnp.asarray, starts))
         seeds = seed + jnp.arange(sizes.num_screened)
         heights, staleness = jax.jit(partial(_screen, kind=spec, algorithm=algorithm))(starts, seeds)
-        if reason := _left_out(algorithm, heights, int(staleness.max())):
+        if reason := _reason_to_skip(algorithm, heights, int(staleness.max())):
             return reason
 
         # evaluating many starts is cheap, ascent is expensive
@@ -138,7 +138,7 @@ def _search(kind: str, setting: str, sizes: Sizes, seed: int) -> Instance | str:
     return instances.measured(Instance(kind, setting, step_size, int(seeds[index]), np.nan, 0, 0, variables))
 
 
-def _left_out(algorithm: Algorithm, distances: Any, staleness: int) -> str | None:
+def _reason_to_skip(algorithm: Algorithm, distances: Any, staleness: int) -> str | None:
     """Return the reason why a bound cannot be approached, given distances of views and the largest staleness."""
     if averages := cases.averages_over(algorithm, staleness):
         return f"the bound is an average over all that `{averages[0]}` can draw, and a single run may exceed it"

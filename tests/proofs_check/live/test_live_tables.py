@@ -226,7 +226,7 @@ def test_a_checked_step_neither_reads_nor_copies_a_large_table(name: str) -> Non
     algorithm = build_for(num_workers=2 if has_ring else MANY)
     data, measured = jnp.zeros((algorithm.num_workers, 1), jnp.float32), live.metric(live.checks(algorithm, params), 10)
     loop = compile_loop(algorithm, params, data, metrics={live.NAME: measured}, options=known_options(AS_USUAL))
-    found = hlo_cost.of_loop(loop.as_text())
+    found = hlo_cost.loop_work(loop.as_text())
     always, worst, once = (hlo_cost.total(kernels).num_bytes / stacked.num_bytes(params) for kernels in found)
     assert always + once < MANY / 2, sorted(found.always + found.once, key=lambda kernel: kernel.cost)[-3:]
     assert worst < 6 * MANY

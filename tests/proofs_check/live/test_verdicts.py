@@ -19,7 +19,7 @@ from proofs_check.live.verdict import Verdict, verdict
 
 CHECK = live.Check("id", "what")
 EPS = float(np.finfo(np.float32).eps)
-update_record = jax.jit(carried._updated)
+update_record = jax.jit(carried._update_record)
 
 
 def record_of(ratios):

@@ -121,7 +121,7 @@ def test_what_is_drawn_is_bounded_as_one_matrix_of_the_same_p_is(period):
 def test_a_mixing_without_its_solver_is_skipped_and_says_so(monkeypatch):
     """Without cvxpy the best rates of MATCHA are not tried."""
     monkeypatch.setattr(importlib.util, "find_spec", lambda _: None)
-    for check in mixing_rate._of_mixing("matcha, optimal"):
+    for check in mixing_rate._check_mixing("matcha, optimal"):
         assert check.verdict == "skipped"
         assert "cvxpy" in check.reason
 

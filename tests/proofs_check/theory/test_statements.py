@@ -49,7 +49,7 @@ def outcome_of(prover, tmp_path_factory):
         path = folder / f"outcome_{ids.index(id)}.pickle"
         with filelock.FileLock(path.with_suffix(".lock")):
             if not path.exists():
-                proved = prover.submit(report._one_of_many, ids, ids.index(id), is_quick=False, algorithm=None)
+                proved = prover.submit(report._prove_at_index, ids, ids.index(id), is_quick=False, algorithm=None)
                 path.write_bytes(pickle.dumps(proved.result()))
             return pickle.loads(path.read_bytes())
 
@@ -197,7 +197,9 @@ def test_the_registry_variants_are_all_tried(id, checks):
 def test_every_argument_of_a_variant_is_tried():
     """With another value than its default, somewhere; an algorithm can be built with it."""
     given = {
-        (each.build, name) for each in (*proofs_settings.every(), *_other_arguments.tried()) for name in each.arguments
+        (each.build, name)
+        for each in (*proofs_settings.every(), *_other_arguments.non_default_settings())
+        for name in each.arguments
     }
     by_statements = {"num_functions": finite_sums.missing_corrections}  # it needs data of its own
     for name, module in by_statements.items():
@@ -210,7 +212,7 @@ def test_every_argument_of_a_variant_is_tried():
         if name not in common and (module.build, name) not in given
     ]
     assert untried == []
-    for setting in _other_arguments.tried():
+    for setting in _other_arguments.non_default_settings():
         assert _other_arguments.build(setting).num_workers == 4
 
 
