@@ -87,7 +87,7 @@ def check(deadline: Deadline | None, *, num_workers: int, is_corrected: bool) ->
     """
     checked = uniform() if deadline is None else deadline
     arguments.instance("deadline", checked, Deadline, "e.g. deadlines.uniform()")
-    arguments.for_workers("deadline", checked, num_workers)
+    arguments.check_num_workers("deadline", checked, num_workers)
     if is_corrected and checked.chances is None:
         raise ValueError(
             "deadline has a clock of recorded times, whose probability of reaching a layer is unknown; give a clock "
@@ -112,9 +112,9 @@ def prob_any_reaches(deadline: Deadline, num_workers: int, num_layers: int) -> n
         log_none_reaches = np.log1p(-deadline.chances(num_workers, num_layers)).T.sum(axis=1)
     any_reaches: np.ndarray = -np.expm1(log_none_reaches)
     if not np.all(any_reaches > 0):
-        worst = int(np.flatnonzero(any_reaches <= 0)[-1])
+        layer = int(np.flatnonzero(any_reaches <= 0)[-1])
         raise ValueError(
-            f"deadline is too early: no worker can reach layer {worst} of {num_layers} (the last is "
+            f"deadline is too early: no worker can reach layer {layer} of {num_layers} (the last is "
             f"{num_layers - 1}); give a later one, or is_corrected = False"
         )
     return any_reaches
@@ -142,11 +142,11 @@ def factors(deadline: Deadline, is_reached: Array, *, is_corrected: bool) -> Arr
         is_corrected: whether to apply the correction.
     """
     n, num_layers = is_reached.shape
-    ones = jnp.where(is_reached, 1.0, 0.0)
+    mask = jnp.where(is_reached, 1.0, 0.0)
     if not is_corrected:
-        return ones
-    numbers = jnp.maximum(stacked.weighted_sum(jnp.ones(n), ones), 1.0)
-    return ones * (n / numbers / jnp.asarray(prob_any_reaches(deadline, n, num_layers), ones.dtype))[None]
+        return mask
+    num_reached = jnp.maximum(stacked.weighted_sum(jnp.ones(n), mask), 1.0)
+    return mask * (n / num_reached / jnp.asarray(prob_any_reaches(deadline, n, num_layers), mask.dtype))[None]
 
 
 def _none(key: Array, step: Array, num_workers: int, num_layers: int) -> tuple[Array, Array]:
@@ -167,11 +167,11 @@ def _uniform(key: Array, step: Array, num_workers: int, num_layers: int, *, rate
 
 
 def _uniform_chances(num_workers: int, num_layers: int, *, rate: float) -> np.ndarray:
-    own = 1.0 - rate * (1.0 - np.arange(1, num_layers + 1) / num_layers)
-    return np.broadcast_to(own, (num_workers, num_layers))
+    probabilities = 1.0 - rate * (1.0 - np.arange(1, num_layers + 1) / num_layers)
+    return np.broadcast_to(probabilities, (num_workers, num_layers))
 
 
-def _limits(seconds: float, num_layers: int) -> np.ndarray:
+def _layer_time_limits(seconds: float, num_layers: int) -> np.ndarray:
     """Return float64[L]: the longest time of a whole gradient with which the last 1, 2, ..., L layers are reached."""
     return seconds * num_layers / np.arange(1, num_layers + 1)
 
@@ -181,12 +181,12 @@ def _after(
 ) -> tuple[Array, Array]:
     workers = jnp.arange(num_workers, dtype=jnp.int32)
     times = clock.draw(key, workers, jnp.broadcast_to(step.astype(jnp.int32), workers.shape))
-    limits = jnp.asarray(_limits(seconds, num_layers), times.dtype)
+    limits = jnp.asarray(_layer_time_limits(seconds, num_layers), times.dtype)
     depths = jnp.sum(times[:, None] <= limits[None], axis=1, dtype=jnp.int32)
     return depths, jnp.minimum(jnp.max(times), seconds).astype(jnp.float32)
 
 
 def _after_chances(num_workers: int, num_layers: int, *, seconds: float, clock: clocks.Clock) -> np.ndarray:
     assert clock.survival is not None
-    later = [clock.survival(limit, num_workers) for limit in _limits(seconds, num_layers)[::-1]]
-    return 1.0 - np.stack(later, axis=1)
+    prob_too_slow = [clock.survival(limit, num_workers) for limit in _layer_time_limits(seconds, num_layers)[::-1]]
+    return 1.0 - np.stack(prob_too_slow, axis=1)

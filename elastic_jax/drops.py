@@ -107,7 +107,7 @@ def record(model: DropModel, key: Array, *, num_steps: int, num_workers: int) ->
 def check_fits(drops: DropModel, *, num_workers: int) -> int:
     """Return `num_workers`; raise an error if `drops` is a trace of another number of workers."""
     arguments.instance("drops", drops, DropModel, "e.g. drops.random(0.1)")
-    arguments.trace_fits("drops", drops.draw, num_workers)
+    arguments.check_trace_fits("drops", drops.draw, num_workers)
     return num_workers
 
 
@@ -115,10 +115,11 @@ def _longest_run(is_dropped: np.ndarray) -> int | None:
     """Return the most consecutive drops of a pair when the trace [T, n, n] repeats; None if one is always dropped."""
     if is_dropped.all(axis=0).any():
         return None
-    running, longest = np.zeros(is_dropped.shape[1:], int), 0
+    streaks = np.zeros(is_dropped.shape[1:], int)
+    longest = 0
     for row in [*is_dropped, *is_dropped]:
-        running = np.where(row, running + 1, 0)
-        longest = max(longest, int(running.max()))
+        streaks = np.where(row, streaks + 1, 0)
+        longest = max(longest, int(streaks.max()))
     return longest
 
 

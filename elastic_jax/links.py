@@ -91,15 +91,15 @@ class Link(NamedTuple):
             num_workers: m >= 1, likewise.
             num_rounds: >= 1, number of all-reduces, one after the other.
         """
-        xp = _numpy_of(num_workers)
+        xp = _array_namespace(num_workers)
         if self.inner is not None:
-            members, groups = xp.minimum(num_workers, self.group_size), xp.ceil(num_workers / self.group_size)
-            inner, outer = self.inner, self._replace(inner=None)
-            return inner.all_reduce_seconds(bits, members, num_rounds) + outer.all_reduce_seconds(
-                bits, groups, num_rounds
-            )
+            members = xp.minimum(num_workers, self.group_size)
+            groups = xp.ceil(num_workers / self.group_size)
+            within_groups = self.inner.all_reduce_seconds(bits, members, num_rounds)
+            return within_groups + self._replace(inner=None).all_reduce_seconds(bits, groups, num_rounds)
+
         share = (num_workers - 1) / num_workers
-        num_hops = num_workers - 1 if self.all_reduce == "ring" else _log2(num_workers)
+        num_hops = num_workers - 1 if self.all_reduce == "ring" else _ceil_log2(num_workers)
         sent = xp.where(num_workers > 1, 1.0, 0.0) if self.all_reduce == "tree" else share
         return self.seconds(2 * sent * bits, 2 * num_hops * num_rounds)
 
@@ -132,7 +132,10 @@ def link(
         is_half_duplex: whether a worker cannot send and receive at the same time.
     """
     if units.has_unit(latency) or units.has_unit(bandwidth):  # so that a run records the numbers
-        numbers = _number(units.seconds, "latency", latency), _number(units.bandwidth, "bandwidth", bandwidth)
+        numbers = (
+            _parse_quantity(units.seconds, "latency", latency),
+            _parse_quantity(units.bandwidth, "bandwidth", bandwidth),
+        )
         return link(*numbers, all_reduce=all_reduce, is_half_duplex=is_half_duplex)
     latency = arguments.non_negative_real("latency", latency)
     bandwidth = math.inf if bandwidth is None else arguments.positive_real("bandwidth", bandwidth)
@@ -159,13 +162,15 @@ def over_tcp(bandwidth: float | str, latency: float | str | None = None) -> Link
         latency: seconds of one hop, >= 0, or a text such as "5us"; default `EFFECTIVE_LATENCY`.
     """
     if units.has_unit(latency) or units.has_unit(bandwidth):  # so that a run records the numbers
-        return over_tcp(_number(units.bandwidth, "bandwidth", bandwidth), _number(units.seconds, "latency", latency))
+        return over_tcp(
+            _parse_quantity(units.bandwidth, "bandwidth", bandwidth), _parse_quantity(units.seconds, "latency", latency)
+        )
     bandwidth = arguments.positive_real("bandwidth", bandwidth)
     loss = 1 + LOST_BANDWIDTH * max(0.0, math.log(1e9 / bandwidth))
     return link(EFFECTIVE_LATENCY if latency is None else latency, bandwidth / loss)
 
 
-def _number(read: Callable[[str, Any], Any], name: str, value: Any) -> Any:
+def _parse_quantity(read: Callable[[str, Any], Any], name: str, value: Any) -> Any:
     """Return the number in a text with a unit, and anything else unchanged."""
     return read(name, value) if units.has_unit(value) else value
 
@@ -213,49 +218,63 @@ def calibrate(
             take no longer than the latency.
     """
     n = None if num_workers is None else arguments.integer("num_workers", num_workers, low=2)
-    given = (
-        None if latency is None else arguments.non_negative_real("latency", _number(units.seconds, "latency", latency))
+    known_latency = (
+        None
+        if latency is None
+        else arguments.non_negative_real("latency", _parse_quantity(units.seconds, "latency", latency))
     )
-    file = files.expanded(path)
+
+    file = files.expand_path(path)
     text = "".join(text_blocks.Blocks(file)) if file.is_file() else ""
-    if is_of_nccl := nccl_tests.is_output(text):
+    is_nccl_output = nccl_tests.is_output(text)
+    if is_nccl_output:
         num_bytes, seconds, n, num_hosts = nccl_tests.read(file, text, n)
     else:
-        (num_bytes, seconds), num_hosts = _timed(file), None
+        num_bytes, seconds = _read_timings(file)
+        num_hosts = None
     if n is None:
         raise ValueError(f"num_workers is missing; {path} does not say between how many workers it was measured")
-    hops, sent = 2 * (n - 1), 2 * (n - 1) / n * 8 * num_bytes
-    if is_latency_fitted := given is None and len(set(num_bytes.tolist())) > 1:
+
+    hops = 2 * (n - 1)
+    bits_sent = hops / n * 8 * num_bytes
+    is_latency_fitted = known_latency is None and len(set(num_bytes.tolist())) > 1
+    if is_latency_fitted:
         from scipy import optimize  # slow to import and rarely needed
 
-        terms = np.stack([np.full(len(sent), hops), sent], axis=1)
-        (hop, per_bit), _ = optimize.nnls(terms / seconds[:, None], np.ones(len(sent)))
+        terms = np.stack([np.full(len(bits_sent), hops), bits_sent], axis=1)
+        (per_hop, per_bit), _ = optimize.nnls(terms / seconds[:, None], np.ones(len(bits_sent)))
+    elif known_latency is not None:
+        per_hop = known_latency
     else:
-        hop = given if given is not None else 0.0 if is_of_nccl else EFFECTIVE_LATENCY
-    if is_of_nccl or not is_latency_fitted:
-        counts = num_bytes >= is_of_nccl * num_bytes.max() / 4
-        per_bit = np.median(((seconds - hops * hop) / sent)[counts])
+        per_hop = 0.0 if is_nccl_output else EFFECTIVE_LATENCY
+
+    if is_nccl_output or not is_latency_fitted:
+        min_bytes = num_bytes.max() / 4 if is_nccl_output else 0
+        per_bit = np.median(((seconds - hops * per_hop) / bits_sent)[num_bytes >= min_bytes])
     if per_bit <= 0:
         raise ValueError(
-            f"{path}: an all-reduce of {seconds.min():.3g} s takes no longer than its {hops} hops of {hop:.3g} s; "
+            f"{path}: an all-reduce of {seconds.min():.3g} s takes no longer than its {hops} hops of {per_hop:.3g} s; "
             "measure a larger message, or give a smaller latency"
         )
-    errors = (hops * hop + sent * per_bit) / seconds - 1
-    if doubt := _doubt(num_bytes, errors, hops * hop / (sent.max() * per_bit)):
-        warnings.warn(f"{path}: {doubt}", UserWarning, stacklevel=2)
-    return Calibration(link(float(hop), 1 / float(per_bit)), n, num_hosts, num_bytes, errors, is_latency_fitted)
+
+    errors = (hops * per_hop + bits_sent * per_bit) / seconds - 1
+    if warning := _diagnose_fit(num_bytes, errors, hops * per_hop / (bits_sent.max() * per_bit)):
+        warnings.warn(f"{path}: {warning}", UserWarning, stacklevel=2)
+    return Calibration(link(float(per_hop), 1 / float(per_bit)), n, num_hosts, num_bytes, errors, is_latency_fitted)
 
 
-def _timed(file: Path) -> tuple[np.ndarray, np.ndarray]:
+def _read_timings(file: Path) -> tuple[np.ndarray, np.ndarray]:
     """Return the bytes and the seconds in each line of a table."""
     table = csv_tables.Table(file, "the columns ('bytes', 'seconds')")
-    size = csv_tables.positive("bits", "bytes", aliases="size", units={"bytes": 1.0, "bits": 1 / 8}, is_count=True)
-    time = csv_tables.positive("seconds", aliases="time|duration", units=csv_tables.SECONDS)
+    size = csv_tables.positive_column(
+        "bits", "bytes", aliases="size", units={"bytes": 1.0, "bits": 1 / 8}, is_count=True
+    )
+    time = csv_tables.positive_column("seconds", aliases="time|duration", units=csv_tables.SECONDS)
     num_bytes, seconds = table.read(table.find(size, time))
     return num_bytes, seconds
 
 
-def _doubt(num_bytes: np.ndarray, errors: np.ndarray, latency_over_sending: float) -> str | None:
+def _diagnose_fit(num_bytes: np.ndarray, errors: np.ndarray, latency_over_sending: float) -> str | None:
     """Return why a fit cannot be relied on; the last argument compares the two terms of the largest message."""
     largest = units.as_bytes(num_bytes.max())
     if latency_over_sending > 1:
@@ -263,7 +282,8 @@ def _doubt(num_bytes: np.ndarray, errors: np.ndarray, latency_over_sending: floa
             f"even the largest message, of {largest}, takes less time than the latency, so the bandwidth is uncertain; "
             "measure messages as large as the model"
         )
-    at_largest, typical = abs(np.median(errors[num_bytes == num_bytes.max()])), np.median(abs(errors))
+    at_largest = abs(np.median(errors[num_bytes == num_bytes.max()]))
+    typical = np.median(abs(errors))
     if max(at_largest, typical) >= POOR_FIT:
         return (
             f"a latency and a bandwidth fit these times poorly, with errors of {typical:.0%} in the median and "
@@ -291,8 +311,8 @@ def groups(inner: Link, outer: Link, group_size: int) -> Link:
         outer: the uplink of each group; without groups of its own.
         group_size: g >= 1, workers in a group.
     """
-    for name, each in (("inner", inner), ("outer", outer)):
-        arguments.instance(name, each, Link, "e.g. links.link(1e-4, 1e9)")
+    arguments.instance("inner", inner, Link, "e.g. links.link(1e-4, 1e9)")
+    arguments.instance("outer", outer, Link, "e.g. links.link(1e-4, 1e9)")
     if outer.inner is not None:
         raise ValueError("outer has groups of its own; for three levels, nest the smaller groups in inner")
     return outer._replace(inner=inner, group_size=arguments.positive_integer("group_size", group_size))
@@ -317,11 +337,11 @@ there_and_back = round_trip_seconds
 """Alias for programs of earlier versions."""
 
 
-def _numpy_of(value: Numbers) -> Any:
+def _array_namespace(value: Numbers) -> Any:
     """Return the module with the functions for `value`, so that plain numbers are computed in float64."""
     return jnp if isinstance(value, jax.Array) else np
 
 
-def _log2(number: Numbers) -> Any:
+def _ceil_log2(number: Numbers) -> Any:
     """Return ⌈log₂ number⌉; rounding must not add a step to a power of two."""
-    return _numpy_of(number).ceil(_numpy_of(number).log2(number) - 1e-5)
+    return _array_namespace(number).ceil(_array_namespace(number).log2(number) - 1e-5)

@@ -68,6 +68,7 @@ def start(coordinator: str | None = None, *, num_processes: int | None = None, p
         raise ValueError(
             f"coordinator = {coordinator!r} is not an address; it must be 'HOST:PORT', e.g. '10.0.0.1:1234'"
         )
+
     is_local = coordinator is not None and coordinator.startswith(LOOPBACK)
     jax.config.update("jax_cpu_collectives_implementation", "gloo")
     if jax.distributed.is_initialized():
@@ -96,7 +97,7 @@ def num_in(mesh: Mesh | None) -> int:
     return 1 if mesh is None else len({device.process_index for device in mesh.devices.flat})
 
 
-_spread: ContextVar[set[int]] = ContextVar("_spread")
+_spread_worker_counts: ContextVar[set[int]] = ContextVar("_spread_worker_counts")
 
 
 @contextmanager
@@ -110,12 +111,13 @@ def spreading(mesh: Mesh | None) -> Iterator[set[int]]:
     Yields:
         the numbers of workers of the runs that have used the mesh so far.
     """
-    token, other = layouts.default_mesh.set(mesh), _spread.set(set())
+    mesh_token = layouts.default_mesh.set(mesh)
+    counts_token = _spread_worker_counts.set(set())
     try:
-        yield _spread.get()
+        yield _spread_worker_counts.get()
     finally:
-        layouts.default_mesh.reset(token)
-        _spread.reset(other)
+        layouts.default_mesh.reset(mesh_token)
+        _spread_worker_counts.reset(counts_token)
 
 
 def get_default_mesh(num_workers: int | None = None) -> Mesh | None:
@@ -124,7 +126,7 @@ def get_default_mesh(num_workers: int | None = None) -> Mesh | None:
     if mesh is None or (num_workers or 0) % layouts.num_groups(mesh):
         return None
     if num_workers is not None:
-        _spread.get().add(num_workers)
+        _spread_worker_counts.get().add(num_workers)
     return mesh
 
 
@@ -148,8 +150,10 @@ def check_all_in(mesh: Mesh) -> None:
 
 def exchange(mesh: Mesh | None, numbers: Sequence[int]) -> np.ndarray:
     """Return int32[processes, numbers]: the numbers of every process of the mesh; all of them must call this."""
-    given = np.asarray(numbers, np.int32)
-    return given[None] if num_in(mesh) == 1 else np.asarray(process_allgather(given)).reshape(-1, len(given))
+    local_row = np.asarray(numbers, np.int32)
+    if num_in(mesh) == 1:
+        return local_row[None]
+    return np.asarray(process_allgather(local_row)).reshape(-1, len(local_row))
 
 
 def leave(status: int = 1) -> None:
@@ -188,5 +192,7 @@ def has_given_up() -> bool:
 
 
 def _is_address(text: object) -> bool:
-    host, _, port = text.rpartition(":") if isinstance(text, str) else ("", "", "")
+    if not isinstance(text, str):
+        return False
+    host, _, port = text.rpartition(":")
     return bool(host) and port.isdecimal() and 0 < int(port) < 2**16

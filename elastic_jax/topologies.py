@@ -78,7 +78,7 @@ def from_matrix(matrix: Any, *, name: str = "from_matrix") -> Topology:
         name: of the topology, for messages.
     """
     if _is_sparse(matrix):
-        return from_matrix(_whole("matrix", matrix), name=name)
+        return from_matrix(_densify("matrix", matrix), name=name)
     matrix = arguments.balanced(arguments.square_matrix("matrix", matrix), matrix)
     adjacency = np.abs(matrix) > ROUNDING
     np.fill_diagonal(adjacency, False)
@@ -110,11 +110,12 @@ def from_adjacency(
     """
     arguments.one_of("weights", weights, WEIGHTS)
     if _is_sparse(adjacency):
-        matrix = _whole("adjacency", adjacency)
+        matrix = _densify("adjacency", adjacency)
         if matrix.dtype != bool and not np.isin(matrix[matrix != 0], 1).all():
-            other = next(entry for entry in matrix[matrix != 0].tolist() if entry != 1)
-            raise ValueError(f"adjacency has an entry {other}; all must be 0 or 1, as in adjacency != 0")
+            invalid_entry = next(entry for entry in matrix[matrix != 0].tolist() if entry != 1)
+            raise ValueError(f"adjacency has an entry {invalid_entry}; all must be 0 or 1, as in adjacency != 0")
         return from_adjacency(matrix.astype(bool), weights=weights, name=name, grid=grid)
+
     matrix = arguments.array("adjacency", adjacency)
     if matrix.dtype != bool or matrix.ndim != 2 or matrix.shape[0] != matrix.shape[1] or not matrix.size:
         raise ValueError(f"adjacency = {arguments.describe(matrix)}; it must be bool[n, n] with n >= 1")
@@ -129,7 +130,7 @@ def _is_sparse(matrix: Any) -> bool:
     return any(base.__module__.startswith("scipy.sparse") for base in type(matrix).__mro__)
 
 
-def _whole(name: str, matrix: Any) -> np.ndarray:
+def _densify(name: str, matrix: Any) -> np.ndarray:
     """Convert a sparse matrix of SciPy to an array."""
     if matrix.ndim != 2 or matrix.shape[0] != matrix.shape[1]:
         raise ValueError(f"{name} = {matrix.dtype}{list(matrix.shape)}; it must be [n, n] with n >= 1")
@@ -146,43 +147,52 @@ def check(topology: Topology | Callable[[int], Topology], *, num_workers: int | 
     Raises:
         TypeError, ValueError: naming the condition that does not hold.
     """
-    made: Any = topology(num_workers) if num_workers is not None and callable(topology) else topology
-    if is_graph(made) and not isinstance(made, Topology):
-        made = from_networkx(made)
-    if not isinstance(made, Topology):
+    resolved: Any = topology(num_workers) if num_workers is not None and callable(topology) else topology
+    if is_graph(resolved) and not isinstance(resolved, Topology):
+        resolved = from_networkx(resolved)
+    if not isinstance(resolved, Topology):
         arguments.instance("topology", topology, Topology, "e.g. topologies.ring(8)")
-    matrix, adjacency = np.asarray(made.mixing_matrix), np.asarray(made.adjacency)
-    what = f"topology = {made.name}"
+
+    matrix = np.asarray(resolved.mixing_matrix)
+    adjacency = np.asarray(resolved.adjacency)
+    subject = f"topology = {resolved.name}"
     if matrix.ndim != 2 or matrix.shape[0] != matrix.shape[1] or matrix.shape != adjacency.shape:
         raise ValueError(
-            f"{what} has a mixing matrix of shape {matrix.shape} and an adjacency of shape "
+            f"{subject} has a mixing matrix of shape {matrix.shape} and an adjacency of shape "
             f"{adjacency.shape}; both must be [n, n]"
         )
     if num_workers is not None and matrix.shape[0] != num_workers:
-        raise ValueError(f"{what} has {matrix.shape[0]} workers; it must have num_workers = {num_workers}")
+        raise ValueError(f"{subject} has {matrix.shape[0]} workers; it must have num_workers = {num_workers}")
+
     weights = sparse_matrices.entries(matrix)
     if not np.isfinite(weights.values).all():
-        raise ValueError(f"{what} has a mixing matrix with an entry {matrix.min()}; all must be finite")
+        raise ValueError(f"{subject} has a mixing matrix with an entry {matrix.min()}; all must be finite")
     if sparse_matrices.asymmetry(matrix, weights) > ROUNDING:
-        raise ValueError(f"{what} has a mixing matrix that is not symmetric")
+        raise ValueError(f"{subject} has a mixing matrix that is not symmetric")
     sums = matrix.sum(axis=1)
-    if np.abs(sums - 1).max() > ROUNDING:
-        worst = int(np.argmax(np.abs(sums - 1)))
+    row_errors = np.abs(sums - 1)
+    if row_errors.max() > ROUNDING:
+        worst = row_errors.argmax()
         raise ValueError(
-            f"{what} has a mixing matrix whose row {worst} sums to {sums[worst]}; it must be doubly "
+            f"{subject} has a mixing matrix whose row {worst} sums to {sums[worst]}; it must be doubly "
             "stochastic: all rows and columns sum to 1"
         )
+
     is_edge = adjacency[weights.rows, weights.columns].astype(bool) | (weights.rows == weights.columns)
-    outside = np.flatnonzero((np.abs(weights.values) > ROUNDING) & ~is_edge)
-    if outside.size:
-        i, j = weights.rows[outside[0]], weights.columns[outside[0]]
-        raise ValueError(f"{what} mixes workers {i} and {j}, which are not neighbours")
+    non_edges = np.flatnonzero((np.abs(weights.values) > ROUNDING) & ~is_edge)
+    if non_edges.size:
+        i = weights.rows[non_edges[0]]
+        j = weights.columns[non_edges[0]]
+        raise ValueError(f"{subject} mixes workers {i} and {j}, which are not neighbours")
+
     edges = sparse_matrices.entries(adjacency)
-    _check_connected(edges, len(matrix), what)
+    _check_connected(edges, len(matrix), subject)
     deviation = _norm_of_deviations(matrix, weights)
     if deviation > 1 - ROUNDING:
-        raise ValueError(f"{what} has ‖W - J‖₂ = {deviation:.6g}; it must be below 1{_why_not(matrix, edges)}")
-    return made
+        raise ValueError(
+            f"{subject} has ‖W - J‖₂ = {deviation:.6g}; it must be below 1{_explain_no_convergence(matrix, edges)}"
+        )
+    return resolved
 
 
 def is_graph(value: Any) -> bool:
@@ -221,7 +231,8 @@ def lazy(topology: Topology, share: float = 0.5) -> Topology:
     Raises:
         TypeError, ValueError: naming the argument, its value and its range.
     """
-    topology, share = check(topology), arguments.fraction("share", share)
+    topology = check(topology)
+    share = arguments.fraction("share", share)
     matrix = share * np.asarray(topology.mixing_matrix)
     np.fill_diagonal(matrix, (1 - share) + matrix.diagonal())
     return topology._replace(mixing_matrix=matrix)
@@ -245,13 +256,13 @@ def _norm_of_deviations(matrix: np.ndarray, nonzero: sparse_matrices.Entries) ->
     return float(np.linalg.norm(matrix - 1.0 / len(matrix), 2))
 
 
-def _check_connected(edges: sparse_matrices.Entries, num_workers: int, what: str) -> None:
-    parts = sparse_matrices.num_parts(edges, num_workers)
+def _check_connected(edges: sparse_matrices.Entries, num_workers: int, subject: str) -> None:
+    parts = sparse_matrices.num_components(edges, num_workers)
     if parts != 1:
-        raise ValueError(f"{what} falls into {parts} parts; it must be connected")
+        raise ValueError(f"{subject} falls into {parts} parts; it must be connected")
 
 
-def _why_not(matrix: np.ndarray, edges: sparse_matrices.Entries) -> str:
+def _explain_no_convergence(matrix: np.ndarray, edges: sparse_matrices.Entries) -> str:
     """Explain why a connected graph does not mix to the mean."""
     if sparse_matrices.is_bipartite(edges, len(matrix)) and not matrix.diagonal().any():
         return (
@@ -266,13 +277,18 @@ def _why_not(matrix: np.ndarray, edges: sparse_matrices.Entries) -> str:
 
 def _metropolis(adjacency: np.ndarray) -> np.ndarray:
     """W_ij = 1 / (1 + max(d_i, d_j)), d the degrees: workers need to know only the degrees of their neighbours."""
-    degrees, edges = adjacency.sum(axis=1), sparse_matrices.entries(adjacency)
-    return _with_weights(edges, len(adjacency), 1.0 / (1.0 + np.maximum(degrees[edges.rows], degrees[edges.columns])))
+    degrees = adjacency.sum(axis=1)
+    edges = sparse_matrices.entries(adjacency)
+    return _matrix_from_edge_weights(
+        edges, len(adjacency), 1.0 / (1.0 + np.maximum(degrees[edges.rows], degrees[edges.columns]))
+    )
 
 
 def _max_degree(adjacency: np.ndarray) -> np.ndarray:
     """W_ij = 1 / (1 + max_k d_k)."""
-    return _with_weights(sparse_matrices.entries(adjacency), len(adjacency), 1.0 / (1.0 + adjacency.sum(axis=1).max()))
+    return _matrix_from_edge_weights(
+        sparse_matrices.entries(adjacency), len(adjacency), 1.0 / (1.0 + adjacency.sum(axis=1).max())
+    )
 
 
 def _best_constant(adjacency: np.ndarray) -> np.ndarray:
@@ -283,7 +299,7 @@ def _best_constant(adjacency: np.ndarray) -> np.ndarray:
     if len(adjacency) == 1:
         return np.ones((1, 1))
     smallest, largest = sparse_matrices.laplacian_extremes(adjacency)
-    return _with_weights(sparse_matrices.entries(adjacency), len(adjacency), 2.0 / (smallest + largest))
+    return _matrix_from_edge_weights(sparse_matrices.entries(adjacency), len(adjacency), 2.0 / (smallest + largest))
 
 
 def _fastest(adjacency: np.ndarray) -> np.ndarray:
@@ -302,16 +318,20 @@ def _fastest(adjacency: np.ndarray) -> np.ndarray:
     if not len(smaller):
         return np.ones((1, 1))
     incidence = np.zeros((n, len(smaller)))
-    incidence[smaller, np.arange(len(smaller))], incidence[larger, np.arange(len(smaller))] = 1.0, -1.0
-    of_edges = cvxpy.Variable(len(smaller))
-    deviations = np.eye(n) - incidence @ cvxpy.diag(of_edges) @ incidence.T - np.full((n, n), 1.0 / n)
+    incidence[smaller, np.arange(len(smaller))] = 1.0
+    incidence[larger, np.arange(len(smaller))] = -1.0
+
+    edge_weights = cvxpy.Variable(len(smaller))
+    deviations = np.eye(n) - incidence @ cvxpy.diag(edge_weights) @ incidence.T - np.full((n, n), 1.0 / n)
     cvxpy.Problem(cvxpy.Minimize(cvxpy.norm(deviations, 2))).solve()
     matrix = np.zeros((n, n))
-    matrix[smaller, larger] = matrix[larger, smaller] = of_edges.value
+    matrix[smaller, larger] = matrix[larger, smaller] = edge_weights.value
     return _completed(matrix)
 
 
-def _with_weights(edges: sparse_matrices.Entries, num_workers: int, weights: np.ndarray | float) -> np.ndarray:
+def _matrix_from_edge_weights(
+    edges: sparse_matrices.Entries, num_workers: int, weights: np.ndarray | float
+) -> np.ndarray:
     """Return the matrix with these weights of edges, and the diagonal that makes rows sum to 1."""
     matrix = sparse_matrices.empty(num_workers, float)
     matrix[edges.rows, edges.columns] = weights
@@ -347,7 +367,9 @@ def complete(num_workers: int, *, weights: str = "metropolis") -> Topology:
     n = arguments.worker_count(num_workers)
     if n <= sparse_matrices.MOST_WORKERS:  # above, that limit is the one to name
         limits.check_matrices(4, n, {"num_workers": n})  # W, and the row, column and weight of each edge
-    return from_adjacency(_complete(n), weights=weights, name=f"complete({n})", grid=(n,))
+    adjacency = ~sparse_matrices.empty(n, bool)
+    np.fill_diagonal(adjacency, False)
+    return from_adjacency(adjacency, weights=weights, name=f"complete({n})", grid=(n,))
 
 
 @descriptions.part(name="topologies.ring")
@@ -367,9 +389,11 @@ def torus(num_rows: int, num_columns: int, *, weights: str = "metropolis") -> To
             f"num_rows = {rows} and num_columns = {columns} are too many workers for a graph; their product must be at "
             f"most {sparse_matrices.MOST_WORKERS}"
         )
-    here = np.arange(rows * columns)
-    row, column = np.divmod(here, columns)
-    adjacency = _between(here, [(row + 1) % rows * columns + column, row * columns + (column + 1) % columns])
+    workers = np.arange(rows * columns)
+    row, column = np.divmod(workers, columns)
+    adjacency = _adjacency_from_edges(
+        workers, [(row + 1) % rows * columns + column, row * columns + (column + 1) % columns]
+    )
     return from_adjacency(adjacency, weights=weights, name=f"torus({rows}, {columns})", grid=(rows, columns))
 
 
@@ -379,8 +403,8 @@ def hypercube(num_workers: int, *, weights: str = "metropolis") -> Topology:
     n = arguments.worker_count(num_workers)
     if n & (n - 1):
         raise ValueError(f"num_workers = {n} is not a power of two; a hypercube has 1, 2, 4, 8, ... workers")
-    here = np.arange(n)
-    adjacency = _between(here, [here ^ (1 << digit) for digit in range(n.bit_length() - 1)])
+    workers = np.arange(n)
+    adjacency = _adjacency_from_edges(workers, [workers ^ (1 << digit) for digit in range(n.bit_length() - 1)])
     return from_adjacency(adjacency, weights=weights, name=f"hypercube({n})", grid=(2,) * (n.bit_length() - 1) or (1,))
 
 
@@ -419,11 +443,12 @@ def erdos_renyi(num_workers: int, rate: float, *, seed: int = 0, weights: str = 
     seed = arguments.integer("seed", seed, low=0)
     sparse_matrices.empty(n, bool)  # raises an error if there are too many workers
     limits.check_matrices(1, n, {"num_workers": n})
+
     generator = np.random.default_rng(seed)
     for _ in range(MOST_DRAWS):
         upper = np.triu(generator.random((n, n)) < rate, 1)
         adjacency = upper | upper.T
-        if sparse_matrices.num_parts(sparse_matrices.entries(adjacency), n) == 1:
+        if sparse_matrices.num_components(sparse_matrices.entries(adjacency), n) == 1:
             return from_adjacency(adjacency, weights=weights, name=f"erdos_renyi({n}, {rate:g}, seed={seed})")
     raise ValueError(
         f"rate = {rate} is too small: none of {MOST_DRAWS} random graphs on {n} workers is connected; most are for "
@@ -433,21 +458,15 @@ def erdos_renyi(num_workers: int, rate: float, *, seed: int = 0, weights: str = 
 
 def _circulant(num_workers: int, distances: list[int]) -> np.ndarray:
     """Return bool[n, n]: True for workers at one of the distances on a ring."""
-    here = np.arange(num_workers)
-    return _between(here, [(here + distance) % num_workers for distance in distances])
+    workers = np.arange(num_workers)
+    return _adjacency_from_edges(workers, [(workers + distance) % num_workers for distance in distances])
 
 
-def _between(here: np.ndarray, ends: list[np.ndarray]) -> np.ndarray:
-    """Return bool[n, n]: True between here[k] and each ends[...][k], except from a worker to itself."""
-    adjacency = sparse_matrices.empty(len(here), bool)
-    for there in ends:
-        adjacency[here, there] = adjacency[there, here] = True
-    np.fill_diagonal(adjacency, False)
-    return adjacency
-
-
-def _complete(num_workers: int) -> np.ndarray:
-    adjacency = ~sparse_matrices.empty(num_workers, bool)
+def _adjacency_from_edges(workers: np.ndarray, ends: list[np.ndarray]) -> np.ndarray:
+    """Return bool[n, n]: True between workers[k] and each ends[...][k], except from a worker to itself."""
+    adjacency = sparse_matrices.empty(len(workers), bool)
+    for partners in ends:
+        adjacency[workers, partners] = adjacency[partners, workers] = True
     np.fill_diagonal(adjacency, False)
     return adjacency
 

@@ -74,41 +74,45 @@ def is_compressed(algorithm: Algorithm) -> bool:
 
 def delay(algorithm: Algorithm) -> int | None:
     """Return τ of the delay model or of the read model, 1 for a barrier, or None if the algorithm has none of them."""
-    bound = cases.declared(algorithm)
-    if "barrier" in bound:
+    declared = cases.declared(algorithm)
+    if "barrier" in declared:
         return 1
-    model = bound.get("delays") or bound.get("reads")
+    model = declared.get("delays") or declared.get("reads")
     return None if model is None else int(model.max_delay)
 
 
 def fraction_lost(case: Case) -> float | None:
     """Return γ of the compressor, or None without a compressor."""
-    return _of_compressor(case, compressors.residual_fraction)
+    return _compressor_factor(case, compressors.residual_fraction)
 
 
 def norm_factor(case: Case) -> float | None:
     """Return κ of the compressor, or None without a compressor."""
-    return _of_compressor(case, compressors.norm_factor)
+    return _compressor_factor(case, compressors.norm_factor)
 
 
-def _of_compressor(case: Case, factor: Callable[..., float | None]) -> float | None:
+def _compressor_factor(case: Case, factor: Callable[..., float | None]) -> float | None:
     compressor = cases.declared(case.algorithm).get("compressor")
     return None if compressor is None else factor(compressor, case.trajectory.params[0, 0])
 
 
 def most(algorithm: Algorithm) -> int | None:
     """Return K, the declared limit on the number of messages missing from a view, or None if there is no limit."""
-    bound, others = cases.declared(algorithm), algorithm.num_workers - 1
+    declared = cases.declared(algorithm)
+    num_peers = algorithm.num_workers - 1
     if can_crash(algorithm):
-        return int(bound["crashes"].max_crashes)
+        return int(declared["crashes"].max_crashes)
     if has_barrier(algorithm):
-        return others
+        return num_peers
     if has_delays(algorithm):
-        can_lose = bound["drops"].max_consecutive != 0
-        lost = bound["max_lost"] if can_lose else 0
-        return None if lost is None else others * bound["delays"].max_delay + lost
-    in_a_row = bound["drops"].max_consecutive
-    limits = [bound["max_missing"], others * in_a_row if bound["piggyback"] and in_a_row is not None else None]
+        can_lose = declared["drops"].max_consecutive != 0
+        lost = declared["max_lost"] if can_lose else 0
+        return None if lost is None else num_peers * declared["delays"].max_delay + lost
+    max_consecutive = declared["drops"].max_consecutive
+    limits = [
+        declared["max_missing"],
+        num_peers * max_consecutive if declared["piggyback"] and max_consecutive is not None else None,
+    ]
     return min((limit for limit in limits if limit is not None), default=None)
 
 
@@ -117,36 +121,43 @@ def of(case: Case) -> np.ndarray:
 
     The indices are [run, t, i, s, j]. If the schedule is the same in all runs, there is a single row for all of them.
     """
-    bound, updates = cases.declared(case.algorithm), case.trajectory.updates
+    declared = cases.declared(case.algorithm)
+    updates = case.trajectory.updates
     if can_crash(case.algorithm):
-        return after_crashes(_recorded(case, crashes.record, "crashes"), is_substituted=bound["substitute"])[None]
+        return after_crashes(_replay_schedule(case, crashes.record, "crashes"), is_substituted=declared["substitute"])[
+            None
+        ]
     if has_barrier(case.algorithm):
-        barrier = bound["barrier"]
+        barrier = declared["barrier"]
         received = drawn_again(case, barrier.received, updates, is_adaptive=barrier.is_adaptive)
-        return np.array([after_barriers(each) for each in received])
+        return np.array([after_barriers(arrivals) for arrivals in received])
     if has_delays(case.algorithm):
-        is_lost, model = within_budget(~delivered(case), bound["max_lost"]), bound["delays"]
+        is_lost = within_budget(~delivered(case), declared["max_lost"])
+        model = declared["delays"]
         if model.is_adaptive:
-            late = drawn_again(case, model.draw_pairs, np.sqrt(trajectory.norms_sq(updates)))
+            all_delays = drawn_again(case, model.draw_pairs, np.sqrt(trajectory.norms_sq(updates)))
         else:
-            late = _recorded(case, delays.record, "delays")[None]
-        return np.array([after_delays(each, is_lost, fifo=bound["fifo"]) for each in late])
-    return after_drops(delivered(case), bound)[None]
+            all_delays = _replay_schedule(case, delays.record, "delays")[None]
+        return np.array([after_delays(run_delays, is_lost, fifo=declared["fifo"]) for run_delays in all_delays])
+    return after_drops(delivered(case), declared)[None]
 
 
 def delivered(case: Case) -> np.ndarray:
     """Return which messages are not dropped: bool[T, n receiver, n sender]."""
-    return _recorded(case, drops.record, "drops")
+    return _replay_schedule(case, drops.record, "drops")
 
 
-def _recorded(case: Case, record: Callable[..., np.ndarray], part: str) -> np.ndarray:
+def _replay_schedule(case: Case, record: Callable[..., np.ndarray], part: str) -> np.ndarray:
     """Return the draws of a declared part, whose schedule does not depend on the samples."""
-    run, model = case.trajectory, cases.declared(case.algorithm)[part]
-    return _recorded_once(record, model, run.is_exact, run.num_steps, case.algorithm.num_workers)
+    run = case.trajectory
+    model = cases.declared(case.algorithm)[part]
+    return _replay_schedule_cached(record, model, run.is_exact, run.num_steps, case.algorithm.num_workers)
 
 
 @functools.cache
-def _recorded_once(record: Callable[..., np.ndarray], model: Any, is_exact: bool, num_steps: int, n: int) -> np.ndarray:
+def _replay_schedule_cached(
+    record: Callable[..., np.ndarray], model: Any, is_exact: bool, num_steps: int, n: int
+) -> np.ndarray:
     """Return draws that are shared by all statements because they are slow to compile."""
     return record(model, trajectory.run_key(is_exact=is_exact), num_steps=num_steps, num_workers=n)
 
@@ -164,11 +175,11 @@ def drawn_again(case: Case, draw: Callable[..., jax.Array], seen: PyTree, *, is_
     with float64_on_cpu():
         seen = jax.tree.map(lambda leaf: jnp.asarray(leaf if is_adaptive else leaf[:1]), seen)
         keys = schedule_keys(trajectory.run_key(is_exact=run.is_exact), run.num_steps)
-        return np.asarray(_over_runs(draw)(keys, jnp.arange(run.num_steps, dtype=jnp.int32), seen))
+        return np.asarray(_compile_draws(draw)(keys, jnp.arange(run.num_steps, dtype=jnp.int32), seen))
 
 
 @functools.cache
-def _over_runs(draw: Callable[..., jax.Array]) -> Callable[..., jax.Array]:
+def _compile_draws(draw: Callable[..., jax.Array]) -> Callable[..., jax.Array]:
     """Return the program that draws for all runs and steps; it is compiled once for all statements."""
     return jit_fast_compile(jax.vmap(jax.vmap(draw), (None, None, 0)))
 
@@ -182,13 +193,10 @@ def schedule_keys(key: jax.Array, num_steps: int) -> jax.Array:
 
 def within_budget(is_lost: np.ndarray, budget: int | None) -> np.ndarray:
     """Keep the losses in bool[T, n receiver, n sender] that fit in each receiver's budget, in order of time."""
-    kept, num_left = np.zeros_like(is_lost), [budget] * is_lost.shape[1]
-    for s, i, j in zip(*np.nonzero(is_lost), strict=True):
-        left = num_left[i]
-        if left is None or left > 0:
-            kept[s, i, j] = True
-            num_left[i] = None if left is None else left - 1
-    return kept
+    losses = np.zeros_like(is_lost)
+    for s, i, j in np.argwhere(is_lost):
+        losses[s, i, j] = budget is None or losses[:, i].sum() < budget
+    return losses
 
 
 def after_delays(drawn: np.ndarray, is_lost: np.ndarray, *, fifo: bool) -> np.ndarray:
@@ -200,7 +208,8 @@ def after_delays(drawn: np.ndarray, is_lost: np.ndarray, *, fifo: bool) -> np.nd
         fifo: a message waits for those sent before it.
     """
     num_steps, n, _ = drawn.shape
-    missing, due_before = np.zeros((num_steps, n, num_steps, n), bool), np.zeros((n, n))
+    missing = np.zeros((num_steps, n, num_steps, n), bool)
+    due_before = np.zeros((n, n))
     for s in range(num_steps):
         for i, j in np.ndindex(n, n):
             due = s + 1 + drawn[s, i, j]
@@ -230,23 +239,25 @@ def after_crashes(hears: np.ndarray, *, is_substituted: bool) -> np.ndarray:
     Without substitution, a message that no survivor has received counts as never generated.
     """
     num_steps, n, _ = hears.shape
-    lost, by_step = np.zeros((n, num_steps, n), bool), []
+    lost = np.zeros((n, num_steps, n), bool)
+    by_step = []
     alive = set(range(n))
     for s in range(num_steps):
         by_step.append(lost * np.isin(np.arange(n), list(alive))[:, None, None])
         dying = {j for j in alive if not hears[s, j, j]}
         alive -= dying
         for j in dying:
-            hearers = {i for i in alive if hears[s, i, j]}
-            if hearers or is_substituted:
-                lost[list(alive - hearers), s, j] = True
+            receivers = {i for i in alive if hears[s, i, j]}
+            if receivers or is_substituted:
+                lost[list(alive - receivers), s, j] = True
     return np.array(by_step)
 
 
 def after_drops(delivered: np.ndarray, bound: Mapping[str, Any]) -> np.ndarray:
     """Return the missing messages for `drops.record`'s bool[T, n receiver, n sender] and the declared arguments."""
     num_steps, n, _ = delivered.shape
-    missing, by_step = np.zeros((n, num_steps, n), bool), []
+    missing = np.zeros((n, num_steps, n), bool)
+    by_step = []
     for s in range(num_steps):
         by_step.append(missing.copy())
         for i in range(n):

@@ -24,8 +24,11 @@ class Taken:
 
     def __init__(self, key: Array, state: Any, data: PyTree, step: Callable[..., Any], bound: dict[str, Any]) -> None:
         """`step` is the correct step function, and `bound` holds its bound arguments."""
-        self.state, self.bound = state, bound
-        self._key, self._data, self._step = key, data, step
+        self.state = state
+        self.bound = bound
+        self._key = key
+        self._data = data
+        self._step = step
 
     @functools.cached_property
     def _right(self) -> tuple[Any, Info]:
@@ -57,9 +60,9 @@ def bug(change: Callable[Concatenate[Taken, P], Any]) -> Callable[Concatenate[Al
     """
 
     @functools.wraps(change)
-    def plant(algorithm: Algorithm, *positional: P.args, **given: P.kwargs) -> Algorithm:
+    def plant(algorithm: Algorithm, *args: P.args, **kwargs: P.kwargs) -> Algorithm:
         def of_step(step: Taken) -> Any:
-            return change(step, *positional, **given)
+            return change(step, *args, **kwargs)
 
         # bound again, so that they stay declared; if the oracle is replaced, the correct step uses the replacement too
         keywords = algorithm.step.keywords  # type: ignore[attr-defined]
@@ -78,14 +81,16 @@ def older_reads(algorithm: Algorithm) -> Algorithm:
     """Hide the last τ + 1 writes from every read, although the variant declares τ."""
     bound = algorithm.step.keywords  # type: ignore[attr-defined]
     older = {"reads": reads.oldest(bound["max_delay"] + 1), "max_delay": bound["max_delay"] + 1}
-    return algorithm._replace(init=_undeclared(algorithm.init, **older), step=_undeclared(algorithm.step, **older))
+    return algorithm._replace(
+        init=_bind_undeclared(algorithm.init, **older), step=_bind_undeclared(algorithm.step, **older)
+    )
 
 
 def later_delays(algorithm: Algorithm) -> Algorithm:
     """Delay every message by τ + 1 steps, although the variant declares τ."""
     later = algorithm.step.keywords["max_delay"] + 1  # type: ignore[attr-defined]
-    step = _undeclared(algorithm.step, delays=delays.constant(later), max_delay=later)
-    return algorithm._replace(init=_undeclared(algorithm.init, max_delay=later), step=step)
+    step = _bind_undeclared(algorithm.step, delays=delays.constant(later), max_delay=later)
+    return algorithm._replace(init=_bind_undeclared(algorithm.init, max_delay=later), step=step)
 
 
 def later_leaves(algorithm: Algorithm) -> Algorithm:
@@ -95,13 +100,15 @@ def later_leaves(algorithm: Algorithm) -> Algorithm:
     def later(params: Params) -> PyTree:
         return jax.tree.map(lambda delay: delay + 1, declared(params))
 
-    return algorithm._replace(init=_undeclared(algorithm.init, leaf_delays=later))
+    return algorithm._replace(init=_bind_undeclared(algorithm.init, leaf_delays=later))
 
 
 def undeclared_prediction(algorithm: Algorithm) -> Algorithm:
     """Extrapolate views by half of their delay, although the variant declares no prediction."""
     half = {"prediction": 0.5}
-    return algorithm._replace(init=_undeclared(algorithm.init, **half), step=_undeclared(algorithm.step, **half))
+    return algorithm._replace(
+        init=_bind_undeclared(algorithm.init, **half), step=_bind_undeclared(algorithm.step, **half)
+    )
 
 
 def flipped_memories(algorithm: Algorithm) -> Algorithm:
@@ -204,9 +211,9 @@ def _dropping_step(
     )
 
 
-def _undeclared(function: Callable[..., Any], **given: Any) -> Callable[..., Any]:
+def _bind_undeclared(function: Callable[..., Any], **keywords: Any) -> Callable[..., Any]:
     """Bind arguments of a function of an algorithm, without declaring them."""
-    return partial(_as_given, function=partial(function, **given))
+    return partial(_as_given, function=partial(function, **keywords))
 
 
 def _as_given(*positional: Any, function: Callable[..., Any]) -> Any:
@@ -219,4 +226,5 @@ def _changed(
 ) -> tuple[Any, Info]:
     step = Taken(key, state, data, partial(right, oracle=bound["oracle"]), bound)
     changed = change(step)
+    # a state is a named tuple, so only the exact type tells it from a pair (state, info)
     return changed if type(changed) is tuple else (changed, step.info)

@@ -44,13 +44,17 @@ def shaken(function: Callable[..., Any]) -> Callable[..., Any]:
 
     def call(*arguments: Any, salt: Any = 0) -> Any:
         program, shapes = jax.make_jaxpr(function, return_shape=True)(*arguments)
-        flat, levels, numbers = jax.tree.leaves(arguments), {}, itertools.count(1)  # type: ignore[var-annotated]
-        traced.walk(program, [_VARIABLE] * len(flat), traced.Reading(_level, _level_of_constant), levels)
+        flat = jax.tree.leaves(arguments)
+        operand_ids = itertools.count(1)
+        levels: dict[Any, int] = {}
+        traced.walk(program, [_VARIABLE] * len(flat), traced.Reading(_level_of_result, _level_of_constant), levels)
 
         def rule(equation: JaxprEqn, operands: list[Any]) -> list[Any]:
             if equation.primitive.name in _ROUNDING and levels[equation.outvars[0]] == _VARIABLE:
                 operands = [
-                    _changed(operand, None if isinstance(atom, Literal) else levels[atom], salt, next(numbers))
+                    _perturb_if_inexact(
+                        operand, None if isinstance(atom, Literal) else levels[atom], salt, next(operand_ids)
+                    )
                     for operand, atom in zip(operands, equation.invars, strict=True)
                 ]
             return bind(equation, operands)
@@ -60,19 +64,21 @@ def shaken(function: Callable[..., Any]) -> Callable[..., Any]:
     return call
 
 
-def _level(equation: JaxprEqn, levels: list[Any]) -> Any:
-    most = max((int(np.max(level, initial=0)) for level in levels), default=_EXACT)
+def _level_of_result(equation: JaxprEqn, levels: list[Any]) -> Any:
+    highest = max((int(np.max(level, initial=0)) for level in levels), default=_EXACT)
     result: Any = equation.outvars[0].aval
-    if most == _VARIABLE or not arrays.has_float_dtype(result):
-        return most if most == _VARIABLE else _EXACT
-    return most if result.dtype == np.float64 else _ROUNDED
+    if highest == _VARIABLE:
+        return _VARIABLE
+    if not arrays.has_float_dtype(result):
+        return _EXACT
+    return highest if result.dtype == np.float64 else _ROUNDED
 
 
 def _level_of_constant(value: Any) -> int:
     return _ROUNDED if jax.typeof(value).dtype == np.float32 else _EXACT
 
 
-def _changed(operand: Any, level: int | None, salt: Any, number: int) -> Any:
+def _perturb_if_inexact(operand: Any, level: int | None, salt: Any, number: int) -> Any:
     """Multiply each entry by a number near 1; `level` is None for a number that is written in the program."""
     dtype = jax.typeof(operand).dtype
     if level is None:  # JAX converts a float32 number while it traces
@@ -80,19 +86,19 @@ def _changed(operand: Any, level: int | None, salt: Any, number: int) -> Any:
             level = _ROUNDED if dtype == np.float64 and float(np.float32(operand)) == float(operand) else _EXACT
     if level == _EXACT or dtype not in (np.float32, np.float64):
         return operand
-    return _moved(operand, salt, np.uint64(number << 20), is_rounded=level == _ROUNDED)
+    return _perturb(operand, salt, np.uint64(number << 20), is_rounded=level == _ROUNDED)
 
 
 @partial(jax.jit, static_argnames="is_rounded")  # traced once for each shape
-def _moved(operand: Array, salt: Array, number: Array, *, is_rounded: bool) -> Array:
+def _perturb(operand: Array, salt: Array, number: Array, *, is_rounded: bool) -> Array:
     wide = operand.astype(jnp.float64)
     bits = lax.bitcast_convert_type(wide, jnp.uint64)
     size: Any = EXAGGERATION * 2.0**-52 if operand.dtype == np.float64 else COARSE
     if is_rounded:  # numbers with few digits, such as masks and 1/4, are exact in any type
         size = jnp.where(bits << jnp.uint64(24) == 0, 0.0, COARSE)
-    places = lax.iota(jnp.uint64, wide.size).reshape(wide.shape)
+    indices = lax.iota(jnp.uint64, wide.size).reshape(wide.shape)
     offset = (salt.astype(jnp.uint64) + number) << jnp.uint64(20)
-    return (wide + wide * size * _uniform(bits + places + offset)).astype(operand.dtype)
+    return (wide + wide * size * _uniform(bits + indices + offset)).astype(operand.dtype)
 
 
 def _uniform(bits: Array) -> Array:

@@ -70,39 +70,51 @@ def degrees(function: Callable[..., Any], arguments: Sequence[Any], degrees: Seq
     Returns:
         The tree of the results, with the largest degree among the entries of each.
     """
-    return _largest(function, arguments, degrees, Reading(_degree))
+    return _trace_levels(function, arguments, degrees, Reading(_degree_rule))
 
 
 def are_nonnegative(function: Callable[..., Any], *arguments: Any) -> Any:
     """Return the tree of the results, with True for each that is never negative, for any arguments of these shapes."""
-    levels = _largest(function, arguments, [ANY] * len(arguments), Reading(_sign, _sign_of_constant))
+    levels = _trace_levels(function, arguments, [ANY] * len(arguments), Reading(_sign_rule, _sign_of_constant))
     return jax.tree.map(lambda level: not level, levels)
 
 
-def _largest(function: Callable[..., Any], arguments: Sequence[Any], levels: Sequence[Any], reading: Reading) -> Any:
+def _trace_levels(
+    function: Callable[..., Any], arguments: Sequence[Any], levels: Sequence[Any], reading: Reading
+) -> Any:
     program, shapes = jax.make_jaxpr(function, return_shape=True)(*arguments)
     inputs = [level for tree, level in zip(arguments, levels, strict=True) for _ in jax.tree.leaves(tree)]
-    return jax.tree.unflatten(jax.tree.structure(shapes), list(map(_top, walk(program, inputs, reading, {}))))
+    return jax.tree.unflatten(jax.tree.structure(shapes), list(map(_max_level, walk(program, inputs, reading, {}))))
 
 
-def _degree(equation: JaxprEqn, levels: list[Levels]) -> Levels:
-    name, most = equation.primitive.name, _most(levels)
-    power = 2 if name == "square" else equation.params["y"] if name == "integer_pow" else 0
+def _degree_rule(equation: JaxprEqn, levels: list[Levels]) -> Levels:
+    name = equation.primitive.name
+    highest = _entrywise_max(levels)
     if "callback" in name or name == "rng_uniform":  # it can return anything
         return ANY
     if name in _SUMS or name in ("sub", "neg"):
-        return most
+        return highest
     if name == "convert_element_type" and equation.params["new_dtype"] == np.float64:  # a narrower type rounds
-        return most
-    if name in ("mul", "dot_general") or power > 0:
-        return np.minimum(sum(levels) * min(power or 1, ANY), ANY)
-    constant = levels[_CHOOSERS[name]] if name in _CHOOSERS else levels[1:] if name == "div" else levels
-    return np.where(_most(constant), ANY, most)
+        return highest
+    if name in ("mul", "dot_general"):
+        return np.minimum(sum(levels), ANY)
+    if name in ("square", "integer_pow"):
+        power = 2 if name == "square" else equation.params["y"]
+        if power > 0:
+            return np.minimum(sum(levels) * min(power, ANY), ANY)
+
+    # indices and divisors must be constant for the result to be a polynomial; in any other operation, all operands
+    if name in _CHOOSERS:
+        levels = levels[_CHOOSERS[name]]
+    elif name == "div":
+        levels = levels[1:]
+    return np.where(_entrywise_max(levels), ANY, highest)
 
 
-def _sign(equation: JaxprEqn, levels: list[Levels]) -> Levels:
+def _sign_rule(equation: JaxprEqn, levels: list[Levels]) -> Levels:
     """Return 0 for what is never negative."""
-    name, operands = equation.primitive.name, equation.invars
+    name = equation.primitive.name
+    operands = equation.invars
     is_square = name in ("mul", "dot_general") and operands[0] is operands[1]
     if is_square and name == "dot_general":
         summed, batched = equation.params["dimension_numbers"]
@@ -119,7 +131,7 @@ def _sign(equation: JaxprEqn, levels: list[Levels]) -> Levels:
         return np.minimum(*levels)
     elif name not in {*_SUMS, "mul", "div", "dot_general", "min", "reduce_max", "reduce_min", "convert_element_type"}:
         return ANY
-    return _most(levels)
+    return _entrywise_max(levels)
 
 
 def _sign_of_constant(value: Any) -> int:
@@ -131,40 +143,47 @@ def _sign_of_constant(value: Any) -> int:
 def walk(closed: Any, inputs: Sequence[Levels], reading: Reading, seen: dict[Any, int]) -> list[Levels]:
     """Return the levels of the results of a closed jaxpr; `seen` receives the largest level of every variable."""
     known: dict[Any, Levels] = {}
-    rule = partial(_results, reading=reading, seen=seen)
+    rule = partial(_propagate_levels, reading=reading, seen=seen)
     results = jaxprs.walk(closed, inputs, rule, constant=reading.of_constant, known=known)
-    seen.update({variable: max(_top(level), seen.get(variable, 0)) for variable, level in known.items()})
+    seen.update({variable: max(_max_level(level), seen.get(variable, 0)) for variable, level in known.items()})
     return results
 
 
-def _results(equation: JaxprEqn, levels: list[Levels], reading: Reading, seen: dict[Any, int]) -> Sequence[Levels]:
+def _propagate_levels(
+    equation: JaxprEqn, levels: list[Levels], reading: Reading, seen: dict[Any, int]
+) -> Sequence[Levels]:
     name = equation.primitive.name
     if (inner := called_program(equation)) is not None:
         return walk(inner, levels, reading, seen)
     if name == "scan":
-        return _of_scan(equation, levels, reading, seen)
+        return _propagate_through_scan(equation, levels, reading, seen)
     if name == "cond":
         branches = [walk(branch, levels[1:], reading, seen) for branch in equation.params["branches"]]
-        chosen = reading.of_result(equation, [levels[0]]) if _top(levels[0]) else 0
-        return [_most([chosen, *each]) for each in zip(*branches, strict=True)]
+        predicate_level = reading.of_result(equation, [levels[0]]) if _max_level(levels[0]) else 0
+        return [_entrywise_max([predicate_level, *outputs]) for outputs in zip(*branches, strict=True)]
     if name in _MOVES:
         if not any(map(np.ndim, levels)) and len(set(map(int, levels))) == 1:
             return [levels[0]] * len(equation.outvars)
-        whole = [np.broadcast_to(level, _shape(atom)) for level, atom in zip(levels, equation.invars, strict=True)]
-        return _MOVES[name](whole, **equation.params)
+        full_levels = [
+            np.broadcast_to(level, _shape(atom)) for level, atom in zip(levels, equation.invars, strict=True)
+        ]
+        return _MOVES[name](full_levels, **equation.params)
     if name == "reduce_sum" and np.ndim(levels[0]):
         return [np.broadcast_to(levels[0], _shape(equation.invars[0])).max(equation.params["axes"], initial=0)]
-    result = reading.of_result(equation, levels if name in ENTRYWISE else list(map(_top, levels)))
+    result = reading.of_result(equation, levels if name in ENTRYWISE else list(map(_max_level, levels)))
     return [result] * len(equation.outvars)
 
 
-def _of_scan(equation: JaxprEqn, levels: list[Levels], reading: Reading, seen: dict[Any, int]) -> list[Levels]:
+def _propagate_through_scan(
+    equation: JaxprEqn, levels: list[Levels], reading: Reading, seen: dict[Any, int]
+) -> list[Levels]:
     """Follow the carry through the steps of a loop, until its levels stop growing."""
     constants, carry, inputs = (levels[part] for part in parts_of_scan(equation))
     inputs = [np.max(level, axis=0, initial=0) if np.ndim(level) else level for level in inputs]
     for _ in range(max(equation.params["length"], 1)):
         results = walk(equation.params["jaxpr"], [*constants, *carry, *inputs], reading, seen)
-        before, carry = carry, [_most(pair) for pair in zip(carry, results, strict=False)]
+        before = carry
+        carry = [_entrywise_max(pair) for pair in zip(carry, results, strict=False)]
         if all(np.all(old == new) for old, new in zip(before, carry, strict=True)):
             break
     return [*carry, *(level[None] if np.ndim(level) else level for level in results[len(carry) :])]
@@ -193,11 +212,11 @@ _MOVES: dict[str, Callable[..., Sequence[Levels]]] = {
 """Operations that only move entries, and so their levels: x_0 is known in an array of all x_t."""
 
 
-def _most(levels: Sequence[Levels]) -> Levels:
+def _entrywise_max(levels: Sequence[Levels]) -> Levels:
     return reduce(np.maximum, levels, 0)
 
 
-def _top(levels: Levels) -> int:
+def _max_level(levels: Levels) -> int:
     return int(np.max(levels, initial=0))
 
 

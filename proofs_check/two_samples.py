@@ -10,7 +10,6 @@ all 2^T sequences. All objectives share one formula with coefficients, so each v
 from __future__ import annotations
 
 from collections.abc import Mapping
-from functools import partial
 from typing import NamedTuple
 
 import jax
@@ -82,10 +81,23 @@ def objective(params: Array, coefficients: Coefficients) -> Array:
 
 def objectives() -> Mapping[str, Objective]:
     """Return {name: objective}. On each objective some statement is tight or can fail."""
-    return {name: make() for name, make in _MAKERS.items()}
+    return {
+        # ∇f(x) - ∇f(v) = L (x - v): the descent of theorem 2.1 is an equality
+        "isotropic": _build_objective(curvature=(2.0,) * NUM_COORDINATES),
+        "quadratic": _build_objective(curvature=(2.0, 1.0, 0.5, 0.25)),
+        # x_0 = x*: the first step of the strongly convex recursion is an equality
+        "at_optimum": _build_objective(curvature=(2.0, 1.0, 0.5, 0.25), start=(0.0,) * NUM_COORDINATES),
+        "log_cosh": _build_objective(curvature=(0.5,) * NUM_COORDINATES, log_cosh=1.5),
+        # convex but not strongly convex, c = 0, with a minimiser
+        "convex": _build_objective(log_cosh=1.0),
+        # not convex, with bounded gradients: M is certified
+        "rational": _build_objective(rational=1.0),
+        # all gradients, and all their entries, are equal: delays and top-k lose as much as the bounds allow
+        "linear": _build_objective(slope=1.0, offset=(0.0,) * NUM_COORDINATES),
+    }
 
 
-def _make(
+def _build_objective(
     *,
     curvature: tuple[float, ...] = (0.0,) * NUM_COORDINATES,
     log_cosh: float = 0.0,
@@ -99,8 +111,11 @@ def _make(
     log cosh has curvature in (0, 1] and slope in (-1, 1); x² / (1 + x²) has curvature in [-1/2, 2] and slope
     at most 3√3/8 in magnitude. All three powers have their minimum, 0, at 0.
     """
-    h, b, x = np.array(curvature), np.array(offset), np.array(start)
-    is_curved, grad_variance = bool(h.any()), float(b @ b)
+    h = np.array(curvature)
+    b = np.array(offset)
+    x = np.array(start)
+    is_curved = bool(h.any())
+    grad_variance = float(b @ b)
     largest_slope = abs(slope) + log_cosh + rational * 3 * np.sqrt(3) / 8
     is_convex = not rational
     return Objective(
@@ -116,19 +131,3 @@ def _make(
             optimal_value=None if slope else 0.0,
         ),
     )
-
-
-_MAKERS = {
-    # ∇f(x) - ∇f(v) = L (x - v): the descent of theorem 2.1 is an equality
-    "isotropic": partial(_make, curvature=(2.0,) * NUM_COORDINATES),
-    "quadratic": partial(_make, curvature=(2.0, 1.0, 0.5, 0.25)),
-    # x_0 = x*: the first step of the strongly convex recursion is an equality
-    "at_optimum": partial(_make, curvature=(2.0, 1.0, 0.5, 0.25), start=(0.0,) * NUM_COORDINATES),
-    "log_cosh": partial(_make, curvature=(0.5,) * NUM_COORDINATES, log_cosh=1.5),
-    # convex but not strongly convex, c = 0, with a minimiser
-    "convex": partial(_make, log_cosh=1.0),
-    # not convex, with bounded gradients: M is certified
-    "rational": partial(_make, rational=1.0),
-    # all gradients, and all their entries, are equal: delays and top-k lose as much as the bounds allow
-    "linear": partial(_make, slope=1.0, offset=(0.0,) * NUM_COORDINATES),
-}

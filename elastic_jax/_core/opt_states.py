@@ -60,13 +60,13 @@ def init_optimizers(
         num_workers = arguments.worker_count(num_workers)
         check(optimizer, local_params)
         states = jax.vmap(optimizer.init, in_axes=None, axis_size=num_workers)(local_params)
-    return states if key is None else with_own_keys(states, key)
+    return states if key is None else reseed_states(states, key)
 
 
 def init_optimizer(optimizer: optax.GradientTransformation, params: PyTree, key: Array) -> PyTree:
     """Return the state of one optimiser, as `init_optimizers` does for each worker: [...] -> [...]."""
     check(optimizer, params)
-    return with_own_keys(optimizer.init(params), key)
+    return reseed_states(optimizer.init(params), key)
 
 
 def check(optimizer: optax.GradientTransformation, params: PyTree) -> None:
@@ -75,22 +75,22 @@ def check(optimizer: optax.GradientTransformation, params: PyTree) -> None:
     Raises:
         TypeError: it does not; the message has the type of its state and its own error.
     """
-    reason = _reason_against(optimizer, *_kinds(params))
+    reason = _find_incompatibility(optimizer, *_cache_key(params))
     if reason is not None:
         raise TypeError(reason)
 
 
-def _kinds(params: PyTree) -> tuple[Any, tuple[tuple[Any, Any], ...]]:
+def _cache_key(params: PyTree) -> tuple[Any, tuple[jax.ShapeDtypeStruct, ...]]:
     """Return the structure of `params`, and the shapes and dtypes of its leaves, as the key of a cache."""
     leaves, treedef = jax.tree.flatten(params)
-    return treedef, tuple((jnp.shape(leaf), jnp.result_type(leaf)) for leaf in leaves)
+    return treedef, tuple(jax.ShapeDtypeStruct(jnp.shape(leaf), jnp.result_type(leaf)) for leaf in leaves)
 
 
 @lru_cache(maxsize=64)
-def _reason_against(
-    optimizer: optax.GradientTransformation, treedef: Any, kinds: tuple[tuple[Any, Any], ...]
+def _find_incompatibility(
+    optimizer: optax.GradientTransformation, treedef: Any, leaf_types: tuple[jax.ShapeDtypeStruct, ...]
 ) -> str | None:
-    params = jax.tree.unflatten(treedef, [jax.ShapeDtypeStruct(*kind) for kind in kinds])
+    params = jax.tree.unflatten(treedef, leaf_types)
     loss = jax.ShapeDtypeStruct((), jnp.float32)
     names = "unknown"
     try:
@@ -116,30 +116,36 @@ class Fixed(NamedTuple):
     """For each leaf of the state, whether it is a hyper-parameter: in a field `hyperparams`, or a constant number."""
 
 
-def fixed(optimizer: optax.GradientTransformation, params: PyTree) -> Fixed:
+def find_fixed_leaves(optimizer: optax.GradientTransformation, params: PyTree) -> Fixed:
     """Return the frozen leaves of `params` [...] and the hyper-parameters in the state, from the traced optimiser."""
-    return _fixed(optimizer, *_kinds(params))
+    return _trace_fixed_leaves(optimizer, *_cache_key(params))
 
 
 @lru_cache(maxsize=64)
-def _fixed(optimizer: optax.GradientTransformation, treedef: Any, kinds: tuple[tuple[Any, Any], ...]) -> Fixed:
-    params = jax.tree.unflatten(treedef, [jax.ShapeDtypeStruct(*kind) for kind in kinds])
+def _trace_fixed_leaves(
+    optimizer: optax.GradientTransformation, treedef: Any, leaf_types: tuple[jax.ShapeDtypeStruct, ...]
+) -> Fixed:
+    params = jax.tree.unflatten(treedef, leaf_types)
     init, state = jax.make_jaxpr(optimizer.init, return_shape=True)(params)
     loss = jax.ShapeDtypeStruct((), jnp.float32)
     update = jax.make_jaxpr(partial(update_optimizer, optimizer))(params, state, params, loss)
-    unknown, are_named = [None] * len(kinds), _are_named_hyperparams(state)
+
+    unknown = [None] * len(leaf_types)
+    are_named = _are_named_hyperparams(state)
     # users may overwrite named hyper-parameters between steps, so a rate of 0 there does not freeze anything
-    first = _engine.constant_propagation.of_results(init, unknown)
+    first = _engine.constant_propagation.propagate(init, unknown)
     values = [None if is_named else value for is_named, value in zip(are_named, first, strict=True)]
     while True:  # every pass but the last one forgets a value
-        results = _engine.constant_propagation.of_results(update, [*unknown, *values, *unknown, None])
-        earlier, values = values, list(map(_engine.constant_propagation.common, values, results[len(kinds) :]))
+        results = _engine.constant_propagation.propagate(update, [*unknown, *values, *unknown, None])
+        earlier = values
+        values = list(map(_engine.constant_propagation.common_value, values, results[len(leaf_types) :]))
         if values == earlier:
             break
-    of_state = zip(are_named, values, jax.tree.leaves(state), strict=True)
+
+    state_leaves = zip(are_named, values, jax.tree.leaves(state), strict=True)
     return Fixed(
-        updates=tuple(value == 0 for value in results[: len(kinds)]),
-        state=tuple(is_named or (value is not None and not leaf.shape) for is_named, value, leaf in of_state),
+        updates=tuple(value == 0 for value in results[: len(leaf_types)]),
+        state=tuple(is_named or (value is not None and not leaf.shape) for is_named, value, leaf in state_leaves),
     )
 
 
@@ -158,7 +164,9 @@ def split_hyperparams(
     """
     leaves, treedef = jax.tree.flatten(states)
     are_fixed = (
-        _are_named_hyperparams(states) if optimizer is None or params is None else fixed(optimizer, params).state
+        _are_named_hyperparams(states)
+        if optimizer is None or params is None
+        else find_fixed_leaves(optimizer, params).state
     )
 
     put_back = partial(jax.tree.map, lambda old, new: old if new is None else new, states)
@@ -184,11 +192,12 @@ def update_optimizer(
     difference x_t - v_t that `compensations` need.
     """
     grad = products.like(grad, params)
-    more = {} if loss is None else {"value": loss, "grad": grad}
-    more |= {"missing": missing} if isinstance(optimizer, NeedsMissing) else {}
+    extra_args = {} if loss is None else {"value": loss, "grad": grad}
+    if isinstance(optimizer, NeedsMissing):
+        extra_args |= {"missing": missing}
     # optimisers mix integers and floats, even if the user's settings forbid it
     with jax.numpy_dtype_promotion("standard"):
-        return optax.with_extra_args_support(optimizer).update(grad, opt_state, params, **more)
+        return optax.with_extra_args_support(optimizer).update(grad, opt_state, params, **extra_args)
 
 
 def _type_names(state: PyTree) -> Iterator[str]:
@@ -206,7 +215,7 @@ def _shapes(tree: PyTree) -> tuple[Any, list[tuple[int, ...]]]:
     return jax.tree.structure(tree), [tuple(jnp.shape(leaf)) for leaf in jax.tree.leaves(tree)]
 
 
-def with_own_keys(states: PyTree, key: Array) -> PyTree:
+def reseed_states(states: PyTree, key: Array) -> PyTree:
     """Return `states` with random keys that depend on `key`, and on the worker if they are stacked.
 
     Args:
@@ -215,17 +224,19 @@ def with_own_keys(states: PyTree, key: Array) -> PyTree:
     """
     if not any(map(_is_key, jax.tree.leaves(states))):
         return states
-    own = jax.random.fold_in(key, LABEL)
+    optimizer_key = jax.random.fold_in(key, LABEL)
 
-    def renewed(leaf: Any) -> Any:
+    def reseed(leaf: Any) -> Any:
         if not _is_key(leaf):
             return leaf
         if leaf.ndim == 0:
-            return jax.random.fold_in(leaf, jax.random.bits(own))
-        numbers = jax.vmap(lambda worker: jax.random.bits(jax.random.fold_in(own, worker)))(jnp.arange(leaf.shape[0]))
+            return jax.random.fold_in(leaf, jax.random.bits(optimizer_key))
+        numbers = jax.vmap(lambda worker: jax.random.bits(jax.random.fold_in(optimizer_key, worker)))(
+            jnp.arange(leaf.shape[0])
+        )
         return jax.vmap(jax.random.fold_in)(leaf, numbers)
 
-    return jax.tree.map(renewed, states)
+    return jax.tree.map(reseed, states)
 
 
 def _is_key(leaf: Any) -> bool:
@@ -243,25 +254,30 @@ def at_step(
     are not changed. Hyper-parameters are not counts, even if they are integers.
     """
     others, put_back = split_hyperparams(opt_states, optimizer, params)
-    return put_back(_at_step(others, num_steps, optimizer, params))
+    return put_back(_set_schedule_counts(others, num_steps, optimizer, params))
 
 
-def _at_step(
+def _set_schedule_counts(
     states: PyTree, num_steps: Array, optimizer: optax.GradientTransformation | None, params: PyTree
 ) -> PyTree:
-    at = partial(_at_step, num_steps=num_steps, optimizer=optimizer, params=params)
+    set_counts = partial(_set_schedule_counts, num_steps=num_steps, optimizer=optimizer, params=params)
     if isinstance(states, optax.MultiStepsState):
         if optimizer is None:
             return states
         num_updates = num_steps // num_accumulated(optimizer, params)
-        return states._replace(inner_opt_state=_at_step(states.inner_opt_state, num_updates, optimizer, params))
+        return states._replace(
+            inner_opt_state=_set_schedule_counts(states.inner_opt_state, num_updates, optimizer, params)
+        )
+
     parts, treedef = jax.tree.flatten(states, is_leaf=lambda part: part is not states)
     if len(parts) == 1 and parts[0] is states:
         return jnp.full_like(states, num_steps) if _is_count(states) else states
     # a state with nothing but a count is a clock like `ScaleByScheduleState`
     is_clock = type(states).__name__ in CLOCKS or hasattr(states, "hyperparams") or len(jax.tree.leaves(states)) == 1
     keeps_counts = hasattr(states, "_fields") and not is_clock
-    return jax.tree.unflatten(treedef, [part if keeps_counts and _is_count(part) else at(part) for part in parts])
+    return jax.tree.unflatten(
+        treedef, [part if keeps_counts and _is_count(part) else set_counts(part) for part in parts]
+    )
 
 
 def _is_count(leaf: Any) -> bool:
@@ -274,22 +290,24 @@ def num_accumulated(optimizer: optax.GradientTransformation, params: PyTree) -> 
     if not optax.tree_utils.tree_get_all_with_path(jax.eval_shape(optimizer.init, params), "gradient_step"):
         return 1
     leaves, treedef = jax.tree.flatten(params)
-    return _num_accumulated_by(optimizer, treedef, tuple((jnp.ndim(leaf), jnp.result_type(leaf)) for leaf in leaves))
+    return _count_until_first_update(
+        optimizer, treedef, tuple((jnp.ndim(leaf), jnp.result_type(leaf)) for leaf in leaves)
+    )
 
 
 @lru_cache(maxsize=64)
-def _num_accumulated_by(
-    optimizer: optax.GradientTransformation, treedef: Any, kinds: tuple[tuple[int, Any], ...]
+def _count_until_first_update(
+    optimizer: optax.GradientTransformation, treedef: Any, leaf_types: tuple[tuple[int, Any], ...]
 ) -> int:
     def is_waiting(carry: tuple[PyTree, Array]) -> Array:
         state, number = carry
         (_, num_updates), *_ = optax.tree_utils.tree_get_all_with_path(state, "gradient_step")
         return (num_updates == 0) & (number < LONGEST)
 
-    def wait(carry: tuple[PyTree, Array]) -> tuple[PyTree, Array]:
+    def accumulate(carry: tuple[PyTree, Array]) -> tuple[PyTree, Array]:
         state, number = carry
         return update_optimizer(optimizer, params, state, params, jnp.zeros(()))[1], number + 1
 
     with jax.ensure_compile_time_eval():
-        params = jax.tree.unflatten(treedef, [jnp.zeros((1,) * ndim, dtype) for ndim, dtype in kinds])
-        return int(lax.while_loop(is_waiting, wait, (optimizer.init(params), jnp.int32(0)))[1])
+        params = jax.tree.unflatten(treedef, [jnp.zeros((1,) * ndim, dtype) for ndim, dtype in leaf_types])
+        return int(lax.while_loop(is_waiting, accumulate, (optimizer.init(params), jnp.int32(0)))[1])

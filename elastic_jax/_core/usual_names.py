@@ -34,51 +34,56 @@ class Preset(NamedTuple):
 @cache
 def presets() -> dict[str, Preset]:
     """Return {name: preset}, file by file."""
-    found = {}
-    for node in (node for file in FILES for node in _body(file)):
+    by_name = {}
+    for node in (node for file in FILES for node in _parse_preset_file(file)):
         if isinstance(node, ast.FunctionDef) and node.decorator_list and isinstance(node.decorator_list[0], ast.Call):
-            text, variant = ast.get_docstring(node) or "", ast.unparse(node.decorator_list[0].args[0])
-            name, equals = text.partition(":")[0], _section(text, "Equals")
-            found[node.name] = Preset(node.name, name, variant, paper(text), equals, mark(text))
-    return found
+            text = ast.get_docstring(node) or ""
+            variant = ast.unparse(node.decorator_list[0].args[0])
+            name = text.partition(":")[0]
+            equals = _section(text, "Equals")
+            by_name[node.name] = Preset(node.name, name, variant, paper(text), equals, mark(text))
+    return by_name
 
 
-def _body(file: str) -> list[ast.stmt]:
+def _parse_preset_file(file: str) -> list[ast.stmt]:
     return ast.parse(pkgutil.get_data("elastic_jax", f"presets/{file}.py") or b"").body
 
 
 def _section(docstring: str, heading: str) -> str:
-    found = re.search(rf"^{heading}: (.*?)\.?(?=\n\n|\n\w+:|\s*\Z)", docstring, re.MULTILINE | re.DOTALL)
-    return " ".join(found[1].split()) if found else ""
+    match = re.search(rf"^{heading}: (.*?)\.?(?=\n\n|\n\w+:|\s*\Z)", docstring, re.MULTILINE | re.DOTALL)
+    return " ".join(match[1].split()) if match else ""
 
 
 def paper(docstring: str) -> str:
     """Return the first paper under "Source:", on arXiv if any is, as "Li 2020, arXiv 2006.15704 (second hand)"."""
     first = _first_citation(docstring)
     author = re.search(r"((?:[A-Z]\w+ )?[A-ZÀ-Þ][\w'-]+)(?: et al\.)?,", first)
-    year, number = re.search(r"\b(?:19|20)\d\d\b(?!\.\d)", first), re.search(r"arXiv \d{4}\.\d{4,5}", first)
-    who = " ".join(filter(None, (author and author[1], year and year[0])))
-    return ", ".join(filter(None, (who, number and number[0])))
+    year = re.search(r"\b(?:19|20)\d\d\b(?!\.\d)", first)
+    number = re.search(r"arXiv \d{4}\.\d{4,5}", first)
+    author_and_year = " ".join(filter(None, (author and author[1], year and year[0])))
+    return ", ".join(filter(None, (author_and_year, number and number[0])))
 
 
 def mark(docstring: str) -> str:
     """Return how that paper is known: "read", "second hand" or "recalled"; "" if the docstring does not say."""
-    found = MARK.search(_first_citation(docstring))
-    return found[1] if found else ""
+    match = MARK.search(_first_citation(docstring))
+    return match[1] if match else ""
 
 
 def _first_citation(docstring: str) -> str:
-    cited = _section(docstring, "Source").split(";")
-    return next((each for each in cited if "arXiv" in each), cited[0])
+    citations = _section(docstring, "Source").split(";")
+    return next((citation for citation in citations if "arXiv" in citation), citations[0])
 
 
 def resolved(text: str, variants: Iterable[str]) -> str | None:
     """Return the preset or variant that `text` names, in any letter case and with or without "-", "_" and "_sgd"."""
     names = list(variants)
-    known = {_letters(name.removesuffix("_sgd")): name for name in names}
-    known |= {_letters(name): each.name for each in presets().values() for name in (each.name, each.usual_name)}
-    return (known | {_letters(name): name for name in names}).get(_letters(text))
+    known = {_normalize_name(name.removesuffix("_sgd")): name for name in names}
+    known |= {
+        _normalize_name(name): preset.name for preset in presets().values() for name in (preset.name, preset.usual_name)
+    }
+    return (known | {_normalize_name(name): name for name in names}).get(_normalize_name(text))
 
 
-def _letters(text: str) -> str:
+def _normalize_name(text: str) -> str:
     return re.sub(r"[-_ !]", "", text.casefold())

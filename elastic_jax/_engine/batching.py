@@ -32,16 +32,18 @@ def follow(program: Jaxpr, differs: Sequence[bool]) -> Flow:
     choices: list[JaxprEqn] = []
 
     def rule(equation: JaxprEqn, operands: list[bool]) -> list[bool]:
-        flow = _of_equation(equation, operands)
+        flow = _follow_equation(equation, operands)
         choices.extend(flow.choices)
         return flow.differs
 
     return Flow(walk(program, differs, rule, constant=lambda _: False), choices)
 
 
-def ways(choice: JaxprEqn) -> tuple[list[Any], list[ClosedJaxpr]]:
+def operands_and_branches(choice: JaxprEqn) -> tuple[list[Any], list[ClosedJaxpr]]:
     """Return the shapes of the operands of a condition or loop, and its parts."""
-    return [each.aval for each in choice.invars], [ClosedJaxpr(part, ()) for part in jaxprs_in_params(choice.params)]
+    return [operand.aval for operand in choice.invars], [
+        ClosedJaxpr(part, ()) for part in jaxprs_in_params(choice.params)
+    ]
 
 
 def follow_loop(body: Jaxpr, differs: Sequence[bool], carry: slice) -> Flow:
@@ -51,24 +53,27 @@ def follow_loop(body: Jaxpr, differs: Sequence[bool], carry: slice) -> Flow:
     """
     differs = list(differs)
     while True:
-        flow, before = follow(body, differs), differs[carry]
+        flow = follow(body, differs)
+        before = differs[carry]
         differs[carry] = after = [old or new for old, new in zip(before, flow.differs, strict=False)]
         if after == before:
             return Flow(after + flow.differs[len(after) :], flow.choices)
 
 
-def _of_equation(equation: JaxprEqn, differs: list[bool]) -> Flow:
-    name, params, num_results = equation.primitive.name, equation.params, len(equation.outvars)
+def _follow_equation(equation: JaxprEqn, differs: list[bool]) -> Flow:
+    name = equation.primitive.name
+    params = equation.params
+    num_results = len(equation.outvars)
     if name == "cond" and not differs[0]:
         flows = [follow(branch.jaxpr, differs[1:]) for branch in params["branches"]]
         results = zip(*(flow.differs for flow in flows), strict=True)
-        return Flow(list(map(any, results)), [each for flow in flows for each in flow.choices])
+        return Flow(list(map(any, results)), [choice for flow in flows for choice in flow.choices])
     if name == "scan":
         return follow_loop(params["jaxpr"].jaxpr, differs, parts_of_scan(equation)[1])
     if name == "while":
-        first = params["cond_nconsts"]
-        flow = follow_loop(params["body_jaxpr"].jaxpr, differs[first:], slice(params["body_nconsts"], None))
-        if not follow(params["cond_jaxpr"].jaxpr, differs[:first] + flow.differs).differs[0]:
+        num_cond_consts = params["cond_nconsts"]
+        flow = follow_loop(params["body_jaxpr"].jaxpr, differs[num_cond_consts:], slice(params["body_nconsts"], None))
+        if not follow(params["cond_jaxpr"].jaxpr, differs[:num_cond_consts] + flow.differs).differs[0]:
             return flow
     if name in ("cond", "while"):
         return Flow([True] * num_results, [equation])
@@ -86,17 +91,17 @@ def vmap(function: Callable[..., Any], is_shared: Sequence[bool]) -> Callable[..
     Arguments and results are [S, ...]. `is_shared` has an entry for each leaf of the arguments.
     """
 
-    def call(*given: Any) -> Any:
-        leaves, treedef = jax.tree.flatten(given)
-        own = [leaf[0] if is_one else leaf for leaf, is_one in zip(leaves, is_shared, strict=True)]
-        axes = [None if is_one else 0 for is_one in is_shared]
+    def call(*args: Any) -> Any:
+        leaves, treedef = jax.tree.flatten(args)
+        operands = [leaf[0] if shared else leaf for leaf, shared in zip(leaves, is_shared, strict=True)]
+        axes = [None if shared else 0 for shared in is_shared]
         batched = jax.vmap(lambda flat: function(*jax.tree.unflatten(treedef, flat)), (axes,), axis_size=len(leaves[0]))
-        return batched(own)
+        return batched(operands)
 
     return call
 
 
-def with_schedule_apart(step: Callable[..., Any]) -> Callable[..., Any]:
+def with_separate_schedule_key(step: Callable[..., Any]) -> Callable[..., Any]:
     """Return `step(keys, ...)` as `step(schedule, keys, ...)`, which reads `schedule[0]` instead of `keys[0]`.
 
     Both are key[2]. `vmap` batches an array as a whole, so a shared key of the schedule needs an array of its own.
@@ -104,23 +109,24 @@ def with_schedule_apart(step: Callable[..., Any]) -> Callable[..., Any]:
 
     def call(schedule: Array, keys: Array, *others: Any) -> Any:
         program, shapes = jax.make_jaxpr(step, return_shape=True)(keys, *others)
-        results = _evaluate(program, jax.tree.leaves((keys, others)), keys, schedule)
+        results = _evaluate_with_schedule_key(program, jax.tree.leaves((keys, others)), keys, schedule)
         return jax.tree.unflatten(jax.tree.structure(shapes), results)
 
     return call
 
 
-def _evaluate(program: Any, arguments: Sequence[Any], keys: Array, schedule: Array) -> list[Any]:
+def _evaluate_with_schedule_key(program: Any, arguments: Sequence[Any], keys: Array, schedule: Array) -> list[Any]:
     """Evaluate a closed jaxpr, but take the first of the two `keys` from `schedule`, also in nested calls."""
 
     def rule(equation: JaxprEqn, operands: list[Any]) -> list[Any]:
-        name, has_keys = equation.primitive.name, any(each is keys for each in operands)
+        name = equation.primitive.name
+        has_keys = any(operand is keys for operand in operands)
         if has_keys and name == "slice" and tuple(equation.params["limit_indices"]) == (1,):
             return bind(equation, [schedule])
         if has_keys and name == "unstack":  # `first, second = keys`, in newer versions of JAX
             return [schedule[0], keys[1]]
         if has_keys and (called := called_program(equation)) is not None:
-            return _evaluate(called, operands, keys, schedule)
+            return _evaluate_with_schedule_key(called, operands, keys, schedule)
         return bind(equation, operands)
 
     return walk(program, arguments, rule)

@@ -140,9 +140,8 @@ def _rewrite_equation(equation: JaxprEqn) -> JaxprEqn:
         # Gradients inside a shard_map have one that shards nothing.
         sharding = equation.params.get("out_sharding")
         is_sharded = sharding is not None and any(axes is not None for axes in sharding.spec)
-        is_done = _is_canonical(kernel.shape, **equation.params) and not _choose_form(
-            *(atom.aval for atom in (*equation.invars, *equation.outvars)), **equation.params
-        )
+        avals = [atom.aval for atom in (*equation.invars, *equation.outvars)]
+        is_done = _is_canonical(kernel.shape, **equation.params) and not _choose_form(*avals, **equation.params)
         if is_sharded or is_done:
             return equation
         return _as_call(equation, partial(_convolve, **equation.params))
@@ -266,12 +265,12 @@ def _convolve_channels_last(inputs: Array, kernel: Array, **settings: Any) -> Ar
 
 def _choose_form(*arrays: Any, **settings: Any) -> Callable[..., Array] | None:
     """Return a faster form of the convolution with these inputs, kernel and result, in the fast order; or None."""
-    if _is_product(*arrays, **settings):
+    if _is_faster_as_product(*arrays, **settings):
         return _multiply_patches
     return narrow_convolutions.choose_form(*arrays, **settings)
 
 
-def _is_product(
+def _is_faster_as_product(
     inputs: Any,
     kernel: Any,
     result: Any,
@@ -312,9 +311,11 @@ def _multiply_patches(
     patches = lax.pad(inputs, inputs.dtype.type(0), [(0, 0, 0), *((*pair, 0) for pair in padding), (0, 0, 0)])
     last = inputs.ndim - 1
     for axis in range(last - 1, 0, -1):  # one axis at a time, since this needs fewer slices, which are slow to compile
-        stride, dilation, length = window_strides[axis - 1], rhs_dilation[axis - 1], shape[axis]
-        starts = [dilation * place for place in range(kernel.shape[axis - 1])]
-        slices = [lax.slice_in_dim(patches, at, at + (length - 1) * stride + 1, stride, axis) for at in starts]
+        stride = window_strides[axis - 1]
+        dilation = rhs_dilation[axis - 1]
+        length = shape[axis]
+        starts = [dilation * offset for offset in range(kernel.shape[axis - 1])]
+        slices = [lax.slice_in_dim(patches, start, start + (length - 1) * stride + 1, stride, axis) for start in starts]
         patches = lax.concatenate(slices, last)
     return lax.dot_general(
         patches,

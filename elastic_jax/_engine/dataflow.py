@@ -32,11 +32,12 @@ def operations(program: Jaxpr, arguments: Sequence[int]) -> list[Operation]:
         program: traced.
         arguments: the sources of each of its arguments.
     """
-    found: list[Operation] = []
+    visited: list[Operation] = []
 
     def rule(equation: JaxprEqn, operands: list[int]) -> list[int]:
-        sources, parts = reduce(operator.or_, operands, 0), _parts(equation)
-        found.append(Operation(equation, sources, bool(parts), operands))
+        sources = reduce(operator.or_, operands, 0)
+        parts = _called_programs(equation)
+        visited.append(Operation(equation, sources, bool(parts), operands))
         results = [sources] * len(equation.outvars)
         for part in parts:
             returned = walk(part, operands[len(operands) - len(part.invars) :], rule, constant=lambda _: 0)
@@ -45,10 +46,10 @@ def operations(program: Jaxpr, arguments: Sequence[int]) -> list[Operation]:
         return results
 
     walk(program, arguments, rule, constant=lambda _: 0)
-    return found
+    return visited
 
 
-def _parts(equation: JaxprEqn) -> list[Jaxpr]:
+def _called_programs(equation: JaxprEqn) -> list[Jaxpr]:
     """Return the programs that an equation calls with its operands: one, or the branches that the first one chooses."""
     signature = len(equation.invars) - (equation.primitive.name == "cond"), len(equation.outvars)
     parts = list(jaxprs_in_params(equation.params))

@@ -23,7 +23,7 @@ CHIPS = {
 each; MiB of L2, GHz, GB of memory, and GB/s."""
 
 
-def _description(chip: str) -> str:
+def _target_config(chip: str) -> str:
     """Describe a GPU to XLA. Without the versions of CUDA, it would keep conditions and cuBLAS out of CUDA graphs."""
     capability, cores, float_units, shared, cache, ghz, memory, bandwidth = CHIPS[chip]
     return f"""
@@ -44,7 +44,9 @@ def devices(chip: str, number: int = 1) -> list[Any]:
     jax.devices()  # this loads the plugins
     try:
         shape = f"{math.ceil(number / 8)}x1x{min(number, 8)}"
-        return list(get_topology_desc(chip, "cuda", target_config=_description(chip), topology=shape).devices[:number])
+        return list(
+            get_topology_desc(chip, "cuda", target_config=_target_config(chip), topology=shape).devices[:number]
+        )
     except RuntimeError:  # also if JAX has removed the function
         return []
 
@@ -62,16 +64,17 @@ def compile_for(
     An oracle holds its mesh, so the program is exported, which frees it from these devices.
     """
     leaves, treedef = jax.tree.flatten((*donated, *others))
-    flat = jax.jit(lambda *given: jax.tree.leaves(function(*jax.tree.unflatten(treedef, given))))
+    flat = jax.jit(lambda *args: jax.tree.leaves(function(*jax.tree.unflatten(treedef, args))))
     exported = jax.export.export(flat, platforms=["cuda"])(*leaves)
+
     axes = {"one": 1} if mesh is None else mesh.shape
     gpus = Mesh(np.reshape(devices(chip, math.prod(axes.values())), tuple(axes.values())), tuple(axes))
 
-    def on_gpus(leaf: Any) -> jax.ShapeDtypeStruct:
+    def shape_on_gpus(leaf: Any) -> jax.ShapeDtypeStruct:
         spec = getattr(getattr(leaf, "sharding", None), "spec", PartitionSpec())
         return jax.ShapeDtypeStruct(leaf.shape, leaf.dtype, sharding=NamedSharding(gpus, spec))
 
     call = jax.jit(exported.call, donate_argnums=tuple(range(len(jax.tree.leaves(donated)))))
-    return call.lower(*map(on_gpus, leaves)).compile(
+    return call.lower(*map(shape_on_gpus, leaves)).compile(
         {**xla.with_users_flags(xla.known_options(xla.WITHOUT_A_GPU)), **options}
     )

@@ -30,7 +30,8 @@ DTYPES = {8: jnp.uint8, 16: jnp.uint16, 32: jnp.uint32, 64: jnp.uint64}
 def _threefry(key: Array, high: Array, low: Array) -> tuple[Array, Array]:
     """Threefry-2x32, 20 rounds: key uint32[2] and counters uint32[...] to two times uint32[...]."""
     schedule = (key[0], key[1], key[0] ^ key[1] ^ KEY_PARITY)
-    first, second = high + schedule[0], low + schedule[1]
+    first = high + schedule[0]
+    second = low + schedule[1]
     for group in range(5):
         for rotation in ROTATIONS[group % 2]:
             # `lax` functions trace these hundred operations in half the time of `+`, `<<`, `|` and `^`
@@ -43,10 +44,10 @@ def _threefry(key: Array, high: Array, low: Array) -> tuple[Array, Array]:
     return first, second
 
 
-def _counted(key: Array, shape: tuple[int, ...]) -> tuple[Array, Array]:
+def _hash_counters(key: Array, shape: tuple[int, ...]) -> tuple[Array, Array]:
     """Apply Threefry to 0, 1, 2, ... in the order of the entries of `shape`."""
     is_split = layouts.devices_per_worker(layouts.mesh_of(key)) > 1
-    low = layouts.places(shape) if is_split else lax.iota(jnp.uint32, math.prod(shape)).reshape(shape)
+    low = layouts.flat_indices(shape) if is_split else lax.iota(jnp.uint32, math.prod(shape)).reshape(shape)
     return _threefry(key, jnp.zeros_like(low), low)
 
 
@@ -55,7 +56,7 @@ def _seed(seed: Array) -> Array:
 
 
 def _split(key: Array, shape: tuple[int, ...]) -> Array:
-    return jnp.stack(_counted(key, shape), axis=-1)
+    return jnp.stack(_hash_counters(key, shape), axis=-1)
 
 
 @partial(jax.jit, inline=True)  # outside of a program, it compiles one instead of three
@@ -72,7 +73,7 @@ def _fold_in_apart(key: Array, data: int) -> Array:
 def _random_bits(key: Array, bit_width: int, shape: tuple[int, ...]) -> Array:
     if math.prod(shape) >= 2**32:
         raise ValueError(f"shape = {shape} has {math.prod(shape)} entries; one draw has at most 2^32 - 1")
-    high, low = _counted(key, shape)
+    high, low = _hash_counters(key, shape)
     if bit_width == 64:
         return (high.astype(jnp.uint64) << np.uint64(32)) | low.astype(jnp.uint64)
     return (high ^ low).astype(DTYPES[bit_width])

@@ -17,7 +17,7 @@ from pathlib import Path
 
 SHARING_SECONDS = 65.0
 """Longest wait for a file of another machine. By default, NFS remembers for up to 60 s that a name was missing."""
-_KNOWN = {
+_SIGNATURES = {
     b"\x93NUMPY": "an array of NumPy; numpy.load reads it",
     b"PK\x03\x04": "a zip archive, such as an Excel workbook or arrays of numpy.savez; save a table as CSV",
     b"\xd0\xcf\x11\xe0": "a workbook or document of old Microsoft Office; save a table as CSV",
@@ -56,18 +56,22 @@ def check_local(name: str, path: str | os.PathLike[str]) -> None:
     An address is also recognised after it was made a `Path`, made absolute, or appended to a folder. A folder gs: that
     exists, such as one with runs of an earlier version, is reached by its absolute path.
     """
-    text, parts = os.fspath(path), Path(path).parts
-    found = _ADDRESS.match(text)
+    text = os.fspath(path)
+    parts = Path(path).parts
+    match = _ADDRESS.match(text)
     for number, part in enumerate(parts):
-        if not found and (found := _SCHEME.fullmatch(part)) and number and os.path.isdir(Path(*parts[: number + 1])):
-            found = None
-    if found:
+        if match:
+            break
+        match = _SCHEME.fullmatch(part)
+        if match and number and os.path.isdir(Path(*parts[: number + 1])):
+            match = None
+    if match:
         local = f"; the local one of this name is {os.path.abspath(text)}" if os.path.exists(text) else ""
-        remedy = _REMEDIES.get(found[1].lower(), _MOUNT)
+        remedy = _REMEDIES.get(match[1].lower(), _MOUNT)
         raise ValueError(f"{name} = {text!r} is an address, but it must be a local path: {remedy}{local}")
 
 
-def expanded(path: str | os.PathLike[str], name: str = "path") -> Path:
+def expand_path(path: str | os.PathLike[str], name: str = "path") -> Path:
     """Return a user's path; a leading ~ is the home folder, unless a file or folder has that name literally.
 
     Raises:
@@ -84,12 +88,13 @@ def is_visible(path: Path, *, wait: bool = False) -> bool:
     Its parents are listed first, which makes an NFS client forget its earlier look-ups. Pass `wait` if another process
     is known to have created the path; it is then looked up again for `SHARING_SECONDS`.
     """
-    deadline = time.monotonic() + wait * SHARING_SECONDS
+    deadline = time.monotonic() + (SHARING_SECONDS if wait else 0)
     while True:
         for parent in reversed(Path(os.path.realpath(path)).parents):
             with suppress(OSError), os.scandir(parent) as entries:
                 next(entries, None)
-        if (exists := path.exists()) or time.monotonic() >= deadline:
+        exists = path.exists()
+        if exists or time.monotonic() >= deadline:
             return exists
         time.sleep(0.1)
 
@@ -144,15 +149,15 @@ def kind(content: bytes) -> str | None:
         if 1 <= num_axes <= 4 and len(content) >= 4 + 4 * num_axes:
             shape = list(struct.unpack_from(f">{num_axes}I", content, 4))
             return f"an IDX file with an array of shape {shape}; elastic_jax.data.idx.read reads it"
-    return next((what for beginning, what in _KNOWN.items() if content.startswith(beginning)), None)
+    return next((what for beginning, what in _SIGNATURES.items() if content.startswith(beginning)), None)
 
 
-def is_wide(begin: bytes) -> bool:
+def is_utf_16(head: bytes) -> bool:
     """Return whether text without a byte-order mark is UTF-16: many bytes are zero, or it is not valid UTF-8 text."""
-    if 4 * begin.count(0) >= max(1, len(begin)) or 0 not in begin:
-        return 0 in begin
+    if 4 * head.count(0) >= max(1, len(head)) or 0 not in head:
+        return 0 in head
     try:
-        text = codecs.getincrementaldecoder("utf-8")().decode(begin)
+        text = codecs.getincrementaldecoder("utf-8")().decode(head)
     except UnicodeDecodeError:
         return True
     return _CONTROLS.search(text) is not None
@@ -160,5 +165,5 @@ def is_wide(begin: bytes) -> bool:
 
 def brief(cell: object) -> str:
     """Return `cell` shortened for an error."""
-    shown = ascii(cell) if isinstance(cell, str) and not cell.isprintable() else repr(cell)
-    return shown if len(shown) <= _LONGEST else f"{shown[:_LONGEST]}..."
+    text = ascii(cell) if isinstance(cell, str) and not cell.isprintable() else repr(cell)
+    return text if len(text) <= _LONGEST else f"{text[:_LONGEST]}..."

@@ -45,7 +45,7 @@ def read(path: Path) -> str:
     content = unpacked(path)
     if (kind := files.kind(content)) is not None:
         raise ValueError(f"{path} is not text but {kind}")
-    text, encoding, damage = decoding(content)
+    text, encoding, damage = decode_with_details(content)
     if damage is not None:
         warnings.warn(
             f"{path}, line {damage.count(chr(10)) + 1}: a character is damaged, as the text is {encoding.upper()} "
@@ -64,11 +64,11 @@ def lines(text: str) -> list[str]:
 
 def unpacked(path: Path) -> bytes:
     """Return the bytes of a file, decompressed if it was packed by gzip, bzip2 or xz."""
-    with opened(path, piped(path)) as stream:
+    with open_decompressed(path, read_if_pipe(path)) as stream:
         return stream.read()
 
 
-def piped(path: Path, most_bytes: int = -1) -> bytes | None:
+def read_if_pipe(path: Path, most_bytes: int = -1) -> bytes | None:
     """Return the content of a pipe, which can be read only once; None for a file."""
     if path.is_char_device():  # such as /dev/zero, which never ends
         raise ValueError(f"{path} is a device; it must be a file or a pipe")
@@ -77,12 +77,12 @@ def piped(path: Path, most_bytes: int = -1) -> bytes | None:
 
 
 @contextlib.contextmanager
-def opened(path: Path, content: bytes | None) -> Iterator[BinaryIO]:
-    """Yield a stream of the decompressed bytes of a file, or of the `content` that `piped` has returned."""
+def open_decompressed(path: Path, content: bytes | None) -> Iterator[BinaryIO]:
+    """Yield a stream of the decompressed bytes of a file, or of the `content` that `read_if_pipe` has returned."""
     with path.open("rb") if content is None else io.BytesIO(content) as file:
-        begin = file.read(10)
+        head = file.read(10)
         file.seek(0)
-        unpack = next((opener for mark, opener in _OPENERS.items() if begin.startswith(mark)), None)
+        unpack = next((opener for mark, opener in _OPENERS.items() if head.startswith(mark)), None)
         try:
             with (unpack or contextlib.nullcontext)(file) as stream:
                 yield stream
@@ -97,19 +97,20 @@ def decoded(found: bytes) -> str:
 
     Damaged characters become U+FFFD.
     """
-    return decoding(found)[0]
+    return decode_with_details(found)[0]
 
 
-def encoding_of(begin: bytes) -> str | None:
+def detect_encoding(head: bytes) -> str | None:
     """Return the encoding that the first 100 bytes of a text show; None if it is UTF-8 or Windows-1252, unmarked."""
-    wide = "utf-16-le" if begin[1::2].count(0) >= begin[::2].count(0) else "utf-16-be"
-    return next((MARKS[mark] for mark in MARKS if begin.startswith(mark)), wide if files.is_wide(begin) else None)
+    wide = "utf-16-le" if head[1::2].count(0) >= head[::2].count(0) else "utf-16-be"
+    return next((MARKS[mark] for mark in MARKS if head.startswith(mark)), wide if files.is_utf_16(head) else None)
 
 
-def decoding(content: bytes) -> tuple[str, str, str | None]:
+def decode_with_details(content: bytes) -> tuple[str, str, str | None]:
     """Return the text, its encoding, and the text before the first damaged character, if there is one."""
     mark = next((mark for mark in MARKS if content.startswith(mark)), b"")
-    encoding, content = encoding_of(content[:100]), content.removeprefix(mark)
+    encoding = detect_encoding(content[:100])
+    content = content.removeprefix(mark)
     try:
         return content.decode(encoding or "utf-8"), encoding or "utf-8", None
     except UnicodeDecodeError as error:
@@ -121,7 +122,8 @@ def decoding(content: bytes) -> tuple[str, str, str | None]:
 
 def _is_mostly_utf_8(content: bytes, text: str) -> bool:
     """Return whether more non-ASCII characters are valid than damaged; in a Western encoding hardly any would be."""
-    num_ascii, num_damaged = len(content.translate(None, _BEYOND_ASCII)), text.count("\ufffd")
+    num_ascii = len(content.translate(None, _BEYOND_ASCII))
+    num_damaged = text.count("\ufffd")
     return len(text) - num_ascii - num_damaged > num_damaged
 
 
@@ -132,10 +134,10 @@ def number(text: str) -> float:
 
 def visible(text: object) -> str:
     """Return `text` for a terminal: control characters are escaped, so they cannot move the cursor or set a colour."""
-    return _UNUSUAL.sub(lambda found: found[0] if found[0].isprintable() else ascii(found[0])[1:-1], str(text))
+    return _UNUSUAL.sub(lambda match: match[0] if match[0].isprintable() else ascii(match[0])[1:-1], str(text))
 
 
-def for_spreadsheet(text: str) -> str:
+def escape_formula(text: str) -> str:
     """Return `text` for a cell of a CSV file; if a spreadsheet would run it as a formula, with an apostrophe first."""
     return f"'{text}" if text.startswith(("=", "+", "-", "@", "\t", "\r")) and not NUMBER.fullmatch(text) else text
 

@@ -11,7 +11,7 @@ from jax import Array
 from elastic_jax import base, stacked
 from elastic_jax.base import Params
 
-_OF_WORKERS = frozenset(map(base.mark, (base.Unmixed, base.Undelivered, base.Pushed)))
+_LOCAL_PARAMS_MARKS = frozenset(map(base.mark, (base.Unmixed, base.Undelivered, base.Pushed)))
 
 
 class Swept(NamedTuple):
@@ -28,18 +28,20 @@ class Swept(NamedTuple):
         return getattr(self.state, name)
 
 
-def of_variant(state: Any) -> Any:
+def unwrap_sweep_state(state: Any) -> Any:
     """Return the state that a variant's `step` takes, also in a sweep."""
     return state.state if isinstance(state, Swept) else state
 
 
 def model(state: Any, global_params: Params) -> Params:
     """Return the field that is marked `Served`, or named `server_params`; without one, `global_params` themselves."""
-    state = of_variant(state)
+    state = unwrap_sweep_state(state)
     for name in getattr(state, "_fields", ()):
         # other annotations are not evaluated, since a user's may have names that exist only inside a function
-        is_named = "served" in str(getattr(type(state), "__annotations__", {}).get(name)).lower()
-        is_served = name == "server_params" or (is_named and base.mark(base.Served) in base.marks(type(state), name))
+        mentions_served = "served" in str(getattr(type(state), "__annotations__", {}).get(name)).lower()
+        is_served = name == "server_params" or (
+            mentions_served and base.mark(base.Served) in base.marks(type(state), name)
+        )
         field = getattr(state, name) if is_served else ()
         if jax.tree.leaves(field) and jax.tree.map(jnp.shape, field) == jax.tree.map(jnp.shape, global_params):
             return field
@@ -61,12 +63,15 @@ def params(state: Any, global_params: Params, *, axis: int) -> Params:
     """
     if (served := model(state, global_params)) is not global_params:
         return served
+
     for name in getattr(state, "_fields", ()):
-        marks, rows = base.marks(type(state), name), getattr(state, name)
-        if marks & _OF_WORKERS and jax.tree.leaves(rows):
-            if (is_there := is_present(state)) is not None:
+        marks = base.marks(type(state), name)
+        rows = getattr(state, name)
+        if marks & _LOCAL_PARAMS_MARKS and jax.tree.leaves(rows):
+            presence = is_present(state)
+            if presence is not None:
                 take = jax.vmap(stacked.take_row) if axis else stacked.take_row
-                return take(rows, jnp.argmax(is_there, axis))
+                return take(rows, jnp.argmax(presence, axis))
             first = jax.tree.map(lambda leaf: jnp.take(leaf, 0, axis), rows)
             if base.mark(base.Pushed) not in marks:
                 return first

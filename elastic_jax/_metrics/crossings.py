@@ -8,22 +8,24 @@ ROUGH = 0.2
 """Distance of two measurements, as a fraction of the steps so far, above which a number between them is rough."""
 
 
-def first(goal: float, positions: np.ndarray, values: np.ndarray, *, rises: bool = False) -> float:
+def first_crossing(goal: float, positions: np.ndarray, values: np.ndarray, *, rises: bool = False) -> float:
     """Return where a curve first reaches `goal`: [m], [m] -> []; inf if it never does.
 
     Values that are not finite are left out. Between two measurements, the logarithm of a positive curve that falls is
     interpolated, since losses fall by a factor rather than by a difference.
     """
-    positions, values = finite(positions, values)
+    positions, values = drop_non_finite(positions, values)
     if rises:
-        goal, values = -goal, -values
+        goal = -goal
+        values = -values
     elif goal > 0 and np.all(values > 0):
-        goal, values = np.log(goal), np.log(values)
+        goal = np.log(goal)
+        values = np.log(values)
     below = np.flatnonzero(values <= goal)
     if not below.size:
         return np.inf
-    around = slice(max(0, below[0] - 1), below[0] + 1)  # the curve falls here, and `interp` needs ascending positions
-    return float(np.interp(goal, values[around][::-1], positions[around][::-1]))
+    bracket = slice(max(0, below[0] - 1), below[0] + 1)  # the curve falls here, and `interp` needs ascending positions
+    return float(np.interp(goal, values[bracket][::-1], positions[bracket][::-1]))
 
 
 def rough_bracket(
@@ -35,14 +37,15 @@ def rough_bracket(
     that equals the goal is the crossing if the curve passes through it. If it is the best one, the curve may have been
     at this level long before.
     """
-    steps, excess = finite(steps, goal - values if rises else values - goal)
+    steps, excess = drop_non_finite(steps, goal - values if rises else values - goal)
     reached = np.flatnonzero(excess <= 0)
     if not reached.size:
         return None
-    place = reached[0]
-    if excess[place] == 0 and (place == 0 or np.any(excess[place + 1 : place + 2] < 0)):
+    index = reached[0]
+    if excess[index] == 0 and (index == 0 or np.any(excess[index + 1 : index + 2] < 0)):
         return None
-    before, after = steps[place - 1].item() if place else 0, steps[place].item()
+    before = steps[index - 1].item() if index else 0
+    after = steps[index].item()
     return (before, after) if are_far_apart(before, after) else None
 
 
@@ -51,19 +54,19 @@ def are_far_apart(before: float, after: float) -> bool:
     return after - before > max(1, ROUGH * after)
 
 
-def finite(positions: np.ndarray, values: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+def drop_non_finite(positions: np.ndarray, values: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     """Leave out the measurements that are not finite: [m], [m] -> [k], [k]."""
     is_finite = np.isfinite(values)
     return positions[is_finite], values[is_finite]
 
 
-def first_lost(steps: np.ndarray, values: np.ndarray) -> float | None:
+def divergence_step(steps: np.ndarray, values: np.ndarray) -> float | None:
     """Return the step from which on no measurement is finite: [m], [m] -> []; None if the last one is."""
-    place = 1 + np.flatnonzero(np.isfinite(values)).max(initial=-1)
-    return steps[place].item() if place < len(steps) else None
+    index = 1 + np.flatnonzero(np.isfinite(values)).max(initial=-1)
+    return steps[index].item() if index < len(steps) else None
 
 
-def rough_text(what: str, between: tuple[float, float], remedy: str) -> str:
+def interpolation_warning(what: str, between: tuple[float, float], remedy: str) -> str:
     """Return the warning for a rough number, to follow a name; `what` is e.g. "reached loss 0.5"."""
     return (
         f"{what} between its measurements at steps {between[0]:.0f} and {between[1]:.0f}, so ≈ marks an interpolated "

@@ -69,15 +69,15 @@ def add(pairs: Pairs, info: Info) -> Pairs:
     n = stacked.num_rows(pairs.deviations)
     if n < 2 or info.workers.shape[0] != n:
         return pairs
-    return add_rows(pairs, info.grads, are_together(info))
+    return add_rows(pairs, info.grads, all_share_view(info))
 
 
-def are_together(info: Info) -> Array:
+def all_share_view(info: Info) -> Array:
     """Return whether all n workers, the slots of `info`, have computed at the same view: bool[]."""
-    return is_everyone(info) & has_common_view(info.views)
+    return all_active(info) & has_common_view(info.views)
 
 
-def is_everyone(info: Info) -> Array:
+def all_active(info: Info) -> Array:
     """Return whether the slots of `info` are all workers in order: bool[]."""
     return jnp.all(info.workers == jnp.arange(info.workers.shape[0], dtype=jnp.int32))
 
@@ -94,13 +94,17 @@ def add_rows(pairs: Pairs, rows: Stacked[PyTree], is_common: Array) -> Pairs:
     is_pair = is_common & pairs.has_deviations
     is_full = is_pair & (pairs.num_pairs == len(pairs.sums) * pairs.length)
     columns = [product, spread, stacked.norm_sq(mean)][: pairs.sums.shape[1]]
-    joined = jnp.concatenate([pairs.sums.reshape(NUM_BLOCKS, 2, -1).sum(1), jnp.zeros_like(pairs.sums[NUM_BLOCKS:])])
-    sums, length = jnp.where(is_full, joined, pairs.sums), jnp.where(is_full, 2 * pairs.length, pairs.length)
-    added = jnp.where(is_pair, jnp.stack(columns).astype(sums.dtype), 0)
+    # When all blocks are full, neighbours are merged, so that a run of any length needs the same memory.
+    merged_blocks = jnp.concatenate(
+        [pairs.sums.reshape(NUM_BLOCKS, 2, -1).sum(1), jnp.zeros_like(pairs.sums[NUM_BLOCKS:])]
+    )
+    sums = jnp.where(is_full, merged_blocks, pairs.sums)
+    length = jnp.where(is_full, 2 * pairs.length, pairs.length)
+    increment = jnp.where(is_pair, jnp.stack(columns).astype(sums.dtype), 0)
     return Pairs(
         deviations=stacked.where(is_common, deviations, pairs.deviations),
         has_deviations=pairs.has_deviations | is_common,
-        sums=sums.at[jnp.minimum(pairs.num_pairs // length, len(sums) - 1)].add(added),
+        sums=sums.at[jnp.minimum(pairs.num_pairs // length, len(sums) - 1)].add(increment),
         num_pairs=pairs.num_pairs + is_pair.astype(jnp.int32),
         length=length,
     )
@@ -118,13 +122,13 @@ def has_common_view(views: PyTree) -> Array:
 
 def heterogeneity(pairs: Pairs) -> Array:
     """Return ζ² and the ends of its band: float[3]."""
-    return _with_band(pairs, pairs.sums[:, 0])
+    return _mean_with_band(pairs, pairs.sums[:, 0])
 
 
 def grad_variance(pairs: Pairs) -> Array:
     """Return σ² and the ends of its band: float[3]."""
     n = stacked.num_rows(pairs.deviations)
-    return _with_band(pairs, pairs.sums[:, 1] - pairs.sums[:, 0] * n / max(n - 1, 1))
+    return _mean_with_band(pairs, pairs.sums[:, 1] - pairs.sums[:, 0] * n / max(n - 1, 1))
 
 
 def signal_and_noise(pairs: Pairs) -> tuple[Array, Array]:
@@ -138,14 +142,15 @@ def signal_and_noise(pairs: Pairs) -> tuple[Array, Array]:
     return mean_sq - variance / n, variance
 
 
-def _with_band(pairs: Pairs, sums: Array) -> Array:
+def _mean_with_band(pairs: Pairs, sums: Array) -> Array:
     """Return the mean over all pairs, and a band from the means of full blocks; NaN before `NUM_BLOCKS` are full."""
     num_pairs, length, num_full = (
         number.astype(sums.dtype) for number in (pairs.num_pairs, pairs.length, pairs.num_pairs // pairs.length)
     )
     mean = jnp.sum(sums) / num_pairs
+
     is_full = jnp.arange(len(sums), dtype=jnp.int32) < pairs.num_pairs // pairs.length
     center = jnp.sum(jnp.where(is_full, sums, 0)) / (length * num_full)
     variance = jnp.sum(jnp.where(is_full, (sums / length - center) ** 2, 0)) / (num_full - 1)
-    half = jnp.where(num_full >= NUM_BLOCKS, QUANTILE * jnp.sqrt(variance / num_full), jnp.nan)
-    return jnp.stack([mean, mean - half, mean + half])
+    half_width = jnp.where(num_full >= NUM_BLOCKS, QUANTILE * jnp.sqrt(variance / num_full), jnp.nan)
+    return jnp.stack([mean, mean - half_width, mean + half_width])

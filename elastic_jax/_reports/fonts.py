@@ -18,11 +18,12 @@ _NOT_UNICODE = re.compile(r"cm[a-z]+10|Last ?Resort|STIX(NonUni|Size)|.*Emoji", 
 """Fonts whose glyphs are not the characters that they stand for, or are pictures that Matplotlib cannot draw."""
 
 
-def fit(figure: Figure) -> None:
+def add_fallback_fonts(figure: Figure) -> None:
     """Give each text the fonts that it needs; a character that no font has is shown by its number, with a warning."""
-    lacking: dict[str, None] = {}
+    missing: dict[str, None] = {}
     for text in figure.findobj(Text):
-        content, families = text.get_text(), list(text.get_fontfamily())
+        content = text.get_text()
+        families = list(text.get_fontfamily())
         if text.get_parse_math() and content.count("$") > content.count(r"\$"):  # mathematics has its own fonts
             continue
         if families == ["cmr10"] and NOT_IN_CMR10.search(content):
@@ -30,22 +31,22 @@ def fit(figure: Figure) -> None:
         for letter in dict.fromkeys(content):
             if letter.isascii() or any(ord(letter) in _characters(family) for family in families):
                 continue
-            if (other := _family_with(letter)) is not None:
-                families.append(other)
+            if (fallback := _find_font_for(letter)) is not None:
+                families.append(fallback)
             else:
-                lacking[letter] = None
+                missing[letter] = None
                 text.set_text(text.get_text().replace(letter, f"[U+{ord(letter):04X}]"))
         text.set_fontfamily(families)
-    if lacking:
+    if missing:
         warnings.warn(
-            f"no installed font has the characters {''.join(lacking)}, so the figure shows their numbers; install one, "
+            f"no installed font has the characters {''.join(missing)}, so the figure shows their numbers; install one, "
             "such as Noto Sans CJK, and delete fontlist-*.json in Matplotlib's cache folder",
             UserWarning,
             stacklevel=3,
         )
 
 
-def _family_with(letter: str) -> str | None:
+def _find_font_for(letter: str) -> str | None:
     """Return a font that has a character; Matplotlib's own come first, so that figures are alike on all machines."""
     regular = {font.name for font in font_manager.fontManager.ttflist if font.weight == 400}
     installed = sorted(name for name in regular if not _NOT_UNICODE.match(name))

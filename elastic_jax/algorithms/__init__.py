@@ -52,21 +52,25 @@ def variant(name: str) -> ModuleType:
     """
     from elastic_jax._core import arguments  # imports JAX, and names can be listed without it
 
-    name, homes = spelled(name), _homes()
-    if name in homes:
-        return importlib.import_module(f"{homes[name]}.{name}")
-    others = registry.installed(GROUP)
-    if name not in others and name in usual_names.presets():
+    name = spelled(name)
+    packages = _variant_packages()
+    if name in packages:
+        return importlib.import_module(f"{packages[name]}.{name}")
+
+    entry_points = registry.installed(GROUP)
+    if name not in entry_points and name in usual_names.presets():
         module = ModuleType(f"{usual_names.PACKAGE}.{name}")
         build = getattr(importlib.import_module(usual_names.PACKAGE), name)
         vars(module).update(build=build, __doc__=build.__doc__)
         return module
+
     if "." not in name:
-        known = [*homes, *usual_names.presets(), *others]
+        known = [*packages, *usual_names.presets(), *entry_points]
         if name not in known:
             registry.check_not_a_file("variant", name)
         arguments.one_of("algorithm", name, known, listed_by="elastic-jax list", compared=name.casefold())
-    module = others[name].load() if name in others else registry.from_user(name)
+
+    module = entry_points[name].load() if name in entry_points else registry.from_user(name)
     if not callable(getattr(module, "build", None)):
         raise ValueError(f"algorithm = {name!r} has no function `build(oracle, *, num_workers, ...)`; it must have one")
     first = next(iter(inspect.signature(module.build).parameters.values()), None)
@@ -77,20 +81,22 @@ def variant(name: str) -> ModuleType:
 
 def spelled(name: str) -> str:
     """Return a name as the library spells it: "diloco" for "DiLoCo", "fedbuff_sgd" for "FedBuff"; others unchanged."""
-    if name in _homes() or name in registry.installed(GROUP):
+    if name in _variant_packages() or name in registry.installed(GROUP):
         return name
-    return usual_names.resolved(name, _homes()) or name
+    return usual_names.resolved(name, _variant_packages()) or name
 
 
 def underlying(name: str) -> str:
     """Return the name of the variant that a preset calls; for any other name, `spelled(name)`."""
     name = spelled(name)
-    preset = None if name in _homes() or name in registry.installed(GROUP) else usual_names.presets().get(name)
+    preset = (
+        None if name in _variant_packages() or name in registry.installed(GROUP) else usual_names.presets().get(name)
+    )
     return name if preset is None else preset.variant
 
 
-def _homes() -> dict[str, str]:
-    return {each: family.__name__ for family in FAMILIES for each in registry.names(family.__name__)}
+def _variant_packages() -> dict[str, str]:
+    return {name: family.__name__ for family in FAMILIES for name in registry.names(family.__name__)}
 
 
 def _bare_name(module: ModuleType) -> str:

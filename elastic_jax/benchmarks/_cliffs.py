@@ -29,8 +29,12 @@ from elastic_jax.benchmarks import _first_results, timing
 from elastic_jax.problems import supervised
 from proofs_check import live
 
-SMALL, DEEP, WIDE = (64, 128, 10), (64, 280, 280, 10), (784, 128, 10)
-"""Widths of perceptrons with 9,610, 99,690 and 101,770 parameters."""
+SMALL = (64, 128, 10)
+"""Widths of a perceptron with 9,610 parameters."""
+DEEP = (64, 280, 280, 10)
+"""99,690 parameters."""
+WIDE = (784, 128, 10)
+"""101,770 parameters."""
 MANY_LEAVES = (64, *[44] * 49, 10)
 """100 leaves, with 98,350 parameters."""
 ENTRY_WISE = (100_000,)
@@ -128,12 +132,13 @@ def _loss(params: Sequence[tuple[Array, Array]], batch: tuple[Array, Array]) -> 
 
 def _classifier(job: Job) -> tuple[base.Problem, Any]:
     """Return a perceptron on random examples, and the examples on the host."""
-    random, count = np.random.default_rng(0), job.num_examples or max(2048, job.num_workers * job.batch_size)
+    random = np.random.default_rng(0)
+    count = job.num_examples or max(2048, job.num_workers * job.batch_size)
     inputs = random.standard_normal((count, job.widths[0]), np.float32)
     labels = np.arange(count, dtype=np.int32) % job.widths[-1]
     layers = [
-        (random.standard_normal((before, after), np.float32) / before**0.5, np.zeros(after, np.float32))
-        for before, after in pairwise(job.widths)
+        (random.standard_normal((fan_in, fan_out), np.float32) / fan_in**0.5, np.zeros(fan_out, np.float32))
+        for fan_in, fan_out in pairwise(job.widths)
     ]
     with data.without_padding():
         problem = supervised.build(
@@ -151,25 +156,35 @@ def _classifier(job: Job) -> tuple[base.Problem, Any]:
 
 def _runner(job: Job) -> Callable[..., run.Result]:
     """Return `run.run` for a job, which still needs `num_steps`; each call is a new run."""
-    n, key = job.num_workers, jax.random.key(0)
+    n = job.num_workers
+    key = jax.random.key(0)
     if len(job.widths) == 1:  # not `problems.quadratic`, whose loss the compiler does not fuse with the read of a view
         oracle = oracles.from_loss(lambda x, batch: 0.5 * jnp.sum((x - batch) ** 2))
-        problem, params, examples = None, jnp.zeros(job.widths, jnp.float32), jnp.ones((n, 1), jnp.float32)
+        problem = None
+        params = jnp.zeros(job.widths, jnp.float32)
+        examples = jnp.ones((n, 1), jnp.float32)
     else:
         problem, on_host = _classifier(job)
-        oracle, params, examples = problem.oracle, problem.init(key), on_host if job.is_host_fed else problem.data
-    given = {**job.arguments, **({"mixing": job.mixing(n)} if job.mixing else {})}
-    algorithm = algorithms.variant(job.variant).build(oracle, num_workers=n, step_size=0.001, **given)
-    measured = {"measured": job.metric(algorithm, params, problem)} if job.metric else None
+        oracle = problem.oracle
+        params = problem.init(key)
+        examples = on_host if job.is_host_fed else problem.data
+
+    arguments = dict(job.arguments)
+    if job.mixing:
+        arguments["mixing"] = job.mixing(n)
+    algorithm = algorithms.variant(job.variant).build(oracle, num_workers=n, step_size=0.001, **arguments)
+    run_metrics = {"measured": job.metric(algorithm, params, problem)} if job.metric else None
 
     def start(**options: Any) -> run.Result:
         feed = data.batches(examples, num_workers=n, batch_size=job.batch_size) if job.is_host_fed else examples
-        return run.run(algorithm, params, feed, key=key, seeds=job.seeds, metrics=measured, progress=False, **options)
+        return run.run(
+            algorithm, params, feed, key=key, seeds=job.seeds, metrics=run_metrics, progress=False, **options
+        )
 
     return start
 
 
-def _step(job: Job) -> Callable[[], float]:
+def _step_timer(job: Job) -> Callable[[], float]:
     """Measure a step of one seed in the second chunk of a run: the first one compiles, and touches new memory."""
     start = _runner(job)
 
@@ -181,7 +196,7 @@ def _step(job: Job) -> Callable[[], float]:
     return milliseconds
 
 
-def _objective(job: Job) -> Callable[[], float]:
+def _objective_timer(job: Job) -> Callable[[], float]:
     problem = _classifier(job)[0]
     evaluate = partial(problem.objective, problem.init(jax.random.key(0)), problem.data)
     return lambda: 1e3 * timing.medians([evaluate], 1)[0]
@@ -198,9 +213,10 @@ def _objective_memory(job: Job) -> Callable[[], float]:
     return lambda: size / 1e6
 
 
-def _first_step(job: Job) -> float:
+def _time_first_step(job: Job) -> float:
     """Return the seconds of a run of one step, which are those of tracing and compiling."""
-    start, begin = _runner(job), time.perf_counter()
+    start = _runner(job)
+    begin = time.perf_counter()
     start(num_steps=1)
     return time.perf_counter() - begin
 
@@ -222,15 +238,15 @@ def _start_cold() -> None:
     jax.config.update("jax_platforms", "cpu")
 
 
-def _in_new_process(function: Callable[[Job], float], job: Job) -> Callable[[], float]:
-    def value() -> float:
+def _subprocess_meter(function: Callable[[Job], float], job: Job) -> Callable[[], float]:
+    def measure_once() -> float:
         with ProcessPoolExecutor(1, multiprocessing.get_context("spawn"), _start_cold) as process:
             return process.submit(function, job).result()
 
-    return value
+    return measure_once
 
 
-def _plan(job: Job) -> Callable[[], float]:
+def _plan_timer(job: Job) -> Callable[[], float]:
     def seconds() -> float:
         with tempfile.TemporaryDirectory(prefix="elastic_jax_") as folder:
             flags = "--num-workers", str(job.num_workers), "--figure", str(Path(folder, "plan"))
@@ -240,37 +256,37 @@ def _plan(job: Job) -> Callable[[], float]:
     return seconds
 
 
-STEP = Meter(_step, "ms")
-OBJECTIVE = Meter(_objective, "ms")
+STEP = Meter(_step_timer, "ms")
+OBJECTIVE = Meter(_objective_timer, "ms")
 OBJECTIVE_MEMORY = Meter(_objective_memory, "MB", 1)
-PEAK_MEMORY = Meter(partial(_in_new_process, _peak_memory), "MB", 1)
-COMPILATION = Meter(partial(_in_new_process, _first_step), "s", MOST_PROCESSES)
-PLANNING = Meter(_plan, "s", MOST_PROCESSES)
+PEAK_MEMORY = Meter(partial(_subprocess_meter, _peak_memory), "MB", 1)
+COMPILATION = Meter(partial(_subprocess_meter, _time_first_step), "s", MOST_PROCESSES)
+PLANNING = Meter(_plan_timer, "s", MOST_PROCESSES)
 
 
 def _case(subject: str, what: str, against: str, limit: float, job: Job, meter: Meter = STEP, **changes: Any) -> Case:
     """Return a case, named after its subject, its variant if it runs one, and its model."""
     names = {SMALL: "small", DEEP: "deep", WIDE: "wide", MANY_LEAVES: "100 leaves", ENTRY_WISE: "entry-wise loss"}
-    variant = f"`{job.variant}`, " * (meter not in (OBJECTIVE, OBJECTIVE_MEMORY))
+    variant = "" if meter in (OBJECTIVE, OBJECTIVE_MEMORY) else f"`{job.variant}`, "
     return Case(f"{subject}: {variant}{what} ({names[job.widths]})", against, limit, meter, job, changes)
 
 
-def _many_workers() -> Iterator[Case]:
-    server, elastic = Job("parameter_server_sgd", 256), "asynchronous_elastic_averaging_sgd"
+def _many_worker_cases() -> Iterator[Case]:
+    server = Job("parameter_server_sgd", 256)
+    elastic = "asynchronous_elastic_averaging_sgd"
     job = server._replace(widths=WIDE, metric=lambda *_: metrics.consistency_distance_sq(1))
     yield _case("metric", "256 workers, `consistency_distance_sq(1)`", "no metric", 2, job, metric=None)
-    job = server._replace(metric=lambda *given: live.metric(live.checks(*given), 10))
+    job = server._replace(metric=lambda *arguments: live.metric(live.checks(*arguments), 10))
     yield _case("prove", "256 workers, the checks of `--prove`", "no checks", 8, job, metric=None)
     servers = (server.variant, "fedbuff_sgd", "k_async_sgd", "ringmaster_sgd", elastic)
     for job in (*(Job(variant, 256, ENTRY_WISE) for variant in servers), Job(elastic, 256)):
         yield _case("workers", "256 workers", "16 workers", 2, job, num_workers=16)
-    job = Job(
-        "asynchronous_sgd", 8, WIDE, {"delays": delays.uniform(128)}, chunk=128
-    )  # the first chunk fills all slots
+    # the first chunk fills all slots
+    job = Job("asynchronous_sgd", 8, WIDE, {"delays": delays.uniform(128)}, chunk=128)
     yield _case("delays", "up to 128", "up to 8", 2, job, arguments={"delays": delays.uniform(8)})
 
 
-def _sampled_clients() -> Iterator[Case]:
+def _sampling_cases() -> Iterator[Case]:
     ten = {"num_sampled": 10}
     scaffold = Job("scaffold_sgd", 1000, SMALL, ten, batch_size=16)
     fedavg = scaffold._replace(variant="federated_averaging_sgd")
@@ -289,7 +305,7 @@ def _sampled_clients() -> Iterator[Case]:
         yield _case("data.batches", what, "data on the device", 2, job, is_host_fed=False)
 
 
-def _seeds() -> Iterator[Case]:
+def _seed_cases() -> Iterator[Case]:
     top_k = {"compressor": compressors.top_k(0.05), "error_feedback": True}
     for what, job in (
         ("DiLoCo with top 5 %, period 25", Job("outer_optimizer_sgd", 4, DEEP, top_k | {"period": 25}, chunk=25)),
@@ -300,7 +316,7 @@ def _seeds() -> Iterator[Case]:
         yield _case("seeds", f"{what}, each of 4 seeds", "one seed", 1.3, job._replace(seeds=4), seeds=None)
 
 
-def _graphs() -> Iterator[Case]:
+def _graph_cases() -> Iterator[Case]:
     for what, mixing in (
         ("a random graph of mean degree 12", lambda n: mixings.constant(topologies.erdos_renyi(n, min(1, 12 / n)))),
         ("matchings of a ring", lambda n: mixings.matchings(topologies.ring(n))),
@@ -311,7 +327,7 @@ def _graphs() -> Iterator[Case]:
     yield Case(name, "8 workers", 3, PLANNING, Job(num_workers=80), {"num_workers": 8})
 
 
-def _shards() -> Iterator[Case]:
+def _shard_cases() -> Iterator[Case]:
     many = Job(num_workers=1000, widths=SMALL, batch_size=16, num_examples=60_000)
     few = Job(num_workers=500, widths=WIDE, batch_size=4, num_examples=10_000, alpha=0.1)
     for job in (*(many._replace(alpha=alpha) for alpha in (0.5, 0.1, 0.01)), few):
@@ -320,7 +336,7 @@ def _shards() -> Iterator[Case]:
             yield _case("objective", f"{what}, {quantity}", "equal shards", 1.5, job, meter, alpha=None)
 
 
-def _sparse_messages() -> Iterator[Case]:
+def _sparse_message_cases() -> Iterator[Case]:
     for variant in ("sparta_sgd", "demo_sgd"):
         job = Job(variant, widths=MANY_LEAVES)
         yield _case("compiling", "8 workers", "`synchronous_sgd`", 3, job, COMPILATION, variant="synchronous_sgd")
@@ -328,4 +344,11 @@ def _sparse_messages() -> Iterator[Case]:
     yield _case("sparse averaging", "8 workers", "`local_sgd`", 4.5, job, variant="local_sgd")
 
 
-CASES = (*_many_workers(), *_sampled_clients(), *_seeds(), *_graphs(), *_shards(), *_sparse_messages())
+CASES = (
+    *_many_worker_cases(),
+    *_sampling_cases(),
+    *_seed_cases(),
+    *_graph_cases(),
+    *_shard_cases(),
+    *_sparse_message_cases(),
+)

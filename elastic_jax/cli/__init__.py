@@ -76,8 +76,10 @@ def main(argv: Sequence[str] | None = None) -> None:
     if "--version" in argv[:1]:  # before parsing, which requires a command
         print(f"elastic-jax {elastic_jax.__version__}")
         sys.exit(0)
-    if (shown := tuple(map(texts.visible, argv))) != tuple(argv):
-        _parse(shown)  # the parser's errors would repeat control characters as they are
+
+    escaped = tuple(map(texts.visible, argv))
+    if escaped != tuple(argv):
+        _parse(escaped)  # the parser's errors would repeat control characters as they are
     command = _parse(argv).command
     from elastic_jax._core import compilation_cache  # imported late, so that --help stays fast
 
@@ -90,21 +92,22 @@ def main(argv: Sequence[str] | None = None) -> None:
     atexit.register(gc.freeze)  # otherwise Python spends time at exit looking for cycles in JAX's objects
     try:
         _refuse_addresses(command, argv)
-        _check_repeated(command, argv)
+        _warn_if_repeated(command, argv)
         _refuse_large(command)
         for flag in ("json", "html", "markdown"):
             if (file := getattr(command, flag, None)) is not None:
                 _check_writable(f"--{flag}", file)
+
         with command.joined() if isinstance(command, Distributed) else nullcontext(True) as writes:
             with command.switched() if isinstance(command, Engine) else nullcontext():
                 result, status = command.execute()
             if command.json is not None and writes:
-                _write(command.json, texts.as_json(result))
+                _write_json(command.json, texts.as_json(result))
     except FloatingPointError as error:
         _print_error(f"elastic-jax: {error}")
         sys.exit(1)
     except Exception as error:
-        message = _in_users_build(error) or _user_message(error, argv)
+        message = _describe_user_code_error(error) or _user_message(error, argv)
         if message is None:
             raise
         _print_error(f"elastic-jax: {message}")
@@ -141,7 +144,7 @@ def _show_help(argv: Sequence[str]) -> None:
     if argv[0] == "reproduce":
         show_fields([word for word in argv[1:] if word not in ("-h", "--help")])
     if argv[0] in (*commands, "-h", "--help"):
-        print(_help.of_command(argv[0], commands[argv[0]]) if argv[0] in commands else _help.OVERVIEW)
+        print(_help.format_help(argv[0], commands[argv[0]]) if argv[0] in commands else _help.OVERVIEW)
         sys.exit(0)
 
 
@@ -152,23 +155,23 @@ _NOT_PATHS = ("label", "columns", "metric", "reach", "coordinator")
 def _refuse_addresses(command: Any, argv: Sequence[str]) -> None:
     """Raise a `ValueError` if a flag has an address instead of a path, before the command creates anything."""
     words = [word.partition("=")[2] if word.startswith("--") else word for word in argv]
-    typed = {Path(word): word for word in words}  # a Path has lost the second slash of gs://
+    as_typed = {Path(word): word for word in words}  # a Path has lost the second slash of gs://
     for field in fields(command):
-        given = getattr(command, field.name)
+        values = getattr(command, field.name)
         flag = f"--{field.name.replace('_', '-')}"
         name = flag if any(word.partition("=")[0] == flag for word in argv) else field.name
-        for value in given if isinstance(given, tuple) else (given,):
+        for value in values if isinstance(values, tuple) else (values,):
             if is_dataclass(value):
                 _refuse_addresses(value, argv)
             elif isinstance(value, Path):
-                files.check_local(name, typed.get(value, value))
+                files.check_local(name, as_typed.get(value, value))
             elif isinstance(command, Reproduce) and field.name == "name":  # it may be the address of a paper
                 continue
             elif isinstance(value, str) and field.name not in _NOT_PATHS:
                 files.check_local(name, value)
 
 
-def _check_repeated(command: Any, argv: Sequence[str]) -> None:
+def _warn_if_repeated(command: Any, argv: Sequence[str]) -> None:
     """Warn if a list is repeated, since the parser keeps only its last values."""
     for flag in ("--set", "--runs", "--period") if isinstance(command, Plan) else ("--set", "--problem-set"):
         if sum(word.partition("=")[0] == flag for word in argv) > 1:
@@ -180,14 +183,16 @@ def _refuse_large(command: Any) -> None:
     from elastic_jax._core import limits
 
     is_plan = isinstance(command, Plan)
-    longest = limits.MOST_PLANNED_STEPS if is_plan else limits.LARGEST
-    workers = limits.MOST_PLANNED_WORKERS if is_plan else limits.MOST_IN_STEP
-    most = {"--num-workers": workers, "period": longest, "global_period": longest}
-    given = [f"--num-workers={getattr(command, 'num_workers', '')}", *getattr(command, "set", ())]
-    given += [f"period={each}" for each in command.period.split(",")] if isinstance(command, Plan) else []
-    for name, _, text in (each.partition("=") for each in given):
-        if name in most and re.fullmatch(r"[0-9]{1,100}", text) and int(text) > most[name]:
-            raise ValueError(f"{name} = {text} is out of range; it must be an integer in [1, {most[name]}]")
+    max_period = limits.MOST_PLANNED_STEPS if is_plan else limits.LARGEST
+    max_workers = limits.MOST_PLANNED_WORKERS if is_plan else limits.MOST_IN_STEP
+    maxima = {"--num-workers": max_workers, "period": max_period, "global_period": max_period}
+    assignments = [f"--num-workers={getattr(command, 'num_workers', '')}", *getattr(command, "set", ())]
+    if is_plan:
+        assignments += [f"period={period}" for period in command.period.split(",")]
+    for assignment in assignments:
+        name, _, text = assignment.partition("=")
+        if name in maxima and re.fullmatch(r"[0-9]{1,100}", text) and int(text) > maxima[name]:
+            raise ValueError(f"{name} = {text} is out of range; it must be an integer in [1, {maxima[name]}]")
 
 
 def _check_writable(flag: str, file: Path) -> None:
@@ -199,35 +204,36 @@ def _check_writable(flag: str, file: Path) -> None:
         raise ValueError(f"{flag} {file} cannot be written: permission denied")
 
 
-def _write(file: Path, text: str) -> None:
+def _write_json(file: Path, text: str) -> None:
     try:
         file.write_text(text, encoding="utf-8")
     except OSError as error:
         raise OSError(f"--json {file} cannot be written: {error.strerror}") from error
 
 
-_format_other = warnings.formatwarning
+_default_format_warning = warnings.formatwarning
 
 
-def _format_warning(message: Warning | str, category: type[Warning], *place: Any, **line: Any) -> str:
+def _format_warning(message: Warning | str, category: type[Warning], *args: Any, **kwargs: Any) -> str:
     """Return a warning for users without the line of code that gave it; others keep it."""
     if category is UserWarning:
         return f"warning: {texts.visible(message)}\n"
-    return texts.visible(_format_other(message, category, *place, **line))
+    return texts.visible(_default_format_warning(message, category, *args, **kwargs))
 
 
 def _print_error(text: str) -> None:
     print(texts.visible(text), file=sys.stderr)
 
 
-def _in_users_build(error: Exception) -> str | None:
+def _describe_user_code_error(error: Exception) -> str | None:
     """Return an error of a user's own `build` or `load` with the user's lines that led to it; None for any other."""
-    others = (sys.prefix, sys.base_prefix, "<", *(f"{PACKAGES / name}{os.sep}" for name in NAMES))
-    frames = [frame for frame in traceback.extract_tb(error.__traceback__) if not frame.filename.startswith(others)]
+    libraries = (sys.prefix, sys.base_prefix, "<", *(f"{PACKAGES / name}{os.sep}" for name in NAMES))
+    frames = [frame for frame in traceback.extract_tb(error.__traceback__) if not frame.filename.startswith(libraries)]
     if os.environ.get("ELASTIC_JAX_TRACEBACK") or not {"build", "load"} & {frame.name for frame in frames}:
         return None
     lines = dict.fromkeys(f"{Path(frame.filename).name}, line {frame.lineno}: {frame.line}" for frame in frames)
-    return f"{_user_message(error) or f'{type(error).__name__}: {error}'} ({'; '.join(lines)})"
+    message = _user_message(error) or f"{type(error).__name__}: {error}"
+    return f"{message} ({'; '.join(lines)})"
 
 
 def _user_message(error: BaseException, argv: Sequence[str] = ()) -> str | None:
@@ -238,22 +244,29 @@ def _user_message(error: BaseException, argv: Sequence[str] = ()) -> str | None:
     if isinstance(error, OSError) and error.strerror:
         return f"{error.strerror}: {error.filename}" if error.filename else error.strerror
     if isinstance(error, MemoryError) or re.match(r"RESOURCE_EXHAUSTED|INTERNAL.*Out of memory", str(error)):  # XLA's
-        return _out_of_memory(error, argv)
-    place = traceback.extract_tb(error.__traceback__)[-1]
-    if any(Path(place.filename).is_relative_to(PACKAGES / name) for name in NAMES):
+        return _describe_out_of_memory(error, argv)
+    frame = traceback.extract_tb(error.__traceback__)[-1]
+    if any(Path(frame.filename).is_relative_to(PACKAGES / name) for name in NAMES):
         return str(error)
     return None
 
 
-def _out_of_memory(error: BaseException, argv: Sequence[str]) -> str:
+def _describe_out_of_memory(error: BaseException, argv: Sequence[str]) -> str:
     """Return a line with the large numbers of the command, what could not be allocated, and the limit."""
     from elastic_jax._core import limits
 
-    flag, large = "", []
+    flag = ""
+    large = []
     for word in argv:
-        flag = word if word.startswith("--") else flag
+        if word.startswith("--"):
+            flag = word
         if re.search(r"(?<![\w.])\d{4}", word):
             large.append(word if word == flag else f"{flag} {word}")
-    memory = limits.of_host() if isinstance(error, MemoryError) else limits.of_device()
-    cause, reason = f" for {', '.join(large)}" * bool(large), str(error).partition("\n")[0].rstrip(".")
-    return f"not enough memory{cause}{f': {reason}' * bool(reason)}; the limit is {memory}"
+    memory = limits.host_memory() if isinstance(error, MemoryError) else limits.of_device()
+
+    message = "not enough memory"
+    if large:
+        message += f" for {', '.join(large)}"
+    if reason := str(error).partition("\n")[0].rstrip("."):
+        message += f": {reason}"
+    return f"{message}; the limit is {memory}"

@@ -12,7 +12,7 @@ from elastic_jax.cli._plan_inputs import NOT_SET, Inputs
 from elastic_jax.cli._plan_methods import Methods, takes_period
 from elastic_jax.cli._plan_output import num_parameters
 from elastic_jax.links import Link
-from elastic_jax.planning._horizon import call_of
+from elastic_jax.planning._horizon import constructor_arguments
 from elastic_jax.planning._rows import broadcasts_buffers
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ PLAUSIBLE_STEPS = (1e-5, 100.0)
 """Seconds of a gradient; for a model with fewer than 10⁹ parameters, at most a tenth of the upper end."""
 FEWEST_PARAMETERS = 1000
 """A smaller number is more likely millions or billions."""
-_OF_ONE_VECTOR = "taken for one vector"
+_ONE_VECTOR_REMARK = "taken for one vector"
 """Words of the remark that a method's messages would be far smaller or larger with layers, which is a warning."""
 
 
@@ -41,12 +41,15 @@ class Assumption(NamedTuple):
     """For people: the value, where it comes from, and how to replace it."""
 
 
-def assumed(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[Assumption]:
+def list_assumptions(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[Assumption]:
     """Yield all that was assumed."""
-    yield from _of_link(flags, inputs)
+    yield from _link_assumptions(flags, inputs)
     if flags.step_times is None:
-        text = "all gradients take equally long, without stragglers; --step-times reads measured times"
-        yield Assumption("step_time_spread", 0.0, text)
+        yield Assumption(
+            "step_time_spread",
+            0.0,
+            "all gradients take equally long, without stragglers; --step-times reads measured times",
+        )
     if inputs.bits_per_number == 32:
         yield Assumption("bits_per_number", 32, "32 bits per number; --bits-per-number 16 sends half precision")
     if inputs.params is None:
@@ -54,79 +57,96 @@ def assumed(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[Assumptio
     if not (inputs.periods or inputs.runs or flags.curves or "period" in inputs.bound):
         for row in methods.rows:
             if takes_period(row.algorithm):
-                text = f"period {row.period} for {row.algorithm}, its default; --period gives others"
-                yield Assumption("period", row.period, text)
+                yield Assumption(
+                    "period", row.period, f"period {row.period} for {row.algorithm}, its default; --period gives others"
+                )
     if methods.to_loss is None and inputs.num_steps is None:
-        text = f"{planning.STEPS_OF_WORK:,} gradients of each worker; --num-steps gives the length of your training"
-        yield Assumption("num_steps", planning.STEPS_OF_WORK, text)
-    for remark, names, text in _remarks(methods):
-        if _OF_ONE_VECTOR not in remark:
+        yield Assumption(
+            "num_steps",
+            planning.STEPS_OF_WORK,
+            f"{planning.STEPS_OF_WORK:,} gradients of each worker; --num-steps gives the length of your training",
+        )
+    for remark, names, text in _group_remarks(methods):
+        if _ONE_VECTOR_REMARK not in remark:
             yield Assumption("remark", names, text)
 
 
-def _remarks(methods: Methods) -> Iterator[tuple[str, list[str], str]]:
+def _group_remarks(methods: Methods) -> Iterator[tuple[str, list[str], str]]:
     """Yield each remark of the rows once, with the names that it is about, and a line with both."""
     remarks: dict[str, list[str]] = {}
     for name, row in zip(methods.names, methods.rows, strict=True):
         for remark in row.remarks:
             remarks.setdefault(remark, []).append(name)
     for remark, names in remarks.items():
-        whose = "each method" if len(names) == len(methods.names) > 1 else "; ".join(names)
-        yield remark, names, f"{whose}: {remark}"
+        subject = "each method" if len(names) == len(methods.names) > 1 else "; ".join(names)
+        yield remark, names, f"{subject}: {remark}"
 
 
-def _of_link(flags: Plan, inputs: Inputs) -> Iterator[Assumption]:
-    link, fit = inputs.link, inputs.calibration
+def _link_assumptions(flags: Plan, inputs: Inputs) -> Iterator[Assumption]:
+    link = inputs.link
+    fit = inputs.calibration
     if not any(math.isfinite(level.bandwidth) for level in _levels(link)):
         yield Assumption("bandwidth", None, "unlimited bandwidth; --bandwidth or --calibrate gives that of your link")
-    if _has_latency_of_tcp(flags, inputs):
-        text = (
+    if _assumes_tcp_latency(flags, inputs):
+        yield Assumption(
+            "latency",
+            links.EFFECTIVE_LATENCY,
             f"a latency of {units.as_seconds(links.EFFECTIVE_LATENCY)} a hop, fitted to PyTorch over TCP on four "
-            f"machines; {_how_to_give_latency(flags)}"
+            f"machines; {_how_to_give_latency(flags)}",
         )
-        yield Assumption("latency", links.EFFECTIVE_LATENCY, text)
     elif flags.latency is None and not (fit and fit.is_latency_fitted) and not link.latency:
         yield Assumption("latency", 0.0, f"no latency; {_how_to_give_latency(flags)}")
     for nominal, reached in _throughputs(link):
         lost = f"{1 - reached / nominal:.0%}" if reached < nominal else "none"
-        text = (
+        yield Assumption(
+            "lost_throughput",
+            1 - reached / nominal,
             f"{lost} of the throughput of {units.as_bandwidth(nominal)} is lost, as fitted to PyTorch over TCP; "
-            "--calibrate measures it"
+            "--calibrate measures it",
         )
-        yield Assumption("lost_throughput", 1 - reached / nominal, text)
+
     if link.takes_time:
         if _is_ring_assumed(flags, link):
-            hops = f", of {2 * (inputs.num_workers - 1)} hops among all workers" * (link.inner is None)
-            text = f"an all-reduce is a ring{hops}; --link \"link(..., all_reduce='tree')\" gives another"
-            yield Assumption("all_reduce", "ring", text)
+            hops = f", of {2 * (inputs.num_workers - 1)} hops among all workers" if link.inner is None else ""
+            yield Assumption(
+                "all_reduce",
+                "ring",
+                f"an all-reduce is a ring{hops}; --link \"link(..., all_reduce='tree')\" gives another",
+            )
         if fit is not None and fit.num_workers != inputs.num_workers:
-            text = f"the link of the {fit.num_workers} measured workers is also that of {inputs.num_workers}"
-            yield Assumption("measured_workers", fit.num_workers, text)
-        text = "compression takes no time, no other job shares the link, and nothing is sent during a backward pass"
-        yield Assumption("other_seconds", 0.0, text)
+            yield Assumption(
+                "measured_workers",
+                fit.num_workers,
+                f"the link of the {fit.num_workers} measured workers is also that of {inputs.num_workers}",
+            )
+        yield Assumption(
+            "other_seconds",
+            0.0,
+            "compression takes no time, no other job shares the link, and nothing is sent during a backward pass",
+        )
 
 
 def _levels(link: Link) -> list[Link]:
     """Return the links between and inside groups, as they were made."""
-    given = call_of(link)
-    return [*_levels(given["outer"]), *_levels(given["inner"])] if "outer" in given else [link]
+    arguments = constructor_arguments(link)
+    return [*_levels(arguments["outer"]), *_levels(arguments["inner"])] if "outer" in arguments else [link]
 
 
-def _over_tcp(link: Link) -> list[tuple[Link, Mapping[str, Any]]]:
+def _tcp_levels(link: Link) -> list[tuple[Link, Mapping[str, Any]]]:
     """Return the levels that `links.over_tcp` has made, with its arguments."""
-    made = [(level, getattr(level, "made_by", None)) for level in _levels(link)]
-    return [(level, call[1]) for level, call in made if call and call[0] == "links.over_tcp"]
+    calls = [(level, getattr(level, "made_by", None)) for level in _levels(link)]
+    return [(level, call[1]) for level, call in calls if call and call[0] == "links.over_tcp"]
 
 
 def _throughputs(link: Link) -> list[tuple[float, float]]:
     """Return the nominal bandwidth of each level over TCP, and the one that is assumed to be reached."""
-    return [(given["bandwidth"], level.bandwidth) for level, given in _over_tcp(link)]
+    return [(arguments["bandwidth"], level.bandwidth) for level, arguments in _tcp_levels(link)]
 
 
-def _has_latency_of_tcp(flags: Plan, inputs: Inputs) -> bool:
+def _assumes_tcp_latency(flags: Plan, inputs: Inputs) -> bool:
     if inputs.calibration is not None:
         return flags.latency is None and not inputs.calibration.is_latency_fitted and inputs.link.latency > 0
-    return any(given["latency"] is None for _, given in _over_tcp(inputs.link))
+    return any(arguments["latency"] is None for _, arguments in _tcp_levels(inputs.link))
 
 
 def _how_to_give_latency(flags: Plan) -> str:
@@ -139,17 +159,18 @@ def _is_ring_assumed(flags: Plan, link: Link) -> bool:
 
 def warnings(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[str]:
     """Yield inputs without an effect, values that are probably in another unit, and decisive assumptions."""
-    yield from unused(flags, inputs, methods)
-    yield from _implausible(flags, inputs)
+    yield from unused_input_warnings(flags, inputs, methods)
+    yield from _implausible_value_warnings(flags, inputs)
     if inputs.num_workers > 1:
-        yield from _deciding(flags, inputs, methods)
-        yield from (text for remark, _, text in _remarks(methods) if _OF_ONE_VECTOR in remark)
+        yield from _decisive_assumption_warnings(flags, inputs, methods)
+        yield from (text for remark, _, text in _group_remarks(methods) if _ONE_VECTOR_REMARK in remark)
 
 
-def unused(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[str]:
+def unused_input_warnings(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[str]:
     """Yield the inputs that have no effect. They are not errors, since a script may give all methods the same flags."""
     variants = list(dict.fromkeys(row.algorithm for row in methods.rows))
-    none_of, has_period = f"none of {', '.join(variants)}", any(map(takes_period, variants))
+    none_of = f"none of {', '.join(variants)}"
+    has_period = any(map(takes_period, variants))
     if flags.loss is not None and methods.to_loss is None:
         yield "--loss has no effect without the losses of the methods; give --runs or --curves, too"
     if flags.num_steps is not None and methods.to_loss is not None:
@@ -160,13 +181,16 @@ def unused(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[str]:
         yield "--buffer-bytes has no effect on a link with unlimited bandwidth; give --bandwidth, too"
     if inputs.compute_share is not None and not has_period:
         yield f"--compute-share has no effect, since {none_of} takes a period"
-    if missing := ",".join(str(each) for each in inputs.periods if all(row.period != each for row in methods.rows)):
+
+    planned_periods = {row.period for row in methods.rows}
+    if missing := ",".join(str(period) for period in inputs.periods if period not in planned_periods):
         reason = "no run has such a period; train one that does" if has_period else f"{none_of} takes a period"
         yield f"--period {missing} has no effect, since {reason}"
     elif inputs.periods and not inputs.runs:
         for row in methods.rows:
             if takes_period(row.algorithm) and row.period not in inputs.periods:
                 yield f"--period has no effect on {row.algorithm}, which does not have a curve with such a period"
+
     names = [text.partition("=")[0].replace("-", "_") for text in flags.set]
     for name in dict.fromkeys(names):
         if name not in inputs.bound:
@@ -175,18 +199,21 @@ def unused(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[str]:
             yield f"--set has {name} twice, and only the last one counts"
 
 
-def _deciding(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[str]:
-    link, fit, n = inputs.link, inputs.calibration, inputs.num_workers
+def _decisive_assumption_warnings(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[str]:
+    link = inputs.link
+    fit = inputs.calibration
+    n = inputs.num_workers
     if not link.takes_time and flags.link is None and flags.latency is None:
         yield "without --bandwidth, --link or --calibrate, messages take no time, whatever a method sends"
-    named = list(zip(methods.names, methods.rows, strict=True))
-    name, row = max(named, key=lambda each: each[1].latency_share)
+
+    named_rows = list(zip(methods.names, methods.rows, strict=True))
+    name, row = max(named_rows, key=lambda pair: pair[1].latency_share)
     if row.latency_share >= DECIDING:
         cost = f"{row.latency_share:.0%} of the time of {name}"
         is_measured = fit is not None and fit.num_workers == n  # then any algorithm gives the measured times
         # only a ring has as many hops in a round
         has_ring = row.latency_share * row.seconds_per_step * row.period > 1.5 * (n - 1) * link.latency
-        if _has_latency_of_tcp(flags, inputs):
+        if _assumes_tcp_latency(flags, inputs):
             yield (
                 f"the assumed latency of {units.as_seconds(links.EFFECTIVE_LATENCY)} a hop decides the result: latency "
                 f"is {cost}. It was fitted to TCP, and fast networks need microseconds; {_how_to_give_latency(flags)}"
@@ -196,13 +223,15 @@ def _deciding(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[str]:
                 f"the assumed ring decides the result: the latency of its {2 * (n - 1)} hops is {cost}, and a tree "
                 f"has only {2 * math.ceil(math.log2(n))}"
             )
-    name, row = max(named, key=lambda each: each[1].bandwidth_share)
+
+    name, row = max(named_rows, key=lambda pair: pair[1].bandwidth_share)
     for nominal, reached in _throughputs(link):
         if (share := row.bandwidth_share * (1 - reached / nominal)) >= DECIDING:
             yield (
                 f"the assumed loss of throughput decides the result: it is {share:.0%} of the time of {name}, and "
                 "was fitted to links of 50 Mbit/s and more"
             )
+
     if fit is not None and fit.num_hosts == 1 and n > fit.num_workers:
         yield (
             f"{flags.calibrate} was measured inside one machine with {fit.num_workers} ranks; if the {n} workers are "
@@ -210,19 +239,19 @@ def _deciding(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[str]:
         )
 
 
-def _implausible(flags: Plan, inputs: Inputs) -> Iterator[str]:
-    """Yield values far from those of real clusters; not those whose unit is written, and so is what was meant."""
-    source = "--link" if flags.link is not None else f"{flags.calibrate}" if flags.calibrate is not None else None
-    nominal = {reached: given for given, reached in _throughputs(inputs.link)}
+def _implausible_value_warnings(flags: Plan, inputs: Inputs) -> Iterator[str]:
+    """Yield warnings about values far from those of real clusters, except for values typed with a unit."""
+    source = "--link" if flags.link is not None else flags.calibrate
+    nominal = {reached: bandwidth for bandwidth, reached in _throughputs(inputs.link)}
     for level in _levels(inputs.link):
         rate = nominal.get(level.bandwidth, level.bandwidth)
-        if math.isfinite(rate) and not _is_within(rate, PLAUSIBLE_BANDWIDTHS, flags.bandwidth):
+        if math.isfinite(rate) and not _is_plausible(rate, PLAUSIBLE_BANDWIDTHS, flags.bandwidth):
             yield (
                 f"{source or '--bandwidth'} gives a bandwidth of {units.as_bandwidth(rate)}, which is implausible; a "
                 "bare number is bits per second, so write the unit, as in 10Gbit"
             )
         is_fitted = inputs.calibration is not None and flags.latency is None
-        if level.latency and not is_fitted and not _is_within(level.latency, PLAUSIBLE_LATENCIES, flags.latency):
+        if level.latency and not is_fitted and not _is_plausible(level.latency, PLAUSIBLE_LATENCIES, flags.latency):
             yield (
                 f"{'--latency' if flags.link is None else '--link'} gives a latency of "
                 f"{units.as_seconds(level.latency)} a hop, which is implausible; a bare number is seconds, so write "
@@ -230,11 +259,13 @@ def _implausible(flags: Plan, inputs: Inputs) -> Iterator[str]:
             )
     if inputs.link.inner is not None and inputs.link.inner.bandwidth < inputs.link.bandwidth < math.inf:
         yield "--link is slower inside a group than between groups; the order is groups(inner, outer, group_size)"
+
     size = num_parameters(inputs)
     seconds = float(inputs.clock.means(inputs.num_workers).mean())
-    if not _is_within(
-        seconds, (PLAUSIBLE_STEPS[0], PLAUSIBLE_STEPS[1] / (10 if size < 1e9 else 1)), flags.step_seconds
-    ):
+    shortest, longest = PLAUSIBLE_STEPS
+    if size < 1e9:
+        longest /= 10
+    if not _is_plausible(seconds, (shortest, longest), flags.step_seconds):
         remedy = "check the unit in its heading" if flags.step_times else "a bare number is seconds, so write the unit"
         yield (
             f"{flags.step_times or '--step-seconds'} gives {units.as_seconds(seconds)} for a gradient of {size:,} "
@@ -244,5 +275,5 @@ def _implausible(flags: Plan, inputs: Inputs) -> Iterator[str]:
         yield f"--num-parameters {size} is implausibly few; millions and billions are written as in 124M and 7B"
 
 
-def _is_within(number: float, ends: tuple[float, float], typed: float | str | None) -> bool:
+def _is_plausible(number: float, ends: tuple[float, float], typed: float | str | None) -> bool:
     return units.has_unit(typed) or ends[0] <= number < ends[1]

@@ -29,7 +29,7 @@ def float16() -> Compressor:
     bucket, if the leaves are in the order of `model.parameters()`. Otherwise the last bits of the mean can differ.
     Source: `ddp_comm_hooks.default_hooks` of PyTorch 2.13 (read).
     """
-    return _cast("float16", UNKNOWN)
+    return _cast_compressor("float16", UNKNOWN)
 
 
 @descriptions.part(name="compressors.bfloat16")
@@ -43,10 +43,10 @@ def bfloat16() -> Compressor:
     against PyTorch, which refuses this hook on gloo.
     Source: `ddp_comm_hooks.default_hooks` of PyTorch 2.13 (read).
     """
-    return _cast("bfloat16", partial(constant, value=1.0 - 2.0**-16))
+    return _cast_compressor("bfloat16", partial(constant, value=1.0 - 2.0**-16))
 
 
-def _cast(dtype: str, contraction_factor: Any) -> Compressor:
+def _cast_compressor(dtype: str, contraction_factor: Any) -> Compressor:
     return Compressor(
         encode=partial(_encode_cast, dtype=dtype),
         decode=decode_whole,
@@ -60,16 +60,15 @@ def _cast(dtype: str, contraction_factor: Any) -> Compressor:
     )
 
 
-def _rounded(leaf: Array, dtype: str) -> Array:
+def _round_to(leaf: Array, dtype: str) -> Array:
     """Cast by way of float32, as PyTorch does; without the barriers, XLA may skip a cast that is undone later."""
     single = lax.optimization_barrier(leaf.astype(jnp.float32)) if leaf.dtype == jnp.float64 else leaf
-    rounded: Array = lax.optimization_barrier(single.astype(dtype))
-    return rounded
+    return lax.optimization_barrier(single.astype(dtype))
 
 
 def _encode_cast(key: Array | None, message: PyTree, *, dtype: str) -> PyTree:
     del key
-    return jax.tree.map(lambda leaf: _rounded(leaf, dtype).astype(leaf.dtype), message)
+    return jax.tree.map(lambda leaf: _round_to(leaf, dtype).astype(leaf.dtype), message)
 
 
 def _bits_half(message: PyTree) -> int:
@@ -82,21 +81,23 @@ def _no_factors(key: Array, params: PyTree) -> tuple[Array, ...]:
 
 
 def _mean(rows: PyTree, factors: tuple[Array, ...], num_steps: Array, *, dtype: str) -> tuple[PyTree, PyTree, Any]:
+    """Average the workers' rows by a ring all-reduce in half precision; see `AllReduce.mean`."""
     leaves, treedef = jax.tree.flatten(rows)
     n = len(leaves[0])
-    shares = [_rounded(_rounded(leaf, dtype).astype(jnp.float32) / n, dtype) for leaf in leaves]
+    shares = [_round_to(_round_to(leaf, dtype).astype(jnp.float32) / n, dtype) for leaf in leaves]
+
     # after its first step, DDP arranges the bucket in the order in which the gradients were ready
     if split.has_groups(rows):
         ends = lax.cond(num_steps == 0, lambda: _ring_ends(shares), lambda: _ring_ends(shares[::-1])[::-1])
-        trees = (jax.tree.unflatten(treedef, each) for each in (shares, ends))  # flax's boxes tell the layout
+        trees = (jax.tree.unflatten(treedef, flat) for flat in (shares, ends))  # flax's boxes tell the layout
         sums = jax.tree.leaves(split.over_workers(_sum_in_order, *trees))
     else:
-        sums = lax.cond(num_steps == 0, lambda: _in_bucket(shares), lambda: _in_bucket(shares[::-1])[::-1])
+        sums = lax.cond(num_steps == 0, lambda: _sum_as_bucket(shares), lambda: _sum_as_bucket(shares[::-1])[::-1])
     mean = [total.astype(leaf.dtype) for total, leaf in zip(sums, leaves, strict=True)]
     return jax.tree.unflatten(treedef, mean), _encode_cast(None, rows, dtype=dtype), factors
 
 
-def _in_bucket(leaves: list[Array]) -> list[Array]:
+def _sum_as_bucket(leaves: list[Array]) -> list[Array]:
     """Return the sums over the workers of leaves [n, ...] that are sent as one vector."""
     total = _ring_sum(jnp.concatenate([leaf.reshape(len(leaf), leaf[0].size) for leaf in leaves], axis=1))
     parts = jnp.split(total, np.cumsum([leaf[0].size for leaf in leaves])[:-1])
@@ -109,11 +110,14 @@ def _ring_sum(rows: Array) -> Array:
     length = _chunk_length(size, n)
     chunks = jnp.pad(rows, ((0, 0), (0, n * length - size))).reshape(n, n, length)
 
-    def own(hop: Array | int) -> Array:
+    def local_chunks(hop: Array | int) -> Array:
         return jax.vmap(lambda row, chunk: row[chunk])(chunks, (jnp.arange(n, dtype=jnp.int32) + hop) % n)
 
     sums: Array = lax.fori_loop(
-        jnp.int32(2), jnp.int32(n + 1), lambda hop, sums: jnp.roll(sums, -1, axis=0) + own(hop), own(1)
+        jnp.int32(2),
+        jnp.int32(n + 1),
+        lambda hop, sums: jnp.roll(sums, -1, axis=0) + local_chunks(hop),
+        local_chunks(1),
     )
     return sums.reshape(-1)[:size]
 
@@ -128,7 +132,8 @@ def _chunk_length(size: int, n: int) -> int:
 def _ring_ends(leaves: list[Array]) -> list[Array]:
     """Return c for every entry of leaves [n, ...] that are sent as one vector: int32[...]."""
     starts = np.cumsum([0, *(leaf[0].size for leaf in leaves)]).tolist()
-    length, ends = _chunk_length(starts[-1], len(leaves[0])), []
+    length = _chunk_length(starts[-1], len(leaves[0]))
+    ends = []
     for leaf, start in zip(leaves, starts, strict=False):
         chunk = jnp.full(leaf.shape[1:], start // length, jnp.int32)
         for border in range(length - start % length, leaf[0].size, length):
@@ -137,12 +142,12 @@ def _ring_ends(leaves: list[Array]) -> list[Array]:
     return ends
 
 
-def _sum_in_order(own: Array, ends: Array) -> Array:
+def _sum_in_order(local_rows: Array, ends: Array) -> Array:
     """Add up this device's part of the entries, each from worker c - 1 down to c."""
-    rows, ends = split.parts(own), split.own_part(ends)
+    rows = split.parts(local_rows)
+    ends = split.own_part(ends)
 
-    def value(hop: Array | int) -> Array:
+    def addend(hop: Array | int) -> Array:
         return jnp.take_along_axis(rows, (ends[None] - hop) % len(rows), axis=0)[0]
 
-    total: Array = lax.fori_loop(jnp.int32(2), jnp.int32(len(rows) + 1), lambda hop, part: part + value(hop), value(1))
-    return total
+    return lax.fori_loop(jnp.int32(2), jnp.int32(len(rows) + 1), lambda hop, part: part + addend(hop), addend(1))

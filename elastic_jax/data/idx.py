@@ -41,26 +41,30 @@ _CHUNK = 1 << 20
 
 def load(name: str, root: Path) -> Dataset:
     """Load MNIST or Fashion-MNIST: 60,000 and 10,000 images uint8[28, 28, 1] with 10 labels."""
-    others = {root / folder for other, folders in FOLDERS.items() if other != name for folder in folders}
-    folder = find_folder(name, root, FOLDERS[name], lambda place: _holds_idx(place, name if place in others else None))
-    how = fetch_hint(name, root)
-    train_images, train_labels, test_images, test_labels = (read(_path(folder, stem), how) for stem in FILES)
+    other_folders = {root / folder for other, folders in FOLDERS.items() if other != name for folder in folders}
+    folder = find_folder(
+        name, root, FOLDERS[name], lambda path: _contains_idx_files(path, name if path in other_folders else None)
+    )
+    hint = fetch_hint(name, root)
+    train_images, train_labels, test_images, test_labels = (read(_find_file(folder, stem), hint) for stem in FILES)
+
     for stem, images, labels, expected in (
         (FILES[0], train_images, train_labels, NUM_EXAMPLES[0]),
         (FILES[2], test_images, test_labels, NUM_EXAMPLES[1]),
     ):
-        path = _path(folder, stem)
+        path = _find_file(folder, stem)
         if images.shape[1:] != IMAGE_SHAPE or labels.ndim != 1:
             raise ValueError(
                 f"{path}: images of shape {list(images.shape[1:])} and labels of shape {list(labels.shape)}, "
-                f"must be {list(IMAGE_SHAPE)} and one axis; is this another data set? {how}"
+                f"must be {list(IMAGE_SHAPE)} and one axis; is this another data set? {hint}"
             )
         if len(images) != len(labels) or len(images) != expected:
             raise ValueError(
-                f"{path}: {len(images)} images and {len(labels)} labels, must be {expected} of each; {how}"
+                f"{path}: {len(images)} images and {len(labels)} labels, must be {expected} of each; {hint}"
             )
-        check_labels(labels, 10, path, how)
-    _check_is(name, _path(folder, FILES[1]), train_labels, how)
+        check_labels(labels, 10, path, hint)
+    _check_dataset_identity(name, _find_file(folder, FILES[1]), train_labels, hint)
+
     return Dataset(
         name=name,
         train_inputs=train_images[..., None],
@@ -86,32 +90,34 @@ def read(path: str | Path, how: str = "replace the file") -> np.ndarray:
         ValueError: if it is not an IDX file, does not contain unsigned bytes, or does not have the length given in its
             header.
     """
-    path = files.expanded(path)
+    path = files.expand_path(path)
     try:
         with path.open("rb") as raw, gzip.open(raw) if raw.peek(2).startswith(_GZIP) else raw as file:
-            return _read(file, path, how)  # type: ignore[arg-type]  # GzipFile is binary here
+            return _parse_idx(file, path, how)  # type: ignore[arg-type]  # GzipFile is binary here
     except FileNotFoundError:
         raise FileNotFoundError(f"{path} does not exist; {how}") from None
     except (EOFError, zlib.error, gzip.BadGzipFile) as error:
         raise ValueError(f"{path} is truncated or corrupt ({error}); {how}") from error
 
 
-def _read(file: BinaryIO, path: Path, how: str) -> np.ndarray:
+def _parse_idx(file: BinaryIO, path: Path, hint: str) -> np.ndarray:
     magic = file.read(4)
     if len(magic) < 4 or magic[:2] != b"\0\0":
-        raise ValueError(f"{path} is not an IDX file: it begins with {magic!r}, must be two zero bytes; {how}")
-    kind, num_axes = magic[2], magic[3]
+        raise ValueError(f"{path} is not an IDX file: it begins with {magic!r}, must be two zero bytes; {hint}")
+    kind = magic[2]
+    num_axes = magic[3]
     if kind != 8 or not 1 <= num_axes <= 4:
         raise ValueError(
-            f"{path}: IDX type {kind:#04x} with {num_axes} axes; must be unsigned bytes (0x08) with 1 to 4; {how}"
+            f"{path}: IDX type {kind:#04x} with {num_axes} axes; must be unsigned bytes (0x08) with 1 to 4; {hint}"
         )
     header = file.read(4 * num_axes)
     if len(header) < 4 * num_axes:
-        raise ValueError(f"{path} is truncated: it ends inside its header; {how}")
+        raise ValueError(f"{path} is truncated: it ends inside its header; {hint}")
     shape = struct.unpack(f">{num_axes}I", header)
+
     # Read in pieces and never beyond the declared end, because a damaged header can declare exabytes, and a compressed
     # file can contain them.
-    remaining = math.prod(shape) + 1
+    remaining = math.prod(shape) + 1  # the extra byte detects a file that is too long
     pieces = []
     while remaining and (piece := file.read(min(remaining, _CHUNK))):
         pieces.append(piece)
@@ -119,46 +125,46 @@ def _read(file: BinaryIO, path: Path, how: str) -> np.ndarray:
     content = b"".join(pieces)
     if remaining != 1:
         state = "truncated" if remaining else "corrupt"
-        held = len(content) if remaining else f"more than {len(content) - 1}"
+        actual_size = len(content) if remaining else f"more than {len(content) - 1}"
         raise ValueError(
-            f"{path} is {state}: {held} bytes of data, its header promises {math.prod(shape)} for shape "
-            f"{list(shape)}; {how}"
+            f"{path} is {state}: {actual_size} bytes of data, its header promises {math.prod(shape)} for shape "
+            f"{list(shape)}; {hint}"
         )
     return np.frombuffer(content, np.uint8).reshape(shape)
 
 
-def _path(folder: Path, stem: str) -> Path:
+def _find_file(folder: Path, stem: str) -> Path:
     """Return the path of the uncompressed file, or else of the compressed one, possibly in a folder of the same name.
 
     Names contain -idx3- or .idx3-, in any case.
     """
-    candidates = _named(folder, stem)
-    inside = [path for entry in candidates if entry.is_dir() for path in _named(entry, stem)]
+    candidates = _entries_with_stem(folder, stem)
+    inside = [path for entry in candidates if entry.is_dir() for path in _entries_with_stem(entry, stem)]
     files = [path for path in (*candidates, *inside) if path.is_file()]
     return min(files, key=lambda path: path.suffix.lower() == ".gz", default=folder / stem)
 
 
-def _named(folder: Path, stem: str) -> list[Path]:
+def _entries_with_stem(folder: Path, stem: str) -> list[Path]:
     entries = sorted(folder.iterdir()) if folder.is_dir() else []
     return [entry for entry in entries if entry.name.lower().removesuffix(".gz").replace(".idx", "-idx") == stem]
 
 
-def _holds_idx(folder: Path, name: str | None = None) -> bool:
+def _contains_idx_files(folder: Path, name: str | None) -> bool:
     """Return True if a folder has files with these names; with `name`, they must belong to this data set."""
-    if not any(_path(folder, stem).exists() for stem in FILES):
+    if not any(_find_file(folder, stem).exists() for stem in FILES):
         return False
     try:
         if name is not None:
-            _check_is(name, _path(folder, FILES[1]), read(_path(folder, FILES[1]), ""), "")
+            _check_dataset_identity(name, _find_file(folder, FILES[1]), read(_find_file(folder, FILES[1]), ""), "")
     except (OSError, ValueError):
         return False
     return True
 
 
-def _check_is(name: str, path: Path, labels: np.ndarray, how: str) -> None:
+def _check_dataset_identity(name: str, path: Path, labels: np.ndarray, hint: str) -> None:
     """Distinguish MNIST from Fashion-MNIST, which share names and shapes, by the hash of the 60 kB of labels."""
     header = struct.pack(">HBBI", 0, 8, 1, len(labels))
-    content = hashlib.sha256(header + labels.tobytes()).hexdigest()
-    for other, known in checksums.CONTENT_SHA256.items():
-        if other != name and known.get(FILES[1]) == content:
-            raise ValueError(f"{path} belongs to {other}, not to {name}; {how}")
+    labels_hash = hashlib.sha256(header + labels.tobytes()).hexdigest()
+    for other, hashes in checksums.CONTENT_SHA256.items():
+        if other != name and hashes.get(FILES[1]) == labels_hash:
+            raise ValueError(f"{path} belongs to {other}, not to {name}; {hint}")

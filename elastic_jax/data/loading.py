@@ -70,7 +70,7 @@ def _load(
     name: str | os.PathLike[str], folder: Path, regression: bool | None, with_test: bool, target: str | None
 ) -> Dataset:
     if name not in names():
-        for path in (files.expanded(name, "name"), folder / name):
+        for path in (files.expand_path(name, "name"), folder / name):
             if path.is_file():
                 load_path: Any = archives.load_path if archives.is_archive(path) else libsvm.load_path
                 if target is not None or _table.is_table(path):
@@ -81,10 +81,12 @@ def _load(
                 f"there is no file {name} here or in {folder}; pass a CSV, numpy.savez or LIBSVM file, or one "
                 f"of {', '.join(names())}"
             )
+
     name = arguments.one_of("name", name, names())
     for argument, value in {"regression": regression, "target": target}.items():
         if value is not None:
             raise ValueError(f"{argument} = {value!r} does not apply to {name!r}; it is for your own files")
+
     if name == "digits":
         return digits.load()
     if name == translation.HELP:

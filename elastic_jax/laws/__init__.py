@@ -67,7 +67,9 @@ from elastic_jax.laws.cases import (
 from elastic_jax.laws.runs import DoesNotApply as DoesNotApply
 from elastic_jax.laws.settings import STEP_SIZE as STEP_SIZE
 
-HOLDS, BROKEN, UNMET = "holds", "broken", "does not apply"
+HOLDS = "holds"
+BROKEN = "broken"
+UNMET = "does not apply"
 OF_MESSAGES = frozenset({"compressor", "quantizer", "mixing", "topology", "shares"})
 """The arguments of `build` with which `check` applies the law of traffic, besides the defaults."""
 
@@ -112,19 +114,19 @@ def findings(
         for case in of_module(name, module):
             refusal = case.refusal()
             for law in (*ON_DEFAULTS, *IN_ALL_CASES) if case.is_default else IN_ALL_CASES:
-                yield _finding(law, case, refusal)
+                yield _check_law(law, case, refusal)
             if on_mesh and (case.is_default or case.arguments.keys() & OF_MESSAGES):  # it compiles three programs
-                yield _finding(law_traffic, case, refusal)
+                yield _check_law(law_traffic, case, refusal)
             if at_scale:
-                yield _finding(law_cost, case, refusal)
+                yield _check_law(law_cost, case, refusal)
         for case in at_its_limit(name, module):
-            yield _finding(law_sgd_limit, case)
+            yield _check_law(law_sgd_limit, case)
 
 
 _NEED_USUAL_KEYS: WeakSet[Case] = WeakSet()
 
 
-def _judge(law: Callable[[Case], Any], case: Case) -> None:
+def _apply_with_key_fallback(law: Callable[[Case], Any], case: Case) -> None:
     """Apply a law. Once a case has refused quick keys, all its laws get JAX's own, since they share its run."""
     if case not in _NEED_USUAL_KEYS:
         try:
@@ -138,18 +140,23 @@ def _judge(law: Callable[[Case], Any], case: Case) -> None:
         law(case)
 
 
-def _finding(law: Callable[[Case], Any], case: Case, refusal: str | None = None) -> Finding:
-    verdict, reason = HOLDS, ""
+def _check_law(law: Callable[[Case], Any], case: Case, refusal: str | None = None) -> Finding:
+    verdict = HOLDS
+    reason = ""
     try:
         if refusal is not None:
             raise DoesNotApply(refusal)
-        _judge(law, case)
+        _apply_with_key_fallback(law, case)
     except DoesNotApply as error:
-        verdict, reason = UNMET, str(error)
+        verdict = UNMET
+        reason = str(error)
     except AssertionError as error:
-        verdict, reason = BROKEN, str(error)
+        verdict = BROKEN
+        reason = str(error)
     except Exception as error:  # an error in the variant is reported like a broken law
-        verdict, reason = BROKEN, with_users_line(error)
+        verdict = BROKEN
+        reason = with_users_line(error)
+
     claim = (law.__doc__ or "").partition("\n")[0]
     return Finding(law.__name__.removeprefix("law_").replace("_", " "), claim, case.name, verdict, reason)
 
@@ -165,16 +172,17 @@ ON_DEFAULTS = (
 """Laws that compile their own programs. They are only checked on a variant's defaults."""
 IN_ALL_CASES = (
     law_types,
-    *(
-        law_global_step,
-        law_updates,
-        law_mass,
-        law_consistency,
-        law_ages,
-        law_marks,
-        law_unused_slots,
-        law_delays,
-        law_period,
-    ),
-    *(law_oblivious_schedule, law_bits, law_dependence, law_bytes),
+    law_global_step,
+    law_updates,
+    law_mass,
+    law_consistency,
+    law_ages,
+    law_marks,
+    law_unused_slots,
+    law_delays,
+    law_period,
+    law_oblivious_schedule,
+    law_bits,
+    law_dependence,
+    law_bytes,
 )

@@ -37,14 +37,14 @@ def round_by_layers(
     appendix; Charles et al., Communication-Efficient Language Model Training Scales Reliably and Robustly, 2025,
     arXiv 2503.09799 (read).
     """
-    part, layer_seconds = step_seconds / (3 * num_layers - 1), bits / num_layers / bandwidth
+    part = step_seconds / (3 * num_layers - 1)
+    layer_seconds = bits / num_layers / bandwidth
     num_fragments = 1 if layers_per_fragment is None else -(-num_layers // layers_per_fragment)
     seconds = period * step_seconds
     for fragment in range(num_fragments):
         arrived = 0.0
-        for layer in range(num_layers - 1, -1, -1):
-            if layer % num_fragments == fragment:
-                known = step_seconds if layer == 0 else (num_layers + 2 * (num_layers - layer)) * part
-                arrived = max(arrived, known) + layer_seconds
+        for layer in reversed(range(fragment, num_layers, num_fragments)):
+            ready = step_seconds if layer == 0 else (num_layers + 2 * (num_layers - layer)) * part
+            arrived = max(arrived, ready) + layer_seconds
         seconds += max(0.0, arrived - (1 + overlap) * step_seconds)
     return seconds

@@ -17,7 +17,7 @@ from elastic_jax.base import Algorithm, Params
 from elastic_jax.clocks import Clock
 from elastic_jax.periods import Period
 from elastic_jax.planning import _simulation
-from elastic_jax.planning._horizon import MOST_PERIOD, call_of
+from elastic_jax.planning._horizon import MOST_PERIOD, constructor_arguments
 from elastic_jax.planning._simulation import Case, oracle
 
 REPLACED = ("oracle", "num_workers", "clock", "link")
@@ -46,11 +46,11 @@ class Method(NamedTuple):
     def make(self, case: Case) -> Algorithm:
         """Build it; if it has its own times, with the clock and the link of this cluster."""
         algorithm = self._build(case)
-        holder = timing.own_times(algorithm)
+        holder = timing.find_clock_argument(algorithm)
         if holder is None or self.takes("clock"):
             return algorithm
         part = base.hyper_parameters(self._build(case._replace(link=links.link())))[holder]  # a link would alter it
-        if not self.takes(holder) or call_of(part).get("clock", "recorded") is not None:
+        if not self.takes(holder) or constructor_arguments(part).get("clock", "recorded") is not None:
             raise ValueError(
                 f"{self.name} has its clock in {holder}=, which a plan cannot replace; leave that clock out, or "
                 "measure the time in a run, with metrics.total_seconds"
@@ -58,20 +58,22 @@ class Method(NamedTuple):
         return self._replace(bound={**self.bound, holder: with_clock(part, case.clock)})._build(case)
 
     def _build(self, case: Case) -> Algorithm:
-        given = {name: value for name, value in case._asdict().items() if self.takes(name)}
-        given |= {"oracle": oracle, "num_workers": self.num_workers}
+        fixed = {name: value for name, value in case._asdict().items() if self.takes(name)}
+        fixed |= {"oracle": oracle, "num_workers": self.num_workers}
         if self.takes("leaf_order"):  # shapes do not show the forward pass
-            given["leaf_order"] = "names"
-        return by_name.call(self.build, self.bound, what=self.name, **given)
+            fixed["leaf_order"] = "names"
+        return by_name.call(self.build, self.bound, what=self.name, **fixed)
 
 
 def with_clock(part: Any, clock: Clock | None) -> Any:
     """Make a schedule or a deadline again, with another clock."""
     module, _, constructor = part.made_by[0].rpartition(".")
-    return getattr(importlib.import_module(f"elastic_jax.{module}"), constructor)(**{**call_of(part), "clock": clock})
+    return getattr(importlib.import_module(f"elastic_jax.{module}"), constructor)(
+        **{**constructor_arguments(part), "clock": clock}
+    )
 
 
-def methods(
+def configure_methods(
     variants: Sequence[str],
     *,
     num_workers: int,
@@ -79,29 +81,35 @@ def methods(
     bound: Mapping[str, Any],
 ) -> list[Method]:
     """Return each variant with each of its periods, and with those of the arguments `bound` that it takes."""
-    plain = [Method(name, algorithms.variant(name).build, num_workers, {}) for name in dict.fromkeys(variants)]
-    bound = check_bound(bound, plain)
-    found = []
-    for method in plain:
-        own = {name: value for name, value in bound.items() if method.takes(name)}
+    defaults = [Method(name, algorithms.variant(name).build, num_workers, {}) for name in dict.fromkeys(variants)]
+    bound = check_bound(bound, defaults)
+    configured = []
+    for method in defaults:
+        accepted = {name: value for name, value in bound.items() if method.takes(name)}
         tried = list(periods.get(method.name, ()) if isinstance(periods, Mapping) else periods)
-        each = [own | {"period": period} for period in tried] if tried and method.takes("period") else [own]
-        found += [method._replace(bound=one) for one in each]
-        if tried and "period" in own:
-            unused(f"period = {own['period']!r} is given besides the periods {tried}; give one of them")
+        if tried and method.takes("period"):
+            configured += [method._replace(bound=accepted | {"period": period}) for period in tried]
+        else:
+            configured.append(method._replace(bound=accepted))
+        if tried and "period" in accepted:
+            warn_unused(f"period = {accepted['period']!r} is given besides the periods {tried}; give one of them")
+
     if isinstance(periods, Mapping):
-        asked = [([method for method in plain if method.name == name], name, own) for name, own in periods.items()]
+        asked = [
+            ([method for method in defaults if method.name == name], name, values) for name, values in periods.items()
+        ]
     else:
-        asked = [(plain, ", ".join(method.name for method in plain), periods)]
+        asked = [(defaults, ", ".join(method.name for method in defaults), periods)]
     for named, names, values in asked:
         if any(period != 1 for period in values) and not any(method.takes("period") for method in named):
             cause = "takes no period" if named else "is not among the methods"
-            unused(f"period = {', '.join(map(str, values))} has no effect: {names} {cause}; leave it out")
-    for method in found:
+            warn_unused(f"period = {', '.join(map(str, values))} has no effect: {names} {cause}; leave it out")
+
+    for method in configured:
         for name, value in method.bound.items():
             if name.endswith("period") and isinstance(value, int):
                 arguments.integer(name, value, low=1, high=MOST_PERIOD)
-    return found
+    return configured
 
 
 def check_bound(bound: Mapping[str, Any], among: Sequence[Method]) -> dict[str, Any]:
@@ -109,13 +117,13 @@ def check_bound(bound: Mapping[str, Any], among: Sequence[Method]) -> dict[str, 
     known = sorted({name for method in among for name in inspect.signature(method.build).parameters})
     for name in bound:
         if name in REPLACED:
-            unused(f"{name} is an input of the whole plan, and has no effect as an argument of its methods")
+            warn_unused(f"{name} is an input of the whole plan, and has no effect as an argument of its methods")
         else:
             arguments.one_of("argument of these variants", name, known)
     return {name: value for name, value in bound.items() if name not in REPLACED}
 
 
-def unused(message: str) -> None:
+def warn_unused(message: str) -> None:
     """Warn that an input has no effect."""
     warnings.warn(message, UnusedInputWarning, stacklevel=4)
 
@@ -130,7 +138,8 @@ def period_of(algorithm: Algorithm) -> int:
 
 def as_vectors(algorithm: Algorithm, vector: jax.ShapeDtypeStruct) -> tuple[Params, tuple[str, ...]]:
     """Return the shapes of a model of which only the size is known, and remarks on what that assumes."""
-    bound, remarks = base.hyper_parameters(algorithm), []
+    bound = base.hyper_parameters(algorithm)
+    remarks = []
     bits = algorithm.message_bits or getattr(bound.get("compressor"), "bits", None)
     if bits is not None and vector.size > _MATRIX**2 // 16:
         matrix = jax.ShapeDtypeStruct((_MATRIX, _MATRIX), vector.dtype)
@@ -140,25 +149,28 @@ def as_vectors(algorithm: Algorithm, vector: jax.ShapeDtypeStruct) -> tuple[Para
                 f"Its messages depend on the layers, and the model was taken for one vector: that sends {ratio:,.1f} "
                 f"times the bits of {_MATRIX} × {_MATRIX} matrices. Give the model itself."
             )
-    number = bound.get("num_fragments", 1) if bound.get("fragments") is None else 1
-    if 1 < number <= min(vector.size, _MOST_VECTORS):
-        remarks.append(f"Its {number} fragments were taken to be of equal size.")
+
+    num_vectors = bound.get("num_fragments", 1) if bound.get("fragments") is None else 1
+    if 1 < num_vectors <= min(vector.size, _MOST_VECTORS):
+        remarks.append(f"Its {num_vectors} fragments were taken to be of equal size.")
     else:
-        number = 1
+        num_vectors = 1
     try:
         if vector.size > 2**30:
-            _simulation.num_active(algorithm, _split(vector, number))
+            _simulation.num_active(algorithm, _split_evenly(vector, num_vectors))
     except OverflowError:  # indices of a compressor are int32
-        number *= -(-vector.size // (number * 2**30))
-        if number > _MOST_VECTORS:
+        num_vectors *= -(-vector.size // (num_vectors * 2**30))
+        if num_vectors > _MOST_VECTORS:
             raise ValueError(
                 f"num_parameters = {vector.size} is out of range for these messages; it must be at most "
                 f"{_MOST_VECTORS * 2**30}"
             ) from None
-        remarks.append(f"The model was cut into {number} vectors, since one is too long for its compressor.")
-    return _split(vector, number), tuple(remarks)
+        remarks.append(f"The model was cut into {num_vectors} vectors, since one is too long for its compressor.")
+    return _split_evenly(vector, num_vectors), tuple(remarks)
 
 
-def _split(vector: jax.ShapeDtypeStruct, number: int) -> Params:
-    parts = [jax.ShapeDtypeStruct(((vector.size + place) // number,), vector.dtype) for place in range(number)]
-    return parts if number > 1 else vector
+def _split_evenly(vector: jax.ShapeDtypeStruct, num_vectors: int) -> Params:
+    parts = [
+        jax.ShapeDtypeStruct(((vector.size + index) // num_vectors,), vector.dtype) for index in range(num_vectors)
+    ]
+    return parts if num_vectors > 1 else vector

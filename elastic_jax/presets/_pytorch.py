@@ -47,12 +47,12 @@ def ddp(
     """
     all_reduce = compressors.check(compressor).all_reduce
     is_power_sgd = all_reduce is not None and all_reduce.has_factors
+    if error_feedback is None:
+        error_feedback = is_power_sgd
+    if warmup_steps is None:
+        warmup_steps = 1000 if is_power_sgd else 0
     return data_parallel_sgd.build(
-        oracle,
-        compressor=compressor,
-        error_feedback=is_power_sgd if error_feedback is None else error_feedback,
-        warmup_steps=(1000 if is_power_sgd else 0) if warmup_steps is None else warmup_steps,
-        **more,
+        oracle, compressor=compressor, error_feedback=error_feedback, warmup_steps=warmup_steps, **more
     )
 
 
@@ -67,7 +67,7 @@ def periodic_averaging(oracle: Oracle, *, period: int = 4, warmup_steps: int = 0
         period: H >= 1, steps.
         warmup_steps: w >= 0, first steps in which nothing is sent.
     """
-    return local_sgd.build(oracle, period=period, first_exchange=_steps(warmup_steps) + 1, **more)
+    return local_sgd.build(oracle, period=period, first_exchange=_check_warmup(warmup_steps) + 1, **more)
 
 
 @calls(local_sgd, sets=("first_exchange",))
@@ -86,7 +86,7 @@ def post_local_sgd(
         group_size: a divisor of n, the size of the hook's `subgroup`, in which gradients are still averaged after the
             warm-up; 1 is `post_local_gradient_allreduce=False`.
     """
-    first = _steps(warmup_steps) + 1
+    first = _check_warmup(warmup_steps) + 1
     return local_sgd.build(
         oracle, period=period, warmup_steps=warmup_steps, first_exchange=first, group_size=group_size, **more
     )
@@ -117,11 +117,10 @@ def hierarchical_averaging(
         group_size: a divisor of n; workers of a group have consecutive numbers.
         warmup_steps: >= 0, first steps whose averagings are left out.
     """
-    h, w = arguments.positive_integer("period", period), _steps(warmup_steps)
-    H, n = (
-        arguments.integer("global_period", global_period, low=h),
-        arguments.worker_count(num_workers),
-    )
+    h = arguments.positive_integer("period", period)
+    w = _check_warmup(warmup_steps)
+    H = arguments.integer("global_period", global_period, low=h)
+    n = arguments.worker_count(num_workers)
     if H % h:
         raise ValueError(f"global_period = {H} must be a multiple of period = {h}")
     if n % arguments.integer("group_size", group_size, low=1, high=n):
@@ -133,11 +132,12 @@ def hierarchical_averaging(
         period=h,
         global_period=H // h,
         outer_optimizer=optax.sgd(1.0),
+        # the warm-up is rounded up to whole periods, since PyTorch counts them from step 0
         first_exchange=w + -w % H + 1,
         first_group_exchange=w + -w % h + 1,
         **more,
     )
 
 
-def _steps(warmup_steps: int) -> int:
+def _check_warmup(warmup_steps: int) -> int:
     return arguments.integer("warmup_steps", warmup_steps, low=0, high=2**30)

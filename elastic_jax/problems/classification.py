@@ -39,11 +39,11 @@ def loss(
 ) -> Array:
     """Return the training loss of (inputs [b, ...], targets int[b]), float[]: mean cross-entropy + λ/2 ‖x‖²."""
     inputs, targets = batch
-    inputs = _normalise(inputs, mean, std, flax_modules.dtype(params))
+    inputs = _normalize(inputs, mean, std, flax_modules.dtype(params))
     variables = {"params": params}
     logits, _ = flax_modules.apply(module, variables, inputs, is_bfloat16=is_bfloat16, mutable=["batch_stats"])
     cross_entropy = jnp.mean(optax.softmax_cross_entropy_with_integer_labels(logits, targets))
-    return cross_entropy + _penalty(params, weight_decay) if weight_decay else cross_entropy
+    return cross_entropy + _l2_penalty(params, weight_decay) if weight_decay else cross_entropy
 
 
 def augmented_loss(params: Params, batch: PyTree, key: Array, **bound: Any) -> Array:
@@ -55,10 +55,10 @@ def augmented_loss(params: Params, batch: PyTree, key: Array, **bound: Any) -> A
 def penalised(variables: PyTree, batch: PyTree, *, weight_decay: float, **bound: Any) -> dict[str, Array]:
     """Return the values of `measure`, with λ/2 ‖x‖² added to the loss of each example."""
     values = measure(variables, batch, **bound)
-    return {**values, "loss": values["loss"] + _penalty(variables["params"], weight_decay)}
+    return {**values, "loss": values["loss"] + _l2_penalty(variables["params"], weight_decay)}
 
 
-def _penalty(params: Params, weight_decay: float) -> Array:
+def _l2_penalty(params: Params, weight_decay: float) -> Array:
     return jnp.asarray(weight_decay / 2, flax_modules.dtype(params)) * stacked.norm_sq(params)
 
 
@@ -67,7 +67,7 @@ def measure(
 ) -> dict[str, Array]:
     """Return the cross-entropy and accuracy of each example at evaluation: {"loss", "accuracy": float[b]}."""
     inputs, targets = batch
-    inputs = _normalise(inputs, mean, std, flax_modules.dtype(variables["params"]))
+    inputs = _normalize(inputs, mean, std, flax_modules.dtype(variables["params"]))
     logits = flax_modules.apply(module, variables, inputs)
     return {
         "loss": optax.softmax_cross_entropy_with_integer_labels(logits, targets),
@@ -81,7 +81,7 @@ def prepare(
     """Return the variables for evaluation: parameters, and batch statistics over `calibration` [r, b, ...]."""
     if not jax.tree.leaves(calibration):
         return {"params": params}
-    inputs = _normalise(calibration, mean, std, flax_modules.dtype(params))
+    inputs = _normalize(calibration, mean, std, flax_modules.dtype(params))
     return {"params": params, "batch_stats": normalization.batch_statistics(module, params, inputs)}
 
 
@@ -134,28 +134,32 @@ def from_module(
     arguments.instance("module", module, nn.Module, "a flax.linen module that maps inputs [b, ...] to logits")
     num_calibration = arguments.positive_integer("num_calibration", num_calibration)
     seed = arguments.integer("seed", seed, low=0)
+
     inputs = dataset.train_inputs
     mean, std = channel_moments(inputs)
     bound: dict[str, Any] = {"module": module, "mean": mean, "std": std}
-    one = jax.ShapeDtypeStruct((1, *inputs.shape[1:]), jnp.float32)
+    input_spec = jax.ShapeDtypeStruct((1, *inputs.shape[1:]), jnp.float32)
     if not descriptions.is_ours(type(module)):  # an equal module may have read other global variables
         flax_modules._init.clear_cache()  # type: ignore[attr-defined]
         normalization._trace_once.cache_clear()
-    normalization.check(module, one)
+    normalization.check(module, input_spec)
+
     calibration: Any = ()
-    if normalization.has_batch_statistics(module, one):
+    if normalization.has_batch_statistics(module, input_spec):
         total = min(num_calibration, len(inputs))
         size = min(CALIBRATION_BATCH_SIZE, total)
-        chosen = np.random.default_rng(seed).permutation(len(inputs))[: total - total % size]
-        calibration = inputs[chosen].reshape(-1, size, *inputs.shape[1:])
-    in_training: dict[str, Any] = {"is_bfloat16": True} if arguments.flag("is_bfloat16", is_bfloat16) else {}
+        indices = np.random.default_rng(seed).permutation(len(inputs))[: total - total % size]
+        calibration = inputs[indices].reshape(-1, size, *inputs.shape[1:])
+
+    precision: dict[str, Any] = {"is_bfloat16": True} if arguments.flag("is_bfloat16", is_bfloat16) else {}
     has_decay = arguments.non_negative_real("weight_decay", weight_decay) > 0
     decay: dict[str, Any] = {"weight_decay": weight_decay} if has_decay else {}
     if arguments.flag("is_augmented", is_augmented) and inputs.ndim != 4:
         raise ValueError(f"is_augmented = True needs images [m, height, width, c]; inputs have shape {inputs.shape}")
+
     return supervised.build(
-        init=partial(flax_modules.init, module=module, inputs=(one,)),
-        loss=partial(augmented_loss if is_augmented else loss, **bound, **in_training, **decay),
+        init=partial(flax_modules.init, module=module, inputs=(input_spec,)),
+        loss=partial(augmented_loss if is_augmented else loss, **bound, **precision, **decay),
         takes_key=is_augmented,
         measure=partial(penalised, **bound, **decay) if decay else partial(measure, **bound),
         test_measure=partial(measure, **bound) if decay else None,
@@ -171,8 +175,8 @@ def from_network(module: nn.Module, given: Mapping[str, Any]) -> base.Problem:
 
     The image models pass `locals()`, which contains their own arguments, too.
     """
-    taken = inspect.signature(from_module).parameters.keys() & given.keys()
-    return from_module(module, **{name: given[name] for name in taken})
+    accepted_names = inspect.signature(from_module).parameters.keys() & given.keys()
+    return from_module(module, **{name: given[name] for name in accepted_names})
 
 
 def check(dataset: data.Dataset | None) -> data.Dataset:
@@ -198,7 +202,7 @@ def channel_moments(inputs: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     return mean.astype(np.float32), np.where(varies, std, 1.0).astype(np.float32)
 
 
-def _normalise(inputs: Array, mean: np.ndarray, std: np.ndarray, dtype: jnp.dtype) -> Array:
+def _normalize(inputs: Array, mean: np.ndarray, std: np.ndarray, dtype: jnp.dtype) -> Array:
     """Return (inputs - mean) / std by channel, in `dtype`."""
     shape = (1,) * (inputs.ndim - 1) + mean.shape
     return (inputs.astype(dtype) - mean.astype(dtype).reshape(shape)) / std.astype(dtype).reshape(shape)

@@ -25,7 +25,7 @@ from elastic_jax import _engine, base, devices, dry_run, keys, oracles, stacked
 from elastic_jax._core import arguments, layouts, platforms
 from elastic_jax._core.tracing import or_usual_keys
 from elastic_jax._engine import collectives, packing
-from elastic_jax._engine.xla import for_large_arrays
+from elastic_jax._engine.xla import large_array_options
 from elastic_jax._io import units
 from elastic_jax.base import Algorithm, Params, PyTree
 from elastic_jax.metrics import Metric
@@ -96,31 +96,39 @@ def footprint(
         raise TypeError(f"data is a {type(data).__name__}; it must be arrays or their shapes: pass one of its batches")
     if mesh is not None:
         devices.check_divisible("num_workers", algorithm.num_workers, devices.check_mesh("mesh", mesh))
-    data, metrics = arguments.arrays("data", data), arguments.mapping("metrics", metrics, "{name: metric}")
+    data = arguments.arrays("data", data)
+    metrics = arguments.mapping("metrics", metrics, "{name: metric}")
     oracles.check_data(base.oracle_of(algorithm), data, algorithm.num_workers)
-    with platforms.of_mesh(mesh):
-        return of_loop(algorithm, params, data, mesh=mesh, metrics=check_metrics(metrics))
+    with platforms.tracing_for_mesh(mesh):
+        return loop_footprint(algorithm, params, data, mesh=mesh, metrics=check_metrics(metrics))
 
 
-def of_loop(algorithm: Algorithm, params: Params, data: PyTree, *, mesh: Mesh | None, **given: Any) -> Footprint:
+def loop_footprint(
+    algorithm: Algorithm, params: Params, data: PyTree, *, mesh: Mesh | None, **loop_options: Any
+) -> Footprint:
     """Return `footprint` for checked arguments of `compile_loop`; in a dry run, by the GPU's compiler if it has one."""
-    state, recorder = jax.eval_shape(algorithm.init, jax.random.key(0), params), dry_run.recorder()
-    compile_with, loop = partial(compile_loop, algorithm, params, data, mesh=mesh, **given), None
+    state = jax.eval_shape(algorithm.init, jax.random.key(0), params)
+    recorder = dry_run.recorder()
+    compile_with = partial(compile_loop, algorithm, params, data, mesh=mesh, **loop_options)
+    loop = None
     if recorder is not None and recorder.chip:
         try:
             loop = compile_with(chip=recorder.chip)
         except (RuntimeError, ValueError) as error:  # such as a callback, which needs a device
-            recorder.chip, reason = None, str(error).partition("\n")[0]
+            recorder.chip = None
+            reason = str(error).partition("\n")[0]
             warnings.warn(f"the dry run continues without the GPU's compiler: {reason}", RuntimeWarning, stacklevel=1)
-    loop = loop or compile_with(options=for_large_arrays(max(leaf.size for leaf in jax.tree.leaves(state))))
-    text, buffers = loop.as_text(), loop.memory_analysis()
+    loop = loop or compile_with(options=large_array_options(max(leaf.size for leaf in jax.tree.leaves(state))))
+
+    text = loop.as_text()
+    buffers = loop.memory_analysis()
     if text is None or buffers is None:
         raise NotImplementedError(f"the compiler for {jax.default_backend()} does not describe its programs")
     between, within = collectives.traffic(text, 1 if mesh is None else mesh.size, layouts.devices_per_worker(mesh))
-    results = buffers.output_size_in_bytes - buffers.alias_size_in_bytes  # the others overwrite donated arguments
+    output_bytes = buffers.output_size_in_bytes - buffers.alias_size_in_bytes  # the others overwrite donated arguments
     return Footprint(
-        state=share([state], mesh),
-        memory=buffers.argument_size_in_bytes + results + buffers.temp_size_in_bytes,
+        state=bytes_per_device([state], mesh),
+        memory=buffers.argument_size_in_bytes + output_bytes + buffers.temp_size_in_bytes,
         between_workers=between.most,
         between_workers_always=between.least,
         within_worker=within.most,
@@ -145,7 +153,8 @@ def compile_loop(
     With `seeds`, it is the loop of the strategy "vmap"; that of "loop" is the one without seeds. With a `chip` of
     `gpu_compiler`, it is for such GPUs in place of the available devices.
     """
-    key, data = keys.unrolled(jax.random.key(0)), jax.eval_shape(lambda tree: tree, data)
+    key = keys.unrolled(jax.random.key(0))
+    data = jax.eval_shape(lambda tree: tree, data)
     data = data if mesh is None else packing.shapes(data)
     state = jax.eval_shape(algorithm.init, key, params)
     is_small = stacked.num_bytes(state) <= SMALL_STATE_BYTES
@@ -156,27 +165,31 @@ def compile_loop(
             is_batched=True, shared=_seeds.plan(algorithm, key, params, data, seeds=seeds).shared
         )
         key, state = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct((seeds, *leaf.shape), leaf.dtype), (key, state))
+
     core, rows = jax.eval_shape(partial(_program.start, program, _program.shapes(program, key, state, data)), state)
     if mesh is not None:
-        core = jax.tree.map(_on, core, devices.shardings(core, mesh))
-        rows, key = jax.tree.map(partial(_on, sharding=NamedSharding(mesh, PartitionSpec())), (rows, key))
-        data = jax.tree.map(partial(_on, sharding=NamedSharding(mesh, PartitionSpec(layouts.AXIS))), data)
-    others = key, data, *[np.int32(0)] * 3, np.True_
+        core = jax.tree.map(_with_sharding, core, devices.shardings(core, mesh))
+        rows, key = jax.tree.map(partial(_with_sharding, sharding=NamedSharding(mesh, PartitionSpec())), (rows, key))
+        data = jax.tree.map(partial(_with_sharding, sharding=NamedSharding(mesh, PartitionSpec(layouts.AXIS))), data)
+
+    not_donated = key, data, *[np.int32(0)] * 3, np.True_  # the last four are `begin`, `end`, `last` and `may_stop`
     if chip is not None:
         loop = partial(_program.advance, program)
-        return _engine.gpu_compiler.compile_for(chip, loop, (core, rows), others, mesh, options or {})
-    lowered = _program.compiled(program).lower(core, rows, *others)
+        return _engine.gpu_compiler.compile_for(chip, loop, (core, rows), not_donated, mesh, options or {})
+    lowered = _program.compiled(program).lower(core, rows, *not_donated)
     return lowered.compile(dict(options) if options else None)
 
 
-def _on(leaf: jax.ShapeDtypeStruct, sharding: NamedSharding) -> jax.ShapeDtypeStruct:
+def _with_sharding(leaf: jax.ShapeDtypeStruct, sharding: NamedSharding) -> jax.ShapeDtypeStruct:
     return jax.ShapeDtypeStruct(leaf.shape, leaf.dtype, sharding=sharding)
 
 
-def share(trees: Sequence[PyTree], mesh: Mesh | None) -> int:
+def bytes_per_device(trees: Sequence[PyTree], mesh: Mesh | None) -> int:
     """Return the bytes that one device holds of these trees."""
     if mesh is None:
         return stacked.num_bytes(trees)
-    placed = jax.tree.leaves([devices.shardings(tree, mesh) for tree in trees])
-    pairs = zip(jax.tree.leaves(trees), placed, strict=True)
-    return stacked.num_bytes([jax.ShapeDtypeStruct(each.shard_shape(leaf.shape), leaf.dtype) for leaf, each in pairs])
+    shardings = jax.tree.leaves([devices.shardings(tree, mesh) for tree in trees])
+    pairs = zip(jax.tree.leaves(trees), shardings, strict=True)
+    return stacked.num_bytes(
+        [jax.ShapeDtypeStruct(sharding.shard_shape(leaf.shape), leaf.dtype) for leaf, sharding in pairs]
+    )

@@ -11,7 +11,7 @@ from jax import Array
 
 from elastic_jax import base
 from elastic_jax._core import arguments, pytrees
-from elastic_jax._core.opt_states import with_own_keys
+from elastic_jax._core.opt_states import reseed_states
 from elastic_jax._methods.stored import Swept
 from elastic_jax.base import Algorithm, Info, Params, PyTree
 from elastic_jax.metrics import Metric, Moment, Running, Total
@@ -25,9 +25,9 @@ def init_key(key: Array) -> Array:
     return base.step_key(key[0] if key.ndim else key, INIT)
 
 
-def is_function(given: object) -> bool:
+def is_function(value: object) -> bool:
     """Return whether something is a function, and not a tree that can be called, as a model of Equinox can."""
-    return callable(given) and jax.tree_util.all_leaves([given])
+    return callable(value) and jax.tree_util.all_leaves([value])
 
 
 def first_state(algorithm: Algorithm, key: Array, key_of_init: Array, params: Params) -> PyTree:
@@ -39,14 +39,15 @@ def first_state(algorithm: Algorithm, key: Array, key_of_init: Array, params: Pa
 def with_sample_keys(state: PyTree, key: Array) -> PyTree:
     """Return the state with optimiser keys derived from the samples' key; its own keys stay the schedule's."""
     parts, treedef = jax.tree.flatten(state, is_leaf=lambda part: part is not state)
-    return jax.tree.unflatten(treedef, [part if hasattr(part, "dtype") else with_own_keys(part, key) for part in parts])
+    return jax.tree.unflatten(treedef, [part if hasattr(part, "dtype") else reseed_states(part, key) for part in parts])
 
 
 def moment_of(
     algorithm: Algorithm, t: Array, data: PyTree, key: Array, state: PyTree, new_state: PyTree, info: Info
 ) -> Moment:
     """Return what metrics see of step t; in a sweep, they see the algorithm of their own point."""
-    params, new_params = algorithm.global_params(state), algorithm.global_params(new_state)
+    params = algorithm.global_params(state)
+    new_params = algorithm.global_params(new_state)
     if isinstance(state, Swept) and algorithm.variant is not None:
         algorithm = base.hyper_parameters(algorithm)["build"](**state.point)
     return Moment(t, params, new_params, info, state, new_state, data, key, algorithm)
@@ -69,12 +70,12 @@ def start_of(metric: Metric, algorithm: Algorithm | None = None, params: Params 
     """
     start: Callable[..., PyTree] | None = cast(Running | Total, metric.measure).start
     assert start is not None
-    number = 1 if isinstance(metric.measure, Total) else arguments.num_positional(start)
-    given = (algorithm, pytrees.zeros(params))[:number]
-    return jax.tree.map(jnp.asarray, arguments.arrays("start()", start(*given)))
+    num_arguments = 1 if isinstance(metric.measure, Total) else arguments.num_positional(start)
+    start_arguments = (algorithm, pytrees.zeros(params))[:num_arguments]
+    return jax.tree.map(jnp.asarray, arguments.arrays("start()", start(*start_arguments)))
 
 
-def first_carried(metric: Metric, algorithm: Algorithm, state: PyTree) -> PyTree:
+def init_metric_carry(metric: Metric, algorithm: Algorithm, state: PyTree) -> PyTree:
     """Return the value that a metric carries into step 0 of a run with this first state."""
     value = start_of(metric, algorithm, jax.eval_shape(algorithm.global_params, state))
     begun = getattr(metric, "begun", None)  # the live checks note what the first state holds

@@ -104,7 +104,7 @@ def on_a_ring(
     def next_beginnings(done: np.ndarray, _: int) -> np.ndarray:
         return np.maximum(np.maximum(np.roll(done, 1, axis=1), np.roll(done, -1, axis=1)), done) + exchange
 
-    return _rounds(random, compute, next_beginnings, num_workers=num_workers, span=span, seeds=seeds)
+    return _simulate_rounds(random, compute, next_beginnings, num_workers=num_workers, span=span, seeds=seeds)
 
 
 def with_one_peer(
@@ -115,7 +115,7 @@ def with_one_peer(
     def next_beginnings(done: np.ndarray, number: int) -> np.ndarray:
         return np.maximum(done, np.roll(done, -_distance(number, num_workers), axis=1)) + message(link)
 
-    return _rounds(random, compute, next_beginnings, num_workers=num_workers, span=span, seeds=seeds)
+    return _simulate_rounds(random, compute, next_beginnings, num_workers=num_workers, span=span, seeds=seeds)
 
 
 def pushing(
@@ -129,7 +129,7 @@ def pushing(
         link_free[:] = sent
         return np.maximum(done, np.roll(sent, -_distance(number, num_workers), axis=1) + link.latency)
 
-    return _rounds(random, compute, next_beginnings, num_workers=num_workers, span=span, seeds=seeds)
+    return _simulate_rounds(random, compute, next_beginnings, num_workers=num_workers, span=span, seeds=seeds)
 
 
 def asking(
@@ -153,36 +153,36 @@ def asking(
         span: what is measured.
         is_exclusive: if false, a worker answers any number at once, and workers wait only for their own exchange.
     """
-    times = _endless(lambda: compute.draw(random, num_steps, (BLOCK,)))
-    others = _endless(lambda: random.integers(num_workers - 1, size=BLOCK))
+    times = _stream_draws(lambda: compute.draw(random, num_steps, (BLOCK,)))
+    others = _stream_draws(lambda: random.integers(num_workers - 1, size=BLOCK))
     is_busy = [False] * num_workers
-    # stored at both workers: which worker waits, since which turn, and for which
+    # {waiting worker: (turn of its request, its partner)}, stored at both workers
     queues: list[dict[int, tuple[int, int]]] = [{} for _ in range(num_workers)]
     events = [(next(times), worker, -1) for worker in range(num_workers)]
 
-    def start(now: float, worker: int, other: int) -> None:
+    def start_exchange(now: float, worker: int, other: int) -> None:
         if is_exclusive:
             is_busy[worker] = is_busy[other] = True
         heapq.heappush(events, (now + exchange, worker, other))
 
     def after_steps(now: float, worker: int, turn: int) -> None:
         other = next(others)
-        other += other >= worker
+        other += other >= worker  # skip the worker itself
         if is_busy[worker] or is_busy[other]:
             queues[worker][worker] = queues[other][worker] = (turn, other)
         else:
-            start(now, worker, other)
+            start_exchange(now, worker, other)
 
     def after_meeting(now: float, worker: int, other: int) -> None:
         heapq.heappush(events, (now + next(times), worker, -1))
         is_busy[worker] = is_busy[other] = False
         asked = {**queues[worker], **queues[other]}  # no worker waits unless meetings are exclusive
-        for who, (_, whom) in sorted(asked.items(), key=lambda item: item[1][0]):
-            if not (is_busy[who] or is_busy[whom]):
-                del queues[who][who], queues[whom][who]
-                start(now, who, whom)
+        for requester, (_, partner) in sorted(asked.items(), key=lambda item: item[1][0]):
+            if not (is_busy[requester] or is_busy[partner]):
+                del queues[requester][requester], queues[partner][requester]
+                start_exchange(now, requester, partner)
 
-    return _simulate(events, after_steps, after_meeting, span, num_steps)
+    return _simulate_events(events, after_steps, after_meeting, span, num_steps)
 
 
 def waiting(
@@ -203,17 +203,19 @@ def waiting(
     """
     if num_workers % 2:
         raise ValueError(f"num_workers = {num_workers}; must be even")
-    times = _endless(lambda: compute.draw(random, num_steps, (BLOCK,)))
+    times = _stream_draws(lambda: compute.draw(random, num_steps, (BLOCK,)))
     waits_for_it = [-1] * num_workers
     free = list(range(num_workers))  # workers that compute and are not picked
-    places = list(range(num_workers))  # in `free`
+    slots = list(range(num_workers))  # in `free`
     events = [(next(times), worker, -1) for worker in range(num_workers)]
-    shares = _endless(lambda: random.random(BLOCK))
+    uniforms = _stream_draws(lambda: random.random(BLOCK))
 
     def take(worker: int) -> None:
+        """Remove a worker from `free` in constant time, by moving the last entry into its slot."""
         moved = free.pop()
         if moved != worker:
-            free[places[worker]], places[moved] = moved, places[worker]
+            free[slots[worker]] = moved
+            slots[moved] = slots[worker]
 
     def after_steps(now: float, worker: int, _: int) -> None:
         if waits_for_it[worker] >= 0:
@@ -221,37 +223,43 @@ def waiting(
             waits_for_it[worker] = -1
         else:
             take(worker)
-            chosen = free[int(next(shares) * len(free))]
+            chosen = free[int(next(uniforms) * len(free))]
             take(chosen)
             waits_for_it[chosen] = worker
 
     def after_meeting(now: float, *pair: int) -> None:
-        for one in pair:
-            places[one] = len(free)
-            free.append(one)
-            heapq.heappush(events, (now + next(times), one, -1))
+        for worker in pair:
+            slots[worker] = len(free)
+            free.append(worker)
+            heapq.heappush(events, (now + next(times), worker, -1))
 
-    return _simulate(events, after_steps, after_meeting, span, num_steps)
+    return _simulate_events(events, after_steps, after_meeting, span, num_steps)
 
 
 _Handler = Callable[[float, int, int], None]
 
 
-def _simulate(events: list[Any], after_steps: _Handler, after_meeting: _Handler, span: Span, num_steps: int) -> Timed:
+def _simulate_events(
+    events: list[Any], after_steps: _Handler, after_meeting: _Handler, span: Span, num_steps: int
+) -> Timed:
     """Handle events (time, worker, partner; -1: it computes) in order; at first there is one for each worker."""
     num_workers = len(events)
     heapq.heapify(events)
     first, last = (num_workers * turn for turn in span.turns(num_steps))
-    num_turns, num_meetings, began, met_before = 0, 0, 0.0, 0
+    num_turns = 0
+    num_meetings = 0
+    warm_up_end = 0.0
+    warm_up_meetings = 0
     while True:
         now, worker, other = heapq.heappop(events)
         if other < 0:
             num_turns += 1
             if num_turns == first:
-                began, met_before = now, num_meetings
+                warm_up_end = now
+                warm_up_meetings = num_meetings
             if num_turns == last:
-                per_batch = (last - first) * num_steps / num_workers
-                return Timed((now - began) / per_batch, (num_meetings - met_before) / per_batch)
+                num_batches = (last - first) * num_steps / num_workers
+                return Timed((now - warm_up_end) / num_batches, (num_meetings - warm_up_meetings) / num_batches)
             after_steps(now, worker, num_turns)
         else:
             num_meetings += 1
@@ -277,7 +285,7 @@ def without_waiting(compute: Compute, exchange: float, *, num_steps: int) -> flo
     return compute.mean + exchange / num_steps
 
 
-def _rounds(
+def _simulate_rounds(
     random: np.random.Generator,
     compute: Compute,
     next_beginnings: Callable[[np.ndarray, int], np.ndarray],
@@ -290,13 +298,13 @@ def _rounds(
 
     `next_beginnings(done float[S, n], t)` returns when workers start again, given when they finish round t.
     """
-    begins = began = np.zeros((seeds, num_workers))
+    start_times = warm_up_ends = np.zeros((seeds, num_workers))
     for number in range(span.warm_up + span.batches):
         if number == span.warm_up:
-            began = begins
-        done = begins + compute.draw(random, 1, begins.shape)
-        begins = next_beginnings(done, number)
-    return np.asarray((begins - began).mean(axis=1) / span.batches)
+            warm_up_ends = start_times
+        done = start_times + compute.draw(random, 1, start_times.shape)
+        start_times = next_beginnings(done, number)
+    return np.asarray((start_times - warm_up_ends).mean(axis=1) / span.batches)
 
 
 def _distance(number: int, num_workers: int) -> int:
@@ -304,7 +312,7 @@ def _distance(number: int, num_workers: int) -> int:
     return int(2 ** (number % (num_workers - 1).bit_length()))
 
 
-def _endless(draw: Callable[[], np.ndarray]) -> Iterator[Any]:
+def _stream_draws(draw: Callable[[], np.ndarray]) -> Iterator[Any]:
     """Yield the numbers of one block after the other."""
     while True:
         yield from draw().tolist()

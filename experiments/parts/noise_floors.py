@@ -63,8 +63,8 @@ def server_variance(curvatures: np.ndarray, variances: np.ndarray, num_workers: 
     C = P / n + (1 - 1/n) F and 2 h a C = h² (a² P + s).
     """
     scaled = step * curvatures
-    together = (1 + scaled) / (1 + num_workers * scaled)  # C / P
-    return step * variances / (2 * curvatures * together - step * curvatures**2)
+    correlation = (1 + scaled) / (1 + num_workers * scaled)  # C / P
+    return step * variances / (2 * curvatures * correlation - step * curvatures**2)
 
 
 def of_quadratic(problem: Problem) -> Coordinates:
@@ -82,7 +82,8 @@ def near_minimum(problem: Problem) -> Coordinates:
     def objective(params: Array) -> Array:
         return problem.objective(params, problem.data)
 
-    value_and_grad, hessian = jax.jit(jax.value_and_grad(objective)), jax.jit(jax.hessian(objective))
+    value_and_grad = jax.jit(jax.value_and_grad(objective))
+    hessian = jax.jit(jax.hessian(objective))
 
     def evaluate(flat: np.ndarray) -> tuple[float, np.ndarray]:
         value, grad = value_and_grad(jnp.asarray(flat, float))

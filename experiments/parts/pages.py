@@ -39,23 +39,25 @@ def write(root: Path) -> None:
 def read_answers(root: Path) -> dict[str, dict[str, Any]]:
     """Return the stored answers by experiment; a new one may have none."""
     folder = root / "docs" / "experiments"
-    return {name: _read(folder, name) for name in experiments.names() if (folder / f"{name}.json").exists()}
+    return {name: _read_json(folder, name) for name in experiments.names() if (folder / f"{name}.json").exists()}
 
 
 def take(root: Path, name: str, run_dir: Path) -> None:
     """Copy the results of a run to the documentation; of size smoke, only the points."""
-    folder, answer = root / "docs" / "experiments", _read(run_dir, "answer")
+    folder = root / "docs" / "experiments"
+    answer = _read_json(run_dir, "answer")
     points = "metrics.csv" if (run_dir / "metrics.csv").exists() else "points.csv"
     files = {"answer.json": f"{name}.json", points: f"{name}.csv", "figure.png": f"{name}.png"}
     if answer["size"] == "smoke":
-        if answer["commit"] != (commit := _read(folder, name)["commit"]):
+        commit = _read_json(folder, name)["commit"]
+        if answer["commit"] != commit:
             raise ValueError(f"{run_dir} is from commit {answer['commit']}; it must be from the result's, {commit}")
         files = {points: f"smoke/{name}.csv"}
     for source, target in files.items():
         shutil.copyfile(run_dir / source, folder / target)
 
 
-def _read(folder: Path, name: str) -> dict[str, Any]:
+def _read_json(folder: Path, name: str) -> dict[str, Any]:
     return json.loads((folder / f"{name}.json").read_text(encoding="utf-8"))
 
 
@@ -69,22 +71,24 @@ def page(name: str, answer: dict[str, Any], before: str = "") -> str:
     """
     script = experiments.experiment(name)
     figure = re.search(r"!\[(.*?)\]\(", before)
-    described = figure[1] if figure else (script.plot.__doc__ or "").strip().splitlines()[0]
+    alt_text = figure[1] if figure else (script.plot.__doc__ or "").strip().splitlines()[0]
     caption = re.search(r"\.png\)\n\n(\*[^*\n]+\*)\n", before)
     begin, end = MARKS
-    words = before.partition(begin)[2].partition(end)[0].strip() or _escaped(_body(script.__doc__ or ""))
+    prose = before.partition(begin)[2].partition(end)[0].strip() or _escape_markdown(
+        _docstring_body(script.__doc__ or "")
+    )
     command = f"elastic-jax reproduce {name} --size {answer['size']}"
     parts = [
         f"# {terms.spelled(script.QUESTION)}",
         f"**{script.ANSWER}**",
-        _sources(name),
-        f"![{described}]({name}.png)",
+        _describe_sources(name),
+        f"![{alt_text}]({name}.png)",
         caption[1] if caption else "",
         terms.spelled(answer["table"].strip()),
-        f"{begin}\n{words}\n{end}",
+        f"{begin}\n{prose}\n{end}",
         f"## Claims\n\n{terms.spelled(claims_table(name, answer['claims']))}",
-        f"## Repeat it\n\n```\n{command}\n```\n\n{_provenance(name, answer)}",
-        _configuration(name),
+        f"## Repeat it\n\n```\n{command}\n```\n\n{_describe_provenance(name, answer)}",
+        _configuration_section(name),
     ]
     return "\n\n".join(part for part in parts if part) + "\n"
 
@@ -93,13 +97,13 @@ def claims_table(name: str, claims: Iterable[dict[str, Any]]) -> str:
     """Return the table of an experiment's claims: source, expected value, and measured value with its band."""
     lines = [
         (
-            _escaped(each["claim"]),
-            papers.source(name, each),
-            _escaped(each["expected"]),
-            papers.measured(each),
-            _describe_verdict(name, each),
+            _escape_markdown(claim["claim"]),
+            papers.source(name, claim),
+            _escape_markdown(claim["expected"]),
+            papers.measured(claim),
+            _describe_verdict(name, claim),
         )
-        for each in claims
+        for claim in claims
     ]
     headings = ("claim", "[source](../sources.md)", "expected", "measured", "")
     return tables.as_markdown(headings, lines, numbers=False).strip()
@@ -111,45 +115,48 @@ def _describe_verdict(name: str, claim: dict[str, Any]) -> str:
     return {judging.FAILS: "**fails**", judging.UNDECIDED: "*undecided*"}.get(judging.verdict(claim), judging.HOLDS)
 
 
-def _sources(name: str) -> str:
+def _describe_sources(name: str) -> str:
     """Return the papers of an experiment, with what it reproduces of each."""
-    found = (
+    paragraphs = (
         f"Paper: [{paper.title}]({paper.link}) ({paper.mark}). Reproduced here: {'; '.join(paper.experiments[name])}."
         for paper in papers.of_experiment(name)
     )
-    return "\n\n".join(found) or "This question is our own; the experiment does not reproduce a figure of a paper."
+    return "\n\n".join(paragraphs) or "This question is our own; the experiment does not reproduce a figure of a paper."
 
 
-def _configuration(name: str) -> str:
+def _configuration_section(name: str) -> str:
     """Return the cost of size paper, and the table of all fields."""
-    sizes, (hours, memory) = experiments.experiment(name).SIZES, catalogue.cost_of_paper(catalogue.read()[name])
-    lines = [(f"`{field}`", *map(_escaped, others)) for field, *others in settings.lines(sizes)]
+    sizes = experiments.experiment(name).SIZES
+    hours, memory = catalogue.cost_of_paper(catalogue.read()[name])
+    lines = [(f"`{field}`", *map(_escape_markdown, others)) for field, *others in settings.lines(sizes)]
     table = tables.as_markdown(("field", *sizes, "meaning"), lines, numbers=False)
-    cost = f"A dry run estimates size `paper` at {hours} h and {memory} GB on one NVIDIA H100. " * (hours != "–")
+    cost = f"A dry run estimates size `paper` at {hours} h and {memory} GB on one NVIDIA H100. " if hours != "–" else ""
     return f"## Configuration\n\n{cost}`--set NAME=VALUE` changes any field.\n\n{table}".strip()
 
 
-def _body(docstring: str) -> str:
+def _docstring_body(docstring: str) -> str:
     return docstring.partition("\n")[2].strip()
 
 
-def _escaped(text: str) -> str:
+def _escape_markdown(text: str) -> str:
     """Escape asterisks and bars, except in lines of code."""
     return "\n".join(
         line if line.startswith("    ") else line.replace("*", r"\*").replace("|", r"\|") for line in text.splitlines()
     )
 
 
-def _provenance(name: str, answer: dict[str, Any]) -> str:
+def _describe_provenance(name: str, answer: dict[str, Any]) -> str:
     versions = ", ".join(f"{package} {version}" for package, version in answer["versions"].items())
-    where = f"{answer['machine']}, at commit {answer['commit']}, with {versions}"
+    environment = f"{answer['machine']}, at commit {answer['commit']}, with {versions}"
     files = f"[Every point]({name}.csv), [the answer]({name}.json) and [the script](../../experiments/{name}.py)"
-    took = f"{answer['seconds'] / 60:.0f} minutes" if answer["seconds"] >= 90 else f"{answer['seconds']:.0f} seconds"
-    return f"It took {took} on {where}. {files}."
+    duration = (
+        f"{answer['seconds'] / 60:.0f} minutes" if answer["seconds"] >= 90 else f"{answer['seconds']:.0f} seconds"
+    )
+    return f"It took {duration} on {environment}. {files}."
 
 
 if __name__ == "__main__":
-    for each in sys.argv[1:]:
-        chosen, _, folder = each.partition("=")
-        take(Path.cwd(), chosen, Path(folder))
+    for argument in sys.argv[1:]:
+        name, _, folder = argument.partition("=")
+        take(Path.cwd(), name, Path(folder))
     write(Path.cwd())

@@ -35,11 +35,14 @@ class Blocks(NamedTuple):
 
 def of(problem: Problem, *, reg: float) -> Problem:
     """Return a binary `problems.logistic` with this `reg` in sparse form: its oracle must be asked for all workers."""
-    features, signs = finite_sum.shard_features(problem.data), 2 * np.asarray(problem.data.examples[1]) - 1
-    blocks = [sparse.csr_array(rows * own[: len(rows), None]) for rows, own in zip(features, signs, strict=True)]
+    features = finite_sum.shard_features(problem.data)
+    signs = 2 * np.asarray(problem.data.examples[1]) - 1
+    blocks = [
+        sparse.csr_array(rows * row_signs[: len(rows), None]) for rows, row_signs in zip(features, signs, strict=True)
+    ]
     weighted = [block.T / block.shape[0] for block in blocks]
     means = [sparse.csr_array(np.full((1, len(rows)), 1 / len(rows))) for rows in features]
-    matrices = (sparse.block_diag(each, format="csr") for each in (blocks, weighted, means))
+    matrices = (sparse.block_diag(diagonal, format="csr") for diagonal in (blocks, weighted, means))
     arrays = (jax.device_put((m.data, m.indices.astype(np.int32), m.indptr.astype(np.int32))) for m in matrices)
     return problem._replace(oracle=partial(_oracle, reg=reg), data=Blocks(*arrays))
 
@@ -50,7 +53,7 @@ def _oracle(keys: Array, views: Array, data: Blocks, workers: Array, /, *, reg: 
     return losses + 0.5 * reg * jnp.sum(views**2, axis=1), grads.reshape(views.shape) + reg * views
 
 
-def _of_seeds(params: Array, data: Blocks) -> tuple[Array, Array]:
+def _batched_losses_and_grads(params: Array, data: Blocks) -> tuple[Array, Array]:
     """Return the losses [S, n] and gradients [S, n d] at params [S, n d], without the l2 term."""
     margins = sparse_product(data.signed, params.T)
     losses = sparse_product(data.means, jax.nn.softplus(-margins))
@@ -59,7 +62,8 @@ def _of_seeds(params: Array, data: Blocks) -> tuple[Array, Array]:
 
 @jax.custom_batching.custom_vmap
 def _of_one(params: Array, data: Blocks) -> tuple[Array, Array]:
-    losses, grads = _of_seeds(params[None], data)
+    """Return the losses [n] and gradients [n d] of one seed, without the l2 term."""
+    losses, grads = _batched_losses_and_grads(params[None], data)
     return losses[0], grads[0]
 
 
@@ -67,4 +71,4 @@ def _of_one(params: Array, data: Blocks) -> tuple[Array, Array]:
 def _mapped(size: int, is_mapped: Any, params: Array, data: Blocks) -> tuple[tuple[Array, Array], tuple[bool, bool]]:
     """Make seeds the columns of one product; JAX's own rule would repeat the matrices for each."""
     del size, is_mapped
-    return _of_seeds(params, data), (True, True)
+    return _batched_losses_and_grads(params, data), (True, True)

@@ -100,24 +100,27 @@ def fingerprint(row: Sequence[Array]) -> Array:
     A change of one float32 always changes it, any other change with a probability of about 1 - 2^-32. Zeros of either
     sign and subnormal numbers count as equal, and so do all NaNs: devices that exchange a row do not preserve them.
     """
-    total, first = jnp.zeros((), jnp.uint32), 0
-    for given in row:
-        leaf, limits = stacked.wide(given), jnp.finfo(given.dtype)
+    total = jnp.zeros((), jnp.uint32)
+    offset = 0
+    for leaf in row:
+        wide = stacked.wide(leaf)
+        limits = jnp.finfo(leaf.dtype)
         # XLA may keep half precision in float32, and round it in one place but not in another
-        if leaf.dtype != given.dtype:
-            leaf = lax.reduce_precision(leaf, limits.nexp, limits.nmant)
-        values = jnp.where(jnp.abs(leaf) < jnp.finfo(leaf.dtype).tiny, 0, jnp.where(jnp.isnan(leaf), jnp.nan, leaf))
+        if wide.dtype != leaf.dtype:
+            wide = lax.reduce_precision(wide, limits.nexp, limits.nmant)
+        values = jnp.where(jnp.abs(wide) < jnp.finfo(wide.dtype).tiny, 0, jnp.where(jnp.isnan(wide), jnp.nan, wide))
         words = lax.bitcast_convert_type(values, jnp.uint32)
-        places = jnp.full(words.shape, first % 2**32, jnp.uint32)
+
+        indices = jnp.full(words.shape, offset % 2**32, jnp.uint32)
         for axis in range(words.ndim):  # flattening would gather a leaf that is split over devices
             stride = np.uint32(math.prod(words.shape[axis + 1 :]) % 2**32)
-            places += stride * lax.broadcasted_iota(jnp.uint32, words.shape, axis)
-        total += jnp.sum(_mixed(words + places * np.uint32(0x9E3779B1)), dtype=jnp.uint32)
-        first += words.size
+            indices += stride * lax.broadcasted_iota(jnp.uint32, words.shape, axis)
+        total += jnp.sum(_mix_bits(words + indices * np.uint32(0x9E3779B1)), dtype=jnp.uint32)
+        offset += words.size
     return total
 
 
-def _mixed(words: Array) -> Array:
+def _mix_bits(words: Array) -> Array:
     """Return a bijection of uint32 in which each bit affects all others: the finaliser of MurmurHash3."""
     for shift, factor in ((16, 0x85EBCA6B), (13, 0xC2B2AE35)):
         words = (words ^ (words >> shift)) * np.uint32(factor)

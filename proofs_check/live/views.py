@@ -47,112 +47,127 @@ def check(reasons: frozenset[str], fields: frozenset[str], declared: Mapping[str
     """
     for reason, name in FIELDS.items():
         if reason in reasons and name not in fields:
-            renamed = f"rename the field of State that is marked {reason.capitalize()} to {name}, or it cannot be found"
-            return Check("EC:I", DIFFERENCE, reason=renamed)
+            hint = f"rename the field of State that is marked {reason.capitalize()} to {name}, or it cannot be found"
+            return Check("EC:I", DIFFERENCE, reason=hint)
+
     # variants with the same reason can store different fields, and each check also covers how its fields change
     if reasons <= {view_gaps.CORRECTED} and "schedule" not in declared:
         return Check("EC:I2", "v = x", partial(differs_by, missing=None))
     if reasons == {view_gaps.LATE} and "history" in fields:
         return Check("EC:I2", "v is x of `staleness` steps ago", _past)
-    if view_gaps.LATE_LEAVES in reasons <= {view_gaps.LATE_LEAVES, view_gaps.PREDICTED} and "leaf_delays" in declared:
-        return Check("PL:I1", "each leaf of v is that of x as many steps ago as it is late", _late_leaves)
+    if reasons - {view_gaps.PREDICTED} == {view_gaps.LATE_LEAVES} and "leaf_delays" in declared:
+        return Check("PL:I1", "each leaf of v is that of x as many steps ago as it is late", _compare_late_leaves)
     if "schedule" in declared and reasons <= {view_gaps.LATE}:
         what = "v is x of `staleness` steps ago, as the schedule drawn anew says; so is what is kept"
-        return Check("EC:I2", what, _scheduled)
+        return Check("EC:I2", what, _compare_with_schedule)
     if "schedule" in declared and reasons == {view_gaps.DOWNLOADED} and "local_steps" in declared:
         what = "v is x of `staleness` steps ago, as the schedule drawn anew says, and the worker's own steps since"
-        return Check("EC:I2", what, partial(_scheduled, field="downloaded_params", number=declared["local_steps"]))
-    if view_gaps.LATE in reasons <= {view_gaps.LATE, view_gaps.CORRECTED} and {"snapshots", "read_steps"} <= fields:
-        return Check("EC:I2", "v is x of `staleness` steps ago", _snapshot)
+        return Check(
+            "EC:I2", what, partial(_compare_with_schedule, field="downloaded_params", number=declared["local_steps"])
+        )
+    if reasons - {view_gaps.CORRECTED} == {view_gaps.LATE} and {"snapshots", "read_steps"} <= fields:
+        return Check("EC:I2", "v is x of `staleness` steps ago", _compare_with_snapshots)
     if reasons == {view_gaps.UNSENT}:
         return Check("EC:I7", "x - v = mean of the memories", _unsent)
     if reasons == {view_gaps.UNMIXED, view_gaps.BEGUN}:
-        return Check("EC:I11", "v = own parameters when it began, x their mean now", _begun)
-    if view_gaps.UNMIXED in reasons and reasons <= {view_gaps.UNMIXED, view_gaps.ANCHORED}:
+        return Check("EC:I11", "v = own parameters when it began, x their mean now", _compare_with_read_params)
+    if reasons - {view_gaps.ANCHORED} == {view_gaps.UNMIXED}:
         return Check("EC:I11", "v = own parameters, whose mean is x", _unmixed)
     if reasons == {view_gaps.UNMIXED, view_gaps.UNSENT}:
         return Check("EC:I11", "v = own parameters; x = mean of these and the memories", _unmixed)
     if reasons == {view_gaps.PUSHED} and "shares" in declared:
         what = "v = numerator over its weight; x = their mean with what is in flight; weights are pushed, and sum to n"
-        return Check("PS:I1", what, _pushed)
-    if view_gaps.UNSEEN in reasons and reasons <= {view_gaps.UNSEEN, view_gaps.UNSENT} and "reads" in declared:
+        return Check("PS:I1", what, _compare_push_sum)
+    if reasons - {view_gaps.UNSENT} == {view_gaps.UNSEEN} and "reads" in declared:
         id = "EC:I9" if view_gaps.UNSENT in reasons else "EC:I6"
-        return Check(id, "x - v = unseen coordinates of recent writes", _unseen)
-    if view_gaps.UNDELIVERED in reasons and reasons <= {view_gaps.UNDELIVERED, view_gaps.UNSENT, view_gaps.SUBSTITUTED}:
-        undelivered = _of_undelivered(reasons, fields, declared)
+        return Check(id, "x - v = unseen coordinates of recent writes", _compare_unseen_writes)
+    if reasons - {view_gaps.UNSENT, view_gaps.SUBSTITUTED} == {view_gaps.UNDELIVERED}:
+        undelivered = _choose_message_check(reasons, fields, declared)
         if undelivered is not None:
             return undelivered
+
     reason = f"views differ from x_t by what is {', '.join(sorted(reasons))}, and no check here knows how much that is"
-    return Check("EC:I", DIFFERENCE, reason=view_gaps.unmarked(reasons) or reason)
+    return Check("EC:I", DIFFERENCE, reason=view_gaps.missing_marks_hint(reasons) or reason)
 
 
-def _of_undelivered(reasons: frozenset[str], fields: frozenset[str], declared: Mapping[str, Any]) -> Check | None:
+def _choose_message_check(reasons: frozenset[str], fields: frozenset[str], declared: Mapping[str, Any]) -> Check | None:
     is_unsent = view_gaps.UNSENT in reasons
-    substituted = "EC:I3" if declared["substitute"] else None
+    substitution_id = "EC:I3" if declared["substitute"] else None
     if "pendings" in fields and not is_unsent:
-        return Check(substituted or "EC:I5", "x - v = what is pending", messages.pending)
+        return Check(substitution_id or "EC:I5", "x - v = what is pending", messages.pending)
     if {"messages", "due_steps"} <= fields:
         what = "x - v = messages on their way" + (" and memories" if is_unsent else "")
-        return Check("EC:I8" if is_unsent else substituted or "EC:I2", what, messages.in_flight)
+        return Check("EC:I8" if is_unsent else substitution_id or "EC:I2", what, messages.in_flight)
     if is_unsent or view_gaps.SUBSTITUTED in reasons:
         return None
     if "crashes" in declared and "is_alive" in fields:
-        return Check(substituted or "EC:I4", "x - v grows by what was not heard of the dying", messages.unheard)
+        return Check(substitution_id or "EC:I4", "x - v grows by what was not heard of the dying", messages.unheard)
     if "num_missing" in fields:
-        return Check(substituted or "EC:I2", "x - v grows by what was dropped", messages.dropped)
+        return Check(substitution_id or "EC:I2", "x - v grows by what was dropped", messages.dropped)
     if "barrier" in declared:
-        id = "EC:I10" if declared["barrier"].over == "layers" else substituted or "EC:I2"
+        id = "EC:I10" if declared["barrier"].over == "layers" else substitution_id or "EC:I2"
         return Check(id, "x - v = what was late at the barrier", messages.late)
     return None
 
 
 def _past(step: Step) -> Comparison:
     """A view is the row of `history` for its staleness; the step stores x_{t+1} and changes no other row."""
-    t, ages, history = step.num_steps, step.info.staleness, step.state.history
-    num_rows = stacked.num_rows(history)
+    t = step.num_steps
+    ages = step.info.staleness
+    num_rows = stacked.num_rows(step.state.history)
     slots = jnp.where((ages >= 0) & (ages < num_rows) & (ages <= t), (t - ages) % num_rows, -1)
-    kept = tables.are_stored(step, "history", ((t + 1) % num_rows)[None], lambda _: step.new_params, is_ring=True)
-    return rounding.worst(tables.were_read(step, "history", slots, step.info.views), kept)
+    storage_check = tables.are_stored(
+        step, "history", ((t + 1) % num_rows)[None], lambda _: step.new_params, is_ring=True
+    )
+    return rounding.worst(tables.were_read(step, "history", slots, step.info.views), storage_check)
 
 
-def _late_leaves(step: Step) -> Comparison:
+def _compare_late_leaves(step: Step) -> Comparison:
     """Each leaf of a view is read from its ring buffer, and extrapolated if `older_params` are stored.
 
     The step stores x_{t+1}, and what it has read as the new `older_params`.
     """
-    t, state, new_state, delays = step.num_steps, step.state, step.new_state, step.leaf_delays(step.params)
+    t = step.num_steps
+    state = step.state
+    delays = step.leaf_delays(step.params)
 
-    def of_delay(delay: int, tree: PyTree, index: Array | None = None) -> PyTree:
+    def leaves_with_delay(delay: int, tree: PyTree, index: Array | None = None) -> PyTree:
         del index
-        return jax.tree.map(lambda leaf, own: leaf if own == delay else None, tree, delays)
+        return jax.tree.map(lambda leaf, leaf_delay: leaf if leaf_delay == delay else None, tree, delays)
 
     # without a prediction the view is what was read; with one, the step stores that
     is_predicted = bool(jax.tree.leaves(state.older_params))
-    old_params = view = stacked.like(
-        new_state.older_params if is_predicted else stacked.first(step.info.views), step.params
-    )
+    old_params = step.new_state.older_params if is_predicted else stacked.first(step.info.views)
+    old_params = stacked.like(old_params, step.params)
     comparisons = []
     for delay in sorted(set(jax.tree.leaves(delays))):
         read, written = ((steps % (delay + 1))[None] for steps in (t - jnp.minimum(delay, t), t + 1))
-        comparisons.append(tables.were_read(step, "history", read, of_delay(delay, stacked.broadcast(old_params, 1))))
-        new = partial(of_delay, delay, step.new_params)
-        comparisons.append(tables.are_stored(step, "history", written, new, is_ring=True))
+        comparisons.append(
+            tables.were_read(step, "history", read, leaves_with_delay(delay, stacked.broadcast(old_params, 1)))
+        )
+        new_row = partial(leaves_with_delay, delay, step.new_params)
+        comparisons.append(tables.are_stored(step, "history", written, new_row, is_ring=True))
+
+    view = old_params
     if is_predicted:
         moves = stacked.subtract(stacked.wide(old_params), state.older_params)
         ahead = jax.tree.map(lambda move, delay: stacked.scale(step.prediction * delay, move), moves, delays)
         view = stacked.add(old_params, ahead)
-    views = stacked.subtract(step.info.views, stacked.broadcast(view, step.info.workers.shape[0]))
+    errors = stacked.subtract(step.info.views, stacked.broadcast(view, step.info.workers.shape[0]))
     has_right_ages = jnp.all(step.info.staleness == jnp.minimum(t, max(jax.tree.leaves(delays))))
-    return rounding.worst(rounding.close(step, views), rounding.holds(has_right_ages), *comparisons)
+    return rounding.worst(rounding.close(step, errors), rounding.holds(has_right_ages), *comparisons)
 
 
-def _snapshot(step: Step) -> Comparison:
+def _compare_with_snapshots(step: Step) -> Comparison:
     """A view is the x that its worker read `staleness` steps ago; workers that read in this step store x_{t+1}."""
-    t, workers, state, new_state = step.num_steps, step.info.workers, step.state, step.new_state
-    reads = new_state.read_steps == t + 1
+    t = step.num_steps
+    workers = step.info.workers
+    old_read_steps = step.state.read_steps
+    new_read_steps = step.new_state.read_steps
+    reads = new_read_steps == t + 1
     readers = jnp.where(reads, jnp.arange(len(reads), dtype=jnp.int32), -1)
-    has_right_ages = jnp.all(t - stacked.take_rows(state.read_steps, workers) == step.info.staleness)
-    has_right_steps = jnp.all(reads | (new_state.read_steps == state.read_steps))
+    has_right_ages = jnp.all(t - stacked.take_rows(old_read_steps, workers) == step.info.staleness)
+    has_right_steps = jnp.all(reads | (new_read_steps == old_read_steps))
     return rounding.worst(
         tables.were_read(step, "snapshots", workers, step.info.views),
         tables.are_stored(step, "snapshots", readers, lambda _: step.new_params),
@@ -160,7 +175,7 @@ def _snapshot(step: Step) -> Comparison:
     )
 
 
-def _scheduled(step: Step, *, field: str = "snapshots", number: int | tuple[int, ...] = 1) -> Comparison:
+def _compare_with_schedule(step: Step, *, field: str = "snapshots", number: int | tuple[int, ...] = 1) -> Comparison:
     """Workers, views, staleness and seconds match the schedule, which is drawn again from the key of the step.
 
     Workers that read in this step must also store what they read, x_t or x_{t+1}.
@@ -171,29 +186,41 @@ def _scheduled(step: Step, *, field: str = "snapshots", number: int | tuple[int,
         number: the number of successive local steps H, or one number per worker. After the first step, each view is
             the previous view plus its update. Slots for more steps than a worker takes are unused.
     """
-    schedule, info, t, params = step.schedule, step.info, step.num_steps, step.params
+    schedule = step.schedule
+    info = step.info
+    t = step.num_steps
+    params = step.params
     seconds = links.round_trip_seconds(step.link, params)
-    _, done = schedule.next_round(step.schedule_key, step.state.schedule_state, t, seconds)
-    max_number = int(np.max(number))
-    numbers = jnp.broadcast_to(jnp.asarray(number, jnp.int32), schedule.num_workers)[done.workers]
-    is_used = (jnp.arange(max_number, dtype=jnp.int32)[None] < numbers[:, None]).reshape(-1)
-    workers, ages = (jnp.repeat(values, max_number) for values in (done.workers, t - done.read_steps))
-    workers, ages = jnp.where(is_used, workers, -1), jnp.where(is_used, ages, 0)
+    _, this_round = schedule.next_round(step.schedule_key, step.state.schedule_state, t, seconds)
+
+    max_steps = int(np.max(number))
+    local_steps = jnp.broadcast_to(jnp.asarray(number, jnp.int32), schedule.num_workers)[this_round.workers]
+    is_used = (jnp.arange(max_steps, dtype=jnp.int32)[None] < local_steps[:, None]).reshape(-1)
+    workers, ages = (jnp.repeat(values, max_steps) for values in (this_round.workers, t - this_round.read_steps))
+    workers = jnp.where(is_used, workers, -1)
+    ages = jnp.where(is_used, ages, 0)
     is_on_schedule = jnp.all(workers == info.workers) & jnp.all(ages == info.staleness)
-    comparisons = [rounding.holds(is_on_schedule & (done.elapsed == info.elapsed) & jnp.all(done.read_steps <= t))]
+    comparisons = [
+        rounding.holds(is_on_schedule & (this_round.elapsed == info.elapsed) & jnp.all(this_round.read_steps <= t))
+    ]
+
     views = stacked.broadcast(params, schedule.num_awaited)
     if schedule.num_slots:
-        is_old, firsts = done.read_steps < t, jax.tree.map(lambda leaf: leaf[::max_number], info.views)
-        views = stacked.where_rows(is_old, firsts, views)
+        is_old = this_round.read_steps < t
+        first_views = jax.tree.map(lambda leaf: leaf[::max_steps], info.views)
+        views = stacked.where_rows(is_old, first_views, views)
 
-        def kept(slot: Array) -> PyTree:
-            last = jnp.max(jnp.where(done.kept_slots == slot, jnp.arange(len(done.kept_slots), dtype=jnp.int32), 0))
-            return stacked.where(done.next_reads[last] > t, step.new_params, params)
+        def row_to_store(slot: Array) -> PyTree:
+            last = jnp.max(
+                jnp.where(this_round.kept_slots == slot, jnp.arange(len(this_round.kept_slots), dtype=jnp.int32), 0)
+            )
+            return stacked.where(this_round.next_reads[last] > t, step.new_params, params)
 
-        comparisons.append(tables.were_read(step, field, done.slots, firsts, is_old))
-        comparisons.append(tables.are_stored(step, field, done.kept_slots, kept))
+        comparisons.append(tables.were_read(step, field, this_round.slots, first_views, is_old))
+        comparisons.append(tables.are_stored(step, field, this_round.kept_slots, row_to_store))
+
     reached = stacked.add(info.views, info.updates)
-    expected = jax.tree.map(partial(_successive_views, number=max_number), views, reached)
+    expected = jax.tree.map(partial(_successive_views, number=max_steps), views, reached)
     expected = stacked.where_rows(is_used, expected, stacked.broadcast(params, workers.shape[0]))
     return rounding.worst(rounding.close(step, stacked.subtract(info.views, expected)), *comparisons)
 
@@ -209,12 +236,13 @@ def _successive_views(first: Array, reached: Array, *, number: int) -> Array:
 
 def _unsent(step: Step) -> Comparison:
     """x_t - v_t = (1/k) Σ_i e_t^i, for k active workers."""
-    k, memories = step.info.workers.shape[0], step.state.memories
+    k = step.info.workers.shape[0]
+    memories = step.state.memories
     held = stacked.weighted_sum(jnp.full(stacked.num_rows(memories), 1.0 / k), memories)
     return differs_by(step, stacked.broadcast(held, k))
 
 
-def _begun(step: Step) -> Comparison:
+def _compare_with_read_params(step: Step) -> Comparison:
     """A view is the worker's row when it started the gradient, and x is the mean of all current rows.
 
     Workers that finish a gradient in this step read their new row.
@@ -228,7 +256,7 @@ def _begun(step: Step) -> Comparison:
 
 
 def _is_mean(step: Step, mean: PyTree) -> Comparison:
-    """x_t = `mean`, a sum over workers who are all active."""
+    """x_t = `mean`, a sum over workers that are all active."""
     return rounding.close(step, stacked.subtract(step.params, mean), num_terms=rounding.num_terms(step.moment))
 
 
@@ -237,20 +265,24 @@ def _unmixed(step: Step) -> Comparison:
 
     If these weights do not add up to 1, the anchor or the auxiliary rows have the rest.
     """
-    info, state, local = step.info, step.state, step.state.local_params
+    info = step.info
+    state = step.state
+    local = state.local_params
     num_rows = stacked.num_rows(local)
     if isinstance(getattr(state, "membership", None), membership.Membership):
-        return _unmixed_of_present(step)
-    is_all = info.workers.shape[0] == num_rows
+        return _compare_with_present_workers(step)
+
+    all_active = info.workers.shape[0] == num_rows
     # A step may change any row, so that fingerprints are of no use. XLA reads the rows once if the step takes the same.
-    own = local if is_all else stacked.take_rows(local, getattr(state, "next_workers", info.workers))
+    active_rows = local if all_active else stacked.take_rows(local, getattr(state, "next_workers", info.workers))
     weight = jnp.max(info.weights)  # idle workers have weight 0 in `Info`, but their rows count in the mean
     if step.declared.get("step_weights") is not None:  # these shorten the steps, and do not weight the rows
         weight = jnp.full_like(weight, 1 / num_rows)
-    weights = jnp.where(info.workers < 0, weight, info.weights) if is_all else jnp.broadcast_to(weight, (num_rows,))
+    weights = jnp.where(info.workers < 0, weight, info.weights) if all_active else jnp.broadcast_to(weight, (num_rows,))
 
-    def mean_of(state: Any) -> PyTree:
-        mean, rest = stacked.weighted_sum(weights, state.local_params), 1.0 - jnp.sum(weights)
+    def weighted_mean(state: Any) -> PyTree:
+        mean = stacked.weighted_sum(weights, state.local_params)
+        rest = 1.0 - jnp.sum(weights)
         if hasattr(state, "anchor_params"):
             mean = stacked.add(mean, stacked.scale(rest, state.anchor_params))
         if jax.tree.leaves(getattr(state, "auxiliary_params", ())):
@@ -259,71 +291,83 @@ def _unmixed(step: Step) -> Comparison:
             mean = stacked.add(mean, stacked.weighted_sum(weights, state.memories))
         return mean
 
-    views = rounding.only_used(info.workers, stacked.subtract(info.views, own))
-    return rounding.worst(rounding.close(step, views), tables.is_mean(step, mean_of))
+    errors = rounding.only_used(info.workers, stacked.subtract(info.views, active_rows))
+    return rounding.worst(rounding.close(step, errors), tables.is_mean(step, weighted_mean))
 
 
-def _unmixed_of_present(step: Step) -> Comparison:
+def _compare_with_present_workers(step: Step) -> Comparison:
     """Views are the rows of the workers that stay, and x is the mean of the rows that were present before the step."""
-    state, n = step.state, step.info.workers.shape[0]
+    state = step.state
+    n = step.info.workers.shape[0]
     weights = jnp.asarray(step.declared.get("worker_weights", (1.0 / n,) * n))
     mean = stacked.weighted_sum(membership.shares(state.membership, weights), state.local_params)
     stays = jnp.where(state.membership.is_present, step.info.workers, -1)
-    views = rounding.only_used(stays, stacked.subtract(step.info.views, state.local_params))
-    return rounding.worst(rounding.close(step, views), _is_mean(step, mean))
+    errors = rounding.only_used(stays, stacked.subtract(step.info.views, state.local_params))
+    return rounding.worst(rounding.close(step, errors), _is_mean(step, mean))
 
 
-def _pushed(step: Step) -> Comparison:
+def _compare_push_sum(step: Step) -> Comparison:
     """A view times its push-sum weight is the numerator, and x is the mean of all numerators with those in flight.
 
     Weights are positive and add up to n. The shares are drawn again from the key of the step, and must turn the old
     weights into the new ones.
     """
-    state, weights = step.state, step.state.push_weights
-    n, total, mean = weights.shape[0], jnp.sum(weights), stacked.worker_mean(state.pushed_params)
-    kept, arriving = step.shares.push(step.schedule_key, step.num_steps, weights)
+    state = step.state
+    weights = state.push_weights
+    n = weights.shape[0]
+    total = jnp.sum(weights)
+    mean = stacked.worker_mean(state.pushed_params)
+    retained, arriving = step.shares.push(step.schedule_key, step.num_steps, weights)
     if jax.tree.leaves(state.messages):
         delay = state.message_weights.shape[0]
         total = total + jnp.sum(state.message_weights)
         in_flight = stacked.weighted_sum(jnp.full((delay, n), 1.0 / n), state.messages, num_axes=2)
-        mean, arriving = stacked.add(mean, in_flight), state.message_weights[step.num_steps % delay]
+        mean = stacked.add(mean, in_flight)
+        arriving = state.message_weights[step.num_steps % delay]
 
-    eps, t = float(jnp.finfo(weights.dtype).eps), step.num_steps.astype(weights.dtype)
-    error = jnp.max(jnp.abs(step.new_state.push_weights - kept - arriving))
+    eps = float(jnp.finfo(weights.dtype).eps)
+    t = step.num_steps.astype(weights.dtype)
+    error = jnp.max(jnp.abs(step.new_state.push_weights - retained - arriving))
     # a weight is rounded at most four times per round, by half an eps each time
     has_right_sum = jnp.abs(total - n) <= (rounding.ALLOWANCE + 2 * t) * eps * n
-    are_right = has_right_sum & (jnp.min(weights) > 0) & (error <= rounding.ALLOWANCE * eps * n)
+    has_right_weights = has_right_sum & (jnp.min(weights) > 0) & (error <= rounding.ALLOWANCE * eps * n)
     numerators = stacked.scale_rows(weights, step.info.views)
     return rounding.worst(
         rounding.close(step, stacked.subtract(numerators, state.pushed_params)),
         _is_mean(step, mean),
-        rounding.holds(are_right),
+        rounding.holds(has_right_weights),
     )
 
 
-def _unseen(step: Step) -> Comparison:
+def _compare_unseen_writes(step: Step) -> Comparison:
     """x_t - v_t is the part of the last τ writes that the read model hides, plus the sum of all memories.
 
     The read model is drawn again from the key of the step. The ring buffer of writes must store the newest one.
     """
-    t, state, reads = step.num_steps, step.state, step.reads
-    num_rows, ages = stacked.num_rows(state.writes), jnp.arange(1, reads.max_delay + 1, dtype=jnp.int32)
+    t = step.num_steps
+    state = step.state
+    reads = step.reads
+    num_rows = stacked.num_rows(state.writes)
+    ages = jnp.arange(1, reads.max_delay + 1, dtype=jnp.int32)
     # the rows before this step, which overwrites the oldest one
     writes = stacked.take_rows(state.writes, (t - ages) % num_rows)
     hidden = reads.draw(step.schedule_key, t, writes)
     unseen = jax.tree.map(lambda write, is_hidden: jnp.where(is_hidden, write, 0), writes, hidden)
     missing = stacked.weighted_sum(jnp.ones(reads.max_delay), unseen)
+
     if tables.is_large(step, "writes"):
         step = rounding.relative_to(step, step.sizes, writes)
     written = stacked.subtract(step.new_state.params, state.params)
-    kept = tables.are_stored(step, "writes", (t % num_rows)[None], lambda _: written, is_ring=True)
+    storage_check = tables.are_stored(step, "writes", (t % num_rows)[None], lambda _: written, is_ring=True)
 
-    def with_memories(tree: PyTree, state: Any) -> PyTree:
+    def add_memories(tree: PyTree, state: Any) -> PyTree:
         return stacked.add(tree, stacked.weighted_sum(jnp.ones(stacked.num_rows(state.memories)), state.memories))
 
     if tables.is_large(step, "memories"):  # x_t - v_t in two parts, with the shared memory in between
-        kept = rounding.worst(kept, tables.is_mean(step, lambda state: with_memories(state.params, state)))
+        storage_check = rounding.worst(
+            storage_check, tables.is_mean(step, lambda state: add_memories(state.params, state))
+        )
         step = step._replace(moment=step.moment._replace(params=state.params))
     elif jax.tree.leaves(getattr(state, "memories", ())):
-        missing = with_memories(missing, state)
-    return rounding.worst(differs_by(step, stacked.broadcast(missing, 1)), kept)
+        missing = add_memories(missing, state)
+    return rounding.worst(differs_by(step, stacked.broadcast(missing, 1)), storage_check)

@@ -46,32 +46,35 @@ def errors(
         seeds: as there.
         is_rough: take fewer runs and digits, to choose among problems rather than to judge one.
     """
-    rows, weights = _rows(found, NUM_ROWS // 16 if is_rough else NUM_ROWS)
+    rows, weights = _representative_runs(found, NUM_ROWS // 16 if is_rough else NUM_ROWS)
     problems = np.arange(len(rows))[:, None]
     with claims.as_numpy():
         keys = chosen.keys_of(seed + problems[:, 0] if seeds is None else seeds)[problems, rows]
         inputs = members, keys, np.asarray(chosen.signs(seed))[rows]
-        program, salts = partial(_shaken, statement, method, family), range(1 if is_rough else NUM_SALTS)
-        shaken = [evaluation.one_by_one(partial(program, salt), *inputs) for salt in salts]
+        program = partial(_perturbed_sides, statement, method, family)
+        salts = range(1 if is_rough else NUM_SALTS)
+        perturbed = [evaluation.one_by_one(partial(program, salt), *inputs) for salt in salts]
+
     with np.errstate(invalid="ignore", over="ignore"):
-        left, right = found.left[problems, rows], found.right[problems, rows]
-        moved = np.max([abs(each.left - left) + abs(each.right - right) for each in shaken], axis=0)
-        return np.nan_to_num(np.einsum("r,mr...->m...", weights, moved), nan=np.inf, posinf=np.inf)
+        left = found.left[problems, rows]
+        right = found.right[problems, rows]
+        changes = np.max([abs(sides.left - left) + abs(sides.right - right) for sides in perturbed], axis=0)
+        return np.nan_to_num(np.einsum("r,mr...->m...", weights, changes), nan=np.inf, posinf=np.inf)
 
 
-def _rows(found: Sides, number: int) -> tuple[np.ndarray, np.ndarray]:
+def _representative_runs(sides: Sides, number: int) -> tuple[np.ndarray, np.ndarray]:
     """Return the runs that stand for all, int[m, R], and their weights in the mean, float[R]."""
-    num_problems, num_runs = found.left.shape[:2]
+    num_problems, num_runs = sides.left.shape[:2]
     if num_runs <= 2 * number:
         return np.tile(np.arange(num_runs), (num_problems, 1)), np.full(num_runs, 1 / num_runs)
-    sizes = np.nan_to_num(abs(found.left) + abs(found.right), posinf=0.0).reshape(num_problems, num_runs, -1)
+    sizes = np.nan_to_num(abs(sides.left) + abs(sides.right), posinf=0.0).reshape(num_problems, num_runs, -1)
     ordered = np.argsort(-sizes.max(axis=2), axis=1)
-    places = np.append(np.arange(number), np.linspace(number, num_runs - 1, number).astype(int))
-    return ordered[:, places], np.repeat([1.0, (num_runs - number) / number], number) / num_runs
+    ranks = np.append(np.arange(number), np.linspace(number, num_runs - 1, number).astype(int))
+    return ordered[:, ranks], np.repeat([1.0, (num_runs - number) / number], number) / num_runs
 
 
 @partial(jit_fast_compile, static_argnames=("statement", "method", "family"))
-def _shaken(
+def _perturbed_sides(
     statement: Statement, method: Method, family: Family, salt: Array, member: Member, keys: Array, signs: Array
 ) -> Sides:
     sides = partial(evaluation.sides, statement, method, family, keys=keys, signs=signs)

@@ -21,9 +21,9 @@ def assumptions(statement: Statement, method: Method) -> list[Hypothesis]:
     family = members.family(statement)
     with float64_on_cpu():
         start = evaluation.probe(statement, 1).start[None]
-        known = runs.numbers(statement, method, evaluation.algorithm(statement, method, family), start)
+        constants = runs.numbers(statement, method, evaluation.algorithm(statement, method, family), start)
     try:
-        conditions = calls.reported("assume(run)", statement.assume, _Numbers(statement, method, known))
+        conditions = calls.reported("assume(run)", statement.assume, _Numbers(statement, method, constants))
     except claims.UnknownError as unknown:
         return [missing_value(unknown, statement)]
     if not isinstance(conditions, Mapping):
@@ -38,7 +38,9 @@ class _Numbers:
     """The part of a run that `assume` can read: constants, and the arguments of its method."""
 
     def __init__(self, statement: Statement, method: Method, known: Mapping[str, Any]) -> None:
-        self._statement, self._method, self._known = statement, method, known
+        self._statement = statement
+        self._method = method
+        self._known = known
         self.given = method.given
 
     @property

@@ -13,7 +13,7 @@ from jax import Array
 
 from proofs_check.claims import UnknownError
 
-_NEEDS_VALUES = (
+_TRACER_ERRORS = (
     jax.errors.ConcretizationTypeError,
     jax.errors.TracerArrayConversionError,
     jax.errors.TracerIntegerConversionError,
@@ -27,27 +27,27 @@ def sides(left: Callable[[Any], Any], right: Callable[[Any], Any], run: Any) -> 
         UnknownError: the run does not have what a side reads.
         ValueError: a side raises an error or returns something else than numbers, or their shapes do not fit.
     """
-    values = [_numbers(f"{name}(run)", side, run) for name, side in {"left": left, "right": right}.items()]
+    values = [_evaluate_side("left(run)", left, run), _evaluate_side("right(run)", right, run)]
     shapes = [value.shape for value in values]
     # [T] and [T, 1] would become [T, T], which compares every step with every other
     have_same_axes = () in shapes or len(shapes[0]) == len(shapes[1])
     if not have_same_axes or any(len({*sizes} - {1}) > 1 for sizes in zip(*shapes, strict=False)):
-        told = " and right(run) ".join(f"has shape {list(shape)}" for shape in shapes)
-        raise ValueError(f"left(run) {told}; both must have the same shape, or one must be a number")
+        description = " and right(run) ".join(f"has shape {list(shape)}" for shape in shapes)
+        raise ValueError(f"left(run) {description}; both must have the same shape, or one must be a number")
     shape = jnp.broadcast_shapes(*shapes)
     return jnp.broadcast_to(values[0], shape), jnp.broadcast_to(values[1], shape)
 
 
-def _numbers(call: str, side: Callable[[Any], Any], run: Any) -> Array:
+def _evaluate_side(call: str, side: Callable[[Any], Any], run: Any) -> Array:
     value = reported(call, side, run)
     _check_indices(call, side, run)
     if value is None:
         raise ValueError(f"{call} returned None; it must end with `return` and a number or an array")
     is_array = isinstance(value, Array | np.ndarray | np.generic | bool | int | float)
-    kind = jnp.result_type(value) if is_array else None
-    if kind is None or not (jnp.issubdtype(kind, jnp.floating) or jnp.issubdtype(kind, jnp.integer)):
-        what = f"a {type(value).__name__}" if kind is None else f"values of type {kind}"
-        hint = "; the claim is left <= right, without comparing them yourself" * (kind == np.bool_)
+    dtype = jnp.result_type(value) if is_array else None
+    if dtype is None or not (jnp.issubdtype(dtype, jnp.floating) or jnp.issubdtype(dtype, jnp.integer)):
+        what = f"a {type(value).__name__}" if dtype is None else f"values of type {dtype}"
+        hint = "; the claim is left <= right, without comparing them yourself" if dtype == np.bool_ else ""
         raise ValueError(f"{call} returned {what}; it must return a number or an array of numbers{hint}")
     return jnp.asarray(value, float)
 
@@ -59,17 +59,17 @@ def reported(call: str, function: Callable[[Any], Any], run: Any) -> Any:
     except UnknownError:
         raise
     except Exception as error:
-        raise ValueError(f"{call} fails{_line(function, error)}: {_reason(error)}") from error
+        raise ValueError(f"{call} fails{_error_location(function, error)}: {_describe_error(error)}") from error
 
 
-def _line(function: Callable[[Any], Any], error: Exception) -> str:
+def _error_location(function: Callable[[Any], Any], error: Exception) -> str:
     file = getattr(getattr(function, "__code__", None), "co_filename", None)
     lines = [frame.lineno for frame in traceback.extract_tb(error.__traceback__) if frame.filename == file]
     return f" in line {lines[-1]}" if lines else ""
 
 
-def _reason(error: Exception) -> str:
-    if isinstance(error, _NEEDS_VALUES):
+def _describe_error(error: Exception) -> str:
+    if isinstance(error, _TRACER_ERRORS):
         return "`if`, float() and NumPy cannot read the arrays of a run; use jax.numpy, with jnp.where instead of `if`"
     return f"{type(error).__name__}: {str(error).partition(chr(10))[0]}"
 
@@ -91,6 +91,6 @@ def _check_indices(call: str, side: Callable[[Any], Any], run: Any) -> None:
         with np.errstate(all="ignore"):
             side(_Outline(run))
     except IndexError as error:
-        raise ValueError(f"{call} fails{_line(side, error)}: {error}") from error
+        raise ValueError(f"{call} fails{_error_location(side, error)}: {error}") from error
     except Exception:  # it needs what only JAX's arrays have
         return

@@ -62,7 +62,8 @@ def _integrals(s: Array, number: int) -> tuple[Array, Array]:
     """Return F_j'(s) and F_j(s) for functions with F_j(0) = F_j'(0) = 0 whose F_j'' is 1 on interval j and else 0."""
     low, high = _intervals(number)
     # 0 is a knot: the interval lies on one side of it, at a distance of `near` to `far`
-    near, far = np.minimum(np.abs(low), np.abs(high)), np.maximum(np.abs(low), np.abs(high))
+    near = np.minimum(np.abs(low), np.abs(high))
+    far = np.maximum(np.abs(low), np.abs(high))
     side = np.where(high > 0, 1.0, -1.0)
     ramp = jnp.clip(side * s - near, 0.0, far - near)
     beyond = jnp.maximum(side * s - far, 0.0)
@@ -90,10 +91,12 @@ def scaled(member: Member, factor: Any) -> Member:
 
     Its constants L and c are the same, ζ² and σ² are s² times as large.
     """
-    powers = {name: power for name, power in _POWERS.items() if name in member.function._fields}
-    function = member.function._replace(
-        **{name: factor**power * getattr(member.function, name) for name, power in powers.items()}
-    )
+    scaled_fields = {
+        name: factor**power * getattr(member.function, name)
+        for name, power in _POWERS.items()
+        if name in member.function._fields
+    }
+    function = member.function._replace(**scaled_fields)
     noise = member.noise * factor if member.noise.ndim == 1 else jnp.asarray(member.noise).at[0].multiply(factor)
     return Member(function, noise, factor * member.start, factor * member.optimum)
 
@@ -102,7 +105,7 @@ _POWERS = {"scales": 1, "centres": 1, "tilts": 1, "offsets": 2, "lowest": 2}
 """{field of a function: the power of s by which `scaled` multiplies it}."""
 
 
-def _lowest(heights: Array) -> Array:
+def _ridge_minimum(heights: Array) -> Array:
     """Return min φ for heights [K + 1] whose outer ones are positive.
 
     φ is quadratic between knots, so its minimum is at a knot, or where φ' vanishes within an interval.
@@ -110,12 +113,13 @@ def _lowest(heights: Array) -> Array:
     low, high = _intervals(len(heights))
     ends = np.append(high[0], low[1:])  # the finite end of each interval
     slopes, values = jax.vmap(partial(_integrals, number=len(heights)))(jnp.asarray(ends))
-    slope, value = slopes @ heights, values @ heights
+    slope = slopes @ heights
+    value = values @ heights
     curvature = jnp.where(heights > 0, heights, 1.0)
-    place = ends - slope / curvature
-    is_within = (heights > 0) & (low <= place) & (place <= high)
-    inside = jnp.where(is_within, value - slope**2 / (2 * curvature), 0.0)
-    return jnp.minimum(jnp.min(value), jnp.min(inside))
+    vertex = ends - slope / curvature
+    is_within = (heights > 0) & (low <= vertex) & (vertex <= high)
+    vertex_value = jnp.where(is_within, value - slope**2 / (2 * curvature), 0.0)
+    return jnp.minimum(jnp.min(value), jnp.min(vertex_value))
 
 
 def ridges(
@@ -141,19 +145,23 @@ def ridges(
     """
     scales = jnp.ones(len(raw_directions)) if scales is None else scales
     c = 0.0 if convexity is None else convexity
-    centred = raw_tilts - jnp.mean(raw_tilts, axis=0)
-    spread_sq = jnp.mean(jnp.sum(centred**2, axis=1))
-    tilts = centred * jnp.sqrt(heterogeneity) / jnp.sqrt(jnp.where(spread_sq > 0, spread_sq, 1.0))
+    centered = raw_tilts - jnp.mean(raw_tilts, axis=0)
+    spread_sq = jnp.mean(jnp.sum(centered**2, axis=1))
+    tilts = centered * jnp.sqrt(heterogeneity) / jnp.sqrt(jnp.where(spread_sq > 0, spread_sq, 1.0))
+
     if convexity is None:
         rotation, triangle = jnp.linalg.qr(raw_directions.T)
         rotation = rotation * jnp.where(jnp.diagonal(triangle) < 0, -1.0, 1.0)  # keep the first direction
         heights = jnp.clip(raw_heights, -1.0, 1.0)
         heights = heights.at[:, jnp.array([0, -1])].set(jnp.clip(heights[:, jnp.array([0, -1])], 0.05, 1.0))
-        lowest = scales**2 @ jax.vmap(_lowest)(heights)  # directions are orthogonal: each φ_k has its own minimum
+        lowest = scales**2 @ jax.vmap(_ridge_minimum)(
+            heights
+        )  # directions are orthogonal: each φ_k has its own minimum
         return Ridges(jnp.zeros(()), rotation.T * smoothness**0.5, heights, scales, tilts, lowest)
+
     is_wide = raw_directions.shape[0] < raw_directions.shape[1]
-    products = raw_directions @ raw_directions.T if is_wide else raw_directions.T @ raw_directions
-    directions = raw_directions * (jnp.maximum(smoothness - c, 1e-300) / jnp.linalg.eigvalsh(products)[-1]) ** 0.5
+    gram = raw_directions @ raw_directions.T if is_wide else raw_directions.T @ raw_directions
+    directions = raw_directions * (jnp.maximum(smoothness - c, 1e-300) / jnp.linalg.eigvalsh(gram)[-1]) ** 0.5
     return Ridges(jnp.asarray(c, float), directions, jnp.clip(raw_heights, 0.0, 1.0), scales, tilts, jnp.zeros(()))
 
 

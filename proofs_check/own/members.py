@@ -40,8 +40,8 @@ def random(statement: Statement, num_steps: int, number: int, *, seed: int = 0) 
     """
     generator = np.random.default_rng(seed)
     with claims.as_numpy():
-        drawn = [constrained(statement, raw(statement, num_steps, generator, j)) for j in range(number)]
-        return pytrees.stack_on_host(drawn)
+        members = [constrained(statement, raw(statement, num_steps, generator, j)) for j in range(number)]
+        return pytrees.stack_on_host(members)
 
 
 def raw(statement: Statement, num_steps: int, generator: np.random.Generator, kind: int) -> dict[str, Any]:
@@ -50,36 +50,55 @@ def raw(statement: Statement, num_steps: int, generator: np.random.Generator, ki
     The rest of `kind` / 4 is 0 for a quadratic, 1 for a Huber function, or waves around it if f need not be
     convex, and 2 or 3 for any function.
     """
-    n, d, constants = statement.num_workers, statement.dim, statement.constants
+    n = statement.num_workers
+    d = statement.dim
+    constants = statement.constants
     direction = generator.standard_normal(d)
     direction /= np.linalg.norm(direction)
     drive = max(constants.grad_variance or 0.0, heterogeneity(statement) or 0.0)
     # near the optimum a bound has to hold without the term of the start, if something drives x_t away from it
     start = direction * 10 ** generator.uniform(-3 if drive and kind % 8 == 0 else -1, 1)
+
     if constants.smoothness is None:
         # the same for all workers and steps, for all steps, or neither: what a method accumulates, or averages
         shape = ((1, 1), (1, n), (1, n), (num_steps, n))[kind % 4]
         gradients = np.broadcast_to(2 * generator.standard_normal((*shape, d)), (num_steps, n, d))
         return {"gradients": gradients, "start": start, "log_size": 0.0, "log_start": 0.0}
+
     is_convex = constants.strong_convexity is not None
-    rows = min(d, MOST_DIRECTIONS) + 2 * is_convex  # a convex function can have more than it has parameters
-    directions, log_scales = generator.standard_normal((rows, d)), generator.uniform(-4.0, 1.0, rows)
+    rows = min(d, MOST_DIRECTIONS) + (2 if is_convex else 0)  # a convex function can have more than it has parameters
+    directions = generator.standard_normal((rows, d))
+    log_scales = generator.uniform(-4.0, 1.0, rows)
     num_heights = len(KNOTS) + 1 if is_convex else NUM_WAVY
     heights = generator.uniform(0.0 if is_convex else -1.0, 1.0, (rows, num_heights))
-    noise = generator.standard_normal((1 + d * (d <= MOST_DIRECTIONS), d))
+    noise = generator.standard_normal((1 + d if d <= MOST_DIRECTIONS else 1, d))
     tilts = generator.standard_normal((n, d))
+
     if kind % 4 < 2:  # almost all in the direction of the start, in which the noise is constant
-        directions, noise = 0.01 * directions, 0.01 * noise
-        directions[0], noise[0], heights[:] = direction, direction, 1.0
+        directions *= 0.01
+        noise *= 0.01
+        directions[0] = direction
+        noise[0] = direction
+        heights[:] = 1.0
         if kind % 4 == 1 and is_convex:
             heights[:, [0, -1]] = 0.0
         elif kind % 4 == 1:
             first = generator.integers(3, num_heights // 2)
             heights[0, first::2] = -1.0
             log_scales[0] = np.log(np.linalg.norm(start) / generator.uniform(first, num_heights))
+
     usual_sq = (drive or constants.grad_second_moment or constants.smoothness) / constants.smoothness  # of √L x_0
-    free = {"directions": directions, "heights": heights, "log_scales": log_scales, "tilts": tilts, "noise": noise}
-    return {**free, "start": start, "log_size": np.log(usual_sq) / 2, "log_curvature": 0.0, "roundness": -1.0}
+    return {
+        "directions": directions,
+        "heights": heights,
+        "log_scales": log_scales,
+        "tilts": tilts,
+        "noise": noise,
+        "start": start,
+        "log_size": np.log(usual_sq) / 2,
+        "log_curvature": 0.0,
+        "roundness": -1.0,
+    }
 
 
 def unusual(
@@ -90,18 +109,22 @@ def unusual(
     The problem is 10^`decades` times as large as usual. Gradients of limited size only become smaller, so beyond that
     limit their start grows.
     """
-    free, (n, d) = raw(statement, num_steps, generator, kind), (statement.num_workers, statement.dim)
-    vector, log_size = _profile(d, generator), decades * np.log(10)
-    free["start"] = np.linalg.norm(free["start"]) * (_profile(d, generator) if kind % 4 == 3 else vector)
+    free = raw(statement, num_steps, generator, kind)
+    n = statement.num_workers
+    d = statement.dim
+    vector = _draw_unit_vector(d, generator)
+    log_size = decades * np.log(10)
+    free["start"] = np.linalg.norm(free["start"]) * (_draw_unit_vector(d, generator) if kind % 4 == 3 else vector)
     if "gradients" in free:
-        pattern = np.outer(_profile(num_steps, generator), _profile(n, generator))[..., None]
+        pattern = np.outer(_draw_unit_vector(num_steps, generator), _draw_unit_vector(n, generator))[..., None]
         pattern = np.ones_like(pattern) if kind % 4 < 2 else pattern / np.abs(pattern).max()
         return free | {"gradients": pattern * vector, "log_size": min(log_size, 0.0), "log_start": log_size}
+
     if kind % 4 < 2:
-        free["directions"] = free["directions"] * (4 / d) ** 0.5
+        free["directions"] *= (4 / d) ** 0.5
         free["directions"][0] = free["noise"][0] = vector
     if generator.random() < 0.5:
-        free["tilts"] = np.outer(_profile(n, generator), vector) + 1e-3 * free["tilts"]
+        free["tilts"] = np.outer(_draw_unit_vector(n, generator), vector) + 1e-3 * free["tilts"]
     far, flat, linear = generator.uniform(0, FARTHEST * np.log(10), 3) ** 2 / 35 * (generator.random(3) < 0.15)
     return free | {
         "log_size": free["log_size"] + log_size,
@@ -112,22 +135,22 @@ def unusual(
     }
 
 
-def _profile(size: int, generator: np.random.Generator) -> np.ndarray:
+def _draw_unit_vector(size: int, generator: np.random.Generator) -> np.ndarray:
     """Return a unit vector, float[size]: one entry, equal ones, alternating ones, two levels, a power law, or any."""
-    places, number = np.arange(size), np.floor(size ** generator.random())
+    indices = np.arange(size)
+    num_high = np.floor(size ** generator.random())
     shapes = (
-        places == 0,
-        places == size - 1,
+        indices == 0,
+        indices == size - 1,
         np.ones(size),
-        (-1.0) ** places,
-        np.where(places < number, 1.0, generator.choice([-1.0, 0.0, size ** -generator.random()])),
-        (1.0 + places) ** -generator.uniform(0, 2),
+        (-1.0) ** indices,
+        np.where(indices < num_high, 1.0, generator.choice([-1.0, 0.0, size ** -generator.random()])),
+        (1.0 + indices) ** -generator.uniform(0, 2),
         generator.standard_normal(size),
     )
     # ties and zeros are broken, since rounding could break them either way
     vector = shapes[generator.integers(len(shapes))] + 1e-5 * generator.standard_normal(size)
-    unit: np.ndarray = vector / np.linalg.norm(vector)
-    return unit
+    return vector / np.linalg.norm(vector)
 
 
 def heterogeneity(statement: Statement) -> float | None:
@@ -141,31 +164,43 @@ def constrained(statement: Statement, variables: dict[str, Any]) -> Member:
 
     With a second moment M², the gradients at the start respect it. Those of the whole run depend on the method.
     """
-    constants, free = statement.constants, {name: jnp.asarray(value) for name, value in variables.items()}
-    zeros, unknown = jnp.zeros(statement.dim), jnp.full(statement.dim, jnp.nan)
-    L, c, moment = constants.smoothness, constants.strong_convexity, constants.grad_second_moment
+    constants = statement.constants
+    free = {name: jnp.asarray(value) for name, value in variables.items()}
+    zeros = jnp.zeros(statement.dim)
+    unknown = jnp.full(statement.dim, jnp.nan)
+    L = constants.smoothness
+    c = constants.strong_convexity
+    moment = constants.grad_second_moment
     if L is None:
         assert moment is not None
         norms = jnp.sqrt(jnp.maximum(jnp.sum(free["gradients"] ** 2, axis=-1, keepdims=True), 1.0))
         size = moment**0.5 * jnp.exp(jnp.minimum(free["log_size"], 0.0))
         return Member(size * free["gradients"] / norms, zeros, jnp.exp(free["log_start"]) * free["start"], unknown)
-    size, least, limit = jnp.exp(free["log_size"]), c or 0.0, heterogeneity(statement)
-    most = least + (L - least) * jnp.exp(jnp.minimum(free["log_curvature"], 0.0))
+
+    size = jnp.exp(free["log_size"])
+    min_curvature = c or 0.0
+    limit = heterogeneity(statement)
+    max_curvature = min_curvature + (L - min_curvature) * jnp.exp(jnp.minimum(free["log_curvature"], 0.0))
     function = functions.ridges(
         *(free[name] for name in ("directions", "heights", "tilts")),
-        smoothness=most,
-        convexity=None if c is None else least + (most - least) * jnp.clip(free["roundness"], 0.0, 1 - 1e-6),
+        smoothness=max_curvature,
+        convexity=None
+        if c is None
+        else min_curvature + (max_curvature - min_curvature) * jnp.clip(free["roundness"], 0.0, 1 - 1e-6),
         heterogeneity=L * size**2 * jnp.mean(jnp.sum(free["tilts"] ** 2, axis=1)) if limit is None else limit,
         scales=size * jnp.exp(free["log_scales"]),
     )
-    noise, variance = zeros, constants.grad_variance or 0.0
+
+    noise = zeros
+    variance = constants.grad_variance or 0.0
     if variance:
-        first = free["noise"][0] * (variance / jnp.sum(free["noise"][0] ** 2)) ** 0.5
-        others = free["noise"][1:] * (variance * L) ** 0.5 / size
-        noise = jnp.concatenate([first[None], others]) if len(others) else first
+        noise_offset = free["noise"][0] * (variance / jnp.sum(free["noise"][0] ** 2)) ** 0.5
+        noise_matrix = free["noise"][1:] * (variance * L) ** 0.5 / size
+        noise = jnp.concatenate([noise_offset[None], noise_matrix]) if len(noise_matrix) else noise_offset
     member = Member(function, noise, size * free["start"] / L**0.5, unknown if c is None else zeros)
     if moment is None:
         return member
+
     workers = jnp.arange(statement.num_workers)
     slopes = functions.of_workers(functions.RIDGES, member, jnp.tile(member.start, (len(workers), 1)), workers)[1]
     largest = jnp.sqrt(jnp.max(jnp.sum(slopes**2, axis=1)) + 1e-300)

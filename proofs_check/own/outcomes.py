@@ -51,14 +51,16 @@ class Outcomes(NamedTuple):
     def run(self, run: Callable[[Array], Any], keys: Array) -> tuple[Any, Array]:
         """Return `run(keys)` in the outcome whose number the keys have, and its probability. Differentiable."""
         digits = marked_keys.outcome(keys) // self.strides % self.radices
-        places, is_open = (digits, np.arange(len(self.identities))), np.isnan(self.values[0])
-        values = jnp.asarray(self.values)[places]
-        low, high = jnp.where(is_open, 0.0, values), jnp.where(is_open, 1.0, values)
+        indices = (digits, np.arange(len(self.identities)))
+        is_open = np.isnan(self.values[0])
+        values = jnp.asarray(self.values)[indices]
+        low = jnp.where(is_open, 0.0, values)
+        high = jnp.where(is_open, 1.0, values)
         cells = draws.Cells(jnp.asarray(self.identities), low, high, jnp.where(is_open, digits, -1))
         result, cells = draws.within(cells, self.most_shared, run, keys)
         # digits that are left over name an outcome that another row has already
         lengths = jnp.where(cells.digits > 0, 0.0, cells.high - cells.low)
-        return result, jnp.prod(jnp.where(is_open, lengths, jnp.asarray(self.probabilities)[places]))
+        return result, jnp.prod(jnp.where(is_open, lengths, jnp.asarray(self.probabilities)[indices]))
 
 
 class _Group(NamedTuple):
@@ -81,45 +83,49 @@ def of(run: Callable[[Array, Any], Any], keys: Array, inputs: Any, *, most: int)
 
     Only those keys count that `marked_keys.numbered` has given the number of an outcome.
     """
+    groups = []
+    num_outcomes = 1
     try:
-        groups, number = [], 1
-        for group in _groups(_uses(run, keys, inputs), most):
+        for group in _independent_groups(_find_uses(run, keys, inputs), most):
             if len(group.values) > 1:
                 groups.append(group)
-                number = _at_most(number * len(group.values), most)
+                num_outcomes = _check_count(num_outcomes * len(group.values), most)
     except _TooManyError:
         return None
+
     sizes = np.array([len(group.identities) for group in groups], np.int64)
     radices = np.array([len(group.values) for group in groups], np.int64)
     values, probabilities = np.ones((2, radices.max(initial=1), sizes.sum()))
     for group, start, size, radix in zip(groups, np.cumsum(sizes) - sizes, sizes, radices, strict=True):
-        values[:radix, start : start + size], probabilities[:radix, start] = group.values, group.probabilities
+        values[:radix, start : start + size] = group.values
+        probabilities[:radix, start] = group.probabilities
     identities = np.array([identity for group in groups for identity in group.identities], np.int64)
     strides = (np.cumprod(radices) // radices).repeat(sizes)
     shared = max((group.most_shared for group in groups), default=0)
-    return Outcomes(number, identities, strides, radices.repeat(sizes), values, probabilities, shared)
+    return Outcomes(num_outcomes, identities, strides, radices.repeat(sizes), values, probabilities, shared)
 
 
-def _at_most(number: int, most: int) -> int:
+def _check_count(number: int, most: int) -> int:
     if number > most:
         raise _TooManyError
     return number
 
 
-def _uses(run: Callable[[Array, Any], Any], keys: Array, inputs: Any) -> list[Use]:
+def _find_uses(run: Callable[[Array, Any], Any], keys: Array, inputs: Any) -> list[Use]:
     """Return the uses in NumPy's arrays; `limits` and `is_needed` are None where they depend on the run."""
-    noted, arguments = jax.jit(partial(draws.uses, run)), (jnp.asarray(True), keys, inputs)
-    degrees = traced.degrees(noted, arguments, (traced.ANY, 0, traced.ANY))
+    collect_uses = jax.jit(partial(draws.uses, run))
+    arguments = (jnp.asarray(True), keys, inputs)
+    degrees = traced.degrees(collect_uses, arguments, (traced.ANY, 0, traced.ANY))
     if any(use.identities for use in degrees):  # then it is not known which numbers are the same
         raise _TooManyError
 
-    def fixed(*arguments: Any) -> Any:
-        return jax.tree.map(lambda degree, array: None if degree else array, degrees, noted(*arguments))
+    def collect_constant_parts(*arguments: Any) -> Any:
+        return jax.tree.map(lambda degree, array: None if degree else array, degrees, collect_uses(*arguments))
 
-    return jax.device_get(jit_fast_compile(fixed)(*arguments)) if degrees else []
+    return jax.device_get(jit_fast_compile(collect_constant_parts)(*arguments)) if degrees else []
 
 
-def _groups(uses: Sequence[Use], most: int) -> Iterator[_Group]:
+def _independent_groups(uses: Sequence[Use], most: int) -> Iterator[_Group]:
     """Yield independent groups of all numbers."""
     kinds: dict[int, str] = {}
     for use in uses:
@@ -127,75 +133,80 @@ def _groups(uses: Sequence[Use], most: int) -> Iterator[_Group]:
         for identity in np.setdiff1d(use.identities, 0)[: MOST_NUMBERS + 1].tolist():
             if kind == "other" or kinds.setdefault(identity, kind) != kind:
                 raise _TooManyError
-        _at_most(len(kinds), MOST_NUMBERS)
-    yield from _of_thresholds([use for use in uses if use.kind == "below"], most)
-    yield from _of_integers([use for use in uses if use.kind == "integer"], most)
-    yield from _of_orders([use for use in uses if use.kind in ("order", "top", "subset")], most)
+        _check_count(len(kinds), MOST_NUMBERS)
+    yield from _threshold_groups([use for use in uses if use.kind == "below"], most)
+    yield from _integer_groups([use for use in uses if use.kind == "integer"], most)
+    yield from _order_groups([use for use in uses if use.kind in ("order", "top", "subset")], most)
 
 
-def _limits(uses: Sequence[Use]) -> dict[int, set[Any]]:
+def _limits_by_identity(uses: Sequence[Use]) -> dict[int, set[Any]]:
     """Return {identity: its limits}, with None for those that depend on the run."""
-    found = defaultdict(set)
+    by_identity = defaultdict(set)
     for use in uses:
         is_read = use.identities > 0
         if use.limits is not None and use.is_needed is not None:
             is_read &= use.is_needed
         limits = itertools.repeat(None) if use.limits is None else use.limits[is_read].tolist()
         for identity, limit in zip(use.identities[is_read].tolist(), limits, strict=False):
-            found[identity].add(limit)
-    return found
+            by_identity[identity].add(limit)
+    return by_identity
 
 
-def _of_thresholds(uses: Sequence[Use], most: int) -> Iterator[_Group]:
-    for identity, limits in _limits(uses).items():
+def _threshold_groups(uses: Sequence[Use], most: int) -> Iterator[_Group]:
+    for identity, limits in _limits_by_identity(uses).items():
         if None in limits:
             counts = np.concatenate([np.sum(use.identities == identity, axis=-1).ravel() for use in uses]).tolist()
-            radix = _at_most(math.prod(count + 1 for count in counts), most)
+            radix = _check_count(math.prod(count + 1 for count in counts), most)
             yield _Group([identity], np.full((radix, 1), np.nan), 1.0, max(counts))
         else:
             ends = np.array([0.0, *sorted(limit for limit in limits if 0 < limit < 1), 1.0])
-            lengths = np.diff(list(map(_as_written, ends)))
-            likely = np.argsort(-lengths, kind="stable")  # so that the first run is a typical one
-            yield _Group([identity], (ends[:-1] + ends[1:])[likely, None] / 2, lengths[likely])
+            lengths = np.diff(list(map(_undo_float32_rounding, ends)))
+            by_probability = np.argsort(-lengths, kind="stable")  # so that the first run is a typical one
+            yield _Group([identity], (ends[:-1] + ends[1:])[by_probability, None] / 2, lengths[by_probability])
 
 
-def _as_written(limit: float) -> float:
+def _undo_float32_rounding(limit: float) -> float:
     """Return 0.001 for the float32 that is nearest to it, and 1/3 for that of 1/3: a claim has these numbers."""
-    if float(single := np.float32(limit)) != limit:
+    single = np.float32(limit)
+    if float(single) != limit:
         return limit
     simple = float(Fraction(limit).limit_denominator(4096))
     return simple if np.float32(simple) == single else float(str(single))
 
 
-def _of_integers(uses: Sequence[Use], most: int) -> Iterator[_Group]:
-    for identity, (number, *others) in _limits(uses).items():
+def _integer_groups(uses: Sequence[Use], most: int) -> Iterator[_Group]:
+    for identity, (number, *others) in _limits_by_identity(uses).items():
         if number is None or others:
             raise _TooManyError
-        yield _Group([identity], (np.arange(_at_most(number, most))[:, None] + 0.5) / number, 1 / number)
+        yield _Group([identity], (np.arange(_check_count(number, most))[:, None] + 0.5) / number, 1 / number)
 
 
-def _of_orders(uses: Sequence[Use], most: int) -> Iterator[_Group]:
+def _order_groups(uses: Sequence[Use], most: int) -> Iterator[_Group]:
     rows = {
         (use.kind, use.k, tuple(row))
         for use in uses
         for row in use.identities[use.identities.any(axis=-1)].tolist()
         if len(set(row)) > 1
     }
+
+    # rows that share a number are not independent, so they are merged
     groups: list[set[int]] = []
     for *_, row in sorted(rows):
         if 0 in row:  # compared with a number of the one schedule
             raise _TooManyError
-        joined = set(row).union(*(group for group in groups if not group.isdisjoint(row)))
-        groups = [*(group for group in groups if group.isdisjoint(row)), joined]
+        merged = set(row).union(*(group for group in groups if not group.isdisjoint(row)))
+        groups = [*(group for group in groups if group.isdisjoint(row)), merged]
+
     for group in groups:
-        size, ((kind, k, row), *others) = len(group), [each for each in rows if each[2][0] in group]
+        size = len(group)
+        (kind, k, row), *others = [entry for entry in rows if entry[2][0] in group]
         if others or kind == "order" or len(row) > size:
-            kind, k = "top", size
-        number = _at_most((math.comb if kind == "subset" else math.perm)(size, k), most)
-        _at_most(number * size, 16 * most)  # the size of the table
-        largest = np.array(
-            list((itertools.combinations if kind == "subset" else itertools.permutations)(range(size), k))
-        )
-        ranks = np.tile(np.arange(size), (number, 1))
+            kind = "top"
+            k = size
+        num_outcomes = _check_count(math.comb(size, k) if kind == "subset" else math.perm(size, k), most)
+        _check_count(num_outcomes * size, 16 * most)  # the size of the table
+        selections = itertools.combinations if kind == "subset" else itertools.permutations
+        largest = np.array(list(selections(range(size), k)))
+        ranks = np.tile(np.arange(size), (num_outcomes, 1))
         np.put_along_axis(ranks, largest, 2 * size - 1 - np.arange(k), axis=1)
-        yield _Group(sorted(group), (ranks + 0.5) / (2 * size), 1 / number)
+        yield _Group(sorted(group), (ranks + 0.5) / (2 * size), 1 / num_outcomes)

@@ -35,9 +35,10 @@ class RecordedRun(runs.Run):
             steps: the steps of the run.
             noise: as `recorded.measure_noise` returns it, for σ² and ζ² that the file does not have.
         """
-        given = {name: value.item() for name, value in steps.run.others.items() if value.size == 1}
-        super().__init__(self._find, _evaluate, _Given(given))
-        self._steps, self._noise = steps, noise
+        scalars = {name: value.item() for name, value in steps.run.others.items() if value.size == 1}
+        super().__init__(self._find, _raise_no_function, _Given(scalars))
+        self._steps = steps
+        self._noise = noise
         self.names_read: set[str] = set()
         """The long names of the arrays and constants that have been read."""
         self.estimates_read: set[str] = set()
@@ -62,7 +63,8 @@ class RecordedRun(runs.Run):
 
     def _find(self, name: str) -> Any:
         """Return the value of an attribute that is not defined above."""
-        steps, name = self._steps, SHORT.get(name, name)
+        steps = self._steps
+        name = SHORT.get(name, name)
         self.names_read.add(name)
         if name in ("grad_variance", "heterogeneity"):
             return self._constant_of_noise(name)
@@ -73,10 +75,11 @@ class RecordedRun(runs.Run):
 
     def _constant_of_noise(self, name: str) -> float:
         """Return σ² or ζ² from the file, or else the estimate."""
-        run, noise = self._steps.run, self._noise
-        given = run.grad_variance if name == "grad_variance" else run.others.get(name)
-        if given is not None:
-            return float(given)
+        run = self._steps.run
+        noise = self._noise
+        saved = run.grad_variance if name == "grad_variance" else run.others.get(name)
+        if saved is not None:
+            return float(saved)
         if name == "grad_variance" and has_exact_gradients(self._steps):
             return 0.0
         self.estimates_read.add(name)
@@ -92,7 +95,7 @@ class _Given(dict[str, Any]):
         raise claims.UnknownError(f"the run does not have the array {name!r}")
 
 
-def _evaluate(_: Array) -> tuple[Array, Array]:
+def _raise_no_function(_: Array) -> tuple[Array, Array]:
     raise claims.UnknownError("a recorded run does not have a function f for run.value(x)")
 
 
@@ -104,31 +107,31 @@ def required(steps: Steps, name: str) -> Any:
     return value
 
 
-def _step_size(steps: Steps) -> float:
+def _read_step_size(steps: Steps) -> float:
     sizes = required(steps, "step_size")
     if np.any(sizes != sizes[0]):
         raise claims.UnknownError(f"the step size is not constant, but from {sizes.min():.3g} to {sizes.max():.3g}")
     return float(sizes[0])
 
 
-def _smoothness(steps: Steps) -> float:
+def _read_smoothness(steps: Steps) -> float:
     """Return the largest curvature of the run, since that at x_0 is often much smaller."""
     return float(required(steps, "smoothness").max())
 
 
-def _views(steps: Steps) -> Array:
+def _read_views(steps: Steps) -> Array:
     if steps.views(0) is None:
         raise claims.UnknownError("the run does not have the array 'views'")
     return jnp.asarray(steps.over(steps.views))
 
 
-def _updates(steps: Steps) -> Array:
+def _read_updates(steps: Steps) -> Array:
     if not steps.has_updates:
         raise claims.UnknownError("the run does not have the array 'updates'")
     return jnp.asarray(steps.over(steps.updates))
 
 
-def _second_moment(steps: Steps) -> float:
+def _read_second_moment(steps: Steps) -> float:
     """Return M², or ‖g‖² of the longest gradient if the file does not have it."""
     if steps.run.grad_second_moment is not None:
         return steps.run.grad_second_moment
@@ -148,11 +151,11 @@ def longest_gradient(steps: Steps) -> float | None:
 _READERS: dict[str, Callable[[Steps], Any]] = {
     "num_workers": lambda steps: steps.num_workers,
     "lowest": lambda _: 0.0,  # `values` are relative to f*
-    "step_size": _step_size,
-    "smoothness": _smoothness,
-    "grad_second_moment": _second_moment,
-    "views": _views,
-    "updates": _updates,
+    "step_size": _read_step_size,
+    "smoothness": _read_smoothness,
+    "grad_second_moment": _read_second_moment,
+    "views": _read_views,
+    "updates": _read_updates,
     "memories": lambda steps: jnp.asarray(required(steps, "memories")[:-1], float),
 }
 """Values that are not simply an array of the file."""

@@ -52,61 +52,64 @@ def outcomes(steps: Steps, *, setting: str = "the recorded run") -> list[Outcome
     """
     checks_by_id: dict[str, list[Check]] = {}
     started_at = time.perf_counter()
-    for id, name, kind, missing, measure in _statements(steps):
+    for id, name, kind, missing, measure in _applicable_statements(steps):
         hypotheses = [Hypothesis(array, False, "not in the file") for array in missing]
         if not hypotheses and kind != "equality":
-            hypotheses = [*_known_to_be_bounded(steps), *_assumed(steps, measure)]
-        check = _judged(steps, measure, (id, name, kind, setting), hypotheses)
+            hypotheses = [*_common_hypotheses(steps), *_specific_hypotheses(steps, measure)]
+        check = _judge_statement(steps, measure, (id, name, kind, setting), hypotheses)
         checks_by_id.setdefault(id, []).append(check)
     seconds = time.perf_counter() - started_at
     return [Outcome(id, checks, [], seconds / len(checks_by_id)) for id, checks in checks_by_id.items()]
 
 
-def _statements(steps: Steps) -> Iterator[tuple[str, str, str, list[str], Measure]]:
+def _applicable_statements(steps: Steps) -> Iterator[tuple[str, str, str, list[str], Measure]]:
     """Return (id, form, kind, missing arrays, measure) for each statement that concerns the run."""
     run = steps.run
-    no_updates = [] if steps.has_updates else ["updates"]
+    missing_updates = [] if steps.has_updates else ["updates"]
     if run.mixing is not None:
-        no_rows = no_updates + ([] if run.views is not None else ["views"])
-        if not no_rows and steps.num_active != run.mixing.shape[-1]:
-            no_rows = ["a view of every worker in every step"]
-        yield "CO:I1", "x is the mean of the workers", "equality", no_rows, _is_mean
-        yield "CO:I1", "mixing does not move the mean", "equality", no_rows, _keeps_mean
-        yield "CO:I2", "one step", "equality", no_rows, _is_mixed
-        yield "CO:I3", "one step", "upper", no_rows, _spread_contracts
+        missing_rows = missing_updates + ([] if run.views is not None else ["views"])
+        if not missing_rows and steps.num_active != run.mixing.shape[-1]:
+            missing_rows = ["a view of every worker in every step"]
+        yield "CO:I1", "x is the mean of the workers", "equality", missing_rows, _is_mean
+        yield "CO:I1", "mixing does not move the mean", "equality", missing_rows, _keeps_mean
+        yield "CO:I2", "one step", "equality", missing_rows, _is_mixed
+        yield "CO:I3", "one step", "upper", missing_rows, _spread_contracts
         return
+
     if run.memories is None:
-        yield "EC:I1", "one step", "equality", no_updates, _moves_by_updates
+        yield "EC:I1", "one step", "equality", missing_updates, _moves_by_updates
     else:
-        yield "EC:I11", "one step, with the memories", "equality", no_updates, _moves_by_updates
-        yield "EC:P7", "one step", "upper", no_updates, _memory_contracts
+        yield "EC:I11", "one step, with the memories", "equality", missing_updates, _moves_by_updates
+        yield "EC:P7", "one step", "upper", missing_updates, _memory_contracts
         if run.contraction_factor is not None:
-            yield "EC:E7", "b(γ) M", "upper", no_updates, _is_within_memories
-    no_ages = [name for name in ("views", "staleness") if getattr(run, name) is None]
+            yield "EC:E7", "b(γ) M", "upper", missing_updates, _is_within_memories
+
+    missing_ages = [name for name in ("views", "staleness") if getattr(run, name) is None]
     if run.overlapped_writes is not None:
-        missing = no_updates + no_ages
+        missing = missing_updates + missing_ages
         yield "EC:I6", "views miss only parts of recent writes", "equality", missing, _view_has_writes
         yield "EC:P5", "in every run", "upper", missing, _is_within_window
         yield "EC:E3", "τ M", "upper", missing, _is_within_writes
         return
     if run.views is not None or run.staleness is not None:
-        yield "EC:I2", "views are x of `staleness` steps ago", "equality", no_ages, _view_has_age
+        yield "EC:I2", "views are x of `staleness` steps ago", "equality", missing_ages, _view_has_age
     if run.staleness is not None:
-        yield "EC:E2", "s M", "upper", no_updates, _is_within_ages
+        yield "EC:E2", "s M", "upper", missing_updates, _is_within_ages
 
 
-def _known_to_be_bounded(steps: Steps) -> Iterator[Hypothesis]:
+def _common_hypotheses(steps: Steps) -> Iterator[Hypothesis]:
     """Yield the hypotheses of all bounds: weights sum to at most 1, and no gradient is longer than a given M."""
     run = steps.run
     total = float(steps.over(lambda t: np.abs(steps.weights(t)).sum()).max())
     yield Hypothesis("weights sum to at most 1", total <= 1 + 1e-5, f"they sum to {total:.4g}")
     if run.grad_second_moment is not None:
-        longest, given = steps.longest_gradient, run.grad_second_moment**0.5
-        holds = longest is None or longest <= given + float(steps.rounding(updates=given))
-        yield Hypothesis("no gradient is longer than M", holds, f"one has length {longest}, M is {given:.4g}")
+        longest = steps.longest_gradient
+        limit = run.grad_second_moment**0.5
+        holds = longest is None or longest <= limit + float(steps.rounding(updates=limit))
+        yield Hypothesis("no gradient is longer than M", holds, f"one has length {longest}, M is {limit:.4g}")
 
 
-def _assumed(steps: Steps, measure: Measure) -> Iterator[Hypothesis]:
+def _specific_hypotheses(steps: Steps, measure: Measure) -> Iterator[Hypothesis]:
     """Yield the further hypotheses of single bounds."""
     run = steps.run
     if measure is _is_within_ages and run.memories is not None:
@@ -121,15 +124,18 @@ def _assumed(steps: Steps, measure: Measure) -> Iterator[Hypothesis]:
         yield Hypothesis("rows of W sum to 1", is_stochastic, f"one is off by {error:.3g}")
 
 
-def _judged(steps: Steps, measure: Measure, names: tuple[str, str, str, str], hypotheses: list[Hypothesis]) -> Check:
+def _judge_statement(
+    steps: Steps, measure: Measure, names: tuple[str, str, str, str], hypotheses: list[Hypothesis]
+) -> Check:
     """Return the record with this id, form, kind and setting, and with the number of steps that it covers."""
     sides = functools.cache(lambda: steps.over(lambda t: measure(steps, t)).T)
-    check = record.judge(*names, hypotheses, lambda: _compared(steps, *sides()[:3]), steps=steps.run.num_steps)
+    check = record.judge(*names, hypotheses, lambda: _compare_sides(steps, *sides()[:3]), steps=steps.run.num_steps)
     if check.verdict == "skipped":
         return check
+
     measured, claimed, rounding, effects = sides()
-    number = np.sum(np.isfinite(measured + claimed) & (np.maximum(measured, claimed) > rounding))
-    check = check._replace(covers=f"{number} of the steps of this run: {steps.sizes}")
+    num_covered = np.sum(np.isfinite(measured + claimed) & (np.maximum(measured, claimed) > rounding))
+    check = check._replace(covers=f"{num_covered} of the steps of this run: {steps.sizes}")
     if effects.any():
         check = check._replace(resolution=float(np.min(claimed[effects > 0] / effects[effects > 0], initial=np.inf)))
     if check.verdict == "violated" and measure is _memory_contracts and steps.run.contraction_factor is None:
@@ -137,7 +143,7 @@ def _judged(steps: Steps, measure: Measure, names: tuple[str, str, str, str], hy
     return check._replace(reason=_HIDDEN, where="") if check.verdict == "vacuous" else check
 
 
-def _compared(steps: Steps, measured: np.ndarray, claimed: np.ndarray, rounding: np.ndarray) -> Comparison:
+def _compare_sides(steps: Steps, measured: np.ndarray, claimed: np.ndarray, rounding: np.ndarray) -> Comparison:
     comparison = evidence.compared(measured[None], claimed[None], rounding=rounding, is_exact=True)
     # an infinite or undefined result of finite numbers is a mistake of the program, and not an overflow
     for t in np.flatnonzero(~np.isfinite(measured[: steps.first_overflow]))[:1]:
@@ -145,63 +151,74 @@ def _compared(steps: Steps, measured: np.ndarray, claimed: np.ndarray, rounding:
     return comparison
 
 
-def _equal(errors: np.ndarray, allowed: np.ndarray, effects: np.ndarray) -> Sides:
+def _equality_sides(errors: np.ndarray, allowed: np.ndarray, effects: np.ndarray) -> Sides:
     """Return the sides of an equality. It tests nothing if rounding hides the `effects` that it is about."""
     sides = Sides(*worst(errors, allowed), effect=float(np.max(np.abs(effects))))
     return LEFT_OUT if sides.measured <= sides.claimed and np.all(np.abs(effects) <= allowed) else sides
 
 
-def _closest(measured: np.ndarray, claimed: np.ndarray, rounding: np.ndarray) -> Sides:
+def _worst_worker_sides(measured: np.ndarray, claimed: np.ndarray, rounding: np.ndarray) -> Sides:
     """Return the worker with the largest excess beyond rounding or, if there is none, the largest measured value."""
     excess = measured - claimed - rounding
-    place = int(np.argmax(excess if np.any(excess > 0) else measured))
-    return Sides(float(measured[place]), float(claimed[place]), float(rounding[place]))
+    worker = int(np.argmax(excess if np.any(excess > 0) else measured))
+    return Sides(float(measured[worker]), float(claimed[worker]), float(rounding[worker]))
 
 
 def _moves_by_updates(steps: Steps, t: int) -> Sides:
     """x_{t+1} + Σ_i w^i e_{t+1}^i = x_t + Σ_i w^i (e_t^i + u_t^i), with e = 0 without memories."""
-    old, new, weights, updates = steps.params(t), steps.params(t + 1), steps.weights(t)[:, None], steps.updates(t)
-    error, moves = new - old - (weights * updates).sum(axis=0), np.abs(weights * updates).sum(axis=0)
+    old = steps.params(t)
+    new = steps.params(t + 1)
+    weights = steps.weights(t)[:, None]
+    weighted_updates = weights * steps.updates(t)
+    error = new - old - weighted_updates.sum(axis=0)
+    moves = np.abs(weighted_updates).sum(axis=0)
     allowed = steps.rounding(params=np.abs(old) + np.abs(new), updates=moves)
     if steps.run.overlapped_writes is not None:  # x_t may be computed as x_0 plus a sum, whose terms are that large
         allowed += steps.rounding(params=steps.params(0))
     if steps.run.memories is not None:
-        before, after = _memories(steps, t)
+        before, after = _active_memories(steps, t)
         error += (weights * (after - before)).sum(axis=0)
         allowed += steps.rounding(memories=(np.abs(before) + np.abs(after)).sum(axis=0))
-    return _equal(error, allowed, moves)
+    return _equality_sides(error, allowed, moves)
 
 
-def _memories(steps: Steps, t: int) -> tuple[np.ndarray, np.ndarray]:
+def _active_memories(steps: Steps, t: int) -> tuple[np.ndarray, np.ndarray]:
     """Return the memories of the workers that are active in step t, before and after it, both [k, d]."""
-    memories, workers = steps.run.memories, steps.run.workers[t]
+    memories = steps.run.memories
+    workers = steps.run.workers[t]
     assert memories is not None
     return memories[t][workers].astype(np.float64), memories[t + 1][workers].astype(np.float64)
 
 
 def _memory_contracts(steps: Steps, t: int) -> Sides:
     """‖e_{t+1}^i‖ <= √γ ‖e_t^i + u_t^i‖ for the worker closest to violating it; γ = 1 if it is not given."""
-    (before, after), updates = _memories(steps, t), steps.updates(t)
-    given = steps.run.contraction_factor
-    lost = 1.0 if given is None else 1 - given
+    before, after = _active_memories(steps, t)
+    updates = steps.updates(t)
+    contraction = steps.run.contraction_factor
+    lost = 1.0 if contraction is None else 1 - contraction
     rounding = steps.rounding(memories=np.abs(before) + np.abs(after), updates=updates)
-    measured, whole, slack = np.linalg.norm([after, before + updates, rounding], axis=2)
-    return _closest(measured, lost**0.5 * whole, slack)
+    measured, uncompressed, slack = np.linalg.norm([after, before + updates, rounding], axis=2)
+    return _worst_worker_sides(measured, lost**0.5 * uncompressed, slack)
 
 
 def _view_has_age(steps: Steps, t: int) -> Sides:
     """v_t^i = x_{t-s}, where s is the staleness in the file."""
     run = steps.run
     assert run.staleness is not None
-    ages, views = run.staleness[t], steps.views(t)
+    ages = run.staleness[t]
+    views = steps.views(t)
     assert views is not None
     if np.any(ages < 0):
         return Sides(float("inf"), 0.0)
     if np.all(ages > t):
         return LEFT_OUT
-    views, expected = views[ages <= t], run.params[t - ages[ages <= t]].astype(np.float64)
-    later = run.params[t + 1 - ages[ages <= t]].astype(np.float64)
-    return _equal(views - expected, steps.rounding(views=views, params=expected), later - expected)
+
+    # older views are from before the recording
+    views = views[ages <= t]
+    read_steps = t - ages[ages <= t]
+    expected = run.params[read_steps].astype(np.float64)
+    later = run.params[read_steps + 1].astype(np.float64)
+    return _equality_sides(views - expected, steps.rounding(views=views, params=expected), later - expected)
 
 
 def _is_within_ages(steps: Steps, t: int) -> Sides:
@@ -214,13 +231,16 @@ def _is_within_ages(steps: Steps, t: int) -> Sides:
     claimed = ages * steps.longest_update + held
     # each of the s steps rounds x, and all can do so in the same direction
     drift = ages * steps.num_active / 2 * float(steps.limits("params").eps) * np.linalg.norm(steps.params(t))
-    return _closest(distances, claimed, _slack(steps, t) + drift + steps.rounding(updates=claimed, memories=held))
+    return _worst_worker_sides(
+        distances, claimed, _distance_tolerance(steps, t) + drift + steps.rounding(updates=claimed, memories=held)
+    )
 
 
 def _view_has_writes(steps: Steps, t: int) -> Sides:
     """v_t = x_{t-s} + Σ_r D_{t,r} w_r, over the writes that the read overlapped; see `shared_memory`."""
     read = steps.shared_reads[t]
-    sides, write = Sides(*read.error), np.linalg.norm(steps.weights(t) @ steps.updates(t))
+    sides = Sides(*read.error)
+    write = np.linalg.norm(steps.weights(t) @ steps.updates(t))
     return LEFT_OUT if sides.measured <= sides.claimed and write <= read.slack else sides._replace(effect=float(write))
 
 
@@ -238,23 +258,24 @@ def _is_within_writes(steps: Steps, t: int) -> Sides:
 
 def _memory_constant(steps: Steps) -> float:
     """Return b(γ); the memory of each worker is at most b(γ) α M."""
-    kept = steps.run.contraction_factor
-    assert kept is not None
-    return float(minkowski_constant(1 - kept))
+    contraction = steps.run.contraction_factor
+    assert contraction is not None
+    return float(minkowski_constant(1 - contraction))
 
 
 def _is_within_memories(steps: Steps, t: int) -> Sides:
     """‖x_t - v_t‖ <= b(γ) α M, where x_t - v_t is the mean of the memories; n/k times that if workers take turns."""
-    memories, held = steps.run.memories, _memory_constant(steps)
+    memories = steps.run.memories
+    factor = _memory_constant(steps)
     assert memories is not None
     share = float(steps.weights(t).max()) * memories.shape[1]
-    claimed = share * (held * steps.longest_update)
+    claimed = share * (factor * steps.longest_update)
     # the rounding error of each step is in the memory, like an update
-    rounding = steps.rounding(memories=claimed, updates=share * steps.longest_update) * (1 + held)
+    rounding = steps.rounding(memories=claimed, updates=share * steps.longest_update) * (1 + factor)
     return Sides(float(np.linalg.norm(constant.held_back(steps, t))), claimed, float(rounding))
 
 
-def _slack(steps: Steps, t: int) -> float:
+def _distance_tolerance(steps: Steps, t: int) -> float:
     """Return the largest rounding error of the distance of a view from x_t."""
     params = steps.params(t)
     return float(np.linalg.norm(np.maximum(steps.rounding(params=params), steps.rounding(views=params))))
@@ -262,16 +283,20 @@ def _slack(steps: Steps, t: int) -> float:
 
 def _is_mean(steps: Steps, t: int) -> Sides:
     """x_t = (1/n) Σ_i x_t^i."""
-    rows, params = steps.rows(t), steps.params(t)
+    rows = steps.rows(t)
+    params = steps.params(t)
     allowed = steps.rounding(params=params, views=np.abs(rows).mean(axis=0))
-    return _equal(params - rows.mean(axis=0), allowed, rows)
+    return _equality_sides(params - rows.mean(axis=0), allowed, rows)
 
 
 def _keeps_mean(steps: Steps, t: int) -> Sides:
     """x_{t+1} = x_t + (1/n) Σ_i u_t^i, where x is the mean of all workers."""
-    old, new, rows, updates = steps.params(t), steps.params(t + 1), steps.rows(t), steps.updates(t)
+    old = steps.params(t)
+    new = steps.params(t + 1)
+    rows = steps.rows(t)
+    updates = steps.updates(t)
     allowed = steps.rounding(params=abs(old) + abs(new), views=abs(rows).mean(0), updates=abs(updates).mean(0))
-    return _equal(new - old - updates.mean(axis=0), allowed, abs(updates) + abs(rows - old))
+    return _equality_sides(new - old - updates.mean(axis=0), allowed, abs(updates) + abs(rows - old))
 
 
 def _mixing_error(steps: Steps, t: int, sizes: np.ndarray) -> np.ndarray:
@@ -285,7 +310,7 @@ def _is_mixed(steps: Steps, t: int) -> Sides:
         return LEFT_OUT
     with_updates, without_updates, sizes = steps.mixed(t)
     expected = without_updates if steps.combines_first else with_updates
-    return _equal(steps.rows(t + 1) - expected, _mixing_error(steps, t, sizes), expected - steps.rows(t))
+    return _equality_sides(steps.rows(t + 1) - expected, _mixing_error(steps, t, sizes), expected - steps.rows(t))
 
 
 def _spread_contracts(steps: Steps, t: int) -> Sides:
@@ -294,8 +319,9 @@ def _spread_contracts(steps: Steps, t: int) -> Sides:
         return LEFT_OUT
     assert steps.run.mixing is not None
     matrix = steps.run.mixing[t].astype(np.float64)
-    size = float(np.linalg.norm(matrix - 1 / len(matrix), ord=2))
-    spread, moved = constant.spread(steps.rows(t)), constant.spread(steps.updates(t))
-    claimed = size * spread + (1.0 if steps.combines_first else size) * moved
+    spectral_norm = float(np.linalg.norm(matrix - 1 / len(matrix), ord=2))
+    spread = constant.spread(steps.rows(t))
+    update_spread = constant.spread(steps.updates(t))
+    claimed = spectral_norm * spread + (1.0 if steps.combines_first else spectral_norm) * update_spread
     rounding = float(np.linalg.norm(_mixing_error(steps, t, steps.mixed(t)[2])))
     return Sides(constant.spread(steps.rows(t + 1)), claimed, rounding)

@@ -44,7 +44,10 @@ def measure_noise(steps: Steps) -> Noise | str:
         return f"they need the gradients of all workers, at least two, in a step; this run has {n} in each"
     if num_equal_steps(steps) == run.num_steps:
         return EQUAL
-    products, spreads, old = [], [], None
+
+    products = []
+    spreads = []
+    previous = None
     for t in range(run.num_steps):
         if not _has_common_view(steps, t):
             continue
@@ -52,16 +55,17 @@ def measure_noise(steps: Steps) -> Noise | str:
         if not np.isfinite(grads).all():
             return f"a gradient is not finite at t = {t}"
         deviations = grads - grads.mean(axis=0)
-        if old is not None:
-            products.append(np.vdot(old, deviations) / n)
+        if previous is not None:
+            products.append(np.vdot(previous, deviations) / n)
             spreads.append(np.vdot(deviations, deviations) / (n - 1))
-        old = deviations
+        previous = deviations
+
     if len(products) < NUM_BLOCKS:
-        number = len(products) + (old is not None)
-        return f"they need {NUM_BLOCKS + 1} steps in which all workers have the same view; this run has {number}"
+        num_usable = len(products) + (previous is not None)
+        return f"they need {NUM_BLOCKS + 1} steps in which all workers have the same view; this run has {num_usable}"
     heterogeneity = np.asarray(products)
     variance = np.asarray(spreads) - heterogeneity * n / (n - 1)
-    return Noise(_over_blocks(variance), _over_blocks(heterogeneity), len(products))
+    return Noise(_batch_means_band(variance), _batch_means_band(heterogeneity), len(products))
 
 
 def num_equal_steps(steps: Steps) -> int:
@@ -84,7 +88,7 @@ def _has_common_view(steps: Steps, t: int) -> bool:
         return views is None or bool(np.abs(views - views[0]).max() <= 8 * steps.eps * np.abs(views).max())
 
 
-def _over_blocks(values: np.ndarray) -> Band:
+def _batch_means_band(values: np.ndarray) -> Band:
     """Return the mean of all values, with the band of the means of `NUM_BLOCKS` parts."""
     band = bands.of_mean(np.array([block.mean() for block in np.array_split(values, NUM_BLOCKS)]))
     offset = values.mean() - band.middle  # blocks may differ by one value in length
@@ -99,10 +103,12 @@ def has_exact_gradients(steps: Steps) -> bool:
     run = steps.run
     if run.grad_variance is not None or run.grads is None or run.slopes is None:
         return run.grad_variance == 0
-    grads, slopes = run.grads, run.slopes
+    grads = run.grads
+    slopes = run.slopes
 
     def is_exact(t: int) -> bool:
-        rows, slope = grads[t].astype(np.float64), slopes[t].astype(np.float64)
+        rows = grads[t].astype(np.float64)
+        slope = slopes[t].astype(np.float64)
         allowed = steps.rounding(grads=np.abs(rows).max(), slopes=np.abs(slope).max())
         return not np.any(np.abs(rows.mean(axis=0) - slope) > allowed)
 

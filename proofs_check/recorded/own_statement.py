@@ -39,13 +39,13 @@ def outcome(statement: Statement, steps: Steps, noise: Noise | str, *, setting: 
     started_at = time.perf_counter()
     try:
         with claims.as_numpy():
-            check = _judged(statement, steps, noise, setting)
+            check = _judge_statement(statement, steps, noise, setting)
     except claims.UnknownError as unknown:
         check = record.skip(statement.name, "one run", "upper", setting, str(unknown))
     return Outcome(statement.name, [check], [], time.perf_counter() - started_at)
 
 
-def _judged(statement: Statement, steps: Steps, noise: Noise | str, setting: str) -> Check:
+def _judge_statement(statement: Statement, steps: Steps, noise: Noise | str, setting: str) -> Check:
     run = RecordedRun(steps, noise)
 
     def compare(*, adds_up: bool = False) -> Comparison:
@@ -55,10 +55,13 @@ def _judged(statement: Statement, steps: Steps, noise: Noise | str, setting: str
 
     tests = _hypotheses(statement, steps, run)
     check = record.judge(statement.name, "one run", "upper", setting, tests, compare, steps=run.num_steps)
-    check = check._replace(covers=_covers(statement, steps, run))
+    check = check._replace(covers=_describe_coverage(statement, steps, run))
     if check.verdict != "violated":
         return check
-    doubt = next(_doubts(statement, steps, run), "") or (_ADDS_UP if compare(adds_up=True).holds else "")
+
+    doubt = next(_undecided_reasons(statement, steps, run), "")
+    if not doubt and compare(adds_up=True).holds:
+        doubt = _ADDS_UP
     if not doubt:
         return check
     return check._replace(
@@ -78,32 +81,37 @@ def _hypotheses(statement: Statement, steps: Steps, run: RecordedRun) -> list[Hy
     return tests
 
 
-def _covers(statement: Statement, steps: Steps, run: RecordedRun) -> str:
+def _describe_coverage(statement: Statement, steps: Steps, run: RecordedRun) -> str:
     """Return the sizes of the run, and what is taken on trust."""
     text = f"one run with {steps.sizes}, taken to be one of METHODS"
     if statement.constants.smoothness is not None:
-        text += " on a function of the class" + ", with f* = 0" * ("values" in run.names_read)
+        text += " on a function of the class"
+        if "values" in run.names_read:
+            text += ", with f* = 0"
     if statement.dimension is None and steps.run.params.shape[1] != statement.dim:
         text += f"; without DIMENSION, `prove` and `tighten` judge it for d = {statement.dim}"
     return text
 
 
-def _doubts(statement: Statement, steps: Steps, run: RecordedRun) -> Iterator[str]:
+def _undecided_reasons(statement: Statement, steps: Steps, run: RecordedRun) -> Iterator[str]:
     """Yield the reasons for which an excess in this run does not refute the statement."""
-    constants, recorded = statement.constants, steps.run
+    constants = statement.constants
+    recorded = steps.run
     if statement.averages_schedules or constants.grad_variance:
         yield "the claim is about means over runs"
     if constants.smoothness is not None and not has_exact_gradients(steps):
         yield "the claim is for exact gradients, which the file does not show; if they are, save grad_variance=0"
     for name in sorted(run.estimates_read):
         yield f"run.{name} is an estimate from this run; save it in the file if it is known"
-    longest, moment = as_run.longest_gradient(steps) or 0.0, recorded.grad_second_moment
+    longest = as_run.longest_gradient(steps) or 0.0
+    moment = recorded.grad_second_moment
     if moment is not None and longest > moment**0.5 + steps.rounding(grads=longest):
         yield "a gradient is longer than the file's M, which then limits only their mean"
-    L, c = recorded.smoothness, recorded.strong_convexity
+
+    L = recorded.smoothness
     for name, letter, value, sign in (
         ("smoothness", "L", None if L is None else float(L.max()), 1),
-        ("strong_convexity", "c", c, -1),
+        ("strong_convexity", "c", recorded.strong_convexity, -1),
         ("grad_second_moment", "M²", longest**2, 1),
     ):
         stated = getattr(constants, name)

@@ -58,18 +58,23 @@ def follow(run: Recording, write: Callable[[int], np.ndarray], *, eps: float, al
     assert run.views is not None
     assert run.staleness is not None
     assert run.overlapped_writes is not None
-    firsts, overlaps = np.arange(run.num_steps) - run.staleness[:, 0], run.overlapped_writes
-    memory, num_ended = run.params[0].astype(np.float64), 0
-    drift, collided = np.zeros_like(memory), _Doubtful.of(len(memory))
-    for t in np.lexsort((overlaps, firsts)).tolist():
-        for r in range(num_ended, firsts[t]):
+    read_starts = np.arange(run.num_steps) - run.staleness[:, 0]
+    overlaps = run.overlapped_writes
+    memory = run.params[0].astype(np.float64)
+    num_ended = 0
+    drift = np.zeros_like(memory)
+    collided = _UncertainWrites.empty(len(memory))
+    for t in np.lexsort((overlaps, read_starts)).tolist():
+        for r in range(num_ended, read_starts[t]):
             memory = memory + write(r)
             if run.write_collided is not None and run.write_collided[r]:
                 collided = collided.plus(-write(r))
             drift = drift + eps * (np.abs(memory) + np.abs(write(r)) + collided.high - collided.low)
-        num_ended, view = firsts[t], run.views[t, 0].astype(np.float64)
+        num_ended = read_starts[t]
+        view = run.views[t, 0].astype(np.float64)
 
-        doubtful, unseen = collided, [write(r) for r in range(num_ended, t)]
+        doubtful = collided
+        unseen = [write(r) for r in range(num_ended, t)]
         for overlapped in unseen[: overlaps[t]]:
             doubtful = doubtful.plus(overlapped)
         seen = doubtful.nearest(view - memory)
@@ -81,12 +86,13 @@ def follow(run: Recording, write: Callable[[int], np.ndarray], *, eps: float, al
             # the view is the memory, so take from it what loss and rounding explain, but no more
             num_lost = int(np.sum(np.abs(seen) > 2 * rounding))
             memory = memory + seen + np.clip(np.nan_to_num(error), -rounding, rounding)
-            drift, collided = np.zeros_like(memory), _Doubtful.of(len(memory))
-        window = collided.length + sum(float(np.linalg.norm(each)) for each in unseen)
+            drift = np.zeros_like(memory)
+            collided = _UncertainWrites.empty(len(memory))
+        window = collided.length + sum(float(np.linalg.norm(update)) for update in unseen)
         yield Read(t, error, rounding, memory + sum(unseen) - view, collided.number + len(unseen), window, num_lost)
 
 
-class _Doubtful(NamedTuple):
+class _UncertainWrites(NamedTuple):
     """Terms of which a view may have any entries."""
 
     terms: tuple[np.ndarray, ...]
@@ -99,15 +105,16 @@ class _Doubtful(NamedTuple):
     high: np.ndarray
 
     @staticmethod
-    def of(size: int) -> _Doubtful:
+    def empty(size: int) -> _UncertainWrites:
         """Return no terms, for vectors of this size."""
-        return _Doubtful((), 0, 0.0, np.zeros(size), np.zeros(size))
+        return _UncertainWrites((), 0, 0.0, np.zeros(size), np.zeros(size))
 
-    def plus(self, term: np.ndarray) -> _Doubtful:
+    def plus(self, term: np.ndarray) -> _UncertainWrites:
         """Return these terms and one more."""
-        low, high = self.low + np.minimum(term, 0), self.high + np.maximum(term, 0)
+        low = self.low + np.minimum(term, 0)
+        high = self.high + np.maximum(term, 0)
         length = self.length + float(np.linalg.norm(term))
-        return _Doubtful((*self.terms, term)[-MOST_TRIED:], self.number + 1, length, low, high)
+        return _UncertainWrites((*self.terms, term)[-MOST_TRIED:], self.number + 1, length, low, high)
 
     def nearest(self, wanted: np.ndarray) -> np.ndarray:
         """Return the sum of some of the terms that is nearest to `wanted`, separately in each entry."""

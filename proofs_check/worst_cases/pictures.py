@@ -53,51 +53,56 @@ def figure(case: Case, *, headline: str) -> Figure:
     or the last x_t where that is unknown; and the gradients of the first run.
     """
     table = case.gradients(most_rows=12, most_columns=8)
-    above, below = _above(case, headline), _below(case, table)
-    heights = [LINE * len(above), PLOTS, LINE * (len(table.steps) + 1), LINE * len(below)]
-    whole, axes = figures.panels(4, 2, height=sum(heights) + 0.3, height_ratios=heights)
-    for row, lines in ((0, above), (3, below)):
-        _write(figures.merged(whole, axes[row]), lines)
+    header = _header_lines(case, headline)
+    footer = _footer_lines(case, table)
+    heights = [LINE * len(header), PLOTS, LINE * (len(table.steps) + 1), LINE * len(footer)]
+    fig, axes = figures.panels(4, 2, height=sum(heights) + 0.3, height_ratios=heights)
+    for row, lines in ((0, header), (3, footer)):
+        _draw_text(figures.merged(fig, axes[row]), lines)
     has_function = case.instance.family.evaluate is not None
-    _draw_sides(axes[1, 0] if has_function else figures.merged(whole, axes[1]), case)
+    _draw_sides(axes[1, 0] if has_function else figures.merged(fig, axes[1]), case)
     if has_function:
         _draw_function(axes[1, 1], case)
-    _draw_gradients(figures.merged(whole, axes[2]), table)
-    return whole
+    _draw_gradients(figures.merged(fig, axes[2]), table)
+    return fig
 
 
-def _lines(text: str, width: int, **style: Any) -> list[Line]:
+def _wrap_text(text: str, width: int, **style: Any) -> list[Line]:
     """Break a text into lines of at most `width` characters."""
     lines = [part for line in texts.visible(text).splitlines() for part in textwrap.wrap(line, width)]
-    return [(line, style) for line in (lines if len(lines) <= MOST_LINES else [*lines[: MOST_LINES - 1], "…"])]
+    if len(lines) > MOST_LINES:
+        lines[MOST_LINES - 1 :] = ["…"]
+    return [(line, style) for line in lines]
 
 
-def _above(case: Case, headline: str) -> list[Line]:
-    statement, color = case.statement, RED if case.check.verdict == "violated" else "black"
-    lines = _lines(headline, 100, weight="bold", color=color) + _lines(f"Claim: {statement.claim}", 110)
+def _header_lines(case: Case, headline: str) -> list[Line]:
+    statement = case.statement
+    color = RED if case.check.verdict == "violated" else "black"
+    lines = _wrap_text(headline, 100, weight="bold", color=color) + _wrap_text(f"Claim: {statement.claim}", 110)
     sides = (("measured", statement.left, "left"), ("≤ claimed", statement.right, "right"))
-    for (label, side, name), its_color in zip(sides, figures.COLORS, strict=False):
-        for number, (line, style) in enumerate(_lines(shown.code(side, name), 94, color=its_color, **_CODE)):
+    for (label, side, name), side_color in zip(sides, figures.COLORS, strict=False):
+        for number, (line, style) in enumerate(_wrap_text(shown.code(side, name), 94, color=side_color, **_CODE)):
             lines.append((f"{'' if number else label:>9}   {line}", style))
     return lines
 
 
-def _below(case: Case, table: Gradients) -> list[Line]:
+def _footer_lines(case: Case, table: Gradients) -> list[Line]:
     file = "" if case.file is None else f"The whole problem is in {case.file.name}."
-    return _lines(f"{table.note} {file}".strip(), 120, color=figures.GREY, size=7) or [("", {})]
+    return _wrap_text(f"{table.note} {file}".strip(), 120, color=figures.GREY, size=7) or [("", {})]
 
 
-def _write(axis: Axes, lines: list[Line]) -> None:
+def _draw_text(axis: Axes, lines: list[Line]) -> None:
     """Fill a panel with text, from the left edge of the figure. Dollars and backslashes stay what they are."""
     axis.set_axis_off()
-    place = blended_transform_factory(axis.figure.transSubfigure, axis.transAxes)
+    transform = blended_transform_factory(axis.figure.transSubfigure, axis.transAxes)
     for number, (line, style) in enumerate(lines):
         height = 1 - number / len(lines)
-        axis.text(0.015, height, line, transform=place, va="top", parse_math=False, in_layout=False, **style)
+        axis.text(0.015, height, line, transform=transform, va="top", parse_math=False, in_layout=False, **style)
 
 
 def _draw_sides(axis: Axes, case: Case) -> None:
-    curves, check = case.curves(), case.check
+    curves = case.curves()
+    check = case.check
     names = ["measured", "claimed bound"]
     values = report.apart(check.measured, check.claimed) if check.measured is not None else ("", "")
     if curves.shape[1] == 1:
@@ -108,26 +113,30 @@ def _draw_sides(axis: Axes, case: Case) -> None:
         for curve, name, style in zip(curves, names, figures.CURVES, strict=False):
             axis.plot(curve, label=name, marker="." if len(curve) <= 50 else "", **style)
         if check.measured is not None:
-            t, is_violated = case.place[0], check.verdict == "violated"
+            t = case.place[0]
+            is_violated = check.verdict == "violated"
             label = f"violated: {' > '.join(values)}" if is_violated else f"closest: {' and '.join(values)}"
-            ring: dict[str, Any] = {
-                "marker": "o",
-                "markersize": 7,
-                "fillstyle": "none",
-                "color": RED if is_violated else "black",
-            }
-            axis.plot([t, t], curves[:, t], label=f"t = {t}, {label}", **ring)
+            axis.plot(
+                [t, t],
+                curves[:, t],
+                label=f"t = {t}, {label}",
+                marker="o",
+                markersize=7,
+                fillstyle="none",
+                color=RED if is_violated else "black",
+            )
         axis.set(xlabel=case.axis, xlim=(-0.04 * curves.shape[1], 1.04 * curves.shape[1] - 1))
         axis.xaxis.set_major_locator(MaxNLocator(integer=True))
         axis.legend()
+
     axis.set_title("Both sides of the claim")
     if (floor := case.floor()) is not None:
         axis.set(yscale="log", ylim=(floor / 2, 2 * np.nanmax(curves)))
     else:
-        _label_in_full(axis.yaxis)
+        _use_full_tick_labels(axis.yaxis)
 
 
-def _label_in_full(scale: Any) -> None:
+def _use_full_tick_labels(scale: Any) -> None:
     """Give each tick its own exponent: a common factor in the corner is easily missed."""
     scale.set_major_locator(MaxNLocator(5))
     scale.set_major_formatter(
@@ -136,30 +145,36 @@ def _label_in_full(scale: Any) -> None:
 
 
 @partial(jit_fast_compile, static_argnames="family")
-def _values(member: Member, points: Array, *, family: Family) -> Array:
+def _objective_values(member: Member, points: Array, *, family: Family) -> Array:
     return functions.mean(family, member, points)[0]
 
 
 def _draw_function(axis: Axes, case: Case) -> None:
     """Draw f on a line, with the points of the first run projected onto it."""
-    instance, params = case.instance, case.params[np.isfinite(case.params).all(axis=1)]
+    instance = case.instance
+    params = case.params[np.isfinite(case.params).all(axis=1)]
     optimum = np.asarray(instance.member.optimum)
     origin, name = (params[-1], "x_T") if np.isnan(optimum).any() else (optimum, "x^*")
     length = float(np.linalg.norm(params[0] - origin)) or 1.0
     direction = (params[0] - origin) / length
-    places = (params - origin) @ direction
-    low, high = min(places.min(), 0.0), max(places.max(), 0.0)
+    positions = (params - origin) @ direction
+
+    low = min(positions.min(), 0.0)
+    high = max(positions.max(), 0.0)
     grid = np.linspace(low - 0.1 * (high - low), high + 0.1 * (high - low), 200)
     points = np.concatenate([origin + grid[:, None] * direction, params])
     with claims.as_numpy():
-        along, at_params = np.split(_values(instance.member, points, family=instance.family), [len(grid)])
-    axis.plot(grid, along, color=figures.GREY, label="f on this line")
-    axis.plot(places, at_params, marker="o", linewidth=0.6, color=figures.COLORS[2], label="$f(x_t)$ of the run")
-    axis.annotate("$x_0$", (places[0], at_params[0]), textcoords="offset points", xytext=(-12, 0))
+        line_values, run_values = np.split(
+            _objective_values(instance.member, points, family=instance.family), [len(grid)]
+        )
+
+    axis.plot(grid, line_values, color=figures.GREY, label="f on this line")
+    axis.plot(positions, run_values, marker="o", linewidth=0.6, color=figures.COLORS[2], label="$f(x_t)$ of the run")
+    axis.annotate("$x_0$", (positions[0], run_values[0]), textcoords="offset points", xytext=(-12, 0))
     axis.set(xlabel=f"position on the line from ${name}$ to $x_0$", ylabel="$f - f^*$", title="The function")
     axis.legend()
-    _label_in_full(axis.xaxis)
-    _label_in_full(axis.yaxis)
+    _use_full_tick_labels(axis.xaxis)
+    _use_full_tick_labels(axis.yaxis)
 
 
 def _draw_gradients(axis: Axes, table: Gradients) -> None:
@@ -168,19 +183,23 @@ def _draw_gradients(axis: Axes, table: Gradients) -> None:
     if not table.steps.size:
         axis.set_axis_off()
         return
+
     numbers = np.column_stack([table.entries, table.norms])
     shades = np.column_stack([np.where(np.isfinite(table.entries), table.entries, 0.0), np.zeros(len(numbers))])
     axis.imshow(shades / (np.abs(shades).max() or 1.0), cmap="PuOr", vmin=-2.5, vmax=2.5, aspect="auto")
     for (row, column), number in np.ndenumerate(numbers):
         axis.text(column, row, f"{number + 0.0:.3g}", ha="center", va="center", size=6.5)
-    rows = [
-        f"t = {t}" + f", worker {worker}" * bool(table.workers.any()) + f", age {age}" * bool(table.ages.any())
-        for t, worker, age in zip(table.steps, table.workers, table.ages, strict=True)
-    ]
+
+    template = "t = {0}"
+    if table.workers.any():
+        template += ", worker {1}"
+    if table.ages.any():
+        template += ", age {2}"
+    labels = list(map(template.format, table.steps, table.workers, table.ages))
     for row in table.gaps:
         axis.axhline(row - 0.5, color="black", linestyle=":")
-    axis.set_yticks(range(len(rows)), rows)
-    axis.set_xticks(range(numbers.shape[1]), [*(f"g[{each}]" for each in table.coordinates), "‖g‖"])
+    axis.set_yticks(range(len(labels)), labels)
+    axis.set_xticks(range(numbers.shape[1]), [*(f"g[{coordinate}]" for coordinate in table.coordinates), "‖g‖"])
     axis.tick_params(length=0, labeltop=True, labelbottom=False)
     axis.spines[:].set_visible(False)
     axis.grid(visible=False)

@@ -23,7 +23,7 @@ from functools import partial
 import numpy as np
 
 from tools.accelerator import sides
-from tools.accelerator.cases import BFLOAT16, DEFAULT, EXACT, TIMED, VARIANTS, Trajectory, of_model
+from tools.accelerator.cases import BFLOAT16, DEFAULT, EXACT, TIMED, VARIANTS, Trajectory, model_case
 from tools.accelerator.findings import Finding, attempt
 
 ON_CPU = {"JAX_PLATFORMS": "cpu"}
@@ -48,14 +48,15 @@ def variants(size: str) -> Iterator[Finding]:
     from elastic_jax.benchmarks import relaxed  # here, since it takes seconds and models do not need it
 
     num_different = 0
-    with sides.computing(size, VARIANTS, {}) as here, sides.computing(size, VARIANTS, ON_CPU) as on_cpu:
+    with sides.computing(size, VARIANTS, {}) as on_device, sides.computing(size, VARIANTS, ON_CPU) as on_cpu:
         for case in VARIANTS:
 
             def compare(case: str = case) -> Finding:
                 nonlocal num_different
-                run, reference = here(case), on_cpu(case)
+                run = on_device(case)
+                reference = on_cpu(case)
                 num_different += schedule_differences(run, reference)
-                return compared(f"{relaxed.CASES[case][0]} ({case})", run, reference, VARIANT_LIMIT)
+                return compare_trajectories(f"{relaxed.CASES[case][0]} ({case})", run, reference, VARIANT_LIMIT)
 
             yield attempt(case, compare)
     yield Finding("active workers and staleness, all variants", num_different, "entries differ", 0)
@@ -66,13 +67,13 @@ def model(size: str, name: str) -> Iterator[Finding]:
 
     Args:
         size: "small" or "full".
-        name: as `cases.of_model` takes it.
+        name: as `cases.model_case` takes it.
     """
     precisions = (EXACT, BFLOAT16) if size == "small" else (EXACT, BFLOAT16, DEFAULT)  # a CPU rounds no factors
-    cases = {precision: of_model(name, precision) for precision in precisions}
+    cases = {precision: model_case(name, precision) for precision in precisions}
     references = [cases[EXACT], cases[BFLOAT16]]
     with (
-        sides.computing(size, list(cases.values()), {}) as here,
+        sides.computing(size, list(cases.values()), {}) as on_device,
         sides.computing(size, references, ON_CPU) as on_cpu,
     ):
         for precision, case in cases.items():
@@ -82,14 +83,15 @@ def model(size: str, name: str) -> Iterator[Finding]:
                 limit = MODEL_LIMIT
                 if precision != EXACT:
                     limit = BFLOAT16_FACTOR * distance(on_cpu(cases[BFLOAT16]), reference)
-                return compared(case, here(case), reference, limit)
+                return compare_trajectories(case, on_device(case), reference, limit)
 
             yield attempt(case, compare)
 
 
 def options(size: str) -> Iterator[Finding]:
     """Compare the results and times of runs with and without each option, in one process after the other."""
-    cases, flags = TIMED[: 1 if size == "small" else None], os.environ.get("XLA_FLAGS", "")
+    cases = TIMED[:1] if size == "small" else TIMED
+    flags = os.environ.get("XLA_FLAGS", "")
     with sides.computing(size, cases, {}) as usual:
         references = {case: usual(case) for case in cases}
     for name, option in UNCONFIRMED.items():
@@ -99,9 +101,10 @@ def options(size: str) -> Iterator[Finding]:
                 yield Finding(f"{case}, {name}", distance(changed(case), reference), "relative", MODEL_LIMIT, note)
 
 
-def compared(case: str, run: Trajectory, reference: Trajectory, limit: float) -> Finding:
+def compare_trajectories(case: str, run: Trajectory, reference: Trajectory, limit: float) -> Finding:
     """Return the distance after the last step, with that after the first in the note."""
-    first, last = distance(run, reference, 1), distance(run, reference)
+    first = distance(run, reference, 1)
+    last = distance(run, reference)
     note = f"{first:.1e} after step 1; {len(reference.params) - 1} steps"
     return Finding(case, last, "relative", limit, note, details={"after_first_step": first})
 
@@ -114,8 +117,7 @@ def distance(run: Trajectory, reference: Trajectory, step: int = -1) -> float:
 
 def schedule_differences(run: Trajectory, reference: Trajectory) -> int:
     """Count the entries of `workers` and `staleness` that are not the same."""
-    pairs = ((run.workers, reference.workers), (run.staleness, reference.staleness))
-    return sum(int(np.sum(first != second)) for first, second in pairs)
+    return int(np.sum(run.workers != reference.workers) + np.sum(run.staleness != reference.staleness))
 
 
 def replays(size: str, platform: str) -> Iterator[Finding]:
@@ -123,7 +125,7 @@ def replays(size: str, platform: str) -> Iterator[Finding]:
     environment = {"JAX_ENABLE_COMPILATION_CACHE": "false"}  # each process compiles for itself
     if platform == "gpu":
         environment["XLA_FLAGS"] = f"{os.environ.get('XLA_FLAGS', '')} {FLAG}".strip()
-    cases = [of_model(name, DEFAULT) for name in REPLAYED[size]]
+    cases = [model_case(name, DEFAULT) for name in REPLAYED[size]]
     runs: list[dict[str, Trajectory]] = []
     for _ in range(1 + NUM_REPLAYS):
         with sides.computing(size, cases, environment) as get:
@@ -131,10 +133,11 @@ def replays(size: str, platform: str) -> Iterator[Finding]:
     note = f"{NUM_REPLAYS} replays" + (f", {FLAG}" if platform == "gpu" else "")
     for case in cases:
         first, *others = (run[case] for run in runs)
-        yield attempt(case, partial(replayed, case, first, others, note))
+        yield attempt(case, partial(compare_replays, case, first, others, note))
 
 
-def replayed(case: str, run: Trajectory, others: list[Trajectory], note: str) -> Finding:
+def compare_replays(case: str, run: Trajectory, others: list[Trajectory], note: str) -> Finding:
     """Compare bits, so that NaN equals itself and 0 differs from -0."""
-    bits = [each.params.view(np.uint32) for each in (run, *others)]
-    return Finding(case, sum(int(np.sum(each != bits[0])) for each in bits[1:]), "numbers differ", 0, note)
+    bits = run.params.view(np.uint32)
+    num_different = sum(int(np.sum(replay.params.view(np.uint32) != bits)) for replay in others)
+    return Finding(case, num_different, "numbers differ", 0, note)

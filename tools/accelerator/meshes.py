@@ -20,7 +20,10 @@ from elastic_jax.problems import language_model
 from tools.accelerator import agreement, memory
 from tools.accelerator.findings import Finding, attempt
 
-NUM_VIRTUAL, NUM_WORKERS, NUM_STEPS, BATCH_SIZE = 4, 2, 4, 16
+NUM_VIRTUAL = 4
+NUM_WORKERS = 2
+NUM_STEPS = 4
+BATCH_SIZE = 16
 COMPARED: Mapping[str, Mapping[str, Any]] = {
     "outer_optimizer_sgd": {"period": 2},
     "parameter_server_sgd": {},  # one active worker, whose gradient all devices compute together
@@ -44,25 +47,32 @@ def two_axes(size: str, platform: str) -> Iterator[Finding]:
     per_worker = max(2, num_devices // NUM_WORKERS)
     mesh = devices.make_mesh(num_devices, devices_per_worker=per_worker)
     where = f"{num_devices} devices, {per_worker} a worker"
-    yield attempt(case := f"memory of a device, {where}", partial(held, case, mesh, size))
+
+    case = f"memory of a device, {where}"
+    yield attempt(case, partial(measure_device_memory, case, mesh, size))
     for variant in COMPARED:
-        yield attempt(case := f"{variant}, {where}", partial(compared, case, variant, mesh, size))
+        case = f"{variant}, {where}"
+        yield attempt(case, partial(compare_with_one_device, case, variant, mesh, size))
 
 
-def held(case: str, mesh: Mesh, size: str) -> Finding:
+def measure_device_memory(case: str, mesh: Mesh, size: str) -> Finding:
     """Compare the peak of the fullest device with `run.footprint`; if devices do not count it, compare the state."""
     model = {**LARGE_MODELS[size], "is_scanned": True}
-    problem, algorithm = _built("outer_optimizer_sgd", model, mesh, period=2, optimizer=optax.adamw(1e-4))
+    problem, algorithm = _build_training("outer_optimizer_sgd", model, mesh, period=2, optimizer=optax.adamw(1e-4))
     params = problem.init(jax.random.key(0))
     expected = run.footprint(algorithm, params, problem.data, mesh=mesh)
     state = _train(algorithm, problem, params, mesh).state
     peak = peak_bytes(mesh)
     if peak is None:
         measured = sum(max(part.data.nbytes for part in leaf.addressable_shards) for leaf in jax.tree.leaves(state))
-        planned, limit = expected.state, memory.LIMIT
+        planned = expected.state
+        limit = memory.LIMIT
         remark = "; these devices do not count their memory, so only the state is compared"
     else:
-        measured, planned, limit, remark = peak, expected.memory, PEAK_LIMIT, ""
+        measured = peak
+        planned = expected.memory
+        limit = PEAK_LIMIT
+        remark = ""
     note = f"{measured / 1e6:.2f} MB; the footprint is {planned / 1e6:.2f} MB{remark}"
     details = {"measured_bytes": measured, "footprint": expected._asdict()}
     return Finding(case, measured / planned, "of the footprint", limit, note, details=details)
@@ -73,19 +83,21 @@ def peak_bytes(mesh: Mesh) -> int | None:
     return max((device.memory_stats() or {}).get("peak_bytes_in_use", 0) for device in mesh.local_devices) or None
 
 
-def compared(case: str, variant: str, mesh: Mesh, size: str) -> Finding:
+def compare_with_one_device(case: str, variant: str, mesh: Mesh, size: str) -> Finding:
     """Return the relative distance of a run on the mesh from that on one device, with products in full precision."""
-    ends = []
+    final_params = []
     with jax.default_matmul_precision("highest"):
-        for own in (mesh, None):
-            problem, algorithm = _built(variant, MODELS[size], own, step_size=0.05, **COMPARED[variant])
+        for run_mesh in (mesh, None):
+            problem, algorithm = _build_training(variant, MODELS[size], run_mesh, step_size=0.05, **COMPARED[variant])
             start = problem.init(jax.random.key(0))
-            ends.append(_flat(_train(algorithm, problem, start, own).params))
-    distance = float(np.linalg.norm(ends[0] - ends[1]) / np.linalg.norm(ends[1] - _flat(start)))
+            final_params.append(_flatten(_train(algorithm, problem, start, run_mesh).params))
+    distance = float(
+        np.linalg.norm(final_params[0] - final_params[1]) / np.linalg.norm(final_params[1] - _flatten(start))
+    )
     return Finding(case, distance, "relative", agreement.MODEL_LIMIT, f"from one device, after {NUM_STEPS} steps")
 
 
-def _built(
+def _build_training(
     variant: str, model: Mapping[str, Any], mesh: Mesh | None, **options: Any
 ) -> tuple[base.Problem, base.Algorithm]:
     problem = language_model.build(num_workers=NUM_WORKERS, batch_size=BATCH_SIZE, mesh=mesh, **model)
@@ -93,9 +105,17 @@ def _built(
 
 
 def _train(algorithm: base.Algorithm, problem: base.Problem, params: base.Params, mesh: Mesh | None) -> run.Result:
-    options: dict[str, Any] = {"num_steps": NUM_STEPS, "check": "every_step", "progress": False}
-    return run.run(algorithm, params, problem.data, key=jax.random.key(1), mesh=mesh, **options)
+    return run.run(
+        algorithm,
+        params,
+        problem.data,
+        key=jax.random.key(1),
+        mesh=mesh,
+        num_steps=NUM_STEPS,
+        check="every_step",
+        progress=False,
+    )
 
 
-def _flat(params: base.Params) -> np.ndarray:
+def _flatten(params: base.Params) -> np.ndarray:
     return np.concatenate([np.ravel(leaf) for leaf in jax.tree.leaves(devices.gather(params))])

@@ -11,10 +11,10 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
-from elastic_jax import algorithms, base, data, keys, problems, run
+from elastic_jax import algorithms, base, data, problems, run
 from elastic_jax._engine import xla
 from elastic_jax.algorithms import local_sgd
-from elastic_jax.benchmarks import relaxed
+from elastic_jax.benchmarks import relaxed, timing
 from elastic_jax.problems import language_model, quadratic
 from tools.accelerator.cases import BFLOAT16, EXACT, TIMED, Trajectory
 
@@ -29,70 +29,74 @@ PIXEL_SIDE = {"small": 1, "full": 4}
 """Each pixel of the 8x8 digits becomes a square with this side."""
 STRATEGY = {"small": "map", "full": "auto"}
 """Strategy of the oracle for each size; in a loop, the model is compiled only once for all of them."""
-VARIANT_STEPS, MODEL_STEPS, MODEL_BATCH = 50, 4, 8
+VARIANT_STEPS = 50
+MODEL_STEPS = 4
+MODEL_BATCH = 8
 
 
 def follow(case: str, size: str) -> Trajectory:
     """Compute a case on the default device.
 
     Args:
-        case: one of `cases.VARIANTS` or `cases.TIMED`, or as `cases.of_model` names it.
+        case: one of `cases.VARIANTS` or `cases.TIMED`, or as `cases.model_case` names it.
         size: of models, "small" or "full"; small ones are compiled quickly and run slowly.
     """
     if case in TIMED:
-        return _timed(case, size)
+        return _time_variant(case, size)
     if case in relaxed.CASES:
         variant, parts = relaxed.CASES[case]
         problem = quadratic.build(num_workers=relaxed.NUM_WORKERS, dim=1000)
         build = algorithms.variant(variant).build
         algorithm = build(problem.oracle, num_workers=relaxed.NUM_WORKERS, step_size=0.05, **parts)
-        return _follow(algorithm, problem, VARIANT_STEPS, size)
+        return _record_steps(algorithm, problem, VARIANT_STEPS, size)
     model, _, precision = case.partition(", ")
-    problem = _model(model, size, is_bfloat16=precision == BFLOAT16)
+    problem = _build_model(model, size, is_bfloat16=precision == BFLOAT16)
     algorithm = local_sgd.build(problem.oracle, num_workers=problem.num_workers, step_size=0.05)
     with jax.default_matmul_precision("highest" if precision == EXACT else "default"):
-        return _follow(algorithm, problem, MODEL_STEPS, size)
+        return _record_steps(algorithm, problem, MODEL_STEPS, size)
 
 
-def _timed(variant: str, size: str) -> Trajectory:
+def _time_variant(variant: str, size: str) -> Trajectory:
     problem = problems.problem("mlp").build(num_workers=8, widths=(8,) if size == "small" else (2048, 2048))
-    algorithm, key = algorithms.variant(variant).build(problem.oracle, num_workers=8), jax.random.key(0)
-    train = partial(run.run, algorithm, start := problem.init(key), problem.data, key=key, progress=False)
+    algorithm = algorithms.variant(variant).build(problem.oracle, num_workers=8)
+    key = jax.random.key(0)
+    start = problem.init(key)
+    train = partial(run.run, algorithm, start, problem.data, key=key, progress=False)
     with jax.default_matmul_precision("highest"):
         results = [train(num_steps=VARIANT_STEPS) for _ in range(5)]
-    ends, unknown = np.stack([_flat(start), _flat(results[0].params)]), np.zeros((0, 0), np.int32)
-    return Trajectory(ends, unknown, unknown, float(np.median([each.seconds for each in results])))
+    ends = np.stack([_flatten(start), _flatten(results[0].params)])
+    unknown = np.zeros((0, 0), np.int32)
+    return Trajectory(ends, unknown, unknown, float(np.median([result.seconds for result in results])))
 
 
-def _model(name: str, size: str, *, is_bfloat16: bool) -> base.Problem:
-    own = dict(MODELS[name][size])
+def _build_model(name: str, size: str, *, is_bfloat16: bool) -> base.Problem:
+    options = dict(MODELS[name][size])
     if name != "language_model":
-        digits, square = data.load("digits"), np.ones((1, PIXEL_SIDE[size], PIXEL_SIDE[size], 1), np.uint8)
-        own["dataset"] = digits._replace(
+        digits = data.load("digits")
+        square = np.ones((1, PIXEL_SIDE[size], PIXEL_SIDE[size], 1), np.uint8)
+        options["dataset"] = digits._replace(
             train_inputs=np.kron(digits.train_inputs, square), test_inputs=np.kron(digits.test_inputs, square)
         )
     build = problems.problem(name).build
-    own |= {"batch_size": MODEL_BATCH, "strategy": STRATEGY[size], "is_bfloat16": is_bfloat16}
-    return build(num_workers=MODEL_WORKERS[size], **own)
+    options |= {"batch_size": MODEL_BATCH, "strategy": STRATEGY[size], "is_bfloat16": is_bfloat16}
+    return build(num_workers=MODEL_WORKERS[size], **options)
 
 
-def _follow(algorithm: base.Algorithm, problem: base.Problem, num_steps: int, size: str) -> Trajectory:
+def _record_steps(algorithm: base.Algorithm, problem: base.Problem, num_steps: int, size: str) -> Trajectory:
     params = problem.init(jax.random.key(0))
-    # the kind of keys that `run.run` uses
-    state, key = algorithm.init(jax.random.key(1), params), keys.unrolled(jax.random.key(2))
+    start, _ = timing.begin(algorithm, params, problem.data, None)
 
     @(xla.jit_fast_compile if size == "small" else jax.jit)
     def steps(state: Any, data: Any, key: Array) -> Any:
         def step(state: Any, t: Array) -> Any:
             state, info = algorithm.step(base.step_key(key, t), state, data)
-            return state, (_flat(algorithm.global_params(state)), info.workers, info.staleness)
+            return state, (_flatten(algorithm.global_params(state)), info.workers, info.staleness)
 
         return lax.scan(step, state, jnp.arange(num_steps, dtype=jnp.int32))[1]
 
-    later, workers, staleness = map(np.asarray, steps(state, problem.data, key))
-    first = np.concatenate([np.ravel(leaf) for leaf in jax.tree.leaves(params)])
-    return Trajectory(np.concatenate([first[None], later]), workers, staleness)
+    later, workers, staleness = map(np.asarray, steps(*start))
+    return Trajectory(np.concatenate([_flatten(params)[None], later]), workers, staleness)
 
 
-def _flat(params: base.Params) -> Array:
+def _flatten(params: base.Params) -> Array:
     return jnp.concatenate([leaf.reshape(-1) for leaf in jax.tree.leaves(params)])

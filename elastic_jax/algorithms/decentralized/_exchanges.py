@@ -78,19 +78,21 @@ def exchange(
     """
     sent = swap(messages, partners)
     is_met = partners != jnp.arange(partners.shape[0], dtype=jnp.int32)
-    received, num_failures = sent, jnp.zeros(partners.shape, jnp.int32)
+    received = sent
+    num_failures = jnp.zeros(partners.shape, jnp.int32)
     if quantizer is not None:
-        apart = jnp.maximum(distances, distances[partners]) if has_distances(quantizer) else ()
-        received, num_failures = _of_each(
-            quantizer, partial(_decode, quantizer=quantizer), keys[partners], sent, references, apart
+        pair_distances = jnp.maximum(distances, distances[partners]) if has_distances(quantizer) else ()
+        received, num_failures = _map_rows(
+            quantizer, partial(_decode, quantizer=quantizer), keys[partners], sent, references, pair_distances
         )
     if resend:
         received = stacked.where_rows(num_failures > 0, sent, received)
     if partners.shape[0] > 2:  # two workers always have a partner
         received = stacked.where_rows(is_met, received, references)
+
     if has_distances(quantizer):
-        seen = _norms(quantizer, stacked.subtract(received, references))
-        distances = jnp.where(is_met, jnp.maximum(seen, distances / 2), distances)
+        observed = _norms(quantizer, stacked.subtract(received, references))
+        distances = jnp.where(is_met, jnp.maximum(observed, distances / 2), distances)
     return Received(received, distances, jnp.where(is_met, num_failures, 0))
 
 
@@ -131,8 +133,8 @@ def _norms(quantizer: Compressor | None, rows: PyTree) -> Array:
     """Return float32[k], the norms of the rows in the norm of the quantiser."""
     assert quantizer is not None
     assert quantizer.nearness is not None
-    return jnp.asarray(_of_each(quantizer, quantizer.nearness.norm, rows), jnp.float32)
+    return jnp.asarray(_map_rows(quantizer, quantizer.nearness.norm, rows), jnp.float32)
 
 
-def _of_each(quantizer: Compressor, function: Callable[..., PyTree], *rows: PyTree) -> PyTree:
+def _map_rows(quantizer: Compressor, function: Callable[..., PyTree], *rows: PyTree) -> PyTree:
     return stacked.map_rows(function, *rows, in_turn=False, is_split=quantizer.gathers != "message")

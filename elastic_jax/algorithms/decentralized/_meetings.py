@@ -79,13 +79,16 @@ def edges(topology: topologies.Topology) -> Meetings:
     after each meeting: c = H - 1.
     """
     topologies.check(topology)
-    n, pairs = topologies.num_workers(topology), topologies.edges(topology)
-    _check_someone(topology)
-    # two workers are all workers, whose order is fixed
+    n = topologies.num_workers(topology)
+    pairs = topologies.edges(topology)
+    _require_two_workers(topology)
+
+    # with n = 2 all workers are active, so they must stay in order, see `all_active`
     table = pairs if n == 2 else np.concatenate([pairs, pairs[:, ::-1]])
-    most, m = int(topologies.degrees(topology).max()), len(pairs)
+    m = len(pairs)
+    share = int(topologies.degrees(topology).max()) / (2 * m)
     contraction = topologies.laplacian_lambda_2(topology) / (2 * m)
-    apart = partial(_apart_by_edges, num_workers=n, contraction=contraction, share=most / (2 * m))
+    apart = partial(_apart_by_edges, num_workers=n, contraction=contraction, share=share)
     return Meetings(
         draw=partial(_draw_edge, table=table.astype(np.int32)),
         num_workers=n,
@@ -93,7 +96,7 @@ def edges(topology: topologies.Topology) -> Meetings:
         num_draws=m,
         contraction=contraction,
         apart=apart,
-        spread=partial(_spread_of_edges, apart=apart, share=most / (2 * m)),
+        spread=partial(_spread_of_edges, apart=apart, share=share),
     )
 
 
@@ -105,7 +108,7 @@ def matchings(topology: topologies.Topology) -> Meetings:
     Apart: G' <= ρ (G + √n α H M) with ρ = √(1 - p), so G <= √n α H M ρ/(1 - ρ).
     """
     mixing = mixings.matchings(topology)
-    _check_someone(topology)
+    _require_two_workers(topology)
     table = mixings.partners(topology)
     n = mixing.num_rows
     return Meetings(
@@ -185,12 +188,12 @@ def advance(
 def pick_one_per_pair(key: Array, partners: Array) -> Array:
     """Return bool[k]: True for one worker of each pair, chosen at random; False for workers that rest."""
     coins = jax.random.bits(key, partners.shape, jnp.uint32)
-    here = jnp.arange(partners.shape[0], dtype=jnp.int32)
+    positions = jnp.arange(partners.shape[0], dtype=jnp.int32)
     is_tie = coins == coins[partners]
-    return (coins > coins[partners]) | (is_tie & (here < partners))
+    return (coins > coins[partners]) | (is_tie & (positions < partners))
 
 
-def _check_someone(topology: topologies.Topology) -> None:
+def _require_two_workers(topology: topologies.Topology) -> None:
     n = topologies.num_workers(topology)
     if n < 2:
         raise ValueError(

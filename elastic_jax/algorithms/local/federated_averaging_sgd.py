@@ -57,7 +57,7 @@ ADDED = {"last_average": _servers.mean_of_clients}
 
 OPT_STATES = ("kept", "reset")
 
-_SAMPLED = "every step moves the optimiser states of the participants, which stay on the devices of their workers"
+_EXTRA_TRAFFIC = "every step moves the optimiser states of the participants, which stay on the devices of their workers"
 
 
 class State(NamedTuple):
@@ -120,9 +120,12 @@ def step(
     num_workers: int,
 ) -> tuple[State, Info]:
     """One local step of the c participants, and the server step at the end of a round: the equations of the module."""
-    keys, workers, t = base.split_key(key), state.participants, state.num_steps
+    keys = base.split_key(key)
+    workers = state.participants
+    t = state.num_steps
     was_due, is_due = (timetables.is_due(steps, period, first_exchange) for steps in (t, t + 1))
-    rows, weights = None if num_sampled == num_workers else workers, _shares(workers, worker_weights)
+    rows = None if num_sampled == num_workers else workers
+    weights = _shares(workers, worker_weights)
 
     # read: v^i = x^i
     views = state.local_params
@@ -237,8 +240,9 @@ def build(
     num_workers = arguments.worker_count(num_workers)
     size, optimizer = base.make_optimizer(step_size, optimizer)
     period = arguments.positive_integer("period", period)
-    given = num_workers if num_sampled is None else num_sampled
-    num_sampled = arguments.integer("num_sampled", given, low=1, high=num_workers)
+    if num_sampled is None:
+        num_sampled = num_workers
+    num_sampled = arguments.integer("num_sampled", num_sampled, low=1, high=num_workers)
     weights = arguments.weights("worker_weights", worker_weights, number=num_workers)
     arguments.one_of("opt_states_at_joining", opt_states_at_joining, OPT_STATES)
     if server_optimizer is not None:
@@ -261,7 +265,7 @@ def build(
         step_size=size,
         update_rule=None if proximal is None else "steps along the gradients and a proximal term",
         communication=base.Communication("server"),
-        extra_traffic=_SAMPLED if num_sampled < num_workers and size is None else None,
+        extra_traffic=_EXTRA_TRAFFIC if num_sampled < num_workers and size is None else None,
     )
 
 

@@ -157,7 +157,8 @@ def consistency_bound(
     del params
     if anchor_decay > 0:
         return None
-    n, period = num_workers, timetables.longest(period, first_exchange)
+    n = num_workers
+    period = timetables.longest(period, first_exchange)
     in_round = 1 - (1 - pull) / n + (n - 1) * (1 - pull) / n
     missing = (period - 1) * in_round + 2 * period * (1 - 1 / n) * (1 - pull) / pull
     return bounds.of_missing_updates(missing, step_size, constants)
@@ -228,6 +229,6 @@ def _meet(
     """Pull the workers towards the anchor that has arrived, and compute the next one."""
     rows, anchor = stacked.wide((local_params, anchor_params))
     rows = jax.tree.map(lambda rows, one: (1.0 - pull) * rows + pull * one[None], rows, anchor)
-    behind = stacked.subtract(anchor, stacked.worker_mean(rows))
-    anchor_momentum = stacked.add(stacked.scale(anchor_decay, anchor_momentum), behind)
+    pseudo_gradient = stacked.subtract(anchor, stacked.worker_mean(rows))
+    anchor_momentum = stacked.add(stacked.scale(anchor_decay, anchor_momentum), pseudo_gradient)
     return stacked.like(rows, local_params), stacked.subtract(anchor_params, anchor_momentum), anchor_momentum

@@ -61,7 +61,7 @@ SGD_LIMIT: Mapping[str, Any] = {"period": 1}
 EXACT: tuple[Mapping[str, Any], ...] = ({"period": 4}, {"period": 4, "num_sampled": 2})
 """Arguments with which workers with different data converge to the optimum, if gradients are exact."""
 
-_SAMPLED = "every step reads the controls of the participants, which stay on the devices of their workers"
+_EXTRA_TRAFFIC = "every step reads the controls of the participants, which stay on the devices of their workers"
 
 
 class State(NamedTuple):
@@ -115,35 +115,37 @@ def step(
     num_workers: int,
 ) -> tuple[State, Info]:
     """One local step of the c participants, and the server step at the end of a round: the equations of the module."""
-    keys, workers = base.split_key(key), state.participants
+    keys = base.split_key(key)
+    workers = state.participants
     is_due = timetables.is_due(state.num_steps + 1, period, first_exchange)
     rows = None if num_sampled == num_workers else workers
 
     # read: v^i = x^i
-    views, own_states = state.local_params, stacked.take_rows(state.opt_states, rows)
+    views = state.local_params
+    own_states = stacked.take_rows(state.opt_states, rows)
     own_states = stacked.at_step(own_states, state.num_steps, optimizer, stacked.first(views))
 
     # compute: g^i = g_i(v^i, ξ^i), u^i = -α g^i, y^i = x^i + u^i + α (q^i - q)
     losses, grads = oracle(stacked.worker_keys(keys.samples, workers), views, data, workers)
     updates, own_states = stacked.update_optimizers(optimizer, grads, own_states, views, losses)
     own_controls = stacked.take_rows(state.controls, rows)
-    differences = _less(own_controls, state.mean_control)
+    differences = _subtract_from_rows(own_controls, state.mean_control)
     corrections = stacked.scale(duals.step_size_now(step_size, state.num_steps), differences)
     stepped_params = stacked.add(stacked.add(views, updates), corrections)
 
     # communicate, every H steps: x^i = z = z + ε mean(y^i - z), q^i = q^i - q + (z - y^i)/(α H), q = mean(q^i)
     def serve() -> tuple[PyTree, ...]:
-        changes = _less(*stacked.wide((stepped_params, state.round_start)))
+        changes = _subtract_from_rows(*stacked.wide((stepped_params, state.round_start)))
         z = stacked.add(state.round_start, stacked.scale(server_step_size, stacked.worker_mean(changes)))
         size = duals.step_size_of_round(step_size, state.num_steps, period, first_exchange)
-        new = stacked.subtract(differences, stacked.scale(1.0 / size, changes))
-        moved = stacked.worker_mean(stacked.subtract(new, own_controls))
-        mean = stacked.add(state.mean_control, stacked.scale(num_sampled / num_workers, moved))
+        new_controls = stacked.subtract(differences, stacked.scale(1.0 / size, changes))
+        mean_change = stacked.worker_mean(stacked.subtract(new_controls, own_controls))
+        mean = stacked.add(state.mean_control, stacked.scale(num_sampled / num_workers, mean_change))
         drawn = mixings.draw_participants(keys.schedule, num_sampled=num_sampled, num_workers=num_workers)
-        return drawn, stacked.broadcast(z, num_sampled), z, stacked.put_rows(state.controls, rows, new), mean
+        return drawn, stacked.broadcast(z, num_sampled), z, stacked.put_rows(state.controls, rows, new_controls), mean
 
-    unserved = workers, stepped_params, state.round_start, state.controls, state.mean_control
-    participants, x, z, controls, mean_control = stacked.if_due(is_due, serve, lambda: unserved, is_buffered=True)
+    unchanged = workers, stepped_params, state.round_start, state.controls, state.mean_control
+    participants, x, z, controls, mean_control = stacked.if_due(is_due, serve, lambda: unchanged, is_buffered=True)
 
     # apply
     opt_states = stacked.put_rows(state.opt_states, rows, own_states)
@@ -252,10 +254,10 @@ def build(
         server_step_size=arguments.positive_real("server_step_size", server_step_size),
         step_size=size,
         communication=base.Communication("server"),
-        extra_traffic=_SAMPLED if num_sampled < num_workers else None,
+        extra_traffic=_EXTRA_TRAFFIC if num_sampled < num_workers else None,
     )
 
 
-def _less(rows: PyTree, one: PyTree) -> PyTree:
+def _subtract_from_rows(rows: PyTree, params: PyTree) -> PyTree:
     """Subtract one set of parameters [...] from each of the rows [c, ...]."""
-    return jax.tree.map(lambda leaf, other: leaf - other[None], rows, one)
+    return jax.tree.map(lambda leaf, other: leaf - other[None], rows, params)

@@ -47,7 +47,7 @@ ROUTE = _routes.crashes
 
 _FEW = 32
 """Number of workers up to which n sums of n updates cost less than a condition that avoids them."""
-_IN_A_CRASH = "in a step with a crash, each survivor adds up its own selection of the n updates"
+_EXTRA_COST = "in a step with a crash, each survivor adds up its own selection of the n updates"
 
 
 class State(NamedTuple):
@@ -138,13 +138,15 @@ def step(
 def _receive(rows: PyTree, shares: Array, updates: PyTree, change: Params, *, has_crash: Array) -> PyTree:
     """Return y^i + Σ_j shares^ij u^j, [n, ...]. In a step without a crash, that sum is `change` for every survivor."""
 
-    def own_sums() -> PyTree:
+    def per_worker_sums() -> PyTree:
         return stacked.pooled_sum(shares, updates)
 
-    def one_sum() -> PyTree:
+    def shared_sum() -> PyTree:
         return stacked.only_rows(jnp.any(shares > 0, axis=1), stacked.broadcast(change, len(shares)))
 
-    return stacked.add(rows, own_sums() if len(shares) <= _FEW else lax.cond(has_crash, own_sums, one_sum))
+    return stacked.add(
+        rows, per_worker_sums() if len(shares) <= _FEW else lax.cond(has_crash, per_worker_sums, shared_sum)
+    )
 
 
 def global_params(state: State) -> Params:
@@ -176,10 +178,12 @@ def consistency_bound(
         return 0.0
     if not isinstance(step_size, float):
         return None
+
     bounds = []
     if constants.grad_second_moment is not None:
         bounds.append((1 + substitute) ** 2 * constants.grad_second_moment)
-    smoothness, variance = constants.smoothness, constants.grad_variance
+    smoothness = constants.smoothness
+    variance = constants.grad_variance
     is_identical = constants.heterogeneity == 0 and not crashes.is_adaptive
     if substitute and is_identical and smoothness is not None and variance is not None:  # noqa: SIM102
         if 6 * step_size * smoothness * lost <= 1:
@@ -241,6 +245,6 @@ def build(
         crashes=crashes,
         substitute=substitute,
         step_size=size,
-        extra_cost=_IN_A_CRASH,
+        extra_cost=_EXTRA_COST,
     )
     return worker_optimizers.checked(algorithm, optimizer, own_optimizers)

@@ -95,7 +95,8 @@ def step(
 ) -> tuple[State, Info]:
     """One round of all n workers: the equations of the module, in order."""
     key_samples = base.split_key(key).samples
-    workers, weights = jnp.arange(num_workers, dtype=jnp.int32), arrays.of_numbers(worker_weights)
+    workers = jnp.arange(num_workers, dtype=jnp.int32)
+    weights = arrays.of_numbers(worker_weights)
     sigma, new_sigma = (_penalty(t, step_size, penalty) for t in (state.num_steps, state.num_steps + 1))
 
     # read: v^i = x
@@ -111,10 +112,11 @@ def step(
         second_moments = jax.tree.map(
             lambda old, new: decay * old + (1.0 - decay) * new**2, state.second_moments, residuals
         )
-        shares = _shares(second_moments, state.num_steps, sigma, rho=rho, decay=decay, epsilon=epsilon)
-        moves = jax.tree.map(lambda share, left: -share * left, shares, residuals)
+        step_sizes = _adaptive_step_sizes(second_moments, state.num_steps, sigma, rho=rho, decay=decay, epsilon=epsilon)
+        moves = jax.tree.map(lambda size, residual: -size * residual, step_sizes, residuals)
     else:
-        second_moments, moves = (), stacked.scale(-1.0 / sigma, residuals)
+        second_moments = ()
+        moves = stacked.scale(-1.0 / sigma, residuals)
     duals = stacked.add(state.duals, stacked.scale(sigma, moves))
 
     # communicate: m^i = σ' w^i + π^i
@@ -235,14 +237,14 @@ def _penalty(num_steps: Array, step_size: StepSize | None, penalty: float | None
     return 1.0 / step_size(num_steps)
 
 
-def _shares(
+def _adaptive_step_sizes(
     second_moments: PyTree, num_steps: Array, sigma: float | Array, *, rho: float, decay: float, epsilon: float
 ) -> PyTree:
     """Return 1/(σ + ρ (√q̂ + ε)), q̂ = q/(1 - β^{t+1}): the step size of each parameter."""
     log_decay = math.log(decay) if decay > 0 else -math.inf
 
-    def of_leaf(leaf: Array) -> Array:
-        known = -jnp.expm1((num_steps + 1).astype(leaf.dtype) * log_decay)
-        return 1.0 / (jnp.asarray(sigma, leaf.dtype) + rho * (jnp.sqrt(leaf / known) + epsilon))
+    def leaf_step_sizes(leaf: Array) -> Array:
+        bias_correction = -jnp.expm1((num_steps + 1).astype(leaf.dtype) * log_decay)
+        return 1.0 / (jnp.asarray(sigma, leaf.dtype) + rho * (jnp.sqrt(leaf / bias_correction) + epsilon))
 
-    return jax.tree.map(of_leaf, second_moments)
+    return jax.tree.map(leaf_step_sizes, second_moments)

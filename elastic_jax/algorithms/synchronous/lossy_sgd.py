@@ -99,13 +99,13 @@ def init(
     """Initial state: every worker starts from `params` [...], and no message is missing."""
     params = arguments.float_params("params", params)
     received_params = stacked.broadcast(params, num_workers)
-    nothing = stacked.broadcast(stacked.zeros(received_params, is_wide=False), num_workers)
+    zeros = stacked.broadcast(stacked.zeros(received_params, is_wide=False), num_workers)
     return State(
         num_steps=jnp.zeros((), jnp.int32),
         params=() if piggyback else params,
         received_params=received_params,
-        pendings=nothing if piggyback else (),
-        stand_ins=jax.tree.map(jnp.copy, nothing) if piggyback and substitute else (),
+        pendings=zeros if piggyback else (),
+        stand_ins=jax.tree.map(jnp.copy, zeros) if piggyback and substitute else (),
         num_missing=jnp.zeros((num_workers, num_workers), jnp.int32),
         opt_states=stacked.init_optimizers(optimizer, received_params, key),
     )
@@ -125,7 +125,8 @@ def step(
     num_workers: int,
 ) -> tuple[State, Info]:
     """One round of all n workers: the equations of the module, in order."""
-    keys, workers = base.split_key(key), jnp.arange(num_workers, dtype=jnp.int32)
+    keys = base.split_key(key)
+    workers = jnp.arange(num_workers, dtype=jnp.int32)
 
     # read: v^i = y^i + (1/n) Σ_j S^ij
     views = state.received_params
@@ -139,11 +140,11 @@ def step(
 
     # communicate: R^i, with at most `max_missing` drops
     is_delivered = drops.draw(keys.schedule, state.num_steps, num_workers)
-    is_delivered = _within_budget(is_delivered, state.num_missing, piggyback=piggyback, max_missing=max_missing)
+    is_delivered = _limit_drops(is_delivered, state.num_missing, piggyback=piggyback, max_missing=max_missing)
     num_messages = _num_messages(state.num_missing).astype(jnp.float32) if piggyback else 1.0
 
     # apply: y^i = y^i + (1/n) Σ_R u^j, and what was dropped is sent again or lost
-    deliver = _with_piggyback if piggyback else _without_piggyback
+    deliver = _deliver_or_queue if piggyback else _deliver_or_lose
     new_state = deliver(state, stacked.pool(updates), is_delivered, substitute=substitute)
     return new_state._replace(num_steps=state.num_steps + 1, opt_states=opt_states), base.info(
         workers=workers,
@@ -157,22 +158,23 @@ def step(
     )
 
 
-def _with_piggyback(state: State, updates: PyTree, is_delivered: Array, *, substitute: bool) -> State:
+def _deliver_or_queue(state: State, updates: PyTree, is_delivered: Array, *, substitute: bool) -> State:
     """y^i = y^i + (1/n) Σ_R (P^ij + u^j); for j outside R, P^ij = P^ij + u^j and S^ij = S^ij + u^i."""
     shares = jnp.where(is_delivered, 1.0 / len(is_delivered), 0.0)
     # two sums, so that P^ij + u^j is computed only once, to be stored
-    resent, sent = jax.vmap(stacked.weighted_sum)(shares, state.pendings), stacked.pooled_sum(shares, updates)
+    resent = jax.vmap(stacked.weighted_sum)(shares, state.pendings)
+    sent = stacked.pooled_sum(shares, updates)
     pendings = jax.tree.map(lambda old, new: old + new[None], state.pendings, updates)
     stand_ins = jax.tree.map(lambda old, new: old + new[:, None], state.stand_ins, updates) if substitute else ()
     return state._replace(
         received_params=stacked.add(state.received_params, stacked.add(resent, sent)),
-        pendings=_keep(~is_delivered, pendings),
-        stand_ins=_keep(~is_delivered, stand_ins),
+        pendings=_mask_channels(~is_delivered, pendings),
+        stand_ins=_mask_channels(~is_delivered, stand_ins),
         num_missing=jnp.where(is_delivered, 0, state.num_missing + 1),
     )
 
 
-def _without_piggyback(state: State, updates: PyTree, is_delivered: Array, *, substitute: bool) -> State:
+def _deliver_or_lose(state: State, updates: PyTree, is_delivered: Array, *, substitute: bool) -> State:
     """y^i = y^i + (1/n) Σ_R u^j + (1 - |R|/n) u^i, x = x + (1/n) Σ_j u^j."""
     n = len(is_delivered)
     shares = jnp.where(is_delivered, 1.0 / n, 0.0)
@@ -217,26 +219,28 @@ def consistency_bound(
     """
     del params
     others = num_workers - 1
-    max_numbers = [] if max_missing is None else [max_missing]
+    limits = [] if max_missing is None else [max_missing]
     if drops.rate == 0 or others == 0:
-        max_numbers.append(0)
+        limits.append(0)
     if piggyback and drops.max_consecutive is not None:
-        max_numbers.append(others * drops.max_consecutive)
-    squares = [float(number) ** 2 for number in max_numbers]
+        limits.append(others * drops.max_consecutive)
+    squares = [float(limit) ** 2 for limit in limits]
     if piggyback and drops.rate is not None:
         squares.append((others * drops.rate + (others * drops.rate) ** 2) / (1 - drops.rate) ** 2)
     if min(squares, default=1.0) == 0:
         return 0.0
     if not isinstance(step_size, float):
         return None
+
     bounds = []
     if squares and constants.grad_second_moment is not None:
         bounds.append((1 + substitute) ** 2 * min(squares) * constants.grad_second_moment)
-    smoothness, variance = constants.smoothness, constants.grad_variance
+    smoothness = constants.smoothness
+    variance = constants.grad_variance
     is_identical = constants.heterogeneity == 0 and not drops.is_adaptive
-    if max_numbers and substitute and is_identical and smoothness is not None and variance is not None:  # noqa: SIM102
-        if 6 * step_size * smoothness * min(max_numbers) <= num_workers:
-            bounds.append((1.5 * min(max_numbers)) ** 2 * variance)
+    if limits and substitute and is_identical and smoothness is not None and variance is not None:  # noqa: SIM102
+        if 6 * step_size * smoothness * min(limits) <= num_workers:
+            bounds.append((1.5 * min(limits)) ** 2 * variance)
     return (step_size / num_workers) ** 2 * min(bounds) if bounds else None
 
 
@@ -309,7 +313,7 @@ def build(
     return worker_optimizers.checked(algorithm, optimizer, own_optimizers)
 
 
-def _within_budget(is_delivered: Array, num_missing: Array, *, piggyback: bool, max_missing: int | None) -> Array:
+def _limit_drops(is_delivered: Array, num_missing: Array, *, piggyback: bool, max_missing: int | None) -> Array:
     """Return which messages are delivered, bool[n, n]: a receiver's drops beyond `max_missing` do not happen."""
     if max_missing is None:
         return is_delivered
@@ -327,7 +331,7 @@ def _num_messages(num_missing: Array) -> Array:
     return num_pending + jnp.any((num_missing == 0) & is_other, axis=0).astype(jnp.int32)
 
 
-def _keep(is_kept: Array, rows: PyTree) -> PyTree:
+def _mask_channels(is_kept: Array, rows: PyTree) -> PyTree:
     """Return rows [n, n, ...] where `is_kept`, bool[n, n], else 0."""
     return jax.tree.map(
         lambda leaf: jnp.where(is_kept.reshape(*is_kept.shape, *[1] * (leaf.ndim - 2)), leaf, jnp.zeros_like(leaf)),

@@ -41,7 +41,11 @@ from proofs_check.watched import Watched
 ID = "EC:I17"
 NAME = "memory of outer gradients"
 
-NUM_WORKERS, DIM, NUM_RUNS, NUM_ROUNDS, PERIOD = 3, 4, 3, 12, 2
+NUM_WORKERS = 3
+DIM = 4
+NUM_RUNS = 3
+NUM_ROUNDS = 12
+PERIOD = 2
 OUTER_STEP_SIZE = 0.5
 KEPT = 0.25
 """1/r for `top_k`, and δ for the compressor that shortens messages."""
@@ -62,10 +66,10 @@ def tried(*, plant: Plant = watched.unchanged) -> Iterator[Recording]:
     """Yield runs with each of `PARTS`, for every variant with an outer optimiser and error feedback."""
     keys = watched.keys(num_runs=NUM_RUNS, num_steps=NUM_ROUNDS * PERIOD)
     noisy = np.random.default_rng(0).standard_normal((NUM_RUNS, NUM_ROUNDS * PERIOD, NUM_WORKERS, DIM))
-    given = {"step_size": cases.STEP_SIZE, "period": PERIOD, "outer_optimizer": optax.sgd(OUTER_STEP_SIZE)}
+    arguments = {"step_size": cases.STEP_SIZE, "period": PERIOD, "outer_optimizer": optax.sgd(OUTER_STEP_SIZE)}
     for name, build in settings.builds("outer_optimizer", "error_feedback"):
         for label, (parts, claims) in PARTS.items():
-            algorithm = plant(build(oracles.from_loss(jnp.vdot), num_workers=NUM_WORKERS, **given, **parts))
+            algorithm = plant(build(oracles.from_loss(jnp.vdot), num_workers=NUM_WORKERS, **arguments, **parts))
             grads = np.ones_like(noisy) if label == "steady" else noisy
             case = watched.record(f"{name} ({label})", algorithm, np.zeros((NUM_RUNS, DIM)), keys, grads)
             yield case._replace(claims=claims)
@@ -100,7 +104,8 @@ def virtual_moved(run: Watched) -> np.ndarray:
 
 def with_momentum(run: Watched) -> np.ndarray:
     """Return z of SGD with step size ε δ and momentum (1 - δ) β."""
-    momentum, params = np.zeros((NUM_RUNS, DIM)), [np.zeros((NUM_RUNS, DIM))]
+    momentum = np.zeros((NUM_RUNS, DIM))
+    params = [np.zeros((NUM_RUNS, DIM))]
     for move in moves(run).swapaxes(0, 1):
         momentum = (1 - KEPT) * run.error_feedback * momentum + move
         params.append(params[-1] - OUTER_STEP_SIZE * KEPT * momentum)
@@ -128,21 +133,23 @@ CLAIMS = (
 @bug
 def decaying_in_every_step(step: Taken) -> Any:
     """Multiply the memories by β once more in every local step."""
-    new_state, decay = step.new_state, step.bound["error_feedback"]
+    new_state = step.new_state
+    decay = step.bound["error_feedback"]
     return new_state._replace(outer_memories=(1.0 if decay is True else decay) * new_state.outer_memories)
 
 
 @bug
 def added_over_workers(step: Taken) -> Any:
     """Divide the sum of the messages by 1 instead of n, as for entries that only one worker has sent."""
-    old, new_state = step.state.outer_params, step.new_state
+    old = step.state.outer_params
+    new_state = step.new_state
     return new_state._replace(outer_params=old + NUM_WORKERS * (new_state.outer_params - old))
 
 
 def bugs() -> Bugs:
     """Plant memories that decay in every step, and a sum over workers in place of the mean."""
-    in_decaying = {"{setting}: memories decay in every step": decaying_in_every_step}
-    for found in watched.in_all(tried, in_decaying):
-        if "(top-k)" not in found.name:  # without decay this is no bug
-            yield found
+    plants = {"{setting}: memories decay in every step": decaying_in_every_step}
+    for planted_bug in watched.in_all(tried, plants):
+        if "(top-k)" not in planted_bug.name:  # without decay this is not a bug
+            yield planted_bug
     yield from watched.in_all(tried, {"{setting}: messages are added up": added_over_workers})

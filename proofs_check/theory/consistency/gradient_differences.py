@@ -48,7 +48,7 @@ def _pairs(values: Array) -> tuple[Array, Array]:
     return values[:, i], values[:, j]
 
 
-def _where_used(run: Run, values: Array) -> Array:
+def _mask_unused_pairs(run: Run, values: Array) -> Array:
     """Set values [T, P] to 0 for pairs with an unused slot."""
     i, j = _pairs(run.workers >= 0)
     return jnp.where(i & j, values, 0)
@@ -57,19 +57,20 @@ def _where_used(run: Run, values: Array) -> Array:
 def difference_sq(run: Run) -> Array:
     """Return ‖G_t^i - G_t^j‖²."""
     i, j = _pairs(run.grads)
-    return _where_used(run, norms_sq(i - j))
+    return _mask_unused_pairs(run, norms_sq(i - j))
 
 
 def of_views(run: Run) -> Array:
     """Return ‖ξ^i‖² + ‖ξ^j‖² + L² ‖v^i - v^j‖²."""
-    (noise_i, noise_j), (view_i, view_j) = _pairs(norms_sq(run.noises)), _pairs(run.views)
-    return _where_used(run, noise_i + noise_j + run.L**2 * norms_sq(view_i - view_j))
+    noise_i, noise_j = _pairs(norms_sq(run.noises))
+    view_i, view_j = _pairs(run.views)
+    return _mask_unused_pairs(run, noise_i + noise_j + run.L**2 * norms_sq(view_i - view_j))
 
 
 def stated(run: Run) -> Array:
     """Return 2 σ² + 2 L² (‖x - v^i‖² + ‖x - v^j‖²)."""
     i, j = _pairs(run.distances_sq)
-    return _where_used(run, 2 * run.variance + 2 * run.L**2 * (i + j))
+    return _mask_unused_pairs(run, 2 * run.variance + 2 * run.L**2 * (i + j))
 
 
 def has_pairs(case: Case) -> Hypothesis:
@@ -100,12 +101,13 @@ CLAIMS = (
 def bugs() -> Bugs:
     """Plant L or σ² that are too small where the bound is attained, opposite noises, and different workers."""
     isotropic = list(cases.exact(("isotropic",), applies_to=cases.takes_all))
-    alike = next(case for case in isotropic if not case.trajectory.distances_sq.any())
-    apart = next(case for case in isotropic if np.ptp(case.trajectory.views, axis=2).any())
-    run, grads = alike.trajectory, alike.trajectory.grads.copy()
+    equal_views = next(case for case in isotropic if not case.trajectory.distances_sq.any())
+    different_views = next(case for case in isotropic if np.ptp(case.trajectory.views, axis=2).any())
+    run = equal_views.trajectory
+    grads = run.grads.copy()
     grads[:, :, 1] = run.view_slopes[:, :, 1] - run.noises[:, :, 0]
-    opposite = alike._replace(trajectory=run._replace(grads=grads))
-    yield Bug("L understated by 2", apart, CLAIMS[:1], misread={"L": 0.5})
-    yield Bug("σ² understated by a tenth", alike, CLAIMS[1:], misread={"variance": 0.9})
+    opposite = equal_views._replace(trajectory=run._replace(grads=grads))
+    yield Bug("L understated by 2", different_views, CLAIMS[:1], misread={"L": 0.5})
+    yield Bug("σ² understated by a tenth", equal_views, CLAIMS[1:], misread={"variance": 0.9})
     yield Bug("noises that are opposite", opposite, expected="skipped")
-    yield Bug("workers that differ", alike.believing(heterogeneity=1.0), expected="skipped")
+    yield Bug("workers that differ", equal_views.believing(heterogeneity=1.0), expected="skipped")

@@ -50,12 +50,12 @@ def loses_for_ever(algorithm: Algorithm) -> bool:
     return lost is None or lost > 0
 
 
-def _lost(case: Case) -> np.ndarray:
+def _compression_errors(case: Case) -> np.ndarray:
     """Return G_t - Q_t."""
     return case.trajectory.grads + case.trajectory.updates / case.step_size
 
 
-claims.OF_RUNS["biases"] = lambda case: hypotheses.given_past(_lost(case))
+claims.OF_RUNS["biases"] = lambda case: hypotheses.given_past(_compression_errors(case))
 tried = claims.tried("linear", "rational", "quadratic", applies_to=loses_for_ever)
 
 
@@ -68,7 +68,8 @@ def moves_by_updates(case: Case) -> Hypothesis:
 
 def is_orthogonal(case: Case) -> Hypothesis:
     """Check that all gradients are the same, and that what is lost of them is orthogonal to what is sent."""
-    grads, lost = case.trajectory.grads, _lost(case)
+    grads = case.trajectory.grads
+    lost = _compression_errors(case)
     is_constant = bool(np.all(grads == grads[:1, :1]) and np.all(lost == lost[:1, :1]))
     product = float(np.abs(np.sum(lost * (grads - lost), axis=-1)).max())
     holds = is_constant and product <= statistics.ROUNDING
@@ -103,8 +104,8 @@ def largest_floor(run: Run) -> Array:
 
 def distances_from_all(run: Run) -> Array:
     """Return ‖y_t - v_t‖²."""
-    everything = run.params[0] - run.step_size * (jnp.cumsum(run.grads, axis=0) - run.grads)
-    return norms_sq(everything - run.views)
+    uncompressed_params = run.params[0] - run.step_size * (jnp.cumsum(run.grads, axis=0) - run.grads)
+    return norms_sq(uncompressed_params - run.views)
 
 
 def growth(run: Run) -> Array:

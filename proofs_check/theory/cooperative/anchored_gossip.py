@@ -87,9 +87,15 @@ def ties(name: str, gossip: np.ndarray, elasticities: np.ndarray | None = None, 
     """Return the case of a W with its best a and further ones; by default a grid, and a finer one around the best."""
     best = best_elasticity(gossip)
     others = np.append(np.linspace(0, 1, 21), best * np.linspace(0.9, 1.1, 8)) if elasticities is None else elasticities
-    every = np.append(best, others)
-    found = Ties(gossip, every, np.stack([tie(gossip, a) for a in every]))
-    return Recording(f"{name}, {len(every)} elasticities", found, len(every), is_exact=True, claims=_OF_MATRICES)
+    all_elasticities = np.append(best, others)
+    sweep = Ties(gossip, all_elasticities, np.stack([tie(gossip, a) for a in all_elasticities]))
+    return Recording(
+        f"{name}, {len(all_elasticities)} elasticities",
+        sweep,
+        len(all_elasticities),
+        is_exact=True,
+        claims=_MATRIX_CLAIMS,
+    )
 
 
 def tried() -> Iterator[Recording]:
@@ -103,22 +109,24 @@ def tried() -> Iterator[Recording]:
     yield ties("W = I, n = 4", np.eye(4))
     yield ties("W = J, n = 3", np.full((3, 3), 1 / 3))
     yield ties("two workers that nearly swap", np.array([[0.1, 0.9], [0.9, 0.1]]))
-    yield from _of_runs()
+    yield from _run_cases()
 
 
-def _of_runs(plant: Plant = planted.nothing) -> Iterator[Recording]:
+def _run_cases(plant: Plant = planted.nothing) -> Iterator[Recording]:
     parts = {"a ring and an anchor": {"mixing": with_anchor, "num_auxiliary": 1, "period": PERIOD}}
-    for setting, algorithm in cases.subset((each for each in runs.every(parts=parts) if each[0].arguments), number=1):
+    anchored = [(setting, algorithm) for setting, algorithm in runs.every(parts=parts) if setting.arguments]
+    for setting, algorithm in cases.subset(anchored, number=1):
         n = algorithm.num_workers
         W = np.asarray(mixings.around_ring(n).constant_matrix)
         products = mixed.without_grads(plant(algorithm), np.eye(n + 1), rows.keys(num_runs=1, num_steps=NUM_STEPS))
-        found = Ties(W, np.array([best_elasticity(W)]), products)
-        yield Recording(f"{setting.name} without gradients, n = {n}", found, 1, NUM_STEPS, True, ("of a run",))
+        sweep = Ties(W, np.array([best_elasticity(W)]), products)
+        yield Recording(f"{setting.name} without gradients, n = {n}", sweep, 1, NUM_STEPS, True, ("of a run",))
 
 
 def spectrum(each: Ties) -> np.ndarray:
     """Return the claimed eigenvalues in ascending order, [E, n + 1]."""
-    a, n = each.elasticities[:, None], len(each.gossip)
+    a = each.elasticities[:, None]
+    n = len(each.gossip)
     # give the direction 1 an eigenvalue that no other mode can have
     modes = np.linalg.eigvalsh(each.gossip + 9.0 / n)[:-1]
     return np.sort(np.hstack([np.ones_like(a), 1 - (n + 1) * a, (1 - a) * modes]))
@@ -137,28 +145,31 @@ def zeta(each: Ties, more: int = 1) -> np.ndarray:
 
 def least(each: Ties) -> np.ndarray:
     """Return n ζ/(n + 1 + ζ), [1]."""
-    n, before = len(each.gossip), zeta_of(each.gossip[None])
-    return n * before / (n + 1 + before)
+    n = len(each.gossip)
+    gossip_zeta = zeta_of(each.gossip[None])
+    return n * gossip_zeta / (n + 1 + gossip_zeta)
 
 
 _claim = partial(Claim, scale=lambda _: 1.0, axes=())
 CLAIMS = (
-    _claim("spectrum", "equality", lambda each: np.sort(np.linalg.eigvals(each.matrices).real), spectrum, axes=("k",)),
-    _claim("any a", "equality", declared_sq, lambda each: zeta(each) ** 2),
-    _claim("best a", "equality", lambda each: zeta_of(each.matrices[:1]), least),
-    _claim("no better a", "lower", lambda each: zeta_of(each.matrices), least, in_every_run=True),
+    _claim(
+        "spectrum", "equality", lambda sweep: np.sort(np.linalg.eigvals(sweep.matrices).real), spectrum, axes=("k",)
+    ),
+    _claim("any a", "equality", declared_sq, lambda sweep: zeta(sweep) ** 2),
+    _claim("best a", "equality", lambda sweep: zeta_of(sweep.matrices[:1]), least),
+    _claim("no better a", "lower", lambda sweep: zeta_of(sweep.matrices), least, in_every_run=True),
     _claim(
         "of a run",
         "equality",
-        lambda each: zeta_of(each.matrices),
-        lambda each: least(each)[:, None] ** (np.arange(NUM_STEPS + 1) // PERIOD),
+        lambda sweep: zeta_of(sweep.matrices),
+        lambda sweep: least(sweep)[:, None] ** (np.arange(NUM_STEPS + 1) // PERIOD),
         axes=("t",),
     ),
 )
-_OF_MATRICES = CLAIMS[:-1]
+_MATRIX_CLAIMS = CLAIMS[:-1]
 
 
-def _pulled_from_before(gossip: np.ndarray, elasticity: float) -> np.ndarray:
+def _tie_before_gossip(gossip: np.ndarray, elasticity: float) -> np.ndarray:
     """Return V with W - a I for (1 - a) W, as a bug: the workers are pulled from where they were before the gossip."""
     matrix = tied(gossip, elasticity)
     matrix[:-1, :-1] = gossip - elasticity * np.eye(len(gossip))
@@ -170,10 +181,10 @@ def bugs() -> Bugs:
     eigenvalues, any_a, best_a, no_better, _ = CLAIMS
     W = np.asarray(mixings.around_ring(8).constant_matrix)
     ring = partial(ties, "a ring of 8", W)
-    yield Bug("W - a I for (1 - a) W", ring(tie=_pulled_from_before), [eigenvalues, any_a])
+    yield Bug("W - a I for (1 - a) W", ring(tie=_tie_before_gossip), [eigenvalues, any_a])
     yield Bug("no gossip", ring(tie=lambda gossip, a: tied(np.eye(len(gossip)), a)), [eigenvalues, any_a, best_a])
-    yield Bug("n for n + 1", ring(), [replace(any_a, right=lambda each: zeta(each, more=0) ** 2)])
+    yield Bug("n for n + 1", ring(), [replace(any_a, right=lambda sweep: zeta(sweep, more=0) ** 2)])
     yield Bug("a = 2/(n + 2), the best without gossip", ring(tie=lambda gossip, _: tied(gossip, 0.2)), [best_a])
     yield Bug("the minimum overstated by a thousandth", ring(), [best_a.times(1.001), no_better.times(1.001)])
-    yield Bug("mixing one step late", next(_of_runs(planted.late_mixing)))
-    yield Bug("mixing in every step", next(_of_runs(planted.mixing_every_step)))
+    yield Bug("mixing one step late", next(_run_cases(planted.late_mixing)))
+    yield Bug("mixing in every step", next(_run_cases(planted.mixing_every_step)))

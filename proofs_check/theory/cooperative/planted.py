@@ -25,13 +25,13 @@ def nothing(algorithm: Algorithm) -> Algorithm:
 @bug
 def late_mixing(step: Taken) -> Any:
     """Mix one step late: when t is a multiple of H, instead of t + 1."""
-    return _counting_from(step, step.state.num_steps - 1)
+    return _step_with_count(step, step.state.num_steps - 1)
 
 
 @bug
 def starting_late(step: Taken) -> Any:
     """Mix one step late, but not at t = 0, so that there is never more mixing than declared."""
-    return _counting_from(step, jnp.maximum(step.state.num_steps - 1, 0))
+    return _step_with_count(step, jnp.maximum(step.state.num_steps - 1, 0))
 
 
 @bug
@@ -60,18 +60,20 @@ def from_the_first(step: Taken) -> Any:
 @bug
 def moved_anchor(step: Taken) -> Any:
     """Pull the anchor to the workers after they have been pulled to the anchor."""
-    anchor, a = step.state.anchor_params, step.bound["elasticity"]
-    gaps = jax.tree.map(lambda rows, one: a * (rows - one[None]), step.new_state.local_params, anchor)
-    drawn = stacked.add(anchor, stacked.weighted_sum(jnp.ones(step.bound["num_workers"]), gaps))
-    return step.new_state._replace(anchor_params=lax.cond(_is_due(step), lambda: drawn, lambda: anchor))
+    anchor = step.state.anchor_params
+    a = step.bound["elasticity"]
+    gaps = jax.tree.map(lambda rows, anchor_leaf: a * (rows - anchor_leaf[None]), step.new_state.local_params, anchor)
+    new_anchor = stacked.add(anchor, stacked.weighted_sum(jnp.ones(step.bound["num_workers"]), gaps))
+    return step.new_state._replace(anchor_params=lax.cond(_is_due(step), lambda: new_anchor, lambda: anchor))
 
 
 @bug
 def prompt_average(step: Taken) -> Any:
     """At the end of a round, average the workers' latest parameters instead of those at the start of the round."""
-    field = "round_params" if hasattr(step.state, "round_params") else "anchor_params"
-    now = step.state.local_params if field == "round_params" else stacked.worker_mean(step.state.local_params)
-    return step.again(step.state._replace(**{field: now}))
+    state = step.state
+    if hasattr(state, "round_params"):
+        return step.again(state._replace(round_params=state.local_params))
+    return step.again(state._replace(anchor_params=stacked.worker_mean(state.local_params)))
 
 
 @bug
@@ -80,7 +82,7 @@ def without_momentum(step: Taken) -> Any:
     return step.again(anchor_decay=0.0)
 
 
-def _counting_from(step: Taken, num_steps: Array) -> Any:
+def _step_with_count(step: Taken, num_steps: Array) -> Any:
     new_state, info = step.again(step.state._replace(num_steps=num_steps))
     return new_state._replace(num_steps=step.state.num_steps + 1), info
 

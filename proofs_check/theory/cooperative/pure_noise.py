@@ -53,7 +53,9 @@ EXACT = ("covariance", "since the average", "mean over a period")
 def check() -> list[Check]:
     """Test every variant with mixed rows and four workers."""
     return [
-        one for setting, algorithm in cases.subset(runs.every(), number=2) for one in _judge(setting.name, algorithm)
+        result
+        for setting, algorithm in cases.subset(runs.every(), number=2)
+        for result in _judge(setting.name, algorithm)
     ]
 
 
@@ -70,10 +72,14 @@ def control() -> list[Check]:
         ("the anchor is drawn to workers that have moved already", planted.moved_anchor, runs.has_springs, EXACT),
     ):
         setting, algorithm = runs.every(applies_to)[0]
-        found = [one for one in _judge(setting.name, plant(algorithm)) if one.name in noticed_by]
-        checks += [record.planted(one, bug) for one in found if one.verdict != "skipped"]
+        checks += [
+            record.planted(result, bug)
+            for result in _judge(setting.name, plant(algorithm))
+            if result.name in noticed_by and result.verdict != "skipped"
+        ]
+
     setting, algorithm = runs.every(_has_modes)[0]
-    understated = record.judge(ID, "modes", "equality", setting.name, [], partial(_modes, algorithm, power=1))
+    understated = record.judge(ID, "modes", "equality", setting.name, [], partial(_compare_modes, algorithm, power=1))
     return [*checks, record.planted(understated, "|λ| instead of λ²")]
 
 
@@ -90,12 +96,13 @@ def _has_modes(algorithm: Algorithm) -> bool:
 
 def _judge(name: str, algorithm: Algorithm) -> list[Check]:
     """Compare both sides of all forms, in units of α² σ²."""
-    H, n = mixed.known(algorithm).period, algorithm.num_workers
+    H = mixed.known(algorithm).period
+    n = algorithm.num_workers
     case = noise.alone(f"{name}, noise alone", algorithm, step_size=cases.STEP_SIZE, num_steps=NUM_STEPS)
     spread = noise.spread(case)
     covariances = noise.covariances(mixed.matrices(case), mixed.of_updates(case), num_workers=n)
-    of_periods = spread[: NUM_STEPS // H * H].reshape(-1, H).mean(axis=1)
-    all_meet = Hypothesis("W = J, v = 0", runs.is_average(algorithm), "matrices of the arguments")
+    period_means = spread[: NUM_STEPS // H * H].reshape(-1, H).mean(axis=1)
+    is_average = Hypothesis("W = J, v = 0", runs.is_average(algorithm), "matrices of the arguments")
     has_modes = Hypothesis("W symmetric, the same each time, updates mixed at once", _is_symmetric(algorithm))
 
     def judge(form: str, assumed: list[Hypothesis], compare: Callable[[], Comparison]) -> Check:
@@ -104,42 +111,47 @@ def _judge(name: str, algorithm: Algorithm) -> list[Check]:
     equal = partial(statistics.equal, scale=1.0, axes=("t",))
     checks = [
         judge("covariance", [], partial(equal, spread, covariances)),
-        judge("since the average", [all_meet], partial(equal, spread, np.arange(NUM_STEPS) % H * (n - 1.0))),
+        judge("since the average", [is_average], partial(equal, spread, np.arange(NUM_STEPS) % H * (n - 1.0))),
         judge(
             "mean over a period",
-            [all_meet],
-            partial(equal, of_periods, np.full(len(of_periods), (H - 1) / 2 * (n - 1))),
+            [is_average],
+            partial(equal, period_means, np.full(len(period_means), (H - 1) / 2 * (n - 1))),
         ),
-        judge("modes", [has_modes], partial(_modes, algorithm)),
+        judge("modes", [has_modes], partial(_compare_modes, algorithm)),
     ]
     if not has_modes.holds:
         return checks
-    setting, steps = f"{name}, normal noise", 2 * NUM_PERIODS * H
-    compare = partial(_five_percent, algorithm, num_steps=steps)
+
+    setting = f"{name}, normal noise"
+    steps = 2 * NUM_PERIODS * H
+    compare = partial(_compare_sampled_spread, algorithm, num_steps=steps)
     measured = record.judge(ID, "measured", "upper", setting, [], compare, seeds=DIM, is_exact=False, steps=steps)
     return [*checks, measured]
 
 
-def _modes(algorithm: Algorithm, *, power: int = 2) -> Comparison:
+def _compare_modes(algorithm: Algorithm, *, power: int = 2) -> Comparison:
     """Compare the formula with covariances that have become periodic."""
-    W, H = noise.constant_matrix(algorithm), mixed.known(algorithm).period
+    W = noise.constant_matrix(algorithm)
+    H = mixed.known(algorithm).period
     is_due = (np.arange(80 * H) + 1) % H == 0
     mixings = np.where(is_due[:, None, None], W, np.eye(len(W)))
     covariances = noise.covariances(mixings, mixings, num_workers=algorithm.num_workers)
-    return statistics.equal(covariances[-H:].mean(), np.array(_stationary(algorithm, power=power)), scale=1.0)
+    return statistics.equal(covariances[-H:].mean(), np.array(_stationary_spread(algorithm, power=power)), scale=1.0)
 
 
-def _five_percent(algorithm: Algorithm, *, num_steps: int) -> Comparison:
+def _compare_sampled_spread(algorithm: Algorithm, *, num_steps: int) -> Comparison:
     """Compare the mean over the second half of a run with the formula."""
     case = noise.normal(algorithm, step_size=cases.STEP_SIZE, num_steps=num_steps, dim=DIM)
-    measured, claimed = noise.spread(case)[num_steps // 2 :].mean() / DIM, _stationary(algorithm)
+    measured = noise.spread(case)[num_steps // 2 :].mean() / DIM
+    claimed = _stationary_spread(algorithm)
     if claimed <= statistics.ROUNDING:
         return statistics.equal(np.array([measured]), np.array([claimed]), scale=1.0)
     return statistics.at_most(np.array([[abs(measured / claimed - 1)]]), LARGEST_ERROR, is_exact=True, axes=("mean",))
 
 
-def _stationary(algorithm: Algorithm, *, power: int = 2) -> float:
+def _stationary_spread(algorithm: Algorithm, *, power: int = 2) -> float:
     """Return Σ_m s_m² [(H/2)(1 + λ_m²)/(1 - λ_m²) - 1/2]; any `power` of |λ_m| other than 2 is a bug."""
-    H, (eigenvalues, noises) = mixed.known(algorithm).period, noise.modes(algorithm)
+    H = mixed.known(algorithm).period
+    eigenvalues, noises = noise.modes(algorithm)
     squares = np.abs(eigenvalues) ** power
     return float(np.sum(noises * (H / 2 * (1 + squares) / (1 - squares) - 1 / 2)))

@@ -69,7 +69,7 @@ def tried() -> Iterator[Recording]:
     for form in FORMS:
         for name, algorithm in cases.subset(_algorithms(form), number=2):
             for objective in OBJECTIVES:
-                yield _beside_sgd(form, name, algorithm, objective)
+                yield _record_with_reference(form, name, algorithm, objective)
 
 
 def bugs() -> Bugs:
@@ -85,32 +85,36 @@ def bugs() -> Bugs:
             runs.has_springs,
         ),
     ):
-        name, algorithm = next((name, each) for name, each in _algorithms(form) if applies_to(each))
-        yield Bug(bug, _beside_sgd(form, name, plant(algorithm), OBJECTIVES[0]))
+        name, algorithm = next((name, algorithm) for name, algorithm in _algorithms(form) if applies_to(algorithm))
+        yield Bug(bug, _record_with_reference(form, name, plant(algorithm), OBJECTIVES[0]))
 
 
 def _algorithms(form: str) -> list[tuple[str, Algorithm]]:
     """Return (name, algorithm) of each variant that a form applies to, in the first setting with such a mixing."""
-    found: dict[str, Algorithm] = {}
+    by_variant: dict[str, Algorithm] = {}
     for setting, algorithm in runs.every(mixed.where(FORMS[form]), parts=PARTS, num_workers=cases.NUM_WORKERS_EXACT):
-        found.setdefault(setting.name.partition(" ")[0], algorithm)
-    return list(found.items())
+        by_variant.setdefault(setting.name.partition(" ")[0], algorithm)
+    return list(by_variant.items())
 
 
-def _beside_sgd(form: str, name: str, algorithm: Algorithm, objective: str) -> Recording:
+def _record_with_reference(form: str, name: str, algorithm: Algorithm, objective: str) -> Recording:
     """Run an algorithm over all paths, and compute what its rows are in the special case."""
     case = runs.on_paths(name, algorithm, objective, max_tosses=MAX_TOSSES)
-    run, n = case.trajectory, algorithm.num_workers
+    run = case.trajectory
+    n = algorithm.num_workers
     rows = mixed.rows(run)
     if form == "the anchor":
-        both = rows[:, 1:, -1], rows[:, 1:].mean(axis=2)
+        sides = rows[:, 1:, -1], rows[:, 1:].mean(axis=2)
     else:
-        chosen, coins = runs.objectives()[objective], np.asarray(trajectory.all_coins(run.num_steps, n, n))
+        problem = runs.objectives()[objective]
+        coins = np.asarray(trajectory.all_coins(run.num_steps, n, n))
         # synchronous SGD on the coins of all workers, or on those of each worker alone
         groups = [coins] * n if form == "large batches" else np.split(coins, n, axis=2)
-        each = [synchronous(chosen.start, chosen.coefficients, group, case.step_size)[:, :-1] for group in groups]
-        both = rows[:, :, :n], np.stack(each, axis=2)
-    return Recording(case.setting, both, run.num_runs, run.num_steps, is_exact=True, claims=(form,))
+        references = [
+            synchronous(problem.start, problem.coefficients, group, case.step_size)[:, :-1] for group in groups
+        ]
+        sides = rows[:, :, :n], np.stack(references, axis=2)
+    return Recording(case.setting, sides, run.num_runs, run.num_steps, is_exact=True, claims=(form,))
 
 
 def _has_middle_anchor(declared: Mixed) -> bool:
@@ -126,4 +130,4 @@ FORMS: Mapping[str, Callable[[Mixed], bool]] = {
 }
 """{form: condition on the declared mixing}."""
 
-CLAIMS = tuple(Claim(form, "equality", lambda both: both[0], lambda both: both[1]) for form in FORMS)
+CLAIMS = tuple(Claim(form, "equality", lambda sides: sides[0], lambda sides: sides[1]) for form in FORMS)

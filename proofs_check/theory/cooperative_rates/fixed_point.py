@@ -89,18 +89,20 @@ class Iterates(NamedTuple):
 
 
 CLAIMS = (
-    Claim("stays", "equality", lambda found: found.from_rest, lambda found: found.rest, axes=("round", "d")),
-    Claim("reached", "equality", lambda found: found.last, lambda found: found.rest, axes=("d",)),
+    Claim(
+        "stays", "equality", lambda iterates: iterates.from_rest, lambda iterates: iterates.rest, axes=("round", "d")
+    ),
+    Claim("reached", "equality", lambda iterates: iterates.last, lambda iterates: iterates.rest, axes=("d",)),
     Claim(
         "bias",
         "equality",
-        lambda found: found.last - found.optimum,
-        lambda found: found.rest - found.optimum,
+        lambda iterates: iterates.last - iterates.optimum,
+        lambda iterates: iterates.rest - iterates.optimum,
         # a bias of zero is vacuous, so it must be distinguishable from rounding errors of the parameters
-        scale=lambda found: np.abs(found.last).max(),
+        scale=lambda iterates: np.abs(iterates.last).max(),
         axes=("d",),
     ),
-    Claim("optimum", "equality", lambda found: found.last, lambda found: found.optimum, axes=("d",)),
+    Claim("optimum", "equality", lambda iterates: iterates.last, lambda iterates: iterates.optimum, axes=("d",)),
 )
 
 
@@ -108,23 +110,25 @@ def tried() -> Iterator[Recording]:
     """Yield all kinds of workers."""
     for workers, period in cases.subset(SETTINGS, number=2):
         has_bias = workers == _DIFFERENT and period > 1
-        yield _recorded(workers, period)._replace(claims=("stays", "reached", "bias" if has_bias else "optimum"))
+        yield _record_iterates(workers, period)._replace(claims=("stays", "reached", "bias" if has_bias else "optimum"))
 
 
 def bugs() -> Bugs:
     """Plant H - 1 for H, x* for x_∞, averages too often or too late, sums instead of means, and different workers."""
     for bug, believed in (("H - 1 mistaken for H", 4), ("the optimum taken for the fixed point", 1)):
-        yield Bug(bug, _recorded(_DIFFERENT, 5, believed=believed), ["stays", "reached", "bias"])
+        yield Bug(bug, _record_iterates(_DIFFERENT, 5, believed=believed), ["stays", "reached", "bias"])
     for bug, plant in (
         ("averaging after every step", planted.mixing_every_step),
         ("averaging one step late", planted.starting_late),
         ("workers that add up their parameters", planted.summing),
     ):
-        yield Bug(bug, _recorded(_DIFFERENT, 5, plant=plant), ["stays"])
-    yield Bug("workers that differ in A and b", _recorded(_DIFFERENT, 2), ["optimum"])
+        yield Bug(bug, _record_iterates(_DIFFERENT, 5, plant=plant), ["stays"])
+    yield Bug("workers that differ in A and b", _record_iterates(_DIFFERENT, 2), ["optimum"])
 
 
-def _recorded(workers: str, period: int, *, believed: int | None = None, plant: Plant = planted.nothing) -> Recording:
+def _record_iterates(
+    workers: str, period: int, *, believed: int | None = None, plant: Plant = planted.nothing
+) -> Recording:
     """Run both starting points.
 
     Args:
@@ -134,17 +138,17 @@ def _recorded(workers: str, period: int, *, believed: int | None = None, plant: 
         plant: plants a bug in the algorithm.
     """
     problem = _problem(workers)
-    given = {"period": period, **instances.LOCAL}
+    arguments = {"period": period, **instances.LOCAL}
     algorithm = plant(
-        mixed_runs.build(given, num_workers=problem.num_workers, oracle=problem.oracle, step_size=STEP_SIZE)
+        mixed_runs.build(arguments, num_workers=problem.num_workers, oracle=problem.oracle, step_size=STEP_SIZE)
     )
     rest = fixed_point(problem, believed or period)
     from_rest, from_random = (
-        trajectory.sampled(algorithm, each, num_steps=NUM_STEPS, num_seeds=1).params
-        for each in (problem._replace(init=partial(_start, at=rest)), problem)
+        trajectory.sampled(algorithm, instance, num_steps=NUM_STEPS, num_seeds=1).params
+        for instance in (problem._replace(init=partial(_start, at=rest)), problem)
     )
-    found = Iterates(from_rest[:, ::period], from_random[:, -1], rest, np.asarray(problem.constants.optimum))
-    return Recording(f"{workers}, H = {period}, no noise", found, num_steps=NUM_STEPS, is_exact=True)
+    iterates = Iterates(from_rest[:, ::period], from_random[:, -1], rest, np.asarray(problem.constants.optimum))
+    return Recording(f"{workers}, H = {period}, no noise", iterates, num_steps=NUM_STEPS, is_exact=True)
 
 
 def fixed_point(problem: Problem, period: int) -> np.ndarray:
@@ -158,11 +162,11 @@ def fixed_point(problem: Problem, period: int) -> np.ndarray:
 def _problem(workers: str) -> Problem:
     with float64_on_cpu():
         problem = problems.problem("quadratic").build(**WORKERS[workers])
-        given = {
+        overrides = {
             name: jnp.broadcast_to(jnp.asarray(values), problem.data[name].shape)
             for name, values in GIVEN.get(workers, {}).items()
         }
-        data = {**problem.data, **given}
+        data = {**problem.data, **overrides}
         optimum = (data["curvatures"] * data["centres"]).sum(axis=0) / data["curvatures"].sum(axis=0)
         return problem._replace(data=data, constants=problem.constants._replace(optimum=np.asarray(optimum)))
 

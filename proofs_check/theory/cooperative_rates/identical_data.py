@@ -56,15 +56,15 @@ STEP_SIZE = 0.125
 SAMPLED_STEP_SIZE = 0.25
 """α: 1/(4 L) for the sampled quadratics."""
 
-_exact = partial(mixed_runs.exact, applies_to=runs.is_average, step_size=STEP_SIZE)
+_exact_cases = partial(mixed_runs.exact, applies_to=runs.is_average, step_size=STEP_SIZE)
 
 
 def tried() -> Iterator[Case]:
     """Yield averages after every step, every second and every third step, and every fourth step over seeds."""
-    yield from _exact("at_optimum", "quadratic", "isotropic", "log_cosh", "convex")
+    yield from _exact_cases("at_optimum", "quadratic", "isotropic", "log_cosh", "convex")
     yield from mixed_runs.sampled("quadratic", instances.AVERAGING, step_size=SAMPLED_STEP_SIZE)
     yield from mixed_runs.sampled("round quadratic", instances.AVERAGING, step_size=SAMPLED_STEP_SIZE)
-    for case in _exact("noise_alone"):  # f is constant, so the other forms compare with zero
+    for case in _exact_cases("noise_alone"):  # f is constant, so the other forms compare with zero
         yield case._replace(claims=("drift", "one step"))
 
 
@@ -95,14 +95,16 @@ def start_sq(run: Run) -> Array:
 
 def strong(run: Run) -> Array:
     """Return (1 - α c)^T D_0 + Σ_{t<T} (1 - α c)^{T-1-t} α² σ² [1/n + (3/2) α L (1 - 1/n) (t mod H)]."""
-    a, shrink = run.step_size, 1 - run.step_size * run.c
+    a = run.step_size
+    shrink = 1 - run.step_size * run.c
     noises = a**2 * run.variance / run.num_workers + 1.5 * a * run.L * drift(run)
     return shrink**run.num_steps * start_sq(run) + shrink ** run.t[::-1] @ noises
 
 
 def strong_published(run: Run) -> Array:
     """Return (1 - α c)^T D_0 + α σ²/(c n) + 2 L α² (H - 1) σ²/c."""
-    a, c = run.step_size, run.c
+    a = run.step_size
+    c = run.c
     noises = a * run.variance / (c * run.num_workers) + 2 * run.L * a**2 * (run.period - 1) * run.variance / c
     return (1 - a * c) ** run.num_steps * start_sq(run) + noises
 
@@ -114,14 +116,16 @@ def mean_gap(run: Run) -> Array:
 
 def convex(run: Run) -> Array:
     """Return D_0/(α T) + α σ²/n + (3/4) α² L (1 - 1/n) (H - 1) σ²."""
-    a, n = run.step_size, run.num_workers
+    a = run.step_size
+    n = run.num_workers
     drift = 3 / 4 * a**2 * run.L * (1 - 1 / n) * (run.period - 1) * run.variance
     return start_sq(run) / (a * run.num_steps) + a * run.variance / n + drift
 
 
 def convex_published(run: Run) -> Array:
     """Return 2 D_0/(α T) + 2 α σ²/n + 4 α² L (H - 1) σ²."""
-    a, n = run.step_size, run.num_workers
+    a = run.step_size
+    n = run.num_workers
     drift = 4 * a**2 * run.L * (run.period - 1) * run.variance
     return 2 * start_sq(run) / (a * run.num_steps) + 2 * a * run.variance / n + drift
 
@@ -161,21 +165,21 @@ CLAIMS = (
 def bugs() -> Bugs:
     """Plant late, missing or rare mixing, a wrong H or σ, missing terms, and violated hypotheses."""
     drifts, one_step, *sums = CLAIMS
-    chosen = partial(mixed_runs.exact, applies_to=runs.is_late_average, step_size=STEP_SIZE)
-    alone, still, case, nonconvex = (
-        next(chosen(name)) for name in ("noise_alone", "at_optimum", "isotropic", "rational")
+    periodic_cases = partial(_exact_cases, applies_to=runs.is_late_average)
+    pure_noise, at_optimum, case, nonconvex = (
+        next(periodic_cases(name)) for name in ("noise_alone", "at_optimum", "isotropic", "rational")
     )
     for bug, plant in (
         ("no averaging", planted.never_mixing),
         ("averaging one step late", planted.starting_late),
         ("averaging after every third step", partial(planted.with_period, period=3)),
     ):
-        yield Bug(bug, next(chosen("noise_alone", plant=plant)), [drifts])
-    yield Bug("H - 1 for H", alone, [drifts], misread={"period": 1 / 2})
-    yield Bug("σ² understated", alone, [drifts], misread={"variance": 0.95})
-    yield Bug("noise understated by a tenth", still, [one_step.without(lambda run: 0.1 * noise(run))])
-    yield Bug("σ left out", still, sums, misread={"variance": 0.0})
+        yield Bug(bug, next(periodic_cases("noise_alone", plant=plant)), [drifts])
+    yield Bug("H - 1 for H", pure_noise, [drifts], misread={"period": 1 / 2})
+    yield Bug("σ² understated", pure_noise, [drifts], misread={"variance": 0.95})
+    yield Bug("noise understated by a tenth", at_optimum, [one_step.without(lambda run: 0.1 * noise(run))])
+    yield Bug("σ left out", at_optimum, sums, misread={"variance": 0.0})
     yield Bug("the starting point left out", case, sums, misread={"params": 0.0, "optimum": 0.0})
     yield Bug("α above every cap", case.believing(smoothness=2.01 / case.step_size), expected="skipped")
-    yield Bug("sums in place of means", next(chosen("isotropic", plant=planted.summing)), expected="skipped")
+    yield Bug("sums in place of means", next(periodic_cases("isotropic", plant=planted.summing)), expected="skipped")
     yield Bug("not convex", nonconvex, expected="skipped")

@@ -39,7 +39,8 @@ SETTINGS: Mapping[str, Mapping[str, Any]] = {
 }
 """{label: arguments} for two workers; their horizons are 80, 80 and 354 steps."""
 
-ROUND, FROM_OPTIMUM = "round quadratic of two", "round quadratic of two, from x*"
+ROUND = "round quadratic of two"
+FROM_OPTIMUM = "round quadratic of two, from x*"
 
 
 def horizon(run: Run) -> int:
@@ -53,7 +54,9 @@ def step_size(run: Run, num_steps: int) -> Any:
     return run.num_rows / (run.L * (run.num_workers * num_steps) ** 0.5)
 
 
-def _sampled(name: str, parts: Mapping[str, Mapping[str, Any]] = SETTINGS, *, shorter: int = 0) -> Iterator[Case]:
+def _shortest_horizon_cases(
+    name: str, parts: Mapping[str, Mapping[str, Any]] = SETTINGS, *, shorter: int = 0
+) -> Iterator[Case]:
     """Yield cases with the shortest horizon, or `shorter` steps less, and the step size for it."""
     return mixed_runs.sampled(
         name,
@@ -66,18 +69,20 @@ def _sampled(name: str, parts: Mapping[str, Mapping[str, Any]] = SETTINGS, *, sh
 def tried() -> Iterator[Case]:
     """Yield periodic averaging, and gossip with and without an anchor, each for its shortest horizon."""
     for name in (ROUND, FROM_OPTIMUM, "nonconvex_logistic of two"):
-        yield from _sampled(name)
+        yield from _shortest_horizon_cases(name)
 
 
 def is_long(case: Case) -> Hypothesis:
     """Check that T is at least the horizon."""
-    T, least = case.trajectory.num_steps, horizon(network.declared(case.algorithm))
+    T = case.trajectory.num_steps
+    least = horizon(network.declared(case.algorithm))
     return Hypothesis("T >= 10 n ((1 + v/n) H/(1 - ζ))²", least <= T, f"T = {T}, at least {least}")
 
 
 def corollary(run: Run) -> Array:
     """Return (2 L (f(x_0) - f*) + σ²)/√(n T) + (n/T) (1 + v/n)² N σ²."""
-    n, T = run.num_workers, run.num_steps
+    n = run.num_workers
+    T = run.num_steps
     synchronous = (2 * run.L * (run.values[0] - run.lowest) + run.variance) / (n * T) ** 0.5
     return synchronous + n / T * (run.num_rows / n) ** 2 * network.noise_of(run.period, run.contraction) * run.variance
 
@@ -98,7 +103,7 @@ CLAIMS = (
 def bugs() -> Bugs:
     """Plant a bound that is too small, bounds without σ or the starting point, α for η, and too short a horizon."""
     [claim] = CLAIMS
-    averaging, _, anchored = (partial(_sampled, parts=dict([each])) for each in SETTINGS.items())
+    averaging, _, anchored = (partial(_shortest_horizon_cases, parts=dict([setting])) for setting in SETTINGS.items())
     case, tied = (next(make(ROUND)) for make in (averaging, anchored))
     yield Bug("a third of the bound", case, [claim.times(1 / 3)])
     yield Bug("the starting point left out", case, misread={"values": 0.0, "lowest": 0.0})

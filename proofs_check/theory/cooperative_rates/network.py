@@ -58,8 +58,8 @@ def distances_sq(run: Run) -> Array:
 
 def synchronous(run: Run, last: Array) -> Array:
     """Return S = 2 (f(x_0) - f)/(η T) + η L σ²/n, the error of synchronous SGD, for f = `last`."""
-    y = effective_step_size(run)
-    return 2 * (run.values[0] - last) / (y * run.num_steps) + y * run.L * run.variance / run.num_workers
+    eta = effective_step_size(run)
+    return 2 * (run.values[0] - last) / (eta * run.num_steps) + eta * run.L * run.variance / run.num_workers
 
 
 def error(run: Run) -> Array:
@@ -89,7 +89,8 @@ def comes_together(case: Case) -> Hypothesis:
 
 def is_whole(case: Case) -> Hypothesis:
     """Check that T is a multiple of H."""
-    T, H = case.trajectory.num_steps, mixed.known(case.algorithm).period
+    T = case.trajectory.num_steps
+    H = mixed.known(case.algorithm).period
     return Hypothesis("T is a multiple of H", T % H == 0, f"T = {T}, H = {H}")
 
 

@@ -23,7 +23,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
-from typing import Any
 
 import numpy as np
 
@@ -49,10 +48,19 @@ FORMS: Mapping[str, Mapping[str, np.ndarray]] = {
 
 def tried(forms: Iterable[str] = FORMS, *, plant: Plant = watched.unchanged) -> Iterator[Recording]:
     """Yield runs with both starting tables."""
-    given: dict[str, Any] = {"num_functions": NUM_FUNCTIONS, "step_size": STEP_SIZE, "num_steps": 120, "plant": plant}
     for form in forms:
         for name, build in runs.variants():
-            case = runs.run(f"{name}, tables {form}", build, PROBLEM, START, fields=FORMS[form], **given)
+            case = runs.run(
+                f"{name}, tables {form}",
+                build,
+                PROBLEM,
+                START,
+                fields=FORMS[form],
+                num_functions=NUM_FUNCTIONS,
+                step_size=STEP_SIZE,
+                num_steps=120,
+                plant=plant,
+            )
             yield case._replace(claims=[form, "no bias"])
 
 
@@ -64,16 +72,19 @@ def saga(run: Watched, *, has_looked: bool) -> np.ndarray:
         has_looked: whether all functions have been evaluated at x_0; otherwise their entries start at 0.
     """
     num_seeds, num_steps = run.functions.shape
-    features, targets = PROBLEM.features[0], PROBLEM.targets[0]
+    features = PROBLEM.features[0]
+    targets = PROBLEM.targets[0]
     points = np.tile(START, (num_seeds, NUM_FUNCTIONS, 1))
     is_known = np.full((num_seeds, NUM_FUNCTIONS, 1), has_looked)
     iterates = [run.params[:, 0]]
     for t in range(num_steps):
-        x, at = iterates[-1], (np.arange(num_seeds), run.functions[:, t])
+        x = iterates[-1]
+        drawn_entries = (np.arange(num_seeds), run.functions[:, t])
         entries = is_known * ((features * points).sum(axis=2) - targets)[..., None] * features
         grads = PROBLEM.grads(x)[:, 0]
-        iterates.append(x - STEP_SIZE * (grads[at] - entries[at] + entries.mean(axis=1)))
-        points[at], is_known[at] = x, True
+        iterates.append(x - STEP_SIZE * (grads[drawn_entries] - entries[drawn_entries] + entries.mean(axis=1)))
+        points[drawn_entries] = x
+        is_known[drawn_entries] = True
     return np.stack(iterates, axis=1)
 
 

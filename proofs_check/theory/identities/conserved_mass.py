@@ -60,7 +60,7 @@ ACCOUNTS = (
 
 def has_account(case: Case) -> Hypothesis:
     """Check that the identity covers all reasons why views differ from x_t."""
-    reasons = view_gaps.of(case.algorithm)
+    reasons = view_gaps.find_reasons(case.algorithm)
     holds = any(reasons <= account for account in ACCOUNTS)
     return Hypothesis("account of what is pending", holds, f"views lack what is {sorted(reasons)}")
 
@@ -94,8 +94,8 @@ def messages(run: Run) -> Array:
     return run.views + sent[:, None] - sent[run.t[:, None] - run.staleness] + held[:, None]
 
 
-def _account(algorithm: Algorithm) -> claims.Side:
-    reasons = view_gaps.of(algorithm)
+def _select_account(algorithm: Algorithm) -> claims.Side:
+    reasons = view_gaps.find_reasons(algorithm)
     if view_gaps.UNMIXED in reasons:
         return own_parameters
     if view_gaps.UNSEEN in reasons:
@@ -105,39 +105,38 @@ def _account(algorithm: Algorithm) -> claims.Side:
     return messages
 
 
-def _of(account: claims.Side) -> Claim:
+def _conservation_claim(account: claims.Side) -> Claim:
     return Claim(
         "at every step",
         "equality",
         lambda run: run.generated[:-1, None],
         account,
         ("plain", has_account),
-        applies_to=lambda algorithm: _account(algorithm) is account,
+        applies_to=lambda algorithm: _select_account(algorithm) is account,
     )
 
 
-CLAIMS = tuple(_of(account) for account in (own_parameters, writes, layers, undelivered, messages))
+CLAIMS = tuple(_conservation_claim(account) for account in (own_parameters, writes, layers, undelivered, messages))
 
 
 def bugs() -> Bugs:
     """Plant α applied twice in a memory, undeclared delays, an averaging that loses mass, and a wrong divisor."""
-    twice = partial(planted.scaled, field="memories", factor=cases.STEP_SIZE)
-    shrunk = partial(planted.scaled, field="received_params", factor=0.9)
-    lossy = partial(planted.scaled_local_params, factor=0.9)
     plants: dict[str, dict[str, claims.Plant]] = {
         view_gaps.UNSENT: {
-            "α applied twice in the memory": twice,
+            "α applied twice in the memory": partial(planted.scaled, field="memories", factor=cases.STEP_SIZE),
             "error feedback with flipped sign": planted.flipped_memories,
         },
         view_gaps.LATE: {"views one step older than declared": planted.older_views},
         view_gaps.UNSEEN: {"a write of age τ + 1 is unseen": planted.older_reads},
-        view_gaps.UNDELIVERED: {"what is received loses a tenth": shrunk},
-        view_gaps.UNMIXED: {"an averaging whose weights sum to 0.9": lossy},
+        view_gaps.UNDELIVERED: {
+            "what is received loses a tenth": partial(planted.scaled, field="received_params", factor=0.9)
+        },
+        view_gaps.UNMIXED: {"an averaging whose weights sum to 0.9": partial(planted.scaled_local_params, factor=0.9)},
     }
-    for reason, of_reason in plants.items():
-        yield from claims.in_algorithm(of_reason, partial(_differs_only_by, reason), "rational")
+    for reason, reason_plants in plants.items():
+        yield from claims.in_algorithm(reason_plants, partial(_differs_only_by, reason), "rational")
     yield Bug("divisor |I_t|", next(cases.dropping(("rational",), divisor="present")))
 
 
 def _differs_only_by(reason: str, algorithm: Algorithm) -> bool:
-    return view_gaps.of(algorithm) == {reason}
+    return view_gaps.find_reasons(algorithm) == {reason}

@@ -37,10 +37,10 @@ def scaled_pushes(step: Taken, *, kept: float = 1.0, sent: float = 1.0) -> Any:
     """Multiply the numerators and weights that a worker keeps, and those that it sends, by these factors."""
 
     def push(key: Array, num_rounds: Array, rows: PyTree) -> tuple[PyTree, PyTree]:
-        own, others = step.bound["shares"].push(key, num_rounds, rows)
-        return stacked.scale(kept, own), stacked.scale(sent, others)
+        retained, received = step.bound["shares"].push(key, num_rounds, rows)
+        return stacked.scale(kept, retained), stacked.scale(sent, received)
 
-    return _with_push(step, push)
+    return _rerun_with_push(step, push)
 
 
 lossy_pushes = partial(scaled_pushes, sent=0.9)
@@ -55,10 +55,10 @@ def transposed_shares(step: Taken) -> Any:
         del key
         matrices = jnp.asarray(step.bound["shares"].matrices)
         matrix = matrices[num_rounds % len(matrices)].T
-        own = jnp.diag(jnp.diag(matrix))
-        return stacked.weighted_sum(own, rows), stacked.weighted_sum(matrix - own, rows)
+        diagonal = jnp.diag(jnp.diag(matrix))
+        return stacked.weighted_sum(diagonal, rows), stacked.weighted_sum(matrix - diagonal, rows)
 
-    return _with_push(step, push)
+    return _rerun_with_push(step, push)
 
 
 @bug
@@ -80,5 +80,5 @@ def nothing_arrives(compressor: Compressor) -> Compressor:
     return compressor._replace(decode=decode)
 
 
-def _with_push(step: Taken, push: Callable[..., Any]) -> Any:
+def _rerun_with_push(step: Taken, push: Callable[..., Any]) -> Any:
     return step.again(shares=step.bound["shares"]._replace(push=push))

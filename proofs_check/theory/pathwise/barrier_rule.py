@@ -31,30 +31,30 @@ ID = "EC:P10"
 NAME = "barrier rule"
 
 
-def _barrier(algorithm: Algorithm) -> Barrier | None:
+def _barrier_without_substitution(algorithm: Algorithm) -> Barrier | None:
     """Return the barrier, or None if late parts have substitutes."""
-    bound = cases.declared(algorithm)
-    return bound["barrier"] if "barrier" in bound and not bound["substitute"] else None
+    arguments = cases.declared(algorithm)
+    return arguments["barrier"] if "barrier" in arguments and not arguments["substitute"] else None
 
 
 def is_of_own(algorithm: Algorithm) -> bool:
     """Return whether the rule bounds the late part of a worker's own message."""
-    barrier = _barrier(algorithm)
+    barrier = _barrier_without_substitution(algorithm)
     return barrier is not None and barrier.missing_of_own is not None
 
 
 def is_of_all(algorithm: Algorithm) -> bool:
     """Return whether the rule bounds the late part of all messages together."""
-    barrier = _barrier(algorithm)
+    barrier = _barrier_without_substitution(algorithm)
     return barrier is not None and barrier.missing_of_own is None and barrier.missing_of_all < 1
 
 
-def _fraction(case: Case) -> float:
+def _allowed_late_fraction(case: Case) -> float:
     barrier = cases.declared(case.algorithm)["barrier"]
     return float(barrier.missing_of_own(cases.NUM_LAYERS) if barrier.missing_of_own else barrier.missing_of_all)
 
 
-claims.NAMES["fraction_late"] = _fraction
+claims.NAMES["fraction_late"] = _allowed_late_fraction
 tried = claims.tried(
     "rational", "linear", "quadratic", applies_to=lambda algorithm: is_of_own(algorithm) or is_of_all(algorithm)
 )
@@ -83,9 +83,12 @@ def of_own(run: Run) -> Array:
     return run.fraction_late * jnp.sqrt(norms_sq(run.updates[:-1]))
 
 
-CLAIMS = (
-    Claim("of all", "upper", late_of_all, of_all, ("plain",), True, lambda run: run.scale, is_of_all),
-    Claim("of own", "upper", late_of_own, of_own, ("plain",), True, lambda run: run.scale, is_of_own),
+CLAIMS = tuple(
+    Claim(name, "upper", left, right, ("plain",), in_every_run=True, scale=lambda run: run.scale, applies_to=applies_to)
+    for name, left, right, applies_to in (
+        ("of all", late_of_all, of_all, is_of_all),
+        ("of own", late_of_own, of_own, is_of_own),
+    )
 )
 
 

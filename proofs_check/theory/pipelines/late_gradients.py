@@ -43,21 +43,27 @@ NAME = "prediction as error feedback"
 
 DELAYS = (3, 0, 1)
 """τ_ℓ of three leaves."""
-LEAF_SIZE, NUM_WORKERS, NUM_STEPS = 2, 2, 24
-STEP_SIZE, MOMENTUM = 0.1, 0.8
-LATE, FEEDBACK = "late gradients", "error feedback"
+LEAF_SIZE = 2
+NUM_WORKERS = 2
+NUM_STEPS = 24
+STEP_SIZE = 0.1
+MOMENTUM = 0.8
+LATE = "late gradients"
+FEEDBACK = "error feedback"
 PREDICTIONS = {LATE: 0.0, FEEDBACK: 1.0}
 
 
 def tried() -> Iterator[Recording]:
     """Yield both forms for every variant with such delays."""
     for form in PREDICTIONS:
-        yield from _runs(form)
+        yield from _record_runs(form)
 
 
-def _runs(form: str, *, plant: Plant = watched.unchanged) -> Iterator[Recording]:
-    random, size = np.random.default_rng(0), len(DELAYS) * LEAF_SIZE
-    matrix, start = random.standard_normal((size, size)) / size**0.5, random.standard_normal(size)
+def _record_runs(form: str, *, plant: Plant = watched.unchanged) -> Iterator[Recording]:
+    random = np.random.default_rng(0)
+    size = len(DELAYS) * LEAF_SIZE
+    matrix = random.standard_normal((size, size)) / size**0.5
+    start = random.standard_normal(size)
     noise = 0.3 * random.standard_normal((NUM_STEPS, NUM_WORKERS, size))
 
     def oracle(keys: Array, views: PyTree, data: tuple[PyTree, Array], workers: Array) -> tuple[Array, PyTree]:
@@ -77,8 +83,8 @@ def _runs(form: str, *, plant: Plant = watched.unchanged) -> Iterator[Recording]
             )
             keys = watched.keys(num_runs=2, num_steps=NUM_STEPS).T  # a pair for each step
             roll = jit_fast_compile(partial(trajectory.roll, algorithm=algorithm))
-            seen = roll(keys, np.split(start, len(DELAYS)), (), noise)
-        views = np.concatenate(seen.info.views, axis=2)[:, 0]
+            history = roll(keys, np.split(start, len(DELAYS)), (), noise)
+        views = np.concatenate(history.info.views, axis=2)[:, 0]
         run = SimpleNamespace(views=views, matrix=matrix, start=start, noise=noise.mean(axis=1))
         yield Recording(name, run, 1, NUM_STEPS, is_exact=True, claims=(form,))
 
@@ -90,8 +96,11 @@ def gradient(points: Any, matrix: Any, numpy: Any = np) -> Any:
 
 def late_gradients(run: SimpleNamespace) -> np.ndarray:
     """Return w_t, [1, T, d]: each gradient is stored, and reaches the momentum of a leaf after τ_ℓ steps."""
-    params, momentum, delays = run.start, np.zeros_like(run.start), np.repeat(DELAYS, LEAF_SIZE)
-    stored, visited = np.zeros((NUM_STEPS, len(params))), []
+    params = run.start
+    momentum = np.zeros_like(run.start)
+    delays = np.repeat(DELAYS, LEAF_SIZE)
+    stored = np.zeros((NUM_STEPS, len(params)))
+    visited = []
     for t, noise in enumerate(run.noise):
         visited.append(params)
         stored[t] = gradient(params, run.matrix) + noise
@@ -103,27 +112,31 @@ def late_gradients(run: SimpleNamespace) -> np.ndarray:
 
 def error_feedback(run: SimpleNamespace) -> np.ndarray:
     """Return z_{t - τ_ℓ} of each leaf, [1, T, d]."""
-    momentum, delays = np.zeros_like(run.start), np.repeat(DELAYS, LEAF_SIZE)
-    fed, update, visited = [run.start], np.zeros_like(run.start), []
+    momentum = np.zeros_like(run.start)
+    delays = np.repeat(DELAYS, LEAF_SIZE)
+    iterates = [run.start]
+    update = np.zeros_like(run.start)
+    visited = []
     for t, noise in enumerate(run.noise):
-        visited.append(np.array(fed)[np.maximum(t - delays, 0), np.arange(len(delays))])
+        visited.append(np.array(iterates)[np.maximum(t - delays, 0), np.arange(len(delays))])
         momentum = MOMENTUM * momentum + gradient(visited[-1], run.matrix) + noise
-        last, update = update, -STEP_SIZE * momentum
-        fed.append(fed[-1] + (1 + delays) * update - delays * last)
+        previous_update = update
+        update = -STEP_SIZE * momentum
+        iterates.append(iterates[-1] + (1 + delays) * update - delays * previous_update)
     return np.array(visited)[None]
 
 
-def _claim(form: str, loop: Any) -> Claim:
+def _matches_loop_claim(form: str, loop: Any) -> Claim:
     return Claim(form, "equality", lambda run: run.views[None], loop, axes=("t", "coordinate"))
 
 
-CLAIMS = (_claim(LATE, late_gradients), _claim(FEEDBACK, error_feedback))
+CLAIMS = (_matches_loop_claim(LATE, late_gradients), _matches_loop_claim(FEEDBACK, error_feedback))
 
 
 def bugs() -> Bugs:
     """Plant delays of τ + 1 in both, and compare each method with the loop of the other one."""
     for form in PREDICTIONS:
-        for case in _runs(form, plant=planted.later_leaves):
+        for case in _record_runs(form, plant=planted.later_leaves):
             yield Bug(f"{form}: leaves one step later than declared", case)
     for case, other in zip(tried(), reversed(CLAIMS), strict=True):
         yield Bug(f"{case.claims[0]} mistaken for {other.name}", case, [other])

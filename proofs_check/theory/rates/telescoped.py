@@ -63,15 +63,17 @@ def paper_slopes(run: Run) -> Array:
 def sharp_distance(run: Run) -> Array:
     """Return the contracted D_0 plus α² σ²/m + 3 α L d_t² of each step, contracted by the later steps."""
     a = run.step_size
-    return _unrolled(run, a**2 * run.variance / steps.num_averaged(run) + 3 * a * run.L * steps.distances_sq(run))
+    return _unroll_recursion(
+        run, a**2 * run.variance / steps.num_averaged(run) + 3 * a * run.L * steps.distances_sq(run)
+    )
 
 
 def paper_distance(run: Run) -> Array:
     """Return the same sum with the constants of the paper's proof."""
-    return _unrolled(run, contraction_step.paper_errors(run))
+    return _unroll_recursion(run, contraction_step.paper_errors(run))
 
 
-def _unrolled(run: Run, errors: Array) -> Array:
+def _unroll_recursion(run: Run, errors: Array) -> Array:
     return convex.contracted(run) + errors @ (1 - run.step_size * run.c / 2) ** run.t[::-1]
 
 
@@ -113,11 +115,11 @@ def bugs() -> Bugs:
             case
             for case in cases.exact(("isotropic",), applies_to=applies_to)
             if case.trajectory.staleness.max() <= 1
-            and all(claims.tested(each, case).holds for each in ("half heard", *steps.MODEL))
+            and all(claims.tested(assumption, case).holds for assumption in ("half heard", *steps.MODEL))
         )
         starts = (convex.contracted, convex.contracted, start_of_gaps)
-        of_convex = [claim.without(start) for claim, start in zip(CLAIMS[2:], starts, strict=True)]
+        convex_claims = [claim.without(start) for claim, start in zip(CLAIMS[2:], starts, strict=True)]
         yield Bug("the starting point left out", case, CLAIMS[:2], misread={"values": 0})
-        yield Bug("the starting point left out", case, of_convex)
+        yield Bug("the starting point left out", case, convex_claims)
         yield Bug("α above every cap", case.believing(smoothness=10 / case.step_size), expected="skipped")
         yield Bug("not convex", next(cases.exact(("rational",), applies_to=applies_to)), CLAIMS[2:], "skipped")

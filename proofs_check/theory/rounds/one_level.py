@@ -35,7 +35,8 @@ from proofs_check.watched import Watched
 
 ID = "RO:I2"
 NAME = "two levels as DiLoCo"
-STEP_SIZE, MOMENTUM = 0.7, 0.9
+STEP_SIZE = 0.7
+MOMENTUM = 0.9
 NESTEROV = optax.sgd(STEP_SIZE, momentum=MOMENTUM, nesterov=True)
 FORMS: Mapping[str, Mapping[str, Any]] = {
     "groups average": {"num_groups": 2, "global_period": 1, "outer_optimizer": NESTEROV},
@@ -60,7 +61,9 @@ def tried(*, plant: Plant = watched.unchanged, forms: Iterable[str] = FORMS) -> 
 def diloco(run: Watched) -> np.ndarray:
     """Return z_1, z_2, ..., from the recorded updates."""
     moves = run.updates.reshape(len(run.params), runs.NUM_ROUNDS, runs.PERIOD, run.num_workers, -1)
-    params, velocity, results = run.params[:, 0], 0.0, []
+    params = run.params[:, 0]
+    velocity = 0.0
+    results = []
     for pseudo_grad in np.moveaxis(-moves.sum(axis=2).mean(axis=2), 1, 0):
         velocity = MOMENTUM * velocity + pseudo_grad
         params = params - STEP_SIZE * (pseudo_grad + MOMENTUM * velocity)
@@ -72,7 +75,7 @@ CLAIMS = tuple(Claim(form, "equality", runs.results, diloco, axes=("round",)) fo
 
 
 @bug
-def _halfway(step: Taken, *, level: str) -> Any:
+def _halve_averaging_step(step: Taken, *, level: str) -> Any:
     """Take only half of the step of a level that averages."""
     return step.again(**{level: optax.sgd(0.5)})
 
@@ -81,5 +84,5 @@ def bugs() -> Bugs:
     """Plant groups that move only half of the way to their mean, and an outer level that does."""
     averaging = {"groups average": "group_optimizer", "one group": "outer_optimizer"}
     for form, level in averaging.items():
-        for case in tried(plant=partial(_halfway, level=level), forms=[form]):
+        for case in tried(plant=partial(_halve_averaging_step, level=level), forms=[form]):
             yield Bug(f"half of the way to the mean ({case.setting})", case)

@@ -54,49 +54,60 @@ def leaving(*, plant: Plant = watched.unchanged) -> Iterator[Recording]:
 def beside_others(*, plant: Plant = watched.unchanged) -> Iterator[Recording]:
     """Run every variant without its last worker, which is absent in one run and does not exist in the other."""
     for name, build in settings.builds("members", "min_members"):
-        absent = runs.run("", plant(runs.built(build, members=members.trace(WITHOUT_ONE)))).runs.views[:, :, :-1]
-        fewer = runs.run("", runs.built(build, num_workers=runs.NUM_WORKERS - 1)).runs.views
+        views = runs.run("", plant(runs.built(build, members=members.trace(WITHOUT_ONE)))).runs.views[:, :, :-1]
+        expected = runs.run("", runs.built(build, num_workers=runs.NUM_WORKERS - 1)).runs.views
         setting = f"{name}, one of {runs.NUM_WORKERS} workers absent"
-        yield Recording(setting, (absent, fewer), runs.NUM_RUNS, runs.PERIOD * runs.NUM_ROUNDS, claims=["the others"])
+        yield Recording(
+            setting,
+            (views, expected),
+            runs.NUM_RUNS,
+            runs.PERIOD * runs.NUM_ROUNDS,
+            claims=["the others"],
+        )
 
 
 def means_of_present(run: Watched) -> np.ndarray:
     """Return x_0 and the mean moves of A_r so far, from the recorded updates and numbers of the workers."""
-    rounds = len(run.params), runs.NUM_ROUNDS, runs.PERIOD, run.num_workers
-    are_present = np.all(run.workers.reshape(rounds) >= 0, axis=2)
-    moves = run.updates.reshape(*rounds, -1).sum(axis=2)
-    number = are_present.sum(axis=2)
-    means = (moves * are_present[..., None]).sum(axis=2) / np.maximum(number, 1)[..., None]
-    return run.params[:, :1] + np.cumsum(np.where(number[..., None] >= MIN_MEMBERS, means, 0.0), axis=1)
+    shape = len(run.params), runs.NUM_ROUNDS, runs.PERIOD, run.num_workers
+    are_present = np.all(run.workers.reshape(shape) >= 0, axis=2)
+    moves = run.updates.reshape(*shape, -1).sum(axis=2)
+    num_present = are_present.sum(axis=2)
+    means = (moves * are_present[..., None]).sum(axis=2) / np.maximum(num_present, 1)[..., None]
+    return run.params[:, :1] + np.cumsum(np.where(num_present[..., None] >= MIN_MEMBERS, means, 0.0), axis=1)
 
 
 CLAIMS = (
     Claim("the result", "equality", runs.results, means_of_present, axes=("round",)),
-    Claim("the others", "equality", lambda both: both[0], lambda both: both[1], axes=("t", "i")),
+    Claim("the others", "equality", lambda both: both[0], lambda both: both[1]),
 )
 
 
 @bug
-def _counting_at_once(step: Taken) -> Any:
+def _count_returning_workers(step: Taken) -> Any:
     """Count workers in the round in which they return."""
     membership = step.state.membership._replace(is_counted=jnp.ones(runs.NUM_WORKERS, bool))
     return step.again(step.state._replace(membership=membership))
 
 
 @bug
-def _keeping_every_round(step: Taken) -> Any:
+def _keep_every_round(step: Taken) -> Any:
     """Accept the result of a single worker."""
     return step.again(min_members=1)
 
 
 @bug
-def _computing_while_absent(step: Taken) -> Any:
+def _include_absent_workers(step: Taken) -> Any:
     """Let absent workers take part."""
     return step.again(members=members.trace([[True] * runs.NUM_WORKERS]))
 
 
 def bugs() -> Bugs:
     """Plant workers that count too early, a lost round that is kept, and an absent worker that takes part."""
-    yield from watched.in_all(leaving, {"a worker counts when it returns ({setting})": _counting_at_once})
-    yield from watched.in_all(leaving, {"a lost round is kept ({setting})": _keeping_every_round})
-    yield from watched.in_all(beside_others, {"absent workers take part ({setting})": _computing_while_absent})
+    yield from watched.in_all(
+        leaving,
+        {
+            "a worker counts when it returns ({setting})": _count_returning_workers,
+            "a lost round is kept ({setting})": _keep_every_round,
+        },
+    )
+    yield from watched.in_all(beside_others, {"absent workers take part ({setting})": _include_absent_workers})

@@ -126,35 +126,38 @@ PAIRS = {
 def tried() -> Iterator[Recording]:
     """Yield all pairs."""
     for label in cases.subset(PAIRS, number=4):
-        yield _run(label, PAIRS[label])
+        yield _run_pair(label, PAIRS[label])
 
 
-def _run(label: str, pair: Pair) -> Recording:
-    both = tuple(_watched(method, pair.clock, pair.is_replayed, pair.is_silent) for method in pair[:2])
+def _run_pair(label: str, pair: Pair) -> Recording:
+    both = tuple(_run_method(method, pair.clock, pair.is_replayed, pair.is_silent) for method in pair[:2])
     return Recording(label, both, NUM_RUNS, NUM_STEPS, claims=CLAIMS[:1] if pair.is_silent else ())
 
 
 @functools.cache
-def _watched(method: str, clock: Clock | None, is_replayed: bool, is_silent: bool) -> Watched:
+def _run_method(method: str, clock: Clock | None, is_replayed: bool, is_silent: bool) -> Watched:
     variant, *words = method.split()
-    given = by_name.assignments(words, flag=method)
-    if "schedule" in given:
-        schedule = given["schedule"](NUM_WORKERS, num_awaited=given.pop("num_awaited"), clock=clock)
-        table = schedules.record(schedule, quick_key(0), NUM_STEPS) if is_replayed else None
-        given["schedule"] = schedules.replay(table, num_workers=NUM_WORKERS) if table else schedule
+    arguments = by_name.assignments(words, flag=method)
+    if "schedule" in arguments:
+        schedule = arguments["schedule"](NUM_WORKERS, num_awaited=arguments.pop("num_awaited"), clock=clock)
+        if is_replayed:
+            table = schedules.record(schedule, quick_key(0), NUM_STEPS)
+            schedule = schedules.replay(table, num_workers=NUM_WORKERS)
+        arguments["schedule"] = schedule
     elif clock is not None:
-        given["clock"] = clock
+        arguments["clock"] = clock
+
     setting = (SILENT if is_silent else SETTING)._replace(variant=variant)
-    algorithm = runs.built(setting, **given)
+    algorithm = runs.built(setting, **arguments)
     return runs.watch(method, algorithm, setting, num_runs=NUM_RUNS, num_steps=NUM_STEPS).runs
 
 
 def applied_params(both: Sequence[Watched], place: int) -> np.ndarray:
     """Return x_{t+1} of the steps that apply a gradient, as many as both variants have."""
     is_applied = [(run.weights > 0).any(axis=2) for run in both]
-    number = min(int(each.sum(axis=1).min()) for each in is_applied)
+    num_applied = min(int(mask.sum(axis=1).min()) for mask in is_applied)
     rows = zip(both[place].params[:, 1:], is_applied[place], strict=True)
-    return np.stack([params[used][:number] for params, used in rows])
+    return np.stack([params[mask][:num_applied] for params, mask in rows])
 
 
 def ages(run: Watched) -> np.ndarray:
@@ -199,4 +202,4 @@ def bugs() -> Bugs:
         "C = 0.001": Pair("k_async_sgd num_awaited=2 staleness_compensation=0.001", "k_async_sgd num_awaited=2"),
     }
     for name, pair in wrong.items():
-        yield Bug(name, _run(name, pair), CLAIMS[:1])
+        yield Bug(name, _run_pair(name, pair), CLAIMS[:1])

@@ -88,8 +88,8 @@ class Compensated(NamedTuple):
 
     def recorded(self) -> Recording:
         """Return the case to test claims in."""
-        number, num_steps = self.found.num_runs, self.found.num_steps
-        return Recording(f"{self.setting}, C = {self.limit:g}, {number} runs", self, number, num_steps)
+        num_runs = self.found.num_runs
+        return Recording(f"{self.setting}, C = {self.limit:g}, {num_runs} runs", self, num_runs, self.found.num_steps)
 
 
 def tried() -> Iterator[Recording]:
@@ -105,7 +105,8 @@ def _run(label: str, plant: Plant | None = None) -> Compensated:
 
 def rule(seen: Compensated) -> np.ndarray:
     """Return min(C/‖x_t - v_t^k‖², α)."""
-    alpha, distances_sq = seen.setting.step_size, seen.found.distances_sq
+    alpha = seen.setting.step_size
+    distances_sq = seen.found.distances_sq
     return np.divide(
         seen.limit, distances_sq, out=np.full_like(distances_sq, alpha), where=distances_sq > seen.limit / alpha
     )
@@ -118,25 +119,28 @@ def after(seen: Compensated) -> np.ndarray:
 
 def norms_kept(seen: Compensated) -> np.ndarray:
     """Return the bound with the measured norms at views."""
-    run, setting, alphas = seen.found, seen.setting, seen.step_sizes
+    run = seen.found
+    setting = seen.setting
+    alphas = seen.step_sizes
     gaps = norms_sq(run.slopes[:, :-1, None] - run.view_slopes)
     factor = 1 - alphas * setting.smoothness * setting.mean_growth
-    lost = alphas * (norms_sq(run.slopes)[:, :-1, None] + factor * norms_sq(run.view_slopes) - gaps)
-    return run.values[:, :-1] - lost.mean(axis=2) / 2 + seen.noise
+    descent = alphas * (norms_sq(run.slopes)[:, :-1, None] + factor * norms_sq(run.view_slopes) - gaps)
+    return run.values[:, :-1] - descent.mean(axis=2) / 2 + seen.noise
 
 
 def recursion(seen: Compensated) -> np.ndarray:
     """Return the bound with ᾱ_t + p₀ α/2."""
-    means, setting = seen.step_sizes.mean(axis=2), seen.setting
-    return _contracted(seen, means + setting.fresh_share * setting.step_size / 2)
+    means = seen.step_sizes.mean(axis=2)
+    setting = seen.setting
+    return _contraction_bound(seen, means + setting.fresh_share * setting.step_size / 2)
 
 
 def paper(seen: Compensated) -> np.ndarray:
     """Return the bound with ᾱ_t (1 + p₀/2)."""
-    return _contracted(seen, seen.step_sizes.mean(axis=2) * (1 + seen.setting.fresh_share / 2))
+    return _contraction_bound(seen, seen.step_sizes.mean(axis=2) * (1 + seen.setting.fresh_share / 2))
 
 
-def _contracted(seen: Compensated, rate: np.ndarray) -> np.ndarray:
+def _contraction_bound(seen: Compensated, rate: np.ndarray) -> np.ndarray:
     return (1 - seen.setting.convexity * rate) * seen.found.values[:, :-1] + seen.errors
 
 
@@ -192,8 +196,8 @@ class Inverted(Compensation):
 @bug
 def compensating(step: Taken, make: Callable[[float, float], Compensation | None]) -> Any:
     """Replace the compensation by another rule, or by none."""
-    right = step.bound["compensation"]
-    return step.again(compensation=make(right.limit, right.step_size))
+    correct = step.bound["compensation"]
+    return step.again(compensation=make(correct.limit, correct.step_size))
 
 
 def bugs() -> Bugs:
@@ -207,12 +211,14 @@ def bugs() -> Bugs:
     )
     for name, label, plant, forms in plants:
         yield Bug(name, _run(label, plant).recorded(), [CLAIMS[form] for form in forms])
-    quiet, flat, bent = (
-        _run(label) for label in ("asynchronous, without noise", "K-async", "K-batch-async, not convex")
-    )
-    steep, fast = (flat.setting._replace(**wrong) for wrong in ({"curvature": (1.0, 1.0)}, {"share": 0.6}))
-    yield Bug("α halved", quiet.recorded(), [CLAIMS[1].times(0.5)])
-    yield Bug("C left out", quiet._replace(limit=0.0).recorded(), CLAIMS[4:6])
+
+    noiseless = _run("asynchronous, without noise")
+    flat = _run("K-async")
+    nonconvex = _run("K-batch-async, not convex")
+    steep = flat.setting._replace(curvature=(1.0, 1.0))
+    fast = flat.setting._replace(share=0.6)
+    yield Bug("α halved", noiseless.recorded(), [CLAIMS[1].times(0.5)])
+    yield Bug("C left out", noiseless._replace(limit=0.0).recorded(), CLAIMS[4:6])
     yield Bug("c overstated tenfold", flat._replace(setting=steep).recorded(), CLAIMS[4:6])
     yield Bug("α above the limit", flat._replace(setting=fast).recorded(), CLAIMS[4:], "skipped")
-    yield Bug("not convex", bent.recorded(), CLAIMS[4:], "skipped")
+    yield Bug("not convex", nonconvex.recorded(), CLAIMS[4:], "skipped")

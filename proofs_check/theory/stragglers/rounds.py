@@ -45,24 +45,26 @@ class Timing(NamedTuple):
     """float64[n, L + 1]: the probabilities of 0, 1, ..., L."""
 
 
-def _of(
-    chance_within: Callable[[np.ndarray], np.ndarray],
+def _timing_from_clock(
+    cdf: Callable[[np.ndarray], np.ndarray],
     clock: clocks.Clock,
     speeds: tuple[float, ...] = (1.0,) * NUM_WORKERS,
 ) -> Timing:
     """Return the timing of a clock. The last k layers take k/L of a gradient, so X/speed <= L · seconds/k reaches k."""
     limits = SECONDS * NUM_LAYERS / np.arange(1, NUM_LAYERS + 1)
-    at_least = np.stack([np.append(1.0, chance_within(limits * speed)) for speed in speeds])
-    made = clock if len(set(speeds)) == 1 else clocks.per_worker(clock, speeds)
-    return Timing(deadlines.after(SECONDS, made), at_least - np.append(at_least[:, 1:], np.zeros((3, 1)), axis=1))
+    at_least = np.stack([np.append(1.0, cdf(limits * speed)) for speed in speeds])
+    exactly = at_least - np.append(at_least[:, 1:], np.zeros((NUM_WORKERS, 1)), axis=1)
+    if len(set(speeds)) > 1:
+        clock = clocks.per_worker(clock, speeds)
+    return Timing(deadlines.after(SECONDS, clock), exactly)
 
 
-def _exponential(seconds: np.ndarray) -> np.ndarray:
+def _exponential_cdf(seconds: np.ndarray) -> np.ndarray:
     """Return P(X <= seconds) for X with density e^-x."""
     return -np.expm1(-seconds)
 
 
-def _gamma(seconds: np.ndarray) -> np.ndarray:
+def _gamma_cdf(seconds: np.ndarray) -> np.ndarray:
     """Return P(X <= seconds) for a sum X of three independent times, each with density 2 e^-2x."""
     return 1 - np.exp(-2 * seconds) * (1 + 2 * seconds + 2 * seconds**2)
 
@@ -70,14 +72,14 @@ def _gamma(seconds: np.ndarray) -> np.ndarray:
 TIMINGS: Mapping[str, Timing] = {
     "uniform depths": Timing(deadlines.uniform(), np.tile([0.0, *[1 / NUM_LAYERS] * NUM_LAYERS], (NUM_WORKERS, 1))),
     "some stragglers": Timing(deadlines.uniform(0.25), np.tile([0.0, 1 / 12, 1 / 12, 10 / 12], (NUM_WORKERS, 1))),
-    "exponential times": _of(_exponential, clocks.exponential()),
-    "gamma times": _of(_gamma, clocks.gamma(3.0, 0.5)),
+    "exponential times": _timing_from_clock(_exponential_cdf, clocks.exponential()),
+    "gamma times": _timing_from_clock(_gamma_cdf, clocks.gamma(3.0, 0.5)),
     "no deadline": Timing(deadlines.none(), np.tile([*[0.0] * NUM_LAYERS, 1.0], (NUM_WORKERS, 1))),
 }
 CUT = {label: TIMINGS[label] for label in ("uniform depths", "exponential times")}
 """Timings with which some workers do not reach all layers, for planted bugs."""
 ENTRIES = ("number",)
-UNLIKE = _of(_exponential, clocks.exponential(), (1.0, 2.0, 4.0))
+UNLIKE = _timing_from_clock(_exponential_cdf, clocks.exponential(), (1.0, 2.0, 4.0))
 """Workers with different speeds."""
 
 
@@ -112,7 +114,7 @@ def every(
     is_corrected: bool,
     timings: Mapping[str, Timing] = TIMINGS,
     with_draws: bool = True,
-    change: Callable[[deadlines.Deadline], deadlines.Deadline] = lambda given: given,
+    change: Callable[[deadlines.Deadline], deadlines.Deadline] = lambda deadline: deadline,
 ) -> Iterator[Recording]:
     """Yield a round of each variant and timing, over all depths and over `NUM_SEEDS` draws.
 
@@ -123,11 +125,10 @@ def every(
         change: returns the deadline to pass to the variant, given the right one.
     """
     for name, build in settings.builds("deadline", "is_corrected"):
+        make = partial(build, _oracle, num_workers=NUM_WORKERS, step_size=STEP_SIZE, is_corrected=is_corrected)
         for label, timing in cases.subset(timings.items(), number=2):
-            bound = {"num_workers": NUM_WORKERS, "step_size": STEP_SIZE, "is_corrected": is_corrected}
-            make = partial(build, _oracle, **bound)
             for is_exact in (True, False) if with_draws else (True,):
-                run = _round(make, timing, change(timing.deadline), is_exact=is_exact)
+                run = _run_round(make, timing, change(timing.deadline), is_exact=is_exact)
                 setting = f"{name}, {label}, " + ("all depths" if is_exact else f"{NUM_SEEDS} draws")
                 yield Recording(setting, run, len(run.moved), num_steps=1, is_exact=is_exact)
 
@@ -160,30 +161,36 @@ def are_alike(run: Round) -> Hypothesis:
     return Hypothesis("workers alike", alike, f"chances of whole gradients {run.timing.depths[:, -1]}")
 
 
-def _round(make: Callable[..., Algorithm], timing: Timing, deadline: deadlines.Deadline, *, is_exact: bool) -> Round:
-    depths, probabilities, drawn = np.zeros((0, NUM_WORKERS)), np.full(NUM_SEEDS, 1 / NUM_SEEDS), deadline
+def _run_round(
+    make: Callable[..., Algorithm], timing: Timing, deadline: deadlines.Deadline, *, is_exact: bool
+) -> Round:
+    depths = np.zeros((0, NUM_WORKERS))
+    probabilities = np.full(NUM_SEEDS, 1 / NUM_SEEDS)
+    used_deadline = deadline
     if is_exact:
         # every combination of depths is a run with its probability, so expectations are exact sums
         depths = np.array(list(itertools.product(range(NUM_LAYERS + 1), repeat=NUM_WORKERS)))
         probabilities = timing.depths[np.arange(NUM_WORKERS), depths].prod(axis=1)
-        depths, probabilities = depths[probabilities > 0], probabilities[probabilities > 0]
-        drawn = deadline._replace(draw=partial(_handed_out, depths=depths))
+        depths = depths[probabilities > 0]
+        probabilities = probabilities[probabilities > 0]
+        used_deadline = deadline._replace(draw=partial(_look_up_depths, depths=depths))
+
     with float64_on_cpu():
-        params, data = (jax.tree.map(jnp.asarray, layers(each)) for each in (START, GRADS))
+        params, data = jax.tree.map(jnp.asarray, (layers(START), layers(GRADS)))
         keys = jax.random.split(quick_key(0 if is_exact else 1), len(probabilities))
-        one = jax.vmap(partial(_one, algorithm=make(deadline=drawn)), (0, 0, None, None))
-        after = jit_fast_compile(one)(keys, np.arange(len(keys), dtype=np.int32), params, data)
-    return Round(timing, deadline, np.asarray(after) - START, probabilities, depths)
+        batched_step = jax.vmap(partial(_take_one_step, algorithm=make(deadline=used_deadline)), (0, 0, None, None))
+        new_params = jit_fast_compile(batched_step)(keys, np.arange(len(keys), dtype=np.int32), params, data)
+    return Round(timing, deadline, np.asarray(new_params) - START, probabilities, depths)
 
 
-def _one(key: Array, number: Array, params: PyTree, data: PyTree, *, algorithm: Algorithm) -> Array:
+def _take_one_step(key: Array, number: Array, params: PyTree, data: PyTree, *, algorithm: Algorithm) -> Array:
     """Return x_1 after one step, with `number` as the step count."""
     state = algorithm.init(key, params)._replace(num_steps=number)
     state, _ = algorithm.step(base.step_key(key, 0), state, data)
     return jnp.concatenate(jax.tree.leaves(algorithm.global_params(state)))
 
 
-def _handed_out(key: Array, step: Array, num_workers: int, num_layers: int, *, depths: np.ndarray) -> Any:
+def _look_up_depths(key: Array, step: Array, num_workers: int, num_layers: int, *, depths: np.ndarray) -> Any:
     """Return the depths for the step count."""
     del key, num_workers, num_layers
     return jnp.asarray(depths, jnp.int32)[step], jnp.zeros((), jnp.float32)
