@@ -588,7 +588,7 @@ def _draw_partners(key: Array, num_mixings: Array, partners: np.ndarray) -> Arra
 def _mix_pairs(key: Array, num_mixings: Array, rows: PyTree, *, partners: np.ndarray) -> PyTree:
     n = partners.shape[1]
     if sparse_matrices.is_sparse(2 * n, n * n):
-        return products.paired(rows, _draw_partners(key, num_mixings, partners))
+        return products.average_pairs(rows, _draw_partners(key, num_mixings, partners))
     return products.product(_pairs_matrix(key, num_mixings, partners=partners), rows)
 
 

@@ -143,7 +143,8 @@ def federated(
 
     def update(grads: PyTree, state: Federated, params: PyTree | None = None) -> tuple[PyTree, Federated]:
         del params
-        r, wide = state.num_rounds + 1, stacked.wide(grads)
+        r = state.num_rounds + 1
+        wide = stacked.wide(grads)
         m = stacked.add(stacked.scale(b1, state.first_moment), stacked.scale(1 - b1, wide))
         v = stacked.like(jax.tree.map(lambda v, g: rule(v, g * g), state.second_moment, wide), m)
         c = jnp.sqrt(1 - b2 ** (r + 1.0)) / (1 - b1 ** (r + 1.0)) if kind == "adam" else 1.0

@@ -410,7 +410,7 @@ def _self_share(num_workers: int) -> float:
 def _push(key: Array, num_rounds: Array, rows: PyTree, *, num_workers: int) -> tuple[PyTree, PyTree]:
     del num_rounds
     if sparse_matrices.is_sparse(2 * num_workers, num_workers**2):
-        sent = products.pushed(rows, _draw_receivers(key, num_workers), 0.5)
+        sent = products.push_shares(rows, _draw_receivers(key, num_workers), 0.5)
     else:
         sent = products.product(_draw_sent_shares(key, num_workers), rows)
     return stacked.scale(_self_share(num_workers), rows), sent

@@ -125,15 +125,15 @@ def weighted_sum(weights: Array, rows: PyTree, *, num_axes: int = 1) -> PyTree:
 
 @partial(jax.jit, static_argnums=(2, 3), inline=True)  # one program, not one for each leaf
 def _weighted_sum(weights: Array, rows: PyTree, num_axes: int, is_pooled: bool) -> PyTree:
-    def of_leaf(leaf: Array, weights: Array) -> Array:
+    def sum_leaf(leaf: Array, weights: Array) -> Array:
         numbers = products.wide(leaf)
-        factors = products.unmerged(weights.astype(numbers.dtype), numbers)
+        factors = products.prevent_merging(weights.astype(numbers.dtype), numbers)
         return products.tensordot(*factors, num_axes).astype(leaf.dtype)
 
     is_matrix = weights.ndim == num_axes + 1
     if is_matrix and pooling.reduces_traffic(rows, len(weights), 2 * len(weights), num_axes=num_axes):
-        return pooling.combine(of_leaf, rows, weights, num_axes=num_axes, is_pooled=is_pooled)
-    return jax.tree.map(lambda leaf: of_leaf(leaf, weights), rows)
+        return pooling.combine(sum_leaf, rows, weights, num_axes=num_axes, is_pooled=is_pooled)
+    return jax.tree.map(lambda leaf: sum_leaf(leaf, weights), rows)
 
 
 def pooled_sum(weights: Array, rows: PyTree, *, num_axes: int = 1) -> PyTree:
@@ -411,8 +411,8 @@ def map_rows(function: Callable[..., PyTree], *rows: PyTree, in_turn: bool, is_s
     axis = None if num_rows(rows) % layouts.num_groups(mesh) else layouts.AXIS
     if is_split and layouts.devices_per_worker(mesh) > 1:
         return jax.jit(jax.vmap(function, spmd_axis_name=axis), inline=True)(*rows)
-    own = PartitionSpec(axis)
-    return layouts.map_over_devices(mapped, mesh, own, own)(*rows)
+    spec = PartitionSpec(axis)
+    return layouts.map_over_devices(mapped, mesh, spec, spec)(*rows)
 
 
 def num_elements(params: PyTree) -> int:
@@ -476,9 +476,9 @@ def _fill_one_by_one(rows: PyTree, is_filled: Array, row: PyTree) -> PyTree:
 
 
 @_fill_one_by_one.defjvp
-def _fill_tangents(given: tuple[Any, ...], tangents: tuple[Any, ...]) -> tuple[PyTree, PyTree]:
+def _fill_tangents(primals: tuple[Any, ...], tangents: tuple[Any, ...]) -> tuple[PyTree, PyTree]:
     """Select the tangents, since JAX cannot differentiate a loop of unknown length in reverse mode."""
-    return _fill_one_by_one(*given), _fill_all(tangents[0], given[1], tangents[2])
+    return _fill_one_by_one(*primals), _fill_all(tangents[0], primals[1], tangents[2])
 
 
 def _take(leaf: Array, indices: Array) -> Array:

@@ -154,18 +154,18 @@ def measure(config: Config, run_dir: Path) -> Results:
     problem = build_problem(config)
     keys = jax.random.split(jax.random.key(config.seed + 1), config.num_seeds)
 
-    def one(clock: str, waiting: str, k: int) -> Result:
+    def measure_setting(clock: str, waiting: str, k: int) -> Result:
         report(f"{WAITING[waiting]}, {TITLES[clock]}, K = {k or ADASYNC}")
         start = cache(lambda: k or best_start(config, problem, clock, waiting, run_dir))
         train = cache(lambda: trainer(config, problem, clock, waiting, k, start()))
         name = f"{waiting}_{clock}_{k}"
-        kept = record.read_undivided(run_dir, name) or record.kept_seeds(
+        seeds = record.read_undivided(run_dir, name) or record.kept_seeds(
             run_dir, name, config.num_seeds, lambda number: train()(keys[number])
         )
         labels = {"waiting": waiting, "clock": clock, "K": k or ADASYNC, "start": start()}
-        return {**labels, **Course(**kept).as_result(times_of(config))}
+        return {**labels, **Course(**seeds).as_result(times_of(config))}
 
-    return Results(jobs.each(one, config.clocks, config.waiting, (*config.fixed, 0)))
+    return Results(jobs.each(measure_setting, config.clocks, config.waiting, (*config.fixed, 0)))
 
 
 def build_problem(config: Config, num_validation: int = 0) -> base.Problem:
@@ -247,15 +247,15 @@ def gains(own: Results, fixed: tuple[int, ...], config: Config) -> np.ndarray:
 def claims(results: Results, config: Config) -> list[Claim]:
     """Judge that AdaSync beats each K of `COMPARED`, is within a point of every fixed K, and increases K."""
     judged = []
-    for (clock, waiting), own in results.by("clock", "waiting").items():
+    for (clock, waiting), rows in results.by("clock", "waiting").items():
         name = f"{WAITING[waiting]}, {TITLES[clock]}"
-        adasync = own.only(K=ADASYNC)
+        adasync = rows.only(K=ADASYNC)
         text = f"{name}: accuracy of AdaSync minus that of K = {{}}, mean over times"
-        compared = own.where(K=COMPARED)["K"]
+        compared = rows.where(K=COMPARED)["K"]
         among = f"{text}; the best of {', '.join(map(str, compared))}"
-        judged.append(claim(among, gains(own, COMPARED, config), between(0, None), compared, source=PAPER))
+        judged.append(claim(among, gains(rows, COMPARED, config), between(0, None), compared, source=PAPER))
         judged.append(
-            claim(f"{text}; the best K", gains(own, config.fixed, config), between(-POINT, None), config.fixed)
+            claim(f"{text}; the best K", gains(rows, config.fixed, config), between(-POINT, None), config.fixed)
         )
         judged.append(claim(f"{name}: final K", adasync["awaited"][:, -1], above(adasync["start"])))
     baseline = results.where(K=max(config.fixed)).rows[0]
@@ -289,13 +289,13 @@ def plot(results: Results, config: Config) -> Figure:
     """Draw test accuracy against time, and what AdaSync gains over each fixed K: a row for each clock and server."""
     groups = results.by("clock", "waiting")
     figure, axes = figures.panels(len(groups), 2, height=1.8 * len(groups) + 0.6, sharex="col")
-    for (left, right), ((clock, waiting), own) in zip(axes, groups.items(), strict=True):
-        draw(left, own)
+    for (left, right), ((clock, waiting), rows) in zip(axes, groups.items(), strict=True):
+        draw(left, rows)
         left.set(title=f"{WAITING[waiting]}, {TITLES[clock]}", xlabel="simulated seconds", ylabel="test accuracy (%)")
-        names = map(label, own.rows[:-1])
+        names = map(label, rows.rows[:-1])
         colors = [look["color"] for look in figures.CURVES[: len(config.fixed)]]
         text = "mean accuracy, AdaSync minus fixed K (points)"
-        panels.differences(right, gains(own, config.fixed, config), names, text, color=colors)
+        panels.differences(right, gains(rows, config.fixed, config), names, text, color=colors)
     figures.legend(figure, axes, columns=len(config.fixed) + 2)
     return figure
 

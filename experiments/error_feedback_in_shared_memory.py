@@ -195,33 +195,33 @@ def measure(config: Config, run_dir: Path) -> Results:
     problem = build_problem(config)
     searches = cache(partial(search, config, run_dir))
 
-    def on_network(setting: Setting) -> Result:
-        kept = record.kept(run_dir, setting.name, lambda: train(config, problem, setting, searches(setting)))
+    def measure_network(setting: Setting) -> Result:
+        piece = record.kept(run_dir, setting.name, lambda: train(config, problem, setting, searches(setting)))
         best = sweeps.best(searches(setting))
-        report(f"{setting.name}: loss {kept['losses'].mean():.3f} at α = {best:g}")
+        report(f"{setting.name}: loss {piece['losses'].mean():.3f} at α = {best:g}")
         if setting == settings(config)[0]:
-            baselines.warn_if_behind(setting.name, 100 * kept["accuracies"], config.published_accuracy)
+            baselines.warn_if_behind(setting.name, 100 * piece["accuracies"], config.published_accuracy)
         return {
             **setting.labels,
             "problem": CNN,
             "step_size": best,
-            "bits": int(kept["num_bits"]),
-            "loss": kept["losses"],
-            "test_loss": kept["test_losses"],
-            "test_accuracy": kept["accuracies"],
-            "B": np.sqrt(kept["constant_sq"]),
-            "losses": kept["loss_curves"],
-            "accuracies": kept["accuracy_curves"],
+            "bits": int(piece["num_bits"]),
+            "loss": piece["losses"],
+            "test_loss": piece["test_losses"],
+            "test_accuracy": piece["accuracies"],
+            "B": np.sqrt(piece["constant_sq"]),
+            "losses": piece["loss_curves"],
+            "accuracies": piece["accuracy_curves"],
         }
 
-    def on_regression(setting: Setting) -> Result:
-        kept = record.kept(run_dir, f"convex_{setting.name}", partial(regression, config, setting))
-        return {**setting.labels, "problem": CONVEX, **kept, "step_size": float(kept["step_size"])}
+    def measure_regression(setting: Setting) -> Result:
+        piece = record.kept(run_dir, f"convex_{setting.name}", partial(regression, config, setting))
+        return {**setting.labels, "problem": CONVEX, **piece, "step_size": float(piece["step_size"])}
 
     convex = settings(replace(config, fractions=config.convex_fractions, delays=config.convex_delays))
     rows = jobs.join(
-        lambda: jobs.each(on_network, settings(config)),
-        lambda: jobs.each(on_regression, convex if config.num_convex_seeds else ()),
+        lambda: jobs.each(measure_network, settings(config)),
+        lambda: jobs.each(measure_regression, convex if config.num_convex_seeds else ()),
     )
     tried = [
         {**setting.labels, "problem": CNN, "step_size": size, "loss": loss}
@@ -238,14 +238,14 @@ def regression(config: Config, setting: Setting) -> dict[str, np.ndarray]:
     n = config.num_workers
     batch_size = min(config.batch_size, len(digits.train_inputs) // n)
     problem = logistic.build(num_workers=n, dataset=digits, batch_size=batch_size)
-    own = runner(replace(config, momentum=0.0), problem, setting)
+    run_seeds = runner(replace(config, momentum=0.0), problem, setting)
 
     def gaps(result: run.Result) -> np.ndarray:
         values = jax.vmap(problem.objective, (0, None))(result.state.params, problem.data)
         return np.asarray(values, np.float64) - np.asarray(problem.constants.optimal_value)
 
-    best = sweeps.best(sweeps.search(lambda size: gaps(own(size, config.seed + 1, 4)).mean(), 0.1))
-    result = own(best, config.seed + 2, config.num_convex_seeds)
+    best = sweeps.best(sweeps.search(lambda size: gaps(run_seeds(size, config.seed + 1, 4)).mean(), 0.1))
+    result = run_seeds(best, config.seed + 2, config.num_convex_seeds)
     return {"step_size": np.asarray(best), "loss": gaps(result), "B": np.sqrt(distance_sq(config, result)) / best}
 
 
@@ -281,16 +281,16 @@ def build(setting: Setting, problem: base.Problem, config: Config = Config()) ->
     """Build the algorithm with an initial step size of 1, because α is among the data."""
     num_rounds = config.num_gradients // config.num_workers
     falling = optax.piecewise_constant_schedule(1.0, {round(share * num_rounds): 0.1 for share in config.drops})
-    given: dict[str, Any] = {
+    arguments: dict[str, Any] = {
         "num_workers": problem.num_workers,
         "optimizer": optax.sgd(falling, config.momentum or None),
         "error_feedback": setting.has_memory,
     }
     if setting.fraction < 1:
-        given["compressor"] = compressors.top_k(setting.fraction)
+        arguments["compressor"] = compressors.top_k(setting.fraction)
     if setting.delay is None:
-        return synchronous_sgd.build(problem.oracle, **given)
-    return shared_memory_sgd.build(problem.oracle, **given, reads=reads.ages(setting.delay))
+        return synchronous_sgd.build(problem.oracle, **arguments)
+    return shared_memory_sgd.build(problem.oracle, **arguments, reads=reads.ages(setting.delay))
 
 
 def runner(config: Config, problem: base.Problem, setting: Setting) -> runs.Runs:
@@ -306,8 +306,8 @@ def runner(config: Config, problem: base.Problem, setting: Setting) -> runs.Runs
         "memory": metrics.metric(lambda moment: moment.state.params, num_steps // config.num_points),
     }
 
-    own = runs.at_step_sizes(algorithm, problem, config, num_steps=num_steps, metrics=measured)
-    return lambda step_size, key, num_seeds: own(step_size * num_active, key, num_seeds)
+    run_seeds = runs.at_step_sizes(algorithm, problem, config, num_steps=num_steps, metrics=measured)
+    return lambda step_size, key, num_seeds: run_seeds(step_size * num_active, key, num_seeds)
 
 
 def distance_sq(config: Config, result: run.Result) -> np.ndarray:
@@ -362,21 +362,21 @@ def advantage(results: Results, name: str = "loss") -> np.ndarray:
 
     Final losses differ by factors, so the one seed with the highest loss would dominate a mean of differences.
     """
-    without, with_memory = (results.where(memory=kept)[name] for kept in (False, True))
+    without, with_memory = (results.where(memory=has_memory)[name] for has_memory in (False, True))
     return np.asarray(np.log(without / with_memory) if name == "loss" else with_memory - without)
 
 
 def claims(results: Results, config: Config) -> list[Claim]:
     """Judge that error feedback gains at most a point somewhere with asynchrony, and where it does help."""
-    own = results.where(problem=CNN, fraction=config.sparse)
-    late = own.where(delay=config.delays)
+    sparse_rows = results.where(problem=CNN, fraction=config.sparse)
+    late = sparse_rows.where(delay=config.delays)
     gains = bands.of_mean(100 * advantage(late, "test_accuracy"), bands.simultaneous(len(late) // 2))
     least = int(gains.high.argmin())
     text = f"CNN: smallest advantage of error feedback in points of accuracy, at {names(late)[least]}"
     judged = [claim(text, pick(gains, least), between(None, POINT).simultaneous, source=PAPER)]
-    own = own.where(fraction=min(config.sparse))
+    sparse_rows = sparse_rows.where(fraction=min(config.sparse))
     text = "CNN, {}: advantage of error feedback in points of accuracy"
-    judged += claim_each(text, 100 * advantage(own, "test_accuracy"), between(POINT, None), names(own))
+    judged += claim_each(text, 100 * advantage(sparse_rows, "test_accuracy"), between(POINT, None), names(sparse_rows))
     if convex := results.where(problem=CONVEX):
         factors = ratios.geometric(advantage(convex), bands.simultaneous(len(convex) // 2))
         text = "regression: f − f* without / with error feedback, least at {}"
@@ -388,39 +388,43 @@ def claims(results: Results, config: Config) -> list[Claim]:
 
 def names(results: Results) -> list[str]:
     """Return the name of each pair of settings."""
-    return [f"{_top(fraction)}, {_late(delay)}" for fraction, delay in results.by("fraction", "delay")]
+    return [
+        f"{_fraction_label(fraction)}, {_delay_label(delay)}" for fraction, delay in results.by("fraction", "delay")
+    ]
 
 
 def table(results: Results, _: Config) -> list[tables.Titled]:
     """Show a table for each problem, with a line for each pair of settings."""
-    found = []
+    problem_tables = []
     for problem, rows in results.by("problem").items():
         lines = []
-        for name, own in zip(names(rows), rows.by("fraction", "delay").values(), strict=True):
+        for name, pair in zip(names(rows), rows.by("fraction", "delay").values(), strict=True):
             line: dict[str, Any] = {"": name}
-            for row in own:
+            for row in pair:
                 which = "with" if row["memory"] else "without"
                 line |= {f"α {which}": row["step_size"], f"B {which}": np.sqrt((row["B"] ** 2).mean())}
                 line[which] = 100 * row["test_accuracy"] if problem == CNN else ratios.geometric(np.log(row["loss"]))
             lines.append(line)
         caption = f"{'test accuracy (%)' if problem == CNN else 'final f − f*'} without and with error feedback"
-        found.append(tables.titled(lines, title=f"{problem}, {len(rows['B'])} seeds", caption=caption))
-    return found
+        problem_tables.append(tables.titled(lines, title=f"{problem}, {len(rows['B'])} seeds", caption=caption))
+    return problem_tables
 
 
 def plot(results: Results, config: Config) -> Figure:
     """Draw maps over k and τ of the gain and of B on the regression, and below them the gain of the network."""
     convex = results.where(problem=CONVEX)
-    own = results.where(problem=CNN, fraction=config.sparse)
-    height = max(2.2 if convex else 2.6, 0.17 * len(names(own)))  # of a row, with room for each label
+    network = results.where(problem=CNN, fraction=config.sparse)
+    height = max(2.2 if convex else 2.6, 0.17 * len(names(network)))  # of a row, with room for each label
     figure, axes = figures.panels(1 + bool(convex), 2, height=height * (1 + bool(convex)))
     if convex:
-        kept = convex.where(memory=True)
-        draw_map(axes[0, 0], kept, np.exp(advantage(convex).mean(axis=0)), "f − f* without / with error feedback")
-        draw_map(axes[0, 1], kept, np.sqrt((kept["B"] ** 2).mean(axis=0)), "B with error feedback")
+        with_feedback = convex.where(memory=True)
+        draw_map(
+            axes[0, 0], with_feedback, np.exp(advantage(convex).mean(axis=0)), "f − f* without / with error feedback"
+        )
+        draw_map(axes[0, 1], with_feedback, np.sqrt((with_feedback["B"] ** 2).mean(axis=0)), "B with error feedback")
     axis = figures.merged(figure, axes[-1])
     text = "CNN: test accuracy with minus without error feedback (points)"
-    panels.differences(axis, 100 * advantage(own, "test_accuracy"), names(own), text, color=figures.COLORS[0])
+    panels.differences(axis, 100 * advantage(network, "test_accuracy"), names(network), text, color=figures.COLORS[0])
     figures.legend(figure, axis, columns=1)
     return figure
 
@@ -439,11 +443,11 @@ def draw_map(axis: Axes, own: Results, values: np.ndarray, title: str) -> None:
     axis.grid(visible=False)
 
 
-def _late(delay: int | str) -> str:
+def _delay_label(delay: int | str) -> str:
     return delay if isinstance(delay, str) else f"τ = {delay}"
 
 
-def _top(fraction: float) -> str:
+def _fraction_label(fraction: float) -> str:
     return "everything" if fraction == 1 else f"top {100 * fraction:g} %"
 
 

@@ -106,7 +106,7 @@ SIZES: Mapping[str, Config] = {
 def measure(config: Config, run_dir: Path) -> Results:
     """Train with each method, DDP first."""
 
-    def one(method: str) -> Result:
+    def measure_method(method: str) -> Result:
         name = "_".join(method.replace("%", "").split())
         piece = record.kept(run_dir, name, lambda: train(tune(config, method, run_dir, name), method))
         report(f"{method}: {piece['accuracy']:.2f} %")
@@ -114,7 +114,7 @@ def measure(config: Config, run_dir: Path) -> Results:
             baselines.warn_if_behind(DDP, piece["accuracy"], config.published_accuracy)
         return {"method": method} | {key: value[None] if value.ndim else value.item() for key, value in piece.items()}
 
-    return Results(baselines.each(one, config.methods, first=DDP))
+    return Results(baselines.each(measure_method, config.methods, first=DDP))
 
 
 def build(config: Config, method: str, num_validation: int = 0) -> tuple[base.Problem, base.Algorithm, int]:
@@ -140,8 +140,8 @@ def tune(config: Config, method: str, run_dir: Path, name: str) -> Config:
         return config
     candidates = [replace(config, step_size=step_size, momentum=momentum) for step_size, momentum in config.pilots]
 
-    def validation_error(place: int) -> float:
-        pilot = replace(candidates[place], epochs=config.pilot_epochs)
+    def validation_error(index: int) -> float:
+        pilot = replace(candidates[index], epochs=config.pilot_epochs)
         problem, algorithm, num_steps = build(pilot, method, config.num_validation)
         result = runs.of_one(algorithm, problem, 1, seed=config.seed, num_steps=num_steps, on_divergence="continue")
         return 1 - float(problem.evaluate(result.params)["test_accuracy"])
@@ -203,8 +203,8 @@ def plot(results: Results, _: Config) -> Figure:
     figure.clear()
     above, below = figure.subfigures(2, 1, squeeze=False, height_ratios=(2, 3)).flat
     by_epochs, by_traffic = above.subplots(1, 2, sharey=True)
-    for place, (row, look) in enumerate(zip(results, figures.CURVES, strict=False), 1):
-        axis = below.add_subplot(2, 4, place)
+    for index, (row, look) in enumerate(zip(results, figures.CURVES, strict=False), 1):
+        axis = below.add_subplot(2, 4, index)
         curves = {name: values[0, 1:] for name, values in row.items() if np.ndim(values)}
         by_epochs.plot(curves["epochs"], curves["accuracies"], label=row["method"], **look)
         by_traffic.plot(curves["gigabytes"], curves["accuracies"], **look)

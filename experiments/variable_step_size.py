@@ -215,7 +215,7 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
 
 
 def plot(results: Results, config: Config) -> Figure:
-    """Draw figure 9 with the published points and one seed of each method, the roughness, and f against α."""
+    """Draw figure 9 with the published points and one seed of each method, and f against α."""
     figure, (axes,) = figures.panels(1, 2, height=3.0)
     for (way, rows), color, marker in zip(results.by("way").items(), figures.COLORS, figures.MARKERS, strict=False):
         row = rows.only(multiple=1.0)

@@ -87,7 +87,7 @@ def _have_same_program(one: Algorithm, other: Algorithm, params: Params, data: A
 
     try:
         programs = {
-            changes.of_function(partial(first_step, algorithm), jax.random.key(0), params, data)
+            changes.operations_checksum(partial(first_step, algorithm), jax.random.key(0), params, data)
             for algorithm in (one, other)
         }
     except (TypeError, ValueError):  # such as the data of a loader, which cannot be traced

@@ -37,7 +37,7 @@ def wide_dtype(dtype: Any) -> Any:
     return jnp.float32 if is_narrow else dtype
 
 
-def unmerged(weights: Any, leaf: Array) -> tuple[Array, Array]:
+def prevent_merging(weights: Any, leaf: Array) -> tuple[Array, Array]:
     """Return both factors of a product. Without this, a GPU concatenates all leaves that meet the same matrix."""
     return lax.optimization_barrier((weights, leaf)) if platforms.is_gpu() and weights.ndim > 1 else (weights, leaf)
 
@@ -63,74 +63,76 @@ def product_or_rolls(
     weights = sparse_matrices.entries(matrix)
     shifts = _shifts(matrix, weights, grid)
     if shifts is not None:
-        return jax.tree.map(lambda leaf: _by_rolls(leaf, matrix[0], shifts, grid, is_relative=is_relative), rows)
+        return jax.tree.map(
+            lambda leaf: _multiply_by_rolls(leaf, matrix[0], shifts, grid, is_relative=is_relative), rows
+        )
     n = len(matrix)
     is_new = np.append(True, np.any(matrix[1:] != matrix[:-1], axis=1))  # a group that averages has equal rows
     if is_grouped := n > 2 * sparse_matrices.SPARSE and 2 * is_new.sum() <= n:
         weights = sparse_matrices.entries(matrix[is_new])
     is_sparse = is_grouped or sparse_matrices.is_sparse(len(weights.rows), n * n)
 
-    def mixed(leaf: Array) -> Array:
+    def multiply(leaf: Array) -> Array:
         if not is_sparse:
             return _by_product(leaf, matrix)
         if not is_grouped:
-            return _by_entries(leaf, weights, n)
+            return _multiply_sparse(leaf, weights, n)
         # in a real loop, or XLA would compute the sum of a group again for each of its workers
-        return _rows(_by_entries(leaf, weights, int(is_new.sum()), unroll=1), np.cumsum(is_new) - 1)
+        return _rows(_multiply_sparse(leaf, weights, int(is_new.sum()), unroll=1), np.cumsum(is_new) - 1)
 
-    def of_leaf(leaf: Array) -> Array:
+    def mix_leaf(leaf: Array) -> Array:
         if not is_relative:
-            return mixed(leaf)
-        apart = leaf - leaf[:1]
-        return mixed(apart) - apart
+            return multiply(leaf)
+        differences = leaf - leaf[:1]
+        return multiply(differences) - differences
 
-    return _mixed(of_leaf, rows, n, is_sparse=is_sparse)
+    return _mix_leaves(mix_leaf, rows, n, is_sparse=is_sparse)
 
 
 def entries_in_turn(key: Array, number: Array, *, matrices: np.ndarray) -> sparse_matrices.Entries | None:
-    """List the entries of one of the matrices [c, n, n], which are used in turn; see `nonzeros.listed_by`."""
+    """List the entries of one of the matrices [c, n, n], which are used in turn; see `sparse_matrices`."""
     del key
-    found = sparse_matrices.union_entries(matrices)
-    return found and found._replace(values=jnp.asarray(found.values)[number % len(matrices)])
+    entries = sparse_matrices.union_entries(matrices)
+    return entries and entries._replace(values=jnp.asarray(entries.values)[number % len(matrices)])
 
 
 def product(matrix: Array, rows: PyTree) -> PyTree:
     """Return W X for a matrix [n, n] that may be traced, and rows [n, ...]."""
-    return _mixed(_by_product, rows, len(matrix), matrix)
+    return _mix_leaves(_by_product, rows, len(matrix), matrix)
 
 
 def sparse_product(weights: sparse_matrices.Entries, rows: PyTree) -> PyTree:
     """Return W X for the non-zeros of a matrix [n, n], whose values may be traced, and rows [n, ...]."""
     n = len(jax.tree.leaves(rows)[0])
 
-    def of_leaf(leaf: Array, values: Array) -> Array:
-        return _by_entries(leaf, weights._replace(values=values), n)
+    def mix_leaf(leaf: Array, values: Array) -> Array:
+        return _multiply_sparse(leaf, weights._replace(values=values), n)
 
-    return _mixed(of_leaf, rows, n, jnp.asarray(weights.values), is_sparse=True)
+    return _mix_leaves(mix_leaf, rows, n, jnp.asarray(weights.values), is_sparse=True)
 
 
-def permuted(rows: PyTree, sources: Array) -> PyTree:
+def permute_rows(rows: PyTree, sources: Array) -> PyTree:
     """Return rows[sources] for a permutation int32[n], and rows [n, ...]."""
-    return _mixed(partial(jnp.take, axis=0, mode="fill"), rows, len(sources), sources)
+    return _mix_leaves(partial(jnp.take, axis=0, mode="fill"), rows, len(sources), sources)
 
 
-def paired(rows: PyTree, partners: Array) -> PyTree:
+def average_pairs(rows: PyTree, partners: Array) -> PyTree:
     """Return the mean of each row [n, ...] and that of its partner, int32[n]."""
 
-    def of_leaf(leaf: Array, partners: Array) -> Array:
+    def mix_leaf(leaf: Array, partners: Array) -> Array:
         numbers = wide(leaf)
         return (numbers / 2 + _rows(numbers, partners) / 2).astype(leaf.dtype)
 
-    return _mixed(of_leaf, rows, len(partners), partners, is_sparse=True)
+    return _mix_leaves(mix_leaf, rows, len(partners), partners, is_sparse=True)
 
 
-def pushed(rows: PyTree, receivers: Array, share: float) -> PyTree:
+def push_shares(rows: PyTree, receivers: Array, share: float) -> PyTree:
     """Return what each worker gets if row j of [n, ...] sends a share of itself to receivers[j], int32[n]."""
 
-    def of_leaf(leaf: Array, receivers: Array) -> Array:
+    def mix_leaf(leaf: Array, receivers: Array) -> Array:
         return jax.ops.segment_sum(share * wide(leaf), receivers, len(leaf)).astype(leaf.dtype)
 
-    return _mixed(of_leaf, rows, len(receivers), receivers, is_sparse=True)
+    return _mix_leaves(mix_leaf, rows, len(receivers), receivers, is_sparse=True)
 
 
 def group_sums(weights: np.ndarray, leaf: Array) -> Array:
@@ -139,10 +141,10 @@ def group_sums(weights: np.ndarray, leaf: Array) -> Array:
     return einsum("gs,gs...->g...", jnp.asarray(weights, numbers.dtype), numbers).astype(leaf.dtype)
 
 
-def _mixed(
-    of_leaf: Callable[..., Array], rows: PyTree, num_rows: int, *given: Array, is_sparse: bool = False
+def _mix_leaves(
+    mix_leaf: Callable[..., Array], rows: PyTree, num_rows: int, *operands: Array, is_sparse: bool = False
 ) -> PyTree:
-    """Return `of_leaf(leaf, *given)` for every leaf, each row of which may depend on all rows.
+    """Return `mix_leaf(leaf, *operands)` for every leaf, each row of which may depend on all rows.
 
     With `is_sparse`, small rows are pooled, too: XLA would send all of them again for each neighbour.
     """
@@ -150,14 +152,14 @@ def _mixed(
     if pooling.reduces_traffic(rows, num_rows, 2 * num_rows) or (
         is_sparse and num_groups > 1 and num_rows % num_groups == 0
     ):
-        return pooling.combine(of_leaf, rows, *given)
-    return jax.tree.map(lambda leaf: of_leaf(leaf, *given), rows)
+        return pooling.combine(mix_leaf, rows, *operands)
+    return jax.tree.map(lambda leaf: mix_leaf(leaf, *operands), rows)
 
 
 def _by_product(leaf: Array, matrix: np.ndarray | Array) -> Array:
     """Mix one leaf [n, ...] by any matrix [n, n], in float32 or wider, with a single rounding."""
     rows = wide(leaf)
-    return tensordot(*unmerged(jnp.asarray(matrix, rows.dtype), rows), 1).astype(leaf.dtype)
+    return tensordot(*prevent_merging(jnp.asarray(matrix, rows.dtype), rows), 1).astype(leaf.dtype)
 
 
 def _shifts(matrix: np.ndarray, weights: sparse_matrices.Entries, grid: tuple[int, ...]) -> list[int] | None:
@@ -175,7 +177,9 @@ def _shifts(matrix: np.ndarray, weights: sparse_matrices.Entries, grid: tuple[in
     return shifts if np.array_equal(matrix[0][offsets], weights.values) else None
 
 
-def _by_entries(leaf: Array, weights: sparse_matrices.Entries, num_results: int, *, unroll: int = _AT_ONCE) -> Array:
+def _multiply_sparse(
+    leaf: Array, weights: sparse_matrices.Entries, num_results: int, *, unroll: int = _AT_ONCE
+) -> Array:
     """Return W X for one leaf [n, ...] and the m non-zeros of W [k, n], row by row, at a cost of O(m) rows.
 
     All rows add their first neighbour, then their second, and so on, up to twice the mean degree. What is left belongs
@@ -208,7 +212,7 @@ def _by_entries(leaf: Array, weights: sparse_matrices.Entries, num_results: int,
     total = lax.scan(add, total, (factors, sources), unroll=unroll)[0]
     if is_left.any():
         hubs, own = np.unique(rows[is_left], return_inverse=True)
-        more = _by_entries(numbers, sparse_matrices.Entries(own, columns[is_left], values[is_left]), len(hubs))
+        more = _multiply_sparse(numbers, sparse_matrices.Entries(own, columns[is_left], values[is_left]), len(hubs))
         # not `add`: see `layouts.replicate_for_scatter`
         total = total.at[hubs].set(total[hubs] + more, indices_are_sorted=True, unique_indices=True)
     return total.astype(leaf.dtype)
@@ -219,7 +223,7 @@ def _rows(leaf: Array, indices: np.ndarray | Array) -> Array:
     return leaf.at[indices].get(mode="promise_in_bounds", wrap_negative_indices=False)
 
 
-def _by_rolls(
+def _multiply_by_rolls(
     leaf: Array, first_row: np.ndarray, shifts: list[int], grid: tuple[int, ...], *, is_relative: bool
 ) -> Array:
     """Return Σ_j W_ij x^j, or Σ_j W_ij (x^j - x^i)."""

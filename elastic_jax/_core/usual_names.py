@@ -55,7 +55,7 @@ def _section(docstring: str, heading: str) -> str:
 
 
 def paper(docstring: str) -> str:
-    """Return the first paper under "Source:", on arXiv if any is, as "Li 2020, arXiv 2006.15704 (second hand)"."""
+    """Return the first paper under "Source:", preferring one on arXiv: its first author, year and arXiv number."""
     first = _first_citation(docstring)
     author = re.search(r"((?:[A-Z]\w+ )?[A-ZÀ-Þ][\w'-]+)(?: et al\.)?,", first)
     year = re.search(r"\b(?:19|20)\d\d\b(?!\.\d)", first)

@@ -8,7 +8,7 @@ Here
     a slice or gather                       needs as many entries as it returns
     an update of a slice, or a scatter      writes only the update; where it cannot, XLA has put a copy before it
     a copy                                  reads and writes its whole array, without operations
-    a conditional, a loop                   count as in `compiled_text.passes`
+    a conditional, a loop                   count as in `hlo_text.passes`
 
 The figures tell how work grows with the sizes of a run. They do not predict seconds: an addition counts like a cosine.
 """

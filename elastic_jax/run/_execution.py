@@ -17,7 +17,7 @@ from elastic_jax._core import arrays, layouts
 from elastic_jax._reports import console
 from elastic_jax.base import PyTree
 from elastic_jax.run._loop import Loop
-from elastic_jax.run._peers import in_any_process
+from elastic_jax.run._peers import holds_in_any_process
 from elastic_jax.run._program import LoopCarry
 from elastic_jax.run._results import Diverged, Interrupted, Result
 from elastic_jax.run._scratch import Finished, Scratch
@@ -51,7 +51,7 @@ def execute(
         start = saved_at = time.perf_counter()
         is_stopped = False
         while loop.done < loop.num_steps and loop.divergence is None:
-            is_stopped = in_any_process(mesh, interruption.name is not None)
+            is_stopped = holds_in_any_process(mesh, interruption.name is not None)
             if is_stopped:
                 break
             try:
@@ -71,12 +71,12 @@ def execute(
 
             is_due = loop.done % every == 0
             if scratch:
-                is_due = in_any_process(mesh, time.perf_counter() - saved_at > scratch.seconds)
+                is_due = holds_in_any_process(mesh, time.perf_counter() - saved_at > scratch.seconds)
             if checkpoints is not None and loop.divergence is None and is_due:
                 _save_checkpoint(loop, checkpoints)
                 saved_at = time.perf_counter()
 
-        is_worth_saving = not scratch or in_any_process(
+        is_worth_saving = not scratch or holds_in_any_process(
             mesh, interruption.name is not None or time.perf_counter() - start > scratch.seconds / 10
         )
         # a diverged run is not saved: it would only diverge again
@@ -89,7 +89,7 @@ def execute(
                 checkpoints.wait()
 
     if scratch:  # further runs follow, so a signal in the last chunk must not be lost
-        is_stopped = in_any_process(mesh, interruption.name is not None)
+        is_stopped = holds_in_any_process(mesh, interruption.name is not None)
     result = _collect_result(loop, seconds, compile_seconds, strategy)
     if result.num_failures:
         warnings.warn(

@@ -17,7 +17,7 @@ NO_ANSWER = re.compile(r"gloo|nccl|barrier|coordination.service|connection (clos
 """Matches messages of JAX, XLA and orbax that mean that another process does not respond."""
 
 
-def in_any_process(mesh: Mesh | None, condition: bool) -> bool:
+def holds_in_any_process(mesh: Mesh | None, condition: bool) -> bool:
     """Return whether a condition holds in any process of the mesh; all of them must call this."""
     return bool(processes.exchange(mesh, (condition,)).any())
 

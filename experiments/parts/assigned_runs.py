@@ -61,7 +61,7 @@ class Traced(NamedTuple):
 
 
 def speeds(num_workers: int) -> tuple[float, ...]:
-    """Return the mean seconds of each worker: i for worker i, counted from 1."""
+    """Return the speed of each worker: 1/i for worker i, counted from 1."""
     return tuple(1 / worker for worker in range(1, num_workers + 1))
 
 

@@ -56,9 +56,9 @@ def redraw(run_dir: Path, path: Path) -> list[Path]:
     if not (run_dir / "answer.json").exists():
         raise ValueError(f"{run_dir} holds an unfinished experiment; the command that began it finishes and draws it")
     try:
-        found, stored = (json.loads((run_dir / name).read_bytes()) for name in ("answer.json", record.CONFIG))
-        size, names = stored["size"], {each["question"]: name for name, each in catalogue.read().items()}
-        question = found["question"]
+        saved_answer, stored = (json.loads((run_dir / name).read_bytes()) for name in ("answer.json", record.CONFIG))
+        size, names = stored["size"], {entry["question"]: name for name, entry in catalogue.read().items()}
+        question = saved_answer["question"]
         script = experiments.experiment(names[question])
         config = record.restored(script.SIZES.get(size, script.Config()), stored)
     except (ValueError, LookupError, TypeError) as error:

@@ -30,7 +30,7 @@ from typing import Any, NamedTuple, TypeVar
 from elastic_jax import processes
 from elastic_jax._io import files
 from elastic_jax._reports.console import page
-from elastic_jax.run._peers import in_any_process
+from elastic_jax.run._peers import holds_in_any_process
 from elastic_jax.run._scratch import Scratch
 from elastic_jax.run._storage.run_folder import InUse, held
 
@@ -165,7 +165,7 @@ def _try_lock(piece: Path, locks: ExitStack) -> bool:
         except OSError:
             if not files.is_visible(piece):  # otherwise its job has just finished it, and removed the folder
                 raise
-    return not in_any_process(mesh, not is_free)
+    return not holds_in_any_process(mesh, not is_free)
 
 
 def compute_once(piece: Path, write: Callable[[Work], None]) -> None:
@@ -196,7 +196,7 @@ def compute_once(piece: Path, write: Callable[[Work], None]) -> None:
 
 def exists(path: Path) -> bool:
     """Return whether a file exists; all processes of a job get the same answer."""
-    return in_any_process(processes.get_default_mesh(), files.is_visible(path))
+    return holds_in_any_process(processes.get_default_mesh(), files.is_visible(path))
 
 
 def run_options() -> dict[str, Any]:

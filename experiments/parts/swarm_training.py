@@ -5,7 +5,7 @@ Each worker uses SGD with momentum. All methods share one rule for its step size
     α_t = α (n b/b₀)^p min((t + 1)/(w T), (1 + cos(π t/T))/2)
 
 It rises over the share w of a run and then falls as a cosine. n workers with b examples each use n b in a round, α is
-the step size for B examples, and p = 1 is the linear scaling of Goyal et al., arXiv 1706.02677 (recalled). A worker's
+the step size for b₀ examples, and p = 1 is the linear scaling of Goyal et al., arXiv 1706.02677 (recalled). A worker's
 step enters x with the weight 1/n in every method, so the same α is fair for all. This includes methods that apply
 single gradients, which take n steps for each step of the others.
 """

@@ -81,7 +81,7 @@ class _TooManyError(Exception):
 def of(run: Callable[[Array, Any], Any], keys: Array, inputs: Any, *, most: int) -> Outcomes | None:
     """Return the outcomes of `run(keys, inputs)`, for all `inputs` of these shapes; None if there are over `most`.
 
-    Only those keys count that `marked_keys.numbered` has given the number of an outcome.
+    Only those keys count that `marked_keys.marked` has given the number of an outcome.
     """
     groups = []
     num_outcomes = 1

@@ -54,7 +54,7 @@ def sums_of_slots(rows):
 
 OPERATIONS = {
     "product": lambda rows: products.product(jnp.asarray(MATRIX), rows),
-    "permutation": lambda rows: products.permuted(rows, jnp.array([2, 3, 0, 1])),
+    "permutation": lambda rows: products.permute_rows(rows, jnp.array([2, 3, 0, 1])),
     "differences": lambda rows: topologies.differences(topologies.star(N), rows),
     "sums": lambda rows: stacked.weighted_sum(jnp.asarray(MATRIX), rows),
     "fewer sums": lambda rows: stacked.weighted_sum(jnp.asarray(MATRIX[:3]), rows),

@@ -85,7 +85,7 @@ def test_a_step_is_within_its_limits(command, capfd):
     ("command", "planted", "count"),
     [
         ("local_sgd", (stacked, "if_due", lambda *given, **_: lax.cond(*given)), "share"),
-        ("asynchronous_sgd", (products, "unmerged", lambda *factors: factors), "share"),
+        ("asynchronous_sgd", (products, "prevent_merging", lambda *factors: factors), "share"),
         (TOP_K.format(0.001), (platforms, "is_gpu", lambda: False), "sorted"),
         (TOP_K.format(0.01), (platforms, "is_gpu", lambda: False), "waits"),
     ],

@@ -52,7 +52,7 @@ def swap(rows: PyTree, partners: Array) -> PyTree:
     """Send each row to its partner: [k, ...] and int32[k] -> [k, ...]."""
     if partners.shape[0] == 2:
         return jax.tree.map(lambda leaf: leaf[::-1], rows)
-    return products.permuted(rows, partners)
+    return products.permute_rows(rows, partners)
 
 
 def exchange(

@@ -35,7 +35,7 @@ def _chunked_dct(rows: PyTree, divisor: int | None, *, is_inverse: bool) -> PyTr
         numbers = products.wide(blocks)
         for _ in range(2):  # along the rows, then along the columns
             if (side := numbers.shape[2]) > 1:
-                matrix, numbers = products.unmerged(_matrix(side).astype(numbers.dtype), numbers)
+                matrix, numbers = products.prevent_merging(_matrix(side).astype(numbers.dtype), numbers)
                 numbers = products.matmul(numbers, matrix if is_inverse else matrix.T)
             numbers = numbers.swapaxes(1, 2)
         return numbers.astype(blocks.dtype)

@@ -117,7 +117,7 @@ def merge_checksums(old: Mapping[str, str], new: Mapping[str, str]) -> dict[str,
     return {**old, **{what: text for what, text in new.items() if not are_comparable(old.get(what, ""), text)}}
 
 
-def of_function(function: Callable[..., Any], *arguments: Any) -> str:
+def operations_checksum(function: Callable[..., Any], *arguments: Any) -> str:
     """Return the CRC-32 of a function's operations, and the versions within which it can be compared.
 
     Args:

@@ -1,7 +1,7 @@
 """The record of an optimiser, by which a run notices that it is resumed with another one.
 
 An optimiser consists of two functions that do not show their numbers: `optax.adam(0.001)` looks like `optax.adam(1.0)`.
-So their traced operations are compared by checksum, see `changes.of_function`. Checksums made with other versions of
+So their traced operations are compared by checksum, see `changes.operations_checksum`. Checksums made with other versions of
 JAX or optax cannot be compared; then the updates for fixed gradients are. These are computed at many step counts, since
 learning rates may follow schedules, and for small and large gradients, since gradients may be clipped.
 """
@@ -20,7 +20,7 @@ from jax import Array
 from elastic_jax._core import pytrees
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.base import Params, PyTree
-from elastic_jax.run._storage.changes import of_function
+from elastic_jax.run._storage.changes import operations_checksum
 
 COUNTS = (0, 1, 10, 100, 1_000, 10_000, 100_000)
 """Step counts at which a trial update is recorded."""
@@ -36,7 +36,7 @@ def probe_optimizer(value: Any, *, params: Params) -> Any:
         if isinstance(value, optax.GradientTransformation):
             try:
                 responses = jit_fast_compile(partial(_trial_updates, value))(_small_params(params))
-                program = of_function(partial(_first_update, value), pytrees.shapes(params))
+                program = operations_checksum(partial(_first_update, value), pytrees.shapes(params))
             except Exception as error:  # some optimisers need inputs that only a run has
                 return {"trial": type(error).__name__}
             return {name: np.asarray(response).tolist() for name, response in responses.items()} | {"program": program}
@@ -44,7 +44,7 @@ def probe_optimizer(value: Any, *, params: Params) -> Any:
             return {
                 "trial": [float(value(count)) for count in COUNTS],
                 "trial_of_steps": [float(value(count)) for count in _MORE_COUNTS],
-                "program": of_function(value, jnp.int32(0)),
+                "program": operations_checksum(value, jnp.int32(0)),
             }
     return None
 
