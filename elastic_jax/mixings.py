@@ -297,7 +297,7 @@ def pairwise_momentum_spread(num_workers: int, step_size: float, momentum: float
 @descriptions.part(name="mixings.constant")
 def constant(topology: topologies.Topology) -> Mixing:
     """Use the mixing matrix of a topology every time; p = 1 - ζ²."""
-    topologies.check(topology)
+    topology = topologies.check(topology)
     matrix = topology.mixing_matrix
     mix = partial(_mix_constant, matrix=matrix, grid=topology.grid)
     return _constant_mixing(mix, matrix, sparse_matrices.num_others(matrix), topologies.mixing_rate(topology))
@@ -508,7 +508,7 @@ def pairs(topology: topologies.Topology) -> Mixing:
     Source: Boyd, Ghosh, Prabhakar, Shah, Randomized Gossip Algorithms, IEEE Transactions on Information Theory 2006
     (recalled).
     """
-    topologies.check(topology)
+    topology = topologies.check(topology)
     n = topologies.num_workers(topology)
     return _random_matching_mixing(_partners([[(int(i), int(j))] for i, j in topologies.edges(topology)], n))
 
@@ -525,7 +525,7 @@ def matchings(topology: topologies.Topology) -> Mixing:
 
 def partners(topology: topologies.Topology) -> np.ndarray:
     """Return int32[c, n]: the partner of each worker in each of c matchings; a worker without a partner has itself."""
-    topologies.check(topology)
+    topology = topologies.check(topology)
     return _partners(_edge_colours(topology.adjacency), topologies.num_workers(topology))
 
 
@@ -732,7 +732,7 @@ def matcha(topology: topologies.Topology, budget: float, *, optimal: bool = True
     """
     from scipy import optimize  # slow to import and rarely needed
 
-    topologies.check(topology)
+    topology = topologies.check(topology)
     budget = arguments.fraction("budget", budget)
     arguments.flag("optimal", optimal)
     n = topologies.num_workers(topology)

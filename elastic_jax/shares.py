@@ -274,7 +274,7 @@ def from_networkx(graph: Any) -> Shares:
 @descriptions.part(name="shares.of_topology")
 def of_topology(topology: topologies.Topology) -> Shares:
     """Use the mixing matrix of an undirected graph as shares; all push weights then stay 1."""
-    topologies.check(topology)
+    topology = topologies.check(topology)
     return _cyclic_shares(_column_stochastic("topology", topology.mixing_matrix)[None])
 
 

@@ -108,7 +108,7 @@ def check(dataset: Any) -> Dataset:
             _check_classes(f"dataset.{part}_targets", targets, dataset.num_classes)
 
     is_native = all(array.dtype.isnative for array in dataset[1:5])
-    return dataset if is_native else Dataset(*map(to_native_byte_order, dataset))
+    return dataset if is_native else with_workers(Dataset(*map(to_native_byte_order, dataset)), dataset.workers)
 
 
 def _check_classes(name: str, targets: np.ndarray, num_classes: int) -> None:

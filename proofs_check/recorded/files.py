@@ -117,7 +117,8 @@ def load(path: str | Path) -> Recording:
     path = files.expand_path(path)
     try:
         # np.load(path) would leave a broken file open
-        with path.open("rb") as file, np.load(file, allow_pickle=False) as saved:
+        with path.open("rb") as file:
+            saved = np.load(file, allow_pickle=False)
             if not isinstance(saved, np.lib.npyio.NpzFile):
                 raise ValueError(f"{path} has a single array; save a run with numpy.savez(file, params=..., ...)")
             arrays = {name: _read_array(saved, name, path) for name in saved.files}

@@ -107,3 +107,10 @@ def test_no_worker_loses_all_its_examples_to_the_test_part(load):
     owners = [j % 5 for j in range(24)] + [5]
     dataset = load("a,price,worker\n" + "".join(f"1,0.5,{owner}\n" for owner in owners), target="Price")
     assert np.bincount(dataset.workers).tolist() == [4, 4, 4, 4, 4, 1]
+
+
+def test_examples_keep_their_owners_in_another_byte_order():
+    inputs = np.arange(4, dtype=np.dtype("f4").newbyteorder()).reshape(4, 1)
+    labels = np.array([0, 1, 0, 1])
+    owned = data.dataset.with_workers(data.Dataset("mine", inputs, labels, inputs, labels, 2), np.array([0, 0, 1, 1]))
+    np.testing.assert_array_equal(data.check(owned).workers, [0, 0, 1, 1])

@@ -486,3 +486,16 @@ def test_times_need_no_matrix_and_are_those_of_the_matrix(variant, argument, nam
     (has_matrix, found), (had_matrix, expected) = times_of(listing), times_of(whole)
     assert (has_matrix, had_matrix) == (False, True)
     jax.tree.map(functools.partial(np.testing.assert_allclose, atol=1e-12), found, expected)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "make", [mixings.constant, mixings.pairs, mixings.matchings, mixings.matcha, shares.of_topology]
+)
+def test_a_networkx_graph_gives_the_matrices_of_its_topology(make):
+    graph = networkx.path_graph(4)
+    budget = {"budget": 0.5} if make is mixings.matcha else {}
+    direct = make(graph, **budget)
+    converted = make(topologies.from_networkx(graph), **budget)
+    when = jax.random.key(0), jnp.int32(0)
+    np.testing.assert_array_equal(direct.matrix(*when), converted.matrix(*when))

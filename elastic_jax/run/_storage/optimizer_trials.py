@@ -1,7 +1,7 @@
 """The record of an optimiser, by which a run notices that it is resumed with another one.
 
 An optimiser consists of two functions that do not show their numbers: `optax.adam(0.001)` looks like `optax.adam(1.0)`.
-So their traced operations are compared by checksum, see `changes.operations_checksum`. Checksums made with other versions of
+So their traced operations are compared, see `changes.operations_checksum`. Checksums made with other versions of
 JAX or optax cannot be compared; then the updates for fixed gradients are. These are computed at many step counts, since
 learning rates may follow schedules, and for small and large gradients, since gradients may be clipped.
 """

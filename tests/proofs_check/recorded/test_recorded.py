@@ -211,3 +211,9 @@ def test_the_command_reads_a_file_and_writes_a_page(tmp_path, capsys):
     assert 'href="#EC-I2"' in page
     assert "VIOLATED" in page
     assert "not tried here" not in page
+
+
+def test_a_file_with_a_single_array_is_refused_with_the_remedy(tmp_path):
+    np.save(tmp_path / "run.npy", np.zeros((3, 2)))
+    with pytest.raises(ValueError, match=r"has a single array; save a run with numpy\.savez"):
+        recorded.load(tmp_path / "run.npy")
