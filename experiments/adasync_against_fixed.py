@@ -39,6 +39,10 @@ ANSWER = (
     "About as good, and 8 to 10 points more accurate than synchronous SGD. Whether it beats K = 2 is undecided; for "
     "K-async that would take about two more processor hours."
 )
+CAPTION = (
+    "An update waits for K gradients; K-sync then stops the other workers, and K-async lets them continue. exp(1): "
+    "compute times are exponential, with a mean of 1 s."
+)
 CLOCKS: Mapping[str, clocks.Clock] = {
     "exponential": clocks.exponential(),
     "shifted": clocks.shifted_exponential(),

@@ -42,6 +42,10 @@ from experiments.parts.judging import Claim, Rule, above, at_most, below, claim
 
 QUESTION = (__doc__ or "").splitlines()[0]
 ANSWER = "Mainly because its outer step is √n times larger; with that step, synchronous local SGD is nearly as good."
+CAPTION = (
+    "After one job of each worker, the server has moved by ε times their mean change. Right: what the first choice "
+    "gains over the second."
+)
 
 SECONDS = (0.58, 0.75, 1.51, 3.33)
 """Time of a gradient on each worker, in the published code."""

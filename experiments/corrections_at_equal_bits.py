@@ -41,6 +41,10 @@ from experiments.parts.splits import Splits
 
 QUESTION = (__doc__ or "").splitlines()[0]
 ANSWER = "SCAFFOLD, Scaffnew, LEAD and classical error feedback if the data differ; none of them on i.i.d. data."
+CAPTION = (
+    "Each point is the final loss above its minimum. The smaller the Dirichlet parameter, the more the workers' data "
+    "differ."
+)
 
 FEW_BITS: dict[str, Any] = {"compressor": compressors.powers_of_two(4)}
 FEW_ENTRIES: dict[str, Any] = {"compressor": compressors.top_k(0.1)}

@@ -42,6 +42,10 @@ ANSWER = (
     "IA²SGD, if you tune its step size to the slow worker; otherwise Malenia SGD or Ringleader ASGD, whose step sizes "
     "do not depend on its speed."
 )
+CAPTION = (
+    "One worker is slower than the others. Its images are multiplied by the contrast, which raises the curvature of "
+    "its loss."
+)
 
 RINGLEADER = "Ringleader"
 MALENIA = "Malenia"

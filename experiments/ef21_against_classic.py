@@ -147,7 +147,7 @@ def plot(results: Results, config: Config) -> Figure:
         lines = axis.plot(row["bits"][0], row["grad_norm_sq"].T, color=regressions.color(number), lw=0.6, alpha=0.4)
         lines[0].set(label=f"{label}, {config.num_seeds} starts", alpha=1)
     regressions.draw(axis, [regressions.points("ef21", config.dataset, name) for name in METHODS])
-    axis.set(yscale="log", xlabel="bits sent per worker", ylabel="‖∇f‖²", title=Path(config.dataset).name)
+    axis.set(yscale="log", xlabel="bits sent per worker", ylabel="‖∇f‖²")
     figures.legend(figure, axis, columns=3)
     return figure
 

@@ -55,6 +55,11 @@ ANSWER = (
     "Up to 31 % of the simulated time of synchronous SGD, at the same accuracy within a point; 19 % compared with a "
     "good sending order."
 )
+CAPTION = (
+    "A worker continues once the layers that have arrived carry the share β of its gradient's norms. Late layers are "
+    "left out (norm-bounded) or replaced by its own (variance-bounded). Cross-barrier waits for every layer, but only "
+    "when the forward pass needs it, and sends first what is needed first."
+)
 
 KINDS = ("norm-bounded", "variance-bounded")
 PLAIN = "plain"

@@ -23,6 +23,7 @@ from experiments.parts.judging import PAPER, Claim
 
 QUESTION = (__doc__ or "").splitlines()[0]
 ANSWER = "Data-parallel training hundreds of Gbit/s, DiLoCo mostly less than 50, streaming DiLoCo a few."
+CAPTION = "Lines are simulated. H is the number of steps in a round."
 
 SHARES = (0.5, 0.8, 0.9, 0.95, 0.99)
 TRIED = np.logspace(-1, 3, 50)

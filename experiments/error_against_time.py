@@ -41,6 +41,7 @@ from experiments.parts.training_in_time import Path, Softmax
 
 QUESTION = (__doc__ or "").splitlines()[0]
 ANSWER = "At first the one that waits for no worker, later one that waits for some."
+CAPTION = "f is the training loss and f* its minimum. The paper is Slow and Stale Gradients."
 SYNC = "sync"
 K_ASYNC = "K-async"
 K_BATCH = "K-batch-async"

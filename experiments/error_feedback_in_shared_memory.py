@@ -57,6 +57,10 @@ ANSWER = (
     "Yes: a CNN gains 10 points of accuracy at top 1 %, and 3 at top 10 %. Whether it gains less than a point at top "
     "30 % is undecided, which would take about one more processor hour."
 )
+CAPTION = (
+    "Only the top k entries of an update are written, and a read may miss the last τ writes. B is the distance ‖x − v‖"
+    " divided by the step size. The regression is on the digits."
+)
 CNN = "CNN"
 CONVEX = "softmax regression"
 

@@ -45,6 +45,7 @@ from experiments.parts.ways_of_mixing import Way
 
 QUESTION = (__doc__ or "").splitlines()[0]
 ANSWER = "Long periods lead at first and short ones at the end; the curves cross when the theory says."
+CAPTION = "Workers average every τ steps. An all-reduce takes as long as ρ steps."
 
 PROBLEMS = ("quadratic", "network")
 FAMILIES = ("local", "gossip")

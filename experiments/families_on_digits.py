@@ -368,7 +368,7 @@ def draw(rows: list[Row], config: Config) -> Figure:
     constants.set_yticks(range(len(rows)), [terms.spelled(row.label) for row in rows])
     # leave room for the samples of the curves
     constants.tick_params(axis="y", length=0, pad=5 * matplotlib.rcParams["font.size"])
-    figure.suptitle(f"CNN on digits, mean and range of {config.num_seeds} seeds")
+    figure.suptitle(f"CNN on digits, mean and range of {config.num_seeds} seeds.")
     return figure
 
 

@@ -35,6 +35,7 @@ from experiments.parts.recipe import CIFAR
 
 QUESTION = (__doc__ or "").splitlines()[0]
 ANSWER = "No result of size small is stored."
+CAPTION = "x is the global model, and v the view at which a worker computes its gradient."
 
 DDP = "DDP"
 SERVER = "asynchronous server"

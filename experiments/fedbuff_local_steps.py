@@ -33,6 +33,7 @@ from experiments.parts.judging import PAPER, Claim, above, claim
 
 QUESTION = (__doc__ or "").splitlines()[0]
 ANSWER = "They start faster and stall higher, as published: all 12 values are within 5 %."
+CAPTION = "A worker takes H local steps for each update. f − f* is the loss above its minimum."
 COMPARED = (1000, 5000, 10_000, 60_000)
 """Updates at which f − f* is compared, if the run is long enough."""
 points = partial(regressions.points, "fedbuff")
@@ -151,7 +152,7 @@ def plot(results: Results, config: Config) -> Figure:
         color = regressions.color(number)
         figures.draw(axis, row["updates"][0], band, color=color, label=f"H = {row['H']}")
     regressions.draw(axis, [points(config.dataset, f"H={h}", until=config.num_updates) for h in results["H"]])
-    axis.set(yscale="log", xlabel="updates of the server", ylabel="f − f*", title=Path(config.dataset).name)
+    axis.set(yscale="log", xlabel="updates of the server", ylabel="f − f*")
     figures.legend(figure, axis, columns=5)
     return figure
 

@@ -27,6 +27,10 @@ from experiments.parts.judging import PAPER, Claim, between, claim
 
 QUESTION = (__doc__ or "").splitlines()[0]
 ANSWER = "It gains 0.2 points at the same period, but is 0.5 points behind a plain ring with the same traffic."
+CAPTION = (
+    "The anchor is one more node, which all workers mix with. It doubles the messages, so a plain ring with the same "
+    "traffic mixes twice as often."
+)
 ANCHORED = "ring with an anchor"
 SAME_PERIOD = "ring, same period"
 SAME_TRAFFIC = "ring, same traffic"
@@ -112,7 +116,7 @@ def claims(results: Results, config: Config | None) -> list[Claim]:
 def plot(results: Results, _: Config) -> Figure:
     """Draw what the anchor gains over the plain ring, at the same period and at the same traffic."""
     figure, [[axis]] = figures.panels(1, 1, height=1.9)
-    text = "test accuracy, ring with an anchor minus the other (points)"
+    text = "test accuracy gained by the anchor (points)"
     panels.differences(axis, gains(results), results["method"][1:], text, color=figures.COLORS[0])
     figures.legend(figure, axis, columns=1)
     return figure

@@ -38,6 +38,7 @@ from experiments.parts.splits import Splits
 
 QUESTION = (__doc__ or "").splitlines()[0]
 ANSWER = "Every method that communicates rarely loses, and the more rarely it communicates, the more it loses."
+CAPTION = "Workers communicate every τ steps. ζ² is the variance of their full gradients, and x their mean model."
 
 KINDS = ("local", "federated", "ring", "exponential", "elastic", "overlap")
 EQUAL = 1e-3

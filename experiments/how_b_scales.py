@@ -43,6 +43,10 @@ from experiments.parts.settings import CHOICES
 
 QUESTION = (__doc__ or "").splitlines()[0]
 ANSWER = "About linearly in τ, n and f if all gradients are equal, and with the square root if they are noise."
+CAPTION = (
+    "B is the distance ‖x − v‖ divided by the step size, and M bounds the norm of a gradient. Solid lines are "
+    "measured, on three problems."
+)
 
 PROBLEMS = ("equal gradients", "noise", "logistic")
 AXES = {"τ": "delay τ (steps)", "1 − γ": "share that the compressor keeps, 1 − γ"}

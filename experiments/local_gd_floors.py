@@ -32,6 +32,7 @@ from experiments.parts.judging import PAPER, Claim, above, claim
 
 QUESTION = (__doc__ or "").splitlines()[0]
 ANSWER = "At a level that grows with the period. With three fitted settings, all 16 published values are within 2 %."
+CAPTION = "Workers average after H local steps. f − f* is the loss above its minimum."
 SOURCE = "local_gradient_descent"
 ROUNDS = (1000, 5000, 10_000)
 """Where H = 1, which does not stall, is compared."""

@@ -35,6 +35,10 @@ ANSWER = (
     "At equal bits, it lowers the perplexity by 10 to 17 % if it replaces outer momentum. With momentum, and in the "
     "first rounds, it can hurt."
 )
+CAPTION = (
+    "Messages have the largest entries, in two bits each; error feedback keeps the share β of the rest. Outer steps "
+    "are plain, or have Nesterov momentum."
+)
 
 FULL = "32 bits"
 NONE = "no memory"

@@ -52,6 +52,7 @@ from experiments.parts.splits import IID
 
 QUESTION = (__doc__ or "").splitlines()[0]
 ANSWER = "Not on these images. With i.i.d. shards SlowMo may; if they differ, averaging the AdamW states halves it."
+CAPTION = "Workers average every H steps. On the right, 0 is plain averaging and 1 is synchronous training."
 
 ALLOWED = 0.01
 """Share of the loss that fragments, late messages or four bits may cost."""

@@ -48,6 +48,9 @@ ANSWER = (
     "Muon tolerates a few steps, AdamW hardly any, SGD none; prediction recovers 70 % of what Muon loses at 2 steps, "
     "and 25 % at 8."
 )
+CAPTION = (
+    "At “stages”, each layer has the delay of its pipeline stage. “Predicted” extrapolates the weights over the delay."
+)
 
 MUON = "Muon"
 ADAMW = "AdamW"

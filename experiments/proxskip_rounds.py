@@ -164,7 +164,7 @@ def plot(results: Results, config: Config) -> Figure:
     for gaps in row.get("gradient_descent", ()):  # missing in older folders
         axis.plot(rounds, gaps, "--", color=regressions.color(1), label="gradient descent")
     regressions.draw(axis, [regressions.points("proxskip", config.dataset, "Scaffnew", until=rounds[-1])])
-    axis.set(yscale="log", xlabel="communication rounds", ylabel="f − f*", title=Path(config.dataset).name)
+    axis.set(yscale="log", xlabel="communication rounds", ylabel="f − f*")
     figures.legend(figure, axis, columns=4)
     return figure
 

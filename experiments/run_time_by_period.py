@@ -141,8 +141,10 @@ def plot(results: Results, _: Config) -> Figure:
             markersize=8,
             markerfacecolor="none",
         )
-    panels.logarithmic(axis, sorted({*results["τ"], *PERIODS}), xlabel="period τ", ylabel="minutes for the run")
-    axis.set_title("VGG-16 on 8 machines; fitted to the first and the last circle")
+    panels.logarithmic(
+        axis, sorted({*results["τ"], *PERIODS}), xlabel="steps between averagings, τ", ylabel="minutes for the run"
+    )
+    axis.set_title("VGG-16 on 8 machines\nfitted to the first and the last circle")
     figures.legend(figure, axis, columns=3)
     return figure
 

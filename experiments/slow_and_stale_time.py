@@ -47,6 +47,10 @@ from experiments.parts.judging import PAPER, Claim, Rule, above, claim, near
 
 QUESTION = (__doc__ or "").splitlines()[0]
 ANSWER = "More than a factor of P, the number of workers."
+CAPTION = (
+    "Compute times are exponential, exp(1), the same plus 1 s, or Pareto with shape 2. The paper is Slow and Stale "
+    "Gradients."
+)
 EXPONENTIAL = "exp(1)"
 SHIFTED = "1 + exp(1)"
 PARETO = "Pareto(2,1)"

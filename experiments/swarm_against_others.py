@@ -39,6 +39,7 @@ ANSWER = (
     "With 8 workers it is within a point at equal epochs. With 32 it needs twice the epochs to come within a point of "
     "large batches; at equal epochs, its gap to AD-PSGD and SGP is undecided."
 )
+CAPTION = "D-PSGD is gossip on a ring, AD-PSGD asynchronous gossip, and SGP stochastic gradient push."
 
 LARGE_BATCH = "large batch"
 SWARM = "swarm"
@@ -324,7 +325,7 @@ def plot(results: Results, config: Config) -> Figure:
                 axis,
                 row["accuracy"][:, None] - others["accuracy"],
                 others["way"],
-                "test accuracy, SwarmSGD\nminus the other (points)",
+                "SwarmSGD's lead in\ntest accuracy (points)",
                 color=figures.COLORS[index],
                 marker=figures.MARKERS[index],
                 shift=0.2 * (index - (len(swarms) - 1) / 2),

@@ -32,6 +32,10 @@ ANSWER = (
     "Its error floor falls with the step size: like α^0.83 on the complete graph, and like α^0.74 on a ring, where we"
     " expected at least α^0.8. A CNN ends 2 points behind large batches."
 )
+CAPTION = (
+    "Workers meet on a complete graph or a ring. The control has the same local steps and data, but blocks and sends "
+    "exact messages."
+)
 ALL = "all four"
 CONTROL = "blocking, exact"
 LARGE_BATCH = "large batch"

@@ -45,6 +45,7 @@ from experiments.parts.meeting_times import Compute, Span, Timed
 
 QUESTION = (__doc__ or "").splitlines()[0]
 ANSWER = "Not at all in a swarm; with all-reduce a batch takes up to twice as long with 256 workers as with 8."
+CAPTION = "r is the share of the compute time that is random."
 ALL_REDUCE = "all-reduce"
 LOCAL = "local SGD"
 RING = "D-PSGD, ring"

@@ -36,6 +36,10 @@ from experiments.parts.training_in_time import Path, Softmax
 
 QUESTION = (__doc__ or "").splitlines()[0]
 ANSWER = "Yes: the loss falls smoothly where it jumps up and down with a fixed step size."
+CAPTION = (
+    "The step size is fixed, or variable: smaller for staler gradients. “Fresh” has no staleness. f is the training "
+    "loss. The paper is Slow and Stale Gradients."
+)
 GREY = (0.2989, 0.5870, 0.114)
 """Weights of red, green and blue."""
 FIXED = "fixed"

@@ -1,24 +1,33 @@
-"""Save the figure of an experiment in the style that was asked for, with a title that says what was run."""
+"""Save the figure of an experiment in the style that was asked for, under its question and a caption."""
 
 from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
 from matplotlib.figure import Figure
-from matplotlib.text import Text
+from matplotlib.text import Annotation, Text
 
 import experiments
 from elastic_jax import figures
+from elastic_jax._io import units
 from elastic_jax._reports import terms
 from experiments.parts import answer, catalogue, hidden, jobs, record, settings
 
 _look: ContextVar[tuple[str, str]] = ContextVar("look", default=("page", "sans"))
+DATA_NAMES = {
+    "cifar10": "CIFAR-10",
+    "mnist": "MNIST",
+    "fashion_mnist": "Fashion-MNIST",
+    "help_en_de": "LibreOffice's help, English to German",
+}
+LINE_INCHES = 0.14
+"""Height of a line of the heading."""
 
 
 def styled(style: str, font: str) -> AbstractContextManager[None]:
@@ -30,21 +39,45 @@ def save(plot: Callable[[], Figure], path: Path, *, question: str, size: str, co
     """Draw a figure, and save it as PNG and PDF. After a change, its panels are not called figures of a paper."""
     style, font = _look.get()
     changes = answer.changes_of(question, size, config)
-    shown = {
-        name.rpartition(".")[2]: settings.as_text(field.value)
-        for name, field in settings.of(config).items()
-        if name in changes or name.endswith(("dataset", "corpus", "num_workers"))
-    }
-    what = "".join(f", {name}={value}" for name, value in shown.items())
+    _, script = answer.script_of(question)
     with figures.paper(style, font=font):
         figure = hidden.tell(plot())
         for axis in figure.axes if changes else ():
             axis.set_title(re.sub(r"(?i),? ?\(?\bfigure \d+\w?\)?[:,]? ?", "", axis.get_title()))
         for text in figure.findobj(Text):
             text.set_text(terms.spelled(text.get_text()))
-        title = figures.plain_text(f"{answer.script_of(question)[0]}, size {size}{what}")
-        figure.suptitle(f"{figure.get_suptitle()}\n{title}".strip(), fontsize="medium")
+        sentences = figure.get_suptitle(), *_describe_set_up(config, size, changes), getattr(script, "CAPTION", "")
+        num_lines = _add_heading(figure, terms.spelled(question), " ".join(sentences).strip())
+        if figures.LAYOUTS[style].height is None:
+            figure.set_figheight(figure.get_figheight() + LINE_INCHES * (num_lines - 1))
         return figures.save_twice(figure, path)
+
+
+def _describe_set_up(config: Any, size: str, changes: Mapping[str, Any]) -> Iterator[str]:
+    """Yield sentences about the data, the workers, and whatever makes this run an unusual one."""
+    if size == "smoke":
+        yield "A smoke test, too short to answer this."
+    fields = {name.rpartition(".")[2]: field.value for name, field in settings.of(config).items()}
+    if data := fields.get("dataset") or fields.get("corpus"):
+        yield f"Data: {DATA_NAMES.get(data, data)}."
+    # with several numbers of workers, no single one describes the figure
+    counts = {field.value for name, field in settings.of(config).items() if name.endswith("_workers")}
+    if len(counts) == 1 and isinstance(count := counts.pop(), int):
+        yield f"{units.as_count(count, 'worker')}."
+    for name, value in changes.items():
+        yield f"Changed {name} to {settings.as_text(value)}."
+
+
+def _add_heading(figure: Figure, title: str, caption: str) -> int:
+    """Put a title above the figure, and a caption in smaller type below that; return their number of lines."""
+    caption = figures.plain_text(caption)
+    # the layout only makes room for the title, so that ends with an empty line for each of the caption's
+    padded_title = figures.plain_text(title) + "\n" * len(caption.splitlines())
+    heading = figure.suptitle(padded_title, fontsize="medium")
+    figure.add_artist(
+        Annotation(caption, (0.5, 0), xycoords=heading, ha="center", va="bottom", fontsize="small", color="0.3")
+    )
+    return padded_title.count("\n") + 1
 
 
 def redraw(run_dir: Path, path: Path) -> list[Path]:
@@ -57,7 +90,8 @@ def redraw(run_dir: Path, path: Path) -> list[Path]:
         raise ValueError(f"{run_dir} holds an unfinished experiment; the command that began it finishes and draws it")
     try:
         saved_answer, stored = (json.loads((run_dir / name).read_bytes()) for name in ("answer.json", record.CONFIG))
-        size, names = stored["size"], {entry["question"]: name for name, entry in catalogue.read().items()}
+        size = stored["size"]
+        names = {entry["question"]: name for name, entry in catalogue.read().items()}
         question = saved_answer["question"]
         script = experiments.experiment(names[question])
         config = record.restored(script.SIZES.get(size, script.Config()), stored)

@@ -30,6 +30,7 @@ TITLES = {
     "updates": "updates follow from the gradients",
     "EC:P8": "delays and faults are within limits",
     "EC:I1": "x moves by the weighted updates",
+    "EC:I2": "views miss exactly the late gradients",
     "EC:I11": "no update is lost or counted twice",
     "route": "updates take the declared route",
     "optimizers": "optimiser states change as declared",
@@ -85,7 +86,7 @@ class Summary:
         return None if self.bounds is None else float(self.bounds[-1])
 
     def __repr__(self) -> str:
-        lines = [f"{'checked in every step':<40}{'verdict':<26}would notice", "-" * WIDTH]
+        lines = [f"{'checked in every step':<40}{'verdict':<15}smallest detectable error", "-" * WIDTH]
         for check in self.verdicts:
             if check.verdict == "skipped":
                 continue
@@ -97,7 +98,7 @@ class Summary:
             if check.resolution is not None:
                 percent = float(f"{100 * check.resolution:.2g}")
                 resolution = f"{percent:g} %" if percent else "any error"
-            lines.append(f"{title:<39} {verdict:<25} {resolution}".rstrip())
+            lines.append(f"{title:<39} {verdict:<14} {resolution}".rstrip())
 
         for question, answer in (self.answer.parts() if self.answer else {}).items():
             lines += ["", question]

@@ -117,9 +117,10 @@ def test_a_changed_run_is_not_titled_as_a_figure_of_the_paper(given, title, tmp_
     config = settings.changed(how_many_to_wait_for.SIZES["small"], given)
     drawing.save(lambda: figure, tmp_path / "a", question=how_many_to_wait_for.QUESTION, size="small", config=config)
     assert axis.get_title() == title
-    assert figure.get_suptitle() == ", ".join(
-        ["how_many_to_wait_for, size small, dataset=mnist, num_workers=8", *given]
-    )
+    assert figure.get_suptitle().strip() == how_many_to_wait_for.QUESTION
+    [caption] = (" ".join(artist.get_text().split()) for artist in figure.artists)
+    changed = "Changed seed to 5. " if given else ""
+    assert caption == f"Data: MNIST. 8 workers. {changed}{how_many_to_wait_for.CAPTION}"
 
 
 def test_shared_memory_is_not_respelled_as_error_feedback():

@@ -78,7 +78,7 @@ def edges(topology: topologies.Topology) -> Meetings:
     another with a probability of at most r/(2 m), and has taken at most H - 1 steps since. Two workers alone are equal
     after each meeting: c = H - 1.
     """
-    topologies.check(topology)
+    topology = topologies.check(topology)
     n = topologies.num_workers(topology)
     pairs = topologies.edges(topology)
     _require_two_workers(topology)
