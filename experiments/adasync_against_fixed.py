@@ -13,6 +13,7 @@ read, claims a better trade-off between error and run time; we measure that by t
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
@@ -169,7 +170,9 @@ def measure(config: Config, run_dir: Path) -> Results:
         labels = {"waiting": waiting, "clock": clock, "K": k or ADASYNC, "start": start()}
         return {**labels, **Course(**seeds).as_result(times_of(config))}
 
-    return Results(jobs.each(measure_setting, config.clocks, config.waiting, (*config.fixed, 0)))
+    settings = itertools.product(config.clocks, config.waiting, (*config.fixed, 0))
+    baseline = config.clocks[0], config.waiting[0], max(config.fixed)
+    return Results(baselines.each(lambda setting: measure_setting(*setting), settings, first=baseline))
 
 
 def build_problem(config: Config, num_validation: int = 0) -> base.Problem:

@@ -44,7 +44,8 @@ ANSWER = (
 )
 CAPTION = (
     "One worker is slower than the others. Its images are multiplied by the contrast, which raises the curvature of "
-    "its loss."
+    "its loss. "
+    "The quadratics have three workers."
 )
 
 RINGLEADER = "Ringleader"

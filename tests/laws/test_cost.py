@@ -93,7 +93,7 @@ def test_a_planted_bug_is_described(variant, change, message):
 def test_a_table_that_is_copied_for_a_late_reader_is_caught(monkeypatch):
     """If XLA may fuse the gather into the loss, and does not order the write after it, the old table must be kept."""
     assert cost.of_workers(Case("", VARIANTS["parameter_server_sgd"])) == []
-    monkeypatch.setattr(_program, "in_place", dict)
+    monkeypatch.setattr(_program, "in_place_options", dict)
     monkeypatch.setattr(stacked, "_LARGE_TABLE_BYTES", 2**62)
     jax.clear_caches()
     [fault] = cost.of_workers(Case("", VARIANTS["parameter_server_sgd"]), whens=("always",))
