@@ -313,14 +313,14 @@ def test_a_truncated_row_is_ignored(folder):
 
 def test_a_flipped_bit_is_detected_and_the_previous_checkpoint_is_used(folder, monkeypatch):
     """Storage may change data without an error, which is simulated on reading."""
-    of_copies = checksums.checksum_copies
+    checksum_copies = checksums.checksum_copies
     seen = []
 
     def changed(leaf):
         seen.append(leaf)
-        return ["other"] if len(seen) == 1 else of_copies(leaf)
+        return ["other"] if len(seen) == 1 else checksum_copies(leaf)
 
-    monkeypatch.setattr("elastic_jax.run._storage.checkpointing.checksums", SimpleNamespace(of_copies=changed))
+    monkeypatch.setattr("elastic_jax.run._storage.checkpointing.checksums", SimpleNamespace(checksum_copies=changed))
     with pytest.warns(RuntimeWarning, match=r"checkpoint 12 cannot be read .* is not what was saved"):
         found = start(folder)
     np.testing.assert_array_equal(found.params["w"], whole().params["w"])
