@@ -3,7 +3,7 @@
 Test accuracy against simulated seconds for AdaSync, arXiv 2003.10579 (second hand). Compute times are exponential with
 a mean of 1 s; size `paper` adds the same plus 1 s, and Pareto times with shape 2. 8 workers train with a fixed number K
 of gradients per update, or with a K that follows the loss (`schedules.growing`), which is measured once per window.
-AdaSync starts from the K of 1, 2 and 4 that is best on a validation split and separate seeds. All runs have the same
+AdaSync starts from the K of `starts` that is best on a validation split and separate seeds. All runs have the same
 start; their mini-batches and compute times differ, since each method draws them in another order.
 
 The model is a convolutional network on CIFAR-10, with plain SGD. 8 workers, mini-batches of 32, the step size of 0.12
@@ -128,7 +128,8 @@ SIZES: Mapping[str, Config] = {
     ),
     "small": replace(
         EARLIER_SMALL,
-        num_examples=50_000,
+        dataset="fashion_mnist",
+        num_examples=60_000,
         num_test=10_000,
         fixed=(1, 2, 3, 4, 8),
         clocks=("exponential",),
@@ -136,7 +137,9 @@ SIZES: Mapping[str, Config] = {
         horizon=900.0,
         first=50.0,
         num_times=16,
-        num_seeds=8,
+        num_seeds=20,
+        seed=100,
+        starts=(2, 4),
         num_validation=5000,
         num_measured=2048,
     ),
