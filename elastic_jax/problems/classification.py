@@ -127,8 +127,8 @@ def from_module(
         weight_decay: λ >= 0, the weight of λ/2 ‖x‖² over all parameters, in the workers' loss and the objective. The
             loss on held-out examples does not include it.
         is_augmented: whether workers train on randomly cropped and flipped images, see `augmentation.crop_and_flip`.
-            The objective uses the original images. Use this for photographs, but not for digits, whose mirror images
-            have another meaning.
+            So are the calibration examples, once; the objective is a mean over the original images. Use this for
+            photographs, but not for digits, whose mirror images have another meaning.
     """
     dataset = check(dataset)
     arguments.instance("module", module, nn.Module, "a flax.linen module that maps inputs [b, ...] to logits")
@@ -136,6 +136,8 @@ def from_module(
     seed = arguments.integer("seed", seed, low=0)
 
     inputs = dataset.train_inputs
+    if arguments.flag("is_augmented", is_augmented) and inputs.ndim != 4:
+        raise ValueError(f"is_augmented = True needs images [m, height, width, c]; inputs have shape {inputs.shape}")
     mean, std = channel_moments(inputs)
     bound: dict[str, Any] = {"module": module, "mean": mean, "std": std}
     input_spec = jax.ShapeDtypeStruct((1, *inputs.shape[1:]), jnp.float32)
@@ -149,13 +151,14 @@ def from_module(
         total = min(num_calibration, len(inputs))
         size = min(CALIBRATION_BATCH_SIZE, total)
         indices = np.random.default_rng(seed).permutation(len(inputs))[: total - total % size]
-        calibration = inputs[indices].reshape(-1, size, *inputs.shape[1:])
+        calibration = inputs[indices]
+        if is_augmented:  # black borders shift the statistics, and the weights were trained with the shifted ones
+            calibration = augmentation.crop_and_flip(jax.random.key(0), calibration)
+        calibration = calibration.reshape(-1, size, *inputs.shape[1:])
 
     precision: dict[str, Any] = {"is_bfloat16": True} if arguments.flag("is_bfloat16", is_bfloat16) else {}
     has_decay = arguments.non_negative_real("weight_decay", weight_decay) > 0
     decay: dict[str, Any] = {"weight_decay": weight_decay} if has_decay else {}
-    if arguments.flag("is_augmented", is_augmented) and inputs.ndim != 4:
-        raise ValueError(f"is_augmented = True needs images [m, height, width, c]; inputs have shape {inputs.shape}")
 
     return supervised.build(
         init=partial(flax_modules.init, module=module, inputs=(input_spec,)),
