@@ -50,7 +50,7 @@ def figure(case: Case, *, headline: str) -> Figure:
 
     From the top: `headline`, a sentence with the verdict; the claim and the code of both sides; their expectations at
     each step, or as two bars, with the place of the record marked; then f on the line through x_0 and the optimum,
-    or the last x_t where that is unknown; and the gradients of the first run.
+    or the last x_t where that is unknown; and the gradients of the worst run.
     """
     table = case.gradients(most_rows=12, most_columns=8)
     header = _header_lines(case, headline)
@@ -150,7 +150,7 @@ def _objective_values(member: Member, points: Array, *, family: Family) -> Array
 
 
 def _draw_function(axis: Axes, case: Case) -> None:
-    """Draw f on a line, with the points of the first run projected onto it."""
+    """Draw f on a line, with the points of the run projected onto it."""
     instance = case.instance
     params = case.params[np.isfinite(case.params).all(axis=1)]
     optimum = np.asarray(instance.member.optimum)

@@ -190,14 +190,17 @@ def first_run(statement: Statement, instance: Instance) -> np.ndarray:
     return first_steps(statement, instance)[0]
 
 
-def first_steps(statement: Statement, instance: Instance) -> tuple[np.ndarray, ...]:
-    """Return x_t [T + 1, d], the gradients [T, k, d], their workers and their staleness [T, k] in the first run."""
+def first_steps(statement: Statement, instance: Instance, skip: int = 0) -> tuple[np.ndarray, ...]:
+    """Return x_t [T + 1, d], the gradients [T, k, d], their workers and their staleness [T, k] in the first run.
+
+    `skip` runs of the first of `batches` are left out before it.
+    """
     run_paths = batches(statement, instance)[0]
     statement = sized(statement, instance)
     method = method_of(statement, instance)
     with claims.as_numpy():
-        keys = run_paths.keys(instance.seed)[0]
-        signs = run_paths.signs(instance.seed)[0]
+        keys = run_paths.keys(instance.seed)[skip]
+        signs = run_paths.signs(instance.seed)[skip]
         arrays = _record_steps(instance.member, keys, signs, statement=statement, method=method, family=instance.family)
         return tuple(map(np.asarray, arrays))
 

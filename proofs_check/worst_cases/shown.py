@@ -16,7 +16,8 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from proofs_check.own import functions, objectives
+from proofs_check import claims
+from proofs_check.own import evaluation, functions, objectives, paths
 from proofs_check.own.statements import Statement
 from proofs_check.record import Check
 from proofs_check.report import Problem
@@ -56,7 +57,7 @@ class Gradients(NamedTuple):
 
 
 class Case(NamedTuple):
-    """A problem with its record, both sides, and the first of its runs."""
+    """A problem with its record, both sides, and the run in which left / right is largest at `place`."""
 
     statement: Statement
     instance: Instance
@@ -79,8 +80,7 @@ class Case(NamedTuple):
     @property
     def place(self) -> tuple[int, ...]:
         """The index of the entry of both sides that the record is about; 0 on axes that it does not name."""
-        indices = [int(index) for index in re.findall(r"\b[tij] = (\d+)", self.check.where)]
-        return (*indices, *[0] * self.left.ndim)[: self.left.ndim]
+        return _parse_place(self.check, self.left.ndim)
 
     @property
     def axis(self) -> str:
@@ -105,7 +105,7 @@ class Case(NamedTuple):
         return float(max(values.min(), DEPTH * marked[marked > 0].min()))
 
     def saved_as(self, file: Path) -> Case:
-        """Save the problem with its first run, as "run.grads" and so on; return the case with the name of its file."""
+        """Save the problem with its run, as "run.grads" and so on; return the case with the name of its file."""
         with TemporaryDirectory() as folder, np.load(saved.save(self.instance, Path(folder))) as stored:
             arrays = dict(stored)
         arrays |= {f"run.{name}": getattr(self, name) for name in ("params", "grads", "workers", "staleness")}
@@ -137,7 +137,9 @@ class Case(NamedTuple):
         selection = ", ".join(text for text, is_cut in parts.items() if is_cut)
         notes = []
         if self.check.seeds > 1:
-            notes.append(f"These are the gradients of one run; both sides are means over {self.check.seeds:,}.")
+            notes.append(
+                f"These are the gradients of the worst run found; both sides are means over {self.check.seeds:,}."
+            )
         if selection:
             notes.append(f"Shown: {selection}.")
 
@@ -158,8 +160,18 @@ def case(statement: Statement, instance: Instance, check: Check, sides: tuple[An
     rerun = partial(saved.run, statement, instance, num_seeds=max(check.seeds, saved.NUM_SEEDS))
     with np.errstate(invalid="ignore", over="ignore"):  # places that are left out
         left, right = (np.asarray(np.mean(side, axis=0)) for side in sides or rerun()[:2])
-    params, grads, workers, staleness = saved.first_steps(statement, instance)
+
+    # in an arbitrary run, such as the one in which all workers have the same noise, nothing may go wrong
+    with claims.as_numpy():
+        ratios = evaluation.ratios(*rerun(num_seeds=paths.NUM_SEEDS)[:2])
+        worst = int(ratios[:, *_parse_place(check, left.ndim)].argmax())
+    params, grads, workers, staleness = saved.first_steps(statement, instance, worst)
     return Case(statement, instance, check, left, right, params, grads, workers, staleness)
+
+
+def _parse_place(check: Check, ndim: int) -> tuple[int, ...]:
+    indices = [int(index) for index in re.findall(r"\b[tij] = (\d+)", check.where)]
+    return (*indices, *[0] * ndim)[:ndim]
 
 
 def of_problem(statement: Statement, problem: Problem, check: Check) -> Case:

@@ -330,7 +330,7 @@ def test_many_gradients_are_shortened_around_the_violation():
     assert set(table.workers) == {0, 1, 2, 7}
     assert list(table.coordinates) == [45, 46, 47, 48, 49]
     assert (table.entries[-1, 0], table.norms[-1]) == pytest.approx((5000.7, np.linalg.norm(one.grads[500, 7])))
-    assert "of one run; both sides are means over 256" in table.note
+    assert "of the worst run found; both sides are means over 256" in table.note
     assert "6 of 1000 steps, 4 of 9 workers, the 5 largest of 50 coordinates" in table.note
     assert CASES["tiny"].gradients(most_rows=24, most_columns=5).note == ""
 
@@ -508,3 +508,28 @@ def test_the_counterexample_of_a_page_is_saved_and_runs_again(files, monkeypatch
     assert all(
         Path(each["file"]).with_suffix(suffix).is_file() for each in (row, row["beside"]) for suffix in (".npz", ".png")
     )
+
+
+DRIFT = """
+'''Both workers get almost the same first gradient.'''
+from elastic_jax.base import Constants
+CONSTANTS = Constants(smoothness=1.0, strong_convexity=0.0, grad_variance=1.0)
+NUM_WORKERS = 2
+NUM_STEPS = {num_steps}
+METHODS = dict(local=("local_sgd", dict(step_size=0.1, period=4)))
+def left(run): return ((run.grads[0, 0] - run.grads[0, 1]) ** 2).sum()
+def right(run): return 1e-6
+"""
+
+
+@pytest.mark.parametrize("num_steps", [2, 12], ids=["all runs", "samples"])
+def test_a_counterexample_shows_its_worst_run(tmp_path, monkeypatch, num_steps):
+    """In half of all runs both workers have the same noise; the worst run is above the mean."""
+    monkeypatch.chdir(tmp_path)
+    Path(f"drift_{num_steps}.py").write_text(DRIFT.format(num_steps=num_steps), encoding="utf-8")
+    assert exit_status("prove", f"./drift_{num_steps}.py", "--quick", "--html", "page.html", "--json", "out.json") == 1
+    checks = json.loads(Path("out.json").read_text(encoding="utf-8"))["statements"]
+    [file] = Path("page_counterexamples").iterdir()
+    with np.load(file) as stored:
+        first, second = stored["run.grads"][0]
+    assert np.sum((first - second) ** 2) > max(check["measured"] for check in checks)
