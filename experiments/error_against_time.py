@@ -270,7 +270,7 @@ def _geometric_mean_ratio(means: np.ndarray) -> float:
 
 def table(results: Results, config: Config) -> list[tables.Titled]:
     """Show a line for each server, with f - f* at decades from `early` on."""
-    times = config.early * 10.0 ** np.arange(1 + int(np.log10(config.late * config.horizon / 10)))
+    times = config.early * 10.0 ** np.arange(1 + int(np.log10(config.late * config.horizon / config.early)))
     late = late_times(results, config)
     lines = []
     for row in results:

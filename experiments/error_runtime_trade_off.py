@@ -14,6 +14,7 @@ of Cooperative SGD, arXiv 1808.07576 (read), and is judged by their values (`coo
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -387,7 +388,7 @@ def plot(results: Results, config: Config) -> Figure:
     figure, axes = figures.panels(len(PROBLEMS), len(config.families), height=5.2, sharey="row")
     groups = results.where(ρ=rho).by("problem", "family").items()
     for axis, ((problem, family), rows) in zip(axes.flat, groups, strict=True):
-        for row, color in zip(rows, figures.COLORS, strict=False):
+        for row, color in zip(rows, itertools.cycle(figures.COLORS)):
             times = row["seconds"][0]
             figures.draw(axis, times, bands.of_mean(row["workers"]), color=color, label=f"τ = {row['period']}")
             axis.plot(times, row["mean"].mean(axis=0), color=color, linestyle=":", linewidth=0.8)

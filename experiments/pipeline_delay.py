@@ -373,8 +373,8 @@ def draw(axis: Axes, results: Results, config: Config, name: str) -> None:
     positions[STAGES] = 1.3 * max(uniform_delays, default=1)
     for rate, linestyle in ((FROM_FRESH, "-"), (OWN, ":")):
         for prediction, color, label in zip(PREDICTIONS, figures.COLORS, ("late", "late, predicted"), strict=False):
-            lost = np.stack([of(results, name, delay, prediction, rate) for delay in uniform_delays], axis=1)
-            lost = np.pad(lost, ((0, 0), (1, 0)))
+            costs = [of(results, name, delay, prediction, rate) for delay in uniform_delays]
+            lost = np.column_stack([np.zeros(config.num_seeds), *costs])
             if rate == OWN:
                 label += ", own learning rate"
             figures.draw(

@@ -96,10 +96,10 @@ def lengths(rows: np.ndarray) -> np.ndarray:
 
 def _check_token_rows(dataset: data.Dataset, name: str) -> np.ndarray:
     tokens = np.asarray(getattr(dataset, name))
-    if tokens.ndim != 2 or not np.issubdtype(tokens.dtype, np.integer):
+    if tokens.ndim != 2 or not tokens.size or not np.issubdtype(tokens.dtype, np.integer):
         raise ValueError(
             f"dataset.{name} has shape {tokens.shape} and dtype {tokens.dtype}; it must be rows of "
-            "tokens, integers of shape [m, length]"
+            "tokens, integers of shape [m, length] with m, length >= 1"
         )
     if tokens.min() < 0 or tokens.max() >= dataset.num_classes:
         raise ValueError(

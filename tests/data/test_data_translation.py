@@ -428,6 +428,13 @@ def test_newer_test_sets_are_xml(wmt, name):
         data_wmt.load(wmt, ("en", "de"))
 
 
+def test_wmt_without_a_training_pair_is_refused(tmp_path):
+    for name, text in {"news.en": "A house", "news.de": "\n", "newstest2014.en": "A", "newstest2014.de": "Ein"}.items():
+        (tmp_path / name).write_text(text, encoding="utf-8")
+    with pytest.raises(ValueError, match="no line with a sentence in both languages"):
+        data_wmt.load(tmp_path, ("en", "de"))
+
+
 def test_wmt_files_are_read_as_published(wmt):
     """All training texts in any subfolder are used, and the newest test set in its order.
 

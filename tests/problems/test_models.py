@@ -504,7 +504,23 @@ def test_training_uses_the_statistics_of_the_batch_and_evaluation_does_not(batch
     assert abs(trained) > 1e-3
 
 
+@pytest.mark.parametrize(("is_augmented", "white_share"), [(False, 1.0), (True, (1 - 20 / 9 / 8) ** 2)])
+def test_batch_statistics_come_from_images_like_those_of_training(digits, is_augmented, white_share):
+    """Shifts by -4 to 4 blacken 20/9 of the 8 rows of a white image on average, and as many columns."""
+    white = digits._replace(train_inputs=np.ones((1024, 8, 8, 1), np.uint8), train_targets=np.zeros(1024, np.int32))
+    problem = cnn.build(num_workers=2, dataset=white, channels=(4,), norm="batch", is_augmented=is_augmented)
+    for function in (problem.objective, problem.evaluate):
+        assert np.asarray(function.keywords["calibration"]).mean() == pytest.approx(white_share, abs=0.02)
+
+
 # sequences and the transformer
+
+
+def test_sequences_with_no_test_part_are_refused():
+    task = sequences.copying(num_train=20)
+    task = task._replace(test_inputs=task.test_inputs[:0], test_targets=task.test_targets[:0])
+    with pytest.raises(ValueError, match=r"dataset.test_inputs has shape \(0, .* m, length >= 1"):
+        sequences.check(task)
 
 
 def test_tasks_copy_and_reverse():
