@@ -6,9 +6,10 @@ of gradients per update, or with a K that follows the loss (`schedules.growing`)
 AdaSync starts from the K of `starts` that is best on a validation split and separate seeds. All runs have the same
 start; their mini-batches and compute times differ, since each method draws them in another order.
 
-The model is a convolutional network on CIFAR-10, with plain SGD. 8 workers, mini-batches of 32, the step size of 0.12
-and the comparison with K = 2, 4 and 8 are the paper's according to a reader who implemented it. Its abstract, which was
-read, claims a better trade-off between error and run time; we measure that by the mean accuracy over time.
+The model is a convolutional network, with plain SGD. Size `small` uses Fashion-MNIST, whose loss falls fast enough for
+K to double in a few epochs; size `paper` uses CIFAR-10. 8 workers, mini-batches of 32, the step size of 0.12 and the
+comparison with K = 2, 4 and 8 are the paper's according to a reader who implemented it. Its abstract, which was read,
+claims a better trade-off between error and run time; we measure that by the mean accuracy over time.
 """
 
 from __future__ import annotations
@@ -37,8 +38,8 @@ from experiments.parts.training_at_times import Course
 
 QUESTION = (__doc__ or "").splitlines()[0]
 ANSWER = (
-    "About as good, and 8 to 10 points more accurate than synchronous SGD. Whether it beats K = 2 is undecided; for "
-    "K-async that would take about two more processor hours."
+    "Not from every start: growing from K = 2 to 4, it is 0.7 to 1.2 points less accurate than a fixed K = 2. From "
+    "K = 1 it is about as good as the best fixed K. Synchronous SGD is over 6 points behind."
 )
 CAPTION = (
     "An update waits for K gradients; K-sync then stops the other workers, and K-async lets them continue. exp(1): "

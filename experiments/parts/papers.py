@@ -262,7 +262,7 @@ PAPERS = (
                 "The best trade-off between error and run time",
                 "adasync_against_fixed",
                 "mean over times; the best of",
-                "the workers, mini-batches and step size that a reader reports; a small network, for four epochs",
+                "a small CNN, for three epochs of Fashion-MNIST, and a first K of at least 2",
             ),
         ),
         authors="Dutta Wang Joshi",

@@ -50,7 +50,8 @@ def test_a_claim_of_a_paper_is_shown_with_the_mark_of_that_paper():
     shown = {name: {papers.source(name, each) for each in found["claims"]} for name, found in ANSWERS.items()}
     assert set().union(*shown.values()) == {"ours", "paper (read)", "paper (second hand)", "paper (recalled)"}
     assert shown["how_b_scales"] == {"ours", "paper (recalled)"}
-    assert shown["adasync_against_fixed"] == {"ours", "paper (second hand)"}
+    assert "paper (second hand)" in shown["ef21_against_classic"]
+    assert shown["adasync_against_fixed"] == {"ours"}  # the paper's claims fail, but not under its protocol
 
 
 def test_cooperative_sgd_claims_only_when_gossip_is_ahead():
