@@ -127,8 +127,8 @@ def from_module(
         weight_decay: λ >= 0, the weight of λ/2 ‖x‖² over all parameters, in the workers' loss and the objective. The
             loss on held-out examples does not include it.
         is_augmented: whether workers train on randomly cropped and flipped images, see `augmentation.crop_and_flip`.
-            So are the calibration examples, once; the objective is a mean over the original images. Use this for
-            photographs, but not for digits, whose mirror images have another meaning.
+            The calibration examples are then augmented once, too; the objective is a mean over the original images.
+            Use this for photographs, but not for digits, whose mirror images have another meaning.
     """
     dataset = check(dataset)
     arguments.instance("module", module, nn.Module, "a flax.linen module that maps inputs [b, ...] to logits")
