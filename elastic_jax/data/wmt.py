@@ -54,7 +54,7 @@ def load(folder: Path, languages: tuple[str, str], test_set: str | None = None) 
 
     Raises:
         FileNotFoundError: if there are no training texts, or the test set does not exist; names the expected files.
-        ValueError: if two files have different numbers of lines, or there is no training pair.
+        ValueError: if two files have different numbers of lines, or all training pairs have an empty side.
 
     Example:
         >>> import tempfile
@@ -88,7 +88,7 @@ def load(folder: Path, languages: tuple[str, str], test_set: str | None = None) 
 
     train = sorted((pair for files in training_files for pair in _read_pairs(files)), key=_shuffle_key)
     if not train:
-        raise ValueError(f"the training texts in {folder} have no line with a sentence in both languages")
+        raise ValueError(f"the training texts in {folder} do not have a line with a sentence in both languages")
     return Split(train, _read_pairs(matching_tests[-1]))
 
 

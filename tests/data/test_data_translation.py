@@ -431,7 +431,7 @@ def test_newer_test_sets_are_xml(wmt, name):
 def test_wmt_without_a_training_pair_is_refused(tmp_path):
     for name, text in {"news.en": "A house", "news.de": "\n", "newstest2014.en": "A", "newstest2014.de": "Ein"}.items():
         (tmp_path / name).write_text(text, encoding="utf-8")
-    with pytest.raises(ValueError, match="no line with a sentence in both languages"):
+    with pytest.raises(ValueError, match="do not have a line with a sentence in both languages"):
         data_wmt.load(tmp_path, ("en", "de"))
 
 
