@@ -103,8 +103,8 @@ def run(
             "vmap" both branches run), if the batch would not fit into memory, and on the CPU if the step has
             convolutions or a large state; otherwise "vmap". A stored run keeps the strategy with which it began.
         metrics: {name: metric}, of `metrics`.
-        chunk: number of steps before the host gets control again, >= 1; None: as many as take about 0.3 s,
-            or 0.01 s for each seed of a "loop" if that is longer.
+        chunk: number of steps before the host gets control again, >= 1; None: as many as take about 0.3 s, which
+            grows to 3 s within five minutes; or 0.01 s for each seed of a "loop" if that is longer.
         check: when losses are checked. "every_step" stops at the first non-finite one. "chunks" costs nothing, as no
             losses are computed: a diverged run stays diverged, so the end of a chunk shows it, and bisection finds the
             step. It keeps a copy of the state, and misses a non-finite loss that is followed by finite ones. "auto"

@@ -34,6 +34,9 @@ from elastic_jax.run._storage.measurements import History
 
 CHUNK_SECONDS = 0.3
 """Target duration of a chunk: short enough to interrupt the run, long enough to make the host's overhead negligible."""
+LONG_CHUNK_SECONDS = 3.0
+"""Chunks grow to this duration, as a hundredth of the run so far. On a CPU, each chunk gets fresh pages for its
+temporary arrays from the system, which can take a fifth of 0.3 s."""
 LANE_SECONDS = 0.01
 """Target duration of a chunk for each lane, if that is longer; the host needs about a millisecond to handle one."""
 MAX_GROWTH = 16
@@ -196,7 +199,9 @@ class Loop:
             return self.chunk
         if not self.last_length:
             return 1
-        affordable = int(max(CHUNK_SECONDS, LANE_SECONDS * len(self.lanes)) / max(self.seconds_per_step, 1e-9))
+        grown_seconds = min(LONG_CHUNK_SECONDS, self.done * self.seconds_per_step / 100)
+        seconds = max(CHUNK_SECONDS, LANE_SECONDS * len(self.lanes), grown_seconds)
+        affordable = int(seconds / max(self.seconds_per_step, 1e-9))
         return max(1, min(affordable, MAX_GROWTH * self.last_length))
 
     def _last_step_with_room(self) -> int:

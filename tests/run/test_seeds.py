@@ -262,6 +262,13 @@ def test_chunks_of_many_looped_seeds_grow_although_the_first_is_mostly_overhead(
     assert loop._next_length() >= 8
 
 
+@pytest.mark.parametrize(("done", "length"), [(10, 1), (400, 4), (1200, 12), (10**6, 12)])
+def test_chunks_of_a_long_run_grow_to_three_seconds(done, length):
+    loop = _loop.Loop(None, [None], None, None, num_steps=10**7, done=done, chunk=None)
+    loop.last_length, loop.seconds_per_step = 1, 0.25
+    assert loop._next_length() == length
+
+
 @pytest.mark.slow
 def test_the_measurements_of_looped_seeds_count_as_memory(monkeypatch):
     monkeypatch.setattr(limits, "of_device", lambda: limits.Memory(2**30, "this test"))
