@@ -188,7 +188,9 @@ def recording(accelerator: Accelerator) -> Iterator[list[Planned]]:
         stand_ins.allowed(),
         platforms.tracing_for(backend),
         mock.patch.object(jax, "default_backend", return_value=backend),  # for the user's code
-        mock.patch.object(limits, "of_device", return_value=limits.Memory(math.inf, "a dry run")),  # another machine's
+        mock.patch.object(
+            limits, "device_memory", return_value=limits.Memory(math.inf, "a dry run")
+        ),  # another machine's
     ):
         _recorder = new_recorder
         try:

@@ -365,7 +365,7 @@ def draw(rows: list[Row], config: Config) -> Figure:
     by_bits.set(xlabel="Mbit sent by all workers", xscale="log", title="communication")
     constants.set(xscale="log", ylim=(len(rows) - 0.5, -0.5), title="elastic consistency: E‖x − v‖² ≤ α²B²")
     constants.set_xlabel("B, measured (●) and its bound (○), in units of the gradient")
-    constants.set_yticks(range(len(rows)), [terms.spelled(row.label) for row in rows])
+    constants.set_yticks(range(len(rows)), [terms.display_text(row.label) for row in rows])
     # leave room for the samples of the curves
     constants.tick_params(axis="y", length=0, pad=5 * matplotlib.rcParams["font.size"])
     figure.suptitle(f"CNN on digits, mean and range of {config.num_seeds} seeds.")

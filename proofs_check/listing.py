@@ -43,7 +43,7 @@ def form(id: str, name: str) -> str:
 
     Forms whose names have the word `OWN_CONSTANTS` of their statement say "paper" only in records, whose values stay.
     """
-    name = terms.spelled(name) if ":" in id else name  # the id of a user's statement is the name of its file
+    name = terms.display_text(name) if ":" in id else name  # the id of a user's statement is the name of its file
     module = proofs_check.statements().get(id) if "paper" in name else None
     word = getattr(module, "OWN_CONSTANTS", "")
     if word and word in name:

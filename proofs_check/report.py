@@ -280,7 +280,7 @@ def table(checks: Sequence[Check], *, is_full: bool = False, is_recorded: bool =
         groups.setdefault((check.id, check.name, check.kind, check.setting if is_full else ""), []).append(check)
     for (id, name, kind, _), members in sorted(groups.items(), key=lambda group: not is_violated(group[1])):
         output.add_row(
-            listing.named(id), listing.form(id, name), KINDS[kind], *map(terms.spelled, _summary_cells(members))
+            listing.named(id), listing.form(id, name), KINDS[kind], *map(terms.display_text, _summary_cells(members))
         )
     return output
 

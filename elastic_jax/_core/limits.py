@@ -84,7 +84,7 @@ def host_memory() -> Memory:
     return min(limits)
 
 
-def of_device() -> Memory:
+def device_memory() -> Memory:
     """Return the memory of the first device of this process; for a CPU, that of the host."""
     import jax  # commands read the limits before they import it
 
@@ -101,7 +101,7 @@ def check_memory(num_bytes: float, what: str, sizes: Mapping[str, Any], of: Call
         num_bytes: a lower bound of the need, so that nothing is refused that fits.
         what: the things that take the memory.
         sizes: {argument: value} of those that the need grows with.
-        of: `of_device` for arrays of JAX; by default they are NumPy's, `host_memory`.
+        of: `device_memory` for arrays of JAX; by default they are NumPy's, `host_memory`.
     """
     if num_bytes >= ALWAYS_FITS and num_bytes > (memory := (of or host_memory)()).num_bytes:
         listed_sizes = ", ".join(f"{name} = {value}" for name, value in sizes.items())
@@ -117,7 +117,7 @@ def check_matrices(number: int, num_rows: int, sizes: Mapping[str, Any]) -> None
 
 def check_record(num_steps: int, bytes_per_step: int, **sizes: int) -> None:
     """Raise a `ValueError` if the draws of a part in `num_steps` steps, and their numbers, do not fit into memory."""
-    check_memory(num_steps * (4 + bytes_per_step), "the record", {"num_steps": num_steps, **sizes}, of_device)
+    check_memory(num_steps * (4 + bytes_per_step), "the record", {"num_steps": num_steps, **sizes}, device_memory)
 
 
 def as_text(num_bytes: float) -> str:

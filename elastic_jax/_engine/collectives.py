@@ -80,13 +80,13 @@ def traffic(text: str, num_devices: int, devices_per_worker: int = 1) -> Traffic
                 bytes_per_peer = _result_bytes(shape, operation) * _SHARE_PER_PEER[kind](1 + peers.sum(axis=1))
                 total += bytes_per_peer * np.stack([peers & ~is_within, peers & is_within]).sum(axis=2)
             elif operation == "conditional":
-                branches = np.stack([bytes_received(branch) for branch in instruction.called(hlo_text.BRANCHES)])
+                branches = np.stack([bytes_received(branch) for branch in instruction.callees(hlo_text.BRANCHES)])
                 total += np.stack([branches[:, 0].min(axis=0), branches[:, 1].max(axis=0)])
             elif operation == "while":
                 passes = np.array(hlo_text.passes(instruction, bodies))
-                total += passes[:, None, None] * sum(map(bytes_received, instruction.called("condition|body")))
+                total += passes[:, None, None] * sum(map(bytes_received, instruction.callees("condition|body")))
             elif kind in ("call", "fusion", "async"):
-                total += sum(map(bytes_received, instruction.called("to_apply|calls")))
+                total += sum(map(bytes_received, instruction.callees("to_apply|calls")))
         return total
 
     between, within = np.rint(bytes_received(entry).max(axis=2).T).astype(np.int64).tolist()

@@ -84,7 +84,7 @@ def loop_work(text: str) -> Work:
     def inline_calls(name: str) -> Iterator[tuple[Instruction, str]]:
         for instruction in bodies[name]:
             if instruction.operation == "call":
-                yield from inline_calls(instruction.called("to_apply")[0])
+                yield from inline_calls(instruction.callees("to_apply")[0])
             elif instruction.operation not in _FREE:
                 yield instruction, name
 
@@ -98,16 +98,16 @@ def loop_work(text: str) -> Work:
 
     def instruction_kernels(instruction: Instruction, computation: str, is_worst: bool) -> list[Kernel]:
         if instruction.operation == "conditional":
-            branches = [computation_kernels([name], is_worst) for name in instruction.called(hlo_text.BRANCHES)]
+            branches = [computation_kernels([name], is_worst) for name in instruction.callees(hlo_text.BRANCHES)]
             return (max if is_worst else min)(branches, key=lambda branch: sum(total(branch)))
         if instruction.operation == "while":
             times = hlo_text.passes(instruction, bodies)[is_worst]
-            loop_kernels = computation_kernels(instruction.called("condition|body"), is_worst) if times else []
+            loop_kernels = computation_kernels(instruction.callees("condition|body"), is_worst) if times else []
             return [
                 Kernel(what, Cost(times * cost.num_bytes, times * cost.num_operations)) for what, cost in loop_kernels
             ]
         if instruction.operation == "fusion":
-            return [Kernel(_describe_instruction(instruction), _kernel_cost(bodies[instruction.called("calls")[0]]))]
+            return [Kernel(_describe_instruction(instruction), _kernel_cost(bodies[instruction.callees("calls")[0]]))]
         operands = [
             instructions_by_name(computation)[name]._replace(operation="parameter")
             for name in dict.fromkeys(instruction.operands())

@@ -27,7 +27,7 @@ class Instruction(NamedTuple):
         """Return the names of the instructions that this one reads."""
         return re.findall(r"%([\w.\-]+)", re.split(r"\), [\w-]+=", self.rest, maxsplit=1)[0])
 
-    def called(self, which: str) -> list[str]:
+    def callees(self, which: str) -> list[str]:
         """Return the names of the computations in the attributes that match `which`."""
         values = re.findall(rf", (?:{which})=(\{{.*?\}}|[^\s,]+)", self.rest)
         return re.findall(r"[\w.\-]+", " ".join(values))
@@ -60,7 +60,7 @@ def passes(loop: Instruction, bodies: Mapping[str, Sequence[Instruction]]) -> tu
     """
     if (known := trip_count(loop)) is not None:
         return known, known
-    [condition] = loop.called("condition")
+    [condition] = loop.callees("condition")
     is_flag = {instruction.operation for instruction in bodies[condition]} <= {"parameter", "get-tuple-element", "copy"}
     return int(not is_flag), 1
 

@@ -55,7 +55,7 @@ def print_line(text: rich.console.RenderableType) -> None:
 
 def report(text: str) -> None:
     """Print a line of an experiment's progress, in the field's terms."""
-    page().print(terms.spelled(text))
+    page().print(terms.display_text(text))
 
 
 @contextmanager

@@ -20,7 +20,7 @@ TERMS = {
 }
 
 
-def spelled(text: str) -> str:
+def display_text(text: str) -> str:
     """Return one of the library's own labels as people see it; parts of paths, such as coins.npz, stay."""
     for old, new in TERMS.items():
         text = re.sub(rf"(?<![\w/\\.-]){old}(?![\w/\\-]|\.\w)", new, text)

@@ -262,7 +262,7 @@ def _describe_out_of_memory(error: BaseException, argv: Sequence[str]) -> str:
             flag = word
         if re.search(r"(?<![\w.])\d{4}", word):
             large.append(word if word == flag else f"{flag} {word}")
-    memory = limits.host_memory() if isinstance(error, MemoryError) else limits.of_device()
+    memory = limits.host_memory() if isinstance(error, MemoryError) else limits.device_memory()
 
     message = "not enough memory"
     if large:

@@ -36,7 +36,7 @@ WEIGHTS = (
 )
 
 
-def of_values(values: Array | Weighted, is_real: Array | bool = True) -> Weighted:
+def weighted_means(values: Array | Weighted, is_real: Array | bool = True) -> Weighted:
     """Return the means along the last axis and their weights; values of weight 0 are not read, and no values give 0."""
     value, weight = values if isinstance(values, Weighted) else (values, jnp.ones_like(values, bool))
     dtype = jnp.float64 if value.dtype == jnp.float64 else jnp.float32  # half precision cannot count tokens
@@ -46,13 +46,13 @@ def of_values(values: Array | Weighted, is_real: Array | bool = True) -> Weighte
     return Weighted(jnp.sum(weighted, axis=-1) / jnp.where(total != 0, total, 1), total)
 
 
-def of_workers(values: Array | Weighted, shards: Packed) -> Array:
+def mean_over_workers(values: Array | Weighted, shards: Packed) -> Array:
     """Return the mean over workers of the mean of their values, float[m]; workers of weight 0 are left out."""
     n = shards.shape[0]
     if not isinstance(values, Weighted):
         losses = stacked.wide(values)
         return jnp.sum(losses / shards.sizes.astype(losses.dtype)[shards.owners]) / n
-    value, weight = of_values(jax.tree.map(lambda leaf: leaf[:, None], values))
+    value, weight = weighted_means(jax.tree.map(lambda leaf: leaf[:, None], values))
     totals = jax.ops.segment_sum(weight, shards.owners, n, indices_are_sorted=True)
     shares = weight / jnp.where(totals != 0, totals, 1)[shards.owners]
     return jnp.sum(shares * value) / jnp.sum(totals != 0, dtype=value.dtype)
@@ -126,9 +126,9 @@ def _probe_pair(loss: Callable[..., Any], measure: Any, params: Params, pair: Py
     mixed, doubled = (pytrees.take(results, part) for part in (slice(2), slice(2, 4)))
     measured = None if measure is None else drop_weight(measure(params, pair)["loss"])
     return (
-        of_values(mixed).value,
+        weighted_means(mixed).value,
         drop_weight(doubled),
-        of_values(doubled).value,
+        weighted_means(doubled).value,
         drop_weight(batch_losses([0], [1])),
         measured,
     )

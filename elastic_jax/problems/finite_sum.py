@@ -113,7 +113,7 @@ def objective(params: Params, shards: Shards, *, loss: Loss) -> Array:
         return loss(params, pytrees.batch_of_one(example))
 
     if isinstance(shards, Packed):
-        return _means.of_workers(jax.vmap(example_loss)(shards.pool), shards)
+        return _means.mean_over_workers(jax.vmap(example_loss)(shards.pool), shards)
     losses = stacked.wide(jax.vmap(jax.vmap(example_loss))(shards.examples))
     is_real = jnp.arange(losses.shape[1], dtype=jnp.int32)[None] < shards.sizes[:, None]
     return jnp.mean(jnp.sum(jnp.where(is_real, losses, 0), axis=1) / shards.sizes.astype(losses.dtype))

@@ -27,7 +27,7 @@ def init(key: Array, *, module: nn.Module, inputs: tuple[jax.ShapeDtypeStruct, .
     if not isinstance(key, Tracer):  # `jax.eval_shape` must also work for models that do not fit in memory
         num_bytes = stacked.num_bytes(_init.eval_shape(key, module=module, inputs=inputs))  # JAX keeps the trace
         sizes = {name: value for name, value in vars(module).items() if type(value) in (int, tuple)}
-        limits.check_memory(num_bytes, "the parameters", sizes, limits.of_device)
+        limits.check_memory(num_bytes, "the parameters", sizes, limits.device_memory)
     return _init(key, module=module, inputs=inputs)
 
 

@@ -297,7 +297,7 @@ class _InitOnMesh(partial[Params]):
             size = layouts.devices_per_worker(self.mesh)
             sizes = {"number of parameters": stacked.num_elements(shapes), "devices_per_worker": size}
             share = stacked.num_bytes(shapes) // size
-            limits.check_memory(share, "a device's share of the parameters", sizes, limits.of_device)
+            limits.check_memory(share, "a device's share of the parameters", sizes, limits.device_memory)
             key = devices.replicate(key, self.mesh)
         return jax.jit(init, out_shardings=devices.shardings(shapes, self.mesh))(key)
 
@@ -339,11 +339,11 @@ def _objective(
         "loss"
     ]
     if isinstance(shards, packing.Packed):
-        return _means.of_workers(pytrees.take(losses, 0), shards)
+        return _means.mean_over_workers(pytrees.take(losses, 0), shards)
 
     is_real = jnp.arange(jax.tree.leaves(losses)[0].shape[1], dtype=jnp.int32)[None] < shards.sizes[:, None]
     if isinstance(losses, Weighted):
-        worker_means = _means.of_values(losses, is_real)
+        worker_means = _means.weighted_means(losses, is_real)
         return jnp.mean(worker_means.value, where=worker_means.weight != 0)
     totals = jnp.sum(jnp.where(is_real, losses, 0), axis=1)
     return jnp.mean(totals / shards.sizes.astype(totals.dtype))
@@ -363,7 +363,7 @@ def _mean_over_examples(values: Array | Weighted) -> Array:
     """Return the mean of [1, m]; NaN if all weights are 0."""
     if not isinstance(values, Weighted):
         return jnp.mean(values)
-    mean = _means.of_values(values)
+    mean = _means.weighted_means(values)
     return jnp.mean(mean.value, where=mean.weight != 0)
 
 

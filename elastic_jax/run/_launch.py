@@ -376,7 +376,7 @@ def _check_memory(
         return
     sizes = {"seeds": seeds, "number of points": num_points, "number of parameters": stacked.num_elements(params)}
     reported_sizes = _large_arguments(described) | {name: size for name, size in sizes.items() if size}
-    limits.check_memory(per_device, what, reported_sizes, limits.of_device)
+    limits.check_memory(per_device, what, reported_sizes, limits.device_memory)
 
 
 def _large_arguments(algorithm: Algorithm) -> dict[str, int]:
@@ -440,7 +440,7 @@ def _batch_fits(program: Program, key: Array, state: PyTree, data: PyTree, num_l
     """Return whether the device, or the accelerator of a dry run, has room for a step of all lanes at once."""
     step = costs.of(jax.make_jaxpr(partial(_program.measured_step, program))(key, state, data))
     recorder = dry_run.recorder()
-    limit = recorder.accelerator.usable_memory if recorder else limits.of_device().num_bytes
+    limit = recorder.accelerator.usable_memory if recorder else limits.device_memory().num_bytes
     return state_bytes + stacked.num_bytes(data) + num_lanes * step.memory <= BATCH_SHARE * limit
 
 

@@ -38,7 +38,7 @@ def record(schedule: Schedule, key: Array, num_rounds: int, *, message_seconds: 
     num_rounds = arguments.positive_integer("num_rounds", num_rounds)
     arguments.check_within_record("num_rounds", num_rounds, "schedule", schedule.num_recorded_rounds)
     sizes = {"num_rounds": num_rounds, "num_awaited": schedule.num_awaited}
-    limits.check_memory(num_rounds * (4 + 24 * schedule.num_awaited), "the record", sizes, limits.of_device)
+    limits.check_memory(num_rounds * (4 + 24 * schedule.num_awaited), "the record", sizes, limits.device_memory)
     seconds = arguments.non_negative_real("message_seconds", message_seconds)
 
     def advance(state: PyTree, t: Array) -> tuple[PyTree, Round]:

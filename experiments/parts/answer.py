@@ -117,7 +117,7 @@ class Answer:
         for paper in papers.of_experiment(script_of(self.question)[0]):
             if paper.caveat:
                 console.print(paper.caveat, highlight=False)
-        console.print(f"\n{terms.spelled(self.question)}", style="bold", highlight=False)
+        console.print(f"\n{terms.display_text(self.question)}", style="bold", highlight=False)
         console.print(self.words, highlight=False)
 
 

@@ -45,9 +45,9 @@ def save(plot: Callable[[], Figure], path: Path, *, question: str, size: str, co
         for axis in figure.axes if changes else ():
             axis.set_title(re.sub(r"(?i),? ?\(?\bfigure \d+\w?\)?[:,]? ?", "", axis.get_title()))
         for text in figure.findobj(Text):
-            text.set_text(terms.spelled(text.get_text()))
+            text.set_text(terms.display_text(text.get_text()))
         sentences = figure.get_suptitle(), *_describe_set_up(config, size, changes), getattr(script, "CAPTION", "")
-        num_lines = _add_heading(figure, terms.spelled(question), " ".join(sentences).strip())
+        num_lines = _add_heading(figure, terms.display_text(question), " ".join(sentences).strip())
         if figures.LAYOUTS[style].height is None:
             figure.set_figheight(figure.get_figheight() + LINE_INCHES * (num_lines - 1))
         return figures.save_twice(figure, path)

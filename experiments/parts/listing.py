@@ -39,7 +39,7 @@ def show(chosen: Sequence[papers.Paper] = ()) -> dict[str, Any]:
             label = f"{name}\n(the main one)" if link and index == 0 and len(figures) > 1 else name
             entry = entries[name]
             costs = "\n".join(entry["data"]) or "–", str(entry["minutes"] or "–"), *catalogue.cost_of_paper(entry)
-            table.add_row(label, "\n".join(rows) or terms.spelled(entry["question"]), *costs)
+            table.add_row(label, "\n".join(rows) or terms.display_text(entry["question"]), *costs)
         table.caption = next((paper.caveat for paper in papers.PAPERS if paper.title == title), "")
         page().print(table)
 
@@ -70,7 +70,7 @@ def _question_and_costs(entry: dict[str, Any]) -> dict[str, Any]:
 def show_fields(name: str) -> None:
     """Print the question of an experiment, its papers, and its configuration at each size."""
     script = experiments.experiment(name)
-    page().print(f"\n{name}: {terms.spelled(script.QUESTION)}", style="bold", highlight=False)
+    page().print(f"\n{name}: {terms.display_text(script.QUESTION)}", style="bold", highlight=False)
     for paper in papers.of_experiment(name):
         page().print(f"{paper.title} ({paper.link}): {'; '.join(paper.experiments[name])}", highlight=False)
         if paper.caveat:

@@ -79,14 +79,14 @@ def page(name: str, answer: dict[str, Any], before: str = "") -> str:
     )
     command = f"elastic-jax reproduce {name} --size {answer['size']}"
     parts = [
-        f"# {terms.spelled(script.QUESTION)}",
+        f"# {terms.display_text(script.QUESTION)}",
         f"**{script.ANSWER}**",
         _describe_sources(name),
         f"![{alt_text}]({name}.png)",
         caption[1] if caption else "",
-        terms.spelled(answer["table"].strip()),
+        terms.display_text(answer["table"].strip()),
         f"{begin}\n{prose}\n{end}",
-        f"## Claims\n\n{terms.spelled(claims_table(name, answer['claims']))}",
+        f"## Claims\n\n{terms.display_text(claims_table(name, answer['claims']))}",
         f"## Repeat it\n\n```\n{command}\n```\n\n{_describe_provenance(name, answer)}",
         _configuration_section(name),
     ]

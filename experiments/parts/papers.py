@@ -478,7 +478,7 @@ def page(answers: Answers) -> str:
     scripts = {name: experiments.experiment(name) for name in answers}
     questions = [(f"[{script.QUESTION}](experiments/{name}.md)", script.ANSWER) for name, script in scripts.items()]
     parts.append(f"## All experiments\n\n{_table(('question', 'answer'), questions)}")
-    return terms.spelled("\n\n".join(parts)) + "\n"
+    return terms.display_text("\n\n".join(parts)) + "\n"
 
 
 def line(row: Row, answers: Answers) -> tuple[str, ...]:

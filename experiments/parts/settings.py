@@ -238,7 +238,7 @@ def _parse_and_validate(name: str, text: str, field: Field) -> Any:
             f"--set {name}={text} is not valid; it must be {assignments.describe_type(field.kind)}"
         ) from None
     if field.choices:  # a name may be given as tables and figures show it
-        spellings = {terms.spelled(choice): choice for choice in field.choices}
+        spellings = {terms.display_text(choice): choice for choice in field.choices}
         value = tuple(spellings.get(item, item) for item in value)
 
     old, new = (item if isinstance(item, tuple) else (item,) for item in (field.value, value))

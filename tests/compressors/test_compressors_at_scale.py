@@ -365,7 +365,7 @@ def different_kernels(program):
     return {
         tuple((each.shape, each.operation, re.sub(r"%[\w.\-]+|, metadata=.*", "", each.rest)) for each in bodies[name])
         for fusion in fusions
-        for name in fusion.called("calls")
+        for name in fusion.callees("calls")
     }
 
 

@@ -183,9 +183,9 @@ def test_a_run_is_refused_by_the_share_of_a_device(name, share, monkeypatch):
     monkeypatch.setattr(_outcome, "final_params_warnings", lambda *_, **__: ())
     monkeypatch.setattr(_launch, "execute", lambda *_: SimpleNamespace(state=(), num_steps=0))
     size = stacked.num_bytes(PARAMS)
-    monkeypatch.setattr(limits, "of_device", lambda: limits.Memory((share + 0.1) * size, "of this test"))
+    monkeypatch.setattr(limits, "device_memory", lambda: limits.Memory((share + 0.1) * size, "of this test"))
     train(mesh_of(name), num_steps=1)
-    monkeypatch.setattr(limits, "of_device", lambda: limits.Memory((share - 0.1) * size, "of this test"))
+    monkeypatch.setattr(limits, "device_memory", lambda: limits.Memory((share - 0.1) * size, "of this test"))
     with pytest.raises(ValueError, match="not enough memory for the state and the gradients"):
         train(mesh_of(name), num_steps=1)
 

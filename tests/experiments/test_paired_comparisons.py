@@ -125,10 +125,10 @@ def test_a_changed_run_is_not_titled_as_a_figure_of_the_paper(given, title, tmp_
 
 def test_shared_memory_is_not_respelled_as_error_feedback():
     claim = "memory, logistic: exponent of E‖x − v‖² in α"
-    assert terms.spelled(claim) == claim.replace("memory", "error feedback")
-    assert terms.spelled(f"shared {claim}") == f"shared {claim}"
+    assert terms.display_text(claim) == claim.replace("memory", "error feedback")
+    assert terms.display_text(f"shared {claim}") == f"shared {claim}"
 
 
 def test_the_names_of_files_are_not_respelled():
     files = "coins.npz, data/band/look-alike.csv"
-    assert terms.spelled(f"{files}; alike; 95 % bands.") == f"{files}; i.i.d.; 95 % confidence intervals."
+    assert terms.display_text(f"{files}; alike; 95 % bands.") == f"{files}; i.i.d.; 95 % confidence intervals."

@@ -56,7 +56,7 @@ class Tally:
         """Index the text of the compiled program."""
         _, self.bodies = hlo_text.computations(text)
         self.named = {each.name: each for body in self.bodies.values() for each in body}
-        fusions = [each.called("calls")[0] for each in self.named.values() if each.operation == "fusion"]
+        fusions = [each.callees("calls")[0] for each in self.named.values() if each.operation == "fusion"]
         self.fused = {each.name for name in fusions for each in self.bodies[name]}
         self.sorts = set()
 
@@ -90,7 +90,7 @@ class Tally:
 
     def moved(self, own):
         """Return the bytes that an instruction copies or computes, and the entries that it sorts."""
-        inner = self.bodies[own.called("calls")[0]] if own.operation == "fusion" else [own]
+        inner = self.bodies[own.callees("calls")[0]] if own.operation == "fusion" else [own]
         done = {each.operation for each in inner} - {"parameter", "tuple", "bitcast"}
         size = hlo_text.num_bytes(own.shape)
         is_copy = done == {"copy"} and own.name not in self.fused  # the others read or write a slice

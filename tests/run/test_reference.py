@@ -222,7 +222,7 @@ BUGS = {
     "threads": (SYNCHRONOUS._replace(seeds=2, seed_strategy="loop"), (_loop.Loop, "_advance_all", skips_a_lane)),
     "no padding": (
         Job("synchronous_sgd", feed="unequal shards", num_workers=32),
-        changed(_means, "of_workers", lambda mean: 1.001 * mean),
+        changed(_means, "mean_over_workers", lambda mean: 1.001 * mean),
     ),
     "rows of batches": (SAMPLED._replace(feed="loader"), changed(Batches, "_draw", np.zeros_like)),
     "rare metrics": (

@@ -271,7 +271,7 @@ def test_chunks_of_a_long_run_grow_to_three_seconds(done, length):
 
 @pytest.mark.slow
 def test_the_measurements_of_looped_seeds_count_as_memory(monkeypatch):
-    monkeypatch.setattr(limits, "of_device", lambda: limits.Memory(2**30, "this test"))
+    monkeypatch.setattr(limits, "device_memory", lambda: limits.Memory(2**30, "this test"))
     monkeypatch.setattr(_launch, "_create_loop", pytest.fail)
     with pytest.raises(ValueError, match=r"seeds = 10000.*the state and the measurements"):
         start(build(local_sgd), seeds=10_000, seed_strategy="loop", metrics={"loss": metrics.loss(1)})
@@ -294,7 +294,7 @@ def test_seeds_form_a_batch_only_if_their_activations_fit(monkeypatch):
 
     algorithm = local_sgd.build(oracles.from_loss(loss), num_workers=2, period=1)
     train = partial(run.run, algorithm, jnp.eye(4), jnp.ones((2, 4)), num_steps=1, key=jax.random.key(0))
-    monkeypatch.setattr(limits, "of_device", lambda: limits.Memory(1e6, "a test"))  # one activation has 64 kB
+    monkeypatch.setattr(limits, "device_memory", lambda: limits.Memory(1e6, "a test"))  # one activation has 64 kB
     assert train(seeds=2).seed_strategy == "vmap"
     assert train(seeds=16).seed_strategy == "loop"
     assert train(seeds=16, seed_strategy="vmap").seed_strategy == "vmap"
