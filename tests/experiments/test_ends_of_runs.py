@@ -109,6 +109,14 @@ def test_times_and_goals_beyond_the_horizon_are_not_judged():
     np.testing.assert_array_equal(start, results.rows[0]["loss"][:, 0])
 
 
+def test_the_table_has_each_decade_from_the_early_time_on():
+    script = error_against_time
+    config = script.Config(dataset="digits", horizon=1000.0, early=1.0, late=0.5)
+    results = Results([falling([0.4, 0.5, 0.6], way=way, minimum=0.0) for way in script.WAYS])
+    headings = {heading for _, heading in ended_cells(script.table(results, config)) if "end" not in heading}
+    assert headings == {"f − f*, 1 s", "f − f*, 10 s", "f − f*, 100 s"}
+
+
 def test_published_points_beyond_the_end_are_left_out():
     theirs = published.Curve(*np.array([[11.0], [2.0], [0.0], [0.0]]))
     assert np.isnan(published.ours(np.arange(11.0), np.ones(11), theirs))

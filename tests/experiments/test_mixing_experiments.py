@@ -401,6 +401,12 @@ class TestTradeOff:
         crossed = error_runtime_trade_off.crossings(results, self.CONFIG)
         return error_runtime_trade_off.claims(results, self.CONFIG), crossed
 
+    def test_more_periods_than_colours_are_all_drawn(self):
+        periods = range(1, 11)
+        rows = [row for name in ("quadratic", "network") for period in periods for row in self.curve(name, period)]
+        axis = error_runtime_trade_off.plot(Results(rows), self.CONFIG).axes[0]
+        assert set(axis.get_legend_handles_labels()[1]) >= {f"τ = {period}" for period in periods}
+
     def test_crossings_are_in_seconds(self):
         """At ρ = 1 a step takes 2 s with τ = 1 and 1.1 s with 10: losses e^{-s/100} + 0.01 and e^{-s/55} + 0.1."""
         _, pairs = self.judge()
