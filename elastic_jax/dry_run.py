@@ -188,9 +188,8 @@ def recording(accelerator: Accelerator) -> Iterator[list[Planned]]:
         stand_ins.allowed(),
         platforms.tracing_for(backend),
         mock.patch.object(jax, "default_backend", return_value=backend),  # for the user's code
-        mock.patch.object(
-            limits, "device_memory", return_value=limits.Memory(math.inf, "a dry run")
-        ),  # another machine's
+        # the run is meant for another machine, so this one's memory does not limit it
+        mock.patch.object(limits, "device_memory", return_value=limits.Memory(math.inf, "a dry run")),
     ):
         _recorder = new_recorder
         try:
