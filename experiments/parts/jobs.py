@@ -66,7 +66,7 @@ class Work:
 
     folder: Path
     started_at: float
-    """Time of its start, plus the seconds of the pieces that it has asked for."""
+    """Time of its start, plus the seconds of the pieces that it has asked for, minus those of its earlier starts."""
     num_runs: int = 0
 
 
@@ -121,7 +121,7 @@ def each(function: Callable[..., Value], *axes: Iterable[Any], has_one_program: 
             (path for missing in errors for path in missing.taken),
             (path for missing in errors for path in missing.left),
         )
-    return [values[index] for index in range(len(items))]
+    return [values[index] for index in sorted(values)]
 
 
 def concatenate(function: Callable[..., Iterable[Value]], *axes: Iterable[Any]) -> list[Value]:
@@ -185,11 +185,13 @@ def compute_once(piece: Path, write: Callable[[Work], None]) -> None:
             if not is_wanted:
                 raise Pending(left=[piece])
             start = work.started_at
-            with assigned(_work, work):
-                write(work)
+            try:
+                with assigned(_work, work):
+                    write(work)
+            finally:
+                if parent_work:
+                    parent_work.started_at += time.perf_counter() - start
             processes.exchange(mesh, (0,))
-            if parent_work:
-                parent_work.started_at += time.perf_counter() - start
     if processes.writes(mesh):
         shutil.rmtree(work.folder, ignore_errors=True)
 

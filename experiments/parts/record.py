@@ -13,7 +13,7 @@ import time
 import warnings
 import zipfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
 from pathlib import Path
@@ -144,7 +144,15 @@ def kept(run_dir: Path, name: str, compute: Compute, *, is_lasting: bool = False
     writes = processes.writes(processes.get_default_mesh())
 
     def write(work: jobs.Work) -> None:
-        arrays = {**compute(), SECONDS: time.perf_counter() - work.started_at}
+        earlier_seconds = work.folder / SECONDS
+        with suppress(FileNotFoundError):
+            work.started_at -= float(earlier_seconds.read_bytes())
+        try:
+            arrays = {**compute(), SECONDS: time.perf_counter() - work.started_at}
+        except KeyboardInterrupt:  # a run raises it for SIGTERM, too
+            if writes:
+                write_atomically(earlier_seconds, str(time.perf_counter() - work.started_at))
+            raise
         if writes:
             files.write_shared(work.folder / "piece.npz", lambda draft: np.savez(draft, **arrays))
             (work.folder / "piece.npz").replace(path)
@@ -159,7 +167,7 @@ def read(path: Path) -> Arrays:
     """Return the arrays of a piece; raise a `ValueError` if it is damaged."""
     try:
         with path.open("rb") as piece, np.load(piece) as stored:
-            return {key: stored[key] for key in stored.files if key != SECONDS}
+            return {key: stored[key] for key in stored if key != SECONDS}
     except (ValueError, OSError, EOFError, zipfile.BadZipFile) as error:
         raise ValueError(f"{path} is damaged ({error}); remove it, and it is computed again") from error
 
@@ -184,9 +192,9 @@ def read_undivided(run_dir: Path, name: str) -> Arrays | None:
 
 
 def seconds(run_dir: Path) -> float:
-    """Return the seconds that all pieces of the folder took together."""
+    """Return the seconds that all pieces of the folder took together, without the last work of killed jobs."""
     total = 0.0
     for path in sorted((run_dir / PIECES).glob("*.npz")):
         with np.load(path) as stored:
-            total += float(stored[SECONDS]) if SECONDS in stored.files else 0.0
+            total += float(stored.get(SECONDS, 0.0))
     return total

@@ -326,3 +326,24 @@ def test_a_piece_continues_in_a_loop_after_its_batch_ran_out_of_memory(is_saved,
     watch = None
     with with_options(seed_strategy="loop"):
         assert record.kept(tmp_path, "piece", compute)["strategy"] == ("vmap" if is_saved else "loop")
+
+
+def test_the_time_of_interrupted_starts_counts_once(tmp_path, monkeypatch):
+    spent = []
+    monkeypatch.setattr(jobs.time, "perf_counter", lambda: float(sum(spent)))
+
+    def work(seconds):
+        spent.append(seconds)
+        if spent.count(seconds) < 3:
+            raise KeyboardInterrupt
+        return {}
+
+    def train():
+        record.kept(tmp_path, "search", partial(work, 1))
+        return work(10)
+
+    for _ in range(4):
+        with pytest.raises(KeyboardInterrupt):
+            record.kept(tmp_path, "run", train)
+    record.kept(tmp_path, "run", train)
+    assert record.seconds(tmp_path) == 33
