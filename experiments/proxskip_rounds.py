@@ -80,6 +80,7 @@ def train(config: Config, examples: tuple[np.ndarray, np.ndarray]) -> dict[str, 
     reg = smoothness / arguments.positive_real("condition_number", config.condition_number)
     dataset = examples[0][order], examples[1][order]
     problem = logistic.build(num_workers=n, dataset=dataset, reg=reg, split="in_order", batch_size=None)
+    initial_params = problem.init(key)
     sparse = sparse_gradients.of(problem, reg=reg)
     sgd = scaffnew_sgd.build(sparse.oracle, num_workers=n, step_size=1 / smoothness, mean_period=config.mean_period)
 
@@ -89,7 +90,7 @@ def train(config: Config, examples: tuple[np.ndarray, np.ndarray]) -> dict[str, 
     keys = regressions.coins(key, mean_period=config.mean_period, num_steps=num_steps, num_seeds=num_seeds)
 
     def init_run(number: jax.Array) -> PyTree:
-        return number, sgd.init(key, problem.init(key)), jnp.int32(0), jnp.tile(problem.init(key), (max_rounds + 1, 1))
+        return number, sgd.init(key, initial_params), jnp.int32(0), jnp.tile(initial_params, (max_rounds + 1, 1))
 
     def advance(run: PyTree, inputs: tuple[jax.Array, sparse_gradients.Blocks]) -> tuple[PyTree, None]:
         number, state, rounds, averages = run
@@ -111,7 +112,7 @@ def train(config: Config, examples: tuple[np.ndarray, np.ndarray]) -> dict[str, 
         value, grad = jax.value_and_grad(problem.objective)(x, data)
         return x - grad / smoothness, value
 
-    _, baseline = regressions.repeat(descend, problem.init(key)[None], problem.data, length=values.shape[1])
+    _, baseline = regressions.repeat(descend, initial_params[None], problem.data, length=values.shape[1])
     lowest = problem.constants.optimal_value
     return {"gap": regressions.positive(values - lowest), "gradient_descent": regressions.positive(baseline - lowest)}
 

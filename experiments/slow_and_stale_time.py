@@ -437,18 +437,19 @@ def cell(band: Band, row: Result) -> str:
 def plot(results: Results, config: Config) -> Figure:
     """Draw figures 5 and 7, and below them figure 6 with a panel for each of its two distributions."""
     figure, axes = figures.panels(2, 2, height=5.6)
-    draw_speed_ups(axes[0, 0], results.where(figure=5), config)
+    (speed_up_axis, bounds_axis), total_axes = axes
+    draw_speed_ups(speed_up_axis, results.where(figure=5), config)
     for row, color in zip(results.where(figure=7), figures.COLORS, strict=False):
-        axes[0, 1].plot(row["when"][0], row["bound"][0], color=color, label=row["line"])
-        axes[0, 1].axhline(row["floor"], color=color, linestyle=":", linewidth=0.8)
-    axes[0, 1].set(yscale="log", xlabel="simulated seconds", ylabel="bound on E f(x) − f*")
-    axes[0, 1].set_title("figure 7, exp(1); dotted: floors")
-    figures.plain_decades(axes[0, 1])
-    axes[0, 1].legend(loc="upper right")
-    for axis, times in zip(axes[1], (SHIFTED, PARETO), strict=True):
+        bounds_axis.plot(row["when"][0], row["bound"][0], color=color, label=row["line"])
+        bounds_axis.axhline(row["floor"], color=color, linestyle=":", linewidth=0.8)
+    bounds_axis.set(yscale="log", xlabel="simulated seconds", ylabel="bound on E f(x) − f*")
+    bounds_axis.set_title("figure 7, exp(1); dotted: floors")
+    figures.plain_decades(bounds_axis)
+    bounds_axis.legend(loc="upper right")
+    for axis, times in zip(total_axes, (SHIFTED, PARETO), strict=True):
         draw_total(axis, results.where(figure=6, times=times), config)
         axis.set_title(f"figure 6, {times}")
-    axes[1, 0].set_ylabel(f"seconds of {config.num_updates} updates")
+    total_axes[0].set_ylabel(f"seconds of {config.num_updates} updates")
     return figure
 
 

@@ -305,16 +305,17 @@ def library(config: Config) -> dict[str, np.ndarray]:
 
 def elapsed(algorithm: base.Algorithm, problem: base.Problem, config: Config, num_steps: int) -> np.ndarray:
     """Sum `Info.elapsed` over the given number of steps: float[S]."""
+    root_key = jax.random.key(config.seed)
 
     def total(key: Array) -> Array:
         def body(state: base.PyTree, step: Array) -> tuple[base.PyTree, Array]:
             state, info = algorithm.step(jax.random.fold_in(key, step), state, problem.data)
             return state, info.elapsed
 
-        start = algorithm.init(key, problem.init(jax.random.key(config.seed)))
+        start = algorithm.init(key, problem.init(root_key))
         return jnp.sum(lax.scan(body, start, jnp.arange(num_steps, dtype=jnp.uint32))[1])
 
-    keys = jax.random.split(jax.random.key(config.seed), config.num_seeds)
+    keys = jax.random.split(root_key, config.num_seeds)
     return np.asarray(jax.jit(jax.vmap(total))(keys), np.float64)
 
 
