@@ -1,4 +1,4 @@
-"""Do five families of distributed SGD train ResNet-20 as well as DDP, and do their views stay within their bounds?
+"""Do five families of distributed SGD train ResNet-20 as well as DDP, and stay within their bounds?
 
 n workers train a residual network on CIFAR-10 with the usual recipe: batch normalisation, crops and flips, momentum,
 weight decay, and a step size that falls to 0 as a cosine. All runs have the same start and equally many gradients, and
@@ -34,8 +34,14 @@ from experiments.parts.judging import POINT, Claim
 from experiments.parts.recipe import CIFAR
 
 QUESTION = (__doc__ or "").splitlines()[0]
-ANSWER = "No result of size small is stored."
-CAPTION = "x is the global model, and v the view at which a worker computes its gradient."
+ANSWER = (
+    "Local SGD, gossip and 8-bit messages end within a point of DDP, in one seed. The asynchronous runs end 2 to 5 "
+    "points behind, with the step size and momentum of short pilots. All views stay within their bounds."
+)
+CAPTION = (
+    "x is the global model, and v the view at which a worker computes its gradient. Top 10 %: workers write only the "
+    "largest entries of an update to a shared memory, with or without error feedback."
+)
 
 DDP = "DDP"
 SERVER = "asynchronous server"
@@ -200,7 +206,7 @@ def claims(results: Results, config: Config) -> list[Claim]:
 
 def plot(results: Results, _: Config) -> Figure:
     """Draw test accuracy over epochs and over traffic, and each run's distance under its bound."""
-    figure = figures.panels(1, 1, height=6.0)[0]
+    figure = figures.panels(1, 1, height=6.4)[0]
     figure.clear()
     above, below = figure.subfigures(2, 1, squeeze=False, height_ratios=(2, 3)).flat
     by_epochs, by_traffic = above.subplots(1, 2, sharey=True)
@@ -211,7 +217,7 @@ def plot(results: Results, _: Config) -> Figure:
         by_traffic.plot(curves["gigabytes"], curves["accuracies"], **look)
         axis.plot(curves["epochs"], curves["distances"], **look)
         axis.fill_between(curves["epochs"], curves["bounds"], color="0.88", label="within the bound")
-        axis.set(title=row["method"], xlabel="epochs", ylabel="distance ‖x − v‖")
+        axis.set(title=f"{row['method']}\naccuracy {row['accuracy']:.2f} %", xlabel="epochs", ylabel="distance ‖x − v‖")
     by_epochs.set(xlabel="epochs", ylabel="test accuracy (%), one seed")
     by_traffic.set(xlabel="gigabytes sent by all workers", xscale="log")
     figures.legend(figure, [by_epochs, axis], columns=4)

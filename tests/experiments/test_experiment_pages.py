@@ -21,8 +21,8 @@ ROWS = [row for paper in papers.PAPERS for row in paper.rows]
 CLAIM = {"claim": "a | b*", "expected": "> 1", "measured": 2.0, "low": 1.5, "high": 2.5, "holds": True}
 
 
-def test_only_one_experiment_has_no_stored_answer():
-    assert set(experiments.names()) - set(ANSWERS) == {"families_on_resnet"}
+def test_every_experiment_has_a_stored_answer():
+    assert set(ANSWERS) == set(experiments.names())
 
 
 def test_pages_are_those_of_the_answers():

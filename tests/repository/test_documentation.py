@@ -3,6 +3,7 @@
 import re
 import subprocess
 import sys
+import tomllib
 from functools import partial
 from pathlib import Path
 from types import ModuleType
@@ -84,6 +85,13 @@ def test_every_linked_file_exists():
     for text, folder in ((path.read_text(encoding="utf-8"), path.parent) for path in pages):
         for target in re.findall(r"\]\(([^)#:]+)(?:#[^)]*)?\)", text):
             assert (folder / target).exists(), target
+
+
+def test_the_source_distribution_keeps_the_figures_of_the_readme():
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
+    patterns = project["tool"]["hatch"]["build"]["targets"]["sdist"]["exclude"]
+    exceptions = {pattern[1:] for pattern in patterns if pattern.startswith("!")}
+    assert exceptions == set(re.findall(r"docs/experiments/\w+\.png", README))
 
 
 def test_pages_answer_in_place():
