@@ -210,13 +210,8 @@ def _choose_chip(accelerator: Accelerator) -> str | None:
 @contextmanager
 def computing() -> Iterator[None]:
     """Execute all programs within this context, for results that later code depends on."""
-    if _recorder is not None:
-        _recorder.is_computing = True
-    try:
+    with mock.patch.object(_recorder, "is_computing", True) if _recorder else contextlib.nullcontext():
         yield
-    finally:
-        if _recorder is not None:
-            _recorder.is_computing = False
 
 
 def ones(shapes: Any) -> Any:

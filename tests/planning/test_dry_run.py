@@ -46,6 +46,8 @@ def test_programs_that_later_code_depends_on_can_be_computed():
     x = jnp.zeros((1024, 1024))
     with dry_run.recording(GPU) as programs:
         with dry_run.computing():
+            with dry_run.computing():  # its end does not end the outer one
+                pass
             np.testing.assert_array_equal(dear(x), x)
         assert programs == []
         np.testing.assert_array_equal(dear(x), np.ones_like(x))
