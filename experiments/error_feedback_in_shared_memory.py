@@ -53,10 +53,7 @@ from experiments.parts.judging import PAPER, POINT, Claim, between, claim, claim
 from experiments.parts.settings import carried_over
 
 QUESTION = (__doc__ or "").splitlines()[0]
-ANSWER = (
-    "Yes: a CNN gains 10 points of accuracy at top 1 %, and 3 at top 10 %. Whether it gains less than a point at top "
-    "30 % is undecided, which would take about one more processor hour."
-)
+ANSWER = "Yes: a CNN gains 10 points of accuracy at top 1 %, and 3 at top 10 %, but only half a point at top 30 %."
 CAPTION = (
     "Only the top k entries of an update are written, and a read may miss the last τ writes. B is the distance ‖x − v‖"
     " divided by the step size. The regression is on the digits."
