@@ -511,25 +511,25 @@ def test_the_counterexample_of_a_page_is_saved_and_runs_again(files, monkeypatch
 
 
 DRIFT = """
-'''Both workers get almost the same first gradient.'''
+'''Both workers get almost the same gradients.'''
 from elastic_jax.base import Constants
 CONSTANTS = Constants(smoothness=1.0, strong_convexity=0.0, grad_variance=1.0)
 NUM_WORKERS = 2
 NUM_STEPS = {num_steps}
 METHODS = dict(local=("local_sgd", dict(step_size=0.1, period=4)))
-def left(run): return ((run.grads[0, 0] - run.grads[0, 1]) ** 2).sum()
+def left(run): return ((run.grads[:, 0] - run.grads[:, 1]) ** 2).sum()
 def right(run): return 1e-6
 """
 
 
 @pytest.mark.parametrize("num_steps", [2, 12], ids=["all runs", "samples"])
 def test_a_counterexample_shows_its_worst_run(tmp_path, monkeypatch, num_steps):
-    """In half of all runs both workers have the same noise; the worst run is above the mean."""
+    """The worst run is above the mean, and in these two cases the first run is below it."""
     monkeypatch.chdir(tmp_path)
     Path(f"drift_{num_steps}.py").write_text(DRIFT.format(num_steps=num_steps), encoding="utf-8")
     assert exit_status("prove", f"./drift_{num_steps}.py", "--quick", "--html", "page.html", "--json", "out.json") == 1
     checks = json.loads(Path("out.json").read_text(encoding="utf-8"))["statements"]
     [file] = Path("page_counterexamples").iterdir()
     with np.load(file) as stored:
-        first, second = stored["run.grads"][0]
+        first, second = stored["run.grads"].swapaxes(0, 1)
     assert np.sum((first - second) ** 2) > max(check["measured"] for check in checks)
