@@ -74,8 +74,9 @@ test-optimized: install  ## bit-for-bit tests of programs as XLA optimises them
 test-proofs: install  ## every statement of the theory in all its settings, and every bug that is planted for it
 	$(WITH_PAGE) $(QUICK) $(PYTEST) -m proofs $(call marked,proofs) $(ARGS)
 
+# With an empty cache and shared cores, an experiment can take longer than the ten minutes after which a test counts as hung.
 test-smoke: install  ## every experiment at size smoke: its files, resuming, refusals, and whether its stored numbers have moved
-	$(PYTEST) -m smoke $(call marked,smoke) $(ARGS)
+	$(PYTEST) -m smoke -o faulthandler_timeout=1800 $(call marked,smoke) $(ARGS)
 
 test-paper: install  ## every experiment at size paper, with fewer steps, widths, seeds and examples; needs `make data`
 	ELASTIC_JAX_DATA=$(DATA_ROOT) $(QUICK) $(PYTEST) -m paper -rP --show-capture=log -o faulthandler_timeout=7200 $(call marked,paper) $(ARGS)

@@ -22,7 +22,7 @@ import time
 import zlib
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from functools import partial
 from itertools import groupby
 from operator import itemgetter
@@ -59,7 +59,7 @@ class Config:
     num_workers: int = 8
     num_gradients: int = 4800
     """Gradients of one run, over all workers."""
-    step_size: float = 0.2
+    step_size: float = field(default=0.2, metadata={record.FORMER_SMOKE: 0.2})
     """α of a step with gradients of all workers."""
     batch_size: int = 16
     num_seeds: int = 3
@@ -75,7 +75,7 @@ class Config:
 
 
 SIZES: Mapping[str, Config] = {
-    "smoke": Config(num_gradients=640, num_seeds=2, num_evaluations=5, accuracy_goal=0.3),
+    "smoke": Config(num_gradients=640, step_size=0.05, num_seeds=2, num_evaluations=5, accuracy_goal=0.3),
     "small": Config(),
     "paper": Config(num_workers=32, num_gradients=96_000, num_seeds=10, num_evaluations=100),
 }
@@ -222,7 +222,7 @@ def train(
         step_size=step_size,
         steps=np.asarray(steps),
         losses=np.asarray(losses),
-        bits=bits_before[:, np.asarray(steps)],
+        bits=bits_before[:, steps],
         num_bits=float(bits.sum(axis=1).mean()),
         distance_steps=np.asarray(distance_steps),
         distances=np.sqrt(np.mean(distances_sq, axis=0).max(-1)),

@@ -28,7 +28,7 @@ UNSTABLE = {
 """Patterns of "method: column" for values that can jump when the last bit of a parameter changes.
 
 All experiments were run with AVX-512 and with AVX (`XLA_FLAGS=--xla_cpu_max_isa=AVX OPENBLAS_CORETYPE=Sandybridge`),
-which has no fused multiply-add. These values moved by at most 3.7 %, and all others by at most 0.3 of the tolerance.
+which has no fused multiply-add. These values moved by at most 3.7 %, and all others by at most half the tolerance.
 """
 
 
