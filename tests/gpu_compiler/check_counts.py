@@ -128,6 +128,7 @@ def test_a_dry_run_continues_if_the_compiler_refuses_a_program(monkeypatch):
         run.run(sgd, jnp.ones(3), jnp.ones((2, 3)), num_steps=5, key=jax.random.key(0))
 
     monkeypatch.setitem(gpu_compiler.xla.WITHOUT_A_GPU, "xla_option_of_another_version", True)
+    monkeypatch.setattr(gpu_compiler.xla, "known_options", dict)  # or the option would not reach the compiler
     with pytest.warns(RuntimeWarning, match="continues without the GPU's compiler"):
         record, status = dry_run.report(work, name="it", accelerator="h100")
     assert (record["compiler"], status) == (None, 0)
