@@ -87,8 +87,10 @@ COMMANDS = {
     ),
     **{
         f"many workers of {name}": f"train --algorithm {name}_sgd {SMALL.replace('workers 4', 'workers 32')} --prove"
-        for name in ("parameter_server", "swarm")
+        for name in ("parameter_server", "swarm", "adsaga", "scaffold", "asynchronous_gossip")
     },
+    "checked DDP": f"train --algorithm ddp {SMALL} --set compressor=top_k(0.5) error_feedback=True --prove",
+    "checked DiLoCo": f"train --algorithm diloco {SMALL} --set period=4 --prove",
 }
 """{folder: the command, without `--num-steps` and `--run-dir`}."""
 OWN_PROBLEM = """
