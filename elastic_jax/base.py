@@ -78,7 +78,7 @@ from jax import Array
 
 from elastic_jax import _engine, keys, stacked
 from elastic_jax._core import arguments, descriptions
-from elastic_jax._core.tracing import counting, or_usual_keys, traced_once
+from elastic_jax._core.tracing import counting, or_usual_keys, replaced_oracle, traced_once
 
 PyTree: TypeAlias = Any
 """A tree of arrays in JAX's sense: a bare array, or nested tuples, lists and dicts of them."""
@@ -508,7 +508,7 @@ def unchecked(oracle: Oracle | None) -> Oracle | None:
 
 def _checked(keys: Array, views: PyTree, data: PyTree, workers: Array, /, *, oracle: Oracle) -> tuple[Array, PyTree]:
     """Call the oracle, and check the shapes and dtypes of its losses and gradients."""
-    result = oracle(keys, views, data, workers)
+    result = (replaced_oracle.value or oracle)(keys, views, data, workers)
     losses, grads = arguments.pair("oracle(keys, views, data, workers)", result, "(losses, grads)")
     losses = arguments.floats("losses", losses, workers.shape)
     grads = arguments.like("grads", grads, views, "views")

@@ -18,6 +18,8 @@ usual_keys: Any = jax.make_user_context(False)
 """Within `usual_keys(True)`, the library makes keys of JAX's own generator instead of faster ones."""
 counting: Any = jax.make_user_context(False)
 """Within `counting(True)`, an oracle marks its gradients, see `_engine.oracle_calls`."""
+replaced_oracle: Any = jax.make_user_context(None)
+"""Within `replaced_oracle(function)`, steps call this function instead of their oracle."""
 
 
 def or_usual_keys(function: Callable[Given, Found]) -> Callable[Given, Found]:

@@ -22,6 +22,9 @@ UNDELIVERED, SUBSTITUTED = map(base.mark, (base.Undelivered, base.Substituted))
 UNMIXED, BEGUN, ANCHORED = map(base.mark, (base.Unmixed, base.Begun, base.Anchored))
 DOWNLOADED, PUSHED = map(base.mark, (base.Downloaded, base.Pushed))
 
+OF_OWN_PARAMS = frozenset({UNMIXED, ANCHORED, UNSENT, BEGUN})
+"""The reasons that can go together if a view is a worker's own parameters."""
+
 USUAL = ("params", "opt_state", "opt_states")
 """Fields that never need a mark: the parameters that all workers read, and optimiser states."""
 

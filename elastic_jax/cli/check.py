@@ -93,6 +93,12 @@ class Check:
                 findings.append(finding)
                 status.update(Text(texts.visible(f"{finding.case}: {finding.law}")))
 
+        if [finding.law for finding in findings] == [laws.RUNS]:
+            failure = f"Failed: no law could be tried, since {findings[0].case} does not run. {findings[0].reason}"
+            console.print(Text(failure, style="bold"), soft_wrap=True)
+            step_size = {"largest": None, "ratio": None, "reason": "the variant does not run"}
+            return {"findings": [findings[0]._asdict()], "step_size": step_size}, 1
+
         table = Table("law", "holds in", "broken", "does not apply", "what it says")
         for law in dict.fromkeys(finding.law for finding in findings):
             law_findings = [finding for finding in findings if finding.law == law]
@@ -109,6 +115,8 @@ class Check:
             table.add_row(law, *(str(count or "") for count in counts), explanation, style="red" if counts[1] else None)
         console.print(table)
 
+        if loose := next((each for each in findings if each.verdict == laws.HOLDS and each.reason), None):
+            console.print(Text(f"Warning: for {loose.case}, {loose.reason}.", style="yellow"))
         if not self.at_scale and (warning := _idle_cost_warning(module)):
             console.print(warning, highlight=False, style="yellow")
         step_size = _stable_step_size(module)

@@ -14,14 +14,18 @@ docs/variants.md lists the laws.
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Iterator
 from types import ModuleType
 from typing import Any, NamedTuple
 from weakref import WeakSet
 
+import jax
+
 from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax._core.registry import with_users_line
 from elastic_jax._core.tracing import usual_keys
+from elastic_jax.laws import settings
 from elastic_jax.laws._contract import (
     TOLERANCES as TOLERANCES,
     law_bytes as law_bytes,
@@ -35,9 +39,11 @@ from elastic_jax.laws._contract import (
 )
 from elastic_jax.laws._global_step import (
     OWN_UPDATES as OWN_UPDATES,
+    LooseBoundWarning as LooseBoundWarning,
     law_consistency as law_consistency,
     law_cooperative as law_cooperative,
     law_global_step as law_global_step,
+    law_gradients as law_gradients,
     law_mass as law_mass,
     law_sgd_limit as law_sgd_limit,
     law_updates as law_updates,
@@ -59,6 +65,7 @@ from elastic_jax.laws._precision import (
     START as START,
     law_half_precision as law_half_precision,
 )
+from elastic_jax.laws._routes import law_route as law_route
 from elastic_jax.laws.cases import (
     Case as Case,
     at_its_limit,
@@ -70,8 +77,10 @@ from elastic_jax.laws.settings import STEP_SIZE as STEP_SIZE
 HOLDS = "holds"
 BROKEN = "broken"
 UNMET = "does not apply"
+RUNS = "runs"
+"""The `law` of the only finding of a case that raises an error as soon as it is built or takes a step."""
 OF_MESSAGES = frozenset({"compressor", "quantizer", "mixing", "topology", "shares"})
-"""The arguments of `build` with which `check` applies the law of traffic, besides the defaults."""
+"""The rows of `cases.PARTS` whose values `check` tries for the law of traffic, besides the defaults."""
 
 
 class Finding(NamedTuple):
@@ -86,7 +95,7 @@ class Finding(NamedTuple):
     verdict: str
     """ "holds", "broken" or "does not apply"."""
     reason: str
-    """What is wrong, with the first step and the numbers, or why the law does not apply."""
+    """What is wrong, with the first step and the numbers, or why the law does not apply; or a warning."""
 
 
 def check(
@@ -113,6 +122,11 @@ def findings(
     with float64_on_cpu():  # laws are judged to 1e-12
         for case in of_module(name, module):
             refusal = case.refusal()
+            if refusal is None and (error := _first_error(case)):
+                yield Finding(RUNS, "The variant can be built, and takes a step.", case.name, BROKEN, error)
+                if case.is_default:
+                    return
+                continue
             for law in (*ON_DEFAULTS, *IN_ALL_CASES) if case.is_default else IN_ALL_CASES:
                 yield _check_law(law, case, refusal)
             if on_mesh and (case.is_default or case.arguments.keys() & OF_MESSAGES):  # it compiles three programs
@@ -121,6 +135,18 @@ def findings(
                 yield _check_law(law_cost, case, refusal)
         for case in at_its_limit(name, module):
             yield _check_law(law_sgd_limit, case)
+
+
+def _first_error(case: Case) -> str:
+    """Return the error that a case raises before any law can be tried, and that each law would repeat; or ""."""
+    try:
+        with usual_keys(True):
+            data = settings.quadratics(case.num_workers)
+            jax.eval_shape(case.build().step, jax.random.key(0), case.state_shapes, data)
+            _ = case.declarations
+    except Exception as error:
+        return with_users_line(error)
+    return ""
 
 
 _NEED_USUAL_KEYS: WeakSet[Case] = WeakSet()
@@ -146,7 +172,10 @@ def _check_law(law: Callable[[Case], Any], case: Case, refusal: str | None = Non
     try:
         if refusal is not None:
             raise DoesNotApply(refusal)
-        _apply_with_key_fallback(law, case)
+        with warnings.catch_warnings(action="error", category=LooseBoundWarning):
+            _apply_with_key_fallback(law, case)
+    except LooseBoundWarning as warning:
+        reason = str(warning)
     except DoesNotApply as error:
         verdict = UNMET
         reason = str(error)
@@ -173,11 +202,13 @@ ON_DEFAULTS = (
 IN_ALL_CASES = (
     law_types,
     law_global_step,
+    law_gradients,
     law_updates,
     law_mass,
     law_consistency,
     law_ages,
     law_marks,
+    law_route,
     law_unused_slots,
     law_delays,
     law_period,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import math
+import warnings
 from typing import Any
 
 import jax
@@ -16,6 +17,7 @@ from elastic_jax import algorithms, base, compressors, stacked
 from elastic_jax._core import pytrees
 from elastic_jax._core.tracing import usual_keys
 from elastic_jax._engine.xla import jit_fast_compile
+from elastic_jax._methods import roles
 from elastic_jax.laws import runs, settings
 from elastic_jax.laws.cases import Case
 from elastic_jax.laws.runs import DoesNotApply
@@ -73,16 +75,35 @@ def _simulate_rows(algorithm: base.Algorithm, keys: jax.Array, data: Any) -> lis
 
     def body(state: Any, t: jax.Array) -> tuple[Any, Any]:
         state, info = algorithm.step(base.step_key(keys, t), state, data)
-        rows = [settings.flatten_rows(state.local_params)]
-        if hasattr(state, "anchor_params"):
-            rows.append(settings.flatten(state.anchor_params)[None])
-        if jax.tree.leaves(getattr(state, "auxiliary_params", ())):
-            rows.append(settings.flatten_rows(state.auxiliary_params))
+        fields = [getattr(state, name) for mark in (base.Unmixed, base.Anchored) for name in roles.marked(state, mark)]
+        rows = [_as_rows(field) for field in fields if jax.tree.leaves(field)]
         return state, (jnp.concatenate(rows), settings.flatten(algorithm.global_params(state)), info.weights)
 
     start = algorithm.init(keys[0], settings.params())
     compiled = jit_fast_compile(lambda state: lax.scan(body, state, jnp.arange(runs.NUM_STEPS)))
     return [np.asarray(leaf) for leaf in compiled(start)[1]]
+
+
+def _as_rows(field: Any) -> jax.Array:
+    """Flatten a field like the parameters, [...] or [r, ...], to [1, d] or [r, d]."""
+    num_rows = stacked.num_elements(field) // settings.DIMENSION
+    return settings.flatten_rows(jax.tree.map(lambda leaf: leaf.reshape(num_rows, -1), field))
+
+
+def law_gradients(case: Case) -> None:
+    """Each gradient is computed at the view that is reported for it, and by its worker: g = g_i(v)."""
+    if own := case.declarations.first("own_grads"):
+        raise DoesNotApply(f"the gradients are {own.text}")
+    setting = settings.quadratics(case.num_workers)
+    info = next(runs.run_settings(case, [setting._replace(noise=0 * setting.noise)])).info
+    expected = setting.pull[info.workers][..., None] * (info.views - setting.target[info.workers])
+    hint = (
+        "pass the oracle's own `views` and `grads` to `base.info`; if your gradients are others, say how: "
+        'INVARIANTS = (invariants.own_grads("..."),)'
+    )
+    is_used = (info.workers >= 0)[..., None]
+    law = "a gradient is not the oracle's at its view"
+    runs.agree(is_used * info.grads, is_used * expected, law, axes="seed step worker coordinate", hint=hint)
 
 
 def law_global_step(case: Case) -> None:
@@ -97,7 +118,10 @@ def law_global_step(case: Case) -> None:
     runs.agree(np.diff(params, axis=1), change, law, axes="setting step coordinate", hint=hint)
 
 
-OWN_UPDATES = "if that is your method, describe its updates in `base.bind(..., update_rule=...)`"
+OWN_UPDATES = (
+    "if that is your method, describe its updates in `base.bind(..., update_rule=...)`, or declare "
+    "`invariants.compressed_updates`"
+)
 """The remedy if updates are not -α g."""
 
 
@@ -114,9 +138,10 @@ def law_updates(case: Case) -> None:
         runs.agree(info.updates, uncompressed, "the update is not -α g", axes=axes, hint=OWN_UPDATES)
         return
 
-    compressor: compressors.Compressor = case.arguments["compressor"]
+    compressor: compressors.Compressor = case.declarations.lossy_compressor()
     contraction = compressor.contraction_factor(settings.params())
-    assert contraction is not None
+    if contraction is None:
+        raise DoesNotApply("the compressor is not a contraction")
     residual = np.sum((info.updates - uncompressed) ** 2, -1)
     total = np.sum(uncompressed**2, -1)
     if compressor.is_pathwise:
@@ -220,11 +245,16 @@ def law_mass(case: Case) -> None:
         raise DoesNotApply(f"x waits for a slow worker, and has not moved in the first {runs.NUM_STEPS} steps")
 
 
+class LooseBoundWarning(UserWarning):
+    """A `consistency_bound` holds, but so loosely that the law could hardly have been broken."""
+
+
 def law_consistency(case: Case) -> dict[str, float]:
     """E‖x_t - v_t^i‖² <= `consistency_bound` in three settings, and where some gradients are 0 or tiny.
 
     Returns:
-        The ratio of measured value and bound in each of the three settings.
+        The ratio of measured value and bound in each of the three settings. If all are below 0.001, a
+        `LooseBoundWarning` says so.
     """
     algorithm = case.build()
     ratios = {}
@@ -240,7 +270,11 @@ def law_consistency(case: Case) -> dict[str, float]:
         uneven = settings.uneven(case.num_workers)
         for name, run in zip(uneven, runs.run_settings(case, list(uneven.values())), strict=True):
             _check_bound(name, run, bound)
-    assert max(ratios.values()) > 1e-3, f"the bound is vacuous: measured / bound = {ratios}"
+    if (closest := max(ratios.values())) <= 1e-3:
+        text = (
+            f"the bound is loose: the measured E‖x - v‖² is at most {closest:.2g} of it, so these runs hardly test it"
+        )
+        warnings.warn(text, LooseBoundWarning, stacklevel=2)
     return ratios
 
 

@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+from functools import partial
+from typing import Any
+
 import jax
 import numpy as np
 
 from elastic_jax import base, compressors, periods
-from elastic_jax._methods import cuts, view_gaps
+from elastic_jax._methods import cuts, roles, view_gaps
+from elastic_jax._methods.declarations import describe_guess
+from elastic_jax.delays import DelayModel
 from elastic_jax.laws import cost, dependence, runs, settings, traffic
 from elastic_jax.laws._global_step import split_layers
 from elastic_jax.laws.cases import Case
 from elastic_jax.laws.runs import DoesNotApply
+from elastic_jax.reads import ReadModel
 
 
 def law_ages(case: Case) -> None:
@@ -97,7 +103,7 @@ def law_unused_slots(case: Case) -> int:
 
 def law_delays(case: Case) -> None:
     """The oldest view or unseen write is τ steps old; with a constant delay, all are, after the first steps."""
-    model = case.arguments.get("delays", case.arguments.get("reads"))
+    model: Any = roles.part(case.arguments, (DelayModel, ReadModel))
     if model is None:
         raise DoesNotApply("the variant does not have a delay model here")
     staleness = runs.run(case).info.staleness
@@ -109,19 +115,22 @@ def law_delays(case: Case) -> None:
 def law_period(case: Case) -> None:
     """A worker sees the updates of others after its own steps H, 2H, ... and never in between.
 
-    If a variant marks a field of its `State` as `Learnt`, it keeps adding what it learnt then, by the same amount in
-    each step. Fragments and overlap move these steps by ⌊f H / F⌋ + D, and with `first_exchange` they begin at that
-    step. Gradients that are averaged, in a warm-up or in a group, are seen at once. A worker's own updates may have
-    traces of others at any time, for example from moments that are averaged with other periods.
+    The variant declares this by `invariants.rounds`. If it marks a field of its `State` as `Learnt`, it keeps adding
+    what it learnt then, by the same amount in each step. Fragments and overlap move these steps by ⌊f H / F⌋ + D, and
+    with a first exchange they begin at that step. Gradients that are averaged, in a warm-up or in a group, are seen at
+    once. A worker's own updates may have traces of others at any time, for example from moments that are averaged with
+    other periods.
     """
-    arguments = dict(case.arguments)
-    if arguments.keys() & {"first_exchange", "fragments", "warmup_steps", "group_size"}:
-        arguments = base.hyper_parameters(case.build()) | arguments  # with the defaults, and what follows from these
-    period = arguments.get("period", arguments.get("local_steps"))
-    first_exchange = arguments.get("first_group_exchange") or arguments.get("first_exchange")
-    group_size = arguments.get("group_size", 1)
-    if period is None:
+    rounds = case.declarations.first("rounds")
+    argument = partial(case.declarations.argument, rounds)
+    period = argument("period")
+    if rounds is None or period is None:
+        raise DoesNotApply("the variant does not declare rounds")
+    timing = {rounds.arguments.get(role) for role in ("period", "first", "fragments", "warmup", "group_size")}
+    if not timing & case.arguments.keys():  # the default may be longer than the run
         raise DoesNotApply("the variant does not have a period here")
+    first_exchange = argument("first_in_group") or argument("first")
+    group_size = argument("group_size", 1)
 
     # in the roll call each worker moves only its own coordinate, so the other coordinates show what it has received
     info = runs.run(case).batch(runs.ROLL_CALL).info
@@ -133,11 +142,7 @@ def law_period(case: Case) -> None:
         is_worker = info.workers == worker
         views, updates = (np.delete(rows[is_worker], group, axis=1) for rows in (info.views, info.updates))
         moves = np.diff(views, axis=0)
-        seen = {
-            step
-            for step in _steps_with_change(moves, allow_drift=allow_drift)
-            if step > arguments.get("warmup_steps", 0)
-        }
+        seen = {step for step in _steps_with_change(moves, allow_drift=allow_drift) if step > argument("warmup", 0)}
         changes |= {(worker, step) for step in seen}
         unexplained = (moves - updates[:-1]) / np.abs(views).max(initial=1)
         exchanges |= {
@@ -154,8 +159,8 @@ def law_period(case: Case) -> None:
     else:
         lengths = np.broadcast_to(period, case.num_workers)
         expected = f"multiples of {period}"
-        num_fragments = arguments.get("num_fragments", 1)
-        arrivals = np.arange(1, num_fragments + 1)[:, None] * lengths // num_fragments + arguments.get("overlap", 0)
+        num_fragments = argument("num_fragments", 1)
+        arrivals = np.arange(1, num_fragments + 1)[:, None] * lengths // num_fragments + argument("overlap", 0)
         if first_exchange is not None:
             arrivals = arrivals - lengths // num_fragments + first_exchange
             expected = f"{first_exchange} plus {expected}"
@@ -171,12 +176,13 @@ def law_period(case: Case) -> None:
         if not changes and np.sum(num_taken > needed) < min(2, case.num_workers):
             raise DoesNotApply(f"fewer than two workers take more than {needed.min()} of the {runs.NUM_STEPS} steps")
 
+    advice = describe_guess(rounds) or "if workers also exchange in between, delete `rounds` from `INVARIANTS`"
     assert not off_schedule, (
-        f"others become visible to (worker, after its steps) {off_schedule}, which are not {expected}; "
+        f"others become visible to (worker, after its steps) {off_schedule[:4]}, which are not {expected}; "
         "in between, a view may move only by the worker's `updates` in `base.info`, "
-        "and by a constant from a field marked `Learnt[...]`"
+        f"and by a constant from a field marked `Learnt[...]`; {advice}"
     )
-    assert changes or case.num_workers == 1 or arguments.get("merge") == 1, "workers never learn of each other"
+    assert changes or case.num_workers == 1 or argument("merge") == 1, "workers never learn of each other"
 
 
 def _steps_with_change(moves: np.ndarray, *, allow_drift: bool) -> list[int]:
@@ -192,7 +198,7 @@ def law_bits(case: Case) -> None:
     If messages are sent in fragments, one after the other, `num_fragments` of them form a message. Variants declare the
     bits that they send in addition to the parameters as `BITS_BESIDE`. If gradients enter by layers, a message consists
     of exactly these layers. If the module declares that `bits_sent` depends on the gradients, and does not declare
-    `message_bits`, messages may have any size. A compressor acts after `warmup_steps`. Some messages may be sent
+    `message_bits`, messages may have any size. A compressor acts after a declared warm-up. Some messages may be sent
     uncompressed, as in MARINA, if others are compressed.
     """
     message_bits = case.build().message_bits
@@ -211,25 +217,23 @@ def law_bits(case: Case) -> None:
         np.testing.assert_array_equal(info.bits_sent[runs.BOUNDED :], expected, "bits are not those of the layers sent")
         return
 
-    default = base.hyper_parameters(case.build()).get("compressor")  # `build` may have a default of its own
-    if not isinstance(default, compressors.Compressor):
-        default = compressors.identity()
-    compressor = case.arguments.get("compressor", case.arguments.get("quantizer", default))
+    compressor = case.message_compressors[0]
+    of_rounds = partial(case.declarations.argument, case.declarations.first("rounds"))
     dense_bits = compressors.identity().bits(params)
     extra_bits = getattr(case.module, "BITS_BESIDE", 0)
 
     bits = info.bits_sent.astype(float)
-    warmup_steps = case.arguments.get("warmup_steps", 0)
-    if "compressor" in case.arguments and warmup_steps:
+    warmup_steps = case.declarations.warmup_steps
+    if roles.parts(case.arguments, compressors.Compressor) and warmup_steps:
         assert np.all(bits[:, :warmup_steps] == dense_bits), "the warm-up is not uncompressed"
         bits = bits[:, warmup_steps:]
 
     bits_per_message = compressor.bits(params) + extra_bits
     if message_bits is not None:
         bits_per_message = message_bits(params)
-    num_fragments = case.arguments.get("num_fragments", 1)
-    if case.arguments.get("fragments") is not None:  # rows of a leaf are compressed as a leaf of their own
-        choice, num_fragments = cuts.check(case.arguments["fragments"], num_fragments)
+    num_fragments = of_rounds("num_fragments", 1)
+    if of_rounds("fragments") is not None:  # rows of a leaf are compressed as a leaf of their own
+        choice, num_fragments = cuts.check(of_rounds("fragments"), num_fragments)
         bits_per_message = sum(
             compressor.bits([leaves[index] if rows is None else leaves[index][rows] for index, rows in pieces.items()])
             for pieces in cuts.pieces(params, choice, num_fragments)

@@ -1,11 +1,12 @@
 """The cases that the laws are checked on: a variant with its defaults, with its parts, and at its limit.
 
-Parts are found by the names of the parameters of `build`.
+The values to try are found by the names of the parameters of `build`. Which laws apply does not depend on names.
 """
 
 from __future__ import annotations
 
 import dataclasses
+import functools
 import inspect
 import warnings
 from collections.abc import Callable, Iterator, Mapping
@@ -35,6 +36,8 @@ from elastic_jax import (
     topologies,
 )
 from elastic_jax._core import arguments
+from elastic_jax._methods import roles, view_gaps
+from elastic_jax._methods.declarations import Declarations
 from elastic_jax.laws import settings
 from elastic_jax.laws.settings import NUM_WORKERS
 
@@ -171,16 +174,34 @@ class Case:
     def loses_mass(self) -> bool:
         """True if updates are partly lost, by a compressor without error feedback or by uncorrected missing layers.
 
-        Workers with parameters of their own send sums of updates, and `shift` has what a compressor loses of them.
+        The variant declares the former by `invariants.compressed_updates`, and the latter by `BY_LAYERS`.
         """
         if self.is_by_layers:
             return not base.hyper_parameters(self.build())[self.module.BY_LAYERS]
-        return (
-            "error_feedback" in inspect.signature(self.module.build).parameters
-            and not self.has_mark(base.Unmixed)
-            and self.arguments.get("compressor") is not None
-            and not self.arguments.get("error_feedback", False)
+        compressor = self.declarations.lossy_compressor()
+        return compressor is not None and compressors.residual_fraction(compressor, settings.params()) != 0
+
+    @functools.cached_property
+    def state_shapes(self) -> Any:
+        """The shapes of the state, for the parameters of the laws."""
+        return jax.eval_shape(self.build().init, jax.random.key(0), settings.params())
+
+    @functools.cached_property
+    def declarations(self) -> Declarations:
+        """The variant's invariants, with the arguments of this case, what `build` binds, and its other defaults."""
+        algorithm = self.build()
+        parameters = inspect.signature(self.module.build).parameters.values()
+        defaults = {each.name: each.default for each in parameters if each.default is not each.empty}
+        values = defaults | base.hyper_parameters(algorithm) | dict(self.arguments)
+        return Declarations(algorithm, self.state_shapes, view_gaps.with_params(algorithm, settings.params()), values)
+
+    @property
+    def message_compressors(self) -> list[compressors.Compressor]:
+        """The compressors among the arguments, those of this case first; the identity if there is none."""
+        given, bound = (
+            roles.parts(each, compressors.Compressor) for each in (self.arguments, self.declarations.arguments)
         )
+        return [*given, *bound] or [compressors.identity()]
 
     def has_mark(self, kind: Any) -> bool:
         """Return whether a field of the state has this mark."""
@@ -250,6 +271,8 @@ def of_module(name: str, module: Any) -> Iterator[Case]:
                 continue  # one number per worker is for variants that take sequences
             if isinstance(value, periods.Period) and "Period" not in annotation:
                 continue  # a period that changes is for variants that take one
+            if hasattr(value, "_fields") and isinstance(accepted[parameter].default, str | float):
+                continue  # the name means something else here than a part
             if parameter == "step_size" and "StepSize" not in annotation and "Callable" not in annotation:
                 continue  # a schedule is for variants that take functions
             yield Case(f"{name}({parameter}={label})", module, {parameter: value})

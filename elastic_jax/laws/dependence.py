@@ -23,7 +23,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from elastic_jax import base, compressors
+from elastic_jax import base
 from elastic_jax._core import arrays
 from elastic_jax.laws import runs, settings
 from elastic_jax.laws.cases import Case
@@ -58,14 +58,17 @@ def faults(case: Case) -> Iterator[str]:
         yield from _window_faults(case, states, start, keys, data)
 
 
-def _window_starts(case: Case) -> list[int]:
-    """Return the first steps of all windows."""
+def possible_periods(case: Case) -> set[int]:
+    """Return the integer arguments up to `LONGEST_PERIOD`, whatever they are called."""
     defaults = [parameter.default for parameter in inspect.signature(case.module.build).parameters.values()]
     arguments = [*defaults, *base.hyper_parameters(case.build()).values()]
-    periods = jax.tree.leaves([value for value in arguments if type(value) in (int, tuple, list, dict)])
-    long_periods = {
-        period for period in periods if type(period) is int and STARTS[-1] + WINDOW - 2 < period <= LONGEST_PERIOD
-    }
+    numbers = jax.tree.leaves([value for value in arguments if type(value) in (int, tuple, list, dict)])
+    return {number for number in numbers if type(number) is int and number <= LONGEST_PERIOD}
+
+
+def _window_starts(case: Case) -> list[int]:
+    """Return the first steps of all windows."""
+    long_periods = (period for period in possible_periods(case) if period > STARTS[-1] + WINDOW - 2)
     return [*STARTS, *sorted(period - WINDOW // 2 for period in long_periods)]
 
 
@@ -184,7 +187,7 @@ def _numbers_per_bit(case: Case) -> float:
     if message_bits is None:
         if "bits_sent" in case.adaptive_fields:
             return 1 / 32
-        message_bits = case.arguments.get("compressor", case.arguments.get("quantizer", compressors.identity())).bits
+        message_bits = case.message_compressors[0].bits
     return float(message_bits(settings.params(jnp.float32)) / message_bits(settings.params()) / 32)
 
 

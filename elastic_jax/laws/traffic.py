@@ -18,14 +18,16 @@ import numpy as np
 from jax import Array, lax
 from jax.sharding import AxisType, Mesh
 
-from elastic_jax import base, compressors, devices, metrics, oracles, stacked
+from elastic_jax import base, devices, metrics, oracles, stacked
 from elastic_jax._core import layouts
 from elastic_jax._engine import collectives
 from elastic_jax._engine.jax_internals import spare_cpu_devices
 from elastic_jax._engine.xla import QUICK, jit_fast_compile, known_options
+from elastic_jax._methods import roles
 from elastic_jax.laws.cases import PARTS, Case, of_module
 from elastic_jax.laws.quick_keys import quick_key
 from elastic_jax.laws.runs import DoesNotApply
+from elastic_jax.members import MemberModel
 from elastic_jax.run._footprint import compile_loop
 
 PARAMS = {"bias": jax.ShapeDtypeStruct((256,), np.float32), "weight": jax.ShapeDtypeStruct((2, 128, 256), np.float32)}
@@ -118,11 +120,11 @@ def declared(name: str, module: Any) -> Iterator[tuple[Case, str]]:
 def _num_averages(case: Case, measured: Measured) -> float:
     """Return the number of dense averages that a step may cost, each less than 2 P: one for each message."""
     sent = measured.sent
-    arguments = base.hyper_parameters(measured.algorithm)
     if sent.are_all_active:
         # Controls have an average of their own. So do a warm-up and absent workers: a program does not show whether
         # these are due in the same step as the others.
-        num_extra = case.has_mark(base.Learnt) + bool(arguments.get("warmup_steps")) + ("members" in case.arguments)
+        has_members = bool(roles.parts(case.arguments, MemberModel))
+        num_extra = case.has_mark(base.Learnt) + bool(case.declarations.warmup_steps) + has_members
         return (sent.messages + num_extra) * sent.num_active / measured.num_groups
 
     # All devices get the messages of the few active workers, and may need each of their rows of the state.
@@ -186,12 +188,8 @@ def sent(case: Case, num_workers: int, shapes: base.Params) -> Sent:
     data = np.linspace(1, 2, 2 * num_workers, dtype=np.float32).reshape(-1, 2)
     bits, workers = map(np.asarray, jit_fast_compile(simulate)(quick_key(0), data))
 
-    arguments = base.hyper_parameters(algorithm)
     dense_bits = 8 * stacked.num_bytes(shapes)
-    compressor = arguments.get("compressor") or arguments.get("quantizer")
-    if not isinstance(compressor, compressors.Compressor):
-        compressor = compressors.identity()
-    message_bits = algorithm.message_bits or compressor.bits
+    message_bits = algorithm.message_bits or case.message_compressors[0].bits
     messages = bits / np.where(bits % dense_bits == 0, dense_bits, message_bits(shapes))  # a warm-up is not compressed
 
     k = workers.shape[1]

@@ -6,7 +6,8 @@ A variant declares its route with one line in its module:
 
 `train --prove` then checks that every step passes the updates on as declared, and bounds ‖x - v‖ by the updates that a
 view misses. A route follows from the variant's arguments, the key, the earlier state and the updates. It never calls
-the step, and does not see the new state.
+the step, and does not see the new state. It finds the fields of the state by their annotations, or you name them:
+`routes.server.on("snapshots", "read_steps", "jobs")`.
 
 What views miss is kept in accounts z^r, which start at 0. If a step keeps at most the share ρ of an account's length,
 and adds at most a, then by the triangle inequality, in every run:
@@ -33,6 +34,7 @@ from elastic_jax.routes._delays import (
     server as server,
 )
 from elastic_jax.routes._messages import error_feedback as error_feedback
+from elastic_jax.routes._outer import outer_step as outer_step
 from elastic_jax.routes._route import (
     Accounts as Accounts,
     Flow as Flow,

@@ -5,14 +5,17 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-import jax
 import jax.numpy as jnp
 from jax import Array
 
-from elastic_jax import mixings, stacked
-from elastic_jax._methods import averagings, membership, timetables
+from elastic_jax import invariants, mixings, stacked
+from elastic_jax._methods import membership
 from elastic_jax.base import Params, PyTree
+from elastic_jax.routes._matrices import multiply
 from elastic_jax.routes._route import Accounts, Flow, Step, distances, measure_contraction, route
+from elastic_jax.routes._timetable import count_exchanges, ends_round, is_exchange
+
+OWN_PARAMS = invariants.own_params()
 
 
 def local_steps(step: Step) -> PyTree:
@@ -52,11 +55,10 @@ def average(step: Step, is_due: Array, weights: Array, *, has_shift: bool = Fals
     return Flow([drift], params={"local_params": rows}, info={"weights": weights})
 
 
-def read_timetable(step: Step, period: Any, first_exchange: int | None) -> tuple[Array, dict[str, Array]]:
-    """Return whether an averaging is due, bool[] or bool[n], and the state's new counter if the period varies."""
-    counter = getattr(step.state, "next_averaging", ())
-    is_due, counter = averagings.is_due(period, step.num_steps + 1, counter, first_exchange)
-    return is_due, {"next_averaging": counter} if jax.tree.leaves(counter) else {}
+def shares_among(is_included: Array, weights: Array) -> Array:
+    """Return `weights` float[n] with the sum 1 over the included workers, and 0 for the others."""
+    included = is_included * weights
+    return included / jnp.where(jnp.any(is_included), jnp.sum(included), 1)
 
 
 def uncovered_options(members: Any = membership.ALWAYS, warmup_steps: int = 0, group_size: int = 1) -> dict[str, Any]:
@@ -68,7 +70,7 @@ def uncovered_options(members: Any = membership.ALWAYS, warmup_steps: int = 0, g
     }
 
 
-@route("local_params", uncovered=uncovered_options)
+@route("local_params", uncovered=uncovered_options, views=OWN_PARAMS, optional=("next_averaging",))
 def local(
     step: Step,
     *,
@@ -83,29 +85,29 @@ def local(
     ρ is 0 at an averaging and otherwise 1. It is measured if only some take part: a sample, or by their own periods.
     """
     weights = jnp.asarray(worker_weights or (1 / num_workers,) * num_workers)
-    is_due, counters = read_timetable(step, period, first_exchange)
+    is_due, counters = ends_round(step.num_steps, period, first_exchange, step.state)
     if num_sampled is not None:
         is_due &= mixings.draw_sample(step.keys.schedule, num_workers=num_workers, num_sampled=num_sampled)
     if not is_due.ndim:
         return replace(average(step, is_due, weights), schedule=counters)
 
     stepped = local_steps(step)
-    means = stacked.broadcast(stacked.weighted_sum(averagings.shares_of(is_due, weights), stepped), num_workers)
+    means = stacked.broadcast(stacked.weighted_sum(shares_among(is_due, weights), stepped), num_workers)
     return replace(mix_to(step, stacked.where_rows(is_due, means, stepped)), schedule=counters)
 
 
-@route("local_params", uncovered=uncovered_options)
+@route("local_params", uncovered=uncovered_options, views=OWN_PARAMS, optional=("next_averaging",))
 def outer(step: Step, *, period: Any, num_workers: int, first_exchange: int | None = None, merge: float = 0.0) -> Flow:
     """As `local`, but every `period` steps x^i = b y^i + (1 - b) s, with b = `merge` and the same s for all workers.
 
-    s cancels in x - x^i, so ρ = b for any outer optimiser. How s is computed is not checked.
+    s cancels in x - x^i, so ρ = b for any outer optimiser. `routes.outer_step` checks how s is computed.
     """
-    is_due, counters = read_timetable(step, period, first_exchange)
+    is_due, counters = ends_round(step.num_steps, period, first_exchange, step.state)
     flow = average(step, is_due, jnp.full(num_workers, 1 / num_workers), has_shift=True, merge=merge)
     return replace(flow, schedule=counters)
 
 
-@route("local_params")
+@route("local_params", views=OWN_PARAMS, optional=("auxiliary_params",))
 def gossip(
     step: Step,
     *,
@@ -117,15 +119,16 @@ def gossip(
 ) -> Flow:
     """Every `period` steps, `local_params` become W (x + u), or W x + u with `combine_first`. ρ is measured.
 
-    If `mixing` has more rows than there are workers, the others are `auxiliary_params`.
+    W is `mixing.matrix`. If it has more rows than there are workers, the others are `auxiliary_params`.
     """
     rows = step.state.local_params if combine_first else local_steps(step)
     has_auxiliary = mixing.num_rows > num_workers
     if has_auxiliary:
         rows = stacked.concatenate(stacked.pool(rows), step.state.auxiliary_params)
 
-    mixed = mixing.mix(step.keys.schedule, timetables.num_exchanges(step.num_steps, period, first_exchange), rows)
-    rows = stacked.where(timetables.is_due(step.num_steps + 1, period, first_exchange), mixed, rows)
+    number = count_exchanges(step.num_steps, period, first_exchange)
+    mixed = multiply(mixing.matrix, step.keys.schedule, number, rows)
+    rows = stacked.where(is_exchange(step.num_steps, period, first_exchange), mixed, rows)
 
     others = {}
     if has_auxiliary:

@@ -8,12 +8,16 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array
 
-from elastic_jax import links, schedules, stacked
+from elastic_jax import invariants, links, schedules, stacked
 from elastic_jax.delays import DelayModel
 from elastic_jax.routes._route import Accounts, Flow, Step, length, lengths, route
 
+OF_SERVERS = "snapshots", "read_steps", "jobs"
+"""The fields of all servers at which gradients arrive one by one."""
+SNAPSHOTS = invariants.snapshots("read_steps")
 
-@route(shapes=list)
+
+@route(shapes=list, views=invariants.at_x())
 def fresh(step: Step) -> Flow:
     """Views miss nothing: v_t^i = x_t."""
     return Flow(views=stacked.broadcast(step.params, stacked.num_rows(step.updates)))
@@ -33,7 +37,7 @@ def recent_moves(step: Step, size: int, newest: Array, missed: Callable[[Array],
     return Accounts(~is_oldest, is_oldest * newest, lambda moves: jnp.sum(missed(ages[None]) * moves[None], axis=1))
 
 
-@route("history", shapes=lambda delays: [delays.max_delay + 1])
+@route("history", shapes=lambda delays: [delays.max_delay + 1], views=invariants.ring())
 def delayed(step: Step, *, delays: DelayModel, num_workers: int) -> Flow:
     """All workers read an earlier x from the ring `history`: v_t^i = x_{t - τ}, with τ drawn from `delays`."""
     worker_delays = delays.draw(step.keys.schedule, step.num_steps, jnp.arange(num_workers, dtype=jnp.int32))
@@ -54,13 +58,17 @@ def serve(step: Step, is_reading: Array, **counters: Array) -> Flow:
     return Flow([unread], schedule={"read_steps": read_steps, **counters}, info={"workers": workers})
 
 
-@route("snapshots", "read_steps", "jobs")
+@route(*OF_SERVERS, views=SNAPSHOTS)
 def server(step: Step) -> Flow:
     """The worker whose job ends first arrives, and reads x_{t+1}. Its view misses all moves since its last arrival."""
     return serve(step, is_arriving(step))
 
 
-@route("schedule_state", shapes=lambda schedule: [max(schedule.num_slots, 1)])
+@route(
+    "schedule_state",
+    shapes=lambda schedule: [max(schedule.num_slots, 1)],
+    views=invariants.on_schedule("schedule_state"),
+)
 def scheduled(
     step: Step, *, schedule: schedules.Schedule, link: links.Link, local_steps: int | tuple[int, ...] = 1
 ) -> Flow:

@@ -7,7 +7,7 @@ from dataclasses import replace
 import jax.numpy as jnp
 from jax import Array
 
-from elastic_jax import compressors, stacked
+from elastic_jax import compressors, invariants, stacked
 from elastic_jax.base import PyTree
 from elastic_jax.compressors import Compressor
 from elastic_jax.routes._route import Accounts, Flow, Step, lengths, measure_contraction, route
@@ -29,7 +29,7 @@ def send(step: Step, compressor: Compressor, memories: PyTree, workers: Array) -
     return messages, *hold_back(step, unsent, messages)
 
 
-@route("memories")
+@route("memories", views=invariants.unsent())
 def error_feedback(step: Step, *, compressor: Compressor, num_workers: int) -> Flow:
     """All views miss the mean of the `memories`, e' = e + u - C(e + u); nothing if that field is empty."""
     _, memories, accounts = send(step, compressor, step.state.memories, jnp.arange(num_workers, dtype=jnp.int32))

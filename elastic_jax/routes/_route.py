@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import jax
@@ -13,8 +13,10 @@ from jax import Array
 from jax.typing import ArrayLike
 
 from elastic_jax import base, stacked
-from elastic_jax._methods import stored
+from elastic_jax._core import arrays
+from elastic_jax._methods import roles, stored
 from elastic_jax.base import Algorithm, Params, PyTree
+from elastic_jax.invariants import Views
 
 UNDECLARED = "the variant does not declare a route"
 
@@ -39,6 +41,8 @@ class Step:
     """[...], parameter units. What an outer optimiser or the like adds to x, as in `Info`."""
     move: Params
     """[...], parameter units. Σ_i w_i u_t^i + shift, in at least float32."""
+    info: Any = None
+    """All that the step reports, a `base.Info`: its views, gradients, weights and so on."""
 
 
 @dataclass(frozen=True)
@@ -70,7 +74,9 @@ class Flow:
     schedule: Mapping[str, PyTree] = field(default_factory=dict)
     """{field: its new value}, for counters and other small arrays of the state."""
     info: Mapping[str, ArrayLike] = field(default_factory=dict)
-    """{field of `Info`: its value}, for `workers`, `weights` and `staleness`."""
+    """{field of `Info`: its value}, for `workers`, `weights`, `staleness` and `shift`."""
+    slack: Mapping[str, PyTree] = field(default_factory=dict)
+    """{a key of `params`, `schedule` or `info`: by how much each entry may differ, beyond the usual rounding}."""
 
 
 @dataclass(repr=False, eq=False)
@@ -85,6 +91,12 @@ class Route:
     """`shapes(**arguments)`: the shape of each array of accounts. It can also take `params`."""
     uncovered: Callable[..., Mapping[str, Any]]
     """`uncovered(**arguments)`: {an option that the route does not cover: whether it is used}."""
+    views: Views | None = None
+    """The check of the views that goes with it; None if that follows from the annotations of the state."""
+    optional: tuple[str, ...] = ()
+    """Further fields that it reads, but only with some arguments."""
+    names: Mapping[str, str] = field(default_factory=dict)
+    """{one of `fields` or `optional`: the variant's name for it}."""
 
     def __post_init__(self) -> None:
         self.__doc__ = self.flow.__doc__
@@ -92,11 +104,25 @@ class Route:
     def __repr__(self) -> str:
         return self.flow.__name__
 
+    def on(self, *names: str) -> Route:
+        """Return the route for a state that has these names for its `fields`, and then for its `optional` ones.
+
+        Raises:
+            ValueError: there are too few or too many names.
+        """
+        all_fields = self.fields + self.optional
+        if not len(self.fields) <= len(names) <= len(all_fields):
+            optional = f", and may get those of {self.optional}" if self.optional else ""
+            raise ValueError(f"the route `{self}` got the names {names}; it needs those of {self.fields}{optional}")
+        return replace(self, names=dict(zip(all_fields, names, strict=False)))
+
 
 def route(
     *fields: str,
     shapes: Callable[..., Sequence[Any]] = lambda num_workers: [num_workers],
     uncovered: Callable[..., Mapping[str, Any]] = lambda **_: {},
+    views: Views | None = None,
+    optional: Sequence[str] = (),
 ) -> Callable[[Callable[..., Flow]], Route]:
     """Return a decorator that makes a `Route` of `flow(step, *, arguments of the variant) -> Flow`.
 
@@ -104,8 +130,10 @@ def route(
         *fields: those that the state must have.
         shapes: as in `Route`; by default there is one account for each worker.
         uncovered: as in `Route`.
+        views: as in `Route`, from `elastic_jax.invariants`.
+        optional: as in `Route`.
     """
-    return lambda flow: Route(flow, fields, shapes, uncovered)
+    return lambda flow: Route(flow, fields, shapes, uncovered, views, tuple(optional))
 
 
 def lengths(rows: PyTree) -> Array:
@@ -146,8 +174,10 @@ def call_with(function: Callable[..., Any], arguments: Mapping[str, Any], *posit
 
 
 def arguments_of(algorithm: Algorithm) -> dict[str, Any]:
-    """Return the arguments that a route can name."""
-    return {"num_workers": algorithm.num_workers, **base.hyper_parameters(algorithm)}
+    """Return the arguments that a route can name. The only part of a type also has the library's name for it."""
+    arguments = {"num_workers": algorithm.num_workers, **base.hyper_parameters(algorithm)}
+    by_type = {role: roles.part(arguments, kind) for role, kind in roles.PARTS.items()}
+    return {role: part for role, part in by_type.items() if part is not None} | arguments
 
 
 def find(algorithm: Algorithm, state: Any = None) -> Route | str:
@@ -156,18 +186,34 @@ def find(algorithm: Algorithm, state: Any = None) -> Route | str:
     declared = getattr(module, "ROUTE", None)
     if not isinstance(declared, Route):
         return UNDECLARED if declared is None else f"ROUTE = {declared!r} is not a route, such as routes.local"
+    return fit(declared, algorithm, state or getattr(module, "State", None))
 
+
+def fit(declared: Route, algorithm: Algorithm, state: Any) -> Route | str:
+    """Return a route with the names that its fields have in a state or its class, or why it does not apply."""
     arguments = arguments_of(algorithm)
     for name, parameter in list(inspect.signature(declared.flow).parameters.items())[1:]:
         if parameter.default is parameter.empty and name not in arguments:
             return f"the route `{declared}` needs an argument `{name}`"
-    for name in declared.fields:
-        if not hasattr(state or getattr(module, "State", None), name):
-            return f"the route `{declared}` needs a field `{name}` in the state"
+    located = locate_fields(declared, state)
+    if isinstance(located, str):
+        return located
     for option, is_used in call_with(declared.uncovered, arguments).items():
         if is_used:
             return f"the route `{declared}` does not cover `{option}`"
-    return declared
+    return located
+
+
+def locate_fields(declared: Route, state: Any) -> Route | str:
+    """Return a route with the names that its fields have in a state or its class, or which one is missing."""
+    names = {}
+    for role in declared.fields + declared.optional:
+        name = declared.names.get(role, role)
+        if found := name if hasattr(state, name) else roles.by_mark(state, role):
+            names[role] = found
+        elif role in declared.fields:
+            return f"the route `{declared}` needs a field `{name}` in the state, or its name in `.on(...)`"
+    return replace(declared, names=names)
 
 
 def open_accounts(declared: Route, algorithm: Algorithm, params: Params) -> list[Array]:
@@ -186,13 +232,43 @@ def follow(declared: Route, arguments: Mapping[str, Any], moment: Any) -> Flow:
     info = moment.info
     keys = base.split_key(moment.key)
     state = stored.unwrap_sweep_state(moment.state)
-    step = Step(moment.num_steps, keys, state, moment.data, moment.params, info.updates, info.shift, move_of(info))
+    renamed = {role: name for role, name in declared.names.items() if role != name}
+    state = roles.ByRole(state, renamed) if renamed else state
+    move = move_of(info)
+    step = Step(moment.num_steps, keys, state, moment.data, moment.params, info.updates, info.shift, move, info)
     with jax.numpy_dtype_promotion("standard"):
-        return call_with(declared.flow, arguments, step)
+        flow = call_with(declared.flow, arguments, step)
+    if not isinstance(flow, Flow):
+        raise TypeError(f"the route `{declared}` returns {type(flow).__name__}; it must return a `routes.Flow`")
+
+    def by_name(values: Mapping[str, Any]) -> dict[str, Any]:
+        return {renamed.get(role, role): value for role, value in values.items()}
+
+    return replace(flow, **{part: by_name(getattr(flow, part)) for part in ("params", "rows", "schedule", "slack")})
+
+
+def use_slack(flow: Flow, new_state: Any, info: base.Info) -> Flow:
+    """Return the flow with each value moved towards that of the step, as far as its `slack` allows."""
+
+    def nearest(value: Array, slack: Array, actual: Array) -> Array:
+        if not arrays.has_float_dtype(actual):
+            return value
+        with jax.numpy_dtype_promotion("standard"):
+            return jnp.clip(actual, value - slack, value + slack).astype(actual.dtype)
+
+    def moved(values: Mapping[str, Any], actual: Any) -> dict[str, Any]:
+        return {
+            name: jax.tree.map(nearest, value, flow.slack[name], getattr(actual, name)) if name in flow.slack else value
+            for name, value in values.items()
+        }
+
+    params, schedule = (moved(values, new_state) for values in (flow.params, flow.schedule))
+    return replace(flow, params=params, schedule=schedule, info=moved(flow.info, info), slack={})
 
 
 def settle(flow: Flow, accounts: Sequence[Array], rounding: ArrayLike = 0.0) -> tuple[Array, list[Array]]:
     """Return the bound on ‖x_t - v_t^i‖, float[k] or float[], and D_{t+1}. An account that changes gains `rounding`."""
+    _check_shapes(flow, accounts)
     bounds = jnp.zeros(())
     new_accounts: list[Any] = []
     with jax.numpy_dtype_promotion("standard"):
@@ -201,3 +277,18 @@ def settle(flow: Flow, accounts: Sequence[Array], rounding: ArrayLike = 0.0) -> 
             is_changed = (change.kept != 1) | (change.added != 0)
             new_accounts.append(change.kept * balance + change.added + jnp.where(is_changed, rounding, 0))
     return bounds, new_accounts
+
+
+def _check_shapes(flow: Flow, accounts: Sequence[Array]) -> None:
+    """Raise a `ValueError` unless a flow has `Accounts` for the arrays that its route declares."""
+    declared = [balance.shape for balance in accounts]
+    given = [jnp.broadcast_shapes(jnp.shape(change.kept), jnp.shape(change.added)) for change in flow.accounts]
+    if len(given) != len(declared) or any(
+        len(shape) > len(whole)
+        or any(size not in (1, full) for size, full in zip(shape[::-1], whole[::-1], strict=False))
+        for shape, whole in zip(given, declared, strict=True)
+    ):
+        raise ValueError(
+            f"the route returns {len(given)} `Accounts`, of the shapes {given}, but its `shapes` are {declared}; give "
+            "one shape for each, as in @routes.route(..., shapes=lambda num_workers: [num_workers, ()])"
+        )

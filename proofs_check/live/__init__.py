@@ -11,8 +11,9 @@ The same in parts:
 
 Each check compares two sides of a statement within one step, from x_t, x_{t+1}, both states, the step's `Info` and its
 key. Only a small record per check is carried through the run: its worst step so far and the first that violated it.
-The fields of the state, the variant's arguments and its route decide which checks apply; the others are skipped, with
-the reason. For statements that need many runs, or ∇f on all data at every view, use `elastic-jax prove`.
+The variant's route, its `INVARIANTS`, the annotations of its state and the types of its parts decide which checks
+apply; the others are skipped, with the reason. For statements that need many runs, or ∇f on all data at every view, use
+`elastic-jax prove`.
 
 Where few workers are active, checks read only a few rows of a large table; `tables` says what is checked when.
 
@@ -50,7 +51,7 @@ none, the first step after it takes them, and does not compare the large tables 
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, cast
 
@@ -61,7 +62,7 @@ from elastic_jax._core import descriptions
 from elastic_jax.base import Algorithm, Params, Problem, PyTree
 from elastic_jax.metrics import Metric, Running
 from elastic_jax.run._scratch import Scratch
-from proofs_check.live import carried as carry, verdict as judged
+from proofs_check.live import carried as carry, sums, verdict as judged
 from proofs_check.live.carried import (
     Check as Check,
     Record as Record,
@@ -77,6 +78,7 @@ from proofs_check.live.summary import (
     Summary as Summary,
     of_run as _summary_of,
 )
+from proofs_check.live.variant import is_out_of_reach
 from proofs_check.live.verdict import (
     Verdict as Verdict,
     as_json as as_json,
@@ -114,25 +116,28 @@ def metric(checks: Sequence[Check], every: int = 1) -> Metric:
 def _resume_metric(checks: Sequence[Check], every: int, leaves: Sequence[str], recorded: Any) -> Any:
     """Return the metric of a stored run, from the leaves of its measurements or else its record; None if it is new."""
     if leaves:
-        return _metric_for_labels(checks, every, [leaf.partition(".")[0] for leaf in leaves])
+        sum_names = [leaf.partition(".")[2] for leaf in leaves if leaf.startswith(f"{carry.SUMS}.")]
+        return _metric_for_labels(checks, every, [leaf.partition(".")[0] for leaf in leaves], sum_names)
     if isinstance(recorded, dict) and "checks" in recorded:  # it was stopped before it saved a measurement
         return _metric_for_labels(checks, every, [carry.DISTANCES, carry.SUMS, *recorded["checks"]])
     return None
 
 
-def _metric_for_labels(checks: Sequence[Check], every: int, labels: Sequence[str]) -> Any:
+def _metric_for_labels(
+    checks: Sequence[Check], every: int, labels: Sequence[str], sum_names: Iterable[str] = sums.NAMES
+) -> Any:
     """Return the metric with a record under each of these labels that belongs to a check."""
     pairs = zip(carry.labels_among(checks, labels), checks, strict=True)
     measures = {label: check.measure for label, check in pairs if label is not None}
     plan = next((check.plan for check in checks if check.plan is not None), None)
     keywords: dict[str, Any] = {"measures": measures} if plan is None else {"measures": measures, "plan": plan}
     if carry.SUMS in labels:
-        keywords["variant"] = next(
-            (measure.variant for measure in measures.values() if isinstance(measure, carry.Measure)), None
-        )
+        keywords["variant"] = carry.variant_of(measures.values())
 
     n = max((check.num_workers for check in checks), default=1)
-    start: Any = partial(carry.start_with_summary, num_workers=n) if carry.DISTANCES in labels else carry.start
+    start: Any = carry.start
+    if carry.DISTANCES in labels:
+        start = partial(carry.start_with_summary, num_workers=n, sum_names=tuple(sum_names))
     running = Running(partial(start, **keywords), partial(carry.update, **keywords, every=every), carry.read)
 
     live_metric = descriptions.remember(
@@ -172,13 +177,20 @@ def verdicts(checks: Sequence[Check], values: PyTree) -> list[Verdict]:
         checks: those given to `metric`.
         values: measurements of that metric, {label: `Record` of [m] or [S, m]} for m measurements and S seeds.
     """
+    variant = carry.variant_of(check.measure for check in checks)
+    counts = (record[-1] for label, record in values.items() if label in carry.labels_among(checks, values))
+    num_steps = max((int(np.max(count)) for count in counts), default=0)
 
     def verdict(check: Check, label: str | None) -> Verdict:
         if label is None or not carry.is_made(check, values):
-            return judged.verdict(check._replace(reason=check.reason or "the run began without this check"), None)
+            reason = check.reason if check.measure is None else "the run began without this check"
+            return judged.verdict(check._replace(reason=reason), None)
         record = Record(*(np.asarray(part)[..., -1] for part in values[label]))  # type: ignore[arg-type]
         resolutions = values.get(carry.RESOLUTIONS, {}).get(label, [np.inf])
-        return judged.verdict(check, record, float(np.max(np.asarray(resolutions)[..., -1])))
+        found = judged.verdict(check, record, float(np.max(np.asarray(resolutions)[..., -1])))
+        if found.statement == "EC:X1" and found.verdict == "holds" and variant and is_out_of_reach(variant, num_steps):
+            return found._replace(verdict="vacuous", reason="no run of this length could exceed the bound")
+        return found
 
     return list(map(verdict, checks, carry.labels_among(checks, values)))
 

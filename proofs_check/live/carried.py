@@ -13,11 +13,13 @@ from jax import Array
 
 from elastic_jax import stacked
 from elastic_jax._core import pytrees
+from elastic_jax._methods import stored
+from elastic_jax._methods.roles import ByRole
 from elastic_jax.base import PyTree
 from elastic_jax.metrics import Moment
 from elastic_jax.routes._route import open_accounts
 from proofs_check import cases
-from proofs_check.live import rounding, routed, sums, tables
+from proofs_check.live import gradients, graphs, rounding, routed, sums, tables
 from proofs_check.live.ledger import Plan
 from proofs_check.live.rounding import Comparison, Step
 from proofs_check.live.variant import Variant
@@ -32,7 +34,7 @@ class Check(NamedTuple):
     measure: Callable[[Step], Comparison] | None = None
     """None if it is skipped."""
     reason: str = ""
-    """Why it is skipped."""
+    """Why it is skipped; or, if it is made, the name from which it was inferred."""
     plan: Plan | None = None
     """The large tables of the variant, if it has any."""
     num_workers: int = 1
@@ -46,10 +48,12 @@ class Check(NamedTuple):
 
 @dataclass(frozen=True, eq=False)
 class Measure:
-    """The `measure` of a check of the library: a comparison, and the variant whose arguments it gets."""
+    """The `measure` of a check of the library: a comparison, and the variant whose arguments and fields it gets."""
 
     compare: Callable[[Step], Comparison]
     variant: Variant
+    roles: Mapping[str, str | None] | None = None
+    """{role: field}, if the comparison reads the states by roles."""
 
     def __call__(self, step: Step) -> Comparison:
         """Compare both sides in one step."""
@@ -58,13 +62,31 @@ class Measure:
         layer_arguments: dict[str, Any] = {
             name: run_arguments[name] for name in ("leaf_order", "leaf_delays") if name in run_arguments
         }
+        if self.roles is not None:
+            states = (stored.unwrap_sweep_state(state) for state in (step.state, step.new_state))
+            state, new_state = (ByRole(state, self.roles) for state in states)
+            step = step._replace(moment=step.moment._replace(state=state, new_state=new_state))
         return self.compare(step._replace(declared={**self.variant.declared, **layer_arguments, **step.declared}))
 
 
 def needs_route(measure: Any) -> bool:
     """Return whether a check's `measure` reads what `routed.advance` adds to a step."""
+    return _function_of(measure) in (routed.follows_route, routed.is_within_accounts)
+
+
+def needs_key(measure: Any) -> bool:
+    """Return whether a check's `measure` is left out for a `Moment` without a key, as those of a route are."""
+    return _function_of(measure) in (routed.follows_equations, gradients.are_at_views, graphs.match_matrices)
+
+
+def _function_of(measure: Any) -> Any:
     compare = getattr(measure, "compare", None)
-    return getattr(compare, "func", compare) in (routed.follows_route, routed.is_within_accounts)
+    return getattr(compare, "func", compare)
+
+
+def variant_of(measures: Iterable[Any]) -> Variant | None:
+    """Return the variant for which these `measure`s of checks were made; None if all are a user's own."""
+    return next((measure.variant for measure in measures if isinstance(measure, Measure)), None)
 
 
 def is_made(check: Check, carried: Mapping[str, PyTree]) -> bool:
@@ -129,7 +151,12 @@ ACCOUNTS = "accounts"
 
 
 def start_with_summary(
-    *, num_workers: int, measures: Measures, plan: Plan | None = None, variant: Variant | None = None
+    *,
+    num_workers: int,
+    measures: Measures,
+    plan: Plan | None = None,
+    variant: Variant | None = None,
+    sum_names: Iterable[str] = sums.NAMES,
 ) -> dict[str, PyTree]:
     """Return `start` with `DISTANCES` and `RESOLUTIONS`; given the variant, also with `SUMS` and `ACCOUNTS`."""
     carried: dict[str, PyTree] = {
@@ -137,7 +164,7 @@ def start_with_summary(
         RESOLUTIONS: {label: jnp.full((), jnp.inf, jnp.float32) for label in measures},
     }
     if variant is not None:
-        carried[SUMS] = {name: jnp.zeros(()) for name in sums.NAMES}
+        carried[SUMS] = {name: jnp.zeros(()) for name in sum_names}
         if any(map(needs_route, measures.values())):
             carried[ACCOUNTS] = tuple(open_accounts(variant.route, variant.algorithm, variant.params) for _ in range(2))
     return start(measures=measures, plan=plan, has_route=ACCOUNTS in carried) | carried
@@ -180,29 +207,33 @@ def update(
 ) -> dict[str, PyTree]:
     """Return the records after one more step, which `moment` describes."""
     accumulated = carried["largest_grad"], carried["drift"]
+    checked = variant_of(measures.values())
+    fields = rounding.NO_FIELDS if checked is None else checked.sizes
     if plan is None:
-        step = rounding.measure_step(moment, *accumulated)
+        step = rounding.measure_step(moment, *accumulated, fields=fields)
         ledger = None
     else:
-        step, ledger = tables.measure_step(plan, carried[LEDGER], moment, *accumulated)
+        step, ledger = tables.measure_step(plan, carried[LEDGER], moment, *accumulated, fields)
     new = {**carried, "largest_grad": step.largest_grad, "drift": step.drift}
 
     has_flow = ACCOUNTS in carried and moment.key is not None
     is_after_measurement = (moment.num_steps - 1) % every == 0
-    if variant is not None:
-        if has_flow:
-            step, new[ACCOUNTS] = routed.advance(step, variant, carried[ACCOUNTS])
-        terms = sums.of_step(step, variant)
-        new[SUMS] = {name: jnp.where(is_after_measurement, 0, old) + terms[name] for name, old in carried[SUMS].items()}
+    if variant is not None and has_flow:
+        step, new[ACCOUNTS] = routed.advance(step, variant, carried[ACCOUNTS])
 
     comparisons = {
         label: measure(step)
         for label, measure in measures.items()
-        if measure and (has_flow or not needs_route(measure))
+        if measure and (has_flow or not needs_route(measure)) and (moment.key is not None or not needs_key(measure))
     }
     new |= {
         label: _update_record(carried[label], comparison, moment.num_steps) for label, comparison in comparisons.items()
     }
+    notes = {name: note for comparison in comparisons.values() for name, note in comparison.notes.items()}
+
+    if variant is not None:
+        terms = sums.of_step(step, variant, is_shift_checked="shift" in notes)
+        new[SUMS] = {name: jnp.where(is_after_measurement, 0, old) + terms[name] for name, old in carried[SUMS].items()}
 
     if DISTANCES in carried:
         new[DISTANCES] = _update_max_distances(jnp.where(is_after_measurement, -1, carried[DISTANCES]), step)
@@ -213,7 +244,6 @@ def update(
         new[RESOLUTIONS] = jax.tree.map(jnp.fmin, carried[RESOLUTIONS], carried[RESOLUTIONS] | finest)
 
     if ledger is not None:
-        notes = {name: note for comparison in comparisons.values() for name, note in comparison.notes.items()}
         fingerprints = {name: notes.get(name, old) for name, old in ledger.fingerprints.items()}
         new[LEDGER] = ledger._replace(fingerprints=fingerprints, mean_error=notes.get("mean_error", ledger.mean_error))
     return new

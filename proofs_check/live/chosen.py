@@ -1,9 +1,9 @@
-"""Choose the live checks that apply to an algorithm, from its state and its declared arguments, never by its name."""
+"""Choose the live checks of an algorithm: by its route, its invariants, its annotations and the types of its parts."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any, cast
 
@@ -11,17 +11,24 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from elastic_jax import metrics, stacked
+from elastic_jax import base, metrics, stacked
 from elastic_jax._core import arguments
-from elastic_jax._methods import view_gaps
-from elastic_jax.base import Algorithm, Params, Problem, module_of
-from elastic_jax.routes._route import UNDECLARED
-from proofs_check import missing_messages
-from proofs_check.live import ledger, optimizers, routed, steps, views
+from elastic_jax._methods import roles, view_gaps
+from elastic_jax._methods.declarations import describe_guess
+from elastic_jax.barriers import Barrier
+from elastic_jax.base import Algorithm, Params, Problem
+from elastic_jax.crashes import CrashModel
+from elastic_jax.deadlines import Deadline
+from elastic_jax.delays import DelayModel
+from elastic_jax.drops import DropModel
+from elastic_jax.invariants import Invariant
+from elastic_jax.reads import ReadModel
+from elastic_jax.routes._route import fit
+from proofs_check.live import gradients, graphs, ledger, optimizers, routed, steps, views
 from proofs_check.live.carried import Check, Measure
 from proofs_check.live.ledger import Plan
 from proofs_check.live.rounding import Comparison, Step
-from proofs_check.live.variant import Variant, promised
+from proofs_check.live.variant import Variant, fraction_lost, promised
 
 NEVER = {
     "EC:P2, P3, P9": "need ∇f on all training data at every view",
@@ -32,13 +39,6 @@ NEVER = {
 MOST_DATA = 2**16
 """The descent lemma is checked if the training data have at most this many numbers, so that f and ∇f are cheap."""
 
-BALANCES = {
-    "trackers": ("old_grads", "Σ_i y^i = Σ_i g^i"),
-    "controls": ("mean_control", "Σ_i q^i = n q"),
-    "duals": ("", "Σ_i π^i = 0"),
-}
-"""{field: (field with the same mean, or "" if it is 0, claim)} for corrections that must not change the mean of x."""
-
 
 def chosen(algorithm: Algorithm, params: Params, problem: Problem | None) -> tuple[Check, ...]:
     """Return all checks for a run of `algorithm`, including skipped ones. See `live.checks`."""
@@ -46,39 +46,58 @@ def chosen(algorithm: Algorithm, params: Params, problem: Problem | None) -> tup
     arguments.arrays("params", params)
 
     variant = Variant(algorithm, params)
-    view_check = views.check(variant.reasons, variant.fields, variant.declared)
+    view_check = _with_roles(views.check(variant), variant, variant.views)
     plan = _plan_large_tables(variant, problem) if view_check.measure is not None else None
     checks = [
         Check("finite", "x and the views are finite", steps.is_finite),
         *_limit_checks(variant),
+        *_declared_checks(variant, "budget"),
+        _gradient_check(variant),
         *_update_checks(variant),
-        *_correction_checks(variant),
+        *_declared_checks(variant, "negative_grads", "same_mean", "small_memories", "near_estimates"),
         view_check,
-        *_conservation_checks(variant),
+        *(_conservation_checks(variant) if view_check.measure is not None else ()),
+        *_declared_checks(variant, "mean_of_tables"),
         _skip_if(variant.no_route, "route", "updates reach the views as declared", routed.follows_route),
-        *_optimizer_checks(variant),
+        *_equation_checks(variant),
+        *_declared_checks(variant, "optimizer_states"),
         *_bound_checks(variant),
         _descent_check(problem),
         *(Check(id, "not checked during a run", reason=reason) for id, reason in NEVER.items()),
     ]
-    n = algorithm.num_workers
-    return tuple(
-        check._replace(measure=Measure(check.measure, variant), plan=plan, num_workers=n) if check.measure else check
-        for check in checks
-    )
+
+    def complete(check: Check) -> Check:
+        if check.measure is None:
+            return check
+        measure = check.measure if isinstance(check.measure, Measure) else Measure(check.measure, variant)
+        return check._replace(measure=measure, plan=plan, num_workers=algorithm.num_workers)
+
+    return tuple(map(complete, checks))
+
+
+def _with_roles(check: Check, variant: Variant, invariant: Invariant | None, more: Mapping[str, None] = {}) -> Check:
+    """Return a check that reads the fields that an invariant names, and says so if that was inferred from a name."""
+    if check.measure is None or invariant is None:
+        return check
+    measure = Measure(check.measure, variant, {**more, **variant.roles_in(invariant)})
+    return check._replace(measure=measure, reason=describe_guess(invariant))
 
 
 def _plan_large_tables(variant: Variant, problem: Problem | None) -> Plan | None:
     """Return the large tables of a variant whose views are checked; None if there are none."""
-    names = {*ledger.OF_ROWS, *BALANCES} - {"memories"}
+    written = variant.fields("history", "snapshots", "read_params", "writes")
+    summed = []
     if view_gaps.UNMIXED in variant.reasons or view_gaps.UNSEEN in variant.reasons:  # see `tables.is_mean`
-        names |= {"local_params", "memories"}
-    if "mean_grad" in variant.fields:
-        names.add("tables")
+        summed = variant.fields("local_params", "memories")
+        written += variant.fields("memories")
+    declared = variant.declarations
+    balanced = [invariant.fields["rows"] for invariant in declared.invariants if invariant.kind == "same_mean"]
+    of_tables = declared.first("mean_of_tables")
+    averaged = [of_tables.fields["mean_grad"], of_tables.fields["tables"]] if of_tables else []
 
     size = stacked.num_elements(variant.params)
     structure: Any = jax.tree.structure(variant.params)
-    fields = {name: getattr(variant.state, name) for name in names & variant.fields}
+    fields = {name: getattr(variant.state, name, ()) for name in (*written, *summed, *balanced, *averaged) if name}
     row_counts = {
         name: stacked.num_elements(field) / max(1, size)
         for name, field in fields.items()
@@ -91,7 +110,17 @@ def _plan_large_tables(variant: Variant, problem: Problem | None) -> Plan | None
     large = {name: num_rows for name, num_rows in row_counts.items() if num_rows > max(ledger.MOST_ROWS, 2 * k)}
     if not large:
         return None
-    return Plan(variant.algorithm, variant.state, frozenset(large), math.ceil(max(large.values()) / k))
+    of_route = variant.fields("local_params", *(role for role in variant.roles if role.startswith("table ")))
+    return Plan(
+        variant.algorithm,
+        variant.state,
+        frozenset(large),
+        math.ceil(max(large.values()) / k),
+        written=tuple(name for name in written if name in large),
+        of_route=tuple(of_route) if variant.roles["local_params"] in large else (),
+        summed=tuple(name for name in summed if name in large),
+        averaged=tuple(map(str, averaged)) if large.keys() & averaged else (),
+    )
 
 
 def _num_active(variant: Variant, problem: Problem | None) -> int:
@@ -115,111 +144,135 @@ def _skip_if(reason: str, id: str, what: str, measure: Callable[[Step], Comparis
 
 
 def _limit_checks(variant: Variant) -> Iterator[Check]:
-    """Check the weights, and the declared limits on ages, missing messages and crashed workers."""
-    algorithm = variant.algorithm
-    declared = variant.declared
-    module = module_of(algorithm)
-
+    """Check the weights, and the limit on ages that a part declares."""
     num_rows = None
-    if view_gaps.UNMIXED in variant.reasons and "local_params" in variant.fields:  # x is the mean of all rows
-        num_rows = stacked.num_rows(variant.state.local_params) + (view_gaps.ANCHORED in variant.reasons)
+    if variant.has("local_params"):  # x is the mean of all rows
+        rows = getattr(variant.state, str(variant.roles["local_params"]))
+        num_rows = stacked.num_rows(rows) + (view_gaps.ANCHORED in variant.reasons)
     weights = partial(
         steps.has_weights,
-        num_workers=algorithm.num_workers,
+        num_workers=variant.algorithm.num_workers,
         num_rows=num_rows,
-        can_be_less=any(declared.get(name) is not None for name in getattr(module, "LIGHTER_BY", ())),
-        in_a_row=int(np.max(declared.get(getattr(module, "IN_A_ROW", ""), 1))),
-        is_of_present="membership" in variant.fields,
+        can_be_less=variant.can_be_lighter,
+        in_a_row=int(np.max(variant.steps_in_a_row)),
+        is_of_present=variant.has("membership"),
     )
     yield Check("weights", "at most 1/n for each that arrives in parallel steps, 1 in single ones", weights)
 
-    max_delay = missing_messages.delay(algorithm)
-    if max_delay is None and "drops" in declared:
-        max_delay = declared["drops"].max_consecutive
+    max_delay = None
+    if variant.part(Barrier):
+        max_delay = 1
+    elif models := roles.parts(variant.declared, (DelayModel, ReadModel)):
+        max_delay = sum(int(cast(Any, model).max_delay) for model in models)
+    elif drops := variant.part(DropModel):
+        max_delay = drops.max_consecutive
     yield Check("EC:P8", "ages within what is declared", partial(steps.has_ages, max_delay=max_delay))
 
-    budgets = {
-        "is_alive": declared["crashes"].max_crashes if "crashes" in declared else None,
-        "num_missing": declared.get("max_missing"),
-        "num_lost": declared.get("max_lost"),
-    }
-    for name, budget in budgets.items():
-        if budget is not None and name in variant.fields:
-            yield Check("EC:P8", "no more missing than the budget", partial(steps.has_few_missing, most=int(budget)))
+
+def _gradient_check(variant: Variant) -> Check:
+    own = variant.declarations.first("own_grads")
+    reason = f"the gradients are {own.text}" if own else ""
+    return _skip_if(reason, "gradients", "g = g(v)", partial(gradients.are_at_views, algorithm=variant.algorithm))
 
 
 def _update_checks(variant: Variant) -> Iterator[Check]:
     """Check how x moves by the updates, and how the updates follow from the gradients."""
-    declared = variant.declared
+    declared = variant.declarations
     what = "u = -α g"
     yield Check("EC:I1", "x moves by Σ w u", partial(steps.moves_by_updates, has_duals=_has_duals(variant)))
+
+    by_layers = declared.first("by_layers")
+    lost, not_contracted = fraction_lost(declared.lossy_compressor(), variant.params)
     if variant.algorithm.update_rule is not None:
         yield Check("updates", what, reason=f"the updates are {variant.algorithm.update_rule}")
     elif variant.not_sgd:
         yield Check("updates", what, reason=variant.not_sgd)
-    elif "deadline" in declared:
-        deadline = declared["deadline"]
+    elif by_layers and (deadline := variant.part(Deadline)):
         num_layers = len(jax.tree.leaves(variant.params))
-        is_scaled = declared["is_corrected"] and deadline.chances is not None
+        is_scaled = declared.argument(by_layers, "is_corrected") and deadline.chances is not None
         chances = deadline.chances(variant.algorithm.num_workers, num_layers) if is_scaled else None
         what += " by the factor of each layer, and the seconds, with the deadline drawn again"
-        yield Check("updates", what, partial(steps.is_by_layers, chances=chances))
-    # variants without the argument `error_feedback`, or whose workers have parameters of their own, compress something
-    # other than the update
-    elif declared.get("error_feedback", True) or declared["lost"] == 0 or view_gaps.UNMIXED in variant.reasons:
+        compare = partial(steps.is_by_layers, deadline=deadline, chances=chances)
+        yield _with_roles(Check("updates", what, compare), variant, by_layers)
+    elif lost == 0:
         yield Check("updates", what, steps.is_plain)
     else:
-        yield _skip_if(variant.not_contracted, "EC:P6", "‖u + α g‖² <= γ ‖α g‖²", steps.is_contracted)
+        check = _skip_if(not_contracted, "EC:P6", "‖u + α g‖² <= γ ‖α g‖²", partial(steps.is_contracted, lost=lost))
+        yield _with_roles(check, variant, declared.first("compressed_updates"))
 
 
 def _has_duals(variant: Variant) -> bool:
-    """Return whether the state has duals that add up to 0. Those of inexact ADMM, with `second_moments`, do not."""
-    return "duals" in variant.fields and not hasattr(variant.state, "second_moments")
+    """Return whether the step relies on corrections that add up to 0: as declared, or else if a field is `Learnt`."""
+    others = [each.fields["other"] for each in variant.declarations.invariants if each.kind == "same_mean"]
+    return None in others if others else bool(roles.marked(variant.state, base.Learnt))
 
 
-def _correction_checks(variant: Variant) -> Iterator[Check]:
-    """Check what is kept to correct gradients or messages: duals, trackers, controls, memories and estimates."""
-    fields = variant.fields
-    if hasattr(variant.state, "second_moments"):
-        partial_step_reason = "with second moments, a dual moves only part of the way to the negative gradient"
-        reason = partial_step_reason if "second_moments" in fields else variant.not_sgd
-        yield _skip_if(reason, "AD:I1", "π' = -g", steps.has_learnt)
-    for rows, (mean, what) in BALANCES.items():
-        if rows in fields and (rows != "duals" or _has_duals(variant)):
-            yield _skip_if(variant.not_sgd, "CM:I1", what, partial(steps.has_balance, rows=rows, mean=mean))
-    if variant.compressor is not None and "memories" in fields:
-        reason = _why_memories_hold_more(variant) or variant.not_contracted
-        yield _skip_if(reason, "EC:P7", "‖e'‖² <= γ ‖e + u‖²", steps.has_small_memories)
-    if variant.compressor is not None and "estimates" in fields:
-        yield _skip_if(variant.not_contracted, "EC:P6", "‖x - x̂'‖² <= γ ‖x - x̂‖²", steps.has_near_estimates)
+def _declared_checks(variant: Variant, *kinds: str) -> Iterator[Check]:
+    """Yield the checks of the variant's invariants of these kinds, except those whose field or part is switched off."""
+    for invariant in variant.declarations.invariants:
+        if invariant.kind not in kinds:
+            continue
+        names = [name for name in invariant.fields.values() if name]
+        if missing := [name for name in names if not hasattr(variant.state, name)]:
+            yield Check(invariant.kind, f"of {names[0]}", reason=f"the state has no field `{missing[0]}`")
+        elif roles.has_arrays(variant.state, names[0]) and (check := _check_of(variant, invariant)):
+            yield _with_roles(check, variant, invariant)
+
+
+def _check_of(variant: Variant, invariant: Invariant) -> Check | None:
+    argument = partial(variant.declarations.argument, invariant)
+    if invariant.kind == "same_mean":
+        return _skip_if(variant.not_sgd, "CM:I1", invariant.text, steps.has_balance)
+    if invariant.kind == "mean_of_tables":
+        return Check("FS:I1", "mean of the tables", steps.has_mean_of_tables)
+    if invariant.kind == "negative_grads":
+        reason = variant.not_sgd
+        if roles.has_arrays(variant.state, invariant.fields["second_moments"]):
+            reason = "with second moments, a dual moves only part of the way to the negative gradient"
+        return _skip_if(reason, "AD:I1", "π' = -g", steps.has_learnt)
+    if invariant.kind == "optimizer_states":
+        is_shared = variant.declared.get("warmup_steps") or variant.declared.get("group_size", 1) > 1
+        reason = "workers average their gradients before their optimisers" if is_shared else ""
+        return _skip_if(reason, "optimizers", "states are kept, averaged or reset", optimizers.has_declared_states)
+
+    part = argument("limit" if invariant.kind == "budget" else "compressor")
+    if part is None:
+        return None
+    if invariant.kind == "budget":
+        most = part.max_crashes if isinstance(part, CrashModel) else part
+        return Check("EC:P8", "no more missing than the budget", partial(steps.has_few_missing, most=int(most)))
+    lost, reason = fraction_lost(part, variant.params)
+    if invariant.kind == "small_memories":
+        reason = _why_memories_hold_more(variant) or reason
+        return _skip_if(reason, "EC:P7", "‖e'‖² <= γ ‖e + u‖²", partial(steps.has_small_memories, lost=lost))
+    compare = partial(steps.has_near_estimates, lost=lost, is_before_mixing=argument("before_mixing", True))
+    return _skip_if(reason, "EC:P6", "‖x - x̂'‖² <= γ ‖x - x̂‖²", compare)
 
 
 def _why_memories_hold_more(variant: Variant) -> str:
     """Return why a memory can hold more than a compressor leaves of one update, or "" if it cannot."""
     if view_gaps.UNMIXED in variant.reasons:
         return "a message has the updates of several steps"
-    is_adaptive = "bits_sent" in getattr(module_of(variant.algorithm), "ADAPTIVE", ())
-    return "gradients decide which workers send" if is_adaptive else ""
+    return "gradients decide which workers send" if "bits_sent" in getattr(variant.module, "ADAPTIVE", ()) else ""
 
 
 def _conservation_checks(variant: Variant) -> Iterator[Check]:
-    """Check that no update is lost, and the mean of gradient tables, if the state has all that they consist of."""
-    fields = variant.fields
-    has_messages = "pendings" in fields or {"messages", "due_steps"} <= fields
-    if has_messages and "received_params" in fields and "lost_params" not in fields:
-        yield Check("EC:I11", "applied + on its way + memories grow by Σ w u", steps.keeps_mass)
-    if {"tables", "mean_grad"} <= fields:
-        yield Check("FS:I1", "mean of the tables", steps.has_mean_of_tables)
+    """Check that no update is lost, if the state has all messages that have not arrived."""
+    has_messages = variant.has("pendings") or variant.has("due_steps")
+    if has_messages and variant.has("received_params") and not variant.has("lost_params"):
+        check = Check("EC:I11", "applied + on its way + memories grow by Σ w u", steps.keeps_mass)
+        yield _with_roles(check, variant, variant.views, {"pendings": None})
 
 
-def _optimizer_checks(variant: Variant) -> Iterator[Check]:
-    """Check the workers' optimiser states, if a variant with a route has an argument that says what becomes of them."""
-    declared = variant.declared
-    has_states = "opt_states" in variant.fields and {"optimizer", "period"} <= declared.keys()
-    if variant.no_route != UNDECLARED and has_states and optimizers.ARGUMENTS & declared.keys():
-        is_shared = declared.get("warmup_steps") or declared.get("group_size", 1) > 1
-        reason = "workers average their gradients before their optimisers" if is_shared else ""
-        yield _skip_if(reason, "optimizers", "states are kept, averaged or reset", optimizers.has_declared_states)
+def _equation_checks(variant: Variant) -> Iterator[Check]:
+    """Check the equations among the invariants, and the parts that have a matrix."""
+    for declared in variant.declarations.equations:
+        equations: Any = fit(declared, variant.algorithm, variant.state)
+        reason = equations if isinstance(equations, str) else ""
+        compare = partial(routed.follows_equations, equations=equations, variant=variant)
+        yield _skip_if(reason, str(declared), routed.EQUATIONS, compare)
+    if parts := roles.parts(variant.declared, graphs.KINDS):
+        yield Check("mixing", "mixing X gives W X", partial(graphs.match_matrices, graphs=cast(Any, parts)))
 
 
 def _bound_checks(variant: Variant) -> Iterator[Check]:

@@ -18,12 +18,6 @@ from elastic_jax.base import Algorithm, Params, PyTree
 MOST_ROWS = 8
 """A table is large if it has more rows than this, and more than two for each active worker."""
 
-OF_ROWS = ("history", "snapshots", "downloaded_params", "read_params", "writes", "memories")
-"""Fields of a state in which a row keeps its bits until a step writes it."""
-
-OF_MEETINGS = ("local_params", "base_params", "last_batches")
-"""Likewise, but only a route knows which rows a step writes."""
-
 
 class Plan(NamedTuple):
     """The large tables of a variant."""
@@ -35,11 +29,19 @@ class Plan(NamedTuple):
     """The fields with large tables."""
     period: int
     """Steps between two audits, which compute sums over all rows: as many as active workers need to visit them all."""
+    written: tuple[str, ...] = ()
+    """The large tables in which a row keeps its bits until a step writes it."""
+    of_route: tuple[str, ...] = ()
+    """Likewise, but only a route knows which rows a step writes."""
+    summed: tuple[str, ...] = ()
+    """The large tables of which x_t is a sum."""
+    averaged: tuple[str, ...] = ()
+    """A field with a running mean, and the large table of gradients whose mean it is; () if there are none."""
 
     @property
     def has_mean(self) -> bool:
         """Return whether x_t is a sum over a large table, so that it is carried."""
-        return bool(self.fields & {"local_params", "memories"})
+        return bool(self.summed)
 
 
 class Ledger(NamedTuple):
@@ -54,7 +56,7 @@ class Ledger(NamedTuple):
     sizes: list[Array]
     """float32[] for each leaf of these parameters: the largest magnitude in the tables since the last audit."""
     mean_error: Params
-    """[...], gradient units. `mean_grad` less the mean of `tables` at the last audit; () without these fields."""
+    """[...], gradient units. The `mean_error` of `Plan.averaged` at the last audit; () without these fields."""
 
 
 class Audit(NamedTuple):
@@ -82,16 +84,10 @@ def leaves(state: PyTree, field: str, num_rows: int) -> list[Array]:
     return [leaf for leaf in jax.tree.leaves(getattr(state, field)) if leaf.shape[0] == num_rows]
 
 
-def summed(plan: Plan, state: PyTree) -> list[PyTree]:
-    """Return the large tables of which x_t is a sum."""
-    return [getattr(state, field) for field in ("local_params", "memories") if field in plan.fields]
-
-
-def mean_error(state: PyTree) -> Params:
-    """Return `mean_grad` less the mean of `tables` [n, q, ...]."""
-    n, q = jax.tree.leaves(state.tables)[0].shape[:2]
-    mean = stacked.weighted_sum(jnp.full((n, q), 1.0 / (n * q)), state.tables, num_axes=2)
-    return stacked.subtract(state.mean_grad, mean)
+def mean_error(mean_grad: Params, tables: PyTree) -> Params:
+    """Return `mean_grad` [...] less the mean of `tables` [n, q, ...]."""
+    n, q = jax.tree.leaves(tables)[0].shape[:2]
+    return stacked.subtract(mean_grad, stacked.weighted_sum(jnp.full((n, q), 1.0 / (n * q)), tables, num_axes=2))
 
 
 def fingerprint(row: Sequence[Array]) -> Array:

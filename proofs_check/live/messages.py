@@ -1,7 +1,8 @@
 """Checks of x_t - v_t^i for views that are missing messages: pending, in flight, dropped, or late at a barrier.
 
 Messages from crashing workers can be missing, too. Where the state keeps the missing messages, a check compares their
-sum with x_t - v_t^i; otherwise it compares what this step adds to the difference.
+sum with x_t - v_t^i; otherwise it compares what this step adds to the difference. Fields are read by their roles. The
+argument `substitute` of the routes that name these checks says whether workers use stand-ins.
 """
 
 from __future__ import annotations
@@ -14,7 +15,9 @@ from jax import Array
 
 from elastic_jax import stacked
 from elastic_jax._methods import layers
+from elastic_jax.barriers import Barrier
 from elastic_jax.base import PyTree
+from elastic_jax.crashes import CrashModel
 from proofs_check.live import rounding
 from proofs_check.live.rounding import Comparison, Step
 
@@ -25,7 +28,7 @@ def differs_by(step: Step, missing: PyTree | None, *, drift: Array | float = 0.0
     num_terms = 0.0
     if missing is not None:
         difference = stacked.subtract(difference, missing)
-        num_terms = rounding.num_terms(step.moment)
+        num_terms = step.num_terms
     return rounding.close(step, rounding.only_used(step.info.workers, difference), num_terms=num_terms, drift=drift)
 
 
@@ -67,27 +70,27 @@ def in_flight(step: Step) -> Comparison:
     state = step.state
     is_missing = state.due_steps > step.num_steps
     shares = jnp.where(is_missing, 1.0 / is_missing.shape[1], 0.0)
-    if step.substitute:
+    if _has_stand_ins(step):
         shares = shares - jax.vmap(jnp.diag)(jnp.sum(shares, axis=2))
     missing = unapplied(state, shares)
     if not jax.tree.leaves(state.lost_params):
         return differs_by(step, missing, drift=step.drift)
     expected = stacked.add(stacked.first(missing), state.lost_params)
     error = stacked.subtract(stacked.subtract(step.params, stacked.first(step.info.views)), expected)
-    return rounding.close(step, error, num_terms=rounding.num_terms(step.moment), drift=step.drift)
+    return rounding.close(step, error, num_terms=step.num_terms, drift=step.drift)
 
 
-def unheard(step: Step) -> Comparison:
+def unheard(step: Step, *, crashes: CrashModel) -> Comparison:
     """For each survivor i, x - y^i grows by the updates of crashing workers that i did not receive.
 
     With stand-ins it grows by the difference from the worker's own update. Without them, x leaves out an update that no
     survivor received. The crashes are drawn again from the key of the step, and must leave the same workers alive.
     """
     is_alive = step.state.is_alive
-    is_dying, reaches = step.crashes.draw(step.schedule_key, step.num_steps, is_alive)
+    is_dying, reaches = crashes.draw(step.schedule_key, step.num_steps, is_alive)
     is_survivor = is_alive & ~is_dying
     hears = is_survivor[None, :] | (is_alive & is_dying)[None, :] & reaches
-    enters_x = is_alive if step.substitute else jnp.any(hears & is_survivor[:, None], axis=0)
+    enters_x = is_alive if _has_stand_ins(step) else jnp.any(hears & is_survivor[:, None], axis=0)
     added = _missing_updates(step, enters_x[None, :] & ~hears & is_survivor[:, None])
     has_right_survivors = rounding.holds(jnp.all(is_survivor == step.new_state.is_alive))
     return rounding.worst(_views_match_received(step), _gap_grows_by(step, added, is_survivor), has_right_survivors)
@@ -100,20 +103,20 @@ def dropped(step: Step) -> Comparison:
     return rounding.worst(_views_match_received(step), _gap_grows_by(step, added, jnp.ones(num_missing.shape[0], bool)))
 
 
-def late(step: Step) -> Comparison:
+def late(step: Step, *, barrier: Barrier) -> Comparison:
     """x_{t+1} - y_{t+1}^i = the updates of this round that are late for i; all earlier rounds are complete.
 
     Which ones are late is computed again by the barrier, from the key of the step.
     """
-    is_late = ~layers.received(step.barrier, step.schedule_key, step.num_steps, step.info.updates, step.layer_order)
-    missing = (
-        _missing_updates(step, is_late) if step.barrier.over == "workers" else _missing_layer_updates(step, is_late)
-    )
+    is_late = ~layers.received(barrier, step.schedule_key, step.num_steps, step.info.updates, step.layer_order)
+    missing = _missing_updates(step, is_late) if barrier.over == "workers" else _missing_layer_updates(step, is_late)
     difference = jax.tree.map(lambda x, rows: x[None] - rows, step.new_params, step.new_state.received_params)
     errors = stacked.subtract(difference, missing)
-    return rounding.worst(
-        _views_match_received(step), rounding.close(step, errors, num_terms=rounding.num_terms(step.moment))
-    )
+    return rounding.worst(_views_match_received(step), rounding.close(step, errors, num_terms=step.num_terms))
+
+
+def _has_stand_ins(step: Step) -> bool:
+    return bool(step.declared.get("substitute"))
 
 
 def _missing_layer_updates(step: Step, is_late: Array) -> PyTree:
@@ -123,14 +126,14 @@ def _missing_layer_updates(step: Step, is_late: Array) -> PyTree:
     missing = []
     for layer, (mean, update) in enumerate(zip(jax.tree.leaves(means), jax.tree.leaves(updates), strict=True)):
         column = is_late[:, layer].reshape(-1, *[1] * mean.ndim)
-        missing.append(jnp.where(column, mean[None] - (update if step.substitute else jnp.zeros_like(update)), 0))
+        missing.append(jnp.where(column, mean[None] - (update if _has_stand_ins(step) else jnp.zeros_like(update)), 0))
     return jax.tree.unflatten(jax.tree.structure(updates), missing)
 
 
 def _missing_updates(step: Step, is_missing: Array) -> PyTree:
     """(1/n) Σ_j u^j over the updates that i is missing, `is_missing` [i, j]; with stand-ins of u^j - u^i: [n, ...]."""
     shares = jnp.where(is_missing, 1.0 / is_missing.shape[0], 0.0)
-    if step.substitute:
+    if _has_stand_ins(step):
         shares = shares - jnp.diag(jnp.sum(shares, axis=1))
     return stacked.weighted_sum(shares, rounding.only_used(step.info.workers, step.info.updates))
 
@@ -145,7 +148,7 @@ def _gap_grows_by(step: Step, added: PyTree, applies_to: Array) -> Comparison:
         added,
     )
     applicable = rounding.only_used(jnp.where(applies_to, 0, -1), errors)
-    return rounding.close(step, applicable, num_terms=rounding.num_terms(step.moment))
+    return rounding.close(step, applicable, num_terms=step.num_terms)
 
 
 def _views_match_received(step: Step) -> Comparison:

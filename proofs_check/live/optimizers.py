@@ -1,6 +1,7 @@
 """The check of the workers' optimiser states, for variants whose arguments say what becomes of them.
 
-A route cannot see a fault in these states, since it takes the updates as they come.
+A route cannot see a fault in these states, since it takes the updates as they come. `invariants.optimizer_states`
+says which arguments and fields are read.
 """
 
 from __future__ import annotations
@@ -10,12 +11,11 @@ import jax.numpy as jnp
 
 from elastic_jax import base, mixings, stacked
 from elastic_jax._core import arrays, opt_states
-from elastic_jax._methods import averagings, timetables
 from elastic_jax.base import PyTree
+from elastic_jax.routes._averaging import shares_among
+from elastic_jax.routes._timetable import ends_round, is_exchange
 from proofs_check.live import rounding
 from proofs_check.live.rounding import Comparison, Step
-
-ARGUMENTS = frozenset({"opt_states_at_averaging", "opt_states_at_joining", "opt_states_at_return"})
 
 
 def has_declared_states(step: Step) -> Comparison:
@@ -44,10 +44,10 @@ def _states_at_start(step: Step, states: PyTree) -> PyTree:
     """Return the states with which workers take the step, if they join a round or return from an absence."""
     t = step.num_steps
     if rule := step.declared.get("opt_states_at_joining"):
-        is_reset = timetables.is_due(t, step.period, step.declared.get("first_exchange")) & (rule == "reset")
+        is_reset = is_exchange(t - 1, step.period, step.declared.get("first_exchange")) & (rule == "reset")
         continued_states = stacked.at_step(states, t, step.optimizer, step.params)
         return stacked.where(is_reset, _reset_states(step, step.info.views, t), continued_states)
-    if not getattr(step.state, "membership", ()):
+    if not step.state.membership:
         return states
 
     was_present = step.state.membership.is_present
@@ -67,10 +67,9 @@ def _states_at_end(step: Step, states: PyTree) -> PyTree:
         return states
 
     n = len(step.info.workers)
-    counter = getattr(step.state, "next_averaging", ())
-    is_due, _ = averagings.is_due(step.period, step.num_steps + 1, counter, step.declared.get("first_exchange"))
+    is_due, _ = ends_round(step.num_steps, step.period, step.declared.get("first_exchange"), step.state)
     is_due = is_counted = jnp.broadcast_to(is_due, n)
-    if getattr(step.state, "membership", ()):
+    if step.state.membership:
         is_counted = step.state.membership.is_counted & (step.info.workers >= 0)
         is_due &= jnp.sum(is_counted) >= step.min_members
     elif step.declared.get("num_sampled"):
@@ -79,7 +78,7 @@ def _states_at_end(step: Step, states: PyTree) -> PyTree:
 
     if rule == "reset":
         return stacked.where_rows(is_due, _reset_states(step, step.new_state.local_params, step.num_steps + 1), states)
-    shares = averagings.shares_of(is_counted, jnp.asarray(step.declared.get("worker_weights", (1.0,) * n)))
+    shares = shares_among(is_counted, jnp.asarray(step.declared.get("worker_weights", (1.0,) * n)))
 
     def average(leaf: jax.Array) -> PyTree:
         if not arrays.has_float_dtype(leaf):

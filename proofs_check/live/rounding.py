@@ -37,21 +37,21 @@ ALLOWANCE = 16
 OF_NORMS = 8
 """λ: the relative error of a sum of d squares exceeds λ √d eps with a probability of at most 2 exp(-λ² / 2) = 3e-14."""
 
-KEPT = (
-    "params",
-    "received_params",
-    "history",
-    "older_params",
-    "snapshots",
-    "local_params",
-    "lost_params",
-    "pushed_params",
-    "estimates",
-)
-"""Fields of a state whose values are as large as the parameters."""
 
-SENT = ("memories", "writes", "pendings", "messages", "stand_ins")
-"""Fields of a state whose values are as large as updates."""
+class Sizes(NamedTuple):
+    """The fields of a state that determine the rounding errors of a step."""
+
+    kept: tuple[str, ...] = ()
+    """Fields whose values are as large as the parameters."""
+    sent: tuple[str, ...] = ()
+    """Fields whose values are as large as updates."""
+    num_terms: float = 0.0
+    """Terms in the sums over rows of these fields, each multiplied by its total weight."""
+    num_memories: int = 0
+    """Rows of error memories, which the k active workers of a step share: (1/k) Σ_i e^i."""
+
+
+NO_FIELDS = Sizes()
 
 
 class Step(NamedTuple):
@@ -68,12 +68,13 @@ class Step(NamedTuple):
     drift: Array
     """float32[], parameter units. The largest rounding error so far of a sum that is updated in every step."""
     declared: Mapping[str, Any] = {}
-    """The arguments that are bound in the variant's functions, γ of its compressor as `lost`, and what `routed.advance`
-    adds."""
+    """The arguments that are bound in the variant's functions, and what `routed.advance` adds."""
     audit: Audit | None = None
     """None without large tables; see `tables`."""
     largest_update: Any = np.float32(0)
     """float32[], parameter units. The largest magnitude in the updates of this step."""
+    num_terms: float = 0.0
+    """The number of terms in the sums for x_t, a view and the updates, each multiplied by its total weight."""
 
     def __getattr__(self, name: str) -> Any:
         if name in Moment._fields:
@@ -103,14 +104,19 @@ class Comparison(NamedTuple):
     is_measured: Array
     """bool[]. Whether the comparison could have failed: False if values are not finite, or both sides are zero."""
     notes: Mapping[str, PyTree] = {}
-    """For the ledger: new fingerprints by their name, or `mean_error`."""
+    """For the ledger: new fingerprints by their name, or `mean_error`. For the sums: `shift`, if that was compared."""
     resolution: Any = np.float32(0)
     """float32[]. The smallest violation that would be noticed: for an equality relative to the largest update, for an
     inequality to its bound; 0 for a condition, and infinite in a step without updates."""
 
 
 def measure_step(
-    moment: Moment, largest_grad: Array, drift: Array, audit: Audit | None = None, sizes: Sequence[PyTree] = ()
+    moment: Moment,
+    largest_grad: Array,
+    drift: Array,
+    audit: Audit | None = None,
+    sizes: Sequence[PyTree] = (),
+    fields: Sizes = NO_FIELDS,
 ) -> Step:
     """Measure a step.
 
@@ -120,20 +126,24 @@ def measure_step(
         drift: float32[], likewise.
         audit: names the large tables, which are not read. The views and `sizes` replace them.
         sizes: magnitudes of further values, each with float32[] for every leaf of the parameters.
+        fields: those of the state whose magnitudes count.
     """
     info = moment.info
     updates = only_used(info.workers, info.updates)
     grads = only_used(info.workers, info.grads)
     large_fields = frozenset() if audit is None else audit.plan.fields
-    stored_trees = [moment.params, moment.new_params, *_params_like_fields(moment, KEPT, large_fields), *sizes]
-    if large_fields.intersection(KEPT):
+    kept_trees = _params_like_fields(moment, fields.kept, large_fields)
+    stored_trees = [moment.params, moment.new_params, *kept_trees, *sizes]
+    if large_fields.intersection(fields.kept) or not kept_trees:
         stored_trees.append(only_used(info.workers, info.views))
-    sent_trees = [updates, *_params_like_fields(moment, SENT, large_fields)]
+    sent_trees = [updates, *_params_like_fields(moment, fields.sent, large_fields)]
+    k = len(info.workers)
+    num_terms = k + fields.num_terms + fields.num_memories**2 / k
     stored_sizes = largest_in_each(stored_trees)
     sent_sizes = largest_in_each(sent_trees)
 
     # x and a copy of it are rounded by half an eps each, and so are the sums that are added to them
-    step_drift = eps(moment.params) * (_maximum(stored_sizes) + num_terms(moment) * _maximum(sent_sizes))
+    step_drift = eps(moment.params) * (_maximum(stored_sizes) + num_terms * _maximum(sent_sizes))
     return Step(
         moment=moment,
         sizes=jax.tree.unflatten(
@@ -144,6 +154,7 @@ def measure_step(
         drift=drift + step_drift,
         audit=audit,
         largest_update=_maximum(largest_in_each([updates])),
+        num_terms=num_terms,
     )
 
 
@@ -152,32 +163,13 @@ def relative_to(step: Step, *trees: PyTree) -> Step:
     return step._replace(sizes=jax.tree.unflatten(jax.tree.structure(step.sizes), largest_in_each(trees)))
 
 
-def num_terms(moment: Moment) -> float:
-    """Return the number of terms in the sums for x_t, a view and the updates, each multiplied by its total weight."""
-    state = moment.state
-    k = moment.info.workers.shape[0]
-    count = float(k)
-    if _has_field(state, "memories"):
-        n = stacked.num_rows(state.memories)
-        count += n * n / k  # (1/k) Σ_i e^i
-    for name in ("pendings", "local_params", "pushed_params"):
-        if _has_field(state, name):
-            count += stacked.num_rows(getattr(state, name))
-    if _has_field(state, "writes"):
-        count += stacked.num_rows(state.writes) ** 2
-    if _has_field(state, "messages"):
-        num_slots, n = jax.tree.leaves(state.messages)[0].shape[:2]
-        count += num_slots**2 * n  # (1/n) Σ over slots and senders
-    return count
-
-
 def close(step: Step, difference: PyTree, *, num_terms: float = 0.0, drift: Array | float = 0.0) -> Comparison:
     """Compare both sides of an equality: in every leaf, rounding must explain their difference.
 
     Args:
         step: the step.
         difference: [...] or [k, ...], one side minus the other, with the leaves of the parameters.
-        num_terms: `num_terms(moment)` if a side sums over workers, messages or steps, otherwise 0.
+        num_terms: `step.num_terms` if a side sums over workers, messages or steps, otherwise 0.
         drift: parameter units; `step.drift` if a side is updated from step to step, otherwise 0.
     """
     leaves = jax.tree.leaves(difference)
@@ -259,13 +251,14 @@ def worst(*comparisons: Comparison) -> Comparison:
     )
 
 
+def best(*comparisons: Comparison) -> Comparison:
+    """Combine comparisons of which one has to hold: the first, with the smallest ratio of any."""
+    return comparisons[0]._replace(ratio=reduce(jnp.fmin, [comparison.ratio for comparison in comparisons]))
+
+
 def only_used(workers: Array, rows: PyTree) -> PyTree:
     """Replace the rows of unused slots, whose values are undefined, by 0: [k, ...] -> [k, ...]."""
     return stacked.only_rows(workers >= 0, rows)
-
-
-def _has_field(state: Any, name: str) -> bool:
-    return bool(jax.tree.leaves(getattr(state, name, ())))
 
 
 def _params_like_fields(moment: Moment, names: Sequence[str], excluded: frozenset[str]) -> list[PyTree]:

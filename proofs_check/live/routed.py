@@ -16,13 +16,15 @@ from jax import Array
 from elastic_jax import routes, stacked
 from elastic_jax._methods import frozen
 from elastic_jax.base import PyTree
-from elastic_jax.routes._route import arguments_of, distances, follow, length, settle
+from elastic_jax.routes._route import arguments_of, distances, follow, length, settle, use_slack
 from proofs_check.live import rounding, steps, tables
 from proofs_check.live.rounding import Comparison, Step
 from proofs_check.live.variant import Variant
 
 BOUND = "‖x - v‖ <= lengths of the updates that v misses"
 """The claim of `is_within_accounts`."""
+EQUATIONS = "the new state is as these equations say"
+"""The claim of `follows_equations`."""
 
 
 def advance(step: Step, variant: Variant, accounts: PyTree) -> tuple[Step, PyTree]:
@@ -36,9 +38,7 @@ def advance(step: Step, variant: Variant, accounts: PyTree) -> tuple[Step, PyTre
     Returns:
         the step with its `flow`, and `bounds` and `rounded_bounds` on ‖x - v‖; and the new accounts.
     """
-    # in a sweep, the step is that of another point than the checks were made for
-    arguments = arguments_of(variant.algorithm) | arguments_of(step.algorithm or variant.algorithm)
-    flow = follow(variant.route, arguments, step.moment)
+    flow = _flow_of(step, variant.route, variant)
 
     excursions = distances(step.info.views, step.params) + routes.lengths(step.info.updates)
     size = length(step.params) + jnp.max(rounding.only_used(step.info.workers, excursions))
@@ -60,9 +60,28 @@ def is_within_accounts(step: Step, *, has_drift: bool) -> Comparison:
 
 def follows_route(step: Step) -> Comparison:
     """The new state, the views and `Info` are as the route says."""
-    flow: routes.Flow = step.flow
+    return _compare_with_flow(step, step.flow)
+
+
+def follows_equations(step: Step, *, equations: routes.Route, variant: Variant) -> Comparison:
+    """The new state and `Info` are as equations among the variant's invariants say."""
+    return _compare_with_flow(step, _flow_of(step, equations, variant))
+
+
+def _flow_of(step: Step, route: routes.Route, variant: Variant) -> routes.Flow:
+    # in a sweep, the step is that of another point than the checks were made for
+    arguments = arguments_of(variant.algorithm) | arguments_of(step.algorithm or variant.algorithm)
+    return follow(route, arguments, step.moment)
+
+
+def _compare_with_flow(step: Step, flow: routes.Flow) -> Comparison:
+    flow = use_slack(flow, step.new_state, step.info)
+    info = dict(flow.info)
+    shift = info.pop("shift", None)
     comparisons = [rounding.same(getattr(step.new_state, name), value) for name, value in flow.schedule.items()]
-    comparisons += [rounding.same(getattr(step.info, name), value) for name, value in flow.info.items()]
+    comparisons += [rounding.same(getattr(step.info, name), value) for name, value in info.items()]
+    if shift is not None:
+        comparisons.append(_compare_params(step, step.info.shift, shift)._replace(notes={"shift": ()}))
     if flow.views is not None:
         comparisons.append(_compare_params(step, *rounding.only_used(step.info.workers, (step.info.views, flow.views))))
 

@@ -1,6 +1,7 @@
 """Checks of one step, except for those of the views: how x moves, its updates and memories, and declared limits.
 
-Each function compares two sides within a step t and returns a `Comparison`. `views` checks x_t - v_t^i.
+Each function compares two sides within a step t and returns a `Comparison`. `views` checks x_t - v_t^i. Fields
+of the state are read by the roles that an invariant gives them; see `elastic_jax.invariants`.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from jax import Array
 
 from elastic_jax import stacked
 from elastic_jax.base import Params, PyTree
+from elastic_jax.deadlines import Deadline
 from elastic_jax.metrics import Measure
 from proofs_check.live import ledger, rounding, tables
 from proofs_check.live.messages import unapplied
@@ -87,11 +89,9 @@ def has_ages(step: Step, *, max_delay: int | None) -> Comparison:
 
 def has_few_missing(step: Step, *, most: int) -> Comparison:
     """EC:P8 for counts. At most `most` messages are missing from any view or, where workers crash, `most` are dead."""
-    state = step.new_state
-    if hasattr(state, "is_alive"):
-        return rounding.holds(jnp.sum(~state.is_alive) <= most)
-    counts = jnp.sum(state.num_missing, axis=1) if hasattr(state, "num_missing") else state.num_lost
-    return rounding.holds(jnp.max(counts) <= most)
+    counts = step.new_state.counts
+    totals = jnp.sum(~counts) if counts.dtype == bool else jnp.sum(counts.reshape(len(counts), -1), axis=1)
+    return rounding.holds(jnp.max(totals) <= most)
 
 
 def moves_by_updates(step: Step, *, has_duals: bool = False) -> Comparison:
@@ -103,7 +103,7 @@ def moves_by_updates(step: Step, *, has_duals: bool = False) -> Comparison:
     moved = stacked.subtract(stacked.subtract(step.new_params, step.params), step.info.shift)
     difference = stacked.subtract(moved, _weighted_updates(step))
     drift = step.drift if has_duals else 0.0
-    return rounding.close(step, difference, num_terms=rounding.num_terms(step.moment), drift=drift)
+    return rounding.close(step, difference, num_terms=step.num_terms, drift=drift)
 
 
 def is_plain(step: Step) -> Comparison:
@@ -113,7 +113,7 @@ def is_plain(step: Step) -> Comparison:
     return rounding.close(rounding.relative_to(step, updates), stacked.subtract(updates, expected))
 
 
-def is_by_layers(step: Step, *, chances: np.ndarray | None) -> Comparison:
+def is_by_layers(step: Step, *, deadline: Deadline, chances: np.ndarray | None) -> Comparison:
     """In layers that a worker reaches before the deadline u = -α g, in all others u = 0.
 
     Reached layers and the seconds of the step are drawn again from its key, and must agree. With `chances`, layer l is
@@ -121,12 +121,13 @@ def is_by_layers(step: Step, *, chances: np.ndarray | None) -> Comparison:
 
     Args:
         step: the step.
+        deadline: of the variant.
         chances: [n, L], the probability that a worker reaches a layer; None if updates are not scaled.
     """
     info = step.info
     n = len(info.workers)
     num_layers = len(jax.tree.leaves(step.params))
-    depths, seconds = step.deadline.draw(step.schedule_key, step.num_steps, n, num_layers)
+    depths, seconds = deadline.draw(step.schedule_key, step.num_steps, n, num_layers)
 
     # back-propagation starts at the last layer, so that a worker of depth d reaches the last d layers
     layers = jnp.arange(num_layers, dtype=jnp.int32)
@@ -150,38 +151,33 @@ def has_learnt(step: Step) -> Comparison:
     return rounding.close(rounding.relative_to(step, step.state.duals, step.new_state.duals), error)
 
 
-def has_balance(step: Step, *, rows: str, mean: str) -> Comparison:
-    """CM:I1. The workers' corrections cancel: the mean of the field `rows` equals the field `mean`, or 0.
+def has_balance(step: Step) -> Comparison:
+    """CM:I1. The workers' corrections cancel: the mean of `rows` [n, ...] is 0, or that of `other`, [...] or [n, ...].
 
     Both fields are updated in every step, so that rounding errors accumulate. The sides are multiplied by α, to compare
     them in parameter units.
-
-    Args:
-        step: the step.
-        rows: a field of the state, [n, ...].
-        mean: a field with this mean, [...], or with rows that have the same mean, [n, ...]; "" if the mean is 0.
     """
 
     def compare() -> Comparison:
-        difference = stacked.worker_mean(getattr(step.new_state, rows))
-        if mean:
-            expected = getattr(step.new_state, mean)
-            is_stacked = jax.tree.leaves(expected)[0].ndim > jax.tree.leaves(difference)[0].ndim
-            difference = stacked.subtract(difference, stacked.worker_mean(expected) if is_stacked else expected)
+        difference = stacked.worker_mean(step.new_state.rows)
+        other = step.new_state.other
+        if jax.tree.leaves(other):
+            is_stacked = jax.tree.leaves(other)[0].ndim > jax.tree.leaves(difference)[0].ndim
+            difference = stacked.subtract(difference, stacked.worker_mean(other) if is_stacked else other)
         difference = stacked.scale(step.step_size, difference)
-        return rounding.close(step, difference, num_terms=rounding.num_terms(step.moment), drift=step.drift)
+        return rounding.close(step, difference, num_terms=step.num_terms, drift=step.drift)
 
-    return tables.audited(step, compare) if tables.is_large(step, rows) else compare()
+    return tables.audited(step, compare) if tables.is_large(step, "rows") else compare()
 
 
-def is_contracted(step: Step) -> Comparison:
+def is_contracted(step: Step, *, lost: float) -> Comparison:
     """EC:P6. ‖u + α g‖² <= γ ‖α g‖² for u = C(-α g), without error feedback: what C leaves out is lost."""
     uncompressed = stacked.scale(-step.step_size, rounding.only_used(step.info.workers, step.info.grads))
     residuals = stacked.subtract(rounding.only_used(step.info.workers, step.info.updates), uncompressed)
-    return rounding.at_most(step, stacked.norms_sq(residuals), step.lost * stacked.norms_sq(uncompressed))
+    return rounding.at_most(step, stacked.norms_sq(residuals), lost * stacked.norms_sq(uncompressed))
 
 
-def has_small_memories(step: Step) -> Comparison:
+def has_small_memories(step: Step, *, lost: float) -> Comparison:
     """EC:P7. ‖e_{t+1}‖² <= γ ‖e_t + u_t‖² for workers that sent a message; the memories of the others do not change."""
     workers = step.info.workers
     old = step.state.memories
@@ -189,7 +185,7 @@ def has_small_memories(step: Step) -> Comparison:
     all_active = workers.shape[0] == stacked.num_rows(old)
     before, after = (rows if all_active else stacked.take_rows(rows, workers) for rows in (old, new))
     uncompressed_sq = stacked.norms_sq(stacked.add(before, step.info.updates))
-    contraction = rounding.at_most(step, stacked.norms_sq(after), step.lost * uncompressed_sq)
+    contraction = rounding.at_most(step, stacked.norms_sq(after), lost * uncompressed_sq)
     if all_active:
         return contraction
     others_unchanged = tables.are_stored(step, "memories", workers, partial(stacked.take_row, new))
@@ -198,17 +194,17 @@ def has_small_memories(step: Step) -> Comparison:
     )
 
 
-def has_near_estimates(step: Step) -> Comparison:
+def has_near_estimates(step: Step, *, lost: float, is_before_mixing: bool) -> Comparison:
     """EC:P6. ‖x^i - x̂_{t+1}^i‖² <= γ ‖x^i - x̂_t^i‖²: an estimate x̂^i moves towards the parameters of worker i.
 
     If estimates are updated before the mixing, x^i stands for x_t^i + u_t^i, otherwise for x_{t+1}^i.
     """
     state = step.state
     new_state = step.new_state
-    rows = stacked.add(state.local_params, step.info.updates) if step.quantize_first else new_state.local_params
+    rows = stacked.add(state.local_params, step.info.updates) if is_before_mixing else new_state.local_params
     after = stacked.norms_sq(stacked.subtract(rows, new_state.estimates))
     before = stacked.norms_sq(stacked.subtract(rows, state.estimates))
-    return rounding.at_most(step, after, step.lost * before, scale=jnp.max(stacked.norms_sq(rows)))
+    return rounding.at_most(step, after, lost * before, scale=jnp.max(stacked.norms_sq(rows)))
 
 
 def keeps_mass(step: Step) -> Comparison:
@@ -216,10 +212,10 @@ def keeps_mass(step: Step) -> Comparison:
 
     y^i are the parameters with the updates that i has received.
     """
-    before = _params_with_missing(step.state)
-    after = _params_with_missing(step.new_state)
+    before = _params_with_missing(step.state, step.num_steps)
+    after = _params_with_missing(step.new_state, step.num_steps + 1)
     lost = jax.tree.map(lambda new, old, update: new - old - update[None], after, before, _weighted_updates(step))
-    return rounding.close(step, lost, num_terms=rounding.num_terms(step.moment))
+    return rounding.close(step, lost, num_terms=step.num_terms)
 
 
 def has_mean_of_tables(step: Step) -> Comparison:
@@ -241,10 +237,14 @@ def has_mean_of_tables(step: Step) -> Comparison:
         mean_change = stacked.weighted_sum(jnp.full((n, q), 1.0 / (n * q)), changes, num_axes=2)
         moved = stacked.subtract(new_state.mean_grad, state.mean_grad)
         step_comparison = close(stacked.subtract(moved, mean_change))
-        return rounding.worst(step_comparison, close(ledger.mean_error(state), drift=t * step_drift))
+        return rounding.worst(
+            step_comparison, close(ledger.mean_error(state.mean_grad, state.tables), drift=t * step_drift)
+        )
 
     plan, old_ledger, is_due, is_regular = step.audit
-    error = jax.lax.cond(is_due, partial(ledger.mean_error, new_state), lambda: old_ledger.mean_error)
+    error = jax.lax.cond(
+        is_due, partial(ledger.mean_error, new_state.mean_grad, new_state.tables), lambda: old_ledger.mean_error
+    )
     change = stacked.subtract(error, stacked.where(old_ledger.is_known, old_ledger.mean_error, error))
     comparison = rounding.worst(close(change, drift=plan.period * step_drift), close(error, drift=(t + 1) * step_drift))
     return comparison._replace(notes={"mean_error": stacked.where(is_regular, error, old_ledger.mean_error)})
@@ -309,9 +309,9 @@ def _weighted_updates(step: Step) -> PyTree:
     return stacked.weighted_sum(step.info.weights, rounding.only_used(step.info.workers, step.info.updates))
 
 
-def _params_with_missing(state: Any) -> PyTree:
+def _params_with_missing(state: Any, t: Array) -> PyTree:
     """For each worker i, y^i + pending messages or those in flight to i + the mean of the memories: [n, ...]."""
-    if jax.tree.leaves(getattr(state, "pendings", ())):
+    if jax.tree.leaves(state.pendings):
         return stacked.add(state.received_params, jax.vmap(stacked.worker_mean)(state.pendings))
-    shares = jnp.where(state.due_steps >= state.num_steps, 1.0 / state.due_steps.shape[1], 0.0)
+    shares = jnp.where(state.due_steps >= t, 1.0 / state.due_steps.shape[1], 0.0)
     return stacked.add(state.received_params, unapplied(state, shares))

@@ -15,7 +15,7 @@ from elastic_jax._io import files, texts
 from elastic_jax.base import Algorithm, Constants, Params, Problem
 from elastic_jax.run import Result
 from proofs_check import listing
-from proofs_check.live import carried
+from proofs_check.live import carried, routed
 from proofs_check.live.answer import Answer
 from proofs_check.live.variant import Variant, promised
 from proofs_check.live.verdict import Verdict, as_json
@@ -27,6 +27,8 @@ WIDTH = 80
 TITLES = {
     "finite": "parameters and views are finite",
     "weights": "each gradient has its proper weight",
+    "gradients": "gradients are computed at the views",
+    "mixing": "mixing is as its matrix says",
     "updates": "updates follow from the gradients",
     "EC:P8": "delays and faults are within limits",
     "EC:I1": "x moves by the weighted updates",
@@ -90,7 +92,10 @@ class Summary:
         for check in self.verdicts:
             if check.verdict == "skipped":
                 continue
-            title = textwrap.shorten(TITLES.get(check.statement) or listing.name(check.statement) or check.what, 39)
+            title = TITLES.get(check.statement) or listing.name(check.statement) or check.what
+            if check.what == routed.EQUATIONS:
+                title = f"{check.id.replace('_', ' ')}: as in its equations"
+            title = textwrap.shorten(title, 39)
             verdict = check.verdict
             if check.first_violated is not None:
                 verdict += f" from step {check.first_violated} on"

@@ -11,7 +11,7 @@ from jax import Array
 
 from elastic_jax import stacked
 from elastic_jax._metrics.missed_updates import mean_of_active
-from elastic_jax.routes._route import length, move_of
+from elastic_jax.routes._route import length, lengths, move_of
 from proofs_check.live import rounding
 from proofs_check.live.rounding import Step
 from proofs_check.live.variant import Variant
@@ -27,11 +27,12 @@ NAMES = {
     "num_other_moves": "1 unless x moves by -α Σ w g",
     "num_parallel": "1 if all n workers have weight 1/n",
     "num_single": "1 if one worker has weight 1",
+    "num_shifts": "1 if the step reports a shift of x that no check has compared",
 }
 """{name: what a step adds}."""
 
 
-def of_step(step: Step, variant: Variant) -> dict[str, Array]:
+def of_step(step: Step, variant: Variant, *, is_shift_checked: bool = False) -> dict[str, Array]:
     """Return what a step adds to each sum, float[]."""
     info = step.info
     step_size = variant.step_size
@@ -53,6 +54,8 @@ def of_step(step: Step, variant: Variant) -> dict[str, Array]:
             "num_other_moves": not step_size or _is_other_move(step, alpha),
             "num_parallel": has_equal_weights & has_all,
             "num_single": has_equal_weights & (k == 1),
+            "num_shifts": not is_shift_checked
+            and _exceeds_rounding(step, length(info.shift), mean(lengths(info.updates))),
         }
     return {name: jnp.asarray(term, float) for name, term in terms.items()}
 
@@ -61,5 +64,10 @@ def _is_other_move(step: Step, alpha: Any) -> Array:
     """Return whether x moves by something else than -α Σ w g, beyond rounding."""
     grad = stacked.weighted_sum(step.info.weights, rounding.only_used(step.info.workers, step.info.grads))
     error = length(stacked.add(move_of(step.info), stacked.scale(alpha, grad)))
-    size = length(step.params) + alpha * jnp.sqrt(step.largest_grad)
+    return _exceeds_rounding(step, error, alpha * jnp.sqrt(step.largest_grad))
+
+
+def _exceeds_rounding(step: Step, error: Array, update_length: Array) -> Array:
+    """Return whether the length `error` is more than rounding explains when an update is added to x."""
+    size = length(step.params) + update_length
     return jnp.asarray(error > rounding.ALLOWANCE * rounding.eps(step.params) * size)

@@ -21,31 +21,31 @@ from jax import Array, lax
 from jax.custom_batching import custom_vmap
 
 from elastic_jax import stacked
+from elastic_jax._methods.roles import field_name
 from elastic_jax.base import Params, PyTree
 from elastic_jax.metrics import Moment
 from proofs_check.live import ledger, rounding
 from proofs_check.live.ledger import Audit, Ledger, Plan
-from proofs_check.live.rounding import Comparison, Step
+from proofs_check.live.rounding import NO_FIELDS, Comparison, Sizes, Step
 
 
 def ledger_of(plan: Plan, state: PyTree, has_route: bool = False) -> Ledger:
     """Return the ledger of a state, from all its rows."""
-    fields = plan.fields.intersection(ledger.OF_ROWS)
-    if has_route and "local_params" in plan.fields:
-        fields = fields.union(ledger.OF_MEETINGS)
+    fields = {*plan.written, *(plan.of_route if has_route else ())}
     fingerprints = {
         ledger.name(field, rows): lax.map(ledger.fingerprint, ledger.leaves(state, field, rows))
         for field in fields
         for rows in {leaf.shape[0] for leaf in jax.tree.leaves(getattr(state, field, ()))}
     }
     params, sizes = _global_params_and_sizes(plan, state) if plan.has_mean else ((), [])
-    error = ledger.mean_error(state) if "tables" in plan.fields else ()
+    error = ledger.mean_error(*(getattr(state, field) for field in plan.averaged)) if plan.averaged else ()
     return Ledger(jnp.ones((), bool), fingerprints, params, sizes, error)
 
 
 def _global_params_and_sizes(plan: Plan, state: PyTree) -> tuple[Params, list[Array]]:
     """Return x of a state, and for each leaf the largest magnitude in the tables of which it is a sum."""
-    return stacked.wide(plan.algorithm.global_params(state)), rounding.largest_in_each(ledger.summed(plan, state))
+    sizes = rounding.largest_in_each([getattr(state, field) for field in plan.summed])
+    return stacked.wide(plan.algorithm.global_params(state)), sizes
 
 
 @custom_vmap
@@ -57,14 +57,16 @@ def _in_any_seed(is_so: Array) -> Array:
 _in_any_seed.def_vmap(lambda _size, _is_batched, is_so: (_in_any_seed(jnp.any(is_so)), False))
 
 
-def measure_step(plan: Plan, old: Ledger, moment: Moment, largest_grad: Array, drift: Array) -> tuple[Step, Ledger]:
+def measure_step(
+    plan: Plan, old: Ledger, moment: Moment, largest_grad: Array, drift: Array, fields: Sizes = NO_FIELDS
+) -> tuple[Step, Ledger]:
     """Return `rounding.measure_step` without reading large tables, and the ledger with x_{t+1}, if that is carried."""
     info = moment.info
     new = old._replace(is_known=jnp.ones((), bool))
     is_regular = ((moment.num_steps + 1) % plan.period == 0) | _in_any_seed(~old.is_known)
     audit = Audit(plan, old, is_regular | _is_last(moment), is_regular)
     if not plan.has_mean:
-        return rounding.measure_step(moment, largest_grad, drift, audit), new
+        return rounding.measure_step(moment, largest_grad, drift, audit, fields=fields), new
 
     updates = stacked.wide(rounding.only_used(info.workers, info.updates))
     move = stacked.add(stacked.weighted_sum(info.weights, updates), info.shift)
@@ -74,7 +76,7 @@ def measure_step(plan: Plan, old: Ledger, moment: Moment, largest_grad: Array, d
     )
     params = stacked.where(old.is_known, old.params, stacked.subtract(new_params, move))
     moment = moment._replace(params=stacked.like(params, info.views), new_params=stacked.like(new_params, info.views))
-    step = rounding.measure_step(moment, largest_grad, drift, audit, [sizes, old.sizes])
+    step = rounding.measure_step(moment, largest_grad, drift, audit, [sizes, old.sizes], fields)
     next_params, next_sizes = stacked.where(is_regular, (new_params, sizes), (expected, jax.tree.leaves(step.sizes)))
     return step, new._replace(params=next_params, sizes=next_sizes)
 
@@ -84,10 +86,10 @@ def _is_last(moment: Moment) -> Array | bool:
 
 
 def is_large(step: Step, field: str) -> bool:
-    """Return whether a field of the state is a large table."""
-    if field in ledger.OF_MEETINGS:
-        field = "local_params"
-    return step.audit is not None and field in step.audit.plan.fields
+    """Return whether a field of the state, given by its role, is a large table."""
+    if step.audit is None:
+        return False
+    return field_name(step.state, field) in {*step.audit.plan.fields, *step.audit.plan.of_route}
 
 
 def audited(step: Step, measure: Callable[[], Comparison]) -> Comparison:
@@ -100,7 +102,7 @@ def is_mean(step: Step, mean: Callable[[PyTree], Params]) -> Comparison:
     """Compare x with `mean(state)`, a sum over workers: before every step, or in audits if the table is large."""
 
     def compare(params: Params, state: PyTree) -> Comparison:
-        return rounding.close(step, stacked.subtract(params, mean(state)), num_terms=rounding.num_terms(step.moment))
+        return rounding.close(step, stacked.subtract(params, mean(state)), num_terms=step.num_terms)
 
     if step.audit is None or not step.audit.plan.has_mean:
         return compare(step.params, step.state)
@@ -129,7 +131,8 @@ def were_read(step: Step, field: str, indices: Array, rows: PyTree, is_used: Arr
     fingerprints = jax.vmap(ledger.fingerprint)(
         [row.astype(leaf.dtype) for row, leaf in zip(leaves, table, strict=True)]
     )
-    is_same = (fingerprints == old_ledger.fingerprints[ledger.name(field, num_rows)][indices]) | ~old_ledger.is_known
+    written = old_ledger.fingerprints[ledger.name(field_name(step.state, field), num_rows)][indices]
+    is_same = (fingerprints == written) | ~old_ledger.is_known
     return rounding.holds(jnp.all(~is_used | (is_same & (indices >= 0) & (indices < num_rows))))
 
 
@@ -166,7 +169,7 @@ def are_stored(
         return is_pending.at[index].set(False), fingerprints.at[index].set(ledger.fingerprint(stored)), errors
 
     assert step.audit is not None
-    name = ledger.name(field, num_rows)
+    name = ledger.name(field_name(step.state, field), num_rows)
     old_ledger = step.audit.ledger
     turn = (indices[0] + 1 if is_ring else step.num_steps) % num_rows
     is_visited = is_written | (all_rows == turn) | _is_last(step.moment) | ~old_ledger.is_known

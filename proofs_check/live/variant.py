@@ -1,19 +1,26 @@
-"""The declarations of a variant: its arguments, the fields of its state, its route and its bound."""
+"""The declarations of a variant: its arguments, the fields of its state, its route, its invariants and its bound."""
 
 from __future__ import annotations
 
 import contextlib
 import math
+from collections.abc import Iterator
+from dataclasses import replace
 from typing import Any
 
 import jax
+import numpy as np
 
-from elastic_jax import compressors
-from elastic_jax._methods import view_gaps
+from elastic_jax import base, compressors, invariants, stacked
+from elastic_jax._methods import roles, view_gaps
+from elastic_jax._methods.declarations import Declarations
+from elastic_jax._methods.membership import Membership
 from elastic_jax.base import Algorithm, Constants, Params
 from elastic_jax.compressors import Compressor
-from elastic_jax.routes._route import find
+from elastic_jax.invariants import Invariant, Views
+from elastic_jax.routes._route import Route, find, locate_fields
 from proofs_check import cases
+from proofs_check.live.rounding import Sizes
 
 NEVER_ENDING = 10**9
 """Staleness in steps, so large that a bound covers it only if it holds for every schedule, not just on average."""
@@ -29,18 +36,11 @@ class Variant:
         """Read the algorithm's declared arguments and the shapes of its state."""
         self.algorithm = algorithm
         self.params = params
-        # variants without these two arguments behave as if they had these values
-        self.declared = {
-            "substitute": False,
-            "quantize_first": True,
-            **algorithm.arguments,
-            **cases.declared(algorithm),
-        }
-
+        self.module = base.module_of(algorithm)
+        self.declared = {**algorithm.arguments, **cases.declared(algorithm)}
         self.state = jax.eval_shape(algorithm.init, jax.random.key(0), params)
-        names = getattr(self.state, "_fields", ())
-        self.fields = frozenset(name for name in names if jax.tree.leaves(getattr(self.state, name)))
         self.reasons = view_gaps.with_params(algorithm, params)
+        self.declarations = Declarations(algorithm, self.state, self.reasons, self.declared)
 
         step_size = self.declared.get("step_size")
         is_sgd = isinstance(step_size, float)
@@ -50,11 +50,91 @@ class Variant:
 
         self.route: Any = find(algorithm, self.state)
         self.no_route = self.route if isinstance(self.route, str) else ""
-        self.compressor = self.declared.get("compressor")
-        self.declared["lost"], self.not_contracted = _loss(self.compressor, params)
+
+        self.views = self._find_views()
+        self.roles = self.roles_in(self.views)
+
+    def roles_in(self, invariant: Invariant | None) -> dict[str, str | None]:
+        """Return {role: field, or None}: by annotation or type, unless an invariant names the field."""
+        found = {role: roles.by_mark(self.state, role) for role in roles.MARKS}
+        names = getattr(self.state, "_fields", ())
+        found["membership"] = next((name for name in names if isinstance(getattr(self.state, name), Membership)), None)
+        return found | dict(invariant.fields if invariant else {})
+
+    def has(self, role: str) -> bool:
+        """Return whether the field with this role in the check of the views holds arrays."""
+        return roles.has_arrays(self.state, self.roles.get(role))
+
+    def fields(self, *wanted: str) -> list[str]:
+        """Return the fields that hold arrays and have one of these roles, or its annotation."""
+        marks = [mark for role in wanted for mark in roles.MARKS.get(role, ())]
+        names = dict.fromkeys([*map(self.roles.get, wanted), *roles.marked(self.state, *marks)])
+        return [name for name in names if name and roles.has_arrays(self.state, name)]
+
+    def is_stacked(self, name: str) -> bool:
+        """Return whether a field like the parameters has leading axes."""
+        return bool(jax.tree.leaves(getattr(self.state, name))[0].ndim > np.ndim(jax.tree.leaves(self.params)[0]))
+
+    def part(self, kind: Any) -> Any:
+        """Return the only argument that is a part of this type; None if there is none, or several."""
+        return roles.part(self.declared, kind)
+
+    @property
+    def can_be_lighter(self) -> bool:
+        """Whether an argument in `LIGHTER_BY` is set."""
+        return any(self.declared.get(name) is not None for name in getattr(self.module, "LIGHTER_BY", ()))
+
+    @property
+    def steps_in_a_row(self) -> Any:
+        """The value of the argument `IN_A_ROW`, a number or one for each worker; 1 without it."""
+        return self.declared.get(getattr(self.module, "IN_A_ROW", ""), 1)
+
+    @property
+    def sizes(self) -> Sizes:
+        """The fields that determine rounding errors."""
+        estimates = (each.fields["estimates"] for each in self.declarations.invariants if each.kind == "near_estimates")
+        stored = self.fields(
+            "received_params", "history", "older_params", "local_params", "lost_params", "pushed_params"
+        )
+        kept = [*stored, *filter(None, estimates), *sorted(self.reasons - base.REASONS)]
+        sent = self.fields("memories", "writes", "pendings", "messages", "stand_ins")
+        memories = sum(self._num_rows("memories"))
+        return Sizes(tuple(kept), tuple(sent), sum(self._terms_of_sums()), memories)
+
+    def _num_rows(self, *wanted: str) -> list[int]:
+        return [stacked.num_rows(getattr(self.state, name)) for name in self.fields(*wanted) if self.is_stacked(name)]
+
+    def _terms_of_sums(self) -> Iterator[int]:
+        yield from self._num_rows("pendings", "local_params", "pushed_params")
+        yield from (num_rows**2 for num_rows in self._num_rows("writes"))
+        for name in self.fields("messages"):
+            num_slots, n = jax.tree.leaves(getattr(self.state, name))[0].shape[:2]
+            yield num_slots**2 * n  # (1/n) Σ over slots and senders
+
+    def _find_views(self) -> Views | None:
+        """Return the check of the views: that in `INVARIANTS`, else the route's, else what the annotations say."""
+        if declared := next((each for each in self.declarations.invariants if isinstance(each, Views)), None):
+            return declared
+
+        route = getattr(self.module, "ROUTE", None)  # also with an option that it does not cover
+        route = locate_fields(route, self.state) if isinstance(route, Route) else None
+        if isinstance(route, Route) and route.views is not None:
+            marked = {role: name for role, name in route.names.items() if role in roles.MARKS}
+            named = {
+                role: route.names.get(name, name if hasattr(self.state, name) else None) if name else None
+                for role, name in route.views.fields.items()
+            }
+            return replace(route.views, fields=marked | named)
+
+        if self.reasons <= {view_gaps.CORRECTED}:
+            return invariants.at_x()
+        if self.reasons == {view_gaps.UNSENT}:
+            return invariants.unsent()
+        is_own = view_gaps.UNMIXED in self.reasons and self.reasons <= view_gaps.OF_OWN_PARAMS
+        return invariants.own_params() if is_own else None
 
 
-def _loss(compressor: Compressor | None, params: Params) -> tuple[float, str]:
+def fraction_lost(compressor: Compressor | None, params: Params) -> tuple[float, str]:
     """Return γ, the largest fraction of a squared norm that is lost, and why it does not bound that of each message."""
     lost = 0.0 if compressor is None else compressors.residual_fraction(compressor, params)
     if lost is None:
@@ -64,7 +144,7 @@ def _loss(compressor: Compressor | None, params: Params) -> tuple[float, str]:
 
 def promised(variant: Variant) -> float | str:
     """Return the variant's bound on ‖x - v‖² in every run for M = 1, or why there is none."""
-    if variant.compressor is not None and not variant.compressor.is_pathwise:
+    if not all(compressor.is_pathwise for compressor in roles.parts(variant.declared, Compressor)):
         return IN_EXPECTATION
     if averaged := cases.averages_over(variant.algorithm, NEVER_ENDING):
         return f"the bound is an average over `{averaged[0]}`; EC:E2 has one for a single schedule"
@@ -75,6 +155,24 @@ def promised(variant: Variant) -> float | str:
     if not math.isclose(4 * small, large, rel_tol=1e-9):
         return "the bound is not proportional to M²"
     return float(small)
+
+
+def longest_distance(variant: Variant, num_steps: int) -> float:
+    """Return the ‖x - v‖ / (α M) that a run of so many steps can reach if nothing is ever communicated.
+
+    A late view misses at most all moves of x. A worker with parameters of its own can also move the opposite way.
+    """
+    only_misses = variant.reasons <= {view_gaps.LATE, view_gaps.LATE_LEAVES, view_gaps.UNSENT, view_gaps.UNSEEN}
+    factor = 1 if only_misses else max(1, 2 * (1 - 1 / variant.algorithm.num_workers))
+    return float(factor * (num_steps - 1) * np.max(variant.steps_in_a_row))
+
+
+def is_out_of_reach(variant: Variant, num_steps: int) -> bool:
+    """Return whether the variant's bound for every run is so large that no run of this length could exceed it."""
+    bound = None if variant.not_sgd else promised(variant)
+    if not isinstance(bound, float) or bound == 0:
+        return False
+    return bool(bound**0.5 >= variant.step_size * longest_distance(variant, num_steps) * (1 - 1e-9))
 
 
 def declared_distance(algorithm: Algorithm, params: Params, largest_grad: float, known: Constants) -> float | None:

@@ -69,7 +69,7 @@ def verdict(check: Check, record: Record | None, resolution: float = math.inf) -
     worst_seed = int(np.argmax(np.where(np.isnan(worst), np.inf, worst)))
     violated = first_violations[first_violations >= 0]
     outcome = "holds"
-    reason = ""
+    reason = check.reason
     if violated.size:
         outcome = "violated"
     elif 1 <= resolution < math.inf:
@@ -91,7 +91,8 @@ def verdict(check: Check, record: Record | None, resolution: float = math.inf) -
 def describe_violation(found: Verdict) -> str:
     """Return one line about a violated check."""
     worst = "" if found.worst is None else f"; its worst ratio so far is {found.worst:.3g}, at step {found.worst_step}"
-    return f"{found.statement} is violated at step {found.first_violated}: {found.what}{worst}"
+    guess = f"; {found.reason}" if found.reason else ""
+    return f"{found.statement} is violated at step {found.first_violated}: {found.what}{worst}{guess}"
 
 
 def table(found: Sequence[Verdict]) -> Table:
@@ -101,9 +102,11 @@ def table(found: Sequence[Verdict]) -> Table:
     for check in found:
         worst = "" if check.worst is None else f"{check.worst:.3g}"
         where = "" if check.worst_step is None else str(check.worst_step)
-        text = f"{check.verdict}: {check.reason}" if check.reason else check.verdict
+        text = check.verdict
         if check.first_violated is not None:
             text += f" from step {check.first_violated} on"
+        if check.reason:
+            text += f": {check.reason}"
         statement = f"{check.statement} ({GROUPS[check.id]})" if check.id in GROUPS else listing.named(check.statement)
         rows.add_row(statement, check.what, str(check.num_steps), worst, where, text)
     return rows

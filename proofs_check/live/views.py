@@ -1,15 +1,15 @@
 """Checks of the views: the identities for x_t - v_t^i (EC:I2 to EC:I11, PS:I1), each within one step.
 
-The fields of the state say why views differ from x_t (see `view_gaps`), and for each set of reasons a function knows
-what x_t - v_t^i must be. It is computed from the state before the step. If the state does not keep what is missing,
-the check computes what this step adds to it instead, and draws the schedule again from the step's key. If no function
-matches the reasons, the check is skipped with an explanation; it never passes.
+The variant's route or its invariants name the check, and for each a function knows what x_t - v_t^i must be. It is
+computed from the state before the step, whose fields are read by their roles. If the state does not keep what is
+missing, the check computes what this step adds to it instead, and draws the schedule again from the step's key. Without
+a check that fits, the result is "skipped", with an explanation; it never passes.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from functools import partial
+from collections.abc import Callable
+from functools import partial, reduce
 from typing import Any
 
 import jax
@@ -17,97 +17,112 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array
 
-from elastic_jax import links, stacked
-from elastic_jax._methods import membership, view_gaps
-from elastic_jax.base import PyTree
+from elastic_jax import base, links, stacked
+from elastic_jax._methods import membership, roles, view_gaps
+from elastic_jax.barriers import Barrier
+from elastic_jax.base import Params, PyTree
+from elastic_jax.crashes import CrashModel
+from elastic_jax.reads import ReadModel
+from elastic_jax.schedules import Schedule
+from elastic_jax.shares import Shares
 from proofs_check.live import messages, rounding, tables
 from proofs_check.live.carried import Check
 from proofs_check.live.messages import differs_by
 from proofs_check.live.rounding import Comparison, Step
+from proofs_check.live.variant import Variant
 
 DIFFERENCE = "difference between x and the views"
 """Description of a check that is skipped."""
 
-FIELDS = {
-    view_gaps.UNSENT: "memories",
-    view_gaps.UNMIXED: "local_params",
-    view_gaps.BEGUN: "read_params",
-    view_gaps.PUSHED: "pushed_params",
+NEEDED = {
+    "ring": "history",
+    "late_leaves": "history",
+    "own_params": "local_params",
+    "pushed": "pushed_params",
+    "unseen_writes": "writes",
+    **dict.fromkeys(("in_flight", "dropped", "unheard", "late_at_barrier"), "received_params"),
 }
-"""{reason: the name that the field with this mark must have}."""
+"""{kind of `Views`: the role of the annotated field without which it cannot be checked}."""
 
 
-def check(reasons: frozenset[str], fields: frozenset[str], declared: Mapping[str, Any]) -> Check:
-    """Return the check of x_t - v_t^i for a variant, skipped with an explanation if none matches.
-
-    Args:
-        reasons: why its views differ from x_t, from `view_gaps`.
-        fields: the fields of its state that hold arrays.
-        declared: the bound arguments of the variant, {name: value}.
-    """
-    for reason, name in FIELDS.items():
-        if reason in reasons and name not in fields:
-            hint = f"rename the field of State that is marked {reason.capitalize()} to {name}, or it cannot be found"
-            return Check("EC:I", DIFFERENCE, reason=hint)
-
-    # variants with the same reason can store different fields, and each check also covers how its fields change
-    if reasons <= {view_gaps.CORRECTED} and "schedule" not in declared:
-        return Check("EC:I2", "v = x", partial(differs_by, missing=None))
-    if reasons == {view_gaps.LATE} and "history" in fields:
-        return Check("EC:I2", "v is x of `staleness` steps ago", _past)
-    if reasons - {view_gaps.PREDICTED} == {view_gaps.LATE_LEAVES} and "leaf_delays" in declared:
-        return Check("PL:I1", "each leaf of v is that of x as many steps ago as it is late", _compare_late_leaves)
-    if "schedule" in declared and reasons <= {view_gaps.LATE}:
-        what = "v is x of `staleness` steps ago, as the schedule drawn anew says; so is what is kept"
-        return Check("EC:I2", what, _compare_with_schedule)
-    if "schedule" in declared and reasons == {view_gaps.DOWNLOADED} and "local_steps" in declared:
-        what = "v is x of `staleness` steps ago, as the schedule drawn anew says, and the worker's own steps since"
-        return Check(
-            "EC:I2", what, partial(_compare_with_schedule, field="downloaded_params", number=declared["local_steps"])
+def check(variant: Variant) -> Check:
+    """Return the check of x_t - v_t^i for a variant, skipped with an explanation if it has none."""
+    if variant.views is None:
+        reason = (
+            f"views differ from x_t by what is {', '.join(sorted(variant.reasons))}, and neither a route nor "
+            "`INVARIANTS` names a check of that"
         )
-    if reasons - {view_gaps.CORRECTED} == {view_gaps.LATE} and {"snapshots", "read_steps"} <= fields:
+        return Check("EC:I", DIFFERENCE, reason=view_gaps.missing_marks_hint(variant.reasons) or reason)
+
+    kind = variant.views.kind
+    if missing := [name for name in variant.views.fields.values() if name and not hasattr(variant.state, name)]:
+        return Check("EC:I", DIFFERENCE, reason=f"the state has no field `{missing[0]}`")
+    if kind in NEEDED and not variant.has(NEEDED[kind]):
+        mark = base.mark(roles.MARKS[NEEDED[kind]][0]).capitalize()
+        return Check("EC:I", DIFFERENCE, reason=f"exactly one field of the state must be annotated {mark}[...]")
+    if NEEDED.get(kind) == "received_params":
+        return _check_of_messages(variant, kind)
+
+    memories = variant.fields("memories")
+    if kind == "ring":
+        return Check("EC:I2", "v is x of `staleness` steps ago", _past)
+    if kind == "late_leaves":
+        return Check("PL:I1", "each leaf of v is that of x as many steps ago as it is late", _compare_late_leaves)
+    if kind == "snapshots" and variant.has("snapshots"):
         return Check("EC:I2", "v is x of `staleness` steps ago", _compare_with_snapshots)
-    if reasons == {view_gaps.UNSENT}:
-        return Check("EC:I7", "x - v = mean of the memories", _unsent)
-    if reasons == {view_gaps.UNMIXED, view_gaps.BEGUN}:
-        return Check("EC:I11", "v = own parameters when it began, x their mean now", _compare_with_read_params)
-    if reasons - {view_gaps.ANCHORED} == {view_gaps.UNMIXED}:
-        return Check("EC:I11", "v = own parameters, whose mean is x", _unmixed)
-    if reasons == {view_gaps.UNMIXED, view_gaps.UNSENT}:
-        return Check("EC:I11", "v = own parameters; x = mean of these and the memories", _unmixed)
-    if reasons == {view_gaps.PUSHED} and "shares" in declared:
+    if kind == "on_schedule":
+        return _check_of_schedule(variant)
+    if kind == "own_params":
+        return _check_of_own_params(variant)
+    if kind == "unsent" and memories:
+        return Check("EC:I7", "x - v = mean of the memories", partial(_unsent, variant=variant))
+    if kind == "pushed":
         what = "v = numerator over its weight; x = their mean with what is in flight; weights are pushed, and sum to n"
-        return Check("PS:I1", what, _compare_push_sum)
-    if reasons - {view_gaps.UNSENT} == {view_gaps.UNSEEN} and "reads" in declared:
-        id = "EC:I9" if view_gaps.UNSENT in reasons else "EC:I6"
-        return Check(id, "x - v = unseen coordinates of recent writes", _compare_unseen_writes)
-    if reasons - {view_gaps.UNSENT, view_gaps.SUBSTITUTED} == {view_gaps.UNDELIVERED}:
-        undelivered = _choose_message_check(reasons, fields, declared)
-        if undelivered is not None:
-            return undelivered
-
-    reason = f"views differ from x_t by what is {', '.join(sorted(reasons))}, and no check here knows how much that is"
-    return Check("EC:I", DIFFERENCE, reason=view_gaps.missing_marks_hint(reasons) or reason)
+        return Check("PS:I1", what, partial(_compare_push_sum, shares=variant.part(Shares)))
+    if kind == "unseen_writes":
+        compare = partial(_compare_unseen_writes, reads=variant.part(ReadModel))
+        return Check("EC:I9" if memories else "EC:I6", "x - v = unseen coordinates of recent writes", compare)
+    return Check("EC:I2", "v = x", partial(differs_by, missing=None))  # also if memories or snapshots are switched off
 
 
-def _choose_message_check(reasons: frozenset[str], fields: frozenset[str], declared: Mapping[str, Any]) -> Check | None:
-    is_unsent = view_gaps.UNSENT in reasons
-    substitution_id = "EC:I3" if declared["substitute"] else None
-    if "pendings" in fields and not is_unsent:
-        return Check(substitution_id or "EC:I5", "x - v = what is pending", messages.pending)
-    if {"messages", "due_steps"} <= fields:
+def _check_of_schedule(variant: Variant) -> Check:
+    schedule = variant.part(Schedule)
+    if schedule is None:
+        return Check("EC:I", DIFFERENCE, reason="exactly one argument must be a `schedules.Schedule`")
+    link = links.check(variant.part(links.Link))
+    compare = partial(_compare_with_schedule, schedule=schedule, link=link, number=variant.steps_in_a_row)
+    what = "v is x of `staleness` steps ago, as the schedule drawn anew says"
+    has_local_steps = view_gaps.DOWNLOADED in variant.reasons
+    return Check(
+        "EC:I2", what + (", and the worker's own steps since" if has_local_steps else "; so is what is kept"), compare
+    )
+
+
+def _check_of_own_params(variant: Variant) -> Check:
+    if variant.has("read_params"):
+        return Check("EC:I11", "v = own parameters when it began, x their mean now", _compare_with_read_params)
+    what = "v = own parameters, whose mean is x"
+    if view_gaps.UNSENT in variant.reasons:
+        what = "v = own parameters; x = mean of these and the memories"
+    return Check("EC:I11", what, partial(_unmixed, variant=variant))
+
+
+def _check_of_messages(variant: Variant, kind: str) -> Check:
+    substitution_id = "EC:I3" if variant.declared.get("substitute") else None
+    if kind == "in_flight":
+        is_unsent = variant.has("memories")
         what = "x - v = messages on their way" + (" and memories" if is_unsent else "")
         return Check("EC:I8" if is_unsent else substitution_id or "EC:I2", what, messages.in_flight)
-    if is_unsent or view_gaps.SUBSTITUTED in reasons:
-        return None
-    if "crashes" in declared and "is_alive" in fields:
-        return Check(substitution_id or "EC:I4", "x - v grows by what was not heard of the dying", messages.unheard)
-    if "num_missing" in fields:
-        return Check(substitution_id or "EC:I2", "x - v grows by what was dropped", messages.dropped)
-    if "barrier" in declared:
-        id = "EC:I10" if declared["barrier"].over == "layers" else substitution_id or "EC:I2"
-        return Check(id, "x - v = what was late at the barrier", messages.late)
-    return None
+    if kind == "unheard":
+        compare = partial(messages.unheard, crashes=variant.part(CrashModel))
+        return Check(substitution_id or "EC:I4", "x - v grows by what was not heard of the dying", compare)
+    if kind == "late_at_barrier":
+        barrier = variant.part(Barrier)
+        id = "EC:I10" if barrier.over == "layers" else substitution_id or "EC:I2"
+        return Check(id, "x - v = what was late at the barrier", partial(messages.late, barrier=barrier))
+    if variant.has("pendings"):
+        return Check(substitution_id or "EC:I5", "x - v = what is pending", messages.pending)
+    return Check(substitution_id or "EC:I2", "x - v grows by what was dropped", messages.dropped)
 
 
 def _past(step: Step) -> Comparison:
@@ -175,22 +190,24 @@ def _compare_with_snapshots(step: Step) -> Comparison:
     )
 
 
-def _compare_with_schedule(step: Step, *, field: str = "snapshots", number: int | tuple[int, ...] = 1) -> Comparison:
+def _compare_with_schedule(
+    step: Step, *, schedule: Schedule, link: links.Link, number: int | tuple[int, ...]
+) -> Comparison:
     """Workers, views, staleness and seconds match the schedule, which is drawn again from the key of the step.
 
     Workers that read in this step must also store what they read, x_t or x_{t+1}.
 
     Args:
         step: the step.
-        field: the field of the state with the parameters that workers have read, one row per slot.
+        schedule: of the variant; the parameters that workers have read are in `snapshots`, one row per slot.
+        link: of the variant.
         number: the number of successive local steps H, or one number per worker. After the first step, each view is
             the previous view plus its update. Slots for more steps than a worker takes are unused.
     """
-    schedule = step.schedule
     info = step.info
     t = step.num_steps
     params = step.params
-    seconds = links.round_trip_seconds(step.link, params)
+    seconds = links.round_trip_seconds(link, params)
     _, this_round = schedule.next_round(step.schedule_key, step.state.schedule_state, t, seconds)
 
     max_steps = int(np.max(number))
@@ -216,8 +233,8 @@ def _compare_with_schedule(step: Step, *, field: str = "snapshots", number: int 
             )
             return stacked.where(this_round.next_reads[last] > t, step.new_params, params)
 
-        comparisons.append(tables.were_read(step, field, this_round.slots, first_views, is_old))
-        comparisons.append(tables.are_stored(step, field, this_round.kept_slots, row_to_store))
+        comparisons.append(tables.were_read(step, "snapshots", this_round.slots, first_views, is_old))
+        comparisons.append(tables.are_stored(step, "snapshots", this_round.kept_slots, row_to_store))
 
     reached = stacked.add(info.views, info.updates)
     expected = jax.tree.map(partial(_successive_views, number=max_steps), views, reached)
@@ -234,12 +251,30 @@ def _successive_views(first: Array, reached: Array, *, number: int) -> Array:
     return jnp.concatenate([first[:, None], rows[:, :-1]], axis=1).reshape(reached.shape)
 
 
-def _unsent(step: Step) -> Comparison:
-    """x_t - v_t = (1/k) Σ_i e_t^i, for k active workers."""
+def _unsent(step: Step, *, variant: Variant) -> Comparison:
+    """x_t - v_t = (1/k) Σ_i e_t^i for k active workers, plus memories without rows; or what x counts of them all."""
     k = step.info.workers.shape[0]
-    memories = step.state.memories
-    held = stacked.weighted_sum(jnp.full(stacked.num_rows(memories), 1.0 / k), memories)
-    return differs_by(step, stacked.broadcast(held, k))
+    state = step.state.whole_state
+    held = _sum_of_memories(variant, state, lambda num_rows: jnp.full(num_rows, 1.0 / k))
+    return rounding.best(
+        *(differs_by(step, stacked.broadcast(part, k)) for part in (held, _memories_in_x(variant, state)))
+    )
+
+
+def _sum_of_memories(variant: Variant, state: Any, weights: Callable[[int], Array]) -> Params:
+    """Return the sum of all `Unsent` fields; one with r rows is summed with `weights(r)`, float[r]."""
+
+    def total(name: str) -> Params:
+        memory = getattr(state, name)
+        return stacked.weighted_sum(weights(stacked.num_rows(memory)), memory) if variant.is_stacked(name) else memory
+
+    return reduce(stacked.add, map(total, variant.fields("memories")))
+
+
+def _memories_in_x(variant: Variant, state: Any) -> Params:
+    """Return what the memories add to x by the variant's `global_params`, whatever their sign and unit."""
+    emptied = {name: stacked.zeros(getattr(state, name), is_wide=False) for name in variant.fields("memories")}
+    return stacked.subtract(*map(variant.algorithm.global_params, (state, state._replace(**emptied))))
 
 
 def _compare_with_read_params(step: Step) -> Comparison:
@@ -257,10 +292,10 @@ def _compare_with_read_params(step: Step) -> Comparison:
 
 def _is_mean(step: Step, mean: PyTree) -> Comparison:
     """x_t = `mean`, a sum over workers that are all active."""
-    return rounding.close(step, stacked.subtract(step.params, mean), num_terms=rounding.num_terms(step.moment))
+    return rounding.close(step, stacked.subtract(step.params, mean), num_terms=step.num_terms)
 
 
-def _unmixed(step: Step) -> Comparison:
+def _unmixed(step: Step, *, variant: Variant) -> Comparison:
     """Views are the workers' rows, and x is the mean of all rows and of their memories, weighted like the updates.
 
     If these weights do not add up to 1, the anchor or the auxiliary rows have the rest.
@@ -269,30 +304,32 @@ def _unmixed(step: Step) -> Comparison:
     state = step.state
     local = state.local_params
     num_rows = stacked.num_rows(local)
-    if isinstance(getattr(state, "membership", None), membership.Membership):
+    if state.membership:
         return _compare_with_present_workers(step)
 
     all_active = info.workers.shape[0] == num_rows
     # A step may change any row, so that fingerprints are of no use. XLA reads the rows once if the step takes the same.
-    active_rows = local if all_active else stacked.take_rows(local, getattr(state, "next_workers", info.workers))
+    indices = state.active if variant.has("active") else info.workers
+    active_rows = local if all_active else stacked.take_rows(local, indices)
     weight = jnp.max(info.weights)  # idle workers have weight 0 in `Info`, but their rows count in the mean
-    if step.declared.get("step_weights") is not None:  # these shorten the steps, and do not weight the rows
+    if variant.can_be_lighter:  # that shortens the steps, and does not weight the rows
         weight = jnp.full_like(weight, 1 / num_rows)
     weights = jnp.where(info.workers < 0, weight, info.weights) if all_active else jnp.broadcast_to(weight, (num_rows,))
 
-    def weighted_mean(state: Any) -> PyTree:
+    def weighted_mean(state: Any, held: Callable[[Any], Params] | None = None) -> PyTree:
         mean = stacked.weighted_sum(weights, state.local_params)
-        rest = 1.0 - jnp.sum(weights)
-        if hasattr(state, "anchor_params"):
-            mean = stacked.add(mean, stacked.scale(rest, state.anchor_params))
-        if jax.tree.leaves(getattr(state, "auxiliary_params", ())):
-            mean = stacked.add(mean, stacked.scale(rest, stacked.worker_mean(state.auxiliary_params)))
-        if hasattr(state, "memories"):
-            mean = stacked.add(mean, stacked.weighted_sum(weights, state.memories))
-        return mean
+        for name in variant.fields("anchor_params", "auxiliary_params"):
+            anchors = getattr(state.whole_state, name)
+            anchor = stacked.worker_mean(anchors) if variant.is_stacked(name) else anchors
+            mean = stacked.add(mean, stacked.scale(1.0 - jnp.sum(weights), anchor))
+        return mean if held is None else stacked.add(mean, held(state.whole_state))
 
+    readings: list[Any] = [None]
+    if variant.fields("memories"):
+        readings = [partial(_sum_of_memories, variant, weights=lambda _: weights), partial(_memories_in_x, variant)]
+    is_mean = rounding.best(*(tables.is_mean(step, partial(weighted_mean, held=held)) for held in readings))
     errors = rounding.only_used(info.workers, stacked.subtract(info.views, active_rows))
-    return rounding.worst(rounding.close(step, errors), tables.is_mean(step, weighted_mean))
+    return rounding.worst(rounding.close(step, errors), is_mean)
 
 
 def _compare_with_present_workers(step: Step) -> Comparison:
@@ -306,7 +343,7 @@ def _compare_with_present_workers(step: Step) -> Comparison:
     return rounding.worst(rounding.close(step, errors), _is_mean(step, mean))
 
 
-def _compare_push_sum(step: Step) -> Comparison:
+def _compare_push_sum(step: Step, *, shares: Shares) -> Comparison:
     """A view times its push-sum weight is the numerator, and x is the mean of all numerators with those in flight.
 
     Weights are positive and add up to n. The shares are drawn again from the key of the step, and must turn the old
@@ -317,7 +354,7 @@ def _compare_push_sum(step: Step) -> Comparison:
     n = weights.shape[0]
     total = jnp.sum(weights)
     mean = stacked.worker_mean(state.pushed_params)
-    retained, arriving = step.shares.push(step.schedule_key, step.num_steps, weights)
+    retained, arriving = shares.push(step.schedule_key, step.num_steps, weights)
     if jax.tree.leaves(state.messages):
         delay = state.message_weights.shape[0]
         total = total + jnp.sum(state.message_weights)
@@ -339,14 +376,13 @@ def _compare_push_sum(step: Step) -> Comparison:
     )
 
 
-def _compare_unseen_writes(step: Step) -> Comparison:
+def _compare_unseen_writes(step: Step, *, reads: ReadModel) -> Comparison:
     """x_t - v_t is the part of the last τ writes that the read model hides, plus the sum of all memories.
 
     The read model is drawn again from the key of the step. The ring buffer of writes must store the newest one.
     """
     t = step.num_steps
     state = step.state
-    reads = step.reads
     num_rows = stacked.num_rows(state.writes)
     ages = jnp.arange(1, reads.max_delay + 1, dtype=jnp.int32)
     # the rows before this step, which overwrites the oldest one
@@ -368,6 +404,6 @@ def _compare_unseen_writes(step: Step) -> Comparison:
             storage_check, tables.is_mean(step, lambda state: add_memories(state.params, state))
         )
         step = step._replace(moment=step.moment._replace(params=state.params))
-    elif jax.tree.leaves(getattr(state, "memories", ())):
+    elif jax.tree.leaves(state.memories):
         missing = add_memories(missing, state)
     return rounding.worst(differs_by(step, stacked.broadcast(missing, 1)), storage_check)

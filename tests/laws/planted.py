@@ -356,6 +356,29 @@ LATE = {"delays": delays.constant(3)}
 COMPLETE = {"topology": topologies.complete}
 LOSES_TRACK = partial(_after, _lost_tracking)
 
+
+def _gradients_at_x(build: Any, oracle: Any, **arguments: Any) -> base.Algorithm:
+    algorithm = build(oracle, **arguments)
+
+    def step(key: Any, state: Any, data: Any, *, oracle: Any, **bound: Any) -> Any:
+        fresh = stacked.broadcast(algorithm.global_params(state), algorithm.num_workers)
+        return algorithm.step(key, state, data, oracle=lambda keys, _, *rest: oracle(keys, fresh, *rest))
+
+    return algorithm._replace(step=partial(step, **algorithm.step.keywords))
+
+
+def _gradients_of_one_worker(build: Any, oracle: Any, **arguments: Any) -> base.Algorithm:
+    return build(lambda keys, views, data, workers: oracle(keys, views, data, 0 * workers), **arguments)
+
+
+def _averaged_at_once(_: Any, state: Any, info: base.Info) -> Any:
+    return state._replace(local_params=stacked.subtract(state.local_params, _centred(state.local_params))), info
+
+
+def _without_outer_momentum(old: Any, state: Any, info: base.Info) -> Any:
+    return state._replace(outer_opt_states=old.outer_opt_states), info
+
+
 BUGS = [
     _bug("view one step too old", laws.law_ages, "delayed_sgd", _view_too_old, **LATE),
     _bug("view older than marked", laws.law_marks, "delayed_sgd", _view_too_old, **LATE),
@@ -399,7 +422,10 @@ BUGS = [
     _bug("another worker named", laws.law_mass, "parameter_server_sgd", partial(_after, _wrong_worker)),
     _bug("a contribution of nobody", laws.law_unused_slots, "parameter_server_sgd", partial(_after, _nobody)),
     _bug("bound too small", laws.law_consistency, "local_sgd", partial(_scaled_bound, 0.01)),
-    _bug("bound vacuous", laws.law_consistency, "local_sgd", partial(_scaled_bound, 1e4)),
+    _bug("gradients at x", laws.law_gradients, "delayed_sgd", _gradients_at_x),
+    _bug("gradients of worker 0", laws.law_gradients, "synchronous_sgd", _gradients_of_one_worker),
+    _bug("averages unpaid (route)", laws.law_route, "local_sgd", partial(_after, _averaged_at_once), period=3),
+    _bug("outer momentum lost", laws.law_route, "outer_optimizer_sgd", partial(_after, _without_outer_momentum)),
     _bug("hidden state", laws.law_nothing_hidden, "delayed_sgd", _hidden_counter),
     _bug("seeds that see each other", laws.law_vmaps_over_seeds, "synchronous_sgd", _neighbouring_seeds),
     _bug("the neighbour's key in a loop", laws.law_strategies, "local_sgd", HANDED_ON, period=3),

@@ -125,6 +125,18 @@ def test_the_global_step_is_the_weighted_sum_of_updates(case):
 
 
 @over(SINGLE)
+def test_gradients_are_computed_at_the_views(case):
+    """G = g_i(v), on quadratics without noise."""
+    laws.law_gradients(case)
+
+
+@over(SINGLE)
+def test_steps_take_their_route(case):
+    """The new state is as the route and the equations among the invariants say."""
+    laws.law_route(case)
+
+
+@over(SINGLE)
 def test_updates_are_minus_step_size_times_gradients(case):
     """This holds for plain SGD. If the compressor is declared to lose mass, updates are C(-α g)."""
     laws.law_updates(case)

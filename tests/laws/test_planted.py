@@ -1,6 +1,7 @@
 """Every law can fail: each planted bug is rejected by the law that is responsible for it."""
 
 import inspect
+from functools import partial
 from types import SimpleNamespace
 
 import jax
@@ -13,7 +14,7 @@ from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.laws import _contract, runs
 from elastic_jax.oracles import strategies
 from laws.cases import DEFAULTS
-from laws.planted import BUGS
+from laws.planted import BUGS, _bug, _scaled_bound
 
 pytestmark = pytest.mark.slow
 
@@ -23,6 +24,14 @@ def test_a_planted_bug_is_caught(bug):
     """The law must raise `AssertionError`, which shows that it reached its comparison."""
     with pytest.raises(AssertionError):
         bug.law(bug.case)
+
+
+def test_a_loose_bound_is_a_warning_and_no_broken_law():
+    case = _bug("bound vacuous", laws.law_consistency, "local_sgd", partial(_scaled_bound, 1e4)).case
+    with pytest.warns(laws.LooseBoundWarning, match="the bound is loose"):
+        laws.law_consistency(case)
+    finding = laws._check_law(laws.law_consistency, case)
+    assert (finding.verdict, finding.reason[:18]) == (laws.HOLDS, "the bound is loose")
 
 
 def test_every_law_catches_a_bug():

@@ -33,7 +33,7 @@ FILES = list(MODULES.values())
 
 PARTS = (
     "_methods _metrics barriers clocks compensations compressors crashes data deadlines delays devices drops links "
-    "members mixings oracles periods problems reads routes schedules shares topologies"
+    "invariants members mixings oracles periods problems reads routes schedules shares topologies"
 )
 PROOFS = (
     "evidence record statistics",
@@ -51,6 +51,7 @@ LEVELS = {
     **dict.fromkeys(("base", "stacked"), 1),
     **dict.fromkeys(("_engine.forward_pass", "_engine.packing"), 2),
     **dict.fromkeys(PARTS.split(), 2),
+    "_compat.undeclared": 2,
     "algorithms": 3,
     "_core.by_name": 4,
     "laws": 5,

@@ -12,15 +12,19 @@ from jax import Array
 from elastic_jax import reads as read_models, stacked
 from elastic_jax._methods import stages
 from elastic_jax.compressors import Compressor
+from elastic_jax.invariants import Views
 from elastic_jax.routes import Accounts, Flow, Step, lengths, route
-from elastic_jax.routes._delays import is_arriving, recent_moves, serve
+from elastic_jax.routes._delays import OF_SERVERS, SNAPSHOTS, is_arriving, recent_moves, serve
 from elastic_jax.routes._messages import missing_shares, send
+from elastic_jax.routes._outer import optimize, rounding_of_mean, with_slack
 from elastic_jax.routes._route import include_idle, length
 
 
 @route(
     "messages",
     "due_steps",
+    optional=("lost_params", "num_lost", "received_params", "memories"),
+    views=Views("in_flight", {name: name for name in ("messages", "due_steps", "lost_params")}),
     shapes=lambda max_delay, num_workers: [(max_delay + 1, num_workers), num_workers, num_workers],
 )
 def messages(
@@ -77,7 +81,13 @@ def messages(
     return Flow([in_flight, held, lost], views, params, schedule=counters, info={"weights": 1 / n})
 
 
-@route("writes", "memories", shapes=lambda max_delay, num_workers: [max_delay + 1, num_workers])
+@route(
+    "writes",
+    "memories",
+    "params",
+    views=Views("unseen_writes", {"params": "params"}),
+    shapes=lambda max_delay, num_workers: [max_delay + 1, num_workers],
+)
 def shared_memory(step: Step, *, reads: Any, max_delay: int, compressor: Compressor, num_workers: int) -> Flow:
     """A view misses the sum of the memories, and some coordinates of recent writes, which are at most as long."""
     state = step.state
@@ -96,7 +106,9 @@ def shared_memory(step: Step, *, reads: Any, max_delay: int, compressor: Compres
     )
 
 
-@route("history", shapes=lambda leaf_delays, params: [stages.longest(leaf_delays, params) + 1])
+@route(
+    "history", views=Views("late_leaves"), shapes=lambda leaf_delays, params: [stages.longest(leaf_delays, params) + 1]
+)
 def pipeline(step: Step, *, leaf_delays: stages.LeafDelays, prediction: float, num_workers: int) -> Flow:
     """A leaf misses its part of the last τ moves, and has p τ times that of the move before them too much."""
     delays = jax.tree.leaves(leaf_delays(step.params))
@@ -109,7 +121,7 @@ def pipeline(step: Step, *, leaf_delays: stages.LeafDelays, prediction: float, n
     )
 
 
-@route("num_come")
+@route(*OF_SERVERS, "num_come", "num_awaited", views=SNAPSHOTS)
 def buffered_server(step: Step, *, waiting: str) -> Flow:
     """As `routes.server`, but workers that wait read only when K gradients have come."""
     state = step.state
@@ -120,7 +132,7 @@ def buffered_server(step: Step, *, waiting: str) -> Flow:
     return serve(step, is_reading, num_come=jnp.where(is_full, 0, state.num_come + 1))
 
 
-@route("read_updates")
+@route(*OF_SERVERS, "read_updates", "num_updates", views=SNAPSHOTS)
 def server_with_threshold(step: Step, *, largest_delay: int, stops: bool) -> Flow:
     """As `routes.server`, but a gradient that is too old is discarded; with `stops`, its worker reads again before."""
     state = step.state
@@ -133,10 +145,26 @@ def server_with_threshold(step: Step, *, largest_delay: int, stops: bool) -> Flo
     return replace(flow, info={**flow.info, "weights": is_used})
 
 
-@route("has_read")
+@route(*OF_SERVERS, "has_read", "num_grads", views=SNAPSHOTS)
 def server_with_rounds(step: Step) -> Flow:
     """As `routes.server`, but a worker reads once in a round, and only when all have sent a gradient."""
     num_grads = step.state.num_grads + is_arriving(step)
     is_reading = is_arriving(step) & ~step.state.has_read & jnp.all(step.state.has_read | (num_grads > 0))
     has_read = step.state.has_read | is_reading
     return serve(step, is_reading, has_read=has_read & ~jnp.all(has_read), num_grads=~is_reading * num_grads)
+
+
+@route("params", "outer_opt_state")
+def server_step(step: Step, *, outer_optimizer: Any) -> Flow:
+    """X = x + outer(-Σ_k w_k u_k), over all local steps of the jobs that have arrived."""
+    weights = step.info.weights
+    updates = stacked.only_rows(step.info.workers >= 0, step.updates)
+    outer = optimize(outer_optimizer, step.state.outer_opt_state, step.params)
+    delta = stacked.weighted_sum(-weights, updates)
+    (params, opt_state), (slack, state_slack) = with_slack(outer, delta, rounding_of_mean(weights, updates))
+    return Flow(
+        params={"params": params},
+        schedule={"outer_opt_state": opt_state},
+        info={"shift": stacked.add(stacked.subtract(params, step.params), delta)},
+        slack={"params": slack, "outer_opt_state": state_slack, "shift": slack},
+    )

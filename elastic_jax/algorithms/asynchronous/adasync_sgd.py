@@ -48,7 +48,8 @@ from elastic_jax.base import Algorithm, Constants, Info, Late, Oracle, Params, P
 
 SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
 
-ROUTE = _routes.buffered_server
+ROUTE = _routes.buffered_server.on("snapshots", "read_steps", "jobs", "num_come", "num_awaited")
+INVARIANTS = ()
 
 LIGHTER_BY = ("growth",)
 """Gradients that wait in the buffer have weight 0, and the last one of an update has 1/K."""

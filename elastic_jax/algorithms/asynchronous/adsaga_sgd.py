@@ -41,7 +41,7 @@ import numpy as np
 import optax
 from jax import Array
 
-from elastic_jax import base, clocks, links, routes, schedules, stacked
+from elastic_jax import base, clocks, invariants, links, routes, schedules, stacked
 from elastic_jax._core import arguments
 from elastic_jax._engine.jax_internals import Tracer
 from elastic_jax._methods import arrivals, bounds
@@ -62,7 +62,8 @@ from elastic_jax.base import (
 
 SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
 
-ROUTE = routes.server
+ROUTE = routes.server.on("snapshots", "read_steps", "jobs")
+INVARIANTS = (invariants.mean_of_tables("mean_grad", "tables"),)
 
 _FUNCTION = (1 << 30) + 2
 """Folded into the samples' key to draw j_t. Workers fold in their own index, which is smaller."""

@@ -33,6 +33,7 @@ from elastic_jax.base import Algorithm, Constants, Info, Late, Oracle, Params, P
 SGD_LIMIT: Mapping[str, Any] = {"delays": delay_models.constant(0)}
 
 ROUTE = routes.delayed
+INVARIANTS = ()
 
 
 class State(NamedTuple):

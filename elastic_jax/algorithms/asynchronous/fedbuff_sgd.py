@@ -38,15 +38,17 @@ import jax.numpy as jnp
 import optax
 from jax import Array, lax
 
-from elastic_jax import base, clocks, links, routes, schedules, stacked
+from elastic_jax import base, clocks, invariants, links, routes, schedules, stacked
 from elastic_jax._core import arguments, arrays, limits
 from elastic_jax._methods import bounds, frozen, options
+from elastic_jax.algorithms.asynchronous import _routes
 from elastic_jax.base import Algorithm, Constants, Downloaded, Info, Oracle, Params, PyTree, Stacked, StepSize
 from elastic_jax.members import MemberModel
 
 SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
 
-ROUTE = routes.scheduled
+ROUTE = routes.scheduled.on("schedule_state")
+INVARIANTS = (invariants.rounds("local_steps"), _routes.server_step.on("params", "outer_opt_state"))
 
 LIGHTER_BY = ("staleness_exponent",)
 """Updates from old parameters have a smaller weight."""

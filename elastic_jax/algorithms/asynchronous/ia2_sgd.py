@@ -49,7 +49,8 @@ from elastic_jax.base import (
 
 SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
 
-ROUTE = routes.server
+ROUTE = routes.server.on("snapshots", "read_steps", "jobs")
+INVARIANTS = ()
 
 EXACT: tuple[Mapping[str, Any], ...] = ({},)
 

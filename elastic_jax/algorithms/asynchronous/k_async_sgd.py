@@ -35,7 +35,8 @@ from elastic_jax.base import Algorithm, Constants, Info, Late, Oracle, Params, P
 
 SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
 
-ROUTE = routes.scheduled
+ROUTE = routes.scheduled.on("schedule_state")
+INVARIANTS = ()
 
 LIGHTER_BY = ("compensation",)
 """With compensation, gradients that were computed far away from x have a smaller weight."""

@@ -26,13 +26,14 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import base, clocks, links, routes, schedules, stacked
+from elastic_jax import base, clocks, invariants, links, routes, schedules, stacked
 from elastic_jax._core import arguments
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, StepSize
 
 SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
 
 ROUTE = routes.fresh
+INVARIANTS = (invariants.on_schedule("schedule_state"),)
 
 
 class State(NamedTuple):

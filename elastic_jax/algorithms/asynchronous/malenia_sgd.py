@@ -39,6 +39,7 @@ from elastic_jax.base import Algorithm, Constants, Corrected, Info, Oracle, Para
 SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
 
 ROUTE = routes.fresh
+INVARIANTS = ()
 
 EXACT: tuple[Mapping[str, Any], ...] = ({},)
 

@@ -35,7 +35,8 @@ from elastic_jax.base import Algorithm, Constants, Info, Late, Oracle, Params, P
 
 SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
 
-ROUTE = routes.server
+ROUTE = routes.server.on("snapshots", "read_steps", "jobs")
+INVARIANTS = ()
 
 
 class State(NamedTuple):

@@ -49,6 +49,7 @@ from elastic_jax.base import (
 SGD_LIMIT: Mapping[str, Any] = {"leaf_delays": 0}
 
 ROUTE = _routes.pipeline
+INVARIANTS = ()
 
 CORRECTED: Mapping[str, Any] = {"leaf_order": "names"}
 """Runs that were stored without this argument took the order of the layers from their names."""

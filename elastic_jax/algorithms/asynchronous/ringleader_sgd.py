@@ -54,7 +54,8 @@ from elastic_jax.base import (
 
 SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
 
-ROUTE = _routes.server_with_rounds
+ROUTE = _routes.server_with_rounds.on("snapshots", "read_steps", "jobs", "has_read", "num_grads")
+INVARIANTS = ()
 
 EXACT: tuple[Mapping[str, Any], ...] = ({},)
 

@@ -39,7 +39,8 @@ from elastic_jax.base import Algorithm, Constants, Info, Late, Oracle, Params, P
 
 SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
 
-ROUTE = _routes.server_with_threshold
+ROUTE = _routes.server_with_threshold.on("snapshots", "read_steps", "jobs", "read_updates", "num_updates")
+INVARIANTS = ()
 
 LIGHTER_BY = ("largest_delay",)
 """Older gradients have weight 0."""

@@ -36,7 +36,8 @@ from elastic_jax.base import Algorithm, Constants, Info, Late, Oracle, Params, P
 
 SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
 
-ROUTE = routes.scheduled
+ROUTE = routes.scheduled.on("schedule_state")
+INVARIANTS = ()
 
 
 class State(NamedTuple):

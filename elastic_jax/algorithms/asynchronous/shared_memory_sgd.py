@@ -34,7 +34,7 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import base, compressors, reads as read_models, stacked
+from elastic_jax import base, compressors, invariants, reads as read_models, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import bounds, frozen
 from elastic_jax.algorithms.asynchronous import _routes
@@ -42,7 +42,11 @@ from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree,
 
 SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1, "reads": read_models.whole(0)}
 
-ROUTE = _routes.shared_memory
+ROUTE = _routes.shared_memory.on("writes", "memories", "params")
+INVARIANTS = (
+    invariants.compressed_updates("compressor", unless="error_feedback"),
+    invariants.small_memories("memories", "compressor"),
+)
 
 _WORKER = 1 << 30
 """Folded into the schedule's key to draw i_t. Read models fold in the index of a leaf, which is smaller."""

@@ -9,15 +9,27 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from elastic_jax import compressors, schedules, stacked, topologies
-from elastic_jax._methods import timetables
+from elastic_jax import compressors, invariants, schedules, stacked, topologies
+from elastic_jax._core import products
 from elastic_jax.algorithms.decentralized import _exchanges, _meetings
+from elastic_jax.invariants import Views
 from elastic_jax.routes import Flow, Step, route
-from elastic_jax.routes._averaging import local_steps as take_local_steps, measure_mixing, mix_to
+from elastic_jax.routes._averaging import OWN_PARAMS, local_steps as take_local_steps, measure_mixing, mix_to
+from elastic_jax.routes._matrices import keep_and_receive, multiply
 from elastic_jax.routes._route import include_idle, length
+from elastic_jax.routes._timetable import count_exchanges, is_exchange
 
 
-@route("next_workers")
+@route(
+    "next_workers",
+    "next_partners",
+    "remaining_steps",
+    "local_params",
+    "base_params",
+    "last_batches",
+    "distances",
+    views=invariants.own_params(active="next_workers", tables=("base_params", "last_batches")),
+)
 def swarm(
     step: Step,
     *,
@@ -47,11 +59,15 @@ def swarm(
     def meet() -> dict[str, Any]:
         references = stepped if mode == "blocking" else bases
         sent = stacked.subtract(references, batches) if mode == "lagged" else references
-        keys = stacked.worker_keys(step.keys.messages, workers)
-        is_resent = resend and _exchanges.has_distances(quantizer)
-        received = _exchanges.exchange(
-            keys, sent, references, radii, partners, quantizer=quantizer, resend=is_resent
-        ).rows
+        if quantizer is None:
+            is_met = partners != jnp.arange(len(partners))
+            received = stacked.where_rows(is_met, products.permute_rows(sent, partners), references)
+        else:
+            keys = stacked.worker_keys(step.keys.messages, workers)
+            is_resent = resend and _exchanges.has_distances(quantizer)
+            received = _exchanges.exchange(
+                keys, sent, references, radii, partners, quantizer=quantizer, resend=is_resent
+            ).rows
         mean = stacked.scale(0.5, stacked.add(references, received))
         if mode == "blocking":
             return unmet | {"local_params": mean}
@@ -73,7 +89,7 @@ def swarm(
     )
 
 
-@route("read_params")
+@route("read_params", "local_params", "read_steps", "jobs", views=OWN_PARAMS)
 def gossip_in_turn(step: Step, *, topology: topologies.Topology, num_workers: int) -> Flow:
     """The worker whose job ends first averages with a random neighbour, adds its update, and reads the result."""
     worker = schedules.next_done(step.state.jobs)[0]
@@ -91,12 +107,15 @@ def gossip_in_turn(step: Step, *, topology: topologies.Topology, num_workers: in
     )
 
 
-@route("pushed_params")
+_OF_PUSHES = "push_weights", "messages", "message_weights"
+
+
+@route("pushed_params", *_OF_PUSHES, views=Views("pushed", {name: name for name in _OF_PUSHES}))
 def push_sum(step: Step, *, shares: Any, delay: int) -> Flow:
     """Numerators and weights are pushed alike, and arrive `delay` steps later. A view is their quotient."""
     state = step.state
     stepped = stacked.add(state.pushed_params, step.updates), state.push_weights
-    retained, sent = shares.push(step.keys.schedule, step.num_steps, stepped)
+    retained, sent = keep_and_receive(shares.matrix, step.keys.schedule, step.num_steps, stepped)
     in_flight = state.messages, state.message_weights
     slot = step.num_steps % max(delay, 1)
     numerators, weights = stacked.add(retained, stacked.take_row(in_flight, slot) if delay else sent)
@@ -109,18 +128,18 @@ def push_sum(step: Step, *, shares: Any, delay: int) -> Flow:
     )
 
 
-@route("outer_params", "velocities")
+@route("local_params", "outer_params", "velocities", views=OWN_PARAMS)
 def pairs_with_momentum(
     step: Step, *, pairs: Any, period: int, first_exchange: int | None, outer_step_size: float, momentum: float
 ) -> Flow:
     """Every H steps, a worker moves from the start of its round towards the mean with its partner, with momentum."""
     state = step.state
     stepped = take_local_steps(step)
-    means = pairs.mix(step.keys.schedule, timetables.num_exchanges(step.num_steps, period, first_exchange), stepped)
+    means = multiply(pairs.matrix, step.keys.schedule, count_exchanges(step.num_steps, period, first_exchange), stepped)
     forces = stacked.scale(outer_step_size, stacked.subtract(means, state.outer_params))
     velocities = stacked.add(stacked.scale(momentum, state.velocities), forces)
     rows = stacked.add(state.outer_params, velocities)
-    is_due = timetables.is_due(step.num_steps + 1, period, first_exchange)
+    is_due = is_exchange(step.num_steps, period, first_exchange)
     rows, starts, velocities = stacked.where(
         is_due, (rows, rows, velocities), (stepped, state.outer_params, state.velocities)
     )

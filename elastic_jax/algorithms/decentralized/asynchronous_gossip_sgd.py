@@ -54,7 +54,8 @@ from elastic_jax.base import (
 SGD_LIMIT = None
 """A step is one gradient, which enters x with weight 1/n. With one worker, there is no partner to average with."""
 
-ROUTE = _routes.gossip_in_turn
+ROUTE = _routes.gossip_in_turn.on("read_params", "local_params", "read_steps", "jobs")
+INVARIANTS = ()
 
 
 class State(NamedTuple):

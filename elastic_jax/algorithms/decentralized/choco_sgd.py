@@ -39,7 +39,7 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import base, compressors, mixings, stacked, topologies
+from elastic_jax import base, compressors, invariants, mixings, stacked, topologies
 from elastic_jax._core import arguments, descriptions
 from elastic_jax._methods import bounds, communications, frozen
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
@@ -50,6 +50,11 @@ SGD_LIMIT: Mapping[str, Any] = {
     "consensus_step_size": 1.0,
     "quantize_first": True,
 }
+
+INVARIANTS = (
+    invariants.own_params(),
+    invariants.near_estimates("estimates", "compressor", before_mixing="quantize_first"),
+)
 
 COOPERATIVE: tuple[tuple[Mapping[str, Any], Callable[[int], Mapping[str, Any]]], ...] = (
     ({"consensus_step_size": 1.0}, lambda n: {"period": 1, "mixing": mixings.around_ring(n)}),

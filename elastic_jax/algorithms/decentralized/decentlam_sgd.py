@@ -34,12 +34,14 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import base, mixings, stacked, topologies
+from elastic_jax import base, invariants, mixings, stacked, topologies
 from elastic_jax._core import arguments
 from elastic_jax._methods import bounds, communications, frozen
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT: Mapping[str, Any] = {"topology": topologies.complete, "momentum": 0.0}
+
+INVARIANTS = (invariants.own_params(),)
 
 
 class State(NamedTuple):

@@ -43,12 +43,18 @@ import numpy as np
 import optax
 from jax import Array
 
-from elastic_jax import base, mixings, stacked, topologies
+from elastic_jax import base, invariants, mixings, stacked, topologies
 from elastic_jax._core import arguments
 from elastic_jax._methods import bounds, communications, duals, frozen, timetables
 from elastic_jax.base import Algorithm, Constants, Info, Learnt, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT: Mapping[str, Any] = {"topology": topologies.complete, "is_lazy": False, "period": 1}
+
+INVARIANTS = (
+    invariants.own_params(),
+    invariants.rounds("period", first="first_exchange"),
+    invariants.same_mean("duals", text="Σ_i π^i = 0"),
+)
 
 EXACT: tuple[Mapping[str, Any], ...] = ({}, {"combine_first": True}, {"period": 3})
 """Arguments with which workers with different data converge to the optimum, if gradients are exact."""

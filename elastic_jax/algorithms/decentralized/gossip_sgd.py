@@ -34,7 +34,7 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import base, mixings, routes, stacked
+from elastic_jax import base, invariants, mixings, routes, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import bounds, frozen, timetables
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
@@ -42,6 +42,7 @@ from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree,
 SGD_LIMIT: Mapping[str, Any] = {"mixing": mixings.average, "period": 1}
 
 ROUTE = routes.gossip
+INVARIANTS = (invariants.rounds("period", first="first_exchange"),)
 
 COOPERATIVE: tuple[tuple[Mapping[str, Any], Callable[[int], Mapping[str, Any]]], ...] = (
     ({"period": 2}, lambda n: {"period": 2, "mixing": mixings.around_ring(n)}),

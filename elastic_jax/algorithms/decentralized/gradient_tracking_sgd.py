@@ -37,12 +37,14 @@ import numpy as np
 import optax
 from jax import Array
 
-from elastic_jax import base, mixings, stacked, topologies
+from elastic_jax import base, invariants, mixings, stacked, topologies
 from elastic_jax._core import arguments
 from elastic_jax._methods import bounds, communications, frozen
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT: Mapping[str, Any] = {"topology": topologies.complete, "order": "adapt_first"}
+
+INVARIANTS = (invariants.own_params(), invariants.same_mean("trackers", "old_grads", text="Σ_i y^i = Σ_i g^i"))
 
 EXACT: tuple[Mapping[str, Any], ...] = ({}, {"order": "half"}, {"order": "combine_first"})
 """Arguments with which workers with different data converge to the optimum, if gradients are exact."""

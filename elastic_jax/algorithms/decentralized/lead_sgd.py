@@ -36,7 +36,7 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import base, compressors, mixings, stacked, topologies
+from elastic_jax import base, compressors, invariants, mixings, stacked, topologies
 from elastic_jax._core import arguments, descriptions
 from elastic_jax._methods import bounds, communications, duals, frozen
 from elastic_jax.base import Algorithm, Constants, Info, Learnt, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
@@ -46,6 +46,8 @@ SGD_LIMIT: Mapping[str, Any] = {
     "compressor": compressors.identity(),
     "consensus_step_size": 2.0,
 }
+
+INVARIANTS = (invariants.own_params(), invariants.same_mean("duals", text="Σ_i π^i = 0"))
 
 EXACT: tuple[Mapping[str, Any], ...] = ({}, {"compressor": compressors.qsgd(2)}, {"compressor": compressors.top_k(0.5)})
 """Arguments with which workers with different data converge to the optimum, if gradients are exact."""

@@ -35,7 +35,7 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import base, mixings, stacked, topologies
+from elastic_jax import base, invariants, mixings, stacked, topologies
 from elastic_jax._core import arguments
 from elastic_jax._methods import bounds, frozen, timetables
 from elastic_jax.algorithms.decentralized import _routes
@@ -43,7 +43,8 @@ from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree,
 
 SGD_LIMIT: Mapping[str, Any] | None = None  # pairs do not average all workers
 
-ROUTE = _routes.pairs_with_momentum
+ROUTE = _routes.pairs_with_momentum.on("local_params", "outer_params", "velocities")
+INVARIANTS = (invariants.rounds("period", first="first_exchange"),)
 
 COOPERATIVE: tuple[tuple[Mapping[str, Any], Callable[[int], Mapping[str, Any]]], ...] = (
     (

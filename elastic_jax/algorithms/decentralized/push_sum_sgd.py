@@ -42,7 +42,8 @@ from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, Pushed,
 
 SGD_LIMIT: Mapping[str, Any] = {"shares": share_models.all_to_all, "delay": 0}
 
-ROUTE = _routes.push_sum
+ROUTE = _routes.push_sum.on("pushed_params", "push_weights", "messages", "message_weights")
+INVARIANTS = ()
 
 BITS_BESIDE = 32
 """Bits of each message in addition to the parameters: the weight."""

@@ -50,7 +50,7 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import base, compressors, stacked, topologies
+from elastic_jax import base, compressors, invariants, stacked, topologies
 from elastic_jax._core import arguments, sparse_matrices
 from elastic_jax._methods import bounds, frozen, options
 from elastic_jax.algorithms.decentralized import _exchanges, _meetings, _routes
@@ -58,7 +58,10 @@ from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree,
 
 SGD_LIMIT: Mapping[str, Any] = {"num_workers": 2, "local_steps": 1}
 
-ROUTE = _routes.swarm
+ROUTE = _routes.swarm.on(
+    "next_workers", "next_partners", "remaining_steps", "local_params", "base_params", "last_batches", "distances"
+)
+INVARIANTS = (invariants.rounds("local_steps"),)
 
 ADAPTIVE: Mapping[str, str] = {"bits_sent": "quantizer"}
 """A message that was decoded wrongly is sent again."""

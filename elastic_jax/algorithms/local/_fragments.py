@@ -54,19 +54,19 @@ class Stream(NamedTuple):
         opt_states = list(state.outer_opt_states)
         for index, pieces in enumerate(cuts.pieces(state.outer_params, self.fragments, self.num_fragments)):
             is_sent, has_arrived = self._is_sent_and_received(index, state.num_steps, due)
-            z = _take(state.outer_params, pieces)
-            y, e = (_take(rows, pieces, axis=1) for rows in (state.local_params, state.outer_memories))
-            outer = partial(_update, self.optimizer, opt_states[index], z, pieces=pieces, like=state.outer_params)
+            z = take(state.outer_params, pieces)
+            y, e = (take(rows, pieces, axis=1) for rows in (state.local_params, state.outer_memories))
+            outer = partial(update, self.optimizer, opt_states[index], z, pieces=pieces, like=state.outer_params)
             unsent = partial(tuple, (z, e, opt_states[index]))
             z, e, opt_states[index] = stacked.if_due(is_sent, partial(send, z, y, e, outer), unsent)
             x, moves = stacked.if_due(has_arrived, receive, lambda y, z: (y, stacked.scale(0.0, z)), y, z)
 
             state = state._replace(
-                outer_params=_put(state.outer_params, pieces, z),
-                local_params=_put(state.local_params, pieces, x, axis=1),
-                outer_memories=_put(state.outer_memories, pieces, e, axis=1),
+                outer_params=put(state.outer_params, pieces, z),
+                local_params=put(state.local_params, pieces, x, axis=1),
+                outer_memories=put(state.outer_memories, pieces, e, axis=1),
             )
-            shift = _put(shift, pieces, moves)
+            shift = put(shift, pieces, moves)
             bits_sent = bits_sent + jnp.where(is_sent, float(self.bits(z)), 0.0)
         return state._replace(outer_opt_states=tuple(opt_states)), shift, bits_sent
 
@@ -108,21 +108,21 @@ def start(
 ) -> PyTree:
     """Return the states of the outer optimisers, one per fragment."""
     return tuple(
-        stacked.init_optimizer(optimizer, _embed_in_tree(_take(params, pieces), pieces=pieces, like=params), key)
+        stacked.init_optimizer(optimizer, _embed_in_tree(take(params, pieces), pieces=pieces, like=params), key)
         for pieces in cuts.pieces(params, fragments, num_fragments)
     )
 
 
-def _update(
+def update(
     optimizer: Any, opt_state: PyTree, params: PyTree, grads: PyTree, *, pieces: Pieces, like: Params
 ) -> tuple[PyTree, PyTree]:
     """Apply the optimiser to one fragment, which it sees within the tree of the parameters."""
     grads, params = (_embed_in_tree(leaves, pieces=pieces, like=like) for leaves in (grads, params))
     updates, opt_state = stacked.update_optimizer(optimizer, grads, opt_state, params)
-    return _take(updates, dict.fromkeys(pieces)), opt_state
+    return take(updates, dict.fromkeys(pieces)), opt_state
 
 
-def _take(tree: PyTree, pieces: Pieces, *, axis: int = 0) -> list[Array]:
+def take(tree: PyTree, pieces: Pieces, *, axis: int = 0) -> list[Array]:
     """Return these pieces, whose rows are along `axis`; none of an empty tree."""
     leaves = jax.tree.leaves(tree)
     leading_axes = (slice(None),) * axis
@@ -133,7 +133,7 @@ def _take(tree: PyTree, pieces: Pieces, *, axis: int = 0) -> list[Array]:
     ]
 
 
-def _put(tree: PyTree, pieces: Pieces, values: list[Array], *, axis: int = 0) -> PyTree:
+def put(tree: PyTree, pieces: Pieces, values: list[Array], *, axis: int = 0) -> PyTree:
     """Replace these pieces, whose rows are along `axis`; an empty tree stays empty."""
     leaves, treedef = jax.tree.flatten(tree)
     leading_axes = (slice(None),) * axis
@@ -147,6 +147,6 @@ def _embed_in_tree(values: list[Array], *, pieces: Pieces, like: Params) -> Para
 
     A user's optimiser can then find its parameters by name, and does not store a state for the others.
     """
-    return _put(
+    return put(
         jax.tree.map(lambda leaf: jnp.zeros((0, *leaf.shape[1:]), leaf.dtype), like), dict.fromkeys(pieces), values
     )

@@ -11,10 +11,10 @@ import numpy as np
 from jax import Array
 
 from elastic_jax import compressors, mixings, schedules, stacked
-from elastic_jax._methods import cuts, timetables
-from elastic_jax.algorithms.local._fragments import first_sent
+from elastic_jax._methods import cuts
 from elastic_jax.routes import Accounts, Flow, Step, lengths, outer, route
 from elastic_jax.routes._averaging import (
+    OWN_PARAMS,
     add_to_all,
     average,
     local_steps,
@@ -24,16 +24,17 @@ from elastic_jax.routes._averaging import (
     uncovered_options,
 )
 from elastic_jax.routes._route import distances, include_idle, length
+from elastic_jax.routes._timetable import is_exchange
 
 
-@route("participants", shapes=lambda num_sampled: [num_sampled])
+@route("local_params", "participants", views=OWN_PARAMS, shapes=lambda num_sampled: [num_sampled])
 def sampled_rounds(
     step: Step, *, period: int, first_exchange: int | None, worker_weights: Any, num_sampled: int, server_optimizer: Any
 ) -> Flow:
     """As `routes.outer` among the participants of a round, after which the next ones are drawn."""
     workers = step.state.participants
     weights = jnp.asarray(worker_weights)[workers]
-    is_due = timetables.is_due(step.num_steps + 1, period, first_exchange)
+    is_due = is_exchange(step.num_steps, period, first_exchange)
     flow = average(step, is_due, weights / jnp.sum(weights), has_shift=server_optimizer is not None)
 
     def draw() -> Array:
@@ -43,7 +44,15 @@ def sampled_rounds(
     return replace(flow, schedule={"participants": participants}, info={**flow.info, "workers": workers})
 
 
-@route("local_params", uncovered=uncovered_options)
+def first_sending(index: int, period: Any, num_fragments: int, first_exchange: int | None) -> int | None:
+    """Return the step after which a fragment is first sent: fragments divide the period evenly, rounded down."""
+    if not isinstance(period, int):
+        return first_exchange
+    ends = [period * number // num_fragments for number in range(1, num_fragments + 1)]
+    return ends[index] - ends[0] + (first_exchange or ends[0])
+
+
+@route("local_params", uncovered=uncovered_options, views=OWN_PARAMS, optional=("next_averaging",))
 def outer_in_fragments(
     step: Step,
     *,
@@ -58,9 +67,8 @@ def outer_in_fragments(
     """As `routes.outer` for each fragment, `overlap` steps after it is sent. With several, ρ is measured."""
 
     def fragment_flow(index: int) -> Flow:
-        arrival = (
-            first_sent(index, period, num_fragments, first_exchange) + overlap if isinstance(period, int) else None
-        )
+        sending = first_sending(index, period, num_fragments, first_exchange)
+        arrival = sending and sending + overlap
         return outer.flow(step, period=period, num_workers=num_workers, first_exchange=arrival, merge=merge)
 
     if num_fragments == 1:
@@ -74,7 +82,8 @@ def outer_in_fragments(
 
 
 @route(
-    "group_params",
+    "local_params",
+    views=OWN_PARAMS,
     shapes=lambda num_workers: [num_workers, num_workers],
     uncovered=lambda is_plain: {"group_optimizer": not is_plain},
 )
@@ -91,8 +100,8 @@ def two_levels(
 ) -> Flow:
     """One account is a worker's distance from its group's mean, as in `local`, the other that of the mean from x."""
     size = num_workers // num_groups
-    is_due = timetables.is_due(step.num_steps + 1, period, first_group_exchange)
-    is_global = timetables.is_due(step.num_steps + 1, period * global_period, first_exchange)
+    is_due = is_exchange(step.num_steps, period, first_group_exchange)
+    is_global = is_exchange(step.num_steps, period * global_period, first_exchange)
 
     def group_means(rows: Any) -> Any:
         shares = jnp.asarray(np.repeat(np.eye(num_groups), size, axis=1) / size)
@@ -110,26 +119,24 @@ def two_levels(
     return Flow([within, between], params={"local_params": stacked.where(is_global, merged, rows)})
 
 
-@route("anchor_params")
+@route("local_params", "anchor_params", views=OWN_PARAMS)
 def anchor(step: Step, *, elasticity: float, period: int, first_exchange: int | None, combine_first: bool) -> Flow:
     """Every H steps, each worker moves the share a of the way to the anchor, and the anchor by the opposite."""
     stepped = local_steps(step)
-    share = elasticity * timetables.is_due(step.num_steps + 1, period, first_exchange)
+    share = elasticity * is_exchange(step.num_steps, period, first_exchange)
     forces = pull(share, step.state.local_params if combine_first else stepped, step.state.anchor_params)
     total = stacked.weighted_sum(jnp.ones(stacked.num_rows(forces)), forces)
     return mix_to(step, stacked.add(stepped, forces), anchor_params=stacked.subtract(step.state.anchor_params, total))
 
 
-@route("anchor_params", "jobs")
+@route("local_params", "anchor_params", "jobs", "num_local_steps", views=OWN_PARAMS)
 def anchor_in_turn(step: Step, *, elasticity: float, period: int, first_exchange: int | None, num_workers: int) -> Flow:
     """As `anchor`, for the worker whose job ends first, and by the count of its own steps."""
     state = step.state
     workers = schedules.next_done(state.jobs)[0][None]
     counts = state.num_local_steps.at[workers].add(1)
     views = stacked.take_rows(state.local_params, workers)
-    forces = pull(
-        elasticity * timetables.is_due(counts[workers[0]], period, first_exchange), views, state.anchor_params
-    )
+    forces = pull(elasticity * is_exchange(counts[workers[0]] - 1, period, first_exchange), views, state.anchor_params)
     rows = stacked.add(stacked.add(views, forces), step.updates)
     return Flow(
         [include_idle(measure_mixing(step, views, rows), workers, num_workers, length(step.move))],
@@ -140,29 +147,29 @@ def anchor_in_turn(step: Step, *, elasticity: float, period: int, first_exchange
     )
 
 
-@route("anchor_params", "anchor_momentum")
+@route("local_params", "anchor_params", "anchor_momentum", views=OWN_PARAMS)
 def late_anchor(step: Step, *, pull: float, anchor_decay: float, period: int, first_exchange: int | None) -> Flow:
     """Every H steps, workers are pulled towards the anchor, which then moves to their mean, and on by its momentum."""
     old = step.state.anchor_params
     stepped = local_steps(step)
     rows = add_to_all(stacked.scale(1 - pull, stepped), stacked.scale(pull, old))
     new = stacked.subtract(stacked.worker_mean(rows), stacked.scale(anchor_decay, step.state.anchor_momentum))
-    is_due = timetables.is_due(step.num_steps + 1, period, first_exchange)
+    is_due = is_exchange(step.num_steps, period, first_exchange)
     momentum = stacked.where(is_due, stacked.subtract(old, new), step.state.anchor_momentum)
     rows, new = stacked.where(is_due, (rows, new), (stepped, old))
     return mix_to(step, rows, anchor_params=new, anchor_momentum=momentum)
 
 
-@route("round_params")
+@route("local_params", "round_params", views=OWN_PARAMS)
 def late_average(step: Step, *, period: int, first_exchange: int | None) -> Flow:
     """Every H steps, a worker's distance from the mean at the start of the round is removed."""
     starts = step.state.round_params
-    is_due = timetables.is_due(step.num_steps + 1, period, first_exchange)
+    is_due = is_exchange(step.num_steps, period, first_exchange)
     rows = stacked.add(local_steps(step), pull(is_due, starts, stacked.worker_mean(starts)))
     return mix_to(step, rows, round_params=stacked.where(is_due, rows, starts))
 
 
-@route("local_params")
+@route("local_params", views=OWN_PARAMS)
 def random_entries(step: Step, *, fraction: float) -> Flow:
     """In every step, workers average the entries that `random_k` draws."""
     stepped = local_steps(step)

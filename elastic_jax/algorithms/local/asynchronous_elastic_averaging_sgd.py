@@ -31,7 +31,7 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import base, clocks, links, schedules, stacked
+from elastic_jax import base, clocks, invariants, links, schedules, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import frozen, timetables
 from elastic_jax.algorithms.local import _routes
@@ -53,7 +53,8 @@ SGD_LIMIT = None
 """Updates enter x with weight 1/(n + 1), which is 1/2 for one worker. The synchronous form is
 `elastic_averaging_sgd`."""
 
-ROUTE = _routes.anchor_in_turn
+ROUTE = _routes.anchor_in_turn.on("local_params", "anchor_params", "jobs", "num_local_steps")
+INVARIANTS = (invariants.rounds("period", first="first_exchange"),)
 
 
 class State(NamedTuple):

@@ -31,7 +31,7 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import base, routes, stacked
+from elastic_jax import base, invariants, routes, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import frozen, timetables
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
@@ -39,6 +39,7 @@ from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree,
 SGD_LIMIT: Mapping[str, Any] = {"period": 1, "max_length": 1e9}
 
 ROUTE = routes.local
+INVARIANTS = (invariants.rounds("period", first="first_exchange"),)
 
 
 class State(NamedTuple):

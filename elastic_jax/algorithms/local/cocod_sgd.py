@@ -31,7 +31,7 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import base, stacked
+from elastic_jax import base, invariants, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import bounds, frozen, timetables
 from elastic_jax.algorithms.local import _routes
@@ -39,7 +39,8 @@ from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree,
 
 SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
 
-ROUTE = _routes.late_average
+ROUTE = _routes.late_average.on("local_params", "round_params")
+INVARIANTS = (invariants.rounds("period", first="first_exchange"),)
 
 
 class State(NamedTuple):

@@ -31,7 +31,7 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import base, mixings, routes, stacked
+from elastic_jax import base, invariants, mixings, routes, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import bounds, frozen, timetables
 from elastic_jax.base import (
@@ -51,6 +51,7 @@ from elastic_jax.base import (
 SGD_LIMIT: Mapping[str, Any] = {"period": 1}
 
 ROUTE = routes.gossip
+INVARIANTS = (invariants.rounds("period", first="first_exchange"),)
 
 
 class State(NamedTuple):

@@ -33,7 +33,7 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import base, mixings, stacked
+from elastic_jax import base, invariants, mixings, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import bounds, frozen, timetables
 from elastic_jax.algorithms.local import _routes
@@ -44,6 +44,7 @@ SGD_LIMIT = None
 `cooperative_sgd` with one auxiliary row."""
 
 ROUTE = _routes.anchor
+INVARIANTS = (invariants.rounds("period", first="first_exchange"),)
 
 COOPERATIVE: tuple[tuple[Mapping[str, Any], Callable[[int], Mapping[str, Any]]], ...] = (
     ({"period": 2}, lambda n: {"period": 2, "num_auxiliary": 1, "mixing": mixings.elastic(n)}),

@@ -38,15 +38,20 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import base, mixings, stacked
+from elastic_jax import base, invariants, mixings, stacked
 from elastic_jax._core import arguments, arrays
 from elastic_jax._methods import bounds, frozen, options, timetables
-from elastic_jax.algorithms.local import _routes, _servers
+from elastic_jax.algorithms.local import _outer_steps, _routes, _servers
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Served, Stacked, StepSize, Unmixed
 
 SGD_LIMIT: Mapping[str, Any] = {"period": 1}
 
-ROUTE = _routes.sampled_rounds
+ROUTE = _routes.sampled_rounds.on("local_params", "participants")
+INVARIANTS = (
+    invariants.rounds("period", first="first_exchange"),
+    invariants.optimizer_states("opt_states", participants="participants", server_params="server_params"),
+    _outer_steps.server_step.on("server_params", "server_opt_state", "last_average"),
+)
 
 COOPERATIVE: tuple[tuple[Mapping[str, Any], Callable[[int], Mapping[str, Any]]], ...] = (
     ({"period": 3}, lambda n: {"period": 3, "mixing": mixings.average(n)}),

@@ -38,10 +38,10 @@ import numpy as np
 import optax
 from jax import Array
 
-from elastic_jax import base, mixings, stacked
+from elastic_jax import base, invariants, mixings, stacked
 from elastic_jax._core import arguments, products, sparse_matrices
 from elastic_jax._methods import averagings, bounds, frozen, timetables
-from elastic_jax.algorithms.local import _routes
+from elastic_jax.algorithms.local import _outer_steps, _routes
 from elastic_jax.base import (
     Algorithm,
     Constants,
@@ -59,6 +59,10 @@ from elastic_jax.base import (
 SGD_LIMIT: Mapping[str, Any] = {"period": 1, "global_period": 1, "outer_optimizer": optax.sgd(1.0)}
 
 ROUTE = _routes.two_levels
+INVARIANTS = (
+    invariants.rounds("period", first="first_exchange", first_in_group="first_group_exchange", merge="merge"),
+    _outer_steps.outer_steps.on("outer_params", "outer_opt_state", "group_params", "base_params", "group_opt_states"),
+)
 
 COOPERATIVE: tuple[tuple[Mapping[str, Any], Callable[[int], Mapping[str, Any]]], ...] = (
     (

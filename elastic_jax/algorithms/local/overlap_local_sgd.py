@@ -34,7 +34,7 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import base, stacked
+from elastic_jax import base, invariants, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import bounds, frozen, timetables
 from elastic_jax.algorithms.local import _routes
@@ -44,7 +44,8 @@ SGD_LIMIT = None
 """There is no limit at the same α, because one worker with H = 1 takes steps of (1 - a) α. `cocod_sgd` is similar and
 has a limit."""
 
-ROUTE = _routes.late_anchor
+ROUTE = _routes.late_anchor.on("local_params", "anchor_params", "anchor_momentum")
+INVARIANTS = (invariants.rounds("period", first="first_exchange"),)
 
 
 class State(NamedTuple):

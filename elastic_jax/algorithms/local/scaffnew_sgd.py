@@ -33,12 +33,14 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import base, stacked
+from elastic_jax import base, invariants, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import duals, frozen, timetables
 from elastic_jax.base import Algorithm, Constants, Info, Learnt, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT: Mapping[str, Any] = {"mean_period": 1.0}
+
+INVARIANTS = (invariants.own_params(), invariants.same_mean("duals", text="Σ_i π^i = 0"))
 
 EXACT: tuple[Mapping[str, Any], ...] = ({"mean_period": 4.0},)
 """Arguments with which workers with different data converge to the optimum, if gradients are exact."""

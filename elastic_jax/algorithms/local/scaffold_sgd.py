@@ -39,9 +39,10 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import base, mixings, stacked
+from elastic_jax import base, invariants, mixings, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import bounds, duals, frozen, timetables
+from elastic_jax.algorithms.local import _outer_steps
 from elastic_jax.base import (
     Algorithm,
     Constants,
@@ -57,6 +58,13 @@ from elastic_jax.base import (
 )
 
 SGD_LIMIT: Mapping[str, Any] = {"period": 1}
+
+INVARIANTS = (
+    invariants.own_params(),
+    invariants.rounds("period", first="first_exchange"),
+    invariants.same_mean("controls", "mean_control", text="Σ_i q^i = n q"),
+    _outer_steps.corrected_round.on("round_start", "controls", "mean_control"),
+)
 
 EXACT: tuple[Mapping[str, Any], ...] = ({"period": 4}, {"period": 4, "num_sampled": 2})
 """Arguments with which workers with different data converge to the optimum, if gradients are exact."""

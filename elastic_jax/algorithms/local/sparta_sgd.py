@@ -37,6 +37,7 @@ from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree,
 SGD_LIMIT: Mapping[str, Any] = {"fraction": 1.0}
 
 ROUTE = _routes.random_entries
+INVARIANTS = ()
 
 
 class State(NamedTuple):

@@ -9,15 +9,50 @@ import jax
 import jax.numpy as jnp
 from jax import Array
 
-from elastic_jax import base, stacked
+from elastic_jax import base, compressors, invariants, stacked
 from elastic_jax._methods import layers
 from elastic_jax.compressors import low_rank
+from elastic_jax.invariants import Views
 from elastic_jax.routes import Accounts, Flow, Step, lengths, route
 from elastic_jax.routes._averaging import add_to_all
 from elastic_jax.routes._messages import hold_back, missing_shares
+from elastic_jax.routes._outer import optimize, rounding_of_mean, with_slack
 
 
-@route("memories", "factors")
+@route("params", "opt_state", "factors", "grad_memories")
+def all_reduce(
+    step: Step, *, optimizer: Any, compressor: compressors.Compressor, error_feedback: bool, warmup_steps: int
+) -> Flow:
+    """X = x + optimizer((1/n) Σ_i C(e^i + g^i)), and the memories e^i keep what C leaves out, after the warm-up."""
+    state = step.state
+    info = step.info
+    unsent = stacked.add(state.grad_memories, info.grads) if error_feedback else info.grads
+    if compressor.all_reduce is None:
+        sent = compressors.compress_rows(compressor, stacked.worker_keys(step.keys.messages, info.workers), unsent)
+        compressed = stacked.worker_mean(sent), sent, state.factors
+    else:
+        compressed = compressor.all_reduce.mean(unsent, state.factors, step.num_steps)
+    if warmup_steps:
+        uncompressed = stacked.worker_mean(unsent), unsent, state.factors
+        compressed = stacked.where(step.num_steps < warmup_steps, uncompressed, compressed)
+    mean, sent, factors = compressed
+
+    error = rounding_of_mean(info.weights, unsent)
+    apply = optimize(optimizer, state.opt_state, step.params, jnp.mean(info.losses))
+    (params, opt_state), (slack, state_slack) = with_slack(apply, mean, stacked.like(error, mean))
+    shift = stacked.subtract(stacked.subtract(params, step.params), stacked.weighted_sum(info.weights, step.updates))
+    # the memories are in gradient units, so they are rounded like the gradients, and not like x
+    memories = {"grad_memories": stacked.subtract(unsent, sent)} if error_feedback else {}
+    memory_slack = stacked.scale(len(info.workers), stacked.broadcast(error, len(info.workers)))
+    return Flow(
+        params={"params": params},
+        schedule={"opt_state": opt_state, "factors": factors, **memories},
+        info={"shift": shift},
+        slack={"params": slack, "opt_state": state_slack, "shift": slack, "grad_memories": memory_slack},
+    )
+
+
+@route("memories", "factors", views=invariants.unsent())
 def shared_factors(step: Step, *, rank: int) -> Flow:
     """Error feedback, with the projection onto the shared factors as the compressor."""
     unsent = stacked.add(step.state.memories, step.updates)
@@ -31,7 +66,7 @@ def _missed_updates(step: Step, is_missing: Array, substitute: bool) -> base.PyT
     return stacked.pooled_sum(missing_shares(is_missing, substitute), stacked.pool(step.updates))
 
 
-@route("is_alive")
+@route("is_alive", views=Views("unheard", {"is_alive": "is_alive"}))
 def crashes(step: Step, *, crashes: Any, substitute: bool, num_workers: int) -> Flow:
     """A survivor permanently misses the last updates of crashed workers that did not reach it, if x has them."""
     is_alive = step.state.is_alive
@@ -43,7 +78,12 @@ def crashes(step: Step, *, crashes: Any, substitute: bool, num_workers: int) -> 
     return Flow([Accounts(1.0, lengths(missed))], schedule={"is_alive": is_survivor}, info=info)
 
 
-@route("num_missing", shapes=lambda piggyback, num_workers: [(num_workers, num_workers) if piggyback else num_workers])
+@route(
+    "num_missing",
+    "pendings",
+    views=Views("dropped", {"num_missing": "num_missing", "pendings": "pendings"}),
+    shapes=lambda piggyback, num_workers: [(num_workers, num_workers) if piggyback else num_workers],
+)
 def drops(
     step: Step, *, drops: Any, piggyback: bool, substitute: bool, max_missing: int | None, num_workers: int
 ) -> Flow:
@@ -64,7 +104,7 @@ def drops(
     return flow([channels], params={"pendings": pendings})
 
 
-@route("num_late")
+@route("num_late", views=Views("late_at_barrier"))
 def barrier(
     step: Step, *, barrier: Any, substitute: bool, oracle: base.Oracle, leaf_order: str, num_workers: int
 ) -> Flow:

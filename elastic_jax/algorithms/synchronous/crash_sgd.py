@@ -35,7 +35,7 @@ import jax.numpy as jnp
 import optax
 from jax import Array, lax
 
-from elastic_jax import base, crashes as crash_models, stacked
+from elastic_jax import base, crashes as crash_models, invariants, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import worker_optimizers
 from elastic_jax.algorithms.synchronous import _routes
@@ -43,7 +43,8 @@ from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, Pooled,
 
 SGD_LIMIT: Mapping[str, Any] = {"crashes": crash_models.none()}
 
-ROUTE = _routes.crashes
+ROUTE = _routes.crashes.on("is_alive")
+INVARIANTS = (invariants.budget("is_alive", "crashes"),)
 
 _FEW = 32
 """Number of workers up to which n sums of n updates cost less than a condition that avoids them."""

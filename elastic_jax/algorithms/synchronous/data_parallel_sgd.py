@@ -35,14 +35,18 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import base, compressors, routes, stacked
+from elastic_jax import base, compressors, invariants, routes, stacked
 from elastic_jax._core import arguments
-from elastic_jax.algorithms.synchronous import _hooks
+from elastic_jax.algorithms.synchronous import _hooks, _routes
 from elastic_jax.base import Algorithm, Constants, Info, NotInViews, Oracle, Params, PyTree, Stacked, StepSize
 
 SGD_LIMIT: Mapping[str, Any] = {}
 
 ROUTE = routes.fresh
+INVARIANTS = (
+    invariants.compressed_updates("compressor", unless="error_feedback", warmup="warmup_steps"),
+    _routes.all_reduce.on("params", "opt_state", "factors", "grad_memories"),
+)
 
 
 class State(NamedTuple):

@@ -46,6 +46,7 @@ from elastic_jax.base import Algorithm, Constants, Info, NotInViews, Oracle, Par
 SGD_LIMIT = None  # all parameters move by α, whatever the size of the gradient
 
 ROUTE = routes.fresh
+INVARIANTS = ()
 
 CORRECTED: Mapping[str, Any] = {"mean_over": "workers"}
 """Runs that were stored without this argument divided every frequency by n."""

@@ -40,6 +40,7 @@ from elastic_jax.base import Algorithm, Constants, Info, NotInViews, Oracle, Par
 SGD_LIMIT: Mapping[str, Any] = {"compressor": compressors.identity(), "momentum": 0.0}
 
 ROUTE = routes.fresh
+INVARIANTS = ()
 
 EXACT: tuple[Mapping[str, Any], ...] = (
     {"compressor": compressors.top_k(0.5)},

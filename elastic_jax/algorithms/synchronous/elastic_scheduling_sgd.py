@@ -40,7 +40,8 @@ from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, Pooled,
 
 SGD_LIMIT: Mapping[str, Any] = {"barrier": barrier_models.everything()}
 
-ROUTE = _routes.barrier
+ROUTE = _routes.barrier.on("num_late")
+INVARIANTS = ()
 
 CORRECTED: Mapping[str, Any] = {"leaf_order": "names"}
 """Runs that were stored without this argument took the order of the layers from their names."""

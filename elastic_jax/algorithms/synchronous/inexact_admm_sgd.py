@@ -39,7 +39,7 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import base, routes, stacked
+from elastic_jax import base, invariants, routes, stacked
 from elastic_jax._core import arguments, arrays
 from elastic_jax._methods import frozen
 from elastic_jax.base import Algorithm, Constants, Info, NotInViews, Oracle, Params, PyTree, Stacked, StepSize
@@ -47,6 +47,7 @@ from elastic_jax.base import Algorithm, Constants, Info, NotInViews, Oracle, Par
 SGD_LIMIT: Mapping[str, Any] | None = None  # with ρ = λ = 0 it is the optimistic gradient, which uses the previous one
 
 ROUTE = routes.fresh
+INVARIANTS = (invariants.negative_grads("duals", unless="second_moments"),)
 
 
 class State(NamedTuple):

@@ -50,6 +50,7 @@ from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree,
 SGD_LIMIT: Mapping[str, Any] = {"deadline": deadline_models.none()}
 
 ROUTE = routes.fresh
+INVARIANTS = ()
 
 BY_LAYERS = "is_corrected"
 """Updates are -α g times a factor for each layer. With this argument of `build`, they are -α g on average."""

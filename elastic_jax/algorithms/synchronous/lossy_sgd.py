@@ -42,7 +42,7 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import base, drops as drop_models, stacked
+from elastic_jax import base, drops as drop_models, invariants, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import worker_optimizers
 from elastic_jax.algorithms.synchronous import _routes
@@ -62,7 +62,8 @@ from elastic_jax.base import (
 
 SGD_LIMIT: Mapping[str, Any] = {"drops": drop_models.none()}
 
-ROUTE = _routes.drops
+ROUTE = _routes.drops.on("num_missing", "pendings")
+INVARIANTS = (invariants.budget("num_missing", "max_missing"),)
 
 
 class State(NamedTuple):

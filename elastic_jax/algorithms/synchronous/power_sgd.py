@@ -46,7 +46,8 @@ from elastic_jax.compressors import low_rank
 
 SGD_LIMIT: Mapping[str, Any] = {"rank": 2**20}
 
-ROUTE = _routes.shared_factors
+ROUTE = _routes.shared_factors.on("memories", "factors")
+INVARIANTS = ()
 
 
 class State(NamedTuple):

@@ -31,7 +31,7 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import base, compressors, routes, stacked
+from elastic_jax import base, compressors, invariants, routes, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import communications, frozen, worker_optimizers
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unsent
@@ -39,6 +39,10 @@ from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree,
 SGD_LIMIT: Mapping[str, Any] = {}
 
 ROUTE = routes.error_feedback
+INVARIANTS = (
+    invariants.compressed_updates("compressor", unless="error_feedback"),
+    invariants.small_memories("memories", "compressor"),
+)
 
 
 class State(NamedTuple):

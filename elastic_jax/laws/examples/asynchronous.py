@@ -22,8 +22,11 @@ from elastic_jax.base import Late, Stacked
 SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
 """With these arguments of `build`, the variant equals synchronous SGD."""
 
-ROUTE = routes.server
+ROUTE = routes.server.on("snapshots", "read_steps", "jobs")
 """How updates reach the views, which `train --prove` checks. If yours travel otherwise, change or delete this line."""
+
+INVARIANTS = ()
+"""What else is true of every step, from `elastic_jax.invariants`; for example, that corrections add up to 0."""
 
 
 class State(NamedTuple):

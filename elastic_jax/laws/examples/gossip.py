@@ -24,6 +24,9 @@ SGD_LIMIT: Mapping[str, Any] = {"mixing": mixings.average}
 ROUTE = routes.gossip
 """How updates reach the views, which `train --prove` checks. If yours travel otherwise, change or delete this line."""
 
+INVARIANTS = ()
+"""What else is true of every step, from `elastic_jax.invariants`; for example, that corrections add up to 0."""
+
 
 class State(NamedTuple):
     """The state between steps. Bytes: 4 + n * (P + O)."""

@@ -17,7 +17,7 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import base, routes, stacked
+from elastic_jax import base, invariants, routes, stacked
 from elastic_jax.base import Stacked, Unmixed
 
 SGD_LIMIT: Mapping[str, Any] = {"period": 1}
@@ -25,6 +25,9 @@ SGD_LIMIT: Mapping[str, Any] = {"period": 1}
 
 ROUTE = routes.local
 """How updates reach the views, which `train --prove` checks. If yours travel otherwise, change or delete this line."""
+
+INVARIANTS = (invariants.rounds("period"),)
+"""What else is checked: workers see each other only every H steps. If yours also do in between, leave this empty."""
 
 
 class State(NamedTuple):

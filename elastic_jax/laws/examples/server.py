@@ -24,7 +24,7 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import base, routes, stacked
+from elastic_jax import base, invariants, routes, stacked
 from elastic_jax.base import Served, Stacked, Unmixed
 
 SGD_LIMIT: Mapping[str, Any] = {"period": 1, "outer_optimizer": optax.sgd(1.0)}
@@ -32,6 +32,10 @@ SGD_LIMIT: Mapping[str, Any] = {"period": 1, "outer_optimizer": optax.sgd(1.0)}
 
 ROUTE = routes.outer
 """How updates reach the views, which `train --prove` checks. If yours travel otherwise, change or delete this line."""
+
+INVARIANTS = (invariants.rounds("period"), routes.outer_step.on("server_params", "server_opt_state"))
+"""What else is checked: workers see each other only every H steps, and z takes the step above. If you change one of
+these, change or delete its entry."""
 
 
 class State(NamedTuple):

@@ -1,0 +1,76 @@
+"""The invariants that the module of an algorithm declares, for the laws and the live checks."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from elastic_jax import base
+from elastic_jax._compat.undeclared import infer_invariants
+from elastic_jax.base import Algorithm
+from elastic_jax.invariants import Invariant
+from elastic_jax.routes import Route
+
+
+class Declarations:
+    """The `INVARIANTS` of a variant, with the values of the arguments that they name."""
+
+    def __init__(self, algorithm: Algorithm, state: Any, reasons: frozenset[str], arguments: Mapping[str, Any]) -> None:
+        """Read the declarations of an algorithm's module.
+
+        Args:
+            algorithm: of the variant.
+            state: the shapes of its state.
+            reasons: why its views differ from x_t, from `view_gaps`.
+            arguments: {name: value} of its arguments.
+
+        Raises:
+            TypeError: `INVARIANTS` holds something that is neither an invariant nor equations.
+        """
+        module = base.module_of(algorithm)
+        declared: Any = getattr(module, "INVARIANTS", None)
+        if declared is None:
+            declared = infer_invariants(state, reasons, arguments, getattr(module, "ROUTE", None))
+        declared = declared if isinstance(declared, tuple | list) else (declared,)
+        for entry in declared:
+            if not isinstance(entry, Invariant | Route):
+                raise TypeError(
+                    f"INVARIANTS of {algorithm.name} has {entry!r}; each entry must be the result of a function of "
+                    "`elastic_jax.invariants`, such as invariants.own_params(), or equations made by `routes.route`"
+                )
+
+        self.arguments = arguments
+        self.equations = [entry for entry in declared if isinstance(entry, Route)]
+        self.invariants = [entry for entry in declared if isinstance(entry, Invariant)]
+        if hasattr(module, "BY_LAYERS"):
+            self.invariants.append(Invariant("by_layers", arguments={"is_corrected": module.BY_LAYERS}))
+
+    def first(self, kind: str) -> Invariant | None:
+        """Return the first invariant of this kind, or None."""
+        return next((invariant for invariant in self.invariants if invariant.kind == kind), None)
+
+    def argument(self, invariant: Invariant | None, role: str, default: Any = None) -> Any:
+        """Return the value of the argument that has this role in an invariant."""
+        if invariant is None or role not in invariant.arguments:
+            return default
+        return self.arguments.get(invariant.arguments[role], default)
+
+    @property
+    def warmup_steps(self) -> int:
+        """The first steps, in which gradients are averaged uncompressed, if an invariant names their number; else 0."""
+        return max((self.argument(invariant, "warmup") or 0 for invariant in self.invariants), default=0)
+
+    def lossy_compressor(self) -> Any:
+        """Return C if updates are declared to be C(-α g) without error feedback; otherwise None."""
+        invariant = self.first("compressed_updates")
+        return None if self.argument(invariant, "error_feedback") else self.argument(invariant, "compressor")
+
+
+def describe_guess(invariant: Invariant) -> str:
+    """Return that a check was chosen by a name, and how to end that; "" if it was declared."""
+    if not invariant.inferred_from:
+        return ""
+    return (
+        f"this check was inferred from the name `{invariant.inferred_from}`; if it does not fit your method, rename "
+        "that, or declare `INVARIANTS = ()` in the module"
+    )

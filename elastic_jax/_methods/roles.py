@@ -1,0 +1,90 @@
+"""Checks and routes read fields and parts by their roles, whatever a variant calls them.
+
+A role has the name that the library's own variants use, such as `local_params` for the field annotated `Unmixed`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, TypeVar
+
+import jax
+
+from elastic_jax import base, compressors, delays, links, mixings, schedules
+
+Part = TypeVar("Part")
+
+MARKS: Mapping[str, tuple[Any, ...]] = {
+    "history": (base.Late, base.LateLeaves),
+    "snapshots": (base.Late, base.Downloaded),
+    "older_params": (base.Predicted,),
+    "local_params": (base.Unmixed,),
+    "read_params": (base.Begun,),
+    "anchor_params": (base.Anchored,),
+    "auxiliary_params": (base.Anchored,),
+    "memories": (base.Unsent,),
+    "writes": (base.Unseen,),
+    "received_params": (base.Undelivered,),
+    "stand_ins": (base.Substituted,),
+    "pushed_params": (base.Pushed,),
+}
+"""{role of a field: the annotations that give it this role}."""
+
+PARTS: Mapping[str, type] = {
+    "compressor": compressors.Compressor,
+    "delays": delays.DelayModel,
+    "link": links.Link,
+    "mixing": mixings.Mixing,
+    "schedule": schedules.Schedule,
+}
+"""{role of an argument in the public routes: the type that gives it this role}."""
+
+
+class ByRole:
+    """A state whose fields are read by their roles. A role without a field reads as (), any other name as itself."""
+
+    def __init__(self, state: Any, fields: Mapping[str, str | None]) -> None:
+        """`fields` is {role: name of the field, or None}."""
+        self.whole_state = state
+        self.field_names = fields
+
+    def __getattr__(self, role: str) -> Any:
+        """Return the field with this role."""
+        name = self.field_names.get(role, role)
+        return () if name is None else getattr(self.whole_state, name)
+
+
+def field_name(state: Any, role: str) -> str:
+    """Return the name of the field that `getattr(state, role)` reads."""
+    return (state.field_names.get(role) or role) if isinstance(state, ByRole) else role
+
+
+def marked(state: Any, *marks: Any) -> list[str]:
+    """Return the names of the fields of a state, or of its class, that have any of these annotations."""
+    kind = state if isinstance(state, type) else type(state)
+    texts = set(map(base.mark, marks))
+    return [name for name in getattr(kind, "_fields", ()) if base.marks(kind, name) & texts]
+
+
+def by_mark(state: Any, role: str) -> str | None:
+    """Return the only field whose annotation gives it this role; None if there is none, or several."""
+    names = marked(state, *MARKS.get(role, ()))
+    if len(names) > 1 and not isinstance(state, type):
+        names = [name for name in names if has_arrays(state, name)]
+    return names[0] if len(names) == 1 else None
+
+
+def has_arrays(state: Any, name: str | None) -> bool:
+    """Return whether a state has this field, and it is not empty."""
+    return name is not None and bool(jax.tree.leaves(getattr(state, name, ())))
+
+
+def parts(arguments: Mapping[str, Any], kind: type[Part] | tuple[type[Part], ...]) -> list[Part]:
+    """Return the arguments that are parts of this type, each once."""
+    return list({id(value): value for value in arguments.values() if isinstance(value, kind)}.values())
+
+
+def part(arguments: Mapping[str, Any], kind: type[Part] | tuple[type[Part], ...]) -> Part | None:
+    """Return the only argument that is a part of this type; None if there is none, or several."""
+    found = parts(arguments, kind)
+    return found[0] if len(found) == 1 else None

@@ -1,0 +1,88 @@
+"""The check of the defining equation, g_t^i = g_i(v_t^i): each gradient is computed at the view that is reported.
+
+The step is traced once more, with a stand-in for its oracle that returns where it was asked, and for which worker:
+
+    g_i(v) = (1 + (i + 1)/n) v
+
+The gradients that this step reports must be g_i at the views that it reports. No gradient of the model is computed,
+and the check does not depend on how the step derives its keys.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+from jax import Array
+
+from elastic_jax import stacked
+from elastic_jax._core.tracing import replaced_oracle
+from elastic_jax._methods import stored
+from elastic_jax.base import Algorithm, Info, PyTree
+from proofs_check.live import rounding
+from proofs_check.live.rounding import Comparison, Step
+
+
+class _Call(NamedTuple):
+    views: PyTree
+    workers: Array
+    grads: PyTree
+    has_own_data: bool
+    """True if the step has selected the data itself, so that `workers` need not be the workers' numbers."""
+
+
+def are_at_views(step: Step, *, algorithm: Algorithm) -> Comparison:
+    """G = g(v) in all used slots. Nothing is compared if the step does not call an oracle of `base.bind`."""
+    algorithm = step.algorithm or algorithm  # in a sweep, that of the point
+    inputs = step.key, stored.unwrap_sweep_state(step.state), step.data
+    calls: list[_Call] = []
+    is_passed_on = False
+
+    def trace(*inputs: PyTree) -> None:
+        nonlocal is_passed_on
+        info = _step_with_stand_in(algorithm, calls, *inputs)
+        reported = _identities((info.views, info.workers, info.grads))
+        is_passed_on = any(_identities(call[:3]) == reported for call in calls)
+
+    # Most steps report the very arrays of their call. That proves the equation for all steps, and adds nothing to the
+    # compiled program, in which a second reader of a large table would cause a copy of it.
+    jax.eval_shape(trace, *inputs)
+    if is_passed_on or not calls:
+        return rounding.holds(jnp.array(True))._replace(is_measured=jnp.array(bool(calls)))
+
+    info = _step_with_stand_in(algorithm, [], *inputs)
+    views, grads = rounding.only_used(info.workers, (info.views, info.grads))
+    k = len(info.workers)
+    close = partial(rounding.close, rounding.relative_to(step, views, grads), num_terms=k)
+    numberings = [info.workers]
+    if any(call.has_own_data for call in calls):
+        numberings += [jnp.arange(k, dtype=jnp.int32), jnp.zeros(k, jnp.int32)]
+    expected = (_stand_in_grads(views, workers, algorithm.num_workers) for workers in numberings)
+    return rounding.best(*(close(stacked.subtract(grads, stacked.like(rows, grads))) for rows in expected))
+
+
+def _step_with_stand_in(algorithm: Algorithm, calls: list[_Call], key: Array, state: PyTree, data: PyTree) -> Info:
+    """Return the record of a step with the stand-in, whose calls are appended to `calls`."""
+
+    def oracle(keys: Array, views: PyTree, given: PyTree, workers: Array) -> tuple[Array, PyTree]:
+        del keys
+        grads = _stand_in_grads(views, workers, algorithm.num_workers)
+        calls.append(_Call(views, workers, grads, _shapes(given) != _shapes(data)))
+        return jnp.ones(workers.shape, jnp.float32), grads
+
+    with replaced_oracle(oracle):
+        return algorithm.step(key, state, data)[1]
+
+
+def _stand_in_grads(views: PyTree, workers: Array, num_workers: int) -> PyTree:
+    return stacked.scale_rows(1 + (workers + 1).astype(jnp.float32) / num_workers, views)
+
+
+def _identities(tree: PyTree) -> list[int]:
+    return [id(leaf) for leaf in jax.tree.leaves(tree)]
+
+
+def _shapes(tree: PyTree) -> list[tuple[int, ...]]:
+    return [jnp.shape(leaf) for leaf in jax.tree.leaves(tree)]
