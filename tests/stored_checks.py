@@ -22,6 +22,8 @@ from proofs_check import live, settings
 PARAMS = {"bias": jnp.zeros(2, jnp.float32), "weight": jnp.zeros((2, 2), jnp.float32)}
 ORACLE = oracles.from_loss(lambda params, _: jnp.sum(params["weight"]) + jnp.sum(params["bias"]))
 TEMPLATES = ("synchronous", "local", "server", "gossip", "asynchronous")
+NEWER = {"gradients", "mixing", "all_reduce", "outer_step", "outer_steps", "server_step", "corrected_round"}
+"""Ids of the checks that were added since the last release."""
 MANY = 32
 """So many workers that their tables are large."""
 

@@ -13,7 +13,7 @@ from elastic_jax import algorithms, base
 
 TOPICS: dict[str, tuple[str, ...]] = {
     "Presets": ("presets",),
-    "Contract": ("base", "stacked", "keys", "routes"),
+    "Contract": ("base", "stacked", "keys", "routes", "invariants"),
     "Runs and sweeps": ("run", "metrics", "optimizers", "comparisons", "tables", "figures", "bands", "stability"),
     "Problems and models": (
         *(

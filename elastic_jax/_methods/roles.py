@@ -6,13 +6,11 @@ A role has the name that the library's own variants use, such as `local_params` 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 
 from elastic_jax import base, compressors, delays, links, mixings, schedules
-
-Part = TypeVar("Part")
 
 MARKS: Mapping[str, tuple[Any, ...]] = {
     "history": (base.Late, base.LateLeaves),
@@ -79,12 +77,12 @@ def has_arrays(state: Any, name: str | None) -> bool:
     return name is not None and bool(jax.tree.leaves(getattr(state, name, ())))
 
 
-def parts(arguments: Mapping[str, Any], kind: type[Part] | tuple[type[Part], ...]) -> list[Part]:
+def parts(arguments: Mapping[str, Any], kind: type | tuple[type, ...]) -> list[Any]:
     """Return the arguments that are parts of this type, each once."""
     return list({id(value): value for value in arguments.values() if isinstance(value, kind)}.values())
 
 
-def part(arguments: Mapping[str, Any], kind: type[Part] | tuple[type[Part], ...]) -> Part | None:
+def part(arguments: Mapping[str, Any], kind: type | tuple[type, ...]) -> Any:
     """Return the only argument that is a part of this type; None if there is none, or several."""
     found = parts(arguments, kind)
     return found[0] if len(found) == 1 else None

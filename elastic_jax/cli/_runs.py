@@ -47,7 +47,7 @@ from elastic_jax.cli.flags import PROOFS, plain
 from elastic_jax.metrics import Metric
 from elastic_jax.problems import supervised
 from elastic_jax.run import _launch
-from elastic_jax.run._doubts import DISTANCE_BETWEEN, shared_by_seeds
+from elastic_jax.run._doubts import DISTANCE_BETWEEN, objective_rise, shared_by_seeds
 from elastic_jax.run._footprint import bytes_per_device
 from elastic_jax.run._results import add_final
 from elastic_jax.run._storage import run_folder
@@ -66,6 +66,7 @@ def train(flags: Train) -> tuple[dict[str, Any], int]:
         return dry_run.report(start, name=Path(flags.algorithm).name, accelerator=flags.accelerator)
     result, remarks = _run_training(start, prepared)
     record = _report_result(flags, prepared, result, remarks)
+    _warn_if_objective_rose(prepared, result)
 
     status = 0
     if proofs is not None:
@@ -622,6 +623,19 @@ def _report_result(flags: Train, prepared: Prepared, result: run.Result, remarks
         "run_dir": str(run_dir),
         "layout": layout_record(mesh),
     }
+
+
+def _warn_if_objective_rose(prepared: Prepared, result: run.Result) -> None:
+    if (rise := objective_rise(result)) is None:
+        return
+    smoothness = prepared.problem.constants.smoothness
+    limit = f" (gradient descent on this problem is safe below 2/L = {2 / smoothness:.3g})" if smoothness else ""
+    warnings.warn(
+        f"the objective rose from {rise[0]:.4g} to {rise[1]:.4g}, far above its start. Try a smaller step size{limit}; "
+        "if the features are in raw units, standardise them",
+        UserWarning,
+        stacklevel=1,
+    )
 
 
 def _last_values(flags: Train, result: run.Result) -> dict[str, np.ndarray]:

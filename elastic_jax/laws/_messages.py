@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Any
 
 import jax
 import numpy as np
@@ -103,7 +102,7 @@ def law_unused_slots(case: Case) -> int:
 
 def law_delays(case: Case) -> None:
     """The oldest view or unseen write is τ steps old; with a constant delay, all are, after the first steps."""
-    model: Any = roles.part(case.arguments, (DelayModel, ReadModel))
+    model = roles.part(case.arguments, (DelayModel, ReadModel))
     if model is None:
         raise DoesNotApply("the variant does not have a delay model here")
     staleness = runs.run(case).info.staleness

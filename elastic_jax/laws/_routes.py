@@ -49,8 +49,8 @@ def law_route(case: Case) -> None:
     faults = [
         (fault, what)
         for what, (actual, expected) in pairs.items()
-        for leaves in zip(*map(jax.tree.leaves, (actual, expected)), strict=True)
-        if (fault := _first_difference(*leaves, is_finite))
+        for leaf, value in zip(*map(jax.tree.leaves, (actual, expected)), strict=True)
+        if (fault := _first_difference(leaf, value, is_finite))
     ]
     if faults:
         (step, got, wanted), what = min(faults, key=lambda fault: fault[0][0])
@@ -70,7 +70,7 @@ def _compare_step(
     params, new_params = map(algorithm.global_params, (state, new_state))
     moment = metrics.Moment(t, params, new_params, info, state, new_state, data, key, algorithm)
 
-    pairs = {}
+    pairs: dict[str, Any] = {}
     for route in declared:
         flow = follow(route, arguments_of(algorithm), moment)
         compared = _pair_with_step(use_slack(flow, new_state, info), moment)

@@ -13,7 +13,7 @@ from jax import Array
 from jax.typing import ArrayLike
 
 from elastic_jax import base, stacked
-from elastic_jax._core import arrays
+from elastic_jax._core import arrays, descriptions
 from elastic_jax._methods import roles, stored
 from elastic_jax.base import Algorithm, Params, PyTree
 from elastic_jax.invariants import Views
@@ -209,7 +209,10 @@ def locate_fields(declared: Route, state: Any) -> Route | str:
     names = {}
     for role in declared.fields + declared.optional:
         name = declared.names.get(role, role)
-        if found := name if hasattr(state, name) else roles.by_mark(state, role):
+        candidates = [name if hasattr(state, name) else None, roles.by_mark(state, role)]
+        if role not in declared.names and descriptions.is_ours(declared.flow):  # a user's route means the very name
+            candidates.reverse()
+        if found := next(filter(None, candidates), None):
             names[role] = found
         elif role in declared.fields:
             return f"the route `{declared}` needs a field `{name}` in the state, or its name in `.on(...)`"
@@ -244,7 +247,8 @@ def follow(declared: Route, arguments: Mapping[str, Any], moment: Any) -> Flow:
     def by_name(values: Mapping[str, Any]) -> dict[str, Any]:
         return {renamed.get(role, role): value for role, value in values.items()}
 
-    return replace(flow, **{part: by_name(getattr(flow, part)) for part in ("params", "rows", "schedule", "slack")})
+    params, rows, schedule, slack = map(by_name, (flow.params, flow.rows, flow.schedule, flow.slack))
+    return replace(flow, params=params, rows=rows, schedule=schedule, slack=slack)
 
 
 def use_slack(flow: Flow, new_state: Any, info: base.Info) -> Flow:

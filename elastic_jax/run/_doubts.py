@@ -10,13 +10,15 @@ import numpy as np
 
 from elastic_jax._core import registry
 from elastic_jax._metrics import crossings
-from elastic_jax.run._results import StoredRun
+from elastic_jax.run._results import Result, StoredRun
 
 DISTANCE_BETWEEN = "consistency_distance_sq_between"
 """Name under which commands measure the distance at further steps, since the usual ones may all follow averagings."""
 START_TOLERANCE = 0.01
 """Largest relative difference between the objectives of one problem at the same parameters. It is not 0, since the
 examples that are left over when data are split depend on the number of workers."""
+FAR_ABOVE = 2.0
+"""An objective ends far above its start if it has risen by more than so many times the magnitude of that start."""
 
 
 def num_steps(run: StoredRun) -> int:
@@ -71,6 +73,18 @@ def diverged_at(run: StoredRun) -> int | None:
     if loss_step is not None and np.any(crossings.drop_non_finite(*objective)[0] >= loss_step):
         loss_step = None
     return min((int(step) for step in (objective_step, loss_step) if step is not None), default=None)
+
+
+def objective_rise(result: Result) -> tuple[float, float] | None:
+    """Return the first and the last `objective`, averaged over seeds, if a run has it and ends far above its start."""
+    if "objective" not in result.history:
+        return None
+    steps, values = result.history["objective"]
+    if not (isinstance(values, np.ndarray) and values.size and steps[0] == 0):
+        return None
+    start = float(np.mean(values[..., 0]))
+    end = float(np.mean(result.final.get("objective", values[..., -1])))
+    return (start, end) if start != 0 and end - start > FAR_ABOVE * abs(start) else None
 
 
 def early_end(run: StoredRun) -> str | None:

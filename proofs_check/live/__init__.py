@@ -78,7 +78,7 @@ from proofs_check.live.summary import (
     Summary as Summary,
     of_run as _summary_of,
 )
-from proofs_check.live.variant import is_out_of_reach
+from proofs_check.live.variant import is_out_of_reach as _is_out_of_reach
 from proofs_check.live.verdict import (
     Verdict as Verdict,
     as_json as as_json,
@@ -188,7 +188,7 @@ def verdicts(checks: Sequence[Check], values: PyTree) -> list[Verdict]:
         record = Record(*(np.asarray(part)[..., -1] for part in values[label]))  # type: ignore[arg-type]
         resolutions = values.get(carry.RESOLUTIONS, {}).get(label, [np.inf])
         found = judged.verdict(check, record, float(np.max(np.asarray(resolutions)[..., -1])))
-        if found.statement == "EC:X1" and found.verdict == "holds" and variant and is_out_of_reach(variant, num_steps):
+        if found.statement == "EC:X1" and found.verdict == "holds" and variant and _is_out_of_reach(variant, num_steps):
             return found._replace(verdict="vacuous", reason="no run of this length could exceed the bound")
         return found
 

@@ -8,22 +8,28 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 
 from elastic_jax import bands
+from elastic_jax._core import descriptions
 from elastic_jax._methods import view_gaps
+from elastic_jax._methods.declarations import describe_guess
 from elastic_jax.base import Constants
+from elastic_jax.drops import DropModel
 from elastic_jax.routes._route import UNDECLARED
-from elastic_jax.run import Result
-from proofs_check.live import carried
-from proofs_check.live.variant import Variant, declared_distance, promised
+from elastic_jax.run import Result, _doubts
+from proofs_check.live import carried, growth, trusted
+from proofs_check.live.variant import Variant, declared_distance, fraction_lost, is_out_of_reach, promised
 from proofs_check.live.verdict import Verdict
 
 COUNTED = {
     "holds": ("check holds", "checks hold"),
     "violated": ("is violated", "are violated"),
     "undecided": ("is hidden by rounding", "are hidden by rounding"),
-    "vacuous": ("has nothing to compare", "have nothing to compare"),
+    "vacuous": ("could not have failed",) * 2,
     "skipped": ("does not apply", "do not apply"),
 }
-ASSUMPTIONS = "if the losses are L-smooth, α ≤ 1/L, and gradients are unbiased with bounded variance"
+ASSUMPTIONS = (
+    "if the losses are L-smooth and bounded below, α ≤ 1/L, and, given the past, the workers' gradients are "
+    "independent, unbiased and of bounded variance"
+)
 
 
 class Answer:
@@ -59,7 +65,9 @@ class Answer:
     def parts(self) -> dict[str, str]:
         """Return {question: its answer}."""
         return {
-            "Did every step do what the method declares?": " ".join(self._describe_steps()),
+            "Did every step do what the method declares?": "\n".join(
+                [" ".join(self._describe_steps()), *self._describe_limits()]
+            ),
             "How far are the views from x?": "\n".join(self._describe_distances()),
             "What follows?": self._why_no_theorem() or f"{self._describe_consistency()}\n{self._describe_theorem()}",
         }
@@ -97,10 +105,24 @@ class Answer:
 
         if self._why_unchecked():
             yield f"Which updates a view misses is not checked: {self._why_unchecked()}."
-        if self.no_route == UNDECLARED:
+        if self.no_route == UNDECLARED and not descriptions.is_ours(getattr(self.variant.module, "build", None)):
             yield (
                 "If one of `elastic_jax.routes` fits, a line such as `ROUTE = routes.local` in its module adds that "
                 "check, and a bound for any optimiser."
+            )
+
+    def _describe_limits(self) -> Iterator[str]:
+        """Yield what was trusted, and which checks were chosen by a name."""
+        has_shifts = self.sums["num_shifts"].any() if "num_shifts" in self.sums else True
+        yield trusted.describe(self.variant, self.verdicts, has_unchecked_shift=bool(has_shifts))
+
+        guessed = [each for each in self.variant.declarations.invariants if each.inferred_from]
+        reasons = {check.reason for check in self.verdicts if check.verdict != "skipped"}
+        names = dict.fromkeys(f"`{each.inferred_from}`" for each in guessed if describe_guess(each) in reasons)
+        if names:
+            yield (
+                f"Checks were inferred from the name{'s' * (len(names) > 1)} {', '.join(names)}. If they do not fit "
+                "your method, rename that, or declare `INVARIANTS = ()` in the module."
             )
 
     def _why_unchecked(self) -> str:
@@ -151,36 +173,45 @@ class Answer:
             return "No convergence theorem applies: the run has diverged."
         if self.counts["violated"]:
             return "Nothing: the run violates what the theory assumes."
-        if self._seems_to_diverge():
-            growth = f"its largest gradient grew from {self.largest_grads[0]:.3g} to {self.largest_grads[-1]:.3g}"
-            return f"No convergence theorem applies: the run seems to diverge, as {growth}, and the bounds with it."
+        if rise := self._describe_blow_up():
+            return f"No convergence theorem applies: the run blew up or seems to diverge, as {rise}."
         if reason := _describe_lost_updates(self.variant):
             return f"No convergence theorem applies: {reason}."
         if self.counts["undecided"]:
             return "Nothing: rounding could hide an error as large as the updates or the bound."
         if not self.variant.step_size:
             return (
-                "No convergence theorem applies: they are for plain SGD, given by `step_size`, and not for an "
-                "optimiser such as Adam or momentum. On an L-smooth loss, the distance biases a gradient by at most "
-                "L ‖x − v‖."
+                "No rate is concluded: the theorems are for plain SGD, given by `step_size`, and not for an optimiser "
+                "such as Adam or momentum. On an L-smooth loss, the distance biases a gradient by at most L ‖x − v‖."
             )
         if not self.sums:
             return "Nothing: the run began without the measurements that a conclusion needs."
-        if self.sums["num_other_moves"].any() and not _discards_residual(self.variant):
+        if own := self.variant.declarations.first("own_grads"):
+            return f"No rate is concluded: the gradients are {own.text}, and not those at the views."
+        if not self.sums["num_other_moves"].any() or _discards_residual(self.variant):
+            return ""
+        if _has_memories_outside_x(self.variant):
             return (
-                "No theorem of elastic consistency applies: x does not move by −α times the gradients of its step "
-                "alone, as with an outer optimiser, or with corrected or biased updates."
+                "No rate is concluded for this x, which workers store: error feedback holds back a part of its moves. "
+                "The theorems are about x with the memories added. `synchronous_sgd` with the same compressor and "
+                "error feedback measures B for that x."
             )
-        return ""
+        return (
+            "No rate is concluded: x does not move by −α times the gradients of its step alone, as with an outer "
+            "optimiser, or with corrected or biased updates."
+        )
 
-    def _seems_to_diverge(self) -> bool:
-        """Return whether the run seems to diverge, although its numbers are finite. This is a rule of thumb."""
-        half = np.searchsorted(self.steps, self.steps[-1] // 2, side="right") - 1
-        first, halfway, last = self.largest_grads[[0, half, -1]]
-        losses = self.per_step("loss") if self.sums else np.zeros(1)
-        if losses[-1] < losses[0]:  # gradients also grow on the way down from a plateau
-            return bool(last > 100 * halfway)
-        return bool(last > 1.5 * halfway or last > 10 * first)
+    def _describe_blow_up(self) -> str:
+        """Return how the run blew up, although its numbers are finite; "" if it did not. This is a rule of thumb."""
+        if rise := _doubts.objective_rise(self.result):
+            return f"its objective rose from {rise[0]:.3g} to {rise[1]:.3g}"
+        if not self.sums:
+            return ""
+        losses, updates = (self.sums[name].mean(axis=0) for name in ("loss", "update_sq"))
+        if found := growth.find_blow_up(self.steps, losses, updates):
+            what = "loss" if growth.are_positive(losses) else "squared update"
+            return f"its mean {what} rose from {found.before:.3g} to {found.after:.3g} by step {found.step}"
+        return ""
 
     def _why_not_established(self) -> str:
         """Return why the run has not kept a bound that is known in advance; "" if it has."""
@@ -194,6 +225,16 @@ class Answer:
             return "the variant declares no bound that holds however long the run is"
         if self.is_of_mean and (self.declared or self.sums["bound_sq"].any()):
             return "the declared bound is on an expectation, which `elastic-jax prove` tests"
+        if is_out_of_reach(self.variant, self.result.num_steps):
+            return "the run is too short to test the declared bound, which it could not have exceeded"
+        if not self.declared:  # views are x, so there is nothing that could grow
+            return ""
+        if not growth.has_windows(self.steps):
+            return "the run has too few measurements to show whether the distance grows"
+        if rise := growth.find_growth(self.steps, self.sums["distance_sq"].mean(axis=0)):
+            return (
+                f"the distance still grows, from {rise.before**0.5:.3g} to {rise.after**0.5:.3g} at the end of the run"
+            )
         return ""
 
     def _describe_consistency(self) -> str:
@@ -225,17 +266,24 @@ class Answer:
 
 def _discards_residual(variant: Variant) -> bool:
     """Return whether updates are compressed, and what the compressor leaves out is not kept."""
-    is_kept = variant.declared.get("error_feedback", True) or view_gaps.UNMIXED in variant.reasons
-    return bool(variant.declared["lost"] > 0 and not is_kept)
+    return fraction_lost(variant.declarations.lossy_compressor(), variant.params)[0] > 0
+
+
+def _has_memories_outside_x(variant: Variant) -> bool:
+    """Return whether error feedback keeps what a compressor leaves out, in a field that x does not include."""
+    declared = variant.declarations
+    has_feedback = declared.argument(declared.first("compressed_updates"), "error_feedback")
+    return bool(has_feedback) and view_gaps.UNSENT not in variant.reasons
 
 
 def _describe_lost_updates(variant: Variant) -> str:
     """Return how the arguments make the method lose updates permanently; "" if they do not."""
-    declared = variant.declared
-    if _discards_residual(variant) and declared["compressor"].variance_factor(variant.params) is None:
+    declared = variant.declarations
+    if _discards_residual(variant) and declared.lossy_compressor().variance_factor(variant.params) is None:
         return "the compressor is biased, and without error feedback what it leaves out is lost"
-    has_budget = declared.get("max_missing", declared.get("max_lost")) is not None
-    can_drop = not variant.no_route and "drops" in declared and declared["drops"].max_consecutive != 0
-    if can_drop and not (has_budget or declared.get("piggyback")):
+    drops = variant.part(DropModel)
+    can_drop = not variant.no_route and drops is not None and drops.max_consecutive != 0
+    has_budget = declared.argument(declared.first("budget"), "limit") is not None
+    if can_drop and not (has_budget or variant.has("pendings")):
         return "dropped updates are permanently lost, so the bound grows with the run"
     return ""

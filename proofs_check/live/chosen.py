@@ -163,7 +163,7 @@ def _limit_checks(variant: Variant) -> Iterator[Check]:
     if variant.part(Barrier):
         max_delay = 1
     elif models := roles.parts(variant.declared, (DelayModel, ReadModel)):
-        max_delay = sum(int(cast(Any, model).max_delay) for model in models)
+        max_delay = sum(int(model.max_delay) for model in models)
     elif drops := variant.part(DropModel):
         max_delay = drops.max_consecutive
     yield Check("EC:P8", "ages within what is declared", partial(steps.has_ages, max_delay=max_delay))
@@ -272,7 +272,7 @@ def _equation_checks(variant: Variant) -> Iterator[Check]:
         compare = partial(routed.follows_equations, equations=equations, variant=variant)
         yield _skip_if(reason, str(declared), routed.EQUATIONS, compare)
     if parts := roles.parts(variant.declared, graphs.KINDS):
-        yield Check("mixing", "mixing X gives W X", partial(graphs.match_matrices, graphs=cast(Any, parts)))
+        yield Check("mixing", "mixing X gives W X", partial(graphs.match_matrices, graphs=parts))
 
 
 def _bound_checks(variant: Variant) -> Iterator[Check]:

@@ -36,7 +36,8 @@ class _Call(NamedTuple):
 def are_at_views(step: Step, *, algorithm: Algorithm) -> Comparison:
     """G = g(v) in all used slots. Nothing is compared if the step does not call an oracle of `base.bind`."""
     algorithm = step.algorithm or algorithm  # in a sweep, that of the point
-    inputs = step.key, stored.unwrap_sweep_state(step.state), step.data
+    state = step.state if step.audit is None else step.new_state  # checks must not read old large tables; see `tables`
+    inputs = step.key, stored.unwrap_sweep_state(state), step.data
     calls: list[_Call] = []
     is_passed_on = False
 
@@ -47,7 +48,7 @@ def are_at_views(step: Step, *, algorithm: Algorithm) -> Comparison:
         is_passed_on = any(_identities(call[:3]) == reported for call in calls)
 
     # Most steps report the very arrays of their call. That proves the equation for all steps, and adds nothing to the
-    # compiled program, in which a second reader of a large table would cause a copy of it.
+    # compiled program.
     jax.eval_shape(trace, *inputs)
     if is_passed_on or not calls:
         return rounding.holds(jnp.array(True))._replace(is_measured=jnp.array(bool(calls)))

@@ -6,11 +6,10 @@ from pathlib import Path
 
 import pytest
 import stored_checks
+from stored_checks import NEWER
 
 STORED = json.loads(lzma.decompress((Path(__file__).parents[1] / "stored/checks_9eb5528.json.xz").read_bytes()))
 MODULES = stored_checks.modules()
-NEWER = {"gradients", "mixing", "all_reduce", "outer_step", "outer_steps", "server_step", "corrected_round"}
-"""Ids of the checks that were added since."""
 
 pytestmark = [
     pytest.mark.slow,

@@ -59,6 +59,8 @@ def loss(params: Any, row: Any, key: Any) -> Any:
 
 ORACLE = oracles.from_loss(loss, takes_key=True)
 BOWL = oracles.from_loss(lambda params, row: jnp.sum(params["w"] ** 2) + 0 * row[0])
+OF_PARTS = {"gradients", "mixing", "all_reduce", "outer_step", "outer_steps", "server_step", "corrected_round"}
+"""Checks whose bugs are planted in test_routes.py."""
 TOP = {"compressor": compressors.top_k(0.3), "error_feedback": True}
 
 
@@ -717,7 +719,7 @@ def test_the_states_of_optimisers_are_checked(name: str, given: dict[str, Any]) 
 def test_every_check_has_a_bug_that_violates_it() -> None:
     """The tests above plant these bugs. The test of the descent lemma has the one for EC:P1."""
     made = {check.id for algorithm, _ in SETTINGS.values() for check in live.checks(algorithm, PARAMS) if check.measure}
-    assert made <= {id for _, bugs in SETTINGS.values() for _, id in bugs.values()} | {"EC:P1"}
+    assert made <= {id for _, bugs in SETTINGS.values() for _, id in bugs.values()} | {"EC:P1"} | OF_PARTS
 
 
 def test_a_bug_in_a_later_step_is_reported_with_that_step() -> None:
@@ -812,24 +814,11 @@ def test_checks_that_do_not_apply_are_skipped_with_the_reason() -> None:
     assert checks["EC:P7"].measure is None
     assert checks["EC:P4"].what == live.routed.BOUND
     assert "expectation" in checks["EC:P7"].reason
-    unknown = build("delayed_sgd")
-    unknown = unknown._replace(init=partial(_with_velocities, init=unknown.init))
+    unknown = build("scaffnew_sgd")
+    unknown = unknown._replace(init=partial(_with_velocities, init=unknown.init), variant=__name__)
     checks = {check.id: check for check in live.checks(unknown, PARAMS)}
     assert checks["EC:I"].measure is None
     assert "velocities" in checks["EC:I"].reason
-
-
-def test_a_marked_field_with_another_name_is_reported() -> None:
-    """A user's own variant may call its fields anything, but checks find what is missing in views by name."""
-    plain = build("local_sgd")
-    own = plain._replace(init=lambda key, params: _Rows(*plain.init(key, params)[:2]))
-    reason = {check.id: check for check in live.checks(own, PARAMS)}["EC:I"].reason
-    assert reason.startswith("rename the field of State that is marked Unmixed to local_params")
-
-
-class _Rows(NamedTuple):
-    num_steps: Any
-    rows: base.Unmixed[Any]
 
 
 class _State(NamedTuple):
@@ -838,7 +827,7 @@ class _State(NamedTuple):
 
 
 def _with_velocities(key: Any, params: Any, *, init: Any) -> Any:
-    return _State(init(key, params).history, params)
+    return _State(init(key, params).local_params, params)
 
 
 @pytest.mark.slow

@@ -9,8 +9,9 @@ import jax
 import numpy as np
 import pytest
 
-from elastic_jax import metrics
+from elastic_jax import algorithms, compressors, delays, metrics, reads
 from proofs_check.live import carried, ledger, rounding, routed, steps, sums, tables
+from proofs_check.live.variant import Variant
 
 EPS = float(np.finfo(np.float32).eps)
 X = np.float32([3, 4, 0, 0])
@@ -34,8 +35,8 @@ def moment(t=0, state=(), **changes):
     return metrics.Moment(np.int32(t), X, X - 1.5 * ALONG[0], SimpleNamespace(**INFO | changes), state, state, (), None)
 
 
-def step(**changes):
-    return rounding.measure_step(moment(**changes), np.float32(9), np.float32(5 * EPS))
+def step(fields=rounding.NO_FIELDS, **changes):
+    return rounding.measure_step(moment(**changes), np.float32(9), np.float32(5 * EPS), fields=fields)
 
 
 def evaluate(function):
@@ -45,15 +46,24 @@ def evaluate(function):
 
 def test_the_sizes_of_a_step():
     def sizes():
-        found = step(state={"memories": -3 * GRADS})
+        found = step(rounding.Sizes(sent=("memories",), num_memories=2), state={"memories": -3 * GRADS})
         return found.sizes, found.largest_grad, found.largest_update, found.drift / EPS
 
     assert evaluate(sizes) == pytest.approx((12, 16, 2, 5 + 4 + (2 + 2) * 12))
 
 
-@pytest.mark.parametrize(("field", "more"), [("memories", 18), ("local_params", 6), ("writes", 36), ("messages", 108)])
-def test_the_terms_of_the_longest_sum(field, more):
-    assert rounding.num_terms(moment(state={field: np.ones((6, 3))})) == 2 + more
+@pytest.mark.parametrize(
+    ("name", "given", "more"),
+    [
+        ("synchronous", {"compressor": compressors.top_k(0.5), "error_feedback": True}, 18),
+        ("local", {}, 6),
+        ("shared_memory", {"reads": reads.ages(5)}, 25),
+        ("asynchronous", {"delays": delays.constant(2)}, 54),
+    ],
+)
+def test_the_terms_of_the_longest_sum(name, given, more):
+    variant = Variant(algorithms.variant(f"{name}_sgd").build(print, num_workers=6, **given), X)
+    assert step(variant.sizes._replace(kept=(), sent=())).num_terms == 2 + more
 
 
 def test_the_slack_of_bounds():
@@ -69,9 +79,12 @@ def test_the_slack_of_bounds():
 @pytest.mark.parametrize(
     ("changes", "counts"),
     [
-        ({}, (0, 1, 0)),
-        ({"workers": np.int32([0, 0]), "shift": 105 * EPS * ALONG[0]}, (0, 0, 0)),  # 16 (5 + 0.5 · 4) eps are allowed
-        ({"weights": np.float32([0.25, 0.75]), "shift": 120 * EPS * ALONG[0]}, (1, 0, 0)),
+        ({}, (0, 1, 0, 0)),
+        (
+            {"workers": np.int32([0, 0]), "shift": 105 * EPS * ALONG[0]},
+            (0, 0, 0, 1),
+        ),  # 16 (5 + 0.5 · 4) eps are allowed
+        ({"weights": np.float32([0.25, 0.75]), "shift": 120 * EPS * ALONG[0]}, (1, 0, 0, 1)),
     ],
 )
 def test_the_sums_of_a_step(changes, counts):
@@ -81,7 +94,9 @@ def test_the_sums_of_a_step(changes, counts):
 
 
 def test_audits_follow_each_period_and_x_is_carried_between_them():
-    plan = ledger.Plan(SimpleNamespace(global_params=lambda _: 2 * X), None, frozenset({"local_params"}), 3)
+    plan = ledger.Plan(
+        SimpleNamespace(global_params=lambda _: 2 * X), None, frozenset({"local_params"}), 3, summed=("local_params",)
+    )
 
     @jax.jit
     def audit(t, is_known, is_last):
@@ -106,7 +121,7 @@ def test_a_run_without_a_route_is_checked_and_distances_restart_after_a_measurem
 
 
 def test_each_row_that_is_read_from_a_large_table_must_be_right():
-    plan, state = ledger.Plan(None, None, frozenset({"snapshots"}), 2), {"snapshots": GRADS}
+    plan, state = ledger.Plan(None, None, frozenset({"snapshots"}), 2, ("snapshots",)), {"snapshots": GRADS}
 
     @jax.jit
     def ratio(indices):

@@ -5,6 +5,7 @@ import math
 import re
 import sys
 import types
+from functools import partial
 from pathlib import Path
 
 import jax
@@ -14,9 +15,23 @@ import optax
 import pytest
 from marks import slow_except
 
-from elastic_jax import algorithms, base, devices, metrics, oracles, presets, routes, run
+from elastic_jax import (
+    algorithms,
+    base,
+    devices,
+    metrics,
+    mixings,
+    oracles,
+    presets,
+    routes,
+    run,
+    shares,
+    stacked,
+    topologies,
+)
 from elastic_jax._core import by_name, usual_names
 from elastic_jax._engine.xla import jit_fast_compile
+from elastic_jax._methods import timetables
 from elastic_jax.laws.quick_keys import quick_key
 from elastic_jax.run._footprint import compile_loop
 from proofs_check import live
@@ -33,6 +48,7 @@ OPTIMIZERS = {
     "adamw": {"optimizer": optax.adamw(optax.cosine_decay_schedule(0.02, NUM_STEPS - 10))},
 }
 ROUTED = [name for name, module in algorithms.variants().items() if hasattr(module, "ROUTE")]
+TEMPLATE = "elastic_jax.laws.examples.local"
 TOP = "compressor=top_k(0.3) error_feedback=True"
 
 
@@ -58,7 +74,7 @@ def check_steps(algorithm, twin=None):
     """Return {id: verdict}, and for each step whether `twin` makes the same state and views of the state before."""
     checks = live.checks(algorithm, PARAMS)
     metric = live.metric(checks)
-    data = jnp.asarray(DATA[: algorithm.num_workers])
+    data = jnp.asarray(np.resize(DATA, (algorithm.num_workers, 10)))
 
     def step(carry, t):
         state, carried = carry
@@ -137,6 +153,12 @@ OPTIONS = [
     "swarm_sgd parallel=True quantizer=lattice(16) num_workers=5",
     "asynchronous_gossip_sgd topology=ring num_workers=12",
     "push_sum_sgd delay=2 shares=random_peers",
+    f"data_parallel_sgd {TOP} warmup_steps=3",
+    "data_parallel_sgd compressor=power_sgd(1) error_feedback=True warmup_steps=2",
+    "data_parallel_sgd compressor=float16()",
+    "outer_optimizer_sgd outer_optimizer=adam(0.01) compressor=top_k(0.3) error_feedback=0.9 mean_over=senders",
+    "hierarchical_sgd outer_optimizer=adam(0.01)",
+    "fedbuff_sgd outer_optimizer=adam(0.01)",
 ]
 
 
@@ -262,12 +284,141 @@ def test_a_fault_in_the_source_is_noticed_in_its_first_step(setting, old, new, m
     assert min(set(noticed) - {None}, default=None) == np.argmin(are_same)
 
 
+SERVER = "elastic_jax.laws.examples.server"
+OF_EQUATIONS = [
+    ("outer_optimizer_sgd", "senders.mean(due.shares,", "senders.mean(jnp.eye(4)[0],"),
+    ("outer_optimizer_sgd", "one[None] - rows", "rows - one[None]"),
+    ("outer_optimizer_sgd outer_optimizer=adam(0.01)", "outer(delta)", "outer(stacked.scale(0.99, delta))"),
+    (
+        "outer_optimizer_sgd",
+        "stacked.add(z, update), e, opt_state",
+        "stacked.add(z, update), e, state.outer_opt_states[0]",
+    ),
+    (f"outer_optimizer_sgd {TOP} num_fragments=2", "stacked.subtract(d, messages), e) if", "e, e) if"),
+    ("outer_optimizer_sgd compressor=top_k(0.3) mean_over=senders", "mean_over=mean_over)\n", "mean_over='workers')\n"),
+    ("outer_optimizer_sgd members=random(4,2)", "senders.mean(due.shares,", "senders.mean(weights,"),
+    (
+        "federated_averaging_sgd server_optimizer=adam(0.01) worker_weights=(1,2,3,4)",
+        "average(weights,",
+        "average(weights[::-1],",
+    ),
+    ("hierarchical_sgd", "subtract(now.base_params, now.group_params)", "subtract(now.group_params, now.base_params)"),
+    ("hierarchical_sgd group_optimizer=sgd(0.5,momentum=0.5)", "group_opt_states=new_states", ""),
+    ("scaffold_sgd server_step_size=0.5 num_sampled=2", "scale(server_step_size,", "scale(1.0,"),
+    (
+        "fedbuff_sgd outer_optimizer=sgd(1.0,momentum=0.5)",
+        "new_params, outer_opt_state,",
+        "new_params, state.outer_opt_state,",
+    ),
+    (SERVER, "stacked.worker_mean(changes)", "stacked.first(changes)"),
+    (f"data_parallel_sgd {TOP}", "opt_state, factors, memories)", "opt_state, factors, state.grad_memories)"),
+    (f"data_parallel_sgd {TOP}", "optimizer, mean, state", "optimizer, stacked.worker_mean(grads), state"),
+    ("data_parallel_sgd", "update), opt_state, factors", "update), state.opt_state, factors"),
+]
+
+
+def first_violation(verdicts, *ids):
+    return min({verdicts[id].first_violated for id in ids if id in verdicts} - {None}, default=None)
+
+
+@pytest.mark.parametrize(("setting", "old", "new"), slow_except(OF_EQUATIONS, OF_EQUATIONS[0]))
+def test_a_wrong_outer_step_is_noticed_in_its_first_step(setting, old, new, monkeypatch):
+    module = copy_of(setting.split()[0], old, new, monkeypatch)
+    verdicts, are_same = check_steps(build(setting, module=module), twin=build(setting))
+    assert not are_same.all()
+    equations = [str(each) for each in module.INVARIANTS if isinstance(each, routes.Route)]
+    assert first_violation(verdicts, *equations) == np.argmin(are_same)
+
+
+OF_GRADIENTS = [
+    (
+        "delayed_sgd delays=constant(2)",
+        "workers), views, data",
+        "workers), stacked.broadcast(global_params(state), 4), data",
+    ),
+    ("local_sgd", "views, data, workers)", "views, data, 0 * workers)"),
+    ("gossip_sgd", "grads=grads", "grads=jax.tree.map(lambda rows: rows[::-1], grads)"),
+    ("fedbuff_sgd num_workers=12 local_steps=2", "slots, views, data)", "slots, starts, data)"),
+]
+
+
+@pytest.mark.parametrize(("setting", "old", "new"), slow_except(OF_GRADIENTS, OF_GRADIENTS[0]))
+def test_a_gradient_that_is_not_at_its_view_is_noticed(setting, old, new, monkeypatch):
+    module = copy_of(setting.split()[0], old, new, monkeypatch)
+    module.jax = jax
+    assert check_steps(build(setting, module=module))[0]["gradients"].verdict == "violated"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "call",
+    [
+        "jax.tree.map(lambda *two: sum(two) / 2, *(oracle(each, views, data, workers) for each in (keys, keys[::-1])))",
+        "jax.jit(oracle)(keys, views, data, workers)",
+        "oracle(keys, views, jnp.tile(data, (2, 1)), workers)",
+        "jax.tree.map(jnp.copy, oracle(keys, views, jnp.tile(data[workers], (2, 1)), jnp.arange(4)))",
+    ],
+)
+def test_a_step_may_call_its_oracle_in_other_ways(call, monkeypatch):
+    module = copy_of(TEMPLATE, "oracle(keys, views, data, workers)", call, monkeypatch)
+    module.jax = jax
+    assert_passes(check_steps(build(TEMPLATE, module=module))[0], ["gradients"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "setting",
+    [
+        "local_sgd",
+        "gossip_sgd period=2",
+        "outer_optimizer_sgd",
+        "federated_averaging_sgd",
+        "hierarchical_sgd",
+        "cocod_sgd",
+    ],
+)
+def test_a_fault_in_the_shared_timetable_is_noticed(setting, monkeypatch):
+    is_due = timetables.is_due
+    monkeypatch.setattr(timetables, "is_due", lambda num_steps, period, first: is_due(num_steps, 2 * period, first))
+    algorithm = build(setting)
+    assert check_steps(algorithm)[0]["route"].first_violated == base.hyper_parameters(algorithm)["period"] - 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("num_workers", [4, 64])
+@pytest.mark.parametrize("name", ["gossip_sgd", "gradient_tracking_sgd", "push_sum_sgd"])
+def test_mixing_is_held_against_its_matrix(name, num_workers, monkeypatch):
+    """With 64 workers, matrices are used by their entries."""
+    make = partial(algorithms.variant(name).build, ORACLE, num_workers=num_workers, step_size=0.02)
+    assert_passes(check_steps(make())[0], ["mixing"])
+    idle = {}
+    if name == "gossip_sgd":
+        idle["mixing"] = mixings.around_ring(num_workers)._replace(mix=lambda _key, _number, rows: rows)
+    elif name == "push_sum_sgd":
+        halves = shares.directed_ring(num_workers)
+        idle["shares"] = halves._replace(push=lambda _key, _number, rows: (stacked.scale(0.5, rows),) * 2)
+    else:
+        monkeypatch.setattr(topologies, "mix", lambda _, rows: rows)
+    verdicts, _ = check_steps(make(**idle))
+    assert verdicts["mixing"].first_violated == 0
+    assert verdicts["route"].first_violated == (0 if idle else None)
+
+
+@pytest.mark.slow
+def test_accounts_that_do_not_fit_name_the_shapes(monkeypatch):
+    monkeypatch.setattr(
+        algorithms.variant("local_sgd"), "ROUTE", routes.route()(lambda _: routes.Flow([routes.Accounts(1, 0)] * 2))
+    )
+    with pytest.raises(ValueError, match=r"returns 2 `Accounts`.* its `shapes` are \[\(4,\)\]"):
+        check_steps(build("local_sgd"))
+
+
 @pytest.mark.slow
 @pytest.mark.ci
 def test_each_route_has_a_planted_fault_and_each_preset_a_route():
     assert len(ROUTED) >= 45
-    with_fault = {algorithms.variant(setting.split()[0]).ROUTE for setting, _, _ in FAULTS}
-    assert with_fault == {algorithms.variant(name).ROUTE for name in ROUTED}
+    with_fault = {algorithms.variant(setting.split()[0]).ROUTE.flow for setting, _, _ in FAULTS}
+    assert with_fault == {algorithms.variant(name).ROUTE.flow for name in ROUTED}
     for name in usual_names.presets():
         assert reason_of(getattr(presets, name)(ORACLE, num_workers=4)) == "", name
 
@@ -323,6 +474,8 @@ FAMILIES = [
     "swarm_sgd mode=non_blocking quantizer=lattice(16) num_workers=12",
     "parameter_server_sgd num_workers=12",
     f"asynchronous_sgd {TOP}",
+    f"outer_optimizer_sgd outer_optimizer=adam(0.01) {TOP}",
+    f"data_parallel_sgd {TOP}",
 ]
 
 
@@ -388,5 +541,5 @@ def test_checks_gather_no_more_than_the_rows_of_a_pair(setting):
 def test_the_route_of_the_manual(monkeypatch):
     page = (Path(__file__).parents[3] / "docs/variants.md").read_text(encoding="utf-8")
     example = page.partition("This is local SGD:\n\n```python\n")[2].partition("```")[0]
-    module = copy_of("local_sgd", "ROUTE = routes.local", example, monkeypatch)
-    assert_passes(check_steps(build("local_sgd", module=module))[0])
+    module = copy_of(TEMPLATE, "ROUTE = routes.local", example, monkeypatch)
+    assert_passes(check_steps(build(TEMPLATE, module=module))[0])

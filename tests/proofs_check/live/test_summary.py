@@ -40,7 +40,7 @@ def test_b_is_that_of_all_steps_also_in_a_resumed_run(tmp_path):
     np.testing.assert_allclose(summary.distances[1:], distances[1:].reshape(2, 10, 4).max(axis=1), rtol=1e-5)
     assert summary.constant == pytest.approx(distances.max() / 0.1)
     assert f"In all 21 steps, ‖x − v‖ ≤ αB with B = {summary.constant:.3g}; the variant declares" in words(summary)
-    assert "Yes, all 21 steps. 9 checks hold, 3 do not apply." in words(summary)
+    assert "Yes, all 21 steps. 10 checks hold, 3 do not apply." in words(summary)
     assert "so this run is elastically consistent." in words(summary)
     assert f"In root mean square, B = {np.sqrt(np.mean(distances**2)) / 0.1:.3g}." in words(summary)
     assert max(map(len, str(summary).splitlines())) <= 80
@@ -124,7 +124,7 @@ def assert_not_called_consistent(summary, reason):
         ("outer_optimizer", {}, "x does not move by −α times the gradients"),
         ("swarm", {"mode": "non_blocking"}, "contractions that were measured"),
         ("parameter_server", {}, "the declared bound is on an expectation"),
-        ("exact_diffusion", {}, "ROUTE = routes.local"),
+        ("exact_diffusion", {}, "does not declare a route. Taken on trust"),
         ("local", {"group_size": 2}, "does not cover `group_size`"),
     ],
 )

@@ -101,16 +101,22 @@ def test_weights_in_quarters(given, workers, right, wrong):
     assert [each for each in (right, *wrong) if ratio(np.array(each) / 4).item() <= 1] == [right]
 
 
-def answer(name="local", given=(), words=(), grads=(1, 1, 1), smoothness=None, **totals):
-    """Return the answer about three steps, in each of which `sums` gains `totals`."""
+STEPS = np.arange(0, 161, 10)
+FEEDBACK = {"compressor": compressors.top_k(0.3), "error_feedback": True}
+RAMP = np.arange(1.0, 18)
+
+
+def answer(name="local", given=(), words=(), smoothness=None, steps=STEPS, objective=None, **terms):
+    """Return the answer about a run in whose steps `sums` gains `terms`: a number, or one for each measurement."""
     variant = Variant(algorithms.variant(f"{name}_sgd").build(QUADRATIC, num_workers=4, **dict(given)), np.zeros(3))
-    totals = (
-        dict.fromkeys(sums.NAMES, 0)
-        | {"distance_sq": 0.04, "bound_sq": 0.09, "update_sq": 0.01, "num_parallel": 1}
-        | totals
-    )
-    values = {"largest_grad": np.square(grads), "sums": {name: np.full(3, each) for name, each in totals.items()}}
-    result = SimpleNamespace(history={live.NAME: (np.arange(3), values)}, divergence=None, num_steps=3)
+    usual = {"distance_sq": 0.04, "bound_sq": 0.09, "update_sq": 0.01, "num_parallel": 1, "loss": 1}
+    totals = {
+        name: each * np.diff(steps, prepend=-1) for name, each in (dict.fromkeys(sums.NAMES, 0) | usual | terms).items()
+    }
+    history = {live.NAME: (steps, {"largest_grad": np.ones(len(steps)), "sums": totals})}
+    if objective:
+        history["objective"] = steps[[0, -1]], np.array(objective)
+    result = SimpleNamespace(history=history, final={}, divergence=None, num_steps=steps[-1] + 1)
     return Answer(variant, result, verdicts_of({"route": "holds", **dict(words)}), 0.3, base.Constants(smoothness))
 
 
@@ -121,19 +127,32 @@ def answer(name="local", given=(), words=(), grads=(1, 1, 1), smoothness=None, *
         ({}, True, "B = 3; the variant declares 4.5."),
         ({"smoothness": 10}, True, "(EC:X8) applies"),
         ({"smoothness": 11}, True, "is above 1/L"),
-        ({"smoothness": 10, "given": {"step_size": lambda t: 0.11 - abs(t - 1) / 20}}, False, "is above 1/L"),
+        ({"smoothness": 10, "given": {"step_size": lambda t: 0.11 - abs(t - 10) / 2000}}, False, "is above 1/L"),
         ({"num_parallel": 0, "num_single": 1}, True, "(EC:X7) applies"),
-        ({"num_parallel": (1, 0, 1)}, True, "No rate is concluded"),
+        ({"num_parallel": RAMP != 2}, True, "No rate is concluded"),
         ({"words": {"route": "violated"}}, False, "No, from step 7 on."),
         ({"words": {"EC:P4": "violated"}}, False, "Views exceed what the theory allows"),
         ({"words": {"finite": "violated"}}, False, "has diverged"),
         ({"words": {"route": "undecided"}}, False, "rounding could hide"),
         ({"words": {"route": "skipped"}}, False, "not checked against a route"),
-        ({"grads": (1, 1, 1.6)}, False, "seems to diverge"),
-        ({"grads": (1, 11, 11)}, False, "seems to diverge"),
-        ({"grads": (1, 1, 99), "loss": (3, 2, 1)}, True, "Yes, all 3 steps."),
-        ({"grads": (1, 1, 101), "loss": (3, 2, 1)}, False, "seems to diverge"),
-        ({"num_other_moves": (0, 1, 0)}, False, "x does not move by −α times the gradients"),
+        ({}, True, "gradients are independent, unbiased"),
+        ({"loss": 1 + 2 * (RAMP == 5), "update_sq": RAMP}, False, "mean loss rose from 1 to 3 by step 40"),
+        ({"loss": 1 + 2 * (RAMP == 5)}, True, "Yes, all 161 steps."),
+        ({"loss": 1 + 0.9 * (RAMP == 5), "update_sq": RAMP}, True, "Yes, all 161 steps."),
+        ({"loss": 1 / RAMP, "update_sq": RAMP**3}, True, "Yes, all 161 steps."),
+        ({"loss": 0, "update_sq": 2**RAMP}, False, "mean squared update rose"),
+        ({"loss": -1, "update_sq": RAMP}, True, "Yes, all 161 steps."),
+        ({"objective": (1, 3.1)}, False, "objective rose from 1 to 3.1"),
+        ({"objective": (1, 2.9)}, True, "Yes, all 161 steps."),
+        ({"distance_sq": RAMP / 1000}, False, "the distance still grows"),
+        ({"distance_sq": 0.04 + RAMP / 10_000}, True, "Yes, all 161 steps."),
+        ({"distance_sq": 0.01 + (RAMP == 17)}, True, "Yes, all 161 steps."),
+        ({"steps": np.array([0, 160])}, False, "too few measurements"),
+        ({"given": {"period": 161}}, False, "too short to test the declared bound"),
+        ({"given": {"period": 160}}, True, "Yes, all 161 steps."),
+        ({"num_shifts": RAMP == 2}, True, "reports as `shift`, such as an outer step"),
+        ({"num_other_moves": RAMP == 2}, False, "x does not move by −α times the gradients"),
+        ({"name": "data_parallel", "given": FEEDBACK, "num_other_moves": 1}, False, "`synchronous_sgd` with the same"),
         ({"given": {"optimizer": optax.adam(0.1)}}, False, "such as Adam"),
         ({"given": {"step_size": lambda _: 0.1}}, False, "defined for a constant step size"),
         ({"name": "synchronous", "given": {"compressor": compressors.top_k(0.3)}}, False, "is biased"),

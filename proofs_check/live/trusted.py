@@ -1,0 +1,69 @@
+"""What the checks of a run have taken on trust."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from elastic_jax._methods import roles
+from elastic_jax.barriers import Barrier
+from elastic_jax.clocks import Clock
+from elastic_jax.compressors import Compressor
+from elastic_jax.crashes import CrashModel
+from elastic_jax.deadlines import Deadline
+from elastic_jax.delays import DelayModel
+from elastic_jax.drops import DropModel
+from elastic_jax.members import MemberModel
+from elastic_jax.reads import ReadModel
+from elastic_jax.schedules import Schedule
+from proofs_check.live import graphs, routed
+from proofs_check.live.variant import Variant, fraction_lost
+from proofs_check.live.verdict import Verdict
+
+PARTS = {
+    Compressor: "the compressor",
+    DelayModel: "the draws of delays",
+    ReadModel: "the draws of reads",
+    DropModel: "the draws of drops",
+    CrashModel: "the draws of crashes",
+    MemberModel: "the draws of who is present",
+    Clock: "the clock",
+    Schedule: "the schedule of arrivals",
+    Barrier: "the barrier",
+    Deadline: "the deadline",
+}
+"""{type of a part that checks call as the step does: its words}."""
+
+
+def describe(variant: Variant, verdicts: Sequence[Verdict], *, has_unchecked_shift: bool) -> str:
+    """Return the sentence that names all that was trusted."""
+    return f"Taken on trust: {', '.join(_trusted(variant, verdicts, has_unchecked_shift))}, and the count of bits."
+
+
+def _trusted(variant: Variant, verdicts: Sequence[Verdict], has_unchecked_shift: bool) -> Iterator[str]:
+    made = {check.id for check in verdicts if check.verdict not in ("skipped", "vacuous")}
+    yield "the oracle, the sampling of examples and workers"
+    if "gradients" not in made:
+        yield "where gradients are computed"
+    if not any(check.id in made and check.what.startswith(("u = ", "‖u + ")) for check in verdicts):
+        yield "how the optimiser turns gradients into updates"
+    if has_unchecked_shift:
+        yield "what the step reports as `shift`, such as an outer step"
+    yield from (
+        f"the {check.id.replace('_', ' ')}"
+        for check in verdicts
+        if check.what == routed.EQUATIONS and check.id not in made
+    )
+    if roles.parts(variant.declared, graphs.KINDS):
+        yield "the mixing matrix" if "mixing" in made else "the mixing"
+    for kind, words in PARTS.items():
+        if any(_has_effect(part, variant) for part in roles.parts(variant.declared, kind)):
+            yield words
+
+
+def _has_effect(part: object, variant: Variant) -> bool:
+    """Return False for the parts that stand for no compression, no drops and no absence."""
+    if isinstance(part, Compressor):
+        return fraction_lost(part, variant.params)[0] > 0
+    if isinstance(part, DropModel):
+        return part.max_consecutive != 0
+    return part.is_changing if isinstance(part, MemberModel) else True
