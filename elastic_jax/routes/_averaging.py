@@ -57,7 +57,7 @@ def average(step: Step, is_due: Array, weights: Array, *, has_shift: bool = Fals
 
 def shares_among(is_included: Array, weights: Array) -> Array:
     """Return `weights` float[n] with the sum 1 over the included workers, and 0 for the others."""
-    included = is_included * weights
+    included = jnp.where(is_included, weights, 0)
     return included / jnp.where(jnp.any(is_included), jnp.sum(included), 1)
 
 

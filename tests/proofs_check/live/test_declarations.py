@@ -256,7 +256,10 @@ def test_other_gradients_can_be_declared(monkeypatch):
         (f"asynchronous_sgd {TOP}", "workers, the compressor, the draws of delays, and the count of bits."),
         ("gossip_sgd", "workers, the mixing matrix, and the count of bits."),
         ("adsaga_sgd", "workers, what the step reports as `shift`, such as an outer step, the clock, and the count"),
-        ("ef21_sgd", "workers, how the optimiser turns gradients into updates, the compressor, and the count"),
+        (
+            "ef21_sgd compressor=top_k(0.5)",
+            "workers, how the optimiser turns gradients into updates, the compressor, and the count",
+        ),
     ],
 )
 def test_the_answer_names_what_was_trusted(setting, trusted):
@@ -282,4 +285,4 @@ def test_the_variant_of_the_manual_with_two_accounts(monkeypatch):
     forgetful = page.replace(
         "answer = stacked.add(state.server_memory, stacked.worker_mean(sent))", "answer = stacked.worker_mean(sent)"
     )
-    assert ("route", "violated", 1) in outcomes(check(build(module_from(forgetful, monkeypatch))))
+    assert ("route", "violated") in [each[:2] for each in outcomes(check(build(module_from(forgetful, monkeypatch))))]

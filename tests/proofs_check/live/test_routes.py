@@ -321,8 +321,9 @@ def first_violation(verdicts, *ids):
     return min({verdicts[id].first_violated for id in ids if id in verdicts} - {None}, default=None)
 
 
-@pytest.mark.parametrize(("setting", "old", "new"), slow_except(OF_EQUATIONS, OF_EQUATIONS[0]))
-def test_a_wrong_outer_step_is_noticed_in_its_first_step(setting, old, new, monkeypatch):
+@pytest.mark.parametrize("fault", slow_except(OF_EQUATIONS, OF_EQUATIONS[0]))
+def test_a_wrong_outer_step_is_noticed_in_its_first_step(fault, monkeypatch):
+    setting, old, new = fault
     module = copy_of(setting.split()[0], old, new, monkeypatch)
     verdicts, are_same = check_steps(build(setting, module=module), twin=build(setting))
     assert not are_same.all()
@@ -342,8 +343,9 @@ OF_GRADIENTS = [
 ]
 
 
-@pytest.mark.parametrize(("setting", "old", "new"), slow_except(OF_GRADIENTS, OF_GRADIENTS[0]))
-def test_a_gradient_that_is_not_at_its_view_is_noticed(setting, old, new, monkeypatch):
+@pytest.mark.parametrize("fault", slow_except(OF_GRADIENTS, OF_GRADIENTS[0]))
+def test_a_gradient_that_is_not_at_its_view_is_noticed(fault, monkeypatch):
+    setting, old, new = fault
     module = copy_of(setting.split()[0], old, new, monkeypatch)
     module.jax = jax
     assert check_steps(build(setting, module=module))[0]["gradients"].verdict == "violated"
