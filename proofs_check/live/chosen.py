@@ -24,7 +24,7 @@ from elastic_jax.drops import DropModel
 from elastic_jax.invariants import Invariant
 from elastic_jax.reads import ReadModel
 from elastic_jax.routes._route import fit
-from proofs_check.live import gradients, graphs, ledger, optimizers, routed, steps, views
+from proofs_check.live import gradients, graphs, ledger, optimizers, rounding, routed, steps, views
 from proofs_check.live.carried import Check, Measure
 from proofs_check.live.ledger import Plan
 from proofs_check.live.rounding import Comparison, Step
@@ -269,6 +269,8 @@ def _equation_checks(variant: Variant) -> Iterator[Check]:
     for declared in variant.declarations.equations:
         equations: Any = fit(declared, variant.algorithm, variant.state)
         reason = equations if isinstance(equations, str) else ""
+        if rounding.eps(variant.params) > np.finfo(np.float32).eps:  # XLA rounds it in some places and not in others
+            reason = "in half precision, rounding changes what a compressor or an outer optimiser does"
         compare = partial(routed.follows_equations, equations=equations, variant=variant)
         yield _skip_if(reason, str(declared), routed.EQUATIONS, compare)
     if parts := roles.parts(variant.declared, graphs.KINDS):

@@ -285,4 +285,4 @@ def _maximum(numbers: list[Array]) -> Array:
 
 def eps(params: PyTree) -> float:
     """Return the largest eps of the dtypes of `params`: 1.2e-7 for float32."""
-    return max(float(jnp.finfo(leaf.dtype).eps) for leaf in jax.tree.leaves(params))
+    return max(float(jnp.finfo(jnp.result_type(leaf)).eps) for leaf in jax.tree.leaves(params))

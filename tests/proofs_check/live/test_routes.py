@@ -83,7 +83,7 @@ def check_steps(algorithm, twin=None):
         moment = metrics.Moment(t, *map(algorithm.global_params, (state, new)), info, state, new, data, key)
         are_same = []
         if twin is not None:
-            right, right_info = twin.step(key, state, data)
+            right, right_info = twin.step(key, base.module_of(twin).State(*state), data)
             pairs = zip(jax.tree.leaves((new, info.views)), jax.tree.leaves((right, right_info.views)), strict=True)
             are_same = [
                 jnp.allclose(*pair, atol=1e-6) for pair in pairs if pair[0].dtype in (np.float32, np.int32, bool)
@@ -392,7 +392,9 @@ def test_a_fault_in_the_shared_timetable_is_noticed(setting, monkeypatch):
 def test_mixing_is_held_against_its_matrix(name, num_workers, monkeypatch):
     """With 64 workers, matrices are used by their entries."""
     make = partial(algorithms.variant(name).build, ORACLE, num_workers=num_workers, step_size=0.02)
-    assert_passes(check_steps(make())[0], ["mixing"])
+    verdicts, _ = check_steps(make())
+    assert verdicts["mixing"].verdict == "holds"
+    assert live.exit_status(list(verdicts.values())) == 0
     idle = {}
     if name == "gossip_sgd":
         idle["mixing"] = mixings.around_ring(num_workers)._replace(mix=lambda _key, _number, rows: rows)
