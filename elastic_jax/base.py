@@ -113,7 +113,7 @@ Predicted = Annotated[Leaf, "predicted"]
 Corrected = Annotated[Leaf, "corrected"]
 """Past gradients, stored here, by which x_t moves in addition to the new one."""
 Unsent = Annotated[Leaf, "unsent"]
-"""[n, ...]: the residual of error feedback: what a compressor held back, and is missing in views."""
+"""[n, ...], or [...] at a server: the residual of error feedback, which a compressor held back and views miss."""
 Unseen = Annotated[Leaf, "unseen"]
 """The last writes to a shared memory; a view misses some of their coordinates."""
 Undelivered = Annotated[Leaf, "undelivered"]

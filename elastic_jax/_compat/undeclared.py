@@ -120,6 +120,7 @@ def _of_arguments(state: Any, reasons: frozenset[str], arguments: Mapping[str, A
     # with a graph and a route of its own, a variant may also gossip between its periods, which that route then checks
     has_graph = roles.parts(arguments, (mixings.Mixing, topologies.Topology))
     has_own_route = hasattr(route, "flow") and not descriptions.is_ours(route.flow)
+    # (an argument named "" does not exist, so that only the other roles of an invariant count)
     period = next((name for name in ("period", "local_steps") if name in arguments), None)
     if period is not None:
         yield period, invariants.rounds("" if has_graph and has_own_route else period, **_OF_ROUNDS)

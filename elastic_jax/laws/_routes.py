@@ -31,8 +31,8 @@ def law_route(case: Case) -> None:
     """
     algorithm = case.build()
     route = find(algorithm, case.state_shapes)
-    fitted = [route, *(fit(each, algorithm, case.state_shapes) for each in case.declarations.equations)]
-    declared = [each for each in fitted if isinstance(each, Route)]
+    equations = [fit(each, algorithm, case.state_shapes) for each in case.declarations.equations]
+    declared = [each for each in (route, *equations) if isinstance(each, Route)]
     if not declared:
         raise DoesNotApply(str(route))
 
@@ -58,6 +58,8 @@ def law_route(case: Case) -> None:
             f"in step {step}, {what}: got {got:.6g}, expected {wanted:.6g}; correct the step, or change or delete the "
             "declaration if your method is another"
         )
+    if misfit := next((each for each in equations if isinstance(each, str)), None):
+        raise DoesNotApply(misfit)
 
 
 def _compare_step(

@@ -41,6 +41,8 @@ def recent_moves(step: Step, size: int, newest: Array, missed: Callable[[Array],
 def delayed(step: Step, *, delays: DelayModel, num_workers: int) -> Flow:
     """All workers read an earlier x from the ring `history`: v_t^i = x_{t - τ}, with τ drawn from `delays`."""
     worker_delays = delays.draw(step.keys.schedule, step.num_steps, jnp.arange(num_workers, dtype=jnp.int32))
+    if delays.mean == delays.max_delay:  # the model declares a constant delay, so its draws need not be trusted
+        worker_delays = jnp.full_like(worker_delays, delays.max_delay)
     moves = recent_moves(step, delays.max_delay + 1, length(step.move), lambda ages: ages <= worker_delays[:, None])
     return Flow([moves], info={"staleness": jnp.minimum(worker_delays, step.num_steps), "weights": 1 / num_workers})
 

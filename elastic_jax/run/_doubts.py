@@ -80,7 +80,7 @@ def objective_rise(result: Result) -> tuple[float, float] | None:
     if "objective" not in result.history:
         return None
     steps, values = result.history["objective"]
-    if not (isinstance(values, np.ndarray) and values.size and steps[0] == 0):
+    if not (isinstance(values, np.ndarray) and values.size and values.shape[-1] == len(steps) and steps[0] == 0):
         return None
     start = float(np.mean(values[..., 0]))
     end = float(np.mean(result.final.get("objective", values[..., -1])))

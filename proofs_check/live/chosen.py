@@ -85,11 +85,11 @@ def _with_roles(check: Check, variant: Variant, invariant: Invariant | None, mor
 
 def _plan_large_tables(variant: Variant, problem: Problem | None) -> Plan | None:
     """Return the large tables of a variant whose views are checked; None if there are none."""
-    written = variant.fields("history", "snapshots", "read_params", "writes")
+    written = [variant.roles[role] for role in ("history", "snapshots", "read_params", "writes")]
     summed = []
     if view_gaps.UNMIXED in variant.reasons or view_gaps.UNSEEN in variant.reasons:  # see `tables.is_mean`
         summed = variant.fields("local_params", "memories")
-        written += variant.fields("memories")
+        written.append(variant.roles["memories"])
     declared = variant.declarations
     balanced = [invariant.fields["rows"] for invariant in declared.invariants if invariant.kind == "same_mean"]
     of_tables = declared.first("mean_of_tables")
@@ -116,7 +116,7 @@ def _plan_large_tables(variant: Variant, problem: Problem | None) -> Plan | None
         variant.state,
         frozenset(large),
         math.ceil(max(large.values()) / k),
-        written=tuple(name for name in written if name in large),
+        written=tuple(name for name in large if name in written),
         of_route=tuple(of_route) if variant.roles["local_params"] in large else (),
         summed=tuple(name for name in summed if name in large),
         averaged=tuple(map(str, averaged)) if large.keys() & averaged else (),
@@ -213,8 +213,11 @@ def _declared_checks(variant: Variant, *kinds: str) -> Iterator[Check]:
         if invariant.kind not in kinds:
             continue
         names = [name for name in invariant.fields.values() if name]
+        unknown = [name for name in invariant.arguments.values() if name not in variant.declared]
         if missing := [name for name in names if not hasattr(variant.state, name)]:
             yield Check(invariant.kind, f"of {names[0]}", reason=f"the state has no field `{missing[0]}`")
+        elif unknown and not invariant.inferred_from:
+            yield Check(invariant.kind, f"of {names[0]}", reason=f"the variant has no argument `{unknown[0]}`")
         elif roles.has_arrays(variant.state, names[0]) and (check := _check_of(variant, invariant)):
             yield _with_roles(check, variant, invariant)
 
@@ -231,7 +234,8 @@ def _check_of(variant: Variant, invariant: Invariant) -> Check | None:
             reason = "with second moments, a dual moves only part of the way to the negative gradient"
         return _skip_if(reason, "AD:I1", "π' = -g", steps.has_learnt)
     if invariant.kind == "optimizer_states":
-        is_shared = variant.declared.get("warmup_steps") or variant.declared.get("group_size", 1) > 1
+        declared = variant.declarations
+        is_shared = declared.warmup_steps or declared.argument(declared.first("rounds"), "group_size", 1) > 1
         reason = "workers average their gradients before their optimisers" if is_shared else ""
         return _skip_if(reason, "optimizers", "states are kept, averaged or reset", optimizers.has_declared_states)
 

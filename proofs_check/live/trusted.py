@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from elastic_jax import base
 from elastic_jax._methods import roles
 from elastic_jax.barriers import Barrier
 from elastic_jax.clocks import Clock
@@ -45,7 +46,8 @@ def _trusted(variant: Variant, verdicts: Sequence[Verdict], has_unchecked_shift:
     if "gradients" not in made:
         yield "where gradients are computed"
     if not any(check.id in made and check.what.startswith(("u = ", "‖u + ")) for check in verdicts):
-        yield "how the optimiser turns gradients into updates"
+        yield "how gradients become updates"
+    yield from (f"how `{name}` is updated" for name in roles.marked(variant.state, base.Learnt))
     if has_unchecked_shift:
         yield "what the step reports as `shift`, such as an outer step"
     yield from (

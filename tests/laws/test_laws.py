@@ -150,7 +150,7 @@ def test_mass_is_conserved(case):
 
 @over(SINGLE)
 def test_measured_consistency_is_below_the_bound(case):
-    """E‖x_t - v_t^i‖² <= consistency_bound, also on uneven gradients, and the bound is not vacuous."""
+    """E‖x_t - v_t^i‖² <= consistency_bound, also on uneven gradients, and the bound is not so loose that it warns."""
     print(case.name, laws.law_consistency(case))
 
 

@@ -49,10 +49,10 @@ def build(module, *assignments):
     return module.build(ORACLE, **{"num_workers": 4, "step_size": 0.05} | given)
 
 
-def check(algorithm, num_steps=24):
+def check(algorithm, num_steps=24, **options):
     data = np.random.default_rng(0).normal(size=(algorithm.num_workers, 1)).astype(np.float32)[:, 0]
     return live.check_run(
-        algorithm, PARAMS, data, num_steps=num_steps, key=jax.random.key(0), progress=False, watch=None
+        algorithm, PARAMS, data, num_steps=num_steps, key=jax.random.key(0), progress=False, watch=None, **options
     )
 
 
@@ -191,6 +191,16 @@ def test_a_verdict_that_was_inferred_from_a_name_says_so(monkeypatch):
 
 
 @pytest.mark.slow
+def test_a_run_resumes_after_a_declaration_has_ended_one_of_its_checks(monkeypatch, tmp_path):
+    module = algorithms.variant("gradient_tracking_sgd")
+    check(build(module), run_dir=tmp_path)
+    monkeypatch.setattr(module, "INVARIANTS", ())
+    summary = check(build(module), num_steps=30, run_dir=tmp_path)
+    assert {each.num_steps for each in summary.verdicts if each.verdict == "holds"} == {30}
+    assert "CM:I1" not in [each.id for each in summary.verdicts]
+
+
+@pytest.mark.slow
 def test_a_memory_may_have_the_sign_of_the_gradients(monkeypatch):
     """Papers on error feedback keep e = α g - C(α g), and subtract it from the parameters."""
     right = build(algorithms.variant("synchronous_sgd"), *TOP.split())
@@ -227,6 +237,8 @@ def test_wrong_declarations_are_explained(monkeypatch):
     module = algorithms.variant("decentlam_sgd")
     monkeypatch.setattr(module, "INVARIANTS", (invariants.same_mean("dual"),))
     assert "the state has no field `dual`" in [each.reason for each in live.checks(build(module), PARAMS)]
+    monkeypatch.setattr(module, "INVARIANTS", (invariants.small_memories("velocities", "top_k"),))
+    assert "the variant has no argument `top_k`" in [each.reason for each in live.checks(build(module), PARAMS)]
     monkeypatch.setattr(module, "INVARIANTS", (invariants.own_params,))
     with pytest.raises(TypeError, match=r"INVARIANTS of decentlam_sgd has <function own_params.*own_params\(\)"):
         live.checks(build(module), PARAMS)
@@ -254,11 +266,12 @@ def test_other_gradients_can_be_declared(monkeypatch):
         ("local_sgd", "the sampling of examples and workers, and the count of bits."),
         ("outer_optimizer_sgd", "the sampling of examples and workers, and the count of bits."),
         (f"asynchronous_sgd {TOP}", "workers, the compressor, the draws of delays, and the count of bits."),
+        ("scaffold_sgd", "workers, how `controls` is updated, and the count of bits."),
         ("gossip_sgd", "workers, the mixing matrix, and the count of bits."),
         ("adsaga_sgd", "workers, what the step reports as `shift`, such as an outer step, the clock, and the count"),
         (
             "ef21_sgd compressor=top_k(0.5)",
-            "workers, how the optimiser turns gradients into updates, the compressor, and the count",
+            "workers, how gradients become updates, the compressor, and the count",
         ),
     ],
 )

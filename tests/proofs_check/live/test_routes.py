@@ -18,6 +18,7 @@ from marks import slow_except
 from elastic_jax import (
     algorithms,
     base,
+    delays,
     devices,
     metrics,
     mixings,
@@ -406,6 +407,13 @@ def test_mixing_is_held_against_its_matrix(name, num_workers, monkeypatch):
     verdicts, _ = check_steps(make(**idle))
     assert verdicts["mixing"].first_violated == 0
     assert verdicts["route"].first_violated == (0 if idle else None)
+
+
+@pytest.mark.slow
+def test_a_constant_delay_is_held_against_its_declaration():
+    short = delays.constant(3)._replace(draw=delays.constant(2).draw)
+    algorithm = algorithms.variant("delayed_sgd").build(ORACLE, num_workers=4, delays=short)
+    assert check_steps(algorithm)[0]["route"].first_violated == 3
 
 
 @pytest.mark.slow
