@@ -27,13 +27,13 @@ class Invariant:
     arguments: Mapping[str, str] = field(default_factory=dict)
     """{role in that check: name of an argument of `build`}."""
     text: str = ""
-    """How the answer states it, if the check does not have a fixed wording."""
+    """Its wording in the answer, if the check does not have a fixed wording."""
     inferred_from: str = ""
     """The name from which it was guessed, in a module without `INVARIANTS`."""
 
 
 class Views(Invariant):
-    """What x_t - v_t^i is. A route names one of these; one in `INVARIANTS` takes its place."""
+    """A statement of what x_t - v_t^i is. A route names one of these; one in `INVARIANTS` takes its place."""
 
 
 # The views.

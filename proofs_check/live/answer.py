@@ -15,7 +15,7 @@ from elastic_jax.base import Constants
 from elastic_jax.drops import DropModel
 from elastic_jax.routes._route import UNDECLARED
 from elastic_jax.run import Result, _doubts
-from proofs_check.live import carried, growth, trusted
+from proofs_check.live import carried, growth, routed, trusted
 from proofs_check.live.variant import Variant, declared_distance, fraction_lost, is_out_of_reach, promised
 from proofs_check.live.verdict import Verdict
 
@@ -103,9 +103,15 @@ class Answer:
         ]
         yield f"{', '.join(tallies)}."
 
+        is_users = not descriptions.is_ours(getattr(self.variant.module, "build", None))
+        violated = [check for check in self.verdicts if check.verdict == "violated"]
+        if is_users and any(check.id == "route" or check.what == routed.EQUATIONS for check in violated):
+            yield "If your method is meant to differ from its `ROUTE` or `INVARIANTS`, change or delete that entry."
+        if is_users and any(check.id == "gradients" for check in violated):
+            yield "If your method is meant to report other gradients, declare `invariants.own_grads`."
         if self._why_unchecked():
             yield f"Which updates a view misses is not checked: {self._why_unchecked()}."
-        if self.no_route == UNDECLARED and not descriptions.is_ours(getattr(self.variant.module, "build", None)):
+        if self.no_route == UNDECLARED and is_users:
             yield (
                 "If one of `elastic_jax.routes` fits, a line such as `ROUTE = routes.local` in its module adds that "
                 "check, and a bound for any optimiser."

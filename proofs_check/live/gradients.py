@@ -34,7 +34,7 @@ class _Call(NamedTuple):
 
 
 def are_at_views(step: Step, *, algorithm: Algorithm) -> Comparison:
-    """G = g(v) in all used slots. Nothing is compared if the step does not call an oracle of `base.bind`."""
+    """In all used slots, g = g(v). Nothing is compared if the step does not call an oracle of `base.bind`."""
     algorithm = step.algorithm or algorithm  # in a sweep, that of the point
     state = step.state if step.audit is None else step.new_state  # checks must not read old large tables; see `tables`
     inputs = step.key, stored.unwrap_sweep_state(state), step.data

@@ -1,4 +1,4 @@
-"""What the checks of a run have taken on trust."""
+"""The parts and values that the checks of a run have taken on trust."""
 
 from __future__ import annotations
 

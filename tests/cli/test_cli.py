@@ -502,3 +502,10 @@ def test_a_clock_and_a_link_measure_the_seconds_of_any_variant(tmp_path, capsys)
         assert json.loads(file.read_text())["final"]["total_seconds"] == pytest.approx(seconds)
     assert exit_status(*common, "--algorithm", "scheduled_sgd", *times) == 2
     assert "schedule= of the algorithm already determines its times" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_train_warns_if_the_objective_ends_far_above_its_start(tmp_path):
+    flags = "--algorithm synchronous_sgd --problem quadratic --num-steps 20 --step-size 2.2"
+    with pytest.warns(UserWarning, match=r"the objective rose from \S+ to \S+, far above its start.* 2/L = 2\)"):
+        assert exit_status("train", *flags.split(), "--run-dir", tmp_path) == 0

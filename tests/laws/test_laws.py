@@ -126,7 +126,7 @@ def test_the_global_step_is_the_weighted_sum_of_updates(case):
 
 @over(SINGLE)
 def test_gradients_are_computed_at_the_views(case):
-    """G = g_i(v), on quadratics without noise."""
+    """That is, g = g_i(v), on quadratics without noise."""
     laws.law_gradients(case)
 
 

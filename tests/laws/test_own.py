@@ -71,6 +71,53 @@ def test_a_bug_in_a_file_is_reported_with_the_broken_law(right, wrong, law, tmp_
     assert law in last
 
 
+def check_template(kind, old, new, path, capsys):
+    """Return the exit status and the output of `check` for a template with one change."""
+    text = (EXAMPLES / f"{kind}.py").read_text(encoding="utf-8")
+    assert old in text
+    path.write_text(text.replace(old, new), encoding="utf-8")
+    return exit_status("check", path), " ".join(capsys.readouterr().out.replace("│", " ").split())
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("optimizer=optimizer,\n    )", "optimizer=optimizer, unused=1)"),
+        ("= stacked.broadcast(state.", "= unused(state."),
+    ],
+)
+def test_an_error_before_the_first_step_is_shown_once(old, new, tmp_path, capsys):
+    status, output = check_template("synchronous", old, new, tmp_path / f"failing_{len(new)}_sgd.py", capsys)
+    assert (status, output.count("unused")) == (1, 1)
+    assert output.startswith("Failed: no law could be tried")
+
+
+def test_a_step_that_leaves_its_route_fails_also_after_a_long_period(tmp_path):
+    text = (EXAMPLES / "local.py").read_text(encoding="utf-8").replace("period: int = 4", "period: int = 100")
+    path = tmp_path / "never_twice_sgd.py"
+    path.write_text(
+        text.replace("(state.num_steps + 1) % period == 0", "state.num_steps + 1 == period"), encoding="utf-8"
+    )
+    with pytest.raises(AssertionError, match="in step 199, `local_params` is not as `local` says"):
+        laws.law_route(laws.Case("", algorithms.variant(str(path))))
+
+
+def test_a_loose_bound_passes_with_a_warning(tmp_path, capsys):
+    status, output = check_template("local", "return (2 * (1", "return (200 * (1", tmp_path / "loose_sgd.py", capsys)
+    assert status == 0
+    assert "Warning: for loose_sgd, the bound is loose" in output
+
+
+def test_a_period_that_was_inferred_from_its_name_says_so(tmp_path):
+    """The planted method also mixes in every step, which its file does not declare."""
+    text = (EXAMPLES / "local.py").read_text(encoding="utf-8").replace("INVARIANTS = ", "_ = ")
+    path = tmp_path / "mixing_sgd.py"
+    path.write_text(text.replace("lambda rows: rows,", "average,"), encoding="utf-8")
+    with pytest.raises(AssertionError, match=r"inferred from the name `period`.* rename"):
+        laws.law_period(laws.Case("", algorithms.variant(str(path)), {"period": 3}))
+
+
 def test_a_file_trains_like_a_registered_variant(tmp_path):
     """Its run can be resumed, and its steps are checked."""
     for steps in (10, 20):

@@ -156,7 +156,7 @@ def server_with_rounds(step: Step) -> Flow:
 
 @route("params", "outer_opt_state")
 def server_step(step: Step, *, outer_optimizer: Any) -> Flow:
-    """X = x + outer(-Σ_k w_k u_k), over all local steps of the jobs that have arrived."""
+    """The server takes the step x = x + outer(-Σ_k w_k u_k), over all local steps of the jobs that have arrived."""
     weights = step.info.weights
     updates = stacked.only_rows(step.info.workers >= 0, step.updates)
     outer = optimize(outer_optimizer, step.state.outer_opt_state, step.params)

@@ -23,7 +23,7 @@ from elastic_jax.routes._outer import optimize, rounding_of_mean, with_slack
 def all_reduce(
     step: Step, *, optimizer: Any, compressor: compressors.Compressor, error_feedback: bool, warmup_steps: int
 ) -> Flow:
-    """X = x + optimizer((1/n) Σ_i C(e^i + g^i)), and the memories e^i keep what C leaves out, after the warm-up."""
+    """The optimiser gets (1/n) Σ_i C(e^i + g^i), and the memories e^i keep what C leaves out, after the warm-up."""
     state = step.state
     info = step.info
     unsent = stacked.add(state.grad_memories, info.grads) if error_feedback else info.grads

@@ -25,7 +25,7 @@ ROUTE = routes.gossip
 """How updates reach the views, which `train --prove` checks. If yours travel otherwise, change or delete this line."""
 
 INVARIANTS = ()
-"""What else is true of every step, from `elastic_jax.invariants`; for example, that corrections add up to 0."""
+"""Further facts about every step, from `elastic_jax.invariants`; for example, that corrections add up to 0."""
 
 
 class State(NamedTuple):

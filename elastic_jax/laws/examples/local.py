@@ -27,7 +27,7 @@ ROUTE = routes.local
 """How updates reach the views, which `train --prove` checks. If yours travel otherwise, change or delete this line."""
 
 INVARIANTS = (invariants.rounds("period"),)
-"""What else is checked: workers see each other only every H steps. If yours also do in between, leave this empty."""
+"""Further checks: workers see each other only every H steps. If yours also do in between, leave this empty."""
 
 
 class State(NamedTuple):

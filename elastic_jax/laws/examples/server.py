@@ -34,7 +34,7 @@ ROUTE = routes.outer
 """How updates reach the views, which `train --prove` checks. If yours travel otherwise, change or delete this line."""
 
 INVARIANTS = (invariants.rounds("period"), routes.outer_step.on("server_params", "server_opt_state"))
-"""What else is checked: workers see each other only every H steps, and z takes the step above. If you change one of
+"""Further checks: workers see each other only every H steps, and z takes the step above. If you change one of
 these, change or delete its entry."""
 
 

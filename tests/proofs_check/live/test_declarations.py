@@ -252,7 +252,9 @@ def test_wrong_declarations_are_explained(monkeypatch):
 def test_other_gradients_can_be_declared(monkeypatch):
     source = source_of(TEMPLATES[0]).replace("oracle(keys, views,", "oracle(keys, stacked.scale(1.01, views),")
     module = module_from(source, monkeypatch)
-    assert ("gradients", "violated", 0) in outcomes(check(build(module)))
+    summary = check(build(module))
+    assert ("gradients", "violated", 0) in outcomes(summary)
+    assert "declare `invariants.own_grads`" in words(summary)
     module.INVARIANTS = (invariants.own_grads("taken a little further out"),)
     summary = check(build(module))
     assert (live.exit_status(summary.verdicts), summary.is_consistent) == (0, False)

@@ -2,6 +2,7 @@
 
 import json
 import re
+from functools import partial
 from pathlib import Path
 
 import jax
@@ -11,7 +12,7 @@ import optax
 import pytest
 
 import proofs_check
-from elastic_jax import algorithms, compressors, delays, drops, metrics, oracles
+from elastic_jax import algorithms, compressors, delays, drops, metrics, oracles, problems, run
 from elastic_jax.algorithms import local_sgd, parameter_server_sgd
 
 pytestmark = pytest.mark.usefixtures("as_users_run")
@@ -119,6 +120,7 @@ def assert_not_called_consistent(summary, reason):
         pytest.param(
             "delayed", {"delays": delays.constant(8), "step_size": 0.8}, "seems to diverge", marks=pytest.mark.ci
         ),
+        ("delayed", {"delays": delays.constant(2), "step_size": 0.625}, "the distance still grows"),
         ("synchronous", {"compressor": compressors.top_k(0.3)}, "the compressor is biased"),
         ("lossy", {"drops": drops.random(0.1), "piggyback": False}, "permanently lost"),
         ("outer_optimizer", {}, "x does not move by −α times the gradients"),
@@ -131,6 +133,27 @@ def assert_not_called_consistent(summary, reason):
 def test_a_correct_run_is_not_always_called_consistent(name, given, reason):
     algorithm = algorithms.variant(f"{name}_sgd").build(ORACLE, num_workers=4, **given)
     assert_not_called_consistent(checked(algorithm, num_steps=100), reason)
+
+
+@pytest.mark.slow
+def test_a_network_that_blew_up_is_not_consistent_and_fine_tuning_does_not_diverge():
+    """The first ends with a lower loss than it began with; the second begins with one batch of one worker."""
+    problem = problems.mlp.build(num_workers=8, widths=(32,), batch_size=8)
+    key = jax.random.key(0)
+    build = partial(algorithms.delayed_sgd.build, problem.oracle, num_workers=8)
+    late = build(step_size=0.5, delays=delays.constant(32))
+    summary = proofs_check.check_run(late, problem.init(key), problem.data, num_steps=600, key=key)
+    assert_not_called_consistent(summary, "the run blew up")
+
+    trained = run.run(
+        build(step_size=0.3, delays=delays.constant(0)), problem.init(key), problem.data, num_steps=1000, key=key
+    )
+    server = parameter_server_sgd.build(problem.oracle, num_workers=8, step_size=0.01)
+    for seed in range(4):
+        tuned = proofs_check.check_run(
+            server, trained.model_params, problem.data, num_steps=400, key=jax.random.key(seed)
+        )
+        assert "diverge" not in words(tuned)
 
 
 @pytest.mark.slow
