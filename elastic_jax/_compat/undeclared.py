@@ -34,11 +34,11 @@ def infer_invariants(state: Any, reasons: frozenset[str], arguments: Mapping[str
     """
     fields = {name for name in getattr(state, "_fields", ()) if roles.has_arrays(state, name)}
     guesses = [*_of_state(state, reasons, fields, arguments), *_of_arguments(state, reasons, arguments, route)]
-    for name, views in _of_views(state, reasons, fields, arguments):
-        is_named_by_route = views.kind == getattr(getattr(route, "views", None), "kind", None) != "own_params"
-        if not is_named_by_route:
-            guesses.append((name, views))
-        break
+    name, views = next(_of_views(state, reasons, fields, arguments), ("", None))
+    of_route = getattr(route, "views", None)
+    # a route names the same check without a guess, but does not know of further fields next to the workers' own
+    if views is not None and (of_route is None or of_route.kind != views.kind or views.kind == "own_params"):
+        guesses.append((name, views))
     return [replace(invariant, inferred_from=name) for name, invariant in guesses]
 
 

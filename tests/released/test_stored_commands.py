@@ -98,10 +98,11 @@ def results(name, *flags):
 
 
 @functools.cache
-def uninterrupted(name, *flags):
+def uninterrupted(name, set_up, *flags):
+    """`set_up` is the archive of an experiment, or None."""
     with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
-        if COMMANDS[name].startswith("reproduce"):  # the stored set-up, without any of its results
-            with tarfile.open(next(path for path, stored in FOLDERS if stored == name)) as archive:
+        if set_up:  # without any of its results
+            with tarfile.open(set_up) as archive:
                 archive.extract(f"{name}/config.json", **AS_DATA)
             Path(name, "pieces").mkdir()
         return results(name, *flags)
@@ -115,7 +116,8 @@ def uninterrupted(name, *flags):
 def test_a_stored_folder_is_resumed(archive, name, tmp_path, monkeypatch):
     """Every stored checkpoint and piece is used, not computed again."""
     old_rule = OLD_RULES.get((archive.name, name), ())
-    expected, restored, restore = uninterrupted(name, *old_rule), set(), Checkpoints.restore
+    set_up = archive if COMMANDS[name].startswith("reproduce") else None
+    expected, restored, restore = uninterrupted(name, set_up, *old_rule), set(), Checkpoints.restore
     monkeypatch.chdir(tmp_path)
     with tarfile.open(archive) as packed:
         packed.extractall(members=[each for each in packed if each.name.split("/")[0] == name], **AS_DATA)
