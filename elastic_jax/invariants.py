@@ -47,7 +47,7 @@ def at_x() -> Views:
 def unsent() -> Views:
     """Views miss all fields that are annotated `Unsent`: the mean of those with a row per worker, plus the others.
 
-    Memories with another sign or unit pass as well, if a view is what `global_params` gives without them.
+    Memories may hold updates -α g, or α g as in many papers, or, if α is constant, gradients.
     """
     return Views("unsent")
 

@@ -252,13 +252,11 @@ def _successive_views(first: Array, reached: Array, *, number: int) -> Array:
 
 
 def _unsent(step: Step, *, variant: Variant) -> Comparison:
-    """x_t - v_t = (1/k) Σ_i e_t^i for k active workers, plus memories without rows; or what x counts of them all."""
+    """x_t - v_t = (1/k) Σ_i e_t^i for k active workers, plus the memories without rows."""
     k = step.info.workers.shape[0]
-    state = step.state.whole_state
-    held = _sum_of_memories(variant, state, lambda num_rows: jnp.full(num_rows, 1.0 / k))
-    return rounding.best(
-        *(differs_by(step, stacked.broadcast(part, k)) for part in (held, _memories_in_x(variant, state)))
-    )
+    held = _sum_of_memories(variant, step.state.whole_state, lambda num_rows: jnp.full(num_rows, 1.0 / k))
+    missing = (stacked.broadcast(stacked.scale(factor, held), k) for factor in _conventions(variant))
+    return rounding.best(*(differs_by(step, rows) for rows in missing))
 
 
 def _sum_of_memories(variant: Variant, state: Any, weights: Callable[[int], Array]) -> Params:
@@ -271,10 +269,10 @@ def _sum_of_memories(variant: Variant, state: Any, weights: Callable[[int], Arra
     return reduce(stacked.add, map(total, variant.fields("memories")))
 
 
-def _memories_in_x(variant: Variant, state: Any) -> Params:
-    """Return what the memories add to x by the variant's `global_params`, whatever their sign and unit."""
-    emptied = {name: stacked.zeros(getattr(state, name), is_wide=False) for name in variant.fields("memories")}
-    return stacked.subtract(*map(variant.algorithm.global_params, (state, state._replace(**emptied))))
+def _conventions(variant: Variant) -> list[float]:
+    """Return the factors that turn memories into updates: papers also keep α g or g instead of -α g."""
+    factors = [1.0, -1.0] if variant.not_sgd else [1.0, -1.0, -variant.step_size]
+    return factors if view_gaps.UNSENT in variant.reasons else [*factors, 0.0]  # x need not count unmarked ones
 
 
 def _compare_with_read_params(step: Step) -> Comparison:
@@ -316,18 +314,18 @@ def _unmixed(step: Step, *, variant: Variant) -> Comparison:
         weight = jnp.full_like(weight, 1 / num_rows)
     weights = jnp.where(info.workers < 0, weight, info.weights) if all_active else jnp.broadcast_to(weight, (num_rows,))
 
-    def weighted_mean(state: Any, held: Callable[[Any], Params] | None = None) -> PyTree:
+    def weighted_mean(state: Any, factor: float) -> PyTree:
         mean = stacked.weighted_sum(weights, state.local_params)
         for name in variant.fields("anchor_params", "auxiliary_params"):
             anchors = getattr(state.whole_state, name)
             anchor = stacked.worker_mean(anchors) if variant.is_stacked(name) else anchors
             mean = stacked.add(mean, stacked.scale(1.0 - jnp.sum(weights), anchor))
-        return mean if held is None else stacked.add(mean, held(state.whole_state))
+        if not variant.fields("memories"):
+            return mean
+        return stacked.add(mean, stacked.scale(factor, _sum_of_memories(variant, state.whole_state, lambda _: weights)))
 
-    readings: list[Any] = [None]
-    if variant.fields("memories"):
-        readings = [partial(_sum_of_memories, variant, weights=lambda _: weights), partial(_memories_in_x, variant)]
-    is_mean = rounding.best(*(tables.is_mean(step, partial(weighted_mean, held=held)) for held in readings))
+    factors = _conventions(variant) if variant.fields("memories") else [0.0]
+    is_mean = rounding.best(*(tables.is_mean(step, partial(weighted_mean, factor=factor)) for factor in factors))
     errors = rounding.only_used(info.workers, stacked.subtract(info.views, active_rows))
     return rounding.worst(rounding.close(step, errors), is_mean)
 

@@ -232,7 +232,7 @@ def spoiling(build, **given):
 
         def spoilt(keys, views, targets, asked):
             added = jnp.where(workers < 0, value, 0)
-            return jax.tree.map(lambda rows: (rows.T + added).T, oracle(keys, views, targets, asked))
+            return jax.tree.map(lambda rows: (rows.T + added).T, bound["oracle"](keys, views, targets, asked))
 
         return right.step(key, state, targets, oracle=spoilt)
 

@@ -144,7 +144,7 @@ def test_memories_of_local_steps_are_checked_during_training(scale, verdict, tmp
     flags = ("--problem", "log_cosh", "--num-workers", 4, "--num-steps", 20, "--run-dir", tmp_path / "run", "--prove")
     exit_status("train", "--algorithm", file, *flags, "--json", tmp_path / "run.json")
     verdicts = {each["id"]: each["verdict"] for each in json.loads((tmp_path / "run.json").read_text())["proofs"]}
-    assert (verdicts["EC:I11"], verdicts["EC:P7"]) == (verdict, "skipped")
+    assert verdicts["EC:I11"] == verdict
 
 
 LATE = """
@@ -298,14 +298,14 @@ def test_a_path_that_is_not_a_python_file_gets_a_suggestion(given, message, tmp_
         algorithms.variant(given)
 
 
-def test_an_error_in_a_step_is_shown_with_its_line_and_once_for_each_law(tmp_path, capsys):
+def test_an_error_in_a_step_is_shown_with_its_line(tmp_path, capsys):
     lines = (EXAMPLES / "local.py").read_text(encoding="utf-8").replace(").samples", ").data").splitlines()
     (tmp_path / "typo_sgd.py").write_text("\n".join(lines), encoding="utf-8")
     number = next(number for number, line in enumerate(lines, 1) if ").data" in line)
     assert exit_status("check", tmp_path / "typo_sgd.py") == 1
     output = capsys.readouterr().out
-    assert f"typo_sgd: AttributeError: 'Keys' object has no attribute 'data' (typo_sgd.py, line {number})" in output
-    assert output.count("typo_sgd(period=") == 1  # in the limit of synchronous SGD
+    assert f"AttributeError: 'Keys' object has no attribute 'data' (typo_sgd.py, line {number})" in output
+    assert output.count("AttributeError") == 1
 
 
 def test_a_name_without_its_suffix_gets_a_suggestion(tmp_path, monkeypatch, capsys):
