@@ -109,8 +109,7 @@ def _of_state(state: Any, reasons: frozenset[str], fields: set[str], arguments: 
 
     if not isinstance(arguments.get("compressor"), Compressor):
         return
-    # in a state with annotations, memories that are not `Unsent` hold something other than updates
-    if "memories" in fields and ("memories" in reasons or "memories" in roles.marked(state, base.Unsent)):
+    if "memories" in fields:
         yield "memories", invariants.small_memories("memories", "compressor")
     if "estimates" in fields and view_gaps.UNMIXED in reasons:
         yield "estimates", invariants.near_estimates("estimates", "compressor", before_mixing="quantize_first")

@@ -126,10 +126,9 @@ def _resume_metric(checks: Sequence[Check], every: int, leaves: Sequence[str], r
 def _metric_for_labels(
     checks: Sequence[Check], every: int, labels: Sequence[str], sum_names: Iterable[str] = sums.NAMES
 ) -> Any:
-    """Return the metric with a record under each of these labels; that of a check that is gone stays as it is."""
+    """Return the metric with a record under each of these labels that belongs to a check."""
     pairs = zip(carry.labels_among(checks, labels), checks, strict=True)
     measures = {label: check.measure for label, check in pairs if label is not None}
-    measures |= {label: None for label in labels if label not in measures and label not in carry.OTHER_KEYS}
     plan = next((check.plan for check in checks if check.plan is not None), None)
     keywords: dict[str, Any] = {"measures": measures} if plan is None else {"measures": measures, "plan": plan}
     if carry.SUMS in labels:

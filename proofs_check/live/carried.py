@@ -148,8 +148,6 @@ SUMS = "sums"
 """Key of the sums in `sums.NAMES`. Runs of version 0.3 have neither this nor `ACCOUNTS`."""
 ACCOUNTS = "accounts"
 """Key of the accounts of a route. Like the ledger, they are not recorded in measurements."""
-OTHER_KEYS = frozenset({DISTANCES, RESOLUTIONS, SUMS, "largest_grad", "drift"})
-"""The keys of a measurement that are not labels of checks."""
 
 
 def start_with_summary(

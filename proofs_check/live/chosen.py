@@ -247,6 +247,10 @@ def _check_of(variant: Variant, invariant: Invariant) -> Check | None:
         return Check("EC:P8", "no more missing than the budget", partial(steps.has_few_missing, most=int(most)))
     lost, reason = fraction_lost(part, variant.params)
     if invariant.kind == "small_memories":
+        name = invariant.fields["memories"]
+        # in a state with annotations, memories that are not `Unsent` hold something other than updates
+        if invariant.inferred_from and name not in (*variant.reasons, *roles.marked(variant.state, base.Unsent)):
+            reason = f"`{name}` is not annotated Unsent[...]"
         reason = _why_memories_hold_more(variant) or reason
         return _skip_if(reason, "EC:P7", "‖e'‖² <= γ ‖e + u‖²", partial(steps.has_small_memories, lost=lost))
     compare = partial(steps.has_near_estimates, lost=lost, is_before_mixing=argument("before_mixing", True))

@@ -49,10 +49,10 @@ def build(module, *assignments):
     return module.build(ORACLE, **{"num_workers": 4, "step_size": 0.05} | given)
 
 
-def check(algorithm, num_steps=24, **options):
+def check(algorithm, num_steps=24):
     data = np.random.default_rng(0).normal(size=(algorithm.num_workers, 1)).astype(np.float32)[:, 0]
     return live.check_run(
-        algorithm, PARAMS, data, num_steps=num_steps, key=jax.random.key(0), progress=False, watch=None, **options
+        algorithm, PARAMS, data, num_steps=num_steps, key=jax.random.key(0), progress=False, watch=None
     )
 
 
@@ -190,14 +190,13 @@ def test_a_verdict_that_was_inferred_from_a_name_says_so(monkeypatch):
     assert "`ROUTE = routes.local` in its module" in words(summary)
 
 
-@pytest.mark.slow
-def test_a_run_resumes_after_a_declaration_has_ended_one_of_its_checks(monkeypatch, tmp_path):
-    module = algorithms.variant("gradient_tracking_sgd")
-    check(build(module), run_dir=tmp_path)
-    monkeypatch.setattr(module, "INVARIANTS", ())
-    summary = check(build(module), num_steps=30, run_dir=tmp_path)
-    assert {each.num_steps for each in summary.verdicts if each.verdict == "holds"} == {30}
-    assert "CM:I1" not in [each.id for each in summary.verdicts]
+def test_memories_of_gradients_are_not_taken_for_updates_by_their_name(monkeypatch):
+    """The check is skipped and not left out, so that a stored run finds its record."""
+    source = re.sub(
+        r"(?s)INVARIANTS = \(.*?\n\)", "", source_of("data_parallel_sgd").replace("grad_memories", "memories")
+    )
+    checks = live.checks(build(module_from(source, monkeypatch), *TOP.split()), PARAMS)
+    assert [each.reason for each in checks if each.id == "EC:P7"] == ["`memories` is not annotated Unsent[...]"]
 
 
 @pytest.mark.slow
