@@ -6,6 +6,7 @@ for each setting, and `control() -> list[Check]`, with planted bugs that it must
 runs define them. To register a statement, import it in its family's `__init__`. `report.prove` runs them.
 
 `check_run(algorithm, params, data, num_steps=..., key=...)` says whether a run of your own is elastically consistent.
+`checked(tx)` does so in your own loop, for a transformation of `elastic_jax.as_optax`.
 """
 
 from __future__ import annotations
@@ -15,8 +16,9 @@ import pkgutil
 import re
 import sys
 from types import ModuleType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from elastic_jax import _namespaces
 from elastic_jax._core import arguments
 from elastic_jax._methods import view_gaps as view_gaps
 from proofs_check.theory import (
@@ -39,6 +41,15 @@ from proofs_check.theory import (
     swarms,
     times,
 )
+
+if TYPE_CHECKING:
+    from proofs_check import (
+        live as live,
+        own as own,
+        recorded as recorded,
+    )
+    from proofs_check.live import check_run as check_run
+    from proofs_check.live.own_loop import checked as checked
 
 # A user's folder of this name stays importable. It comes last, since the commands need the modules of this one.
 __path__ = pkgutil.extend_path(__path__, __name__)
@@ -90,13 +101,13 @@ def statement(id: str) -> ModuleType:
     return known[arguments.one_of("id", id, known, listed_by="elastic-jax prove --list")]
 
 
+_namespaces.import_on_demand(__name__)
+_on_demand = globals()["__getattr__"]
+
+
 def __getattr__(name: str) -> Any:
-    """Find `live.check_run`, which imports this package, and `worst_cases.bounds` under its former name."""
-    if name == "check_run":
-        return importlib.import_module(f"{__name__}.live").check_run
-    if name != "tightness":
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return importlib.import_module(f"{__name__}.worst_cases.bounds")
+    """Find the tools, which import this package, and `worst_cases.bounds` under its former name."""
+    return importlib.import_module(f"{__name__}.worst_cases.bounds") if name == "tightness" else _on_demand(name)
 
 
 def _is_statement(value: object) -> bool:
@@ -112,3 +123,4 @@ from proofs_check import claims  # noqa: E402  # the statements import it, too, 
 
 for _module in statements().values():
     claims.add_functions(_module)
+_namespaces.hide_imports(sys.modules[__name__])

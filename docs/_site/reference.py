@@ -13,6 +13,7 @@ from elastic_jax import algorithms, base
 
 TOPICS: dict[str, tuple[str, ...]] = {
     "Presets": ("presets",),
+    "Your own loop": ("own_loop",),
     "Contract": ("base", "stacked", "keys", "routes", "invariants"),
     "Runs and sweeps": ("run", "metrics", "optimizers", "comparisons", "tables", "figures", "bands", "stability"),
     "Problems and models": (
@@ -39,7 +40,7 @@ TOPICS: dict[str, tuple[str, ...]] = {
     "Compressors": ("compressors",),
     "Graphs and mixings": ("topologies", "mixings", "shares", "periods"),
     "Devices": ("devices", "processes", "dry_run", "costs"),
-    "Laws and live checks": ("laws", "proofs_check.live"),
+    "Laws and live checks": ("laws", "proofs_check.live", "proofs_check.live.own_loop"),
 }
 """{topic: modules}, without the prefix `elastic_jax.`."""
 DETAILS = {

@@ -11,6 +11,8 @@ from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
 
+from elastic_jax import _namespaces
+
 PACKAGE = "elastic_jax"
 HOMES = {
     "base": "fields step_keys",
@@ -211,7 +213,7 @@ class Former(Loader):
             sys.modules[around].__class__ = Package
 
 
-class Package(ModuleType):
+class Package(_namespaces.Package):
     """The parent of a former module: a package, or the module that has its contents now."""
 
     def __getattr__(self, name: str) -> object:

@@ -16,7 +16,7 @@ import optax
 from jax import Array, lax
 
 from elastic_jax import _engine
-from elastic_jax._core import arguments, arrays, products
+from elastic_jax._core import arguments, arrays, products, pytrees
 
 PyTree: TypeAlias = Any
 LABEL = 0x6F70
@@ -75,15 +75,9 @@ def check(optimizer: optax.GradientTransformation, params: PyTree) -> None:
     Raises:
         TypeError: it does not; the message has the type of its state and its own error.
     """
-    reason = _find_incompatibility(optimizer, *_cache_key(params))
+    reason = _find_incompatibility(optimizer, *pytrees.as_hashable(params))
     if reason is not None:
         raise TypeError(reason)
-
-
-def _cache_key(params: PyTree) -> tuple[Any, tuple[jax.ShapeDtypeStruct, ...]]:
-    """Return the structure of `params`, and the shapes and dtypes of its leaves, as the key of a cache."""
-    leaves, treedef = jax.tree.flatten(params)
-    return treedef, tuple(jax.ShapeDtypeStruct(jnp.shape(leaf), jnp.result_type(leaf)) for leaf in leaves)
 
 
 @lru_cache(maxsize=64)
@@ -118,7 +112,7 @@ class Fixed(NamedTuple):
 
 def find_fixed_leaves(optimizer: optax.GradientTransformation, params: PyTree) -> Fixed:
     """Return the frozen leaves of `params` [...] and the hyper-parameters in the state, from the traced optimiser."""
-    return _trace_fixed_leaves(optimizer, *_cache_key(params))
+    return _trace_fixed_leaves(optimizer, *pytrees.as_hashable(params))
 
 
 @lru_cache(maxsize=64)

@@ -125,6 +125,11 @@ def eliminate_dead_code(closed: ClosedJaxpr) -> ClosedJaxpr:
     return ClosedJaxpr(program, closed.consts)
 
 
+def needed_arguments(closed: ClosedJaxpr, are_wanted: Sequence[bool]) -> list[bool]:
+    """Return for each argument of a program whether one of the wanted results may depend on it."""
+    return dce_jaxpr(closed.jaxpr, are_wanted)[1]
+
+
 def prune_function(function: Callable[[Any], Any]) -> Callable[[Any], Any]:
     """Return `function` without the operations that its result does not need.
 

@@ -25,7 +25,7 @@ import optax
 from jax import Array
 
 from elastic_jax import algorithms, base, compressors, data, delays, metrics, mixings, oracles, run, stacked, topologies
-from elastic_jax.benchmarks import _first_results, timing
+from elastic_jax.benchmarks import _first_results, _own_loop, timing
 from elastic_jax.problems import supervised
 from proofs_check import live
 
@@ -256,6 +256,27 @@ def _plan_timer(job: Job) -> Callable[[], float]:
     return seconds
 
 
+def _own_loop_timer(job: Job) -> Callable[[], float]:
+    step, (carry, batches) = _own_loop.compile_step(job.variant or None, job.num_workers)
+
+    def take_chunk() -> Any:
+        nonlocal carry
+        for _ in range(job.chunk):
+            carry = step(carry, batches)
+        return carry
+
+    return lambda: 1e3 * timing.medians([take_chunk], 1, calls=1)[0] / job.chunk
+
+
+def _own_loop_memory(job: Job) -> Callable[[], float]:
+    """Measure all buffers of the step; by hand, with one more copy of the views."""
+    step, ((params, _), _) = _own_loop.compile_step(job.variant or None, job.num_workers)
+    buffers = step.memory_analysis()
+    size = buffers.argument_size_in_bytes + buffers.temp_size_in_bytes
+    size += buffers.output_size_in_bytes - buffers.alias_size_in_bytes
+    return lambda: (size + (0 if job.variant else stacked.num_bytes(params))) / 1e6
+
+
 STEP = Meter(_step_timer, "ms")
 OBJECTIVE = Meter(_objective_timer, "ms")
 OBJECTIVE_MEMORY = Meter(_objective_memory, "MB", 1)
@@ -344,6 +365,17 @@ def _sparse_message_cases() -> Iterator[Case]:
     yield _case("sparse averaging", "8 workers", "`local_sgd`", 4.5, job, variant="local_sgd")
 
 
+def _own_loop_cases() -> Iterator[Case]:
+    timer = Meter(_own_loop_timer, "ms")
+    job = Job("local_sgd", chunk=_own_loop.PERIOD)
+    name = "as_optax: `local_sgd`, 8 workers, {} (CNN)".format
+    yield Case(name("time"), "by hand", 1.15, timer, job, {"variant": ""})
+    against = "by hand, and one copy of the views"
+    yield Case(name("memory"), against, 1, Meter(_own_loop_memory, "MB", 1), job, {"variant": ""})
+    job = Job("parameter_server_sgd", 256, chunk=20)
+    yield Case(f"as_optax: `{job.variant}`, 256 workers (CNN)", "4 workers", 1.3, timer, job, {"num_workers": 4})
+
+
 CASES = (
     *_many_worker_cases(),
     *_sampling_cases(),
@@ -351,4 +383,5 @@ CASES = (
     *_graph_cases(),
     *_shard_cases(),
     *_sparse_message_cases(),
+    *_own_loop_cases(),
 )

@@ -59,6 +59,7 @@ from elastic_jax.laws._messages import (
     law_traffic as law_traffic,
     law_unused_slots as law_unused_slots,
 )
+from elastic_jax.laws._own_loop import law_own_loop as law_own_loop
 from elastic_jax.laws._precision import (
     MANY_STEPS as MANY_STEPS,
     MEAN_TOLERANCE as MEAN_TOLERANCE,
@@ -197,6 +198,7 @@ ON_DEFAULTS = (
     law_strategies,
     law_cooperative,
     law_half_precision,
+    law_own_loop,
 )
 """Laws that compile their own programs. They are only checked on a variant's defaults."""
 IN_ALL_CASES = (

@@ -10,6 +10,7 @@ from jax import Array, lax
 
 from elastic_jax import base, stacked
 from elastic_jax._core import arguments, layouts, pytrees
+from elastic_jax._methods import given
 from elastic_jax.base import PyTree
 from elastic_jax.schedules._schedule import Round, Schedule
 
@@ -55,7 +56,7 @@ def gradients(
     n = schedule.num_workers
     k = schedule.num_awaited
     keys = stacked.worker_keys(key, found.workers + n * found.repeats)
-    if k != n or not schedule.may_repeat:
+    if k != n or not schedule.may_repeat or isinstance(data, given.Gradients):
         return oracle(keys, views, data, found.workers)
     if k // 2 % layouts.num_groups(layouts.mesh_of(views)):  # every device would compute all gradients of a half
         keys, views, workers = jax.tree.map(lambda leaf: jnp.repeat(leaf, 2, axis=0), (keys, views, found.workers))

@@ -36,13 +36,20 @@ class Answer:
     """The findings of a checked run."""
 
     def __init__(
-        self, variant: Variant, result: Result, verdicts: Sequence[Verdict], largest: float, constants: Constants
+        self,
+        variant: Variant,
+        result: Result,
+        verdicts: Sequence[Verdict],
+        largest: float,
+        constants: Constants,
+        limits: Sequence[str] = (),
     ) -> None:
         """`largest` is the largest ‖x - v‖ of the run, and `constants` are those that its problem knows."""
         self.variant = variant
         self.result = result
         self.verdicts = verdicts
         self.largest = largest
+        self.limits = limits
         self.smoothness = constants.smoothness
         self.counts = Counter(verdict.verdict for verdict in verdicts)
 
@@ -121,6 +128,7 @@ class Answer:
         """Yield what was trusted, and which checks were chosen by a name."""
         has_shifts = self.sums["num_shifts"].any() if "num_shifts" in self.sums else True
         yield trusted.describe(self.variant, self.verdicts, has_unchecked_shift=bool(has_shifts))
+        yield from self.limits
 
         guessed = [each for each in self.variant.declarations.invariants if each.inferred_from]
         reasons = {check.reason for check in self.verdicts if check.verdict != "skipped"}

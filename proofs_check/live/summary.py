@@ -153,9 +153,15 @@ class Summary:
 
 
 def of_run(
-    algorithm: Algorithm, params: Params, result: Result, verdicts: Sequence[Verdict], problem: Problem | None = None
+    algorithm: Algorithm,
+    params: Params,
+    result: Result,
+    verdicts: Sequence[Verdict],
+    problem: Problem | None = None,
+    *,
+    limits: Sequence[str] = (),
 ) -> Summary:
-    """Return the summary of a run with `live.metric`; of `params`, only the shapes matter."""
+    """Return the summary of a run with `live.metric`; of `params`, only the shapes matter. `limits` are printed."""
     steps, values = result.history[carried.NAME]
     if carried.DISTANCES in values:
         squares = values[carried.DISTANCES]
@@ -170,7 +176,7 @@ def of_run(
     bound = variant.not_sgd or promised(variant)
     distances = np.sqrt(np.where(squares < 0, np.nan, squares))
     constants = Constants() if problem is None else problem.constants
-    answer = Answer(variant, result, verdicts, float(np.nanmax(distances, initial=0)), constants)
+    answer = Answer(variant, result, verdicts, float(np.nanmax(distances, initial=0)), constants, limits)
 
     bounds = None
     if isinstance(bound, str):

@@ -2,12 +2,14 @@
 
 import functools
 
+import jax
 import jax.numpy as jnp
+import numpy as np
 import pytest
 
-from elastic_jax import laws
+from elastic_jax import base, laws
 from elastic_jax.algorithms import k_batch_sync_sgd
-from laws.cases import DEFAULTS, LIMITS, OF_VARIANTS, SINGLE, combined
+from laws.cases import DEFAULTS, LIMITS, OF_VARIANTS, PRESETS, SINGLE, combined
 
 pytestmark = [
     pytest.mark.slow,
@@ -134,6 +136,19 @@ def test_gradients_are_computed_at_the_views(case):
 def test_steps_take_their_route(case):
     """The new state is as the route and the equations among the invariants say."""
     laws.law_route(case)
+
+
+@over(SINGLE)
+def test_a_users_loop_takes_the_same_steps(case):
+    """Through `as_optax`, with AdamW and a schedule."""
+    laws.law_own_loop(case)
+
+
+@pytest.mark.parametrize("case", PRESETS, ids=lambda case: case.name)
+def test_a_users_loop_takes_the_same_steps_as_a_preset(case):
+    """Long periods are shortened, so that the run has exchanges."""
+    is_long = np.max(jax.tree.leaves(base.hyper_parameters(case.build()).get("period", 1))) > 8
+    laws.law_own_loop(laws.Case(case.name, case.module, {"period": 4} if is_long else {}))
 
 
 @over(SINGLE)

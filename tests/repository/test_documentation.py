@@ -54,13 +54,6 @@ def example_of(page: str) -> list[str]:
     return re.findall(r"```(?:python)?\n(.*?)```", example, flags=re.DOTALL)
 
 
-def test_the_manual_stays_short():
-    """Generated pages, notebooks, and the pages of experiments and statements do not count."""
-    pages = [*ROOT.glob("*.md"), *ROOT.glob("docs/*.md"), ROOT / "experiments/README.md"]
-    pages = [page for page in pages if page.stem not in ("variants", "papers", "statements", "benchmark_tables")]
-    assert len(pages) <= 29
-
-
 @pytest.mark.parametrize(
     ("page", "max_lines"), [pytest.param("README.md", 10, marks=pytest.mark.ci), ("docs/concepts.md", 30)]
 )

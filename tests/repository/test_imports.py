@@ -1,13 +1,18 @@
 """Modules are imported on demand: no JAX for `--help`, one variant instead of all, and slow packages only if needed."""
 
+import importlib
 import json
 import os
+import pickle
+import pkgutil
 import subprocess
 import sys
 
+import offered
 import pytest
 
-from elastic_jax import algorithms
+import elastic_jax
+from elastic_jax import _namespaces, algorithms
 from elastic_jax._core import registry
 
 pytestmark = [pytest.mark.slow, pytest.mark.ci]
@@ -63,7 +68,7 @@ def test_each_command_imports_only_what_it_needs(tmp_path):
         "elastic_jax.algorithms.gossip_sgd.build(print, num_workers=8)",
     )
     moved = {"elastic_jax._compat", "elastic_jax._compat.moved"}
-    assert package == {"elastic_jax", *moved}
+    assert package == {"elastic_jax", "elastic_jax._namespaces", *moved}
     assert variants == {
         "elastic_jax.algorithms",
         "elastic_jax._core",
@@ -108,7 +113,7 @@ def garden(tmp_path, monkeypatch):
         (tmp_path / "garden" / f"{name}.py").write_text(f"colour = '{name}'")
     monkeypatch.syspath_prepend(tmp_path)
     yield
-    registry.names.cache_clear()
+    _namespaces._registered.cache_clear()
     for name in [name for name in sys.modules if name.partition(".")[0] == "garden"]:
         del sys.modules[name]
 
@@ -144,6 +149,30 @@ def test_every_variant_is_an_attribute_of_its_family_and_of_algorithms():
         for name, module in variants.items():
             assert getattr(algorithms, name) is getattr(getattr(algorithms, family), name) is module
             assert algorithms.variant(name) is module
+
+
+def test_the_package_offers_and_maps_its_public_modules():
+    public = {each.name for each in pkgutil.iter_modules(elastic_jax.__path__) if not each.name.startswith("_")}
+    names = public - {"cli", "benchmarks"} | {"as_optax"}
+    assert {name for name in dir(elastic_jax) if not name.startswith("__")} == names
+    assert [name for name in names if f"`{name}`" not in elastic_jax.__doc__] == []
+    assert all(getattr(elastic_jax, name).__name__.endswith(name) for name in names)
+
+
+def test_dir_shows_what_a_module_offers_and_not_what_it_imports():
+    """The site's reference says what is offered."""
+    for name in offered.modules():
+        module = importlib.import_module(name)
+        shown = set(dir(module))
+        assert shown >= offered.reference().members(module).keys(), name
+        assert not shown & {"annotations", "jax", "jnp", "np", "partial", "Any", "Array", "arguments"}, name
+        assert not [each for each in shown if each.startswith("_") and not each.startswith("__")], name
+    assert {"checked", "check_run", "live"} <= set(dir(importlib.import_module("proofs_check")))
+
+
+def test_a_package_is_pickled_by_name():
+    """Job schedulers send functions with the modules that they use."""
+    assert pickle.loads(pickle.dumps(algorithms)) is algorithms
 
 
 def test_a_size_far_past_its_limit_is_refused_without_jax():

@@ -47,6 +47,7 @@ PROOFS = (
 """The layers of `proofs_check`: the judge, runs, the theory, output, searches, and checks of real runs."""
 LEVELS = {
     "_compat.moved": -1,
+    "_namespaces": -1,
     **dict.fromkeys(("_core", "_engine", "_io", "_reports", "keys"), 0),
     **dict.fromkeys(("base", "stacked"), 1),
     **dict.fromkeys(("_engine.forward_pass", "_engine.packing"), 2),

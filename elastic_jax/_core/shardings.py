@@ -1,0 +1,56 @@
+"""Computing on a user's own mesh, whose axes can have any names and types."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import jax
+from jax.sharding import NamedSharding, PartitionSpec
+
+PyTree = Any
+
+
+def in_types(tree: PyTree) -> PyTree:
+    """Return the shardings that the types of the leaves state; None unless one is on a mesh with explicit axes."""
+    meshes = (jax.typeof(leaf).sharding.mesh for leaf in jax.tree.leaves(tree))
+    mesh = next((mesh for mesh in meshes if mesh.explicit_axes), None)
+    return (
+        None if mesh is None else jax.tree.map(lambda leaf: NamedSharding(mesh, jax.typeof(leaf).sharding.spec), tree)
+    )
+
+
+def call(function: Callable[..., PyTree], *args: PyTree, out: PyTree = None) -> PyTree:
+    """Call a function under `jit`, with explicit axes treated as automatic, since steps leave sharding to the compiler.
+
+    `out` has the shardings of the result. Without them, it is replicated over explicit axes.
+    """
+    if explicit := jax.tree.leaves(in_types(args)):
+        out = NamedSharding(explicit[0].mesh, PartitionSpec()) if out is None else out
+        return jax.sharding.auto_axes(function, out_sharding=out)(*args)
+    return function(*args) if out is None else jax.lax.with_sharding_constraint(function(*args), out)
+
+
+def like_rows(tree: PyTree, rows: PyTree) -> PyTree:
+    """Return shardings for a tree of shapes, whose parts like `rows` [k, ...] are split alike; None without a mesh."""
+    structure: Any = jax.tree.structure(rows)
+    leaves = jax.tree.leaves(rows)
+    of_rows = jax.tree.leaves(in_types(rows)) or [getattr(leaf, "sharding", None) for leaf in leaves]
+    if not all(isinstance(sharding, NamedSharding) for sharding in of_rows):
+        return None
+    replicated = NamedSharding(of_rows[0].mesh, PartitionSpec())
+
+    def of_leaf(leaf: Any, row: Any, sharding: Any) -> NamedSharding:
+        spec = (*sharding.spec, *[None] * (row.ndim - len(sharding.spec)))
+        for first in (0, 1):  # with the worker axis, or without it
+            num_more = leaf.ndim - row.ndim + first
+            if num_more >= 0 and leaf.shape[num_more:] == row.shape[first:]:
+                return NamedSharding(sharding.mesh, PartitionSpec(*[None] * num_more, *spec[first:]))
+        return replicated
+
+    def of_part(part: Any) -> PyTree:
+        if structure != jax.tree.structure(part):
+            return replicated
+        return structure.unflatten(map(of_leaf, jax.tree.leaves(part), leaves, of_rows))
+
+    return jax.tree.map(of_part, tree, is_leaf=lambda part: structure == jax.tree.structure(part))

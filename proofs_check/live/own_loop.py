@@ -1,0 +1,118 @@
+"""The live checks in a loop of the user's own, whose length is unknown: their history has a fixed size.
+
+Row 0 is step 0, and row j has the steps (j - 1) w + 1, ..., j w. When all rows are full, w doubles.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import Array
+
+from elastic_jax._core import arguments, pytrees
+from elastic_jax.base import Algorithm, PyTree
+from elastic_jax.metrics import Moment
+from elastic_jax.own_loop import Transformation
+from elastic_jax.run import Result
+from elastic_jax.run._start import init_metric_carry
+from proofs_check import live
+from proofs_check.live import carried, summary
+
+NUM_WINDOWS = 128
+UNSEEN = (
+    "Your loop computes the gradients, so the checks cannot see where: each must be taken at its row of the "
+    "parameters, on a batch of its worker."
+)
+
+
+def checked(tx: Transformation) -> Checked:
+    """Return a transformation of `as_optax` that also makes the checks of `train --prove` in every update.
+
+    The updates stay the same. Pass the losses as `value=`, so that `summary` notices a loss that blows up.
+    """
+    arguments.instance("tx", tx, Transformation, "made by elastic_jax.as_optax")
+    stepper = replace(tx._stepper, observer=_Observer(tx.algorithm))
+    return Checked(stepper.init, stepper.update)
+
+
+class Checked(Transformation):
+    """The result of `checked`."""
+
+    def summary(self, opt_state: PyTree) -> live.Summary:
+        """Return the answer of `train --prove` about all steps so far; not under `jit`.
+
+        Raises:
+            ValueError: no step has been taken with checks.
+        """
+        num_steps = int(self._field(opt_state, "num_steps"))
+        observed = self._field(opt_state, "observed")
+        if not (num_steps and observed):
+            raise ValueError("opt_state has no checked steps; it must come from `init` and `update` of the checked tx")
+
+        width = 1 << ((max(num_steps - 1, 1) - 1) // NUM_WINDOWS).bit_length()
+        steps = np.append(np.arange(0, num_steps - 1, width), num_steps - 1)
+        records, windows = jax.device_get((carried.read(observed["records"]), observed["windows"]))
+        values = pytrees.batch_of_one(records) | pytrees.take(windows, slice(len(steps)))
+
+        params = self.global_params(opt_state)
+        checks = _checks(self.algorithm, params)
+        state = self._field(opt_state, "variant")
+        result = Result(state, params, {live.NAME: (steps, values)}, num_steps, 0.0, 0.0, None, None, 0)
+        limits = [UNSEEN]
+        if any(check.plan for check in checks):
+            limits.append("Idle rows of large tables are checked in turn, so recent damage to one may not show yet.")
+        return summary.of_run(self.algorithm, params, result, live.verdicts(checks, values), limits=limits)
+
+
+def _checks(algorithm: Algorithm, params: PyTree) -> list[live.Check]:
+    return [
+        live.Check(check.id, check.what, reason="your loop computes them") if check.id == "gradients" else check
+        for check in live.checks(algorithm, pytrees.shapes(params))
+    ]
+
+
+@dataclass(frozen=True)
+class _Observer:
+    algorithm: Algorithm
+
+    def start(self, state: PyTree) -> PyTree:
+        records = init_metric_carry(self._metric(state), self.algorithm, state)
+        rows = jax.tree.map(lambda leaf: jnp.repeat(leaf[None], NUM_WINDOWS + 1, axis=0), _of_step(records))
+        return {"records": records, "windows": rows}
+
+    def update(self, observed: PyTree, moment: Moment) -> PyTree:
+        records = self._metric(moment.state).measure.update(observed["records"], moment)
+        windows = {
+            name: jax.tree.map(
+                lambda rows, value, name=name: _add(rows, value, moment.num_steps, is_sum=name == carried.SUMS),
+                observed["windows"][name],
+                values,
+            )
+            for name, values in _of_step(records).items()
+        }
+        return {"records": records, "windows": windows}
+
+    def _metric(self, state: PyTree) -> Any:
+        return live.metric(_checks(self.algorithm, jax.eval_shape(self.algorithm.global_params, state)))
+
+
+def _of_step(records: dict[str, PyTree]) -> dict[str, PyTree]:
+    return {name: records[name] for name in (carried.SUMS, carried.DISTANCES, "largest_grad")}
+
+
+def _add(rows: Array, value: Array, t: Array, *, is_sum: bool) -> Array:
+    """Return the rows with the value of step t in its window, as a sum or a maximum."""
+    combine = jnp.add if is_sum else jnp.maximum
+    earlier = jnp.maximum(t - 1, 0)
+    num_doublings = 32 - jax.lax.clz(earlier // NUM_WINDOWS)
+    is_full = (num_doublings > 0) & (earlier == NUM_WINDOWS << jnp.maximum(num_doublings - 1, 0))
+    pairs = combine(rows[1::2], rows[2::2])
+    rows = jnp.where(is_full, rows.at[1 : 1 + len(pairs)].set(pairs), rows)
+
+    row = jnp.where(t == 0, 0, 1 + (earlier >> num_doublings))
+    is_first = earlier % (1 << num_doublings) == 0
+    return rows.at[row].set(jnp.where(is_first, value, combine(rows[row], value)))
