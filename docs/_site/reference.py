@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 import importlib
 import inspect
 from pathlib import Path
@@ -119,14 +118,13 @@ def _variant(name: str, module: ModuleType) -> str:
 def members(module: ModuleType) -> dict[str, str]:
     """{name: kind} of the functions and classes of a module; of `base` also of the marks for fields of a `State`."""
     kinds: dict[str, Any] = {"function": inspect.isfunction, "class": inspect.isclass}
-    imports = [node for node in ast.parse(inspect.getsource(module)).body if isinstance(node, ast.ImportFrom)]
-    offered = {alias.name for node in imports for alias in node.names if alias.name == alias.asname}
+    shown = set(dir(module))
     found = {
         name: kind
         for name, value in vars(module).items()
         for kind, is_kind in kinds.items()
         if is_kind(value) and name == value.__name__ and not name.startswith("_")  # no aliases
-        if str(value.__module__).startswith(module.__name__) or name in offered
+        if name in shown
     }
     marks = [name for name, value in vars(module).items() if hasattr(value, "__metadata__")] if module is base else []
     return found | dict.fromkeys(marks, "data")

@@ -55,9 +55,9 @@ def law_own_loop(case: Case) -> None:
         start = first_state(algorithm, key, init_key(key), settings.params()), views, tx.init(views)
         return lax.scan(advance, start, jnp.arange(num_steps, dtype=jnp.int32))[1]
 
-    for name, pair in jax.device_get(jit_fast_compile(simulate)(views)).items():
+    for name, (actual, expected) in jax.device_get(jit_fast_compile(simulate)(views)).items():
         hint = "`Info.views` must be where the oracle is asked"
-        runs.agree(*pair, f"{name} through `as_optax`", TOLERANCE, axes="step", hint=hint)
+        runs.agree(actual, expected, f"{name} through `as_optax`", TOLERANCE, axes="step", hint=hint)
 
 
 def _noiseless(_keys: Any, views: Any, _data: Any, workers: Array, *, data: Any) -> tuple[Array, Any]:

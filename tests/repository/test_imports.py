@@ -160,13 +160,16 @@ def test_the_package_offers_and_maps_its_public_modules():
 
 
 def test_dir_shows_what_a_module_offers_and_not_what_it_imports():
-    """The site's reference says what is offered."""
+    promised = {line.partition("(")[0] for line in offered.FILE.read_text(encoding="utf-8").splitlines()}
     for name in offered.modules():
         module = importlib.import_module(name)
         shown = set(dir(module))
-        assert shown >= offered.reference().members(module).keys(), name
+        own = {each for each, value in vars(module).items() if getattr(value, "__module__", "") == name}
+        assert shown >= {each for each in own if f"{name}.{each}" in promised}, name
         assert not shown & {"annotations", "jax", "jnp", "np", "partial", "Any", "Array", "arguments"}, name
         assert not [each for each in shown if each.startswith("_") and not each.startswith("__")], name
+    assert {"diloco", "ddp"} <= set(dir(elastic_jax.presets))
+    assert "launch" in vars(elastic_jax.run).keys() - dir(elastic_jax.run)
     assert {"checked", "check_run", "live"} <= set(dir(importlib.import_module("proofs_check")))
 
 

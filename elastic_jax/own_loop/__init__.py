@@ -1,0 +1,174 @@
+"""Any variant as an optax optimiser, for a training loop of your own; see docs/own_loop.md.
+
+Its parameters are the stacked views v_t. An update takes the variant's own step, and moves them to the next views:
+
+    s_{t+1} = step(s_t, g_t)            the variant's state, given the gradients at v_t
+    update  = v_{t+1} - v_t             v_{t+1} is what the next step will read from s_{t+1}
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from typing import Any, cast
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+from jax import Array
+
+from elastic_jax import optimizers, stacked
+from elastic_jax._core import arguments, shardings
+from elastic_jax._methods import given, stored
+from elastic_jax.base import Algorithm, Params, PyTree
+from elastic_jax.own_loop._stepping import (
+    State as State,
+    Stepper,
+    without_variables,
+)
+
+
+def as_optax(
+    build: Callable[..., Algorithm],
+    *,
+    key: Array | None = None,
+    axis_name: str | None = None,
+    check_params: bool = True,
+    **build_arguments: Any,
+) -> Transformation:
+    """Return a method as an optax transformation, whose parameters and gradients are stacked: [k, ...].
+
+    k is the number of workers that are active in a step. Row j of the gradients must be computed at row j of the
+    parameters, on a batch of worker `tx.workers(opt_state)[j]`. `update` takes their losses as `value=`, float[k].
+
+    Args:
+        build: a preset, or the `build` of any variant.
+        key: for delays, compressors and other random choices, as in `run.run`; default `jax.random.key(0)`.
+        axis_name: of a `jax.pmap` or `shard_map` with one worker on each device. Parameters, gradients and `value`
+            then have no worker axis. Each device receives all gradients, and keeps the state of all workers.
+        check_params: whether `update` fails if `params` are not what the last one gave, judged by 64 entries of each
+            row of each leaf. Under `jit` that takes a host callback, with which JAX can neither export the program nor
+            keep it in its compilation cache.
+        **build_arguments: those of `build` except the oracle, such as `num_workers` and `optimizer`.
+
+    Raises:
+        ValueError: the method reads the data itself, calls its oracle twice, or computes views from gradients of the
+            same step; or it has idle workers, with `axis_name`. If its arguments only fit your own parameters, as
+            fragments by name do, `replicate` and `init` raise this.
+
+    Example:
+        >>> import jax.numpy as jnp, optax
+        >>> import elastic_jax as ej
+        >>> tx = ej.as_optax(ej.algorithms.local_sgd.build, num_workers=2, step_size=0.5, period=2)
+        >>> params = tx.replicate(jnp.zeros(()))
+        >>> opt_state = tx.init(params)
+        >>> for t in range(2):
+        ...     updates, opt_state = tx.update(params - jnp.array([1.0, 3.0]), opt_state, params)
+        ...     params = optax.apply_updates(params, updates)
+        ...     print(params, tx.global_params(opt_state))
+        [0.5 1.5] 1.0
+        [1.5 1.5] 1.5
+    """
+    arguments.function("build", build, "such as presets.diloco or algorithms.local_sgd.build")
+    build = partial(build, **build_arguments)
+    with jax.ensure_compile_time_eval():  # tx may be made under `jit`, and outlive it
+        key = jax.random.key(0) if key is None else key
+        if getattr(key, "dtype", None) == np.uint32:  # an untyped key of older programs
+            key = jax.random.wrap_key_data(key)
+        arguments.keys("key", key)
+        make_key = partial(
+            jax.random.wrap_key_data, jax.device_get(jax.random.key_data(key)), impl=jax.random.key_impl(key)
+        )
+        algorithm = arguments.instance("build(oracle, ...)", build(given.oracle), Algorithm, "made by base.bind")
+
+    stepper = Stepper(build, algorithm, make_key, axis_name, arguments.flag("check_params", check_params))
+    # A matrix stands in for the parameters. An optimiser with masks would not fit it, and has no say in a refusal.
+    trial = partial(build, optimizer=optax.sgd(0.1)) if build_arguments.get("optimizer") else build
+    try:
+        replace(stepper, build=trial).needs(jax.ShapeDtypeStruct((8, 8), jnp.float32))
+    except given.RefusedError:
+        raise
+    except Exception:  # other arguments do not fit it
+        pass
+    return Transformation(stepper.init, stepper.update)
+
+
+class Transformation(optax.GradientTransformationExtraArgs):
+    """The result of `as_optax`. Its methods also read an `opt_state` of `nnx.Optimizer`, or one replicated for pmap."""
+
+    @property
+    def algorithm(self) -> Algorithm:
+        """The method with its arguments."""
+        return self._stepper.algorithm
+
+    def replicate(self, params: Params) -> PyTree:
+        """Return the first views, or k copies of another tree, such as batch statistics: [...] -> [k, ...]."""
+        stepper = self._stepper
+        return stacked.broadcast(params, stepper.traced.get("num_rows") or stepper.needs(params).num_rows)
+
+    def workers(self, opt_state: PyTree) -> Array:
+        """Return whose batches the next step needs, int32[k]. The gradient of a row with -1 is ignored."""
+        return self._field(opt_state, "workers")
+
+    def global_params(self, opt_state: PyTree) -> Params:
+        """Return x_t, [...]: the mean of the workers, or the server's parameters, or a virtual iterate."""
+        return _read(_global_params, self.algorithm, self._field(opt_state, "variant"))
+
+    def model_params(self, opt_state: PyTree) -> Params:
+        """Return the parameters to evaluate, [...], as `run.Result.model_params` does."""
+        return _read(_model_params, self.algorithm, self._field(opt_state, "variant"))
+
+    def stored_params(self, opt_state: PyTree) -> Params:
+        """Return the parameters to export, [...], as `run.Result.stored_params` does."""
+        return _read(_stored_params, self.algorithm, self._field(opt_state, "variant"))
+
+    def bits_sent(self, opt_state: PyTree) -> Array:
+        """Return the bits that the worker of each row sent in the last step, float32[k]."""
+        return self._field(opt_state, "bits_sent")
+
+    def staleness(self, opt_state: PyTree) -> Array:
+        """Return the age of each view of the last step, int32[k], in steps."""
+        return self._field(opt_state, "staleness")
+
+    def elapsed(self, opt_state: PyTree) -> Array:
+        """Return the simulated seconds of the last step, float32[]; see `base.Info.elapsed`."""
+        return self._field(opt_state, "elapsed")
+
+    @property
+    def _stepper(self) -> Stepper:
+        return cast(Any, self.init).__self__
+
+    def _field(self, opt_state: PyTree, name: str) -> Any:
+        state = without_variables(opt_state)
+        if not isinstance(state, State):
+            raise TypeError(
+                f"opt_state is a {type(state).__name__}; it must be the state of tx itself. Transformations that are "
+                "chained around tx see all workers as one model, and belong in `as_optax(..., optimizer=)`"
+            )
+        value = getattr(state, name)
+        if np.ndim(state.num_steps):  # each device has the same state
+            return _read(_first_copy, self.algorithm, value)
+        return jnp.array(value) if isinstance(value, Array) else value  # a copy outlives a donated state
+
+
+@partial(jax.jit, static_argnums=(0, 1))
+def _read(read: Callable[[Algorithm, PyTree], PyTree], algorithm: Algorithm, state: PyTree) -> PyTree:
+    return shardings.call(lambda state: jax.tree.map(jnp.array, read(algorithm, state)), state)
+
+
+def _first_copy(_: Algorithm, copies: PyTree) -> PyTree:
+    return stacked.first(copies)
+
+
+def _global_params(algorithm: Algorithm, state: PyTree) -> Params:
+    return algorithm.global_params(state)
+
+
+def _model_params(algorithm: Algorithm, state: PyTree) -> Params:
+    return optimizers.evaluation_params(stored.model(state, algorithm.global_params(state)), state)
+
+
+def _stored_params(algorithm: Algorithm, state: PyTree) -> Params:
+    return stored.params(state, algorithm.global_params(state), axis=0)

@@ -1,0 +1,217 @@
+"""The state of `as_optax`, and its functions `init` and `update`."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import lru_cache, partial
+from typing import Any, NamedTuple, Protocol
+
+import jax
+import jax.numpy as jnp
+from jax import Array, lax
+
+from elastic_jax import base, stacked
+from elastic_jax._core import arguments, arrays, pytrees, shardings
+from elastic_jax._engine.jax_internals import Tracer
+from elastic_jax._methods import given
+from elastic_jax.base import Algorithm, Oracle, Params, PyTree
+from elastic_jax.metrics import Moment
+from elastic_jax.own_loop import _slips
+from elastic_jax.run._start import first_state, init_key, moment_of
+
+
+class State(NamedTuple):
+    """The `opt_state`, a tree of arrays. Read it by the methods of `Transformation`."""
+
+    num_steps: Array
+    variant: PyTree
+    """The variant's state."""
+    workers: Array
+    bits_sent: Array
+    staleness: Array
+    elapsed: Array
+    samples: Array
+    """float32[2, leaves, k, 64]: some entries of the next views, and of those before."""
+    observed: PyTree
+    """What the checks of `proofs_check.checked` carry; () without them."""
+
+
+class _Observer(Protocol):
+    def start(self, state: PyTree) -> PyTree: ...
+    def update(self, observed: PyTree, moment: Moment) -> PyTree: ...
+
+
+@dataclass(frozen=True, eq=False)
+class Stepper:
+    """The functions `init` and `update` of a `Transformation`."""
+
+    build: Callable[[Oracle], Algorithm]
+    algorithm: Algorithm
+    make_key: Callable[[], Array]
+    """Returns the key; an array would be tied to its devices."""
+    axis_name: str | None
+    check_params: bool
+    observer: _Observer | None = None
+    traced: dict[str, int] = field(default_factory=dict)
+    """k, once any parameters have shown it."""
+
+    def needs(self, params: Params) -> given.Needs:
+        """Return what a step needs for parameters [...]."""
+        needs = _trace_needs(self.build, *pytrees.as_hashable(params))
+        n = self.algorithm.num_workers
+        if self.axis_name is not None and needs.num_rows != n:
+            reason = f"with axis_name, all {n} workers must be active in a step, and not {needs.num_rows}; leave it out"
+            raise given.RefusedError(self.algorithm, reason)
+        self.traced["num_rows"] = needs.num_rows
+        return needs
+
+    def init(self, params: PyTree) -> State:
+        """Return the state for the first views."""
+        params = arguments.float_params("params", without_variables(params), is_copied=False)
+        start = partial(shardings.call, self._start)
+        if self.axis_name is not None:
+            return jax.jit(start)(params)
+
+        self._check_worker_axis(params)
+        are_equal = jax.jit(partial(shardings.call, _slips.has_equal_rows))(params)
+        if not isinstance(are_equal, Tracer) and not are_equal:  # otherwise the first update notices it
+            raise ValueError(_slips.UNEQUAL_ROWS)
+        layout = shardings.like_rows(jax.eval_shape(start, params), params)
+        return jax.jit(partial(start, out=layout))(params)
+
+    def update(
+        self, grads: PyTree, state: State, params: PyTree = None, *, value: Any = None, **extra_args: Any
+    ) -> tuple[PyTree, State]:
+        """Return the updates that lead to the next views, and the next state."""
+        del extra_args
+        if params is None:
+            raise ValueError("params is None; call tx.update(grads, opt_state, params)")
+        inputs = *without_variables((grads, state, params)), value
+        is_traced = any(isinstance(leaf, Tracer) for leaf in jax.tree.leaves(inputs))
+        updates, new_state, is_changed = _advance(self, is_traced, *inputs)
+        if self.check_params and not isinstance(is_changed, Tracer):
+            _slips.refuse_changed(is_changed, state.num_steps)
+        return jax.tree.unflatten(jax.tree.structure(params), jax.tree.leaves(updates)), new_state
+
+    def advance(
+        self, is_traced: bool, grads: PyTree, state: State, params: PyTree, losses: Any
+    ) -> tuple[PyTree, State, Array]:
+        """Return the updates, the next state, and whether `params` differ from the views of this step."""
+        t = state.num_steps
+        k = len(state.workers)
+        key = base.step_key(self.make_key(), t)
+        x = jax.eval_shape(self.algorithm.global_params, state.variant)
+        data = self._gather(grads, losses, params, x)
+        old, observed = _unpack((state.variant, state.observed), jax.eval_shape(self._begin, x))
+
+        if self.observer:  # checks use the views: unless they are read before the step, XLA copies a large table
+            old_views, data = stacked._once((given.read(self.algorithm, key, old, k)[0], data), old)
+        variant, info = self.algorithm.step(key, old, data)
+        views, workers = given.read(self.algorithm, base.step_key(self.make_key(), t + 1), variant, k)
+        own_views = views if self.axis_name is None else pytrees.take(views, lax.axis_index(self.axis_name))
+        updates = stacked.subtract(stacked.wide(own_views), params)  # wide, so that half precision hits the views
+
+        if self.observer:
+            moment = moment_of(self.algorithm, t, data, key, old, variant, info._replace(views=old_views))
+            observed = self.observer.update(observed, moment)
+        variant, observed = _pack((variant, observed), params)
+        samples = jnp.stack([_slips.sample(views), state.samples[0]])
+        new_state = State(t + 1, variant, workers, info.bits_sent, info.staleness, info.elapsed, samples, observed)
+
+        is_changed = _slips.differ(params, state.samples, self.axis_name)
+        if self.check_params:
+            updates = _slips.spoil_if(is_changed, updates, t, raises=is_traced)
+        return updates, new_state, is_changed
+
+    def _start(self, params: PyTree) -> State:
+        first = params if self.axis_name else stacked.first(params)
+        k = self.needs(first).num_rows
+        variant, observed = self._begin(first)
+        views, workers = given.read(self.algorithm, base.step_key(self.make_key(), 0), variant, k)
+        last_step = jnp.zeros(k, jnp.float32), jnp.zeros(k, jnp.int32), jnp.float32(0)
+        variant, observed = _pack((variant, observed), params)
+        return State(jnp.int32(0), variant, workers, *last_step, jnp.stack([_slips.sample(views)] * 2), observed)
+
+    def _begin(self, params: Params) -> tuple[PyTree, PyTree]:
+        key = self.make_key()
+        variant = first_state(self.algorithm, key, init_key(key), params)
+        return variant, self.observer.start(variant) if self.observer else ()
+
+    def _check_worker_axis(self, params: PyTree) -> None:
+        lengths = {leaf.shape[:1] for leaf in jax.tree.leaves(params)}
+        is_stacked = len(lengths) == 1 and lengths != {()}
+        if not is_stacked or lengths != {(self.needs(jax.tree.map(_shape_of_row, params)).num_rows,)}:
+            raise ValueError(
+                f"params = {arguments.describe(params)}; every leaf must have a first axis with one row for each "
+                "active worker: pass `tx.replicate(params)`, or give `axis_name=` for one worker on each device"
+            )
+
+    def _gather(self, grads: PyTree, losses: Any, params: PyTree, x: Params) -> given.Gradients:
+        """Check the arguments of `update`, and return the losses and gradients of all workers."""
+        k, uses_losses = self.needs(x)
+        views = x if self.axis_name else jax.eval_shape(partial(stacked.broadcast, num_workers=k), x)
+        hint = "With axis_name, a device has its own worker's, without a worker axis"
+        if self.axis_name is None:
+            hint = "Each active worker has a row: use `jax.vmap(jax.grad(loss))(params, batches)`, and do not average"
+        try:
+            arguments.like("params", params, views, "views")
+            arguments.like("grads", grads, views, "views", has_dtypes=False)
+        except TypeError as error:
+            raise ValueError(f"{error}. {hint}") from None
+
+        shape = () if self.axis_name else (k,)
+        if losses is None and uses_losses:
+            raise ValueError(
+                f"{self.algorithm.name} with these arguments needs each worker's loss, float{list(shape)}: call "
+                "tx.update(grads, opt_state, params, value=losses)"
+            )
+        losses = jnp.zeros(shape, jnp.float32) if losses is None else arguments.floats("value", losses, shape)
+        if self.axis_name is None:
+            return given.Gradients(losses, grads)
+
+        if (size := lax.axis_size(self.axis_name)) != k:
+            raise ValueError(f"axis_name = {self.axis_name!r} has {size} devices; it must have num_workers = {k}")
+        return lax.all_gather(given.Gradients(losses, grads), self.axis_name, to="invarying")
+
+
+@lru_cache(maxsize=32)
+def _trace_needs(build: Callable[[Oracle], Algorithm], structure: Any, leaves: Any) -> given.Needs:
+    return given.trace_needs(build, jax.tree.unflatten(structure, leaves))
+
+
+@partial(jax.jit, static_argnums=(0, 1), inline=True)  # so that a loop without `jit` is fast, too
+def _advance(stepper: Stepper, is_traced: bool, grads: PyTree, state: State, params: PyTree, losses: Any) -> Any:
+    out = shardings.in_types((params, state, state.num_steps))
+    return shardings.call(partial(stepper.advance, is_traced), grads, state, params, losses, out=out)
+
+
+def _pack(tree: PyTree, params: PyTree) -> PyTree:
+    """Return a tree that can be saved: flax refuses typed keys, and orbax empty arrays, unless `params` have some."""
+    keeps_empty = not all(leaf.size for leaf in jax.tree.leaves(params))
+    tree = jax.tree.map(lambda leaf: jax.random.key_data(leaf) if arrays.has_key_dtype(leaf) else leaf, tree)
+    return jax.tree.map(lambda leaf: leaf if leaf.size or keeps_empty else jnp.zeros((), leaf.dtype), tree)
+
+
+def _unpack(tree: PyTree, shapes: PyTree) -> PyTree:
+    def restore(leaf: Array, shape: Any) -> Array:
+        if arrays.has_key_dtype(shape):
+            return jax.random.wrap_key_data(leaf, impl=jax.random.key_impl(jnp.zeros((), shape.dtype)))
+        return leaf if shape.size else jnp.zeros(shape.shape, shape.dtype)
+
+    return jax.tree.map(restore, tree, shapes)
+
+
+def _shape_of_row(leaf: Array) -> jax.ShapeDtypeStruct:
+    return jax.ShapeDtypeStruct(leaf.shape[1:], leaf.dtype)
+
+
+def without_variables(tree: PyTree) -> PyTree:
+    """Return the tree with the arrays of nnx's variables in their place, as `nnx.Optimizer` passes it to `update`."""
+    variable = getattr(sys.modules.get("flax.nnx"), "Variable", ())
+
+    def is_variable(node: Any) -> bool:
+        return isinstance(node, variable)
+
+    return jax.tree.map(lambda node: node.get_value() if is_variable(node) else node, tree, is_leaf=is_variable)
