@@ -112,17 +112,19 @@ $(VENV)/pytorch/.installed: Makefile | install-docs
 	$(PYTHON) -m pip install --quiet --no-deps --upgrade --target "$(PEERS)" \
 		torch==2.13.0 sympy mpmath transformers==5.27.1 kernels==0.19.3 regex tomlkit \
 		flwr==1.42.0 grpcio==1.86.1 grpcio-health-checking==1.81.1 cryptography==50.0.2 pycryptodome==3.24.1 \
-		httpx==0.29.0 iterators==0.0.2 typer==0.20.1 shellingham==1.5.4
+		httpx==0.29.0 iterators==0.0.2 typer==0.20.1 shellingham==1.5.4 torchft==0.2.0 \
+		$(addsuffix ==1.39.1,$(addprefix opentelemetry-,api sdk proto exporter-otlp-proto-common exporter-otlp-proto-http)) \
+		opentelemetry-semantic-conventions==0.60b1
 	@touch $@
 
 # Tests skip if a peer is missing, so this fails in their place.
 install-peers: $(VENV)/pytorch/.installed
-	$(WITH_PEERS) $(BIN)/python -c 'import torch, transformers, flwr.server'
+	$(WITH_PEERS) $(BIN)/python -c 'import torch, transformers, flwr.server, torchft'
 
 test-pytorch: install-peers  ## the examples for users of PyTorch
 	$(WITH_PEERS) $(KEPT) $(BIN)/python -m pytest -q tests/presets/test_from_pytorch.py
 
-test-peers: install-peers  ## real PyTorch, in several processes, and Flower give the same parameters as the presets
+test-peers: install-peers  ## real PyTorch, in several processes, torchft and Flower give the same parameters as the presets
 	$(WITH_PEERS) $(QUICK) $(KEPT) $(BIN)/python -m pytest -q tests/peers $(ARGS)
 
 peers-table: install-peers  ## measure the differences from PyTorch and Flower, and write them into docs/variants.md

@@ -3,7 +3,7 @@
 After `import elastic_jax as ej`, each module is imported when it is first used.
 
 Methods:            `presets` by their usual names; `algorithms`, one module for each variant
-Your own loop:      `as_optax`, which makes an optax optimiser of a method; `own_loop`
+Your own loop:      `as_optax`, which makes an optax optimiser of a method; `own_loop`; `recorder`
 The library's loop: `run`, `metrics`; `oracles` for your loss, `problems`, `data`, `optimizers`
 Messages:           `compressors`, `periods`, `topologies`, `mixings`, `shares`
 Delays and faults:  `delays`, `reads`, `drops`, `crashes`, `members`, `barriers`, `compensations`
@@ -56,6 +56,7 @@ if TYPE_CHECKING:
         problems as problems,
         processes as processes,
         reads as reads,
+        recorder as recorder,
         routes as routes,
         run as run,
         schedules as schedules,

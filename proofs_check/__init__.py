@@ -6,7 +6,8 @@ for each setting, and `control() -> list[Check]`, with planted bugs that it must
 runs define them. To register a statement, import it in its family's `__init__`. `report.prove` runs them.
 
 `check_run(algorithm, params, data, num_steps=..., key=...)` says whether a run of your own is elastically consistent.
-`checked(tx)` does so in your own loop, for a transformation of `elastic_jax.as_optax`.
+`check_job(recording, build, ...)` says whether a job of any framework takes the steps of a method.
+`checked(tx)` does what `check_run` does in your own loop, for a transformation of `elastic_jax.as_optax`.
 """
 
 from __future__ import annotations
@@ -48,6 +49,7 @@ if TYPE_CHECKING:
         own as own,
         recorded as recorded,
     )
+    from proofs_check.implementations import check_job as check_job
     from proofs_check.live import check_run as check_run
     from proofs_check.live.own_loop import checked as checked
 

@@ -12,7 +12,7 @@ from elastic_jax import algorithms, base
 
 TOPICS: dict[str, tuple[str, ...]] = {
     "Presets": ("presets",),
-    "Your own loop": ("own_loop",),
+    "Your own loop": ("own_loop", "recorder", "proofs_check.implementations"),
     "Contract": ("base", "stacked", "keys", "routes", "invariants"),
     "Runs and sweeps": ("run", "metrics", "optimizers", "comparisons", "tables", "figures", "bands", "stability"),
     "Problems and models": (

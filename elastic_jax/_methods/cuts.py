@@ -74,7 +74,7 @@ def pieces(params: Params, fragments: Choice, num_fragments: int) -> list[Pieces
     """Return the pieces of each fragment, at least one."""
     paths = stages.leaf_paths(params)[0]
     leaves = jax.tree.leaves(params)
-    numbers = _assign_by_size(leaves, num_fragments) if fragments is None else _assign_by_path(fragments, paths)
+    numbers = assign_by_size(leaves, num_fragments) if fragments is None else _assign_by_path(fragments, paths)
 
     by_fragment: list[Pieces] = [{} for _ in range(num_fragments)]
     for index, (path, leaf, number) in enumerate(zip(paths, leaves, numbers, strict=True)):
@@ -116,7 +116,7 @@ def _assign_by_path(fragments: Listed | Callable[[str], Any], paths: list[str]) 
     return stages.values("fragments", stages.as_path_function("fragments", numbers), paths)
 
 
-def _assign_by_size(leaves: list[Any], num_fragments: int) -> list[int]:
+def assign_by_size(leaves: list[Any], num_fragments: int) -> list[int]:
     """Return the fragment of each leaf: consecutive leaves, with about equal numbers of elements in each fragment."""
     if num_fragments > len(leaves):
         raise ValueError(

@@ -42,6 +42,7 @@ class RefusedError(ValueError):
             f"{algorithm.name} with these arguments cannot take gradients that are computed elsewhere: {reason}. "
             "Give its `build` an oracle instead, such as `oracles.from_loss(loss)`"
         )
+        self.reason = reason
 
 
 def oracle(keys: Array, views: PyTree, data: Gradients, workers: Array) -> tuple[Array, PyTree]:

@@ -1,16 +1,21 @@
-"""Implementation of `elastic-jax check run.npz`: what a run that any framework has recorded says about the theory."""
+"""Implementation of `elastic-jax check run.npz`: a run of any framework, against the theory or against a method."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from rich.text import Text
+
+from elastic_jax import algorithms
+from elastic_jax._core import by_name
 from elastic_jax._io import texts, units
 from elastic_jax._reports.console import page
 from elastic_jax.cli import _statements
-from proofs_check import page as pages, recorded, report
+from proofs_check import implementations, page as pages, recorded, report
 from proofs_check.recorded import own_statement, shown
 
 if TYPE_CHECKING:
@@ -50,10 +55,34 @@ def check(flags: Check) -> tuple[dict[str, Any], int]:
         pages.write(outcomes, flags.html, seconds=seconds, lead=lead, own=_statements.sources(sources))
 
     verdict = _verdict(name, checks, len(warnings))
+    if verdict.startswith("Passed"):
+        console.print(
+            "Not checked: that the job is the method you intend, with its exchanges; --algorithm checks that."
+        )
     console.print(verdict, highlight=False, soft_wrap=True, style="bold")
     data = report.as_data(outcomes, seconds=seconds) | shown.noise_as_data(noise, bounds) | {"warnings": warnings}
     status = report.exit_status(checks, is_one_variant=True)
     return data | {"consistency_constant": None if measured is None else measured._asdict()}, status
+
+
+def check_job(flags: Check) -> tuple[dict[str, Any], int]:
+    """Compare a recorded job with `--algorithm`; return plain data and the exit status."""
+    build = algorithms.variant(str(flags.algorithm)).build
+    bound = by_name.assignments(flags.set, flag="--set", of=[build])
+    for name, value in bound.items():
+        if isinstance(value, by_name.OfUpdates):
+            bound[name] = value.at(implementations.jobs.load(flags.what).num_steps)
+
+    def build_by_name(oracle: Any, **fixed: Any) -> Any:
+        return by_name.call(partial(build, oracle), bound, what=str(flags.algorithm), **fixed)
+
+    console = page()
+    with console.status("Replaying the gradients"):
+        finding = implementations.check_job(flags.what, build_by_name)
+    console.print(Text(texts.visible(str(finding))), soft_wrap=True)
+    if flags.html is not None:
+        finding.write_page(flags.html)
+    return finding.as_data(), int(finding.verdict == "differs")
 
 
 def _verdict(name: str, checks: Sequence[record.Check], num_warnings: int) -> str:

@@ -29,17 +29,23 @@ class Check:
 
     A law is a property that every variant must have, such as "no update is lost". The last line is the verdict.
 
-    Examples: elastic-jax check ./my_sgd.py; elastic-jax check run.npz --html run.html
+    Examples: elastic-jax check ./my_sgd.py; elastic-jax check run.npz --html run.html;
+    elastic-jax check run.npz --algorithm DiLoCo --set period=20 'optimizer=adamw(0.003,weight_decay=0.1)'
     """
 
     what: tyro.conf.Positional[str]
-    """A variant: a file, ./my_sgd.py, a module, my_package.my_sgd, or a registered one. Or a run: a file, run.npz."""
+    """A variant: a file, ./my_sgd.py, a module, my_package.my_sgd, or a registered one. Or a run: a file, run.npz,
+    or the folder of `elastic_jax.recorder`."""
     json: OptionalFile = None
     """Write {findings, step_size} to this file; for a run what `prove` writes, and its constants."""
     html: OptionalFile = None
     """Write the results for a run to this file, as a page to read."""
     statement: Annotated[tuple[str, ...], tyro.conf.arg(metavar="FILE ...")] = field(default=(), kw_only=True)
     """For a run: compare both sides of your own statements, ./my_theorem.py, too."""
+    algorithm: str | None = field(default=None, kw_only=True)
+    """For a run: give its gradients to this variant, preset or file, and name the first step whose views differ."""
+    set: Annotated[tuple[str, ...], tyro.conf.arg(metavar="NAME=VALUE ...")] = field(default=(), kw_only=True)
+    """Arguments of --algorithm, as in `elastic-jax train`; num_updates is the length of the recording."""
     on_mesh: bool = field(default=False, kw_only=True)
     """For a variant: also check that the devices of a mesh exchange no more than it sends, or one dense average."""
     at_scale: bool = field(default=False, kw_only=True)
@@ -47,13 +53,18 @@ class Check:
 
     def execute(self) -> tuple[dict[str, Any], int]:
         """Print a table; return the results as plain data, and the exit status."""
-        if self.what.endswith(".npz"):
+        is_of_recorder = self.what.endswith(".rec") or any(Path(self.what).glob("*.rec"))
+        if self.algorithm is None and (self.set or is_of_recorder):
+            raise ValueError(f"{'--set' if self.set else self.what} needs --algorithm, the method to compare with")
+        if self.algorithm is not None and self.statement:
+            raise ValueError("--algorithm and --statement are both given; check one at a time")
+        if self.what.endswith(".npz") or self.algorithm is not None:
             if self.on_mesh or self.at_scale:
                 flag = "--on-mesh" if self.on_mesh else "--at-scale"
                 raise ValueError(f"{flag} is for variants, but {self.what} is a recorded run")
             from elastic_jax.cli import _recorded
 
-            return _recorded.check(self)
+            return _recorded.check(self) if self.algorithm is None else _recorded.check_job(self)
         if self.statement:
             raise ValueError(
                 f"--statement is for recorded runs; elastic-jax prove {self.statement[0]} checks the statement"

@@ -17,7 +17,7 @@ import numpy as np
 from proofs_check import evidence, record
 from proofs_check.record import Check, Comparison, Hypothesis
 from proofs_check.recorded import constant
-from proofs_check.recorded.steps import Steps, worst
+from proofs_check.recorded.steps import Steps, shifts_of, worst
 from proofs_check.report import Outcome
 from proofs_check.theory.consistency.error_feedback import minkowski_constant
 
@@ -31,6 +31,8 @@ class Sides(NamedTuple):
     """The largest excess over an inequality that rounding explains."""
     effect: float = 0.0
     """The size of what an equality is about, such as the update."""
+    coarsest: float = 0.0
+    """The largest rounding error of any entry, if it is larger than `claimed`."""
 
 
 LEFT_OUT = Sides(0.0, 0.0)
@@ -133,11 +135,12 @@ def _judge_statement(
     if check.verdict == "skipped":
         return check
 
-    measured, claimed, rounding, effects = sides()
+    measured, claimed, rounding, effects, coarsest = sides()
     num_covered = np.sum(np.isfinite(measured + claimed) & (np.maximum(measured, claimed) > rounding))
     check = check._replace(covers=f"{num_covered} of the steps of this run: {steps.sizes}")
     if effects.any():
-        check = check._replace(resolution=float(np.min(claimed[effects > 0] / effects[effects > 0], initial=np.inf)))
+        noticed = np.maximum(claimed, coarsest)[effects > 0] / effects[effects > 0]
+        check = check._replace(resolution=float(np.min(noticed, initial=np.inf)))
     if check.verdict == "violated" and measure is _memory_contracts and steps.run.contraction_factor is None:
         return check._replace(verdict="undecided", reason=_NO_FACTOR)
     return check._replace(reason=_HIDDEN, where="") if check.verdict == "vacuous" else check
@@ -153,7 +156,7 @@ def _compare_sides(steps: Steps, measured: np.ndarray, claimed: np.ndarray, roun
 
 def _equality_sides(errors: np.ndarray, allowed: np.ndarray, effects: np.ndarray) -> Sides:
     """Return the sides of an equality. It tests nothing if rounding hides the `effects` that it is about."""
-    sides = Sides(*worst(errors, allowed), effect=float(np.max(np.abs(effects))))
+    sides = Sides(*worst(errors, allowed), effect=float(np.max(np.abs(effects))), coarsest=float(np.max(allowed)))
     return LEFT_OUT if sides.measured <= sides.claimed and np.all(np.abs(effects) <= allowed) else sides
 
 
@@ -165,13 +168,13 @@ def _worst_worker_sides(measured: np.ndarray, claimed: np.ndarray, rounding: np.
 
 
 def _moves_by_updates(steps: Steps, t: int) -> Sides:
-    """x_{t+1} + Σ_i w^i e_{t+1}^i = x_t + Σ_i w^i (e_t^i + u_t^i), with e = 0 without memories."""
+    """x_{t+1} + Σ_i w^i e_{t+1}^i = x_t + Σ_i w^i (e_t^i + u_t^i) + shift, with e = 0 without memories."""
     old = steps.params(t)
     new = steps.params(t + 1)
     weights = steps.weights(t)[:, None]
     weighted_updates = weights * steps.updates(t)
-    error = new - old - weighted_updates.sum(axis=0)
-    moves = np.abs(weighted_updates).sum(axis=0)
+    error = new - old - weighted_updates.sum(axis=0) - steps.shift(t)
+    moves = np.abs(weighted_updates).sum(axis=0) + np.abs(steps.shift(t))
     allowed = steps.rounding(params=np.abs(old) + np.abs(new), updates=moves)
     if steps.run.overlapped_writes is not None:  # x_t may be computed as x_0 plus a sum, whose terms are that large
         allowed += steps.rounding(params=steps.params(0))
@@ -222,12 +225,14 @@ def _view_has_age(steps: Steps, t: int) -> Sides:
 
 
 def _is_within_ages(steps: Steps, t: int) -> Sides:
-    """‖x_t - v_t^i‖ <= Σ_{r=t-s}^{t-1} α_r M, plus what the memories held back in step t - s."""
+    """‖x_t - v_t^i‖ <= Σ_{r=t-s}^{t-1} α_r M, plus what the memories held back in step t - s, and the shifts since."""
     run = steps.run
     assert run.staleness is not None
     ages = np.clip(run.staleness[t], 0, t)
     distances = np.where(run.staleness[t] > t, 0.0, constant.distances(steps, t))
     held = np.array([np.linalg.norm(constant.held_back(steps, t - age)) for age in ages])
+    if shifts_of(run) is not None:
+        held += [sum(np.linalg.norm(steps.shift(r)) for r in range(t - age, t)) for age in ages]
     claimed = ages * steps.longest_update + held
     # each of the s steps rounds x, and all can do so in the same direction
     drift = ages * steps.num_active / 2 * float(steps.limits("params").eps) * np.linalg.norm(steps.params(t))

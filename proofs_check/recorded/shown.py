@@ -13,7 +13,7 @@ from proofs_check.recorded.bounds import Bound
 from proofs_check.recorded.constant import Measured
 from proofs_check.recorded.files import Recording
 from proofs_check.recorded.noise import NUM_BLOCKS, Noise, num_equal_steps
-from proofs_check.recorded.steps import Steps
+from proofs_check.recorded.steps import Steps, shifts_of
 
 STEADY = 1.3
 """B counts as steady up to this growth. If B grows like √t, its growth is 1.5; if it grows like t, 2.3."""
@@ -26,8 +26,8 @@ def lines(run: Recording, measured: Measured | None) -> list[str]:
     else:
         what = "B = max ‖x - v‖ / α" if measured.has_step_size else "max ‖x - v‖ (B needs step_size)"
         sentences = [f"{what} = {measured.largest:.4g}, at step {measured.where}; {_describe_growth(measured.growth)}."]
-    if run.ignored:
-        sentences.append(f"Ignored arrays with unknown names: {', '.join(run.ignored)}.")
+    if ignored := [name for name in run.ignored if name != "shift" or shifts_of(run) is None]:
+        sentences.append(f"Ignored arrays with unknown names: {', '.join(ignored)}.")
     return sentences
 
 
@@ -44,12 +44,8 @@ def warnings(steps: Steps, checks: Sequence[Check]) -> list[str]:
     messages = []
     violated = {check.id for check in checks if check.verdict == "violated"}
     if (num_equal := num_equal_steps(steps)) >= min(NUM_BLOCKS, run.num_steps):
-        messages.append(
-            f"all workers have the same gradient in {num_equal} of {run.num_steps} steps. If `grads` were recorded "
-            "after they were averaged, as p.grad is after backward() in DistributedDataParallel, they do not show σ² "
-            "and ζ². Record each worker's own gradient, e.g. with p.register_hook. For a run without noise, save "
-            "grad_variance=0."
-        )
+        warning = describe_equal_grads(num_equal, run.num_steps, "σ² and ζ²")
+        messages.append(f"{warning} For a run without noise, save grad_variance=0.")
     if steps.first_overflow < run.num_steps:
         messages.append(
             f"numbers overflow or are not finite at t = {steps.first_overflow}. From there on, steps with infinite or "
@@ -85,6 +81,15 @@ def warnings(steps: Steps, checks: Sequence[Check]) -> list[str]:
             "writes provides."
         )
     return messages
+
+
+def describe_equal_grads(num_equal: int, num_steps: int, hidden: str) -> str:
+    """Return the warning about gradients that seem to be averaged, and so do not show what is `hidden`."""
+    return (
+        f"all workers have the same gradient in {num_equal} of {num_steps} steps. If `grads` were recorded after they "
+        f"were averaged, as p.grad is after backward() in DistributedDataParallel, they do not show {hidden}. Record "
+        "each worker's own gradient, e.g. with p.register_hook."
+    )
 
 
 def warning_lines(found: Sequence[str]) -> list[str]:

@@ -33,6 +33,14 @@ def eps(run: Recording) -> float:
     return float(_run_finfo(run).eps)
 
 
+def shifts_of(run: Recording) -> np.ndarray | None:
+    """Return `shift`, [T, d], by which x moves besides the updates; None if no array of this name fits."""
+    shifts = run.others.get("shift")
+    if shifts is None or shifts.dtype.kind != "f" or shifts.shape[:1] != (run.num_steps,) or run.mixing is not None:
+        return None
+    return shifts.reshape(run.num_steps, -1) if shifts.size == run.params[1:].size else None
+
+
 def _run_finfo(run: Recording) -> Any:
     arrays = (run.params, run.views, run.updates, run.grads, run.memories)
     return _coarsest_exact_finfo(*(array for array in arrays if array is not None))
@@ -47,7 +55,7 @@ def _coarsest_exact_finfo(*arrays: np.ndarray) -> Any:
     return jnp.finfo(np.float64)
 
 
-def _infer_finfo(values: Any) -> Any:
+def infer_finfo(values: Any) -> Any:
     """Return `finfo` of the dtype in which one array was computed, as far as it shows that."""
     array = np.asarray(values)
     sample = array.flat[np.linspace(0, array.size - 1, 1009).astype(int)].astype(np.float64)
@@ -86,7 +94,7 @@ class Steps:
         if name not in self._known_limits:
             sources = _SOURCES.get("grads" if name == "updates" and self.run.updates is None else name, (name,))
             arrays = [getattr(self.run, source, self.run.others.get(source)) for source in sources]
-            candidates = [self._finest, *(_infer_finfo(array) for array in arrays if array is not None)]
+            candidates = [self._finest, *(infer_finfo(array) for array in arrays if array is not None)]
             self._known_limits[name] = max(candidates, key=lambda limits: float(limits.eps))
         return self._known_limits[name]
 
@@ -147,6 +155,11 @@ class Steps:
         assert self.run.grads is not None
         assert self.run.step_size is not None
         return -float(self.run.step_size[t]) * self.run.grads[t].astype(np.float64)
+
+    def shift(self, t: int) -> np.ndarray:
+        """Return the move of x besides the updates, such as an outer step: [d]."""
+        shifts = shifts_of(self.run)
+        return np.zeros(self.run.params.shape[1]) if shifts is None else shifts[t].astype(np.float64)
 
     def weights(self, t: int) -> np.ndarray:
         """Return the weight of each update in step t: [k]."""

@@ -72,7 +72,12 @@ def test_a_wrong_program_is_violated(right, wrong, tmp_path):
 def test_the_first_example_of_the_page_holds(tmp_path, monkeypatch):
     """Its reads are whole, so it needs no overlaps."""
     monkeypatch.chdir(tmp_path)
-    exec(re.search(r"```python\n(.*?)```", PAGE.read_text(encoding="utf-8"), re.DOTALL)[1], {})
+    exec(
+        re.search(
+            r"## Check a run against the theory.*?```python\n(.*?)```", PAGE.read_text(encoding="utf-8"), re.DOTALL
+        )[1],
+        {},
+    )
     with np.load("run.npz") as saved:
         run = dict(saved)
     assert checked(run, tmp_path) == (0, dict.fromkeys(("EC:I1", "EC:I2", "EC:E2"), "holds"), [])

@@ -42,7 +42,7 @@ PROOFS = (
     "theory",
     "listing page report",
     "own rewritten rounding traced worst_cases",
-    "live recorded",
+    "live recorded implementations",
 )
 """The layers of `proofs_check`: the judge, runs, the theory, output, searches, and checks of real runs."""
 LEVELS = {

@@ -1,0 +1,148 @@
+"""Methods that differ from a given one by one usual mistake. They are made from its bound arguments."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any, TypeAlias
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+
+from elastic_jax import base, stacked
+from elastic_jax._core import limits
+from elastic_jax.base import Algorithm
+
+Candidates = Iterator[tuple[str, Algorithm]]
+Optimizer: TypeAlias = optax.GradientTransformation
+CHOICES = {"opt_states_at_averaging": ("kept", "averaged", "reset"), "opt_states_at_joining": ("kept", "reset")}
+
+
+def candidates(algorithm: Algorithm, first: int, miss_of: Callable[[Algorithm], np.ndarray]) -> Candidates:
+    """Yield what a job may do instead, as a sentence and a method, the simplest first.
+
+    Args:
+        algorithm: the method that was asked for.
+        first: the first step whose views differ.
+        miss_of: returns by how much the recorded views of that step exceed those of a method.
+    """
+    bound = getattr(algorithm.step, "keywords", {})
+    optimizers = {name: value for name, value in bound.items() if isinstance(value, Optimizer)}
+    yield from _other_timetables(algorithm, first)
+    for name, optimizer in sorted(optimizers.items(), key=lambda item: item[0] == "optimizer"):
+        for text, other in _other_optimizers(optimizer, algorithm.num_workers, is_outer=name != "optimizer"):
+            yield f"its `{name}` {text}", rebind(algorithm, **{name: other})
+    for name, value in bound.items():
+        for other in (not value,) if isinstance(value, bool) else CHOICES.get(name, ()):
+            if other != value:
+                yield f"it has {name}={other!r}", rebind(algorithm, **{name: other})
+    for how in ("reset", "averaged") if "optimizer" in optimizers else ():
+        step = partial(_step_with_opt_states, algorithm.step, bound["optimizer"], how)
+        yield f"the workers' optimiser states are {how} at each exchange", algorithm._replace(step=step)
+    for name in optimizers if first < 2000 else ():  # other numbers would have shown before
+        yield from _fitted_optimizers(algorithm, name, miss_of)
+
+
+def rebind(algorithm: Algorithm, **changes: Any) -> Algorithm:
+    """Return the algorithm with other values of those arguments that are bound to its functions."""
+
+    def change(function: Any) -> Any:
+        return partial(function, **{name: changes[name] for name in changes.keys() & getattr(function, "keywords", ())})
+
+    return algorithm._replace(init=change(algorithm.init), step=change(algorithm.step))
+
+
+def _other_timetables(algorithm: Algorithm, first: int) -> Candidates:
+    bound = getattr(algorithm.step, "keywords", {})
+    if not isinstance(period := bound.get("period"), int):
+        return
+    start = bound.get("first_exchange") or period
+    for word, shift in (("later", 1), ("earlier", -1)):
+        if "first_exchange" in bound and start + shift > 0:
+            text = f"its first exchange is one step {word}: first_exchange={start + shift}"
+            yield text, rebind(algorithm, first_exchange=start + shift)
+    for other in sorted({period - 1, period + 1, 2 * period, first} - {0, period}):
+        yield f"it has period={other}", rebind(algorithm, period=other)
+
+    never = rebind(algorithm, period=limits.LARGEST, first_exchange=None)
+    yield "its workers never exchange anything", never
+
+    def skip_one(key: Any, state: Any, data: Any) -> Any:
+        return jax.lax.cond(state.num_steps == first - 1, never.step, algorithm.step, key, state, data)
+
+    yield f"it skips the exchange at the end of step {first - 1}", algorithm._replace(step=skip_one)
+
+
+def _other_optimizers(optimizer: Optimizer, n: int, *, is_outer: bool) -> Iterator[tuple[str, Optimizer]]:
+    yield "gets the opposite sign", _scaled(optimizer, of_grads=-1)
+    yield f"gets {n} times as much, such as the sum over workers instead of their mean", _scaled(optimizer, of_grads=n)
+    if is_outer:
+        forgetful = Optimizer(
+            optimizer.init, lambda grads, _, params: optimizer.update(grads, optimizer.init(params), params)
+        )
+        yield "is reset in each round, so that it has no momentum to carry", forgetful
+
+    # The response to a single gradient shows the step size and the momentum of SGD.
+    def respond(state: Any, grad: Any) -> Any:
+        return stacked.update_optimizer(optimizer, grad, state, jnp.zeros(()))[::-1]
+
+    try:
+        first, second, third = np.array(jax.lax.scan(respond, optimizer.init(jnp.zeros(())), jnp.eye(3)[0])[1])
+    except Exception:  # it only takes the job's own parameters
+        return
+    if second and 0 < (momentum := third / second) < 1:
+        is_nesterov = not np.isclose(second, momentum * first)
+        other = optax.sgd(-first / (1 + is_nesterov * momentum), momentum, nesterov=not is_nesterov)
+        yield f"has {'plain momentum, and no' if is_nesterov else 'a'} Nesterov momentum", other
+
+
+def _scaled(
+    optimizer: Optimizer, size: float = 1, decay: float = 1, more_decay: float = 0, *, of_grads: float = 1
+) -> Optimizer:
+    """Return the optimiser with factors on its step size and its weight decay, and with a further decay."""
+
+    def update(grads: Any, state: Any, params: Any) -> Any:
+        updates, state = optimizer.update(stacked.scale(of_grads, grads), state, stacked.scale(decay, params))
+        return stacked.subtract(stacked.scale(size, updates), stacked.scale(more_decay, params)), state
+
+    return Optimizer(optimizer.init, update)
+
+
+def _fitted_optimizers(algorithm: Algorithm, name: str, miss_of: Callable[[Algorithm], np.ndarray]) -> Candidates:
+    """Fit the three numbers of `_scaled` to the first differing step, by least squares."""
+    optimizer = base.hyper_parameters(algorithm)[name]
+
+    def make(numbers: np.ndarray) -> Algorithm:
+        return rebind(algorithm, **{name: _scaled(optimizer, *numbers)})
+
+    usual = np.array([1.0, 1.0, 0.0])
+    miss = miss_of(algorithm).ravel()
+    slopes = np.stack([(miss - miss_of(make(usual + 1e-3 * unit)).ravel()) / 1e-3 for unit in np.eye(3)], axis=1)
+    words = "{:g} times the step size", "{:g} times the weight decay", "a weight decay of {:g} per step"
+    decay = 1 if slopes[:, 1].any() else 2
+    for free in ([0], [decay], [0, decay]) if np.isfinite(slopes).all() else ():
+        fitted = usual.copy()
+        fitted[free] += np.linalg.lstsq(slopes[:, free], miss)[0]
+        if np.linalg.norm(miss - slopes @ (fitted - usual)) > 0.1 * np.linalg.norm(miss):
+            continue
+        fitted[1] *= abs(fitted[1]) > 1e-3  # no decay at all
+        for digits in (2, 4, 6):
+            numbers = np.array([float(f"{number:.{digits}g}") for number in fitted])
+            yield f"its `{name}` has {' and '.join(words[i].format(numbers[i]) for i in free)}", make(numbers)
+
+
+def _step_with_opt_states(step: Any, optimizer: Optimizer, how: str, key: Any, state: Any, data: Any) -> Any:
+    """Take a step; if it sends, reset or average every field that holds the states of the workers' optimisers."""
+    state, info = step(key, state, data)
+    fresh = stacked.at_step(stacked.init_optimizers(optimizer, info.views), state.num_steps)
+
+    def average(leaf: Any) -> Any:
+        return jnp.full_like(leaf, leaf.mean(0)) if jnp.issubdtype(leaf.dtype, jnp.floating) else leaf
+
+    for name, old in state._asdict().items():
+        if jax.tree.map(jnp.shape, old) == jax.tree.map(jnp.shape, fresh):
+            new = fresh if how == "reset" else jax.tree.map(average, old)
+            state = state._replace(**{name: stacked.where(jnp.any(info.bits_sent > 0), new, old)})
+    return state, info

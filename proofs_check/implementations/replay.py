@@ -1,0 +1,142 @@
+"""Take a method's steps on recorded gradients in float64, and compare its views with the recorded ones.
+
+With e_t = recorded views - the method's, step t agrees if |e_t - e_{t-1}| is within its allowance in every entry. So
+rounding errors of earlier steps do not add up, and a late step is checked as precisely as an early one.
+
+    allowance = (1 + staleness) ((8 + k) ε |v| + ρ m)       the job's rounding in one step
+              + |change in the distance of a twin|          what the method makes of earlier ones
+
+ε is the precision of the views, and m the largest move of an entry in the step. ρ = 512 ε is that of an update, since
+Adam divides by 1 - β₂ᵗ. Twins are replays whose workers' own parameters get the worst rounding in each step: all up,
+all down, or in turn. Averaging releases such errors at once, and an outer momentum enlarges them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import Array
+from jax.flatten_util import ravel_pytree
+
+from elastic_jax import _engine, base, stacked
+from elastic_jax._core import pytrees
+from elastic_jax._methods import given, roles
+from elastic_jax.base import Algorithm, PyTree
+from elastic_jax.run._start import init_key
+
+TWINS = np.array([[0.0, 0.0], [1, 1], [-1, -1], [1, -1]])
+"""The direction of the rounding in even and in odd rows: of the method itself, and of its twins."""
+JUMP = 0.01
+"""A twin that moves by more than this share of the largest move has taken another choice, which excuses nothing."""
+
+
+class Precision(NamedTuple):
+    """Relative rounding errors of a job."""
+
+    views: float
+    updates: float
+    grads: float
+    """Of gradients that may have been rounded for the recording alone; 0 if they are as precise as the views."""
+
+
+class Carry(NamedTuple):
+    """The states of the method and its twins, and what step t is compared with."""
+
+    t: Array
+    states: PyTree
+    views: Array
+    """[twins, k, d]."""
+    errors: Array
+    """[k, d]. e_{t-1}."""
+    largest_move: Array
+
+
+class Compared(NamedTuple):
+    """One step: the method's views, e_t - e_{t-1} and its allowance, all [k, d]; the workers, int32[k]; and m."""
+
+    expected: np.ndarray
+    changes: np.ndarray
+    allowed: np.ndarray
+    workers: np.ndarray
+    move: np.ndarray
+
+    @property
+    def is_off(self) -> np.ndarray:
+        """bool[k, d], also for NaN."""
+        return ~(np.abs(self.changes) <= self.allowed)
+
+
+class Replay:
+    """The compiled steps of an algorithm with `given.oracle`, for parameters like `zeros`; use it in float64."""
+
+    def __init__(self, algorithm: Algorithm, zeros: PyTree, precision: Precision, jit: Callable[..., Any] = jax.jit):
+        """Compile by `jit`, on first use."""
+        self.algorithm = algorithm
+        self.precision = precision
+        self._unravel = ravel_pytree(zeros)[1]
+        self._start = jit(self._first_carry)
+        self._advance = jit(self._compare_step)
+
+    def steps(
+        self, recorded: Iterable[tuple[np.ndarray, ...]], *, seed: int = 0, carry: Carry | None = None
+    ) -> Iterator[tuple[Carry, Compared]]:
+        """Yield the carry after each recorded step, and its comparison. The method starts at the first view."""
+        key = jax.random.key(seed)
+        for pair in recorded:
+            views, grads = (rows.astype(np.float64) for rows in pair)
+            carry, compared = self._advance(carry or self._start(key, views), key, views, grads)
+            yield carry, Compared(*map(np.asarray, compared))
+
+    def uses_key(self, views: np.ndarray) -> bool:
+        """Return whether a step with views like these may depend on the key."""
+        program = jax.make_jaxpr(lambda key: self._advance(self._start(key, views), key, views, views)[0])(
+            jax.random.key(0)
+        )
+        return _engine.jaxprs.needed_arguments(program, [True] * len(program.out_avals))[0]
+
+    def _first_carry(self, key: Array, views: Array) -> Carry:
+        state = self.algorithm.init(init_key(key), self._unravel(views[0]))
+        start = jnp.broadcast_to(views[0], (len(TWINS), *views.shape))
+        return Carry(jnp.int32(0), stacked.broadcast(state, len(TWINS)), start, jnp.zeros_like(views), jnp.zeros(()))
+
+    def _compare_step(self, carry: Carry, key: Array, recorded: Array, grads: Array) -> tuple[Carry, Any]:
+        k = len(recorded)
+        eps, of_updates, of_grads = self.precision
+
+        def step(twin: tuple[PyTree, Array]) -> Any:
+            state, signs = twin
+            rounded = grads + of_grads * jnp.resize(signs, (k,))[:, None] * jnp.abs(grads)
+            data = given.Gradients(jnp.zeros(k), jax.vmap(self._unravel)(rounded))
+            state, info = self.algorithm.step(base.step_key(key, carry.t), state, data)
+            return state, jax.vmap(lambda row: ravel_pytree(row)[0])(info.views), (info.workers, info.staleness)
+
+        states, views, schedule = jax.lax.map(step, (carry.states, TWINS))
+        workers, staleness = pytrees.take(schedule, 0)
+        moves = views - carry.views
+        move = jnp.max(jnp.abs(moves[0]))
+        largest_move = jnp.maximum(carry.largest_move, move)
+        sizes = jnp.max(jnp.maximum(jnp.abs(views[0]), jnp.abs(carry.views[0])), axis=0)
+
+        spread = jnp.max(jnp.abs(moves - moves[:1]), axis=0)
+        spread = spread if of_grads else jnp.minimum(spread, JUMP * largest_move)
+        local = (8 + k) * eps * sizes + of_updates * move + np.finfo(np.float32).tiny
+        allowed = (1 + jnp.max(staleness)) * local + spread
+        errors = jnp.where(workers[:, None] >= 0, recorded - views[0], carry.errors)
+
+        worst = self._unravel(2 * eps * sizes + of_updates * move)
+        states = jax.vmap(_round_own_params, (0, 0, None))(states, TWINS, worst)
+        new_carry = Carry(carry.t + 1, states, views, errors, largest_move)
+        return new_carry, (views[0], errors - carry.errors, allowed, workers, move)
+
+
+def _round_own_params(state: Any, signs: Any, errors: PyTree) -> Any:
+    for name in roles.marked(state, base.Unmixed, base.Pushed, base.Undelivered):
+        if jax.tree.structure(rows := getattr(state, name)) == jax.tree.structure(errors):  # type: ignore[operator]
+            n = stacked.num_rows(rows)
+            moves = stacked.scale_rows(jnp.resize(signs, (n,)), stacked.broadcast(errors, n))
+            state = state._replace(**{name: stacked.add(rows, moves)})
+    return state
