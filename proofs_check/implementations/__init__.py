@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from functools import partial
-from itertools import islice, repeat
+from itertools import islice, repeat, tee
 from pathlib import Path
 from typing import Any
 
@@ -79,9 +79,8 @@ class _Checker:
         curves, resolutions = [], []
         num_averaged = 0
         finding = None
-        for t, (recorded, (_, step)) in enumerate(
-            zip(self.job.read(), self.replay.steps(self.job.read()), strict=True)
-        ):
+        rows, copies = tee(self.job.read())
+        for t, (recorded, (_, step)) in enumerate(zip(rows, self.replay.steps(copies), strict=True)):
             ratios = np.nan_to_num(np.abs(step.changes) / step.allowed, nan=np.inf)
             worst = np.unravel_index(np.argmax(ratios), ratios.shape)
             curves.append((abs(step.changes[worst]), step.allowed[worst]))

@@ -29,7 +29,7 @@ def candidates(algorithm: Algorithm, first: int, miss_of: Callable[[Algorithm], 
         miss_of: returns by how much the recorded views of that step exceed those of a method.
     """
     bound = getattr(algorithm.step, "keywords", {})
-    optimizers = {name: value for name, value in bound.items() if isinstance(value, Optimizer)}
+    optimizers = {name: value for name, value in bound.items() if isinstance(value, optax.GradientTransformation)}
     yield from _other_timetables(algorithm, first)
     for name, optimizer in sorted(optimizers.items(), key=lambda item: item[0] == "optimizer"):
         for text, other in _other_optimizers(optimizer, algorithm.num_workers, is_outer=name != "optimizer"):

@@ -124,7 +124,7 @@ class Replay:
         spread = jnp.max(jnp.abs(moves - moves[:1]), axis=0)
         spread = spread if of_grads else jnp.minimum(spread, JUMP * largest_move)
         local = (8 + k) * eps * sizes + of_updates * move + np.finfo(np.float32).tiny
-        allowed = (1 + jnp.max(staleness)) * local + spread
+        allowed = (1 + jnp.max(staleness)) * local[None] + spread
         errors = jnp.where(workers[:, None] >= 0, recorded - views[0], carry.errors)
 
         worst = self._unravel(2 * eps * sizes + of_updates * move)
