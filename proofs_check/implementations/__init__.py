@@ -105,8 +105,9 @@ class _Checker:
             float(infer_finfo(np.stack(rows)).eps) for rows in zip(*islice(self.job.read(), 8), strict=True)
         )
         coarse = grads if grads > views and not self.is_compressed else 0.0
+        in_sums = 0.0 if self.is_compressed else self.job.num_rows * views / 2
         # schedules of optax are in float32, also in float64
-        return Precision(views, max(512 * min(views, FLOAT32), 4 * FLOAT32, coarse), coarse)
+        return Precision(views, max(512 * min(views, FLOAT32), 4 * FLOAT32, coarse), coarse or in_sums)
 
     def _refusal(self, reason: str) -> ValueError:
         return ValueError(

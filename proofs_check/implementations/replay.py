@@ -40,7 +40,7 @@ class Precision(NamedTuple):
     views: float
     updates: float
     grads: float
-    """Of gradients that may have been rounded for the recording alone; 0 if they are as precise as the views."""
+    """Of gradients that are rounded for the recording alone, or in their sum; 0 if a compressor chooses among them."""
 
 
 class Carry(NamedTuple):
@@ -122,7 +122,7 @@ class Replay:
         sizes = jnp.max(jnp.maximum(jnp.abs(views[0]), jnp.abs(carry.views[0])), axis=0)
 
         spread = jnp.max(jnp.abs(moves - moves[:1]), axis=0)
-        spread = spread if of_grads else jnp.minimum(spread, JUMP * largest_move)
+        spread = spread if of_grads > k * eps else jnp.minimum(spread, JUMP * largest_move)
         local = (8 + k) * eps * sizes + of_updates * move + np.finfo(np.float32).tiny
         allowed = (1 + jnp.max(staleness)) * local[None] + spread
         errors = jnp.where(workers[:, None] >= 0, recorded - views[0], carry.errors)

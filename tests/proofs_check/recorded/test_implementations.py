@@ -332,3 +332,13 @@ def test_an_entry_that_is_zero_does_not_set_the_resolution(tmp_path):
     assert exit_status("check", tmp_path / "run.npz", "--json", tmp_path / "j") == 0
     resolutions = re.findall(r'"resolution": ([\d.e+-]+)', (tmp_path / "j").read_text())
     assert min(map(float, resolutions)) > 1e-7
+
+
+def test_gradients_whose_mean_cancels_are_no_difference():
+    """Adam's first step divides by the size of the mean, whose rounding error is relative to the gradients."""
+    grads = np.random.default_rng(0).normal(size=(4, 64)).astype("float32") / 100
+    grads[3] = 2e-7 - grads[:3].sum(0)
+    mean = grads.sum(0) / 4
+    views = np.stack([np.zeros((4, 64), "float32"), np.tile(-0.01 * mean / (np.abs(mean) + 1e-8), (4, 1))])
+    run = {"views": views, "grads": np.stack([grads, grads])}
+    assert check_job(run, ej.presets.ddp, optimizer=optax.adam(0.01)).verdict == "agrees"
