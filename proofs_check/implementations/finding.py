@@ -60,4 +60,6 @@ class Finding:
         path = files.expand_path(path)
         path.parent.mkdir(parents=True, exist_ok=True)
         plot = "<svg" + drawing.getvalue().partition("<svg")[2]
-        path.write_text(texts.visible(f"{head}{style}<h1>Your implementation</h1>{body}{plot}</html>"), "utf-8")
+        path.write_text(
+            texts.visible(f"{head}{style}<h1>Your implementation</h1>{body}{plot}</html>"), encoding="utf-8"
+        )

@@ -81,7 +81,7 @@ def load(source: str | Path | Mapping[str, Any]) -> Job:
 def _stream(path: Path, name: str) -> Iterator[Any]:
     """Yield the shape of an array in a file of `numpy.savez`, and then its rows."""
     try:
-        with zipfile.ZipFile(path) as archive, archive.open(f"{name}.npy") as file:
+        with zipfile.ZipFile(path) as archive, zipfile.Path(archive, f"{name}.npy").open("rb") as file:
             is_first_version = np.lib.format.read_magic(file) == (1, 0)
             read_header = (
                 np.lib.format.read_array_header_1_0 if is_first_version else np.lib.format.read_array_header_2_0
