@@ -139,7 +139,8 @@ def _judge_statement(
     num_covered = np.sum(np.isfinite(measured + claimed) & (np.maximum(measured, claimed) > rounding))
     check = check._replace(covers=f"{num_covered} of the steps of this run: {steps.sizes}")
     if effects.any():
-        noticed = np.maximum(claimed, coarsest)[effects > 0] / effects[effects > 0]
+        has_effect = (effects > 0) & np.isfinite(effects + coarsest)
+        noticed = np.maximum(claimed, coarsest)[has_effect] / effects[has_effect]
         check = check._replace(resolution=float(np.min(noticed, initial=np.inf)))
     if check.verdict == "violated" and measure is _memory_contracts and steps.run.contraction_factor is None:
         return check._replace(verdict="undecided", reason=_NO_FACTOR)
