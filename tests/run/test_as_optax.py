@@ -11,6 +11,7 @@ import orbax.checkpoint as ocp
 import pytest
 from flax import jax_utils, nnx, serialization
 from flax.training.train_state import TrainState
+from jax._src import dispatch
 from jax.sharding import AxisType, NamedSharding, PartitionSpec as P
 from trees import assert_close
 
@@ -30,6 +31,13 @@ METHODS = {
     "swarm": ej.algorithms.swarm_sgd.build,
     "twice": functools.partial(ej.algorithms.k_batch_async_sgd.build, num_awaited=4),
 }
+
+
+@pytest.fixture(autouse=True)
+def forget_failed_programs():
+    """JAX raises the error of a callback again at each later `effects_barrier`, also in other tests."""
+    yield
+    dispatch.runtime_tokens.clear()
 
 
 def loss(params, centre):
