@@ -423,6 +423,7 @@ BUGS = [
     _bug("a contribution of nobody", laws.law_unused_slots, "parameter_server_sgd", partial(_after, _nobody)),
     _bug("bound too small", laws.law_consistency, "local_sgd", partial(_scaled_bound, 0.01)),
     _bug("gradients at x", laws.law_gradients, "delayed_sgd", _gradients_at_x),
+    _bug("gradients at x (own loop)", laws.law_own_loop, "delayed_sgd", _gradients_at_x),
     _bug("gradients of worker 0", laws.law_gradients, "synchronous_sgd", _gradients_of_one_worker),
     _bug("averages unpaid (route)", laws.law_route, "local_sgd", partial(_after, _averaged_at_once), period=3),
     _bug("outer momentum lost", laws.law_route, "outer_optimizer_sgd", partial(_after, _without_outer_momentum)),
