@@ -45,7 +45,8 @@ def _through(tx: optax.GradientTransformation, grads: Any, params: Any, opt_stat
 
 def _by_hand(optimizer: optax.GradientTransformation, grads: Any, params: Any, state: Any) -> Any:
     count, opt_states = state
-    updates, opt_states = jax.vmap(optimizer.update)(grads, opt_states, params)
+    with jax.numpy_dtype_promotion("standard"):  # Adam mixes integers and floats
+        updates, opt_states = jax.vmap(optimizer.update)(grads, opt_states, params)
     params = optax.apply_updates(params, updates)
 
     def average(rows: Any) -> Any:
