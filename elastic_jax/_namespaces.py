@@ -1,4 +1,4 @@
-"""What modules offer: packages that import their modules on first use, and a `dir()` without what a module imports.
+"""Namespaces: packages that import their modules on first use, and a `dir()` without what a module imports.
 
     if TYPE_CHECKING:
         from experiments import how_b_scales as how_b_scales

@@ -53,7 +53,7 @@ class Recorder:
         if grads is None:
             views = {name: leaf for name, leaf in views.items() if getattr(leaf, "requires_grad", False)}
         if not views:
-            raise ValueError("params has no tensor that requires a gradient; for other arrays, pass grads, too")
+            raise ValueError("no tensor in params requires a gradient; for other arrays, pass grads, too")
         named_grads = {name: leaf.grad for name, leaf in views.items()} if grads is None else dict(_flatten(grads))
         if "entries" not in self._header:
             self._begin(views)

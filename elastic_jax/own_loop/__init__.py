@@ -47,7 +47,7 @@ def as_optax(
         build: a preset, or the `build` of any variant.
         key: for delays, compressors and other random choices, as in `run.run`; default `jax.random.key(0)`.
         axis_name: of a `jax.pmap` or `shard_map` with one worker on each device. Parameters, gradients and `value`
-            then have no worker axis. Each device receives all gradients, and keeps the state of all workers.
+            then lack the worker axis. Each device receives all gradients, and keeps the state of all workers.
         check_params: whether `update` fails if `params` are not what the last one gave, judged by 64 entries of each
             row of each leaf. Under `jit` that takes a host callback, with which JAX can neither export the program nor
             keep it in its compilation cache.
@@ -84,7 +84,7 @@ def as_optax(
         algorithm = arguments.instance("build(oracle, ...)", build(given.oracle), Algorithm, "made by base.bind")
 
     stepper = Stepper(build, algorithm, make_key, axis_name, arguments.flag("check_params", check_params))
-    # A matrix stands in for the parameters. An optimiser with masks would not fit it, and has no say in a refusal.
+    # Trace a step on one matrix. An optimiser with masks would not fit it, and does not affect a refusal.
     trial = partial(build, optimizer=optax.sgd(0.1)) if build_arguments.get("optimizer") else build
     try:
         replace(stepper, build=trial).needs(jax.ShapeDtypeStruct((8, 8), jnp.float32))

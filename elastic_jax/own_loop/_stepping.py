@@ -35,7 +35,7 @@ class State(NamedTuple):
     samples: Array
     """float32[2, leaves, k, 64]: some entries of the next views, and of those before."""
     observed: PyTree
-    """What the checks of `proofs_check.checked` carry; () without them."""
+    """The records of `proofs_check.checked`; () without it."""
 
 
 class _Observer(Protocol):

@@ -15,7 +15,7 @@ from elastic_jax._io import files, texts
 
 @dataclass(frozen=True, repr=False, eq=False)
 class Finding:
-    """Whether a recorded job takes the steps of a method. Printing it shows the answer."""
+    """The verdict on a recorded job. Printing it shows the answer."""
 
     verdict: str
     """ "agrees", "differs" or "undecided"."""

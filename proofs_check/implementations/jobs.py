@@ -36,7 +36,7 @@ class Job(NamedTuple):
 
     @property
     def is_sample(self) -> bool:
-        """Whether entries are known to be left out."""
+        """True if entries are known to be left out."""
         return any((self.entries or {}).values())
 
     def zeros(self) -> Any:
@@ -117,7 +117,7 @@ def _of_arrays(name: str, shapes: Mapping[str, tuple[int, ...]], rows_of: Callab
 def _of_ranks(folder: Path) -> Job:
     headers = {path: _read_header(path) for path in sorted(folder.glob("*.rec"))}
     if not headers:
-        raise ValueError(f"{folder} has no file of `Recorder`, such as rank0.rec")
+        raise ValueError(f"{folder} does not have a file of `Recorder`, such as rank0.rec")
     first_path, (first, _) = next(iter(headers.items()))
     for path, (header, _) in headers.items():
         if differing := [key for key in first if key != "rank" and header.get(key) != first[key]]:

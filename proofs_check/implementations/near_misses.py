@@ -82,7 +82,7 @@ def _other_optimizers(optimizer: Optimizer, n: int, *, is_outer: bool) -> Iterat
         forgetful = Optimizer(
             optimizer.init, lambda grads, _, params: optimizer.update(grads, optimizer.init(params), params)
         )
-        yield "is reset in each round, so that it has no momentum to carry", forgetful
+        yield "is reset in each round, and loses its momentum", forgetful
 
     # The response to a single gradient shows the step size and the momentum of SGD.
     def respond(state: Any, grad: Any) -> Any:

@@ -7,8 +7,8 @@ rounding errors of earlier steps do not add up, and a late step is checked as pr
               + |change in the distance of a twin|          what the method makes of earlier ones
 
 ε is the precision of the views, and m the largest move of an entry in the step. ρ = 512 ε is that of an update, since
-Adam divides by 1 - β₂ᵗ. Twins are replays whose workers' own parameters get the worst rounding in each step: all up,
-all down, or in turn. Averaging releases such errors at once, and an outer momentum enlarges them.
+Adam divides by 1 - β₂ᵗ. Twins are replays whose gradients and workers' own parameters get the worst rounding in each
+step: all up, all down, or in turn. Averaging releases such errors at once, and an outer momentum enlarges them.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class Precision(NamedTuple):
     views: float
     updates: float
     grads: float
-    """Of gradients that are rounded for the recording alone, or in their sum; 0 if a compressor chooses among them."""
+    """The rounding of gradients for the recording alone, or in their sum; 0 with a compressor."""
 
 
 class Carry(NamedTuple):

@@ -51,7 +51,9 @@ class Checked(Transformation):
         num_steps = int(self._field(opt_state, "num_steps"))
         observed = self._field(opt_state, "observed")
         if not (num_steps and observed):
-            raise ValueError("opt_state has no checked steps; it must come from `init` and `update` of the checked tx")
+            raise ValueError(
+                "no checked steps are in opt_state; it must come from `init` and `update` of the checked tx"
+            )
 
         width = 1 << ((max(num_steps - 1, 1) - 1) // NUM_WINDOWS).bit_length()
         steps = np.append(np.arange(0, num_steps - 1, width), num_steps - 1)
