@@ -147,6 +147,8 @@ class Transformation(optax.GradientTransformationExtraArgs):
                 f"opt_state is a {type(state).__name__}; it must be the state of tx itself. Transformations that are "
                 "chained around tx see all workers as one model, and belong in `as_optax(..., optimizer=)`"
             )
+        if np.ndim(state.num_steps) and self._stepper.axis_name is None:
+            raise ValueError("opt_state holds several runs; select one, or read all by `jax.vmap` of this method")
         value = getattr(state, name)
         if np.ndim(state.num_steps):  # each device has the same state
             return _read(_first_copy, self.algorithm, value)

@@ -95,6 +95,14 @@ def test_it_can_be_made_under_jit():
     assert train(state, 2).step == 2
 
 
+def test_several_runs_are_not_taken_for_copies_of_one():
+    tx, starts = make(), np.float32([[1, 1], [2, 2]])
+    opt_states = jax.vmap(lambda start: tx.init(tx.replicate(start)))(starts)
+    with pytest.raises(ValueError, match="several runs"):
+        tx.global_params(opt_states)
+    np.testing.assert_array_equal(jax.vmap(tx.global_params)(opt_states), starts)
+
+
 def test_what_is_read_outlives_a_donated_state():
     tx = make("server")
     state = create(tx)
