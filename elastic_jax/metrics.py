@@ -17,6 +17,8 @@ docs/results.md says where the estimates of noise, heterogeneity and agreement a
 from __future__ import annotations
 
 import ast
+import itertools
+import math
 import numbers
 import operator
 import re
@@ -145,6 +147,38 @@ def consistency_distance_sq(every: int) -> Metric:
 def consensus_distance_sq(every: int) -> Metric:
     """float[], parameter units squared: (1/k) Σ_i ‖v_t^i - v̄_t‖² over the views of the active workers."""
     return metric(_consensus_distance_sq, every)
+
+
+@descriptions.part(name="metrics.curvature_distance")
+def curvature_distance(every: int) -> Metric:
+    """float[], loss units: C = ½ mean_i ⟨v_t^i - x_t, g_i(v_t^i) - g_i(x_t)⟩, squared distance times curvature.
+
+    The mean is over the active workers. Both gradients use the step's own samples, so C needs neither L nor all the
+    data. On a quadratic with Hessians H_i it is ½ mean_i (v^i - x)ᵀ H_i (v^i - x). It can be negative where the loss is
+    not convex, and is NaN for a step that does not call an oracle of `base.bind`.
+
+    A measurement costs one more gradient for each active worker, or two if the engine repeats the step to measure it.
+
+    Args:
+        every: >= 1, steps between two measurements. If it has a common divisor with a period of the method, some
+            phases of a round are never measured; `coprime_interval` has none.
+    """
+    return metric(_curvature_distance, every)
+
+
+def coprime_interval(algorithm: Algorithm) -> int:
+    """Return the shortest interval of 13 steps or more that shares no divisor with a period of the algorithm.
+
+    Every positive integer among its arguments, and those of its parts, counts as a period, and so do 2 to 12.
+    """
+    periods = {*range(2, 13), algorithm.num_workers}
+
+    def collect(value: Any) -> None:
+        if isinstance(value, numbers.Integral) and int(value) > 0:
+            periods.add(int(value))
+
+    descriptions.as_record(hyper_parameters(algorithm) | {"oracle": None}, collect)
+    return next(every for every in itertools.count(2) if all(math.gcd(every, period) == 1 for period in periods))
 
 
 @descriptions.part(name="metrics.staleness")
@@ -491,6 +525,15 @@ def _consensus_distance_sq(moment: Moment) -> Array:
     is_active = (info.workers >= 0).astype(info.weights.dtype)
     center = stacked.weighted_sum(is_active / jnp.sum(is_active), info.views)
     return _mean_over_active(info, stacked.distances_sq(info.views, center))
+
+
+def _curvature_distance(moment: Moment) -> Array:
+    assert moment.algorithm is not None
+    info = moment.info
+    grads_at_x = curvatures.grads_at(moment.params, moment.algorithm, moment.key, moment.state, moment.data)
+    offsets = stacked.subtract(stacked.wide(info.views), stacked.broadcast(moment.params, len(info.workers)))
+    changes = stacked.subtract(stacked.wide(info.grads), grads_at_x)
+    return _mean_over_active(info, jax.vmap(stacked.vdot)(offsets, changes)) / 2
 
 
 def _mean_over_active(info: Info, values: Array) -> Array:

@@ -1,4 +1,4 @@
-"""Compute the largest curvature of an objective by power iteration.
+"""Measure curvature: between a view and x by a second gradient, and the largest one by power iteration.
 
     v_{k+1} = H v_k / ‖H v_k‖,    H = ∇²f(x),    ‖H v_k‖ -> ‖H‖, the largest |eigenvalue|, from below
 
@@ -14,8 +14,30 @@ import jax.numpy as jnp
 import optax
 from jax import Array, lax
 
-from elastic_jax import stacked
-from elastic_jax.base import Params, PyTree
+from elastic_jax import base, stacked
+from elastic_jax._core.tracing import replaced_oracle
+from elastic_jax._methods import stored
+from elastic_jax.base import Algorithm, Params, PyTree
+
+
+def grads_at(params: Params, algorithm: Algorithm, key: Array | None, state: PyTree, data: PyTree) -> PyTree:
+    """Return the gradients [k, ...] of a step at `params` [...] instead of its views; NaN without an oracle.
+
+    The step is traced once more, so that it draws the same workers and samples. The compiler drops the rest of it.
+    """
+    oracle = base.unchecked(base.hyper_parameters(algorithm).get("oracle"))
+    is_called = False
+
+    def oracle_at_params(keys: Array, views: PyTree, given: PyTree, workers: Array) -> tuple[Array, PyTree]:
+        nonlocal is_called
+        is_called = True
+        assert oracle is not None
+        with replaced_oracle(None):  # it may wrap another checked oracle
+            return oracle(keys, stacked.like(stacked.broadcast(params, len(workers)), views), given, workers)
+
+    with replaced_oracle(oracle and oracle_at_params):
+        grads = algorithm.step(key, stored.unwrap_sweep_state(state), data)[1].grads
+    return grads if is_called else stacked.scale(jnp.nan, grads)
 
 
 def largest(
