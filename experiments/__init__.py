@@ -20,6 +20,7 @@ if TYPE_CHECKING:
         asynchronous_outer_steps as asynchronous_outer_steps,
         corrections_at_equal_bits as corrections_at_equal_bits,
         different_data_in_time as different_data_in_time,
+        distance_and_cost as distance_and_cost,
         ef21_against_classic as ef21_against_classic,
         elastic_constants_in_training as elastic_constants_in_training,
         elastic_scheduler as elastic_scheduler,
