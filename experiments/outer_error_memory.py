@@ -143,12 +143,10 @@ def tuning_cost(config: Config, trainer: Trainer, own: Setting, split: str, rate
     return float(trainer.train(own, rates, config.num_seeds, split=split, half=1).losses[-1])
 
 
-def effect(
-    results: Results, split: str, outer: str, memory: str, *, reference: str = NONE, level: float = bands.LEVEL
-) -> Band:
-    """Return the last perplexity relative to that of `reference` with the same outer optimiser, seeds paired."""
+def effect(results: Results, split: str, outer: str, memory: str, *, level: float = bands.LEVEL) -> Band:
+    """Return the last perplexity relative to that without a memory and with the same outer optimiser, seeds paired."""
     rows = results.where(split=split, outer=outer)
-    loss, reference_loss = (rows.only(memory=name)["loss"][:, -1] for name in (memory, reference))
+    loss, reference_loss = (rows.only(memory=name)["loss"][:, -1] for name in (memory, NONE))
     return ratios.geometric(loss - reference_loss, level)
 
 

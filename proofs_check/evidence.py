@@ -69,13 +69,6 @@ def compared(
     )
 
 
-def excesses(left: Any, right: Any, rounding: Any = 0.0) -> np.ndarray:
-    """Return by how much E left exceeds E right beyond rounding and `MARGIN`; NaN where a side is not finite."""
-    with np.errstate(all="ignore"):
-        excess = left - right - rounding - MARGIN * np.maximum(abs(left), abs(right))
-        return np.where(np.isfinite(left - right), excess, np.nan)
-
-
 def _martingale_test_rejects(left: np.ndarray, limits: np.ndarray) -> np.ndarray:
     """Return where W of the module's test refutes E left <= limit: float[S, places], float[places] -> bool[places]."""
     gains = left / limits - 1

@@ -218,11 +218,6 @@ def is_violated(checks: Iterable[Check]) -> bool:
     return any(check.verdict == "violated" for check in checks)
 
 
-def is_proved(checks: Sequence[Check]) -> bool:
-    """Return whether each statement holds in some setting, none is violated or undecided, and no bug was missed."""
-    return exit_status(checks) == 0 and all(check.verdict != "undecided" for check in checks)
-
-
 def exit_status(checks: Sequence[Check], *, is_one_variant: bool = False) -> int:
     """Return 1 if a statement is violated, no setting could test it, or a planted bug was missed; else 0.
 

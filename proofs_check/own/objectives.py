@@ -26,9 +26,6 @@ def _evaluate(function: tuple[two_samples.Coefficients, Array], worker: Array, x
     return scale * value, scale * slope
 
 
-OBJECTIVES = Family("objectives of the proofs", _evaluate)
-
-
 def _evaluate_either(function: tuple[Any, Any, Array], worker: Array, x: Array) -> tuple[Array, Array]:
     ridges, objective, is_objective = function
     assert functions.RIDGES.evaluate is not None
@@ -37,7 +34,7 @@ def _evaluate_either(function: tuple[Any, Any, Array], worker: Array, x: Array) 
 
 
 EITHER = Family("ridge functions or objectives of the proofs", _evaluate_either)
-"""Both families in one, so that a method is compiled once for all functions that it is tried on."""
+"""Both kinds of functions in one family, so that a method is compiled once for all functions that it is tried on."""
 
 
 def joined(ridges: Member, objectives: Member) -> Member:

@@ -22,8 +22,3 @@ def keys(*, num_runs: int, num_steps: int) -> Array:
         both = trajectory.run_key(1, is_exact=False)
         schedules, samples = (trajectory.split_key(key, number=num_runs) for key in both)
         return trajectory.step_keys(schedules, samples, num_steps=num_steps)[:, :-1]
-
-
-def basis(num_rows: int) -> np.ndarray:
-    """Return unit vectors, float64[r, r]. A mixing without gradients turns these rows into its matrix."""
-    return np.eye(num_rows)

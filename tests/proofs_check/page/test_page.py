@@ -374,7 +374,7 @@ def test_the_violated_statement_comes_first_and_the_others_claim_no_more_than_wa
 
 def test_an_undecided_record_is_no_failure_and_no_proof():
     checks = [made("mine", verdict="undecided", ratio=1.2, is_exact=False)]
-    assert (report.exit_status(checks), report.is_proved(checks)) == (0, False)
+    assert report.exit_status(checks) == 0
     assert report.counts([made("mine"), *checks]) == "undecided in 1, holds in 1"
     assert report.closeness(checks[0]) == "1.2 of bound (estimate)"
 
