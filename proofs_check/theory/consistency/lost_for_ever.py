@@ -37,6 +37,7 @@ from proofs_check.cases import Case
 from proofs_check.claims import Array, Bug, Bugs, Claim, Run, norms_sq
 from proofs_check.record import Hypothesis
 from proofs_check.theory.identities.unseen_writes import writes_are_unseen
+from proofs_check.theory.rates.nonconvex import mean_slope_sq
 
 ID = "EC:E14"
 NAME = "floor without error feedback"
@@ -79,11 +80,6 @@ def is_orthogonal(case: Case) -> Hypothesis:
 def stored(run: Run) -> Array:
     """Return α² κ² τ² M²."""
     return (run.step_size * run.norm_factor * run.delay) ** 2 * run.second_moment
-
-
-def mean_slope_sq(run: Run) -> Array:
-    """Return (1/T) Σ ‖∇f(x_t)‖²."""
-    return jnp.mean(norms_sq(run.slopes[:-1]))
 
 
 def _floor(run: Run, bias_sq: Array) -> Array:

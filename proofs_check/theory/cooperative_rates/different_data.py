@@ -44,9 +44,9 @@ from proofs_check.theory.cooperative_rates.identical_data import (
     mean_gap,
     noise,
     small,
-    start_sq,
 )
 from proofs_check.theory.rates.contraction_step import before
+from proofs_check.theory.rates.convex import first_distance_sq
 
 ID = "CO:T6"
 NAME = "convex local SGD, different data"
@@ -72,7 +72,7 @@ def proved(run: Run) -> Array:
     """Return (29/20) [D_0/(α T) + α σ²/n] + (12/5) α² L (H - 1) (σ² + 3 H s²)."""
     a = run.step_size
     H = run.period
-    synchronous = start_sq(run) / (a * run.num_steps) + a * run.variance / run.num_workers
+    synchronous = first_distance_sq(run) / (a * run.num_steps) + a * run.variance / run.num_workers
     return 29 / 20 * synchronous + 12 / 5 * a**2 * run.L * (H - 1) * (run.variance + 3 * H * run.heterogeneity)
 
 
@@ -81,7 +81,7 @@ def published(run: Run) -> Array:
     a = run.step_size
     dissimilarity = run.variance + run.heterogeneity
     drift = 16 * a**2 * run.L * (run.period - 1) ** 2 * dissimilarity
-    return 4 * start_sq(run) / (a * run.num_steps) + 20 * a * dissimilarity / run.num_workers + drift
+    return 4 * first_distance_sq(run) / (a * run.num_steps) + 20 * a * dissimilarity / run.num_workers + drift
 
 
 _ASSUMED = (*network.MODEL, network.all_average, "convex")

@@ -45,7 +45,7 @@ from proofs_check.claims import Array, Bug, Bugs, Claim, Run, below, norms_sq
 from proofs_check.theory.cooperative import planted, runs
 from proofs_check.theory.cooperative_rates import instances, mixed_runs, network
 from proofs_check.theory.rates.contraction_step import after, before
-from proofs_check.theory.rates.convex import last_distance_sq
+from proofs_check.theory.rates.convex import first_distance_sq, last_distance_sq
 
 ID = "CO:T5"
 NAME = "convex local SGD, identical data"
@@ -88,17 +88,12 @@ def errors(run: Run) -> Array:
     return 1.5 * run.step_size * run.L * network.distances_sq(run) + noise(run)
 
 
-def start_sq(run: Run) -> Array:
-    """Return D_0."""
-    return norms_sq(run.params[0] - run.optimum)
-
-
 def strong(run: Run) -> Array:
     """Return (1 - α c)^T D_0 + Σ_{t<T} (1 - α c)^{T-1-t} α² σ² [1/n + (3/2) α L (1 - 1/n) (t mod H)]."""
     a = run.step_size
     shrink = 1 - run.step_size * run.c
     noises = a**2 * run.variance / run.num_workers + 1.5 * a * run.L * drift(run)
-    return shrink**run.num_steps * start_sq(run) + shrink ** run.t[::-1] @ noises
+    return shrink**run.num_steps * first_distance_sq(run) + shrink ** run.t[::-1] @ noises
 
 
 def strong_published(run: Run) -> Array:
@@ -106,7 +101,7 @@ def strong_published(run: Run) -> Array:
     a = run.step_size
     c = run.c
     noises = a * run.variance / (c * run.num_workers) + 2 * run.L * a**2 * (run.period - 1) * run.variance / c
-    return (1 - a * c) ** run.num_steps * start_sq(run) + noises
+    return (1 - a * c) ** run.num_steps * first_distance_sq(run) + noises
 
 
 def mean_gap(run: Run) -> Array:
@@ -119,7 +114,7 @@ def convex(run: Run) -> Array:
     a = run.step_size
     n = run.num_workers
     drift = 3 / 4 * a**2 * run.L * (1 - 1 / n) * (run.period - 1) * run.variance
-    return start_sq(run) / (a * run.num_steps) + a * run.variance / n + drift
+    return first_distance_sq(run) / (a * run.num_steps) + a * run.variance / n + drift
 
 
 def convex_published(run: Run) -> Array:
@@ -127,7 +122,7 @@ def convex_published(run: Run) -> Array:
     a = run.step_size
     n = run.num_workers
     drift = 4 * a**2 * run.L * (run.period - 1) * run.variance
-    return 2 * start_sq(run) / (a * run.num_steps) + 2 * a * run.variance / n + drift
+    return 2 * first_distance_sq(run) / (a * run.num_steps) + 2 * a * run.variance / n + drift
 
 
 _ASSUMED = (*network.MODEL, "identical", network.all_average)

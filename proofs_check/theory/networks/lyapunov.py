@@ -43,6 +43,7 @@ from elastic_jax.topologies import Topology
 from proofs_check import cases, watched
 from proofs_check.claims import Bug, Bugs, Claim, Recording
 from proofs_check.record import Hypothesis
+from proofs_check.theory.compression import specimens
 from proofs_check.theory.networks import planted, runs
 from proofs_check.watched import Watched
 
@@ -147,7 +148,7 @@ def recorded(
 
 def is_pathwise(run: Watched) -> Hypothesis:
     """Check that the compressor is a contraction for every draw."""
-    return Hypothesis("pathwise", run.compressor.is_pathwise, "for every draw, or in expectation only")
+    return specimens.is_pathwise(run.compressor)
 
 
 def norms(run: Watched) -> np.ndarray:

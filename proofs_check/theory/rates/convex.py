@@ -34,6 +34,11 @@ def prescribed(m: int, least: float, applies_to: Callable[[Algorithm], bool], ov
         yield steps.with_moment_of_other_seeds(case, PROBLEM).believing(strong_convexity=overstated * c)
 
 
+def first_distance_sq(run: Run) -> Array:
+    """Return D_0."""
+    return norms_sq(run.params[0] - run.optimum)
+
+
 def last_distance_sq(run: Run) -> Array:
     """Return D_T."""
     return norms_sq(run.params[-1] - run.optimum)
@@ -52,4 +57,4 @@ def measured_constant_sq(run: Run) -> Array:
 
 def contracted(run: Run) -> Array:
     """Return (1 - α c/2)^T D_0."""
-    return (1 - run.step_size * run.c / 2) ** run.num_steps * norms_sq(run.params[0] - run.optimum)
+    return (1 - run.step_size * run.c / 2) ** run.num_steps * first_distance_sq(run)

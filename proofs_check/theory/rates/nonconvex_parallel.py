@@ -35,22 +35,18 @@ from functools import partial
 
 from proofs_check import cases, claims
 from proofs_check.cases import Case
-from proofs_check.claims import Array, Bug, Bugs, Run, norms_sq
+from proofs_check.claims import Array, Bug, Bugs, Run
 from proofs_check.theory.rates import steps
+from proofs_check.theory.rates.nonconvex import mean_slope_sq
 
 ID = "EC:T2.2"
 NAME = "non-convex rate, parallel steps"
 OWN_CONSTANTS = "paper"
 
-SHARP = ("half heard", claims.below("1/L", lambda run: 1 / run.L))
+SHARP = ("half heard", steps.sharp)
 ANY = ("half heard", claims.below("1/(8L)", lambda run: 1 / (8 * run.L)))
 PRESCRIBED = (*ANY, claims.prescribed("√(n/T)", lambda run: (run.num_workers / run.num_steps) ** 0.5))
 """Assumptions of the forms, in addition to `steps.MODEL`."""
-
-
-def left(run: Run) -> Array:
-    """Return (1/T) Σ_{t<T} ‖∇f(x_t)‖²."""
-    return norms_sq(run.slopes[:-1]).mean()
 
 
 def sharp(run: Run) -> Array:
@@ -75,10 +71,12 @@ def right(run: Run, *, is_measured: bool = False) -> Array:
 
 
 CLAIMS = [
-    steps.claim(steps.named("sharp, a-priori B"), left, sharp, *SHARP, "promised"),
-    steps.claim(steps.named("paper, any α, a-priori B"), left, right, *ANY, "promised"),
-    steps.claim(steps.named("paper, prescribed α, a-priori B"), left, right, *PRESCRIBED, "promised"),
-    steps.claim(steps.named("paper, prescribed α, measured B"), left, partial(right, is_measured=True), *PRESCRIBED),
+    steps.claim(steps.named("sharp, a-priori B"), mean_slope_sq, sharp, *SHARP, "promised"),
+    steps.claim(steps.named("paper, any α, a-priori B"), mean_slope_sq, right, *ANY, "promised"),
+    steps.claim(steps.named("paper, prescribed α, a-priori B"), mean_slope_sq, right, *PRESCRIBED, "promised"),
+    steps.claim(
+        steps.named("paper, prescribed α, measured B"), mean_slope_sq, partial(right, is_measured=True), *PRESCRIBED
+    ),
 ]
 
 

@@ -40,24 +40,20 @@ import jax.numpy as jnp
 
 from proofs_check import cases, claims
 from proofs_check.cases import Case
-from proofs_check.claims import Array, Bug, Bugs, Run, norms_sq
+from proofs_check.claims import Array, Bug, Bugs, Run
 from proofs_check.theory.rates import convex, steps
+from proofs_check.theory.rates.convex import first_distance_sq, last_distance_sq
 
 ID = "EC:T2.4"
 NAME = "strongly convex rate, parallel steps"
 OWN_CONSTANTS = "paper"
 
-SMALL = claims.below("1/(4L)", lambda run: 1 / (4 * run.L))
+SMALL = steps.sharp_convex
 ANY = ("half heard", "strongly convex", claims.below("c/(8L²)", lambda run: run.c / (8 * run.L**2)))
 CHOSEN = claims.prescribed(
     "2 log(T n) / (c T)", lambda run: 2 * math.log(run.num_steps * run.num_workers) / (run.c * run.num_steps)
 )
 """Assumptions of the forms, in addition to `steps.MODEL`."""
-
-
-def distance_sq(run: Run, t: int = -1) -> Array:
-    """Return D_t; by default the left side, D_T."""
-    return norms_sq(run.params[t] - run.optimum)
 
 
 def sharp(run: Run) -> Array:
@@ -68,7 +64,7 @@ def sharp(run: Run) -> Array:
     T = run.num_steps
     B = run.constant
     n = run.num_workers
-    return (1 - a * c / 2) ** T * distance_sq(run, 0) + 2 * a * run.variance / (n * c) + 6 * a**2 * L * B**2 / c
+    return (1 - a * c / 2) ** T * first_distance_sq(run) + 2 * a * run.variance / (n * c) + 6 * a**2 * L * B**2 / c
 
 
 def any_step_size(run: Run) -> Array:
@@ -80,7 +76,7 @@ def any_step_size(run: Run) -> Array:
     B = run.constant
     n = run.num_workers
     drift = 4 * a**2 * L**2 * B**2 / c**2 + 4 * a**3 * L**2 * B**2 / c
-    return (1 - a * c / 2) ** T * distance_sq(run, 0) + drift + 2 * a * run.variance / (n * c)
+    return (1 - a * c / 2) ** T * first_distance_sq(run) + drift + 2 * a * run.variance / (n * c)
 
 
 def final(run: Run, *, is_measured: bool = False) -> Array:
@@ -92,7 +88,7 @@ def final(run: Run, *, is_measured: bool = False) -> Array:
     log = jnp.log(T * n * 1.0)
     B_sq = convex.measured_constant_sq(run) if is_measured else run.constant**2
     drift = (16 * log**2 / T**2 + 32 * log**3 / T**3) * L**2 * B_sq / c**4
-    return distance_sq(run, 0) / (T * n) + drift + 4 * log * run.variance / (c**2 * T * n)
+    return first_distance_sq(run) / (T * n) + drift + 4 * log * run.variance / (c**2 * T * n)
 
 
 def of_gaps(run: Run) -> Array:
@@ -102,15 +98,15 @@ def of_gaps(run: Run) -> Array:
     T = run.num_steps
     B = run.constant
     n = run.num_workers
-    return steps.penalty(run) * (2 * distance_sq(run, 0) / (a * T) + 2 * a * run.variance / n + 4 * a**2 * L * B**2)
+    return steps.penalty(run) * (2 * first_distance_sq(run) / (a * T) + 2 * a * run.variance / n + 4 * a**2 * L * B**2)
 
 
 CLAIMS = [
-    steps.claim("sharp, a-priori B", distance_sq, sharp, "all heard", "strongly convex", SMALL, "promised"),
+    steps.claim("sharp, a-priori B", last_distance_sq, sharp, "all heard", "strongly convex", SMALL, "promised"),
     steps.claim(steps.named("convex, a-priori B"), convex.mean_gap, of_gaps, "half heard", "convex", SMALL, "promised"),
-    steps.claim(steps.named("paper, any α, a-priori B"), distance_sq, any_step_size, *ANY, "promised"),
-    steps.claim(steps.named("final, a-priori B"), distance_sq, final, *ANY, CHOSEN, "promised"),
-    steps.claim(steps.named("final, measured B"), distance_sq, partial(final, is_measured=True), *ANY, CHOSEN),
+    steps.claim(steps.named("paper, any α, a-priori B"), last_distance_sq, any_step_size, *ANY, "promised"),
+    steps.claim(steps.named("final, a-priori B"), last_distance_sq, final, *ANY, CHOSEN, "promised"),
+    steps.claim(steps.named("final, measured B"), last_distance_sq, partial(final, is_measured=True), *ANY, CHOSEN),
 ]
 
 

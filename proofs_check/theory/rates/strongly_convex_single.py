@@ -36,21 +36,17 @@ from functools import partial
 
 from proofs_check import cases, claims, hypotheses
 from proofs_check.cases import Case
-from proofs_check.claims import Array, Bug, Bugs, Run, norms_sq
+from proofs_check.claims import Array, Bug, Bugs, Run
 from proofs_check.theory.rates import convex, steps
+from proofs_check.theory.rates.convex import first_distance_sq, last_distance_sq
 
 ID = "EC:T2.3"
 NAME = "strongly convex rate, single steps"
 
-SMALL = claims.below("1/(4L)", lambda run: 1 / (4 * run.L))
+SMALL = steps.sharp_convex
 ANY = ("half heard", "strongly convex", claims.below("c/(3L²)", lambda run: run.c / (3 * run.L**2)))
 CHOSEN = claims.prescribed("2 log T / (c T)", lambda run: 2 * math.log(run.num_steps) / (run.c * run.num_steps))
 """Assumptions of the forms, in addition to `steps.MODEL`."""
-
-
-def distance_sq(run: Run, t: int = -1) -> Array:
-    """Return D_t; by default the left side, D_T."""
-    return norms_sq(run.params[t] - run.optimum)
 
 
 def sharp(run: Run) -> Array:
@@ -60,7 +56,7 @@ def sharp(run: Run) -> Array:
     c = run.c
     T = run.num_steps
     B = run.constant
-    return (1 - a * c / 2) ** T * distance_sq(run, 0) + 2 * a * run.variance / c + 6 * a**2 * L * B**2 / c
+    return (1 - a * c / 2) ** T * first_distance_sq(run) + 2 * a * run.variance / c + 6 * a**2 * L * B**2 / c
 
 
 def any_step_size(run: Run) -> Array:
@@ -71,7 +67,7 @@ def any_step_size(run: Run) -> Array:
     T = run.num_steps
     B = run.constant
     drift = 4 * a**2 * L**2 * B**2 / c**2 + 6 * a**3 * L**2 * B**2 / c
-    return (1 - a * c / 2) ** T * distance_sq(run, 0) + drift + 6 * a * run.variance / c
+    return (1 - a * c / 2) ** T * first_distance_sq(run) + drift + 6 * a * run.variance / c
 
 
 def final(run: Run, *, is_measured: bool = False) -> Array:
@@ -82,7 +78,7 @@ def final(run: Run, *, is_measured: bool = False) -> Array:
     log = math.log(T)
     B_sq = convex.measured_constant_sq(run) if is_measured else run.constant**2
     drift = (16 * log**2 / T**2 + 48 * log**3 / T**3) * L**2 * B_sq / c**4
-    return distance_sq(run, 0) / T + drift + 12 * log * run.variance / (c**2 * T)
+    return first_distance_sq(run) / T + drift + 12 * log * run.variance / (c**2 * T)
 
 
 def of_gaps(run: Run) -> Array:
@@ -91,15 +87,17 @@ def of_gaps(run: Run) -> Array:
     L = run.L
     T = run.num_steps
     B = run.constant
-    return 2 * distance_sq(run, 0) / (a * T) + 2 * a * run.variance + 4 * a**2 * L * B**2
+    return 2 * first_distance_sq(run) / (a * T) + 2 * a * run.variance + 4 * a**2 * L * B**2
 
 
 CLAIMS = [
-    steps.claim("sharp, a-priori B", distance_sq, sharp, "all heard", "strongly convex", SMALL, "promised"),
+    steps.claim("sharp, a-priori B", last_distance_sq, sharp, "all heard", "strongly convex", SMALL, "promised"),
     steps.claim(steps.named("convex, a-priori B"), convex.mean_gap, of_gaps, "half heard", "convex", SMALL, "promised"),
-    steps.claim(steps.named("paper, any α, a-priori B"), distance_sq, any_step_size, *ANY, "promised"),
-    steps.claim(steps.named("paper, final, a-priori B"), distance_sq, final, *ANY, CHOSEN, "promised"),
-    steps.claim(steps.named("paper, final, measured B"), distance_sq, partial(final, is_measured=True), *ANY, CHOSEN),
+    steps.claim(steps.named("paper, any α, a-priori B"), last_distance_sq, any_step_size, *ANY, "promised"),
+    steps.claim(steps.named("paper, final, a-priori B"), last_distance_sq, final, *ANY, CHOSEN, "promised"),
+    steps.claim(
+        steps.named("paper, final, measured B"), last_distance_sq, partial(final, is_measured=True), *ANY, CHOSEN
+    ),
 ]
 
 

@@ -38,7 +38,7 @@ from proofs_check import cases
 from proofs_check.claims import Bug, Bugs, Claim, Plant, Recording
 from proofs_check.record import Hypothesis
 from proofs_check.theory.swarms import planted, turns
-from proofs_check.theory.swarms.turns import NUM_WORKERS, STEP_SIZE, Turns
+from proofs_check.theory.swarms.turns import NUM_WORKERS, STEP_SIZE, Turns, spread_after
 
 ID = "SW:E1"
 NAME = "bound on the swarm potential"
@@ -55,11 +55,6 @@ SETTINGS: Mapping[str, Mapping[str, Any]] = {
     },
     "three steps on a star": {"topology": topologies.star(NUM_WORKERS), "local_steps": 3},
 }
-
-
-def spread_after(run: Turns) -> np.ndarray:
-    """Return Γ after each meeting."""
-    return turns.spread(run.after)
 
 
 def mean_square(run: Turns) -> int:

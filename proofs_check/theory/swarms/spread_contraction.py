@@ -32,7 +32,7 @@ from elastic_jax import topologies
 from proofs_check import cases
 from proofs_check.claims import Bug, Bugs, Claim, Recording
 from proofs_check.theory.swarms import planted, turns
-from proofs_check.theory.swarms.turns import Turns
+from proofs_check.theory.swarms.turns import Turns, spread_after
 
 ID = "SW:P1"
 NAME = "contraction of the potential"
@@ -46,11 +46,6 @@ GRAPHS: Mapping[str, topologies.Topology] = {
     "a star": topologies.star(NUM_WORKERS),
     "a complete graph": topologies.complete(NUM_WORKERS),
 }
-
-
-def spread_after(run: Turns) -> np.ndarray:
-    """Return Γ'."""
-    return turns.spread(run.after)
 
 
 def contracted(run: Turns) -> np.ndarray:

@@ -26,17 +26,12 @@ import numpy as np
 
 from proofs_check.claims import Bug, Bugs, Claim
 from proofs_check.theory.swarms import planted, turns
-from proofs_check.theory.swarms.turns import Turns
+from proofs_check.theory.swarms.turns import Turns, spread_after
 from proofs_check.trajectory import norms_sq
 
 ID = "SW:I1"
 NAME = "potential after a meeting"
 tried = turns.every
-
-
-def spread_after(run: Turns) -> np.ndarray:
-    """Return Γ'."""
-    return turns.spread(run.after)
 
 
 def of_pairs(run: Turns) -> np.ndarray:

@@ -175,6 +175,11 @@ def spread(rows: np.ndarray) -> np.ndarray:
     return trajectory.norms_sq(apart(rows)).sum(axis=-1)
 
 
+def spread_after(run: Turns) -> np.ndarray:
+    """Return Γ after each meeting."""
+    return spread(run.after)
+
+
 def partners_rows(rows: np.ndarray, partners: np.ndarray) -> np.ndarray:
     """Return the row of each worker's partner: [S, K, n, d] and [S, K, n] -> [S, K, n, d]."""
     return np.take_along_axis(rows, partners[..., None], axis=2)
