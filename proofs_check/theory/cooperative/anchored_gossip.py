@@ -35,7 +35,7 @@ from typing import NamedTuple
 import numpy as np
 
 from elastic_jax import mixings, topologies
-from proofs_check import cases, mixed
+from proofs_check import cases, mixed, watched
 from proofs_check.claims import Bug, Bugs, Claim, Plant, Recording
 from proofs_check.theory.cooperative import planted, rows, runs
 
@@ -112,7 +112,7 @@ def tried() -> Iterator[Recording]:
     yield from _run_cases()
 
 
-def _run_cases(plant: Plant = planted.nothing) -> Iterator[Recording]:
+def _run_cases(plant: Plant = watched.unchanged) -> Iterator[Recording]:
     parts = {"a ring and an anchor": {"mixing": with_anchor, "num_auxiliary": 1, "period": PERIOD}}
     anchored = [(setting, algorithm) for setting, algorithm in runs.every(parts=parts) if setting.arguments]
     for setting, algorithm in cases.subset(anchored, number=1):

@@ -13,13 +13,8 @@ import jax.numpy as jnp
 from jax import Array, lax
 
 from elastic_jax import stacked
-from elastic_jax.base import Algorithm, PyTree
+from elastic_jax.base import PyTree
 from proofs_check.planted import Taken, bug
-
-
-def nothing(algorithm: Algorithm) -> Algorithm:
-    """Return the algorithm as it is."""
-    return algorithm
 
 
 @bug

@@ -12,11 +12,10 @@ from typing import Any
 from elastic_jax import mixings, topologies
 from elastic_jax.base import Algorithm
 from elastic_jax.mixings import Mixing
-from proofs_check import _stash, cases, mixed, settings, trajectory, two_samples
+from proofs_check import _stash, cases, mixed, settings, trajectory, two_samples, watched
 from proofs_check.cases import Case
 from proofs_check.claims import Plant
 from proofs_check.settings import Setting
-from proofs_check.theory.cooperative import planted
 from proofs_check.two_samples import Objective
 
 PROBLEM = "nonconvex_logistic"
@@ -90,7 +89,7 @@ def pathwise(
     applies_to: AppliesTo = is_mixed,
     *,
     parts: Mapping[str, Mapping[str, Any]] = PARTS,
-    plant: Plant = planted.nothing,
+    plant: Plant = watched.unchanged,
 ) -> Iterator[Case]:
     """Yield cases with four workers and a few seeds, for claims that hold in every run.
 

@@ -37,7 +37,7 @@ from jax import Array
 from elastic_jax import problems
 from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax.base import Problem
-from proofs_check import cases, trajectory
+from proofs_check import cases, trajectory, watched
 from proofs_check.claims import Bug, Bugs, Claim, Plant, Recording
 from proofs_check.theory.cooperative import planted
 from proofs_check.theory.cooperative_rates import instances, mixed_runs
@@ -127,7 +127,7 @@ def bugs() -> Bugs:
 
 
 def _record_iterates(
-    workers: str, period: int, *, believed: int | None = None, plant: Plant = planted.nothing
+    workers: str, period: int, *, believed: int | None = None, plant: Plant = watched.unchanged
 ) -> Recording:
     """Run both starting points.
 

@@ -13,7 +13,7 @@ import numpy as np
 
 from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax.base import Algorithm, Oracle, Problem
-from proofs_check import _stash, cases, settings, trajectory, two_samples
+from proofs_check import _stash, cases, settings, trajectory, two_samples, watched
 from proofs_check.cases import Case
 from proofs_check.claims import Bug, Bugs, Plant, Side
 from proofs_check.theory.cooperative import noise, planted, runs
@@ -39,7 +39,7 @@ def exact(
     parts: Mapping[str, Mapping[str, Any]] = instances.EXACT,
     step_size: float | Side = STEP_SIZE,
     is_tilted: bool = False,
-    plant: Plant = planted.nothing,
+    plant: Plant = watched.unchanged,
 ) -> Iterator[Case]:
     """Yield cases of two workers on `runs.objectives`, over all paths.
 
@@ -147,7 +147,7 @@ def build(
 
 
 def on_noise(
-    name: str, arguments: Mapping[str, Any], num_workers: int, num_steps: int, plant: Plant = planted.nothing
+    name: str, arguments: Mapping[str, Any], num_workers: int, num_steps: int, plant: Plant = watched.unchanged
 ) -> Case:
     """Run the first variant that takes these arguments on noise alone, see `noise.alone`."""
     algorithm = plant(build(arguments, num_workers=num_workers))

@@ -47,7 +47,7 @@ from functools import partial
 from typing import Any
 
 from elastic_jax import mixings, topologies
-from proofs_check import cases, mixed
+from proofs_check import cases, mixed, watched
 from proofs_check.cases import Case
 from proofs_check.claims import Array, Bug, Bugs, Claim, Plant, Run, below, norms_sq
 from proofs_check.theory.cooperative import planted, runs
@@ -71,7 +71,7 @@ def tried() -> Iterator[Case]:
 
 
 def _pure_noise_case(
-    label: str, arguments: Mapping[str, Any], num_workers: int = 8, plant: Plant = planted.nothing
+    label: str, arguments: Mapping[str, Any], num_workers: int = 8, plant: Plant = watched.unchanged
 ) -> Case:
     name = f"{label}, noise alone, n = {num_workers}"
     case = mixed_runs.on_noise(name, arguments, num_workers, NUM_STEPS_OF_NOISE, plant)

@@ -40,7 +40,7 @@ from typing import Any
 import numpy as np
 
 from elastic_jax import mixings, topologies
-from proofs_check import cases, mixed, record, statistics
+from proofs_check import cases, mixed, record, statistics, watched
 from proofs_check.cases import Case
 from proofs_check.claims import Plant
 from proofs_check.record import Check, Hypothesis
@@ -114,17 +114,17 @@ def control() -> list[Check]:
     ]
 
 
-def _local_sgd_case(period: int, plant: Plant = planted.nothing) -> Case:
+def _local_sgd_case(period: int, plant: Plant = watched.unchanged) -> Case:
     arguments = {"period": period, **instances.LOCAL}
     return mixed_runs.on_noise(f"averaging, H = {period}", arguments, NUM_WORKERS, NUM_STEPS, plant)
 
 
-def _gossip_case(label: str, mixing: Any, plant: Plant = planted.nothing) -> Case:
+def _gossip_case(label: str, mixing: Any, plant: Plant = watched.unchanged) -> Case:
     arguments = {"period": 1, "mixing": mixing, **instances.GOSSIP}
     return mixed_runs.on_noise(label, arguments, NUM_WORKERS, NUM_STEPS, plant)
 
 
-def _lazy_gossip_case(share: float, plant: Plant = planted.nothing) -> Case:
+def _lazy_gossip_case(share: float, plant: Plant = watched.unchanged) -> Case:
     return _gossip_case(f"lazy, ζ = {share}", partial(instances.lazy, share=share), plant)
 
 
