@@ -296,7 +296,7 @@ def concatenate(first: PyTree, second: PyTree) -> PyTree:
 
 def split(rows: PyTree, number: int) -> tuple[PyTree, PyTree]:
     """Split off the first `number` rows: [k, ...] -> [number, ...], [k - number, ...]."""
-    return jax.tree.map(lambda leaf: leaf[:number], rows), jax.tree.map(lambda leaf: leaf[number:], rows)
+    return pytrees.take(rows, slice(number)), pytrees.take(rows, slice(number, None))
 
 
 def first(rows: PyTree) -> PyTree:

@@ -205,7 +205,7 @@ def sampled(
         parts = [
             _merge_leading_axes(jax.device_get(tree), lead) for tree, lead in ((seen.params, 2), (seen.info.views, 3))
         ]
-        points = jax.tree.map(lambda *leaves: np.concatenate(leaves), *parts)
+        points = pytrees.concatenate_on_host(parts)
         values, slopes = evaluated(points, data, objective=problem.objective)
         run = laid_out(jax.device_get(seen), values, slopes, is_exact=False)
         return run._replace(has_own_schedules=has_own_schedules)

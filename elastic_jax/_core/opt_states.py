@@ -54,7 +54,7 @@ def init_optimizers(
         TypeError: the optimiser needs more than gradients, parameters and losses; the message names its state's type.
     """
     if num_workers is None:
-        check(optimizer, jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape[1:], leaf.dtype), local_params))
+        check(optimizer, pytrees.row_shapes(local_params))
         states = jax.vmap(optimizer.init)(local_params)
     else:
         num_workers = arguments.worker_count(num_workers)

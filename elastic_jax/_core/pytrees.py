@@ -30,9 +30,19 @@ def stack_on_host(trees: Iterable[Any], axis: int = 0) -> Any:
     return jax.tree.map(lambda *leaves: np.stack(leaves, axis), *trees)
 
 
+def concatenate_on_host(trees: Iterable[Any], axis: int = 0) -> Any:
+    """Join trees of one structure along an axis that they have, as NumPy arrays."""
+    return jax.tree.map(lambda *leaves: np.concatenate(leaves, axis), *trees)
+
+
 def shapes(tree: Any) -> Any:
     """Return the shape and dtype of every leaf, without its values and devices."""
     return jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape, leaf.dtype), tree)
+
+
+def row_shapes(tree: Any) -> Any:
+    """Return the shape and dtype of one row of every leaf: [k, ...] -> [...]."""
+    return jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape[1:], leaf.dtype), tree)
 
 
 def as_hashable(tree: Any) -> tuple[Any, tuple[jax.ShapeDtypeStruct, ...]]:

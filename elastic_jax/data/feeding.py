@@ -16,7 +16,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from elastic_jax._core import arguments
+from elastic_jax._core import arguments, pytrees
 from elastic_jax.base import PyTree
 from elastic_jax.data.dataset import Dataset
 from elastic_jax.data.splits import count, labels_of, partition
@@ -130,11 +130,11 @@ def grain_batches(
         grain.MapDataset.source(_Shard(source, part))
         .shuffle(seed=seed + worker)
         .repeat()
-        .batch(batch_size, drop_remainder=True, batch_fn=_stack)
+        .batch(batch_size, drop_remainder=True, batch_fn=pytrees.stack_on_host)
         for worker, part in enumerate(parts)
     ]
     options = grain.ReadOptions(num_threads=num_threads, prefetch_buffer_size=max(1, 2 * num_threads))
-    return grain.experimental.ZipMapDataset(workers).map(_stack).to_iter_dataset(options)
+    return grain.experimental.ZipMapDataset(workers).map(pytrees.stack_on_host).to_iter_dataset(options)
 
 
 def torch_batches(loader: Any, *, num_workers: int) -> Iterator[PyTree]:
@@ -225,7 +225,7 @@ def _stack_worker_batches(rows: tuple[PyTree, ...]) -> PyTree:
     """Stack the batches of all workers, which must be alike."""
     for worker, row in enumerate(rows):
         arguments.like(f"a batch of loader[{worker}]", row, rows[0], "loader[0]")
-    return _stack(rows)
+    return pytrees.stack_on_host(rows)
 
 
 @dataclass(frozen=True)
@@ -240,10 +240,6 @@ class _Shard:
 
     def __getitem__(self, index: int) -> Any:
         return self.source[int(self.part[index])]
-
-
-def _stack(trees: Any) -> PyTree:
-    return jax.tree.map(lambda *leaves: np.stack(leaves), *trees)
 
 
 class Batches(Iterator[PyTree]):

@@ -84,7 +84,7 @@ def resolve(
     """
     function = jax.jit(function, inline=True)  # so that the checks below trace it only once
     k = stacked.num_rows(rows)
-    one_row = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape[1:], leaf.dtype), rows)
+    one_row = pytrees.row_shapes(rows)
     on_cpu = _engine.is_on() and platforms.is_cpu()
     has_convolution = on_cpu and _engine.convolutions.has_convolution(function, *one_row)
     if strategy not in ("auto", "pmap"):

@@ -9,7 +9,7 @@ import jax.numpy as jnp
 from jax import Array
 
 from elastic_jax import stacked
-from elastic_jax._core import products, sparse_matrices
+from elastic_jax._core import products, pytrees, sparse_matrices
 from elastic_jax.base import PyTree
 
 Matrix = Callable[[Array, Array], Array]
@@ -27,7 +27,7 @@ def keep_and_receive(matrix: Matrix, key: Array, number: Array, rows: PyTree) ->
 
     receivers, senders = jnp.asarray(entries.rows), jnp.asarray(entries.columns)
     shares = jnp.where(receivers == senders, 0, jnp.asarray(entries.values, float))
-    messages = stacked.scale_rows(shares, jax.tree.map(lambda leaf: leaf[senders], rows))
+    messages = stacked.scale_rows(shares, pytrees.take(rows, senders))
     received = jax.tree.map(lambda leaf: jax.ops.segment_sum(leaf, receivers, num_rows), messages)
     return stacked.scale_rows(1 - jax.ops.segment_sum(shares, senders, num_rows), rows), received
 

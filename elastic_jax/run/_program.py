@@ -232,7 +232,7 @@ def _shapes_of_params(program: Program, state: PyTree) -> Params:
     if not program.is_batched:
         return jax.eval_shape(program.algorithm.global_params, state)
     params = jax.eval_shape(jax.vmap(program.algorithm.global_params), state)
-    return jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape[1:], leaf.dtype), params)
+    return pytrees.row_shapes(params)
 
 
 def _step_keys(program: Program, keys: Array, num_steps: Array) -> Array:

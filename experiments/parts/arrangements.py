@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import jax
-import jax.numpy as jnp
 from jax import Array
 from jax.flatten_util import ravel_pytree
 
+from elastic_jax._core import pytrees
 from elastic_jax.base import Params, Problem, PyTree
 
 
@@ -23,7 +23,7 @@ def param_shapes(problem: Problem) -> Params:
 def as_vector(problem: Problem) -> Problem:
     """Return `problem` with float[d] as its parameters."""
     shapes = param_shapes(problem)
-    unravel = ravel_pytree(jax.tree.map(lambda leaf: jnp.zeros(leaf.shape, leaf.dtype), shapes))[1]
+    unravel = ravel_pytree(pytrees.zeros(shapes))[1]
     return _arranged(problem, lambda params: ravel_pytree(params)[0], unravel)
 
 

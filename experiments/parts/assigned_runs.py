@@ -143,7 +143,7 @@ def trace(
 
     # values shared by all step sizes are computed once
     run_step_sizes = jax.vmap(run_seed, (None, None, 0), (0, None, None))
-    seed_keys = jax.random.split(keys.unrolled(jax.random.key(seed)), jax.tree.leaves(found.data)[0].shape[0])
+    seed_keys = jax.random.split(keys.unrolled(jax.random.key(seed)), stacked.num_rows(found.data))
     norms_sq, seconds, delays = jax.jit(jax.vmap(run_step_sizes, (0, 0, None)))(
         seed_keys, found.data, jnp.asarray(step_sizes, jnp.float32)
     )
@@ -199,7 +199,7 @@ def biased(found: Chunks, weights: np.ndarray) -> np.ndarray:
         return float(value), np.asarray(grad, np.float64)
 
     norms_sq = []
-    for number in range(jax.tree.leaves(found.data)[0].shape[0]):
+    for number in range(stacked.num_rows(found.data)):
         with platforms.float64_on_cpu():
             shards = jax.tree.map(lambda leaf, index=number: platforms.in_float64(leaf[index]), found.data)
             solution = optimize.minimize(value_and_grad, start, args=(shards,), jac=True, method="L-BFGS-B", tol=1e-10)

@@ -28,6 +28,7 @@ from matplotlib.axes import Axes
 from rich.progress import track
 
 from elastic_jax import base, clocks, data, dry_run, figures
+from elastic_jax._core import pytrees
 from elastic_jax._reports.console import Console
 from elastic_jax.base import PyTree
 from experiments.parts import published
@@ -63,7 +64,7 @@ def repeat(
     for first in track(range(0, length, size), "steps", console=console, transient=True, disable=is_hidden):
         runs, output = jax.block_until_ready(run_chunk(runs, given, min(size, length - first)))
         outputs.append(output)
-    return runs, jax.tree.map(lambda *parts: np.concatenate(parts, axis=1), *outputs)
+    return runs, pytrees.concatenate_on_host(outputs, axis=1)
 
 
 def job_clock(steps: int) -> clocks.Clock:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from operator import itemgetter
 from typing import Any
 
 import jax
 import numpy as np
 
 from elastic_jax import base, run
+from elastic_jax._core import pytrees
 from experiments.parts import jobs, sweeps
 
 CHEAP = {"check": "every_step"}
@@ -50,5 +50,5 @@ def at_step_sizes(algorithm: base.Algorithm, problem: base.Problem, config: Any,
 def evaluated(problem: base.Problem, params: base.Params) -> dict[str, np.ndarray]:
     """Return {held-out metric: float64[S]} for the parameters [S, ...] of all seeds."""
     seeds = range(len(jax.tree.leaves(params)[0]))
-    scores = [problem.evaluate(jax.tree.map(itemgetter(seed), params)) for seed in seeds]
+    scores = [problem.evaluate(pytrees.take(params, seed)) for seed in seeds]
     return {name: np.array([float(seed_scores[name]) for seed_scores in scores]) for name in scores[0]}

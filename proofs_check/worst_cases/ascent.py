@@ -21,6 +21,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array
 
+from elastic_jax._core import pytrees
 from elastic_jax._engine.xla import jit_fast_compile
 from proofs_check import claims, rewritten
 from proofs_check.own import evaluation, functions, members
@@ -96,7 +97,7 @@ def search(statement: Statement, method: Method, *, sizes: Sizes | None = None, 
 
         # the starts remain candidates, since an ascent can end below its start
         candidates = scans.constrained(statement, climbed), scans.rows(batch, start_indices)
-        batch = jax.tree.map(lambda *leaves: np.concatenate(leaves), *candidates)
+        batch = pytrees.concatenate_on_host(candidates)
         ratios = scans.measure(statement, method, family, batch, paths._replace(batch=1), seeds)
         best = scanned._replace(seeds=seeds, decades=np.tile(scanned.decades[start_indices], 2), ratios=ratios).worst
     return measured(statement, method, family, scans.rows(batch, best), int(seeds[best]))

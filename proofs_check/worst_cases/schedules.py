@@ -135,7 +135,7 @@ class _Population(NamedTuple):
 
     def merge(self, other: _Population, number: int) -> _Population:
         """Return the `number` highest of both, the highest first."""
-        both = jax.tree.map(lambda *leaves: np.concatenate(leaves), self, other)
+        both = pytrees.concatenate_on_host((self, other))
         highest = np.argsort(-np.nan_to_num(both.heights, nan=-np.inf), kind="stable")[:number]
         return scans.rows(both, highest)
 

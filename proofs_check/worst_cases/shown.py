@@ -8,14 +8,13 @@ import re
 import textwrap
 from collections.abc import Callable
 from functools import partial
-from operator import itemgetter
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
 
-import jax
 import numpy as np
 
+from elastic_jax._core import pytrees
 from proofs_check import claims
 from proofs_check.own import evaluation, functions, objectives, paths
 from proofs_check.own.statements import Statement
@@ -177,7 +176,7 @@ def _parse_place(check: Check, ndim: int) -> tuple[int, ...]:
 def of_problem(statement: Statement, problem: Problem, check: Check) -> Case:
     """Return the case of a problem that `prove` tried, with the record that it got."""
     family = problem.family
-    member = jax.tree.map(itemgetter(problem.place), problem.batch)
+    member = pytrees.take(problem.batch, problem.place)
     if family is objectives.EITHER and not member.function[-1]:  # a random function, in the family that can be saved
         family = functions.RIDGES
         member = member._replace(function=member.function[0])

@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-import jax
 import numpy as np
 
+from elastic_jax._core import pytrees
 from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax.base import Algorithm, Oracle, Problem
 from proofs_check import _stash, cases, settings, trajectory, two_samples, watched
@@ -131,7 +131,7 @@ def _sampled_case(
 def slopes(points: np.ndarray, problem: Problem, worker: int) -> np.ndarray:
     """Return ∇f_i at points [..., d], computed as ∇f on the data of worker i alone."""
     with float64_on_cpu():
-        data = jax.tree.map(lambda leaf: leaf[worker : worker + 1], problem.data)
+        data = pytrees.take(problem.data, slice(worker, worker + 1))
         _, grads = trajectory.evaluated(points.reshape(-1, points.shape[-1]), data, objective=problem.objective)
         return grads.reshape(points.shape)
 
