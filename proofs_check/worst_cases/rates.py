@@ -167,20 +167,16 @@ def spread(run: runs.Run) -> Array:
     return ((run.local_params - run.params[:-1, None]) ** 2).sum((1, 2))
 
 
-def closed_spread(run: runs.Run) -> Array:
-    """Return (16 r²/λ₂² + 4 r/λ₂) n (α H M)² for a complete graph, where r = n - 1 and λ₂ = n."""
+def spread_bound(run: runs.Run, *, square: float, linear: float) -> Array:
+    """Return (`square` r²/λ₂² + `linear` r/λ₂) n (α H M)² for a complete graph, where r = n - 1 and λ₂ = n."""
     n = run.num_workers
-    ratio = (run.num_workers - 1) / run.num_workers
+    ratio = (n - 1) / n
     moved = run.step_size * run.given["local_steps"]
-    return (16 * ratio**2 + 4 * ratio) * n * moved**2 * run.second_moment
+    return (square * ratio**2 + linear * ratio) * n * moved**2 * run.second_moment
 
 
-def spread_of_paper(run: runs.Run) -> Array:
-    """Return (80 r²/λ₂² + 40 r/λ₂) n (α H M)² for a complete graph."""
-    n = run.num_workers
-    ratio = (run.num_workers - 1) / run.num_workers
-    moved = run.step_size * run.given["local_steps"]
-    return (80 * ratio**2 + 40 * ratio) * n * moved**2 * run.second_moment
+closed_spread = partial(spread_bound, square=16, linear=4)
+spread_of_paper = partial(spread_bound, square=80, linear=40)
 
 
 def swarm(run: runs.Run) -> Array:
