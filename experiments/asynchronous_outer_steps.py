@@ -221,7 +221,7 @@ class Comparison(NamedTuple):
 
     def gain(self, results: Results) -> np.ndarray:
         """Return the loss of the first minus that of the second, [S]: > 0 if the second is better."""
-        return np.asarray(results.only(name=self.first)["loss"] - results.only(name=self.second)["loss"])
+        return results.only(name=self.first)["loss"] - results.only(name=self.second)["loss"]
 
 
 COMPARISONS = (

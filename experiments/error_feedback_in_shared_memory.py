@@ -365,7 +365,7 @@ def advantage(results: Results, name: str = "loss") -> np.ndarray:
     Final losses differ by factors, so the one seed with the highest loss would dominate a mean of differences.
     """
     without, with_memory = (results.where(memory=has_memory)[name] for has_memory in (False, True))
-    return np.asarray(np.log(without / with_memory) if name == "loss" else with_memory - without)
+    return np.log(without / with_memory) if name == "loss" else with_memory - without
 
 
 def claims(results: Results, config: Config) -> list[Claim]:

@@ -97,7 +97,7 @@ def measure(config: Config, run_dir: Path) -> Results:
 
 def gains(results: Results) -> np.ndarray:
     """Return the accuracy with the anchor minus that at the same period and at the same traffic: points [S, 2]."""
-    return np.asarray(results["accuracy"][:, :1] - results["accuracy"][:, 1:])
+    return results["accuracy"][:, :1] - results["accuracy"][:, 1:]
 
 
 def claims(results: Results, config: Config | None) -> list[Claim]:

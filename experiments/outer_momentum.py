@@ -220,7 +220,7 @@ def train(
 def gap(own: Results, config: Config) -> np.ndarray:
     """Return the loss of plain averaging minus that of synchronous training, on one split: [S]."""
     averaging = own.only(method=AVERAGING, period=config.period, variant="")
-    return np.asarray(averaging["loss"] - own.only(method=SYNCHRONOUS)["loss"])
+    return averaging["loss"] - own.only(method=SYNCHRONOUS)["loss"]
 
 
 def closed(own: Results, row: Result, config: Config) -> Band:

@@ -153,7 +153,7 @@ def trace(
 def tail(traced: Traced, share: float) -> np.ndarray:
     """Average ‖∇f‖² over the last `share` of the points: float[S, A]."""
     start = round((1 - share) * traced.norms_sq.shape[2])
-    return np.asarray(traced.norms_sq[:, :, start:].mean(axis=2))
+    return traced.norms_sq[:, :, start:].mean(axis=2)
 
 
 def tail_until(traced: Traced, span: float, share: float, num_moments: int) -> np.ndarray:

@@ -47,7 +47,7 @@ def exchange(link: Link) -> float:
 
 def seconds(num_steps: np.ndarray, period: int, communication: float) -> np.ndarray:
     """Return when x_t exists, for numbers of steps t."""
-    return np.asarray(num_steps + np.asarray(num_steps) // period * communication)
+    return num_steps + np.asarray(num_steps) // period * communication
 
 
 def over_blocks(values: np.ndarray, length: int) -> np.ndarray:

@@ -304,7 +304,7 @@ def _simulate_rounds(
             warm_up_ends = start_times
         done = start_times + compute.draw(random, 1, start_times.shape)
         start_times = next_beginnings(done, number)
-    return np.asarray((start_times - warm_up_ends).mean(axis=1) / span.batches)
+    return (start_times - warm_up_ends).mean(axis=1) / span.batches
 
 
 def _distance(number: int, num_workers: int) -> int:

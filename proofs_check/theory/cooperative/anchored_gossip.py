@@ -140,7 +140,7 @@ def declared_sq(each: Ties) -> np.ndarray:
 def zeta(each: Ties, more: int = 1) -> np.ndarray:
     """Return max((1 - a) ζ, |1 - (n + `more`) a|), [E]."""
     a = each.elasticities
-    return np.asarray(np.maximum((1 - a) * zeta_of(each.gossip), np.abs(1 - (len(each.gossip) + more) * a)))
+    return np.maximum((1 - a) * zeta_of(each.gossip), np.abs(1 - (len(each.gossip) + more) * a))
 
 
 def least(each: Ties) -> np.ndarray:

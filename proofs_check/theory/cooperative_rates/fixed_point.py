@@ -155,7 +155,7 @@ def fixed_point(problem: Problem, period: int) -> np.ndarray:
     """Return x_∞, float64[d]."""
     curvatures, centres = (np.asarray(problem.data[name]) for name in ("curvatures", "centres"))
     gains = 1 - (1 - STEP_SIZE * curvatures) ** period
-    return np.asarray((gains * centres).sum(axis=0) / gains.sum(axis=0))
+    return (gains * centres).sum(axis=0) / gains.sum(axis=0)
 
 
 @functools.cache
