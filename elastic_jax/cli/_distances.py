@@ -8,9 +8,12 @@ from typing import TYPE_CHECKING, Any
 
 import jax.numpy as jnp
 import numpy as np
+from rich.table import Table
+from rich.text import Text
 
 from elastic_jax import bands, base, metrics, run, stacked
 from elastic_jax._core import descriptions
+from elastic_jax._io import texts
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -68,14 +71,26 @@ def bounds(
     return {name: np.where(np.isfinite(column), column, np.nan) for name, column in columns.items()}
 
 
+def table(points: Sequence[Mapping[str, Any]], metric: str, caption: str) -> Table:
+    """Return a table of the points in the records of several variants: each measured distance beside its bounds."""
+    names = [name for name in BOUNDS if name in points[0]]
+    rows = Table("variant", LABELS[metric], *(BOUNDS[name][0] for name in names), caption=caption)
+    for point in points:
+        label = " ".join([point["algorithm"], *map("=".join, point["point"].items())])
+        band = bands.Band(*np.array([point["value"], point["low"], point["high"]], float))
+        allowed = ("–" if point[name] is None else f"{point[name]:.3g}" for name in names)
+        rows.add_row(Text(texts.visible(label)), "diverged" if point["num_diverged"] else bands.as_text(band), *allowed)
+    return rows
+
+
 def draw(sweep: run.Sweep, metric: str, bounds: Mapping[str, np.ndarray]) -> Figure:
     """Draw the metric and its bounds over the first swept argument, in one colour for each value of the others."""
     from elastic_jax import figures  # Matplotlib is slow to import
 
     x_name, *others = sweep.points[0]
-    texts = [sweep.texts(index) for index in range(len(sweep.points))]
-    positions = np.array([figures.plain_text(point[x_name]) for point in texts])
-    lines = np.array([figures.plain_text(" ".join(f"{name}={point[name]}" for name in others)) for point in texts])
+    labels = [sweep.texts(index) for index in range(len(sweep.points))]
+    positions = np.array([figures.plain_text(point[x_name]) for point in labels])
+    lines = np.array([figures.plain_text(" ".join(f"{name}={point[name]}" for name in others)) for point in labels])
     band = bands.of_mean(np.nan_to_num(sweep.last(metric).T, posinf=np.nan))
 
     figure, (axis,) = figures.flat_panels(1, height=2.8)

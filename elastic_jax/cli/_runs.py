@@ -127,7 +127,7 @@ def prepare(flags: Train, problem: Problem | None = None, tuned_in: Path | None 
         key=key,
         seeds=None if flags.num_seeds == 1 else arguments.positive_integer("--num-seeds", flags.num_seeds),
         seed_strategy=flags.seed_strategy,
-        metrics=drop_newer_metrics(run_metrics, run_dir),
+        metrics=run_folder.drop_newer_metrics(run_metrics, run_dir, *NEWER),
         mesh=mesh,
         run_dir=run_dir,
         checkpoint_every=flags.checkpoint_every,
@@ -358,6 +358,10 @@ def with_num_updates(build: Build, params: Params, problem: Problem, num_steps: 
     )
 
 
+NEWER = ("total_gradients", DISTANCE_BETWEEN)
+"""Default metrics that earlier versions did not have."""
+
+
 def measures(
     problem: Problem, every: int, times: Mapping[str, Any] | None = None, rarely: int | None = None
 ) -> dict[str, Metric]:
@@ -425,20 +429,12 @@ def _coprime_interval(every: int) -> int:
     return min(interval, limits.LARGEST)
 
 
-def drop_newer_metrics(run_metrics: Mapping[str, Metric], run_dir: Path, *more: str) -> dict[str, Metric]:
-    """Leave out the default metrics that a stored run was begun without, since a resumed run keeps its metrics."""
-    config = run_folder.read_config(run_dir / run_folder.CONFIG)
-    stored = run_metrics if config is None else config["run"].get("metrics", {})
-    newer = {"total_gradients", DISTANCE_BETWEEN, *more}.difference(stored)
-    return {name: metric for name, metric in run_metrics.items() if name not in newer}
-
-
 # Stage 2: attach the checks of `--prove`. Violations are reported at once, and all verdicts at the end.
 
 FILE = "proofs.json"
 """File in the run folder that has the verdicts."""
 RATE_TERMS = "rate_terms"
-OF_PROOFS = (PROOFS, RATE_TERMS)
+OF_PROOFS = (PROOFS, RATE_TERMS, "rate_sums")
 """Metrics of `--prove`, which are not shown with the others."""
 
 
@@ -470,8 +466,7 @@ class Proofs:
     ) -> None:
         """Choose the checks that apply; they are made at every step, and read every `every` steps.
 
-        If the curvature and the noise are among the metrics in `more`, the right side of the convergence theorem is
-        computed, too.
+        The convergence theorem is evaluated if the problem knows L and σ², or they are among the metrics in `more`.
         """
         from proofs_check import live  # slow to import, and only needed with --prove
 
@@ -481,6 +476,7 @@ class Proofs:
         self._checks = live.checks(algorithm, params, problem)
         self._summary = partial(live.summary.of_run, algorithm, params, problem=problem)
         self.metrics: dict[str, Metric] = {PROOFS: live.metric(self._checks, every)}
+        self.metrics |= live.answer.extra_metrics(algorithm, problem, every, more, run_dir)
         self.bounds: list[dict[str, Any]] = []
         self._rate = partial(live.rate, algorithm) if {"curvature", "grad_variance"} <= set(more) else None
         if self._rate is not None:
@@ -500,11 +496,14 @@ class Proofs:
         verdicts = self._live.verdicts(self._checks, result.history[PROOFS][1])
         if self._has_details:
             page().print(self._live.table(verdicts))
-        if self._rate is not None:
-            bound = self._rate(result.history)
-            page().print(bound.as_text(), highlight=False)
-            self.bounds = [bound._asdict()]
         summary = self._summary(result, verdicts)
+        if summary.rate:
+            self.bounds = [summary.rate.as_bound()._asdict()]
+        elif self._rate is not None:
+            bound = self._rate(result.history)
+            self.bounds = [bound._asdict()]
+            if "curvature_distance" not in result.history:  # the answer of an earlier version's run has no rate
+                page().print(bound.as_text(), highlight=False)
         print(f"\n{summary}")
         summary.save(self._run_dir)
         return self._live.as_json(verdicts), self._live.exit_status(verdicts)
@@ -645,6 +644,7 @@ def _last_values(flags: Train, result: run.Result) -> dict[str, np.ndarray]:
         name: np.take(values, -1, axis=axis) for name, (_, values) in result.history.items() if name not in OF_PROOFS
     }
     last.pop(DISTANCE_BETWEEN, None)  # in the last step it repeats the distance
+    last.pop("curvature_distance", None)  # the answer has its mean
     last |= result.final
     last |= {name: last[name][..., 0] for name in WITH_BANDS if name in last}
     return {name: value if value.ndim <= axis else value.mean(axis=-1) for name, value in last.items()}

@@ -70,8 +70,8 @@ def sweep(flags: Sweep) -> tuple[dict[str, Any], int]:
     arguments.one_of("--metric", flags.metric, ("objective", "loss", *ACCURACIES, *_distances.LABELS))
     _check_comparison(flags, len(variants))
     is_distance = flags.metric in _distances.LABELS
-    if is_distance and (flags.widen or len(variants) > 1):
-        raise ValueError(f"--metric {flags.metric} is not tuned; it takes a single variant, and no --widen")
+    if is_distance and (flags.widen or flags.measure or flags.x or flags.log):
+        raise ValueError(f"--metric {flags.metric} is not tuned; it takes no --widen, --measure, --x or --log")
     num_workers = arguments.positive_integer("--num-workers", flags.num_workers)
     arguments.integer("--num-steps", flags.num_steps, low=1, high=run.INIT - 1)
     arguments.positive_integer("--measure-every", flags.measure_every)
@@ -104,6 +104,8 @@ def sweep(flags: Sweep) -> tuple[dict[str, Any], int]:
             (variant,) = variants.values()
             record = _tune(replace(variant, run_dir=run_dir), plans[0], tuning_problem)
             return record | layout, int(record["best"] is None)
+        if is_distance:
+            return _compare_distances(flags, variants, problem, run_dir) | layout, 0
         record, status = _tune_and_compare(replace(flags, run_dir=run_dir), variants, problem, tuning_problem)
         return record | layout, status
     except KeyboardInterrupt as interrupt:
@@ -127,10 +129,10 @@ def _check_comparison(flags: Sweep, num_variants: int) -> None:
 
 def _dry_run_all(variants: Sequence[Sweep], problem: Problem) -> None:
     """Start the runs of a sweep in a dry run, in which the first point stands for the best, and no grid is widened."""
-    if len(variants) == 1:
-        _train_grid(variants[0], _plan_grid(variants[0]), problem, None)
-        return
     for flags in variants:
+        if len(variants) == 1 or flags.metric in _distances.LABELS:
+            _train_grid(flags, _plan_grid(flags), problem, None)
+            continue
         parts = [
             part for part, _ in _equalize_gradient_budget(flags, problem, _runs.init_params_and_key(flags, problem)[0])
         ]
@@ -231,6 +233,8 @@ def _plan_grid(flags: Sweep) -> Plan:
     for name in over:
         if name in bound or name in fixed:
             raise ValueError(f"--over {name}: another flag gives {name} a value, too; leave that one out")
+    if not over and flags.metric in _distances.LABELS:  # a grid of one point
+        over = {"num_workers": [fixed.pop("num_workers")]}
     return Plan(over, num_seeds, partial(_runs.build_variant, flags.algorithm, fixed, **bound), times)
 
 
@@ -288,7 +292,7 @@ def _split_at_commas(text: str) -> Iterable[str]:
 # Tuning one variant.
 
 
-def _tune(flags: Sweep, plan: Plan, problem: Problem) -> dict[str, Any]:
+def _tune(flags: Sweep, plan: Plan, problem: Problem, *, has_table: bool = True) -> dict[str, Any]:
     """Train at every point; print the table, and return {config, metric, points, best, run_dir, figures}."""
     run_dir = Path(str(flags.run_dir))
     add_earlier_points(run_dir, lambda over: _parse_grid(replace(flags, over=tuple(over), num_seeds=1))[0])
@@ -306,7 +310,7 @@ def _tune(flags: Sweep, plan: Plan, problem: Problem) -> dict[str, Any]:
     bounds = _distances.bounds(
         result, flags.metric, point_algorithms, _runs.init_params_and_key(flags, problem)[0], problem.constants
     )
-    return _report_grid(flags, result, run_dir, bounds=bounds)
+    return _report_grid(flags, result, run_dir, bounds=bounds, has_table=has_table)
 
 
 def _train_grid(flags: Sweep, plan: Plan, problem: Problem, run_dir: Path | None) -> run.Sweep:
@@ -339,7 +343,7 @@ def _train_grid(flags: Sweep, plan: Plan, problem: Problem, run_dir: Path | None
         key=key,
         seeds=None if plan.num_seeds == 1 else plan.num_seeds,
         seed_strategy=flags.seed_strategy,
-        metrics=_runs.drop_newer_metrics(run_metrics, first_run, "test_accuracy"),
+        metrics=run_folder.drop_newer_metrics(run_metrics, first_run, *_runs.NEWER, "test_accuracy"),
         mesh=flags.mesh(flags.num_workers),
         run_dir=run_dir,
         checkpoint_every=None if run_dir is None else flags.checkpoint_every,
@@ -368,6 +372,7 @@ def _report_grid(
     run_dir: Path,
     optimal_value: float | None = None,
     bounds: Mapping[str, np.ndarray] = {},
+    has_table: bool = True,
 ) -> dict[str, Any]:
     """Print the table, write sweep.csv and the figure; return the machine-readable result.
 
@@ -418,8 +423,9 @@ def _report_grid(
             row.append(bands.as_text(accuracies[index]))
         is_best = has_best and not bounds and index == order[0]
         table.add_row(*row, style="bold green" if is_best else None)
-    page().print(table)
-    if bounds:
+    if has_table:
+        page().print(table)
+    if has_table and bounds:
         page().print(_distances.CAVEAT)
 
     # Write sweep.csv and the figure.
@@ -489,6 +495,26 @@ def _is_at_edge(name: str, best: Mapping[str, Any], points: Sequence[Mapping[str
 
 
 # Comparing several variants.
+
+
+def _compare_distances(flags: Sweep, variants: Mapping[str, Sweep], problem: Problem, run_dir: Path) -> dict[str, Any]:
+    """Measure the distance of each variant at each of its points, and print one table with the bounds."""
+    records = []
+    for name, variant in variants.items():
+        records.append(_tune(replace(variant, run_dir=run_dir / name), _plan_grid(variant), problem, has_table=False))
+        for point in records[-1]["points"]:
+            point["algorithm"] = name
+    _save_points(run_dir / "sweep.csv", records)
+    points = [point for record in records for point in record["points"]]
+    page().print(_distances.table(points, flags.metric, f"{flags.num_steps} steps"), _distances.CAVEAT)
+    figures = [file for record in records for file in record["figures"]]
+    return records[0] | {
+        "config": flags.config(),
+        "points": points,
+        "best": None,
+        "run_dir": str(run_dir),
+        "figures": figures,
+    }
 
 
 def _tune_and_compare(

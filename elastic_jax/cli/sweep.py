@@ -46,7 +46,8 @@ class Sweep(Look, Engine, DryRun, Devices, Flags):
     metric: str = "objective"
     """Metric by which points are compared: objective, after the last step; loss, in it; validation_accuracy, on a fifth
     of the training examples, which is held out while tuning; or test_accuracy, which flatters the result.
-    consistency_constant (B) and distance_in_updates are drawn with their bounds, over the first argument of --over."""
+    consistency_constant (B) and distance_in_updates are drawn with their bounds, over the first argument of --over;
+    several variants give one table of them, and are not tuned."""
     measure: Annotated[tuple[str, ...], tyro.conf.arg(metavar="METRIC ...")] = field(default=(), kw_only=True)
     """Columns and curves in the comparison of several variants, as in `train`: test_accuracy distance_in_updates."""
     x: str | None = field(default=None, kw_only=True)

@@ -31,7 +31,8 @@ class Train(Engine, DryRun, Distributed, Flags):
     """Folder for configuration, metrics and checkpoints; default runs/ALGORITHM-PROBLEM-DATA-SEED."""
     prove: bool = False
     """Check the theory at every step, with any optimiser; say how far the views are from x, and whether the run is
-    elastically consistent. Exits with 1 on a violation. The run folder gets proofs.json and consistency.png."""
+    elastically consistent. Exits with 1 on a violation. The run folder gets proofs.json and consistency.png,
+    and rate.png if the convergence theorem applies and L and σ² are known or measured."""
     details: bool = field(default=False, kw_only=True)
     """With --prove, also show the formula and the worst step of each check, and why the others do not apply."""
     measure: Annotated[tuple[str, ...], tyro.conf.arg(metavar="METRIC ...")] = field(default=(), kw_only=True)

@@ -17,7 +17,8 @@ apply; the others are skipped, with the reason. For statements that need many ru
 
 Where few workers are active, checks read only a few rows of a large table; `tables` says what is checked when.
 
-Cost: a few passes over the active rows, less than one additional gradient of a CNN.
+Cost: a few passes over the active rows, less than one additional gradient of a CNN. `check_run` also measures
+`metrics.curvature_distance`, in at most every 13th step.
 
 A table of the state, such as a server's snapshots or a ring of past parameters, is "large" if it has more than 8 rows
 and more than two for each active worker. Small tables are compared whole in every step. Of a large one with r rows, a
@@ -62,7 +63,7 @@ from elastic_jax._core import descriptions
 from elastic_jax.base import Algorithm, Params, Problem, PyTree
 from elastic_jax.metrics import Metric, Running
 from elastic_jax.run._scratch import Scratch
-from proofs_check.live import carried as carry, sums, verdict as judged
+from proofs_check.live import answer, carried as carry, sums, verdict as judged
 from proofs_check.live.carried import (
     Check as Check,
     Record as Record,
@@ -210,7 +211,8 @@ def check_run(
         algorithm: returned by a variant's `build`.
         params: [...], the starting point.
         data: as in `run.run`.
-        problem: as in `checks`.
+        problem: as in `checks`. With L and σ² among its constants, or the metrics "curvature" and "grad_variance",
+            the convergence theorem is evaluated, too.
         every: >= 1, steps between two points of the figure. B and the verdicts are of all steps.
         **options: of `run.run`, which needs `num_steps` and `key`. A `run_dir` also gets the files of `Summary.save`.
 
@@ -219,6 +221,7 @@ def check_run(
     """
     run_checks = checks(algorithm, params, problem)
     all_metrics = {**(options.pop("metrics", None) or {}), NAME: metric(run_checks, every)}
+    all_metrics = answer.extra_metrics(algorithm, problem, every, all_metrics, options.get("run_dir")) | all_metrics
     result = run.run(algorithm, params, data, metrics=all_metrics, **{"watch": Watch(run_checks)} | options)
     summary = _summary_of(algorithm, params, result, verdicts(run_checks, result.history[NAME][1]), problem)
     if not isinstance(options.get("run_dir"), Scratch | None):

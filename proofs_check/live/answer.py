@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
+from functools import cached_property
+from typing import Any
 
 import numpy as np
 
-from elastic_jax import bands
+from elastic_jax import bands, metrics
 from elastic_jax._core import descriptions
 from elastic_jax._methods import view_gaps
 from elastic_jax._methods.declarations import describe_guess
-from elastic_jax.base import Constants
+from elastic_jax.base import Algorithm, Constants, Problem
 from elastic_jax.drops import DropModel
 from elastic_jax.routes._route import UNDECLARED
 from elastic_jax.run import Result, _doubts
-from proofs_check.live import carried, growth, routed, trusted
+from elastic_jax.run._scratch import Scratch
+from elastic_jax.run._storage import run_folder
+from proofs_check.live import carried, growth, routed, theorem, trusted
 from proofs_check.live.variant import Variant, declared_distance, fraction_lost, is_out_of_reach, promised
 from proofs_check.live.verdict import Verdict
 
@@ -26,10 +30,24 @@ COUNTED = {
     "vacuous": ("could not have failed",) * 2,
     "skipped": ("does not apply", "do not apply"),
 }
+CURVATURE = "curvature_distance"
+"""The name of the metric of C in a checked run."""
 ASSUMPTIONS = (
     "if the losses are L-smooth and bounded below, α ≤ 1/L, and, given the past, the workers' gradients are "
     "independent, unbiased and of bounded variance"
 )
+
+
+def extra_metrics(
+    algorithm: Algorithm, problem: Problem | None, every: int, names: Container[str], run_dir: Any
+) -> dict[str, metrics.Metric]:
+    """Return the metrics of C and of the rate, for a run that has those in `names`; a stored run keeps its own."""
+    if isinstance(run_dir, Scratch):  # it does not record which metrics its run began with
+        return {}
+    added = {CURVATURE: metrics.curvature_distance(metrics.coprime_interval(algorithm))}
+    if problem is not None and theorem.is_wanted(algorithm, problem.constants, names):
+        added[theorem.NAME] = theorem.rate_sums(problem, every)
+    return run_folder.drop_newer_metrics(added, run_dir, *added)
 
 
 class Answer:
@@ -50,7 +68,7 @@ class Answer:
         self.verdicts = verdicts
         self.largest = largest
         self.limits = limits
-        self.smoothness = constants.smoothness
+        self.constants = constants
         self.counts = Counter(verdict.verdict for verdict in verdicts)
 
         self.steps, self.values = result.history[carried.NAME]
@@ -93,6 +111,28 @@ class Answer:
     def is_consistent(self) -> bool:
         """Whether the run is shown to be elastically consistent."""
         return not (self._why_no_theorem() or self._why_not_established())
+
+    @property
+    def curvature_distance(self) -> float | None:
+        """The mean of C over seeds and over the last quarter of the run; None if it was not measured."""
+        if CURVATURE not in self.result.history:
+            return None
+        steps, values = self.result.history[CURVATURE]
+        return float(np.mean(values[..., steps >= 0.75 * steps[-1]], dtype=float))
+
+    @cached_property
+    def rate(self) -> theorem.Rate | str:
+        """The theorem, evaluated over the run; or why that was not possible, which is "" if no theorem applies."""
+        if self._why_no_theorem() or self._why_no_rate() or _discards_residual(self.variant):
+            return ""
+        num_averaged = self.variant.algorithm.num_workers if self._is_parallel() else 1
+        if not self._is_parallel() and self.constants.heterogeneity != 0:
+            return "It is not evaluated, since the problem does not declare that its workers have the same data."
+        return (
+            theorem.evaluate(self.result.history, self.constants, num_averaged)
+            if CURVATURE in self.result.history
+            else ""
+        )
 
     def _describe_steps(self) -> Iterator[str]:
         if self.counts["violated"]:
@@ -158,6 +198,11 @@ class Answer:
                 yield f"In root mean square{', weighted by α' if self.variant.not_sgd else ''}, B = {constant}."
             if (num_seeds := len(self.sums["loss"])) > 1:
                 yield f"These estimate expectations: means over {num_seeds} seeds, with 95 % intervals."
+
+        if (curvature := self.curvature_distance) is not None and np.isfinite(curvature):
+            is_late = self.steps >= 0.75 * self.steps[-1]
+            loss = np.average(self.per_step("loss")[is_late], weights=np.diff(self.steps, prepend=-1)[is_late])
+            yield f"Last quarter: the loss is {loss:.3g}, and ‖x − v‖² times curvature C = {curvature:.2g}."
 
         covers_all_steps = carried.DISTANCES in self.values
         where = (
@@ -259,23 +304,35 @@ class Answer:
             "consistent."
         )
 
-    def _describe_theorem(self) -> str:
+    def _is_parallel(self) -> bool:
+        return bool(np.all(self.per_step("num_parallel") == 1))
+
+    def _why_no_rate(self) -> str:
+        """Return why the step size or the kind of steps rules out a rate; "" if neither does."""
         step_size = self.variant.step_size
         if callable(step_size):  # the largest α of a schedule, from at most 100 of the measured steps
             stride = len(self.steps) // 100 + 1
             step_size = max(float(step_size(t)) for t in self.steps[::stride])
-        if self.smoothness and step_size * self.smoothness > 1:
-            return f"No convergence theorem applies: α = {step_size:.3g} is above 1/L = {1 / self.smoothness:.3g}."
-
-        noise = " The compressor is unbiased, and adds to that variance." if _discards_residual(self.variant) else ""
-        if np.all(self.per_step("num_parallel") == 1):
-            return f"The rate of SGD plus a term in the measured distances (EC:X8) applies {ASSUMPTIONS}.{noise}"
-        if np.all(self.per_step("num_single") == 1) and not self.variant.not_sgd:
-            return f"For workers with the same data, the rate for single steps (EC:X7) applies {ASSUMPTIONS}.{noise}"
+        smoothness = theorem.smoothness(self.result.history, self.constants)
+        if smoothness and step_size * smoothness > 1:
+            return f"No convergence theorem applies: α = {step_size:.3g} is above 1/L = {1 / smoothness:.3g}."
+        if self._is_parallel() or (np.all(self.per_step("num_single") == 1) and not self.variant.not_sgd):
+            return ""
         return (
             "No rate is concluded: that needs the mean gradient of all workers in every step, or a single gradient "
             "and a constant α."
         )
+
+    def _describe_theorem(self) -> str:
+        if reason := self._why_no_rate():
+            return reason
+        noise = " The compressor is unbiased, and adds to that variance." if _discards_residual(self.variant) else ""
+        rate = (
+            "The rate of SGD plus a term in the measured distances (EC:X8)"
+            if self._is_parallel()
+            else "For workers with the same data, the rate for single steps (EC:X7)"
+        )
+        return f"{rate} applies {ASSUMPTIONS}.{noise}\n{self.rate}".strip()
 
 
 def _discards_residual(variant: Variant) -> bool:

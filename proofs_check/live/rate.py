@@ -1,4 +1,4 @@
-"""Compute what EC:X7 says about a run of the library, from constants that the run has measured.
+"""Compute what EC:X7 says about any `run.run`, from constants that it has measured. `check_run` uses `theorem` instead.
 
     measured = {
         live.TERMS: live.rate_terms(10), "grad_variance": metrics.grad_variance(10),
@@ -56,7 +56,8 @@ def rate(algorithm: Algorithm, history: Mapping[str, tuple[np.ndarray, Any]]) ->
 
     Args:
         algorithm: of the run.
-        history: `Result.history`, with the metrics in `NEEDED`, and `grad_norm_sq` for the left side.
+        history: `Result.history`, with the metrics in `NEEDED`, and for the left side `grad_norm_sq`, measured
+            in every step: a few samples would give the start far too much weight.
     """
     skipped = GRADIENTS.skipped
     if missing := [name for name in NEEDED if name not in history]:
@@ -97,9 +98,8 @@ def rate(algorithm: Algorithm, history: Mapping[str, tuple[np.ndarray, Any]]) ->
         weights=np.ones((1, 1)),
     )
     claimed = float(nonconvex.sharp_bound(run, distance_sq / num_steps / step_size**2))
-    measured = (
-        float(mean_over_seeds("grad_norm_sq")[:-1].mean()) if "grad_norm_sq" in history and num_steps > 1 else None
-    )
+    has_all_slopes = "grad_norm_sq" in history and len(history["grad_norm_sq"][0]) > num_steps
+    measured = float(mean_over_seeds("grad_norm_sq")[:-1].mean()) if has_all_slopes else None
     assumed = conditions(smoothness, num_active=algorithm.num_workers)
     return Bound(GRADIENTS.id, GRADIENTS.what, claimed, measured, assumed, "")
 

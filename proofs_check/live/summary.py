@@ -15,7 +15,7 @@ from elastic_jax._io import files, texts
 from elastic_jax.base import Algorithm, Constants, Params, Problem
 from elastic_jax.run import Result
 from proofs_check import listing
-from proofs_check.live import carried, routed
+from proofs_check.live import carried, routed, theorem
 from proofs_check.live.answer import Answer
 from proofs_check.live.variant import Variant, promised
 from proofs_check.live.verdict import Verdict, as_json
@@ -76,6 +76,16 @@ class Summary:
     def bound_in_updates(self) -> float | None:
         """The `distance_in_updates` that the variant's route allows; None without one."""
         return float(self.answer.root_ratio("bound_sq").middle) if self.answer and self.answer.has_bound else None
+
+    @property
+    def curvature_distance(self) -> float | None:
+        """C of `metrics.curvature_distance`, loss units: its mean over the last quarter; None if not measured."""
+        return self.answer and self.answer.curvature_distance
+
+    @property
+    def rate(self) -> theorem.Rate | None:
+        """The convergence theorem, evaluated over the run; None if it does not apply, or L or σ² is unknown."""
+        return self.answer.rate if self.answer and not isinstance(self.answer.rate, str) else None
 
     @property
     def constant(self) -> float | None:
@@ -139,15 +149,20 @@ class Summary:
         return figure
 
     def save(self, folder: Path | str) -> None:
-        """Write proofs.json, and the figure as consistency.png and .pdf; of several processes, only the first does."""
+        """Write proofs.json, the figure as consistency.png and .pdf, and likewise a `rate` as rate.png.
+
+        Of several processes, only the first writes.
+        """
         from elastic_jax import figures
 
         if jax.process_index() == 0:
             path = files.expand_path(folder)
             names = "constant", "bound", "reason", "distance_in_updates", "bound_in_updates", "is_consistent"
-            answer = {name: getattr(self, name) for name in names}
+            answer = {name: getattr(self, name) for name in (*names, "curvature_distance")}
             with figures.paper():
                 figures.save_twice(self.draw(), path / "consistency")
+                if self.rate:
+                    figures.save_twice(self.rate.draw(), path / "rate")
             record = {"proofs": as_json(self.verdicts), "consistency": answer}
             (path / "proofs.json").write_text(texts.as_json(record), encoding="utf-8")
 

@@ -30,7 +30,7 @@ from jax.sharding import Mesh
 from elastic_jax import processes
 from elastic_jax._compat import old_records
 from elastic_jax._compat.format_1 import strip_entries
-from elastic_jax._core import checksums, descriptions
+from elastic_jax._core import arguments, checksums, descriptions
 from elastic_jax._engine import packing
 from elastic_jax._io import files
 from elastic_jax._reports import provenance
@@ -294,6 +294,13 @@ def read_config(path: Path) -> dict[str, Any] | None:
         raise
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise ValueError(f"{path} cannot be read ({error}); restore it, or use another folder") from error
+
+
+def drop_newer_metrics(metrics: dict[str, Any], run_dir: Path | str | None, *newer: str) -> dict[str, Any]:
+    """Leave out the `newer` metrics that a stored run was begun without, since a resumed run keeps its metrics."""
+    config = None if run_dir is None else read_config(arguments.folder("run_dir", run_dir) / CONFIG)
+    stored = metrics if config is None else config["run"].get("metrics", {})
+    return {name: metric for name, metric in metrics.items() if name in stored or name not in newer}
 
 
 def read_run_record(folder: Path | None) -> dict[str, Any] | None:
