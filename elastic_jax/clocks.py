@@ -5,8 +5,6 @@ the time of one gradient; times of different workers and gradients are independe
 such times.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

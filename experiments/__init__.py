@@ -4,8 +4,6 @@ A script has `SIZES` (its `Config` for smoke, small and paper) and `main(config,
 registered by an import line in this module, and imported when it is first used.
 """
 
-from __future__ import annotations
-
 import importlib
 import pkgutil
 from types import ModuleType

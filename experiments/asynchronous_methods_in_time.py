@@ -18,8 +18,6 @@ Each method uses the smallest step size, from a grid of powers of 2, that reache
 time on separate seeds. B = K = n/4.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial

@@ -16,8 +16,6 @@ The two differ in several ways at once, so each is changed alone, at equal numbe
 All workers draw from the same data, and each job has a new AdamW state. Intervals are over paired seeds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial

@@ -16,8 +16,6 @@ than half of the curvature. The gap f(x) - f* is measured in the last tenth of a
 which all methods share; gaps are geometric means over them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache, partial

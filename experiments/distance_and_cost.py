@@ -17,8 +17,6 @@ settings, their rank correlation is at least 0.7, and C is within a factor of 4 
 harmful settings. A setting is harmful if its excess is above 5 % of the twin's loss.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial

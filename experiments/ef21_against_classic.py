@@ -9,8 +9,6 @@ Nothing is inferred: the settings are those of the authors' code. Their start is
 compared with the spread of our starts. One departure: the first worker gets the example left over, not the last.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial

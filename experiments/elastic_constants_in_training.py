@@ -17,8 +17,6 @@ larger ones shrinks more slowly. So B counts as growing only if both B and B_t /
 ‖g‖² in the same steps.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -6,8 +6,6 @@ is known, for the models and methods of two papers. The result is the smallest b
 suffices; neighbours differ by 21 %.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path

@@ -16,8 +16,6 @@ ends after 1350 seconds. Figure 10 is reproduced by updates, because the paper's
 in its caption.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import cache, partial

@@ -11,8 +11,6 @@ over all steps and workers) and inserted into the bound that each variant declar
 max_i (mean over seeds of ‖x_t - v_t^i‖²)^½ / α.
 """
 
-from __future__ import annotations
-
 import csv
 import importlib
 import inspect

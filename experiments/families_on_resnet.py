@@ -11,8 +11,6 @@ Accuracies are those of x, which includes what error feedback holds back. There 
 point mean nothing. Distances are root mean squares of ‖x - v‖, and their bound is that by missed updates, EC:P11.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, replace

@@ -9,8 +9,6 @@ Nothing is inferred: all settings are those of their code. One departure: the wo
 parameters after the update, and theirs before it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial

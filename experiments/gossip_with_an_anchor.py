@@ -11,8 +11,6 @@ Workers with different data train a convolutional network (`swarm_training`). Ea
 on a validation split. Seeds are paired: the same start and the same mini-batches.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path

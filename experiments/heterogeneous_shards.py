@@ -15,8 +15,6 @@ are judged by the final x: its training loss, with equal weight for all examples
 loses is its loss minus that of synchronous SGD on the same splits, which excludes what all methods lose.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial

@@ -16,8 +16,6 @@ means, some exceed a bound that is attained, and the largest ones are picked. So
 together with 95 % (Bonferroni over sweeps, values, problems and workers).
 """
 
-from __future__ import annotations
-
 import math
 from collections import ChainMap
 from collections.abc import Mapping

@@ -17,8 +17,6 @@ the mean changes, so that of its algorithm 1 stays: differences from the server'
 workers. A lost one counts as 0.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial

@@ -7,8 +7,6 @@ file. Workers take H full-gradient steps of size 1/L from 0, and average. Nothin
 Inferred by fitting, since the paper does not give them: 20 workers, L = mean ‖a‖²/4, and λ = L/N for N examples.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -18,8 +18,6 @@ training, and the value that each method declares for plain SGD, both in norms o
 does either show which method has the higher perplexity?
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cache, partial

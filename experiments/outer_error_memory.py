@@ -11,8 +11,6 @@ The text is LibreOffice's help in English and German. Workers have windows from 
 Size paper trains on an English dictionary, and on different parts of it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import partial

@@ -15,8 +15,6 @@ held-out images: first the inner rate with the published outer rate, then the ou
 including synchronous training, has its own inner rate. The other periods and the variants use the rates of H = 50.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial

@@ -16,8 +16,6 @@ layers or after 6,000 steps with six stages (github.com/marin-community/marin, i
 are of AdamH, another variant of Adam.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace

@@ -9,8 +9,6 @@ These are the settings of the authors' notebook. Inferred from code that builds 
 has that seed, and the others have ours. The baseline is gradient descent, with one step of size 1/L in each round.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial

@@ -13,8 +13,6 @@ their bits count. Seconds are simulated: a step takes `compute`, and a meeting t
 worker sends over `bandwidth`, in both directions at once. All workers are equally fast and do not wait.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import partial

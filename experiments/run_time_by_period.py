@@ -6,8 +6,6 @@ size 0.04, determine the compute time of a step and the bandwidth. `local_sgd` t
 `metrics.total_seconds` predicts the other four. Only τ = 4 tests how the time depends on τ; the others repeat a period.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial

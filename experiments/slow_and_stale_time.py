@@ -20,8 +20,6 @@ bands of Student's t, but converge slowly, and a worker that continues computing
 finite time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial

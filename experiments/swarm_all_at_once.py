@@ -9,8 +9,6 @@ SGD does, a smaller step size reaches a smaller error; a bias would show as an e
 is then trained (`swarm_training`), also by large-batch SGD, each method with its own step size.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial

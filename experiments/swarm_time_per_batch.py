@@ -18,8 +18,6 @@ The experiment does not ask how much progress a batch makes. A claim is judged b
 simultaneous if many are judged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import cache, partial

@@ -17,8 +17,6 @@ Other values of α, from half to sixteen times the paper's, show where a run div
 second half, on all training data, is above f(x_0).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import cache, partial

@@ -10,8 +10,6 @@ runs define them. To register a statement, import it in its family's `__init__`.
 `checked(tx)` does what `check_run` does in your own loop, for a transformation of `elastic_jax.as_optax`.
 """
 
-from __future__ import annotations
-
 import importlib
 import pkgutil
 import re

@@ -4,8 +4,6 @@ Each argument is tested alone, because two of them can hide each other's effect.
 schedule, on fixed gradients that move the views as far from x_t as possible.
 """
 
-from __future__ import annotations
-
 import inspect
 import warnings
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Runs that statements share, kept in a temporary file: in memory, those of all settings take several gigabytes."""
 
-from __future__ import annotations
-
 import functools
 import os
 import tempfile

@@ -16,8 +16,6 @@ cannot be tested without such a limit on one side: a run that is too rare to be 
 docs/own_statement.md has the conditions for an upper limit, and docs/verdicts.md the allowance for rounding.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

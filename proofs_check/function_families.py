@@ -5,8 +5,6 @@ worker and step, and a starting point. A `Family` says how its functions are eva
 that a program is compiled once for a family, and a search can differentiate with respect to them.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """The hardest instances of declared bounds, as cases for statements. `worst_cases.bounds` finds and stores them."""
 
-from __future__ import annotations
-
 import functools
 import json
 from collections.abc import Callable, Iterator, Mapping

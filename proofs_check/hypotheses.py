@@ -1,7 +1,5 @@
 """Assumptions of statements, tested on the run itself or on the constants of the problem."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -6,8 +6,6 @@ noise of two    f(x) = Σ_j h_j x_j² / 2 with |h_j| <= L = 1, and gradients ∇
 noise of three  the same with three workers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, NamedTuple

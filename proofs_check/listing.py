@@ -1,7 +1,5 @@
 """List the statements, with a sentence for each, and search them for words."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from types import ModuleType

@@ -5,8 +5,6 @@ message by message. The state of the algorithm, which keeps sums and counts, is 
 messages, it is drawn again from the recorded updates of each run.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Mapping
 from typing import Any

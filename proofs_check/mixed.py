@@ -9,8 +9,6 @@ Nothing depends on the name of a variant. The state of the algorithm is not used
 Claims can read `rows` and the values in `NAMES`.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Mapping
 from functools import partial

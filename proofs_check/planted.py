@@ -4,8 +4,6 @@ A check that no bug can trip proves nothing, and bounds have slack. So each stat
 detect.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Run statements and report the results as a table, as plain data and as an exit status."""
 
-from __future__ import annotations
-
 import ctypes
 import functools
 import gc

@@ -1,7 +1,5 @@
 """Run a traced program with some of its operations replaced."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any

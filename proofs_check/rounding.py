@@ -7,8 +7,6 @@ error. How far the result moves is then far more than its own error. This is an 
 Source: D. S. Parker, Monte Carlo arithmetic, UCLA, technical report CSD-970002, 1997 (recalled).
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 from functools import partial

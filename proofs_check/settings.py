@@ -3,8 +3,6 @@
 Nothing depends on the name of a variant. The signature of its `build` determines which parts it takes.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 from collections.abc import Callable, Iterator, Mapping

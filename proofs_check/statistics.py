@@ -14,8 +14,6 @@ Constants in the claim (M, σ) must not be estimated from the tested runs. They 
 seeds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ Each entry of each array gets a level, such as its degree as a polynomial in the
 known here gets the worst level, so a fact can be missed, but not invented.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial, reduce
 from typing import Any, NamedTuple

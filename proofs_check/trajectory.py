@@ -6,8 +6,6 @@ samples] that `base.split_key` takes: the schedule is one for all runs and indep
 (oblivious).
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 from collections.abc import Mapping

@@ -7,8 +7,6 @@ at every v. Parameters are one array or a list of consecutive layers. The coin i
 all 2^T sequences. All objectives share one formula with coefficients, so each variant compiles only once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

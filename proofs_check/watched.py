@@ -6,8 +6,6 @@
 `case` is a `claims.Recording`, so claims about it are functions of `case.runs`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from types import SimpleNamespace

@@ -11,8 +11,6 @@ None of these runs was used to make the rules. Their labels do not use what the 
 Candidates that do not earn their label are left out, and the first 30 of each kind count.
 """
 
-from __future__ import annotations
-
 import itertools
 import warnings
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The record of an algorithm in run folders of format 1: the names of its functions, and what is bound to them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Modules that have moved: imports from their former place still work, with a warning."""
 
-from __future__ import annotations
-
 import importlib
 import itertools
 import sys

@@ -1,7 +1,5 @@
 """Checkpoints of earlier versions: the names of their leaves, and the checksums of format 3, one for each worker."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from typing import Any

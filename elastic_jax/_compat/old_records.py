@@ -1,7 +1,5 @@
 """Records of runs without "asked", which earlier versions wrote: what can be compared with today's."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Mapping
 from functools import partial

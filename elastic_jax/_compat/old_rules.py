@@ -4,8 +4,6 @@ The variant declares `CORRECTED = {argument: value that gives the old rule}`. A 
 computed by that rule. When it is written again, it lists the argument under "old_rules".
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Mapping
 from functools import partial

@@ -1,7 +1,5 @@
 """Variants without `INVARIANTS` keep the checks that version 0.4 chose by the names of their fields and arguments."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any

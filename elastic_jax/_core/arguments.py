@@ -4,8 +4,6 @@ Arguments are checked when something is built, before anything is compiled, so t
 error inside JAX.
 """
 
-from __future__ import annotations
-
 import difflib
 import inspect
 import math

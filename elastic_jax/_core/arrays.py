@@ -1,7 +1,5 @@
 """Functions that make arrays without compiling a program; JAX's own compile one for each shape."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence, Set
 from typing import Any
 

@@ -5,8 +5,6 @@ that module whose arguments are literals or such calls. The module's name may st
 'compressors.top_k(1/64)'. Nothing else is evaluated, except arithmetic on numbers.
 """
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import copy

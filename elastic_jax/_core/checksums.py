@@ -4,8 +4,6 @@ CRC-32 is linear: crc(A B) = shift(crc(A), len(B)) xor crc(B), as in `crc32_comb
 is contiguous in the whole array adds a term of its own, and each process computes the terms of the pieces that it has.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 import zlib

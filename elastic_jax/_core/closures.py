@@ -1,7 +1,5 @@
 """Settings of optax optimisers, which are stored only in the closures of their functions."""
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 from collections.abc import Callable, Iterator, Mapping

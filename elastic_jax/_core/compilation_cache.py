@@ -8,8 +8,6 @@ JAX executes what it finds in the cache, so the folder is created with mode 0700
 read is closed to them. It is not used if another user could write to it or replace it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import importlib

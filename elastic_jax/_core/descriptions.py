@@ -5,8 +5,6 @@ A part remembers the call that made it, so that its record has only public names
     as_record(delays.uniform(4))        {"part": "delays.uniform", "max_delay": 4, "min_delay": 0}
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 from collections.abc import Callable, Mapping

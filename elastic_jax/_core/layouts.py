@@ -4,8 +4,6 @@ The rules read only shapes, dtypes and flax's boxes. So parameters, gradients, m
 whatever the tree that holds them.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Callable

@@ -4,8 +4,6 @@ An argument has the same limit wherever its name is used, unless its check gives
 can still have a product that does not fit into memory. Code that allocates such a product calls `check_memory` first.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import re

@@ -4,8 +4,6 @@ Optimisers are written for one run on one machine. Here each worker has its own 
 run, and others skip steps. So their random keys must differ, and their schedules must follow the steps of the run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import lru_cache, partial
 from typing import Any, NamedTuple, TypeAlias

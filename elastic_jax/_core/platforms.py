@@ -1,7 +1,5 @@
 """The kind of device that a program is for. All code that differs between CPUs and accelerators asks here."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any

@@ -6,8 +6,6 @@ But such operations treat each entry of the parameters separately. If the rows a
 receives less than its own rows in each direction, whatever n.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from functools import partial

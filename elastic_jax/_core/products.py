@@ -4,8 +4,6 @@ By default, recent GPUs round float32 factors to TF32 and TPUs round them to bfl
 is fine for the layers of networks, which do not use these functions.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Operations on every leaf of any tree, such as examples, shapes or results. `stacked` has those for workers' rows."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

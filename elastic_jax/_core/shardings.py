@@ -1,7 +1,5 @@
 """Computing on a user's own mesh, whose axes can have any names and types."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -4,8 +4,6 @@ Eigenvalues are computed by Lanczos' method. If they are too close to 1, as for 
 inverse of I - W, whose factors then have few non-zeros. Both agree with a dense decomposition to about 1e-14.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Tracing of users' functions: once for all programs, and with JAX's own keys if they take no others."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 from functools import lru_cache, partial, wraps

@@ -1,7 +1,5 @@
 """The names and papers of methods, read from the source files: commands can list and resolve them without JAX."""
 
-from __future__ import annotations
-
 import ast
 import pkgutil
 import re

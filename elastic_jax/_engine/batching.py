@@ -6,8 +6,6 @@ or what is due once in a period is computed in every step. Equal values are foun
 Gain: 4 times, for a step of DiLoCo with top 5 %, a period of 25 and four seeds under `vmap`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 

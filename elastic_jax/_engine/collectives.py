@@ -9,8 +9,6 @@ In a group of g devices, each receives from each of the g - 1 others:
 In a collective-permute, a device receives S from its source. An asynchronous operation counts where it starts.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 import re

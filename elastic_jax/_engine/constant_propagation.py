@@ -4,8 +4,6 @@ Trying a program on some inputs would not show this: an optimiser with a warm-up
 1000, also begins with updates of 0. An operation that is not listed here has an unknown result.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Sequence
 from typing import Any, TypeAlias

@@ -30,8 +30,6 @@ function is correct, but gives permuted convolutions again, and `jax.vmap` of on
 Gain: 21 times, for the gradient of a small CNN in a loop.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any

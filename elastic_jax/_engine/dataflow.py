@@ -3,8 +3,6 @@
 A set of arguments is an integer, with one bit for each.
 """
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Sequence
 from functools import reduce

@@ -4,8 +4,6 @@ Nothing is computed or compiled. The leaves of a tree are sorted by name, which 
 program has the order of the forward pass.
 """
 
-from __future__ import annotations
-
 import functools
 import operator
 import re

@@ -1,7 +1,5 @@
 """Compile programs with XLA's GPU compiler, without a GPU. It comes with the extra `gpu-compiler`."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any

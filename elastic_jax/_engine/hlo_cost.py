@@ -13,8 +13,6 @@ Here
 The figures tell how work grows with the sizes of a run. They do not predict seconds: an addition counts like a cosine.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 import re

@@ -1,7 +1,5 @@
 """The computations and instructions in the text of a compiled program, `Compiled.as_text()`."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Reading traced programs: their equations, and the one walker by which all analyses evaluate them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, TypeVar

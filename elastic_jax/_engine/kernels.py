@@ -10,8 +10,6 @@ A GPU does without all this, since each pass of a loop would launch its own kern
 Gain: the first step of `sparta_sgd` with 100 leaves, which compiles, takes half as long as without the engine.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any

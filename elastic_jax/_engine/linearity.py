@@ -5,8 +5,6 @@ gradient. Terms without gradients, such as weight decay, are allowed. So are tes
 same result on all workers of a healthy run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Any

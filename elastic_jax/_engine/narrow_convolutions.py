@@ -7,8 +7,6 @@ Gain: about 2 times for the convolutions with 16 channels in a gradient of ResNe
 gradient, by profiles on one core of an Intel Xeon.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -4,8 +4,6 @@ The step is traced once more, with a marker on the gradients of each call. A cal
 not count. The program of the run itself does not have the markers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

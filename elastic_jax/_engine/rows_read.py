@@ -3,8 +3,6 @@
 Gain: a round of FedAvg with 10 of 1,000 clients on `data.batches` is 6 times as fast as without the engine.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 

@@ -7,8 +7,6 @@ places of each `argsort`. On a CPU, finding them takes a small part of the time 
 Gain: 6 times, for a round of FedAvg with 10 of 10,000 clients.
 """
 
-from __future__ import annotations
-
 import math
 from functools import partial
 

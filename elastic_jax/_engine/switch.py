@@ -3,8 +3,6 @@
 Each trick asks `is_on` while it is traced. JAX keeps the programs of the two settings apart.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import warnings

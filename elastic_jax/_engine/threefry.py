@@ -8,8 +8,6 @@ accelerators, so that a draw is one fused kernel.
 Gain: 3 times, for a step of `parameter_server_sgd` with 170 parameters and batches of 4.
 """
 
-from __future__ import annotations
-
 import math
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The options of XLA's compiler that the library sets. JAX does not guarantee them, so unknown ones are left out."""
 
-from __future__ import annotations
-
 import functools
 import os
 import shlex

@@ -1,7 +1,5 @@
 """Read the NAME=VALUE of all commands. The annotation or the default of NAME says what VALUE means."""
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import math

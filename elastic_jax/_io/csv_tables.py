@@ -6,8 +6,6 @@ table that can be read in two ways.
 docs/input.md has the rules that all tables follow.
 """
 
-from __future__ import annotations
-
 import contextlib
 import csv
 import itertools

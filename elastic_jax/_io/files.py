@@ -1,7 +1,5 @@
 """Paths as users write them, shared storage, checksums, and recognition of files that are not text."""
 
-from __future__ import annotations
-
 import codecs
 import errno
 import os

@@ -9,8 +9,6 @@ Versions differ in their columns, so these are found by their headings. Launcher
 log of NCCL appears between and inside them. Of the two times in a line, the first is read: that out of place.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import warnings

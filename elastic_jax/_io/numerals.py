@@ -4,8 +4,6 @@ Only cells such as 1,250 and 1.250 can be read in two ways. The other cells of t
 they do not, such a cell next to a whole number is an error.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import warnings

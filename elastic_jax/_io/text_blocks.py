@@ -1,7 +1,5 @@
 """Text of a large file, some lines at a time, in the encodings and compressions of `texts`."""
 
-from __future__ import annotations
-
 import io
 import warnings
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 r"""Text files as saved by editors, Windows and spreadsheets, in any common encoding and compression; and JSON."""
 
-from __future__ import annotations
-
 import bz2
 import codecs
 import contextlib

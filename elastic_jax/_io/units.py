@@ -5,8 +5,6 @@ be read in two ways is refused: '10G' and '10gb' may be bits or bytes, '5m' minu
 thousand times more or less.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Where a measured curve reaches a value, and how well its measurements determine that place."""
 
-from __future__ import annotations
-
 import numpy as np
 
 ROUGH = 0.2

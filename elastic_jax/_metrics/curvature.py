@@ -5,8 +5,6 @@
 H v is the derivative of ∇f(x + ε v) with respect to ε, so that H itself is never formed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import jax

@@ -1,7 +1,5 @@
 """The distance of the views in units of updates, and the bounds of a variant's route, over the steps of a run."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import jax.numpy as jnp

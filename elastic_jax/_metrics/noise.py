@@ -20,8 +20,6 @@ batch normalisation the mean of g^i is not ∇f_i of any fixed function.
 σ² also gives the part of ‖(1/n) Σ_i g^i‖² that is not noise: ‖∇f‖² ≈ ‖(1/n) Σ_i g_t^i‖² - σ²/n.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import jax

@@ -8,8 +8,6 @@ and the alignment is the cosine of the angle between Δ and m before the update.
 so it is old minus new as well. Fragments of the parameters are compared at their own updates.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import jax

@@ -4,8 +4,6 @@ In a round, worker i moves by Δ^i, the sum of its updates. With synchronous met
 methods, it is the steps between two averagings.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

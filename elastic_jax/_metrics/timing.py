@@ -17,8 +17,6 @@ collective operation of step t has ended, which is also T_{t+1}.
 A run keeps all times relative to T_t, so that float32 resolves them however long it is.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Texts that are short in printed tables and legends, and whole in JSON and CSV files."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

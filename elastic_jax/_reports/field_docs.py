@@ -1,7 +1,5 @@
 """The docstrings of the fields of dataclasses."""
 
-from __future__ import annotations
-
 import ast
 import dataclasses
 import functools

@@ -1,7 +1,5 @@
 """Fonts for the characters of a figure that its own font does not have."""
 
-from __future__ import annotations
-
 import re
 import warnings
 from functools import cache

@@ -1,7 +1,5 @@
 """Text for LaTeX that compiles with pdfLaTeX without packages, and shows every character."""
 
-from __future__ import annotations
-
 import itertools
 import re
 import unicodedata

@@ -1,7 +1,5 @@
 """The origin of a result: machine, commit and versions."""
 
-from __future__ import annotations
-
 import os
 import platform
 import subprocess

@@ -1,7 +1,5 @@
 """The field's terms for labels that JSON values, CSV files and run folders spell otherwise, and must keep."""
 
-from __future__ import annotations
-
 import re
 
 TERMS = {

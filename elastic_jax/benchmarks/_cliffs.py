@@ -4,8 +4,6 @@ Many clients, several seeds or a metric should cost what they need. Each case me
 public functions and commands, and bounds the ratio of their medians.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """Time from the start of a command to its result: whole commands, each in its own process."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

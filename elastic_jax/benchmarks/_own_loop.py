@@ -1,7 +1,5 @@
 """A user's jitted, donated step with AdamW on the CNN: through `as_optax`, or local SGD written by hand."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

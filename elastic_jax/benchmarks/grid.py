@@ -3,8 +3,6 @@
 That loop consists of n hand-written, jitted, donated optax steps, called from one or two threads.
 """
 
-from __future__ import annotations
-
 import operator
 import threading
 import time

@@ -3,8 +3,6 @@
 An event is a gradient that arrives; schedules are simulated with and without training.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial

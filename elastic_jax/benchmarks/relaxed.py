@@ -4,8 +4,6 @@ Delays, drops, crashes, barriers and reads may make a step up to a fifth slower.
 its own selection, which is measured separately.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Mapping
 from functools import partial

@@ -3,8 +3,6 @@
 Other load on the machine then slows all of them equally.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from statistics import median

@@ -3,8 +3,6 @@
 Inputs are random numbers in the shape of the data sets, since the cost of a step does not depend on their values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, NamedTuple

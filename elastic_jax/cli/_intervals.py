@@ -1,7 +1,5 @@
 """Choose how often `train` and `sweep` measure the objective, which needs a pass over all training data."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from pathlib import Path

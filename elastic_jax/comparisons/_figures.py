@@ -1,7 +1,5 @@
 """The curves of runs and sweeps."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable, Mapping, Sequence
 

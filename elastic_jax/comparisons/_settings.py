@@ -1,7 +1,5 @@
 """Settings of stored runs as short text."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Examples in a table: a line each, with its features, its target, and optionally its worker."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import re

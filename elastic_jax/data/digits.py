@@ -3,8 +3,6 @@
 Source: E. Alpaydin, C. Kaynak, "Optical recognition of handwritten digits", UCI, 1998 (recalled).
 """
 
-from __future__ import annotations
-
 import gzip
 import importlib.util
 from pathlib import Path

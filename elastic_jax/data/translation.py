@@ -1,7 +1,5 @@
 """Load sentence pairs as rows of tokens for `problems.transformer`."""
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Sequence

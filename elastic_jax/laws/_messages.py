@@ -1,7 +1,5 @@
 """Laws about reads and messages: ages of views, delays, periods, bits."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import jax

@@ -1,7 +1,5 @@
 """Half precision: rounding errors do not accumulate."""
 
-from __future__ import annotations
-
 import jax
 import jax.numpy as jnp
 from jax import lax

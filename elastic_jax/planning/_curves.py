@@ -1,7 +1,5 @@
 """Loss curves, and the time in which a method reaches a loss."""
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The time of a round in which layers are sent during the backward pass."""
 
-from __future__ import annotations
-
 
 def round_by_layers(
     period: int,

@@ -1,7 +1,5 @@
 """The methods of a plan: variants with their arguments, checked before anything is simulated."""
 
-from __future__ import annotations
-
 import importlib
 import inspect
 import warnings

@@ -1,7 +1,5 @@
 """The shapes of a model."""
 
-from __future__ import annotations
-
 import jax
 
 from elastic_jax import problems, stacked

@@ -1,7 +1,5 @@
 """Faults of a user's loss and measures that would silently give wrong numbers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any

@@ -3,8 +3,6 @@
 Parameters are float32 unless the caller converts them. Modules compute in the dtype of their parameters.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

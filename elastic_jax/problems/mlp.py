@@ -5,8 +5,6 @@
 This is the smallest non-convex neural network here. A step takes microseconds, so use it for sweeps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import jax

@@ -3,8 +3,6 @@
 A vector has a single leaf, so operations that draw or select per leaf compile in a fraction of the time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import jax

@@ -5,8 +5,6 @@ A seed is one order within the labels, one schedule and one choice of samples. A
 that rules are compared in pairs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import lru_cache, partial
 from typing import Any, NamedTuple

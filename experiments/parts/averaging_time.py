@@ -12,8 +12,6 @@ Workers do not compute in the meantime: x_t exists after t steps and ⌊t / τ�
 but not transfer: without latency it takes n / (n - 1) times as long as an all-reduce.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import numpy as np

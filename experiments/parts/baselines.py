@@ -1,7 +1,5 @@
 """Check that the baseline of a comparison has learnt: networks that only guess are all equally accurate."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable, Iterable
 from typing import Any

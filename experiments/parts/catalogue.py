@@ -5,8 +5,6 @@
 `experiments.parts.pages` writes the other entries, from the stored answers.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import zlib

@@ -4,8 +4,6 @@ An example is z = c_k + 0.5 ε, with ε standard gaussian and c_k one of K unit 
 are dealt to the classes in equal numbers. Source: the notebook of google-deepmind/asyncdiloco.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from elastic_jax import data

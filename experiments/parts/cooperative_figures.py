@@ -18,8 +18,6 @@ Not given, and chosen here: batch normalisation, one dense layer, flax's initial
 replacement, and the graph for each ζ, see `ways_of_mixing.ring_with`.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass

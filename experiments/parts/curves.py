@@ -1,7 +1,5 @@
 """Read curves up to their ends, and average over parts of them. Their points are on axis 1: [S, T, ...]."""
 
-from __future__ import annotations
-
 import numpy as np
 
 

@@ -1,7 +1,5 @@
 """Save the figure of an experiment in the style that was asked for, under its question and a caption."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterator, Mapping

@@ -3,8 +3,6 @@
 Their pieces answer another question than today's, so they cannot be continued. They are shown, and left as they are.
 """
 
-from __future__ import annotations
-
 import json
 import zlib
 from dataclasses import fields, replace

@@ -4,8 +4,6 @@ An algorithm also omits lost gradients from its own global parameters, so its vi
 with this sequence, the missing gradients become visible.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Say in the title of a panel which of its curves lie under others."""
 
-from __future__ import annotations
-
 import textwrap
 
 import numpy as np

@@ -9,8 +9,6 @@ Several problems can be combined into one, whose parameters are the trees of all
 them all on the same schedule, and each problem has its own leaves.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 

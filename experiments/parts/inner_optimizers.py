@@ -4,8 +4,6 @@
 keeps one for the whole run. With `renewed` and `scheduled`, they do not differ in this.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

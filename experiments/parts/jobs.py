@@ -9,8 +9,6 @@ A piece that needs another one, such as the result of a search, asks for it whil
 in advance, and `--only` computes what it needs.
 """
 
-from __future__ import annotations
-
 import itertools
 import operator
 import os

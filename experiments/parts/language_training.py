@@ -5,8 +5,6 @@ setting. Data-parallel training takes one AdamW step on the mean gradient of all
 whose inner step is the gradient itself. Learning rates are constant, so a run stopped early equals a shorter run.
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace

@@ -16,8 +16,6 @@ Source: Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (reca
 et al., ByteScheduler, SOSP 2019 (recalled), for the cross-barrier and its order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

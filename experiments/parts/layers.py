@@ -5,8 +5,6 @@ the network, so the order is read off the program of the forward pass. So is the
 counts for the layer whose parameters it uses, or else for the last layer before it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Show the experiments of papers with their costs, and the fields of one experiment, in the terminal."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

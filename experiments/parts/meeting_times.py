@@ -26,8 +26,6 @@ Sources of the methods: `elastic_jax.algorithms`. The time model is specific to 
 can hide communication, and the time to encode messages.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple

@@ -21,8 +21,6 @@ compared: averaging all workers with period H is better than gossip in every ste
 changes, 1 - p replaces ζ² and b H replaces H, where rows contract by p over every b mixings.
 """
 
-from __future__ import annotations
-
 import itertools
 from typing import Any, NamedTuple
 

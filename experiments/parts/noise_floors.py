@@ -15,8 +15,6 @@ A server that applies one gradient per step, with α / n and exponential times, 
 Near a minimum every smooth f is such a quadratic, with its Hessian and the covariance of its gradients.
 """
 
-from __future__ import annotations
-
 import jax
 import jax.numpy as jnp
 import numpy as np

@@ -4,8 +4,6 @@ A run on another split only has other data. Each seed has its own split and its 
 not depend on the split: they are losses on all examples, with equal weights, and on held-out ones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path

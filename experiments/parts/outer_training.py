@@ -5,8 +5,6 @@ Data-parallel training takes one AdamW step on the mean gradient of all workers:
 step is the gradient itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from functools import cache, partial

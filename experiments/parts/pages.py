@@ -7,8 +7,6 @@ NAME.json, NAME.csv and NAME.png are a run's answer, points and figure. The text
 written by hand and kept. smoke/NAME.csv has the points of size smoke from the same code.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

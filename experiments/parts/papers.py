@@ -4,8 +4,6 @@ Verdicts come from the answers in docs/experiments. A figure agrees qualitativel
 quantitatively (`size`) if its published values could be results of ours.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Mapping, Sequence

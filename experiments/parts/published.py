@@ -14,8 +14,6 @@ were read off by colour. For noisy curves y is the mean over x ± `half_window`.
 single run.
 """
 
-from __future__ import annotations
-
 import csv
 from collections.abc import Sequence
 from functools import cache, partial

@@ -1,7 +1,5 @@
 """Estimate ratios over paired seeds, with bands."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from elastic_jax import bands

@@ -1,7 +1,5 @@
 """The usual recipe for ResNet-20 on CIFAR-10, as fields of an experiment's configuration."""
 
-from __future__ import annotations
-
 from typing import Any
 
 CIFAR: dict[str, Any] = {

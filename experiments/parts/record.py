@@ -4,8 +4,6 @@ The folder holds the configuration, which must be the same when it is opened aga
 piece. A piece is written completely or not at all. Only the number of seeds may grow; `jobs` shares out the pieces.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -15,8 +15,6 @@ All are points on the curves of vector drawings, so their error is that of the a
 curve is a single run.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """List a variant for each relaxation in Table 1 of arXiv 2001.05918 (recalled), and two without a bound."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

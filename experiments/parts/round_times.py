@@ -9,8 +9,6 @@ Each worker computes one gradient after the other, and has its own link. In a st
 Latency is neglected.
 """
 
-from __future__ import annotations
-
 import jax
 import jax.numpy as jnp
 import numpy as np

@@ -1,7 +1,5 @@
 """Run an algorithm for one or all seeds of a configuration."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

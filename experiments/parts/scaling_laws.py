@@ -5,8 +5,6 @@ loses, b(γ) = √γ / (1 - √γ). The laws are those that the variants declare
 Table 1) has a larger constant, it is listed as well.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

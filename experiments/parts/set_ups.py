@@ -5,8 +5,6 @@
 `set_ups.jsonl` has a line for each earlier set-up: the experiment's module, and the content of its config.json.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import sys

@@ -1,7 +1,5 @@
 """The fields of an experiment's configuration: show them, change them by `NAME=VALUE`, and tell what was changed."""
 
-from __future__ import annotations
-
 import dataclasses
 import difflib
 import math

@@ -6,8 +6,6 @@ x is all workers' parameters, one after the other; the block-diagonal M has a ro
 features of w8a are not 0, and on a CPU the product costs little more for eight runs under `jax.vmap` than for one.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any, NamedTuple
 

@@ -3,8 +3,6 @@
 Shards are padded to the length of the longest shard in all splits, by repeating them from their beginning.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache
 from typing import Any

@@ -1,7 +1,5 @@
 """Show which pieces of an experiment are done, running and left, with their values so far."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from pathlib import Path

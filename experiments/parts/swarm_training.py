@@ -10,8 +10,6 @@ step enters x with the weight 1/n in every method, so the same α is fair for al
 single gradients, which take n steps for each step of the others.
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ The step size is an argument of the program instead of a constant, so that one c
 the oracle returns α g, and the algorithm is built with a step size of 1.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial

@@ -4,8 +4,6 @@ Seeds run one after the other, so that a condition within a step executes only t
 a loop of its own, for steps that take microseconds; `trainer` uses the library's, which saves checkpoints.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple

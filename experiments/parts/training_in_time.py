@@ -4,8 +4,6 @@ Updates of different algorithms take different times. So each algorithm is measu
 evenly spaced in the logarithm, and every seed has its own seconds.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 from itertools import pairwise

@@ -4,8 +4,6 @@ The mean of n workers and v auxiliary rows moves by α n / (n + v) times the mea
 that is the same, so that workers with an anchor have a step size greater by (n + 1) / n.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Any

@@ -4,8 +4,6 @@ Workers compute gradients at their own parameters, but the theory is about x, th
 between the two losses is the cost of workers that differ.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 import jax

@@ -3,8 +3,6 @@
 No model is needed, and training cannot amplify rounding errors, since the gradients do not depend on our views.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping

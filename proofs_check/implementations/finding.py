@@ -1,7 +1,5 @@
 """The result of comparing a job with a method: as text, as plain data, and as a page."""
 
-from __future__ import annotations
-
 import io
 from dataclasses import dataclass, field, fields
 from html import escape

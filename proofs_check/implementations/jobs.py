@@ -1,7 +1,5 @@
 """The views and gradients of a recorded job, read one step at a time: from `Recorder`, or from `numpy.savez`."""
 
-from __future__ import annotations
-
 import json
 import math
 import zipfile

@@ -1,7 +1,5 @@
 """Methods that differ from a given one by one usual mistake. They are made from its bound arguments."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, TypeAlias

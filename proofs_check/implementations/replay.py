@@ -11,8 +11,6 @@ Adam divides by 1 - β₂ᵗ. Twins are replays whose gradients and workers' own
 step: all up, all down, or in turn. Averaging releases such errors at once, and an outer momentum enlarges them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
 

@@ -49,8 +49,6 @@ Checkpoints include the fingerprints, so that damage just before one is found wh
 none, the first step after it takes them, and does not compare the large tables with earlier ones.
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial

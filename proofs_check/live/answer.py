@@ -1,7 +1,5 @@
 """The answer about a checked run, in three parts: its steps, the distance of its views, and what follows."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Container, Iterator, Sequence
 from functools import cached_property

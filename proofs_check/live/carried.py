@@ -1,7 +1,5 @@
 """The checks of a run, and their running records: the worst step of each so far, and the first that violated it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial

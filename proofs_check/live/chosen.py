@@ -1,7 +1,5 @@
 """Choose the live checks of an algorithm: by its route, its invariants, its annotations and the types of its parts."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial

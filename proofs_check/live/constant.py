@@ -1,7 +1,5 @@
 """The constant B of a run, measured and promised, for plain SGD with a constant step size."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from elastic_jax.base import Algorithm, Params, PyTree

@@ -8,8 +8,6 @@ The gradients that this step reports must be g_i at the views that it reports. N
 and the check does not depend on how the step derives its keys.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ The library's routes multiply the parameters by the matrix themselves. This chec
 routes that call the same `mix` as their step. It mixes a few numbers for each worker, with the key of the step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import jax

@@ -3,8 +3,6 @@
 Both compare means over windows of steps, averaged over seeds. `python -m tools.growth` counts their errors.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import numpy as np

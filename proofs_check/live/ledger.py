@@ -1,7 +1,5 @@
 """The ledger that checks carry, so that a step need not read large tables: fingerprints of rows, and x_t."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from operator import attrgetter

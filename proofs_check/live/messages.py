@@ -5,8 +5,6 @@ sum with x_t - v_t^i; otherwise it compares what this step adds to the differenc
 argument `substitute` of the routes that name these checks says whether workers use stand-ins.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import jax

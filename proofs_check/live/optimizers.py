@@ -4,8 +4,6 @@ A route cannot see a fault in these states, since it takes the updates as they c
 says which arguments and fields are read.
 """
 
-from __future__ import annotations
-
 import jax
 import jax.numpy as jnp
 

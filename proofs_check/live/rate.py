@@ -10,8 +10,6 @@ The bound is 2 (f(x_0) - f(x_t))/(α t) + α² L² B² + α L σ²/n, with L the
 ‖x_s - v_s^i‖²/α² over all steps s < t. `recorded.bounds` has the proof, and says why the bound is only an estimate.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from types import SimpleNamespace
 from typing import Any, NamedTuple

@@ -13,8 +13,6 @@ Squared norms are sums over d numbers, computed in blocks. Their relative error 
 Mary, A new approach to probabilistic rounding error analysis, 2019).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import reduce
 from typing import Any, NamedTuple

@@ -5,8 +5,6 @@ the old one, entry by entry. So a view misses exactly the declared updates, and 
 weaken the comparison.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import jax

@@ -4,8 +4,6 @@ Each function compares two sides within a step t and returns a `Comparison`. `vi
 of the state are read by the roles that an invariant gives them; see `elastic_jax.invariants`.
 """
 
-from __future__ import annotations
-
 from functools import partial, reduce
 from typing import Any
 

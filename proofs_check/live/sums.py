@@ -1,7 +1,5 @@
 """Sums over steps, from which the answer about a run follows. Each measurement has those since the one before."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -9,8 +9,6 @@ the new state: XLA could not write a row in place if the old table were still ne
   moves as `Info` says between audits, so that an audit checks all steps since the one before it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """The parts and values that the checks of a run have taken on trust."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from elastic_jax import base

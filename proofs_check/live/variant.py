@@ -1,7 +1,5 @@
 """The declarations of a variant: its arguments, the fields of its state, its route, its invariants and its bound."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Iterator

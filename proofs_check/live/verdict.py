@@ -1,7 +1,5 @@
 """Verdicts on the checks of a run, as a table and as plain data."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Any, NamedTuple

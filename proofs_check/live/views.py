@@ -6,8 +6,6 @@ missing, the check computes what this step adds to it instead, and draws the sch
 a check that fits, the result is "skipped", with an explanation; it never passes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial, reduce
 from typing import Any

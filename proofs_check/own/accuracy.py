@@ -1,7 +1,5 @@
 """By how much rounding can change the sides of a statement, at each place and on each problem."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import numpy as np

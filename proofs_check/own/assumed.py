@@ -1,7 +1,5 @@
 """Evaluate what a statement assumes about its constants and the arguments of a method."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

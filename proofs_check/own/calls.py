@@ -1,7 +1,5 @@
 """Call the functions of a statement file, and report their errors in a line that names the cause."""
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Facts about the sides of a statement that hold in every run, and on every function."""
 
-from __future__ import annotations
-
 import functools
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Ridge functions, the family on which users' statements are checked and attacked; see `function_families`."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any, NamedTuple
 

@@ -19,8 +19,6 @@ of them is exactly 0. One key in 32 stays ordinary in every mode, so that reject
 Keys of a second type are marked with the number of an outcome, which `outcomes` reads. They draw ordinary numbers.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 from typing import Any

@@ -1,7 +1,5 @@
 """Random members of the class of functions that a statement is about."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import jax.numpy as jnp

@@ -1,7 +1,5 @@
 """The objectives of the library's own proofs, scaled to the class of a statement."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -9,8 +9,6 @@ a group of its own. Groups are independent, so an outcome is a digit for each gr
     the order of m numbers              m!, or m!/(m - k)! for the k largest, or "m choose k" for their set
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections import defaultdict

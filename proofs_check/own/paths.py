@@ -1,7 +1,5 @@
 """Over which runs the expectation of a statement is taken: one, all outcomes of its coins and draws, or seeds."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any, NamedTuple
 

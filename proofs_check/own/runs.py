@@ -1,7 +1,5 @@
 """One run of a method on a function, as the two sides of a statement read it."""
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple

@@ -5,8 +5,6 @@ tables of what the papers promise and what was measured. Then it shows every oth
 hypotheses, the bugs planted for it, and plots of measured / claimed against the step.
 """
 
-from __future__ import annotations
-
 import datetime
 import os
 from collections import Counter

@@ -1,7 +1,5 @@
 """The article about one statement: text, measurements, planted bugs, hypotheses, and skipped settings with reasons."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """Small SVG plots to embed in the page. Its style sheet sets their colours, in the light and in the dark theme."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from html import escape

@@ -1,7 +1,5 @@
 """Tables of systems: what the papers promise, what is proved here, and what was measured."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from html import escape

@@ -1,7 +1,5 @@
 """Shared parts of the page: verdicts in words and colours, anchors and links."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from html import escape

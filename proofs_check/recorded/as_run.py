@@ -1,7 +1,5 @@
 """A recorded run with the names that the two sides of a statement read, see `proofs_check.own.runs.Run`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cached_property
 from typing import Any

@@ -14,8 +14,6 @@ and ‖ḡ - ∇f(x_t)‖² <= (1/n) Σ_i ‖∇f_i(v^i) - ∇f_i(x_t)‖² <= L
 L has to bound the curvature of every f_i then.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 

@@ -5,8 +5,6 @@ use M, the norm of the longest gradient in the run, or a larger value from the f
 overflowed, if it needs an x from before the recording, or if rounding errors are larger than what is compared.
 """
 
-from __future__ import annotations
-
 import functools
 import time
 from collections.abc import Callable, Iterator

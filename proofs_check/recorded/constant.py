@@ -5,8 +5,6 @@ consistency, arXiv 2001.05918 (recalled), bounds E‖x_t - v_t^i‖² by B² α�
 that occurred.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import numpy as np

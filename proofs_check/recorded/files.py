@@ -4,8 +4,6 @@ A run has T steps, in each of which k of n workers send an update. Parameters ar
 more axes, these are flattened.
 """
 
-from __future__ import annotations
-
 import difflib
 import zipfile
 from collections.abc import Mapping

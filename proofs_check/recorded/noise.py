@@ -7,8 +7,6 @@ With d_t^i = g_t^i - (1/n) Σ_j g_t^j, and s the step before t in which all work
 `elastic_jax._metrics.noise` has the proof, and what biases them.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import numpy as np

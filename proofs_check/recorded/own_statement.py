@@ -4,8 +4,6 @@ Constants such as L are those of the run, not `CONSTANTS`. That the run is one o
 is taken on trust.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Mapping
 

@@ -5,8 +5,6 @@ error δ in x_t also changes what is computed from x_t: f by about ‖∇f‖ δ
 falling near x*, however precisely it is stored. This is an estimate, not a bound.
 """
 
-from __future__ import annotations
-
 from functools import cached_property
 from typing import Any
 

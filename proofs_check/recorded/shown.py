@@ -1,7 +1,5 @@
 """Report the constants of a recorded run and the bounds that follow from them, as text, data and a plot."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from html import escape
 from typing import Any

@@ -1,7 +1,5 @@
 """The steps of a recorded run in float64, and the rounding error that its original precision explains."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cached_property
 from typing import Any, NamedTuple

@@ -11,8 +11,6 @@ claim is true and tight would hide one where it is false.
 The result can be less than the worst case, for example with momentum.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any, NamedTuple
 

@@ -11,8 +11,6 @@ nothing. A cycle that it finds is a stall if a new run on real functions of the 
 `lasting` finds no later step at which the method acts differently.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """The gradient ascent of all searches."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -8,8 +8,6 @@ has forgotten its start, and each view is x_0, where the cycle starts, plus a su
 The ledger of a long run tells the weights. The cycle is closed if v_{t+c}^i = v_t^i, which is linear in the gradients.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import jax.numpy as jnp

@@ -1,7 +1,5 @@
 """The dimensions in which a statement is attacked, and what the fractions of compressors mean there."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping
 from fractions import Fraction

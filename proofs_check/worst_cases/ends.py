@@ -14,8 +14,6 @@ Of a cycle, those points count at which workers come together: after each averag
 have the same parameters, or never, all points count.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Problems whose functions go through given points, one function for all workers or one for each."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 

@@ -27,8 +27,6 @@ Source of (1): A. Taylor, J. Hendrickx and F. Glineur, Smooth strongly convex in
 performance of first-order methods, Mathematical Programming 161, 2017, arXiv:1502.05666 (recalled).
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import jax

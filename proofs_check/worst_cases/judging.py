@@ -1,7 +1,5 @@
 """Judge a problem that a search proposes, in a new run and by the rules of `evidence`."""
 
-from __future__ import annotations
-
 import functools
 import time
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ A solver that follows gradients gets stuck where a minimum changes from one of i
 the minimum is a variable m with the constraints m <= each operand.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -9,8 +9,6 @@ a stride P over which each entry repeats or changes steadily, and then put forwa
 From each of these states x has to do the same as from s_t. This tries steps up to `LAST_STEP`, but not all of them.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

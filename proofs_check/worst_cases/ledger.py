@@ -15,8 +15,6 @@ For x_0 = 0 and gradients of norm at most M, the largest distances follow exactl
 "<=" is the triangle inequality. "=" holds if each g_s^j is M sign(w_t(s, j) - w_t^i(s, j)) times the same unit vector.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from functools import partial

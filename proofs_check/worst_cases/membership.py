@@ -9,8 +9,6 @@ the points are near the given ones, and half between them. Each has two partners
 the largest eigenvalue of the Hessian, where a wrong c or L shows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple, TypeAlias
 

@@ -1,7 +1,5 @@
 """Draw a worst case: the inequality, both sides along the run, the function, and the gradients."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 import warnings

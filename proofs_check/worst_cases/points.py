@@ -6,8 +6,6 @@ data of runs on random functions, and `quotients` improves them. The result is a
 again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import jax.numpy as jnp

@@ -4,8 +4,6 @@ Smoothness, convexity, the minimum and ζ² are measured on the functions themse
 at the points of a run and around them; σ² is the square of the noise. A worst case that fails one refutes nothing.
 """
 
-from __future__ import annotations
-
 import importlib
 from functools import partial
 from typing import Any

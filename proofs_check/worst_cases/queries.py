@@ -5,8 +5,6 @@ that coincide in runs on several random functions always do. The same point must
 conditions for two equal points leave no room to move.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any, NamedTuple
 

@@ -8,8 +8,6 @@ for q = left / right of the last solution, until q no longer grows. The solution
 quotient itself is not, since SLSQP passes through points that violate the conditions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@
 functions. Step sizes are the largest that the claim allows. Bounds with a promised B have that of the run's own M².
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Mapping
 from functools import partial

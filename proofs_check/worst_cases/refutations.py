@@ -1,7 +1,5 @@
 """The counterexample to a statement of one's own: the inequality with both values, where it fails, the gradients."""
 
-from __future__ import annotations
-
 from html import escape
 
 import numpy as np

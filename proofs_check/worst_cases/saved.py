@@ -1,7 +1,5 @@
 """Save the function, start, noise and schedule on which a statement comes closest to failing, and run them again."""
 
-from __future__ import annotations
-
 import importlib
 import json
 import zipfile

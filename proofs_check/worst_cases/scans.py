@@ -5,8 +5,6 @@ So the other searches start from what a scan finds. Far from the usual scale, a 
 all ratios here are reduced by what rounding can explain.
 """
 
-from __future__ import annotations
-
 import functools
 from functools import partial
 from typing import Any, NamedTuple

@@ -5,8 +5,6 @@ if n is odd, the last has s_i = 0. So F is the mean of the f_i. If F is in F(c +
 is in F(c, L).
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 import jax.numpy as jnp

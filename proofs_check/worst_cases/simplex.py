@@ -12,8 +12,6 @@ active centres come closest to c_p, so that their constraints stay active. A wei
 objective grows with each added constraint, so no active set occurs twice.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import jax.numpy as jnp

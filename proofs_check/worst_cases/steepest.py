@@ -8,8 +8,6 @@ Worker i has F + s_i h. The points are sums of gradients, and the cycle is close
 variables are coordinates of the gradients in the null space of these equations.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple

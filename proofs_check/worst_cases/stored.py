@@ -4,8 +4,6 @@
 keeps what comes closer to the bound. `make docs` writes their table.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from pathlib import Path

@@ -5,8 +5,6 @@ same function twice at the same point, or all workers share a function. `lay_out
 run reads as sums of them. x* = 0 and f* = 0.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

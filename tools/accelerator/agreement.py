@@ -14,8 +14,6 @@ model is the CPU's run in float32, and the limits are
 Replays are computed in new processes, and must give the same bits.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """The short training runs that are compared between devices, and their record; it does not import JAX."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Description of the machine: its devices and the installed versions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import jax

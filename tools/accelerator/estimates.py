@@ -3,8 +3,6 @@
 The experiment trains as usual, and each run is stopped once its speed is known.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress

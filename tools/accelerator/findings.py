@@ -1,7 +1,5 @@
 """The result type of all parts: one measurement, with its limit if it has one."""
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Callable
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Device memory of states, compared with the formulas in their docstrings."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterator
 from functools import partial

@@ -4,8 +4,6 @@ The mesh has the largest power of two of the devices, in two groups if there are
 virtual devices, which tests only this program.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import Any

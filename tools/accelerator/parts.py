@@ -5,8 +5,6 @@
 appends each finding of `FUNCTION(ARGUMENT, ...)` to FILE as soon as it is there, one line of JSON.
 """
 
-from __future__ import annotations
-
 import importlib
 import json
 import os

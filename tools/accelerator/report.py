@@ -1,7 +1,5 @@
 """The JSON file and the Markdown table, rewritten with each finding."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Short training runs, computed in another process, which may use another device."""
 
-from __future__ import annotations
-
 import functools
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """Seconds of a step, compared with the ideal loop, and of rounds of federated averaging, compared with DrJAX."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import sys

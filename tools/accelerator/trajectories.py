@@ -1,7 +1,5 @@
 """Compute short runs and record every step, to compare devices or processes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """The same work by this library and by its peers, each in its own environment, timed alternately."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -4,8 +4,6 @@ Those of a function cover the operations that JAX traces, with all constants, so
 is used. They also change if the same mathematics is written differently, or traced by another version of JAX.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cache

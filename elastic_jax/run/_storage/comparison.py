@@ -1,7 +1,5 @@
 """The comparison of a run's record with an earlier one, which may come from another version of the library."""
 
-from __future__ import annotations
-
 import importlib
 import inspect
 import itertools

@@ -1,7 +1,5 @@
 """The trained model of a run folder, which any machine can read without the algorithm."""
 
-from __future__ import annotations
-
 import io
 import zipfile
 from functools import partial

@@ -6,8 +6,6 @@ JAX or optax cannot be compared; then the updates for fixed gradients are. These
 learning rates may follow schedules, and for small and large gradients, since gradients may be clipped.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

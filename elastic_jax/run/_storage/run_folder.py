@@ -11,8 +11,6 @@ A run is identified by what the user asked for: "asked" and the other settings. 
 descriptions of the library's insides, see `_compat.old_records`. Format 1, of version 0.1, has no "format" key.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import platform

@@ -8,8 +8,6 @@ Otherwise the optimiser's updates for fixed gradients are compared: `trial` and 
 spaced by 26 %, and `trial_of_sizes` for small and large gradients.
 """
 
-from __future__ import annotations
-
 import inspect
 import json
 from collections.abc import Callable, Mapping

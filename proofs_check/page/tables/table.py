@@ -1,7 +1,5 @@
 """Types for tables of bounds. They hold text alone; measured numbers come from the records of the named statements."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

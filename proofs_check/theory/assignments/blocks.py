@@ -37,8 +37,6 @@ Source
     about the real iterates, needs bounded gradients, and ties the length of a block to the step size.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from typing import NamedTuple

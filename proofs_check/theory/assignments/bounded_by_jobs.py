@@ -20,8 +20,6 @@ Source
     number of jobs out instead of the largest delay; derived above.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

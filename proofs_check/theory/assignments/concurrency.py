@@ -25,8 +25,6 @@ Source
     (read), for concurrency instead of delay; derived above.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

@@ -22,8 +22,6 @@ Source
     without replacement is a textbook result, derived above.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """Planted bugs in servers that assign jobs: each function returns the given algorithm with one mistake."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any, NamedTuple
 

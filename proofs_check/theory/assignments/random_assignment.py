@@ -22,8 +22,6 @@ Source
     (read), whose Theorem 10 has these orders for bounded gradients, at x_t instead of y_m; proved above.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 

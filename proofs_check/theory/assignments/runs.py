@@ -4,8 +4,6 @@ Jobs are numbered in the order in which they are assigned. The job in each slot 
 schedule, independently of the algorithm, so that the algorithm's own record of a gradient can be checked against it.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Mapping
 from functools import cached_property, partial

@@ -23,8 +23,6 @@ Source
     derived above.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from itertools import pairwise

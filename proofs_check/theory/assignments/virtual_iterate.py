@@ -19,8 +19,6 @@ Source
     Islamov, Safaryan, Alistarh, AsGrad, AISTATS 2024, arXiv 2310.20452 (read), Lemma 1; derived above.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

@@ -21,8 +21,6 @@ Source
     error feedback; the factors: see each compressor.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import numpy as np

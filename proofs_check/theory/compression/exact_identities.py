@@ -31,8 +31,6 @@ Source
     2021, arXiv 2001.05918 (recalled), has the factors that follow from these.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

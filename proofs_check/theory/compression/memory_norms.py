@@ -18,8 +18,6 @@ Source
     (recalled), Lemma 3.2, for the idea.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import jax.numpy as jnp

@@ -21,8 +21,6 @@ Source
     feedback, for Young's form; the others are proved above.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 import numpy as np

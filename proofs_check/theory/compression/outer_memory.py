@@ -22,8 +22,6 @@ Source
     otherwise it makes steps longer, and the first equality does not hold.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 

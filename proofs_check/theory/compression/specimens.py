@@ -1,7 +1,5 @@
 """Test cases for statements about compressors: messages that are hard for some compressor, and runs with memory."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterator, Mapping
 from functools import partial

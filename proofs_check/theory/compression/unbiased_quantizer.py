@@ -20,8 +20,6 @@ Source
     noise is derived above. Nadiradze et al., AAAI 2021, arXiv 2001.05918 (recalled), for B.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from elastic_jax import compressors

@@ -19,8 +19,6 @@ Source
     proved above with 1.5 instead of its 3.
 """
 
-from __future__ import annotations
-
 from proofs_check import missing_messages
 from proofs_check.claims import Bug, Bugs
 from proofs_check.theory.consistency import lost_messages, within

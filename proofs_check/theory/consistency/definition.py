@@ -22,8 +22,6 @@ Source
     Table 1.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from proofs_check import _other_arguments, cases, claims, kinds, record, settings

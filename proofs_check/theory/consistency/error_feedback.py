@@ -20,8 +20,6 @@ Source
     error feedback, for the paper's form; the other two are sharper and proved above.
 """
 
-from __future__ import annotations
-
 from proofs_check import cases, claims, missing_messages
 from proofs_check.claims import Array, Bug, Bugs
 from proofs_check.theory.consistency import within

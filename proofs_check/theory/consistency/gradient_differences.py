@@ -22,8 +22,6 @@ Source
     and 4 L², where three terms would give 6 σ² and 12 L². It is proved above.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 import jax.numpy as jnp

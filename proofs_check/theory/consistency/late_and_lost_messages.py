@@ -17,8 +17,6 @@ Source
     drops in Table 1, combined; proved above.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from proofs_check import cases, missing_messages, settings

@@ -20,8 +20,6 @@ Source
     asynchrony: (n - 1) τ M / n, or O((n - 1) τ σ / n). The forms in K are proved above.
 """
 
-from __future__ import annotations
-
 from elastic_jax.base import Algorithm
 from proofs_check import cases, missing_messages
 from proofs_check.claims import Bug, Bugs

@@ -25,8 +25,6 @@ Source
     raises the constant.
 """
 
-from __future__ import annotations
-
 import jax.numpy as jnp
 import numpy as np
 

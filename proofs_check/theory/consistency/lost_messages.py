@@ -22,8 +22,6 @@ Source
     where f is the number of messages that can be missing; proved above with 1.5 instead of its 3.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from elastic_jax.base import Algorithm

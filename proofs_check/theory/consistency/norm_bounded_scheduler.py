@@ -21,8 +21,6 @@ Source
     scheduler: O(M). The forms over layers are proved above.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from elastic_jax.base import Algorithm

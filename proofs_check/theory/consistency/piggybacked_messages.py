@@ -22,8 +22,6 @@ Source
     2001.05918 (recalled), Table 1, which limits the number of messages missing instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import jax.numpy as jnp

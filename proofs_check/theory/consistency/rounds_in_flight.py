@@ -17,8 +17,6 @@ Source
     flight for each tensor, without substitution; the bound is proved above.
 """
 
-from __future__ import annotations
-
 from elastic_jax.base import Algorithm
 from proofs_check import cases, missing_messages, planted
 from proofs_check.claims import Bug, Bugs

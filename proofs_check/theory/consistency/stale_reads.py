@@ -20,8 +20,6 @@ Source
     because a worker's own gradients are missing too. Both forms are proved above.
 """
 
-from __future__ import annotations
-
 import jax.numpy as jnp
 
 from proofs_check import claims, planted

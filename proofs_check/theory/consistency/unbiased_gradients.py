@@ -23,8 +23,6 @@ Source
     and the oblivious scheduler, which every convergence theorem uses.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from functools import partial

@@ -21,8 +21,6 @@ Source
     the paper's form; the other two are sharper and proved above.
 """
 
-from __future__ import annotations
-
 import jax.numpy as jnp
 
 from proofs_check import claims, planted

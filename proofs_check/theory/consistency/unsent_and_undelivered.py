@@ -17,8 +17,6 @@ Source
     compression with error feedback, combined; proved above.
 """
 
-from __future__ import annotations
-
 from proofs_check import cases, missing_messages
 from proofs_check.claims import Bug, Bugs, Run
 from proofs_check.theory.consistency import within

@@ -19,8 +19,6 @@ Source
     compression with error feedback, combined and proved above.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from proofs_check import cases, claims

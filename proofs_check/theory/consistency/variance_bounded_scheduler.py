@@ -21,8 +21,6 @@ Source
     scheduler, whose constant is 3 σ; proved above with smaller ones.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from elastic_jax.base import Algorithm

@@ -1,7 +1,5 @@
 """Bounds on the distance of views, E‖x_t - v_t^i‖² <= α² b² M² or with σ² instead of M², and their cases."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from elastic_jax.base import Algorithm

@@ -17,8 +17,6 @@ Source
     Wang, Joshi, Cooperative SGD, JMLR 2021, arXiv 1808.07576 (read), where ζ = ‖W - J‖₂ enters; proved above.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 

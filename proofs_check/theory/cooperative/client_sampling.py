@@ -21,8 +21,6 @@ Source
     at random; proved above.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from itertools import combinations

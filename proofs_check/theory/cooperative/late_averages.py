@@ -30,8 +30,6 @@ Source
     (recalled); proved above.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import Any

@@ -16,8 +16,6 @@ Source
     Wang, Joshi, Cooperative SGD, JMLR 2021, arXiv 1808.07576 (read), the update of the averaged model; proved above.
 """
 
-from __future__ import annotations
-
 import jax.numpy as jnp
 import numpy as np
 

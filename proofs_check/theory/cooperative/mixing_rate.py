@@ -19,8 +19,6 @@ Source
     (recalled), the assumption on expected consensus rates; the p of each mixing is proved where it is defined.
 """
 
-from __future__ import annotations
-
 import functools
 import importlib.util
 from collections.abc import Callable, Mapping

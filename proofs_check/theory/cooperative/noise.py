@@ -6,8 +6,6 @@ squared norms α² Σ c² equal the expected squared norms for independent noise
 expectations, for any number of workers.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -3,8 +3,6 @@
 The arguments that the algorithm declares do not change.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

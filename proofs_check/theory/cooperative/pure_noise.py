@@ -26,8 +26,6 @@ Source
     above.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -17,8 +17,6 @@ Source
     The code of SPARTA by EXO Labs, github.com/exo-explore/gym (read), for the method; proved above.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Starting points with different rows, and keys for runs from them."""
 
-from __future__ import annotations
-
 import numpy as np
 from jax import Array
 

@@ -4,8 +4,6 @@ Identities that hold in every run do not need expectations, so they are tested o
 seeds. Exact expectations are taken over all paths of two workers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 

@@ -15,8 +15,6 @@ Source
     Wang, Joshi, Cooperative SGD, JMLR 2021, arXiv 1808.07576 (read), the proof of theorem 1; proved above.
 """
 
-from __future__ import annotations
-
 import jax.numpy as jnp
 from jax import lax
 

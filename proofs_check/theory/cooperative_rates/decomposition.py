@@ -27,8 +27,6 @@ Source
     and has the distances of all rows instead of those of the workers. EC:X2 is the analogue for arbitrary views.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

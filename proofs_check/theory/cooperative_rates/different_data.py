@@ -27,8 +27,6 @@ Source
     the x_t, which is at most the left side. "Proved" is proved above.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 

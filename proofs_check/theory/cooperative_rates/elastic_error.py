@@ -23,8 +23,6 @@ Source
     derived above from its Theorem 1.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from functools import partial

@@ -23,8 +23,6 @@ Source
     1909.04746 (second hand), analyse these iterates; the fixed point is computed above.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterator, Mapping
 from functools import partial

@@ -25,8 +25,6 @@ Source
     JMLR 2021, arXiv 1808.07576 (read). Its Theorem 2 has another D, and is CO:T7.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from typing import Any

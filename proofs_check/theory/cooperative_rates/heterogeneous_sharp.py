@@ -27,8 +27,6 @@ Source
     "finer". Its W is symmetric, which the proof above does not need.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import Any

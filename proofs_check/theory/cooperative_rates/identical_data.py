@@ -35,8 +35,6 @@ Source
     the mean of the x_t. "Proved" is sharper and proved above.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 

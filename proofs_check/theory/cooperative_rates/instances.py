@@ -3,8 +3,6 @@
 Each setting is tested with every variant whose `build` takes all of its arguments.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Mapping
 from functools import partial

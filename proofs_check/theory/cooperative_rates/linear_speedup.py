@@ -16,8 +16,6 @@ Source
     Wang, Joshi, Cooperative SGD, JMLR 2021, arXiv 1808.07576 (read), Corollary 1; proved above.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping
 from functools import partial

@@ -3,8 +3,6 @@
 If workers differ, gradients and `view_slopes` are those of each worker's f_i, and f is the mean of the f_i.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 

@@ -4,8 +4,6 @@ Every mixing has a p over b mixings (`mixings`). With one W in every mixing, b =
 most (1 - p)^⌊m/b⌋ of a squared difference is left, which is ζ^{2m} for one W.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

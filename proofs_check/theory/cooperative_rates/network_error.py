@@ -40,8 +40,6 @@ Source
     2020, arXiv 2003.10422 (recalled), for the assumption on drawn W.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import Any

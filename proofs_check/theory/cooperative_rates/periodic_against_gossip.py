@@ -31,8 +31,6 @@ Source
     floors is derived above.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from typing import Any

@@ -17,8 +17,6 @@ Source
     proved above.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

@@ -20,8 +20,6 @@ Source
     arXiv 1910.06378 (recalled), for the methods; proved above.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -16,8 +16,6 @@ Source
     Richtárik, Sokolov, Fatkhullin, EF21, NeurIPS 2021, arXiv 2106.05203 (second hand), for the method; proved above.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from elastic_jax import compressors

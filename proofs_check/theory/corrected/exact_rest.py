@@ -18,8 +18,6 @@ Source
     The fixed points are derived above.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from proofs_check import watched

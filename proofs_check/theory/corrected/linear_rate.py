@@ -17,8 +17,6 @@ Source
     Proved above; the methods are those of CM:I2.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 import numpy as np

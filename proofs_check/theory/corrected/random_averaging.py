@@ -19,8 +19,6 @@ Source
     Its Theorem 3.6 has 1 - αμ for all smooth, strongly convex f; the square, for quadratics, is proved above.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from typing import Any

@@ -23,8 +23,6 @@ Source
     Maranjyan, Richtárik, Ringleader ASGD, 2025, arXiv 2509.22860 (second hand), for the method; proved above.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

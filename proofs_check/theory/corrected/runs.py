@@ -4,8 +4,6 @@ The objectives are those of `duals.runs`: the gradient of worker i is h_i ∘ (v
 only the first term.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import Any

@@ -21,8 +21,6 @@ Source
     derived above.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import Any

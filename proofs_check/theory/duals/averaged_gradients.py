@@ -16,8 +16,6 @@ Source
     Zhou, Wang, Luo, Zhu, Li, 2025, arXiv 2502.10784 (second hand), for the method; proved above.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 import numpy as np

@@ -17,8 +17,6 @@ Source
     proved above. Convergence is measured here and not proved.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from typing import Any

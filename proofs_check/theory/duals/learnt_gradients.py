@@ -16,8 +16,6 @@ Source
     (second hand), for the method; proved above.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 import numpy as np

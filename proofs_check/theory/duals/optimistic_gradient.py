@@ -16,8 +16,6 @@ Source
     (recalled), for the optimistic gradient; proved above.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Planted bugs in inexact ADMM: each function returns the given algorithm with one mistake."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 import jax.numpy as jnp

@@ -5,8 +5,6 @@ This applies to every variant whose `build` takes a penalty and a preconditioner
 point can also be computed in NumPy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 

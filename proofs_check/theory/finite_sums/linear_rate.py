@@ -24,8 +24,6 @@ Source
     functions; its constants are not tested here; proved above for this system, by FS:P1.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterator
 from functools import cache, partial

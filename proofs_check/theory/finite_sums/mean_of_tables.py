@@ -18,8 +18,6 @@ Source
     Glasgow, Wootters, AISTATS 2022, arXiv 2009.10717 (recalled), the algorithm; proved above.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from typing import Any

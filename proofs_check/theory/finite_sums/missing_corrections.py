@@ -25,8 +25,6 @@ Source
     AAAI 2021, arXiv 2001.05918 (recalled), for the bounded quantity.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from typing import Any

@@ -3,8 +3,6 @@
 All of them assume plain SGD at the server, and parameters that are one array.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import jax.numpy as jnp

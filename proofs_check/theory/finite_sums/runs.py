@@ -6,8 +6,6 @@ As its loss, the oracle returns the number j of the function, so that a run reco
 applies to every variant whose `build` takes `num_functions`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 

@@ -18,8 +18,6 @@ Source
     Proved above. The algorithm is that of Glasgow, Wootters, AISTATS 2022, arXiv 2009.10717 (recalled).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from functools import partial
 

@@ -31,8 +31,6 @@ Source
     the auxiliary sequence x_t and the systems of Table 1; proved above.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 import jax.numpy as jnp

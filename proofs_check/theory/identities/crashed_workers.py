@@ -20,8 +20,6 @@ Source
     proved above.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import jax.numpy as jnp

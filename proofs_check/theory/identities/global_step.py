@@ -16,8 +16,6 @@ Source
     the update models of section 2.
 """
 
-from __future__ import annotations
-
 from proofs_check import cases, claims
 from proofs_check.claims import Array, Bug, Bugs, Claim, Run
 

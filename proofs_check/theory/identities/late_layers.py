@@ -17,8 +17,6 @@ Source
     in the authors' public code.
 """
 
-from __future__ import annotations
-
 import jax.numpy as jnp
 import numpy as np
 

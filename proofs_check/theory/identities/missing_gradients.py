@@ -19,8 +19,6 @@ Source
     above.
 """
 
-from __future__ import annotations
-
 from elastic_jax._methods import view_gaps
 from elastic_jax.base import Algorithm
 from proofs_check import cases, claims, missing_messages, planted

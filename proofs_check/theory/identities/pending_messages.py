@@ -17,8 +17,6 @@ Source
     proved above.
 """
 
-from __future__ import annotations
-
 import jax.numpy as jnp
 from jax import lax
 

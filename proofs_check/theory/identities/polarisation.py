@@ -15,8 +15,6 @@ Source
     2021, arXiv 2001.05918 (recalled).
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import jax.numpy as jnp

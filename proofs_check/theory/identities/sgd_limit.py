@@ -20,8 +20,6 @@ Source
     AAAI 2021, arXiv 2001.05918 (recalled), where B = 0 is the perfectly consistent system.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

@@ -16,8 +16,6 @@ Source
     2001.05918 (recalled).
 """
 
-from __future__ import annotations
-
 import jax.numpy as jnp
 
 from proofs_check import cases, claims

@@ -17,8 +17,6 @@ Source
     1; proved above.
 """
 
-from __future__ import annotations
-
 from proofs_check import claims, missing_messages
 from proofs_check.claims import Bug, Bugs, Claim
 from proofs_check.theory.identities.missing_gradients import messages

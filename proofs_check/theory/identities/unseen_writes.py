@@ -17,8 +17,6 @@ Source
     Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled), Table 1, row on shared memory.
 """
 
-from __future__ import annotations
-
 import jax.numpy as jnp
 import numpy as np
 

@@ -20,8 +20,6 @@ Source
     compression with error feedback, combined; proved above.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import jax.numpy as jnp

@@ -18,8 +18,6 @@ Source
     compression with error feedback, combined here. The identity is derived above.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 import jax.numpy as jnp

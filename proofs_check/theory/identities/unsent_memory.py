@@ -19,8 +19,6 @@ Source
     section 3, for the virtual sequence.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 import jax.numpy as jnp

@@ -16,8 +16,6 @@ Source
     above.
 """
 
-from __future__ import annotations
-
 import jax.numpy as jnp
 
 from proofs_check import cases, claims, planted

@@ -16,8 +16,6 @@ Source
     Koloskova, Stich, Jaggi, ICML 2019, arXiv 1902.00340 (recalled), where CHOCO-SGD generalises D-PSGD; proved above.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 

@@ -17,8 +17,6 @@ Source
     ICML 2019, arXiv 1902.00340 (recalled); proved above.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 

@@ -29,8 +29,6 @@ Source
     without any loss, and the proof gives 1 - ρ³ δ/82.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any, NamedTuple

@@ -20,8 +20,6 @@ Source
     Assran, Loizou, Ballas, Rabbat, Stochastic Gradient Push, ICML 2019, arXiv 1811.10792 (second hand); proved above.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from typing import Any

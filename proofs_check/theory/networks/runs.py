@@ -4,8 +4,6 @@ Variants are selected by the fields of their state: `push_weights` or `estimates
 the library or all zero, and rows may start anywhere.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any

@@ -17,8 +17,6 @@ Source
     of sums is that of the authors' public code.
 """
 
-from __future__ import annotations
-
 import jax.numpy as jnp
 
 from elastic_jax.barriers import Barrier

@@ -17,8 +17,6 @@ Source
     strongly convex theorems, EC:T2.3.
 """
 
-from __future__ import annotations
-
 from proofs_check import cases, claims
 from proofs_check.claims import Array, Bug, Bugs, Claim, Run, norms_sq
 

@@ -17,8 +17,6 @@ Source
     of Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled).
 """
 
-from __future__ import annotations
-
 import jax.numpy as jnp
 
 from proofs_check import cases, claims

@@ -16,8 +16,6 @@ Source
     Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled), the assumption of smoothness.
 """
 
-from __future__ import annotations
-
 import jax.numpy as jnp
 
 from proofs_check import cases, claims

@@ -18,8 +18,6 @@ Source
     Ours, proved above. For plain SGD with late messages or stale reads, see EC:P4.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterator
 from functools import partial

@@ -18,8 +18,6 @@ Source
     row of Table 1.
 """
 
-from __future__ import annotations
-
 import jax.numpy as jnp
 
 from elastic_jax.base import Algorithm

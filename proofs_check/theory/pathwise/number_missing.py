@@ -16,8 +16,6 @@ Source
     Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled), the assumptions behind Table 1.
 """
 
-from __future__ import annotations
-
 from elastic_jax.base import Algorithm
 from proofs_check import cases, claims, missing_messages, planted
 from proofs_check.claims import Bug, Bugs, Claim

@@ -17,8 +17,6 @@ Source
     Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled), in the strongly convex theorems.
 """
 
-from __future__ import annotations
-
 import jax.numpy as jnp
 import numpy as np
 

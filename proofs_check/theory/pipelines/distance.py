@@ -17,8 +17,6 @@ Source
     Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled), Table 1, for one delay; proved above.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from proofs_check import cases, claims, planted

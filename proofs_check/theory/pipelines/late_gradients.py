@@ -20,8 +20,6 @@ Source
     proved above.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from types import SimpleNamespace

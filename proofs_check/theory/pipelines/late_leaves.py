@@ -16,8 +16,6 @@ Source
     Derived above from the equations of `pipeline_sgd`.
 """
 
-from __future__ import annotations
-
 import jax
 import jax.numpy as jnp
 import numpy as np

@@ -33,8 +33,6 @@ Source
     For parallel steps the constants are those of our proofs, and the paper's are not claimed.
 """
 
-from __future__ import annotations
-
 from proofs_check import cases, claims
 from proofs_check.claims import Array, Bug, Bugs, Run, norms_sq
 from proofs_check.theory.rates import steps

@@ -1,7 +1,5 @@
 """Terms and settings that the convex rates share, see `steps`. D_t is ‖x_t - x*‖²."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterator
 

@@ -29,8 +29,6 @@ Source
     For parallel steps the constants are those of our proofs, and the paper's are not claimed.
 """
 
-from __future__ import annotations
-
 import jax.numpy as jnp
 
 from proofs_check import cases, claims

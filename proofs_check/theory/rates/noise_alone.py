@@ -22,8 +22,6 @@ Source
     for a scheduler that substitutes; these forms, which need no substitution, are proved above.
 """
 
-from __future__ import annotations
-
 from elastic_jax.base import Algorithm
 from proofs_check import cases, claims, missing_messages
 from proofs_check.cases import Case

@@ -1,7 +1,5 @@
 """Terms of the non-convex rates with measured distances, see `steps`."""
 
-from __future__ import annotations
-
 import jax.numpy as jnp
 
 from proofs_check.claims import Array, Run, norms_sq

@@ -28,8 +28,6 @@ Source
     with larger ones follows. "Sharp" is proved above.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 

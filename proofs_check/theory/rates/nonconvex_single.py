@@ -23,8 +23,6 @@ Source
     steps. "Any α" is the result of its proof before α is chosen; "sharp" is proved above.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 

@@ -5,8 +5,6 @@ gradient of a parallel step that arrives ("is heard"), I_t, for any |I_t|. With 
 / m, and means over the gradients heard have the weights w.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import jax.numpy as jnp

@@ -30,8 +30,6 @@ Source
     above.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from functools import partial

@@ -28,8 +28,6 @@ Source
     "convex" are proved above.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from functools import partial

@@ -34,8 +34,6 @@ Source
     For parallel steps the constants are those of our proofs, and the paper's are not claimed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import jax.numpy as jnp

@@ -19,8 +19,6 @@ Source
     Ours, proved above. For a constant step size and identical workers, it follows from EC:X7.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any

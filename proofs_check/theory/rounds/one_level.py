@@ -18,8 +18,6 @@ Source
     Douillard et al., DiLoCo, 2023, arXiv 2311.08105 (read), for z; proved above.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any

@@ -17,8 +17,6 @@ Source
     Proved above.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Runs with rounds of local steps: different workers with noisy gradients, recorded with every update."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple

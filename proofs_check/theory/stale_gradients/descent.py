@@ -28,8 +28,6 @@ Source
     inequality for the mean of K gradients: the 1 in χ is not 1/K, see SG:X1. "Any step" is proved above.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from proofs_check.claims import Bug, Bugs, Claim

@@ -31,8 +31,6 @@ Source
     (read). The other cases are derived above.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterator, Sequence
 from functools import partial

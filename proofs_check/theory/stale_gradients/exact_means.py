@@ -24,8 +24,6 @@ Source
     methods and 1/n, K = 1; proved above.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 import numpy as np

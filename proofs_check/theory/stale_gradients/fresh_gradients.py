@@ -23,8 +23,6 @@ Source
     p₀, with 1/n; the average over K is proved above.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

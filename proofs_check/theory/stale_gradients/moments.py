@@ -10,8 +10,6 @@ where ν_o is α² times the variance of the mean of K gradients and u_o marks t
 library's algorithms.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 from typing import NamedTuple

@@ -20,8 +20,6 @@ Source
     above.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

@@ -33,8 +33,6 @@ Source
     principle; the rules are derived above.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace

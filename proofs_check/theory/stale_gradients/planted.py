@@ -3,8 +3,6 @@
 The arguments that the algorithm declares and the contents of `Info` do not change.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import jax.numpy as jnp

@@ -22,8 +22,6 @@ Source
     on K-async SGD; the erratum is derived above.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 

@@ -4,8 +4,6 @@ With q = 0 and exponential times all means follow from a linear recursion (`mome
 any run. Each run has its own schedule.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial

@@ -6,8 +6,6 @@
 so that E g = ∇f(v) and E‖g - ∇f(v)‖² = σ² + M_G ‖∇f(v)‖², exactly.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

@@ -24,8 +24,6 @@ Source
     theorem is corrected, see SG:X1; the other forms are proved above.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from proofs_check.claims import Bug, Bugs, Claim

@@ -24,8 +24,6 @@ Source
     NeurIPS 2022, arXiv 2206.08307 (read).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 

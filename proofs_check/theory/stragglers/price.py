@@ -20,8 +20,6 @@ Source
     Draws without replacement are textbook; proved above.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 import numpy as np

@@ -5,8 +5,6 @@ worker has its own gradient. The step is that of the variant. To cover all depth
 returns them one after the other, and each is weighted with its probability under the distribution of times.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace

@@ -18,8 +18,6 @@ Source
     The rule of the code released with arXiv 2403.18375 (recalled); proved above.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 

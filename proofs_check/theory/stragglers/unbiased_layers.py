@@ -19,8 +19,6 @@ Source
     2024, arXiv 2403.18375 (recalled), the rule of SALF, whose depths are uniform; proved above for any.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 

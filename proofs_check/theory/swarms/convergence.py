@@ -24,8 +24,6 @@ Source
     graphs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 

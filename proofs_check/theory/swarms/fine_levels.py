@@ -19,8 +19,6 @@ Source
     algorithm; proved above.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import Any

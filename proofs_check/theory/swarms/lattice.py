@@ -29,8 +29,6 @@ Source
     2002.09268 (recalled), for the lattice, which SwarmSGD uses; the constants are derived above.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Iterator
 from typing import NamedTuple

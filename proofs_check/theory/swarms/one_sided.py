@@ -17,8 +17,6 @@ Source
     arXiv 1910.12308 (recalled), for one-sided reads; proved above.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 

@@ -3,8 +3,6 @@
 The arguments that the algorithm declares do not change. All bugs assume that one pair meets at a time.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import jax.numpy as jnp

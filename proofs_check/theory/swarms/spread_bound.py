@@ -23,8 +23,6 @@ Source
     The first two forms are proved above.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping
 from dataclasses import replace

@@ -20,8 +20,6 @@ Source
     its lemma on Γ; proved above.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any

@@ -20,8 +20,6 @@ Source
     above.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from proofs_check.claims import Bug, Bugs, Claim

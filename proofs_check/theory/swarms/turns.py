@@ -4,8 +4,6 @@ A turn lasts from one meeting to the next: the steps of the workers that will me
 statements apply to all variants whose workers take local steps and then meet.
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Iterator, Mapping
 from functools import partial

@@ -20,8 +20,6 @@ Source
     Derived above, as TI:I1. The laws of this library use the same constant gradient.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import Any, NamedTuple

@@ -25,8 +25,6 @@ Source
     expectations; derived above.
 """
 
-from __future__ import annotations
-
 import functools
 from typing import Any
 

@@ -21,8 +21,6 @@ Source
     where p₀ bounds the probability of a fresh gradient for K = 1; for K > 1 derived above.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

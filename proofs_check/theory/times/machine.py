@@ -4,8 +4,6 @@ A run records the jobs that are out (in flight) before each round and after the 
 itself; the rule and the clock that the `Run` declares do not change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, NamedTuple

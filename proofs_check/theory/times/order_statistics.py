@@ -27,8 +27,6 @@ Source
     (read), use them for exponential, shifted exponential and Pareto times.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import math

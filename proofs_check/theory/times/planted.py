@@ -3,8 +3,6 @@
 What the schedule declares about itself does not change.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from functools import partial

@@ -33,8 +33,6 @@ Source
     and 5 and theorem 1; the form of K-batch-async for every J is derived above.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 

@@ -26,8 +26,6 @@ Source
     (read), need the probability of s = 0.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

@@ -4,8 +4,6 @@ They exist if the variant is linear in its gradients; see `ledger`. `search` cli
 The ledger of a setting that has only one schedule is an upper limit for all of its runs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

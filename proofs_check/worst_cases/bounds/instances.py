@@ -1,7 +1,5 @@
 """The declared bound of a setting as a statement, and its worst cases: saved, loaded and run again."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Mapping
 from pathlib import Path

@@ -6,8 +6,6 @@ screening also searches over delays, crashes, drops and incomplete reads. The se
 ratio is that of a new run, and `verdicts` says what follows from it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from typing import Any, NamedTuple

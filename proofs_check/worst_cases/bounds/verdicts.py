@@ -1,7 +1,5 @@
 """Judge the declared bound of a setting on its worst case, by the rules of `evidence`."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from proofs_check import cases, evidence, kinds
