@@ -11,7 +11,6 @@ The bound is 2 (f(x_0) - f(x_t))/(α t) + α² L² B² + α L σ²/n, with L the
 """
 
 from collections.abc import Mapping
-from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import jax.numpy as jnp
@@ -24,7 +23,6 @@ from elastic_jax.base import Algorithm
 from elastic_jax.metrics import Metric, Moment, Running
 from proofs_check.live import rounding
 from proofs_check.recorded.bounds import GRADIENTS, Bound, conditions
-from proofs_check.theory.rates import nonconvex
 
 TERMS = "rate_terms"
 """The name of the metric of `rate_terms`."""
@@ -85,17 +83,9 @@ def rate(algorithm: Algorithm, history: Mapping[str, tuple[np.ndarray, Any]]) ->
     if not step_size * smoothness <= 1:
         return skipped(f"α = {step_size:.3g} is above 1/L = {1 / smoothness:.3g}, with the largest L of the run")
 
-    run: Any = SimpleNamespace(
-        values=(float(objectives[0]), float(objectives[-1])),
-        step_size=step_size,
-        num_steps=num_steps,
-        L=smoothness,
-        variance=float(variance[0]),
-        is_single=False,
-        num_workers=algorithm.num_workers,
-        weights=np.ones((1, 1)),
-    )
-    claimed = float(nonconvex.sharp_bound(run, distance_sq / num_steps / step_size**2))
+    start = 2 * (objectives[0] - objectives[-1]) / (step_size * num_steps)
+    noise = step_size * smoothness * variance[0] / algorithm.num_workers
+    claimed = float(start + noise + smoothness**2 * distance_sq / num_steps)
     has_all_slopes = "grad_norm_sq" in history and len(history["grad_norm_sq"][0]) > num_steps
     measured = float(mean_over_seeds("grad_norm_sq")[:-1].mean()) if has_all_slopes else None
     assumed = conditions(smoothness, num_active=algorithm.num_workers)

@@ -80,7 +80,7 @@ class Summary:
     @property
     def curvature_distance(self) -> float | None:
         """C of `metrics.curvature_distance`, loss units: its mean over the last quarter; None if not measured."""
-        return self.answer and self.answer.curvature_distance
+        return self.answer.curvature_distance if self.answer else None
 
     @property
     def rate(self) -> theorem.Rate | None:

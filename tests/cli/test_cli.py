@@ -111,7 +111,8 @@ def test_train_measures_what_is_named(tmp_path, capsys):
     assert "rate_terms" not in record["metrics"]
     (bound,) = record["bounds"]
     assert 0 < bound["measured"] < bound["claimed"]
-    assert "EC:X7 gradients: mean ‖∇f(x_t)‖² <= " in capsys.readouterr().out
+    assert f"mean ‖∇f‖² <= {bound['claimed']:.3g} = " in " ".join(capsys.readouterr().out.split())
+    assert (tmp_path / "run" / "rate.png").exists()
     assert exit_status(*train(tmp_path / "other", "--measure", "curvatur")) == 2
     assert "did you mean 'curvature'?" in capsys.readouterr().err
 

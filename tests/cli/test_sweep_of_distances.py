@@ -34,6 +34,29 @@ def test_b_and_its_bounds_are_those_of_train(tmp_path, monkeypatch):
     assert (long["value"], long["declared_bound"]) == pytest.approx((answer["constant"], answer["bound"]), rel=1e-4)
 
 
+@pytest.mark.ci
+def test_several_variants_give_one_table(tmp_path, monkeypatch, capsys):
+    """Each row is what a sweep of that variant alone gives; a variant needs no --over."""
+    monkeypatch.chdir(tmp_path)
+    flags = f"{FLAGS} local_sgd,late=delayed_sgd --over local_sgd.period=2,8 --metric consistency_constant"
+    assert exit_status(*flags.split()) == 0
+    printed = capsys.readouterr().out
+    points = json.loads((tmp_path / "out.json").read_text(encoding="utf-8"))["points"]
+    rows = csv.DictReader((tmp_path / "out/sweep.csv").read_text(encoding="utf-8").splitlines())
+    assert (
+        [row["algorithm"] for row in rows] == [point["algorithm"] for point in points] == [*["local_sgd"] * 2, "late"]
+    )
+    assert printed.count("┏") == 1
+    for point in points:
+        assert 0 < point["value"] < point["declared_bound"]
+        assert f"{point['declared_bound']:.3g}" in printed
+
+    (tmp_path / "alone").mkdir()
+    (alone,) = points_of("delayed_sgd --metric consistency_constant", tmp_path / "alone", monkeypatch)
+    assert alone | {"algorithm": "late"} == points[2]
+    assert exit_status(*flags.split(), "--dry-run") == 0
+
+
 def test_the_distance_in_updates_of_adam_is_about_the_delay(tmp_path, monkeypatch):
     """Small steps of Adam nearly repeat each other."""
     flags = "delayed_sgd --num-workers 1 --set optimizer=adam(1e-3) --over delays=constant(1),constant(4) --num-seeds 2"
@@ -50,7 +73,10 @@ def test_a_variant_without_a_route_has_only_its_declared_bound(tmp_path, monkeyp
 
 @pytest.mark.parametrize(
     ("flags", "message"),
-    [("local_sgd --set optimizer=adam(0.1)", "use --metric distance_in_updates"), ("local_sgd,gossip_sgd", "a single")],
+    [
+        ("local_sgd --set optimizer=adam(0.1)", "use --metric distance_in_updates"),
+        ("local_sgd,gossip_sgd --widen", "not tuned"),
+    ],
 )
 def test_what_has_no_b_is_refused(flags, message, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)

@@ -21,7 +21,7 @@ from experiments.parts import images, language_training, settings
 MAY_BE_CUT = {
     "steps": r"num_(\w+_)?steps|search_steps|(num_|pilot_)?epochs|(num_)?(gradients|rounds)|horizon"
     r"|num_(updates|slow_grads|points|times)|parallel_time|warm_up|batches|copies|(fast|slow)_seconds",
-    "widths": r"channels|(hidden_)?width|num_heads|dim|num_subwords",
+    "widths": r"channels|(hidden_)?widths?|num_heads|dim|num_subwords",
     "seeds": r"num_(\w+_)?(seeds|splits)",
     "examples": r"num_(examples|train|test|validation)|batch_size|length",
 }
@@ -35,6 +35,7 @@ CUTS = {
     "asynchronous_outer_steps": "num_examples=1024 num_test=64 dim=8 width=16 num_rounds=8",
     "corrections_at_equal_bits": "num_steps=1000 copies=100 fast_seconds=200 slow_seconds=2000",
     "different_data_in_time": "batch_size=1 num_slow_grads=4",
+    "distance_and_cost": f"{CNN} widths=2,2 num_steps=8",
     "ef21_against_classic": "num_steps=100",
     "elastic_constants_in_training": "channels=2,2,2 num_examples=256 batch_size=1 num_steps=20 num_points=4",
     "elastic_scheduler": f"{RESNET} width=2 num_validation=8 num_steps=8 num_points=4",

@@ -1,3 +1,5 @@
+"""The distance weighted by curvature, C."""
+
 import math
 
 import jax
