@@ -265,32 +265,22 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
 
 
 def plot(results: Results, _: Config) -> Figure:
-    """Draw B_t over the declared bound and over B of the second quarter; below, the final loss of each relaxation."""
+    """Draw for each relaxation how close B comes to its bound, how it grows, and the final loss."""
     synchronous, *relaxed = results
-    bottom_height = 0.4 + 0.17 * len(relaxed)
-    figure, axes = figures.panels(2, 2, height=2.9 + bottom_height, height_ratios=(2.4, bottom_height))
-    below = figures.merged(figure, axes[-1])
-    for index, row in enumerate(relaxed):
-        color = figures.COLORS[index % len(figures.COLORS)]
-        style = "-" if index < len(figures.COLORS) else ":"
-        share = row["B_sq"] / quarters(row)[:, 0, 0].mean()
-        for axis, squares, label in ((axes[0, 0], row["ratio_sq"], ""), (axes[0, 1], share, row["relaxation"])):
-            if np.isfinite(squares).all():
-                band = bands.of_root_mean(squares)
-                figures.draw(axis, row["step"][0], band, color=color, linestyle=style, label=label)
-    for axis, title in ((axes[0, 0], "B_t / declared bound"), (axes[0, 1], "B_t / B of the second quarter")):
-        axis.axhline(1.0, color="black", linewidth=0.6)
-        axis.set(ylabel=title, xlabel="steps", yscale="log")
-        figures.plain_decades(axis)
-    figures.legend(figure, axes[:1], columns=4)
-
-    baseline = bands.of_mean(curves.last_quarter(synchronous["loss"]))
-    below.axvspan(float(baseline.low), float(baseline.high), color="black", alpha=0.12, linewidth=0)
-    below.axvline(float(baseline.middle), color="black", linestyle="--")
+    names = [row["relaxation"] for row in relaxed]
+    closest = np.array([np.sqrt(row["ratio_sq"].mean(axis=0).max()) for row in relaxed])
+    growths = bands.Band(*np.transpose([bands.of_positive(growth, quarters(row)) for row in relaxed]))
     losses = bands.of_mean(np.stack([curves.last_quarter(row["loss"]) for row in relaxed], axis=1))
-    panels.bars(below, losses, [row["relaxation"] for row in relaxed])
-    below.set_xlim(left=max(0.0, below.get_xlim()[0]))
-    below.set_xlabel("training loss in the last quarter of the run; dashed and shaded: synchronous SGD")
+    columns = {  # label: (estimates, the dashed line, its meaning)
+        "largest B_t / declared bound": (bands.Band(closest, closest, closest), 1.0, "the bound"),
+        "B, last / second quarter": (growths, 1.0, "no growth"),
+        "final training loss": (losses, curves.last_quarter(synchronous["loss"]).mean(), "synchronous SGD"),
+    }
+    figure, axes = figures.panels(1, 3, height=1.2 + 0.19 * len(names), sharey=True)
+    for axis, (label, (estimates, reference, meaning)) in zip(axes.flat, columns.items(), strict=True):
+        panels.bars(axis, estimates, names, color=figures.COLORS[0])
+        axis.axvline(reference, color="black", linestyle="--", linewidth=0.8)
+        axis.set(xlabel=label, title=f"dashed: {meaning}")
     return figure
 
 

@@ -25,6 +25,7 @@ from matplotlib.figure import Figure
 
 import proofs_check
 from elastic_jax import algorithms, base, compressors, figures, metrics, reads
+from elastic_jax._reports import terms
 from elastic_jax._reports.console import report
 from experiments.parts import arrangements, baselines, images, jobs, recipe, record, runs, sweeps
 from experiments.parts.experiment import Result, Results, experiment
@@ -38,7 +39,8 @@ ANSWER = (
 )
 CAPTION = (
     "x is the global model, and v the view at which a worker computes its gradient. Top 10 %: workers write only the "
-    "largest entries of an update to a shared memory, with or without error feedback."
+    "largest entries of an update to a shared memory, with or without error feedback. The bound adds up the lengths "
+    "of the updates that a view misses. It is not α²B², and no convergence theorem here covers momentum."
 )
 
 DDP = "DDP"
@@ -203,22 +205,23 @@ def claims(results: Results, config: Config) -> list[Claim]:
 
 
 def plot(results: Results, _: Config) -> Figure:
-    """Draw test accuracy over epochs and over traffic, and each run's distance under its bound."""
-    figure = figures.panels(1, 1, height=6.4)[0]
-    figure.clear()
-    above, below = figure.subfigures(2, 1, squeeze=False, height_ratios=(2, 3)).flat
-    by_epochs, by_traffic = above.subplots(1, 2, sharey=True)
-    for index, (row, look) in enumerate(zip(results, figures.CURVES, strict=False), 1):
-        axis = below.add_subplot(2, 4, index)
-        curves = {name: values[0, 1:] for name, values in row.items() if np.ndim(values)}
-        by_epochs.plot(curves["epochs"], curves["accuracies"], label=row["method"], **look)
-        by_traffic.plot(curves["gigabytes"], curves["accuracies"], **look)
-        axis.plot(curves["epochs"], curves["distances"], **look)
-        axis.fill_between(curves["epochs"], curves["bounds"], color="0.88", label="within the bound")
-        axis.set(title=f"{row['method']}\naccuracy {row['accuracy']:.2f} %", xlabel="epochs", ylabel="distance ‖x − v‖")
-    by_epochs.set(xlabel="epochs", ylabel="test accuracy (%), one seed")
-    by_traffic.set(xlabel="gigabytes sent by all workers", xscale="log")
-    figures.legend(figure, [by_epochs, axis], columns=4)
+    """Draw the final accuracy against the traffic, and each run's distance beside its bound by missed updates."""
+    figure, (left, right) = figures.flat_panels(2, height=3.0)
+    for index, row in enumerate(results):
+        point = row["gigabytes"][0, -1], row["accuracy"]
+        left.plot(*point, "o", color=figures.COLORS[0])
+        left.annotate(
+            row["method"], point, (0, 5 if index else -10), textcoords="offset points", ha="center", size="small"
+        )
+    left.set(xlabel="gigabytes sent by all workers", ylabel="final test accuracy (%), one seed", xscale="log")
+    left.margins(0.4, 0.12)
+    figures.plain_decades(left, which="x")
+    names = [terms.display_text(row["method"]) for row in results]
+    right.barh(names, results["bound in updates"], color="0.85", label="bound by missed updates")
+    right.barh(names, results["distance in updates"], 0.4, color=figures.COLORS[0], label="measured")
+    right.set_xlabel("distance ‖x − v‖, in updates")
+    right.invert_yaxis()
+    figures.legend(figure, [right], columns=2)
     return figure
 
 

@@ -4,8 +4,8 @@ A convolutional network is trained on images by up to six methods: SwarmSGD, who
 average in pairs; large-batch SGD; local SGD, which averages all workers after as many steps; D-PSGD on a ring; AD-PSGD,
 whose workers finish in random order and then average with one of all others; and stochastic gradient push to peers at
 distances that are powers of two. All see equally many examples, with the same batch size per worker and step sizes that
-rise and fall (`swarm_training`). The swarm also runs for multiples of the epochs, with the schedule stretched. It
-needs the smallest of them at which it is at most a point behind large batches, by intervals that hold for all at once.
+rise and fall (`swarm_training`). The swarm also runs for multiples of the epochs, with the schedule stretched. The
+table has its gap to large batches after each. That is no claim, since more epochs can always be tried.
 
 The measure is the held-out accuracy of x, the mean of all workers, and of one worker's parameters, at the last step,
 when step sizes have fallen to 0, and half-way. Each method has the step size with the highest accuracy on a
@@ -30,7 +30,7 @@ from elastic_jax._reports.console import report
 from experiments.parts import baselines, jobs, panels, record, swarm_training, sweeps, tables
 from experiments.parts.baselines import LEARNT as LEARNT
 from experiments.parts.experiment import Result, Results, experiment
-from experiments.parts.judging import HOLDS, OURS, PAPER, Claim, between, claim, claim_each
+from experiments.parts.judging import OURS, PAPER, Claim, between, claim
 from experiments.parts.settings import carried_over
 from experiments.parts.swarm_training import ACCURACIES, RESIDUAL, TINY, WHOLE, Network, Program
 
@@ -255,7 +255,7 @@ def train(config: Config, problem: base.Problem, program: Program, number: int) 
 
 
 def claims(results: Results, config: Config) -> list[Claim]:
-    """Judge that all learn, that the swarm is as good at equal or at more epochs, and that one node matches x."""
+    """Judge that all learn, that the swarm is as good at equal epochs, and that one node matches x."""
     level = bands.simultaneous(len(config.num_workers))
     judged = []
     no_worse = between(-ALLOWED, None).simultaneous
@@ -269,24 +269,9 @@ def claims(results: Results, config: Config) -> list[Claim]:
             text = f"n = {n}, equal epochs: accuracy of x, swarm minus {row['way']}"
             band = bands.of_mean(swarm["accuracy"] - row["accuracy"], joint_level)
             judged.append(claim(text, band, no_worse, source=OURS if row is large else PAPER))
-        judged.append(claim_needed_epochs(rows.where(way=SWARM), large, config))
         band = bands.of_mean(swarm["accuracy_of_node"] - swarm["accuracy"], level)
         judged.append(claim(f"n = {n}, swarm, at the end: accuracy of one node minus that of x", band, no_worse))
     return judged
-
-
-def claim_needed_epochs(swarms: Results, large: Result, config: Config) -> Claim:
-    """Return the claim at the fewest epochs after which the swarm is as accurate as large batches.
-
-    If no multiple is enough, a larger one may be, so the claim is undecided.
-    """
-    level = bands.simultaneous(len(config.num_workers) * len(swarms))
-    gains = bands.of_mean(swarms["accuracy"] - large["accuracy"][:, None], level)
-    text = f"n = {large['n']}, epochs of the swarm × {{:g}}: accuracy of x, swarm minus large batch"
-    judged = claim_each(text, gains, between(-ALLOWED, None), swarms["multiplier"], source=PAPER)
-    return next(
-        (candidate for candidate in judged if candidate.verdict == HOLDS), judged[-1].unless_ended(has_ended=True)
-    )
 
 
 def table(results: Results, config: Config) -> list[tables.Titled]:
@@ -300,6 +285,7 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
             "copies": row["copies"].mean(),
             "training loss": row["loss"][:, -1],
             **{title: bands.of_accuracy(row[name]) for name, title in ACCURACIES.items()},
+            "x minus large batch": row["accuracy"] - results.only(n=row["n"], way=LARGE_BATCH)["accuracy"],
         }
         for row in results
     ]

@@ -43,7 +43,7 @@ from experiments.parts.meeting_times import Compute, Span, Timed
 
 QUESTION = (__doc__ or "").splitlines()[0]
 ANSWER = "Not at all in a swarm; with all-reduce a batch takes up to twice as long with 256 workers as with 8."
-CAPTION = "r is the share of the compute time that is random."
+CAPTION = "Messages are not quantised. r is the share of the compute time that is random."
 ALL_REDUCE = "all-reduce"
 LOCAL = "local SGD"
 RING = "D-PSGD, ring"
@@ -441,35 +441,15 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
 
 
 def plot(results: Results, config: Config) -> Figure:
-    """Draw seconds per batch against n, with the lowest and the highest randomness: a row for each link."""
-    extremes = tuple(dict.fromkeys([config.randomness[0], config.randomness[-1]]))
-    colors = dict(
-        zip(FAMILIES, (figures.COLORS[6], figures.GREY, *figures.COLORS[2:6], *figures.COLORS[1::-1]), strict=True)
-    )
-    markers = dict(zip(FAMILIES, (*figures.MARKERS, "*"), strict=True))
-    dashes = dict(zip((WHOLE, *config.bits), ("-", "--", ":"), strict=False))
-    height = 2.3 * len(config.bandwidths) + 1.0
-    figure, axes = figures.panels(len(config.bandwidths), len(extremes), height=height, sharex=True, sharey="row")
-    groups = results.where(method=FAMILIES, randomness=extremes).by("bandwidth", "randomness").values()
-    for axis, panel_rows in zip(axes.flat, groups, strict=True):
-        for (family, bits), rows in panel_rows.by("method", "bits").items():
-            figures.draw(
-                axis,
-                rows["workers"],
-                bands.of_mean(rows["seconds"]),
-                label=Method(family, bits).name,
-                color=colors[family],
-                marker=markers[family],
-                linestyle=dashes[bits],
-            )
-        axis.axhline(
-            config.compute_seconds, color=figures.GREY, linestyle="-.", linewidth=0.7, label="compute time only"
-        )
-        panels.logarithmic(axis, config.num_workers)
-    speeds = [f"{bandwidth / 1e9:g} Gbit/s\nseconds per batch" for bandwidth in config.bandwidths]
-    panels.label(axes, x="workers n", y=speeds)
-    for column, share in zip(axes.T, extremes, strict=True):
-        column[0].set_title(f"computing: r = {share:g}" + {0.0: ", constant", 1.0: ", exponential"}.get(share, ""))
+    """Draw seconds per batch against n, for the most random compute times: a panel for each link."""
+    share = config.randomness[-1]
+    shown = results.where(method=(ALL_REDUCE, LOCAL, SGP, AD_PSGD, *SWARMS), bits=WHOLE, randomness=share)
+    figure, axes = figures.panels(1, len(config.bandwidths), height=3.1, sharey=True)
+    for axis, (bandwidth, rows) in zip(axes.flat, shown.by("bandwidth").items(), strict=True):
+        panels.lines(axis, rows, "workers", "seconds", by="method")
+        axis.axhline(config.compute_seconds, color=figures.GREY, linestyle="-.", label="compute time only")
+        panels.logarithmic(axis, config.num_workers, title=f"{bandwidth / 1e9:g} Gbit/s, r = {share:g}")
+    panels.label(axes, x="workers n", y="seconds per batch")
     figures.legend(figure, axes, columns=4)
     return figure
 

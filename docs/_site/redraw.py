@@ -2,6 +2,7 @@
 
     python docs/_site/redraw.py [NAME ...]
 
+A figure of the manual has its finding as its title, while a user's own run has the question.
 Long curves are stored with fewer points than their run has drawn.
 """
 
@@ -33,6 +34,49 @@ COLUMNS = {
     "pipeline_delay": {"texts": ["delay"]},
 }
 """{experiment: what `read_points` cannot tell from its CSV file}."""
+FINDINGS = {
+    "adasync_against_fixed": "In short runs, AdaSync from K = 2 is less accurate than a fixed K = 2",
+    "asynchronous_methods_in_time": "Ringmaster with stops reaches the target first, though not always significantly",
+    "asynchronous_outer_steps": "Asynchronous local SGD gains mainly by its larger outer step",
+    "corrections_at_equal_bits": "Corrections pay off if the workers' data differ, and not on IID data",
+    "different_data_in_time": "IA²SGD is fastest if its step size is tuned to the slow worker",
+    "ef21_against_classic": "EF21 converges where classic error feedback stalls",
+    "elastic_constants_in_training": (
+        "Each relaxation that has a bound stays within it, and its distance does not grow"
+    ),
+    "elastic_scheduler": "The elastic scheduler saves most time if sending takes as long as computing",
+    "enough_bandwidth": "DiLoCo needs far less bandwidth than data-parallel training, and streaming less still",
+    "error_against_time": "Waiting for no worker is best at first, and waiting for some later",
+    "error_feedback_in_shared_memory": "Error feedback helps asynchronous sparsified SGD, most at high compression",
+    "error_floors": "Rare averaging raises the workers' error more than the error of their mean",
+    "error_runtime_trade_off": "Long periods lead at first, and short ones at the end",
+    "families_on_resnet": "Local SGD, gossip and 8-bit messages end within a point of DDP",
+    "fedbuff_local_steps": "With more local steps, FedBuff starts faster and stalls higher",
+    "gossip_with_an_anchor": "An anchor helps gossip a little, but less than the same traffic on the ring",
+    "heterogeneous_shards": "On heterogeneous shards, the rarer the communication, the larger the loss",
+    "how_b_scales": "B grows about linearly if all gradients are equal, and like a root if they are noise",
+    "how_many_to_wait_for": "Waiting for 2 of 8 workers is best at first, and for 4 later",
+    "incomplete_outer_gradients": "Pruned outer gradients cost DiLoCo little, and lost ones much",
+    "local_against_gossip": "At equal bits, averaging all workers keeps them closer, but not more accurate",
+    "local_gd_floors": "Local gradient descent stalls at a loss that grows with the period",
+    "low_communication_training": "Over slow links, rare communication is worse per token and better per second",
+    "outer_error_memory": "Error feedback on outer gradients helps in place of momentum, and can hurt beside it",
+    "outer_momentum": "On these images, Nesterov momentum does not close the gap to data-parallel training",
+    "pipeline_delay": "Muon tolerates a delay of a few steps, AdamW hardly any, and SGD none",
+    "proxskip_rounds": "ProxSkip needs about 400 rounds for an error of 5e-8",
+    "quantised_swarm": "A lattice of 8 or 4 bits costs a swarm less than a point, and 8-bit QSGD ten",
+    "run_time_by_period": "Simulated run times, fitted to two periods, give the published time of the third",
+    "slow_and_stale_time": "Not waiting for the slowest of P workers saves more than a factor of P",
+    "speed_up_in_n": "Late messages cost a constant factor of the linear speed-up",
+    "swarm_against_others": "A swarm of 8 is within a point at equal epochs; a swarm of 32 needs twice as many",
+    "swarm_all_at_once": "With all four relaxations, the error floor of a swarm still falls with the step size",
+    "swarm_spread": "The spread of a swarm stays below a quarter of its bound",
+    "swarm_time_per_batch": "The time per batch grows with the workers for an all-reduce, but not in a swarm",
+    "translation": "A swarm translates worse with equally many gradients, and better with 1.5 times as many",
+    "variable_step_size": "Smaller steps for staler gradients keep asynchronous SGD stable",
+    "who_computes_next": "Workers that compute in a shuffled order end lowest",
+}
+"""{experiment: the title of its figure}."""
 
 
 def redraw(name: str, target: Path) -> None:
@@ -42,7 +86,9 @@ def redraw(name: str, target: Path) -> None:
     config = script.SIZES[size]
     with tempfile.TemporaryDirectory() as scratch:
         plot = partial(script.plot, read_points(FOLDER / f"{name}.csv", **COLUMNS.get(name, {})), config)
-        drawing.save(plot, Path(scratch, "figure.png"), question=script.QUESTION, size=size, config=config)
+        drawing.save(
+            plot, Path(scratch, "figure.png"), question=script.QUESTION, size=size, config=config, title=FINDINGS[name]
+        )
         shutil.copyfile(Path(scratch, "figure.png"), target)
 
 

@@ -14,6 +14,7 @@ TERMS = {
     r"(?<!modes )(?<!all )alike": "i.i.d.",
     r"hardest gradients that was found": "hardest gradients found",
     r"noise of (two|three)(?! workers)": r"noise of \1 workers",
+    r"top 10 % without(?! error| feedback)": "top 10 % without feedback",
     r"all heard": "full participation",
 }
 

@@ -70,12 +70,12 @@ class Answer:
         if size == SMOKE:
             words = "Size smoke shows that the experiment runs, and judges nothing. For an answer, use --size small."
         elif is_repeated and all((old != FAILS) == claim.holds for old, claim in pairs):
-            words = f"{_summarize_verdicts(claims, len(known_to_fail))} {script.ANSWER}"
+            words = f"{summarize_verdicts(claims, len(known_to_fail))} {script.ANSWER}"
         else:
             comparison = (
                 f" For comparison, the stored run of size small gave: {script.ANSWER}" if stored_verdicts else ""
             )
-            words = _summarize_verdicts(claims, len(known_to_fail)) + comparison
+            words = summarize_verdicts(claims, len(known_to_fail)) + comparison
         return cls(
             question,
             size,
@@ -147,7 +147,7 @@ def script_of(question: str) -> tuple[str, Any]:
     return "", None
 
 
-def _summarize_verdicts(claims: Sequence[Claim], num_known: int) -> str:
+def summarize_verdicts(claims: Sequence[Claim], num_known: int = 0) -> str:
     """Return a sentence that counts the verdicts; `num_known` claims also fail in the stored run."""
     if not claims:
         return "No claim applies."

@@ -33,8 +33,13 @@ def styled(style: str, font: str) -> AbstractContextManager[None]:
     return jobs.assigned(_look, (style, font))
 
 
-def save(plot: Callable[[], Figure], path: Path, *, question: str, size: str, config: Any) -> list[Path]:
-    """Draw a figure, and save it as PNG and PDF. After a change, its panels are not called figures of a paper."""
+def save(
+    plot: Callable[[], Figure], path: Path, *, question: str, size: str, config: Any, title: str = ""
+) -> list[Path]:
+    """Draw a figure under a title, by default the question, and save it as PNG and PDF.
+
+    After a change, its panels are not called figures of a paper.
+    """
     style, font = _look.get()
     changes = answer.changes_of(question, size, config)
     _, script = answer.script_of(question)
@@ -45,7 +50,7 @@ def save(plot: Callable[[], Figure], path: Path, *, question: str, size: str, co
         for text in figure.findobj(Text):
             text.set_text(terms.display_text(text.get_text()))
         sentences = figure.get_suptitle(), *_describe_set_up(config, size, changes), getattr(script, "CAPTION", "")
-        num_lines = _add_heading(figure, terms.display_text(question), " ".join(sentences).strip())
+        num_lines = _add_heading(figure, terms.display_text(title or question), " ".join(sentences).strip())
         if figures.LAYOUTS[style].height is None:
             figure.set_figheight(figure.get_figheight() + LINE_INCHES * (num_lines - 1))
         return figures.save_twice(figure, path)

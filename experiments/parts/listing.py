@@ -30,7 +30,7 @@ def show(chosen: Sequence[papers.Paper] = ()) -> dict[str, Any]:
 
         table = Table(title=f"{title}  {link}".strip(), title_justify="left", show_lines=len(chosen) == 1)
         table.add_column("experiment", no_wrap=True)
-        table.add_column("reproduces" if link else "question")
+        table.add_column("tests" if link else "question")
         for heading in ("small:\ndata", "small:\nminutes", "paper:\nhours", "paper:\nGB"):
             table.add_column(heading, justify="right", no_wrap=True)
         for index, (name, rows) in enumerate(figures.items()):

@@ -18,8 +18,11 @@ from typing import Any
 import experiments
 from elastic_jax._reports import terms
 from experiments.parts import catalogue, judging, papers, settings, tables
+from experiments.parts.answer import summarize_verdicts
+from experiments.parts.papers import escape_markdown
 
 MARKS = "<!-- words: begin -->", "<!-- words: end -->"
+EMPHASIS = {judging.FAILS: "**fails**", judging.UNDECIDED: "*undecided*"}
 
 
 def write(root: Path) -> None:
@@ -31,7 +34,8 @@ def write(root: Path) -> None:
         path = folder / f"{name}.md"
         before = path.read_text(encoding="utf-8") if path.exists() else ""
         path.write_text(page(name, answers[name], before), encoding="utf-8")
-    (root / "docs" / "papers.md").write_text(papers.page(answers), encoding="utf-8")
+    for file, text in papers.pages(answers).items():
+        (root / "docs" / file).write_text(text, encoding="utf-8")
 
 
 def read_answers(root: Path) -> dict[str, dict[str, Any]]:
@@ -60,7 +64,7 @@ def _read_json(folder: Path, name: str) -> dict[str, Any]:
 
 
 def page(name: str, answer: dict[str, Any], before: str = "") -> str:
-    """Return the page of an experiment: question, answer, figure, table, text, claims, and how to repeat it.
+    """Return the page of an experiment: question, answer, figure, text, table, claims, and how to repeat it.
 
     Args:
         name: of the experiment.
@@ -72,9 +76,10 @@ def page(name: str, answer: dict[str, Any], before: str = "") -> str:
     alt_text = figure[1] if figure else (script.plot.__doc__ or "").strip().splitlines()[0]
     caption = re.search(r"\.png\)\n\n(\*[^*\n]+\*)\n", before)
     begin, end = MARKS
-    prose = before.partition(begin)[2].partition(end)[0].strip() or _escape_markdown(
+    prose = before.partition(begin)[2].partition(end)[0].strip() or escape_markdown(
         _docstring_body(script.__doc__ or "")
     )
+    claims = [judging.Claim(**claim) for claim in answer["claims"]]
     command = f"elastic-jax reproduce {name} --size {answer['size']}"
     parts = [
         f"# {terms.display_text(script.QUESTION)}",
@@ -82,9 +87,11 @@ def page(name: str, answer: dict[str, Any], before: str = "") -> str:
         _describe_sources(name),
         f"![{alt_text}]({name}.png)",
         caption[1] if caption else "",
-        terms.display_text(answer["table"].strip()),
         f"{begin}\n{prose}\n{end}",
-        f"## Claims\n\n{terms.display_text(claims_table(name, answer['claims']))}",
+        "## Results",
+        terms.display_text(answer["table"].strip()),
+        "## Claims",
+        papers.folded(summarize_verdicts(claims), terms.display_text(claims_table(name, answer["claims"]))),
         f"## Repeat it\n\n```\n{command}\n```\n\n{_describe_provenance(name, answer)}",
         _configuration_section(name),
     ]
@@ -95,11 +102,11 @@ def claims_table(name: str, claims: Iterable[dict[str, Any]]) -> str:
     """Return the table of an experiment's claims: source, expected value, and measured value with its band."""
     lines = [
         (
-            _escape_markdown(claim["claim"]),
+            escape_markdown(claim["claim"]),
             papers.source(name, claim),
-            _escape_markdown(claim["expected"]),
+            escape_markdown(claim["expected"]),
             papers.measured(claim),
-            _describe_verdict(name, claim),
+            EMPHASIS.get(judging.verdict(claim), judging.HOLDS),
         )
         for claim in claims
     ]
@@ -107,40 +114,29 @@ def claims_table(name: str, claims: Iterable[dict[str, Any]]) -> str:
     return tables.as_markdown(headings, lines, numbers=False).strip()
 
 
-def _describe_verdict(name: str, claim: dict[str, Any]) -> str:
-    if difference := papers.find_difference(name, claim):
-        return f"**fails**; {papers.DIFFERS}: {difference}"
-    return {judging.FAILS: "**fails**", judging.UNDECIDED: "*undecided*"}.get(judging.verdict(claim), judging.HOLDS)
-
-
 def _describe_sources(name: str) -> str:
-    """Return the papers of an experiment, with what it reproduces of each."""
+    """Return the papers of an experiment, with the status of each figure that it tests."""
     paragraphs = (
-        f"Paper: [{paper.title}]({paper.link}) ({paper.mark}). Reproduced here: {'; '.join(paper.experiments[name])}."
+        f"[{paper.title}]({paper.link}) ({paper.mark}): "
+        + "; ".join(f"{row.name} (*{row.status}*)" for row in paper.rows if row.experiment == name)
         for paper in papers.of_experiment(name)
     )
-    return "\n\n".join(paragraphs) or "This question is our own; the experiment does not reproduce a figure of a paper."
+    return "\n\n".join(paragraphs) or "This question is our own; the experiment does not test a figure of a paper."
 
 
 def _configuration_section(name: str) -> str:
     """Return the cost of size paper, and the table of all fields."""
     sizes = experiments.experiment(name).SIZES
     hours, memory = catalogue.cost_of_paper(catalogue.read()[name])
-    lines = [(f"`{field}`", *map(_escape_markdown, others)) for field, *others in settings.lines(sizes)]
+    lines = [(f"`{field}`", *map(escape_markdown, others)) for field, *others in settings.lines(sizes)]
     table = tables.as_markdown(("field", *sizes, "meaning"), lines, numbers=False)
     cost = f"A dry run estimates size `paper` at {hours} h and {memory} GB on one NVIDIA H100. " if hours != "–" else ""
-    return f"## Configuration\n\n{cost}`--set NAME=VALUE` changes any field.\n\n{table}".strip()
+    fields = papers.folded("All fields, at each size", table.strip())
+    return f"## Configuration\n\n{cost}`--set NAME=VALUE` changes any field.\n\n{fields}"
 
 
 def _docstring_body(docstring: str) -> str:
     return docstring.partition("\n")[2].strip()
-
-
-def _escape_markdown(text: str) -> str:
-    """Escape asterisks and bars, except in lines of code."""
-    return "\n".join(
-        line if line.startswith("    ") else line.replace("*", r"\*").replace("|", r"\|") for line in text.splitlines()
-    )
 
 
 def _describe_provenance(name: str, answer: dict[str, Any]) -> str:

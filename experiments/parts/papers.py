@@ -1,12 +1,12 @@
-"""Compare the figures and tables of the papers with the results of this project: docs/papers.md.
+"""Compare the figures and tables of the papers with the results of this project: docs/papers.md and other_papers.md.
 
-Verdicts come from the answers in docs/experiments. A figure agrees qualitatively (`sign`) if its claims hold here, and
-quantitatively (`size`) if its published values could be results of ours.
+Outcomes come from the answers in docs/experiments. A figure's status and the owner of its claims follow from its row
+alone, never from a result: a set-up that cannot refute a paper cannot confirm it.
 """
 
 import math
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -15,7 +15,8 @@ from elastic_jax._reports import terms
 from experiments.parts import judging, tables
 
 SAME = "the same"
-DIFFERS = "differs in our set-up"
+NUM_MAIN = 5
+"""The first entries of `PAPERS` are on the first page: four papers, and the later version of one."""
 
 
 class Row(NamedTuple):
@@ -23,19 +24,26 @@ class Row(NamedTuple):
 
     name: str
     experiment: str = ""
-    """A name of `experiments`; empty if the row is not reproduced."""
+    """A name of `experiments`; empty if the row is not run."""
     sign: str = ""
     """Regular expression for the claims of the row, in that experiment."""
     set_up: str = SAME
-    """Differences from the paper; without an experiment, why the row is not reproduced."""
-    size: str = "the paper's values are not available"
-    """The same as `sign` for the claims that compare values; if there are none, the reason."""
-    is_ours: bool = False
-    """True if the claims are our own expectations, because the paper's are not known."""
+    """Differences from the paper; without an experiment, why the row is not run."""
+    size: str = ""
+    """The same as `sign`, for the claims that compare with published values."""
+    finding: str = ""
+    """The outcome in words, where a count of the claims would mislead."""
+
+    @property
+    def status(self) -> str:
+        """Return what was done, which does not depend on the outcome."""
+        if not self.experiment:
+            return "not run"
+        return "tested in our own set-up" if isinstance(self, Adapted) else "compared with published values"
 
 
 class Adapted(Row):
-    """A row whose protocol or limits are ours. If a claim of it fails, that is our result, and refutes no paper."""
+    """A row whose protocol or limits are ours. Its claims are ours too, whether they hold or fail."""
 
     __slots__ = ()
 
@@ -47,11 +55,15 @@ class Paper(NamedTuple):
     link: str
     mark: str
     """The mark of the paper, as in docs/sources.md."""
+    found: str
+    """A sentence that says what was found."""
     rows: tuple[Row, ...]
     main: str = ""
     """The experiment with its main result; default that of the first row."""
     authors: str = ""
     """Surnames by which `find` knows the paper, separated by blanks."""
+    is_later_version: bool = False
+    """True if it is a later version of the paper before it."""
 
     @property
     def caveat(self) -> str:
@@ -61,14 +73,15 @@ class Paper(NamedTuple):
 
     @property
     def experiments(self) -> dict[str, list[str]]:
-        """Return {experiment: the figures and statements that it reproduces}, the main one first."""
+        """Return {experiment: the figures and statements that it tests}, the main one first."""
         names = filter(None, (self.main, *(row.experiment for row in self.rows)))
         return {name: [row.name for row in self.rows if row.experiment == name] for name in names}
 
 
 OWN = "our own"
+OUR_BOUNDS = "our own, against the bounds that we prove, some of which are sharper than the paper's"
 SMALL = "much smaller models, trained for a short time"
-TO_THE_END = "a much smaller model and data set, trained to the end"
+SCALED = "the paper's protocol, with a 25th of its steps and a much smaller model and batch"
 
 
 def _diloco_row(name: str, compared: str) -> Row:
@@ -78,8 +91,7 @@ def _diloco_row(name: str, compared: str) -> Row:
 
 def _diloco_protocol_row(name: str, changed: str, *others: str) -> Row:
     """Make the row of a DiLoCo figure or table that is run under the paper's protocol."""
-    set_up = "; ".join(["the paper's protocol, with a 25th of its steps and a much smaller model and batch", *others])
-    return Row(name, "incomplete_outer_gradients", changed, set_up, f"({changed}).*published")
+    return Row(name, "incomplete_outer_gradients", changed, "; ".join([SCALED, *others]), f"({changed}).*published")
 
 
 def _pipeline_row(name: str, compared: str) -> Row:
@@ -89,9 +101,8 @@ def _pipeline_row(name: str, compared: str) -> Row:
 
 IN_TABLE = "^(?!drops,? sent again|messages late and lost|error feedback, (late|shared)).*"
 """The beginning of claims about a row of Table 1 of Elastic Consistency; the other constants are ours."""
-LARGE = r"^figure .*published"
-"""The claims that only the size paper of an experiment on Cooperative SGD has."""
-NOT_RUN = "not run: size `paper` judges it, with VGG-16 for 200 epochs"
+LARGE = r"over that of|^figure .*published"
+"""The claims that only size paper of an experiment on Cooperative SGD has, which follows the paper's protocol."""
 SENT = "12.8 bits for each parameter instead of 16"
 
 
@@ -100,6 +111,7 @@ PAPERS = (
         "Slow and Stale Gradients Can Win the Race",
         "https://arxiv.org/abs/1803.01113",
         "read",
+        "Six of its figures are reproduced; in figure 6, half of the published times differ from ours.",
         (
             Row(
                 "Figure 5: time per update, sync / async",
@@ -115,8 +127,7 @@ PAPERS = (
                 "Figure 7: error bounds over time",
                 "slow_and_stale_time",
                 r"^figure 7",
-                "the same, with constants that we chose",
-                "the paper does not give its constants",
+                "the same, with constants that we chose, since the paper gives none",
             ),
             Row("Figure 8: loss over time for three servers", "error_against_time", r"^f after", size=r"^figure 8,"),
             Row(
@@ -145,18 +156,41 @@ PAPERS = (
         authors="Dutta Joshi",
     ),
     Paper(
+        "AdaSync",
+        "https://arxiv.org/abs/2003.10579",
+        "second hand",
+        "In this later version, K grows during training; in our short runs that is less accurate than the best "
+        "fixed K, "
+        "but they exclude the best start, K = 1, and end before the noise floor.",
+        (
+            Adapted(
+                "The best trade-off between error and run time",
+                "adasync_against_fixed",
+                "mean over times; the best of",
+                "a small CNN, for three epochs of Fashion-MNIST, and a first K of at least 2",
+            ),
+        ),
+        authors="Dutta Wang Joshi",
+        is_later_version=True,
+    ),
+    Paper(
         "Elastic Consistency",
         "https://arxiv.org/abs/2001.05918",
         "recalled",
+        "Nothing is compared with its published values; in our own set-ups, no measured B significantly exceeds its "
+        "bound, but [B does not tell what a relaxation costs](experiments/distance_and_cost.md).",
         (
-            Row("Constants B of its relaxations", "how_b_scales", f"{IN_TABLE}measured / declared", OWN),
-            Row("Constants B during training", "elastic_constants_in_training", f"{IN_TABLE}B_t / declared", OWN),
-            Row("Faster convergence with more workers", "speed_up_in_n", "theorem's bound", OWN),
+            Adapted("Constants B of its relaxations", "how_b_scales", f"{IN_TABLE}measured / declared", OUR_BOUNDS),
+            Adapted(
+                "Constants B during training", "elastic_constants_in_training", f"{IN_TABLE}B_t / declared", OUR_BOUNDS
+            ),
+            Adapted("Faster convergence with more workers", "speed_up_in_n", "theorem's bound", OWN),
             Adapted(
                 "Error feedback need not help asynchronous SGD (version 1)",
                 "error_feedback_in_shared_memory",
                 "smallest advantage",
                 SMALL,
+                finding="error feedback helps in all 26 settings; its smallest gain, at top 30 %, is below one point",
             ),
             Adapted(
                 "The elastic scheduler saves time at the same accuracy",
@@ -172,34 +206,39 @@ PAPERS = (
         "Cooperative SGD",
         "https://arxiv.org/abs/1808.07576",
         "read",
+        "None of its loss curves is reproduced, since we have not run VGG-16 to the end; a model of its run times, "
+        "fitted to two periods, gives the published time of the third.",
         (
-            Row(
+            Adapted(
                 "Theorem 1, figures 3b and 4: error floors",
                 "error_floors",
-                "theorem's network error|over that of",
+                "theorem's network error",
                 f"{OWN}; the paper's at size `paper`",
                 LARGE,
+                "the theorem's bound holds on a quadratic; the figures are not run",
             ),
             Adapted(
                 "Figures 5 and 6: error over run time",
                 "error_runtime_trade_off",
-                "last quarter of all steps|over that of",
+                "last quarter of all steps",
                 f"{SMALL}; the paper's at size `paper`",
                 LARGE,
+                "after equally many steps, τ = 50 has a higher loss than τ = 1; the figures are not run",
             ),
             Row(
                 "Figure 5: run times, 1.84 + 14.73/τ minutes",
                 "run_time_by_period",
                 "simulated minutes",
-                "simulated seconds, fitted to two of its six runs",
+                "simulated seconds, fitted to τ = 1 and 24, so that only τ = 4 is a new point; the times in figures "
+                "4c and 6 "
+                "do not fit these constants",
                 "simulated minutes",
             ),
             Adapted(
                 "Equation 30: when gossip is ahead of longer periods",
                 "local_against_gossip",
                 "gossip predicted to win",
-                OWN,
-                "the paper compares two bounds, not runs",
+                f"{OWN}; the paper compares two bounds, not runs",
             ),
             Adapted(
                 "An anchor improves gossip (Theorem 4 proves this for ζ)", "gossip_with_an_anchor", "^same period", OWN
@@ -212,8 +251,10 @@ PAPERS = (
         "SwarmSGD",
         "https://arxiv.org/abs/1910.12308",
         "recalled",
+        "Nothing is compared with its published values; on our small models, a swarm of 8 is within a point of large "
+        "batches at equal epochs, and a swarm of 32 is 2 points behind.",
         (
-            Row("Workers stay together", "swarm_spread", "Γ / bound", OWN),
+            Adapted("Workers stay together", "swarm_spread", "Γ / bound", OWN),
             Adapted(
                 "The time per batch does not grow with the number of workers",
                 "swarm_time_per_batch",
@@ -229,8 +270,11 @@ PAPERS = (
             Adapted(
                 "As accurate as large batches after more epochs",
                 "swarm_against_others",
-                "epochs of the swarm ×",
+                "equal epochs: .* large batch",
                 SMALL,
+                finding="a measurement: within a point after equal epochs with 8 workers, and after twice as many "
+                "with 32, "
+                "but not after 1.4 times as many",
             ),
             Adapted(
                 "As accurate as earlier decentralised methods", "swarm_against_others", "minus (A?D-PSGD|SGP)", SMALL
@@ -246,29 +290,17 @@ PAPERS = (
                 "translation",
                 "gradients × .* minus that of large-batch",
                 SMALL,
+                finding="1.2 BLEU behind with equally many gradients, and 1.0 ahead with 1.5 times as many",
             ),
         ),
         main="swarm_against_others",
         authors="Nadiradze Alistarh",
     ),
     Paper(
-        "AdaSync",
-        "https://arxiv.org/abs/2003.10579",
-        "second hand",
-        (
-            Adapted(
-                "The best trade-off between error and run time",
-                "adasync_against_fixed",
-                "mean over times; the best of",
-                "a small CNN, for three epochs of Fashion-MNIST, and a first K of at least 2",
-            ),
-        ),
-        authors="Dutta Wang Joshi",
-    ),
-    Paper(
         "First Analysis of Local GD on Heterogeneous Data",
         "https://arxiv.org/abs/1909.04715",
         "read",
+        "Both figures are reproduced, with three settings that we had to infer.",
         tuple(
             Row(
                 f"Figure {number}: floors of local gradient descent on {name}",
@@ -285,6 +317,7 @@ PAPERS = (
         "FedBuff (in the public experiments of Ortega and Jafarkhani)",
         "https://github.com/TomasOrtega/FLSim",
         "read",
+        "The start of one experiment is reproduced: all 12 values are within 5 %.",
         (
             Row(
                 "Logistic regression on mushrooms, by local steps",
@@ -299,13 +332,13 @@ PAPERS = (
         "AsGrad",
         "https://arxiv.org/abs/2310.20452",
         "read",
+        "On other data sets, its three assignments end in the published order.",
         (
             Adapted(
                 "Figure 1: shuffled assignment ends below random, and random below pure",
                 "who_computes_next",
                 "^b = 1, in steps: .*(random|shuffled),",
                 "other data sets, compute times and start",
-                "the data sets differ",
             ),
         ),
         authors="Islamov",
@@ -314,6 +347,7 @@ PAPERS = (
         "ProxSkip",
         "https://arxiv.org/abs/2202.09357",
         "read",
+        "Figure 1c is reproduced with the authors' seed, which we inferred; other seeds do not confirm its values.",
         (
             Row(
                 "Figure 1c: Scaffnew on w8a, by rounds",
@@ -336,6 +370,7 @@ PAPERS = (
         "EF21",
         "https://arxiv.org/abs/2106.05203",
         "second hand",
+        "EF21 converges where classic error feedback stalls; one published value agrees, and the other is undecided.",
         (
             Row(
                 "The poster: EF21 against classic error feedback on a9a",
@@ -351,6 +386,7 @@ PAPERS = (
         "DiLoCo",
         "https://arxiv.org/abs/2311.08105",
         "read",
+        "None of its figures is reproduced on our much smaller model, on which lost outer gradients cost far more.",
         (
             _diloco_protocol_row(
                 "Table 2: comparison with one worker and data-parallel training", "one worker|data-parallel"
@@ -370,9 +406,7 @@ PAPERS = (
                 "Nesterov: loss of averaging",
                 "a small CNN on images, trained for a short time",
             ),
-            _diloco_protocol_row("Figure 6: Nesterov momentum against averaging", "averaging")._replace(
-                size="the paper's values are not available"
-            ),
+            Adapted("Figure 6: Nesterov momentum against averaging", "incomplete_outer_gradients", "averaging", SCALED),
             _diloco_protocol_row(
                 "Figure 8: lost outer gradients", "50 % lost", "a lost gradient counts as 0 in the mean"
             ),
@@ -383,6 +417,7 @@ PAPERS = (
         "Streaming DiLoCo",
         "https://arxiv.org/abs/2501.18512",
         "second hand",
+        "Our model of the bandwidth gives the values of table 4; nothing is trained.",
         (
             Row(
                 "Table 4: bandwidth for each method",
@@ -398,6 +433,7 @@ PAPERS = (
         "Scaling Laws for DiLoCo",
         "https://arxiv.org/abs/2503.09799",
         "read",
+        "Our model of the bandwidth gives the values of table 6; nothing is trained.",
         (Row("Table 6: bandwidth for each method", "enough_bandwidth", sign="^Scaling", size="^Scaling", set_up=SENT),),
         authors="Charles",
     ),
@@ -405,6 +441,7 @@ PAPERS = (
         "Delayed gradients in pipelines (marin, public experiments)",
         "https://github.com/marin-community/marin/issues/6431",
         "read",
+        "On our much smaller model, weight prediction helps too, but most of the published values differ from ours.",
         (
             _pipeline_row("Muon with weight prediction", "^Muon, .*published"),
             _pipeline_row("Adam with weight prediction", "^AdamW, .*published"),
@@ -418,7 +455,7 @@ Answers = Mapping[str, Mapping[str, Any]]
 
 
 def of_experiment(name: str) -> list[Paper]:
-    """Return the papers of which an experiment reproduces something."""
+    """Return the papers of which an experiment tests something."""
     return [paper for paper in PAPERS if name in paper.experiments]
 
 
@@ -437,76 +474,72 @@ def find(text: str) -> list[Paper]:
     return [paper for paper, title in zip(PAPERS, titles, strict=True) if len(query) > 2 and query in title]
 
 
-def page(answers: Answers) -> str:
-    """Write the page: all papers, figure by figure, and the claims of papers that fail here."""
-    parts = [
-        "# The papers, figure by figure",
-        "A figure agrees qualitatively if each of its claims holds here by its 95 % confidence interval. It agrees "
-        "quantitatively if its published values are in our interval or within the spread of single runs, up to the "
-        "error of reading them off the figure.",
-        "A claim can also be [undecided](verdicts.md#experiments). "
-        "`elastic-jax reproduce TITLE` lists a paper's experiments.",
-        "The theorems and lemmas of these papers are among the [statements of the theory](statements.md). The mark "
-        "after each title says [how the paper is known](sources.md).",
-    ]
-    for paper in PAPERS:
-        lines = [line(row, answers) for row in paper.rows]
-        headings = ("figure or statement", "experiment", "set-up", "agrees qualitatively", "agrees quantitatively")
-        parts.append(f"## [{paper.title}]({paper.link}) ({paper.mark})\n\n{_table(headings, lines)}")
-
-    failing = []
-    differing = []
+def pages(answers: Answers) -> dict[str, str]:
+    """Return {file: text}: the main papers with every failed claim and every question, and the other papers."""
+    failed: dict[str, list[Sequence[str]]] = {judging.PAPER: [], judging.OURS: []}
     for name, answer in answers.items():
         for claim in answer["claims"]:
-            cells = _link(name), _escape_markdown(claim["claim"]), _escape_markdown(claim["expected"]), measured(claim)
-            if difference := find_difference(name, claim):
-                differing.append((*cells, difference))
-            elif claim.get("source") == judging.PAPER and not claim["holds"]:
-                failing.append(cells)
-    columns = "experiment", "claim", "expected", "measured"
-    parts += [
-        "## Claims of papers that fail",
-        "These fail under the paper's own protocol, scaled down where its row says so, and by a value that it gives.",
-        _table(columns, failing),
-        "## Results that differ in our set-up",
-        "Here the protocol or the limit is ours, so the result does not count against the paper.",
-        _table((*columns, "difference"), differing),
-    ]
-
+            if not claim["holds"]:
+                cells = _link(name), escape_markdown(claim["claim"]), escape_markdown(claim["expected"])
+                failed[claim["source"]].append((*cells, measured(claim)))
+    of_papers, ours = (_table(("experiment", "claim", "expected", "measured"), lines) for lines in failed.values())
     scripts = {name: experiments.experiment(name) for name in answers}
     questions = [(f"[{script.QUESTION}](experiments/{name}.md)", script.ANSWER) for name, script in scripts.items()]
-    parts.append(f"## All experiments\n\n{_table(('question', 'answer'), questions)}")
-    return terms.display_text("\n\n".join(parts)) + "\n"
+
+    main = [
+        "# The papers, figure by figure",
+        "A figure is *compared with published values*, *tested in our own set-up*, or *not run*. Only the first "
+        "kind can "
+        "be **reproduced**: its published values must be in our 95 % confidence interval or within the spread of "
+        "single "
+        "runs, up to the error of reading them off the figure. Our own set-ups [neither confirm nor refute a paper]"
+        "(verdicts.md#whose-claim-it-is).",
+        "DiLoCo, EF21, ProxSkip and others have [a page of their own](other_papers.md), and theorems are among the "
+        "[statements of the theory](statements.md). `elastic-jax reproduce TITLE` lists a paper's experiments.",
+        *(_section(paper, answers) for paper in PAPERS[:NUM_MAIN]),
+        "## Claims of papers that fail",
+        "These fail under the paper's own protocol, scaled down where its row says so, and by a value that it gives.",
+        of_papers,
+        "## Our own claims that fail",
+        folded(f"{len(failed[judging.OURS])} claims whose set-up or limit is ours", ours),
+        f"## All experiments\n\n{_table(('question', 'answer'), questions)}",
+    ]
+    others = [
+        "# Other papers",
+        "[The main papers](papers.md) explains each status, and lists the claims that fail.",
+        *(_section(paper, answers) for paper in PAPERS[NUM_MAIN:]),
+    ]
+    texts = {"papers.md": main, "other_papers.md": others}
+    return {file: terms.display_text("\n\n".join(parts)) + "\n" for file, parts in texts.items()}
+
+
+def _section(paper: Paper, answers: Answers) -> str:
+    heading = f"{'###' if paper.is_later_version else '##'} [{paper.title}]({paper.link}) ({paper.mark})"
+    lines = [line(row, answers) for row in paper.rows]
+    table = _table(("figure or statement", "status", "outcome", "set-up", "experiment"), lines)
+    return f"{heading}\n\n{paper.caveat or 'We have read it.'} {paper.found}\n\n{table}"
 
 
 def line(row: Row, answers: Answers) -> tuple[str, ...]:
-    """Make a line of the table."""
+    """Make a line of the table: name, status, outcome, set-up and experiment."""
     if not row.experiment:
-        return row.name, "–", "–", "–", f"not reproduced: {row.set_up}"
+        return row.name, row.status, "–", row.set_up, "–"
     claims = answers[row.experiment]["claims"]
-    sign_claims = matching(claims, row.sign)
-    size_claims = matching(claims, row.size)
-    reason = NOT_RUN if row.size == LARGE else f"unknown: {row.size}"
-    size = _summarize_agreement(size_claims, is_of_our_size) if size_claims else reason
-    sign = _summarize_agreement(sign_claims, lambda claim: claim["holds"])
-    if any(find_difference(row.experiment, claim) for claim in sign_claims):
-        sign += f"; {DIFFERS}"
-    if row.is_ours:
-        sign = f"the paper's claims are not known; of ours: {sign}"
-    return row.name, _link(row.experiment), row.set_up, sign, size
-
-
-def find_difference(experiment: str, claim: Mapping[str, Any]) -> str:
-    """Return how our set-up differs from the paper's, for a failed claim of an `Adapted` row; "" for any other."""
-    if claim["holds"] or matching([claim], LARGE):
-        return ""
-    rows = (row for paper in PAPERS for row in paper.rows if isinstance(row, Adapted) and row.experiment == experiment)
-    return next((row.set_up for row in rows if matching([claim], row.sign)), "")
+    verdicts = [judging.verdict(claim) for claim in matching(claims, row.sign)]
+    agreements = [judging.verdict({**claim, "holds": is_of_our_size(claim)}) for claim in matching(claims, row.size)]
+    outcome = _count_verdicts(verdicts, "claims that hold")
+    if agreements:
+        outcome += f"; {_count_verdicts(agreements, 'published values that agree')}"
+    if not isinstance(row, Adapted) and {*verdicts, *agreements} == {judging.HOLDS}:
+        outcome = "**reproduced**"
+    return row.name, row.status, row.finding or outcome, row.set_up, _link(row.experiment)
 
 
 def attribute(experiment: str, claim: judging.Claim) -> judging.Claim:
-    """Return the claim, as ours if it fails in a set-up that is not the paper's."""
-    return replace(claim, source=judging.OURS) if find_difference(experiment, vars(claim)) else claim
+    """Return the claim, as ours if its set-up or its limit is not the paper's, whatever its result."""
+    rows = (row for paper in PAPERS for row in paper.rows if isinstance(row, Adapted) and row.experiment == experiment)
+    is_ours = any(re.search(row.sign, claim.claim) for row in rows)
+    return replace(claim, source=judging.OURS) if is_ours else claim
 
 
 def source(experiment: str, claim: Mapping[str, Any]) -> str:
@@ -517,14 +550,14 @@ def source(experiment: str, claim: Mapping[str, Any]) -> str:
         f" ({paper.mark})"
         for paper in PAPERS
         for row in paper.rows
-        if row.experiment == experiment and matching([claim], f"{row.sign}|{row.size}")
+        if row.experiment == experiment and (matching([claim], row.sign) or matching([claim], row.size))
     )
     return judging.PAPER + next(marks, "")
 
 
 def matching(claims: Sequence[Mapping[str, Any]], pattern: str) -> list[Mapping[str, Any]]:
-    """Return the claims whose text matches the pattern."""
-    return [claim for claim in claims if re.search(pattern, claim["claim"])]
+    """Return the claims whose text matches the pattern; none for an empty one."""
+    return [claim for claim in claims if pattern and re.search(pattern, claim["claim"])]
 
 
 def is_of_our_size(claim: Mapping[str, Any]) -> bool:
@@ -533,12 +566,9 @@ def is_of_our_size(claim: Mapping[str, Any]) -> bool:
     return bool(claim["low"] <= float(published[1]) <= claim["high"] if published else claim["holds"])
 
 
-def _summarize_agreement(claims: Sequence[Mapping[str, Any]], agrees: Callable[[Mapping[str, Any]], bool]) -> str:
-    verdicts = [judging.verdict({**claim, "holds": agrees(claim)}) for claim in claims]
-    if len(set(verdicts)) == 1:
-        return {judging.HOLDS: "yes", judging.FAILS: "no"}.get(verdicts[0], verdicts[0])
+def _count_verdicts(verdicts: Sequence[str], counted: str) -> str:
     undecided = verdicts.count(judging.UNDECIDED)
-    summary = f"{verdicts.count(judging.HOLDS)} of {len(verdicts)}"
+    summary = f"{counted}: {verdicts.count(judging.HOLDS)} of {len(verdicts)}"
     return f"{summary}, {undecided} undecided" if undecided else summary
 
 
@@ -552,8 +582,16 @@ def measured(claim: Mapping[str, Any]) -> str:
     return f"{middle:.4g}" if low == high else f"{middle:.4g} [{low:.4g}, {high:.4g}]"
 
 
-def _escape_markdown(text: str) -> str:
-    return text.replace("*", r"\*").replace("|", r"\|")
+def escape_markdown(text: str) -> str:
+    """Escape asterisks and bars, except in lines of code."""
+    return "\n".join(
+        line if line.startswith("    ") else line.replace("*", r"\*").replace("|", r"\|") for line in text.splitlines()
+    )
+
+
+def folded(summary: str, text: str) -> str:
+    """Return Markdown that shows only a summary until the reader opens it."""
+    return f"<details>\n<summary>{summary}</summary>\n\n{text}\n\n</details>"
 
 
 def _table(headings: Sequence[str], lines: Sequence[Sequence[str]]) -> str:

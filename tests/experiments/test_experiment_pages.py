@@ -30,28 +30,40 @@ def test_pages_are_those_of_the_answers():
         assert found["table"], name
         text = (FOLDER / f"{name}.md").read_text(encoding="utf-8")
         assert pages.page(name, found, text) == text, "run `make docs`"
-    assert papers.page(ANSWERS) == (ROOT / "docs/papers.md").read_text(encoding="utf-8"), "run `make docs`"
+    for file, text in papers.pages(ANSWERS).items():
+        assert text == (ROOT / "docs" / file).read_text(encoding="utf-8"), "run `make docs`"
 
 
-def test_every_row_has_a_verdict_and_claims_of_the_paper():
-    for row in ROWS:
-        *_, sign, size = papers.line(row, ANSWERS)
-        assert size
-        if row.experiment:
-            assert sign
-            own = papers.matching(ANSWERS[row.experiment]["claims"], row.sign)
-            assert own, row
-            for claim in own:
-                differs = isinstance(row, papers.Adapted) and not claim["holds"]
-                assert claim["source"] == (judging.OURS if differs else judging.PAPER), row
+def test_every_row_has_claims_and_only_published_values_make_them_the_papers():
+    for row in (row for row in ROWS if row.experiment):
+        claims = ANSWERS[row.experiment]["claims"]
+        is_compared = row.status == "compared with published values"
+        owners = {claim["source"] for claim in papers.matching(claims, row.sign)}
+        assert owners == {judging.PAPER if is_compared else judging.OURS}, row
+        assert not is_compared or papers.matching(claims, row.size), row
+
+
+def test_no_owner_changes_if_its_result_is_turned_around():
+    for name, found in ANSWERS.items():
+        for stored in found["claims"]:
+            for given in {stored["source"], judging.PAPER}:
+                claims = (judging.Claim(**stored | {"source": given, "holds": holds}) for holds in (True, False))
+                (owner,) = {papers.attribute(name, claim).source for claim in claims}
+                assert given != stored["source"] or owner == given, (name, stored["claim"])
+
+
+def test_every_failed_claim_is_on_the_page_of_the_papers():
+    lines = papers.pages(ANSWERS)["papers.md"].partition("## Claims of papers that fail")[2].splitlines()
+    for name, found in ANSWERS.items():
+        num_failed = sum(not claim["holds"] for claim in found["claims"])
+        assert sum(line.startswith(f"| [`{name}`]") for line in lines) == num_failed, name
 
 
 def test_a_claim_of_a_paper_is_shown_with_the_mark_of_that_paper():
     shown = {name: {papers.source(name, each) for each in found["claims"]} for name, found in ANSWERS.items()}
-    assert set().union(*shown.values()) == {"ours", "paper (read)", "paper (second hand)", "paper (recalled)"}
-    assert shown["how_b_scales"] == {"ours", "paper (recalled)"}
+    assert set().union(*shown.values()) == {"ours", "paper (read)", "paper (second hand)"}
     assert "paper (second hand)" in shown["ef21_against_classic"]
-    assert shown["adasync_against_fixed"] == {"ours"}  # the paper's claims fail, but not under its protocol
+    assert shown["adasync_against_fixed"] == shown["how_b_scales"] == {"ours"}  # both have set-ups of our own
 
 
 def test_cooperative_sgd_claims_only_when_gossip_is_ahead():
@@ -69,15 +81,18 @@ def test_no_claim_of_a_paper_is_left_out():
 
 
 @pytest.mark.parametrize(
-    ("holds", "verdict"), [((True, True), "yes"), ((True, False), "1 of 2"), ((False, False), "no")]
+    ("kind", "holds", "outcome"),
+    [
+        (papers.Row, (True, True), "**reproduced**"),
+        (papers.Row, (True, False), "claims that hold: 1 of 1; published values that agree: 0 of 1"),
+        (papers.Row, (False, True), "claims that hold: 0 of 1; published values that agree: 1 of 1"),
+        (papers.Adapted, (True, True), "claims that hold: 1 of 1; published values that agree: 1 of 1"),
+    ],
 )
-def test_a_verdict_is_that_of_the_claims(holds, verdict):
-    row = papers.Row("a figure", "translation", "^sign")
-    claims = [{**CLAIM, "claim": f"sign {number}", "holds": each} for number, each in enumerate(holds)]
-    assert papers.line(row, {"translation": {"claims": claims}})[3:] == (
-        verdict,
-        "unknown: the paper's values are not available",
-    )
+def test_only_a_figure_whose_published_values_agree_is_reproduced(kind, holds, outcome):
+    row = kind("a figure", "translation", "^sign", size="^size")
+    claims = [{**CLAIM, "claim": text, "holds": each} for text, each in zip(("sign", "size"), holds, strict=True)]
+    assert papers.line(row, {"translation": {"claims": claims}})[1:3] == (row.status, outcome)
 
 
 def test_a_published_value_is_compared_with_the_band():

@@ -9,7 +9,7 @@ import pytest
 import experiments
 from elastic_jax.bands import Band
 from experiments import elastic_scheduler, swarm_against_others
-from experiments.parts import baselines, judging, pages, papers, recipe, record, settings, swarm_training
+from experiments.parts import baselines, judging, papers, recipe, record, settings, swarm_training
 from experiments.parts.experiment import Results
 from experiments.parts.judging import FAILS, HOLDS, OURS, PAPER, UNDECIDED
 
@@ -42,18 +42,19 @@ def test_the_deciding_band_is_reported_even_if_its_mean_is_not_the_worst(bands, 
     assert (claim.claim, claim.verdict) == ("b", verdict)
 
 
+@pytest.mark.parametrize("holds", [True, False])
 @pytest.mark.parametrize(
-    ("name", "text", "holds", "source"),
+    ("name", "text", "source"),
     [
-        ("swarm_all_at_once", "exponent of α", False, OURS),
-        ("swarm_all_at_once", "exponent of α", True, PAPER),
-        ("slow_and_stale_time", "seconds of K-sync", False, PAPER),
+        ("swarm_all_at_once", "exponent of α", OURS),
+        ("slow_and_stale_time", "seconds of K-sync", PAPER),
+        ("error_floors", "largest network / theorem's network error", OURS),
+        ("error_floors", "figure 3b: loss (published: 0.1)", PAPER),
     ],
 )
-def test_a_claim_of_a_paper_fails_only_under_its_protocol(name, text, holds, source):
+def test_the_set_up_decides_whose_claim_it_is(name, text, holds, source):
     claim = papers.attribute(name, judging.Claim.exact(text, "1", 0.0, holds=holds, source=PAPER))
     assert (claim.source, claim.holds) == (source, holds)
-    assert ("differs in our set-up: a quadratic" in pages.claims_table(name, [vars(claim)])) == (source == OURS)
 
 
 @pytest.mark.parametrize(
@@ -83,13 +84,17 @@ def test_a_poor_baseline_warns_before_any_other_method_trains(tmp_path, monkeypa
     assert [path.stem for path in tmp_path.glob("pieces/*.npz")] == ["norm_1"]
 
 
-@pytest.mark.parametrize(("gaps", "needed", "verdict"), [((2, 0.5, 0), 2, HOLDS), ((4, 3, 2), 3, UNDECIDED)])
-def test_a_swarm_is_judged_at_the_fewest_epochs_that_suffice(gaps, needed, verdict):
-    swarms = Results([{"multiplier": m, "accuracy": 80 - gap + NOISE} for m, gap in enumerate(gaps, 1)])
-    large = {"n": 8, "accuracy": 80 - NOISE}
-    claim = swarm_against_others.claim_needed_epochs(swarms, large, swarm_against_others.Config())
-    assert f"× {needed}:" in claim.claim
-    assert claim.verdict == verdict
+def test_the_epochs_that_a_swarm_needs_are_measured_and_not_judged():
+    def result(way, multiplier, accuracy):
+        labels = {"way": way, "n": 8, "multiplier": multiplier, "step_size": 0.1}
+        accuracies = dict.fromkeys(swarm_against_others.ACCURACIES, accuracy + NOISE)
+        return labels | accuracies | {"copies": np.ones(1), "loss": np.ones((len(NOISE), 2))}
+
+    swarms = [result(swarm_against_others.SWARM, multiplier, 77 + multiplier) for multiplier in (1.0, 2.0)]
+    results = Results([result(swarm_against_others.LARGE_BATCH, 1.0, 80), *swarms])
+    (table,) = swarm_against_others.table(results, swarm_against_others.Config())
+    assert [float(line[-1].split()[0]) for line in table.lines] == [0, -2, -1]
+    assert not any("×" in claim.claim for claim in swarm_against_others.claims(results, swarm_against_others.Config()))
 
 
 @pytest.mark.slow
