@@ -104,7 +104,7 @@ def claims_table(name: str, claims: Iterable[dict[str, Any]]) -> str:
         (
             escape_markdown(claim["claim"]),
             papers.source(name, claim),
-            escape_markdown(claim["expected"]),
+            papers.expected(claim),
             papers.measured(claim),
             EMPHASIS.get(judging.verdict(claim), judging.HOLDS),
         )

@@ -15,6 +15,13 @@ from elastic_jax._reports import terms
 from experiments.parts import judging, tables
 
 SAME = "the same"
+IN_WORDS = {
+    ">= ": "at least ",
+    "<= ": "at most ",
+    "> ": "above ",
+    "< ": "below ",
+    ", simultaneously": ", with intervals widened for multiple tests",
+}
 NUM_MAIN = 5
 """The first entries of `PAPERS` are on the first page: four papers, and the later version of one."""
 
@@ -480,7 +487,7 @@ def pages(answers: Answers) -> dict[str, str]:
     for name, answer in answers.items():
         for claim in answer["claims"]:
             if not claim["holds"]:
-                cells = _link(name), escape_markdown(claim["claim"]), escape_markdown(claim["expected"])
+                cells = _link(name), escape_markdown(claim["claim"]), expected(claim)
                 failed[claim["source"]].append((*cells, measured(claim)))
     of_papers, ours = (_table(("experiment", "claim", "expected", "measured"), lines) for lines in failed.values())
     scripts = {name: experiments.experiment(name) for name in answers}
@@ -574,6 +581,14 @@ def _count_verdicts(verdicts: Sequence[str], counted: str) -> str:
 
 def _link(name: str) -> str:
     return f"[`{name}`](experiments/{name}.md)"
+
+
+def expected(claim: Mapping[str, Any]) -> str:
+    """Return what a stored claim expects, in words."""
+    text = escape_markdown(claim["expected"])
+    for sign, words in IN_WORDS.items():
+        text = text.replace(sign, words)
+    return text
 
 
 def measured(claim: Mapping[str, Any]) -> str:

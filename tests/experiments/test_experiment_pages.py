@@ -119,7 +119,7 @@ def test_words_stay_and_results_are_new(tmp_path):
     text = pages.page("swarm_spread", found, before)
     begin, end = pages.MARKS
     assert text.partition(begin)[2].partition(end)[0] == before.partition(begin)[2].partition(end)[0]
-    assert r"| a \| b\* | ours | > 1 | 2 [1.5, 2.5] | holds |" in text
+    assert r"| a \| b\* | ours | above 1 | 2 [1.5, 2.5] | holds |" in text
 
 
 def test_points_of_size_smoke_are_stored_only_with_a_result_of_their_commit(tmp_path):

@@ -166,7 +166,7 @@ def test_the_rule_of_every_stored_claim_with_a_band_is_understood():
 def told(capsys, size, config, change=lambda claims: claims):
     claims = change(
         [
-            Claim(**each | {key: each[key] or 0 for key in ("measured", "low", "high")})
+            Claim(**each | {"source": PAPER} | {key: each[key] or 0 for key in ("measured", "low", "high")})
             for each in STORED["swarm_against_others"]["claims"]
         ]
     )
