@@ -36,8 +36,14 @@ from experiments.parts.experiment import Result, Results, experiment
 from experiments.parts.judging import Claim
 
 QUESTION = (__doc__ or "").splitlines()[0]
-ANSWER = "Not run yet."
-CAPTION = "Each point is a setting. Below 0, it ends ahead of its synchronous twin. The band is C within a factor of 4."
+ANSWER = (
+    "Roughly. With SGD and momentum, both α²B² and C rank the costs; with AdamW, neither does well. Only with plain "
+    "SGD is C within a factor of 4 of at least 80 % of the large costs."
+)
+CAPTION = (
+    "A point is a setting, with one of three models, three optimisers and two splits. Below 0, it ends ahead of its "
+    "synchronous twin. In the grey area, C is within a factor of 4."
+)
 
 LEAST_CORRELATION = 0.7
 FACTOR = 4.0
@@ -247,14 +253,15 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
 
 def plot(results: Results, _: Config) -> Figure:
     """Draw the excess against each predictor."""
-    figure, axes = figures.flat_panels(2, height=3.4)
+    figure, (axes,) = figures.panels(1, 2, height=3.9, sharey=True)
     rows = finite(results)
-    for axis, name in zip(axes, PREDICTORS, strict=True):
+    labels = "squared distance α²B²", "squared distance weighted by curvature, C"
+    for axis, name, label in zip(axes, PREDICTORS, labels, strict=True):
         axis.axhline(0, color=figures.GREY, linewidth=0.6)
         for index, (family, some) in enumerate(rows.by("family").items()):
             look = {"color": figures.CURVES[index]["color"], "marker": (*figures.MARKERS, "*")[index]}
             axis.scatter(some[name].mean(axis=0), some["excess"].mean(axis=0), 9, label=family, linewidths=0, **look)
-        axis.set(xlabel=name, xscale="log")
+        axis.set(xlabel=label, xscale="log")
         axis.set_yscale("symlog", linthresh=1e-3)
     estimates = np.geomspace(*axes[1].get_xlim(), 50)
     axes[1].fill_between(estimates, estimates / FACTOR, estimates * FACTOR, color="0.9", zorder=0)
@@ -263,4 +270,4 @@ def plot(results: Results, _: Config) -> Figure:
     return figure
 
 
-main = experiment(QUESTION, measure, claims=claims, plot=plot)
+main = experiment(QUESTION, measure, table=table, claims=claims, plot=plot)

@@ -40,6 +40,7 @@ FINDINGS = {
     "asynchronous_outer_steps": "Asynchronous local SGD gains mainly by its larger outer step",
     "corrections_at_equal_bits": "Corrections pay off if the workers' data differ, and not on IID data",
     "different_data_in_time": "IA²SGD is fastest if its step size is tuned to the slow worker",
+    "distance_and_cost": "Larger distances tend to cost more, but equal ones can cost very differently",
     "ef21_against_classic": "EF21 converges where classic error feedback stalls",
     "elastic_constants_in_training": (
         "Each relaxation that has a bound stays within it, and its distance does not grow"

@@ -185,7 +185,7 @@ PAPERS = (
         "https://arxiv.org/abs/2001.05918",
         "recalled",
         "Nothing is compared with its published values; in our own set-ups, no measured B significantly exceeds its "
-        "bound, but [B does not tell what a relaxation costs](experiments/distance_and_cost.md).",
+        "bound, and [B tells only roughly what a relaxation costs](experiments/distance_and_cost.md).",
         (
             Adapted("Constants B of its relaxations", "how_b_scales", f"{IN_TABLE}measured / declared", OUR_BOUNDS),
             Adapted(

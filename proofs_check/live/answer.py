@@ -30,6 +30,8 @@ COUNTED = {
 }
 CURVATURE = "curvature_distance"
 """The name of the metric of C in a checked run."""
+FEWEST_CURVATURES = 5
+"""Measurements of C in the last quarter that an estimate of the cost needs."""
 ASSUMPTIONS = (
     "if the losses are L-smooth and bounded below, α ≤ 1/L, and, given the past, the workers' gradients are "
     "independent, unbiased and of bounded variance"
@@ -76,6 +78,11 @@ class Answer:
         }
         self.largest_grads = np.sqrt(np.atleast_2d(self.values["largest_grad"]).max(axis=0))
 
+        curvature_steps, curvatures = result.history.get(CURVATURE, (np.zeros(0), np.zeros(0)))
+        self.late_curvatures = curvatures[..., curvature_steps >= 0.75 * self.steps[-1]]
+        # a few measurements can all fall on the same phase of a round
+        self.has_few_curvatures = self.late_curvatures.shape[-1] < FEWEST_CURVATURES
+
         self.declared = declared_distance(variant.algorithm, variant.params, self.largest_grads[-1], constants)
         self.is_of_mean = isinstance(promised(variant), str)
         self.no_route = next(
@@ -92,7 +99,8 @@ class Answer:
                 [" ".join(self._describe_steps()), *self._describe_limits()]
             ),
             "How far are the views from x?": "\n".join(self._describe_distances()),
-            "What follows?": self._why_no_theorem() or f"{self._describe_consistency()}\n{self._describe_theorem()}",
+            "What follows?": self._why_no_theorem()
+            or f"{self._describe_consistency()}\n{self._describe_theorem()}\n{self._describe_cost()}".strip(),
         }
 
     def root_ratio(self, numerator: str, denominator: str = "update_sq") -> bands.Band:
@@ -113,10 +121,7 @@ class Answer:
     @property
     def curvature_distance(self) -> float | None:
         """The mean of C over seeds and over the last quarter of the run; None if it was not measured."""
-        if CURVATURE not in self.result.history:
-            return None
-        steps, values = self.result.history[CURVATURE]
-        return float(np.mean(values[..., steps >= 0.75 * steps[-1]], dtype=float))
+        return float(np.mean(self.late_curvatures, dtype=float)) if self.late_curvatures.size else None
 
     @cached_property
     def rate(self) -> theorem.Rate | str:
@@ -198,9 +203,10 @@ class Answer:
                 yield f"These estimate expectations: means over {num_seeds} seeds, with 95 % intervals."
 
         if (curvature := self.curvature_distance) is not None and np.isfinite(curvature):
-            is_late = self.steps >= 0.75 * self.steps[-1]
-            loss = np.average(self.per_step("loss")[is_late], weights=np.diff(self.steps, prepend=-1)[is_late])
-            yield f"Last quarter: the loss is {loss:.3g}, and ‖x − v‖² times curvature C = {curvature:.2g}."
+            loss = self._late_loss()
+            yield f"Weighted by curvature, ‖x − v‖² ends at C = {curvature:.2g}, beside a loss of {loss:.2g}."
+            if self.has_few_curvatures:
+                yield "The run is too short for more than a rough value of C."
 
         covers_all_steps = carried.DISTANCES in self.values
         where = (
@@ -215,6 +221,22 @@ class Answer:
         yield f"{measured}; the variant declares {self.declared / (alpha or 1):.3g}{condition}."
         if self._exceeds_declared():
             yield "The mean over steps exceeds that." if self.is_of_mean else "Views exceed what the theory allows."
+
+    def _late_loss(self) -> float:
+        """Return the mean loss of the batches over about the last quarter of the run."""
+        is_late = self.steps >= 0.75 * self.steps[-1]
+        return float(np.average(self.per_step("loss")[is_late], weights=np.diff(self.steps, prepend=-1)[is_late]))
+
+    def _describe_cost(self) -> str:
+        """Return C as an estimate of the excess loss, which `experiments.distance_and_cost` supports for plain SGD."""
+        curvature = self.curvature_distance or 0.0
+        is_as_tested = not (self.variant.not_sgd or _discards_residual(self.variant) or self.has_few_curvatures)
+        if not is_as_tested or not 0 < curvature < self._late_loss():
+            return ""
+        return (
+            f"The relaxation costs about {curvature:.2g} of a loss of {self._late_loss():.2g}. That is an estimate "
+            "from our experiment, not a theorem; there, local steps and gossip cost 3 to 94 times less than C."
+        )
 
     def _exceeds_declared(self) -> bool:
         """Return whether a step exceeds a bound for every run, or the mean over steps one on the expectation."""

@@ -107,7 +107,7 @@ def smoothness(history: History, constants: Constants) -> float | None:
 def evaluate(history: History, constants: Constants, num_averaged: int) -> Rate | str:
     """Return both sides of the theorem for m = `num_averaged`, or a sentence that says what is missing."""
     if NAME not in history:
-        return "To evaluate it, give the problem L and σ², or --measure curvature grad_variance."
+        return "To evaluate it, measure L and σ²: --measure curvature grad_variance."
     variance = constants.grad_variance
     if variance is None:
         variance = float(np.mean(history["grad_variance"][1][..., -1, 0]))
