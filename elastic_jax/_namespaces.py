@@ -9,6 +9,8 @@ To type checkers and editors these are ordinary imports. At run time the names a
 `experiments.how_b_scales` or `from experiments import how_b_scales` imports only that module of the list.
 """
 
+from __future__ import annotations
+
 import ast
 import importlib
 import pkgutil

@@ -6,6 +6,8 @@ others are late, and arrive before the next barrier. In the own-norm rules, the 
 *received*: 1 waits for everything, 0 for nothing. In `missing_norm` it is what may be *missing*.
 """
 
+from __future__ import annotations
+
 import math
 from collections.abc import Callable
 from functools import partial

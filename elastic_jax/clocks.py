@@ -5,6 +5,8 @@ the time of one gradient; times of different workers and gradients are independe
 such times.
 """
 
+from __future__ import annotations
+
 import contextlib
 import math
 import os

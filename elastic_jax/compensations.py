@@ -11,6 +11,8 @@ Source: Zheng et al., Asynchronous Stochastic Gradient Descent with Delay Compen
 (second hand).
 """
 
+from __future__ import annotations
+
 from typing import Any, NamedTuple
 
 import jax

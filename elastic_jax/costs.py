@@ -7,6 +7,8 @@ Loops are counted with their number of iterations; XLA's own `cost_analysis` cou
 operations count as one, since XLA fuses them.
 """
 
+from __future__ import annotations
+
 import os
 import re
 from collections.abc import Sequence

@@ -5,6 +5,8 @@ samples: the schedule is oblivious. Every model declares its budget f, the large
 Bounds depend on f, since a worker withholds its gradient from others only in the step in which it dies.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple

@@ -5,6 +5,8 @@ parameters, in `leaf_order`. A worker that has not reached the first layer at th
 last ones. Workers are independent of each other and of the samples: depths are drawn from the key of the schedule.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple

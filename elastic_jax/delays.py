@@ -9,6 +9,8 @@ delays can be worse for the loss: gradient descent with α = 0.6/L on convex L-s
 0.205 L ‖x_0 - x*‖² with the delays 0, 1, 2, 0, 1, 2, but at most 0.193 L ‖x_0 - x*‖² with a constant delay of 2.
 """
 
+from __future__ import annotations
+
 import os
 from collections.abc import Callable
 from functools import partial

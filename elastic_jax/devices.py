@@ -20,6 +20,8 @@ With several processes, each must call all of this with the same values, after `
 first call `jax.config.update("jax_cpu_collectives_implementation", "gloo")`. `gather` reads the results.
 """
 
+from __future__ import annotations
+
 import os
 from collections.abc import Callable, Sequence
 from functools import lru_cache, partial

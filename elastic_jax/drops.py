@@ -5,6 +5,8 @@ message to itself always arrives. Every model declares what bounds need: the rat
 number of consecutive messages from one sender that a receiver can miss.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple

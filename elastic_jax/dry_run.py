@@ -15,6 +15,8 @@ the initial parameters on the devices, as `sweep` and `--prove` do. Results abov
 of other programs on a mesh is their traced estimate, divided by the devices of a worker.
 """
 
+from __future__ import annotations
+
 import contextlib
 import math
 import os

@@ -4,6 +4,8 @@ with figures.paper("column", font="times"):
     figures.save_twice(comparisons.draw(runs), Path("loss"))
 """
 
+from __future__ import annotations
+
 import logging
 import textwrap
 import unicodedata

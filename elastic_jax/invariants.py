@@ -10,6 +10,8 @@ The tuple can also hold equations for fields that the variant's route leaves out
 written like a route, without accounts. docs/variants.md has examples.
 """
 
+from __future__ import annotations
+
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 

@@ -1,5 +1,7 @@
 """Random keys from which a CPU draws the same numbers as from JAX's, bit for bit, but several times as fast."""
 
+from __future__ import annotations
+
 from typing import Any
 
 import jax

@@ -18,6 +18,8 @@ first measure `metrics.total_seconds` in a run with all workers, and pass the me
 This is approximate: updates take longer while workers are absent.
 """
 
+from __future__ import annotations
+
 import contextlib
 import math
 import os

@@ -14,6 +14,8 @@ last step, at the server's model if there is one: see `run.Result.final`.
 docs/results.md says where the estimates of noise, heterogeneity and agreement are valid.
 """
 
+from __future__ import annotations
+
 import ast
 import itertools
 import math

@@ -26,6 +26,8 @@ The results agree up to rounding. A NaN reaches all workers in one product, but 
 sparse graphs, simulated seconds also look only at the edges.
 """
 
+from __future__ import annotations
+
 import heapq
 import math
 from collections.abc import Callable, Iterator, Sequence

@@ -5,6 +5,8 @@ from elastic_jax import optimizers
 algorithm = fedbuff_sgd.build(oracle, num_workers=8, outer_optimizer=optimizers.delayed_nesterov(0.7, num_pushes=8))
 """
 
+from __future__ import annotations
+
 from typing import Any, NamedTuple
 
 import jax

@@ -8,6 +8,8 @@ Where `build` takes these periods, it also takes a plain function of the step, s
 for rounds that get longer as the step size falls. `post_local` also declares its longest period, which bounds need.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple, TypeAlias, cast

@@ -10,6 +10,8 @@ devices in the mesh of a run does not take part in it.
 docs/devices.md has the rules for loaders, results and NFS.
 """
 
+from __future__ import annotations
+
 import atexit
 import os
 import sys

@@ -7,6 +7,8 @@ declares it. Of all models with the same τ, `oldest(τ)` allows the largest ‖
 writes. Other reads can be worse for the loss, as for `delays`.
 """
 
+from __future__ import annotations
+
 import math
 from collections.abc import Callable
 from functools import partial, reduce

@@ -9,6 +9,8 @@ This file needs only NumPy, so it can be copied into a job that does not have JA
 A rank's file has one line of JSON, and then the sampled parameters and gradients of each step as raw numbers.
 """
 
+from __future__ import annotations
+
 import json
 import sys
 import zlib

@@ -13,6 +13,8 @@ Assran, Loizou, Ballas, Rabbat, Stochastic Gradient Push for Distributed Deep Le
 (second hand), for graphs.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, NamedTuple

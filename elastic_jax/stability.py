@@ -11,6 +11,8 @@ z^τ (1 - z) = α, and all these z have |z| < 1 for small α. At the limit, one 
 of both sides gives α = 2 sin(θ/2), and their angles τ θ + (θ - π)/2 = 2π m. The smallest θ is π/(2τ + 1), for m = 0.
 """
 
+from __future__ import annotations
+
 import math
 from collections.abc import Callable, Sequence
 from functools import partial

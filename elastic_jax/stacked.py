@@ -12,6 +12,8 @@ the dtype of the first tree. Values that accumulate over steps, such as a dual o
 float32.
 """
 
+from __future__ import annotations
+
 import operator
 from collections.abc import Callable
 from functools import partial, reduce

@@ -4,6 +4,8 @@ columns = [tables.Column("method", ["SGD", "Adam"]), tables.Column("loss", [band
 tables.save(columns, Path("results.tex"))            # \input{results} in the paper
 """
 
+from __future__ import annotations
+
 import csv
 import math
 import re

@@ -9,6 +9,8 @@ Sources: Xiao, Boyd, Fast Linear Iterations for Distributed Averaging, Systems &
 the weights; Wang, Joshi, Cooperative SGD, JMLR 2021, arXiv 1808.07576 (read), for ζ.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 

@@ -4,6 +4,8 @@ The functions read the fields `num_steps`, `params`, `opt_state` and `jobs` of a
 if views are late.
 """
 
+from __future__ import annotations
+
 from functools import partial
 from typing import Any, NamedTuple
 

@@ -3,6 +3,8 @@
 Each update is -α g with E‖g‖² ≤ M², so m missing updates are at most α m M long: B = m M.
 """
 
+from __future__ import annotations
+
 from elastic_jax.base import Constants, StepSize
 
 

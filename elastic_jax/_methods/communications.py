@@ -1,5 +1,7 @@
 """Communication of workers that compress their messages, or average with their neighbours in a graph."""
 
+from __future__ import annotations
+
 from functools import partial
 from typing import Any
 

@@ -3,6 +3,8 @@
 A fragment is a list of pieces: whole leaves, or some rows along the first axis of a leaf, such as stacked layers.
 """
 
+from __future__ import annotations
+
 import reprlib
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple, TypeAlias

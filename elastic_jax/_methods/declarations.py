@@ -1,5 +1,7 @@
 """The invariants that the module of an algorithm declares, for the laws and the live checks."""
 
+from __future__ import annotations
+
 from collections.abc import Mapping
 from typing import Any
 

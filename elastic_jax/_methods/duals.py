@@ -11,6 +11,8 @@ mean of the u^i. At the fixed point x^i = x* and π^i = -∇f_i(x*), however muc
 have no α; then α = 1, and π is in parameter units.
 """
 
+from __future__ import annotations
+
 from typing import Any
 
 import jax

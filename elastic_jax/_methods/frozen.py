@@ -4,6 +4,8 @@ Updates of 0 are not enough for that. A mean of equal numbers is rounded, an out
 compressors cannot send 0. If the optimiser does not freeze any leaf, the compiled program is the same as without this.
 """
 
+from __future__ import annotations
+
 import functools
 import inspect
 from collections.abc import Callable

@@ -4,6 +4,8 @@ A step reads its views before it needs its gradients. So a step on zeros gives t
 the rest of it. `trace_needs` refuses the steps for which that is not so.
 """
 
+from __future__ import annotations
+
 import warnings
 from collections.abc import Callable
 from functools import partial

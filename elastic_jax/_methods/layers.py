@@ -4,6 +4,8 @@
 order of the tree, in which dicts are sorted by key. Lists and tuples of arrays are in the user's order either way.
 """
 
+from __future__ import annotations
+
 import itertools
 import warnings
 from collections.abc import Callable, Sequence

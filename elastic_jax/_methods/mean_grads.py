@@ -7,6 +7,8 @@
 When a worker reads new parameters, b^i becomes 0, and its old mean no longer counts.
 """
 
+from __future__ import annotations
+
 import jax
 import jax.numpy as jnp
 from jax import Array

@@ -3,6 +3,8 @@
 A role has the name that the library's own variants use, such as `local_params` for the field annotated `Unmixed`.
 """
 
+from __future__ import annotations
+
 from collections.abc import Mapping
 from typing import Any
 

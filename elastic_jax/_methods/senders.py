@@ -7,6 +7,8 @@ An entry that one of n workers sends is n times as large in the second mean, whi
 (github.com/bloc97/DeMo) and SparseLoCo. A selected entry that is exactly 0 counts as not sent.
 """
 
+from __future__ import annotations
+
 from functools import partial
 
 import jax.numpy as jnp

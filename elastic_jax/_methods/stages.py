@@ -4,6 +4,8 @@ Stages are numbered from 0, and the last of S is not late: τ = S - 1 - stage. P
 "block_0/dense/kernel"; the path of a bare array is "".
 """
 
+from __future__ import annotations
+
 import itertools
 import math
 import re

@@ -1,5 +1,7 @@
 """The parameters that a machine stores, found by the marks of a state; x_t may be a virtual iterate."""
 
+from __future__ import annotations
+
 from typing import Any, NamedTuple
 
 import jax

@@ -3,6 +3,8 @@
 T is `first_exchange`. None stands for T = H, and adds nothing to the compiled program.
 """
 
+from __future__ import annotations
+
 from functools import partial
 from typing import Any
 

@@ -4,6 +4,8 @@ Views are computed from the state of the algorithm. So anything that makes them 
 and the field's type names the reason, see `elastic_jax.base`. A statement applies to variants with exactly its reasons.
 """
 
+from __future__ import annotations
+
 import functools
 from typing import Any
 

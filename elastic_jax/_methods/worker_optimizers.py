@@ -1,5 +1,7 @@
 """The warning of variants that have one optimiser for each worker, where readers of their source expect one in all."""
 
+from __future__ import annotations
+
 import contextlib
 import warnings
 from functools import partial

@@ -5,6 +5,8 @@ Each command is a frozen dataclass of its flags. Its `execute()` prints the resu
 that `--help` and mistyped flags are answered at once.
 """
 
+from __future__ import annotations
+
 import atexit
 import gc
 import io

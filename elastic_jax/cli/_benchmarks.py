@@ -1,5 +1,7 @@
 """Implementation of `elastic-jax bench`: times steps, cliffs, other libraries, and the wait for a first result."""
 
+from __future__ import annotations
+
 import re
 import shlex
 from collections.abc import Callable, Iterable, Sequence

@@ -1,5 +1,7 @@
 """`elastic-jax tighten VARIANT`: search for the worst case of the bound that a variant declares."""
 
+from __future__ import annotations
+
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any

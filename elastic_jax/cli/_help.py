@@ -1,5 +1,7 @@
 """`--help`: the commands by their use, and the flags of a command in groups, which the parser cannot make."""
 
+from __future__ import annotations
+
 import inspect
 import shutil
 import textwrap

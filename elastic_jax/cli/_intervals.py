@@ -1,5 +1,7 @@
 """Choose how often `train` and `sweep` measure the objective, which needs a pass over all training data."""
 
+from __future__ import annotations
+
 import math
 from collections.abc import Callable
 from pathlib import Path

@@ -1,5 +1,7 @@
 """Properties by which users choose a variant, derived from the contract and the arguments of `build`."""
 
+from __future__ import annotations
+
 import inspect
 from functools import cache
 from typing import NamedTuple

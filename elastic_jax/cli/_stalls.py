@@ -1,5 +1,7 @@
 """`elastic-jax tighten ./my_theorem.py --stalls`: search for runs that end where ∇f is not zero."""
 
+from __future__ import annotations
+
 import time
 from pathlib import Path
 from typing import Any

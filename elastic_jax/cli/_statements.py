@@ -1,5 +1,7 @@
 """Statements of one's own at the command line: files in addition to the ids of registered statements."""
 
+from __future__ import annotations
+
 import shlex
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace

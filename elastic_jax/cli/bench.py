@@ -1,5 +1,7 @@
 """`elastic-jax bench`: what a step costs, compared with a hand-written loop."""
 
+from __future__ import annotations
+
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, Any

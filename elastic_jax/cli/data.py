@@ -1,5 +1,7 @@
 """`elastic-jax data list | fetch NAME`: shows which data sets exist and where; downloads and verifies one."""
 
+from __future__ import annotations
+
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any, Literal

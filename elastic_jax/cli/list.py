@@ -1,5 +1,7 @@
 """`elastic-jax list`: the registered variants and presets, and their tables in the documentation."""
 
+from __future__ import annotations
+
 import ast
 import inspect
 import pkgutil

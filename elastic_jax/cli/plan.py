@@ -1,5 +1,7 @@
 """`elastic-jax plan`: how long each method would take on a cluster, without training."""
 
+from __future__ import annotations
+
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any

@@ -1,5 +1,7 @@
 """`elastic-jax prove`: the theory's statements, checked numerically at every step."""
 
+from __future__ import annotations
+
 import os
 import time
 from dataclasses import dataclass

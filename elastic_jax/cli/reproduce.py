@@ -1,5 +1,7 @@
 """`elastic-jax reproduce NAME`: runs an experiment and answers its question with numbers, a table and a figure."""
 
+from __future__ import annotations
+
 import dataclasses
 import difflib
 import fnmatch

@@ -1,5 +1,7 @@
 """`elastic-jax sweep`: the best settings of a variant, or of several, which are then compared at their best."""
 
+from __future__ import annotations
+
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, Any

@@ -1,5 +1,7 @@
 """`elastic-jax train`: any variant on any problem, from flags, into a run folder."""
 
+from __future__ import annotations
+
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, Any

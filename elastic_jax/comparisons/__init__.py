@@ -8,6 +8,8 @@
 `elastic-jax compare` does the same from the command line.
 """
 
+from __future__ import annotations
+
 from elastic_jax import figures
 from elastic_jax.comparisons._figures import (
     LOG as LOG,

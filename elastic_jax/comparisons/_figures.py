@@ -1,5 +1,7 @@
 """The curves of runs and sweeps."""
 
+from __future__ import annotations
+
 import itertools
 from collections.abc import Iterable, Mapping, Sequence
 

@@ -1,5 +1,7 @@
 """The runs to compare, and what they have measured."""
 
+from __future__ import annotations
+
 import math
 import warnings
 from collections.abc import Mapping, Sequence

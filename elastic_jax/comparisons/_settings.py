@@ -1,5 +1,7 @@
 """Settings of stored runs as short text."""
 
+from __future__ import annotations
+
 import contextlib
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -21,6 +21,8 @@ A `Compressor` that you put together by hand gets the whole message. If it draws
 apply it instead: with `jax.random.fold_in(key, place)` in a Python loop, XLA compiles each draw separately.
 """
 
+from __future__ import annotations
+
 import math
 from functools import partial
 

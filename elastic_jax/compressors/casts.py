@@ -1,5 +1,7 @@
 """Compressors that cast to half precision, and the ring all-reduce that adds up their messages in that precision."""
 
+from __future__ import annotations
+
 from functools import partial
 from typing import Any
 

@@ -10,6 +10,8 @@ would send all of them. The 50,257 = 29 · 1,733 rows of GPT-2's embedding would
 Their rule is used where a `divisor` is given: the upper limit of that divisor, for vectors too.
 """
 
+from __future__ import annotations
+
 import math
 from collections.abc import Callable, Iterator
 from functools import partial

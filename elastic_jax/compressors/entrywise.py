@@ -1,5 +1,7 @@
 """Compressors that treat every entry separately: random rounding, powers of two, signs, and selections of entries."""
 
+from __future__ import annotations
+
 import math
 from collections.abc import Callable
 from functools import partial

@@ -1,5 +1,7 @@
 """Low-rank approximations of matrices."""
 
+from __future__ import annotations
+
 import itertools
 from functools import partial
 from typing import Any

@@ -1,5 +1,7 @@
 """Sparse messages whose numbers are compressed, too."""
 
+from __future__ import annotations
+
 from collections.abc import Callable
 from functools import partial
 from typing import Any

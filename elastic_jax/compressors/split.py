@@ -6,6 +6,8 @@ cut into chunks, and a cumulative sum along a split axis takes quadratic time. S
 known while it is traced, so everything here is written for any layout.
 """
 
+from __future__ import annotations
+
 import math
 from collections.abc import Callable
 from functools import partial

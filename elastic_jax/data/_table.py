@@ -1,5 +1,7 @@
 """Examples in a table: a line each, with its features, its target, and optionally its worker."""
 
+from __future__ import annotations
+
 import itertools
 import math
 import re

@@ -1,5 +1,7 @@
 """Load your own data sets from `numpy.savez` files."""
 
+from __future__ import annotations
+
 import re
 import warnings
 import zipfile

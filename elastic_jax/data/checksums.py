@@ -6,6 +6,8 @@ and labels whose binary form has the known MD5s of the official `data_batch_*.bi
 next to the download links.
 """
 
+from __future__ import annotations
+
 from typing import NamedTuple
 
 CONTENT_SHA256: dict[str, dict[str, str]] = {

@@ -7,6 +7,8 @@ dict, whose keys are bytes or str, depending on the Python version. For CIFAR-10
 Source: A. Krizhevsky, "Learning multiple layers of features from tiny images", 2009 (recalled).
 """
 
+from __future__ import annotations
+
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple

@@ -3,6 +3,8 @@
 Those files do not mark classes and test examples.
 """
 
+from __future__ import annotations
+
 import math
 import os
 import shlex

@@ -5,6 +5,8 @@ License. The output has one paragraph per line. Source marks such as "[1913 Webs
 learn these first.
 """
 
+from __future__ import annotations
+
 import gzip
 import re
 from collections.abc import Iterator

@@ -3,6 +3,8 @@
 Source: E. Alpaydin, C. Kaynak, "Optical recognition of handwritten digits", UCI, 1998 (recalled).
 """
 
+from __future__ import annotations
+
 import gzip
 import importlib.util
 from pathlib import Path

@@ -1,5 +1,7 @@
 """Download a file over HTTP: resume after an interruption, verify the file, and only then move it to its place."""
 
+from __future__ import annotations
+
 import hashlib
 import http.client
 import os

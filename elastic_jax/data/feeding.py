@@ -3,6 +3,8 @@
 Pass each batch to `step` as `data`. Oracles built with `batch_size=None` give row i to worker i.
 """
 
+from __future__ import annotations
+
 import itertools
 import math
 import operator

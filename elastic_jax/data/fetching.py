@@ -1,5 +1,7 @@
 """Download data sets from their own sites or from packages that contain them, and verify every file."""
 
+from __future__ import annotations
+
 import gzip
 import hashlib
 import os

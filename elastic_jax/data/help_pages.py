@@ -9,6 +9,8 @@ The sentences come from software manuals, with a small vocabulary and many repet
 but the task is much easier.
 """
 
+from __future__ import annotations
+
 import html
 import re
 import unicodedata

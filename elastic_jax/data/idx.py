@@ -7,6 +7,8 @@ Source: Y. LeCun, C. Cortes, C. J. C. Burges, "The MNIST database of handwritten
 R. Vollgraf, "Fashion-MNIST", 2017, arXiv:1708.07747 (recalled), which keeps the format and the file names.
 """
 
+from __future__ import annotations
+
 import gzip
 import hashlib
 import math

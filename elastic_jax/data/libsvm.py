@@ -4,6 +4,8 @@ Source: C.-C. Chang, C.-J. Lin, "LIBSVM: a library for support vector machines",
 library's page of data sets. Values are not scaled.
 """
 
+from __future__ import annotations
+
 import io
 import os
 import re

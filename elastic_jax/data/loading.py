@@ -1,5 +1,7 @@
 """Load data sets by name."""
 
+from __future__ import annotations
+
 import os
 from functools import partial
 from pathlib import Path

@@ -4,6 +4,8 @@ Nothing is installed, and no code from a package is run. The package file is dow
 needed files are extracted.
 """
 
+from __future__ import annotations
+
 import base64
 import json
 import os

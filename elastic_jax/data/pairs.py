@@ -8,6 +8,8 @@ A line of headings is optional; with it, the columns may be in any order and amo
 so are titles above the headings and lines that begin with #, unless they are pairs.
 """
 
+from __future__ import annotations
+
 import hashlib
 from pathlib import Path
 from typing import NamedTuple

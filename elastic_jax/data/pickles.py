@@ -4,6 +4,8 @@ A pickle is a program that can call anything it names. This reader accepts only 
 need. It replaces each by its own stand-in, so the file cannot call NumPy or any other code.
 """
 
+from __future__ import annotations
+
 import math
 import pickle
 from pathlib import Path

@@ -1,5 +1,7 @@
 """Split a data set over the workers."""
 
+from __future__ import annotations
+
 import heapq
 import warnings
 from contextlib import AbstractContextManager

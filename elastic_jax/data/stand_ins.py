@@ -1,5 +1,7 @@
 """Random data with the shapes of a published data set, so that a dry run does not need a download."""
 
+from __future__ import annotations
+
 import functools
 import inspect
 from collections.abc import Callable, Iterator

@@ -6,6 +6,8 @@ Departures: none. Text is not normalised, so decoding returns the encoded text, 
 blanks, and characters that do not occur in the training text.
 """
 
+from __future__ import annotations
+
 import hashlib
 import io
 import itertools

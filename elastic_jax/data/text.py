@@ -1,5 +1,7 @@
 """Load a text as windows of tokens for `problems.language_model`."""
 
+from __future__ import annotations
+
 import hashlib
 import os
 from pathlib import Path

@@ -1,5 +1,7 @@
 """Load sentence pairs as rows of tokens for `problems.transformer`."""
 
+from __future__ import annotations
+
 import math
 import os
 from collections.abc import Sequence

@@ -7,6 +7,8 @@ newstest2014-ende-ref.de.sgm, or two files with one sentence per line, newstest2
 may be in subfolders, as in the unpacked archives.
 """
 
+from __future__ import annotations
+
 import hashlib
 import re
 from collections.abc import Iterator

@@ -12,6 +12,8 @@ promise what the law asks for. All laws read the same run on small quadratics, w
 docs/variants.md lists the laws.
 """
 
+from __future__ import annotations
+
 import warnings
 from collections.abc import Callable, Iterator
 from types import ModuleType

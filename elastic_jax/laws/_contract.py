@@ -1,5 +1,7 @@
 """Laws of the contract: types, a single trace, no hidden state, any oracle strategy, and the promised state size."""
 
+from __future__ import annotations
+
 import functools
 from typing import Any
 

@@ -1,5 +1,7 @@
 """Laws about the global parameters: the limit, the global step, mass, and the distance of views."""
 
+from __future__ import annotations
+
 import functools
 import math
 import warnings

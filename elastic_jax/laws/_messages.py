@@ -1,5 +1,7 @@
 """Laws about reads and messages: ages of views, delays, periods, bits."""
 
+from __future__ import annotations
+
 from functools import partial
 
 import jax

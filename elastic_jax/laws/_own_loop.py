@@ -1,5 +1,7 @@
 """The law that a variant takes the same steps in a loop of the user's own."""
 
+from __future__ import annotations
+
 from functools import partial
 from typing import Any
 

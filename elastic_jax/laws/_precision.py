@@ -1,5 +1,7 @@
 """Half precision: rounding errors do not accumulate."""
 
+from __future__ import annotations
+
 import jax
 import jax.numpy as jnp
 from jax import lax

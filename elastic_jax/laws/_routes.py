@@ -1,5 +1,7 @@
 """The law that a step does what the route of its variant says, and the equations among its invariants."""
 
+from __future__ import annotations
+
 from functools import partial
 from typing import Any
 

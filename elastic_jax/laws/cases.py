@@ -3,6 +3,8 @@
 The values to try are found by the names of the parameters of `build`. Which laws apply does not depend on names.
 """
 
+from __future__ import annotations
+
 import dataclasses
 import functools
 import inspect

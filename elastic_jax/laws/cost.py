@@ -11,6 +11,8 @@ and copy differently. The law does not cover `build`. That of `adasync_sgd` inte
 have different speeds, which takes minutes or more for 1,000 workers.
 """
 
+from __future__ import annotations
+
 import contextlib
 import functools
 import inspect

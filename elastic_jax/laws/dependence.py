@@ -12,6 +12,8 @@ The state itself is never changed, since a row may be a copy that others hold, t
 The copies take the places of the settings and seeds of `runs.run`, so nothing is compiled for them.
 """
 
+from __future__ import annotations
+
 import functools
 import inspect
 from collections.abc import Iterator

@@ -3,6 +3,8 @@
 The laws and the proofs use it. Keys have 32 bits, which is enough for one check. For training, use JAX's own generator.
 """
 
+from __future__ import annotations
+
 import functools
 import math
 from typing import Any

@@ -6,6 +6,8 @@ Because the setting is data, an algorithm is compiled once for all settings. For
     g = pull_i (v - target_i) + push_i + noise_i z + unit_i z / ‖z‖ + bounded_i tanh(v - target_i) / √d
 """
 
+from __future__ import annotations
+
 from typing import Any, NamedTuple
 
 import chex

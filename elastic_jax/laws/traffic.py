@@ -6,6 +6,8 @@ receives from those of other workers, in units of its share of one set of parame
 docs/variants.md has the limits.
 """
 
+from __future__ import annotations
+
 import functools
 from collections.abc import Iterator
 from typing import Any, NamedTuple

@@ -4,6 +4,8 @@ Only the rows of the batch are read, never a whole shard. If the data are split 
 no data are moved.
 """
 
+from __future__ import annotations
+
 from typing import Any
 
 import jax

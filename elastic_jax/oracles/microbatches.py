@@ -5,6 +5,8 @@
 Part j has the examples j, j + m, j + 2 m, ... Its weight w_j is 1, or that of a `Weighted` loss.
 """
 
+from __future__ import annotations
+
 import warnings
 from collections.abc import Callable
 from typing import Any

@@ -5,6 +5,8 @@ gradients keep the layout of the state. Only the places of the numbers are given
 exchange. So a loss may be any function of its batch.
 """
 
+from __future__ import annotations
+
 import math
 from collections.abc import Callable
 from functools import partial

@@ -3,6 +3,8 @@
 The function's arguments and results are checked during tracing, so the checks cost nothing in the compiled program.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple

@@ -10,6 +10,8 @@ On the CPU, convolutions are rewritten after the mapping (see `convolutions`), w
 layouts that are slow inside loops.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple

@@ -1,5 +1,7 @@
 """Noticing parameters that are not the views: rows that start unequal, and changes outside the transformation."""
 
+from __future__ import annotations
+
 import math
 from functools import partial
 

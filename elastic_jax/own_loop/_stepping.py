@@ -1,5 +1,7 @@
 """The state of `as_optax`, and its functions `init` and `update`."""
 
+from __future__ import annotations
+
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -8,6 +8,8 @@ depend on, such as gradients and parameters, before the program is compiled. So 
 and the prediction is what `metrics.total_seconds` measures in a run.
 """
 
+from __future__ import annotations
+
 from elastic_jax.planning._curves import (
     Curve as Curve,
     ToLoss as ToLoss,

@@ -1,5 +1,7 @@
 """Loss curves, and the time in which a method reaches a loss."""
 
+from __future__ import annotations
+
 import math
 import os
 from collections.abc import Sequence

@@ -1,5 +1,7 @@
 """The number of steps that a simulation must take before its means are those of a long run."""
 
+from __future__ import annotations
+
 import math
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple

@@ -1,5 +1,7 @@
 """The time of a round in which layers are sent during the backward pass."""
 
+from __future__ import annotations
+
 
 def round_by_layers(
     period: int,

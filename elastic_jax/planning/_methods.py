@@ -1,5 +1,7 @@
 """The methods of a plan: variants with their arguments, checked before anything is simulated."""
 
+from __future__ import annotations
+
 import importlib
 import inspect
 import warnings

@@ -1,5 +1,7 @@
 """The shapes of a model."""
 
+from __future__ import annotations
+
 import jax
 
 from elastic_jax import problems, stacked

@@ -1,5 +1,7 @@
 """The smallest period with which workers compute for a given fraction of the time."""
 
+from __future__ import annotations
+
 import contextlib
 import math
 from collections.abc import Iterable, Mapping

@@ -1,5 +1,7 @@
 """The prediction for each method."""
 
+from __future__ import annotations
+
 import contextlib
 import math
 from collections.abc import Callable, Mapping, Sequence

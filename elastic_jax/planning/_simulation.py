@@ -4,6 +4,8 @@ The steps are cut into batches of whole cycles. Their number is doubled until th
 batches is below `TOLERANCE`, or a fixed amount of work is used up.
 """
 
+from __future__ import annotations
+
 import math
 from collections.abc import Callable, Sequence
 from functools import partial

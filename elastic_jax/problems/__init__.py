@@ -5,6 +5,8 @@ A problem is registered by one line in this file, and imported when it is first 
 `supervised.build`.
 """
 
+from __future__ import annotations
+
 import importlib
 from types import ModuleType
 from typing import TYPE_CHECKING

@@ -1,5 +1,7 @@
 """Faults of a user's loss and measures that would silently give wrong numbers."""
 
+from __future__ import annotations
+
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any

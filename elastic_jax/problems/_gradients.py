@@ -1,5 +1,7 @@
 """The oracle of a finite sum: gradients of mini-batches, or of all examples of a worker."""
 
+from __future__ import annotations
+
 from collections.abc import Mapping
 from functools import partial
 from typing import Any

@@ -4,6 +4,8 @@ Source: Papineni et al., BLEU, ACL 2002 (recalled); Post, A Call for Clarity in 
 arXiv 1804.08771 (recalled).
 """
 
+from __future__ import annotations
+
 from collections.abc import Sequence
 from typing import Any
 

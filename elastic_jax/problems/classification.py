@@ -5,6 +5,8 @@ with the mean and standard deviation of each channel over the training set. A mo
 with the statistics of the mini-batch. Evaluation and `objective` use the statistics described in `normalization`.
 """
 
+from __future__ import annotations
+
 import inspect
 from collections.abc import Mapping
 from functools import partial

@@ -6,6 +6,8 @@ with strides of 1, 2, 2, ... Strided convolutions replace pooling, whose gradien
 for images of 8x8 pixels, and (16, 32, 64) for 32x32.
 """
 
+from __future__ import annotations
+
 from collections.abc import Sequence
 
 import jax

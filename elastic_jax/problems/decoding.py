@@ -15,6 +15,8 @@ Source: Vaswani et al., Attention Is All You Need, NeurIPS 2017, arXiv 1706.0376
 Departures: no beam search.
 """
 
+from __future__ import annotations
+
 import math
 from functools import partial
 from typing import Any, NamedTuple

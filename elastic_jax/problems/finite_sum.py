@@ -7,6 +7,8 @@ mean is therefore ∇f_i, and its variance 1/b of that of one example. Both are 
 here exactly, without sampling. Without a batch size, the oracle returns the full gradient ∇f_i.
 """
 
+from __future__ import annotations
+
 import math
 from collections.abc import Callable
 from functools import partial

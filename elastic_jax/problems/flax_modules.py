@@ -3,6 +3,8 @@
 Parameters are float32 unless the caller converts them. Modules compute in the dtype of their parameters.
 """
 
+from __future__ import annotations
+
 from functools import partial
 from typing import Any
 

@@ -15,6 +15,8 @@ Normalization, NeurIPS 2019, arXiv 1910.07467 (recalled).
 Departures: no biases and no dropout; the embedding is also the last layer.
 """
 
+from __future__ import annotations
+
 import dataclasses
 import os
 from functools import partial

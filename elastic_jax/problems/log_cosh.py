@@ -7,6 +7,8 @@ Certified constants, where worker i has m_i examples with features A_i:
     ζ² <= mean_i mean_j ‖a_ij‖²,    c = 0 (convex; strictly convex if the features span the space).
 """
 
+from __future__ import annotations
+
 from functools import partial
 
 import jax

@@ -11,6 +11,8 @@ Certified constants, where worker i has m_i examples with features A_i:
     M² <= max_i ((mean_j h ‖a_ij‖²)^½ + reg R)² for ‖x‖ <= R, with h = 1 (binary) and 2 (multinomial: ‖p - e_y‖² <= 2).
 """
 
+from __future__ import annotations
+
 from functools import partial
 from typing import Any
 

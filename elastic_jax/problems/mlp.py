@@ -5,6 +5,8 @@
 This is the smallest non-convex neural network here. A step takes microseconds, so use it for sweeps.
 """
 
+from __future__ import annotations
+
 from collections.abc import Sequence
 
 import jax

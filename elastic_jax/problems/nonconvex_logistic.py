@@ -11,6 +11,8 @@ Source: the objective of Islamov, Safaryan, Alistarh, AsGrad, AISTATS 2024, arXi
 public code, with reg = 0.1).
 """
 
+from __future__ import annotations
+
 import math
 from functools import partial
 

@@ -14,6 +14,8 @@ Source: Ioffe, Szegedy, ICML 2015, arXiv 1502.03167 (recalled), Algorithms 1 and
 normalisation).
 """
 
+from __future__ import annotations
+
 import math
 from collections.abc import Callable
 from functools import lru_cache

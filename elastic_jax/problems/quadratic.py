@@ -9,6 +9,8 @@ M² is finite only on a ball, and so is ζ² if the A_i differ. For ‖x‖ <= R
     M² <= max_i (max(A_i) R + ‖h_i‖)² + σ²,    ζ² <= ((max (1/n) Σ_i (A_i - Ā)²)^½ R + ((1/n) Σ_i ‖h_i - h‖²)^½)².
 """
 
+from __future__ import annotations
+
 from functools import partial
 
 import jax

@@ -15,6 +15,8 @@ pixel on the right and bottom only, not on all sides. The source trains with `no
 32,000 and 48,000 of 64,000 steps.
 """
 
+from __future__ import annotations
+
 import jax
 import jax.numpy as jnp
 from flax import linen as nn

@@ -5,6 +5,8 @@ pairs have the same format: a `data.Dataset` with such rows as inputs and target
 these three, as `num_classes`.
 """
 
+from __future__ import annotations
+
 import numpy as np
 
 from elastic_jax import data

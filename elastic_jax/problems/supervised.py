@@ -10,6 +10,8 @@ does not depend on the others in its batch. `objective` sums over all examples i
 Use it to train your own model: write `init` and `loss`, and pass them to `build`. The model need not be a flax module.
 """
 
+from __future__ import annotations
+
 import inspect
 import math
 import warnings

@@ -18,6 +18,8 @@ Departures: normalises before each sublayer instead of after it, and once more a
 al., ICML 2020, arXiv 2002.04745 (recalled), Figure 1b); no dropout; the constant c above; small default sizes.
 """
 
+from __future__ import annotations
+
 from functools import partial
 from typing import Any
 

@@ -11,6 +11,8 @@ Departures: one dense layer instead of three, so VGG-16 has 14 layers with weigh
 default over groups, see `normalization`; no dropout. Odd sides are rounded up in pooling, so images can have any size.
 """
 
+from __future__ import annotations
+
 from collections.abc import Sequence
 
 import jax

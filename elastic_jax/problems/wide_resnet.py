@@ -12,6 +12,8 @@ Departures: group normalisation by default, see `normalization`; no dropout. Aug
 arguments.
 """
 
+from __future__ import annotations
+
 import jax
 from flax import linen as nn
 from jax import Array

@@ -1,5 +1,7 @@
 """Routes on which a view is a worker's own parameters x^i. Its account is x - x^i, to which a step adds ū - u^i."""
 
+from __future__ import annotations
+
 from dataclasses import replace
 from typing import Any
 

@@ -1,5 +1,7 @@
 """Routes on which a view is x_t or an earlier x, so that it misses the last moves of x."""
 
+from __future__ import annotations
+
 from collections.abc import Callable
 
 import jax.numpy as jnp

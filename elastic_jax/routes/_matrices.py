@@ -1,5 +1,7 @@
 """Mixing by the matrix that a part declares. Steps call its `mix` or `push`, which must give the same."""
 
+from __future__ import annotations
+
 from collections.abc import Callable
 
 import jax

@@ -1,5 +1,7 @@
 """Routes on which views miss messages, or what a compressor has held back of them."""
 
+from __future__ import annotations
+
 from dataclasses import replace
 
 import jax.numpy as jnp

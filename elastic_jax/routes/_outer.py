@@ -4,6 +4,8 @@ Adam and signs turn the last bit of a small mean into a full step. So the optimi
 minus its rounding error, and each entry of the result may be off by twice what that changes.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable
 from typing import Any
 

@@ -1,5 +1,7 @@
 """When exchanges are due. Steps ask `_methods.timetables`; routes count again, so that a fault there is noticed."""
 
+from __future__ import annotations
+
 from typing import Any
 
 import jax.numpy as jnp

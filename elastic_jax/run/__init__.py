@@ -9,6 +9,8 @@ result depends only on the arguments: neither the lengths of the chunks in which
 a bit of it, nor does `keys.unrolled`, which makes keys faster. One program is compiled, whatever the number of steps.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any

@@ -1,5 +1,7 @@
 """Reasons to doubt the last measurement of a stored run: a divergence, an early end, another problem."""
 
+from __future__ import annotations
+
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -1,5 +1,7 @@
 """Dry runs: the cost of a run is recorded instead of taking its steps, see `elastic_jax.dry_run`."""
 
+from __future__ import annotations
+
 from functools import partial
 from typing import Any
 

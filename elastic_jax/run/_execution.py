@@ -1,5 +1,7 @@
 """Executing a run from its start or newest checkpoint: when it is saved, and how it ends early."""
 
+from __future__ import annotations
+
 import contextlib
 import time
 import warnings

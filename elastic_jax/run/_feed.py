@@ -5,6 +5,8 @@ restores its position from the checkpoint. For other iterators it skips the batc
 `data.batches`, only some rows may be needed: see `_reading`.
 """
 
+from __future__ import annotations
+
 import json
 import zlib
 from collections.abc import Iterator

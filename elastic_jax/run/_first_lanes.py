@@ -1,5 +1,7 @@
 """The lanes of a run before its first step, created where they belong."""
 
+from __future__ import annotations
+
 from collections.abc import Callable
 from functools import lru_cache, partial
 from typing import Any

@@ -9,6 +9,8 @@ the leaf is a multiple of the number of devices. Other leaves cost more: among 8
 gathers them. With `members`, every step in which a worker is absent costs one average, which becomes that worker's row.
 """
 
+from __future__ import annotations
+
 import warnings
 from collections.abc import Mapping, Sequence
 from functools import partial

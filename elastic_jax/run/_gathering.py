@@ -1,5 +1,7 @@
 """The warning that a compressor gathers leaves which are split over the devices of a worker."""
 
+from __future__ import annotations
+
 import warnings
 
 import jax

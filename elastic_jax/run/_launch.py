@@ -3,6 +3,8 @@
 A *lane* is one seed of a run, or one seed at one point of a sweep.
 """
 
+from __future__ import annotations
+
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager

@@ -4,6 +4,8 @@ A *lane* is what one compiled loop computes; its `core` is the `LoopCarry`. It i
 batch, or one of several seeds. All lanes share one program, and after each chunk they are at the same step.
 """
 
+from __future__ import annotations
+
 import os
 import time
 from collections import deque

@@ -1,5 +1,7 @@
 """The end of a run: its final values, and warnings if it has not done what its method is for."""
 
+from __future__ import annotations
+
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any

@@ -1,5 +1,7 @@
 """Errors in runs of several processes: if one process fails, all end, with a message that says how to resume."""
 
+from __future__ import annotations
+
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager

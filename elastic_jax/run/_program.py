@@ -1,5 +1,7 @@
 """The program that a run compiles: steps of an algorithm, for one run or all its seeds, and their measurements."""
 
+from __future__ import annotations
+
 from collections.abc import Callable, Mapping
 from functools import lru_cache, partial
 from typing import Any, NamedTuple, TypeAlias, cast

@@ -11,6 +11,8 @@ Two programs may round differently, so that another worker arrives first than wa
 rows again, from the true state, and stops if they differ. The host then starts again from that step.
 """
 
+from __future__ import annotations
+
 import itertools
 import math
 from collections import deque

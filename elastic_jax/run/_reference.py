@@ -3,6 +3,8 @@
 `run.run` gives the same states and measurements, to rounding. With `engine=False`, its loop takes this `step`.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable, Mapping
 from typing import Any
 

@@ -4,6 +4,8 @@ Experiments have hundreds of runs and store their results themselves. So a scrat
 measurements and no final model, and a short run that is not interrupted saves no checkpoint.
 """
 
+from __future__ import annotations
+
 from pathlib import Path
 from typing import NamedTuple
 

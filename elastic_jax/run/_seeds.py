@@ -8,6 +8,8 @@ in a period, as a single run does. Whatever depends on the parameters or on a sw
 docs/devices.md says when "auto" chooses the loop.
 """
 
+from __future__ import annotations
+
 from typing import Any, NamedTuple
 
 import jax

@@ -1,5 +1,7 @@
 """Several runs at a time, each in a thread."""
 
+from __future__ import annotations
+
 import contextvars
 import threading
 from collections.abc import Callable, Iterable

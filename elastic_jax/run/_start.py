@@ -1,5 +1,7 @@
 """Shared by the reference and the engine: the key of `init`, the first state, and what metrics carry and see."""
 
+from __future__ import annotations
+
 from collections.abc import Callable
 from typing import cast
 

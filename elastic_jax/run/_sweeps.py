@@ -4,6 +4,8 @@ If `build` can be traced with a number, that number becomes data of the program.
 names) are fixed in a program, so each combination of them is compiled separately.
 """
 
+from __future__ import annotations
+
 import ast
 import itertools
 import json

@@ -1,5 +1,7 @@
 """Run one compiled program again with other hyper-parameters, as a line search does."""
 
+from __future__ import annotations
+
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,5 +1,7 @@
 """The number of updates that optimisers count in a run, and warnings of schedules that do not fit it."""
 
+from __future__ import annotations
+
 import warnings
 from collections.abc import Callable, Iterator
 from functools import partial

@@ -4,6 +4,8 @@ A schedule is a pure function with its own state, made from a clock and a rule, 
 one update: K gradients of some workers, computed at x_s for some s <= t. It does not depend on the samples.
 """
 
+from __future__ import annotations
+
 from elastic_jax.schedules._assigning import (
     RULES as RULES,
     Assigned as Assigned,

@@ -20,6 +20,8 @@ NeurIPS 2022, arXiv 2206.08307 (read), for random assignment.
 Departures: the jobs at the start are assigned by the same rule; for `pure`, to workers 0, ..., c - 1.
 """
 
+from __future__ import annotations
+
 from functools import partial
 from typing import Any, NamedTuple
 

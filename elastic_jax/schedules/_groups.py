@@ -12,6 +12,8 @@ Source: the notebook of google-deepmind/asyncdiloco (read), with `max_wait_time`
 Local-SGD Training for Language Modeling, 2024, arXiv 2401.09135 (second hand), for grace periods.
 """
 
+from __future__ import annotations
+
 from functools import partial
 from typing import NamedTuple
 

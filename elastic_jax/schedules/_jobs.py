@@ -7,6 +7,8 @@
 It is a function of its state and a key, without threads, so the same key gives the same run.
 """
 
+from __future__ import annotations
+
 from typing import NamedTuple
 
 import jax.numpy as jnp

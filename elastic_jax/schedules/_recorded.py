@@ -1,5 +1,7 @@
 """Schedules as tables: recorded from another schedule or read from a log, and replayed bit for bit."""
 
+from __future__ import annotations
+
 import os
 import warnings
 from functools import partial

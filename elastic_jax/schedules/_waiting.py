@@ -16,6 +16,8 @@ Departures: the source does not say which x the K-th worker of k_batch_async rea
 gradient completes the update.
 """
 
+from __future__ import annotations
+
 from functools import partial
 from typing import Any, NamedTuple
 

@@ -19,6 +19,8 @@ with exponential times. E X_{K:P} is exact for k_sync, and for k_async with expo
 for workers that begin together, as in the source.
 """
 
+from __future__ import annotations
+
 import math
 from typing import NamedTuple
 

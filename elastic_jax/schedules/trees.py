@@ -13,6 +13,8 @@ Source: Tyurin, Sivtsov, Birch SGD: A Tree Graph Framework for Local and Asynchr
 2505.09218 (second hand).
 """
 
+from __future__ import annotations
+
 from typing import Any
 
 import numpy as np

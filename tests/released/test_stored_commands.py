@@ -97,6 +97,9 @@ def results(name, *flags):
     return {key: record.get(key) for key in ("metrics", "points", "claims")} | {"proofs": proofs}
 
 
+NEWER_METRICS = {"total_gradients", "consistency_distance_sq_between", "curvature_distance"}
+
+
 @functools.cache
 def uninterrupted(name, set_up, *flags):
     """`set_up` is the archive of an experiment, or None."""
@@ -135,7 +138,7 @@ def test_a_stored_folder_is_resumed(archive, name, tmp_path, monkeypatch):
     assert checkpoints or pieces
     assert restored == checkpoints
     assert {path: path.read_bytes() for path in pieces} == pieces
-    for newer in {"total_gradients", "consistency_distance_sq_between"}.intersection(expected["metrics"] or ()):
+    for newer in NEWER_METRICS.intersection(expected["metrics"] or ()):
         found["metrics"].setdefault(newer, expected["metrics"][newer])  # a run keeps the metrics that it began with
     skipped = {"verdict": "skipped", "num_steps": 0}  # and its checks
     newer_checks = NEWER if "9eb5528" in archive.name else NEWER | OF_ROUTES
