@@ -476,7 +476,7 @@ class Proofs:
         self._checks = live.checks(algorithm, params, problem)
         self._summary = partial(live.summary.of_run, algorithm, params, problem=problem)
         self.metrics: dict[str, Metric] = {PROOFS: live.metric(self._checks, every)}
-        self.metrics |= live.answer.extra_metrics(algorithm, problem, every, more, run_dir)
+        self.metrics |= live.answer.extra_metrics(algorithm, self._checks, problem, every, more, run_dir)
         self.bounds: list[dict[str, Any]] = []
         self._rate = partial(live.rate, algorithm) if {"curvature", "grad_variance"} <= set(more) else None
         if self._rate is not None:

@@ -219,7 +219,8 @@ def check_run(
     """
     run_checks = checks(algorithm, params, problem)
     all_metrics = {**(options.pop("metrics", None) or {}), NAME: metric(run_checks, every)}
-    all_metrics = answer.extra_metrics(algorithm, problem, every, all_metrics, options.get("run_dir")) | all_metrics
+    extra_metrics = answer.extra_metrics(algorithm, run_checks, problem, every, all_metrics, options.get("run_dir"))
+    all_metrics = extra_metrics | all_metrics
     result = run.run(algorithm, params, data, metrics=all_metrics, **{"watch": Watch(run_checks)} | options)
     summary = _summary_of(algorithm, params, result, verdicts(run_checks, result.history[NAME][1]), problem)
     if not isinstance(options.get("run_dir"), Scratch | None):

@@ -39,13 +39,21 @@ ASSUMPTIONS = (
 
 
 def extra_metrics(
-    algorithm: Algorithm, problem: Problem | None, every: int, names: Container[str], run_dir: Any
+    algorithm: Algorithm,
+    checks: Sequence[carried.Check],
+    problem: Problem | None,
+    every: int,
+    names: Container[str],
+    run_dir: Any,
 ) -> dict[str, metrics.Metric]:
     """Return the metrics of C and of the rate, for a run that has those in `names`; a stored run keeps its own."""
     if isinstance(run_dir, Scratch):  # it does not record which metrics its run began with
         return {}
     added = {CURVATURE: metrics.curvature_distance(metrics.coprime_interval(algorithm))}
-    if problem is not None and theorem.is_wanted(algorithm, problem.constants, names):
+    # the rate reads x in every step; if that is a sum over many idle workers, no theorem covers different data anyway
+    is_costly = any(check.plan and check.plan.has_mean for check in checks)
+    is_covered = problem is not None and (not is_costly or problem.constants.heterogeneity == 0)
+    if problem and is_covered and theorem.is_wanted(algorithm, problem.constants, names):
         added[theorem.NAME] = theorem.rate_sums(problem, every)
     return run_folder.drop_newer_metrics(added, run_dir, *added)
 

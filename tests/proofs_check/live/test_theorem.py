@@ -168,3 +168,11 @@ def test_a_short_run_gets_a_caveat_and_no_cost():
     text = text_of(check("local_sgd", num_steps=100))
     assert "too short for more than a rough value of C" in text
     assert "costs about" not in text
+
+
+@pytest.mark.parametrize(("name", "has_rate"), [("swarm_sgd", False), ("local_sgd", True)])
+def test_few_active_workers_do_not_compute_the_mean_of_all_in_every_step(name, has_rate):
+    problem = quadratic.build(num_workers=32, dim=DIM, centre_spread=0.3)
+    algorithm = algorithms.variant(name).build(problem.oracle, num_workers=32)
+    added = live.answer.extra_metrics(algorithm, live.checks(algorithm, START), problem, 10, (), None)
+    assert (live.theorem.NAME in added) == has_rate
