@@ -222,11 +222,11 @@ class TestSwarmAgainstOthers:
     def test_claims_hold_where_the_numbers_say_so(self):
         claims = self.judge({SWARM: 59.5})
         assert failing(claims) == []
-        assert len(claims) == 8
+        assert len(claims) == 7
 
     def test_a_swarm_that_never_catches_up_does_not_confirm_the_paper(self):
         claims = self.judge({SWARM: 55.0, (SWARM, 1.5): 55.5, (SWARM, 2.0): 56.0})
-        assert [claim.verdict for claim in claims if "swarm × 2" in claim.claim] == ["undecided"]
+        assert [claim.verdict for claim in claims if "minus large batch" in claim.claim] == ["fails"]
 
     @pytest.mark.parametrize(
         ("ends", "expected"),
