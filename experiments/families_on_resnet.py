@@ -205,7 +205,7 @@ def claims(results: Results, config: Config) -> list[Claim]:
 
 
 def plot(results: Results, _: Config) -> Figure:
-    """Draw the final accuracy against the traffic, and each run's distance beside its bound by missed updates."""
+    """Draw the final accuracy against the traffic, and each run's distance against its bound by missed updates."""
     figure, (left, right) = figures.flat_panels(2, height=3.0)
     for index, row in enumerate(results):
         point = row["gigabytes"][0, -1], row["accuracy"]

@@ -72,7 +72,7 @@ def bounds(
 
 
 def table(points: Sequence[Mapping[str, Any]], metric: str, caption: str) -> Table:
-    """Return a table of the points in the records of several variants: each measured distance beside its bounds."""
+    """Return a table of the points in the records of several variants: each measured distance and its bounds."""
     names = [name for name in BOUNDS if name in points[0]]
     rows = Table("variant", LABELS[metric], *(BOUNDS[name][0] for name in names), caption=caption)
     for point in points:

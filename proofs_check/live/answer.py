@@ -212,7 +212,7 @@ class Answer:
 
         if (curvature := self.curvature_distance) is not None and np.isfinite(curvature):
             loss = self._late_loss()
-            yield f"Weighted by curvature, ‖x − v‖² ends at C = {curvature:.2g}, beside a loss of {loss:.2g}."
+            yield f"Weighted by curvature, ‖x − v‖² ends at C = {curvature:.2g}, for a loss of {loss:.2g}."
             if self.has_few_curvatures:
                 yield "The run is too short for more than a rough value of C."
 

@@ -158,7 +158,7 @@ def test_a_cost_is_estimated_only_where_the_experiment_supports_it(optimizer, ar
     stored = json.loads((Path(__file__).parents[3] / "docs/experiments/distance_and_cost.json").read_bytes())
     rule = [claim["holds"] for claim in stored["claims"] if re.match(rf"{optimizer}: .* C ", claim["claim"])]
     summary = check("local_sgd", num_steps=300, **arguments)
-    assert f"C = {summary.curvature_distance:.2g}, beside a loss of" in text_of(summary)
+    assert f"C = {summary.curvature_distance:.2g}, for a loss of" in text_of(summary)
     assert (f"costs about {summary.curvature_distance:.2g} of" in text_of(summary)) == (rule == [True, True])
     assert len(str(summary).partition("Did every step")[2].splitlines()) <= 24
 
