@@ -5,7 +5,8 @@ weight decay, and a step size that falls to 0 as a cosine. All runs have the sam
 `check_run` checks each of their steps. A method that applies single gradients takes n times the steps, with α/n.
 
 Delays act like more momentum. So the methods with delays take the step size and momentum of the best of a few short
-pilots, which are judged on a validation split. All others have those of the recipe.
+pilots, which are judged on a validation split. The control is DDP with the server's values, which tells the cost of
+the delays from the cost of that choice. All others have the values of the recipe.
 
 Accuracies are those of x, which includes what error feedback holds back. There is one seed, so differences within a
 point mean nothing. Distances are root mean squares of ‖x - v‖, and their bound is that by missed updates, EC:P11.
@@ -44,6 +45,7 @@ CAPTION = (
 )
 
 DDP = "DDP"
+CONTROL = "DDP control"
 SERVER = "asynchronous server"
 SHARED_MEMORY = {"compressor": compressors.top_k(0.1), "reads": reads.ages(4)}
 WITH_DELAYS: Mapping[str, tuple[str, dict[str, Any]]] = {
@@ -57,6 +59,7 @@ METHODS: Mapping[str, tuple[str, dict[str, Any]]] = {
     "gossip on a ring": ("gossip_sgd", {}),
     "8-bit messages": ("synchronous_sgd", {"compressor": compressors.qsgd(127, scope="chunk"), "error_feedback": True}),
     **WITH_DELAYS,
+    CONTROL: ("ddp", {}),
 }
 """{name: (variant, its arguments)}."""
 
@@ -143,6 +146,8 @@ def build(config: Config, method: str, num_validation: int = 0) -> tuple[base.Pr
 
 def tune(config: Config, method: str, run_dir: Path, name: str) -> Config:
     """Return the configuration with the step size and momentum of a method."""
+    if method == CONTROL:
+        return tune(config, SERVER, run_dir, "asynchronous_server")
     if method not in WITH_DELAYS:
         return config
     candidates = [replace(config, step_size=step_size, momentum=momentum) for step_size, momentum in config.pilots]
@@ -190,18 +195,25 @@ def train(config: Config, method: str) -> dict[str, Any]:
 
 
 def claims(results: Results, config: Config) -> list[Claim]:
-    """Judge that DDP has learnt, that no method is more than a point behind it, and that no check is violated."""
-    baseline = results.only(method=DDP)["accuracy"]
+    """Judge that DDP has learnt, that no check is violated, and that no method is more than a point behind DDP.
+
+    The methods with delays are also held against the control.
+    """
+    accuracy = {row["method"]: row["accuracy"] for row in results}
+
+    def claim_level(method: str, baseline: str) -> Claim:
+        gain = accuracy[method] - accuracy[baseline]
+        text = f"{method}: accuracy minus that of {baseline}"
+        return Claim.exact(text, f">= {-POINT:g}, in one seed", gain, holds=gain >= -POINT)
+
     least = baselines.least_accuracy(config.published_accuracy)
-    judged = [Claim.exact(f"{DDP}: accuracy of x (%)", f">= {least:g}", baseline, holds=baseline >= least)]
+    judged = [Claim.exact(f"{DDP}: accuracy of x (%)", f">= {least:g}", accuracy[DDP], holds=accuracy[DDP] >= least)]
     for row in results:
         count = row["violated checks"]
         judged.append(Claim.exact(f"{row['method']}: violated checks", "0", count, holds=not count))
         if row["method"] != DDP:
-            gain = row["accuracy"] - baseline
-            text = f"{row['method']}: accuracy minus that of {DDP}"
-            judged.append(Claim.exact(text, f">= {-POINT:g}, in one seed", gain, holds=gain >= -POINT))
-    return judged
+            judged.append(claim_level(row["method"], DDP))
+    return judged + [claim_level(method, CONTROL) for method in WITH_DELAYS if {method, CONTROL} <= accuracy.keys()]
 
 
 def plot(results: Results, _: Config) -> Figure:

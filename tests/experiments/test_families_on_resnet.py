@@ -48,6 +48,29 @@ def test_pilots_choose_by_held_out_training_images(tmp_path, monkeypatch):
     assert script.tune(config, script.DDP, tmp_path, "b") == config
 
 
+def test_the_control_takes_the_values_of_the_server_from_its_pilots(tmp_path, monkeypatch):
+    pilots = []
+
+    def build(pilot, method, _):
+        pilots.append(method)
+        return SimpleNamespace(evaluate=lambda _: {"test_accuracy": pilot.momentum}), None, 1
+
+    monkeypatch.setattr(script, "build", build)
+    monkeypatch.setattr(script.runs, "of_one", lambda *_, **__: SimpleNamespace(params=None))
+    monkeypatch.setattr(script, "train", lambda config, _: {"accuracy": 50.0, "step_size": config.step_size})
+    config = replace(CONFIG, methods=(script.CONTROL, script.SERVER, script.DDP), pilots=((1.0, 0.1), (2.0, 0.7)))
+    assert script.measure(config, tmp_path)["step_size"].tolist() == [2.0, 2.0, 0.02]
+    assert pilots == [script.SERVER] * 2
+
+
+@pytest.mark.parametrize(("control", "holds"), [(85.9, True), (86.1, False)])
+def test_the_server_is_held_against_the_control(control, holds):
+    accuracies = {script.DDP: 88.0, script.SERVER: 85.0, script.CONTROL: control}
+    rows = [{"method": method, "accuracy": value, "violated checks": 0} for method, value in accuracies.items()]
+    last = script.claims(Results(rows), CONFIG)[-1]
+    assert (last.claim, last.holds) == ("asynchronous server: accuracy minus that of DDP control", holds)
+
+
 @pytest.mark.parametrize(
     ("ddp", "local", "violated", "failing"), [(89, 88.1, 0, []), (10, 10, 0, [0]), (89, 89, 1, [2]), (89, 87.9, 0, [3])]
 )
