@@ -36,7 +36,7 @@ APART = optimized or proofs or realdata or smoke or paper or slurm
 
 .PHONY: help install install-docs demo test test-all test-ci test-slow test-optimized test-proofs test-smoke
 .PHONY: test-wheel test-lowest test-site test-pytorch test-gpu-compiler test-paper test-slurm check-all check-release
-.PHONY: install-peers test-peers peers-table lint types prove bench bench-peers bench-jobs data test-data docs site accelerator clean
+.PHONY: install-peers test-peers resnet-in-pytorch peers-table lint types prove bench bench-peers bench-jobs data test-data docs site accelerator clean
 
 help:  ## what can be made
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
@@ -126,6 +126,9 @@ test-pytorch: install-peers  ## the examples for users of PyTorch
 
 test-peers: install-peers  ## real PyTorch, in several processes, torchft and Flower give the same parameters as the presets
 	$(WITH_PEERS) $(QUICK) $(KEPT) $(BIN)/python -m pytest -q tests/peers $(ARGS)
+
+resnet-in-pytorch: install-peers  ## train the baseline of families_on_resnet in plain PyTorch, and store its accuracy; needs `make data`
+	ELASTIC_JAX_DATA=$(DATA_ROOT) $(WITH_PEERS) $(BIN)/python tests/peers/resnet_accuracy.py $(ARGS)
 
 peers-table: install-peers  ## measure the differences from PyTorch and Flower, and write them into docs/variants.md
 	$(WITH_PEERS) $(BIN)/python tests/peers/side_by_side.py

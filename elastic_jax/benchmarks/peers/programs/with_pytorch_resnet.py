@@ -1,6 +1,6 @@
 """A step of ResNet-20 with the usual recipe in PyTorch: all workers' images in one batch, on two threads."""
 
-from __future__ import annotations
+from functools import partial
 
 import torch
 from torch import nn
@@ -37,11 +37,10 @@ blocks = map(Block, WIDTHS, WIDTHS[1:])
 model = nn.Sequential(convolution(3, 16), nn.ReLU(), *blocks, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(64, 10))
 model.to(memory_format=torch.channels_last)
 optimizer = torch.optim.SGD(model.parameters(), STEP_SIZE, MOMENTUM, weight_decay=WEIGHT_DECAY)
-pixels, labels = map(torch.tensor, random_images(RESNET_WORKERS))
 
 
-def compute(length: int) -> None:
-    """Take `length` steps on cropped and flipped images."""
+def train(pixels: torch.Tensor, labels: torch.Tensor, length: int) -> None:
+    """Take `length` steps on cropped and flipped images, uint8[m, 32, 32, 3]."""
     for _ in range(length):
         rows = torch.randint(len(pixels), (RESNET_WORKERS * BATCH_SIZE,))
         padded = functional.pad(pixels[rows], (0, 0, 4, 4, 4, 4))
@@ -53,4 +52,5 @@ def compute(length: int) -> None:
         optimizer.step()
 
 
-serve(compute)
+if __name__ == "__main__":
+    serve(partial(train, *map(torch.tensor, random_images(RESNET_WORKERS))))
