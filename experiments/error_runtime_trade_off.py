@@ -45,8 +45,8 @@ from experiments.parts.judging import PAPER, Claim, above, claim, near
 from experiments.parts.ways_of_mixing import Way
 
 QUESTION = (__doc__ or "").splitlines()[0]
-ANSWER = "Long periods lead at first and short ones at the end; the curves cross when the theory says."
-CAPTION = "Workers average every τ steps. An all-reduce takes as long as ρ steps."
+ANSWER = "For the workers' loss on a quadratic, long periods lead at first and short ones at the end, as we predict."
+CAPTION = "Loss of workers that average every τ steps. An all-reduce takes as long as ρ steps."
 
 PROBLEMS = ("quadratic", "network")
 FAMILIES = ("local", "gossip")
@@ -381,24 +381,18 @@ def in_words(row: Result) -> str:
 
 
 def plot(results: Results, config: Config) -> Figure:
-    """Draw losses against time at the largest ρ: a row for each problem, a column for each family."""
+    """Draw the workers' losses against time at the largest ρ: a row for each problem, a column for each family."""
     if config.model == VGG:
         return cooperative_figures.plot(results.where(problem=VGG))
     rho = max(config.ratios)
     figure, axes = figures.panels(len(PROBLEMS), len(config.families), height=5.2, sharey="row")
     groups = results.where(ρ=rho).by("problem", "family").items()
     for axis, ((problem, family), rows) in zip(axes.flat, groups, strict=True):
-        for row, color in zip(rows, itertools.cycle(figures.COLORS)):
-            times = row["seconds"][0]
-            figures.draw(axis, times, bands.of_mean(row["workers"]), color=color, label=f"τ = {row['period']}")
-            axis.plot(times, row["mean"].mean(axis=0), color=color, linestyle=":", linewidth=0.8)
-        axis.plot([], [], color=figures.GREY, label="at the workers' parameters")
-        axis.plot(
-            [], [], color=figures.GREY, linestyle=":", linewidth=0.8, label="at their mean x (hidden for local, τ = 1)"
-        )
+        for row, style in zip(rows, itertools.cycle(figures.CURVES)):
+            figures.draw(axis, row["seconds"][0], bands.of_mean(row["workers"]), label=f"τ = {row['period']}", **style)
         panels.logarithmic(axis, title=f"{problem}, {family}, ρ = {rho:g}")
     panels.label(axes, x="time, in compute times of a step", y=("loss minus minimum", "training loss"))
-    figures.legend(figure, axes, columns=4)
+    figures.legend(figure, axes, columns=6)
     return figure
 
 

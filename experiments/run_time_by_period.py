@@ -24,7 +24,7 @@ from experiments.parts.experiment import Result, Results, experiment
 from experiments.parts.judging import PAPER, Claim
 
 QUESTION = (__doc__ or "").splitlines()[0]
-ANSWER = "Yes: fitted to two runs of Cooperative SGD, they are within 0.1 minutes of its four others."
+ANSWER = "In one figure of Cooperative SGD, yes: fitted to two periods, they give the third within 0.1 minutes."
 
 FIGURES = {0.04: "5e", 0.4: "5f"}
 """{step size: its figure}."""

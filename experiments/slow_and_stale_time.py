@@ -44,7 +44,7 @@ from experiments.parts.experiment import Result, Results, experiment
 from experiments.parts.judging import PAPER, Claim, Rule, above, claim, near
 
 QUESTION = (__doc__ or "").splitlines()[0]
-ANSWER = "More than a factor of P, the number of workers."
+ANSWER = "Per update, more than a factor of P, the number of workers; but an asynchronous update has one gradient of P."
 CAPTION = (
     "Compute times are exponential, exp(1), the same plus 1 s, or Pareto with shape 2. The paper is Slow and Stale "
     "Gradients."

@@ -45,7 +45,7 @@ from experiments.parts.settings import CHOICES, carried_over
 QUESTION = (__doc__ or "").splitlines()[0]
 ANSWER = (
     "1.2 BLEU points worse than with large-batch Adam, and 1.0 better with 1.5 times as many gradients. Whether the "
-    "gap exceeds one point is undecided, which would take about seven more processor hours."
+    "gap exceeds one point is undecided."
 )
 
 PAPER_CORPUS = {"corpus": "wmt17"}

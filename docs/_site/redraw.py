@@ -22,7 +22,7 @@ from typing import Any
 import numpy as np
 
 import experiments
-from experiments.parts import drawing
+from experiments.parts import drawing, tables
 from experiments.parts.experiment import Results
 
 FOLDER = Path(__file__).parents[1] / "experiments"
@@ -50,7 +50,8 @@ FINDINGS = {
     "error_against_time": "Waiting for no worker is best at first, and waiting for some later",
     "error_feedback_in_shared_memory": "Error feedback helps asynchronous sparsified SGD, most at high compression",
     "error_floors": "Rare averaging raises the workers' error more than the error of their mean",
-    "error_runtime_trade_off": "Long periods lead at first, and short ones at the end",
+    "error_runtime_trade_off": "On a quadratic, long periods lead at first, and short ones at the end",
+    "families_on_digits": "All families learn equally fast, with very different traffic, and stay within their bounds",
     "families_on_resnet": "Local SGD, gossip and 8-bit messages end within a point of DDP",
     "fedbuff_local_steps": "With more local steps, FedBuff starts faster and stalls higher",
     "gossip_with_an_anchor": "An anchor helps gossip a little, but less than the same traffic on the ring",
@@ -67,7 +68,7 @@ FINDINGS = {
     "proxskip_rounds": "ProxSkip needs about 400 rounds for an error of 5e-8",
     "quantised_swarm": "A lattice of 8 or 4 bits costs a swarm less than a point, and 8-bit QSGD ten",
     "run_time_by_period": "Simulated run times, fitted to two periods, give the published time of the third",
-    "slow_and_stale_time": "Not waiting for the slowest of P workers saves more than a factor of P",
+    "slow_and_stale_time": "Not waiting for the slowest of P workers saves more than a factor of P per update",
     "speed_up_in_n": "Late messages cost a constant factor of the linear speed-up",
     "swarm_against_others": "A swarm of 8 is within a point at equal epochs; a swarm of 32 needs twice as many",
     "swarm_all_at_once": "With all four relaxations, the error floor of a swarm still falls with the step size",
@@ -83,14 +84,27 @@ FINDINGS = {
 def redraw(name: str, target: Path) -> None:
     """Save the figure of an experiment's stored points as `target`, a PNG file."""
     script = experiments.experiment(name)
-    size = json.loads((FOLDER / f"{name}.json").read_bytes())["size"]
+    answer = json.loads((FOLDER / f"{name}.json").read_bytes())
+    size = answer["size"]
     config = script.SIZES[size]
     with tempfile.TemporaryDirectory() as scratch:
-        plot = partial(script.plot, read_points(FOLDER / f"{name}.csv", **COLUMNS.get(name, {})), config)
+        if hasattr(script, "draw_folder"):
+            shutil.copyfile(FOLDER / f"{name}.csv", Path(scratch, "metrics.csv"))
+            write_largest_distances(answer["table"], config.step_size, Path(scratch, "distances.csv"))
+            plot = partial(script.draw_folder, config, Path(scratch))
+        else:
+            plot = partial(script.plot, read_points(FOLDER / f"{name}.csv", **COLUMNS.get(name, {})), config)
         drawing.save(
             plot, Path(scratch, "figure.png"), question=script.QUESTION, size=size, config=config, title=FINDINGS[name]
         )
         shutil.copyfile(Path(scratch, "figure.png"), target)
+
+
+def write_largest_distances(table: str, step_size: float, path: Path) -> None:
+    """Write αB, measured and declared, from the table of `families_on_digits`, whose figure shows no other distance."""
+    rows = [[cell.strip() for cell in line.strip("|").split("|")] for line in table.splitlines()[2:]]
+    points = [(row[0], 0, step_size * float(row[-2]), step_size * float(row[-1])) for row in rows]
+    tables.save_csv(path, ("row", "step", "root_mean_square_distance", "promised"), points)
 
 
 def read_points(path: Path, texts: Sequence[str] = (), may_be_nan: Sequence[str] = ()) -> Results:
@@ -141,8 +155,5 @@ def parse_cell(cell: str) -> Any:
 
 if __name__ == "__main__":
     for name in sys.argv[1:] or sorted(path.stem for path in FOLDER.glob("*.json")):
-        if hasattr(experiments.experiment(name), "draw_folder"):
-            print(f"{name} draws from more than its points: run it again")
-        else:
-            print(name, flush=True)
-            redraw(name, FOLDER / f"{name}.png")
+        print(name, flush=True)
+        redraw(name, FOLDER / f"{name}.png")

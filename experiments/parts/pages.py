@@ -12,6 +12,7 @@ import re
 import shutil
 import sys
 from collections.abc import Iterable
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -99,19 +100,21 @@ def page(name: str, answer: dict[str, Any], before: str = "") -> str:
 
 
 def claims_table(name: str, claims: Iterable[dict[str, Any]]) -> str:
-    """Return the table of an experiment's claims: source, expected value, and measured value with its band."""
-    lines = [
-        (
+    """Return the table of an experiment's claims, grouped by what they say, with expected and measured values."""
+    groups: dict[str, list[tuple[str, ...]]] = {}
+    for claim in claims:
+        sentence = papers.sentence(name, claim)
+        line = (
+            "" if sentence in groups else sentence,
             escape_markdown(claim["claim"]),
             papers.source(name, claim),
             papers.expected(claim),
             papers.measured(claim),
             EMPHASIS.get(judging.verdict(claim), judging.HOLDS),
         )
-        for claim in claims
-    ]
-    headings = ("claim", "[source](../sources.md)", "expected", "measured", "")
-    return tables.as_markdown(headings, lines, numbers=False).strip()
+        groups.setdefault(sentence, []).append(line)
+    headings = ("claim", "quantity", "[source](../sources.md)", "expected", "measured", "")
+    return tables.as_markdown(headings, [*chain(*groups.values())], numbers=False).strip()
 
 
 def _describe_sources(name: str) -> str:

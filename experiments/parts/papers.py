@@ -6,8 +6,10 @@ alone, never from a result: a set-up that cannot refute a paper cannot confirm i
 
 import math
 import re
+import tomllib
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import experiments
@@ -22,6 +24,8 @@ IN_WORDS = {
     "< ": "below ",
     ", simultaneously": ", with intervals widened for multiple tests",
 }
+SENTENCES = tomllib.loads((Path(__file__).parents[1] / "claims.toml").read_text(encoding="utf-8"))
+"""{experiment: {regular expression: what the claims that match it say}}."""
 NUM_MAIN = 5
 """The first entries of `PAPERS` are on the first page: four papers, and the later version of one."""
 
@@ -487,9 +491,10 @@ def pages(answers: Answers) -> dict[str, str]:
     for name, answer in answers.items():
         for claim in answer["claims"]:
             if not claim["holds"]:
-                cells = _link(name), escape_markdown(claim["claim"]), expected(claim)
+                cells = _link(name), sentence(name, claim), escape_markdown(claim["claim"]), expected(claim)
                 failed[claim["source"]].append((*cells, measured(claim)))
-    of_papers, ours = (_table(("experiment", "claim", "expected", "measured"), lines) for lines in failed.values())
+    headings = "experiment", "claim", "quantity", "expected", "measured"
+    of_papers, ours = (_table(headings, lines) for lines in failed.values())
     scripts = {name: experiments.experiment(name) for name in answers}
     questions = [(f"[{script.QUESTION}](experiments/{name}.md)", script.ANSWER) for name, script in scripts.items()]
 
@@ -581,6 +586,12 @@ def _count_verdicts(verdicts: Sequence[str], counted: str) -> str:
 
 def _link(name: str) -> str:
     return f"[`{name}`](experiments/{name}.md)"
+
+
+def sentence(experiment: str, claim: Mapping[str, Any]) -> str:
+    """Return what a stored claim says, in plain words; an empty string if claims.toml has no sentence for it."""
+    text = f"{claim['claim']}; {claim['expected']}"
+    return next((words for pattern, words in SENTENCES.get(experiment, {}).items() if re.search(pattern, text)), "")
 
 
 def expected(claim: Mapping[str, Any]) -> str:

@@ -59,6 +59,21 @@ def test_every_failed_claim_is_on_the_page_of_the_papers():
         assert sum(line.startswith(f"| [`{name}`]") for line in lines) == num_failed, name
 
 
+def test_every_claim_has_a_sentence_and_every_sentence_a_claim():
+    for name, found in ANSWERS.items():
+        assert {papers.sentence(name, claim) for claim in found["claims"]} == set(papers.SENTENCES[name].values())
+
+
+def test_claims_that_say_the_same_stand_together_under_one_sentence():
+    texts = "a: test accuracy", "a: declared bound", "b: test accuracy"
+    table = pages.claims_table("families_on_digits", [CLAIM | {"claim": text} for text in texts])
+    assert [[cell.strip() for cell in line.split("|")[1:3]] for line in table.splitlines()[2:]] == [
+        ["Every method reaches a test accuracy of 90 %.", "a: test accuracy"],
+        ["", "b: test accuracy"],
+        ["The distance stays within the declared bound.", "a: declared bound"],
+    ]
+
+
 def test_a_claim_of_a_paper_is_shown_with_the_mark_of_that_paper():
     shown = {name: {papers.source(name, each) for each in found["claims"]} for name, found in ANSWERS.items()}
     assert set().union(*shown.values()) == {"ours", "paper (read)", "paper (second hand)"}
