@@ -35,13 +35,13 @@ from experiments.parts.recipe import CIFAR
 
 QUESTION = (__doc__ or "").splitlines()[0]
 ANSWER = (
-    "Local SGD, gossip and 8-bit messages end within a point of DDP, in one seed. The asynchronous runs end 2 to 5 "
-    "points behind, with the step size and momentum of short pilots. All views stay within their bounds."
+    "Local SGD, gossip and 8-bit messages end within a point of DDP, in one seed. Two asynchronous runs end 2 points "
+    "behind, but so does DDP with their step size and momentum. All views stay within their bounds."
 )
 CAPTION = (
-    "x is the global model, and v the view at which a worker computes its gradient. Top 10 %: workers write only the "
-    "largest entries of an update to a shared memory, with or without error feedback. The bound adds up the lengths "
-    "of the updates that a view misses. It is not α²B², and no convergence theorem here covers momentum."
+    "Top 10 %: a shared memory with sparse writes. The control has the step size and momentum of the asynchronous "
+    "runs. x is the global model, and v a worker's view of it. The bound adds up the updates that a view misses. It "
+    "is not α²B², and no convergence theorem here covers momentum."
 )
 
 DDP = "DDP"
@@ -219,14 +219,13 @@ def claims(results: Results, config: Config) -> list[Claim]:
 def plot(results: Results, _: Config) -> Figure:
     """Draw the final accuracy against the traffic, and each run's distance against its bound by missed updates."""
     figure, (left, right) = figures.flat_panels(2, height=3.0)
-    for index, row in enumerate(results):
+    for row in results:
         point = row["gigabytes"][0, -1], row["accuracy"]
+        offset = -11 if row["method"] == CONTROL else 5
         left.plot(*point, "o", color=figures.COLORS[0])
-        left.annotate(
-            row["method"], point, (0, 5 if index else -10), textcoords="offset points", ha="center", size="small"
-        )
+        left.annotate(row["method"], point, (0, offset), textcoords="offset points", ha="center", size="small")
     left.set(xlabel="gigabytes sent by all workers", ylabel="final test accuracy (%), one seed", xscale="log")
-    left.margins(0.4, 0.12)
+    left.margins(0.3, 0.12)
     figures.plain_decades(left, which="x")
     names = [terms.display_text(row["method"]) for row in results]
     right.barh(names, results["bound in updates"], color="0.85", label="bound by missed updates")
