@@ -36,7 +36,8 @@ from experiments.parts.recipe import CIFAR
 QUESTION = (__doc__ or "").splitlines()[0]
 ANSWER = (
     "Local SGD, gossip and 8-bit messages end within a point of DDP, in one seed. Two asynchronous runs end 2 points "
-    "behind, but so does DDP with their step size and momentum. All views stay within their bounds."
+    "behind, but so does DDP with their step size and momentum; a third, without error feedback, is 5 behind. All "
+    "views stay within their bounds."
 )
 CAPTION = (
     "Top 10 %: a shared memory with sparse writes. The control has the step size and momentum of the asynchronous "
