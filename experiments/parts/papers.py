@@ -589,7 +589,7 @@ def _link(name: str) -> str:
 
 
 def sentence(experiment: str, claim: Mapping[str, Any]) -> str:
-    """Return what a stored claim says, in plain words; an empty string if claims.toml has no sentence for it."""
+    """Return what a stored claim says, in plain words; an empty string if no pattern in claims.toml matches."""
     text = f"{claim['claim']}; {claim['expected']}"
     return next((words for pattern, words in SENTENCES.get(experiment, {}).items() if re.search(pattern, text)), "")
 
