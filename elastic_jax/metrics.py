@@ -35,7 +35,15 @@ from elastic_jax._core import arguments, descriptions, limits
 from elastic_jax._core.tracing import with_new_identity
 from elastic_jax._engine import packing
 from elastic_jax._methods import stored
-from elastic_jax._metrics import curvature as curvatures, missed_updates, noise, outer_momentum, rounds, timing
+from elastic_jax._metrics import (
+    curvature as curvatures,
+    missed_updates,
+    noise,
+    outer_momentum,
+    rounds,
+    timing,
+    weighting,
+)
 from elastic_jax.base import Algorithm, Info, Params, Problem, PyTree, hyper_parameters, module_of
 from elastic_jax.clocks import Clock
 from elastic_jax.links import Link
@@ -444,6 +452,20 @@ def curvature(problem: Problem, every: int, *, num_iterations: int = 30) -> Metr
     return metric(_OfModel(_curvature, problem=_check_problem(problem), num_iterations=number), every)
 
 
+@descriptions.part(name="metrics.weighted_objective")
+def weighted_objective(problem: Problem, every: int) -> Metric:
+    """float[]: Σ_i p_i f_i(x_t), with the weights that the method gives its workers.
+
+    FedAvg on clients of unequal sizes minimises this function, and not `objective`, in
+    which all workers count equally. A variant declares the p_i by a function
+    `objective_weights` of its arguments. Without one, this metric is `objective`.
+
+    If you wrote the problem's objective yourself, f_i is its value on the data of worker
+    i alone, [1, ...].
+    """
+    return metric(_OfModel(_weighted_objective, problem=_check_problem(problem)), every)
+
+
 @descriptions.part(name="metrics.test_accuracy")
 def test_accuracy(problem: Problem, every: int) -> Metric:
     """float[]: the value of this name in `problem.evaluate(x_t)`."""
@@ -675,6 +697,14 @@ def _evaluation_params(moment: Moment) -> Params:
 
 def _objective(moment: Moment, *, problem: Problem) -> Array:
     return problem.objective(_evaluation_params(moment), _training_data(moment, problem))
+
+
+def _weighted_objective(moment: Moment, *, problem: Problem) -> Array:
+    assert moment.algorithm is not None
+    weights = weighting.weights_of(moment.algorithm)
+    if weights is None:
+        return _objective(moment, problem=problem)
+    return weighting.objective(problem, _evaluation_params(moment), _training_data(moment, problem), weights)
 
 
 def _grad_norm_sq(moment: Moment, *, problem: Problem) -> Array:

@@ -55,6 +55,8 @@ class Shares(NamedTuple):
 def check(shares: Shares | Callable[[int], Shares], *, num_workers: int) -> Shares:
     """Return `shares` after checking that it is for `num_workers`; call it first if it is a function of that number."""
     resolved: Any = shares(num_workers) if callable(shares) and not isinstance(shares, Shares) else shares
+    if isinstance(resolved, topologies.Topology):
+        resolved = of_topology(resolved)
     if not isinstance(resolved, Shares):
         arguments.instance("shares", shares, Shares, "e.g. shares.directed_ring(8)")
     return arguments.check_num_workers("shares", resolved, num_workers)

@@ -397,6 +397,12 @@ def torus(num_rows: int, num_columns: int, *, weights: str = "metropolis") -> To
     return from_adjacency(adjacency, weights=weights, name=f"torus({rows}, {columns})", grid=(rows, columns))
 
 
+def _squarest_torus(num_workers: int) -> Topology:
+    """The graph that the bare name `torus` means in commands: 2 by 4 for 8 workers."""
+    num_rows = max(rows for rows in range(1, int(num_workers**0.5) + 1) if num_workers % rows == 0)
+    return torus(num_rows, num_workers // num_rows)
+
+
 @descriptions.part(name="topologies.hypercube")
 def hypercube(num_workers: int, *, weights: str = "metropolis") -> Topology:
     """Connect workers whose numbers differ in one binary digit; `num_workers` must be a power of two."""

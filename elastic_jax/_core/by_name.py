@@ -14,7 +14,7 @@ import operator
 import re
 import typing
 import warnings
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -59,6 +59,9 @@ KINDS = frozenset(
 
 MADE_OF = {"deadline": "clock", "mixing": "topology", "schedule": "clock", "shares": "topology"}
 """Parts that take parts of another kind as arguments."""
+
+GRAPHS = ("mixing", "shares")
+"""Parts that may be given as a graph, also under the name `topology`."""
 
 FOR_ANY_NUMBER = ("mixing", "schedule", "shares", "topology")
 """Parts that may be given as a bare constructor, which `build` then calls with its number of workers."""
@@ -141,6 +144,7 @@ def call(function: Callable[..., Any], bound: Mapping[str, Any], *, what: str, *
         fixed: further arguments; those in `bound` take precedence.
     """
     accepted = inspect.signature(function).parameters
+    bound = {accepted_name(name, accepted.keys() - (bound.keys() - {name})): value for name, value in bound.items()}
     for name in bound:
         arguments.one_of(f"argument of {what}", name, accepted)
     takes_any = any(parameter.kind is parameter.VAR_KEYWORD for parameter in accepted.values())
@@ -153,6 +157,12 @@ def call(function: Callable[..., Any], bound: Mapping[str, Any], *, what: str, *
     if result is None:
         raise TypeError(f"`build` of {what} returns None; it must return what it makes")
     return result
+
+
+def accepted_name(name: str, accepted: Container[str]) -> str:
+    """Return the name under which a function takes an argument, see `GRAPHS`."""
+    candidates = (name, *GRAPHS) if name == "topology" else ()
+    return next((candidate for candidate in candidates if candidate in accepted), name)
 
 
 def _parse_value(name: str, text: str) -> Any:
@@ -216,6 +226,8 @@ def _construct_part(name: str, node: ast.expr, text: str) -> Any:
             "delayed_nesterov": optimizers.delayed_nesterov,
             "federated": optimizers.federated,
         }
+    elif name in GRAPHS:
+        namespace = {**vars(importlib.import_module(PARTS["topology"])), **namespace}
     function = _constructor_name(PARTS[name], node.func if isinstance(node, ast.Call) else node)
     constructors = [
         attribute
@@ -230,7 +242,7 @@ def _construct_part(name: str, node: ast.expr, text: str) -> Any:
     kind = "a function of optax, such as adam(0.001)" if is_optax else ""
     constructor = namespace[arguments.one_of(name, function, constructors, kind=kind)]
     if not isinstance(node, ast.Call) and name in FOR_ANY_NUMBER:
-        return constructor
+        return namespace["_squarest_torus"] if function == "torus" else constructor
 
     positional = [_evaluate_argument(name, argument, text) for argument in getattr(node, "args", [])]
     keywords = {

@@ -23,17 +23,18 @@ class Operation(NamedTuple):
     """The sources of each operand."""
 
 
-def operations(program: Jaxpr, arguments: Sequence[int]) -> list[Operation]:
+def operations(program: Jaxpr, arguments: Sequence[int], draws: int = 0) -> list[Operation]:
     """Return the operations in the order in which they were traced, also nested ones.
 
     Args:
         program: traced.
         arguments: the sources of each of its arguments.
+        draws: a further source, which all random numbers have.
     """
     visited: list[Operation] = []
 
     def rule(equation: JaxprEqn, operands: list[int]) -> list[int]:
-        sources = reduce(operator.or_, operands, 0)
+        sources = reduce(operator.or_, operands, draws if equation.primitive.name == "random_bits" else 0)
         parts = _called_programs(equation)
         visited.append(Operation(equation, sources, bool(parts), operands))
         results = [sources] * len(equation.outvars)

@@ -55,9 +55,9 @@ class Pass(NamedTuple):
         """The set of the batch's leaves, as in `dataflow`."""
         return ((1 << self.num_data) - 1) << self.num_leaves
 
-    def operations(self) -> list[dataflow.Operation]:
-        """Return all operations, with the arguments that they depend on."""
-        return dataflow.operations(self.program, [1 << index for index in range(len(self.program.invars))])
+    def operations(self, draws: int = 0) -> list[dataflow.Operation]:
+        """Return all operations, with the arguments that they depend on, see `dataflow`."""
+        return dataflow.operations(self.program, [1 << index for index in range(len(self.program.invars))], draws)
 
 
 def trace(
@@ -188,12 +188,25 @@ def check_state(traced: Pass, params: Params, batch: PyTree, *, stacklevel: int)
     ]
     if any(map(_is_dropout, fixed_draws)):
         raise ValueError(f"the loss has dropout with a fixed key, so every step would have the same mask. {DROPOUT}")
-    if any(_result_shape(equation)[:1] in batch_sizes for equation in fixed_draws):
+    if any(_result_shape(equation)[:1] in batch_sizes for equation in fixed_draws) or _has_fixed_mask(traced):
         warnings.warn(
             f"the loss draws random numbers for its examples from a fixed key, the same in every step. {DROPOUT}",
             UserWarning,
             stacklevel=stacklevel + 1,
         )
+
+
+def _has_fixed_mask(traced: Pass) -> bool:
+    """Return whether constant random numbers scale or select values of the examples.
+
+    Under `vmap`, such a mask has the shape of one example, so only its use tells it
+    from a random projection or a mask of the weights.
+    """
+    draws = 1 << len(traced.program.invars)
+    return any(
+        equation.primitive.name in ("mul", "select_n") and draws in operands and sources & traced.data
+        for equation, sources, _, operands in traced.operations(draws)
+    )
 
 
 def training_layer(traced: Pass) -> str | None:

@@ -103,11 +103,12 @@ class Table:
         self.repeated = ""  # that line, if it has only names
         self.headings: list[str] = []
         self.words: dict[str, int] = {}
+        self.min_cells = 0  # of a line; 0: up to the last column that cannot be empty
 
     def locate(self, *columns: Column) -> tuple[int, str] | None:
         """Return the number of the line with the headings of these columns, and its separator; None without one."""
         header: tuple[int, str] | None = None
-        hint = re.compile("|".join((*columns[0].names, columns[0].aliases)))
+        hint = re.compile("|".join((*map(re.escape, columns[0].names), columns[0].aliases)))
         for number, line in enumerate(self.head, 1):
             if header and self._num_numbers(header[1], [line]) >= min(2, len(columns)):
                 break  # until the data begin, what was found may be a title with the same words
@@ -277,7 +278,9 @@ class Table:
         """Return the numbers of each column. This defines what is read, and gives all errors of cells."""
         rows = [self.cells(line) for line in lines]
         width = len(self.headings)
-        min_cells = 1 + max(max(column.places) for column in columns if column.is_wrong(np.float64(column.word(""))))
+        min_cells = self.min_cells or 1 + max(
+            max(column.places) for column in columns if column.is_wrong(np.float64(column.word("")))
+        )
         for number, row in zip(numbers, rows, strict=True):
             if len(row) < min_cells or any(row[width:]):
                 detail = f"where the first line has {width}" if "?" in self.headings else f"under {width} headings"
@@ -299,7 +302,8 @@ class Table:
                 word_ids = {
                     cell: self.words.setdefault(cell, len(self.words)) for cell in dict.fromkeys(column_cells) if cell
                 }
-                values.append(np.array([word_ids.get(cell, math.nan) for cell in column_cells], np.float64))
+                empty = column.word("")
+                values.append(np.array([word_ids.get(cell, empty) for cell in column_cells], np.float64))
             else:
                 values.append(signs.numbers(column_cells, column.word))
             for index in np.flatnonzero(column.is_wrong(values[-1]))[:1]:

@@ -1,4 +1,4 @@
-"""The warning of variants that have one optimiser for each worker, where readers of their source expect one in all."""
+"""Warnings of variants in which a nonlinear optimiser on each worker changes the method."""
 
 from __future__ import annotations
 
@@ -22,25 +22,47 @@ STALE = "data_parallel_sgd, or, with stale gradients, parameter_server_sgd or k_
 def checked(
     algorithm: Algorithm, optimizer: optax.GradientTransformation, is_meant: bool, instead: str = "data_parallel_sgd"
 ) -> Algorithm:
-    """Warn once if the optimiser is not linear in the gradients, unless that `is_meant`; return the algorithm.
-
-    The optimiser is tried on a matrix. One that treats leaves by their names or shapes may show its nature only on the
-    real parameters, so `init` tries again.
-    """
-    is_plain_sgd = base.hyper_parameters(algorithm).get("step_size") is not None
-    if arguments.flag("own_optimizers", is_meant) or is_plain_sgd or algorithm.num_workers == 1:
+    """Warn if the workers' optimisers do not act like one, unless that `is_meant`."""
+    if arguments.flag("own_optimizers", is_meant):
         return algorithm
-
-    bound: Any = algorithm.init
-    init = _Init(bound.func, **bound.keywords)
-    init.optimizer = optimizer
-    init.text = (
+    text = (
         f"{algorithm.name} gives each worker its own optimiser and averages "
         "their updates. This optimiser is not linear in the gradients (like Adam, clipping or Muon), so that is not "
         "data-parallel training, and can be much worse if the workers' data differ. For one optimiser on the mean "
         f"gradient, use {instead}; if one for each worker is meant, pass own_optimizers=True"
     )
-    init.check(jax.ShapeDtypeStruct((2, 2), jnp.float32), stacklevel=4)
+    return _warn_if_nonlinear(algorithm, optimizer, text)
+
+
+def check_fixed_point(algorithm: Algorithm, optimizer: optax.GradientTransformation) -> Algorithm:
+    """Warn if the optimiser moves the fixed point of a method that corrects updates.
+
+    Such a method rests where the workers' updates cancel. With a linear optimiser, their
+    gradients cancel there, too.
+    """
+    text = (
+        f"the correction of {algorithm.name} is derived for plain SGD. This optimiser is not linear in the gradients "
+        "(like Adam, clipping or Muon), which can move the fixed point away from the optimum if the workers' data "
+        "differ. Use SGD, with or without momentum; or gradient_tracking_sgd, which corrects before its optimiser"
+    )
+    return _warn_if_nonlinear(algorithm, optimizer, text)
+
+
+def _warn_if_nonlinear(algorithm: Algorithm, optimizer: optax.GradientTransformation, text: str) -> Algorithm:
+    """Warn once if the optimiser is not linear in the gradients; return the algorithm.
+
+    The optimiser is tried on a matrix. One that treats leaves by their names or shapes may show its nature only on the
+    real parameters, so `init` tries again.
+    """
+    is_plain_sgd = base.hyper_parameters(algorithm).get("step_size") is not None
+    if is_plain_sgd or algorithm.num_workers == 1:
+        return algorithm
+
+    bound: Any = algorithm.init
+    init = _Init(bound.func, **bound.keywords)
+    init.optimizer = optimizer
+    init.text = text
+    init.check(jax.ShapeDtypeStruct((2, 2), jnp.float32), stacklevel=5)
     return algorithm._replace(init=init)
 
 

@@ -148,7 +148,7 @@ def _show_help(argv: Sequence[str]) -> None:
         sys.exit(0)
 
 
-_NOT_PATHS = ("label", "columns", "metric", "reach", "coordinator")
+_NOT_PATHS = ("label", "columns", "drop", "metric", "reach", "coordinator")
 """Flags whose text may look like an address."""
 
 
@@ -173,7 +173,7 @@ def _refuse_addresses(command: Any, argv: Sequence[str]) -> None:
 
 def _warn_if_repeated(command: Any, argv: Sequence[str]) -> None:
     """Warn if a list is repeated, since the parser keeps only its last values."""
-    for flag in ("--set", "--runs", "--period") if isinstance(command, Plan) else ("--set", "--problem-set"):
+    for flag in ("--set", "--runs", "--period") if isinstance(command, Plan) else ("--set", "--problem-set", "--drop"):
         if sum(word.partition("=")[0] == flag for word in argv) > 1:
             warnings.warn(f"{flag} is given twice, and only the last one counts", UserWarning, stacklevel=1)
 

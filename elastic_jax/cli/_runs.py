@@ -39,8 +39,8 @@ from elastic_jax._engine import packing
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax._io import assignments, files, units
 from elastic_jax._methods import view_gaps
-from elastic_jax._metrics import timing
-from elastic_jax._reports.console import Console, counting_seconds, page
+from elastic_jax._metrics import timing, weighting
+from elastic_jax._reports.console import Console, counting_seconds, page, print_line
 from elastic_jax.base import Algorithm, Params, Problem
 from elastic_jax.cli import _intervals
 from elastic_jax.cli.flags import PROOFS, plain
@@ -118,6 +118,7 @@ def prepare(flags: Train, problem: Problem | None = None, tuned_in: Path | None 
     objective_every = _intervals.choose_for_objective(flags, algorithm, params, problem, run_dir)
     run_metrics = measures(problem, every, times, objective_every) | requested_metrics(flags.measure, problem, every)
     run_metrics |= off_period_distance_metric(algorithm, params, every)
+    run_metrics |= weighted_metric([algorithm], params, problem, objective_every)
     start = partial(
         run.run,
         algorithm,
@@ -188,8 +189,10 @@ def problem_of(
         flags.problem_set, flag="--problem-set", of=[module.build, module.load] if load_keywords else [module.build]
     )
     load_arguments = {name: bound.pop(name) for name in load_keywords if name in bound}
-    if flags.target is not None and (custom_load or flags.data is None):
-        raise ValueError(f"--target {flags.target!r} does not apply: the problem does not read a table from --data")
+    table_options = {name: getattr(flags, name) for name in ("target", "prepare", "drop")}
+    for name, value in table_options.items():
+        if value and (custom_load or flags.data is None):
+            raise ValueError(f"--{name} does not apply: the problem does not read a table from --data")
     if flags.data is not None or load_arguments:
         if "dataset" not in parameters and not takes_kwargs:
             hint = "" if flags.problem in problems.names() else "; its `build` would need an argument `dataset`"
@@ -201,9 +204,11 @@ def problem_of(
         if custom_load and flags.regression:
             raise ValueError(f"--regression does not apply: the data of the problem {flags.problem!r} have no labels")
         load: Callable[..., Any] = custom_load or partial(
-            data.load, regression=flags.regression or None, target=flags.target
+            data.load, regression=flags.regression or None, **table_options
         )
         fixed["dataset"] = load(flags.data, flags.root, **load_arguments)
+        if not custom_load and fixed["dataset"].target_name:
+            print_line(f"Predicting the column {fixed['dataset'].target_name!r} of {flags.data}")
         if is_tuning:
             fixed["dataset"] = data.for_validation(fixed["dataset"])
         if not custom_load and fixed["dataset"].workers is not None and (takes_kwargs or "split" in parameters):
@@ -313,8 +318,8 @@ def sizes_as_weights(flags: Train | Sweep, problem: Problem, *folders: Path) -> 
             )
             return {}
     print(
-        f"worker_weights: clients count by their {min(sizes)} to {max(sizes)} examples, but equally in the objective; "
-        "--set worker_weights=None gives equal weights"
+        f"worker_weights: clients count by their {min(sizes)} to {max(sizes)} examples, as in weighted_objective, but "
+        "equally in the objective; --set worker_weights=None gives equal weights"
     )
     return {"worker_weights": sizes}
 
@@ -358,7 +363,7 @@ def with_num_updates(build: Build, params: Params, problem: Problem, num_steps: 
     )
 
 
-NEWER = ("total_gradients", DISTANCE_BETWEEN)
+NEWER = ("total_gradients", DISTANCE_BETWEEN, weighting.METRIC)
 """Default metrics that earlier versions did not have."""
 
 
@@ -375,6 +380,19 @@ def measures(
         "total_seconds": metrics.total_seconds(every, **(times or {})),
         "objective": metrics.objective(problem, rarely or _objective_interval(every)),
     }
+
+
+def weighted_metric(methods: Sequence[Algorithm], params: Params, problem: Problem, every: int) -> dict[str, Metric]:
+    """Return the metric of the weighted objective, if a method weights its workers unequally."""
+    weights = next(filter(weighting.differ, map(weighting.weights_of, methods)), None)
+    if weights is None:
+        return {}
+    try:
+        jax.eval_shape(partial(weighting.objective, problem), params, problem.data, weights)
+    except Exception as error:  # a user's objective may need the data of all workers
+        warnings.warn(f"{weighting.METRIC} is not measured: the objective fails on one worker ({error})", stacklevel=1)
+        return {}
+    return {weighting.METRIC: metrics.weighted_objective(problem, every)}
 
 
 def _objective_interval(every: int) -> int:
@@ -631,7 +649,7 @@ def _warn_if_objective_rose(prepared: Prepared, result: run.Result) -> None:
     limit = f" (gradient descent on this problem is safe below 2/L = {2 / smoothness:.3g})" if smoothness else ""
     warnings.warn(
         f"the objective rose from {rise[0]:.4g} to {rise[1]:.4g}, far above its start. Try a smaller step size{limit}; "
-        "if the features are in raw units, standardise them",
+        "if the features are in raw units, standardise them, as --prepare does for a table",
         UserWarning,
         stacklevel=1,
     )

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import ast
+import contextlib
 import csv
 import inspect
+import io
 import itertools
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import fields, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
@@ -21,6 +23,7 @@ from rich.text import Text
 from elastic_jax import _engine, algorithms, bands, base, dry_run, metrics, run
 from elastic_jax._core import arguments, by_name, descriptions, limits, registry
 from elastic_jax._io import assignments, texts, units
+from elastic_jax._metrics import weighting
 from elastic_jax._reports import abridged
 from elastic_jax._reports.console import counting_seconds, page, print_line
 from elastic_jax.bands import Band
@@ -28,6 +31,7 @@ from elastic_jax.base import Algorithm, Params, Problem
 from elastic_jax.cli import _distances, _intervals, _runs
 from elastic_jax.cli.compare import Compare
 from elastic_jax.cli.flags import Devices, DryRun, Flags, of_band, plain
+from elastic_jax.cli.sweep import DefaultMetric, Sweep
 from elastic_jax.cli.train import Train
 from elastic_jax.run._storage import run_folder
 from elastic_jax.run._sweeps import (
@@ -39,9 +43,6 @@ from elastic_jax.run._sweeps import (
     find_varying_number,
     labelled_values,
 )
-
-if TYPE_CHECKING:
-    from elastic_jax.cli.sweep import Sweep
 
 RANGE = re.compile(r"(\d+):(\d+)")
 PLAIN = (bool, int, float, str, type(None))
@@ -64,13 +65,55 @@ ACCURACIES = {
 _RATE = re.compile(r"^(optimizer=\w+\((\w+_schedule\((0\.?0?,)?)?)[\d.e-]+")
 
 
-def sweep(flags: Sweep) -> tuple[dict[str, Any], int]:
+def sweep(flags: Sweep, *, has_table: bool = True) -> tuple[dict[str, Any], int]:
     """Tune each variant, and compare several; return the record, and status 1 if one of them always diverges."""
+    run_dir = folder_of(flags)
+    flags = replace(flags, run_dir=run_dir)
+    if flags.dry_run:
+        return plan_only([flags])
+    variants, problem, tuning_problem = _prepare(flags)
+
+    layout = {"layout": _runs.layout_record(flags.mesh(flags.num_workers))}
+    try:
+        if len(variants) == 1:
+            (variant,) = variants.values()
+            record = _tune(variant, _plan_grid(variant), tuning_problem, has_table=has_table)
+            return record | layout, int(record["best"] is None)
+        if flags.metric in _distances.LABELS:
+            return _compare_distances(flags, variants, problem, run_dir) | layout, 0
+        record, status = _tune_and_compare(flags, variants, problem, tuning_problem)
+        return record | layout, status
+    except KeyboardInterrupt as interrupt:
+        raise KeyboardInterrupt(
+            f"interrupted; the runs so far are saved in {run_dir}, and the same command resumes them"
+        ) from interrupt
+
+
+def folder_of(flags: Sweep, suffix: str = "") -> Path:
+    """Return `--run-dir`, or its default with this suffix."""
+    name = _runs.name_of(replace(flags, algorithm="") if "," in flags.algorithm else flags)
+    if flags.metric in (*_distances.LABELS, *ACCURACIES):  # so that a sweep by the objective can have the same flags
+        name += f"-{flags.metric}"
+    return arguments.folder("--run-dir", flags.run_dir or Path("runs") / f"sweep-{name.removeprefix('-')}{suffix}")
+
+
+def plan_only(sweeps: Sequence[Sweep]) -> tuple[dict[str, Any], int]:
+    """Return the dry run of these sweeps together."""
+    prepared = list(map(_prepare, sweeps))
+
+    def start_all() -> None:
+        for variants, problem, _ in prepared:
+            _dry_run_all(list(variants.values()), problem)
+
+    return dry_run.report(start_all, name="the sweep", accelerator=sweeps[0].accelerator)
+
+
+def _prepare(flags: Sweep) -> tuple[dict[str, Sweep], Problem, Problem]:
+    """Check the flags; return those of each variant, the problem, and the problem to tune on."""
     variants = _flags_by_variant(flags)
-    arguments.one_of("--metric", flags.metric, ("objective", "loss", *ACCURACIES, *_distances.LABELS))
+    arguments.one_of("--metric", flags.metric, ("objective", weighting.METRIC, "loss", *ACCURACIES, *_distances.LABELS))
     _check_comparison(flags, len(variants))
-    is_distance = flags.metric in _distances.LABELS
-    if is_distance and (flags.widen or flags.measure or flags.x or flags.log):
+    if flags.metric in _distances.LABELS and (flags.widen or flags.measure or flags.x or flags.log):
         raise ValueError(f"--metric {flags.metric} is not tuned; it takes no --widen, --measure, --x or --log")
     num_workers = arguments.positive_integer("--num-workers", flags.num_workers)
     arguments.integer("--num-steps", flags.num_steps, low=1, high=run.INIT - 1)
@@ -81,37 +124,14 @@ def sweep(flags: Sweep) -> tuple[dict[str, Any], int]:
     if flags.widen and not any(can_widen(plan.over) for plan in plans):
         raise ValueError("--widen needs an argument with two or more real values, e.g. --over step_size=0.01,0.1")
 
-    mesh = flags.mesh(num_workers)
+    sources = [variant.algorithm for variant in variants.values()]
+    build = partial(_runs.problem_of, flags, num_workers, flags.mesh(num_workers), sources)
     with counting_seconds("preparing the problem"):
-        build = partial(
-            _runs.problem_of, flags, num_workers, mesh, [variant.algorithm for variant in variants.values()]
-        )
         problem = build()
-        tuning_problem = build(is_tuning=True) if flags.metric == "validation_accuracy" else problem
+        with contextlib.redirect_stdout(io.StringIO()):  # it would describe the data again
+            tuning_problem = build(is_tuning=True) if flags.metric == "validation_accuracy" else problem
     _runs.requested_metrics(flags.measure, problem, 1)  # refuses unknown names before the tuning
-
-    name = _runs.name_of(flags if len(variants) == 1 else replace(flags, algorithm=""))
-    if is_distance or flags.metric in ACCURACIES:  # so that a sweep by the objective can have the same flags
-        name += f"-{flags.metric}"
-    run_dir = arguments.folder("--run-dir", flags.run_dir or Path("runs") / f"sweep-{name.removeprefix('-')}")
-    if flags.dry_run:
-        work = partial(_dry_run_all, [replace(variant, run_dir=run_dir) for variant in variants.values()], problem)
-        return dry_run.report(work, name="the sweep", accelerator=flags.accelerator)
-
-    layout = {"layout": _runs.layout_record(mesh)}
-    try:
-        if len(variants) == 1:
-            (variant,) = variants.values()
-            record = _tune(replace(variant, run_dir=run_dir), plans[0], tuning_problem)
-            return record | layout, int(record["best"] is None)
-        if is_distance:
-            return _compare_distances(flags, variants, problem, run_dir) | layout, 0
-        record, status = _tune_and_compare(replace(flags, run_dir=run_dir), variants, problem, tuning_problem)
-        return record | layout, status
-    except KeyboardInterrupt as interrupt:
-        raise KeyboardInterrupt(
-            f"interrupted; the runs so far are saved in {run_dir}, and the same command resumes them"
-        ) from interrupt
+    return variants, problem, tuning_problem
 
 
 def _check_comparison(flags: Sweep, num_variants: int) -> None:
@@ -123,7 +143,7 @@ def _check_comparison(flags: Sweep, num_variants: int) -> None:
     if num_variants == 1 and (flags.measure or flags.x or flags.log):
         raise ValueError("--measure, --x and --log are for the comparison of several variants")
     with figures.paper(flags.style, font=flags.font):
-        arguments.one_of("--x", flags.x or "steps", comparisons.COSTS)
+        arguments.one_of("--x", flags.x or "steps", comparisons._runs.AXES)
         arguments.one_of("--log", flags.log or "none", comparisons.LOG)
 
 
@@ -205,7 +225,8 @@ def _check_variant_accepts(
     accepting = [
         variant
         for variant, parameters in signatures.items()
-        if argument in parameters or any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
+        if by_name.accepted_name(argument, parameters) in parameters
+        or any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
     ]
     if name not in accepting and accepting and argument != "seed":
         raise ValueError(
@@ -230,6 +251,10 @@ def _plan_grid(flags: Sweep) -> Plan:
     over, num_seeds = _parse_grid(flags)
     bound, times = _runs.parse_arguments(flags)
     fixed = {"num_workers": flags.num_workers} | ({} if flags.step_size is None else {"step_size": flags.step_size})
+    if over.get("num_workers") == [flags.num_workers]:  # one problem of `_studies`
+        del fixed["num_workers"]
+    elif "num_workers" in over:
+        raise ValueError("--over num_workers applies to all variants; give it without the name of one")
     for name in over:
         if name in bound or name in fixed:
             raise ValueError(f"--over {name}: another flag gives {name} a value, too; leave that one out")
@@ -263,24 +288,26 @@ def _parse_grid(flags: Sweep) -> tuple[dict[str, Any], int]:
 
 def _parse_values(name: str, text: str, build: Callable[..., Algorithm]) -> list[Any] | dict[str, Any]:
     """Parse the values of one argument; values that are parts, such as 'adam(0.1)', are labelled with their text."""
-    if bounds := RANGE.fullmatch(text):
-        integers = range(int(bounds[1]), int(bounds[2]))
-        if integers[limits.MOST_POINTS :]:
-            remedy = "; for more seeds give --num-seeds" if name == "seed" else ""
-            raise ValueError(f"--over {name}={text} is too long; it can have up to {limits.MOST_POINTS} values{remedy}")
-        return list(integers)
+    if RANGE.fullmatch(text):
+        return list(map(int, split_values(name, text)))
 
     def read(item: str) -> Any:
         return by_name.assignments([f"{name}={item}"], flag="--over", of=[build])[name]
 
-    values = {item: read(item) for item in _split_at_commas(text)}
+    values = {item: read(item) for item in split_values(name, text)}
     if all(isinstance(value, PLAIN) for value in values.values()):
         return list(values.values())
     return Readable(values, read)
 
 
-def _split_at_commas(text: str) -> Iterable[str]:
-    """Split at commas outside brackets."""
+def split_values(name: str, text: str) -> Iterable[str]:
+    """Split the values of an argument at commas outside brackets, or list a range such as 1:5."""
+    if bounds := RANGE.fullmatch(text):
+        integers = range(int(bounds[1]), int(bounds[2]))
+        if integers[limits.MOST_POINTS :]:
+            remedy = "; for more seeds give --num-seeds" if name == "seed" else ""
+            raise ValueError(f"--over {name}={text} is too long; it can have up to {limits.MOST_POINTS} values{remedy}")
+        return map(str, integers)
     try:
         parsed = ast.parse(f"[{text}]", mode="eval").body
     except (SyntaxError, ValueError, RecursionError, MemoryError):
@@ -296,10 +323,11 @@ def _tune(flags: Sweep, plan: Plan, problem: Problem, *, has_table: bool = True)
     """Train at every point; print the table, and return {config, metric, points, best, run_dir, figures}."""
     run_dir = Path(str(flags.run_dir))
     add_earlier_points(run_dir, lambda over: _parse_grid(replace(flags, over=tuple(over), num_seeds=1))[0])
-    is_known = flags.metric == "objective" and problem.constants.optimum is not None
-    optimal_value = problem.constants.optimal_value if is_known else None
     if flags.metric not in _distances.LABELS:
-        return _report_grid(flags, _train_grid(flags, plan, problem, run_dir), run_dir, optimal_value)
+        result = _train_grid(flags, plan, problem, run_dir)
+        is_known = _chosen_metric(flags, result.history) == "objective" and problem.constants.optimum is not None
+        optimal_value = problem.constants.optimal_value if is_known else None
+        return _report_grid(flags, result, run_dir, optimal_value, has_table=has_table)
     grid = labelled_values(plan.over)
     weights = _runs.sizes_as_weights(flags, problem, run_dir / "0")
     point_algorithms = [point.algorithm for point in grid_points(partial(plan.build, problem.oracle, **weights), grid)]
@@ -313,6 +341,12 @@ def _tune(flags: Sweep, plan: Plan, problem: Problem, *, has_table: bool = True)
     return _report_grid(flags, result, run_dir, bounds=bounds, has_table=has_table)
 
 
+def _chosen_metric(flags: Sweep, measured: Container[str]) -> str:
+    """Return the metric that ranks the points: by default, what the method minimises."""
+    is_weighted = isinstance(flags.metric, DefaultMetric) and weighting.METRIC in measured
+    return weighting.METRIC if is_weighted else str(flags.metric)
+
+
 def _train_grid(flags: Sweep, plan: Plan, problem: Problem, run_dir: Path | None) -> run.Sweep:
     """Train at every point; `run_dir` is None in a dry run."""
     params, key = _runs.init_params_and_key(flags, problem)
@@ -324,15 +358,19 @@ def _train_grid(flags: Sweep, plan: Plan, problem: Problem, run_dir: Path | None
     )
     build = partial(resolving_build, **plan.build.keywords)
 
-    (first,) = grid_points(build, {name: values[:1] for name, values in labelled_values(plan.over).items()})
-    objective_every = _intervals.choose_for_objective(flags, first.algorithm, params, problem, first_run)
+    methods = [point.algorithm for point in grid_points(build, labelled_values(plan.over))]
+    objective_every = _intervals.choose_for_objective(flags, methods[0], params, problem, first_run)
     run_metrics = _runs.measures(problem, flags.measure_every, plan.times, objective_every)
-    run_metrics |= _runs.off_period_distance_metric(first.algorithm, params, flags.measure_every)
+    run_metrics |= _runs.off_period_distance_metric(methods[0], params, flags.measure_every)
     run_metrics |= _distances.distance_metrics(flags.metric, flags.measure_every)
+    run_metrics |= _runs.weighted_metric(methods, params, problem, objective_every)
+    if flags.metric == weighting.METRIC:
+        run_metrics[flags.metric] = metrics.weighted_objective(problem, objective_every)
     if flags.metric in ACCURACIES:
         run_metrics[flags.metric] = metrics.test_accuracy(problem, run_metrics["objective"].every)
     elif _has_accuracy(problem, params):
         run_metrics["test_accuracy"] = metrics.test_accuracy(problem, limits.LARGEST)
+    run_metrics = run_folder.drop_newer_metrics(run_metrics, first_run, *_runs.NEWER, "test_accuracy")
 
     return run.sweep(
         build,
@@ -343,13 +381,13 @@ def _train_grid(flags: Sweep, plan: Plan, problem: Problem, run_dir: Path | None
         key=key,
         seeds=None if plan.num_seeds == 1 else plan.num_seeds,
         seed_strategy=flags.seed_strategy,
-        metrics=run_folder.drop_newer_metrics(run_metrics, first_run, *_runs.NEWER, "test_accuracy"),
+        metrics=run_metrics,
         mesh=flags.mesh(flags.num_workers),
         run_dir=run_dir,
         checkpoint_every=None if run_dir is None else flags.checkpoint_every,
         config=flags.config(),
         config_defaults=flags.defaults(),
-        widen=flags.metric if flags.widen and not flags.dry_run else None,
+        widen=_chosen_metric(flags, run_metrics) if flags.widen and not flags.dry_run else None,
         announce=print_line,
     )
 
@@ -381,13 +419,14 @@ def _report_grid(
     from elastic_jax import comparisons, figures  # Matplotlib is slow to import, and `train` draws nothing
     from elastic_jax.comparisons._runs import GAP, gaps
 
-    metric = flags.metric
+    metric = _chosen_metric(flags, result.history)
     algorithm = registry.short_name(flags.algorithm)
     names = list(result.points[0])
     labels = [result.texts(index) for index in range(len(result.points))]
     last = result.last(metric)
     values = _final_bands(result, metric)
-    accuracies = _final_bands(result, "test_accuracy") if "test_accuracy" in result.final.keys() - {metric} else []
+    also_shown = ["test_accuracy", *(["objective", weighting.METRIC] if weighting.METRIC in result.final else [])]
+    other_values = {name: _final_bands(result, name) for name in also_shown if name in result.final.keys() - {metric}}
     order = np.argsort(result._costs(metric).mean(axis=1), kind="stable")
     has_best = bool(np.isfinite(values[order[0]].middle))
 
@@ -403,8 +442,7 @@ def _report_grid(
     if optimal_value is not None:
         headings.append("f − f*")
     headings += [_distances.BOUNDS[name][0] for name in bounds]
-    if accuracies:
-        headings.append("test_accuracy")
+    headings += other_values
     for heading in headings:
         table.add_column(heading, justify="right")
     extra_columns = [{name: plain(column[index]) for name, column in bounds.items()} for index in range(len(labels))]
@@ -419,8 +457,8 @@ def _report_grid(
             if optimal_value is not None:
                 row.append(bands.as_text(bands.of_metric(GAP, gaps(last[index], optimal_value))))
         row += ["–" if bound is None else f"{bound:.3g}" for bound in extra_columns[index].values()]
-        if accuracies and not num_diverged[index]:
-            row.append(bands.as_text(accuracies[index]))
+        if not num_diverged[index]:
+            row += [bands.as_text(column[index]) for column in other_values.values()]
         is_best = has_best and not bounds and index == order[0]
         table.add_row(*row, style="bold green" if is_best else None)
     if has_table:
@@ -429,8 +467,8 @@ def _report_grid(
         page().print(_distances.CAVEAT)
 
     # Write sweep.csv and the figure.
-    for extras, band in zip(extra_columns, accuracies, strict=False):
-        extras["test_accuracy"] = plain(band.middle)
+    for index, extras in enumerate(extra_columns):
+        extras |= {name: plain(column[index].middle) for name, column in other_values.items()}
     with (run_dir / "sweep.csv").open("w", newline="", encoding="utf-8") as file:
         writer = csv.writer(file)
         writer.writerow([*names, metric, "low", "high", *extra_columns[0]])
@@ -457,7 +495,7 @@ def _report_grid(
         "figures": [str(file) for file in files],
     }
 
-    if has_best and bounds:  # the smallest distance is not a recommendation
+    if has_best and (bounds or names == ["num_workers"]):  # neither the smallest distance nor the only point is advice
         record["best"] = {**record["points"][order[0]], "edges": [], "ties": []}
     elif has_best:
         best = result.best(metric)
@@ -566,7 +604,7 @@ def _tune_and_compare(
     bests = [best for _, best in tuned]
     record = {
         "config": flags.config() | {"num_steps": flags.num_steps},
-        "metric": flags.metric,
+        "metric": _chosen_metric(flags, [record["metric"] for record in records]),
         "points": [point for record in records for point in record["points"]],
         "best": choose((best for best in bests if best["point"]), key=lambda best: best["value"], default=None),
         "tuned": bests,
@@ -592,8 +630,7 @@ def _compare_at_best(
         train_flags = _with_grad_norm(_final_run_flags(flags, best["point"], folder), problem)
         if _try_final_run(train_flags, problem, flags.run_dir):
             folders.append(folder)
-            tuned_settings = [f"{name}={text}" for name, text in best["point"].items() if name != "step_size"]
-            name = " ".join([best["algorithm"], *tuned_settings])  # the table has a column for step sizes
+            name = run_name(best)
             full_name = " ".join([name, *(text for text in flags.set if text not in shared)])
             labels[abridged.with_short_form(full_name, legend)] = name
     if not folders:
@@ -617,6 +654,13 @@ def _compare_at_best(
                 f"elastic-jax compare {run_dir / 'best'} --after gradients={int(num_gradients)}"
             )
     return record
+
+
+def run_name(best: Mapping[str, Any]) -> str:
+    """Return the name of the run at a best point; the table has a column for step sizes."""
+    return " ".join(
+        [best["algorithm"], *(f"{name}={text}" for name, text in best["point"].items() if name != "step_size")]
+    )
 
 
 def _legend_labels(tuned: Sequence[tuple[Sweep, Mapping[str, Any]]]) -> list[str]:

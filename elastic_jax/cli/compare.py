@@ -50,20 +50,24 @@ class Compare(Look):
     """Run folders of `train`, or of run.run; or a folder of such folders, for all runs in it."""
     metric: str | None = None
     """Metrics to compare, e.g. loss or loss,consistency_distance_sq; default: the objective, or else the loss.
-    By default, test_accuracy, suboptimality (f − f*) and grad_norm_sq (‖∇f‖²) are shown too, where they are known."""
+    By default, test_accuracy, weighted_objective, suboptimality (f − f*) and grad_norm_sq (‖∇f‖²) are shown too,
+    where they are known."""
     figure: Path = Path("comparison")
     """Path of the curves: FIGURE.png and FIGURE.pdf; missing folders are created."""
     json: OptionalFile = None
     """Write {metric, runs: [{name, settings, step_size, num_steps, totals, value, low, high, values, after, reach,
     num_seeds, remarks, test_accuracy, seeds_share}], figures, tables} to this file."""
     x: str | None = field(default=None, kw_only=True)
-    """Compare by steps, gradients, bits or seconds; default: by all that were measured."""
+    """Compare by steps, gradients, bits, seconds, examples or epochs; default: by the first four, if measured."""
+    pool_seeds: bool = field(default=False, kw_only=True)
+    """Pool folders that differ only in their seed, as a job array leaves them, into a mean with its interval.
+    --label then names the pools."""
     label: Annotated[tuple[str, ...], tyro.conf.arg(metavar="NAME ...")] = field(default=(), kw_only=True)
     """Names for the legend and the tables, in the order of the runs; those in a folder are in alphabetical order."""
     after: Annotated[tuple[str, ...], tyro.conf.UseAppendAction, tyro.conf.arg(metavar="WHAT=AMOUNT")] = field(
         default=(), kw_only=True
     )
-    """Also compare the metric after equally many steps, gradients, bits or seconds, e.g. bits=1e9; repeatable."""
+    """Also compare the metric at an equal cost, which is any of --x, e.g. bits=1e9 or epochs=5; repeatable."""
     reach: Annotated[tuple[str, ...], tyro.conf.UseAppendAction, tyro.conf.arg(metavar="VALUE")] = field(
         default=(), kw_only=True
     )
@@ -90,8 +94,12 @@ class Compare(Look):
             tables.check_path("--table", file)
         after = [_parse_named_number("--after", text, "WHAT=AMOUNT, e.g. bits=1e9") for text in self.after]
         with counting_seconds("reading measurements"):
-            runs = self._apply_labels(comparisons.read(self.runs))
+            runs = comparisons.read(self.runs)
+            runs = self._apply_labels(comparisons.pool_seeds(runs) if self.pool_seeds else runs)
             metrics = _split_metrics(self.metric, runs) or [comparisons.shared_metric(runs)]
+            is_weighted = self.metric is None and all(run.name_of("weighted_objective") for run in runs.values())
+            if is_weighted:
+                metrics.append("weighted_objective")
             goals = [_parse_named_number("--reach", text, "a number, or METRIC=VALUE") for text in self.reach]
             reach = [(name or metrics[0], value) for name, value in goals]
             rows = comparisons.compare(runs, metrics, after=after, reach=reach)
@@ -112,7 +120,8 @@ class Compare(Look):
 
         with self.drawing():
             labeled_runs = runs if self.label else {_legend_label(row): runs[row.name] for row in rows}
-            drawn_metrics = convergence_metrics if _runs.GAP in convergence_metrics else metrics + convergence_metrics
+            shows_gap = _runs.GAP in convergence_metrics and not is_weighted
+            drawn_metrics = convergence_metrics if shows_gap else metrics + convergence_metrics
             files = figures.save_twice(
                 comparisons.draw(labeled_runs, drawn_metrics, x=self.x, log=self.log), self.figure
             )
@@ -139,7 +148,7 @@ class Compare(Look):
                 f"--label {' '.join(map(repr, self.label))}; it must be {len(runs)} different names, for "
                 f"{', '.join(runs)}"
             )
-        if len(self.runs) < len(runs):  # from a folder of runs, whose order the user has not given
+        if len(self.runs) != len(runs):  # pools, or the runs in a folder, whose order the user has not given
             from elastic_jax._reports.console import print_line
 
             pairs = ", ".join(f"{name} is {label!r}" for name, label in zip(runs, self.label, strict=True))
@@ -222,7 +231,7 @@ class Plot(Look):
     metric: str | None = field(default=None, kw_only=True)
     """Only these metrics, e.g. loss or loss,staleness."""
     x: str = field(default="steps", kw_only=True)
-    """The horizontal axis: steps, gradients, bits or seconds."""
+    """The horizontal axis: steps, gradients, bits, seconds, examples or epochs."""
 
     def execute(self) -> tuple[dict[str, Any], int]:
         """Draw the curves; return {figures} and status 0."""

@@ -314,6 +314,11 @@ class Flags:
     Or a file of your own: a CSV table, numpy.savez with x_train, y_train, x_test and y_test, or LIBSVM text."""
     target: str | None = field(default=None, kw_only=True)
     """The column of a CSV table to predict; default: target, label, class or y."""
+    prepare: bool = field(default=False, kw_only=True)
+    """Prepare a CSV table: fill gaps, encode categories, standardise numbers, and leave out identifiers.
+    It is fitted on the training part, and prints what it did with each column."""
+    drop: Annotated[tuple[str, ...], tyro.conf.arg(metavar="COLUMN ...")] = field(default=(), kw_only=True)
+    """Leave these columns of a CSV table out, e.g. --drop Name 'Ticket number'."""
     root: Path | None = None
     """Folder of the data sets; default $ELASTIC_JAX_DATA, or ~/.cache/elastic_jax."""
     num_workers: int = 8

@@ -18,6 +18,7 @@ from elastic_jax.comparisons._figures import (
     draw_run as draw_run,
     draw_sweep as draw_sweep,
 )
+from elastic_jax.comparisons._pooling import pool_seeds as pool_seeds
 from elastic_jax.comparisons._rows import (
     Row as Row,
     compare as compare,

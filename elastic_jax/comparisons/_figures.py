@@ -13,7 +13,7 @@ from elastic_jax import bands, figures
 from elastic_jax._core import arguments
 from elastic_jax._reports import abridged
 from elastic_jax.comparisons import _runs
-from elastic_jax.comparisons._runs import COSTS, GAP
+from elastic_jax.comparisons._runs import AXES, COSTS, GAP
 from elastic_jax.run import Sweep, _doubts
 from elastic_jax.run._results import StoredRun
 
@@ -47,7 +47,8 @@ def draw(
     Args:
         runs: {label: run}, of `read`, or others with the same fields.
         metric: a name that all runs have measured, or several; None: see `shared_metric`.
-        x: "steps", "gradients", "bits" or "seconds" for one panel per metric; None: all that were measured.
+        x: "steps", "gradients", "bits", "seconds", "examples" or "epochs" for one panel
+            per metric; None: the first four, if they were measured.
         log: axes to make logarithmic: "none", "x", "y" or "xy"; one without positive values stays linear. None: a
             horizontal axis if runs differ by more than ten times in what they spend, a vertical one if a positive
             metric falls by more than 20 times.
@@ -62,9 +63,7 @@ def draw(
         for cost in _measured_costs(runs, x):
             spent = {label: _runs.cumulative_cost(runs[label], cost, steps) for label, (steps, _) in curves.items()}
             x_values = {
-                label: amounts.mean(axis=0) / COSTS[cost].unit
-                for label, amounts in spent.items()
-                if amounts is not None
+                label: amounts.mean(axis=0) / AXES[cost].unit for label, amounts in spent.items() if amounts is not None
             }
             if (
                 cost == "gradients"
@@ -73,7 +72,7 @@ def draw(
                 and _is_proportional_to_steps(x_values, panels[-1][3])
             ):
                 continue
-            panels.append((name, COSTS[cost].title, curves, x_values))
+            panels.append((name, AXES[cost].title, curves, x_values))
 
     figure, axes = figures.flat_panels(len(panels), height=2.3)
     first_axis: dict[str, Axes] = {}
@@ -110,14 +109,22 @@ def _is_proportional_to_steps(x_values: Mapping[str, np.ndarray], steps: Mapping
 
 def _measured_costs(runs: Mapping[str, StoredRun], x: str | None) -> list[str]:
     """Return the horizontal axes on which at least one run has a curve."""
-    chosen = COSTS if x is None else (arguments.one_of("x", x, COSTS),)
+    chosen = COSTS if x is None else (arguments.one_of("x", x, AXES),)
     costs = [
         cost
         for cost in chosen
         if any(_runs.cumulative_cost(run, cost, np.array([0])) is not None for run in runs.values())
     ]
     if not costs:
-        raise ValueError(f"x = {x!r}: {x} were not measured in {', '.join(runs)}; they need metrics.total_{x}")
+        needed = (
+            f"metrics.total_{x}"
+            if x in COSTS
+            else (
+                "metrics.total_gradients and a data set of known size; a run of an earlier version records that "
+                "size when you start it again"
+            )
+        )
+        raise ValueError(f"x = {x!r}: {x} were not measured in {', '.join(runs)}; they need {needed}")
     return costs
 
 
@@ -154,12 +161,12 @@ def draw_run(
         means = rows.mean(axis=1)
         _set_scale(axis, "y", [means], label in _VANISHING or _is_log_useful([means]), log)
         _set_scale(axis, "x", [spent], False, log)
-        positions = _mask_for_log_axis(axis, spent.mean(axis=0) / COSTS[cost].unit)
+        positions = _mask_for_log_axis(axis, spent.mean(axis=0) / AXES[cost].unit)
         axis.fill_between(
             positions, rows.min(axis=1), rows.max(axis=1), color=figures.COLORS[0], alpha=0.18, linewidth=0
         )
         axis.plot(positions, means, color=figures.COLORS[0])
-        axis.set(title=figures.plain_text(label), xlabel=COSTS[cost].title)
+        axis.set(title=figures.plain_text(label), xlabel=AXES[cost].title)
         axis.set_ylabel(figures.plain_text(_LABELS.get(label, label.removeprefix("total_"))))
     _label_decades(axes)
     return figure

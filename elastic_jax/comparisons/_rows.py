@@ -9,11 +9,11 @@ from typing import NamedTuple
 import numpy as np
 
 from elastic_jax._core import arguments
-from elastic_jax._metrics import crossings
+from elastic_jax._metrics import crossings, weighting
 from elastic_jax._reports import abridged
 from elastic_jax.bands import Band
 from elastic_jax.comparisons import _runs, _settings
-from elastic_jax.comparisons._runs import COSTS, TOTALS
+from elastic_jax.comparisons._runs import AXES, COSTS
 from elastic_jax.run import _doubts
 from elastic_jax.run._results import StoredRun
 from elastic_jax.tables import Column, _Note, _TrailingColumn
@@ -27,7 +27,8 @@ class Row(NamedTuple):
     """The settings in which the runs differ; "" if a run does not have a setting."""
     num_steps: int
     totals: dict[str, float | None]
-    """{"total_gradients", "total_bits", "total_seconds": mean over seeds}; None if it was not measured."""
+    """{"total_gradients", "total_bits", "total_seconds", "total_examples", "total_epochs":
+    mean over seeds}; None if it was not measured."""
     value: Band
     """The metric at its last measurement: the mean over seeds with its 95 % band; not finite after a divergence."""
     step_size: str = ""
@@ -73,13 +74,13 @@ def compare(
         runs: of `read`.
         metric: a name that all runs have measured, or several; None: see `shared_metric`.
         after: (cost, amount) each, e.g. ("bits", 1e9): also compare the metrics when this was spent. A cost is "steps",
-            "gradients", "bits" or "seconds"; an amount is > 0.
+            "gradients", "bits", "seconds", "examples" or "epochs"; an amount is > 0.
         reach: (metric, value) each, e.g. ("loss", 0.5): also compare what was spent until the metric's mean over seeds
             reached the value. Losses fall to it, other metrics rise to it if they rise in most runs.
     """
     metrics = _runs.shared_metrics(runs, metric)
     for cost, amount in after:
-        arguments.one_of("cost in `after`", cost, COSTS)
+        arguments.one_of("cost in `after`", cost, AXES)
         arguments.positive_real(f"{cost} in `after`", amount)
     goals = {
         (name, arguments.real(f"{name} in `reach`", value)): _runs.is_increasing(runs, _runs.shared_metric(runs, name))
@@ -90,12 +91,15 @@ def compare(
     names = dict.fromkeys(key for run_settings in settings.values() for key in run_settings)
     differing = [key for key in names if len({run_settings.get(key, "") for run_settings in settings.values()}) > 1]
 
+    shows_objective = bool({"objective", weighting.METRIC, _runs.GAP} & set(metrics))
+    weightings = dict(_weighting_remarks(runs)) if shows_objective else {}
+
     rows: list[Row] = []
     for (name, run), other_problem in zip(
         runs.items(), _doubts.problem_mismatch_warnings(list(runs.values())), strict=True
     ):
         num_steps = _doubts.num_steps(run)
-        totals = {total: run.along(total, np.array([num_steps])) for total in TOTALS}
+        totals = {total: run.along(total, np.array([num_steps])) for total, *_ in AXES.values() if total}
         values = {metric: _runs.final_band(run, metric) for metric in metrics}
         amounts = [(metric, *spent) for spent in after for metric in metrics]
         row = Row(
@@ -108,7 +112,7 @@ def compare(
             values=values,
             after={key: _runs.value_at_budget(run, *key) for key in amounts},
             reach={
-                goal: {cost: _runs.cost_to_reach(run, *goal, cost, rises=rises) for cost in COSTS}
+                goal: {cost: _runs.cost_to_reach(run, *goal, cost, rises=rises) for cost in AXES}
                 for goal, rises in goals.items()
             },
             rough={
@@ -123,12 +127,25 @@ def compare(
             rough_after={key: between for key in amounts if (between := _runs.rough_value(run, *key))},
             unfinished=_describe_unfinished(run, metrics),
         )
-        row = _Row(*row._replace(remarks=tuple(filter(None, [other_problem, *_remarks(row, run)]))))
+        row = _Row(
+            *row._replace(remarks=tuple(filter(None, [other_problem, weightings.get(name), *_remarks(row, run)])))
+        )
         row.seeds_share = _doubts.shared_by_seeds(run.config) if row.num_seeds > 1 and "data" in run.config else ""
         has_accuracy = run.name_of("test_accuracy") not in (None, *map(run.name_of, metrics))
         row.test_accuracy = _runs.final_band(run, "test_accuracy") if has_accuracy else None
         rows.append(row)
     return rows
+
+
+def _weighting_remarks(runs: Mapping[str, StoredRun]) -> Iterator[tuple[str, str]]:
+    """Yield (name, warning) for the runs that an objective cannot rank."""
+    weights = {name: _runs.objective_weights(run) for name, run in runs.items()}
+    for name, run in runs.items():
+        first = next(iter(runs))
+        if weighting.differ(weights[name], weights[first]):
+            yield name, f"and {first} weight the workers differently, {weighting.NO_RANKING}"
+        elif weighting.differ(weights[name]) and not run.name_of(weighting.METRIC):
+            yield name, "weights its workers unequally, so it does not minimise the objective, which gives no ranking"
 
 
 def _describe_unfinished(run: StoredRun, metrics: Sequence[str]) -> str | None:
@@ -164,11 +181,11 @@ def table(
 
     Args:
         rows: of `compare`, at least one.
-        x: only what was spent of "steps", "gradients", "bits" or "seconds"; None: all.
+        x: only what was spent of this cost, see `compare`; None: steps, gradients, bits and seconds.
         has_settings: whether to include the settings in which the runs differ.
         only: the columns to return, in this order, by their headings in CSV files, e.g. "name"; (): all.
     """
-    costs = COSTS if x is None else {x: COSTS[arguments.one_of("x", x, COSTS)]}
+    costs = COSTS if x is None else {x: AXES[arguments.one_of("x", x, AXES)]}
     columns = [Column("run", [row.name for row in rows], plain_heading="name")]
     if has_settings:
         texts = [
@@ -189,7 +206,7 @@ def table(
 
     for key in rows[0].after:
         name, cost_name, amount = key
-        heading = f"{name} after {amount / COSTS[cost_name].unit:g} {COSTS[cost_name].short}"
+        heading = f"{name} after {amount / AXES[cost_name].unit:g} {AXES[cost_name].short}"
         plain = f"{name} after {amount:g} {cost_name}"
         reached = [row.after[key] for row in rows]
         rough = [key in row.rough_after for row in rows]
@@ -197,10 +214,10 @@ def table(
     for goal in rows[0].reach:
         measured = [cost_name for cost_name in costs if any(row.reach[goal][cost_name] is not None for row in rows)]
         for cost_name in [cost_name for cost_name in measured if cost_name in ("bits", "seconds")] or measured:
-            heading, plain = (f"{unit} to {goal[0]} {goal[1]:g}" for unit in (COSTS[cost_name].short, cost_name))
+            heading, plain = (f"{unit} to {goal[0]} {goal[1]:g}" for unit in (AXES[cost_name].short, cost_name))
             spent = [row.reach[goal][cost_name] for row in rows]
             rough = [goal in row.rough for row in rows]
-            columns.append(Column(heading, spent, COSTS[cost_name].unit, "–", "not reached", plain, rough))
+            columns.append(Column(heading, spent, AXES[cost_name].unit, "–", "not reached", plain, rough))
 
     if len({row.num_seeds for row in rows}) > 1:
         columns.append(Column("seeds", [row.num_seeds for row in rows]))
@@ -209,6 +226,8 @@ def table(
         _TrailingColumn("test_accuracy", [getattr(row, "test_accuracy", None) for row in rows], undefined="diverged")
     )
     columns.append(_Note("seeds share", [getattr(row, "seeds_share", "") for row in rows]))
+    if any(weighting.NO_RANKING in remark for row in rows for remark in row.remarks):
+        columns.append(_Note("objectives", ["give no ranking: the methods minimise different functions"] * len(rows)))
 
     filled = [column for column in columns if any(cell not in (None, "") for cell in column.cells)]
     named = {column.plain_heading or column.heading: column for column in filled}

@@ -10,9 +10,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from elastic_jax import bands
+from elastic_jax import algorithms, bands
 from elastic_jax._core import arguments
-from elastic_jax._metrics import crossings
+from elastic_jax._metrics import crossings, weighting
 from elastic_jax.bands import Band
 from elastic_jax.run import _doubts, _results
 from elastic_jax.run._results import StoredRun
@@ -44,7 +44,9 @@ COSTS = {
     "bits": Cost("total_bits", TOTALS["total_bits"], "Mbit", UNITS["total_bits"]),
     "seconds": Cost("total_seconds", TOTALS["total_seconds"], "seconds"),
 }
-"""Choices for the horizontal axis."""
+"""The horizontal axes that are shown by default."""
+AXES = COSTS | {name: Cost(f"total_{name}", name, name) for name in ("examples", "epochs")}
+"""All choices for the horizontal axis."""
 _FLAT = 0.01
 """Relative difference of two measurements up to which a value between them is not rough, however far apart they are."""
 
@@ -110,6 +112,16 @@ def with_gap(run: StoredRun) -> StoredRun:
 def convergence_metrics(runs: Mapping[str, StoredRun]) -> list[str]:
     """Return those of f - f* and ‖∇f‖² that all runs have."""
     return [name for name in (GAP, "grad_norm_sq") if all(run.name_of(name) for run in runs.values())]
+
+
+def objective_weights(run: StoredRun) -> np.ndarray | None:
+    """Return the weights of the workers in what a run minimises; None if they are equal."""
+    recorded = run.config.get("arguments", {})
+    name = recorded.get("variant")
+    if name in algorithms._variant_packages():  # earlier versions recorded only the arguments
+        return weighting.declared_weights(algorithms.variant(name), recorded)
+    weights = run.config.get("objective_weights")
+    return weights and np.array(weights)
 
 
 def _find_run_folders(folder: Path) -> list[Path]:
@@ -191,7 +203,7 @@ def cumulative_cost(run: StoredRun, cost: str, steps: np.ndarray) -> np.ndarray 
 
     Seconds count as not measured if they are all 0, since no clock has simulated them.
     """
-    total = COSTS[cost].total
+    total = AXES[cost].total
     if total is None:
         return steps.astype(float)[None]
     end = run.along(total, np.array([_doubts.num_steps(run)]))
@@ -266,7 +278,7 @@ def rough_crossing(run: StoredRun, metric: str, goal: float, *, rises: bool = Fa
 
 def is_increasing(runs: Mapping[str, StoredRun], metric: str) -> bool:
     """Return whether a metric gets larger in training, such as an accuracy: in most runs it does. A loss never does."""
-    if metric in ("loss", "objective"):
+    if metric in ("loss", "objective", weighting.METRIC):
         return False
     changes = [np.diff(metric_curve(run, metric)[1].mean(axis=0)[[0, -1]])[0] for run in runs.values()]
     return bool(np.sum(np.sign(np.nan_to_num(changes))) > 0)

@@ -2,23 +2,31 @@
 
 from __future__ import annotations
 
-import itertools
 import math
 import re
 import unicodedata
 import warnings
+from collections.abc import Sequence
 from pathlib import Path
 
 import numpy as np
 
-from elastic_jax._io import files, numerals
+from elastic_jax._core import arguments
+from elastic_jax._io import files, units
 from elastic_jax._io.csv_tables import Column, Table
+from elastic_jax._reports.console import print_line
+from elastic_jax.data import _columns, _preparation
+from elastic_jax.data._columns import Survey
 from elastic_jax.data.dataset import Dataset, as_float32, from_parts, tell_classes, with_workers
 
 TARGET = Column(("target", "label", "labels", "class", "y"))
 WORKER = Column(("worker", "client", "worker_id", "client_id"), np.int64, -(2**53), 2**53, is_optional=True)
 ROW_NUMBERS = ("", "unnamed: 0", "index", "id")
-TRUTH = {"false": 0.0, "true": 1.0}
+SURVEYED_ROWS = 1000
+"""Without `prepare`, a column is a feature if it has a number in so many rows."""
+PREPARE = "--prepare (prepare=True in Python)"
+REMEDY = f"{PREPARE} fills gaps, encodes categories and leaves out identifiers; --drop (drop=) leaves out any column"
+ADD_HEADINGS = "If the table has no headings, add a first line such as a,b,c,target"
 
 
 def is_table(path: Path) -> bool:
@@ -31,77 +39,200 @@ def is_table(path: Path) -> bool:
     return not is_libsvm and bool(re.search(rf"(?i)[,;\t]|\b({'|'.join(TARGET.names)})\b", text))
 
 
-def load_path(path: Path, *, target: str | None, regression: bool | None, test_every: int | None) -> Dataset:
+def load_path(
+    path: Path,
+    *,
+    regression: bool | None,
+    test_every: int | None,
+    target: str | None = None,
+    prepare: bool = False,
+    drop: Sequence[str] = (),
+) -> Dataset:
     """Load a table, see `data.load`."""
     table = Table(path)
-    target_column = TARGET if target is None else Column((target.strip().casefold(),))
-    if table.locate(target_column) is None:
-        raise ValueError(
-            f"{path} has no heading {' or '.join(target_column.names)}, and begins with {files.brief(table.head[0])}; "
-            "name the column to predict with target= or --target"
+    predicted, owners, others = _assign_roles(table, target, drop, None if prepare else SURVEYED_ROWS)
+    features = others if prepare else _numeric_features(path, predicted, others)
+    targets, *cells = _read(table, predicted, owners, features, prepare)
+
+    is_known = np.isfinite(targets)
+    has_names = targets.dtype.kind == "i"
+    if has_names:
+        if regression:
+            raise ValueError(f"regression = True, but the targets in {path} are names")
+        missing = [index for word, index in table.words.items() if word.lower() in _columns.MISSING]
+        is_known = ~np.isin(targets, [-1, *missing])
+    unknown = units.as_count(np.sum(~is_known), "line")
+    if prepare:
+        if not is_known.any():
+            raise ValueError(f"{path} has no value in {predicted.heading!r}, the column to predict")
+        targets, *cells = (column[is_known] for column in (targets, *cells))
+    elif not is_known.all():
+        warnings.warn(
+            f"{path}: the target seems to be missing in {unknown}, which counts as a class; {PREPARE} leaves them out",
+            stacklevel=2,
         )
 
-    # The features are all other columns that have a number in their first 1,000 rows.
-    target_and_worker = table.find(target_column, WORKER)
-    numeric_indices = {
-        index
-        for _, row in itertools.islice(table.rows(), 1000)
-        for index, cell in enumerate(row)
-        if _is_number_or_bool(cell)
-    }
-    other_headings = {
-        index: name
-        for index, name in enumerate(table.headings)
-        if all(index not in column.places for column in target_and_worker)
-    }
-    features = {
-        index: name for index, name in other_headings.items() if index in numeric_indices and name not in ROW_NUMBERS
-    }
-    if not features:
-        raise ValueError(f"{path} has no column of numbers besides its target")
-    unused = [
-        name for index, name in other_headings.items() if index not in features and (name or index in numeric_indices)
-    ]
-    if unused:
-        warnings.warn(f"{path}: the columns {files.brief(unused)} are left out, as text or row numbers", stacklevel=2)
-
-    target_and_worker = [
-        column if column.places[0] in numeric_indices else column._replace(kind=str, valid="a name")
-        for column in target_and_worker
-    ]
-    columns = [
-        *target_and_worker,
-        *(Column((name,), valid="a number", places=[index]) for index, name in features.items()),
-    ]
-    values = table.read([column._replace(word=lambda cell: TRUTH.get(cell.lower(), math.nan)) for column in columns])
+    # Classes and workers with names are numbered in alphabetical order.
     words, ranks = np.unique(np.array(list(table.words), object), return_inverse=True)
-    _warn_of_misspellings(path, words)
-    targets, *workers = (
-        ranks[cells] if column.kind is str else cells for column, cells in zip(target_and_worker, values, strict=False)
-    )
-    inputs = np.column_stack(
-        [
-            as_float32(f"{path}: {name}", cells)
-            for name, cells in zip(features.values(), values[len(target_and_worker) :], strict=True)
-        ]
-    )
+    workers = cells.pop(0) if owners else None
+    if has_names:
+        targets = ranks[targets]
+        _warn_of_misspellings(path, words[np.unique(targets)])
+    if owners and not owners[0].counts["number"]:
+        workers = ranks[workers]
+        _warn_of_misspellings(path, words[np.unique(workers)])
 
-    targets_are_names = target_and_worker[0].kind is str
-    if targets_are_names and regression:
-        raise ValueError(f"regression = True, but the targets in {path} are names")
-    dataset = from_parts(
+    # The row numbers are split first, since features are fitted on the training part.
+    split = from_parts(
         path.name,
-        [inputs],
+        [np.arange(len(targets))],
         [targets],
         test_every=test_every,
-        regression=False if targets_are_names else regression,
-        workers=workers[0] if workers else None,
+        regression=False if has_names else regression,
+        workers=workers,
     )
-    if targets_are_names:
-        return with_workers(dataset._replace(classes=words[dataset.classes]), dataset.workers)
-    if regression is None:
-        tell_classes(path, dataset, is_integer=True)
-    return dataset
+    if regression is None and not has_names:
+        tell_classes(path, split, is_integer=True)
+    if prepare:
+        print_line(f"{path}, prepared on its {len(split.train_inputs)} training examples:")
+        print_line(f"  {predicted.heading}: predicted" + ("" if is_known.all() else f"; {unknown} without it left out"))
+        for column in owners:
+            print_line(f"  {column.heading}: the owner of each example")
+        for name in drop:
+            print_line(f"  {name}: left out, as asked")
+    inputs = _stack_features(path, features, cells, split.train_inputs if prepare else None)
+    dataset = split._replace(
+        train_inputs=inputs[split.train_inputs],
+        test_inputs=inputs[split.test_inputs],
+        classes=words[split.classes] if has_names else split.classes,
+    )
+    return with_workers(dataset, split.workers, target_name=predicted.heading)
+
+
+def _assign_roles(
+    table: Table, target: str | None, drop: Sequence[str], num_rows: int | None
+) -> tuple[Survey, list[Survey], list[Survey]]:
+    """Return the column to predict, the owners' column if any, and the others, without `drop`."""
+    dropped = {name.strip().casefold() for name in drop}
+    names = TARGET.names if target is None else (target.strip().casefold(),)
+    target_column = Column(tuple(name for name in names if name not in dropped))
+    if not target_column.names:
+        raise ValueError(f"drop has {target!r}, which is the column to predict")
+    if table.locate(target_column) is None:
+        raise ValueError(
+            f"{table.path} has no heading {' or '.join(target_column.names)}, and begins with "
+            f"{files.brief(table.head[0])}; name the column to predict with target= or --target. {ADD_HEADINGS}"
+        )
+    places = [column.places[0] for column in table.find(target_column, WORKER)]
+    for name in dropped:
+        arguments.one_of("column in drop", name, table.headings)
+
+    columns = _columns.survey(table, num_rows)
+    predicted = columns[places[0]]
+    if _columns.lacks_headings(columns):
+        warnings.warn(
+            f"{table.path}: the first line that is read, line {table.top}, looks like an example but is used as the "
+            f"headings, so column {predicted.index + 1}, {predicted.heading!r}, is predicted. {ADD_HEADINGS}",
+            stacklevel=3,
+        )
+    # Spreadsheets save empty columns beside a table.
+    kept = [
+        column
+        for column in columns
+        if column.heading.casefold() not in dropped and (column.heading or column.counts.keys() - {"gap"})
+    ]
+    owners = [column for column in kept if column.index in places[1:]]
+    return predicted, owners, [column for column in kept if column.index not in places]
+
+
+def _numeric_features(path: Path, predicted: Survey, others: list[Survey]) -> list[Survey]:
+    """Return the columns that have a number, and warn of the rest."""
+    features = []
+    unused = []
+    for column in others:
+        if column.counts["number"] and column.heading.casefold() not in ROW_NUMBERS:
+            features.append(column)
+        else:
+            unused.append(files.brief(column.heading))
+    if not features:
+        raise ValueError(f"{path} has no column of numbers besides its target; {PREPARE} encodes categories")
+    if unused:
+        warnings.warn(
+            f"{path}: the columns [{', '.join(unused)}] are left out, as text or row numbers: {len(unused)} of the "
+            f"{len(others)} from which {predicted.heading!r} could be predicted. {REMEDY}",
+            stacklevel=3,
+        )
+    return features
+
+
+def _read(
+    table: Table, predicted: Survey, owners: list[Survey], features: list[Survey], prepare: bool
+) -> list[np.ndarray]:
+    """Return the cells [m] of these columns: numbers, or indices into `table.words`.
+
+    With `prepare`, a gap is -inf among numbers, and an empty cell -1 among words.
+    """
+
+    def describe(column: Survey, is_numeric: object, gaps: Sequence[str] | None) -> Column:
+        """Return how to read a column in which these cells are gaps; None: all text."""
+
+        def convert(cell: str) -> float:
+            gap = -math.inf if is_numeric else -1
+            return _columns.TRUTH.get(cell.lower(), gap if gaps is None or cell.lower() in gaps else math.nan)
+
+        valid = "a number" if is_numeric else "a name"
+        if not prepare:
+            valid += f". {REMEDY}"
+        kind = np.float64 if is_numeric else str
+        return Column((column.heading,), kind, -math.inf, valid=valid, word=convert, places=[column.index])
+
+    surveys = [predicted, *owners, *features]
+    if prepare:
+        _columns.refuse_slipped_line(table, surveys)
+    target_has_numbers = predicted.counts["number"] > (predicted.counts["text"] if prepare else 0)
+    columns = [describe(predicted, target_has_numbers, _columns.GAPS if prepare else ())]
+    for owner in owners:
+        column = WORKER._replace(places=[owner.index], word=describe(owner, True, ()).word)
+        columns.append(column if owner.counts["number"] else column._replace(kind=str, valid="a name"))
+    columns += [
+        describe(feature, _preparation.has_quantities(feature), None) if prepare else describe(feature, True, ())
+        for feature in features
+    ]
+    table.min_cells = 1 + max(survey.index for survey in surveys)
+
+    # If a number has slipped into a column of text, the reader would blame the first line.
+    for survey, column in zip(surveys, columns, strict=True):
+        if column.kind is not str and survey.counts["text"] > survey.counts["number"]:
+            line, cell = survey.firsts["number"]
+            raise ValueError(
+                f"{table.path}, line {line}: {survey.heading} = {files.brief(cell)} is a number, but most of that "
+                f"column is text. If the line has slipped, mend it. Otherwise: {REMEDY}"
+            )
+    return table.read(columns)
+
+
+def _stack_features(
+    path: Path, features: list[Survey], cells: list[np.ndarray], train_rows: np.ndarray | None
+) -> np.ndarray:
+    """Return float32[m, d]; with `train_rows`, prepare each column on them, and print how."""
+    blocks = []
+    for column, values in zip(features, cells, strict=True):
+        if train_rows is None:
+            blocks.append(as_float32(f"{path}: {column.heading}", values))
+            if _columns.counts_lines(values):
+                warnings.warn(
+                    f"{path}: {column.heading!r} counts the lines, but is used as a feature; in a sorted table, it "
+                    f"gives the target away. {REMEDY}",
+                    stacklevel=3,
+                )
+            continue
+        block, action = _preparation.to_features(column, values, train_rows)
+        print_line(f"  {column.heading or f'column {column.index + 1}'}: {action}")
+        if block is not None:
+            blocks.append(block)
+    if not blocks:
+        raise ValueError(f"{path} has no column left to predict from")
+    return np.column_stack(blocks)
 
 
 def _warn_of_misspellings(path: Path, words: np.ndarray) -> None:
@@ -111,7 +242,3 @@ def _warn_of_misspellings(path: Path, words: np.ndarray) -> None:
         if first != word:
             warnings.warn(f"{path}: {first!r} and {word!r} look alike, but count as different names", stacklevel=3)
             return
-
-
-def _is_number_or_bool(cell: str) -> bool:
-    return numerals.is_number(cell) or cell.lower() in TRUTH

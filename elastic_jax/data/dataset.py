@@ -48,18 +48,27 @@ class Dataset(NamedTuple):
         """int[m]: who owns each training example, if the file says so; `_replace` drops them."""
         return getattr(self, "_workers", None)
 
+    @property
+    def target_name(self) -> str | None:
+        """The heading of the column to predict, for a table that was just loaded."""
+        return getattr(self, "_target_name", None)
+
 
 class _Owned(Dataset):
-    """A data set that also stores the worker of each example; unlike a named tuple, its subclass takes attributes."""
+    """A data set with its owners and its target's name; unlike a named tuple, its subclass takes attributes."""
 
-    _workers: np.ndarray
+    _workers: np.ndarray | None
+    _target_name: str | None
 
 
-def with_workers(dataset: Dataset, workers: np.ndarray | None, rows: Any = slice(None)) -> Dataset:
-    """Return the data set with `workers[rows]` as its `workers`."""
-    if workers is not None:
+def with_workers(
+    dataset: Dataset, workers: np.ndarray | None, rows: Any = slice(None), *, target_name: str | None = None
+) -> Dataset:
+    """Return the data set with `workers[rows]` as its `workers`, and this `target_name`."""
+    if workers is not None or target_name:
         dataset = _Owned(*dataset)
-        dataset._workers = workers[rows]
+        dataset._workers = None if workers is None else workers[rows]
+        dataset._target_name = target_name
     return dataset
 
 
@@ -274,7 +283,9 @@ def _check_float32_range(description: str, low: np.ndarray, high: np.ndarray) ->
         )
     if np.any((low < high) & (high - low < 100 * float32_info.eps * magnitude)):
         warnings.warn(
-            f"{description} varies too little for its size, so float32 blurs it; subtract its mean", stacklevel=2
+            f"{description} varies too little for its size, so float32 blurs it; subtract its mean, as "
+            "--prepare does for the features of a table",
+            stacklevel=2,
         )
 
 
@@ -286,7 +297,7 @@ def tell_classes(path: Path, dataset: Dataset, *, is_integer: bool = False) -> N
     if (num_classes > 2 and not are_numbered) or (not num_classes and np.all(targets == np.round(targets))):
         warnings.warn(
             f"{path}: its integer targets are used as {f'{num_classes} classes' if num_classes else 'quantities'}; "
-            "if they are quantities, pass regression=True, and if they are classes, regression=False",
+            "if they are quantities, pass regression=True (--regression), and if they are classes, regression=False",
             UserWarning,
             stacklevel=3,
         )

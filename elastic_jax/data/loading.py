@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
+
+import numpy as np
 
 from elastic_jax._core import arguments
 from elastic_jax._io import files
@@ -26,6 +29,8 @@ def load(
     regression: bool | None = None,
     with_test: bool = True,
     target: str | None = None,
+    prepare: bool = False,
+    drop: str | Sequence[str] = (),
 ) -> Dataset:
     """Load a data set from files in its published format.
 
@@ -40,6 +45,11 @@ def load(
             training examples, in the order of the file; otherwise one in five is held out if there is no test part.
         target: the heading of a table's column to predict; default "target", "label", "class" or "y". A column
             "worker" or "client" becomes `Dataset.workers`, and the other columns of numbers are the features.
+        prepare: for a table, fill gaps with the median, standardise numbers, one-hot
+            encode categories, and leave out identifiers and lines without a target.
+            The transformers are fitted on the training part. Prints what was done with
+            each column; docs/input.md has the rules.
+        drop: the headings of a table's columns to leave out, in upper or lower case.
 
     "help_en_de" contains sentences as rows of tokens, for `problems.transformer`; `load_translation` also returns the
     texts and the vocabulary. "gcide" contains windows of a dictionary, for `problems.language_model`; to read your own
@@ -60,21 +70,30 @@ def load(
         raise arguments.wrong_type("name", name, f"one of {', '.join(names())}, or a path")
     if target is not None:
         arguments.instance("target", target, str, "the heading of a column")
-    dataset = _load(name, default_root(root), regression, arguments.flag("with_test", with_test), target)
+    headings = drop if np.iterable(drop) and not isinstance(drop, str) else [drop]
+    table_options = {
+        "target": target,
+        "prepare": arguments.flag("prepare", prepare),
+        "drop": [arguments.instance("drop", heading, str, "the heading of a column") for heading in headings],
+    }
+    table_options = {option: value for option, value in table_options.items() if value not in (None, False, [])}
+    dataset = _load(name, default_root(root), regression, arguments.flag("with_test", with_test), table_options)
     if with_test or not len(dataset.test_inputs):
         return dataset
     return dataset._replace(test_inputs=dataset.test_inputs[:0], test_targets=dataset.test_targets[:0])
 
 
 def _load(
-    name: str | os.PathLike[str], folder: Path, regression: bool | None, with_test: bool, target: str | None
+    name: str | os.PathLike[str], folder: Path, regression: bool | None, with_test: bool, table_options: dict[str, Any]
 ) -> Dataset:
     if name not in names():
         for path in (files.expand_path(name, "name"), folder / name):
             if path.is_file():
                 load_path: Any = archives.load_path if archives.is_archive(path) else libsvm.load_path
-                if target is not None or _table.is_table(path):
-                    load_path = partial(_table.load_path, target=target)
+                if "target" in table_options or _table.is_table(path):
+                    load_path = partial(_table.load_path, **table_options)
+                elif table_options:
+                    raise ValueError(f"prepare and drop are for tables with headings, and {path} is not one")
                 return load_path(files.as_input(path), regression=regression, test_every=5 if with_test else None)
         if os.sep in str(name):
             raise FileNotFoundError(
@@ -83,7 +102,7 @@ def _load(
             )
 
     name = arguments.one_of("name", name, names())
-    for argument, value in {"regression": regression, "target": target}.items():
+    for argument, value in {"regression": regression, **table_options}.items():
         if value is not None:
             raise ValueError(f"{argument} = {value!r} does not apply to {name!r}; it is for your own files")
 

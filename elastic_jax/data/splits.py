@@ -16,7 +16,7 @@ from elastic_jax._engine import packing
 from elastic_jax.base import PyTree, Shards
 from elastic_jax.data.dataset import Dataset
 
-SPLITS = ("iid", "by_label", "dirichlet", "in_order", "by_worker")
+SPLITS = ("iid", "by_label", "dirichlet", "in_order", "by_worker", "two_classes")
 MOST_PADDING = 1 / 3
 """Padding, as a fraction of the examples, above which `without_padding` applies."""
 FEW_WORKERS = 16
@@ -134,12 +134,15 @@ def partition(
             sizes and labels differ. "in_order": the examples are cut into n consecutive parts as they are given, e.g.
             in the order of their file; the first m mod n parts have one example more. It does not depend on the seed.
             "by_worker": `labels` has n different ids, and worker i gets the examples with the i-th smallest.
+            "two_classes": the split of the FedAvg paper. The examples, sorted by label,
+            are cut into 2n parts, and each worker gets two at random. So most workers
+            have two classes, if there are many parts for each class.
         labels: int[m]; ignored by "iid" and "in_order".
         alpha: concentration of the Dirichlet split, in [1e-3, 1e6]. With a small alpha, each label is on one worker;
             with a large alpha, the split is nearly i.i.d. None for the other splits.
         seed: >= 0. The partition depends only on the arguments.
-        min_size: the minimum number of examples per worker in a Dirichlet split, 1 <= n · min_size <= m. Shards that
-            are too small are filled up with random examples from the largest shard.
+        min_size: the minimum number of examples per worker, 1 <= n · min_size <= m. With "dirichlet" and
+            "two_classes", shards that are too small are filled up with random examples from the largest shard.
 
     Raises:
         TypeError, ValueError: naming the argument, its value and its range.
@@ -147,6 +150,8 @@ def partition(
     Source: M. Yurochkin et al., "Bayesian nonparametric federated learning of neural networks", ICML 2019,
     arXiv:1905.12022 (recalled), section 4: one Dirichlet draw for each label. Departure: shards that are too small are
     filled up. Drawing again until all are large enough would never end for small alpha and many workers.
+
+    Source of "two_classes": McMahan et al., AISTATS 2017, arXiv:1602.05629 (second hand).
     """
     num_examples = arguments.positive_integer("num_examples", num_examples)
     num_workers = arguments.integer("num_workers", num_workers, low=1, high=num_examples)
@@ -164,6 +169,11 @@ def partition(
     order = order[np.argsort(label[order], kind="stable")]
     if split == "by_label":
         return np.array_split(order, num_workers)
+    if split == "two_classes":
+        arguments.integer("num_workers", num_workers, low=1, high=num_examples // 2)
+        parts = np.array_split(order, 2 * num_workers)
+        pairs = rng.permutation(len(parts)).reshape(-1, 2)
+        return _top_up_small_shards([np.append(parts[first], parts[second]) for first, second in pairs], min_size)
 
     groups = np.split(order, np.flatnonzero(np.diff(label[order])) + 1)
     if split == "by_worker":

@@ -21,7 +21,7 @@ from elastic_jax import _engine, stacked
 from elastic_jax._core import pytrees
 from elastic_jax._engine import xla
 from elastic_jax._engine.packing import Packed
-from elastic_jax.base import Params, PyTree
+from elastic_jax.base import Params, PyTree, Shards
 from elastic_jax.oracles import Weighted
 
 NUM_RANDOM_PAIRS = 6
@@ -56,6 +56,23 @@ def mean_over_workers(values: Array | Weighted, shards: Packed) -> Array:
     totals = jax.ops.segment_sum(weight, shards.owners, n, indices_are_sorted=True)
     shares = weight / jnp.where(totals != 0, totals, 1)[shards.owners]
     return jnp.sum(shares * value) / jnp.sum(totals != 0, dtype=value.dtype)
+
+
+def weighted_over_workers(values: Array | Weighted, shards: Shards, worker_weights: Array) -> Array:
+    """Return Σ_i p_i f_i from the losses [n, m] of the examples, or from those of a pool.
+
+    Workers whose examples all have the weight 0 are left out.
+    """
+    if isinstance(shards, Packed):
+        value, weight = weighted_means(jax.tree.map(lambda leaf: leaf.reshape(-1, 1), values))
+        sums, totals = (
+            jax.ops.segment_sum(terms, shards.owners, shards.shape[0]) for terms in (weight * value, weight)
+        )
+        means = sums / totals
+    else:
+        columns = jnp.arange(jax.tree.leaves(values)[0].shape[1], dtype=jnp.int32)
+        means, totals = weighted_means(values, columns[None] < shards.sizes[:, None])
+    return weighted_means(Weighted(means, worker_weights), totals != 0).value
 
 
 def fault(

@@ -189,7 +189,8 @@ def check(dataset: data.Dataset | None) -> data.Dataset:
     if dataset.num_classes < 2 or not np.issubdtype(dataset.train_targets.dtype, np.integer):
         raise ValueError(
             f"dataset = {dataset.name!r} has num_classes = {dataset.num_classes} and targets of dtype "
-            f"{dataset.train_targets.dtype}; it must have integer targets of at least 2 classes"
+            f"{dataset.train_targets.dtype}; it must have integer targets of at least 2 classes. "
+            "To predict a quantity, use the problem mlp or log_cosh, or your own"
         )
     return dataset
 

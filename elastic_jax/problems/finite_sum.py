@@ -106,15 +106,22 @@ def _packed_moments(grads: Params, shards: Packed, batch_size: float) -> Moments
     return Moments(mean, variance, variance + norms_sq(mean))
 
 
-def objective(params: Params, shards: Shards, *, loss: Loss) -> Array:
-    """Return the exact f(params), float[]: the mean over workers of the mean loss over their examples."""
+def objective(params: Params, shards: Shards, *, loss: Loss, worker_weights: Array | None = None) -> Array:
+    """Return the exact f(params), float[]: the mean over workers of the mean loss over their examples.
+
+    `worker_weights`, float[n], make the mean over workers a weighted one.
+    """
 
     def example_loss(example: PyTree) -> Array:
         return loss(params, pytrees.batch_of_one(example))
 
+    shard_losses = jax.vmap(example_loss)
+    losses = shard_losses(shards.pool) if isinstance(shards, Packed) else jax.vmap(shard_losses)(shards.examples)
+    if worker_weights is not None:
+        return _means.weighted_over_workers(losses, shards, worker_weights)
     if isinstance(shards, Packed):
-        return _means.mean_over_workers(jax.vmap(example_loss)(shards.pool), shards)
-    losses = stacked.wide(jax.vmap(jax.vmap(example_loss))(shards.examples))
+        return _means.mean_over_workers(losses, shards)
+    losses = stacked.wide(losses)
     is_real = jnp.arange(losses.shape[1], dtype=jnp.int32)[None] < shards.sizes[:, None]
     return jnp.mean(jnp.sum(jnp.where(is_real, losses, 0), axis=1) / shards.sizes.astype(losses.dtype))
 

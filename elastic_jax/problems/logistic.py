@@ -97,7 +97,10 @@ def build(
 
     samples = finite_sum.examples(dataset, num_examples=num_examples, dim=dim, num_classes=num_classes, seed=seed)
     if samples.num_classes < 2:
-        raise ValueError(f"dataset has {samples.num_classes} classes; it must have at least 2, with integer targets")
+        raise ValueError(
+            f"dataset has {samples.num_classes} classes; it must have at least 2, with integer targets. "
+            "To predict a quantity, use the problem mlp or log_cosh, or your own"
+        )
     if intercept:
         samples = finite_sum.with_ones(samples)
 

@@ -1,6 +1,13 @@
-"""A multi-layer perceptron with ReLU units, for any data set with classes.
+"""A multi-layer perceptron with ReLU units, for classification or regression.
 
     h_0 = flattened input,    h_l = max(0, W_l h_{l-1} + b_l),    logits = W h_L + b
+
+For regression it has one output, which predicts the standardised target:
+
+    loss = ½ (output - (y - mean) / std)²
+
+So step sizes do not depend on the target's unit, and predicting the mean gives ½.
+`test_squared_error` is in the target's own unit, squared.
 
 This is the smallest non-convex neural network here. A step takes microseconds, so use it for sweeps.
 """
@@ -15,7 +22,7 @@ from jax import Array
 
 from elastic_jax import base, data
 from elastic_jax._core import arguments, descriptions
-from elastic_jax.problems import classification
+from elastic_jax.problems import _regression, classification
 
 
 class MLP(nn.Module):
@@ -50,11 +57,11 @@ def build(
     widths: Sequence[int] = (128, 128),
     is_bfloat16: bool = False,
 ) -> base.Problem:
-    """A multi-layer perceptron with the cross-entropy loss.
+    """A multi-layer perceptron with the cross-entropy loss, or the squared error.
 
     Args:
         num_workers: n >= 1.
-        dataset: of `data`, with integer targets; default the embedded digits.
+        dataset: of `data`, with classes, or with one quantity to predict; default the embedded digits.
         batch_size: >= 1, examples of a mini-batch of one worker; None: see `supervised.build`.
         split: of the examples over the workers, see `data.partition`.
         alpha: > 0, concentration of the Dirichlet split.
@@ -77,6 +84,8 @@ def build(
         >>> stacked.num_elements(jax.eval_shape(problem.init, jax.random.key(0)))
         2410
     """
-    dataset = classification.check(dataset)
     units = arguments.integers("widths", widths, low=1)
+    if dataset is not None and not data.check(dataset).num_classes and dataset.train_targets.ndim == 1:
+        return _regression.from_network(MLP(units, 1), dataset, locals())
+    dataset = classification.check(dataset)
     return classification.from_network(MLP(units, dataset.num_classes), locals())

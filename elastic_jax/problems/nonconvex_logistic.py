@@ -81,7 +81,10 @@ def build(
     reg = arguments.non_negative_real("reg", reg)
     samples = finite_sum.examples(dataset, num_examples=num_examples, dim=dim, num_classes=2, seed=seed)
     if samples.num_classes != 2:
-        raise ValueError(f"dataset has {samples.num_classes} classes; it must have 2, with integer targets")
+        raise ValueError(
+            f"dataset has {samples.num_classes} classes; it must have 2, with integer targets. "
+            "To predict a quantity, use the problem mlp or log_cosh, or your own"
+        )
 
     loss = partial(nonconvex_loss, reg=reg)
     examples = samples.features, samples.targets

@@ -53,12 +53,16 @@ def objective(
     prepare: Callable[[Params, PyTree], Any] | None = None,
     calibration: PyTree = (),
     block_size: int = BLOCK_SIZE,
+    worker_weights: Array | None = None,
 ) -> Array:
     """Return f(params), float[]: the mean over workers of the mean loss over each worker's examples.
 
-    Workers whose examples all have the weight 0 are left out.
+    Workers whose examples all have the weight 0 are left out. `worker_weights`, float[n],
+    make the mean over workers a weighted one.
     """
-    return _objective(params, shards, calibration, measure=measure, prepare=prepare, block_size=block_size)
+    return _objective(
+        params, shards, calibration, worker_weights, measure=measure, prepare=prepare, block_size=block_size
+    )
 
 
 def evaluate(
@@ -327,6 +331,7 @@ def _objective(
     params: Params,
     shards: base.Shards,
     calibration: PyTree,
+    worker_weights: Array | None,
     *,
     measure: Measure,
     prepare: Any,
@@ -338,6 +343,8 @@ def _objective(
     losses = _measure_in_blocks(prepared, examples, layouts.mesh_of(params), measure=measure, block_size=block_size)[
         "loss"
     ]
+    if worker_weights is not None:
+        return _means.weighted_over_workers(losses, shards, worker_weights)
     if isinstance(shards, packing.Packed):
         return _means.mean_over_workers(pytrees.take(losses, 0), shards)
 

@@ -108,11 +108,12 @@ def shared_by_seeds(config: Mapping[str, Any]) -> str:
     """Return what the seeds of a run with this record have in common, and so their intervals leave out."""
     is_shared = {
         "the start": not config.get("own_starts"),
-        "the split": not config.get("own_loaders"),
+        "the split": not (config.get("own_loaders") or config.get("own_splits")),
         "the batches": config.get("data") == "host-fed" and not config.get("own_loaders"),
         "the schedule": config.get("share_schedule"),
     }
-    return " and ".join(name for name in is_shared if is_shared[name]) or "only what their loaders share"
+    least = "only what their loaders share" if config.get("own_loaders") else "neither the start nor the split"
+    return " and ".join(name for name in is_shared if is_shared[name]) or least
 
 
 def measure_more_often_hint(run: StoredRun) -> str:

@@ -17,9 +17,9 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import Mesh
 
-from elastic_jax import devices, processes
+from elastic_jax import devices, oracles, processes
 from elastic_jax._core import arguments, checksums, layouts, pytrees
-from elastic_jax.base import PyTree
+from elastic_jax.base import PyTree, Shards
 from elastic_jax.data.feeding import Batches
 from elastic_jax.run._start import is_function
 
@@ -61,11 +61,31 @@ class Feed:
 
         self.data: PyTree = None
         self._shapes: PyTree = None
+        self._shard_sizes = getattr(self.batches, "_sizes", None) if self.has_rows else None
+        if isinstance(data, Shards) and getattr(data.sizes, "is_fully_addressable", True):
+            self._shard_sizes = data.sizes
         if self.is_host_fed:
             self.proceed()
         else:
             data = arguments.arrays("data", data)
             self.data = jax.tree.map(jnp.asarray, data) if mesh is None else devices.place_data(data, mesh)
+
+    def per_gradient(self, oracle: Any) -> dict[str, float]:
+        """Return the examples and the epochs in one gradient, as far as they are known.
+
+        A full gradient counts as many examples as a worker has on average.
+        """
+        if not oracles._is_library_oracle(oracle):
+            return {}
+        batch_size: Any = oracles.batch_size(oracle)
+        if batch_size is None and self.is_host_fed:
+            lengths = {leaf.shape[1] for leaf in jax.tree.leaves(self.data) if leaf.ndim > 1}
+            batch_size = lengths.pop() if len(lengths) == 1 else None
+        if self._shard_sizes is None:
+            return {"total_examples": batch_size}
+        sizes = np.asarray(self._shard_sizes, float)
+        batch_size = batch_size or sizes.mean()
+        return {"total_examples": batch_size, "total_epochs": batch_size / sizes.sum()}
 
     def proceed(self, num_batches: int = 1) -> None:
         """Skip `num_batches` - 1 batches, and start the transfer of the next one to the device.

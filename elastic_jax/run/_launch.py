@@ -24,6 +24,7 @@ from elastic_jax._core import arguments, arrays, descriptions, layouts, limits, 
 from elastic_jax._core.tracing import or_usual_keys, traced_once
 from elastic_jax._engine import packing
 from elastic_jax._engine.jaxprs import selects_between_key_types
+from elastic_jax._metrics import weighting
 from elastic_jax.base import Algorithm, Params, Problem, PyTree
 from elastic_jax.metrics import Metric, Running
 from elastic_jax.run import _dry_runs, _gathering, _outcome, _program, _reading, _seeds, _updates
@@ -516,10 +517,13 @@ def _open_run_folder(
         **{name: getattr(jax.config, setting) for name, setting in SETTINGS.items()},
         "backend": jax.default_backend(),
         "num_steps": options.num_steps,
+        "per_gradient": feed.per_gradient(base.hyper_parameters(described).get("oracle")),
         **({"own_starts": True} if starts[1:] else {}),
         **({"own_loaders": True} if feed.is_by_seed else {}),
         **({run_records.OLD_RULES: rules} if rules else {}),
     }
+    if (weights := weighting.weights_of(described)) is not None:
+        settings["objective_weights"] = weights.tolist()
 
     checksums = changes.loader_checksums(feed.batches, feed.data, mesh) if feed.is_host_fed else {}
     if processes.writes(mesh) and not options.scratch:

@@ -35,7 +35,7 @@ def final_values(program: Program, state: PyTree, data: PyTree) -> dict[str, PyT
     def measure_seed(state: PyTree) -> dict[str, PyTree]:
         params = stored.model(state, program.algorithm.global_params(state))
         unknown: Any = None
-        moment = metrics.Moment(unknown, params, unknown, unknown, state, unknown, data)
+        moment = metrics.Moment(unknown, params, unknown, unknown, state, unknown, data, algorithm=program.algorithm)
         return {name: measure(moment) for name, measure in final_metrics(program).items()}
 
     values = (jax.vmap(measure_seed) if program.is_batched else measure_seed)(state)

@@ -218,16 +218,19 @@ class Sweep(NamedTuple):
         values = self.points[place].items()
         return {name: value if isinstance(value, str) else descriptions.as_text(value) for name, value in values}
 
-    def best(self, metric: str = "objective", *, maximize: bool | None = None) -> Best:
+    def best(self, metric: str | None = None, *, maximize: bool | None = None) -> Best:
         """Return the point with the best mean over seeds after the last step.
 
         Args:
-            metric: as in `curves`.
+            metric: as in `curves`; default "weighted_objective" if it was measured,
+                otherwise "objective".
             maximize: whether the highest is the best; by default only of an accuracy, such as "test_accuracy".
 
         Raises:
             ValueError: every run has diverged, or there is no such metric.
         """
+        if metric is None:
+            metric = "weighted_objective" if "weighted_objective" in self.history else "objective"
         costs = self._costs(metric, maximize)
         means = costs.mean(axis=1)
         best_index = int(np.argmin(means))
@@ -328,12 +331,15 @@ class StoredRun(NamedTuple):
         grows at its mean rate so far.
 
         Args:
-            total: "total_gradients", "total_bits" or "total_seconds".
+            total: "total_gradients", "total_bits" or "total_seconds"; or
+                "total_examples" or "total_epochs", which follow from the gradients.
             steps: int64[m].
         """
         name = self.name_of(total)
         if name is None:
-            return None
+            factor = self.config.get("per_gradient", {}).get(total)
+            gradients = factor and self.along("total_gradients", steps)
+            return None if gradients is None else factor * gradients
         measured, values = self.history[name]
         taken = np.append(0, measured + 1)  # row t is the sum of the steps 0, ..., t
         within = np.stack([np.interp(steps, taken, np.append(0.0, row)) for row in values[:, :, 0]])

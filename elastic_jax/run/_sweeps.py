@@ -11,6 +11,7 @@ import itertools
 import json
 import math
 import re
+import warnings
 import zlib
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -29,6 +30,7 @@ from elastic_jax._compat import old_rules
 from elastic_jax._core import arguments, descriptions, limits, platforms, pytrees
 from elastic_jax._io import files
 from elastic_jax._methods.stored import Swept as Swept
+from elastic_jax._metrics import weighting
 from elastic_jax.base import Algorithm, Info, Params, PyTree
 from elastic_jax.metrics import Metric
 from elastic_jax.run._feed import is_host_fed
@@ -227,6 +229,7 @@ def sweep(
                 _add_program(output_folder, program)
 
     run_points(points, "program", is_first=True)
+    _warn_of_other_objectives([group[0].algorithm for group in groups], results[0].history)
 
     readers = _readers(over)
     for widening in range(1, 1 + (0 if widen is None else MAX_WIDENINGS)):
@@ -244,6 +247,21 @@ def sweep(
     ranges = {name: [value for _, value in pairs] for name, pairs in grid.items() if _has_ends(pairs)}
     ends = {name: _hard_limits(partial(build, **points[0].values), name, tried) for name, tried in ranges.items()}
     return _merge_results(points, groups, results, seeds)._replace(num_programs=len(compiled), limits=ends)
+
+
+def _warn_of_other_objectives(algorithms: Sequence[Algorithm], measured: Mapping[str, Any]) -> None:
+    """Warn if the objective cannot rank these algorithms, because of their workers' weights."""
+    if not measured.keys() & {"objective", weighting.METRIC}:
+        return
+    first, *others = map(weighting.weights_of, algorithms)
+    if any(weighting.differ(first, other) for other in others):
+        warnings.warn(f"the points of this sweep weight the workers differently, {weighting.NO_RANKING}", stacklevel=3)
+    elif weighting.differ(first) and weighting.METRIC not in measured:
+        warnings.warn(
+            "this method weights its workers unequally, but the objective weights them equally, so it gives no "
+            "ranking. Measure metrics.weighted_objective under that name; commands do so in a new --run-dir",
+            stacklevel=3,
+        )
 
 
 class Point(NamedTuple):

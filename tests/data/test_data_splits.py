@@ -424,3 +424,12 @@ def test_a_data_set_that_is_not_read_yet_is_refused_with_the_remedy(use):
 def test_a_batch_for_all_workers_is_refused_with_the_remedy():
     with pytest.raises(ValueError, match=r"is for 8 workers; .* data\.torch_batches\(loader, num_workers=4\)"):
         batches.check(np.zeros((8, 2)), batch_size=None, num_workers=4)
+
+
+def test_the_split_of_fedavg_gives_each_client_two_parts_of_one_class_each():
+    labels = np.arange(6000) % 10
+    parts = data.partition(6000, num_workers=100, split="two_classes", labels=labels)
+    assert np.array_equal(np.sort(np.concatenate(parts)), np.arange(6000))
+    counts = [tuple(np.unique(labels[part], return_counts=True)[1]) for part in parts]
+    assert set(counts) == {(30, 30), (60,)}
+    assert counts.count((30, 30)) > 80

@@ -240,3 +240,35 @@ def test_the_recipes_of_the_page_draw_new_masks_and_find_the_statistics():
         assert_allclose((mean, variance), (hidden.mean(0), hidden.var(0)), rtol=1e-3, atol=1e-4)
     exec(next(cell for cell in cells if "Weighted" in cell), names)
     assert names["problem"].objective(0.0, names["problem"].data) == 0.75
+
+
+@pytest.mark.parametrize(
+    "drop",
+    [
+        lambda x, key: jnp.where(jax.random.bernoulli(key, 0.5, x.shape), 2 * x, 0),
+        lambda x, key: x * (jax.random.uniform(key, x.shape) < 0.5).astype(x.dtype),
+        jax.jit(lambda x, key: x * (1 + jax.random.normal(key, x.shape, x.dtype))),
+    ],
+)
+def test_a_fixed_mask_is_noticed_under_vmap(drop):
+    def loss(x, batch, key=KEY):
+        return jax.vmap(lambda row: (x * drop(row, key)).sum())(batch).mean()
+
+    with pytest.warns(UserWarning, match="from a fixed key"):
+        build(loss, INPUTS)
+    build(loss, INPUTS, **NOISY)
+
+
+def test_the_dropout_of_equinox_with_a_fixed_key_is_noticed_under_vmap():
+    import equinox as eqx
+
+    with pytest.raises((ValueError, UserWarning), match="fixed key"):
+        build(lambda x, batch: jax.vmap(lambda row: x * eqx.nn.Dropout(0.5)(row, key=KEY))(batch).mean(), INPUTS)
+
+
+def test_a_random_projection_and_a_mask_of_the_weights_are_no_dropout():
+    def loss(x, batch):
+        features = batch @ jax.random.normal(KEY, (batch.shape[1], 7), batch.dtype)
+        return (features * jnp.where(jax.random.bernoulli(KEY, 0.5, (1, 7)), x.sum(), 0)).mean()
+
+    build(loss, INPUTS)

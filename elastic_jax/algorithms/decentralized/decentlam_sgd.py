@@ -36,7 +36,7 @@ from jax import Array
 
 from elastic_jax import base, invariants, mixings, stacked, topologies
 from elastic_jax._core import arguments
-from elastic_jax._methods import bounds, communications, frozen
+from elastic_jax._methods import bounds, communications, frozen, worker_optimizers
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT: Mapping[str, Any] = {"topology": topologies.complete, "momentum": 0.0}
@@ -168,6 +168,7 @@ def build(
         step_size: α > 0 of plain SGD, a float or an optax schedule over the steps of the run, in parameter / gradient
             units; default 0.1. Constant gradients move x by α/(1 - β) times their mean in each step.
         optimizer: an optax optimiser instead of plain SGD, one copy per worker; use one without momentum.
+            A nonlinear one, such as Adam, moves the fixed point and gives a warning.
         topology: W on n workers, from `topologies`, or a function that builds it from n; default a ring.
         momentum: β in [0, 1).
         is_corrected: True for DecentLaM, False for DmSGD, in which each worker has ordinary momentum.
@@ -191,7 +192,7 @@ def build(
     num_workers = arguments.worker_count(num_workers)
     size, optimizer = base.make_optimizer(step_size, optimizer)
     topology = topologies.check(topology, num_workers=num_workers)
-    return base.bind(
+    algorithm = base.bind(
         (init, step, global_params, consistency_bound),
         oracle=oracle,
         num_workers=num_workers,
@@ -202,3 +203,4 @@ def build(
         is_corrected=arguments.flag("is_corrected", is_corrected),
         step_size=size,
     )
+    return worker_optimizers.check_fixed_point(algorithm, optimizer)

@@ -45,7 +45,7 @@ from jax import Array
 
 from elastic_jax import base, invariants, mixings, stacked, topologies
 from elastic_jax._core import arguments
-from elastic_jax._methods import bounds, communications, duals, frozen, timetables
+from elastic_jax._methods import bounds, communications, duals, frozen, timetables, worker_optimizers
 from elastic_jax.base import Algorithm, Constants, Info, Learnt, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT: Mapping[str, Any] = {"topology": topologies.complete, "is_lazy": False, "period": 1}
@@ -183,6 +183,7 @@ def build(
         step_size: α > 0 of plain SGD, a float or an optax schedule over the steps of the run, in parameter / gradient
             units; default 0.1.
         optimizer: an optax optimiser instead of plain SGD, one copy per worker.
+            A nonlinear one, such as Adam, moves the fixed point and gives a warning.
         topology: A on n workers, from `topologies`, or a function that builds it from n; default a ring.
         is_lazy: True for W = (I + A)/2, which is stable on every graph; False for W = A.
         combine_first: whether x^i is mixed before the update is added, as in EXTRA, or after it. Mixing first needs
@@ -210,7 +211,7 @@ def build(
     size, optimizer = base.make_optimizer(step_size, optimizer)
     topology = topologies.check(topology, num_workers=num_workers)
     mixed = topologies.lazy(topology) if arguments.flag("is_lazy", is_lazy) else topology
-    return base.bind(
+    algorithm = base.bind(
         (init, step, global_params, consistency_bound),
         oracle=oracle,
         num_workers=num_workers,
@@ -223,6 +224,7 @@ def build(
         step_size=size,
         asked={"topology": topology, "is_lazy": is_lazy},
     )
+    return worker_optimizers.check_fixed_point(algorithm, optimizer)
 
 
 def _mix(rows: PyTree, old_duals: PyTree, *, topology: Any, step_size: Callable[[], Any]) -> tuple[PyTree, PyTree]:

@@ -38,7 +38,7 @@ from jax import Array
 
 from elastic_jax import base, compressors, invariants, mixings, stacked, topologies
 from elastic_jax._core import arguments, descriptions
-from elastic_jax._methods import bounds, communications, duals, frozen
+from elastic_jax._methods import bounds, communications, duals, frozen, worker_optimizers
 from elastic_jax.base import Algorithm, Constants, Info, Learnt, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT: Mapping[str, Any] = {
@@ -195,6 +195,7 @@ def build(
         step_size: α > 0 of plain SGD, a float or an optax schedule over the steps of the run, in parameter / gradient
             units; default 0.1.
         optimizer: an optax optimiser instead of plain SGD, one copy per worker.
+            A nonlinear one, such as Adam, moves the fixed point and gives a warning.
         topology: W on n workers, from `topologies`, or a function that builds it from n; default a ring.
         compressor: C, unbiased or a contraction, from `compressors`, e.g. `compressors.qsgd(2)`; default none.
         consensus_step_size: γ in (0, 2], the step size towards the neighbours; default 1/(1 + 3 ω) for an unbiased C
@@ -227,7 +228,7 @@ def build(
     if reference_step_size is not None:
         reference_step_size = arguments.fraction("reference_step_size", reference_step_size)
     topology = topologies.check(topology, num_workers=num_workers)
-    return base.bind(
+    algorithm = base.bind(
         (init, step, global_params, consistency_bound),
         oracle=oracle,
         num_workers=num_workers,
@@ -239,6 +240,7 @@ def build(
         reference_step_size=reference_step_size,
         step_size=size,
     )
+    return worker_optimizers.check_fixed_point(algorithm, optimizer)
 
 
 def _step_sizes(

@@ -35,6 +35,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax.numpy as jnp
+import numpy as np
 import optax
 from jax import Array
 
@@ -165,6 +166,24 @@ def step(
 def global_params(state: State, *, worker_weights: tuple[float, ...]) -> Params:
     """x_t = Σ_{i in S_r} q_i x_t^i."""
     return stacked.weighted_sum(_shares(state.participants, worker_weights), state.local_params)
+
+
+def objective_weights(*, worker_weights: Sequence[float], num_sampled: int) -> Any:
+    """The expected q_i of each worker, up to a factor, see `metrics.weighted_objective`.
+
+    They are the p_i if all workers take part, and equal if only one does. In between,
+    they are estimated from at least 100 samples with each worker, always the same ones.
+    """
+    n = len(worker_weights)
+    if num_sampled == n or len(set(worker_weights)) == 1:
+        return worker_weights
+    from scipy import ndimage  # slow to import
+
+    # In a random order, the window around a worker is a random sample that contains it.
+    orders = np.random.default_rng(0).random((max(100, 10**5 // n), n)).argsort()
+    weights = np.take(worker_weights, orders)
+    shares = weights / ndimage.uniform_filter1d(weights, num_sampled, mode="wrap")
+    return np.bincount(orders.ravel(), shares.ravel())
 
 
 def consistency_bound(

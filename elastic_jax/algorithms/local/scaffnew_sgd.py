@@ -35,7 +35,7 @@ from jax import Array
 
 from elastic_jax import base, invariants, stacked
 from elastic_jax._core import arguments
-from elastic_jax._methods import duals, frozen, timetables
+from elastic_jax._methods import duals, frozen, timetables, worker_optimizers
 from elastic_jax.base import Algorithm, Constants, Info, Learnt, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT: Mapping[str, Any] = {"mean_period": 1.0}
@@ -141,6 +141,7 @@ def build(
         step_size: α > 0 of plain SGD, a float or an optax schedule over the steps of the run, in parameter / gradient
             units; default 0.1. At most 1/L.
         optimizer: an optax optimiser instead of plain SGD, one copy per worker.
+            A nonlinear one, such as Adam, moves the fixed point and gives a warning.
         mean_period: H >= 1, mean number of steps between averagings. Each step ends with an averaging with probability
             1/H.
 
@@ -161,7 +162,7 @@ def build(
     """
     num_workers = arguments.worker_count(num_workers)
     size, optimizer = base.make_optimizer(step_size, optimizer)
-    return base.bind(
+    algorithm = base.bind(
         (init, step, global_params, consistency_bound),
         oracle=oracle,
         num_workers=num_workers,
@@ -169,6 +170,7 @@ def build(
         mean_period=arguments.real("mean_period", mean_period, low=1.0),
         step_size=size,
     )
+    return worker_optimizers.check_fixed_point(algorithm, optimizer)
 
 
 def _average(rows: PyTree, old_duals: PyTree, *, step_size: Any) -> tuple[PyTree, PyTree]:

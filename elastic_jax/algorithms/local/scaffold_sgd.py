@@ -41,7 +41,7 @@ from jax import Array
 
 from elastic_jax import base, invariants, mixings, stacked
 from elastic_jax._core import arguments
-from elastic_jax._methods import bounds, duals, frozen, timetables
+from elastic_jax._methods import bounds, duals, frozen, timetables, worker_optimizers
 from elastic_jax.algorithms.local import _outer_steps
 from elastic_jax.base import (
     Algorithm,
@@ -224,6 +224,7 @@ def build(
         step_size: α > 0 of plain SGD, a float or an optax schedule over the steps of the run, in parameter / gradient
             units; default 0.1.
         optimizer: an optax optimiser instead of plain SGD, one copy per worker.
+            A nonlinear one, such as Adam, moves the fixed point and gives a warning.
         period: H >= 1, local steps per round.
         first_exchange: T >= 1, the step after which the first exchange is; the others follow every H steps. Default H.
         num_sampled: c in [1, n], participants per round; default all workers.
@@ -251,7 +252,7 @@ def build(
     size, optimizer = base.make_optimizer(step_size, optimizer)
     if num_sampled is None:
         num_sampled = num_workers
-    return base.bind(
+    algorithm = base.bind(
         (init, step, global_params, consistency_bound),
         oracle=oracle,
         num_workers=num_workers,
@@ -264,6 +265,7 @@ def build(
         communication=base.Communication("server"),
         extra_traffic=_EXTRA_TRAFFIC if num_sampled < num_workers else None,
     )
+    return worker_optimizers.check_fixed_point(algorithm, optimizer)
 
 
 def _subtract_from_rows(rows: PyTree, params: PyTree) -> PyTree:

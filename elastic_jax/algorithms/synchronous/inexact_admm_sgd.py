@@ -41,7 +41,7 @@ from jax import Array
 
 from elastic_jax import base, invariants, routes, stacked
 from elastic_jax._core import arguments, arrays
-from elastic_jax._methods import frozen
+from elastic_jax._methods import frozen, worker_optimizers
 from elastic_jax.base import Algorithm, Constants, Info, NotInViews, Oracle, Params, PyTree, Stacked, StepSize
 
 SGD_LIMIT: Mapping[str, Any] | None = None  # with ρ = λ = 0 it is the optimistic gradient, which uses the previous one
@@ -153,6 +153,11 @@ def global_params(state: State) -> Params:
     return state.params
 
 
+def objective_weights(*, worker_weights: Sequence[float]) -> Sequence[float]:
+    """The a_i of the objective Σ_i a_i f_i, see `metrics.weighted_objective`."""
+    return worker_weights
+
+
 def consistency_bound(constants: Constants, params: Params, *, step_size: StepSize | None) -> float:
     """0 for every step size, because all gradients are computed at x_t."""
     del constants, params, step_size
@@ -180,6 +185,7 @@ def build(
         step_size: α = 1/σ > 0, a float or an optax schedule over the steps of the run, in parameter / gradient units;
             default 0.1.
         optimizer: an optax optimiser, one copy per worker. Its updates times -σ replace the gradients.
+            A nonlinear one, such as Adam, moves the fixed point and gives a warning.
         penalty: σ > 0, in gradient / parameter units, instead of the step size; with an optimiser, default 10.
         rho: ρ >= 0, in 1 / parameter units, the weight of the second moments; 0 turns them off. The paper's code uses
             σ/10.
@@ -215,7 +221,7 @@ def build(
     if penalty is None and not callable(size):
         penalty = 1.0 / (base.DEFAULT_STEP_SIZE if size is None else size)
     rho = arguments.non_negative_real("rho", rho)
-    return base.bind(
+    algorithm = base.bind(
         (init, step, global_params, consistency_bound),
         oracle=oracle,
         num_workers=num_workers,
@@ -228,6 +234,7 @@ def build(
         epsilon=arguments.non_negative_real("epsilon", epsilon),
         worker_weights=arguments.weights("worker_weights", worker_weights, number=num_workers),
     )
+    return worker_optimizers.check_fixed_point(algorithm, optimizer)
 
 
 def _penalty(num_steps: Array, step_size: StepSize | None, penalty: float | None) -> float | Array:

@@ -31,7 +31,9 @@ MAY_CHANGE = (EXTENDABLE, "num_devices", "devices_per_worker")
 """Settings that may differ when a run is resumed; another mesh changes only rounding."""
 OLD_RULES = "old_rules"
 """Entry with the arguments by which a run of an earlier version continues, see `_compat.old_rules`."""
-SHOWN = ("algorithm", "arguments", "measures", "metrics", "optimizers", OLD_RULES)
+DERIVED = ("per_gradient", "objective_weights")
+"""Entries that follow from the others, and that `comparisons` reads."""
+SHOWN = ("algorithm", "arguments", "measures", "metrics", "optimizers", *DERIVED, OLD_RULES)
 """Entries for readers: what is bound in the algorithm and its metrics, and the settings of its optimisers."""
 _ONLY_WARN = frozenset({"own_optimizers"})
 """Arguments of `build` that do not affect the results."""
@@ -98,7 +100,7 @@ class Records(NamedTuple):
         """Return, in the given format, the settings that must not change when a run is resumed."""
         whole = self.whole(number)
         return (
-            drop_entries(whole, ("asked", "arguments", "measures", "optimizers"))
+            drop_entries(whole, ("asked", "arguments", "measures", "optimizers", *DERIVED))
             if number == 1
             else identifying_entries(whole)
         )

@@ -1,0 +1,80 @@
+"""What the columns of a table hold: numbers, text and gaps."""
+
+import itertools
+from collections import Counter
+from dataclasses import dataclass, field
+
+import numpy as np
+
+from elastic_jax._io import files, numerals
+from elastic_jax._io.csv_tables import Table
+
+TRUTH = {"false": 0.0, "true": 1.0}
+MISSING = ("", "na", "n/a", "#n/a", "nan", "<na>", "null", "?")
+"""Cells, in lower case, that stand for a missing value in any column."""
+GAPS = (*MISSING, ".", "-", "none", "unknown", "missing")
+"""Cells that stand for a missing number. Among names, a cell such as "-" can be a class."""
+
+
+@dataclass
+class Survey:
+    """The cells of one column by their kind: "number", "text" or "gap"."""
+
+    index: int
+    heading: str
+    """As it is written in the file."""
+    counts: Counter[str] = field(default_factory=Counter)
+    firsts: dict[str, tuple[int, str]] = field(default_factory=dict)
+    """{kind: the line and the content of its first cell}."""
+    has_heading_as_cell: bool = False
+
+
+def survey(table: Table, num_rows: int | None = None) -> list[Survey]:
+    """Count the kinds of cells in each column, in all rows or in the first ones."""
+    columns = list(itertools.starmap(Survey, enumerate(table.cells(table.repeated.lstrip("# ")))))
+    for line, row in itertools.islice(table.rows(), num_rows):
+        for column, cell in zip(columns, row, strict=False):
+            if numerals.is_number(cell) or cell.lower() in TRUTH:
+                kind = "number"
+            else:
+                kind = "gap" if cell.lower() in GAPS else "text"
+            column.counts[kind] += 1
+            column.firsts.setdefault(kind, (line, cell))
+            column.has_heading_as_cell |= cell == column.heading
+    return columns
+
+
+def refuse_slipped_line(table: Table, columns: list[Survey]) -> None:
+    """Raise a `ValueError` for a line with several cells that do not fit their columns.
+
+    A cell does not fit if its column has at most three of its kind, and many others.
+    Gaps alone are no sign of a slip.
+    """
+    misfits: dict[int, dict[str, str]] = {}
+    for column in columns:
+        for kind, (line, cell) in column.firsts.items():
+            if column.counts[kind] <= min(3, column.counts.total() / 5):
+                misfits.setdefault(line, {})[column.heading] = cell
+    for line, cells in sorted(misfits.items()):
+        if len(cells) > 1 and any(cell.lower() not in GAPS for cell in cells.values()):
+            raise ValueError(
+                f"{table.path}, line {line} seems to have slipped, since the cells {files.brief(cells)} do not fit "
+                "their columns; mend or remove the line, or leave the columns out with --drop (drop= in Python)"
+            )
+
+
+def lacks_headings(columns: list[Survey]) -> bool:
+    """Return whether most headings look like cells; pandas' 0, 1, 2, ... do not."""
+    named = [column for column in columns if column.heading]
+    numbers = [column.heading for column in named if numerals.is_number(column.heading)]
+    if numbers and numbers == list(map(str, range(len(numbers)))):
+        return False
+    return sum(column.has_heading_as_cell or numerals.is_number(column.heading) for column in named) > len(named) / 2
+
+
+def counts_lines(values: np.ndarray) -> bool:
+    """Return whether float[m] are row numbers, perhaps shuffled, or with some missing."""
+    if len(values) < 5 or not np.isfinite(values).all() or np.any(values % 1):
+        return False
+    steps = np.diff(np.sort(values))
+    return steps.min() == np.median(steps) == 1

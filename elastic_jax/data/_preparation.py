@@ -1,0 +1,63 @@
+"""Turn the columns of a table into features, with scikit-learn's transformers."""
+
+import re
+
+import numpy as np
+
+from elastic_jax._io import files, units
+from elastic_jax.data._columns import Survey, counts_lines
+
+MAX_CATEGORIES = 50
+"""Largest number of features for one column; its rarest categories share the last."""
+MAX_TEXT = 0.05
+"""Cells of text for each number, up to which they count as gaps in a column of numbers."""
+_IDENTIFIER = re.compile(r"(\b|_)(?i:id)(\b|_)|[a-z]I[dD]$|^(?i:index|rownames|unnamed: 0|)$")
+
+
+def has_quantities(column: Survey) -> bool:
+    """Return whether a column has numbers to compute with, and not categories or ids."""
+    return column.counts["text"] < MAX_TEXT * column.counts["number"] and not _IDENTIFIER.search(column.heading)
+
+
+def to_features(column: Survey, cells: np.ndarray, train_rows: np.ndarray) -> tuple[np.ndarray | None, str]:
+    """Return the features [m, k] of a column, or None to leave it out, and what was done.
+
+    Args:
+        column: what the column holds.
+        cells: [m], numbers with -inf for a gap; or the indices of categories, with -1
+            for an empty cell.
+        train_rows: the examples on which the transformers are fitted.
+    """
+    from sklearn import impute, pipeline, preprocessing  # slow to import
+
+    values = np.where(np.isinf(cells), np.nan, cells)[:, None]
+    training = values[train_rows]
+    known = training[~np.isnan(training)]
+    num_different = len(np.unique(known))
+    if num_different < 2:
+        return None, "left out: it does not vary"
+
+    if has_quantities(column):
+        if counts_lines(cells):
+            return None, "left out: it counts the lines"
+        transformer = pipeline.make_pipeline(impute.SimpleImputer(strategy="median"), preprocessing.StandardScaler())
+        action = "standardised"
+        if num_gaps := np.isnan(values).sum():
+            action += f"; {units.as_count(num_gaps, 'gap')} filled with the median, {np.median(known):g}"
+        if "text" in column.firsts:
+            line, cell = column.firsts["text"]
+            action += f"; text counts as a gap, such as {files.brief(cell)} in line {line}"
+    else:
+        # The share among the filled cells also finds codes that most examples lack.
+        num_filled = len(training) * (1 - column.counts["gap"] / column.counts.total())
+        if num_different > max(3, num_filled / 2):
+            return None, "left out: an identifier or free text, since most values differ"
+        transformer = preprocessing.OneHotEncoder(
+            max_categories=MAX_CATEGORIES, handle_unknown="infrequent_if_exist", sparse_output=False
+        )
+        action = f"{num_different} categories, one-hot encoded"
+        if column.counts["gap"]:
+            action += "; a gap is a category"
+        if num_different > MAX_CATEGORIES:
+            action += f"; all but the {MAX_CATEGORIES - 1} most frequent share a feature"
+    return transformer.fit(training).transform(values).astype(np.float32), action
