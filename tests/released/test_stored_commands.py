@@ -74,8 +74,10 @@ def test_every_flag_that_changes_a_folder_is_in_a_stored_one():
     names = {name for _, name in FOLDERS}
     assert flags_without_a_folder(names) == []
     assert names == COMMANDS.keys()
-    assert flags_without_a_folder(names - {"diagnostics", "table"}) == [
+    assert flags_without_a_folder(names - {"diagnostics", "table", "prepared table"}) == [
         "train --target",
+        "train --prepare",
+        "train --drop",
         "train --own-starts",
         "train --measure",
     ]
