@@ -20,6 +20,9 @@ the same           the same with JAX's default precision for products (TF32 on G
                                                                                                             bfloat16
                                                                                                             causes on
                                                                                                             the CPU
+pmap               relative error of a round of local SGD by `as_optax`, with a worker on each device       10⁻⁵
+resuming           relative distance of a run that resumes from a checkpoint from one without a stop        10⁻⁴
+`--prove`          its exit status after 60 steps on an MLP, for five families and the quantised swarm      0
 memory             bytes of a state on the device, divided by the formula in its docstring                  1.1
 replays            number of parameters that differ between a run and two replays in new processes, on      0
                    GPUs with `--xla_gpu_deterministic_ops=true`

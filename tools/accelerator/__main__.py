@@ -1,7 +1,5 @@
 """Check an accelerator: compare its results with the CPU's, replay a run, and measure steps, memory and estimates."""
 
-from __future__ import annotations
-
 import argparse
 import signal
 import sys
@@ -20,14 +18,14 @@ SECONDS_TO_END = 20.0
 """Reserve for processes that take long to end."""
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
+def main() -> int:
     """Measure everything; return 0 if all was measured and is within its limits, else 1."""
     parser = argparse.ArgumentParser(prog="python -m tools.accelerator", description=__doc__)
     parser.add_argument("folder", type=Path, help="where accelerator.json and accelerator.md are written")
     parser.add_argument(
         "--minutes", type=float, default=MINUTES, help="time limit for everything (default: %(default)g)"
     )
-    flags = parser.parse_args(arguments)
+    flags = parser.parse_args()
     if not flags.minutes >= 1:
         parser.error(f"--minutes is {flags.minutes:g}; it must be at least 1")
     report = Report(flags.folder)

@@ -16,7 +16,6 @@ Replays are computed in new processes, and must give the same bits.
 
 import os
 from collections.abc import Iterator
-from functools import partial
 
 import numpy as np
 
@@ -49,7 +48,7 @@ def variants(size: str) -> Iterator[Finding]:
     with sides.computing(size, VARIANTS, {}) as on_device, sides.computing(size, VARIANTS, ON_CPU) as on_cpu:
         for case in VARIANTS:
 
-            def compare(case: str = case) -> Finding:
+            def compare(case: str) -> Finding:
                 nonlocal num_different
                 run = on_device(case)
                 reference = on_cpu(case)
@@ -76,14 +75,14 @@ def model(size: str, name: str) -> Iterator[Finding]:
     ):
         for precision, case in cases.items():
 
-            def compare(precision: str = precision, case: str = case) -> Finding:
+            def compare(case: str, precision: str) -> Finding:
                 reference = on_cpu(cases[EXACT])
                 limit = MODEL_LIMIT
                 if precision != EXACT:
                     limit = BFLOAT16_FACTOR * distance(on_cpu(cases[BFLOAT16]), reference)
                 return compare_trajectories(case, on_device(case), reference, limit)
 
-            yield attempt(case, compare)
+            yield attempt(case, compare, precision)
 
 
 def options(size: str) -> Iterator[Finding]:
@@ -131,7 +130,7 @@ def replays(size: str, platform: str) -> Iterator[Finding]:
     note = f"{NUM_REPLAYS} replays" + (f", {FLAG}" if platform == "gpu" else "")
     for case in cases:
         first, *others = (run[case] for run in runs)
-        yield attempt(case, partial(compare_replays, case, first, others, note))
+        yield attempt(case, compare_replays, first, others, note)
 
 
 def compare_replays(case: str, run: Trajectory, others: list[Trajectory], note: str) -> Finding:

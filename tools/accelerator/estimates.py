@@ -7,7 +7,6 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
-from typing import Any
 from unittest import mock
 
 import jax
@@ -43,9 +42,8 @@ class Pace:
         self._seconds = seconds
         self._marks: list[tuple[float, int]] = []
 
-    def __call__(self, num_steps: int, seen: dict[str, Any]) -> None:
+    def __call__(self, num_steps: int, _seen: object) -> None:
         """Note the end of a chunk."""
-        del seen
         self._marks.append((time.perf_counter(), num_steps))
         if self._marks[-1][0] - self._marks[0][0] >= self._seconds:
             raise Measured
@@ -75,7 +73,7 @@ def check_estimates(size: str) -> Iterator[Finding]:
     for label, variant, parts in settings[: NUM_SETTINGS[size]]:
         case = f"{EXPERIMENT}, size {SIZES[size]}, {label}"
         train = partial(families_on_digits.train, config, problem, label, variant, parts)
-        yield attempt(case, partial(compare, case, train, SECONDS[size]))
+        yield attempt(case, compare, train, SECONDS[size])
 
 
 def compare(case: str, train: Callable[[], object], seconds: float) -> Finding:

@@ -28,10 +28,10 @@ class Finding(NamedTuple):
         return None if self.limit is None or self.value is None else self.value <= self.limit
 
 
-def attempt(case: str, measure: Callable[[], Finding]) -> Finding:
-    """Return `measure()`; an error becomes a finding too, so that the next case is still measured."""
+def attempt(case: str, measure: Callable[..., Finding], *arguments: Any) -> Finding:
+    """Return `measure(case, *arguments)`, or its error as a finding, so that others go on."""
     try:
-        return measure()
+        return measure(case, *arguments)
     except Exception as error:
         traceback.print_exc()
         reason = str(error).strip().partition("\n")[0]

@@ -2,7 +2,6 @@
 
 import gc
 from collections.abc import Iterator
-from functools import partial
 
 import jax
 
@@ -21,7 +20,7 @@ LIMIT = 1.1
 def states(size: str) -> Iterator[Finding]:
     """Measure each state after its first step."""
     for label in CASES:
-        yield attempt(label, partial(state, label, DIM[size]))
+        yield attempt(label, state, DIM[size])
 
 
 def state(label: str, dim: int) -> Finding:

@@ -5,7 +5,6 @@ virtual devices, which tests only this program.
 """
 
 from collections.abc import Iterator, Mapping
-from functools import partial
 from typing import Any
 
 import jax
@@ -15,7 +14,7 @@ from jax.sharding import Mesh
 
 from elastic_jax import algorithms, base, devices, run
 from elastic_jax.problems import language_model
-from tools.accelerator import agreement, memory
+from tools.accelerator import agreement, memory, trajectories
 from tools.accelerator.findings import Finding, attempt
 
 NUM_VIRTUAL = 4
@@ -46,11 +45,9 @@ def two_axes(size: str, platform: str) -> Iterator[Finding]:
     mesh = devices.make_mesh(num_devices, devices_per_worker=per_worker)
     where = f"{num_devices} devices, {per_worker} a worker"
 
-    case = f"memory of a device, {where}"
-    yield attempt(case, partial(measure_device_memory, case, mesh, size))
+    yield attempt(f"memory of a device, {where}", measure_device_memory, mesh, size)
     for variant in COMPARED:
-        case = f"{variant}, {where}"
-        yield attempt(case, partial(compare_with_one_device, case, variant, mesh, size))
+        yield attempt(f"{variant}, {where}", compare_with_one_device, variant, mesh, size)
 
 
 def measure_device_memory(case: str, mesh: Mesh, size: str) -> Finding:
@@ -88,11 +85,10 @@ def compare_with_one_device(case: str, variant: str, mesh: Mesh, size: str) -> F
         for run_mesh in (mesh, None):
             problem, algorithm = _build_training(variant, MODELS[size], run_mesh, step_size=0.05, **COMPARED[variant])
             start = problem.init(jax.random.key(0))
-            final_params.append(_flatten(_train(algorithm, problem, start, run_mesh).params))
-    distance = float(
-        np.linalg.norm(final_params[0] - final_params[1]) / np.linalg.norm(final_params[1] - _flatten(start))
-    )
-    return Finding(case, distance, "relative", agreement.MODEL_LIMIT, f"from one device, after {NUM_STEPS} steps")
+            final_params.append(_train(algorithm, problem, start, run_mesh).params)
+    on_mesh, on_one = final_params
+    note = f"from one device, after {NUM_STEPS} steps"
+    return Finding(case, distance(on_mesh, on_one, start), "relative", agreement.MODEL_LIMIT, note)
 
 
 def _build_training(
@@ -115,5 +111,7 @@ def _train(algorithm: base.Algorithm, problem: base.Problem, params: base.Params
     )
 
 
-def _flatten(params: base.Params) -> np.ndarray:
-    return np.concatenate([np.ravel(leaf) for leaf in jax.tree.leaves(devices.gather(params))])
+def distance(params: base.Params, reference: base.Params, start: base.Params) -> float:
+    """Return ‖params - reference‖ / ‖reference - start‖, wherever the arrays are."""
+    params, reference, start = map(trajectories.flatten, devices.gather((params, reference, start)))
+    return float(np.linalg.norm(params - reference) / np.linalg.norm(reference - start))

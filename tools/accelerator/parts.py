@@ -81,6 +81,7 @@ class Part(NamedTuple):
 PARTS = (
     Part("device", 40, ".device", "about"),
     Part("agreement with the CPU: variants", 60, ".agreement", "variants", ("{size}",)),
+    Part("pmap, resuming and --prove", 110, ".features", "check_features"),
     Part("memory", 25, ".memory", "states", ("{size}",)),
     Part("agreement with the CPU: CNN", 45, ".agreement", "model", ("{size}", "cnn")),
     Part("agreement with the CPU: language model", 45, ".agreement", "model", ("{size}", "language_model")),

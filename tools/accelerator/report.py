@@ -57,21 +57,18 @@ class Report:
             ],
         }
 
-    def _remarks(self) -> list[str]:
-        remarks = [NO_ACCELERATOR] if self.about.get("platform") == "cpu" else []
-        if not self.is_complete:
-            remarks.append("Incomplete: the program is still running, or was stopped.")
-        return remarks
-
     def _page(self) -> str:
         versions = ", ".join(f"{name} {version}" for name, version in self.about.get("versions", {}).items())
         rows = [COLUMNS, ("---",) * len(COLUMNS), *(_cells(part, finding) for part, finding in self._findings)]
+        remarks = [NO_ACCELERATOR] if self.about.get("platform") == "cpu" else []
+        if not self.is_complete:
+            remarks.append("Incomplete: the program is still running, or was stopped.")
         lines = [
             "# elastic_jax on this machine",
             "",
             f"Machine: {self.about.get('machine')}. Commit {self.about.get('commit')}. {versions}.",
             "",
-            *(f"{remark}\n" for remark in self._remarks()),
+            *(f"{remark}\n" for remark in remarks),
             *(f"| {' | '.join(row)} |" for row in rows),
         ]
         return "\n".join(lines) + "\n"

@@ -4,7 +4,6 @@ import dataclasses
 import os
 import sys
 from collections.abc import Iterator
-from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -31,7 +30,7 @@ def against_ideal(size: str) -> Iterator[Finding]:
     """Time each workload with `benchmarks.grid`."""
     for workload, num_workers in WORKLOADS[size]:
         case = f"{ALGORITHM}, {workload}, n={num_workers}"
-        yield attempt(case, partial(_time_against_ideal, case, workload, num_workers, NUM_ROUNDS[size]))
+        yield attempt(case, _time_against_ideal, workload, num_workers, NUM_ROUNDS[size])
 
 
 def _time_against_ideal(case: str, workload: str, num_workers: int, num_rounds: int) -> Finding:
@@ -51,11 +50,11 @@ def rounds(size: str, platform: str) -> Iterator[Finding]:
     os.environ["XLA_PYTHON_CLIENT_PREALLOCATE"] = "false"  # both programs hold memory of the same GPU
     for comparison in peers.COMPARISONS:
         if comparison.peer == peers.DRJAX:
-            yield attempt(comparison.work, partial(_time_against_drjax, comparison, NUM_ROUNDS[size]))
+            yield attempt(comparison.work, _time_against_drjax, comparison, NUM_ROUNDS[size])
 
 
-def _time_against_drjax(comparison: peers.Comparison, num_rounds: int) -> Finding:
+def _time_against_drjax(case: str, comparison: peers.Comparison, num_rounds: int) -> Finding:
     """Time one piece of work in both libraries, in turn."""
     row = peers.compare_in(Path(sys.executable), comparison, num_rounds=num_rounds)
     note = f"DrJAX needs {row.theirs_ms:.3g} ms, {row.ratio:.2g} times as long"
-    return Finding(comparison.work, row.ours_ms, "ms a round", note=note, details=row._asdict())
+    return Finding(case, row.ours_ms, "ms a round", note=note, details=row._asdict())

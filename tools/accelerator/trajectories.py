@@ -8,6 +8,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
+from jax.flatten_util import ravel_pytree
 
 from elastic_jax import algorithms, base, data, problems, run
 from elastic_jax._engine import xla
@@ -62,7 +63,7 @@ def _time_variant(variant: str, size: str) -> Trajectory:
     train = partial(run.run, algorithm, start, problem.data, key=key, progress=False)
     with jax.default_matmul_precision("highest"):
         results = [train(num_steps=VARIANT_STEPS) for _ in range(5)]
-    ends = np.stack([_flatten(start), _flatten(results[0].params)])
+    ends = np.stack([flatten(start), flatten(results[0].params)])
     unknown = np.zeros((0, 0), np.int32)
     return Trajectory(ends, unknown, unknown, float(np.median([result.seconds for result in results])))
 
@@ -88,13 +89,14 @@ def _record_steps(algorithm: base.Algorithm, problem: base.Problem, num_steps: i
     def steps(state: Any, data: Any, key: Array) -> Any:
         def step(state: Any, t: Array) -> Any:
             state, info = algorithm.step(base.step_key(key, t), state, data)
-            return state, (_flatten(algorithm.global_params(state)), info.workers, info.staleness)
+            return state, (flatten(algorithm.global_params(state)), info.workers, info.staleness)
 
         return lax.scan(step, state, jnp.arange(num_steps, dtype=jnp.int32))[1]
 
     later, workers, staleness = map(np.asarray, steps(*start))
-    return Trajectory(np.concatenate([_flatten(params)[None], later]), workers, staleness)
+    return Trajectory(np.concatenate([flatten(params)[None], later]), workers, staleness)
 
 
-def _flatten(params: base.Params) -> Array:
-    return jnp.concatenate([leaf.reshape(-1) for leaf in jax.tree.leaves(params)])
+def flatten(params: base.Params) -> Array:
+    """Return all parameters as one vector."""
+    return ravel_pytree(params)[0]
