@@ -6,6 +6,7 @@ import re
 import subprocess
 import sys
 import time
+import zipfile
 from importlib import metadata
 from pathlib import Path
 
@@ -13,13 +14,14 @@ import jax
 import numpy as np
 import pytest
 
-from elastic_jax import devices
+from elastic_jax import devices, run
 from elastic_jax.benchmarks.relaxed import CASES
 from elastic_jax.oracles import on_mesh
 from tools.accelerator import (
     __main__ as program,
     agreement,
     estimates,
+    features,
     findings,
     meshes,
     parts,
@@ -175,6 +177,41 @@ def test_devices_that_compute_another_gradient_are_noticed(monkeypatch):
     assert found.is_met is False
 
 
+@pytest.mark.usefixtures("as_users_run")
+def test_a_step_that_violates_a_check_is_noticed():
+    def build(*given, **options):
+        algorithm = features.PROVED["local"](*given, **options)
+        mean = algorithm.global_params
+        return algorithm._replace(global_params=lambda state: jax.tree.map(lambda leaf: 1.01 * leaf, mean(state)))
+
+    with pytest.warns(UserWarning, match="is violated"):
+        found = features.prove("planted", build)
+    assert found.is_met is False
+    assert found.note
+
+
+@pytest.mark.usefixtures("as_users_run")
+def test_a_checkpoint_that_changes_the_state_is_noticed(monkeypatch):
+    save = run.Checkpoints.save
+
+    def save_changed(self, num_steps, tree, *rest, **options):
+        changed = jax.tree.map(lambda leaf: 1.01 * leaf if leaf.ndim == 3 else leaf, tree)
+        save(self, num_steps, changed, *rest, **options)
+
+    monkeypatch.setattr(run.Checkpoints, "save", save_changed)
+    assert features.resume("planted").is_met is False
+
+
+@pytest.mark.usefixtures("as_users_run")
+def test_pmap_works_on_one_device_and_wrong_updates_are_noticed(monkeypatch):
+    monkeypatch.setattr(jax, "local_device_count", lambda: 1)
+    assert features.step_under_pmap("one").is_met
+    as_optax = features.as_optax
+    monkeypatch.setattr(features, "as_optax", lambda build, **given: as_optax(build, **given | {"period": 3}))
+    monkeypatch.setattr(jax, "local_device_count", lambda: 2)
+    assert features.step_under_pmap("not averaged").is_met is False
+
+
 def test_one_device_shares_no_worker(monkeypatch):
     monkeypatch.setattr(jax, "device_count", lambda: 1)
     (found,) = meshes.two_axes("full", "gpu")
@@ -213,7 +250,7 @@ def test_a_pace_excludes_the_first_chunk(monkeypatch):
 
 
 def test_an_error_is_reported_as_a_finding():
-    def fail():
+    def fail(case):
         raise ValueError("no such thing\nat all")
 
     found = findings.attempt("case", fail)
@@ -275,3 +312,19 @@ def test_all_parts_run_on_a_cpu_with_few_packages(tmp_path, few_packages):
     assert written["is_complete"]
     assert {each["part"] for each in written["findings"]} == {part.name for part in parts.PARTS}
     assert "the CPU is compared with itself" in (tmp_path / "out/accelerator.md").read_text()
+
+
+def test_the_notebook_leaves_one_file_at_size_smoke(tmp_path, monkeypatch):
+    """Nothing is installed. The check runs out of time, which must not stop the rest."""
+    nbclient = pytest.importorskip("nbclient")
+    nbformat = pytest.importorskip("nbformat")
+    root = Path(__file__).parents[2]
+    monkeypatch.setenv("JUPYTER_PATH", str(root / "docs/_site/jupyter"))
+    notebook = nbformat.read(root / "tools/accelerator/first_hour.ipynb", as_version=4)
+    cells = {cell.id: cell for cell in notebook.cells}
+    cells["settings"].source += f"\nSOURCE = {str(root)!r}; SIZE = 'smoke'; MINUTES = 1"
+    notebook.cells.remove(cells["install"])
+    nbclient.execute(notebook, cwd=str(tmp_path))
+    assert "image/png" in cells["figure"].outputs[-1]["data"]
+    with zipfile.ZipFile(tmp_path / "elastic_jax_report.zip") as archive:
+        assert {"log.txt", "accelerator.json", "smoke/answer.json", "smoke/figure.png"} <= set(archive.namelist())
