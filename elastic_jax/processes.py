@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import atexit
 import os
+import signal
 import sys
 import threading
 from collections.abc import Iterator, Sequence
@@ -35,7 +36,7 @@ LOOPBACK = ("127.", "localhost:", "[::1]:")
 
 
 class PeerLostError(RuntimeError):
-    """Another process of the run has ended, so this one cannot continue."""
+    """Communication has failed, for example because another process has ended."""
 
 
 Lost = PeerLostError
@@ -48,6 +49,8 @@ def start(coordinator: str | None = None, *, num_processes: int | None = None, p
     Under SLURM, Open MPI and Kubernetes and on TPU pods JAX finds the arguments by itself. Under SLURM and Open MPI
     each process then sees one GPU, the one with the process's number on its machine; elsewhere each sees all GPUs. To
     override this, set the environment variable JAX_LOCAL_DEVICE_IDS, e.g. to 0,1,2,3.
+
+    SIGTERM keeps its handler, and does not reach JAX's preemption service.
 
     Args:
         coordinator: "HOST:PORT" at which the others reach process 0; the port must be free on its machine.
@@ -83,13 +86,19 @@ def start(coordinator: str | None = None, *, num_processes: int | None = None, p
         )
     except ValueError as error:
         raise ValueError(
-            "cannot find the other processes: this one was not started by SLURM, Open MPI, Kubernetes or on a TPU pod; "
+            "cannot find the other processes: this one was not started by SLURM's srun, Open MPI, Kubernetes or on a "
+            "TPU pod. In a script for sbatch, put srun before the command; elsewhere "
             "give the address of process 0, the number of processes and the number of this one"
         ) from error
     except RuntimeError as error:
         if "must be called before" not in str(error):
             raise
         raise RuntimeError("JAX has already started; call processes.start before anything is computed") from error
+
+    # JAX's preemption service has taken SIGTERM without Python's knowledge, and would only note it. The service must
+    # stay on, since orbax 0.11.32 cannot save without it.
+    with suppress(ValueError, TypeError):  # not the main thread, or the handler was not set by Python
+        signal.signal(signal.SIGTERM, signal.getsignal(signal.SIGTERM))
 
 
 def num_in(mesh: Mesh | None) -> int:

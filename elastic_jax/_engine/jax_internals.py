@@ -94,10 +94,11 @@ def compile_collectives_again() -> None:
     order (JAX 0.10.2). Devices can then wait for each other in different operations, until XLA aborts the process. JAX
     does not have an option that excludes a program from its cache.
     """
-    from jax._src import compilation_cache  # imported here, so that a release without it breaks only this function
+    try:
+        from jax._src import compilation_cache
 
-    read = getattr(compilation_cache, "get_executable_and_time", None)
-    if read is None:  # meshes must work with such a release, too
+        read = compilation_cache.get_executable_and_time
+    except (ImportError, AttributeError):  # meshes must work with such a release, too
         return
 
     @functools.wraps(read)

@@ -7,6 +7,7 @@ import re
 import struct
 import tempfile
 import time
+import warnings
 import zlib
 from collections.abc import Callable
 from contextlib import suppress
@@ -15,6 +16,13 @@ from pathlib import Path
 
 SHARING_SECONDS = 65.0
 """Longest wait for a file of another machine. By default, NFS remembers for up to 60 s that a name was missing."""
+MOUNTS = Path("/proc/mounts")
+_LOCAL_LOCKS = r"localflock|nolock|local_lock=(all|flock)|^(gcs)?fuse\b(?!\.fuse-overlayfs)\S*"
+"""Matches the type and options of a mount whose locks other machines may not see.
+
+If a FUSE driver has no locks, the kernel grants them itself. An overlay is the local
+disk of a container.
+"""
 _SIGNATURES = {
     b"\x93NUMPY": "an array of NumPy; numpy.load reads it",
     b"PK\x03\x04": "a zip archive, such as an Excel workbook or arrays of numpy.savez; save a table as CSV",
@@ -42,8 +50,8 @@ _SCHEME = re.compile(
 )
 """The folder name that `pathlib` makes of it. Only known schemes count, since a name may end in a colon."""
 _MOUNT = (
-    "mount the storage as a folder (with gcsfuse, mount-s3 or rclone mount; e.g. gcsfuse BUCKET /mnt/bucket) "
-    "and give a path in it, or work in a local folder and copy the files"
+    "mount the storage as a folder (e.g. gcsfuse --rename-dir-limit=200000 BUCKET /mnt/bucket; checkpoints need a "
+    "mount that can rename folders) and give a path in it, or work in a local folder and copy the files"
 )
 _REMEDIES = {"file": "leave out file://"} | dict.fromkeys(("http", "https"), f"download the file, or {_MOUNT}")
 
@@ -109,6 +117,19 @@ def has_flock(folder: Path) -> bool:
         except OSError as error:
             return error.errno not in (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP)
     return True
+
+
+def warn_of_local_locks(folder: Path) -> None:
+    """Warn if Linux lists the storage as one that may lock only within one machine."""
+    mounts = map(str.split, os.fsdecode(MOUNTS.read_bytes()).splitlines() if MOUNTS.exists() else ())
+    kinds = {mount[1]: f"{mount[2]} {mount[3]}" for mount in mounts if folder.resolve().is_relative_to(mount[1])}
+    # the deepest mount point above the folder is the one that holds it
+    if kinds and (match := re.search(_LOCAL_LOCKS, kinds[max(kinds)])):
+        warnings.warn(
+            f"{max(kinds)} is mounted with {match[0]}, so its locks may not reach other machines; run separate jobs "
+            "that share a folder there on one machine, or use other storage",
+            stacklevel=1,
+        )
 
 
 def write_shared(path: Path, write: Callable[[Path], object]) -> None:

@@ -88,6 +88,10 @@ def main(argv: Sequence[str] | None = None) -> None:
     # A benchmark would report the time to load a program as the time to compile it.
     if not (isinstance(command, Bench) or (isinstance(command, Distributed) and command.is_multiprocess())):
         compilation_cache.keep_by_default()
+    # Each job of an array would write XLA's autotuning results to the same folder in the cache, which is reported to
+    # crash jobs. Compiled programs are still cached.
+    os.environ.setdefault("JAX_PERSISTENT_CACHE_ENABLE_XLA_CACHES", "none")
+    _warn_of_two_plugins()
     gc.set_threshold(100_000)  # JAX makes many objects but few cycles; looking for them can take a tenth of a short run
     atexit.register(gc.freeze)  # otherwise Python spends time at exit looking for cycles in JAX's objects
     try:
@@ -176,6 +180,18 @@ def _warn_if_repeated(command: Any, argv: Sequence[str]) -> None:
     for flag in ("--set", "--runs", "--period") if isinstance(command, Plan) else ("--set", "--problem-set", "--drop"):
         if sum(word.partition("=")[0] == flag for word in argv) > 1:
             warnings.warn(f"{flag} is given twice, and only the last one counts", UserWarning, stacklevel=1)
+
+
+def _warn_of_two_plugins() -> None:
+    """Warn if two plugins compete for the GPU; JAX loads them in no fixed order."""
+    from importlib import metadata  # imported late, so that --help stays fast
+
+    if all(any(metadata.distributions(name=f"jax-cuda{version}-pjrt")) for version in (12, 13)):
+        warnings.warn(
+            "JAX's plugins for CUDA 12 and 13 are both installed, and either may get the GPU. Remove one of them, "
+            "e.g. with pip uninstall jax-cuda12-plugin jax-cuda12-pjrt",
+            stacklevel=1,
+        )
 
 
 def _refuse_large(command: Any) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import difflib
 import fnmatch
+import warnings
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -65,14 +66,14 @@ class Reproduce(Engine, Distributed):
 
     def execute(self) -> tuple[dict[str, Any], int]:
         """Print the answer; return the record, and status 0 unless a claim fails."""
+        import jax
+
         from elastic_jax._core import arguments, registry
 
         minutes = arguments.positive_real("--checkpoint-minutes", self.checkpoint_minutes)
         if self.status + self.dry_run + bool(self.only) > 1:
             raise ValueError("--status, --only and --dry-run exclude each other; give one of them")
         if self.status:  # leave the memory of the GPUs to the jobs
-            import jax
-
             jax.config.update("jax_platforms", "cpu")
 
         mesh = self.mesh()  # before an experiment is imported, which may start JAX
@@ -120,6 +121,14 @@ class Reproduce(Engine, Distributed):
 
             default = Path("runs") / f"{name}-{size}{settings.label(changes)}"
             folder = arguments.folder("--run-dir", self.run_dir or default)
+            if not self.status:
+                print(f"JAX has found {jax.device_count()} x {jax.devices()[0].device_kind}", flush=True)
+                if size == "paper" and jax.default_backend() == "cpu":
+                    warnings.warn(
+                        "size paper is meant for an accelerator, but JAX has found only the CPU. Check that this job "
+                        "sees its GPU or TPU and that JAX is installed for it, or use --size small",
+                        stacklevel=1,
+                    )
             with self.shared(folder) as run_dir, drawing.styled(self.style, self.font), options:
                 try:
                     result = module.main(config, size=size, run_dir=run_dir)

@@ -24,6 +24,7 @@ from elastic_jax._core import arguments, arrays, descriptions, layouts, limits, 
 from elastic_jax._core.tracing import or_usual_keys, traced_once
 from elastic_jax._engine import packing
 from elastic_jax._engine.jaxprs import selects_between_key_types
+from elastic_jax._io import files
 from elastic_jax._metrics import weighting
 from elastic_jax.base import Algorithm, Params, Problem, PyTree
 from elastic_jax.metrics import Metric, Running
@@ -50,7 +51,7 @@ from elastic_jax.run._start import (
     is_function,
 )
 from elastic_jax.run._storage import changes, model, run_folder, run_records
-from elastic_jax.run._storage.checkpointing import Checkpoints
+from elastic_jax.run._storage.checkpointing import Checkpoints, check_renaming
 from elastic_jax.run._storage.measurements import Binary, History, stored_labels
 from elastic_jax.run._storage.run_records import Records
 
@@ -548,6 +549,10 @@ def _open_run_folder(
         run_folder.opened(folder, short_record if options.scratch else records, mesh),
         Checkpoints(folder / run_folder.CHECKPOINTS, mesh=mesh) as checkpoints,
     ):
+        if processes.writes(mesh):
+            check_renaming(checkpoints.folder, None if options.scratch else options.num_steps)
+            if not options.scratch:  # an experiment warns once for all its runs
+                files.warn_of_local_locks(folder)
         yield checkpoints
 
 

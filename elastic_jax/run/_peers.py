@@ -14,7 +14,7 @@ from elastic_jax import processes
 from elastic_jax.run._results import Diverged, Interrupted
 
 NO_ANSWER = re.compile(r"gloo|nccl|barrier|coordination.service|connection (closed|reset)", re.IGNORECASE)
-"""Matches messages of JAX, XLA and orbax that mean that another process does not respond."""
+"""Matches messages of JAX, XLA and orbax that mean that communication has failed."""
 
 
 def holds_in_any_process(mesh: Mesh | None, condition: bool) -> bool:
@@ -44,8 +44,9 @@ def together(mesh: Mesh | None, folder: Path | None) -> Iterator[None]:
             raise
         advice = "Nothing was saved, since there is no run_dir"
         if folder is not None:
-            advice = f"Start all of them again with run_dir = {folder} to resume from the last checkpoint"
-        reason = str(error).partition("\n")[0][:200]
+            advice = f"Start all processes again with run_dir = {folder} to resume from the last checkpoint"
+        reason = " ".join(str(error).split())  # all of it, since NCCL's cause comes last
         raise processes.PeerLostError(
-            f"process {jax.process_index()} is aborting, since another process has ended. {advice} ({reason})"
+            f"process {jax.process_index()} is aborting, since communication failed ({reason}). If this does not name "
+            f"the cause, see whether another process has ended. {advice}"
         ) from error

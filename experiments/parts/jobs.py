@@ -11,8 +11,6 @@ in advance, and `--only` computes what it needs.
 
 import itertools
 import operator
-import os
-import re
 import shutil
 import tempfile
 import time
@@ -37,7 +35,6 @@ Value = TypeVar("Value")
 RUNNING = ".running"
 """Suffix of the folder with the lock and the checkpoints of an unfinished piece."""
 POLL_SECONDS = 1.0
-MOUNTS = Path("/proc/mounts")
 
 
 class Options(NamedTuple):
@@ -254,15 +251,4 @@ def warn_of_weak_locks(run_dir: Path) -> None:
             f"it until you delete its file lock.held, in this folder or in pieces/NAME{RUNNING}",
             stacklevel=2,
         )
-
-    # The deepest mount point above the folder is the one that holds it.
-    mounts = map(str.split, os.fsdecode(MOUNTS.read_bytes()).splitlines() if MOUNTS.exists() else ())
-    mount_flags = {mount[1]: mount[3] for mount in mounts if run_dir.resolve().is_relative_to(mount[1])}
-    if not mount_flags:
-        return
-    if flag := re.search(r"localflock|nolock|local_lock=(all|flock)", mount_flags[max(mount_flags, key=len)]):
-        warnings.warn(
-            f"the storage of {run_dir} is mounted with {flag[0]}, so it cannot lock files between machines; run all "
-            "jobs on one machine, or use other storage",
-            stacklevel=2,
-        )
+    files.warn_of_local_locks(run_dir)

@@ -220,7 +220,7 @@ def test_if_one_process_dies_the_other_ends_and_the_run_can_resume(tmp_path):
     else:
         assert status == 1
         last = output.strip().splitlines()[-1]
-        assert "process 0 is aborting, since another process has ended" in last
+        assert "process 0 is aborting, since communication failed" in last
         assert f"run_dir = {tmp_path / 'long'}" in last
     saved = max(int(path.name) for path in (tmp_path / "long" / "checkpoints").iterdir() if path.name.isdecimal())
     with pytest.warns(UserWarning, match="devices"):

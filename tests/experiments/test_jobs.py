@@ -272,8 +272,8 @@ def test_another_rate_reuses_the_loop_and_gives_the_run_of_that_rate(caplog):
 
 
 def test_storage_that_cannot_lock_is_named(tmp_path, monkeypatch):
-    monkeypatch.setattr(jobs, "MOUNTS", tmp_path / "mounts")
-    jobs.MOUNTS.write_text(f"server:/ / nfs rw,nolock 0 0\nserver:/a {tmp_path}/a nfs rw,local_lock=none 0 0\n")
+    monkeypatch.setattr(files, "MOUNTS", tmp_path / "mounts")
+    files.MOUNTS.write_text(f"server:/ / nfs rw,nolock 0 0\nserver:/a {tmp_path}/a nfs rw,local_lock=none 0 0\n")
     record.open_folder(tmp_path / "a", Config(), size="tiny")
     with pytest.warns(UserWarning, match="mounted with nolock"):
         record.open_folder(tmp_path / "b", Config(), size="tiny")

@@ -31,7 +31,7 @@ def begun(folder, config):
     return folder
 
 
-@pytest.mark.filterwarnings("ignore:.* and continues with it")
+@pytest.mark.filterwarnings("ignore:.* and continues with it", "ignore:size paper is meant for an accelerator")
 @pytest.mark.parametrize("commit", SIZES)
 def test_every_size_of_a_released_version_is_continued_or_shown(commit, tmp_path, capsys):
     shown = set()

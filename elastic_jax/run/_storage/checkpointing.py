@@ -167,7 +167,7 @@ class Checkpoints:
             yield
         except (ValueError, OSError) as error:  # TensorStore's error for a full disk is a ValueError
             silence_failed_futures()
-            reason = str(error).partition(" [os_error_code")[0].rpartition(": ")[2]
+            reason = getattr(error, "strerror", None) or str(error).partition(" [os_error_code")[0].rpartition(": ")[2]
             raise OSError(f"no checkpoint can be written to {self.folder}: {reason}") from error
 
     def steps(self) -> list[int]:
@@ -486,6 +486,32 @@ def _check_writable(folder: Path) -> None:
         Path(tempfile.mkdtemp(prefix=f"try{UNFINISHED}-", dir=folder)).rmdir()
     except OSError as error:
         raise OSError(f"no checkpoint can be written to {folder}: {error.strerror}") from error
+
+
+def check_renaming(folder: Path, last_step: int | None) -> None:
+    """Try to rename a folder with a file in it, as orbax does to complete a checkpoint.
+
+    Args:
+        folder: of the checkpoints.
+        last_step: the step that the run must save; None if it may end without saving.
+
+    Raises:
+        OSError: renaming fails, and that step is not saved yet. Other runs only warn.
+    """
+    trial = Path(tempfile.mkdtemp(UNFINISHED, dir=folder))
+    try:
+        (trial / "file").touch()
+        trial.rename(f"{trial}-renamed")
+    except OSError as error:
+        reason = (
+            f"the storage cannot rename a folder with files ({error.strerror}). With gcsfuse, use a bucket with a "
+            "hierarchical namespace, or mount it with --rename-dir-limit=200000; otherwise use other storage"
+        )
+        if last_step and _newest_step(folder) < last_step:
+            raise OSError(f"no checkpoint can be written to {folder}: {reason}") from error
+        warnings.warn(f"a run will fail if it has to save a checkpoint: {reason}", stacklevel=1)
+    finally:
+        clear_unfinished(folder)
 
 
 def _newest_step(folder: Path) -> int:

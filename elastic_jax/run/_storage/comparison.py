@@ -21,7 +21,9 @@ PROBE_TOLERANCE = 1e-4
 """Relative tolerance for recorded trial updates of optimisers, which depend on rounding."""
 _TRIAL = re.compile(r"\.trial(_of_\w+)?\[")
 """Matches the path of a recorded trial update."""
-_NEWER_ENTRIES = ("trial_of_steps", "trial_of_sizes", "program")
+_ROUNDED_TRIALS = {"trial", "trial_of_steps", "trial_of_sizes"}
+"""Trial updates in the default precision of the device."""
+_NEWER_ENTRIES = {"trial_of_steps", "trial_of_sizes", "trial_of_products", "program"}
 """Entries that the first records of optimisers do not have; they have only "trial"."""
 ROUNDING = 1e-14
 """Relative tolerance for numbers computed from the user's arguments, possibly on another machine."""
@@ -34,7 +36,7 @@ SOLVED_ROUNDING = 1e-7
 def differences(old: Any, new: Any, path: str = "", defaults: Any = None) -> Iterator[str]:
     """Yield the differences between two pieces of plain data as 'path: old -> new'.
 
-    Entries of `_NEWER_ENTRIES` that an old optimiser record does not have are not reported.
+    Of an optimiser's record, the `_ignored_entries` are not reported.
 
     Args:
         old: the stored record. A missing entry stands for its default, or for None.
@@ -45,8 +47,9 @@ def differences(old: Any, new: Any, path: str = "", defaults: Any = None) -> Ite
     """
     if isinstance(old, dict) and isinstance(new, dict):
         known_defaults = {**(defaults if isinstance(defaults, dict) else {}), **_constructor_defaults(new.get("part"))}
-        unrecorded = {name for name in _NEWER_ENTRIES if "trial" in old and name not in old}
-        for name in [*old, *(name for name in new if name not in old and name not in unrecorded)]:
+        for name in old | new:
+            if name in _ignored_entries(old, new):
+                continue
             where = f"{path}.{name}" if path else str(name)
             if name in old and name in new:
                 yield from differences(old[name], new[name], where, known_defaults.get(name))
@@ -62,6 +65,15 @@ def differences(old: Any, new: Any, path: str = "", defaults: Any = None) -> Ite
         yield from itertools.islice(item_differences, 1 if _TRIAL.search(f"{path}[") else None)
     elif not _is_same(old, new, path):
         yield f"{path}: {json.dumps(old)} -> {json.dumps(new)}"
+
+
+def _ignored_entries(old: dict[str, Any], new: dict[str, Any]) -> set[str]:
+    """Return what an optimiser's old record lacks, or what a better entry replaces."""
+    if "trial_of_steps" in old and old.get("program", "") == new.get("program"):
+        return _ROUNDED_TRIALS | _NEWER_ENTRIES
+    if "trial_of_products" in old:
+        return _ROUNDED_TRIALS if "trial_of_products" in new else {"trial_of_products"}
+    return _NEWER_ENTRIES - old.keys() if "trial" in old else set()
 
 
 def _is_same(old: Any, new: Any, path: str) -> bool:

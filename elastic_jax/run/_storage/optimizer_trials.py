@@ -4,6 +4,10 @@ An optimiser consists of two functions that do not show their numbers: `optax.ad
 So their traced operations are compared, see `changes.operations_checksum`. Checksums made with other versions of
 JAX or optax cannot be compared; then the updates for fixed gradients are. These are computed at many step counts, since
 learning rates may follow schedules, and for small and large gradients, since gradients may be clipped.
+
+GPUs and TPUs round the factors of matrix products. An optimiser with such products,
+like Muon, repeats its trials in full precision, so that they agree between devices.
+Those in the default precision are kept for the comparison with older records.
 """
 
 from functools import partial
@@ -33,8 +37,13 @@ def probe_optimizer(value: Any, *, params: Params) -> Any:
     with jax.numpy_dtype_promotion("standard"), jax.numpy_rank_promotion("allow"):
         if isinstance(value, optax.GradientTransformation):
             try:
-                responses = jit_fast_compile(partial(_trial_updates, value))(_small_params(params))
-                program = operations_checksum(partial(_first_update, value), pytrees.shapes(params))
+                trials = partial(jit_fast_compile(partial(_trial_updates, value)), _small_params(params))
+                checksum = partial(operations_checksum, partial(_first_update, value), pytrees.shapes(params))
+                responses = trials()
+                program = checksum()
+                with jax.default_matmul_precision("highest"):
+                    if checksum() != program:  # it has products that a device may round
+                        responses["trial_of_products"] = np.concatenate(jax.tree.leaves(trials()))
             except Exception as error:  # some optimisers need inputs that only a run has
                 return {"trial": type(error).__name__}
             return {name: np.asarray(response).tolist() for name, response in responses.items()} | {"program": program}

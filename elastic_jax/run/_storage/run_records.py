@@ -6,6 +6,7 @@ The hyper-parameters of an optax optimiser or schedule cannot be read back from 
 its operations with all their constants. It is compared if the versions of JAX, optax and this library are unchanged.
 Otherwise the optimiser's updates for fixed gradients are compared: `trial` and `trial_of_steps` for steps up to 10⁶,
 spaced by 26 %, and `trial_of_sizes` for small and large gradients.
+If it multiplies matrices, `trial_of_products` has all of these in full precision.
 """
 
 import inspect
