@@ -534,13 +534,17 @@ def _run_training(start: Callable[[], run.Result], prepared: Prepared) -> tuple[
     """Call `start`; return the result, and remarks on how the work was spread over the devices."""
     problem, algorithm, params, *_ = prepared
     mesh = prepared.start.keywords["mesh"]
-    # before training, since JAX falls back to the CPU if it cannot use the GPU
-    print(f"Training on {1 if mesh is None else mesh.size} x {jax.devices()[0].device_kind}", flush=True)
+    announce_devices(mesh)
     remarks = [_describe_layout(mesh, algorithm, params), _describe_strategy(problem, algorithm, params)]
     with ThreadPoolExecutor(1) as thread:
         if mesh is None:  # while the run compiles, which mostly takes one core
             thread.submit(supervised.compile_evaluation, problem, params)
         return start(), remarks
+
+
+def announce_devices(mesh: Mesh | None) -> None:
+    """Print the devices before training, since JAX falls back to the CPU if it cannot use the GPU."""
+    print(f"Training on {1 if mesh is None else mesh.size} x {jax.devices()[0].device_kind}", flush=True)
 
 
 def _describe_layout(mesh: Mesh | None, algorithm: Algorithm, params: Params) -> str:

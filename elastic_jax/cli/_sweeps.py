@@ -73,7 +73,9 @@ def sweep(flags: Sweep, *, has_table: bool = True) -> tuple[dict[str, Any], int]
         return plan_only([flags])
     variants, problem, tuning_problem = _prepare(flags)
 
-    layout = {"layout": _runs.layout_record(flags.mesh(flags.num_workers))}
+    mesh = flags.mesh(flags.num_workers)
+    _runs.announce_devices(mesh)
+    layout = {"layout": _runs.layout_record(mesh)}
     try:
         if len(variants) == 1:
             (variant,) = variants.values()
@@ -512,7 +514,8 @@ def _report_grid(
     else:
         print_line("every run has diverged; try smaller steps")
     print_line(
-        f"{len(labels)} points, {result.num_programs} compiled, {result.seconds:.1f} s; the results are in {run_dir}"
+        f"{units.as_count(len(labels), 'point')}, {result.num_programs} compiled, {result.seconds:.1f} s; "
+        f"the results are in {run_dir}"
     )
     return record
 
