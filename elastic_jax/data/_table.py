@@ -8,6 +8,7 @@ import unicodedata
 import warnings
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
@@ -76,11 +77,11 @@ def load_path(
     words, ranks = np.unique(np.array(list(table.words), object), return_inverse=True)
     workers = cells.pop(0) if owners else None
     if has_names:
+        _warn_of_misspellings(table, targets)
         targets = ranks[targets]
-        _warn_of_misspellings(path, words[np.unique(targets)])
     if owners and not owners[0].counts["number"]:
+        _warn_of_misspellings(table, workers)
         workers = ranks[workers]
-        _warn_of_misspellings(path, words[np.unique(workers)])
 
     # The row numbers are split first, since features are fitted on the training part.
     split = from_parts(
@@ -100,7 +101,7 @@ def load_path(
             print_line(f"  {column.heading}: the owner of each example")
         for name in drop:
             print_line(f"  {name}: left out, as asked")
-    inputs = _stack_features(path, features, cells, split.train_inputs if prepare else None)
+    inputs = _stack_features(table, features, cells, split.train_inputs if prepare else None)
     dataset = split._replace(
         train_inputs=inputs[split.train_inputs],
         test_inputs=inputs[split.test_inputs],
@@ -212,9 +213,10 @@ def _read(
 
 
 def _stack_features(
-    path: Path, features: list[Survey], cells: list[np.ndarray], train_rows: np.ndarray | None
+    table: Table, features: list[Survey], cells: list[np.ndarray], train_rows: np.ndarray | None
 ) -> np.ndarray:
     """Return float32[m, d]; with `train_rows`, prepare each column on them, and print how."""
+    path = table.path
     blocks = []
     for column, values in zip(features, cells, strict=True):
         if train_rows is None:
@@ -230,15 +232,20 @@ def _stack_features(
         print_line(f"  {column.heading or f'column {column.index + 1}'}: {action}")
         if block is not None:
             blocks.append(block)
+            if not _preparation.has_quantities(column):
+                _warn_of_misspellings(table, values)
     if not blocks:
         raise ValueError(f"{path} has no column left to predict from")
     return np.column_stack(blocks)
 
 
-def _warn_of_misspellings(path: Path, words: np.ndarray) -> None:
+def _warn_of_misspellings(table: Table, indices: Any) -> None:
+    words = list(table.words)
     first_spellings: dict[str, str] = {}
-    for word in words:
+    for word in sorted(words[index] for index in np.unique(indices) if index >= 0):
         first = first_spellings.setdefault(unicodedata.normalize("NFKC", word).casefold().strip(".*\0"), word)
         if first != word:
-            warnings.warn(f"{path}: {first!r} and {word!r} look alike, but count as different names", stacklevel=3)
+            warnings.warn(
+                f"{table.path}: {first!r} and {word!r} look alike, but count as different names", stacklevel=3
+            )
             return

@@ -64,6 +64,12 @@ def test_a_heading_tells_an_id_from_a_quantity_and_rare_categories_share_a_featu
     assert dataset.train_inputs.shape == (320, 1 + 50)
 
 
+def test_categories_that_look_alike_get_a_warning_only_within_a_column(load):
+    load("a,b,y\nYes,yes,0\nNo,no,1\n", prepare=True)
+    with pytest.warns(UserWarning, match="'Yes' and 'yes' look alike"):
+        load("a,y\nYes,0\nyes,1\n", prepare=True)
+
+
 def test_drop_leaves_out_any_column(load):
     text = "A,b,class,client,y\n,2,x,1,0\n3,4,z,2,1\n"
     dataset = load(text, drop=["a", "class", "client"])
