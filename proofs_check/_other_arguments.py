@@ -18,7 +18,7 @@ from elastic_jax._core.arguments import ObjectiveWarning
 from elastic_jax.base import Algorithm
 from proofs_check import cases, kinds, settings
 from proofs_check.cases import Case
-from proofs_check.settings import Setting
+from proofs_check.settings import Parts, Setting
 
 KIND = kinds.KINDS["gradients"]
 
@@ -89,7 +89,7 @@ VALUES: Mapping[str, Any] = {
 """{argument: value} for four workers. Flags are inverted instead."""
 
 _LEAVING = {"members": members.random(4, 2)}
-TOGETHER: Mapping[str, Mapping[str, Any]] = {
+TOGETHER: Parts = {
     "penalty": {"penalty": 1 / cases.STEP_SIZE, "step_size": None},
     "mean_over": {"compressor": compressors.top_k(0.25), "mean_over": "senders"},
     "first_group_exchange": {"first_exchange": 19, "first_group_exchange": 11},

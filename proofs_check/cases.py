@@ -67,7 +67,7 @@ def sizes(*, is_quick: bool) -> Iterator[None]:
         _is_quick.reset(token)
 
 
-def subset(applicable: Iterable[Any], *, number: int) -> Iterator[Any]:
+def subset(applicable: Iterable[Any], *, number: int = 1) -> Iterator[Any]:
     """Return all applicable settings, or `number` evenly spaced ones if `sizes(is_quick=True)` is active.
 
     The first settings are skipped then, because they are plain variants on which many bounds are zero.
@@ -112,6 +112,15 @@ class Case(NamedTuple):
     def believing(self, **constants: Any) -> Case:
         """Return the same runs with other constants of the problem."""
         return self._replace(constants=self.constants._replace(**constants))
+
+    def seeing(self, **arrays: Any) -> Case:
+        """Return the case with other arrays in its trajectory."""
+        return self._replace(trajectory=self.trajectory._replace(**arrays))
+
+    @property
+    def arguments(self) -> dict[str, Any]:
+        """What the algorithm has bound; see `declared`."""
+        return declared(self.algorithm)
 
     @property
     def optimum(self) -> np.ndarray | None:
@@ -200,12 +209,40 @@ def exact(
         yield from of_runs(setting.name, algorithm, {name: runs[name]() for name in names}, step_size)
 
 
+def first(name: str, applies_to: Callable[[Algorithm], bool] = lambda _: True) -> Case:
+    """Return the first case of `exact` on one objective."""
+    return next(exact((name,), applies_to=applies_to))
+
+
+def first_with_distances(name: str) -> Case:
+    """Return the first case of `exact` on one objective in which some view is not x_t."""
+    return next(case for case in exact((name,)) if case.trajectory.distances_sq.any())
+
+
 def of_runs(setting: str, algorithm: Algorithm, runs: Mapping[str, Trajectory], step_size: float) -> Iterator[Case]:
     """Yield the cases of one setting from its runs over all paths."""
     objectives = two_samples.objectives()
     for name, run in runs.items():
         text = f"{setting} on {name}, all {run.num_runs} paths"
         yield Case(text, algorithm, run, objectives[name].constants, step_size)
+
+
+def of_seeds(
+    setting: str,
+    algorithm: Algorithm,
+    problem: Problem,
+    num_steps: int,
+    num_seeds: int,
+    *,
+    step_size: float = STEP_SIZE,
+    has_own_schedules: bool = False,
+) -> Case:
+    """Run an algorithm with `trajectory.sampled`, and return the case; the number of seeds is added to `setting`."""
+    run = trajectories.sampled(
+        algorithm, problem, num_steps=num_steps, num_seeds=num_seeds, has_own_schedules=has_own_schedules
+    )
+    text = f"{setting}, {num_seeds} seeds{' and schedules' if has_own_schedules else ''}"
+    return Case(text, algorithm, run, problem.constants, step_size)
 
 
 def sampled(
@@ -230,11 +267,9 @@ def sampled(
     applicable = (
         setting for setting in settings.every() if bool(setting.arguments) != is_default and applies_to(built(setting))
     )
-    for setting in subset(applicable, number=1):
+    for setting in subset(applicable):
         for name in names:
-            algorithm, run = _sampled_run(setting, name, step_size, num_steps, num_seeds)
-            text = f"{setting.name} on {name}, {num_seeds} seeds"
-            yield Case(text, algorithm, run, sampled_problem(name).constants, step_size)
+            yield _sampled_case(setting, name, step_size, num_steps, num_seeds)
 
 
 def sampled_constants(name: str, *constants: str) -> tuple[float, ...]:
@@ -378,9 +413,9 @@ def _dropping_runs(
 
 
 @_stash.cache
-def _sampled_run(
+def _sampled_case(
     setting: settings.Setting, problem_name: str, step_size: float, num_steps: int, num_seeds: int
-) -> tuple[Algorithm, Trajectory]:
+) -> Case:
     problem = sampled_problem(problem_name)
     algorithm = settings.build(setting, problem.oracle, problem.num_workers, step_size)
-    return algorithm, trajectories.sampled(algorithm, problem, num_steps=num_steps, num_seeds=num_seeds)
+    return of_seeds(f"{setting.name} on {problem_name}", algorithm, problem, num_steps, num_seeds, step_size=step_size)

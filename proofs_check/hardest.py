@@ -2,7 +2,7 @@
 
 import functools
 import json
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +16,7 @@ from proofs_check import cases, kinds, settings
 from proofs_check.cases import Case
 from proofs_check.function_families import Member
 from proofs_check.kinds import KINDS
-from proofs_check.settings import Setting
+from proofs_check.settings import Parts, Setting
 
 FOUND = Path(__file__).parent / "worst_cases" / "bounds" / "found"
 """Folder with the instances of this package."""
@@ -37,7 +37,7 @@ def shrinking(lost: float) -> Compressor:
 
 _SHRUNK = {"compressor": shrinking(0.75), "error_feedback": True}
 
-PARTS: Mapping[str, Mapping[str, Any]] = {
+PARTS: Parts = {
     **settings.PARTS,
     "a delay of one, stand-ins": {"delays": delays.constant(1), "substitute": True},
     "shrunk messages with memory": _SHRUNK,
@@ -75,7 +75,7 @@ def stored(applies_to: Callable[[Algorithm], bool]) -> Iterator[Case]:
     by_name = {setting.name: setting for setting in tried()}
     by_path = {path: by_name.get(_load_instance(path)[0]["method"]) for path in sorted(FOUND.glob("*.npz"))}
     applicable = (path for path, setting in by_path.items() if setting and applies_to(cases.built(setting)))
-    yield from map(_run_saved_instance, cases.subset(applicable, number=1))
+    yield from map(_run_saved_instance, cases.subset(applicable))
 
 
 def as_case(kind: str, setting: str, step_size: float, variables: kinds.Variables, seed: int) -> Case:

@@ -7,7 +7,7 @@ import numpy as np
 from elastic_jax.base import Constants
 from proofs_check import statistics
 from proofs_check.record import Hypothesis
-from proofs_check.trajectory import Trajectory
+from proofs_check.trajectory import Trajectory, max_norm
 
 
 def is_oblivious(trajectory: Trajectory) -> Hypothesis:
@@ -28,10 +28,10 @@ def is_unbiased(trajectory: Trajectory) -> Hypothesis:
         run_means = noises.mean(axis=1)
         means = np.abs(run_means.mean(axis=0))
         allowed = statistics.band(means.size) * statistics.standard_error(run_means)
-        is_within_band = bool(np.all(means <= allowed + statistics.ROUNDING * np.abs(trajectory.grads).max()))
+        is_within_band = bool(np.all(means <= allowed + statistics.ROUNDING * max_norm(trajectory.grads)))
         return Hypothesis(name, is_within_band, "mean noise of every slot within its band")
-    worst = float(np.abs(given_past(noises)).max())
-    limit = statistics.ROUNDING * float(np.abs(trajectory.grads).max())
+    worst = max_norm(given_past(noises))
+    limit = statistics.ROUNDING * max_norm(trajectory.grads)
     return Hypothesis(name, worst <= limit, f"largest conditional mean of the noise {worst:.1e}")
 
 
@@ -53,9 +53,9 @@ def is_used(trajectory: Trajectory) -> np.ndarray:
 
 def is_plain(trajectory: Trajectory, step_size: float) -> Hypothesis:
     """Check that every gradient becomes the update -α G: plain SGD, no permanent losses, and nothing else moves x."""
-    residual = float(np.abs((trajectory.updates + step_size * trajectory.grads) * is_used(trajectory)).max())
-    limit = statistics.ROUNDING * max(step_size * float(np.abs(trajectory.grads).max()), trajectory.scale)
-    shift = float(np.abs(trajectory.shifts).max())
+    residual = max_norm((trajectory.updates + step_size * trajectory.grads) * is_used(trajectory))
+    limit = statistics.ROUNDING * max(step_size * max_norm(trajectory.grads), trajectory.scale)
+    shift = max_norm(trajectory.shifts)
     if residual <= limit < shift:
         return Hypothesis("nothing but gradients moves x", False, f"largest shift {shift:.1e}")
     return Hypothesis("updates are -α G", residual <= limit, f"largest difference {residual:.1e}")
@@ -65,7 +65,7 @@ def is_model(trajectory: Trajectory, step_size: float | np.ndarray) -> Hypothesi
     """Check x_{t+1} = x_t - α Σ_i w_i G_t^i, the update model of the theorems; α is a number or [T, 1]."""
     moves = np.diff(trajectory.params, axis=1)
     model = -step_size * np.einsum("stk,stkd->std", trajectory.weights, trajectory.grads)
-    residual = float(np.abs(moves - model).max())
+    residual = max_norm(moves - model)
     return Hypothesis(
         "x moves by -α Σ w G", residual <= statistics.ROUNDING * trajectory.scale, f"residual {residual:.1e}"
     )

@@ -38,7 +38,7 @@ def has_delays(algorithm: Algorithm) -> bool:
 
 def latest_arrive(case: Case) -> bool:
     """Return whether the run is so long that a delay of one step more than the longest would be detected."""
-    return case.trajectory.num_steps > int(cases.declared(case.algorithm)["max_delay"]) + 1
+    return case.trajectory.num_steps > int(case.arguments["max_delay"]) + 1
 
 
 def later(objective: str) -> Case:
@@ -90,7 +90,7 @@ def norm_factor(case: Case) -> float | None:
 
 
 def _compressor_factor(case: Case, factor: Callable[..., float | None]) -> float | None:
-    compressor = cases.declared(case.algorithm).get("compressor")
+    compressor = case.arguments.get("compressor")
     return None if compressor is None else factor(compressor, case.trajectory.params[0, 0])
 
 
@@ -119,7 +119,7 @@ def of(case: Case) -> np.ndarray:
 
     The indices are [run, t, i, s, j]. If the schedule is the same in all runs, there is a single row for all of them.
     """
-    declared = cases.declared(case.algorithm)
+    declared = case.arguments
     updates = case.trajectory.updates
     if can_crash(case.algorithm):
         return after_crashes(_replay_schedule(case, crashes.record, "crashes"), is_substituted=declared["substitute"])[
@@ -148,7 +148,7 @@ def delivered(case: Case) -> np.ndarray:
 def _replay_schedule(case: Case, record: Callable[..., np.ndarray], part: str) -> np.ndarray:
     """Return the draws of a declared part, whose schedule does not depend on the samples."""
     run = case.trajectory
-    model = cases.declared(case.algorithm)[part]
+    model = case.arguments[part]
     return _replay_schedule_cached(record, model, run.is_exact, run.num_steps, case.algorithm.num_workers)
 
 

@@ -20,13 +20,14 @@ import numpy as np
 from jax import Array
 
 from elastic_jax import mixings
+from elastic_jax._core import pytrees
 from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax._engine.xla import jit_fast_compile
-from elastic_jax.base import Algorithm, PyTree
+from elastic_jax.base import Algorithm
 from proofs_check import cases, claims, missing_messages, statistics, trajectory, watched
 from proofs_check.cases import Case
 from proofs_check.record import Hypothesis
-from proofs_check.trajectory import Trajectory
+from proofs_check.trajectory import Trajectory, max_norm
 
 
 class Mixed(NamedTuple):
@@ -154,7 +155,7 @@ def apart(values: Any) -> Any:
 def is_doubly_stochastic(case: Case) -> Hypothesis:
     """Check that rows and columns of all W_t sum to 1."""
     mixing = matrices(case)
-    worst = max(float(np.abs(mixing.sum(axis=axis) - 1).max()) for axis in (1, 2))
+    worst = max(max_norm(mixing.sum(axis=axis) - 1) for axis in (1, 2))
     return Hypothesis("doubly stochastic", worst <= statistics.ROUNDING, f"off by at most {worst:.1e}")
 
 
@@ -172,7 +173,7 @@ def without_grads(algorithm: Algorithm, start: np.ndarray, keys: Array, *, first
     fields: dict[str, Any] = {"local_params": worker_rows, "round_params": worker_rows, "num_steps": np.int32(first)}
     if len(start) > n:
         fields |= {"anchor_params": start[n], "auxiliary_params": start[n:]}
-    fields = {name: np.stack([value] * len(keys)) for name, value in fields.items()}
+    fields = pytrees.stack_on_host([fields] * len(keys))
     keys = jnp.concatenate([keys, keys[:, :1]], axis=1)
     run = watched.record("", still(algorithm), fields["local_params"][:, 0], keys, fields=fields).runs
     other_rows = (
@@ -183,9 +184,4 @@ def without_grads(algorithm: Algorithm, start: np.ndarray, keys: Array, *, first
 
 def still(algorithm: Algorithm) -> Algorithm:
     """Return the algorithm with all gradients replaced by zero."""
-    return algorithm._replace(step=partial(algorithm.step, oracle=_no_grads))
-
-
-def _no_grads(keys: Array, views: PyTree, data: PyTree, workers: Array) -> tuple[Array, PyTree]:
-    del keys, data
-    return jnp.zeros(workers.shape[0]), jax.tree.map(jnp.zeros_like, views)
+    return algorithm._replace(step=partial(algorithm.step, oracle=partial(watched.constant_grads, 0.0)))

@@ -46,6 +46,15 @@ class Taken:
         """Repeat the step from another state, or with other arguments."""
         return self._step(self._key, self.state if state is None else state, self._data, **others)
 
+    def ending_with(self, **fields: Any) -> Any:
+        """Return the state after the correct step, with these fields replaced."""
+        return self.new_state._replace(**fields)
+
+    def misreading(self, field: str, value: Any) -> tuple[Any, Info]:
+        """Repeat the step with a wrong value in a field of the state; the field itself ends up correct."""
+        new_state, info = self.again(self.state._replace(**{field: value}))
+        return new_state._replace(**{field: getattr(self.new_state, field)}), info
+
 
 P = ParamSpec("P")
 
@@ -59,12 +68,15 @@ def bug(change: Callable[Concatenate[Taken, P], Any]) -> Callable[Concatenate[Al
 
     @functools.wraps(change)
     def plant(algorithm: Algorithm, *args: P.args, **kwargs: P.kwargs) -> Algorithm:
-        def of_step(step: Taken) -> Any:
-            return change(step, *args, **kwargs)
+        def wrong_step(key: Array, state: Any, data: PyTree, **bound: Any) -> tuple[Any, Info]:
+            step = Taken(key, state, data, partial(algorithm.step, oracle=bound["oracle"]), bound)
+            changed = change(step, *args, **kwargs)
+            # a state is a named tuple, so only the exact type tells it from a pair (state, info)
+            return changed if type(changed) is tuple else (changed, step.info)
 
         # bound again, so that they stay declared; if the oracle is replaced, the correct step uses the replacement too
         keywords = algorithm.step.keywords  # type: ignore[attr-defined]
-        return algorithm._replace(step=partial(_changed, change=of_step, right=algorithm.step, **keywords))
+        return algorithm._replace(step=partial(wrong_step, **keywords))
 
     return plant
 
@@ -109,38 +121,37 @@ def undeclared_prediction(algorithm: Algorithm) -> Algorithm:
     )
 
 
-def flipped_memories(algorithm: Algorithm) -> Algorithm:
-    """Flip the sign of what error feedback keeps in memories."""
-    return scaled(algorithm, field="memories", factor=-1.0)
+@bug
+def scaled_grads(step: Taken, *, factor: float) -> Any:
+    """Multiply the gradients of the oracle by `factor`."""
+
+    def oracle(*arguments: Any) -> tuple[Array, PyTree]:
+        losses, grads = step.bound["oracle"](*arguments)
+        return losses, stacked.scale(factor, grads)
+
+    return step.again(oracle=oracle)
 
 
-def scaled_local_params(algorithm: Algorithm, *, factor: float) -> Algorithm:
-    """Average the workers' parameters with weights that sum to `factor`."""
-    return scaled(algorithm, field="local_params", factor=factor)
+uphill = partial(scaled_grads, factor=-1.0)
+"""Apply gradients with the wrong sign."""
 
 
 @bug
-def uphill(step: Taken) -> Any:
-    """Apply gradients with the wrong sign."""
-    return with_oracle(step, _uphill)
-
-
-def with_oracle(step: Taken, wrong: Callable[..., tuple[Array, PyTree]]) -> tuple[Any, Info]:
-    """Repeat the step with `wrong(keys, views, data, workers, right=)` instead of the oracle."""
-    return step.again(oracle=partial(wrong, right=step.bound["oracle"]))
-
-
-def _uphill(
-    keys: Array, views: PyTree, data: PyTree, workers: Array, *, right: Callable[..., Any]
-) -> tuple[Array, PyTree]:
-    losses, grads = right(keys, views, data, workers)
-    return losses, stacked.scale(-1.0, grads)
+def with_arguments(step: Taken, **wrong: Any) -> Any:
+    """Take every step with other arguments than are declared."""
+    return step.again(**wrong)
 
 
 @bug
 def scaled(step: Taken, *, field: str, factor: float) -> Any:
     """Scale a field of the state in every step."""
-    return step.new_state._replace(**{field: stacked.scale(factor, getattr(step.new_state, field))})
+    return step.ending_with(**{field: stacked.scale(factor, getattr(step.new_state, field))})
+
+
+flipped_memories = partial(scaled, field="memories", factor=-1.0)
+"""Store the memories of error feedback with the wrong sign."""
+scaled_local_params = partial(scaled, field="local_params")
+"""Multiply the workers' own parameters by `factor` after each step."""
 
 
 def dropping_sgd(
@@ -211,18 +222,4 @@ def _dropping_step(
 
 def _bind_undeclared(function: Callable[..., Any], **keywords: Any) -> Callable[..., Any]:
     """Bind arguments of a function of an algorithm, without declaring them."""
-    return partial(_as_given, function=partial(function, **keywords))
-
-
-def _as_given(*positional: Any, function: Callable[..., Any]) -> Any:
-    """Call `function`. Its keywords stay hidden, because declared arguments are read from bound keywords."""
-    return function(*positional)
-
-
-def _changed(
-    key: Array, state: Any, data: PyTree, *, change: Callable[..., Any], right: Callable[..., Any], **bound: Any
-) -> tuple[Any, Info]:
-    step = Taken(key, state, data, partial(right, oracle=bound["oracle"]), bound)
-    changed = change(step)
-    # a state is a named tuple, so only the exact type tells it from a pair (state, info)
-    return changed if type(changed) is tuple else (changed, step.info)
+    return partial(lambda *positional: function(*positional, **keywords))

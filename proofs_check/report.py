@@ -248,12 +248,11 @@ def as_data(outcomes: Sequence[Outcome], *, seconds: float) -> dict[str, Any]:
     }
 
 
-def table(checks: Sequence[Check], *, is_full: bool = False, is_recorded: bool = False) -> Table:
+def table(checks: Sequence[Check], *, is_recorded: bool = False) -> Table:
     """Return a table with one row per form of a statement, or per record. Its caption explains how to read it.
 
     Args:
         checks: what `prove` returned.
-        is_full: one row per setting as well.
         is_recorded: the checks are about one recorded run; skipped ones are listed with the reason.
     """
     new_table = functools.partial(Table, title="Statements of the theory, measured", caption_justify="left")
@@ -270,8 +269,8 @@ def table(checks: Sequence[Check], *, is_full: bool = False, is_recorded: bool =
     output = new_table(*headings, caption=CAPTION)
     groups: dict[tuple[str, ...], list[Check]] = {}
     for check in checks:
-        groups.setdefault((check.id, check.name, check.kind, check.setting if is_full else ""), []).append(check)
-    for (id, name, kind, _), members in sorted(groups.items(), key=lambda group: not is_violated(group[1])):
+        groups.setdefault((check.id, check.name, check.kind), []).append(check)
+    for (id, name, kind), members in sorted(groups.items(), key=lambda group: not is_violated(group[1])):
         output.add_row(
             listing.named(id), listing.form(id, name), KINDS[kind], *map(terms.display_text, _summary_cells(members))
         )

@@ -40,6 +40,13 @@ def run(closed: Any, arguments: Sequence[Any], rule: Rule, *, enters_loops: bool
     return jaxprs.walk(closed, arguments, evaluate_equation)
 
 
+def call(function: Callable[..., Any], rule: Rule, *arguments: Any, enters_loops: bool = True) -> Any:
+    """Return `function(*arguments)` with `rule` for each operation; see `run`."""
+    program, shapes = jax.make_jaxpr(function, return_shape=True)(*arguments)
+    results = run(program, jax.tree.leaves(arguments), rule, enters_loops=enters_loops)
+    return jax.tree.unflatten(jax.tree.structure(shapes), results)
+
+
 def _rewrite_scan(equation: JaxprEqn, operands: list[Any], rule: Rule) -> list[Any]:
     constants, first, inputs = (operands[part] for part in parts_of_scan(equation))
 
@@ -63,11 +70,7 @@ def with_finite_derivatives(function: Callable[..., Any]) -> Callable[..., Any]:
             operands = [_finite_cotangent(jnp.broadcast_to(operand, result.shape)) for operand in operands]
         return bind(equation, operands)
 
-    def call(*arguments: Any) -> Any:
-        program, shapes = jax.make_jaxpr(function, return_shape=True)(*arguments)
-        return jax.tree.unflatten(jax.tree.structure(shapes), run(program, jax.tree.leaves(arguments), rule))
-
-    return call
+    return partial(call, function, rule)
 
 
 @jax.custom_vjp

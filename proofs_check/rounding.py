@@ -63,7 +63,7 @@ def shaken(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _level_of_result(equation: JaxprEqn, levels: list[Any]) -> Any:
-    highest = max((int(np.max(level, initial=0)) for level in levels), default=_EXACT)
+    highest = max(map(traced.max_level, levels), default=_EXACT)
     result: Any = equation.outvars[0].aval
     if highest == _VARIABLE:
         return _VARIABLE

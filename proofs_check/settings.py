@@ -18,6 +18,10 @@ from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax.base import Algorithm, Oracle
 from elastic_jax.laws.cases import Case
 
+Parts = Mapping[str, Mapping[str, Any]]
+"""Arguments of `build`, by a label."""
+
+
 _TOP_K = {"compressor": compressors.top_k(0.25)}
 _MEMORY = {**_TOP_K, "error_feedback": True}
 
@@ -29,7 +33,7 @@ def _uneven(num_workers: int) -> shares.Shares:
     return shares.from_networkx(ring)
 
 
-PARTS: Mapping[str, Mapping[str, Any]] = {
+PARTS: Parts = {
     "top-k with memory": _MEMORY,
     "a constant delay": {"delays": delays.constant(2)},
     "delays out of order": {"delays": delays.alternating(2), "fifo": False},
@@ -112,6 +116,11 @@ def builds(*arguments: str) -> Iterator[tuple[str, Callable[..., Algorithm]]]:
             yield name, module.build
 
 
+def builds_with_field(field: str) -> dict[str, Callable[..., Algorithm]]:
+    """Return `build` of each variant whose `State` has this field, by its name."""
+    return {name: module.build for name, module in variants().items() if field in module.State._fields}
+
+
 @contextmanager
 def only(what: str | None) -> Iterator[str]:
     """Test statements on a single variant within this context, registered or not; on all registered ones for None.
@@ -133,7 +142,7 @@ def only(what: str | None) -> Iterator[str]:
         _only.reset(token)
 
 
-def every(parts: Mapping[str, Mapping[str, Any]] = PARTS) -> list[Setting]:
+def every(parts: Parts = PARTS) -> list[Setting]:
     """Return every variant on its defaults, followed by the same variant with each of `parts` that it takes."""
     variant_settings = []
     for name, module in variants().items():

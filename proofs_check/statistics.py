@@ -19,6 +19,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
+from numpy.typing import ArrayLike
 
 ROUNDING = 1e-10
 """Allowed rounding error of a float64 result, relative to the largest number that it was computed from."""
@@ -187,8 +188,8 @@ def _mean_magnitudes(left: np.ndarray, right: np.ndarray) -> np.ndarray:
 
 @np.errstate(all="ignore")
 def at_most(
-    measured: np.ndarray,
-    claimed: np.ndarray | float,
+    measured: ArrayLike,
+    claimed: ArrayLike,
     *,
     is_exact: bool,
     scale: float = 0.0,
@@ -240,7 +241,7 @@ def ratios_of(measured: np.ndarray, claimed: np.ndarray) -> np.ndarray:
 
 
 def equal(
-    left: np.ndarray, right: np.ndarray, *, scale: float = 0.0, axes: Sequence[str] = ("s", "t", "i")
+    left: ArrayLike, right: ArrayLike, *, scale: float = 0.0, axes: Sequence[str] = ("s", "t", "i")
 ) -> Comparison:
     """Test left == right up to rounding, in every run and at every place, without statistics.
 

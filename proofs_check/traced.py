@@ -82,7 +82,7 @@ def _trace_levels(
 ) -> Any:
     program, shapes = jax.make_jaxpr(function, return_shape=True)(*arguments)
     inputs = [level for tree, level in zip(arguments, levels, strict=True) for _ in jax.tree.leaves(tree)]
-    return jax.tree.unflatten(jax.tree.structure(shapes), list(map(_max_level, walk(program, inputs, reading, {}))))
+    return jax.tree.unflatten(jax.tree.structure(shapes), list(map(max_level, walk(program, inputs, reading, {}))))
 
 
 def _degree_rule(equation: JaxprEqn, levels: list[Levels]) -> Levels:
@@ -143,7 +143,7 @@ def walk(closed: Any, inputs: Sequence[Levels], reading: Reading, seen: dict[Any
     known: dict[Any, Levels] = {}
     rule = partial(_propagate_levels, reading=reading, seen=seen)
     results = jaxprs.walk(closed, inputs, rule, constant=reading.of_constant, known=known)
-    seen.update({variable: max(_max_level(level), seen.get(variable, 0)) for variable, level in known.items()})
+    seen.update({variable: max(max_level(level), seen.get(variable, 0)) for variable, level in known.items()})
     return results
 
 
@@ -157,7 +157,7 @@ def _propagate_levels(
         return _propagate_through_scan(equation, levels, reading, seen)
     if name == "cond":
         branches = [walk(branch, levels[1:], reading, seen) for branch in equation.params["branches"]]
-        predicate_level = reading.of_result(equation, [levels[0]]) if _max_level(levels[0]) else 0
+        predicate_level = reading.of_result(equation, [levels[0]]) if max_level(levels[0]) else 0
         return [_entrywise_max([predicate_level, *outputs]) for outputs in zip(*branches, strict=True)]
     if name in _MOVES:
         if not any(map(np.ndim, levels)) and len(set(map(int, levels))) == 1:
@@ -168,7 +168,7 @@ def _propagate_levels(
         return _MOVES[name](full_levels, **equation.params)
     if name == "reduce_sum" and np.ndim(levels[0]):
         return [np.broadcast_to(levels[0], _shape(equation.invars[0])).max(equation.params["axes"], initial=0)]
-    result = reading.of_result(equation, levels if name in ENTRYWISE else list(map(_max_level, levels)))
+    result = reading.of_result(equation, levels if name in ENTRYWISE else list(map(max_level, levels)))
     return [result] * len(equation.outvars)
 
 
@@ -214,7 +214,8 @@ def _entrywise_max(levels: Sequence[Levels]) -> Levels:
     return reduce(np.maximum, levels, 0)
 
 
-def _max_level(levels: Levels) -> int:
+def max_level(levels: Levels) -> int:
+    """Return the highest level of any entry."""
     return int(np.max(levels, initial=0))
 
 

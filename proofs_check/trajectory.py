@@ -8,7 +8,7 @@ samples] that `base.split_key` takes: the schedule is one for all runs and indep
 
 import functools
 import itertools
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -16,6 +16,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
+from numpy.typing import ArrayLike
 
 from elastic_jax import base, stacked
 from elastic_jax._core import arrays, pytrees
@@ -86,8 +87,7 @@ class Trajectory(NamedTuple):
     @property
     def is_each_once(self) -> bool:
         """Whether no worker computes two gradients in a step."""
-        ordered = np.sort(self.workers, axis=-1)
-        return not np.any((ordered[..., 1:] == ordered[..., :-1]) & (ordered[..., 1:] >= 0))
+        return has_each_once(self.workers)
 
     @property
     def num_runs(self) -> int:
@@ -114,21 +114,41 @@ class Trajectory(NamedTuple):
         """float64[S, T, k, d]. G_t^i - ∇f(v_t^i)."""
         return self.grads - self.view_slopes
 
-    def generated(self, step_size: float) -> np.ndarray:
-        """float64[S, T + 1, d]. x_0 - α Σ_{s<t} Σ_i w_s^i G_s^i: x_t as the theory defines it."""
-        moves = -step_size * np.einsum("stk,stkd->std", self.weights, self.grads)
-        start = self.params[:, :1]
-        return np.concatenate([start, start + np.cumsum(moves, axis=1)], axis=1)
-
     @property
     def scale(self) -> float:
         """The largest entry of any parameter or view; rounding errors are relative to it."""
-        return float(max(np.abs(self.params).max(), np.abs(self.views).max()))
+        return max(max_norm(self.params), max_norm(self.views))
 
 
 def norms_sq(vectors: np.ndarray) -> np.ndarray:
     """‖·‖² over the last axis."""
     return np.einsum("...d,...d->...", vectors, vectors)
+
+
+def norms(vectors: ArrayLike) -> np.ndarray:
+    """Return the Euclidean norms along the last axis."""
+    return np.linalg.norm(vectors, axis=-1)
+
+
+def norm(vector: ArrayLike) -> float:
+    """Return the Euclidean norm of all entries."""
+    return float(np.linalg.norm(vector))
+
+
+def sum_of_squares(vectors: Any) -> Any:
+    """Return the sums of squares along the last axis, in NumPy or in JAX."""
+    return (vectors**2).sum(axis=-1)
+
+
+def max_norm(values: ArrayLike) -> float:
+    """Return the largest magnitude of any entry."""
+    return float(np.abs(values).max())
+
+
+def has_each_once(workers: np.ndarray) -> bool:
+    """Return True if no worker is in two slots of a step; `workers` is [..., k], with -1 in unused slots."""
+    ordered = np.sort(workers)
+    return not np.any((np.diff(ordered) == 0) & (ordered[..., 1:] >= 0))
 
 
 def every_path(
@@ -155,7 +175,7 @@ def every_path(
         num_steps = max_tosses // coins_per_step
         coins = all_coins(num_steps, coins_per_step, algorithm.num_workers)
 
-        key_schedule, key_samples = run_key(0, is_exact=True)
+        key_schedule, key_samples = run_key(is_exact=True)
         keys = step_keys(key_schedule, key_samples[None], num_steps=num_steps)[0]
         seen = jax.device_get(_roll_paths(keys, starts, coefficients, coins, algorithm=algorithm))
 
@@ -189,14 +209,11 @@ def sampled(
     """
     _clear_caches_periodically()
     with float64_on_cpu():
-        key_schedule, key_samples = run_key(seed, is_exact=False)
         key_params = _root_keys(seed, is_exact=False)[2]
-        if has_own_schedules:
-            key_schedule = split_key(key_schedule, number=num_seeds)
         params = _to_float64(problem.init(key_params))
         data = _to_float64(problem.data)
 
-        keys = step_keys(key_schedule, split_key(key_samples, number=num_seeds), num_steps=num_steps)
+        keys = keys_of_runs(run_key(seed, is_exact=False), num_seeds, num_steps, has_own_schedules=has_own_schedules)
         roll_seeds = _roll_few_steps if num_steps * num_seeds <= FEW_STEPS else _roll_many_steps
         seen = roll_seeds(keys, params, data, algorithm=algorithm)
 
@@ -233,6 +250,19 @@ def _root_keys(seed: int, *, is_exact: bool) -> Array:
 def split_key(key: Array, *, number: int) -> Array:
     """Split a key into key[number]. One compiled program is faster than compiling each key operation separately."""
     return jax.random.split(key, number)
+
+
+def for_each_key(
+    function: Callable[..., Any], number: int, *shared: Any, rows: Sequence[Any] = (), seed: int = 0
+) -> Any:
+    """Return `function(key, *row, *shared)` for `number` random keys, computed in float64 and stacked on the host.
+
+    Each array of `rows` has a row for each key.
+    """
+    axes = [0] * (1 + len(rows)) + [None] * len(shared)
+    with float64_on_cpu():
+        keys = split_key(quick_key(seed), number=number)
+        return jax.device_get(jit_fast_compile(jax.vmap(function, axes))(keys, *rows, *shared))
 
 
 class Seen(NamedTuple):
@@ -317,6 +347,13 @@ def step_keys(key_schedule: Array, keys_samples: Array, *, num_steps: int) -> Ar
     return jax.vmap(over_steps, (0, None))(pairs, jnp.arange(num_steps + 1, dtype=jnp.int32))
 
 
+def keys_of_runs(key: Array, num_runs: int, num_steps: int, *, has_own_schedules: bool) -> Array:
+    """Return `step_keys` of runs with different samples, from a `run_key`."""
+    with float64_on_cpu():
+        schedules, samples = (split_key(part, number=num_runs) for part in key)
+        return step_keys(schedules if has_own_schedules else key[0], samples, num_steps=num_steps)
+
+
 def all_coins(num_steps: int, coins_per_step: int, num_workers: int) -> Array:
     """Return all coin sequences, float64[2^(T c), T, n] in {-1, +1}; if c = 1, all workers share one coin."""
     num_tosses = num_steps * coins_per_step
@@ -358,7 +395,7 @@ def num_active(algorithm: Algorithm, num_layers: int = 1) -> int:
 def _evaluate_paths(points: Array, coefficients: two_samples.Coefficients) -> tuple[Array, Array]:
     """Return f and ∇f of each objective at its points: [O, N, d] -> [O, N], [O, N, d]."""
     value_and_grad = jax.value_and_grad(two_samples.objective)
-    return jax.vmap(jax.vmap(value_and_grad, (0, None)), (0, 0))(points, coefficients)
+    return jax.vmap(jax.vmap(value_and_grad, (0, None)))(points, coefficients)
 
 
 def evaluated(points: PyTree, data: PyTree, *, objective: Any) -> tuple[np.ndarray, np.ndarray]:
@@ -370,8 +407,8 @@ def evaluated(points: PyTree, data: PyTree, *, objective: Any) -> tuple[np.ndarr
         jax.device_get(_evaluate_block(pytrees.take(padded, slice(start, start + BLOCK)), data, objective))
         for start in range(0, num_points, BLOCK)
     ]
-    values, slopes = (np.concatenate(columns)[:num_points] for columns in zip(*blocks, strict=True))
-    return values, slopes
+    values, slopes = pytrees.concatenate_on_host(blocks)
+    return values[:num_points], slopes[:num_points]
 
 
 # optimised even if other programs are not, because it runs at tens of thousands of points

@@ -80,6 +80,27 @@ def repeated(data: PyTree, keys: Array) -> PyTree:
     return jax.tree.map(lambda leaf: np.broadcast_to(leaf, (*leading_shape, *np.shape(leaf))), data)
 
 
+def given_grads(keys: Array, views: PyTree, data: PyTree, workers: Array) -> tuple[Array, PyTree]:
+    """An oracle whose gradients are the workers' rows of `data`, at any view."""
+    del keys, views
+    return jnp.zeros(len(workers)), pytrees.take(data, workers)
+
+
+def normal_rows(keys: Array, views: Array) -> Array:
+    """Return standard normal numbers like `views`, a row from each key."""
+    return jax.vmap(partial(jax.random.normal, shape=views.shape[1:], dtype=views.dtype))(keys)
+
+
+def constant_grads(value: float, keys: Array, views: PyTree, data: PyTree, workers: Array) -> tuple[Array, PyTree]:
+    """With `value` bound, an oracle whose gradients have it in every entry."""
+    del keys, data
+    return jnp.zeros(len(workers)), jax.tree.map(lambda leaf: jnp.full_like(leaf, value), views)
+
+
+counting_grads = partial(constant_grads, -1.0)
+"""An oracle with which x counts the updates, if the step size is 1."""
+
+
 def unchanged(algorithm: Algorithm) -> Algorithm:
     """Return the algorithm without a bug."""
     return algorithm

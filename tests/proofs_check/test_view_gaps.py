@@ -147,7 +147,9 @@ def test_mass_is_accounted_for_where_messages_are_late_and_partly_unsent(late_an
         run = run._replace(**{wrong: 0.9 * getattr(run, wrong)})
     with claims.as_numpy():
         found = conserved_mass.messages(claims.Run(lambda name: jnp.asarray(getattr(run, name)[0])))
-    difference = np.abs(run.generated(step_size)[0, :-1, None] - found).max()
+    moves = -step_size * np.einsum("tk,tkd->td", run.weights[0], run.grads[0])
+    generated = run.params[0, 0] + np.cumsum(moves, axis=0) - moves
+    difference = np.abs(generated[:, None] - found).max()
     assert difference < 1e-14 if wrong is None else difference > 1e-3
 
 
