@@ -50,16 +50,14 @@ class _Numbers:
         runs.check_name(name, self._statement)
         if name in runs.ARRAYS or hasattr(runs.Run, name):
             raise AttributeError(f"run.{name} depends on the run; assume(run) can read constants and arguments")
-        if self._known.get(name) is None:
-            raise claims.UnknownError(name)
-        return self._known[name]
+        return runs.require_known(name, self._known.get(name))
 
 
 def missing_value(unknown: claims.UnknownError, statement: Statement) -> Hypothesis:
     """Return the hypothesis that fails because a side reads a value that a run does not have."""
     reason = f"the method does not have run.{unknown}"
-    if str(unknown) == "optimum" and statement.constants.smoothness and statement.constants.strong_convexity is None:
+    if str(unknown) == "optimum" and statement.constants.smoothness and not statement.is_convex:
         reason = "x* is known for convex f only, which CONSTANTS defines by strong_convexity=0.0 or more"
-    elif str(unknown) in ("values", "slopes", "optimum") and statement.constants.smoothness is None:
+    elif str(unknown) in ("values", "slopes", "optimum") and not statement.has_function:
         reason = f"run.{unknown} needs a function, which CONSTANTS defines by its smoothness"
     return Hypothesis("known", False, reason)

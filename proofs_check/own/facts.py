@@ -24,7 +24,7 @@ def is_one_sided(statement: Statement, method: Method) -> bool:
 
     Not with a second moment of functions, since a sample does not show that a problem keeps to it.
     """
-    if statement.constants.smoothness is not None and statement.constants.grad_second_moment is not None:
+    if statement.has_function and statement.constants.grad_second_moment is not None:
         return False
     paths = evaluation.paths_of(statement, method)
     with claims.as_numpy():

@@ -19,6 +19,7 @@ from proofs_check.function_families import (
     oracle as oracle,
     stacked_rows as stacked_rows,
 )
+from proofs_check.trajectory import sum_of_squares
 
 DIM = 4
 """d, the number of parameters, of a statement without DIMENSION."""
@@ -144,7 +145,7 @@ def ridges(
     scales = jnp.ones(len(raw_directions)) if scales is None else scales
     c = 0.0 if convexity is None else convexity
     centered = raw_tilts - jnp.mean(raw_tilts, axis=0)
-    spread_sq = jnp.mean(jnp.sum(centered**2, axis=1))
+    spread_sq = jnp.mean(sum_of_squares(centered))
     tilts = centered * jnp.sqrt(heterogeneity) / jnp.sqrt(jnp.where(spread_sq > 0, spread_sq, 1.0))
 
     if convexity is None:

@@ -10,6 +10,7 @@ from proofs_check import claims
 from proofs_check.own import functions
 from proofs_check.own.functions import KNOTS, Family, Member
 from proofs_check.own.statements import Statement
+from proofs_check.trajectory import norm, sum_of_squares
 
 MOST_DIRECTIONS = 16
 """The largest d in which a function has a ridge direction for each parameter, and noise that depends on x."""
@@ -26,7 +27,7 @@ NUM_KINDS = 4
 
 def family(statement: Statement) -> Family:
     """Return the family that covers the class of a statement."""
-    return functions.GRADIENTS if statement.constants.smoothness is None else functions.RIDGES
+    return functions.RIDGES if statement.has_function else functions.GRADIENTS
 
 
 def random(statement: Statement, num_steps: int, number: int, *, seed: int = 0) -> Member:
@@ -52,7 +53,7 @@ def raw(statement: Statement, num_steps: int, generator: np.random.Generator, ki
     d = statement.dim
     constants = statement.constants
     direction = generator.standard_normal(d)
-    direction /= np.linalg.norm(direction)
+    direction /= norm(direction)
     drive = max(constants.grad_variance or 0.0, heterogeneity(statement) or 0.0)
     # near the optimum a bound has to hold without the term of the start, if something drives x_t away from it
     start = direction * 10 ** generator.uniform(-3 if drive and kind % 8 == 0 else -1, 1)
@@ -83,7 +84,7 @@ def raw(statement: Statement, num_steps: int, generator: np.random.Generator, ki
         elif kind % 4 == 1:
             first = generator.integers(3, num_heights // 2)
             heights[0, first::2] = -1.0
-            log_scales[0] = np.log(np.linalg.norm(start) / generator.uniform(first, num_heights))
+            log_scales[0] = np.log(norm(start) / generator.uniform(first, num_heights))
 
     usual_sq = (drive or constants.grad_second_moment or constants.smoothness) / constants.smoothness  # of √L x_0
     return {
@@ -112,7 +113,7 @@ def unusual(
     d = statement.dim
     vector = _draw_unit_vector(d, generator)
     log_size = decades * np.log(10)
-    free["start"] = np.linalg.norm(free["start"]) * (_draw_unit_vector(d, generator) if kind % 4 == 3 else vector)
+    free["start"] = norm(free["start"]) * (_draw_unit_vector(d, generator) if kind % 4 == 3 else vector)
     if "gradients" in free:
         pattern = np.outer(_draw_unit_vector(num_steps, generator), _draw_unit_vector(n, generator))[..., None]
         pattern = np.ones_like(pattern) if kind % 4 < 2 else pattern / np.abs(pattern).max()
@@ -148,7 +149,7 @@ def _draw_unit_vector(size: int, generator: np.random.Generator) -> np.ndarray:
     )
     # ties and zeros are broken, since rounding could break them either way
     vector = shapes[generator.integers(len(shapes))] + 1e-5 * generator.standard_normal(size)
-    return vector / np.linalg.norm(vector)
+    return vector / norm(vector)
 
 
 def heterogeneity(statement: Statement) -> float | None:
@@ -185,7 +186,7 @@ def constrained(statement: Statement, variables: dict[str, Any]) -> Member:
         convexity=None
         if c is None
         else min_curvature + (max_curvature - min_curvature) * jnp.clip(free["roundness"], 0.0, 1 - 1e-6),
-        heterogeneity=L * size**2 * jnp.mean(jnp.sum(free["tilts"] ** 2, axis=1)) if limit is None else limit,
+        heterogeneity=L * size**2 * jnp.mean(sum_of_squares(free["tilts"])) if limit is None else limit,
         scales=size * jnp.exp(free["log_scales"]),
     )
 
@@ -201,5 +202,5 @@ def constrained(statement: Statement, variables: dict[str, Any]) -> Member:
 
     workers = jnp.arange(statement.num_workers)
     slopes = functions.of_workers(functions.RIDGES, member, jnp.tile(member.start, (len(workers), 1)), workers)[1]
-    largest = jnp.sqrt(jnp.max(jnp.sum(slopes**2, axis=1)) + 1e-300)
+    largest = jnp.sqrt(jnp.max(sum_of_squares(slopes)) + 1e-300)
     return functions.scaled(member, jnp.minimum(1.0, (moment - variance) ** 0.5 / largest))._replace(noise=noise)

@@ -41,18 +41,14 @@ def joined(ridges: Member, objectives: Member) -> Member:
     num_objectives = len(objectives.start)
 
     # every member has a function of each family; the unused one is a copy of that family's first
-    padded_ridges = jax.tree.map(
-        lambda leaf: np.concatenate([leaf, np.repeat(leaf[:1], num_objectives, axis=0)]), ridges.function
-    )
-    padded_objectives = jax.tree.map(
-        lambda leaf: np.concatenate([np.repeat(leaf[:1], num_ridges, axis=0), leaf]), objectives.function
-    )
+    padded_ridges = pytrees.take(ridges.function, np.pad(range(num_ridges), (0, num_objectives)))
+    padded_objectives = pytrees.take(objectives.function, np.pad(range(num_objectives), (num_ridges, 0)))
 
     if ridges.noise.ndim == 3:  # it may depend on x, and that of the objectives does not
         constant: Any = np.zeros((num_objectives, *ridges.noise.shape[1:]))
         constant[:, 0] = objectives.noise
         objectives = objectives._replace(noise=constant)
-    other_fields: list[Any] = [np.concatenate(pair) for pair in zip(ridges[1:], objectives[1:], strict=True)]
+    other_fields = pytrees.concatenate_on_host([ridges[1:], objectives[1:]])
     return Member(
         (padded_ridges, padded_objectives, np.repeat([False, True], (num_ridges, num_objectives))), *other_fields
     )

@@ -133,7 +133,7 @@ def horizon(statement: Statement, num_active: int, *, is_random: bool) -> int:
     """
     if statement.num_steps is not None:
         return statement.num_steps
-    if statement.constants.smoothness is None:
+    if not statement.has_function:
         return NUM_STEPS_OF_GRADIENTS
     max_exact_steps = MAX_TOSSES // _coins_per_step(statement, num_active)
     has_only_coins = statement.constants.grad_variance and not is_random and not statement.averages_schedules

@@ -102,9 +102,9 @@ def of(seen: Seen, statement: Statement, method: Method, algorithm: Algorithm, f
             return functions.of_views(views, info.workers)[name == "view_slopes"]
         if name in ("memories", "local_params", "other_params"):
             tree = getattr(seen, name)
-            return _require_known(name, flat(tree, 2) if jax.tree.leaves(tree) else None)
+            return require_known(name, flat(tree, 2) if jax.tree.leaves(tree) else None)
         if name == "optimum":
-            return _require_known(name, functions.optimum)
+            return require_known(name, functions.optimum)
         if name == "params":
             return params
         if name == "views":
@@ -115,7 +115,7 @@ def of(seen: Seen, statement: Statement, method: Method, algorithm: Algorithm, f
             return getattr(info, name)
         if name == "shifts":
             return flat(info.shift, 1)
-        return _require_known(name, constants.get(name))
+        return require_known(name, constants.get(name))
 
     return Run(read, functions.mean, method.given)
 
@@ -142,7 +142,8 @@ def numbers(statement: Statement, method: Method, algorithm: Algorithm, params: 
     }
 
 
-def _require_known(name: str, value: Any) -> Any:
+def require_known(name: str, value: Any) -> Any:
+    """Return the value of `run.name`; raise `UnknownError` if it is None."""
     if value is None:
         raise claims.UnknownError(name)
     return value
