@@ -11,9 +11,10 @@ from jax import Array
 from proofs_check import claims
 from proofs_check.own import runs
 from proofs_check.recorded import constant
-from proofs_check.recorded.files import AXES
+from proofs_check.recorded.files import AXES, row_of
 from proofs_check.recorded.noise import Noise, has_exact_gradients
 from proofs_check.recorded.steps import Steps, largest_finite
+from proofs_check.trajectory import norms
 
 SHORT = {"L": "smoothness", "c": "strong_convexity", "variance": "grad_variance", "second_moment": "grad_second_moment"}
 """Short names of the constants."""
@@ -143,7 +144,7 @@ def longest_gradient(steps: Steps) -> float | None:
     grads = steps.run.grads
     if grads is None:
         return steps.longest_gradient
-    return largest_finite(steps.over(lambda t: np.linalg.norm(grads[t].astype(np.float64), axis=1).max()))
+    return largest_finite(steps.over(lambda t: norms(row_of(grads, t)).max()))
 
 
 _READERS: dict[str, Callable[[Steps], Any]] = {

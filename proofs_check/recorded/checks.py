@@ -15,9 +15,11 @@ import numpy as np
 from proofs_check import evidence, record
 from proofs_check.record import Check, Comparison, Hypothesis
 from proofs_check.recorded import constant
+from proofs_check.recorded.files import row_of
 from proofs_check.recorded.steps import Steps, shifts_of, worst
 from proofs_check.report import Outcome
 from proofs_check.theory.consistency.error_feedback import minkowski_constant
+from proofs_check.trajectory import max_norm, norm, norms
 
 
 class Sides(NamedTuple):
@@ -115,11 +117,11 @@ def _specific_hypotheses(steps: Steps, measure: Measure) -> Iterator[Hypothesis]
     if measure is _is_within_ages and run.memories is not None:
         yield Hypothesis("equal weights", not np.ptp(run.weights), "x_t includes the memories with one weight")
     if measure is _is_within_memories and run.memories is not None:
-        first = float(np.linalg.norm(run.memories[0].astype(np.float64), axis=1).max())
+        first = float(norms(row_of(run.memories, 0)).max())
         is_small = first <= _memory_constant(steps) * steps.longest_update + float(steps.rounding(memories=first))
         yield Hypothesis("the first memories are within the bound", is_small, f"one has length {first:.4g}")
     if measure is _spread_contracts and run.mixing is not None:
-        error = float(np.abs(run.mixing.astype(np.float64).sum(axis=2) - 1).max())
+        error = max_norm(run.mixing.astype(np.float64).sum(axis=2) - 1)
         is_stochastic = error <= float(steps.rounding(views=1.0))
         yield Hypothesis("rows of W sum to 1", is_stochastic, f"one is off by {error:.3g}")
 
@@ -155,7 +157,7 @@ def _compare_sides(steps: Steps, measured: np.ndarray, claimed: np.ndarray, roun
 
 def _equality_sides(errors: np.ndarray, allowed: np.ndarray, effects: np.ndarray) -> Sides:
     """Return the sides of an equality. It tests nothing if rounding hides the `effects` that it is about."""
-    sides = Sides(*worst(errors, allowed), effect=float(np.max(np.abs(effects))), coarsest=float(np.max(allowed)))
+    sides = Sides(*worst(errors, allowed), effect=max_norm(effects), coarsest=float(np.max(allowed)))
     return LEFT_OUT if sides.measured <= sides.claimed and np.all(np.abs(effects) <= allowed) else sides
 
 
@@ -188,8 +190,7 @@ def _active_memories(steps: Steps, t: int) -> tuple[np.ndarray, np.ndarray]:
     """Return the memories of the workers that are active in step t, before and after it, both [k, d]."""
     memories = steps.run.memories
     workers = steps.run.workers[t]
-    assert memories is not None
-    return memories[t][workers].astype(np.float64), memories[t + 1][workers].astype(np.float64)
+    return row_of(memories, (t, workers)), row_of(memories, (t + 1, workers))
 
 
 def _memory_contracts(steps: Steps, t: int) -> Sides:
@@ -199,7 +200,7 @@ def _memory_contracts(steps: Steps, t: int) -> Sides:
     contraction = steps.run.contraction_factor
     lost = 1.0 if contraction is None else 1 - contraction
     rounding = steps.rounding(memories=np.abs(before) + np.abs(after), updates=updates)
-    measured, uncompressed, slack = np.linalg.norm([after, before + updates, rounding], axis=2)
+    measured, uncompressed, slack = norms([after, before + updates, rounding])
     return _worst_worker_sides(measured, lost**0.5 * uncompressed, slack)
 
 
@@ -218,8 +219,8 @@ def _view_has_age(steps: Steps, t: int) -> Sides:
     # older views are from before the recording
     views = views[ages <= t]
     read_steps = t - ages[ages <= t]
-    expected = run.params[read_steps].astype(np.float64)
-    later = run.params[read_steps + 1].astype(np.float64)
+    expected = row_of(run.params, read_steps)
+    later = row_of(run.params, read_steps + 1)
     return _equality_sides(views - expected, steps.rounding(views=views, params=expected), later - expected)
 
 
@@ -229,12 +230,12 @@ def _is_within_ages(steps: Steps, t: int) -> Sides:
     assert run.staleness is not None
     ages = np.clip(run.staleness[t], 0, t)
     distances = np.where(run.staleness[t] > t, 0.0, constant.distances(steps, t))
-    held = np.array([np.linalg.norm(constant.held_back(steps, t - age)) for age in ages])
+    held = np.array([norm(constant.held_back(steps, t - age)) for age in ages])
     if shifts_of(run) is not None:
-        held += [sum(np.linalg.norm(steps.shift(r)) for r in range(t - age, t)) for age in ages]
+        held += [sum(norm(steps.shift(r)) for r in range(t - age, t)) for age in ages]
     claimed = ages * steps.longest_update + held
     # each of the s steps rounds x, and all can do so in the same direction
-    drift = ages * steps.num_active / 2 * float(steps.limits("params").eps) * np.linalg.norm(steps.params(t))
+    drift = ages * steps.num_active / 2 * float(steps.limits("params").eps) * norm(steps.params(t))
     return _worst_worker_sides(
         distances, claimed, _distance_tolerance(steps, t) + drift + steps.rounding(updates=claimed, memories=held)
     )
@@ -244,7 +245,7 @@ def _view_has_writes(steps: Steps, t: int) -> Sides:
     """v_t = x_{t-s} + Σ_r D_{t,r} w_r, over the writes that the read overlapped; see `shared_memory`."""
     read = steps.shared_reads[t]
     sides = Sides(*read.error)
-    write = np.linalg.norm(steps.weights(t) @ steps.updates(t))
+    write = norm(steps.weights(t) @ steps.updates(t))
     return LEFT_OUT if sides.measured <= sides.claimed and write <= read.slack else sides._replace(effect=float(write))
 
 
@@ -276,13 +277,13 @@ def _is_within_memories(steps: Steps, t: int) -> Sides:
     claimed = share * (factor * steps.longest_update)
     # the rounding error of each step is in the memory, like an update
     rounding = steps.rounding(memories=claimed, updates=share * steps.longest_update) * (1 + factor)
-    return Sides(float(np.linalg.norm(constant.held_back(steps, t))), claimed, float(rounding))
+    return Sides(norm(constant.held_back(steps, t)), claimed, float(rounding))
 
 
 def _distance_tolerance(steps: Steps, t: int) -> float:
     """Return the largest rounding error of the distance of a view from x_t."""
     params = steps.params(t)
-    return float(np.linalg.norm(np.maximum(steps.rounding(params=params), steps.rounding(views=params))))
+    return norm(np.maximum(steps.rounding(params=params), steps.rounding(views=params)))
 
 
 def _is_mean(steps: Steps, t: int) -> Sides:
@@ -321,11 +322,10 @@ def _spread_contracts(steps: Steps, t: int) -> Sides:
     """‖(I - J) X_{t+1}‖ <= ζ ‖(I - J) X_t‖ + y ‖(I - J) U_t‖, ζ = ‖W_t - J‖; y = ζ, or 1 if mixing comes first."""
     if t + 1 == steps.run.num_steps:  # the file does not have X_T
         return LEFT_OUT
-    assert steps.run.mixing is not None
-    matrix = steps.run.mixing[t].astype(np.float64)
+    matrix = row_of(steps.run.mixing, t)
     spectral_norm = float(np.linalg.norm(matrix - 1 / len(matrix), ord=2))
     spread = constant.spread(steps.rows(t))
     update_spread = constant.spread(steps.updates(t))
     claimed = spectral_norm * spread + (1.0 if steps.combines_first else spectral_norm) * update_spread
-    rounding = float(np.linalg.norm(_mixing_error(steps, t, steps.mixed(t)[2])))
+    rounding = norm(_mixing_error(steps, t, steps.mixed(t)[2]))
     return Sides(constant.spread(steps.rows(t + 1)), claimed, rounding)

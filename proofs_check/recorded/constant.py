@@ -10,6 +10,7 @@ from typing import NamedTuple
 import numpy as np
 
 from proofs_check.recorded.steps import Steps
+from proofs_check.trajectory import norm, norms
 
 
 class Measured(NamedTuple):
@@ -60,7 +61,7 @@ def distances(steps: Steps, t: int) -> np.ndarray:
     views = steps.views(t)
     params = steps.params(t)
     differences = params - (params if views is None else views)
-    return np.atleast_1d(np.linalg.norm(differences + held_back(steps, t), axis=-1))
+    return np.atleast_1d(norms(differences + held_back(steps, t)))
 
 
 def held_back(steps: Steps, t: int) -> np.ndarray:
@@ -73,4 +74,4 @@ def held_back(steps: Steps, t: int) -> np.ndarray:
 
 def spread(rows: np.ndarray) -> float:
     """Return ‖(I - J) X‖_F, the distance of the rows X [n, d] from their mean."""
-    return float(np.linalg.norm(rows - rows.mean(axis=0)))
+    return norm(rows - rows.mean(axis=0))

@@ -135,6 +135,12 @@ def _read_array(saved: Any, name: str, path: Path) -> np.ndarray:
         ) from error
 
 
+def row_of(array: np.ndarray | None, t: Any) -> np.ndarray:
+    """Return `array[t]` in float64, of an array that the run is known to have."""
+    assert array is not None
+    return array[t].astype(np.float64)
+
+
 def of_arrays(arrays: dict[str, Any], *, name: str = "the run") -> Recording:
     """Make a `Recording` from arrays with the names of its fields.
 

@@ -13,7 +13,9 @@ import numpy as np
 
 from elastic_jax import bands
 from elastic_jax.bands import Band
+from proofs_check.recorded.files import row_of
 from proofs_check.recorded.steps import Steps
+from proofs_check.trajectory import max_norm
 
 NUM_BLOCKS = 10
 """Number of equal parts of the run whose means give the bands."""
@@ -49,7 +51,7 @@ def measure_noise(steps: Steps) -> Noise | str:
     for t in range(run.num_steps):
         if not _has_common_view(steps, t):
             continue
-        grads = run.grads[t][np.argsort(run.workers[t])].astype(np.float64)
+        grads = row_of(run.grads, t)[np.argsort(run.workers[t])]
         if not np.isfinite(grads).all():
             return f"a gradient is not finite at t = {t}"
         deviations = grads - grads.mean(axis=0)
@@ -83,7 +85,7 @@ def _has_common_view(steps: Steps, t: int) -> bool:
         return False
     views = steps.views(t)
     with np.errstate(invalid="ignore"):
-        return views is None or bool(np.abs(views - views[0]).max() <= 8 * steps.eps * np.abs(views).max())
+        return views is None or bool(max_norm(views - views[0]) <= 8 * steps.eps * max_norm(views))
 
 
 def _batch_means_band(values: np.ndarray) -> Band:
@@ -101,13 +103,11 @@ def has_exact_gradients(steps: Steps) -> bool:
     run = steps.run
     if run.grad_variance is not None or run.grads is None or run.slopes is None:
         return run.grad_variance == 0
-    grads = run.grads
-    slopes = run.slopes
 
     def is_exact(t: int) -> bool:
-        rows = grads[t].astype(np.float64)
-        slope = slopes[t].astype(np.float64)
-        allowed = steps.rounding(grads=np.abs(rows).max(), slopes=np.abs(slope).max())
+        rows = row_of(run.grads, t)
+        slope = row_of(run.slopes, t)
+        allowed = steps.rounding(grads=max_norm(rows), slopes=max_norm(slope))
         return not np.any(np.abs(rows.mean(axis=0) - slope) > allowed)
 
     return bool(steps.over(is_exact).all())

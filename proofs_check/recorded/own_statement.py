@@ -82,7 +82,7 @@ def _hypotheses(statement: Statement, steps: Steps, run: RecordedRun) -> list[Hy
 def _describe_coverage(statement: Statement, steps: Steps, run: RecordedRun) -> str:
     """Return the sizes of the run, and what is taken on trust."""
     text = f"one run with {steps.sizes}, taken to be one of METHODS"
-    if statement.constants.smoothness is not None:
+    if statement.has_function:
         text += " on a function of the class"
         if "values" in run.names_read:
             text += ", with f* = 0"

@@ -17,6 +17,7 @@ from proofs_check.own.statements import Statement
 from proofs_check.recorded.as_run import RecordedRun
 from proofs_check.recorded.noise import Noise
 from proofs_check.recorded.steps import Steps
+from proofs_check.trajectory import norms
 
 NUM_PATTERNS = 6
 """Patterns of signs. In the first two all are equal, in the others they are random."""
@@ -37,7 +38,7 @@ def rounding(statement: Statement, steps: Steps, noise: Noise | str, *, adds_up:
     sides = np.asarray(runs.sides(statement, RecordedRun(steps, noise)))
     changes = np.zeros(sides.shape[1:])
     for pattern in range(NUM_PATTERNS):
-        run = _Shaken(steps, noise, pattern, adds_up=adds_up, has_function=statement.constants.smoothness is not None)
+        run = _Shaken(steps, noise, pattern, adds_up=adds_up, has_function=statement.has_function)
         with np.errstate(all="ignore"):
             changes = np.fmax(changes, np.abs(np.asarray(runs.sides(statement, run)) - sides).sum(axis=0))
     return changes
@@ -57,7 +58,7 @@ class _Shaken(RecordedRun):
     def distances_sq(self) -> Array:
         """[T, k]. ‖x_t - v_t^i‖²."""
         distances = np.sqrt(RecordedRun(self._steps, self._noise).distances_sq)
-        errors = np.linalg.norm(self._steps.rounding(views=self._params) + self._drift, axis=1)[:-1, None]
+        errors = norms(self._steps.rounding(views=self._params) + self._drift)[:-1, None]
         return jnp.asarray((distances + self._signs(distances.shape) * errors) ** 2)
 
     def _find(self, name: str) -> Any:
@@ -100,9 +101,9 @@ class _Shaken(RecordedRun):
 
     def _propagated_error(self, name: str, values: np.ndarray) -> np.ndarray:
         """Return the error that x_t passes on to the array in each step, using the array's steepest slope so far."""
-        errors = np.linalg.norm(self._steps.rounding(params=self._params) + self._drift, axis=1)[: len(values)]
-        changes = np.linalg.norm(np.diff(values.reshape(len(values), -1), axis=0), axis=1)
-        moves = np.linalg.norm(np.diff(self._params[: len(values)], axis=0), axis=1)
+        errors = norms(self._steps.rounding(params=self._params) + self._drift)[: len(values)]
+        changes = norms(np.diff(values.reshape(len(values), -1), axis=0))
+        moves = norms(np.diff(self._params[: len(values)], axis=0))
         slopes = np.fmax.accumulate(np.append(0.0, changes / np.where(moves > 0, moves, np.inf)))
         smoothness = self._steps.run.smoothness
         if smoothness is not None and name != "updates":  # x may be too close to x* to move at all

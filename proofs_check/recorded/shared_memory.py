@@ -23,6 +23,7 @@ from typing import NamedTuple
 import numpy as np
 
 from proofs_check.recorded.files import Recording
+from proofs_check.trajectory import norm
 
 MOST_TRIED = 6
 """Number of doubtful writes up to which all their subsets are tried. With more, D may have any entries in [0, 1]."""
@@ -88,7 +89,7 @@ def follow(run: Recording, write: Callable[[int], np.ndarray], *, eps: float, al
             memory = memory + seen + np.clip(np.nan_to_num(error), -rounding, rounding)
             drift = np.zeros_like(memory)
             collided = _UncertainWrites.empty(len(memory))
-        window = collided.length + sum(float(np.linalg.norm(update)) for update in unseen)
+        window = collided.length + sum(map(norm, unseen))
         yield Read(t, error, rounding, memory + sum(unseen) - view, collided.number + len(unseen), window, num_lost)
 
 
@@ -113,7 +114,7 @@ class _UncertainWrites(NamedTuple):
         """Return these terms and one more."""
         low = self.low + np.minimum(term, 0)
         high = self.high + np.maximum(term, 0)
-        length = self.length + float(np.linalg.norm(term))
+        length = self.length + norm(term)
         return _UncertainWrites((*self.terms, term)[-MOST_TRIED:], self.number + 1, length, low, high)
 
     def nearest(self, wanted: np.ndarray) -> np.ndarray:

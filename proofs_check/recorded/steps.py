@@ -8,7 +8,8 @@ import jax.numpy as jnp
 import numpy as np
 
 from proofs_check.recorded import shared_memory
-from proofs_check.recorded.files import Recording
+from proofs_check.recorded.files import Recording, row_of
+from proofs_check.trajectory import norm, norms
 
 PRECISIONS = (jnp.bfloat16, np.float16, np.float32, np.float64)
 """Dtypes from the least to the most precise."""
@@ -21,14 +22,6 @@ LARGEST = 1e145
 
 _SOURCES = {"updates": ("updates", "weights"), "grads": ("grads", "step_size", "weights"), "views": ("views", "mixing")}
 """{name: the arrays whose rounding errors are in its terms}."""
-
-
-def eps(run: Recording) -> float:
-    """Return the eps of the least precise dtype that represents all numbers of the run exactly.
-
-    Runs are often saved in a more precise dtype than they were computed in.
-    """
-    return float(_run_finfo(run).eps)
 
 
 def shifts_of(run: Recording) -> np.ndarray | None:
@@ -144,32 +137,30 @@ class Steps:
 
     def params(self, t: int) -> np.ndarray:
         """Return x_t as it was stored: [d]."""
-        return self.run.params[t].astype(np.float64)
+        return row_of(self.run.params, t)
 
     def updates(self, t: int) -> np.ndarray:
         """Return u_t, or -α g_t if the run has only gradients: [k, d]."""
         if self.run.updates is not None:
-            return self.run.updates[t].astype(np.float64)
-        assert self.run.grads is not None
-        assert self.run.step_size is not None
-        return -float(self.run.step_size[t]) * self.run.grads[t].astype(np.float64)
+            return row_of(self.run.updates, t)
+        return -row_of(self.run.step_size, t) * row_of(self.run.grads, t)
 
     def shift(self, t: int) -> np.ndarray:
         """Return the move of x besides the updates, such as an outer step: [d]."""
         shifts = shifts_of(self.run)
-        return np.zeros(self.run.params.shape[1]) if shifts is None else shifts[t].astype(np.float64)
+        return np.zeros(self.run.params.shape[1]) if shifts is None else row_of(shifts, t)
 
     def weights(self, t: int) -> np.ndarray:
         """Return the weight of each update in step t: [k]."""
-        return self.run.weights[t].astype(np.float64)
+        return row_of(self.run.weights, t)
 
     def views(self, t: int) -> np.ndarray | None:
         """Return the recorded views, otherwise x of `staleness` steps ago: [k, d]. None if both are missing."""
         if self.run.views is not None:
-            return self.run.views[t].astype(np.float64)
+            return row_of(self.run.views, t)
         if self.run.staleness is None:
             return None
-        return self.run.params[np.maximum(t - self.run.staleness[t], 0)].astype(np.float64)
+        return row_of(self.run.params, np.maximum(t - self.run.staleness[t], 0))
 
     def rows(self, t: int) -> np.ndarray:
         """Return the parameters of all workers, ordered by worker: [n, d]. Only for runs whose views are these."""
@@ -195,7 +186,7 @@ class Steps:
 
     @cached_property
     def _update_norms(self) -> np.ndarray:
-        return self.over(lambda t: np.linalg.norm(self.updates(t), axis=1).max())
+        return self.over(lambda t: norms(self.updates(t)).max())
 
     @cached_property
     def shared_reads(self) -> dict[int, SharedRead]:
@@ -217,8 +208,7 @@ class Steps:
 
     def mixed(self, t: int) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
         """Return W_t (X_t + U_t), W_t X_t + U_t, and the sums of the absolute values of their terms, all [n, d]."""
-        assert self.run.mixing is not None
-        matrix = self.run.mixing[t].astype(np.float64)
+        matrix = row_of(self.run.mixing, t)
         rows = self.rows(t)
         updates = self.updates(t)[np.argsort(self.run.workers[t])]
         sizes = np.abs(matrix) @ (np.abs(rows) + np.abs(updates)) + np.abs(updates)
@@ -250,7 +240,7 @@ def _underflow_error(limits: Any) -> float:
 
 def _summarize_read(read: shared_memory.Read, underflow: float) -> SharedRead:
     rounding = read.rounding + (ALLOWANCE + read.num_unseen) * underflow
-    distance, slack = (float(np.linalg.norm(vector)) for vector in (read.gap, rounding))
+    distance, slack = map(norm, (read.gap, rounding))
     return SharedRead(worst(read.error, rounding), distance, slack, read.num_unseen, read.window, read.num_lost)
 
 
