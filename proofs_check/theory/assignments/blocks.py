@@ -50,7 +50,7 @@ from proofs_check.claims import Bug, Bugs, Claim, Plant, Recording
 from proofs_check.record import Hypothesis
 from proofs_check.theory.assignments import planted, runs
 from proofs_check.theory.assignments.runs import SMOOTHNESS, Runs
-from proofs_check.trajectory import norms_sq
+from proofs_check.trajectory import norms, norms_sq
 
 ID = "AS:T2"
 NAME = "rate of assignment in blocks"
@@ -86,7 +86,7 @@ SETTINGS = (
 
 def tried() -> Iterator[Recording]:
     """Yield all settings."""
-    for setting in cases.subset(SETTINGS, number=1):
+    for setting in cases.subset(SETTINGS):
         yield _case(setting)
 
 
@@ -190,7 +190,7 @@ def _gain_and_noise(run: Runs) -> float:
 def largest_biases(targets: np.ndarray) -> np.ndarray:
     """Return Z_i with ‖∇f_i - ∇f‖ <= Z_i everywhere, float64[n]: the mean of the largest differences to the others."""
     distances = np.abs(targets[:, None] - targets[None])
-    return np.linalg.norm(2 * np.tanh(distances / 2).mean(axis=1) / np.sqrt(targets.shape[1]), axis=1)
+    return norms(2 * np.tanh(distances / 2).mean(axis=1) / np.sqrt(targets.shape[1]))
 
 
 def is_slow(run: Runs) -> Hypothesis:

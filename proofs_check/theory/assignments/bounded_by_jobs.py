@@ -29,6 +29,7 @@ from proofs_check import cases
 from proofs_check.claims import Bug, Bugs, Claim, Plant, Recording
 from proofs_check.theory.assignments import planted, runs
 from proofs_check.theory.assignments.runs import Runs
+from proofs_check.trajectory import norms
 
 ID = "AS:E1"
 NAME = "bound by jobs in flight"
@@ -48,7 +49,7 @@ def _equal_grads(label: str, plant: Plant | None = None) -> Recording:
 
 def distances_by_jobs(run: Runs) -> np.ndarray:
     """Return ‖x_{a_m} - y_m‖."""
-    return np.linalg.norm(run.read - run.virtual[:, :-1], axis=2)
+    return norms(run.read - run.virtual[:, :-1])
 
 
 def bound_by_jobs(run: Runs) -> float:
@@ -58,7 +59,7 @@ def bound_by_jobs(run: Runs) -> float:
 
 def distances_by_arrival(run: Runs) -> np.ndarray:
     """Return ‖x_t - v_t‖."""
-    return np.linalg.norm(run.params[:, :-1, None] - run.views, axis=3)
+    return norms(run.params[:, :-1, None] - run.views)
 
 
 def bound_by_delays(run: Runs) -> float:

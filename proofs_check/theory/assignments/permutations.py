@@ -50,8 +50,8 @@ STEPS = np.arange(1, NUM_WORKERS + 1)
 
 def tried() -> Iterator[Recording]:
     """Yield runs of schedules, all possible permutations, and those that schedules draw."""
-    for label in cases.subset(LABELS, number=1):
-        yield runs.case(label)._replace(claims=("each has one",))
+    for label in cases.subset(LABELS):
+        yield runs.case(label).claiming("each has one")
     yield _enumerated_orders_case(itertools.permutations(range(NUM_WORKERS)), "all {} permutations")
     yield _sampled_orders_case()
 
@@ -63,7 +63,7 @@ def _enumerated_orders_case(orders: Iterator[tuple[int, ...]], text: str) -> Rec
 
 def _sampled_orders_case(plant: Plant | None = None) -> Recording:
     case = runs.case("shuffled", clock=clocks.exponential(), plant=plant, num_steps=10 * NUM_WORKERS, num_seeds=200)
-    return case._replace(claims=("drawn",))
+    return case.claiming("drawn")
 
 
 def blocks(workers: np.ndarray) -> np.ndarray:

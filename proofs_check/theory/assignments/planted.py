@@ -24,16 +24,7 @@ PAUSE = 64.0
 def not_divided(step: Taken) -> Any:
     """Apply the sum of the b gradients instead of their mean, while `Info` says 1/b."""
     weights = step.info.weights.shape[0] * step.info.weights
-    return step.new_state._replace(
-        params=stacked.add(step.state.params, stacked.weighted_sum(weights, step.info.updates))
-    )
-
-
-@bug
-def newer_views(step: Taken) -> Any:
-    """Compute gradients at x_t instead of the views that were read."""
-    snapshots = stacked.broadcast(step.state.params, step.state.snapshots.shape[0])
-    return step.again(step.state._replace(snapshots=snapshots))
+    return step.ending_with(params=stacked.add(step.state.params, stacked.weighted_sum(weights, step.info.updates)))
 
 
 def one_job_more(algorithm: Algorithm) -> Algorithm:

@@ -41,7 +41,7 @@ NAME = "rate of random assignment"
 
 def tried() -> Iterator[Recording]:
     """Yield workers with very different speeds, with and without noise."""
-    for noise in cases.subset((0.0, 1.0), number=1):
+    for noise in cases.subset((0.0, 1.0)):
         yield _case(noise)
 
 
@@ -74,10 +74,10 @@ def measured(run: Runs) -> np.ndarray:
 def closed_form(run: Runs) -> np.ndarray:
     """Return the bound with (α (c - 1) M)² instead."""
     second_moment = runs.LARGEST_SLOPE**2 + run.noise**2
-    return _bound(run, np.full(len(run.params), (run.step_size * (run.num_jobs - 1)) ** 2 * second_moment))
+    return _bound(run, (run.step_size * (run.num_jobs - 1)) ** 2 * second_moment)
 
 
-def _bound(run: Runs, distances_sq: np.ndarray) -> np.ndarray:
+def _bound(run: Runs, distances_sq: np.ndarray | float) -> np.ndarray:
     gain = 2 * runs.fallen(run) / (run.step_size * run.first.stop)
     noise = run.step_size * SMOOTHNESS * (run.noise**2 + runs.heterogeneity(run.targets))
     return gain + SMOOTHNESS**2 * distances_sq + noise

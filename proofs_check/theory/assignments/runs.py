@@ -9,17 +9,14 @@ from collections.abc import Mapping
 from functools import cached_property, partial
 from typing import Any, NamedTuple
 
-import jax
 import jax.numpy as jnp
 import numpy as np
 import scipy  # its parts are imported when they are first used
 from jax import Array
 
 from elastic_jax import algorithms, base, clocks, schedules
-from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax.base import PyTree
 from elastic_jax.clocks import Clock
-from elastic_jax.laws.quick_keys import quick_key
 from proofs_check import trajectory, watched
 from proofs_check.claims import Plant, Recording
 from proofs_check.record import Hypothesis
@@ -206,15 +203,12 @@ def case(
     setting = {**SETTINGS, **ALONE}[label]
     targets = drawn_targets() if targets is None else targets
     algorithm = _cached_algorithm(setting, clock, oracle or bounded_grads, len(targets), step_size)
-    with float64_on_cpu():
-        key_schedule, key_samples = trajectory.split_key(quick_key(seed), number=2)
-        if not is_one_schedule:
-            key_schedule = trajectory.split_key(key_schedule, number=num_seeds)
-        keys = trajectory.step_keys(
-            key_schedule,
-            trajectory.split_key(key_samples, number=num_seeds),
-            num_steps=num_steps or NUM_GRADS // setting.num_awaited,
-        )
+    keys = trajectory.keys_of_runs(
+        trajectory.run_key(seed, is_exact=True),
+        num_seeds,
+        num_steps or NUM_GRADS // setting.num_awaited,
+        has_own_schedules=not is_one_schedule,
+    )
 
     recorded = watched.record(
         f"scheduled_sgd ({label}), {num_seeds} seeds",
@@ -291,16 +285,14 @@ def is_complete(run: Runs) -> Hypothesis:
 
 def bounded_grads(keys: Array, views: PyTree, data: Data, workers: Array) -> tuple[Array, PyTree]:
     """Return tanh(v - target)/√d + σ z/‖z‖, with noise of mean zero and a norm of at most 1 + σ."""
-    z = jax.vmap(partial(jax.random.normal, shape=views.shape[1:], dtype=views.dtype))(keys)
+    z = watched.normal_rows(keys, views)
     noise = data.noise * z / jnp.linalg.norm(z, axis=1, keepdims=True)
     slopes = jnp.tanh(views - data.targets[workers]) / np.sqrt(views.shape[1])
     return jnp.zeros(workers.shape[0], views.dtype), slopes + noise
 
 
-def equal_grads(keys: Array, views: PyTree, data: PyTree, workers: Array) -> tuple[Array, PyTree]:
-    """Return the same gradient of norm 1 at every view."""
-    del keys, data
-    return jnp.zeros(workers.shape[0], views.dtype), jnp.full_like(views, 1 / np.sqrt(views.shape[1]))
+equal_grads = partial(watched.constant_grads, DIM**-0.5)
+"""An oracle whose gradients are all the same, of norm 1."""
 
 
 def linear_grads(keys: Array, views: PyTree, data: Data, workers: Array) -> tuple[Array, PyTree]:

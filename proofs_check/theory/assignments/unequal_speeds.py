@@ -33,7 +33,7 @@ from elastic_jax import clocks
 from proofs_check.claims import Bug, Bugs, Claim, Plant, Recording
 from proofs_check.theory.assignments import planted, runs
 from proofs_check.theory.assignments.runs import Runs
-from proofs_check.trajectory import norms_sq
+from proofs_check.trajectory import norm, norms, norms_sq
 
 ID = "AS:F1"
 NAME = "floor from unequal speeds"
@@ -85,7 +85,7 @@ def slopes(run: Runs) -> np.ndarray:
 
 def moved(run: Runs) -> np.ndarray:
     """Return ‖y_s - y_e‖/(α W)."""
-    return np.linalg.norm(run.virtual[:, FIRST] - run.virtual[:, -1], axis=1) / (run.step_size * (LAST - FIRST))
+    return norms(run.virtual[:, FIRST] - run.virtual[:, -1]) / (run.step_size * (LAST - FIRST))
 
 
 def distances_of_shares(run: Runs) -> np.ndarray:
@@ -100,18 +100,18 @@ def mean_square(run: Runs) -> np.ndarray:
 
 def floor(run: Runs) -> np.ndarray:
     """Return (‖Σ_i (v_i/V - 1/n) c_i‖ - r)², or 0 if r is larger."""
-    bias = np.linalg.norm((SHARES - 1 / len(SPEEDS)) @ run.targets)
-    return np.maximum(bias - moved(run) - WIDTHS @ np.linalg.norm(run.targets, axis=1), 0.0) ** 2
+    bias = norm((SHARES - 1 / len(SPEEDS)) @ run.targets)
+    return np.maximum(bias - moved(run) - WIDTHS @ norms(run.targets), 0.0) ** 2
 
 
 def norm_of_mean(run: Runs) -> np.ndarray:
     """Return ‖mean of ∇F(x_{a_m})‖."""
-    return np.linalg.norm(slopes(run).mean(axis=1), axis=1)
+    return norms(slopes(run).mean(axis=1))
 
 
 def no_floor(run: Runs) -> np.ndarray:
     """Return ‖y_s - y_e‖/(α W) + Σ_i ‖c_i‖ 2/W."""
-    return moved(run) + 2 * np.linalg.norm(run.targets, axis=1).sum() / (LAST - FIRST)
+    return moved(run) + 2 * norms(run.targets).sum() / (LAST - FIRST)
 
 
 CLAIMS = (

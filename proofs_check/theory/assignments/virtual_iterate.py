@@ -27,6 +27,7 @@ from proofs_check import cases
 from proofs_check.claims import Bug, Bugs, Claim, Recording
 from proofs_check.theory.assignments import planted, runs
 from proofs_check.theory.assignments.runs import Runs
+from proofs_check.theory.stale_gradients.planted import fresh_views
 
 ID = "AS:I1"
 NAME = "virtual iterate"
@@ -80,5 +81,5 @@ def bugs() -> Bugs:
         case = runs.case(label, plant=planted.wrong_data)
         yield Bug(f"a job is done on the data of who came before it, {label}", case, CLAIMS[2:])
     for noise in (0.5, 0.0):
-        case = runs.case("pure", plant=planted.newer_views, noise=noise)
+        case = runs.case("pure", plant=fresh_views, noise=noise)
         yield Bug("gradients are taken at the newest parameters, pure", case, CLAIMS[1:])
