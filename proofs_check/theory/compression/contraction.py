@@ -60,7 +60,7 @@ COMPRESSORS: Mapping[str, Compressor] = {
 
 def fraction_lost(compressor: Compressor) -> float | None:
     """Return γ, or None if it is unknown."""
-    return compressors.residual_fraction(compressor, specimens.example(is_tree=True))
+    return compressors.residual_fraction(compressor, specimens.EXAMPLE)
 
 
 def lost(compressor: Compressor) -> np.ndarray:

@@ -39,6 +39,7 @@ from proofs_check import cases, hypotheses, two_samples
 from proofs_check.claims import Bug, Bugs, Claim, Recording, at_once
 from proofs_check.record import Hypothesis
 from proofs_check.theory.compression import specimens
+from proofs_check.theory.identities.sgd_limit import mean_grad
 from proofs_check.trajectory import Trajectory
 
 ID = "EC:I15"
@@ -56,7 +57,7 @@ def shrinking(count: jax.Array) -> jax.Array:
 def top_k(w: np.ndarray) -> np.ndarray:
     """Keep the quarter of the entries with the largest magnitude; ties go to the lowest index."""
     num_kept = w.shape[-1] // 4
-    order = np.argsort(-np.abs(w), axis=-1, kind="stable")[..., :num_kept]
+    order = np.argsort(-np.abs(w), kind="stable")[..., :num_kept]
     sent = np.zeros_like(w)
     np.put_along_axis(sent, order, np.take_along_axis(w, order, axis=-1), axis=-1)
     return sent
@@ -129,9 +130,7 @@ def unfold(run: Trajectory, step_sizes: np.ndarray, compressor: str, objective: 
 
 def slope(x: np.ndarray, objective: str) -> np.ndarray:
     """Return ∇f(x), written out by hand."""
-    coefficients = two_samples.objectives()[objective].coefficients
-    rational = coefficients.rational * 2 * x / (1 + x * x) ** 2
-    return coefficients.curvature * x + coefficients.log_cosh * np.tanh(x) + rational + coefficients.slope
+    return mean_grad(x, two_samples.objectives()[objective].coefficients, coin=0.0)
 
 
 def views(runs: Runs) -> np.ndarray:

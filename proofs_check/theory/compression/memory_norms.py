@@ -22,7 +22,7 @@ from collections.abc import Iterator
 
 import jax.numpy as jnp
 
-from proofs_check import cases, missing_messages
+from proofs_check import missing_messages
 from proofs_check.cases import Case
 from proofs_check.claims import Array, Bug, Bugs, Claim, Run, norms_sq
 from proofs_check.theory.compression import specimens
@@ -58,11 +58,11 @@ CLAIMS = (
 
 def tried() -> Iterator[Case]:
     """Yield every synchronous setting with error feedback and each pathwise contraction."""
-    return specimens.with_memory(specimens.PATHWISE, ("linear", "rational", "quadratic"), step_size=cases.STEP_SIZE)
+    return specimens.with_memory(specimens.PATHWISE, ("linear", "rational", "quadratic"))
 
 
 def bugs() -> Bugs:
     """Plant γ instead of √γ, and half of α."""
-    case = next(specimens.with_memory(specimens.PATHWISE, ("linear",), step_size=cases.STEP_SIZE))
+    case = next(specimens.with_memory(specimens.PATHWISE, ("linear",)))
     yield Bug("γ in place of √γ", case, misread={"fraction_lost": missing_messages.fraction_lost(case) or 0.0})
     yield Bug("α halved", case, misread={"step_size": 0.5})

@@ -96,20 +96,20 @@ def constants(paper: Callable[[float], float]) -> Recording:
 
 def tried() -> Iterator[Recording]:
     """Yield every synchronous setting with error feedback, over all paths and over seeds, and the constants."""
-    exact = specimens.with_memory(PATHWISE, ("linear", "rational", "quadratic"), step_size=cases.STEP_SIZE)
+    exact = specimens.with_memory(PATHWISE, ("linear", "rational", "quadratic"))
     sampled = specimens.sampled(IN_THE_MEAN, error_feedback=True, num_seeds=cases.NUM_SEEDS, num_steps=cases.NUM_STEPS)
     for case in (*exact, *sampled):
-        yield at_once(case)._replace(claims=["Young", "Minkowski"])
+        yield at_once(case).claiming("Young", "Minkowski")
     yield constants(paper_constant)
 
 
 def bugs() -> Bugs:
     """Plant a γ that is too small by a tenth, growing memories, and a constant that lost one factor 1 - γ."""
-    case = next(specimens.with_memory(PATHWISE, ("linear",), step_size=cases.STEP_SIZE))
+    case = next(specimens.with_memory(PATHWISE, ("linear",)))
     run = case.trajectory
     assert run.memories is not None
     growth = 1.5 ** np.arange(run.num_steps)[:, None, None]
-    grown = case._replace(trajectory=run._replace(memories=growth * run.memories))
+    grown = case.seeing(memories=growth * run.memories)
     yield Bug("γ understated by a tenth", at_once(case), [CLAIMS[1].times(0.9)])
     yield Bug("memories that grow by a half in each step", at_once(grown), ["Minkowski"])
     wrong = constants(lambda lost: ((2 - lost) * lost / (1 - lost) ** 2) ** 0.5)

@@ -70,7 +70,7 @@ def tried(*, plant: Plant = watched.unchanged) -> Iterator[Recording]:
             algorithm = plant(build(oracles.from_loss(jnp.vdot), num_workers=NUM_WORKERS, **arguments, **parts))
             grads = np.ones_like(noisy) if label == "steady" else noisy
             case = watched.record(f"{name} ({label})", algorithm, np.zeros((NUM_RUNS, DIM)), keys, grads)
-            yield case._replace(claims=claims)
+            yield case.claiming(*claims)
 
 
 def outer_params(run: Watched) -> np.ndarray:

@@ -6,17 +6,14 @@ from functools import partial
 from typing import Any
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 from jax import Array
 
-from elastic_jax import compressors, problems
+from elastic_jax import compressors, problems, stacked
 from elastic_jax._core.platforms import float64_on_cpu
-from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax._methods import view_gaps
 from elastic_jax.base import Problem, PyTree
 from elastic_jax.compressors import Compressor
-from elastic_jax.laws.quick_keys import quick_key
 from proofs_check import cases, settings, trajectory
 from proofs_check.cases import Case
 from proofs_check.hardest import shrinking as shrinking
@@ -57,7 +54,7 @@ def stacked_messages() -> np.ndarray:
 
 def has_pathwise(case: Case) -> Hypothesis:
     """Check that the contraction of a case's compressor holds for every draw."""
-    return is_pathwise(cases.declared(case.algorithm)["compressor"])
+    return is_pathwise(case.arguments["compressor"])
 
 
 def is_pathwise(compressor: Compressor) -> Hypothesis:
@@ -81,21 +78,15 @@ def sent(compressor: Compressor, *, num_draws: int = 1, is_tree: bool = False) -
         num_draws: S; one is enough for a deterministic compressor.
         is_tree: whether the message is a tree with leaves of `LEAVES` entries instead of one vector.
     """
-    with float64_on_cpu():
-        rows = jnp.asarray(np.stack(list(messages().values())))
-        leaf_boundaries = np.cumsum(LEAVES)[:-1]
-        tree = tuple(jnp.split(rows, leaf_boundaries, axis=1)) if is_tree else (rows,)
-        over_messages = jax.vmap(partial(compressors.compress, compressor), (None, 0))
-        keys = jax.random.split(quick_key(0), num_draws)
-        over_keys = jit_fast_compile(jax.vmap(over_messages, (0, None)))
-        compressed = jax.device_get(over_keys(keys, tree))
-    return np.concatenate(compressed, axis=-1) / np.abs(np.asarray(rows)).max(axis=1, keepdims=True)
+    rows = np.stack(list(messages().values()))
+    tree = tuple(np.split(rows, np.cumsum(LEAVES)[:-1], axis=1)) if is_tree else (rows,)
+    over_messages = jax.vmap(partial(compressors.compress, compressor), (None, 0))
+    compressed = trajectory.for_each_key(over_messages, num_draws, tree)
+    return np.concatenate(compressed, axis=-1) / np.abs(rows).max(axis=1, keepdims=True)
 
 
-def example(*, is_tree: bool) -> PyTree:
-    """Return the shapes of one message, for factors that depend on them."""
-    sizes = LEAVES if is_tree else (NUM_ENTRIES,)
-    return tuple(jax.ShapeDtypeStruct((size,), np.dtype(np.float64)) for size in sizes)
+EXAMPLE = tuple(map(np.zeros, LEAVES))
+"""A message of several leaves, for the factors that depend on its shape."""
 
 
 @functools.cache
@@ -103,7 +94,7 @@ def is_homogeneous(compressor: Compressor) -> bool:
     """Return whether C(3 w) = 3 C(w) on all `messages`."""
 
     def encode(key: Array, message: PyTree) -> PyTree:
-        return compressor.encode(key, jax.tree.map(lambda leaf: 3 * leaf, message))
+        return compressor.encode(key, stacked.scale(3, message))
 
     once = sent(compressor)
     thrice = sent(compressor._replace(encode=encode))
@@ -117,7 +108,9 @@ def _settings(chosen: Mapping[str, Compressor], *, error_feedback: bool) -> Iter
             yield Setting(f"{name}({label})", build, {"compressor": compressor, "error_feedback": error_feedback})
 
 
-def with_memory(chosen: Mapping[str, Compressor], names: tuple[str, ...], *, step_size: Any) -> Iterator[Case]:
+def with_memory(
+    chosen: Mapping[str, Compressor], names: tuple[str, ...], *, step_size: Any = cases.STEP_SIZE
+) -> Iterator[Case]:
     """Yield cases of every synchronous variant with error feedback and each compressor, over all paths.
 
     Args:
@@ -146,9 +139,7 @@ def sampled(
     for setting in _settings(chosen, error_feedback=error_feedback):
         algorithm = settings.build(setting, problem.oracle, problem.num_workers, cases.STEP_SIZE)
         if view_gaps.find_reasons(algorithm) == ({view_gaps.UNSENT} if error_feedback else set()):
-            run = trajectory.sampled(algorithm, problem, num_steps=num_steps, num_seeds=num_seeds)
-            text = f"{setting.name} on quadratic, {num_seeds} seeds"
-            yield Case(text, algorithm, run, problem.constants, cases.STEP_SIZE)
+            yield cases.of_seeds(f"{setting.name} on quadratic", algorithm, problem, num_steps, num_seeds)
 
 
 @functools.cache

@@ -38,7 +38,7 @@ UNBIASED: Mapping[str, Compressor] = {"random_k(0.5), scaled": TIGHT, "qsgd(1)":
 
 
 def _omega(case: Case) -> float | None:
-    compressor = cases.declared(case.algorithm)["compressor"]
+    compressor = case.arguments["compressor"]
     return compressor.variance_factor(case.trajectory.params[0, 0])
 
 
@@ -102,4 +102,4 @@ def bugs() -> Bugs:
     case = next(tried())
     yield Bug("top-k said to be unbiased", next(tried({"top_k(0.5)": biased})), ["mean"])
     yield Bug("ω halved", case, CLAIMS[2:], misread={"omega": 0.5})
-    yield Bug("noise of the samples alone", case, CLAIMS[2:4], misread={"omega": 0.0})
+    yield Bug("noise of the samples alone", case, CLAIMS[2:4]).leaving_out("omega")
