@@ -25,7 +25,7 @@ Source
 from functools import partial
 
 from proofs_check import _other_arguments, cases, claims, kinds, record, settings
-from proofs_check.claims import Array, Claim, Run
+from proofs_check.claims import Array, Claim, Run, distances_sq
 from proofs_check.record import Check
 from proofs_check.settings import Setting
 
@@ -35,17 +35,12 @@ GIVEN = "for any gradients"
 tried = claims.tried("rational", "linear", "quadratic", seeds=("nonconvex_logistic",))
 
 
-def left(run: Run) -> Array:
-    """Return ‖x_t - v_t^i‖²."""
-    return run.distances_sq
-
-
 def right(run: Run) -> Array:
     """Return α² B²."""
     return (run.step_size * run.constant) ** 2
 
 
-CLAIMS = (Claim("at every step", "upper", left, right, ("plain", "oblivious", "identical", "promised")),)
+CLAIMS = (Claim("at every step", "upper", distances_sq, right, ("plain", "oblivious", "identical", "promised")),)
 
 
 def check() -> list[Check]:
@@ -86,4 +81,4 @@ def _judge_on_fixed_gradients(setting: Setting, **understated: int) -> Check:
     if bound is None:
         return skip("consistency_bound is None")._replace(is_exact=True)
     case = _other_arguments.most_distant_case(setting.name, algorithm)
-    return claims.judged(ID, [Claim(GIVEN, "upper", left, right, ("promised",))], case)[0]
+    return claims.judged(ID, [Claim(GIVEN, "upper", distances_sq, right, ("promised",))], case)[0]

@@ -54,7 +54,7 @@ tried = within.tried(has_error_feedback, is_default=False)
 
 def bugs() -> Bugs:
     """Plant a lost fraction γ that is too small, and one confused with the kept fraction δ = 1 - γ."""
-    case = next(cases.exact(("linear",), applies_to=has_error_feedback))
+    case = cases.first("linear", has_error_feedback)
     lost = missing_messages.fraction_lost(case) or 0
     yield Bug("γ understated by a tenth", case, CLAIMS[:1], misread={"fraction_lost": 0.9})
     yield Bug("γ mistaken for the fraction kept", case, CLAIMS[:1], misread={"fraction_lost": (1 - lost) / lost})

@@ -104,7 +104,7 @@ def bugs() -> Bugs:
     run = equal_views.trajectory
     grads = run.grads.copy()
     grads[:, :, 1] = run.view_slopes[:, :, 1] - run.noises[:, :, 0]
-    opposite = equal_views._replace(trajectory=run._replace(grads=grads))
+    opposite = equal_views.seeing(grads=grads)
     yield Bug("L understated by 2", different_views, CLAIMS[:1], misread={"L": 0.5})
     yield Bug("σ² understated by a tenth", equal_views, CLAIMS[1:], misread={"variance": 0.9})
     yield Bug("noises that are opposite", opposite, expected="skipped")

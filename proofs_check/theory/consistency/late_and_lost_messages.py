@@ -49,6 +49,6 @@ def tried() -> Iterator[Case]:
 def bugs() -> Bugs:
     """Plant a bound that does not count permanently lost messages, where it is attained."""
     case = next(tried())
-    max_lost = cases.declared(case.algorithm)["max_lost"]
+    max_lost = case.arguments["max_lost"]
     max_missing = missing_messages.most(case.algorithm) or 0
     yield Bug("lost messages not counted", case, misread={"most_missing": 1 - max_lost / max_missing})

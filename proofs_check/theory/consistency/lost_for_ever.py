@@ -32,10 +32,11 @@ from elastic_jax import compressors
 from elastic_jax.base import Algorithm
 from proofs_check import cases, claims, hypotheses, statistics
 from proofs_check.cases import Case
-from proofs_check.claims import Array, Bug, Bugs, Claim, Run, norms_sq
+from proofs_check.claims import Array, Bug, Bugs, Claim, Run, distances_sq, norms_sq
 from proofs_check.record import Hypothesis
 from proofs_check.theory.identities.unseen_writes import writes_are_unseen
 from proofs_check.theory.rates.nonconvex import mean_slope_sq
+from proofs_check.trajectory import max_norm
 
 ID = "EC:E14"
 NAME = "floor without error feedback"
@@ -61,7 +62,7 @@ tried = claims.tried("linear", "rational", "quadratic", applies_to=loses_for_eve
 def moves_by_updates(case: Case) -> Hypothesis:
     """Check that nothing but the compressed updates moves x."""
     run = case.trajectory
-    residual = np.abs(np.diff(run.params, axis=1) - run.updates[:, :, 0]).max()
+    residual = max_norm(np.diff(run.params, axis=1) - run.updates[:, :, 0])
     return Hypothesis("x moves by updates", residual <= statistics.ROUNDING * run.scale, f"residual {residual:.1e}")
 
 
@@ -70,7 +71,7 @@ def is_orthogonal(case: Case) -> Hypothesis:
     grads = case.trajectory.grads
     lost = _compression_errors(case)
     is_constant = bool(np.all(grads == grads[:1, :1]) and np.all(lost == lost[:1, :1]))
-    product = float(np.abs(np.sum(lost * (grads - lost), axis=-1)).max())
+    product = max_norm(np.sum(lost * (grads - lost), axis=-1))
     holds = is_constant and product <= statistics.ROUNDING
     return Hypothesis("orthogonal loss of constant gradients", holds, f"largest product {product:.1e}")
 
@@ -109,7 +110,7 @@ def growth(run: Run) -> Array:
 
 _ASSUMED = ("single", moves_by_updates)
 CLAIMS = (
-    Claim("stored iterate κ τ M", "upper", lambda run: run.distances_sq, stored, _ASSUMED),
+    Claim("stored iterate κ τ M", "upper", distances_sq, stored, _ASSUMED),
     Claim("floor", "upper", mean_slope_sq, floor, (*_ASSUMED, "unbiased", "identical")),
     Claim("floor 2 γ M²", "upper", mean_slope_sq, largest_floor, (*_ASSUMED, "unbiased", "identical")),
     Claim("growth of ‖y - v‖", "lower", distances_from_all, growth, (*_ASSUMED, is_orthogonal)),
@@ -118,6 +119,6 @@ CLAIMS = (
 
 def bugs() -> Bugs:
     """Plant a bound without the floor, and growth with the bias doubled."""
-    case = next(cases.exact(("linear",), applies_to=loses_for_ever))
-    yield Bug("bias of the compressor forgotten", case, CLAIMS[1:2], misread={"biases": 0})
+    case = cases.first("linear", loses_for_ever)
+    yield Bug("bias of the compressor forgotten", case, CLAIMS[1:2]).leaving_out("biases")
     yield Bug("bias of the compressor doubled", case, [CLAIMS[3].times(4)])

@@ -25,7 +25,7 @@ from dataclasses import replace
 
 from elastic_jax.base import Algorithm
 from proofs_check import cases, claims
-from proofs_check.claims import Array, Bug, Bugs, Claim, Run
+from proofs_check.claims import Array, Bug, Bugs, Claim, Run, distances_sq
 from proofs_check.theory.consistency import within
 from proofs_check.theory.pathwise import barrier_rule
 
@@ -56,7 +56,7 @@ def is_over_workers(algorithm: Algorithm) -> bool:
     return not cases.has_layer_barrier(algorithm)
 
 
-_OWN = Claim("a part of own", "upper", lambda run: run.distances_sq, part_of_own, ("plain", "model", "identical"))
+_OWN = Claim("a part of own", "upper", distances_sq, part_of_own, ("plain", "model", "identical"))
 CLAIMS = (
     replace(within.moment("all others", "tight", of_others), applies_to=is_over_workers),
     replace(within.moment("all others", "tight", lambda _: 1), applies_to=cases.has_layer_barrier),

@@ -29,9 +29,9 @@ import numpy as np
 
 from elastic_jax import oracles
 from elastic_jax.base import Constants, Problem
-from proofs_check import cases, claims, settings, trajectory
+from proofs_check import cases, claims, settings
 from proofs_check.cases import Case
-from proofs_check.claims import Array, Bug, Bugs, Claim, Run
+from proofs_check.claims import Array, Bug, Bugs, Claim, Run, distances_sq
 from proofs_check.record import Hypothesis
 from proofs_check.theory.identities.pending_messages import has_pending
 
@@ -56,7 +56,7 @@ EQUAL = Problem(
 )
 """f(x) = x_1 + x_2, whose gradients are (1, 1) everywhere."""
 
-claims.NAMES["drop_rate"] = lambda case: cases.declared(case.algorithm)["drops"].rate
+claims.NAMES["drop_rate"] = lambda case: case.arguments["drops"].rate
 
 
 def tried() -> Iterator[Case]:
@@ -67,11 +67,9 @@ def tried() -> Iterator[Case]:
         for setting in settings.every():
             algorithm = settings.made(setting, problem.oracle, problem.num_workers, cases.STEP_SIZE)
             if has_pending(algorithm) and cases.declared(algorithm)["drops"].rate:
-                run = trajectory.sampled(
-                    algorithm, problem, num_steps=NUM_STEPS, num_seeds=num_seeds, has_own_schedules=True
+                yield cases.of_seeds(
+                    f"{setting.name} on {name}", algorithm, problem, NUM_STEPS, num_seeds, has_own_schedules=True
                 )
-                text = f"{setting.name} on {name}, {num_seeds} seeds and schedules"
-                yield Case(text, algorithm, run, problem.constants, cases.STEP_SIZE)
 
 
 def has_equal_gradients(case: Case) -> Hypothesis:
@@ -99,9 +97,9 @@ def _message_size_sq(run: Run) -> Array:
 
 
 CLAIMS = (
-    Claim("transient", "upper", lambda run: run.distances_sq, transient, ("plain", "model")),
-    Claim("uniform", "upper", lambda run: run.distances_sq, uniform, ("plain", "model")),
-    Claim("attained", "lower", lambda run: run.distances_sq, transient, ("plain", "model", has_equal_gradients)),
+    Claim("transient", "upper", distances_sq, transient, ("plain", "model")),
+    Claim("uniform", "upper", distances_sq, uniform, ("plain", "model")),
+    Claim("attained", "lower", distances_sq, transient, ("plain", "model", has_equal_gradients)),
 )
 
 

@@ -60,13 +60,13 @@ def control() -> list[Check]:
     """Plant schedules and views that depend on the sample, an example left out, and gradients at other points."""
     adaptive = next(cases.dropping(("at_optimum",), is_adaptive=True))
     run = adaptive.trajectory
-    peeking = adaptive._replace(trajectory=run._replace(views=run.views + 1e-6 * run.noises))
+    peeking = adaptive.seeing(views=run.views + 1e-6 * run.noises)
 
     stale = next(cases.sampled((FINITE_SUM,), applies_to=reads_are_stale))
     run = stale.trajectory
     current = np.broadcast_to(run.params[:, :-1, None], run.views.shape)
-    elsewhere = stale._replace(trajectory=run._replace(views=current))
-    larger = stale._replace(trajectory=run._replace(grads=1.5 * run.grads))
+    elsewhere = stale.seeing(views=current)
+    larger = stale.seeing(grads=1.5 * run.grads)
     return [
         record.planted(_judge(adaptive)[1], "a schedule that looks at the sample"),
         record.planted(_judge(peeking)[2], "views that look at the sample"),

@@ -53,4 +53,4 @@ def bugs() -> Bugs:
         case for case in cases.exact(("linear",), applies_to=remembers_behind_channels) if is_ordered(case).holds
     ]
     case = max(ordered, key=lambda case: missing_messages.most(case.algorithm) or 0)
-    yield Bug("memories left out of the bound", case, CLAIMS[:1], misread={"fraction_lost": 0})
+    yield Bug("memories left out of the bound", case, CLAIMS[:1]).leaving_out("fraction_lost")

@@ -43,7 +43,7 @@ tried = within.tried(has_both)
 
 def bugs() -> Bugs:
     """Plant a bound without memories, as in EC:E3, and a compressor that is not a contraction."""
-    case = next(cases.exact(("linear",), applies_to=has_both))
+    case = cases.first("linear", has_both)
     nothing_kept = replace(CLAIMS[0], assumes=(lambda _: claims.is_contraction(1.0),))
-    yield Bug("memories left out of the bound", case, misread={"fraction_lost": 0})
+    yield Bug("memories left out of the bound", case).leaving_out("fraction_lost")
     yield Bug("no contraction", case, [nothing_kept], "skipped")

@@ -25,7 +25,7 @@ from dataclasses import replace
 
 from elastic_jax.base import Algorithm
 from proofs_check import cases, claims
-from proofs_check.claims import Bug, Bugs, below
+from proofs_check.claims import Bug, Bugs, above_cap, below
 from proofs_check.theory.consistency import within
 from proofs_check.theory.consistency.norm_bounded_scheduler import is_over_workers, of_others
 
@@ -56,4 +56,4 @@ def bugs() -> Bugs:
     isotropic = list(cases.exact(("isotropic",), applies_to=goes_on_with_stand_ins))
     for claim, factor in zip(CLAIMS, (0.1, 0.5, 0.5), strict=True):
         yield Bug(f"{claim.name}: {factor} of the constant", claims.closest(claim, isotropic), [claim.times(factor**2)])
-    yield Bug("α above 1/(6L)", isotropic[0].believing(smoothness=1 / isotropic[0].step_size), CLAIMS[:1], "skipped")
+    yield above_cap("α above 1/(6L)", isotropic[0], 1, CLAIMS[:1])

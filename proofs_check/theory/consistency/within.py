@@ -1,37 +1,28 @@
 """Bounds on the distance of views, E‖x_t - v_t^i‖² <= α² b² M² or with σ² instead of M², and their cases."""
 
 from collections.abc import Callable, Iterator
+from typing import Any
 
 from elastic_jax.base import Algorithm
-from proofs_check import cases, claims
+from proofs_check import claims
 from proofs_check.cases import Case
-from proofs_check.claims import Array, Assumption, Claim, Run, Side
+from proofs_check.claims import Array, Assumption, Claim, Run, Side, distances_sq
 
 
-def tried(
-    applies_to: Callable[[Algorithm], bool],
-    *names: str,
-    is_default: bool | None = True,
-    max_tosses: int = cases.MAX_TOSSES,
-    num_workers: int = cases.NUM_WORKERS_EXACT,
-) -> Callable[[], Iterator[Case]]:
+def tried(applies_to: Callable[[Algorithm], bool], *names: str, **options: Any) -> Callable[[], Iterator[Case]]:
     """Return the function that yields the cases of a bound: over all paths, over seeds, and the hardest ones found.
 
     Args:
         applies_to: selects by what an algorithm declares.
         *names: objectives of `two_samples` for all paths; by default one with equal gradients and two others.
-        is_default: as in `claims.tried`.
-        max_tosses: as in `cases.exact`.
-        num_workers: as in `cases.exact`.
+        **options: of `claims.tried`, such as `is_default`, `max_tosses` and `num_workers`.
     """
     return claims.tried(
         *(names or ("linear", "rational", "quadratic")),
         with_hardest=True,
         seeds=("nonconvex_logistic",),
-        is_default=is_default,
         applies_to=applies_to,
-        max_tosses=max_tosses,
-        num_workers=num_workers,
+        **options,
     )
 
 
@@ -49,4 +40,4 @@ def _distance_claim(name: str, kind: str, constant: Side, size_sq: Side, assumes
     def right(run: Run) -> Array:
         return (run.step_size * constant(run)) ** 2 * size_sq(run)
 
-    return Claim(name, kind, lambda run: run.distances_sq, right, ("plain", "model", *assumes))
+    return Claim(name, kind, distances_sq, right, ("plain", "model", *assumes))
