@@ -103,7 +103,7 @@ def tried() -> Iterator[Recording]:
         ("a torus of 16", topologies.torus(4, 4)),
         ("a star of 5", topologies.star(5)),
     ):
-        yield ties(name, np.asarray(mixings.constant(topology).constant_matrix))
+        yield ties(name, topology.mixing_matrix)
     yield ties("W = I, n = 4", np.eye(4))
     yield ties("W = J, n = 3", np.full((3, 3), 1 / 3))
     yield ties("two workers that nearly swap", np.array([[0.1, 0.9], [0.9, 0.1]]))
@@ -113,9 +113,9 @@ def tried() -> Iterator[Recording]:
 def _run_cases(plant: Plant = watched.unchanged) -> Iterator[Recording]:
     parts = {"a ring and an anchor": {"mixing": with_anchor, "num_auxiliary": 1, "period": PERIOD}}
     anchored = [(setting, algorithm) for setting, algorithm in runs.every(parts=parts) if setting.arguments]
-    for setting, algorithm in cases.subset(anchored, number=1):
+    for setting, algorithm in cases.subset(anchored):
         n = algorithm.num_workers
-        W = np.asarray(mixings.around_ring(n).constant_matrix)
+        W = topologies.ring(n).mixing_matrix
         products = mixed.without_grads(plant(algorithm), np.eye(n + 1), rows.keys(num_runs=1, num_steps=NUM_STEPS))
         sweep = Ties(W, np.array([best_elasticity(W)]), products)
         yield Recording(f"{setting.name} without gradients, n = {n}", sweep, 1, NUM_STEPS, True, ("of a run",))
@@ -177,7 +177,7 @@ def _tie_before_gossip(gossip: np.ndarray, elasticity: float) -> np.ndarray:
 def bugs() -> Bugs:
     """Plant other matrices, n for n + 1, another best a, a minimum that is too large, and late or frequent mixing."""
     eigenvalues, any_a, best_a, no_better, _ = CLAIMS
-    W = np.asarray(mixings.around_ring(8).constant_matrix)
+    W = topologies.ring(8).mixing_matrix
     ring = partial(ties, "a ring of 8", W)
     yield Bug("W - a I for (1 - a) W", ring(tie=_tie_before_gossip), [eigenvalues, any_a])
     yield Bug("no gossip", ring(tie=lambda gossip, a: tied(np.eye(len(gossip)), a)), [eigenvalues, any_a, best_a])

@@ -39,7 +39,7 @@ def tried() -> Iterator[Case]:
 
 def on_equal_gradients() -> Iterator[Case]:
     """Yield the variants with auxiliary rows on a linear objective, over all paths."""
-    for setting, algorithm in cases.subset(runs.every(runs.has_auxiliary, num_workers=2), number=1):
+    for setting, algorithm in cases.subset(runs.every(runs.has_auxiliary, num_workers=2)):
         yield runs.on_paths(setting.name, algorithm, "linear")
 
 

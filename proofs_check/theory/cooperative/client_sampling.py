@@ -49,7 +49,7 @@ SIZES = [(n, c) for n in NUMBERS for c in range(1, n + 1)]
 
 def check() -> list[Check]:
     """Test all subsets of several sizes, and every variant that samples."""
-    sampling = cases.subset(runs.every(_samples_workers), number=1)
+    sampling = cases.subset(runs.every(_samples_workers))
     return [
         _check_factor(),
         _check_projection(),
@@ -64,9 +64,10 @@ def control() -> list[Check]:
         record.planted(_check_factor(num_others=0), "the share (n - c)/n that is not sampled"),
         record.planted(_check_projection(_copy_first_matrix), "the sample takes its first member"),
         record.planted(_check_factor(_copy_first_matrix), "the sample takes its first member"),
-        record.planted(_check_run(setting.name, planted.late_mixing(algorithm)), "mixing one step late"),
-        record.planted(_check_run(setting.name, planted.mixing_every_step(algorithm)), "averaging every step"),
-        record.planted(_check_run(setting.name, planted.summing(algorithm)), "rows are multiplied by n"),
+        *(
+            record.planted(_check_run(setting.name, plant(algorithm)), name)
+            for name, plant in planted.WRONG_MIXINGS.items()
+        ),
     ]
 
 
@@ -87,7 +88,7 @@ def _averaging_matrix(num_rows: int, sample: tuple[int, ...]) -> np.ndarray:
 def _copy_first_matrix(num_rows: int, sample: tuple[int, ...]) -> np.ndarray:
     """Return W with a bug: the sampled rows become copies of the first of them."""
     matrix = np.eye(num_rows)
-    matrix[list(sample)] = np.eye(num_rows)[sample[0]]
+    matrix[list(sample)] = matrix[sample[0]]
     return matrix
 
 
@@ -97,7 +98,7 @@ def _subset_matrices(num_rows: int, size: int, make_matrix: Draw = _averaging_ma
 
 
 def _judge_subsets(form: str, measured: list[float], claimed: list[float]) -> Check:
-    compare = partial(statistics.equal, np.array(measured), np.array(claimed))
+    compare = partial(statistics.equal, measured, claimed)
     return record.judge(ID, form, "equality", f"all subsets, n in {NUMBERS}", [], compare)
 
 

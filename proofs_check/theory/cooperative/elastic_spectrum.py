@@ -50,7 +50,7 @@ def check() -> list[Check]:
     checks = [_check_matrices(form) for form in FORMS]
     # the matrix is W_a, whatever the name of the argument
     tied = runs.every(lambda algorithm: runs.has_auxiliary(algorithm) and _elasticity(algorithm) is not None)
-    return [*checks, *(_check_run(setting.name, algorithm) for setting, algorithm in cases.subset(tied, number=1))]
+    return [*checks, *(_check_run(setting.name, algorithm) for setting, algorithm in cases.subset(tied))]
 
 
 def control() -> list[Check]:
@@ -62,9 +62,10 @@ def control() -> list[Check]:
         record.planted(_check_matrices("best", strength=1.8), "a = 1.8/(n + 2)"),
         record.planted(_check_matrices("stable", widened=2 * MARGIN), "a stable range that is a little wider"),
         record.planted(_check_run(setting.name, planted.moved_anchor(algorithm)), bug),
-        record.planted(_check_run(setting.name, planted.late_mixing(algorithm)), "mixing one step late"),
-        record.planted(_check_run(setting.name, planted.mixing_every_step(algorithm)), "averaging every step"),
-        record.planted(_check_run(setting.name, planted.summing(algorithm)), "rows are multiplied by n"),
+        *(
+            record.planted(_check_run(setting.name, plant(algorithm)), name)
+            for name, plant in planted.WRONG_MIXINGS.items()
+        ),
     ]
 
 
@@ -100,7 +101,7 @@ def _compare_spectrum(*, is_moved: bool = False) -> Comparison:
             matrix = _reference_matrix(n, a, is_moved=True) if is_moved else _library_matrix(n, a)
             measured += [*sorted(np.linalg.eigvals(matrix).real), 1 - mixings.elastic(n, a).contraction]
             claimed += [*sorted([1.0, *[1 - a] * (n - 1), 1 - (n + 1) * a]), max(abs(1 - a), abs(1 - (n + 1) * a)) ** 2]
-    return statistics.equal(np.array(measured), np.array(claimed))
+    return statistics.equal(measured, claimed)
 
 
 def _compare_stable_range(*, widened: float = 0.0) -> Comparison:
@@ -112,7 +113,7 @@ def _compare_stable_range(*, widened: float = 0.0) -> Comparison:
             a = (end + side * MARGIN) / (n + 1)
             measured.append([zeta_of(_reference_matrix(n, a)) < 1, _accepts_elasticity(n, a)])
             claimed.append([0 < a < (2 + widened) / (n + 1)] * 2)
-    return statistics.equal(np.array(measured, float), np.array(claimed, float), axes=("place", "of"))
+    return statistics.equal(np.array(measured), claimed, axes=("place", "of"))
 
 
 def _compare_best_elasticity(*, strength: float | None = None) -> Comparison:
@@ -125,7 +126,7 @@ def _compare_best_elasticity(*, strength: float | None = None) -> Comparison:
         least = min(float(zeta_of(_reference_matrix(n, share * 2 / (n + 2)))) for share in np.linspace(0.01, 1.1, 110))
         measured += [default[0, n], zeta_of(default), least]
         claimed += [2 / (n + 2), n / (n + 2), n / (n + 2)]
-    return statistics.equal(np.array(measured), np.array(claimed))
+    return statistics.equal(measured, claimed)
 
 
 FORMS: Mapping[str, Callable[..., Comparison]] = {

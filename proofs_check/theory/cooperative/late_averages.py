@@ -30,9 +30,8 @@ Source
     (recalled); proved above.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from functools import partial
-from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -43,12 +42,13 @@ from proofs_check import cases, claims, hypotheses, mixed
 from proofs_check.cases import Case
 from proofs_check.claims import Array, Bug, Bugs, Claim, Run
 from proofs_check.record import Hypothesis
+from proofs_check.settings import Parts
 from proofs_check.theory.cooperative import planted, rows, runs
 
 ID = "CO:O1"
 NAME = "late averages"
 
-PARTS: Mapping[str, Mapping[str, Any]] = {
+PARTS: Parts = {
     "a weak pull, rounds of two": {"pull": 0.3, "period": 2},
     "rounds of three": {"period": 3},
     "an anchor with momentum": {"anchor_decay": 0.7, "period": 2},
@@ -83,7 +83,7 @@ def tried() -> Iterator[Case]:
 def starts_of_rounds(case: Case) -> np.ndarray:
     """Return the workers' parameters at the start of each round, float64[S, R + 1, n, d]."""
     local_params = case.trajectory.local_params
-    period = cases.declared(case.algorithm)["period"]
+    period = case.arguments["period"]
     assert local_params is not None
     return local_params[:, ::period]
 
@@ -91,14 +91,14 @@ def starts_of_rounds(case: Case) -> np.ndarray:
 def sums_of_rounds(case: Case) -> np.ndarray:
     """Return the sum of each worker's gradients in each round, float64[S, R, n, d]."""
     num_rounds = starts_of_rounds(case).shape[1] - 1
-    grads = case.trajectory.grads[:, : num_rounds * cases.declared(case.algorithm)["period"]]
+    grads = case.trajectory.grads[:, : num_rounds * case.arguments["period"]]
     return grads.reshape(len(grads), num_rounds, -1, *grads.shape[2:]).sum(axis=2)
 
 
 def starts_without_grads(case: Case) -> np.ndarray:
     """Return the workers at the start of three rounds without gradients, from rows far apart: float64[4, n, d]."""
     n = case.algorithm.num_workers
-    period = cases.declared(case.algorithm)["period"]
+    period = case.arguments["period"]
     keys = rows.keys(num_runs=1, num_steps=3 * period)
     return mixed.without_grads(case.algorithm, rows.far_apart(n + 1), keys)[0, ::period, :n]
 

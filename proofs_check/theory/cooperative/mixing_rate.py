@@ -51,10 +51,9 @@ SAMPLED_DECAY = 0.1
 
 def _barbell_graph() -> topologies.Topology:
     """Return two complete halves joined by one edge, whose matching should be active more often than others."""
-    half = NUM_ROWS // 2
-    adjacency = np.kron(np.eye(2), np.ones((half, half)) - np.eye(half))
-    adjacency[half - 1, half] = adjacency[half, half - 1] = 1.0
-    return topologies.from_adjacency(adjacency > 0)
+    import networkx
+
+    return topologies.from_networkx(networkx.barbell_graph(NUM_ROWS // 2, 0))
 
 
 def _lazy_ring(weight: float) -> np.ndarray:
@@ -94,7 +93,7 @@ def check() -> list[Check]:
     checks = [result for name in cases.subset(MIXINGS, number=2) for result in _check_mixing(name)]
     return [
         *checks,
-        *(_check_run(setting.name, algorithm) for setting, algorithm in cases.subset(runs.every(), number=1)),
+        *(_check_run(setting.name, algorithm) for setting, algorithm in cases.subset(runs.every())),
     ]
 
 
@@ -143,7 +142,7 @@ def _block_products(name: str) -> np.ndarray:
         mixing = MIXINGS[name]()
         keys = jax.random.split(quick_key(2), (2 * NUM_DRAWS, 2 * mixing.block))
         numbers = jnp.arange(2 * mixing.block, dtype=jnp.int32)
-        draw = jit_fast_compile(jax.vmap(jax.vmap(mixing.matrix, (0, 0)), (0, None)))
+        draw = jit_fast_compile(jax.vmap(jax.vmap(mixing.matrix), (0, None)))
         matrices = np.asarray(draw(keys, numbers), np.float64)
     products = [matrices[:, first] for first in range(mixing.block)]
     for offset in range(1, mixing.block):

@@ -18,7 +18,7 @@ from elastic_jax._core import pytrees
 from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.base import Algorithm, Constants, PyTree
-from proofs_check import mixed, trajectory
+from proofs_check import mixed, trajectory, watched
 from proofs_check.cases import Case
 from proofs_check.trajectory import norms_sq
 
@@ -117,5 +117,4 @@ def _unit_vectors(keys: Array, views: PyTree, data: Any, workers: Array) -> tupl
 def _normal(keys: Array, views: PyTree, data: PyTree, workers: Array) -> tuple[Array, PyTree]:
     """Return gradients with independent standard normal coordinates."""
     del data
-    draw = partial(jax.random.normal, shape=views.shape[1:], dtype=views.dtype)
-    return jnp.zeros(workers.shape[0]), jax.vmap(draw)(keys)
+    return jnp.zeros(workers.shape[0]), watched.normal_rows(keys, views)

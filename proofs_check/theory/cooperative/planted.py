@@ -8,40 +8,43 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-from jax import Array, lax
+from jax import Array
 
 from elastic_jax import stacked
 from elastic_jax.base import PyTree
-from proofs_check.planted import Taken, bug
+from proofs_check.claims import Plant
+from proofs_check.planted import Taken, bug, with_arguments
 
 
 @bug
 def late_mixing(step: Taken) -> Any:
     """Mix one step late: when t is a multiple of H, instead of t + 1."""
-    return _step_with_count(step, step.state.num_steps - 1)
+    return step.misreading("num_steps", step.state.num_steps - 1)
 
 
 @bug
 def starting_late(step: Taken) -> Any:
     """Mix one step late, but not at t = 0, so that there is never more mixing than declared."""
-    return _step_with_count(step, jnp.maximum(step.state.num_steps - 1, 0))
+    return step.misreading("num_steps", jnp.maximum(step.state.num_steps - 1, 0))
 
 
-@bug
-def with_period(step: Taken, *, period: int) -> Any:
-    """Mix after every `period` steps instead of the declared period."""
-    return step.again(period=period)
-
-
-mixing_every_step = partial(with_period, period=1)
-never_mixing = partial(with_period, period=10**6)
+mixing_every_step = partial(with_arguments, period=1)
+never_mixing = partial(with_arguments, period=10**6)
 
 
 @bug
 def summing(step: Taken) -> Any:
     """Replace rows by their sum instead of their mean."""
     factor = jnp.where(_is_due(step), float(step.bound["num_workers"]), 1.0)
-    return step.new_state._replace(local_params=stacked.scale(factor, step.new_state.local_params))
+    return step.ending_with(local_params=stacked.scale(factor, step.new_state.local_params))
+
+
+WRONG_MIXINGS: dict[str, Plant] = {
+    "mixing one step late": late_mixing,
+    "averaging every step": mixing_every_step,
+    "rows are multiplied by n": summing,
+}
+"""Bugs that show in a run without gradients."""
 
 
 @bug
@@ -57,7 +60,7 @@ def moved_anchor(step: Taken) -> Any:
     a = step.bound["elasticity"]
     gaps = jax.tree.map(lambda rows, anchor_leaf: a * (rows - anchor_leaf[None]), step.new_state.local_params, anchor)
     new_anchor = stacked.add(anchor, stacked.weighted_sum(jnp.ones(step.bound["num_workers"]), gaps))
-    return step.new_state._replace(anchor_params=lax.cond(_is_due(step), lambda: new_anchor, lambda: anchor))
+    return step.ending_with(anchor_params=stacked.where(_is_due(step), new_anchor, anchor))
 
 
 @bug
@@ -69,15 +72,8 @@ def prompt_average(step: Taken) -> Any:
     return step.again(state._replace(anchor_params=stacked.worker_mean(state.local_params)))
 
 
-@bug
-def without_momentum(step: Taken) -> Any:
-    """Ignore the declared momentum of the anchor."""
-    return step.again(anchor_decay=0.0)
-
-
-def _step_with_count(step: Taken, num_steps: Array) -> Any:
-    new_state, info = step.again(step.state._replace(num_steps=num_steps))
-    return new_state._replace(num_steps=step.state.num_steps + 1), info
+without_momentum = partial(with_arguments, anchor_decay=0.0)
+"""Ignore the declared momentum of the anchor."""
 
 
 def _half_of_the_first(key: Array, num_mixings: Array, rows: PyTree) -> PyTree:

@@ -113,7 +113,7 @@ def _judge(name: str, algorithm: Algorithm) -> list[Check]:
         judge(
             "mean over a period",
             [is_average],
-            partial(equal, period_means, np.full(len(period_means), (H - 1) / 2 * (n - 1))),
+            partial(equal, period_means, np.full_like(period_means, (H - 1) / 2 * (n - 1))),
         ),
         judge("modes", [has_modes], partial(_compare_modes, algorithm)),
     ]
@@ -134,7 +134,7 @@ def _compare_modes(algorithm: Algorithm, *, power: int = 2) -> Comparison:
     is_due = (np.arange(80 * H) + 1) % H == 0
     mixings = np.where(is_due[:, None, None], W, np.eye(len(W)))
     covariances = noise.covariances(mixings, mixings, num_workers=algorithm.num_workers)
-    return statistics.equal(covariances[-H:].mean(), np.array(_stationary_spread(algorithm, power=power)), scale=1.0)
+    return statistics.equal(covariances[-H:].mean(), _stationary_spread(algorithm, power=power), scale=1.0)
 
 
 def _compare_sampled_spread(algorithm: Algorithm, *, num_steps: int) -> Comparison:
@@ -143,8 +143,8 @@ def _compare_sampled_spread(algorithm: Algorithm, *, num_steps: int) -> Comparis
     measured = noise.spread(case)[num_steps // 2 :].mean() / DIM
     claimed = _stationary_spread(algorithm)
     if claimed <= statistics.ROUNDING:
-        return statistics.equal(np.array([measured]), np.array([claimed]), scale=1.0)
-    return statistics.at_most(np.array([[abs(measured / claimed - 1)]]), LARGEST_ERROR, is_exact=True, axes=("mean",))
+        return statistics.equal([measured], [claimed], scale=1.0)
+    return statistics.at_most([[abs(measured / claimed - 1)]], LARGEST_ERROR, is_exact=True, axes=("mean",))
 
 
 def _stationary_spread(algorithm: Algorithm, *, power: int = 2) -> float:

@@ -18,7 +18,7 @@ Source
 """
 
 from collections.abc import Iterator
-from typing import Any
+from functools import partial
 
 import jax.numpy as jnp
 import numpy as np
@@ -26,7 +26,8 @@ import numpy as np
 from elastic_jax import oracles
 from proofs_check import cases, settings, watched
 from proofs_check.claims import Bugs, Claim, Plant, Recording
-from proofs_check.planted import Taken, bug
+from proofs_check.planted import with_arguments
+from proofs_check.trajectory import sum_of_squares
 from proofs_check.watched import Watched
 
 ID = "CO:E1"
@@ -52,14 +53,14 @@ def tried(*, plant: Plant = watched.unchanged) -> Iterator[Recording]:
 
 def distances_sq(run: Watched) -> np.ndarray:
     """Return ‖x_t - v_t^i‖², float64[S, T, n]."""
-    return ((run.params[:, :-1, None] - run.views) ** 2).sum(axis=-1)
+    return sum_of_squares(run.params[:, :-1, None] - run.views)
 
 
 def steady(run: Watched) -> np.ndarray:
     """Return α² ‖ḡ - g^i‖² Σ_{s=1..t} (2 s - 1) (1 - p)^s, [T, n]."""
     ages = np.arange(1, run.views.shape[1])
     factors = np.cumsum([0.0, *(2 * ages - 1) * (1 - FRACTION) ** ages])
-    return cases.STEP_SIZE**2 * factors[:, None] * ((GRADS - GRADS.mean(axis=0)) ** 2).sum(axis=1)
+    return cases.STEP_SIZE**2 * factors[:, None] * sum_of_squares(GRADS - GRADS.mean(axis=0))
 
 
 def bound(run: Watched) -> float:
@@ -75,12 +76,8 @@ CLAIMS = (
 )
 
 
-@bug
-def of_half_the_size(step: Taken) -> Any:
-    """Average only half as many entries as declared."""
-    return step.again(fraction=FRACTION / 2)
-
-
 def bugs() -> Bugs:
     """Plant averages of half as many entries."""
-    yield from watched.in_all(tried, {"{setting}: half as many entries are averaged": of_half_the_size})
+    yield from watched.in_all(
+        tried, {"{setting}: half as many entries are averaged": partial(with_arguments, fraction=FRACTION / 2)}
+    )

@@ -21,7 +21,6 @@ Source
 """
 
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any
 
 import numpy as np
 
@@ -29,8 +28,9 @@ from elastic_jax import mixings
 from elastic_jax.base import Algorithm
 from elastic_jax.mixings import Mixing
 from proofs_check import cases, mixed, trajectory
-from proofs_check.claims import Bug, Bugs, Claim, Recording
+from proofs_check.claims import Bug, Bugs, Claim, Recording, at_once
 from proofs_check.mixed import Mixed
+from proofs_check.settings import Parts
 from proofs_check.theory.cooperative import planted, runs
 from proofs_check.theory.identities.sgd_limit import synchronous
 
@@ -51,7 +51,7 @@ def with_middle_anchor(num_rows: int) -> Mixing:
     return mixings.elastic(num_rows - 1, 1.0 / num_rows)
 
 
-PARTS: Mapping[str, Mapping[str, Any]] = {
+PARTS: Parts = {
     "W = J": {"mixing": mixings.average, "period": 1},
     "W = I": {"mixing": identity, "period": 1},
     "a = 1/r": {"mixing": with_middle_anchor, "num_auxiliary": 1, "period": 1},
@@ -112,7 +112,7 @@ def _record_with_reference(form: str, name: str, algorithm: Algorithm, objective
             synchronous(problem.start, problem.coefficients, group, case.step_size)[:, :-1] for group in groups
         ]
         sides = rows[:, :, :n], np.stack(references, axis=2)
-    return Recording(case.setting, sides, run.num_runs, run.num_steps, is_exact=True, claims=(form,))
+    return at_once(case)._replace(runs=sides, claims=(form,))
 
 
 def _has_middle_anchor(declared: Mixed) -> bool:

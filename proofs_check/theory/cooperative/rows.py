@@ -3,7 +3,6 @@
 import numpy as np
 from jax import Array
 
-from elastic_jax._core.platforms import float64_on_cpu
 from proofs_check import trajectory
 
 NUM_COORDINATES = 3
@@ -16,7 +15,5 @@ def far_apart(num_rows: int) -> np.ndarray:
 
 def keys(*, num_runs: int, num_steps: int) -> Array:
     """Return the pair of keys for each step, key[S, T, 2], with a separate schedule for each run."""
-    with float64_on_cpu():
-        both = trajectory.run_key(1, is_exact=False)
-        schedules, samples = (trajectory.split_key(key, number=num_runs) for key in both)
-        return trajectory.step_keys(schedules, samples, num_steps=num_steps)[:, :-1]
+    key = trajectory.run_key(1, is_exact=False)
+    return trajectory.keys_of_runs(key, num_runs, num_steps, has_own_schedules=True)[:, :-1]

@@ -5,7 +5,6 @@ seeds. Exact expectations are taken over all paths of two workers.
 """
 
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any
 
 from elastic_jax import mixings, topologies
 from elastic_jax.base import Algorithm
@@ -13,7 +12,7 @@ from elastic_jax.mixings import Mixing
 from proofs_check import _stash, cases, mixed, settings, trajectory, two_samples, watched
 from proofs_check.cases import Case
 from proofs_check.claims import Plant
-from proofs_check.settings import Setting
+from proofs_check.settings import Parts, Setting
 from proofs_check.two_samples import Objective
 
 PROBLEM = "nonconvex_logistic"
@@ -37,7 +36,7 @@ def with_anchor(num_rows: int) -> Mixing:
     return mixings.elastic(num_rows - 1)
 
 
-PARTS: Mapping[str, Mapping[str, Any]] = {
+PARTS: Parts = {
     "pairs": {"mixing": pairs, "period": 1},
     "one peer, in every second step": {"mixing": mixings.one_peer_exponential, "period": 2},
     "matchings, combined first": {"mixing": matchings, "combine_first": True, "period": 1},
@@ -75,7 +74,7 @@ def has_springs(algorithm: Algorithm) -> bool:
 def every(
     applies_to: AppliesTo = is_mixed,
     *,
-    parts: Mapping[str, Mapping[str, Any]] = PARTS,
+    parts: Parts = PARTS,
     num_workers: int = cases.NUM_WORKERS_SAMPLED,
 ) -> list[tuple[Setting, Algorithm]]:
     """Return all settings that a statement applies to, each with its algorithm for `two_samples` and the usual α."""
@@ -86,7 +85,7 @@ def every(
 def pathwise(
     applies_to: AppliesTo = is_mixed,
     *,
-    parts: Mapping[str, Mapping[str, Any]] = PARTS,
+    parts: Parts = PARTS,
     plant: Plant = watched.unchanged,
 ) -> Iterator[Case]:
     """Yield cases with four workers and a few seeds, for claims that hold in every run.
@@ -96,7 +95,7 @@ def pathwise(
         parts: {label: arguments that are passed to each `build` that takes all of them}.
         plant: plants a bug in each algorithm.
     """
-    for setting, _ in cases.subset(every(applies_to, parts=parts), number=1):
+    for setting, _ in cases.subset(every(applies_to, parts=parts)):
         yield _sampled_case(setting, plant)
 
 
@@ -104,9 +103,7 @@ def pathwise(
 def _sampled_case(setting: Setting, plant: Plant) -> Case:
     problem = cases.sampled_problem(PROBLEM)
     algorithm = plant(settings.build(setting, problem.oracle, problem.num_workers, cases.STEP_SIZE))
-    run = trajectory.sampled(algorithm, problem, num_steps=NUM_STEPS, num_seeds=NUM_SEEDS)
-    text = f"{setting.name} on {PROBLEM}, {NUM_SEEDS} seeds"
-    return Case(text, algorithm, run, problem.constants, cases.STEP_SIZE)
+    return cases.of_seeds(f"{setting.name} on {PROBLEM}", algorithm, problem, NUM_STEPS, NUM_SEEDS)
 
 
 @_stash.cache
