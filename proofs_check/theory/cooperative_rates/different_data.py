@@ -33,7 +33,7 @@ from functools import partial
 import numpy as np
 
 from proofs_check.cases import Case
-from proofs_check.claims import Array, Bug, Bugs, Claim, Run, below
+from proofs_check.claims import Array, Bug, Bugs, Claim, Run, above_cap, below
 from proofs_check.theory.cooperative import planted, runs
 from proofs_check.theory.cooperative_rates import instances, mixed_runs, network
 from proofs_check.theory.cooperative_rates.identical_data import (
@@ -105,8 +105,8 @@ def bugs() -> Bugs:
     at_optimum, case, nonconvex = (next(exact_cases(name)) for name in ("at_optimum", "quadratic", "rational"))
     yield Bug("noise understated by a tenth", at_optimum, [one_step.without(lambda run: 0.1 * noise(run))])
     yield Bug("noise and dissimilarity left out", at_optimum.believing(grad_variance=0.0, heterogeneity=0.0), sums)
-    yield Bug("the starting point left out", case, sums, misread={"params": 0.0, "optimum": 0.0})
-    yield Bug("α above 1/(4L)", case.believing(smoothness=1.01 / (4 * case.step_size)), expected="skipped")
-    yield Bug("α above 1/(8L (H - 1))", case.believing(smoothness=1.01 / (8 * case.step_size)), sums, "skipped")
+    yield Bug("the starting point left out", case, sums).leaving_out("params", "optimum")
+    yield above_cap("α above 1/(4L)", case, 1.01 / 4)
+    yield above_cap("α above 1/(8L (H - 1))", case, 1.01 / 8, sums)
     yield Bug("sums in place of means", next(exact_cases("quadratic", plant=planted.summing)), expected="skipped")
     yield Bug("not convex", nonconvex, expected="skipped")

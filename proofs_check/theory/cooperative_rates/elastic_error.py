@@ -23,7 +23,7 @@ Source
     derived above from its Theorem 1.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -35,6 +35,7 @@ from proofs_check import mixed, statistics
 from proofs_check.cases import Case
 from proofs_check.claims import Array, Bug, Bugs, Claim, Run
 from proofs_check.record import Hypothesis
+from proofs_check.settings import Parts
 from proofs_check.theory.cooperative import planted, runs
 from proofs_check.theory.cooperative_rates import instances, mixed_runs, network, network_error
 from proofs_check.theory.rates.nonconvex import mean_slope_sq
@@ -42,13 +43,13 @@ from proofs_check.theory.rates.nonconvex import mean_slope_sq
 ID = "CO:T8"
 NAME = "error of elastic averaging"
 
-EXACT: Mapping[str, Mapping[str, Any]] = {
+EXACT: Parts = {
     "H = 1, a = 0.5": {"period": 1, "elasticity": 0.5},
     "H = 3, an auxiliary row": instances.EXACT["H = 3, an auxiliary row"],
 }
 """{label: arguments} for two workers."""
 
-SAMPLED: Mapping[str, Mapping[str, Any]] = {"H = 4, a = 0.2": {"period": 4, "elasticity": 0.2}}
+SAMPLED: Parts = {"H = 4, a = 0.2": {"period": 4, "elasticity": 0.2}}
 """{label: arguments} for eight workers."""
 
 _exact_cases = partial(mixed_runs.exact, parts=EXACT, step_size=network_error.largest_step_size)
@@ -115,8 +116,8 @@ def bugs() -> Bugs:
     case, at_optimum = (next(_exact_cases(name, applies_to=runs.waits)) for name in ("rational", "at_optimum"))
     yield Bug("α taken for η", case, [error], misread={"num_rows": 2 / 3})
     yield Bug("the published b taken for that of CO:T2", case, [replace(error, right=published)])
-    yield Bug("σ left out", at_optimum, theorems, misread={"variance": 0.0})
-    yield Bug("the starting point left out", case, theorems, misread={"values": 0.0, "lowest": 0.0})
+    yield Bug("σ left out", at_optimum, theorems).leaving_out("variance")
+    yield Bug("the starting point left out", case, theorems).leaving_out("values", "lowest")
     yield Bug("α a hundredth above the cap", case.believing(smoothness=2.02), theorems, "skipped")
     weak = next(_exact_cases("rational", parts={"a = 0.4": {"period": 2, "elasticity": 0.4}}))
     yield Bug("another elasticity", weak, expected="skipped")

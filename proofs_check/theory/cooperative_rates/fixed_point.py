@@ -25,12 +25,10 @@ Source
 
 import functools
 from collections.abc import Iterator, Mapping
-from functools import partial
 from typing import Any, NamedTuple
 
 import jax.numpy as jnp
 import numpy as np
-from jax import Array
 
 from elastic_jax import problems
 from elastic_jax._core.platforms import float64_on_cpu
@@ -108,7 +106,7 @@ def tried() -> Iterator[Recording]:
     """Yield all kinds of workers."""
     for workers, period in cases.subset(SETTINGS, number=2):
         has_bias = workers == _DIFFERENT and period > 1
-        yield _record_iterates(workers, period)._replace(claims=("stays", "reached", "bias" if has_bias else "optimum"))
+        yield _record_iterates(workers, period).claiming("stays", "reached", "bias" if has_bias else "optimum")
 
 
 def bugs() -> Bugs:
@@ -136,14 +134,14 @@ def _record_iterates(
         plant: plants a bug in the algorithm.
     """
     problem = _problem(workers)
-    arguments = {"period": period, **instances.LOCAL}
+    arguments = instances.local(period)
     algorithm = plant(
         mixed_runs.build(arguments, num_workers=problem.num_workers, oracle=problem.oracle, step_size=STEP_SIZE)
     )
     rest = fixed_point(problem, believed or period)
     from_rest, from_random = (
         trajectory.sampled(algorithm, instance, num_steps=NUM_STEPS, num_seeds=1).params
-        for instance in (problem._replace(init=partial(_start, at=rest)), problem)
+        for instance in (problem._replace(init=lambda _: rest), problem)
     )
     iterates = Iterates(from_rest[:, ::period], from_random[:, -1], rest, np.asarray(problem.constants.optimum))
     return Recording(f"{workers}, H = {period}, no noise", iterates, num_steps=NUM_STEPS, is_exact=True)
@@ -167,8 +165,3 @@ def _problem(workers: str) -> Problem:
         data = {**problem.data, **overrides}
         optimum = (data["curvatures"] * data["centres"]).sum(axis=0) / data["curvatures"].sum(axis=0)
         return problem._replace(data=data, constants=problem.constants._replace(optimum=np.asarray(optimum)))
-
-
-def _start(key: Array, *, at: np.ndarray) -> Array:
-    del key
-    return jnp.asarray(at)

@@ -32,7 +32,7 @@ from typing import Any
 from elastic_jax.base import Algorithm
 from proofs_check import claims
 from proofs_check.cases import Case
-from proofs_check.claims import Array, Bug, Bugs, Claim, Run, Side, below
+from proofs_check.claims import Array, Bug, Bugs, Claim, Run, Side, above_cap, below
 from proofs_check.theory.cooperative import runs
 from proofs_check.theory.cooperative_rates import instances, mixed_runs, network
 from proofs_check.theory.cooperative_rates.network_error import noise_sharp
@@ -131,6 +131,6 @@ def bugs() -> Bugs:
     )
     yield Bug("κ left out", pure_noise.believing(heterogeneity=0.0), [spread])
     yield Bug("κ and σ left out", pure_noise.believing(heterogeneity=0.0, grad_variance=0.0), [spread])
-    yield Bug("the starting point left out", case, [measured, *theorems], misread={"values": 0.0, "lowest": 0.0})
-    yield Bug("α above every cap", case.believing(smoothness=1.01 / case.step_size), expected="skipped")
+    yield Bug("the starting point left out", case, [measured, *theorems]).leaving_out("values", "lowest")
+    yield above_cap("α above every cap", case, 1.01)
     yield from mixed_runs.with_moved_mean("rational", is_tilted=True)

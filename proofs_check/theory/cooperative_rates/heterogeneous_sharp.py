@@ -27,7 +27,7 @@ Source
     "finer". Its W is symmetric, which the proof above does not need.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
@@ -37,6 +37,7 @@ from elastic_jax import mixings, topologies
 from proofs_check import trajectory, two_samples
 from proofs_check.cases import Case
 from proofs_check.claims import Array, Bug, Bugs, Claim, Run, below
+from proofs_check.settings import Parts
 from proofs_check.theory.cooperative import anchored_gossip, runs
 from proofs_check.theory.cooperative_rates import heterogeneous, instances, mixed_runs, network
 from proofs_check.theory.rates.nonconvex import mean_slope_sq
@@ -44,21 +45,17 @@ from proofs_check.theory.rates.nonconvex import mean_slope_sq
 ID = "CO:T7"
 NAME = "network error for non-IID data and one matrix"
 
-EXACT: Mapping[str, Mapping[str, Any]] = {
+EXACT: Parts = {
     "H = 3": instances.EXACT["H = 3"],
-    "H = 3, ζ = 1/4": {"period": 3, "mixing": partial(instances.lazy, share=0.25), **instances.GOSSIP},
+    "H = 3, ζ = 1/4": instances.gossip(3, partial(instances.lazy, share=0.25)),
     "H = 1, lazy": instances.EXACT["H = 1, lazy"],
     **instances.ANCHORED,
 }
 """{label: arguments} for two workers. In those with H = 3, the step size is larger than CO:T3 allows."""
 
 _TORUS = mixings.constant(topologies.torus(2, 4))
-SAMPLED: Mapping[str, Mapping[str, Any]] = {
-    "torus, H = 8": {
-        "period": 8,
-        "mixing": _TORUS,
-        **instances.GOSSIP,
-    },
+SAMPLED: Parts = {
+    "torus, H = 8": instances.gossip(8, _TORUS),
     "a ring and an anchor, H = 3": {"period": 3, "mixing": anchored_gossip.with_anchor, "num_auxiliary": 1},
 }
 """{label: arguments} for eight workers."""
@@ -144,11 +141,11 @@ def bugs() -> Bugs:
         next(_exact_cases(name, applies_to=runs.is_late_average)) for name in ("rational", "at_optimum")
     )
     drifting = _drift_only_case(case)
-    yield Bug("κ left out", drifting, misread={"heterogeneity": 0.0, "slopes": 0.0})
+    yield Bug("κ left out", drifting).leaving_out("heterogeneity", "slopes")
     yield Bug("H = 1 for H = 3", drifting, misread={"period": 1 / 3})
     yield Bug("a twentieth of the bound on the spread", drifting, [spread.times(0.05)])
-    yield Bug("σ and κ left out", at_optimum, theorems, misread={"variance": 0.0, "heterogeneity": 0.0})
-    yield Bug("the starting point left out", case, theorems, misread={"values": 0.0, "lowest": 0.0})
+    yield Bug("σ and κ left out", at_optimum, theorems).leaving_out("variance", "heterogeneity")
+    yield Bug("the starting point left out", case, theorems).leaving_out("values", "lowest")
     gossip = next(_exact_cases("at_optimum", applies_to=lambda algorithm: not runs.waits(algorithm)))
     yield Bug("ζ = 0 for ζ = 1/2", gossip, [spread], misread={"contraction": 1 / 0.75})
     yield Bug("α a hundredth above the cap", case.believing(smoothness=2.02), expected="skipped")

@@ -39,11 +39,13 @@ from collections.abc import Iterator
 from functools import partial
 
 from proofs_check.cases import Case
-from proofs_check.claims import Array, Bug, Bugs, Claim, Run, below, norms_sq
+from proofs_check.claims import Array, Bug, Bugs, Claim, Run, above_cap, below, norms_sq
+from proofs_check.planted import with_arguments
 from proofs_check.theory.cooperative import planted, runs
 from proofs_check.theory.cooperative_rates import instances, mixed_runs, network
 from proofs_check.theory.rates.contraction_step import after, before
 from proofs_check.theory.rates.convex import first_distance_sq, last_distance_sq
+from proofs_check.theory.rates.steps import sharp_convex
 
 ID = "CO:T5"
 NAME = "convex local SGD, identical data"
@@ -124,7 +126,7 @@ def convex_published(run: Run) -> Array:
 
 
 _ASSUMED = (*network.MODEL, "identical", network.all_average)
-small = below("1/(4L)", lambda run: 1 / (4 * run.L))
+small = sharp_convex
 CLAIMS = (
     Claim(
         "drift",
@@ -165,14 +167,14 @@ def bugs() -> Bugs:
     for bug, plant in (
         ("no averaging", planted.never_mixing),
         ("averaging one step late", planted.starting_late),
-        ("averaging after every third step", partial(planted.with_period, period=3)),
+        ("averaging after every third step", partial(with_arguments, period=3)),
     ):
         yield Bug(bug, next(periodic_cases("noise_alone", plant=plant)), [drifts])
     yield Bug("H - 1 for H", pure_noise, [drifts], misread={"period": 1 / 2})
     yield Bug("σ² understated", pure_noise, [drifts], misread={"variance": 0.95})
     yield Bug("noise understated by a tenth", at_optimum, [one_step.without(lambda run: 0.1 * noise(run))])
-    yield Bug("σ left out", at_optimum, sums, misread={"variance": 0.0})
-    yield Bug("the starting point left out", case, sums, misread={"params": 0.0, "optimum": 0.0})
-    yield Bug("α above every cap", case.believing(smoothness=2.01 / case.step_size), expected="skipped")
+    yield Bug("σ left out", at_optimum, sums).leaving_out("variance")
+    yield Bug("the starting point left out", case, sums).leaving_out("params", "optimum")
+    yield above_cap("α above every cap", case, 2.01)
     yield Bug("sums in place of means", next(periodic_cases("isotropic", plant=planted.summing)), expected="skipped")
     yield Bug("not convex", nonconvex, expected="skipped")

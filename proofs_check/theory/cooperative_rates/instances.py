@@ -15,6 +15,7 @@ from elastic_jax import mixings, problems, topologies
 from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax.base import Problem
 from proofs_check import cases, two_samples
+from proofs_check.settings import Parts
 from proofs_check.theory.cooperative import anchored_gossip, runs
 
 NUM_WORKERS = 8
@@ -27,22 +28,29 @@ def lazy(num_workers: int, share: float = 0.5) -> mixings.Mixing:
 
 
 # arguments of variants that replace rows by their mean, and of variants that gossip
-LOCAL: Mapping[str, Any] = {"opt_states_at_averaging": "kept"}
-GOSSIP: Mapping[str, Any] = {"combine_first": False}
+def local(period: int) -> dict[str, Any]:
+    """Return arguments that select local SGD among the variants."""
+    return {"period": period, "opt_states_at_averaging": "kept"}
 
-EXACT: Mapping[str, Mapping[str, Any]] = {
-    "H = 1": {"period": 1, **LOCAL},
-    "H = 2": {"period": 2, **LOCAL},
-    "H = 3": {"period": 3, **LOCAL},
+
+def gossip(period: int, mixing: Any) -> dict[str, Any]:
+    """Return arguments that select gossip among the variants."""
+    return {"period": period, "mixing": mixing, "combine_first": False}
+
+
+EXACT: Parts = {
+    "H = 1": local(1),
+    "H = 2": local(2),
+    "H = 3": local(3),
     "H = 2, a = 0.5": {"period": 2, "elasticity": 0.5},
-    "H = 1, lazy": {"period": 1, "mixing": lazy, **GOSSIP},
-    "H = 2, lazy": {"period": 2, "mixing": lazy, **GOSSIP},
+    "H = 1, lazy": gossip(1, lazy),
+    "H = 2, lazy": gossip(2, lazy),
     "H = 2, lazy, combined first": {"period": 2, "mixing": lazy, "combine_first": True},
     "H = 3, an auxiliary row": {"period": 3, "mixing": runs.with_anchor, "num_auxiliary": 1},
 }
 """{label: arguments} for two workers over all paths; "lazy" is W = (I + J)/2."""
 
-ANCHORED: Mapping[str, Mapping[str, Any]] = {
+ANCHORED: Parts = {
     "H = 3, lazy and an anchor": {
         "period": 3,
         "mixing": partial(anchored_gossip.with_anchor, gossip=lazy),
@@ -53,30 +61,30 @@ ANCHORED: Mapping[str, Mapping[str, Any]] = {
 
 
 @functools.cache
-def sampled() -> Mapping[str, Mapping[str, Any]]:
+def sampled() -> Parts:
     """Return {label: arguments} for eight workers over seeds, with a constant W."""
     return {
-        "H = 4": {"period": 4, **LOCAL},
+        "H = 4": local(4),
         "H = 2, a = 0.2": {"period": 2, "elasticity": 0.2},
-        "ring, H = 3": {"period": 3, "mixing": mixings.around_ring, **GOSSIP},
-        "torus, H = 2": {"period": 2, "mixing": mixings.constant(topologies.torus(2, 4)), **GOSSIP},
-        "star, H = 1": {"period": 1, "mixing": mixings.constant(topologies.star(NUM_WORKERS)), **GOSSIP},
+        "ring, H = 3": gossip(3, mixings.around_ring),
+        "torus, H = 2": gossip(2, mixings.constant(topologies.torus(2, 4))),
+        "star, H = 1": gossip(1, mixings.constant(topologies.star(NUM_WORKERS))),
     }
 
 
 @functools.cache
-def drawn() -> Mapping[str, Mapping[str, Any]]:
+def drawn() -> Parts:
     """Return {label: arguments} for eight workers over seeds, with a W that changes."""
     matcha = mixings.matcha(topologies.ring(NUM_WORKERS), 0.5, optimal=False)  # solves for its probabilities
     return {
-        "3 of 8, H = 2": {"period": 2, "num_sampled": 3, **LOCAL},
-        "one peer, H = 2": {"period": 2, "mixing": mixings.one_peer_exponential, **GOSSIP},
-        "matchings, H = 2": {"period": 2, "mixing": mixings.matchings(topologies.complete(NUM_WORKERS)), **GOSSIP},
-        "matcha, H = 1": {"period": 1, "mixing": matcha, **GOSSIP},
+        "3 of 8, H = 2": {**local(2), "num_sampled": 3},
+        "one peer, H = 2": gossip(2, mixings.one_peer_exponential),
+        "matchings, H = 2": gossip(2, mixings.matchings(topologies.complete(NUM_WORKERS))),
+        "matcha, H = 1": gossip(1, matcha),
     }
 
 
-AVERAGING: Mapping[str, Mapping[str, Any]] = {f"H = {period}": {"period": period, **LOCAL} for period in (1, 4)}
+AVERAGING: Parts = {f"H = {period}": local(period) for period in (1, 4)}
 """{label: arguments} for W = J."""
 
 

@@ -17,20 +17,21 @@ Source
 """
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
 from proofs_check.cases import Case
 from proofs_check.claims import Array, Bug, Bugs, Claim, Run, prescribed
 from proofs_check.record import Hypothesis
+from proofs_check.settings import Parts
 from proofs_check.theory.cooperative_rates import instances, mixed_runs, network, network_error
 from proofs_check.theory.rates.nonconvex import mean_slope_sq
 
 ID = "CO:T9"
 NAME = "linear speed-up"
 
-SETTINGS: Mapping[str, Mapping[str, Any]] = {
+SETTINGS: Parts = {
     "H = 2": instances.EXACT["H = 2"],
     "H = 1, lazy": instances.EXACT["H = 1, lazy"],
     "H = 2, lazy and an anchor": {**instances.ANCHORED["H = 3, lazy and an anchor"], "period": 2},
@@ -52,9 +53,7 @@ def step_size(run: Run, num_steps: int) -> Any:
     return run.num_rows / (run.L * (run.num_workers * num_steps) ** 0.5)
 
 
-def _shortest_horizon_cases(
-    name: str, parts: Mapping[str, Mapping[str, Any]] = SETTINGS, *, shorter: int = 0
-) -> Iterator[Case]:
+def _shortest_horizon_cases(name: str, parts: Parts = SETTINGS, *, shorter: int = 0) -> Iterator[Case]:
     """Yield cases with the shortest horizon, or `shorter` steps less, and the step size for it."""
     return mixed_runs.sampled(
         name,
@@ -104,7 +103,7 @@ def bugs() -> Bugs:
     averaging, _, anchored = (partial(_shortest_horizon_cases, parts=dict([setting])) for setting in SETTINGS.items())
     case, tied = (next(make(ROUND)) for make in (averaging, anchored))
     yield Bug("a third of the bound", case, [claim.times(1 / 3)])
-    yield Bug("the starting point left out", case, misread={"values": 0.0, "lowest": 0.0})
-    yield Bug("σ left out", next(averaging(FROM_OPTIMUM)), misread={"variance": 0.0})
+    yield Bug("the starting point left out", case).leaving_out("values", "lowest")
+    yield Bug("σ left out", next(averaging(FROM_OPTIMUM))).leaving_out("variance")
     yield Bug("α = √(n/T)/L in spite of an anchor", tied.believing(smoothness=2 / 3), expected="skipped")
     yield Bug("a horizon one period too short", next(averaging(ROUND, shorter=2)), expected="skipped")

@@ -14,6 +14,7 @@ from elastic_jax.base import Algorithm, Oracle, Problem
 from proofs_check import _stash, cases, settings, trajectory, two_samples, watched
 from proofs_check.cases import Case
 from proofs_check.claims import Bug, Bugs, Plant, Side
+from proofs_check.settings import Parts
 from proofs_check.theory.cooperative import noise, planted, runs
 from proofs_check.theory.cooperative_rates import instances, network
 
@@ -34,7 +35,7 @@ NUM_SEEDS = 200
 def exact(
     *names: str,
     applies_to: runs.AppliesTo = runs.is_mixed,
-    parts: Mapping[str, Mapping[str, Any]] = instances.EXACT,
+    parts: Parts = instances.EXACT,
     step_size: float | Side = STEP_SIZE,
     is_tilted: bool = False,
     plant: Plant = watched.unchanged,
@@ -51,7 +52,7 @@ def exact(
     """
     oracle = instances.tilted_oracle if is_tilted else two_samples.oracle
     applicable = runs.every(applies_to, parts=parts, num_workers=2)
-    for setting, built in cases.subset((pair for pair in applicable if pair[0].arguments), number=1):
+    for setting, built in cases.subset(pair for pair in applicable if pair[0].arguments):
         alpha = _resolve_value(step_size, built, SMOOTHNESS)
         algorithm = plant(settings.build(setting, oracle, 2, alpha))
         for name in names:
@@ -88,7 +89,7 @@ def with_moved_mean(objective: str, *, is_tilted: bool = False) -> Bugs:
 
 def sampled(
     name: str,
-    parts: Mapping[str, Mapping[str, Any]] | None = None,
+    parts: Parts | None = None,
     *,
     step_size: float | Side = SAMPLED_STEP_SIZE,
     num_steps: int | Side = NUM_STEPS,
@@ -105,7 +106,7 @@ def sampled(
     """
     problem = instances.problem(name)
     applicable = runs.every(parts=instances.sampled() if parts is None else parts, num_workers=problem.num_workers)
-    for setting, built in cases.subset([pair for pair in applicable if pair[0].arguments], number=1):
+    for setting, built in cases.subset([pair for pair in applicable if pair[0].arguments]):
         alpha, steps = (_resolve_value(value, built, problem.constants.smoothness) for value in (step_size, num_steps))
         yield _sampled_case(setting, name, alpha, steps, has_own_schedules)
 
@@ -116,14 +117,19 @@ def _sampled_case(
 ) -> Case:
     problem = instances.problem(name)
     algorithm = settings.build(setting, problem.oracle, problem.num_workers, step_size)
-    run = trajectory.sampled(
-        algorithm, problem, num_steps=num_steps, num_seeds=NUM_SEEDS, has_own_schedules=has_own_schedules
+    case = cases.of_seeds(
+        f"{setting.name} on {name}",
+        algorithm,
+        problem,
+        num_steps,
+        NUM_SEEDS,
+        step_size=step_size,
+        has_own_schedules=has_own_schedules,
     )
-    if problem.constants.heterogeneity != 0:
-        worker_slopes = [slopes(run.views[:, :, i], problem, i) for i in range(problem.num_workers)]
-        run = run._replace(view_slopes=np.stack(worker_slopes, axis=2))
-    text = f"{setting.name} on {name}, {NUM_SEEDS} seeds{' and schedules' if has_own_schedules else ''}"
-    return Case(text, algorithm, run, problem.constants, step_size)
+    if problem.constants.heterogeneity == 0:
+        return case
+    worker_slopes = [slopes(case.trajectory.views[:, :, i], problem, i) for i in range(problem.num_workers)]
+    return case.seeing(view_slopes=np.stack(worker_slopes, axis=2))
 
 
 def slopes(points: np.ndarray, problem: Problem, worker: int) -> np.ndarray:

@@ -47,7 +47,8 @@ from typing import Any
 from elastic_jax import mixings, topologies
 from proofs_check import cases, mixed, watched
 from proofs_check.cases import Case
-from proofs_check.claims import Array, Bug, Bugs, Claim, Plant, Run, below, norms_sq
+from proofs_check.claims import Array, Bug, Bugs, Claim, Plant, Run, above_cap, below, norms_sq
+from proofs_check.planted import with_arguments
 from proofs_check.theory.cooperative import planted, runs
 from proofs_check.theory.cooperative_rates import instances, mixed_runs, network
 from proofs_check.theory.rates.nonconvex import mean_slope_sq
@@ -81,13 +82,13 @@ def noises() -> Iterator[Case]:
     ring = mixings.around_ring
     torus, star = (mixings.constant(topology) for topology in (topologies.torus(2, 4), topologies.star(8)))
     applicable: list[tuple[str, dict[str, Any]]] = [
-        *((f"H = {period}, W = J", {"period": period, **instances.LOCAL}) for period in (2, 3, 8)),
-        *((f"H = {period}, a ring", {"period": period, "mixing": ring, **instances.GOSSIP}) for period in (1, 3)),
-        ("H = 2, a torus", {"period": 2, "mixing": torus, **instances.GOSSIP}),
-        ("H = 1, a star", {"period": 1, "mixing": star, **instances.GOSSIP}),
+        *((f"H = {period}, W = J", instances.local(period)) for period in (2, 3, 8)),
+        *((f"H = {period}, a ring", instances.gossip(period, ring)) for period in (1, 3)),
+        ("H = 2, a torus", instances.gossip(2, torus)),
+        ("H = 1, a star", instances.gossip(1, star)),
         ("H = 2, springs of a = 0.2", {"period": 2, "elasticity": 0.2}),
     ]
-    for label, arguments in cases.subset(applicable, number=1):
+    for label, arguments in cases.subset(applicable):
         yield _pure_noise_case(label, arguments)
 
 
@@ -155,15 +156,15 @@ CLAIMS = (
 
 def bugs() -> Bugs:
     """Plant late or missing mixing, a mean that moves, ζ, σ or H that are too small, missing terms, and α too large."""
-    averaging = {"period": 3, **instances.LOCAL}
-    gossip = {"period": 1, "mixing": instances.lazy, **instances.GOSSIP}
+    averaging = instances.local(3)
+    gossip = instances.gossip(1, instances.lazy)
     for bug, arguments, plant in (
         ("mixing one step late", averaging, planted.starting_late),
         ("no mixing", averaging, planted.never_mixing),
         (
             "mixing after every second step, where every step is declared",
             gossip,
-            partial(planted.with_period, period=2),
+            partial(with_arguments, period=2),
         ),
     ):
         yield Bug(bug, _pure_noise_case("", arguments, 4, plant))
@@ -175,11 +176,10 @@ def bugs() -> Bugs:
 
     spread, *theorems = CLAIMS
     case = next(mixed_runs.exact("rational", applies_to=runs.is_late_average))
-    steep = case.believing(smoothness=1.01 / case.step_size)
     late = next(mixed_runs.exact("rational", applies_to=mixed.where(lambda declared: declared.combines_first)))
     yield Bug("half of the bound on the spread", case, [spread.times(0.49)])
-    yield Bug("the starting point left out", case, theorems, misread={"values": 0.0, "lowest": 0.0})
-    yield Bug("α above every cap", steep, theorems, "skipped")
+    yield Bug("the starting point left out", case, theorems).leaving_out("values", "lowest")
+    yield above_cap("α above every cap", case, 1.01, theorems)
     yield Bug("combining before the step", late, [spread], "skipped")
     yield from mixed_runs.with_moved_mean("rational")
     shared = next(mixed_runs.sampled("nonconvex_logistic", instances.drawn()))

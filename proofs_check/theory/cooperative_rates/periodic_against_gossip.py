@@ -41,6 +41,7 @@ from elastic_jax import mixings, topologies
 from proofs_check import cases, mixed, record, statistics, watched
 from proofs_check.cases import Case
 from proofs_check.claims import Plant
+from proofs_check.planted import with_arguments
 from proofs_check.record import Check, Hypothesis
 from proofs_check.theory.cooperative import noise, planted, runs
 from proofs_check.theory.cooperative_rates import instances, mixed_runs
@@ -62,7 +63,7 @@ _judge = partial(record.judge, ID, steps=NUM_STEPS)
 
 def check() -> list[Check]:
     """Test the formulas, lazy averages, a ring and a torus against three periods, and the mean on quadratics."""
-    local = [_local_sgd_case(period) for period in cases.subset(PERIODS, number=1)]
+    local = [_local_sgd_case(period) for period in cases.subset(PERIODS)]
     lazy = [_lazy_gossip_case(share) for share in cases.subset(SHARES, number=2)]
     graphs = [
         _gossip_case("a ring", mixings.around_ring),
@@ -88,7 +89,7 @@ def control() -> list[Check]:
         "averaging one step late": _local_sgd_case(3, planted.starting_late),
         "no averaging": _local_sgd_case(3, planted.never_mixing),
         "gossip in every second step, where every step is declared": _lazy_gossip_case(
-            0.6, partial(planted.with_period, period=2)
+            0.6, partial(with_arguments, period=2)
         ),
     }
     return [
@@ -113,12 +114,12 @@ def control() -> list[Check]:
 
 
 def _local_sgd_case(period: int, plant: Plant = watched.unchanged) -> Case:
-    arguments = {"period": period, **instances.LOCAL}
+    arguments = instances.local(period)
     return mixed_runs.on_noise(f"averaging, H = {period}", arguments, NUM_WORKERS, NUM_STEPS, plant)
 
 
 def _gossip_case(label: str, mixing: Any, plant: Plant = watched.unchanged) -> Case:
-    arguments = {"period": 1, "mixing": mixing, **instances.GOSSIP}
+    arguments = instances.gossip(1, mixing)
     return mixed_runs.on_noise(label, arguments, NUM_WORKERS, NUM_STEPS, plant)
 
 
@@ -165,9 +166,7 @@ def _check_floor(case: Case, *, is_slowest: bool = False) -> Check:
             modes_sq = np.full(len(modes_sq), modes_sq.max())
         measured = _last_period_spread(case)
         claimed = (modes_sq / (1 - modes_sq)).sum() / NUM_WORKERS
-    return _judge(
-        "floors", "equality", case.setting, [], partial(statistics.equal, np.array([measured]), np.array([claimed]))
-    )
+    return _judge("floors", "equality", case.setting, [], partial(statistics.equal, [measured], [claimed]))
 
 
 def _check_floor_order(form: str, gossip: Case, averaging: Case) -> Check:
@@ -187,9 +186,7 @@ def _check_floor_order(form: str, gossip: Case, averaging: Case) -> Check:
         ],
     }[form]
     smaller, larger = (averaging, gossip) if form == "all modes alike" and not is_below else (gossip, averaging)
-    compare = partial(
-        statistics.at_most, np.array([_last_period_spread(smaller)]), _last_period_spread(larger), is_exact=True
-    )
+    compare = partial(statistics.at_most, [_last_period_spread(smaller)], _last_period_spread(larger), is_exact=True)
     return _judge(f"floors, {form}", "upper", f"{gossip.setting}, H = {period}, noise alone", assumed, compare)
 
 
