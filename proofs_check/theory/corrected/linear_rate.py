@@ -25,6 +25,7 @@ from proofs_check import statistics, watched
 from proofs_check.claims import Bugs, Claim
 from proofs_check.theory.corrected import runs, two_past_steps
 from proofs_check.theory.duals.runs import NUM_WORKERS, STEP_SIZE, optimum
+from proofs_check.trajectory import max_norm
 from proofs_check.watched import Watched
 
 ID = "CM:R1"
@@ -57,13 +58,13 @@ def decayed(run: Watched) -> np.ndarray:
     matrix = np.block([[(2 * mixing - pull) @ APART, (pull - S) @ APART], [APART, np.zeros_like(APART)]])
     values, vectors = np.linalg.eig(matrix)
     differences = differences_sq(run)
-    rate = np.linalg.cond(vectors) * np.abs(values).max() ** np.arange(differences.shape[1])
+    rate = np.linalg.cond(vectors) * max_norm(values) ** np.arange(differences.shape[1])
     return rate**2 * differences[:, :1]
 
 
 def scale(run: Watched) -> float:
     """Return the scale whose rounding error is ‖D‖² of workers that differ in their last digits."""
-    return float(statistics.LAST_DIGITS * np.abs(run.views).max()) ** 2 / statistics.ROUNDING
+    return (statistics.LAST_DIGITS * max_norm(run.views)) ** 2 / statistics.ROUNDING
 
 
 CLAIMS = (

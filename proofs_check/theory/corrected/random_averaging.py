@@ -101,7 +101,7 @@ CLAIMS = (
 @bug
 def learns_twice(step: Taken) -> Any:
     """Change duals by twice the right amount."""
-    return step.new_state._replace(duals=2 * step.new_state.duals - step.state.duals)
+    return step.ending_with(duals=2 * step.new_state.duals - step.state.duals)
 
 
 bugs = partial(watched.in_all, tried, {"{setting}: duals learn twice as much": learns_twice}, CLAIMS[:1])

@@ -28,10 +28,8 @@ from typing import Any
 
 import jax.numpy as jnp
 import numpy as np
-from jax import Array
 
 from elastic_jax import clocks
-from elastic_jax.base import PyTree
 from proofs_check import settings, watched
 from proofs_check.claims import Bug, Bugs, Claim, Plant, Recording
 from proofs_check.planted import Taken, bug
@@ -40,6 +38,8 @@ from proofs_check.watched import Watched
 ID = "CM:P2"
 NAME = "rounds of Ringleader"
 NUM_WORKERS = 4
+OLDEST = 2.0 * NUM_WORKERS - 2.0
+"""2 n - 2, the largest age of a view, in moves of x."""
 NUM_STEPS = 1000
 LONGEST = 1.0
 """t_max, simulated seconds."""
@@ -48,22 +48,14 @@ LONGEST = 1.0
 def tried(*, plant: Plant = watched.unchanged) -> Iterator[Recording]:
     """Run variants that count who has read in a round, with times that differ between workers and gradients."""
     times = np.random.default_rng(0).uniform(0.1, LONGEST, (NUM_WORKERS, 97))
-    for name, module in settings.variants().items():
-        if "has_read" not in module.State._fields:
-            continue
+    for name, build in settings.builds_with_field("has_read").items():
         for label, clock in {
             "random times": clocks.recorded(times),
             "a slow worker": clocks.per_worker(clocks.constant(), (7.0, 5.0, 3.0, 1.0)),
         }.items():
-            algorithm = plant(module.build(_counting, num_workers=NUM_WORKERS, step_size=1.0, clock=clock))
+            algorithm = plant(build(watched.counting_grads, num_workers=NUM_WORKERS, step_size=1.0, clock=clock))
             keys = watched.keys(num_runs=1, num_steps=NUM_STEPS)
             yield watched.record(f"{name} ({label})", algorithm, np.zeros((1, 1)), keys)
-
-
-def _counting(keys: Array, views: PyTree, data: PyTree, workers: Array) -> tuple[Array, PyTree]:
-    """Return the gradient -1."""
-    del keys, data
-    return jnp.zeros(workers.shape[0], views.dtype), jnp.full_like(views, -1.0)
 
 
 def moves(run: Watched) -> np.ndarray:
@@ -114,17 +106,11 @@ def distance(run: Watched) -> np.ndarray:
     return np.abs(run.params[:, :-1, 0] - run.views[:, :, 0, 0])
 
 
-def largest(run: Watched) -> float:
-    """Return 2 n - 2."""
-    del run
-    return 2.0 * NUM_WORKERS - 2.0
-
-
 ONCE = Claim("each once", "equality", readers, lambda _: np.arange(NUM_WORKERS), axes=("round", "i"))
 POINT = Claim("one point", "equality", lambda run: run.views[:, :, 0, 0], held, axes=("t",))
 TIME = Claim("in time", "upper", seconds, lambda _: 2 * LONGEST, axes=("round",), in_every_run=True)
-ENTRIES = Claim("entries", "tight", ages, largest, axes=("round", "i"), in_every_run=True)
-DISTANCE = Claim("distance", "tight", distance, largest, axes=("t",), in_every_run=True)
+ENTRIES = Claim("entries", "tight", ages, lambda _: OLDEST, axes=("round", "i"), in_every_run=True)
+DISTANCE = Claim("distance", "tight", distance, lambda _: OLDEST, axes=("t",), in_every_run=True)
 CLAIMS = (ONCE, POINT, TIME, ENTRIES, DISTANCE)
 
 
@@ -139,15 +125,15 @@ def reads_always(step: Taken) -> Any:
 @bug
 def forgets_who_has_read(step: Taken) -> Any:
     """Let a worker move x again in the same round."""
-    return step.new_state._replace(has_read=jnp.zeros_like(step.new_state.has_read))
+    return step.ending_with(has_read=jnp.zeros_like(step.new_state.has_read))
 
 
 @bug
 def stops_all(step: Taken) -> Any:
     """Let all workers start again whenever x moves."""
     jobs = step.new_state.jobs
-    times = jnp.where(step.info.weights[0] > 0, jnp.full_like(jobs.remaining_times, LONGEST), jobs.remaining_times)
-    return step.new_state._replace(jobs=jobs._replace(remaining_times=times))
+    times = jnp.where(step.info.weights[0] > 0, LONGEST, jobs.remaining_times)
+    return step.ending_with(jobs=jobs._replace(remaining_times=times))
 
 
 def bugs() -> Bugs:
@@ -159,4 +145,4 @@ def bugs() -> Bugs:
     ):
         yield Bug(name, next(tried(plant=plant)), [claim])
     for claim in (ENTRIES, DISTANCE):
-        yield Bug(f"{claim.name}: 2 n - 3 steps", next(tried()), [claim.times(1 - 1 / largest(Watched()))])
+        yield Bug(f"{claim.name}: 2 n - 3 steps", next(tried()), [claim.times(1 - 1 / OLDEST)])
