@@ -13,13 +13,13 @@ from proofs_check.planted import Taken, bug
 @bug
 def rescaled_duals(step: Taken) -> Any:
     """Multiply the stored dual by a_i in every round, as a public implementation does."""
-    return step.new_state._replace(duals=jnp.asarray(step.bound["worker_weights"])[:, None] * step.new_state.duals)
+    return step.ending_with(duals=jnp.asarray(step.bound["worker_weights"])[:, None] * step.new_state.duals)
 
 
 @bug
 def reversed_duals(step: Taken) -> Any:
     """Update duals with the wrong sign: π' = π - σ (w - x)."""
-    return step.new_state._replace(duals=2 * step.state.duals - step.new_state.duals)
+    return step.ending_with(duals=2 * step.state.duals - step.new_state.duals)
 
 
 LATE = 10**6
@@ -29,8 +29,7 @@ LATE = 10**6
 @bug
 def biased_moments(step: Taken) -> Any:
     """Leave out the division of second moments by 1 - β^{t+1}, by a step count for which β^t vanishes."""
-    new_state, info = step.again(step.state._replace(num_steps=step.state.num_steps + LATE))
-    return new_state._replace(num_steps=step.state.num_steps + 1), info
+    return step.misreading("num_steps", step.state.num_steps + LATE)
 
 
 class _State(NamedTuple):

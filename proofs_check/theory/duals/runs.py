@@ -16,6 +16,7 @@ from elastic_jax.base import Algorithm, PyTree
 from proofs_check import cases, settings, watched
 from proofs_check.claims import Plant, Recording
 from proofs_check.record import Hypothesis
+from proofs_check.settings import Parts
 from proofs_check.watched import Watched
 
 NUM_WORKERS = 4
@@ -25,7 +26,7 @@ NUM_STEPS = 30
 STEP_SIZE = 0.125
 WEIGHTS = (1.0, 2.0, 3.0, 4.0)
 
-PARTS: Mapping[str, Mapping[str, Any]] = {
+PARTS: Parts = {
     "plain": {"rho": 0.0},
     "weighted": {"rho": 0.0, "worker_weights": WEIGHTS},
     "with λ": {"rho": 0.0, "weight_decay": 0.25},
@@ -50,7 +51,7 @@ class Data(NamedTuple):
 
 
 def every(
-    parts: Mapping[str, Mapping[str, Any]] = PARTS,
+    parts: Parts = PARTS,
     *,
     plant: Plant = watched.unchanged,
     note: str = f", {NUM_RUNS} runs",
