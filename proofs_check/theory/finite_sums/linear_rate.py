@@ -81,7 +81,7 @@ def run(name: str, build: Callable[..., Algorithm], *claims: str, **given: Any) 
     n, q, d = SIZE
     setting = f"{name} ({n} machines, {q} functions each, d = {d})"
     clock = runs.CLOCKS["exponential times"]
-    return runs.run(setting, build, PROBLEM, START, step_size=STEP_SIZE, clock=clock, **given)._replace(claims=claims)
+    return runs.run(setting, build, PROBLEM, START, step_size=STEP_SIZE, clock=clock, **given).claiming(*claims)
 
 
 def rate(name: str, step_size: float = STEP_SIZE) -> Recording:

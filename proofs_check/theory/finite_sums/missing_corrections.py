@@ -64,7 +64,7 @@ def worst(*, plant: Plant = watched.unchanged) -> Iterator[Recording]:
             unit_runs = _run("", algorithm, np.stack([np.eye(NUM_STEPS)] * runs.NUM_SEEDS)).runs
             signs = np.where(unit_runs.params[:, -2] > unit_runs.views[:, -1], -1.0, 1.0)
             setting = f"{name} ({n} machines, {q} functions each, {label})"
-            yield _run(setting, plant(algorithm), signs[..., None])._replace(claims=["any schedule"])
+            yield _run(setting, plant(algorithm), signs[..., None]).claiming("any schedule")
 
 
 def _oracle() -> Any:

@@ -59,7 +59,7 @@ def tried(forms: Iterable[str] = FORMS, *, plant: Plant = watched.unchanged) -> 
                 num_steps=120,
                 plant=plant,
             )
-            yield case._replace(claims=[form, "no bias"])
+            yield case.claiming(form, "no bias")
 
 
 def saga(run: Watched, *, has_looked: bool) -> np.ndarray:

@@ -13,14 +13,13 @@ from proofs_check.planted import Taken, bug
 @bug
 def not_replaced(step: Taken) -> Any:
     """Do not write the new gradient into the table."""
-    return step.new_state._replace(tables=step.state.tables)
+    return step.ending_with(tables=step.state.tables)
 
 
 @bug
 def wrong_machine(step: Taken) -> Any:
     """Compute the message with the entry of the next machine, but write the gradient to the right place."""
-    new_state, info = step.again(step.state._replace(tables=jnp.roll(step.state.tables, 1, axis=0)))
-    return new_state._replace(tables=step.new_state.tables), info
+    return step.misreading("tables", jnp.roll(step.state.tables, 1, axis=0))
 
 
 @bug
@@ -28,14 +27,13 @@ def mean_grows_by(step: Taken, *, factor: float) -> Any:
     """Update ū by `factor` h/(n q)."""
     old = step.state.mean_grad
     new = step.new_state.mean_grad
-    return step.new_state._replace(mean_grad=old + factor * (new - old))
+    return step.ending_with(mean_grad=old + factor * (new - old))
 
 
 @bug
 def mean_first(step: Taken) -> Any:
     """Update ū before x moves, so that the step contains h/(n q) once more."""
-    new_state, info = step.again(step.state._replace(mean_grad=step.new_state.mean_grad))
-    return new_state._replace(mean_grad=step.new_state.mean_grad), info
+    return step.misreading("mean_grad", step.new_state.mean_grad)
 
 
 @bug

@@ -9,12 +9,12 @@ applies to every variant whose `build` takes `num_functions`.
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
-import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import Array
 
 from elastic_jax import base, clocks, oracles
+from elastic_jax._core import pytrees
 from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax.base import Algorithm, Shards
 from proofs_check import settings, trajectory, watched
@@ -117,7 +117,7 @@ def run(
         algorithm = plant(build(oracle(), num_workers=len(problem.targets), **given))
         keys = watched.keys(num_runs=num_seeds, num_steps=num_steps)
         data = watched.repeated(problem.shards, keys)
-    starts, fields = jax.tree.map(lambda leaf: np.stack([leaf] * num_seeds), (start, fields or {}))
+    starts, fields = pytrees.stack_on_host([(start, fields or {})] * num_seeds)
     return single(watched.record(setting, algorithm, starts, keys, data, fields=fields, problem=problem))
 
 
