@@ -42,6 +42,7 @@ from proofs_check.cases import Case
 from proofs_check.claims import Array, Bug, Bugs, Claim, Run
 from proofs_check.record import Hypothesis
 from proofs_check.theory.identities import late_layers, unsent_and_undelivered, unsent_and_unseen
+from proofs_check.theory.identities.unsent_memory import step_size_twice
 
 ID = "EC:I11"
 NAME = "conservation of mass"
@@ -121,7 +122,7 @@ def bugs() -> Bugs:
     """Plant α applied twice in a memory, undeclared delays, an averaging that loses mass, and a wrong divisor."""
     plants: dict[str, dict[str, claims.Plant]] = {
         view_gaps.UNSENT: {
-            "α applied twice in the memory": partial(planted.scaled, field="memories", factor=cases.STEP_SIZE),
+            "α applied twice in the memory": step_size_twice,
             "error feedback with flipped sign": planted.flipped_memories,
         },
         view_gaps.LATE: {"views one step older than declared": planted.older_views},

@@ -26,7 +26,7 @@ import jax.numpy as jnp
 
 from elastic_jax.base import Algorithm
 from proofs_check import cases, claims, missing_messages, planted
-from proofs_check.claims import Array, Bug, Bugs, Claim, Run
+from proofs_check.claims import Array, Bug, Bugs, Claim, Run, gaps
 from proofs_check.theory.identities.missing_gradients import messages
 
 ID = "EC:I4"
@@ -56,7 +56,7 @@ def _keep_survivors(run: Run, missing: Array) -> Array:
 
 
 CLAIMS = (
-    Claim("at every step", "equality", lambda run: run.gaps, messages, ("plain", "oblivious")),
+    Claim("at every step", "equality", gaps, messages, ("plain", "oblivious")),
     Claim("number", "tight", lambda run: run.num_missing, lambda run: run.most_missing, ("plain", "oblivious")),
     Claim("growth", "upper", before, after, ("plain", "oblivious")),
 )

@@ -22,7 +22,7 @@ import numpy as np
 
 from proofs_check import cases, claims, missing_messages, planted, two_samples
 from proofs_check.cases import Case
-from proofs_check.claims import Array, Bug, Bugs, Claim, Run
+from proofs_check.claims import Array, Bug, Bugs, Claim, Run, gaps
 
 ID = "EC:I10"
 NAME = "late layers"
@@ -32,7 +32,7 @@ tried = claims.tried("rational", applies_to=cases.has_layer_barrier)
 def late_layers(case: Case) -> np.ndarray:
     """Return which coordinates of the round in step t were late for worker i: bool[S, T, n, d]."""
     run = case.trajectory
-    barrier = cases.declared(case.algorithm)["barrier"]
+    barrier = case.arguments["barrier"]
     received = missing_messages.drawn_again(case, barrier.received, two_samples.layers(run.updates, run.num_layers))
     return np.repeat(~received, run.params.shape[-1] // run.num_layers, axis=-1)
 
@@ -49,9 +49,7 @@ def late(run: Run, substitute: Array) -> Array:
 
 def _claim(mistaken: bool) -> Claim:
     """Return the claim. If `mistaken`, it includes substitutes exactly where there are none, as a bug."""
-    return Claim(
-        "at every step", "equality", lambda run: run.gaps, lambda run: late(run, run.substitute != mistaken), ("plain",)
-    )
+    return Claim("at every step", "equality", gaps, lambda run: late(run, run.substitute != mistaken), ("plain",))
 
 
 CLAIMS = (_claim(False),)

@@ -22,7 +22,7 @@ Source
 from elastic_jax._methods import view_gaps
 from elastic_jax.base import Algorithm
 from proofs_check import cases, claims, missing_messages, planted
-from proofs_check.claims import Array, Bug, Bugs, Claim, Run
+from proofs_check.claims import Array, Bug, Bugs, Claim, Run, gaps
 
 ID = "EC:I2"
 NAME = "missing gradients"
@@ -58,8 +58,8 @@ def since_read(run: Run) -> Array:
 
 
 CLAIMS = (
-    Claim("single messages", "equality", lambda run: run.gaps, messages, ("plain",), applies_to=messages_are_missing),
-    Claim("stale reads", "equality", lambda run: run.gaps, since_read, ("plain",), applies_to=reads_are_stale),
+    Claim("single messages", "equality", gaps, messages, ("plain",), applies_to=messages_are_missing),
+    Claim("stale reads", "equality", gaps, since_read, ("plain",), applies_to=reads_are_stale),
 )
 
 

@@ -22,7 +22,7 @@ from jax import lax
 
 from elastic_jax.base import Algorithm
 from proofs_check import cases, claims, missing_messages, planted
-from proofs_check.claims import Array, Bug, Bugs, Claim, Run
+from proofs_check.claims import Array, Bug, Bugs, Claim, Run, gaps
 
 ID = "EC:I5"
 NAME = "pending messages"
@@ -58,13 +58,13 @@ def pending(run: Run) -> Array:
     return lax.scan(advance, jnp.zeros((n, n, dim)), (run.delivered, run.updates))[1]
 
 
-CLAIMS = (Claim("at every step", "equality", lambda run: run.gaps, pending, ("plain", "oblivious")),)
+CLAIMS = (Claim("at every step", "equality", gaps, pending, ("plain", "oblivious")),)
 
 
 def bugs() -> Bugs:
     """Plant pending messages that lose a half, and dropped messages that are lost permanently."""
     case = next(case for case in tried() if missing_messages.of(case).any())
     forgetful = cases.rerun(case, planted.scaled(case.algorithm, field="pendings", factor=0.5), "rational")
-    lost = next(cases.exact(("rational",), applies_to=loses_for_ever))
+    lost = cases.first("rational", loses_for_ever)
     yield Bug("half of what is pending is forgotten", forgetful)
     yield Bug("what was dropped is lost for ever", lost)

@@ -57,7 +57,7 @@ CLAIMS = (Claim("at every view", "equality", product, polarised, scale=scale),)
 
 def bugs() -> Bugs:
     """Plant a missing view error, one of the wrong sign, and gradients of another step."""
-    case = next(case for case in cases.exact(("rational",)) if case.trajectory.distances_sq.any())
+    case = cases.first_with_distances("rational")
     later = replace(CLAIMS[0], right=lambda run: _polarization_terms(run, jnp.roll(run.view_slopes, -1, axis=0)))
     yield Bug("the error of the view left out", case, [CLAIMS[0].without(error)])
     yield Bug("the error of the view subtracted", case, [CLAIMS[0].without(lambda run: 2 * error(run))])

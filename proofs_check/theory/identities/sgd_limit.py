@@ -79,7 +79,7 @@ def check() -> list[Check]:
 
 def bugs() -> Bugs:
     """Plant late views, half of the gradients lost in every other step, and another step size."""
-    late = next(cases.exact(("rational",), applies_to=reads_are_stale))
+    late = cases.first("rational", reads_are_stale)
     lossy = next(cases.dropping(("rational",)))
     yield Bug("views that are late", _pair_with_reference(late, "rational"), CLAIMS[:2])
     yield Bug("half of the gradients lost", _pair_with_reference(lossy, "rational"))
@@ -105,9 +105,7 @@ def _pair_with_reference(case: Case, objective: str) -> Recording:
     problem = two_samples.objectives()[objective]
     coins = np.asarray(trajectory.all_coins(run.num_steps, run.num_active, run.num_active))
     reference_params = synchronous(problem.start, problem.coefficients, coins, case.step_size)
-    return Recording(
-        case.setting, Both(run, reference_params, case.step_size), run.num_runs, run.num_steps, is_exact=True
-    )
+    return claims.at_once(case)._replace(runs=Both(run, reference_params, case.step_size))
 
 
 def synchronous(start: np.ndarray, coefficients: Coefficients, coins: np.ndarray, step_size: float) -> np.ndarray:
@@ -124,11 +122,11 @@ def synchronous(start: np.ndarray, coefficients: Coefficients, coins: np.ndarray
     """
     params = [np.broadcast_to(start, (len(coins), len(start)))]
     for coin in coins.mean(axis=2).T:
-        params.append(params[-1] - step_size * _mean_grad(params[-1], coefficients, coin[:, None]))
+        params.append(params[-1] - step_size * mean_grad(params[-1], coefficients, coin[:, None]))
     return np.stack(params, axis=1)
 
 
-def _mean_grad(params: np.ndarray, coefficients: Coefficients, coin: np.ndarray) -> np.ndarray:
+def mean_grad(params: np.ndarray, coefficients: Coefficients, coin: np.ndarray | float) -> np.ndarray:
     """Return ∇f(x) + ξ b, with ξ the mean of the workers' coins."""
     curvature, log_cosh, rational, slope, offset = coefficients
     smooth = curvature * params + log_cosh * np.tanh(params) + 2 * rational * params / (1 + params**2) ** 2

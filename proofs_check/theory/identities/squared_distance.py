@@ -47,7 +47,7 @@ CLAIMS = [_distance_claim(name, point) for name, point in _POINTS.items()]
 def bugs() -> Bugs:
     """Plant a divisor that is not the declared one, views instead of x_t, and an unknown x*."""
     averaged = next(cases.dropping(("rational",), divisor="present"))
-    stale = next(case for case in cases.exact(("rational",)) if case.trajectory.distances_sq.any())
+    stale = cases.first_with_distances("rational")
     at_views = [_distance_claim(name, point, lambda run: run.views[:, 0]) for name, point in _POINTS.items()]
     yield Bug("divisor |I_t|", averaged)
     yield Bug("the distance to the views on the right", stale, at_views)

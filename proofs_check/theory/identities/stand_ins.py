@@ -18,7 +18,7 @@ Source
 """
 
 from proofs_check import claims, missing_messages
-from proofs_check.claims import Bug, Bugs, Claim
+from proofs_check.claims import Bug, Bugs, Claim, gaps
 from proofs_check.theory.identities.missing_gradients import messages
 
 ID = "EC:I3"
@@ -31,11 +31,11 @@ tried = claims.tried(
     max_tosses=9,
     num_workers=3,
 )
-CLAIMS = (Claim("at every step", "equality", lambda run: run.gaps, messages, ("plain",)),)
+CLAIMS = (Claim("at every step", "equality", gaps, messages, ("plain",)),)
 
 
 def bugs() -> Bugs:
     """Plant a right side without substitutes in each setting."""
     for case in tried():
         if case.trajectory.is_exact:
-            yield Bug(f"{case.setting}: stand-ins left out", case, misread={"substitute": 0})
+            yield Bug(f"{case.setting}: stand-ins left out", case).leaving_out("substitute")

@@ -25,7 +25,7 @@ from elastic_jax._methods import view_gaps
 from elastic_jax.base import Algorithm
 from proofs_check import cases, claims, missing_messages, planted
 from proofs_check.cases import Case
-from proofs_check.claims import Array, Bug, Bugs, Claim, Run
+from proofs_check.claims import Array, Bug, Bugs, Claim, Run, gaps
 
 ID = "EC:I6"
 NAME = "unseen writes"
@@ -48,7 +48,7 @@ def by_age(written: Array, num_ages: int) -> Array:
 def _redraw_unseen_mask(case: Case) -> np.ndarray:
     """Draw the unseen coordinates again, bool[S or 1, T, τ, d]; they differ between runs if the model is adaptive."""
     run = case.trajectory
-    model = cases.declared(case.algorithm)["reads"]
+    model = case.arguments["reads"]
     written = run.updates[:, :, 0]
     if run.memories is not None:
         written = written.copy()
@@ -71,7 +71,7 @@ def unseen(run: Run) -> Array:
     return hidden(run, run.updates[:, 0])
 
 
-CLAIMS = (Claim("at every step", "equality", lambda run: run.gaps, unseen, ("single", "plain")),)
+CLAIMS = (Claim("at every step", "equality", gaps, unseen, ("single", "plain")),)
 
 
 def bugs() -> Bugs:

@@ -27,9 +27,9 @@ import jax.numpy as jnp
 from elastic_jax.base import Algorithm
 from proofs_check import cases, claims, missing_messages, planted
 from proofs_check.cases import Case
-from proofs_check.claims import Array, Bug, Bugs, Claim, Run
+from proofs_check.claims import Array, Bug, Bugs, Claim, Run, gaps
 from proofs_check.record import Hypothesis
-from proofs_check.theory.identities.unsent_memory import held_back
+from proofs_check.theory.identities.unsent_memory import held_back, step_size_twice
 
 ID = "EC:I8"
 NAME = "error feedback over channels"
@@ -46,7 +46,7 @@ tried = claims.tried("rational", applies_to=remembers_behind_channels)
 
 def is_ordered(case: Case) -> Hypothesis:
     """Check that channels keep the order of messages."""
-    fifo = bool(cases.declared(case.algorithm)["fifo"])
+    fifo = bool(case.arguments["fifo"])
     return Hypothesis("channels in order", fifo, f"fifo = {fifo}")
 
 
@@ -66,8 +66,8 @@ def by_messages(run: Run) -> Array:
 
 
 CLAIMS = (
-    Claim("in order", "equality", lambda run: run.gaps, since_first, ("plain", is_ordered)),
-    Claim("by messages", "equality", lambda run: run.gaps, by_messages, ("plain",)),
+    Claim("in order", "equality", gaps, since_first, ("plain", is_ordered)),
+    Claim("by messages", "equality", gaps, by_messages, ("plain",)),
 )
 
 
@@ -76,7 +76,7 @@ def bugs() -> Bugs:
     tested = list(tried())
     case = next(case for case in tested if is_ordered(case).holds)
     shuffled = next(case for case in tested if not is_ordered(case).holds)
-    scaled_twice = planted.scaled(case.algorithm, field="memories", factor=case.step_size)
+    scaled_twice = step_size_twice(case.algorithm)
     flipped = planted.flipped_memories(case.algorithm)
     yield Bug("α applied twice in the memory", cases.rerun(case, scaled_twice, "rational"))
     yield Bug("error feedback with flipped sign", cases.rerun(case, flipped, "rational"))

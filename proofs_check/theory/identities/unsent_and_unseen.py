@@ -25,8 +25,9 @@ import jax.numpy as jnp
 from elastic_jax._methods import view_gaps
 from elastic_jax.base import Algorithm
 from proofs_check import cases, claims, planted
-from proofs_check.claims import Array, Bugs, Claim, Run
+from proofs_check.claims import Array, Bugs, Claim, Run, gaps
 from proofs_check.theory.identities import unseen_writes
+from proofs_check.theory.identities.unsent_memory import step_size_twice
 
 ID = "EC:I9"
 NAME = "error feedback in shared memory"
@@ -47,14 +48,14 @@ def held_and_unseen(run: Run) -> Array:
     return jnp.sum(run.memories, axis=1, keepdims=True) + unseen_writes.hidden(run, written)
 
 
-CLAIMS = (Claim("at every step", "equality", lambda run: run.gaps, held_and_unseen, ("single", "plain")),)
+CLAIMS = (Claim("at every step", "equality", gaps, held_and_unseen, ("single", "plain")),)
 
 
 def bugs() -> Bugs:
     """Plant memories divided by n, α applied twice in them, and an unseen write of age τ + 1."""
     plants: dict[str, claims.Plant] = {
         "1/n on the memories": partial(planted.scaled, field="memories", factor=1 / cases.NUM_WORKERS_EXACT),
-        "α applied twice in the memory": partial(planted.scaled, field="memories", factor=cases.STEP_SIZE),
+        "α applied twice in the memory": step_size_twice,
         "a write of age τ + 1 is unseen": planted.older_reads,
     }
     yield from claims.in_algorithm(plants, has_both, "rational")

@@ -26,7 +26,7 @@ import jax.numpy as jnp
 from elastic_jax._methods import view_gaps
 from elastic_jax.base import Algorithm
 from proofs_check import cases, claims, planted
-from proofs_check.claims import Array, Bugs, Claim, Run
+from proofs_check.claims import Array, Bugs, Claim, Run, gaps
 
 ID = "EC:I7"
 NAME = "error memory in the view"
@@ -45,13 +45,17 @@ def held_back(run: Run) -> Array:
     return jnp.mean(run.memories, axis=1, keepdims=True)
 
 
-CLAIMS = (Claim("at every step", "equality", lambda run: run.gaps, held_back, ("plain",)),)
+CLAIMS = (Claim("at every step", "equality", gaps, held_back, ("plain",)),)
+
+
+step_size_twice = partial(planted.scaled, field="memories", factor=cases.STEP_SIZE)
+"""The bug that the memories are multiplied by α once more."""
 
 
 def bugs() -> Bugs:
     """Plant a memory with a flipped sign, and one with α applied twice."""
     plants: dict[str, claims.Plant] = {
         "error feedback with flipped sign": planted.flipped_memories,
-        "α applied twice in the memory": partial(planted.scaled, field="memories", factor=cases.STEP_SIZE),
+        "α applied twice in the memory": step_size_twice,
     }
     yield from claims.in_algorithm(plants, has_error_feedback, "rational")

@@ -19,7 +19,7 @@ Source
 import jax.numpy as jnp
 
 from proofs_check import cases, claims, planted
-from proofs_check.claims import Array, Bug, Bugs, Claim, Run, norms_sq
+from proofs_check.claims import Array, Bug, Bugs, Claim, Run, norms
 from proofs_check.theory.identities.unseen_writes import writes_are_unseen
 
 ID = "EC:P5"
@@ -34,8 +34,7 @@ def distance(run: Run) -> Array:
 
 def window(run: Run) -> Array:
     """Return α Σ_{s=t-τ}^{t-1} ‖G_s‖."""
-    sums = jnp.cumsum(jnp.sqrt(norms_sq(run.updates[:, 0])))
-    sums = jnp.concatenate([jnp.zeros(1), sums])
+    sums = jnp.cumulative_sum(norms(run.updates[:, 0]), include_initial=True)
     return sums[:-1] - sums[jnp.maximum(run.t - run.delay, 0)]
 
 
