@@ -17,13 +17,13 @@ Source
 """
 
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any
 
 import numpy as np
 
 from elastic_jax import topologies
 from proofs_check import watched
 from proofs_check.claims import Bug, Bugs, Claim, Recording
+from proofs_check.settings import Parts
 from proofs_check.theory.networks import runs
 from proofs_check.watched import Watched
 
@@ -33,7 +33,7 @@ NAME = "gossip between estimates"
 FIRST = {"consensus_step_size": 1.0}
 SECOND = {"consensus_step_size": 1.0, "quantize_first": False}
 
-PARTS: Mapping[str, Mapping[str, Mapping[str, Any]]] = {
+PARTS: Mapping[str, Parts] = {
     "quantising first": {"ring": FIRST, "star": {**FIRST, "topology": topologies.star}},
     "mixing first": {"ring": SECOND, "star": {**SECOND, "topology": topologies.star}},
     "slower": {"ring": {"consensus_step_size": 0.3}, "ring, mixing first": {**SECOND, "consensus_step_size": 0.3}},
@@ -45,7 +45,7 @@ def tried(forms: Iterable[str] = PARTS) -> Iterator[Recording]:
     """Run every variant with estimates, in both orders."""
     for form in forms:
         for case in runs.with_gradients("estimates", PARTS[form]):
-            yield case._replace(claims=[form])
+            yield case.claiming(form)
 
 
 def mixed_rows(run: Watched) -> np.ndarray:

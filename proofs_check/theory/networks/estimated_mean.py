@@ -17,14 +17,14 @@ Source
     ICML 2019, arXiv 1902.00340 (recalled); proved above.
 """
 
-from collections.abc import Iterator, Mapping
-from typing import Any
+from collections.abc import Iterator
 
 import numpy as np
 
 from elastic_jax import compressors, topologies
 from proofs_check import watched
 from proofs_check.claims import Bug, Bugs, Claim, Plant, Recording
+from proofs_check.settings import Parts
 from proofs_check.theory.networks import planted, runs
 from proofs_check.watched import Watched
 
@@ -32,7 +32,7 @@ ID = "CH:I1"
 NAME = "compressed gossip preserves the mean"
 
 TOP_K = {"compressor": compressors.top_k(0.25), "consensus_step_size": 0.4}
-PARTS: Mapping[str, Mapping[str, Any]] = {
+PARTS: Parts = {
     "everything sent": {},
     "top-k": TOP_K,
     "top-k, mixing first": {**TOP_K, "quantize_first": False},
@@ -47,12 +47,12 @@ PARTS: Mapping[str, Mapping[str, Any]] = {
 """{label: arguments of `build`}."""
 
 
-def tried(parts: Mapping[str, Mapping[str, Any]] = PARTS, *, plant: Plant = watched.unchanged) -> Iterator[Recording]:
+def tried(parts: Parts = PARTS, *, plant: Plant = watched.unchanged) -> Iterator[Recording]:
     """Run every variant with estimates, with and without gradients."""
     for case in runs.with_gradients("estimates", parts, plant=plant):
-        yield case._replace(claims=["at every step"])
+        yield case.claiming("at every step")
     for case in runs.far_apart(parts, plant=plant):
-        yield case._replace(claims=["each mixing"])
+        yield case.claiming("each mixing")
 
 
 def means(run: Watched) -> np.ndarray:

@@ -7,12 +7,12 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import Array
 
 from elastic_jax import stacked
+from elastic_jax._core import pytrees
 from elastic_jax.base import PyTree
 from elastic_jax.compressors import Compressor
 from proofs_check.planted import Taken, bug
@@ -21,7 +21,7 @@ from proofs_check.planted import Taken, bug
 @bug
 def weights_stay(step: Taken) -> Any:
     """Push numerators but not weights."""
-    return step.new_state._replace(push_weights=step.state.push_weights)
+    return step.ending_with(push_weights=step.state.push_weights)
 
 
 @bug
@@ -66,14 +66,14 @@ def differing_copies(step: Taken) -> Any:
     matrix = np.asarray(step.bound["topology"].mixing_matrix)
     missing = stacked.weighted_sum(jnp.asarray(matrix - np.diag(matrix.diagonal())) / 2, sent)
     moved = stacked.scale(step.bound["consensus_step_size"], missing)
-    return step.new_state._replace(local_params=stacked.subtract(step.new_state.local_params, moved))
+    return step.ending_with(local_params=stacked.subtract(step.new_state.local_params, moved))
 
 
 def nothing_arrives(compressor: Compressor) -> Compressor:
     """Return a compressor that decodes every message to 0, with the same declared factors."""
 
     def decode(key: Array, code: PyTree, reference: PyTree) -> PyTree:
-        return jax.tree.map(jnp.zeros_like, compressor.decode(key, code, reference))
+        return pytrees.zeros(compressor.decode(key, code, reference))
 
     return compressor._replace(decode=decode)
 

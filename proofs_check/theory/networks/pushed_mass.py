@@ -22,20 +22,20 @@ Source
 
 from collections.abc import Mapping
 from functools import partial
-from typing import Any
 
 import numpy as np
 
 from elastic_jax import shares
 from proofs_check import settings
 from proofs_check.claims import Bug, Bugs, Claim, Plant
+from proofs_check.settings import Parts
 from proofs_check.theory.networks import planted, runs
 from proofs_check.watched import Watched
 
 ID = "PS:I1"
 NAME = "mass in push-sum"
 
-PARTS: Mapping[str, Mapping[str, Any]] = {
+PARTS: Parts = {
     "one peer": {},
     "one peer, late": {"delay": 3},
     "uneven": settings.PARTS["uneven shares"],

@@ -4,9 +4,8 @@ Variants are selected by the fields of their state: `push_weights` or `estimates
 the library or all zero, and rows may start anywhere.
 """
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -18,6 +17,7 @@ from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.laws.quick_keys import quick_key
 from proofs_check import cases, mixed, settings, two_samples, watched
 from proofs_check.claims import Plant, Recording
+from proofs_check.settings import Parts
 from proofs_check.theory.cooperative import rows
 from proofs_check.watched import Watched
 
@@ -26,9 +26,7 @@ NUM_SEEDS = 4
 NUM_STEPS = 13
 
 
-def with_gradients(
-    field: str, parts: Mapping[str, Mapping[str, Any]], *, plant: Plant = watched.unchanged
-) -> Iterator[Recording]:
+def with_gradients(field: str, parts: Parts, *, plant: Plant = watched.unchanged) -> Iterator[Recording]:
     """Run every variant whose state has this field, with each of `parts`, on a problem with four workers.
 
     Args:
@@ -40,18 +38,16 @@ def with_gradients(
     keys = rows.keys(num_runs=NUM_SEEDS, num_steps=NUM_STEPS + 1)
     starts = np.tile(np.asarray(problem.init(quick_key(5)), np.float64), (NUM_SEEDS, 1))
     arguments = {"num_workers": problem.num_workers, "step_size": cases.STEP_SIZE}
-    for name, module in settings.variants().items():
-        if field not in module.State._fields:
-            continue
+    for name, build in settings.builds_with_field(field).items():
         for label in cases.subset(parts, number=2):
             with float64_on_cpu():
-                algorithm = plant(module.build(problem.oracle, **arguments, **parts[label]))
+                algorithm = plant(build(problem.oracle, **arguments, **parts[label]))
             setting = f"{name} ({label}) on {PROBLEM}, {NUM_SEEDS} seeds"
             yield watched.record(setting, algorithm, starts, keys, watched.repeated(problem.data, keys))
 
 
 def far_apart(
-    parts: Mapping[str, Mapping[str, Any]],
+    parts: Parts,
     *,
     num_steps: int = NUM_STEPS,
     num_seeds: int = 1,
@@ -71,12 +67,10 @@ def far_apart(
     keys = rows.keys(num_runs=num_seeds, num_steps=num_steps + 1)
     starts = np.tile(begin, (num_seeds, 1, 1))
     fields = {"local_params": starts, "estimates": 0 * starts}
-    for name, module in settings.variants().items():
-        if "estimates" not in module.State._fields:
-            continue
-        for label in cases.subset(parts, number=1):
+    for name, build in settings.builds_with_field("estimates").items():
+        for label in cases.subset(parts):
             with float64_on_cpu():
-                algorithm = plant(module.build(two_samples.oracle, num_workers=len(begin), **parts[label]))
+                algorithm = plant(build(two_samples.oracle, num_workers=len(begin), **parts[label]))
             setting = f"{name} ({label}) without gradients, n = {len(begin)}"
             yield watched.record(setting, mixed.still(algorithm), starts[:, 0], keys, fields=fields)
 
