@@ -23,7 +23,7 @@ from elastic_jax.barriers import Barrier
 from elastic_jax.base import Algorithm
 from proofs_check import cases, claims, statistics
 from proofs_check.cases import Case
-from proofs_check.claims import Array, Bug, Bugs, Claim, Run, norms_sq
+from proofs_check.claims import Array, Bug, Bugs, Claim, Run, norms
 
 ID = "EC:P10"
 NAME = "barrier rule"
@@ -48,7 +48,7 @@ def is_of_all(algorithm: Algorithm) -> bool:
 
 
 def _allowed_late_fraction(case: Case) -> float:
-    barrier = cases.declared(case.algorithm)["barrier"]
+    barrier = case.arguments["barrier"]
     return float(barrier.missing_of_own(cases.NUM_LAYERS) if barrier.missing_of_own else barrier.missing_of_all)
 
 
@@ -65,7 +65,7 @@ def late_of_all(run: Run) -> Array:
 
 def of_all(run: Run) -> Array:
     """Return β ‖x_{t+1} - x_t‖."""
-    return run.fraction_late * jnp.sqrt(norms_sq(jnp.diff(run.params, axis=0)[:-1]))[:, None]
+    return run.fraction_late * norms(jnp.diff(run.params, axis=0)[:-1])[:, None]
 
 
 def late_of_own(run: Run) -> Array:
@@ -73,12 +73,12 @@ def late_of_own(run: Run) -> Array:
     differs = jnp.abs(run.params[1:-1, None] - run.views[1:]) > statistics.ROUNDING * run.scale
     layers = differs.reshape(*differs.shape[:-1], cases.NUM_LAYERS, -1).any(axis=-1)
     is_late = jnp.repeat(layers, differs.shape[-1] // cases.NUM_LAYERS, axis=-1)
-    return jnp.sqrt(norms_sq(jnp.where(is_late, run.updates[:-1], 0.0)))
+    return norms(jnp.where(is_late, run.updates[:-1], 0.0))
 
 
 def of_own(run: Run) -> Array:
     """Return c ‖u_t^i‖."""
-    return run.fraction_late * jnp.sqrt(norms_sq(run.updates[:-1]))
+    return run.fraction_late * norms(run.updates[:-1])
 
 
 CLAIMS = tuple(

@@ -43,7 +43,7 @@ CLAIMS = (
 
 def bugs() -> Bugs:
     """Plant an L that is too small by a factor of 2, an f* that is too large, and an unknown f*."""
-    case = next(cases.exact(("isotropic",)))
+    case = cases.first("isotropic")
     yield Bug("L understated by 2", case, misread={"L": 0.5})
     yield Bug("f* overstated by 0.1", case.believing(optimal_value=0.1))
     yield Bug("f* unknown", case.believing(optimal_value=None), expected="skipped")

@@ -48,4 +48,4 @@ CLAIMS = (Claim("at every step", "tight", left, right, in_every_run=True, scale=
 def bugs() -> Bugs:
     """Plant an L that is too small by a factor of 2, on objectives with constant and with varying curvature."""
     for name in ("isotropic", "log_cosh"):
-        yield Bug(f"L understated by 2 on {name}", next(cases.exact((name,))), misread={"L": 0.5})
+        yield Bug(f"L understated by 2 on {name}", cases.first(name), misread={"L": 0.5})

@@ -19,7 +19,7 @@ Source
 import jax.numpy as jnp
 
 from proofs_check import cases, claims
-from proofs_check.claims import Array, Bug, Bugs, Claim, Run, norms_sq
+from proofs_check.claims import Array, Bug, Bugs, Claim, Run, norms
 
 ID = "EC:P2"
 NAME = "Lipschitz gradients"
@@ -28,7 +28,7 @@ tried = claims.tried("isotropic", "rational", "log_cosh", seeds=("nonconvex_logi
 
 def left(run: Run) -> Array:
     """Return ‖∇f(x_t) - ∇f(v_t^i)‖."""
-    return jnp.sqrt(norms_sq(run.slopes[:-1, None] - run.view_slopes))
+    return norms(run.slopes[:-1, None] - run.view_slopes)
 
 
 def right(run: Run) -> Array:
@@ -46,8 +46,8 @@ CLAIMS = (Claim("at every view", "tight", left, right, in_every_run=True, scale=
 
 def bugs() -> Bugs:
     """Plant an L that is too small by a factor of 2, and views at which the gradients were not computed."""
-    case = next(case for case in cases.exact(("isotropic",)) if case.trajectory.distances_sq.any())
+    case = cases.first_with_distances("isotropic")
     run = case.trajectory
-    halfway = run._replace(views=(run.views + run.params[:, :-1, None]) / 2)
+    halfway = case.seeing(views=(run.views + run.params[:, :-1, None]) / 2)
     yield Bug("L understated by 2", case, misread={"L": 0.5})
-    yield Bug("views reported halfway to x", case._replace(trajectory=halfway))
+    yield Bug("views reported halfway to x", halfway)

@@ -22,7 +22,7 @@ import jax.numpy as jnp
 
 from elastic_jax.base import Algorithm
 from proofs_check import cases, claims, missing_messages, planted
-from proofs_check.claims import Array, Bug, Bugs, Claim, Run, norms_sq
+from proofs_check.claims import Array, Bug, Bugs, Claim, Run, norms
 from proofs_check.theory.identities.missing_gradients import messages_are_missing, reads_are_stale
 
 ID = "EC:P4"
@@ -47,19 +47,18 @@ def distances(run: Run) -> Array:
 
 def messages(run: Run) -> Array:
     """Return (α/n) Σ ‖G_s^j‖."""
-    return jnp.einsum("tisj,sj->ti", run.missing, jnp.sqrt(norms_sq(run.updates))) / run.num_workers
+    return jnp.einsum("tisj,sj->ti", run.missing, norms(run.updates)) / run.num_workers
 
 
 def differences(run: Run) -> Array:
     """Return (α/n) Σ ‖G_s^j - G_s^i‖."""
-    norms = jnp.sqrt(norms_sq(run.updates[:, None] - run.updates[:, :, None]))
-    return jnp.einsum("tisj,sij->ti", run.missing, norms) / run.num_workers
+    lengths = norms(run.updates[:, None] - run.updates[:, :, None])
+    return jnp.einsum("tisj,sij->ti", run.missing, lengths) / run.num_workers
 
 
 def since_read(run: Run) -> Array:
     """Return α Σ_{s=t-r}^{t-1} Σ_j w_s^j ‖G_s^j‖."""
-    total = jnp.cumsum(jnp.sum(run.weights * jnp.sqrt(norms_sq(run.updates)), axis=1))
-    total = jnp.concatenate([jnp.zeros(1), total])
+    total = jnp.cumulative_sum(jnp.sum(run.weights * norms(run.updates), axis=1), include_initial=True)
     return total[:-1, None] - total[run.t[:, None] - run.staleness]
 
 
