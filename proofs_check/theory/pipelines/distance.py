@@ -21,7 +21,7 @@ import numpy as np
 
 from proofs_check import cases, claims, planted
 from proofs_check.cases import Case
-from proofs_check.claims import Array, Bug, Bugs, Claim, Run
+from proofs_check.claims import Array, Bug, Bugs, Claim, Run, distances_sq
 from proofs_check.theory.pipelines.late_leaves import has_late_leaves, leaf_delays
 from proofs_check.trajectory import norms_sq
 
@@ -48,7 +48,7 @@ def right(run: Run) -> Array:
     return (run.step_size * (1 + run.prediction)) ** 2 * run.late_moment
 
 
-CLAIMS = (Claim("by leaf", "tight", lambda run: run.distances_sq, right, ("plain", "model", "oblivious")),)
+CLAIMS = (Claim("by leaf", "tight", distances_sq, right, ("plain", "model", "oblivious")),)
 
 
 def bugs() -> Bugs:

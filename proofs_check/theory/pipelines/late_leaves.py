@@ -22,9 +22,9 @@ import numpy as np
 
 from elastic_jax._methods import view_gaps
 from elastic_jax.base import Algorithm
-from proofs_check import cases, claims, planted, two_samples
+from proofs_check import claims, planted, two_samples
 from proofs_check.cases import Case
-from proofs_check.claims import Array, Bugs, Claim, Run
+from proofs_check.claims import Array, Bugs, Claim, Run, gaps
 
 ID = "PL:I1"
 NAME = "late leaves"
@@ -42,7 +42,7 @@ def leaf_delays(case: Case) -> np.ndarray:
     """Return the declared delay of each coordinate, int[1, d]."""
     run = case.trajectory
     leaves = two_samples.layers(run.params[0, 0], run.num_layers)
-    delays = cases.declared(case.algorithm)["leaf_delays"](leaves)
+    delays = case.arguments["leaf_delays"](leaves)
     return np.repeat(jax.tree.leaves(delays), run.params.shape[-1] // run.num_layers)[None]
 
 
@@ -59,7 +59,7 @@ def since_read(run: Run) -> Array:
     return (now - at_read - run.prediction * run.leaf_delays * (at_read - before_read))[:, None]
 
 
-CLAIMS = (Claim("by leaf", "equality", lambda run: run.gaps, since_read, ("plain",)),)
+CLAIMS = (Claim("by leaf", "equality", gaps, since_read, ("plain",)),)
 
 
 def bugs() -> Bugs:
