@@ -34,7 +34,7 @@ Source
 """
 
 from proofs_check import cases, claims
-from proofs_check.claims import Array, Bug, Bugs, Run, norms_sq
+from proofs_check.claims import Array, Bug, Bugs, Run, above_cap, norms_sq
 from proofs_check.theory.rates import steps
 
 ID = "EC:X3"
@@ -113,14 +113,14 @@ CLAIMS = (
 def bugs() -> Bugs:
     """Plant too little noise where the bound is tight, a c that is too large, and violated hypotheses."""
     for applies_to in (cases.takes_one, cases.takes_all):
-        case = next(cases.exact(("at_optimum",), applies_to=applies_to))
-        isotropic = next(cases.exact(("isotropic",), applies_to=applies_to))
+        case = cases.first("at_optimum", applies_to)
+        isotropic = cases.first("isotropic", applies_to)
         overstated = isotropic.believing(strong_convexity=5 * isotropic.known("strong_convexity")[0])
-        nonconvex = next(cases.exact(("rational",), applies_to=applies_to))
+        nonconvex = cases.first("rational", applies_to)
         yield Bug(
             "noise understated by a tenth", case, [claim.without(lambda run: 0.1 * noise(run)) for claim in CLAIMS[:2]]
         )
         yield Bug("c overstated fivefold", overstated, CLAIMS[2:])
-        yield Bug("α above every cap", case.believing(smoothness=1.01 / (4 * case.step_size)), expected="skipped")
+        yield above_cap("α above every cap", case, 1.01 / 4)
         yield Bug("an objective not convex", nonconvex, expected="skipped")
     yield Bug("half of the gradients lost", next(cases.dropping(("at_optimum",))), CLAIMS[:1], "skipped")

@@ -32,7 +32,7 @@ Source
 import jax.numpy as jnp
 
 from proofs_check import cases, claims
-from proofs_check.claims import Array, Bug, Bugs, Claim, Run, norms_sq
+from proofs_check.claims import Array, Bug, Bugs, Claim, Run, above_cap, norms_sq
 from proofs_check.theory.pathwise.descent import largest_value as largest_value
 from proofs_check.theory.rates import steps
 
@@ -87,9 +87,9 @@ CLAIMS = tuple(
 def bugs() -> Bugs:
     """Plant an L that is too small where "sharp" is tight, an adaptive schedule, and α above the caps."""
     for applies_to in (cases.takes_one, cases.takes_all):
-        case = next(cases.exact(("isotropic",), applies_to=applies_to))
+        case = cases.first("isotropic", applies_to)
         understated = case.believing(smoothness=0.9 * case.known("smoothness")[0])
         yield Bug("L understated by a tenth", understated, CLAIMS[:1])
-        yield Bug("α above every cap", case.believing(smoothness=1.01 / case.step_size), expected="skipped")
+        yield above_cap("α above every cap", case, 1.01)
     adaptive = next(cases.dropping(("at_optimum",), is_adaptive=True))
     yield Bug("a schedule that looks at the samples", adaptive, expected="skipped")

@@ -25,7 +25,7 @@ Source
 from elastic_jax.base import Algorithm
 from proofs_check import cases, claims, missing_messages
 from proofs_check.cases import Case
-from proofs_check.claims import Array, Bug, Bugs, Claim, Run, below
+from proofs_check.claims import Array, Bug, Bugs, Claim, Run, above_cap, below
 from proofs_check.theory.consistency.error_feedback import minkowski_constant
 from proofs_check.theory.consistency.late_messages import has_only_delays
 from proofs_check.theory.identities.missing_gradients import reads_are_stale
@@ -58,7 +58,7 @@ def _claim_name(algorithm: Algorithm) -> str:
 
 def _max_unseen_age(case: Case) -> int:
     """Return τ, the number of last gradients that may be unseen, as declared or as in this schedule."""
-    arguments = cases.declared(case.algorithm)
+    arguments = case.arguments
     return int(arguments["reads"].max_delay) if "reads" in arguments else int(case.trajectory.staleness.max())
 
 
@@ -132,4 +132,4 @@ def bugs() -> Bugs:
     for claim in CLAIMS:
         case = next(case for case in quadratic if claim.applies_to(case.algorithm))
         yield Bug(f"{claim.name}: a fiftieth of the bound", case, [claim.times(0.02)])
-        yield Bug(f"{claim.name}: α above the cap", case.believing(smoothness=2 / case.step_size), [claim], "skipped")
+        yield above_cap(f"{claim.name}: α above the cap", case, 2, [claim])

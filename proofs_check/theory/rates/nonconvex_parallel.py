@@ -33,7 +33,7 @@ from functools import partial
 
 from proofs_check import cases, claims
 from proofs_check.cases import Case
-from proofs_check.claims import Array, Bug, Bugs, Run
+from proofs_check.claims import Array, Bug, Bugs, Run, above_cap
 from proofs_check.theory.rates import steps
 from proofs_check.theory.rates.nonconvex import mean_slope_sq
 
@@ -93,12 +93,13 @@ def tried() -> Iterator[Case]:
 
 def bugs() -> Bugs:
     """Plant bounds without the starting point or noise, an adaptive schedule, and step sizes that are not allowed."""
-    case = next(cases.exact(("isotropic",), applies_to=cases.takes_all))
+    case = cases.first("isotropic", cases.takes_all)
     planned = next(prescribed())
     adaptive = next(cases.dropping(("at_optimum",), is_adaptive=True))
-    zeroed = {"values": 0, "lowest": 0}
-    yield Bug("the starting point left out", case, CLAIMS[:2], misread=zeroed)
-    yield Bug("the starting point and the noise left out", planned, CLAIMS[3:], misread={**zeroed, "variance": 0})
+    yield Bug("the starting point left out", case, CLAIMS[:2]).leaving_out("values", "lowest")
+    yield Bug("the starting point and the noise left out", planned, CLAIMS[3:]).leaving_out(
+        "values", "lowest", "variance"
+    )
     yield Bug("a schedule that looks at the samples", adaptive, expected="skipped")
-    yield Bug("α above 1/L", case.believing(smoothness=1.01 / case.step_size), expected="skipped")
+    yield above_cap("α above 1/L", case, 1.01)
     yield Bug("α that is not prescribed", case, CLAIMS[2:], "skipped")

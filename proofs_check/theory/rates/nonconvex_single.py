@@ -26,9 +26,9 @@ Source
 from collections.abc import Iterator
 from functools import partial
 
-from proofs_check import cases, claims, hypotheses
+from proofs_check import cases, claims
 from proofs_check.cases import Case
-from proofs_check.claims import Array, Bug, Bugs, Run
+from proofs_check.claims import Array, Bug, Bugs, Run, above_cap
 from proofs_check.theory.rates import steps
 from proofs_check.theory.rates.nonconvex import mean_slope_sq
 
@@ -85,10 +85,11 @@ def tried() -> Iterator[Case]:
 def bugs() -> Bugs:
     """Plant bounds without the starting point or noise, and step sizes that are not allowed or not prescribed."""
     isotropic = cases.exact(("isotropic",), applies_to=cases.takes_one)
-    case = next(case for case in isotropic if hypotheses.is_single(case.trajectory).holds and case.has_bound().holds)
-    planned = next(case for case in prescribed() if hypotheses.is_single(case.trajectory).holds)
-    zeroed = {"values": 0, "lowest": 0}
-    yield Bug("the starting point left out", case, CLAIMS[:2], misread=zeroed)
-    yield Bug("the starting point and the noise left out", planned, CLAIMS[3:], misread={**zeroed, "variance": 0})
-    yield Bug("α above 1/L", case.believing(smoothness=1.01 / case.step_size), expected="skipped")
+    case = steps.first_with_single_steps(case for case in isotropic if case.has_bound().holds)
+    planned = steps.first_with_single_steps(prescribed())
+    yield Bug("the starting point left out", case, CLAIMS[:2]).leaving_out("values", "lowest")
+    yield Bug("the starting point and the noise left out", planned, CLAIMS[3:]).leaving_out(
+        "values", "lowest", "variance"
+    )
+    yield above_cap("α above 1/L", case, 1.01)
     yield Bug("α that is not prescribed", case, CLAIMS[2:], "skipped")

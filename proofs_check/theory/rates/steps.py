@@ -5,7 +5,7 @@ gradient of a parallel step that arrives ("is heard"), I_t, for any |I_t|. With 
 / m, and means over the gradients heard have the weights w.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 import jax.numpy as jnp
 
@@ -39,6 +39,11 @@ def named(name: str) -> Name:
 def heard(case: Case) -> str:
     """Return the share of gradients of a parallel step that enter x."""
     return "all heard" if case.trajectory.weights.all() else "half heard"
+
+
+def first_with_single_steps(candidates: Iterable[Case]) -> Case:
+    """Return the first case in which each step applies one whole gradient."""
+    return next(case for case in candidates if hypotheses.is_single(case.trajectory).holds)
 
 
 def rough(case: Case) -> Hypothesis:

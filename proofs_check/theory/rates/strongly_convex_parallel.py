@@ -38,7 +38,7 @@ import jax.numpy as jnp
 
 from proofs_check import cases, claims
 from proofs_check.cases import Case
-from proofs_check.claims import Array, Bug, Bugs, Run
+from proofs_check.claims import Array, Bug, Bugs, Run, above_cap
 from proofs_check.theory.rates import convex, steps
 from proofs_check.theory.rates.convex import first_distance_sq, last_distance_sq
 
@@ -122,11 +122,11 @@ def tried() -> Iterator[Case]:
 
 def bugs() -> Bugs:
     """Plant bounds without the starting point, a c that is too large, and violated hypotheses."""
-    case = next(cases.exact(("isotropic",), applies_to=cases.takes_all))
-    nonconvex = next(cases.exact(("rational",), applies_to=cases.takes_all))
-    yield Bug("the starting point left out", case, CLAIMS[:3], misread={"params": 0, "optimum": 0})
+    case = cases.first("isotropic", cases.takes_all)
+    nonconvex = cases.first("rational", cases.takes_all)
+    yield Bug("the starting point left out", case, CLAIMS[:3]).leaving_out("params", "optimum")
     yield Bug("c overstated twentyfold", next(prescribed(overstated=20.0)), CLAIMS[4:])
     yield Bug("α that is not prescribed", case, CLAIMS[3:], "skipped")
     yield Bug("half of the gradients lost", next(cases.dropping(("isotropic",))), CLAIMS[:1], "skipped")
-    yield Bug("α above every cap", case.believing(smoothness=10 / case.step_size), expected="skipped")
+    yield above_cap("α above every cap", case, 10)
     yield Bug("not convex", nonconvex, expected="skipped")

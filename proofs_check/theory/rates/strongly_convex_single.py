@@ -32,9 +32,9 @@ import math
 from collections.abc import Iterator
 from functools import partial
 
-from proofs_check import cases, claims, hypotheses
+from proofs_check import cases, claims
 from proofs_check.cases import Case
-from proofs_check.claims import Array, Bug, Bugs, Run
+from proofs_check.claims import Array, Bug, Bugs, Run, above_cap
 from proofs_check.theory.rates import convex, steps
 from proofs_check.theory.rates.convex import first_distance_sq, last_distance_sq
 
@@ -113,19 +113,14 @@ def tried() -> Iterator[Case]:
 
 def bugs() -> Bugs:
     """Plant bounds without the starting point and B, a c that is too large, and violated hypotheses."""
-
-    def first_with_single_steps(candidates: Iterator[Case]) -> Case:
-        return next(case for case in candidates if hypotheses.is_single(case.trajectory).holds)
-
     isotropic = cases.exact(("isotropic",), applies_to=cases.takes_one)
-    case = first_with_single_steps(case for case in isotropic if case.has_bound().holds)
-    zeroed = {"params": 0, "optimum": 0, "constant": 0}
-    yield Bug("the starting point and B left out", case, CLAIMS[:3], misread=zeroed)
-    yield Bug("c overstated tenfold", first_with_single_steps(prescribed(overstated=10.0)), CLAIMS[4:])
+    case = steps.first_with_single_steps(case for case in isotropic if case.has_bound().holds)
+    yield Bug("the starting point and B left out", case, CLAIMS[:3]).leaving_out("params", "optimum", "constant")
+    yield Bug("c overstated tenfold", steps.first_with_single_steps(prescribed(overstated=10.0)), CLAIMS[4:])
     yield Bug("α that is not prescribed", case, CLAIMS[3:], "skipped")
-    yield Bug("α above every cap", case.believing(smoothness=10 / case.step_size), expected="skipped")
+    yield above_cap("α above every cap", case, 10)
     yield Bug(
         "not convex",
-        first_with_single_steps(cases.exact(("rational",), applies_to=cases.takes_one)),
+        steps.first_with_single_steps(cases.exact(("rational",), applies_to=cases.takes_one)),
         expected="skipped",
     )

@@ -40,7 +40,7 @@ import jax.numpy as jnp
 
 from proofs_check import cases, claims
 from proofs_check.cases import Case
-from proofs_check.claims import Array, Bug, Bugs, Run, norms_sq
+from proofs_check.claims import Array, Bug, Bugs, Run, above_cap, norms_sq
 from proofs_check.theory.rates import contraction_step, convex, nonconvex, steps
 
 ID = "EC:X7"
@@ -117,7 +117,7 @@ def bugs() -> Bugs:
         )
         starts = (convex.contracted, convex.contracted, start_of_gaps)
         convex_claims = [claim.without(start) for claim, start in zip(CLAIMS[2:], starts, strict=True)]
-        yield Bug("the starting point left out", case, CLAIMS[:2], misread={"values": 0})
+        yield Bug("the starting point left out", case, CLAIMS[:2]).leaving_out("values")
         yield Bug("the starting point left out", case, convex_claims)
-        yield Bug("α above every cap", case.believing(smoothness=10 / case.step_size), expected="skipped")
-        yield Bug("not convex", next(cases.exact(("rational",), applies_to=applies_to)), CLAIMS[2:], "skipped")
+        yield above_cap("α above every cap", case, 10)
+        yield Bug("not convex", cases.first("rational", applies_to), CLAIMS[2:], "skipped")
