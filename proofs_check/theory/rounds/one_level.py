@@ -18,16 +18,16 @@ Source
     Douillard et al., DiLoCo, 2023, arXiv 2311.08105 (read), for z; proved above.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from functools import partial
-from typing import Any
 
 import numpy as np
 import optax
 
 from proofs_check import settings, watched
 from proofs_check.claims import Bug, Bugs, Claim, Plant, Recording
-from proofs_check.planted import Taken, bug
+from proofs_check.planted import with_arguments
+from proofs_check.settings import Parts
 from proofs_check.theory.rounds import runs
 from proofs_check.watched import Watched
 
@@ -36,7 +36,7 @@ NAME = "two levels as DiLoCo"
 STEP_SIZE = 0.7
 MOMENTUM = 0.9
 NESTEROV = optax.sgd(STEP_SIZE, momentum=MOMENTUM, nesterov=True)
-FORMS: Mapping[str, Mapping[str, Any]] = {
+FORMS: Parts = {
     "groups average": {"num_groups": 2, "global_period": 1, "outer_optimizer": NESTEROV},
     "one group": {
         "num_groups": 1,
@@ -53,7 +53,7 @@ def tried(*, plant: Plant = watched.unchanged, forms: Iterable[str] = FORMS) -> 
     for name, build in settings.builds("num_groups", "global_period"):
         for form in forms:
             algorithm = plant(runs.built(build, **FORMS[form]))
-            yield runs.run(f"{name}, {form}", algorithm)._replace(claims=[form])
+            yield runs.run(f"{name}, {form}", algorithm).claiming(form)
 
 
 def diloco(run: Watched) -> np.ndarray:
@@ -72,15 +72,9 @@ def diloco(run: Watched) -> np.ndarray:
 CLAIMS = tuple(Claim(form, "equality", runs.results, diloco, axes=("round",)) for form in FORMS)
 
 
-@bug
-def _halve_averaging_step(step: Taken, *, level: str) -> Any:
-    """Take only half of the step of a level that averages."""
-    return step.again(**{level: optax.sgd(0.5)})
-
-
 def bugs() -> Bugs:
     """Plant groups that move only half of the way to their mean, and an outer level that does."""
     averaging = {"groups average": "group_optimizer", "one group": "outer_optimizer"}
     for form, level in averaging.items():
-        for case in tried(plant=partial(_halve_averaging_step, level=level), forms=[form]):
+        for case in tried(plant=partial(with_arguments, **{level: optax.sgd(0.5)}), forms=[form]):
             yield Bug(f"half of the way to the mean ({case.setting})", case)

@@ -18,6 +18,7 @@ Source
 """
 
 from collections.abc import Iterator
+from functools import partial
 from typing import Any
 
 import jax.numpy as jnp
@@ -26,7 +27,7 @@ import numpy as np
 from elastic_jax import members
 from proofs_check import settings, watched
 from proofs_check.claims import Bugs, Claim, Plant, Recording
-from proofs_check.planted import Taken, bug
+from proofs_check.planted import Taken, bug, with_arguments
 from proofs_check.theory.rounds import runs
 from proofs_check.watched import Watched
 
@@ -46,7 +47,7 @@ def leaving(*, plant: Plant = watched.unchanged) -> Iterator[Recording]:
     """Run every variant with workers that leave after 6 steps on average, and return after 2."""
     for name, build in settings.builds("members", "min_members"):
         algorithm = plant(runs.built(build, members=members.random(6, 2), min_members=MIN_MEMBERS))
-        yield runs.run(f"{name}, {runs.NUM_RUNS} runs", algorithm)._replace(claims=["the result"])
+        yield runs.run(f"{name}, {runs.NUM_RUNS} runs", algorithm).claiming("the result")
 
 
 def beside_others(*, plant: Plant = watched.unchanged) -> Iterator[Recording]:
@@ -87,16 +88,10 @@ def _count_returning_workers(step: Taken) -> Any:
     return step.again(step.state._replace(membership=membership))
 
 
-@bug
-def _keep_every_round(step: Taken) -> Any:
-    """Accept the result of a single worker."""
-    return step.again(min_members=1)
+_keep_every_round = partial(with_arguments, min_members=1)
 
 
-@bug
-def _include_absent_workers(step: Taken) -> Any:
-    """Let absent workers take part."""
-    return step.again(members=members.trace([[True] * runs.NUM_WORKERS]))
+_include_absent_workers = partial(with_arguments, members=members.trace([[True] * runs.NUM_WORKERS]))
 
 
 def bugs() -> Bugs:

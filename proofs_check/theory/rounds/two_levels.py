@@ -20,13 +20,11 @@ Source
 from collections.abc import Iterator
 from typing import Any
 
-import jax.numpy as jnp
 import numpy as np
 import optax
-from jax import Array
 
 from elastic_jax import mixings
-from elastic_jax.base import Algorithm, PyTree
+from elastic_jax.base import Algorithm
 from proofs_check import cases, claims, settings, watched
 from proofs_check.claims import Bug, Bugs, Claim, Recording
 from proofs_check.watched import Watched
@@ -61,7 +59,7 @@ def _build_two_level_variants(num_groups: int, n: int, period: int, every: int) 
     mixed = {"mixing": mixings.hierarchical(num_groups, n // num_groups, every=every)}
     for arguments in (groups, mixed):
         for name, build in settings.builds("period", *arguments):
-            yield name, build(_oracle, **defaults, **arguments)
+            yield name, build(watched.given_grads, **defaults, **arguments)
 
 
 def _run_with_gradients(setting: str, algorithm: Algorithm, grads: np.ndarray, **known: Any) -> Recording:
@@ -70,21 +68,16 @@ def _run_with_gradients(setting: str, algorithm: Algorithm, grads: np.ndarray, *
     return watched.record(setting, algorithm, np.zeros((1, grads.shape[-1])), keys, grads, **known)
 
 
-def _oracle(keys: Array, views: PyTree, data: Array, workers: Array) -> tuple[Array, PyTree]:
-    del keys
-    return jnp.zeros(workers.shape[0], views.dtype), data[workers] + 0 * views
-
-
 def distances(run: Watched) -> np.ndarray:
     """Return ‖x_t - v_t^i‖."""
     return np.abs(run.params[:, :-1, None, 0] - run.views[..., 0])
 
 
-def largest_distance(run: Watched) -> np.ndarray:
+def largest_distance(run: Watched) -> float:
     """Return the bound for M = 1."""
     num_groups, n, period, every = run.sizes
     weight = 2 * (1 - 1 / num_groups) * (period * every - period) + 2 * (1 - 1 / n) * (period - 1)
-    return np.full(run.views.shape[:3], STEP_SIZE * weight)
+    return STEP_SIZE * weight
 
 
 CLAIMS = (Claim("two levels", "tight", distances, largest_distance, in_every_run=True),)
