@@ -34,15 +34,11 @@ from proofs_check.claims import Bug, Bugs, Claim
 from proofs_check.theory.stale_gradients import planted, runs
 from proofs_check.theory.stale_gradients.runs import Levels
 from proofs_check.theory.stale_gradients.settings import QUADRATICS
+from proofs_check.theory.stale_gradients.strongly_convex import after
 
 ID = "SG:P2"
 NAME = "descent with stale gradients"
 tried = runs.tried
-
-
-def after(levels: Levels) -> np.ndarray:
-    """Return f(x_{t+1})."""
-    return levels.values[:, 1:]
 
 
 def norms_kept(levels: Levels) -> np.ndarray:

@@ -9,23 +9,19 @@ import jax.numpy as jnp
 from jax import Array
 
 from elastic_jax import stacked
-from elastic_jax.base import PyTree
+from elastic_jax.base import Algorithm, PyTree
+from proofs_check import cases
 from proofs_check.planted import (
     Taken,
     bug,
+    scaled_grads,
     uphill as uphill,
 )
 
 
-@bug
-def divided_by_all(step: Taken) -> Any:
+def divided_by_all(algorithm: Algorithm) -> Algorithm:
     """Divide the sum of K gradients by n instead of K."""
-
-    def oracle(keys: Array, views: PyTree, data: PyTree, workers: Array) -> tuple[Array, PyTree]:
-        losses, grads = step.bound["oracle"](keys, views, data, workers)
-        return losses, stacked.scale(workers.shape[0] / step.bound["schedule"].num_workers, grads)
-
-    return step.again(oracle=oracle)
+    return scaled_grads(algorithm, factor=cases.declared(algorithm)["schedule"].num_awaited / algorithm.num_workers)
 
 
 @bug
@@ -48,7 +44,7 @@ def fresh_views(step: Taken) -> Any:
 @bug
 def never_reading_again(step: Taken) -> Any:
     """Let every worker keep its first view permanently."""
-    return step.new_state._replace(snapshots=step.state.snapshots)
+    return step.ending_with(snapshots=step.state.snapshots)
 
 
 @bug
@@ -56,4 +52,4 @@ def reading_before(step: Taken) -> Any:
     """Let workers that should read x_{t+1} read x_t."""
     is_new = step.new_state.schedule_state.read_steps > step.state.num_steps
     current_params = stacked.broadcast(step.state.params, step.bound["schedule"].num_slots)
-    return step.new_state._replace(snapshots=stacked.where_rows(is_new, current_params, step.new_state.snapshots))
+    return step.ending_with(snapshots=stacked.where_rows(is_new, current_params, step.new_state.snapshots))

@@ -67,8 +67,8 @@ CLAIMS = (
 def tried() -> Iterator[Recording]:
     """Yield two variants, each with three numbers of workers, at both limits; nothing grows for K = 3."""
     for variant, n in itertools.product(("k_sync_sgd", "k_async_sgd"), (5, 8, 3)):
-        yield _run_without_noise(variant, n, n / 2)._replace(claims=CLAIMS[:2])
-        yield _run_without_noise(variant, n, CORRECTED)._replace(claims=CLAIMS[2:])
+        yield _run_without_noise(variant, n, n / 2).claiming(*CLAIMS[:2])
+        yield _run_without_noise(variant, n, CORRECTED).claiming(*CLAIMS[2:])
 
 
 def bugs() -> Bugs:

@@ -183,7 +183,7 @@ def with_other_seeds(setting: Setting) -> Levels:
 
 def with_other_clocks(several: Sequence[Setting]) -> Iterator[Recording]:
     """Yield runs of these settings with each of `OTHER_CLOCKS`."""
-    for setting, (name, clock) in cases.subset(product(several, OTHER_CLOCKS.items()), number=1):
+    for setting, (name, clock) in cases.subset(product(several, OTHER_CLOCKS.items())):
         yield with_other_seeds(setting._replace(clock=clock)).recorded(f" with {name} times")
 
 

@@ -84,9 +84,9 @@ def is_applied(run: Watched) -> np.ndarray:
 
 def delays(run: Watched) -> np.ndarray:
     """Return δ_t, int64[S, T]."""
-    counts = np.cumsum(np.pad(is_applied(run), [(0, 0), (1, 0)]), axis=1)
+    counts = np.cumsum(is_applied(run), axis=1) - is_applied(run)
     read_steps = np.arange(run.staleness.shape[1]) - run.staleness[:, :, 0]
-    return counts[:, :-1] - np.take_along_axis(counts, read_steps, axis=1)
+    return counts - np.take_along_axis(counts, read_steps, axis=1)
 
 
 def largest_delay(run: Watched) -> int:

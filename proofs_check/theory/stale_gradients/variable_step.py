@@ -92,7 +92,7 @@ class Compensated(NamedTuple):
 
 def tried() -> Iterator[Recording]:
     """Yield runs with one gradient per update and with several."""
-    for label in cases.subset(SETTINGS, number=1):
+    for label in cases.subset(SETTINGS):
         yield _run(label).recorded()
 
 
