@@ -77,7 +77,7 @@ def tried() -> Iterator[Recording]:
     """Yield both rules, with uniform depths and with deadlines from clocks."""
     for claim in CLAIMS:
         for case in rounds.every(is_corrected=claim is CORRECTED, with_draws=False):
-            yield case._replace(claims=[claim])
+            yield case.claiming(claim)
 
 
 def bugs() -> Bugs:

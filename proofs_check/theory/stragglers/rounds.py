@@ -17,12 +17,9 @@ import numpy as np
 from jax import Array
 
 from elastic_jax import base, clocks, deadlines
-from elastic_jax._core import pytrees
 from elastic_jax._core.platforms import float64_on_cpu
-from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.base import Algorithm, PyTree
-from elastic_jax.laws.quick_keys import quick_key
-from proofs_check import cases, settings
+from proofs_check import cases, settings, trajectory, watched
 from proofs_check.claims import Assumption, Claim, Recording, Side
 from proofs_check.record import Hypothesis
 
@@ -51,7 +48,7 @@ def _timing_from_clock(
     """Return the timing of a clock. The last k layers take k/L of a gradient, so X/speed <= L · seconds/k reaches k."""
     limits = SECONDS * NUM_LAYERS / np.arange(1, NUM_LAYERS + 1)
     at_least = np.stack([np.append(1.0, cdf(limits * speed)) for speed in speeds])
-    exactly = at_least - np.append(at_least[:, 1:], np.zeros((NUM_WORKERS, 1)), axis=1)
+    exactly = -np.diff(at_least, append=0.0)
     if len(set(speeds)) > 1:
         clock = clocks.per_worker(clock, speeds)
     return Timing(deadlines.after(SECONDS, clock), exactly)
@@ -123,7 +120,9 @@ def every(
         change: returns the deadline to pass to the variant, given the right one.
     """
     for name, build in settings.builds("deadline", "is_corrected"):
-        make = partial(build, _oracle, num_workers=NUM_WORKERS, step_size=STEP_SIZE, is_corrected=is_corrected)
+        make = partial(
+            build, watched.given_grads, num_workers=NUM_WORKERS, step_size=STEP_SIZE, is_corrected=is_corrected
+        )
         for label, timing in cases.subset(timings.items(), number=2):
             for is_exact in (True, False) if with_draws else (True,):
                 run = _run_round(make, timing, change(timing.deadline), is_exact=is_exact)
@@ -174,11 +173,12 @@ def _run_round(
         used_deadline = deadline._replace(draw=partial(_look_up_depths, depths=depths))
 
     with float64_on_cpu():
-        params, data = jax.tree.map(jnp.asarray, (layers(START), layers(GRADS)))
-        keys = jax.random.split(quick_key(0 if is_exact else 1), len(probabilities))
-        batched_step = jax.vmap(partial(_take_one_step, algorithm=make(deadline=used_deadline)), (0, 0, None, None))
-        new_params = jit_fast_compile(batched_step)(keys, np.arange(len(keys), dtype=np.int32), params, data)
-    return Round(timing, deadline, np.asarray(new_params) - START, probabilities, depths)
+        step = partial(_take_one_step, algorithm=make(deadline=used_deadline))
+    numbers = np.arange(len(probabilities), dtype=np.int32)
+    new_params = trajectory.for_each_key(
+        step, len(numbers), layers(START), layers(GRADS), rows=[numbers], seed=0 if is_exact else 1
+    )
+    return Round(timing, deadline, new_params - START, probabilities, depths)
 
 
 def _take_one_step(key: Array, number: Array, params: PyTree, data: PyTree, *, algorithm: Algorithm) -> Array:
@@ -192,9 +192,3 @@ def _look_up_depths(key: Array, step: Array, num_workers: int, num_layers: int, 
     """Return the depths for the step count."""
     del key, num_workers, num_layers
     return jnp.asarray(depths, jnp.int32)[step], jnp.zeros((), jnp.float32)
-
-
-def _oracle(keys: Array, views: PyTree, data: PyTree, workers: Array) -> tuple[Array, PyTree]:
-    """Return each worker's row of the data, in layers."""
-    del keys, views
-    return jnp.zeros(workers.shape[0]), pytrees.take(data, workers)
