@@ -24,8 +24,7 @@ Source
     graphs.
 """
 
-from collections.abc import Iterator, Mapping
-from typing import Any
+from collections.abc import Iterator
 
 import numpy as np
 import scipy  # its parts are imported when they are first used
@@ -33,6 +32,8 @@ import scipy  # its parts are imported when they are first used
 from elastic_jax import topologies
 from proofs_check import cases
 from proofs_check.claims import Bug, Bugs, Claim, Plant, Recording
+from proofs_check.settings import Parts
+from proofs_check.theory.assignments.runs import mean_slope
 from proofs_check.theory.swarms import planted, turns
 from proofs_check.theory.swarms.turns import DIM, NUM_WORKERS, SECOND_MOMENT, TARGETS, Turns
 from proofs_check.trajectory import norms_sq
@@ -45,7 +46,7 @@ STEP_SIZE = 0.1
 SMOOTHNESS = 1 / np.sqrt(DIM)
 START = np.full((NUM_WORKERS, DIM), 4.0)
 """x_0; gradients are largest there."""
-SETTINGS: Mapping[str, Mapping[str, Any]] = {
+SETTINGS: Parts = {
     "a complete graph, one step": {"topology": topologies.complete(NUM_WORKERS), "local_steps": 1},
     "a ring, two steps": {"topology": topologies.ring(NUM_WORKERS), "local_steps": 2},
 }
@@ -54,7 +55,7 @@ SETTINGS: Mapping[str, Mapping[str, Any]] = {
 def slope_sq(run: Turns) -> np.ndarray:
     """Return (1/T) Σ_t ‖∇f(x_t)‖², [S, 1]."""
     means = run.before.mean(axis=2)
-    slopes = SMOOTHNESS * np.tanh(means[:, :, None] - TARGETS).mean(axis=2)
+    slopes = mean_slope(means, TARGETS)
     return norms_sq(slopes).mean(axis=1, keepdims=True)
 
 
@@ -106,7 +107,7 @@ CLAIMS = (
 
 def tried(plant: Plant = turns.unchanged) -> Iterator[Recording]:
     """Yield workers with different targets and bounded, noisy gradients."""
-    for label, arguments in cases.subset(SETTINGS.items(), number=1):
+    for label, arguments in cases.subset(SETTINGS.items()):
         setting = f", {label}, {NUM_SEEDS} seeds"
         num_steps = NUM_TURNS * arguments["local_steps"]
         yield from turns.recorded(

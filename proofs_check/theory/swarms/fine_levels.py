@@ -19,9 +19,8 @@ Source
     algorithm; proved above.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from functools import partial
-from typing import Any
 
 import numpy as np
 from jax import Array
@@ -32,6 +31,7 @@ from elastic_jax.compressors import Compressor
 from proofs_check import cases
 from proofs_check.claims import Bug, Bugs, Claim, Recording
 from proofs_check.record import Hypothesis
+from proofs_check.settings import Parts
 from proofs_check.theory.swarms import turns
 from proofs_check.theory.swarms.turns import Turns
 
@@ -42,7 +42,7 @@ DISTANCE = 2.0
 NUM_SEEDS = 200
 NUM_STEPS = 30
 RIGHT = compressors.lattice(NUM_LEVELS, distance=DISTANCE)
-SETTINGS: Mapping[str, Mapping[str, Any]] = {
+SETTINGS: Parts = {
     "one edge after the other": {"local_steps": 1},
     "in parallel, two steps": {"local_steps": 2, "parallel": True},
     "lagged": {"mode": "lagged"},
@@ -88,7 +88,7 @@ CLAIMS = (
 
 def tried(quantizer: Compressor = RIGHT) -> Iterator[Recording]:
     """Yield several forms of a swarm, each with and without the quantiser."""
-    for label, arguments in cases.subset(SETTINGS.items(), number=1):
+    for label, arguments in cases.subset(SETTINGS.items()):
         setting = f", {label}, {NUM_SEEDS} seeds"
         run = partial(turns.recorded, setting, turns.noisy_pushes, turns.TARGETS, NUM_STEPS, NUM_SEEDS, **arguments)
         for quantized, exact in zip(run(quantizer=quantizer), run(), strict=True):

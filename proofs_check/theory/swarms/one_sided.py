@@ -22,6 +22,7 @@ from functools import partial
 
 import numpy as np
 
+from proofs_check import watched
 from proofs_check.claims import Bug, Bugs, Claim, Plant, Recording
 from proofs_check.theory.swarms import planted, turns
 from proofs_check.theory.swarms.turns import Turns
@@ -58,7 +59,7 @@ def tried(plant: Plant = planted.one_sided) -> Iterator[Recording]:
     """Yield every variant whose workers meet in pairs, with one-sided meetings and without gradients."""
     setting = " without gradients, one-sided"
     zero_grads = np.zeros_like(START)
-    return turns.recorded(setting, turns.pushes, zero_grads, 3, 2000, start=START, plant=plant, local_steps=1)
+    return turns.recorded(setting, watched.given_grads, zero_grads, 3, 2000, start=START, plant=plant, local_steps=1)
 
 
 def bugs() -> Bugs:

@@ -71,7 +71,7 @@ def _override_meeting_result(step: Taken, rows: Array) -> Any:
     """Return the new state, in which workers that have just met have `rows` [2, ...]."""
     is_due = jnp.max(step.state.remaining_steps) == 1
     overwritten = step.new_state.local_params.at[step.state.next_workers].set(rows)
-    return step.new_state._replace(local_params=jnp.where(is_due, overwritten, step.new_state.local_params))
+    return step.ending_with(local_params=jnp.where(is_due, overwritten, step.new_state.local_params))
 
 
 def _params_before_meeting(step: Taken) -> Array:

@@ -24,17 +24,17 @@ Source
 """
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
-from typing import Any
 
 import numpy as np
 
 from elastic_jax import topologies
-from proofs_check import cases
+from proofs_check import cases, watched
 from proofs_check.claims import Bug, Bugs, Claim, Plant, Recording
 from proofs_check.record import Hypothesis
+from proofs_check.settings import Parts
 from proofs_check.theory.swarms import planted, turns
 from proofs_check.theory.swarms.turns import NUM_WORKERS, STEP_SIZE, Turns, spread_after
 
@@ -43,7 +43,7 @@ NAME = "bound on the swarm potential"
 NUM_SEEDS = 400
 NUM_STEPS = 160
 
-SETTINGS: Mapping[str, Mapping[str, Any]] = {
+SETTINGS: Parts = {
     "two steps on a complete graph": {"topology": topologies.complete(NUM_WORKERS), "local_steps": 2},
     "one step on a ring": {"topology": topologies.ring(NUM_WORKERS), "local_steps": 1},
     "geometric on a complete graph": {
@@ -110,12 +110,12 @@ CLAIMS = (
 )
 
 
-def tried(settings: Mapping[str, Mapping[str, Any]] = SETTINGS, plant: Plant = turns.unchanged) -> Iterator[Recording]:
+def tried(settings: Parts = SETTINGS, plant: Plant = turns.unchanged) -> Iterator[Recording]:
     """Yield workers that gradients of norm 1 push apart along the slowest direction of the graph."""
-    for label, arguments in cases.subset(settings.items(), number=1):
+    for label, arguments in cases.subset(settings.items()):
         setting = f", {label}, {NUM_SEEDS} seeds"
         data = np.where(turns.slowest(arguments["topology"]) >= 0, 1.0, -1.0)
-        yield from turns.recorded(setting, turns.pushes, data, NUM_STEPS, NUM_SEEDS, plant=plant, **arguments)
+        yield from turns.recorded(setting, watched.given_grads, data, NUM_STEPS, NUM_SEEDS, plant=plant, **arguments)
 
 
 def bugs() -> Bugs:

@@ -27,7 +27,7 @@ from typing import Any
 import numpy as np
 
 from elastic_jax import topologies
-from proofs_check import cases
+from proofs_check import cases, watched
 from proofs_check.claims import Bug, Bugs, Claim, Recording
 from proofs_check.theory.swarms import planted, turns
 from proofs_check.theory.swarms.turns import Turns, spread_after
@@ -73,13 +73,13 @@ def meetings(claim: Claim, label: str, **given: Any) -> Iterator[Recording]:
         start = start + 0.05 * np.random.default_rng(0).standard_normal(start.shape)
     given |= {"topology": GRAPHS[label], "parallel": claim is MATCHINGS, "local_steps": 1}
     setting = f" on {label}, {NUM_SEEDS} meetings"
-    for case in turns.recorded(setting, turns.pushes, np.zeros_like(start), 1, NUM_SEEDS, start=start, **given):
-        yield case._replace(claims=[claim])
+    for case in turns.recorded(setting, watched.given_grads, np.zeros_like(start), 1, NUM_SEEDS, start=start, **given):
+        yield case.claiming(claim)
 
 
 def tried() -> Iterator[Recording]:
     """Yield graphs with different degrees and gaps."""
-    for label in cases.subset(GRAPHS, number=1):
+    for label in cases.subset(GRAPHS):
         for claim in CLAIMS[:3]:
             yield from meetings(claim, label)
     yield from meetings(COMPLETE, "a complete graph")

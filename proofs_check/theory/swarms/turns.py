@@ -16,16 +16,14 @@ from jax import Array, lax
 
 from elastic_jax import base, topologies
 from elastic_jax._core.arguments import ObjectiveWarning
-from elastic_jax._core.platforms import float64_on_cpu
-from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.base import Algorithm, Oracle, PyTree
-from elastic_jax.laws.quick_keys import quick_key
 from proofs_check import cases, settings, trajectory
 from proofs_check.claims import Plant, Recording
 from proofs_check.mixed import apart as apart
 from proofs_check.record import Hypothesis
+from proofs_check.settings import Parts
 from proofs_check.theory.assignments import runs as assignment_runs
-from proofs_check.watched import unchanged as unchanged
+from proofs_check.watched import given_grads, normal_rows, unchanged as unchanged
 
 NUM_WORKERS = 6
 DIM = 4
@@ -36,7 +34,7 @@ NUM_STEPS = 36
 TARGETS = np.random.default_rng(0).standard_normal((NUM_WORKERS, DIM))
 """The target of each worker in `bounded_grads`."""
 
-PARTS: Mapping[str, Mapping[str, Any]] = {
+PARTS: Parts = {
     "plain": {},
     "on a ring, one step": {"topology": topologies.ring, "local_steps": 1},
     "geometric": {"distribution": "geometric", "local_steps": 3},
@@ -92,7 +90,7 @@ class Turns(NamedTuple):
         return float(np.abs(self.after).max())
 
 
-def every(parts: Mapping[str, Mapping[str, Any]] = PARTS, *, plant: Plant = unchanged) -> Iterator[Recording]:
+def every(parts: Parts = PARTS, *, plant: Plant = unchanged) -> Iterator[Recording]:
     """Yield the cases of all parts, with different targets for the workers and bounded, non-linear gradients.
 
     Args:
@@ -109,16 +107,10 @@ def bounded_grads(keys: Array, views: PyTree, data: PyTree, workers: Array) -> t
     return assignment_runs.bounded_grads(keys, views, assignment_runs.Data(jnp.asarray(data), noise=1.0), workers)
 
 
-def pushes(keys: Array, views: PyTree, data: PyTree, workers: Array) -> tuple[Array, PyTree]:
-    """Return the worker's row of the data as its gradient, independently of the view."""
-    del keys
-    return jnp.zeros(workers.shape[0], views.dtype), jnp.asarray(data)[workers]
-
-
 def noisy_pushes(keys: Array, views: PyTree, data: PyTree, workers: Array) -> tuple[Array, PyTree]:
     """Return the worker's row of the data plus noise, independently of the view."""
-    noise = jax.vmap(partial(jax.random.normal, shape=views.shape[1:], dtype=views.dtype))(keys)
-    losses, grads = pushes(keys, views, data, workers)
+    noise = normal_rows(keys, views)
+    losses, grads = given_grads(keys, views, data, workers)
     return losses, grads + noise
 
 
@@ -154,11 +146,9 @@ def recorded(
     for name, build in settings.builds("local_steps", "topology", "mode"):
         with warnings.catch_warnings(action="ignore", category=ObjectiveWarning):
             algorithm = plant(build(oracle, num_workers=len(data), step_size=step_size, **given))
-        with float64_on_cpu():
-            keys = jax.random.split(quick_key(0), num_seeds)
-            initial_params = np.zeros(data.shape) if start is None else start
-            roll = jax.vmap(partial(_scan_turns, algorithm=algorithm, num_steps=num_steps), (0, None, None))
-            turns, is_due = jax.device_get(jit_fast_compile(roll)(keys, jnp.asarray(initial_params), jnp.asarray(data)))
+        initial_params = np.zeros(data.shape) if start is None else start
+        roll = partial(_scan_turns, algorithm=algorithm, num_steps=num_steps)
+        turns, is_due = trajectory.for_each_key(roll, num_seeds, initial_params, data)
 
         # Keep the steps that end a turn; the stable sort moves them to the front, in order.
         num_turns = int(is_due.sum(axis=1).min())
