@@ -20,7 +20,7 @@ Source
     Derived above, as TI:I1. The laws of this library use the same constant gradient.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -30,14 +30,12 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax import base, schedules
-from elastic_jax._core.platforms import float64_on_cpu
-from elastic_jax._engine.xla import jit_fast_compile
-from elastic_jax.base import Algorithm, PyTree
-from elastic_jax.laws.quick_keys import quick_key
+from elastic_jax.base import Algorithm
 from elastic_jax.schedules import Schedule
-from proofs_check import cases, settings, trajectory
+from proofs_check import cases, settings, trajectory, watched
 from proofs_check.claims import Bug, Bugs, Claim, Plant, Recording
 from proofs_check.planted import Taken, bug
+from proofs_check.settings import Parts
 from proofs_check.theory.times import machine
 from proofs_check.theory.times.machine import NUM_WORKERS
 
@@ -48,7 +46,7 @@ NUM_SEEDS = 4
 NUM_STEPS = 120
 CLOCK = machine.CLOCKS["hyper-exponential"]
 
-PARTS: Mapping[str, Mapping[str, Any]] = {
+PARTS: Parts = {
     "K = 4": {"num_awaited": 4, "clock": CLOCK},
     "B = 4": {"batch_size": 4, "clock": CLOCK},
     "pure": {"schedule": partial(schedules.pure, clock=CLOCK)},
@@ -112,7 +110,7 @@ def algorithms() -> dict[str, Algorithm]:
     by_label = {}
     for label, part in PARTS.items():
         for name, build in settings.builds(*part):
-            make = partial(build, _constant_oracle, num_workers=NUM_WORKERS, step_size=1.0)
+            make = partial(build, watched.counting_grads, num_workers=NUM_WORKERS, step_size=1.0)
             declared = cases.declared(make())
             if not isinstance(declared.get("schedule"), Schedule):
                 continue
@@ -125,13 +123,12 @@ def algorithms() -> dict[str, Algorithm]:
     return by_label
 
 
-def run(label: str, algorithm: Algorithm, plant: Plant = lambda right: right) -> Recording:
+def run(label: str, algorithm: Algorithm, plant: Plant = watched.unchanged) -> Recording:
     """Run an algorithm, with a bug, and its schedule alone."""
     schedule = cases.declared(algorithm)["schedule"]
-    with float64_on_cpu():
-        keys = trajectory.split_key(quick_key(0), number=NUM_SEEDS)
-        run_seed = partial(_scan_with_schedule, algorithm=plant(algorithm), schedule=schedule)
-        seen = jax.device_get(jit_fast_compile(jax.vmap(run_seed))(keys))
+    seen = trajectory.for_each_key(
+        partial(_scan_with_schedule, algorithm=plant(algorithm), schedule=schedule), NUM_SEEDS
+    )
     return Recording(
         f"{label}, hyper-exponential", seen._replace(num_each=_total_age_per_update(schedule)), NUM_SEEDS, NUM_STEPS
     )
@@ -155,12 +152,6 @@ def bugs() -> Bugs:
         yield from (Bug(f"{description}, {label}, {name}", case, [name]) for name in ("views", "conserved"))
     label = "k_sync_sgd (K = 4)"
     yield Bug("messages are counted twice", run(label, by_label[label], _double_elapsed_time), ["seconds"])
-
-
-def _constant_oracle(keys: Array, views: PyTree, data: PyTree, workers: Array) -> tuple[Array, PyTree]:
-    """Return gradients of -1."""
-    del keys, data
-    return jnp.zeros(workers.shape[0], views.dtype), -jnp.ones_like(views)
 
 
 def _scan_with_schedule(key: Array, *, algorithm: Algorithm, schedule: Schedule) -> Seen:
@@ -202,17 +193,17 @@ def _total_age_per_update(schedule: Schedule) -> int:
 
 @bug
 def _give_last_worker_old_params(step: Taken) -> Any:
-    return step.new_state._replace(snapshots=jnp.minimum(step.new_state.snapshots, step.state.params[None]))
+    return step.ending_with(snapshots=jnp.minimum(step.new_state.snapshots, step.state.params[None]))
 
 
 @bug
 def _refresh_all_snapshots(step: Taken) -> Any:
-    return step.new_state._replace(snapshots=jnp.zeros_like(step.new_state.snapshots) + step.new_state.params[None])
+    return step.ending_with(snapshots=jnp.full_like(step.new_state.snapshots, step.new_state.params))
 
 
 @bug
 def _rotate_snapshots(step: Taken) -> Any:
-    return step.new_state._replace(snapshots=jnp.roll(step.new_state.snapshots, 1, axis=0))
+    return step.ending_with(snapshots=jnp.roll(step.new_state.snapshots, 1, axis=0))
 
 
 @bug

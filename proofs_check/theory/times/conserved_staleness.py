@@ -169,9 +169,9 @@ def recorded(plant: machine.Plant = machine.right) -> Iterator[Recording]:
     for rule, k in (("k_async", 3), ("k_batch_async", 3), ("random", 1)):
         table = schedules.record(machine.make(rule, k, machine.CLOCKS["exponential"]), quick_key(0), NUM_ROUNDS)
         run = machine.roll(plant(schedules.replay(table, num_workers=NUM_WORKERS)), NUM_ROUNDS)._replace(rule=rule)
-        yield machine.recording(f"{rule}, K = {k}, replayed", run)._replace(claims=[replace(SLOTS, name="recorded")])
+        yield machine.recording(f"{rule}, K = {k}, replayed", run).claiming(replace(SLOTS, name="recorded"))
     case = machine.recording("k_batch_async, K = 3, from a file", from_file(plant))
-    yield case._replace(claims=[replace(JOBS, name="recorded")])
+    yield case.claiming(replace(JOBS, name="recorded"))
 
 
 def from_file(plant: machine.Plant) -> Run:
@@ -199,9 +199,9 @@ def tried() -> Iterator[Recording]:
     """Yield every rule on every distribution of times, recorded schedules, and the long run."""
     yield from map(ruled, cases.subset(RULES, number=3))
     yield from recorded()
-    for rule, k in cases.subset(LONG, number=1):
+    for rule, k in cases.subset(LONG):
         for clock in ("exponential", "shifted exponential", "hyper-exponential"):
-            yield machine.case(rule, k, clock)._replace(claims=[LONG_RUN])
+            yield machine.case(rule, k, clock).claiming(LONG_RUN)
 
 
 def bugs() -> Bugs:

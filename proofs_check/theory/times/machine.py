@@ -15,8 +15,6 @@ from jax import Array, lax
 
 from elastic_jax import clocks, schedules
 from elastic_jax._core import pytrees
-from elastic_jax._core.platforms import float64_on_cpu
-from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.clocks import Clock
 from elastic_jax.laws.quick_keys import quick_key
 from elastic_jax.schedules import Schedule
@@ -168,9 +166,7 @@ def _run_schedules(make_schedule: Callable[[Array], Schedule], inputs: Array, nu
         state, (rounds, jobs) = lax.scan(advance, start, jnp.arange(num_rounds, dtype=jnp.int32))
         return rounds, pytrees.append(jobs, seen(state))
 
-    with float64_on_cpu():
-        keys = trajectory.split_key(quick_key(0), number=len(inputs))
-        rounds, jobs = jax.device_get(jit_fast_compile(jax.vmap(scan_rounds))(keys, inputs))
+    rounds, jobs = trajectory.for_each_key(scan_rounds, len(inputs), rows=[inputs])
     return Run(*(leaf.astype(float if leaf.dtype.kind == "f" else int) for leaf in (*rounds, *jobs)))
 
 

@@ -33,16 +33,13 @@ import math
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
-import jax
 import jax.numpy as jnp
 import numpy as np
 import scipy  # its parts are imported when they are first used
 from jax import Array
 
 from elastic_jax import clocks
-from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.clocks import Clock
-from elastic_jax.laws.quick_keys import quick_key
 from proofs_check import cases, trajectory
 from proofs_check.claims import Bug, Bugs, Claim, Recording
 
@@ -174,12 +171,10 @@ def draws(times: Times) -> np.ndarray:
     def sorted_draws(key: Array, workers: Array) -> Array:
         return jnp.sort(times.clock.draw(key, workers, jnp.zeros_like(workers)))
 
-    draw_batch = jit_fast_compile(jax.vmap(sorted_draws, (0, None)))
-    drawn = {}
-    for n in times.sizes:
-        keys = trajectory.split_key(quick_key(n), number=NUM_DRAWS)
-        drawn[n] = np.asarray(draw_batch(keys, jnp.arange(n, dtype=jnp.int32)), np.float64)
-    return np.stack([drawn[n][:, k - 1] for n, k in times.places(2)], axis=1)
+    drawn = {
+        n: trajectory.for_each_key(sorted_draws, NUM_DRAWS, np.arange(n, dtype=np.int32), seed=n) for n in times.sizes
+    }
+    return np.stack([drawn[n][:, k - 1] for n, k in times.places(2)], axis=1, dtype=float)
 
 
 def largest(times: Times) -> np.ndarray:

@@ -60,18 +60,17 @@ def not_stopped(state: Any, t: Array, new: Any, this_round: Round) -> tuple[Any,
     return new._replace(jobs=new.jobs._replace(remaining_times=remaining)), this_round
 
 
-@bug
-def one_older(state: Any, t: Array, new: Any, this_round: Round) -> tuple[Any, Round]:
-    """Label each read with the previous update number, which makes every age one too large."""
+def _shift_read_steps(shift: int, state: Any, t: Array, new: Any, this_round: Round) -> tuple[Any, Round]:
     del state
-    return new, this_round._replace(read_steps=jnp.clip(this_round.read_steps - 1, 0, t))
+    return new, this_round._replace(read_steps=jnp.clip(this_round.read_steps + shift, 0, t))
 
 
-@bug
-def read_late(state: Any, t: Array, new: Any, this_round: Round) -> tuple[Any, Round]:
-    """Label each read with the next update number, which makes every age one too small."""
-    del state
-    return new, this_round._replace(read_steps=jnp.clip(this_round.read_steps + 1, 0, t))
+one_older = bug(partial(_shift_read_steps, -1))
+"""Label each read with the previous update number, which makes every age one too large."""
+
+
+read_late = bug(partial(_shift_read_steps, 1))
+"""Label each read with the next update number, which makes every age one too small."""
 
 
 def _has_finished(state: Any, this_round: Round) -> Array:

@@ -138,7 +138,7 @@ def tried() -> Iterator[Recording]:
     settings = [(rule, 3, clock) for rule, clocks in CLOCKS.items() for clock in clocks]
     settings.append(("k_batch_async", 1, "exponential"))
     yield from (machine.case(*setting) for setting in cases.subset(settings, number=3))
-    yield from map(against_one, cases.subset(("k_async", "k_batch_async"), number=1))
+    yield from map(against_one, cases.subset(("k_async", "k_batch_async")))
 
 
 def bugs() -> Bugs:

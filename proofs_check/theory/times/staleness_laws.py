@@ -113,7 +113,7 @@ CLAIMS = (
 
 def exponential(rule: str, num_awaited: int, plant: Plant = machine.right) -> Recording:
     """Return the runs of a rule that takes workers in random order."""
-    return machine.case(rule, num_awaited, "exponential", plant)._replace(claims=CLAIMS[:1])
+    return machine.case(rule, num_awaited, "exponential", plant).claiming(*CLAIMS[:1])
 
 
 def of_kth(plant: Plant = machine.right) -> Recording:
@@ -133,12 +133,12 @@ def equal_times(num_awaited: int, plant: Plant = machine.right) -> Recording:
     """Return a run of K-batch-async in which workers take turns."""
     schedule = plant(machine.make("k_batch_async", num_awaited, clocks.constant()))
     setting = f"k_batch_async, K = {num_awaited} of {NUM_WORKERS}, equal times"
-    return machine.recording(setting, machine.roll(schedule, 60))._replace(claims=["in turn"])
+    return machine.recording(setting, machine.roll(schedule, 60)).claiming("in turn")
 
 
 def tried() -> Iterator[Recording]:
     """Yield exponential and equal times, for some K above n."""
-    yield from (exponential(*setting) for setting in cases.subset(GEOMETRIC, number=1))
+    yield from (exponential(*setting) for setting in cases.subset(GEOMETRIC))
     yield of_kth()
     yield from map(equal_times, cases.subset(range(1, 9), number=2))
 
