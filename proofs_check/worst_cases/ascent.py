@@ -28,7 +28,7 @@ from proofs_check.own.functions import Family, Member
 from proofs_check.own.paths import Paths
 from proofs_check.own.statements import Method, Statement
 from proofs_check.worst_cases import Found, scans
-from proofs_check.worst_cases.climbing import FAST, Variables, climb
+from proofs_check.worst_cases.climbing import FAST, Variables, climb, highest_first
 from proofs_check.worst_cases.scans import Scan
 
 BATCH = 64
@@ -119,7 +119,7 @@ def _choose_starts(scanned: Scan, num_starts: int) -> tuple[np.ndarray, np.ndarr
     is_unusual = 2 * problems >= len(problems)
     peaks = heights.max(axis=1)
     kinds = problems % members.NUM_KINDS + members.NUM_KINDS * is_unusual
-    ordered = np.argsort(-peaks, kind="stable")
+    ordered = highest_first(peaks)
     ranks = np.empty(len(heights))
     for kind in np.unique(kinds):
         same_kind = ordered[kinds[ordered] == kind]
@@ -132,11 +132,9 @@ def _choose_starts(scanned: Scan, num_starts: int) -> tuple[np.ndarray, np.ndarr
     # half of the ascents follow a single place each, taking the places in turn from the highest down
     num_single = num_starts // 2 if len(places) > 1 else 0
     highest = ordered[np.argsort(ranks[ordered], kind="stable")][: num_starts - num_single]
-    places = places[np.argsort(-heights[:, places].max(axis=0), kind="stable")]
+    places = places[highest_first(heights[:, places].max(axis=0))]
     places_and_ranks = [(places[j % len(places)], j // len(places)) for j in range(num_single)]
-    single_place_starts = np.array(
-        [np.argsort(-heights[:, place], kind="stable")[rank] for place, rank in places_and_ranks], int
-    )
+    single_place_starts = np.array([highest_first(heights[:, place])[rank] for place, rank in places_and_ranks], int)
     masks = [*np.isfinite(heights[highest]), *(np.arange(heights.shape[1]) == place for place, _ in places_and_ranks)]
     return np.append(highest, single_place_starts), np.stack(masks)
 

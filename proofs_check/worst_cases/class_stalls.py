@@ -123,17 +123,15 @@ def covers(statement: Statement) -> str:
 def class_of(statement: Statement) -> Class | str:
     """Return F(c + δ, L - δ) for F, such that every f_i is in the class of a statement; the reason if there is none."""
     constants = statement.constants
-    L = constants.smoothness
-    c = constants.strong_convexity
     δ = constants.hessian_heterogeneity
-    if L is None:
+    if not statement.has_function:
         return "CONSTANTS does not have a smoothness"
     if constants.grad_variance or constants.grad_second_moment is not None:
         return "it is for exact gradients of any size, without grad_variance and grad_second_moment"
     if constants.heterogeneity or constants.heterogeneity_at_optimum is not None:
         return "this search cannot limit heterogeneity; set it to 0, or give hessian_heterogeneity"
 
-    c = -L if c is None else c
+    L, c = statement.curvatures
     max_dissimilarity = (L - c) / 4  # leaves half of the curvatures to F
     if statement.num_workers == 1 or constants.heterogeneity == 0:
         δ = 0.0

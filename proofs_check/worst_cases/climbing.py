@@ -6,9 +6,11 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 from jax import Array, lax
 
+from elastic_jax import stacked
 from elastic_jax._core import pytrees
 from elastic_jax._engine.xla import QUICK
 
@@ -34,7 +36,7 @@ def climb(
         The variables that are reached, [m, ...], and the mean of their last heights over all batches, [m]. With one
         batch they are the best ones on the way, since a step can leave a kink or cross a jump.
     """
-    num_batches = len(jax.tree.leaves(inputs)[0])
+    num_batches = stacked.num_rows(inputs)
     # steps become small, so that the ascent settles on kinks of the maximum over t
     optimizer = optax.adam(optax.cosine_decay_schedule(0.1, num_ascents, alpha=1e-3))
 
@@ -48,6 +50,11 @@ def climb(
         best = jax.tree.map(partial(jax.vmap(jnp.where), heights > best[1]), (variables, heights), best)
         return (jax.tree.map(jnp.add, variables, updates), opt_state, best), heights
 
-    initial_carry = starts, optimizer.init(starts), (starts, jnp.full(len(jax.tree.leaves(starts)[0]), -jnp.inf))
+    initial_carry = starts, optimizer.init(starts), (starts, jnp.full(stacked.num_rows(starts), -jnp.inf))
     (last, _, best), history = lax.scan(ascend, initial_carry, jnp.arange(num_ascents))
     return best if num_batches == 1 else (last, jnp.mean(history[-min(num_batches, num_ascents) :], axis=0))
+
+
+def highest_first(heights: Any) -> np.ndarray:
+    """Return the indices that sort by falling height; equal ones keep their order."""
+    return np.argsort(-np.asarray(heights), kind="stable")

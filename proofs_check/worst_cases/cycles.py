@@ -15,6 +15,7 @@ import numpy as np
 
 from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax.base import Algorithm
+from proofs_check.trajectory import max_norm
 from proofs_check.worst_cases import lasting, ledger
 from proofs_check.worst_cases.ledger import Ledger
 
@@ -56,7 +57,7 @@ def round_length(algorithm: Algorithm) -> int | str:
         if lasting.is_random(algorithm, jnp.zeros(1), ((), jnp.zeros((run.workers.shape[1], 1)))):
             return "its schedule is random"
 
-    rounding = ROUNDING * np.abs(run.params[:, 1:]).max()
+    rounding = ROUNDING * max_norm(run.params[:, 1:])
     views_differ = np.abs(run.views - run.params[:-1, None]).max(axis=(1, 2)) > rounding
     averaging_steps = 1 + np.flatnonzero(views_differ[:-1] & ~views_differ[1:])
     lengths = np.diff(averaging_steps, prepend=0)
@@ -79,12 +80,12 @@ def of(algorithm: Algorithm, length: int) -> Cycle | str:
         return run
     if run.workers.shape[1] != n or np.any(run.workers != np.arange(n)):
         return "not every worker computes in every step"
-    if max(np.abs(run.params[:, 0] - 1).max(), np.abs(run.views[..., 0] - 1).max()) > ROUNDING:
+    if max(max_norm(run.params[:, 0] - 1), max_norm(run.views[..., 0] - 1)) > ROUNDING:
         return "its parameters do not move with x_0"
 
     start, last, end = (_cycle_weights(run, cycle, cycle, length) for cycle in (0, num_cycles - 2, num_cycles - 1))
-    rounding = ROUNDING * float(np.abs(run.params[:, 1:]).max())
-    if np.abs(end - last).max() > rounding:
+    rounding = ROUNDING * max_norm(run.params[:, 1:])
+    if max_norm(end - last) > rounding:
         return f"it remembers its start for more than {FADING} steps"
 
     point_ids = np.arange(length * n + 1)
@@ -103,7 +104,7 @@ def of(algorithm: Algorithm, length: int) -> Cycle | str:
         closing=closing[..., points],
         first=int(np.searchsorted(points, point_ids[-1])),
         length=length,
-        has_memory=bool(np.abs(last - start).max() > rounding),
+        has_memory=bool(max_norm(last - start) > rounding),
     )
 
 

@@ -27,6 +27,7 @@ from jax.flatten_util import ravel_pytree
 from elastic_jax import base, stacked
 from elastic_jax.base import Algorithm, Params, PyTree
 from elastic_jax.laws.quick_keys import quick_key
+from proofs_check.trajectory import max_norm, norms
 
 STATIONARY = 1e-10
 """∇f counts as 0 where ‖∇f‖² is at most this fraction of its largest value at the starts."""
@@ -127,7 +128,7 @@ def _detect_cycle(history: Seen, *, smallest: float, is_strict: bool) -> tuple[b
     """Return whether a run has settled in its last W steps, and its cycle if ∇f is not zero there."""
     if not (np.isfinite(history.params).all() and np.isfinite(history.slopes_sq).all()):
         return True, None
-    rounding = ROUNDING * np.abs(history.params).max()
+    rounding = ROUNDING * max_norm(history.params)
     is_counted = _counted_steps(history.apart_sq <= (1000 * rounding) ** 2)
     if history.slopes_sq[is_counted].max() <= smallest:
         return True, None
@@ -137,7 +138,7 @@ def _detect_cycle(history: Seen, *, smallest: float, is_strict: bool) -> tuple[b
     length = period(history.params, tolerance) if step_size == 0 or tolerance > rounding else 0
     if is_strict and length:
         tolerance = min(
-            tolerance, SAME * max(np.abs(history.params).max(), history.apart_sq.max() ** 0.5, history.moved.max())
+            tolerance, SAME * max(max_norm(history.params), history.apart_sq.max() ** 0.5, history.moved.max())
         )
         length = period(history.params, tolerance)
     if length == 0 or (is_strict and np.ptp(history.params[::length], axis=0).max() > tolerance):
@@ -161,10 +162,10 @@ def period(points: np.ndarray, tolerance: float) -> int:
     """Return the smallest p <= W/2 with ‖x_{t+p} - x_t‖ <= `tolerance` for all t, or 0: float64[W, d]."""
     half = len(points) // 2
     # compare first where x_t moves most, since it may rest during a long part of a cycle
-    fastest = int(np.argmax(np.linalg.norm(np.diff(points[: half + 1], axis=0), axis=1)))
-    gaps = np.linalg.norm(points[fastest + 1 : fastest + 1 + half] - points[fastest], axis=1)
+    fastest = int(np.argmax(norms(np.diff(points[: half + 1], axis=0))))
+    gaps = norms(points[fastest + 1 : fastest + 1 + half] - points[fastest])
     for length in 1 + np.flatnonzero(gaps <= tolerance):
-        if np.linalg.norm(points[length:] - points[:-length], axis=1).max() <= tolerance:
+        if norms(points[length:] - points[:-length]).max() <= tolerance:
             return int(length)
     return 0
 

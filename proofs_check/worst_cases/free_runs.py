@@ -16,6 +16,7 @@ from jax import Array
 from proofs_check.own import evaluation, members, runs
 from proofs_check.own.functions import GRADIENTS, Member
 from proofs_check.own.statements import Method, Statement
+from proofs_check.trajectory import sum_of_squares
 from proofs_check.worst_cases import interpolation, kinks
 from proofs_check.worst_cases.kinks import Change
 from proofs_check.worst_cases.queries import Layout
@@ -52,18 +53,6 @@ class Problem(NamedTuple):
     layout: Layout
     places: np.ndarray
     """int[places]. Those of the flat sides at which something is claimed."""
-
-    @property
-    def smoothness(self) -> float:
-        """L."""
-        assert self.statement.constants.smoothness is not None
-        return self.statement.constants.smoothness
-
-    @property
-    def convexity(self) -> float:
-        """c; -L if f need not be convex."""
-        convexity = self.statement.constants.strong_convexity
-        return -self.smoothness if convexity is None else convexity
 
 
 class Data(NamedTuple):
@@ -115,7 +104,7 @@ def run(problem: Problem, variables: Variables, change: Change) -> Outcome:
     """Run the method on the gradients, and evaluate the sides on the values; `change` is that of `kinks.call`."""
     statement = problem.statement
     layout = problem.layout
-    L = problem.smoothness
+    L, c = statement.curvatures
     start = jnp.asarray(variables.start)
     is_shared = len(layout.functions) == 1
     dim = start.size
@@ -142,8 +131,7 @@ def run(problem: Problem, variables: Variables, change: Change) -> Outcome:
         tilt = tilts[problem.workers]
         return values[rows] + jnp.sum(tilt * views, axis=-1), slopes[rows] + tilt
 
-    is_convex = statement.constants.strong_convexity is not None
-    evaluators = runs.Functions(evaluate_mean, evaluate_views, jnp.zeros(dim) if is_convex else None)
+    evaluators = runs.Functions(evaluate_mean, evaluate_views, jnp.zeros(dim) if statement.is_convex else None)
     member = Member(slopes[layout.of_views] + tilts, jnp.zeros(dim), start, jnp.zeros(dim))
     rollout = evaluation.roll(statement, problem.method, GRADIENTS, member, problem.keys, problem.signs)
     algorithm = evaluation.algorithm(statement, problem.method, GRADIENTS)
@@ -159,14 +147,14 @@ def run(problem: Problem, variables: Variables, change: Change) -> Outcome:
         first += len(point_indices)
         data = Data(jnp.concatenate([points[point_indices], jnp.zeros((1, dim))]), slopes[rows], values[rows])
         functions.append(data)
-        margins.append(interpolation.conditions(*data, L, problem.convexity))
-        if not is_convex:  # a step of length 1/L from any point does not lead below f* = 0
-            margins.append(data.values - jnp.sum(data.slopes**2, axis=1) / (2 * L))
+        margins.append(interpolation.conditions(*data, L, c))
+        if not statement.is_convex:  # a step of length 1/L from any point does not lead below f* = 0
+            margins.append(data.values - sum_of_squares(data.slopes) / (2 * L))
 
     constants = statement.constants
     if has_tilts(statement) and np.isfinite(limit(statement)):
-        margins.append(limit(statement) - jnp.mean(jnp.sum(slopes_at_optimum**2, axis=1))[None])
+        margins.append(limit(statement) - jnp.mean(sum_of_squares(slopes_at_optimum))[None])
     if constants.grad_second_moment is not None:
-        margins.append(constants.grad_second_moment - jnp.sum((slopes[:, None] + tilts) ** 2, axis=-1).ravel())
+        margins.append(constants.grad_second_moment - sum_of_squares(slopes[:, None] + tilts).ravel())
     left, right = (side.ravel()[problem.places] for side in (left, right))
     return Outcome(start, left, right, tuple(functions), tilts, jnp.concatenate(margins))

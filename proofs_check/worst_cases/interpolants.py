@@ -8,6 +8,7 @@ from jax import Array, lax
 
 from elastic_jax._engine.xla import jit_fast_compile
 from proofs_check.own.functions import Family
+from proofs_check.trajectory import sum_of_squares
 from proofs_check.worst_cases import interpolation
 from proofs_check.worst_cases.interpolation import Interpolant
 
@@ -61,7 +62,7 @@ def limited(function: Interpolants, limit: float) -> Interpolants:
         [_evaluate_jitted(function, jnp.array(i), function.centres[0, 0] * 0)[1] for i in range(len(function.tilts))]
     )
     differences = slopes - jnp.mean(slopes, axis=0)
-    heterogeneity = jnp.mean(jnp.sum(differences**2, axis=1))
+    heterogeneity = jnp.mean(sum_of_squares(differences))
     factor = jnp.sqrt(jnp.minimum(1.0, limit / jnp.maximum(heterogeneity, 1e-300)))
     return function._replace(tilts=function.tilts + (factor - 1) * differences)
 

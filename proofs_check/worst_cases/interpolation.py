@@ -35,12 +35,8 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax._core import arguments
-from elastic_jax._core.platforms import float64_on_cpu
-from elastic_jax._engine.xla import jit_fast_compile
+from proofs_check.trajectory import sum_of_squares
 from proofs_check.worst_cases import simplex
-
-BLOCK = 64
-"""Number of points that `evaluate` takes at once."""
 
 
 class Interpolant(NamedTuple):
@@ -71,7 +67,7 @@ def conditions(points: Array, slopes: Array, values: Array, smoothness: float, c
     curvature, heights, gradients = _convex_part(points, slopes, values, smoothness, convexity)
     i, j = np.nonzero(~np.eye(len(values), dtype=bool))
     above_tangent = heights[i] - heights[j] - jnp.sum(gradients[j] * (points[i] - points[j]), axis=1)
-    return above_tangent - jnp.sum((gradients[i] - gradients[j]) ** 2, axis=1) / (2 * curvature)
+    return above_tangent - sum_of_squares(gradients[i] - gradients[j]) / (2 * curvature)
 
 
 def through(points: Array, slopes: Array, values: Array, smoothness: float, convexity: float) -> Interpolant:
@@ -82,7 +78,7 @@ def through(points: Array, slopes: Array, values: Array, smoothness: float, conv
     """
     curvature, heights, gradients = _convex_part(points, slopes, values, smoothness, convexity)
     centres = points - gradients / curvature
-    offsets = heights - jnp.sum(gradients**2, axis=1) / (2 * curvature)
+    offsets = heights - sum_of_squares(gradients) / (2 * curvature)
     return Interpolant(jnp.asarray(smoothness), jnp.asarray(convexity), centres, offsets)
 
 
@@ -106,22 +102,6 @@ value_and_slope = jax.jit(jax.value_and_grad(value, argnums=1), inline=True)
 """`value_and_slope(function, point)` returns f(x), float[], and ∇f(x), float[d]."""
 
 
-@jit_fast_compile
-def _evaluate_block(function: Interpolant, points: Array) -> tuple[Array, Array]:
-    return jax.vmap(value_and_slope, (None, 0))(function, points)
-
-
-def evaluate(function: Interpolant, points: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """Return f, float64[k], and ∇f, float64[k, d], at points float64[k, d]; for any k the same program runs."""
-    padded = np.pad(points, ((0, -len(points) % BLOCK), (0, 0)))
-    with float64_on_cpu():
-        blocks = [
-            jax.device_get(_evaluate_block(function, block)) for block in padded.reshape(-1, BLOCK, points.shape[1])
-        ]
-    values, slopes = (np.concatenate(parts)[: len(points)] for parts in zip(*blocks, strict=True))
-    return values, slopes
-
-
 def lowest(function: Interpolant) -> tuple[Array, Array]:
     """Return inf f, float[], and a point that attains it, float[d].
 
@@ -137,7 +117,7 @@ def lowest(function: Interpolant) -> tuple[Array, Array]:
     ratio = (smoothness - convexity) / smoothness
     is_convex = convexity > 0
     mixed = simplex.weights(jnp.zeros_like(centres[0]), centres, offsets, jnp.where(is_convex, ratio * convexity, 1))
-    single = jnp.argmin(offsets + ratio * convexity / 2 * jnp.sum(centres**2, axis=1))
+    single = jnp.argmin(offsets + ratio * convexity / 2 * sum_of_squares(centres))
     centre = jnp.where(is_convex, mixed @ centres, centres[single])
     return value(function, ratio * centre), ratio * centre
 
@@ -151,5 +131,5 @@ def _convex_part(
     points = arguments.floats("points", points, jnp.shape(points)[:1] + jnp.shape(slopes)[1:2])
     arguments.floats("slopes", slopes, jnp.shape(points))
     arguments.floats("values", values, jnp.shape(points)[:1])
-    heights = values - convexity / 2 * jnp.sum(points**2, axis=1)
+    heights = values - convexity / 2 * sum_of_squares(points)
     return smoothness - convexity, heights, slopes - convexity * points

@@ -7,7 +7,6 @@ the minimum is a variable m with the constraints m <= each operand.
 from collections.abc import Callable, Sequence
 from typing import Any
 
-import jax
 import jax.numpy as jnp
 from jax import Array
 
@@ -37,8 +36,7 @@ def call(function: Callable[[], Any], change: Change) -> Any:
             return [change(SIGNS[equation.primitive.name], _broadcastable_operands(equation, operands), results[0])]
         return results
 
-    program, shapes = jax.make_jaxpr(function, return_shape=True)()
-    return jax.tree.unflatten(jax.tree.structure(shapes), rewritten.run(program, [], rule, enters_loops=False))
+    return rewritten.call(function, rule, enters_loops=False)
 
 
 def _is_kink(equation: JaxprEqn, results: Sequence[Any]) -> bool:

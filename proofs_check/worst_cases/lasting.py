@@ -24,6 +24,7 @@ from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.base import Algorithm, Params, PyTree
 from elastic_jax.laws.quick_keys import quick_key
 from proofs_check import traced
+from proofs_check.trajectory import max_norm
 
 LAST_STEP = 10**9
 """The state is put forward to the powers of 2 up to this step, to this one, and to integer arguments of the method."""
@@ -69,7 +70,7 @@ def doubt(
         None if past is None or not (is_closed or past.dtype.kind in "iu") else np.concatenate([past, leaf[None]])
         for past, leaf in zip(jax.device_get(past_leaves), leaves, strict=True)
     ]
-    rounding = STEADY * max(np.abs(expected).max(), np.finfo(float).tiny)
+    rounding = STEADY * max(max_norm(expected), np.finfo(float).tiny)
 
     # find the shortest stride over which every array repeats or changes steadily
     for stride in range(length, window // 2 + 1, length):
@@ -85,7 +86,7 @@ def doubt(
         later = [_extrapolate(leaf, change, num_strides) for leaf, change in zip(leaves, changes, strict=True)]
         if num_strides > 0 and all(leaf is not None for leaf in later):
             actual = np.asarray(advance(jax.tree.unflatten(structure, later))[1][0])
-            if not np.abs(actual - expected).max() <= rounding:
+            if not max_norm(actual - expected) <= rounding:
                 return f"{LEAVES} by step {target + window // 2:,}"
     return ""
 
@@ -106,7 +107,7 @@ def _extrapolate(leaf: Array, change: Any, num_strides: int) -> Array | None:
     if not np.any(change):
         return leaf
     later = np.asarray(leaf, np.float64) + num_strides * change
-    if jnp.issubdtype(leaf.dtype, jnp.integer) and np.abs(later).max() > jnp.iinfo(leaf.dtype).max / 2:
+    if jnp.issubdtype(leaf.dtype, jnp.integer) and max_norm(later) > jnp.iinfo(leaf.dtype).max / 2:
         return None
     return jnp.asarray(later.astype(leaf.dtype))
 

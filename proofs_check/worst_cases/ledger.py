@@ -32,6 +32,7 @@ from elastic_jax._engine import jax_internals, jaxprs, xla
 from elastic_jax.base import Algorithm, PyTree
 from proofs_check import traced, trajectory
 from proofs_check.kinds import step_keys as step_keys
+from proofs_check.trajectory import max_norm
 
 ROUNDING = 1e-9
 """The largest relative error of the points that the weights predict."""
@@ -74,7 +75,7 @@ class Ledger(NamedTuple):
         distance, R. There is no such tree, and the result is None, if a step has several gradients or if their weights
         differ.
         """
-        step_size = np.abs(self.params[:, 1:]).max()
+        step_size = max_norm(self.params[:, 1:])
         if self.workers.shape[1] > 1 or not step_size:
             return None
         applied = -self.params / step_size
@@ -93,7 +94,7 @@ class Ledger(NamedTuple):
         Return None if a worker has two gradients in a step that need different signs.
         """
         signs = self.differences[step, slot]
-        signs = np.sign(signs) * (np.abs(signs) > ROUNDING * np.abs(signs).max())
+        signs = np.sign(signs) * (np.abs(signs) > ROUNDING * max_norm(signs))
         by_worker = np.stack([np.where(self.workers == worker, signs, 0) for worker in range(num_workers)], axis=1)
         has_plus = (by_worker > 0).any(axis=2)
         has_minus = (by_worker < 0).any(axis=2)
@@ -163,7 +164,7 @@ def record(
 
 
 def _is_close(points: np.ndarray, predicted: np.ndarray) -> bool:
-    return np.allclose(points, predicted, rtol=0, atol=ROUNDING * np.abs(points).max())
+    return np.allclose(points, predicted, rtol=0, atol=ROUNDING * max_norm(points))
 
 
 class _Points(NamedTuple):

@@ -1,10 +1,10 @@
-"""Measure whether a function belongs to its class, goes through its points, and has the minimum that is claimed.
+"""Measure whether a function belongs to its class, and how low it gets.
 
 f is L-smooth, and f - c‖x‖²/2 convex, if and only if for all x and y
 
     c <= 2 (f(y) - f(x) - ⟨∇f(x), y - x⟩) / ‖y - x‖² <= L.
 
-`verify` measures this curvature between many pairs of points, with NumPy and without knowing how f was found. Half of
+`measure` computes this curvature between many pairs of points, with NumPy and without knowing how f was found. Half of
 the points are near the given ones, and half between them. Each has two partners, in the directions of the smallest and
 the largest eigenvalue of the Hessian, where a wrong c or L shows.
 """
@@ -26,21 +26,6 @@ DISTANCE = 1e-3
 """Smallest distance in a pair, relative to the extent of the points; rounding errors of f are divided by its square."""
 
 
-class Measurement(NamedTuple):
-    """A property that was measured, and its claim."""
-
-    name: str
-    measured: float
-    claimed: float
-    excess: float
-    """By how much the claim is violated, relative to the scale of the function; <= 0 if it is not."""
-
-    @property
-    def holds(self) -> bool:
-        """True if the excess is at most `TOLERANCE`, and not NaN."""
-        return self.excess <= TOLERANCE
-
-
 class Measured(NamedTuple):
     """Properties of a function that `measure` sees."""
 
@@ -54,64 +39,19 @@ class Measured(NamedTuple):
     """The largest distance of the given points from their mean."""
 
 
-def verify(
-    evaluate: Evaluate,
-    points: np.ndarray,
-    slopes: np.ndarray,
-    values: np.ndarray,
-    *,
-    smoothness: float,
-    convexity: float,
-    lowest: tuple[float, np.ndarray],
-    seed: int = 0,
-) -> list[Measurement]:
-    """Return what was measured of a function, with what is claimed.
-
-    Args:
-        evaluate: the function, `evaluate(points [k, d]) -> (values [k], slopes [k, d])` in float64.
-        points: x_i, float64[N, d].
-        slopes: the claimed ∇f(x_i), float64[N, d].
-        values: the claimed f(x_i), float64[N].
-        smoothness: the claimed L > 0.
-        convexity: the claimed c.
-        lowest: the claimed inf f, and a point float64[d] that attains it.
-        seed: seed of the sampled points.
-    """
-    minimum, minimizer = lowest
-    all_points = np.concatenate([points, minimizer[None]])
-    least, most, reachable, extent = measure(evaluate, all_points, smoothness=smoothness, seed=seed)
-    actual_values, actual_slopes = evaluate(all_points)
-    value_scale = smoothness * extent**2
-    slope_scale = smoothness * extent
-
-    def measure_error(name: str, measured: np.ndarray, claimed: np.ndarray, scale: float) -> Measurement:
-        error = float(np.abs(measured - claimed).max())
-        return Measurement(name, error, 0.0, error / scale)
-
-    return [
-        measure_error("error of the values at the points", actual_values[:-1], values, value_scale),
-        measure_error("error of the slopes at the points", actual_slopes[:-1], slopes, slope_scale),
-        Measurement("largest curvature", most, smoothness, (most - smoothness) / smoothness),
-        Measurement("smallest curvature", least, convexity, (convexity - least) / smoothness),
-        measure_error("error of the value at the minimiser", actual_values[-1], np.asarray(minimum), value_scale),
-        Measurement("smallest value within reach", reachable, minimum, (minimum - reachable) / value_scale),
-    ]
-
-
-def measure(evaluate: Evaluate, given: np.ndarray, *, smoothness: float, seed: int = 0) -> Measured:
+def measure(evaluate: Evaluate, given: np.ndarray, *, smoothness: float) -> Measured:
     """Return the curvature of a function and its smallest value, as seen around given points.
 
     Args:
-        evaluate: as in `verify`.
+        evaluate: returns f and ∇f; see `Evaluate`.
         given: float64[N, d].
         smoothness: the claimed L > 0.
-        seed: seed of the sampled points.
 
     Returns:
         What was measured; NaN if a value or a slope is infinite or NaN.
     """
     extent = max(float(np.linalg.norm(given - given.mean(0), axis=1).max()), np.finfo(float).tiny)
-    starts = _sample_points(given, extent, np.random.default_rng(seed))
+    starts = _sample_points(given, extent, np.random.default_rng(0))
     if not all(np.isfinite(array).all() for array in evaluate(np.concatenate([given, starts]))):
         return Measured(np.nan, np.nan, np.nan, extent)
 

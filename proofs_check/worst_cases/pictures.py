@@ -3,12 +3,10 @@
 import re
 import textwrap
 import warnings
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
-from jax import Array
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator
@@ -19,7 +17,6 @@ from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax._io import texts
 from proofs_check import claims, report
 from proofs_check.own import functions
-from proofs_check.own.functions import Family, Member
 from proofs_check.worst_cases import shown
 from proofs_check.worst_cases.shown import Case, Gradients
 
@@ -142,9 +139,7 @@ def _use_full_tick_labels(scale: Any) -> None:
     )
 
 
-@partial(jit_fast_compile, static_argnames="family")
-def _objective_values(member: Member, points: Array, *, family: Family) -> Array:
-    return functions.mean(family, member, points)[0]
+_evaluate_mean = jit_fast_compile(functions.mean, static_argnames="family")
 
 
 def _draw_function(axis: Axes, case: Case) -> None:
@@ -162,9 +157,7 @@ def _draw_function(axis: Axes, case: Case) -> None:
     grid = np.linspace(low - 0.1 * (high - low), high + 0.1 * (high - low), 200)
     points = np.concatenate([origin + grid[:, None] * direction, params])
     with claims.as_numpy():
-        line_values, run_values = np.split(
-            _objective_values(instance.member, points, family=instance.family), [len(grid)]
-        )
+        line_values, run_values = np.split(_evaluate_mean(instance.family, instance.member, points)[0], [len(grid)])
 
     axis.plot(grid, line_values, color=figures.GREY, label="f on this line")
     axis.plot(positions, run_values, marker="o", linewidth=0.6, color=figures.COLORS[2], label="$f(x_t)$ of the run")

@@ -11,10 +11,11 @@ from collections.abc import Iterator
 import jax.numpy as jnp
 import numpy as np
 
-from proofs_check import claims
+from proofs_check import claims, trajectory
 from proofs_check.own import evaluation, facts, members
 from proofs_check.own.functions import Member
 from proofs_check.own.statements import Method, Statement
+from proofs_check.trajectory import sum_of_squares
 from proofs_check.worst_cases import Found, free_runs, interpolants, interpolation, queries, quotients, scans
 from proofs_check.worst_cases.free_runs import Outcome, Problem, Variables
 from proofs_check.worst_cases.interpolants import INTERPOLANTS
@@ -40,7 +41,7 @@ def search(statement: Statement, method: Method, *, seed: int = 0) -> Found | st
         method: one of its methods.
         seed: of the schedule and the random functions.
     """
-    if statement.constants.smoothness is None:
+    if not statement.has_function:
         return "the statement is about gradients, not about functions"
     if statement.constants.hessian_heterogeneity is not None:
         return "functions through points do not keep to a hessian_heterogeneity"
@@ -57,7 +58,7 @@ def search(statement: Statement, method: Method, *, seed: int = 0) -> Found | st
             random_runs = queries.random(statement, method, keys, signs, number=NUM_RANDOM, seed=seed)
         except claims.UnknownError as unknown:
             return f"run.{unknown} is unknown"
-        if not random_runs.is_each_once:
+        if not trajectory.has_each_once(random_runs.workers[0]):
             return "a worker computes two gradients in a step"
 
         layout = queries.lay_out(random_runs, free_runs.num_functions(statement))
@@ -103,11 +104,11 @@ def _starts(problem: Problem, random_runs: Queries) -> Iterator[Variables]:
 
 def _perturbed_start(problem: Problem, random_runs: Queries, number: int) -> Variables:
     """Return the values and gradients of a random function, slightly changed."""
-    L = problem.smoothness
+    L, c = problem.statement.curvatures
     layout = problem.layout
     start, tilts, points, values, slopes = (array[number] for array in random_runs[:5])
-    if problem.convexity < 0:  # x* is unknown: put it where a gradient step from the best point leads
-        values_after_step = values - np.sum(slopes**2, axis=1) / (2 * L)
+    if c < 0:  # x* is unknown: put it where a gradient step from the best point leads
+        values_after_step = values - sum_of_squares(slopes) / (2 * L)
         best = values_after_step.argmin()
         start = start - points[best] + slopes[best] / L
         values = values - values_after_step[best]
@@ -136,10 +137,10 @@ def _perturbed_start(problem: Problem, random_runs: Queries, number: int) -> Var
 
 def _run_on_interpolants(problem: Problem, outcome: Outcome, seed: int) -> Found:
     """Run the method on functions through the points that were found."""
-    functions = [interpolation.through(*data, problem.smoothness, problem.convexity) for data in outcome.functions]
+    functions = [interpolation.through(*data, *problem.statement.curvatures) for data in outcome.functions]
     zeros = jnp.zeros_like(outcome.start)
     limit = free_runs.limit(problem.statement)
     function = interpolants.limited(interpolants.of(functions, outcome.tilts), limit)
-    member = Member(function, zeros, outcome.start, zeros if problem.convexity >= 0 else zeros + jnp.nan)
+    member = Member(function, zeros, outcome.start, zeros if problem.statement.is_convex else zeros + jnp.nan)
     way = "search over functions through points"
     return scans.measured(problem.statement, problem.method, INTERPOLANTS, member, seed, way)

@@ -4,10 +4,9 @@ Smoothness, convexity, the minimum and ζ² are measured on the functions themse
 at the points of a run and around them; σ² is the square of the noise. A worst case that fails one refutes nothing.
 """
 
-import importlib
 from functools import partial
-from typing import Any
 
+import jax
 import jax.numpy as jnp
 import numpy as np
 
@@ -16,6 +15,7 @@ from proofs_check import claims
 from proofs_check.own import functions
 from proofs_check.own.statements import Statement
 from proofs_check.record import Hypothesis
+from proofs_check.trajectory import sum_of_squares
 from proofs_check.worst_cases import membership, saved
 from proofs_check.worst_cases.membership import TOLERANCE
 from proofs_check.worst_cases.saved import Instance
@@ -31,14 +31,12 @@ def of_class(statement: Statement, instance: Instance) -> list[Hypothesis]:
     constants = statement.constants
     if family.evaluate is None or constants.smoothness is None:
         return []
-    L = constants.smoothness
-    c = -L if constants.strong_convexity is None else constants.strong_convexity
+    L, c = statement.curvatures
     params = saved.first_run(statement, instance)
 
     def evaluate(worker: int, points: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         with claims.as_numpy():
-            values, slopes = _evaluate_workers(family, member, points, jnp.full(len(points), worker))
-        return np.asarray(values), np.asarray(slopes)
+            return jax.device_get(_evaluate_workers(family, member, points, jnp.full(len(points), worker)))
 
     def worker_slopes(points: np.ndarray) -> np.ndarray:
         return np.stack([evaluate(worker, points)[1] for worker in range(statement.num_workers)])
@@ -58,7 +56,7 @@ def of_class(statement: Statement, instance: Instance) -> list[Hypothesis]:
     ]
 
     slopes = worker_slopes(params)
-    spreads = np.sum((slopes - slopes.mean(axis=0)) ** 2, axis=2).mean(axis=0)
+    spreads = sum_of_squares(slopes - slopes.mean(axis=0)).mean(axis=0)
     squares = {
         "ζ²": (spreads.max(), constants.heterogeneity),
         "ζ² at x*": (spreads[-1], constants.heterogeneity_at_optimum),
@@ -75,8 +73,4 @@ def of_class(statement: Statement, instance: Instance) -> list[Hypothesis]:
 _evaluate_workers = jit_fast_compile(functions.of_workers, static_argnames="family")
 
 
-def __getattr__(name: str) -> Any:
-    """Find `outcome` at its former place; the module that has it imports this one."""
-    if name != "outcome":
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return importlib.import_module("proofs_check.worst_cases.judging").outcome
+__getattr__ = partial(saved.find_moved_name, __name__)

@@ -41,12 +41,6 @@ class Queries(NamedTuple):
     """float64[S, places]. Left / right at every place of the sides."""
 
     @property
-    def is_each_once(self) -> bool:
-        """True if no worker computes two gradients in a step."""
-        ordered = np.sort(self.workers[0], axis=1)
-        return not np.any((ordered[:, 1:] == ordered[:, :-1]) & (ordered[:, 1:] >= 0))
-
-    @property
     def num_views(self) -> int:
         """T k."""
         return int(self.workers[0].size)
@@ -63,9 +57,8 @@ def random(statement: Statement, method: Method, keys: Array, signs: Array, *, n
             queried_points.append(points)
             return functions.mean(RIDGES, member, points)
 
-        is_convex = statement.constants.strong_convexity is not None
         evaluate_views = partial(evaluation._evaluate_at_views, RIDGES, member)
-        evaluators = runs.Functions(evaluate_mean, evaluate_views, member.optimum if is_convex else None)
+        evaluators = runs.Functions(evaluate_mean, evaluate_views, member.optimum if statement.is_convex else None)
         rollout = evaluation.roll(statement, method, RIDGES, member, keys, signs)
         run = runs.of(rollout, statement, method, evaluation.algorithm(statement, method, RIDGES), evaluators)
         left, right = runs.sides(statement, run)

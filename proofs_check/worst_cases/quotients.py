@@ -20,6 +20,7 @@ from jax.flatten_util import ravel_pytree
 from scipy import optimize
 
 from elastic_jax._engine.xla import jit_fast_compile
+from proofs_check.trajectory import norm
 from proofs_check.worst_cases import free_runs
 from proofs_check.worst_cases.free_runs import Outcome, Problem, Variables
 
@@ -152,7 +153,7 @@ def climber(problem: Problem, kinks: Sequence[Kink]) -> Callable[[Variables, flo
             place = int(_ratios(outcome).argmax())
             limit = growth * float(_oriented_sides(outcome)[1][place])
             scale = limit if best is None else limit * max(quotient, 1e-3)
-            length = float(np.linalg.norm(variables.start)) + 1e-9
+            length = norm(variables.start) + 1e-9
             free = [value for value, kink in zip(extrema, kinks, strict=True) if kink.is_free]
             units = [abs(value) + 1e-9 for value in free]
             relative = [value / unit for value, unit in zip(free, units, strict=True)]
@@ -211,7 +212,7 @@ def _ratios(outcome: Outcome) -> np.ndarray:
 
 def _scaled_copies(variables: Variables) -> list[Variables]:
     """Return the data in scales with ‖x_0‖ from 1e-3 to 1e3; it is 1 in the middle."""
-    length = float(np.linalg.norm(variables.start))
+    length = norm(variables.start)
     return [variables.times(scale / length) for scale in 10.0 ** np.arange(-3, 3.1, 0.25)]
 
 
@@ -240,10 +241,9 @@ def _objective_and_margins(
     outcome = free_runs.run(problem, variables.times(numbers.length), change)
     left, right = (side[numbers.place] for side in _oriented_sides(outcome))
     objective = (left - numbers.quotient * right) / numbers.scale
+    L, _ = problem.statement.curvatures
     slack = 1 - right / numbers.limit
-    return jnp.concatenate(
-        [jnp.stack([objective, slack]), outcome.margins / (problem.smoothness * numbers.length**2), *margins]
-    )
+    return jnp.concatenate([jnp.stack([objective, slack]), outcome.margins / (L * numbers.length**2), *margins])
 
 
 def _solve(program: Callable[..., Any], start: np.ndarray, numbers: Numbers) -> tuple[np.ndarray, float]:
@@ -254,8 +254,7 @@ def _solve(program: Callable[..., Any], start: np.ndarray, numbers: Numbers) -> 
         key = flat.tobytes()
         if key not in cache:
             cache.clear()
-            results, slopes = program(flat, numbers)
-            cache[key] = np.asarray(results), np.asarray(slopes)
+            cache[key] = jax.device_get(program(flat, numbers))
         return cache[key]
 
     conditions = {"type": "ineq", "fun": lambda flat: evaluate(flat)[0][1:], "jac": lambda flat: evaluate(flat)[1][1:]}

@@ -246,8 +246,16 @@ RATES = (
         "EC:T2.3", "parameter_server_sgd", _SINGLE, (0, 0.25, _STRONG), (1, 0.25, _CONVEX), (2, 0.1 / 3, _STRONG)
     ),
     *_rates_for_claims("EC:T2.4", "delayed_sgd", _LATE, (0, 0.25, _STRONG), (1, 0.25, _CONVEX), (2, 0.1 / 8, _STRONG)),
-    *_rates_for_claims("EC:X7", "delayed_sgd", _LATE, (0, 1.0, _NONCONVEX), (1, 1 / 8, _NONCONVEX)),
-    *_rates_for_claims("EC:X7", "delayed_sgd", _LATE, (2, 0.25, _STRONG), (3, 0.1 / 8, _STRONG), (4, 0.25, _CONVEX)),
+    *_rates_for_claims(
+        "EC:X7",
+        "delayed_sgd",
+        _LATE,
+        (0, 1.0, _NONCONVEX),
+        (1, 1 / 8, _NONCONVEX),
+        (2, 0.25, _STRONG),
+        (3, 0.1 / 8, _STRONG),
+        (4, 0.25, _CONVEX),
+    ),
     # the shortest horizons for which the prescribed step sizes are within their limits
     *(
         Rate("EC:T2.1", form, "parameter_server_sgd", {**_SINGLE, "step_size": 1 / 6}, _NONCONVEX, num_steps=36)
@@ -281,8 +289,15 @@ RATES = (
         "CO:T2", "local_sgd", {"period": 2}, (1, 0.5, _NONCONVEX), (2, 0.2, _NONCONVEX), (3, 0.5, _NONCONVEX)
     ),
     *_rates_for_claims("CO:T3", "local_sgd", {"period": 2}, (2, 0.2, _HETEROGENEOUS), (3, 0.1, _HETEROGENEOUS)),
-    *_rates_for_claims("CO:T5", "local_sgd", {"period": 2}, (2, 0.25, _STRONG), (3, 0.25, _STRONG)),
-    *_rates_for_claims("CO:T5", "local_sgd", {"period": 2}, (4, 0.25, _CONVEX), (5, 0.25, _CONVEX)),
+    *_rates_for_claims(
+        "CO:T5",
+        "local_sgd",
+        {"period": 2},
+        (2, 0.25, _STRONG),
+        (3, 0.25, _STRONG),
+        (4, 0.25, _CONVEX),
+        (5, 0.25, _CONVEX),
+    ),
     *_rates_for_claims(
         "CO:T6", "local_sgd", {"period": 2}, (1, 0.125, _HETEROGENEOUS_CONVEX), (2, 0.125, _HETEROGENEOUS_CONVEX)
     ),

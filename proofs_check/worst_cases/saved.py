@@ -10,12 +10,11 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
-import jax
 import numpy as np
 from jax import Array
 
 from elastic_jax import delays
-from elastic_jax._core import arguments
+from elastic_jax._core import arguments, pytrees
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax._io import files
 from proofs_check import claims
@@ -174,7 +173,7 @@ def sized(statement: Statement, instance: Instance) -> Statement:
 def run(statement: Statement, instance: Instance, *, num_seeds: int = NUM_SEEDS) -> Sides:
     """Run a method again on a saved problem; both sides in all runs, [S, ...]."""
     problem = sized(statement, instance), method_of(statement, instance), instance.family
-    batch = jax.tree.map(lambda leaf: np.asarray(leaf)[None], instance.member)
+    batch = pytrees.stack_on_host([instance.member])
     parts = [
         evaluation.of_members(*problem, batch, run_paths, seed=instance.seed)
         for run_paths in batches(statement, instance, num_seeds)
@@ -211,8 +210,11 @@ def _record_steps(
     return flat(rollout.params, 1), flat(rollout.info.grads, 2), rollout.info.workers, rollout.info.staleness
 
 
-def __getattr__(name: str) -> Any:
+def find_moved_name(module: str, name: str) -> Any:
     """Find `outcome` at its former place; the module that has it imports this one."""
     if name != "outcome":
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        raise AttributeError(f"module {module!r} has no attribute {name!r}")
     return importlib.import_module("proofs_check.worst_cases.judging").outcome
+
+
+__getattr__ = partial(find_moved_name, __name__)

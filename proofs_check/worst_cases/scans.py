@@ -62,7 +62,7 @@ class Scan(NamedTuple):
 
 def work(statement: Statement, chosen: Paths) -> int:
     """Return the number of entries in the gradients of all runs on one problem, and twice those of its function."""
-    function_work = 2 * members.MOST_DIRECTIONS if statement.constants.smoothness is not None else 0
+    function_work = 2 * members.MOST_DIRECTIONS if statement.has_function else 0
     return (chosen.num_runs * chosen.num_steps * statement.num_workers + function_work) * statement.dim
 
 

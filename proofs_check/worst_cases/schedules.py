@@ -28,8 +28,12 @@ from proofs_check.own import evaluation, facts, functions, members
 from proofs_check.own.functions import Family
 from proofs_check.own.statements import Method, Statement
 from proofs_check.worst_cases import Found, ascent, climbing, saved, scans
-from proofs_check.worst_cases.climbing import FAST, Variables
+from proofs_check.worst_cases.climbing import FAST, Variables, highest_first
 
+NUM_ASCENTS = 100
+"""Steps of gradient ascent for each table."""
+NUM_ROUNDS = 10
+"""Rounds of mutations, if not all tables are tried."""
 MAX_RUNS = 1024
 """The most runs in an ascent step. All tables are tried if there are no more than this, times the runs of each."""
 NUM_MEMBERS = 64
@@ -49,25 +53,12 @@ class Scheduled(NamedTuple):
     """True if all tables were tried."""
 
 
-class Sizes(NamedTuple):
-    """The size of a search."""
-
-    num_ascents: int = 100
-    """Number of ascent steps for each table."""
-    num_rounds: int = 10
-    """Number of times that the best tables are changed, if there are too many to try all."""
-
-
-SIZES = Sizes()
-
-
-def search(statement: Statement, method: Method, *, sizes: Sizes = SIZES, seed: int = 0) -> Scheduled | str:
+def search(statement: Statement, method: Method, *, seed: int = 0) -> Scheduled | str:
     """Search for the worst delays of a method, and for the worst problem with them.
 
     Args:
         statement: as `statements.load` returns it.
         method: one of its methods.
-        sizes: the size of the search; all numbers >= 1.
         seed: >= 0, of the random problems and tables.
 
     Returns:
@@ -106,11 +97,11 @@ def search(statement: Statement, method: Method, *, sizes: Sizes = SIZES, seed: 
             heights = heights[distinct]
 
         variables = scans.rows(starts, heights.argmax(axis=1))
-        climb = partial(_climb, keys=keys[:, 0], signs=signs, problem=problem, num_ascents=sizes.num_ascents)
+        climb = partial(_climb, keys=keys[:, 0], signs=signs, problem=problem, num_ascents=NUM_ASCENTS)
         best = _Population(tables, *jax.device_get(climb(variables, tables)))
-        for _ in range(0 if is_complete else sizes.num_rounds):
+        for _ in range(0 if is_complete else NUM_ROUNDS):
             # each table of the best quarter gets four mutations
-            parents = np.argsort(-best.heights, kind="stable")[: len(tables) // 4].repeat(4)[: len(tables)]
+            parents = highest_first(best.heights)[: len(tables) // 4].repeat(4)[: len(tables)]
             mutations = _mutate_tables(best.tables[parents], allowed, generator)
             variables = scans.rows(best.variables, parents)
             best = best.merge(_Population(mutations, *jax.device_get(climb(variables, mutations))), len(tables))
@@ -136,7 +127,7 @@ class _Population(NamedTuple):
     def merge(self, other: _Population, number: int) -> _Population:
         """Return the `number` highest of both, the highest first."""
         both = pytrees.concatenate_on_host((self, other))
-        highest = np.argsort(-np.nan_to_num(both.heights, nan=-np.inf), kind="stable")[:number]
+        highest = highest_first(np.nan_to_num(both.heights, nan=-np.inf))[:number]
         return scans.rows(both, highest)
 
 

@@ -17,6 +17,8 @@ from typing import NamedTuple
 import jax.numpy as jnp
 from jax import Array, lax
 
+from proofs_check.trajectory import sum_of_squares
+
 DEPENDENT = 1e-9
 """A centre is in the affine hull of the active ones if its relative distance from it is smaller."""
 CHANGES_PER_CENTRE = 20
@@ -51,7 +53,7 @@ def weights(point: Array, centres: Array, offsets: Array, curvature: Array) -> A
     offsets = offsets - jnp.min(offsets)
     indices = jnp.arange(len(offsets))
     epsilon = jnp.finfo(offsets.dtype).eps
-    squares = curvature * jnp.sum(rays**2, axis=1)
+    squares = curvature * sum_of_squares(rays)
     tolerance = 4 * epsilon * (jnp.max(squares) + jnp.max(offsets))
 
     def violations(weights: Array, is_active: Array) -> Array:

@@ -35,6 +35,7 @@ from elastic_jax._core import arguments, pytrees
 from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax.base import Algorithm, Params, PyTree
 from proofs_check.own.statements import Method, Statement
+from proofs_check.trajectory import max_norm, norms
 from proofs_check.worst_cases import ends, lasting
 from proofs_check.worst_cases.ends import Cycle
 
@@ -285,22 +286,22 @@ class Pairs(NamedTuple):
 
     def are_apart(self, smallest: float) -> bool:
         """Return whether in any pair the ends are farther apart than `smallest`, and other starts are in between."""
-        closest = RESOLVED * np.abs(self.starts).max()
+        closest = RESOLVED * max_norm(self.starts)
         is_resolved = np.ptp(self.starts, axis=0).max(axis=-1) <= closest
-        return bool(np.any(~is_resolved & (np.linalg.norm(self.places[0] - self.places[1], axis=-1) > smallest)))
+        return bool(np.any(~is_resolved & (norms(self.places[0] - self.places[1]) > smallest)))
 
 
 def _pair_starts(starts: np.ndarray, end_points: np.ndarray, generator: np.random.Generator) -> Pairs:
     """Give each start float64[K, d] the one among eight others whose end is farthest away."""
     others = generator.integers(len(starts), size=(8, len(starts)))
-    farthest = np.argmax(np.linalg.norm(end_points[others] - end_points, axis=2), axis=0)
+    farthest = np.argmax(norms(end_points[others] - end_points), axis=0)
     partners = others[farthest, np.arange(len(starts))]
     return Pairs(np.stack([starts, starts[partners]]), np.stack([end_points, end_points[partners]]))
 
 
 def _bisect_pairs(pairs: Pairs, middles: np.ndarray, end_points: np.ndarray) -> Pairs:
     """Replace the start of each pair whose end is closer to that of the middle."""
-    distances = np.linalg.norm(pairs.places - end_points, axis=2)
+    distances = norms(pairs.places - end_points)
     is_closer = np.stack([distances[0] <= distances[1], distances[0] > distances[1]])[..., None]
     return Pairs(np.where(is_closer, middles, pairs.starts), np.where(is_closer, end_points, pairs.places))
 

@@ -18,6 +18,7 @@ import numpy as np
 from jax import Array
 
 from elastic_jax._engine.xla import jit_fast_compile
+from proofs_check.trajectory import sum_of_squares
 from proofs_check.worst_cases import interpolation, similar
 from proofs_check.worst_cases.cycles import Cycle
 
@@ -143,7 +144,7 @@ def _margins(variables: Array, *, layout: Layout, chosen: Class) -> Array:
     if δ > 0:
         conditions.append(interpolation.conditions(points, slopes[1], values[1], δ, -δ))
     if c <= 0:  # inf F is the smallest value that a step of length 1/L from one of the points reaches
-        conditions.append(1 + values[0] - jnp.sum(slopes[0] ** 2, axis=1) / (2 * L))
+        conditions.append(1 + values[0] - sum_of_squares(slopes[0]) / (2 * L))
     else:
         conditions.append(1 + interpolation.lowest(interpolation.through(points, slopes[0], values[0], L, c))[0][None])
     return jnp.concatenate(conditions)

@@ -26,7 +26,7 @@ from proofs_check.settings import made
 from proofs_check.worst_cases import ledger
 from proofs_check.worst_cases.bounds import exact, instances, verdicts
 from proofs_check.worst_cases.bounds.instances import Instance
-from proofs_check.worst_cases.climbing import FAST, climb
+from proofs_check.worst_cases.climbing import FAST, climb, highest_first
 
 TIGHT = evidence.TIGHT
 ROUNDING = ledger.ROUNDING
@@ -127,12 +127,12 @@ def _search(kind: str, setting: str, sizes: Sizes, seed: int) -> Instance | str:
             return reason
 
         # evaluating many starts is cheap, ascent is expensive
-        highest = np.argsort(-np.asarray(heights), kind="stable")[: sizes.num_climbed]
+        highest = highest_first(heights)[: sizes.num_climbed]
         best_starts, seeds = pytrees.take((starts, seeds), highest)
         climbed, final_heights = jax.device_get(_climb(best_starts, seeds, spec, algorithm, sizes.num_ascents))
 
     index = int(np.argmax(final_heights))
-    variables = {name: value[index] for name, value in climbed.items()}
+    variables = pytrees.take(climbed, index)
     return instances.measured(Instance(kind, setting, step_size, int(seeds[index]), np.nan, 0, 0, variables))
 
 

@@ -1,4 +1,6 @@
-"""Functions of a class go through given points, and a wrong constant, value or minimum is noticed."""
+"""Functions of a class go through given points, and a wrong constant or minimum is noticed."""
+
+from functools import partial
 
 import jax
 import jax.numpy as jnp
@@ -14,8 +16,13 @@ pytestmark = pytest.mark.slow
 NUM_POINTS, SIZE = 12, 3
 CLASSES = {"convex": (1.0, 0.0), "not convex": (1.0, -1.0), "strongly convex": (2.0, 0.3), "weakly convex": (2.0, -0.5)}
 """{name: (L, c)}."""
+evaluate_all = jax.jit(jax.vmap(interpolation.value_and_slope, (None, 0)))
 find_lowest = jax.jit(interpolation.lowest)
 classes = pytest.mark.parametrize(("smoothness", "convexity"), CLASSES.values(), ids=CLASSES)
+
+
+def evaluate(function, points):
+    return jax.device_get(evaluate_all(function, points))
 
 
 def member(smoothness, convexity, seed=0):
@@ -24,7 +31,7 @@ def member(smoothness, convexity, seed=0):
     centres, offsets = generator.standard_normal((6, SIZE)), 0.3 * generator.standard_normal(6)
     function = Interpolant(*map(jnp.asarray, (smoothness, convexity, centres, offsets)))
     points = generator.standard_normal((NUM_POINTS, SIZE))
-    return function, (points, *reversed(interpolation.evaluate(function, points)))
+    return function, (points, *reversed(evaluate(function, points)))
 
 
 @classes
@@ -34,7 +41,7 @@ def test_data_of_a_member_satisfies_the_conditions_and_is_interpolated(smoothnes
     margins = interpolation.conditions(*data, smoothness, convexity)
     assert margins.shape == (NUM_POINTS * (NUM_POINTS - 1),)
     assert margins.min() > -1e-14
-    values, slopes = interpolation.evaluate(interpolation.through(*data, smoothness, convexity), data[0])
+    values, slopes = evaluate(interpolation.through(*data, smoothness, convexity), data[0])
     np.testing.assert_allclose(values, data[2], rtol=0, atol=1e-14)
     np.testing.assert_allclose(slopes, data[1], rtol=0, atol=1e-14)
 
@@ -70,44 +77,19 @@ def test_weights_are_optimal(kind):
     np.testing.assert_allclose(squares + weights @ offsets, lower, rtol=0, atol=1e-13)
 
 
-def verified(data, function, smoothness, convexity, lowest=None):
-    """Return the names of the claims that are found to be wrong."""
-    bottom, minimizer = lowest or jax.device_get(find_lowest(function))
-    measurements = membership.verify(
-        lambda points: interpolation.evaluate(function, points),
-        *data,
-        smoothness=smoothness,
-        convexity=convexity,
-        lowest=(bottom, minimizer),
-    )
-    return {each.name for each in measurements if not each.holds}
-
-
 @classes
-def test_wrong_constants_are_noticed(smoothness, convexity):
-    """The function holds what it claims; a smaller L or a larger c is refuted."""
-    _, data = member(smoothness, convexity)
-    function = interpolation.through(*data, smoothness, convexity)
-    assert verified(data, function, smoothness, convexity) == set()
-    assert "largest curvature" in verified(data, function, 0.99 * smoothness, convexity)
-    assert verified(data, function, smoothness, convexity + 0.01) == {"smallest curvature"}
-
-
-def test_wrong_values_slopes_and_minima_are_noticed():
-    """Each is reported under its own name."""
-    function, (points, slopes, values) = member(1.0, -1.0)
+def test_wrong_constants_and_minima_are_noticed(smoothness, convexity):
+    """The function holds what it claims; a smaller L, a larger c and a point that is no minimum are refuted."""
+    _, (points, slopes, values) = member(smoothness, convexity)
+    function = interpolation.through(points, slopes, values, smoothness, convexity)
     bottom, minimizer = jax.device_get(find_lowest(function))
-    wrong = {
-        "error of the values at the points": ((points, slopes, values + 1e-4), (bottom, minimizer)),
-        "error of the slopes at the points": ((points, slopes + 1e-4, values), (bottom, minimizer)),
-        "error of the value at the minimiser": ((points, slopes, values), (bottom - 1e-3, minimizer)),
-        "smallest value within reach": (
-            (points, slopes, values),
-            (interpolation.evaluate(function, points[:1])[0][0], points[0]),
-        ),
-    }
-    for name, (data, lowest) in wrong.items():
-        assert verified(data, function, 1.0, -1.0, lowest) == {name}
+    measured = membership.measure(partial(evaluate, function), np.vstack([points, minimizer]), smoothness=smoothness)
+    rounding = membership.TOLERANCE * smoothness
+    assert 0.99 * smoothness + rounding < measured.most <= smoothness + rounding
+    assert convexity - rounding <= measured.least < convexity + 0.01 - rounding
+    assert measured.reachable >= bottom - rounding * measured.extent**2
+    elsewhere = membership.measure(partial(evaluate, function), points, smoothness=smoothness)
+    assert elsewhere.reachable < values[0] - rounding * elsewhere.extent**2
 
 
 @classes
@@ -116,7 +98,7 @@ def test_the_lowest_value_is_attained_at_a_stationary_point(smoothness, convexit
     _, (points, slopes, values) = member(smoothness, convexity)
     function = interpolation.through(points, slopes, values, smoothness, convexity)
     bottom, minimizer = find_lowest(function)
-    at_minimum, slope = interpolation.evaluate(function, np.asarray(minimizer)[None])
+    at_minimum, slope = evaluate(function, np.asarray(minimizer)[None])
     np.testing.assert_allclose(slope, 0, atol=1e-13)
     assert at_minimum[0] == pytest.approx(float(bottom), abs=1e-14)
     if convexity <= 0:

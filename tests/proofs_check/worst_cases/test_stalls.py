@@ -2,7 +2,6 @@
 
 import json
 from dataclasses import replace
-from functools import partial
 
 import corrected_local_sgd
 import jax
@@ -208,14 +207,14 @@ def test_a_stall_is_on_functions_of_the_class_and_is_saved(tmp_path):
     points = np.random.default_rng(0).standard_normal((5, claim.dim))
     evaluate_all = jax.jit(jax.vmap(interpolation.value_and_slope, (None, 0)))
     for part, bound in ((Interpolant(*function[:4]), 1.0), (Interpolant(*function[4:8]), 0.5)):
-        evaluate = partial(evaluate_all, part)
-        values, slopes = evaluate(points)
-        given = (lambda x, evaluate=evaluate: tuple(map(np.asarray, evaluate(x)))), points, slopes, values
-        lowest = tuple(map(np.asarray, jax.jit(interpolation.lowest)(part)))
-        measured = membership.verify(*given, smoothness=bound, convexity=-bound, lowest=lowest)
-        assert all(each.holds for each in measured), measured
-        wrong = membership.verify(*given, smoothness=0.5 * bound, convexity=-bound, lowest=lowest)
-        assert not all(each.holds for each in wrong)
+        bottom, minimizer = jax.device_get(jax.jit(interpolation.lowest)(part))
+        measured = membership.measure(
+            lambda x, part=part: jax.device_get(evaluate_all(part, x)), np.vstack([points, minimizer]), smoothness=bound
+        )
+        rounding = membership.TOLERANCE * bound
+        assert 0.5 * bound + rounding < measured.most <= bound + rounding
+        assert measured.least >= -bound - rounding
+        assert measured.reachable == pytest.approx(bottom, abs=rounding * measured.extent**2)
     sides = saved.run(claim, saved.load(saved.save(stall.instance, tmp_path)))
     np.testing.assert_allclose(sides.left / sides.right, stall.grad_norm_sq, rtol=1e-6)
 
