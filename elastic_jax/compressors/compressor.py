@@ -188,6 +188,14 @@ def decode_whole(key: Array, code: PyTree, reference: PyTree) -> PyTree:
     return code
 
 
+def map_with_keys(function: Callable[[Array, Array], Array], key: Array, tree: PyTree) -> PyTree:
+    """Return `function(leaf, key)` of every leaf, each with a key of its own."""
+    leaves, treedef = jax.tree.flatten(tree)
+    key_of = _engine.kernels.leaf_keys(key, len(leaves))
+    results = _engine.kernels.map_leaves(lambda index, leaf: function(leaf, key_of(index)), leaves)
+    return jax.tree.unflatten(treedef, results)
+
+
 def _encode_leaves(key: Array, message: PyTree, *, compress: Callable[[Array, Array], Array]) -> PyTree:
     def compress_as_vector(key: Array, leaf: Array) -> Array:
         return compress(key, leaf.reshape(-1)).reshape(leaf.shape)
@@ -212,12 +220,9 @@ def _encode_chunks(key: Array, message: PyTree, *, compress: Callable[[Array, Ar
     def compress_chunks(keys: Array, blocks: Array) -> Array:
         return jax.vmap(compress)(keys, blocks.reshape(len(blocks), -1)).reshape(blocks.shape)
 
-    def compress_leaf(index: Any, leaf: Array) -> Array:
-        return chunks.apply(compress_chunks, leaf, key=key_of(index)) if leaf.size else leaf
-
-    leaves, treedef = jax.tree.flatten(message)
-    key_of = _engine.kernels.leaf_keys(key, len(leaves))
-    return jax.tree.unflatten(treedef, _engine.kernels.map_leaves(compress_leaf, leaves))
+    return map_with_keys(
+        lambda leaf, key: chunks.apply(compress_chunks, leaf, key=key) if leaf.size else leaf, key, message
+    )
 
 
 def _encode_model(key: Array, message: PyTree, *, compress: Callable[[Array, Array], Array]) -> PyTree:

@@ -465,10 +465,9 @@ def _hadamard(vector: Array, block: int, *, is_inverse: bool) -> Array:
 
 def _matrix(size: int, dtype: np.dtype) -> Array:
     """Return H with `size` rows, orthogonal and symmetric."""
-    matrix = np.ones((1, 1))
-    while len(matrix) < size:
-        matrix = np.kron(matrix, np.array([[1.0, 1.0], [1.0, -1.0]]))
-    return jnp.asarray(matrix / math.sqrt(size), dtype)
+    from scipy import linalg
+
+    return jnp.asarray(linalg.hadamard(size) / math.sqrt(size), dtype)
 
 
 # Packing of integers of a few bits into unsigned words.

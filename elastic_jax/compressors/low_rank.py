@@ -14,7 +14,7 @@ from elastic_jax import _engine, stacked
 from elastic_jax._core import arguments, descriptions, limits, products
 from elastic_jax.base import PyTree
 from elastic_jax.compressors import split
-from elastic_jax.compressors.compressor import UNKNOWN, AllReduce, Compressor, decode_whole, wide
+from elastic_jax.compressors.compressor import UNKNOWN, AllReduce, Compressor, decode_whole, map_with_keys, wide
 
 
 @descriptions.part(name="compressors.power")
@@ -95,12 +95,11 @@ def power_sgd(rank: int = 1, *, min_compression_rate: float = 2.0) -> Compressor
 def first_factors(key: Array, params: PyTree, *, rank: int, rate: float = 1.0) -> tuple[Array, ...]:
     """Return a Gaussian Q [b, r] for each matrix of `params` that is compressed."""
 
-    def draw_factor(index: Any, leaf: Array) -> Array:
-        return jax.random.normal(key_of(index), (leaf.shape[-1], rank), leaf.dtype)
+    def draw_factor(leaf: Array, key: Array) -> Array:
+        return jax.random.normal(key, (leaf.shape[-1], rank), leaf.dtype)
 
     matrices = [leaf for leaf in jax.tree.leaves(params) if sides(leaf, rank, rate)]
-    key_of = _engine.kernels.leaf_keys(key, len(matrices))
-    return tuple(_engine.kernels.map_leaves(draw_factor, matrices))
+    return tuple(map_with_keys(draw_factor, key, matrices))
 
 
 def shared_step(
