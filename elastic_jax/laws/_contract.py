@@ -13,7 +13,6 @@ from jax import lax
 from jax.flatten_util import ravel_pytree
 
 from elastic_jax import base, metrics, stacked
-from elastic_jax._core import pytrees
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.laws import quick_keys, runs, settings
 from elastic_jax.laws.cases import SCHEDULED, Case
@@ -94,13 +93,12 @@ def law_traces_once(case: Case, dtype: Any = jnp.float64, *, bare: bool = False)
 
 def law_vmaps_over_seeds(case: Case) -> None:
     """Each seed of a vmapped run equals a separate run with that seed, step by step."""
-    keys, data = runs.batch_of(case.num_workers)
-    seed_data = pytrees.take(data, runs.FIRST_SAMPLES)
+    keys, data = runs.first_samples(case)
     algorithm = case.build()
-    state = algorithm.init(keys[runs.FIRST_SAMPLES, 0], settings.params())
+    state = algorithm.init(keys[0], settings.params())
     step = jit_fast_compile(algorithm.step)
     for t in range(5):
-        state, _ = step(base.step_key(keys[runs.FIRST_SAMPLES], t), state, seed_data)
+        state, _ = step(base.step_key(keys, t), state, data)
         unbatched_params = settings.flatten(algorithm.global_params(state))
         runs.agree(
             runs.run(case).params[runs.FIRST_SAMPLES, t + 1], unbatched_params, "a seed depends on its neighbours"
@@ -199,6 +197,6 @@ def law_bytes(case: Case) -> None:
     algorithm = case.build()
     if "Bytes: " not in (getattr(getattr(case.module, "State", None), "__doc__", None) or ""):
         raise DoesNotApply("the docstring of its State has no sentence 'Bytes: FORMULA.'")
-    state = jax.eval_shape(algorithm.init, jax.random.key(0), settings.params())
+    state = case.state_shapes
     promised = metrics.promised_state_bytes(algorithm, settings.params())
     assert stacked.num_bytes(state) <= promised, f"{stacked.num_bytes(state)} bytes, promised {promised}"

@@ -14,7 +14,6 @@ from jax import lax
 from jax.flatten_util import ravel_pytree
 
 from elastic_jax import algorithms, base, compressors, stacked
-from elastic_jax._core import pytrees
 from elastic_jax._core.tracing import usual_keys
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax._methods import roles
@@ -56,7 +55,7 @@ def law_cooperative(case: Case) -> None:
     if not hasattr(case.module, "COOPERATIVE"):
         raise DoesNotApply("the variant does not declare when it equals `cooperative_sgd`")
 
-    keys, data = pytrees.take(runs.batch_of(case.num_workers), runs.FIRST_SAMPLES)
+    keys, data = runs.first_samples(case)
     common = {"num_workers": case.num_workers, "step_size": STEP_SIZE}
     for arguments, reference_arguments in case.module.COOPERATIVE:
         variant = case.module.build(settings.oracle, **common, **arguments)

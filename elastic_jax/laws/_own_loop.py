@@ -11,7 +11,6 @@ import optax
 from jax import Array, lax
 
 from elastic_jax import base, own_loop
-from elastic_jax._core import pytrees
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax._methods.given import RefusedError
 from elastic_jax.laws import dependence, runs, settings
@@ -29,7 +28,7 @@ def law_own_loop(case: Case) -> None:
     optimizer = optax.adamw(optax.cosine_decay_schedule(0.1, 100))
     with_adamw = Case(case.name, case.module, {**case.arguments, "optimizer": optimizer})
     case = case if with_adamw.refusal() else with_adamw
-    key, data = pytrees.take(runs.batch_of(case.num_workers), runs.FIRST_SAMPLES)
+    key, data = runs.first_samples(case)
     try:
         tx = own_loop.as_optax(case.build, key=key, check_params=False)
         views = tx.replicate(settings.params())

@@ -34,14 +34,13 @@ def _final_mean(case: Case, dtype: jnp.dtype) -> float:
 
     def run_and_average(params: jax.Array) -> jax.Array:
         state = algorithm.init(quick_keys.quick_key(1), params)
-        state = lax.fori_loop(0, MANY_STEPS, lambda t, state: algorithm.step(_step_key(t), state, ())[0], state)
+        key = quick_keys.quick_key(2)
+        state = lax.fori_loop(
+            0, MANY_STEPS, lambda t, state: algorithm.step(base.step_key(key, t), state, ())[0], state
+        )
         return jnp.mean(algorithm.global_params(state).astype(jnp.float32))
 
     return float(jit_fast_compile(run_and_average)(jnp.full(500, START, dtype)))
-
-
-def _step_key(t: jax.Array) -> jax.Array:
-    return base.step_key(quick_keys.quick_key(2), t)
 
 
 def _noise_oracle(

@@ -11,7 +11,7 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax import base, metrics, stacked
-from elastic_jax._core import arrays, pytrees
+from elastic_jax._core import arrays
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.laws import dependence, runs, settings
 from elastic_jax.laws.cases import Case
@@ -37,7 +37,7 @@ def law_route(case: Case) -> None:
         raise DoesNotApply(str(route))
 
     num_steps = 2 * max([runs.NUM_STEPS, *dependence.possible_periods(case)]) + 1
-    keys, data = pytrees.take(runs.batch_of(case.num_workers), runs.FIRST_SAMPLES)
+    keys, data = runs.first_samples(case)
     accounts = open_accounts(route, algorithm, settings.params()) if isinstance(route, Route) else None
 
     def simulate(keys: Array, data: Any) -> Any:

@@ -70,6 +70,11 @@ def batch_of(num_workers: int) -> tuple[jax.Array, settings.Setting]:
     return _batch_of(num_workers, usual_keys.value)
 
 
+def first_samples(case: Case) -> tuple[jax.Array, settings.Setting]:
+    """Return the keys and the data of the run `FIRST_SAMPLES` alone."""
+    return pytrees.take(batch_of(case.num_workers), FIRST_SAMPLES)
+
+
 @functools.cache
 def _batch_of(num_workers: int, _kind_of_keys: bool) -> tuple[jax.Array, settings.Setting]:
     quadratics = settings.quadratics(num_workers)

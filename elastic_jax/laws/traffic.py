@@ -182,7 +182,7 @@ def sent(case: Case, num_workers: int, shapes: base.Params) -> Sent:
             state, info = algorithm.step(base.step_key(key, t), state, data)
             return state, (info.bits_sent, info.workers)
 
-        params = jax.tree.map(lambda leaf: jnp.ones(leaf.shape, leaf.dtype), shapes)
+        params = jax.tree.map(jnp.ones_like, shapes)
         return lax.scan(step, algorithm.init(key, params), jnp.arange(NUM_STEPS))[1]
 
     data = np.linspace(1, 2, 2 * num_workers, dtype=np.float32).reshape(-1, 2)
