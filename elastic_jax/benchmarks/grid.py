@@ -17,6 +17,7 @@ import optax
 from jax import Array
 
 from elastic_jax import algorithms, base, devices, metrics, stacked
+from elastic_jax._core import pytrees
 from elastic_jax.benchmarks import timing
 from elastic_jax.benchmarks.workloads import WORKLOADS, Workload
 
@@ -153,7 +154,7 @@ class HandLoop:
             [jax.tree.map(lambda leaf: leaf.copy(), params), optimizer.init(params), jax.random.key(worker)]
             for worker in range(num_workers)
         ]
-        self._data = [jax.tree.map(operator.itemgetter(worker), workload.problem.data) for worker in range(num_workers)]
+        self._data = [pytrees.take(workload.problem.data, worker) for worker in range(num_workers)]
 
     def seconds(self, num_steps: int, num_threads: int) -> float:
         """Return the wall-clock seconds of `num_steps` steps of all workers, split over `num_threads` threads."""
@@ -183,7 +184,7 @@ def _step(
     key, key_batch, key_loss = jax.random.split(key, 3) if takes_key and size else (*jax.random.split(key), key)
     if isinstance(data, base.Shards) and size is not None:
         rows = jax.random.randint(key_batch, (size,), 0, data.sizes)
-        batch = jax.tree.map(lambda leaf: leaf[rows], data.examples)
+        batch = pytrees.take(data.examples, rows)
     else:
         batch = data
         key_loss = key_batch

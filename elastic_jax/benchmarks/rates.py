@@ -232,7 +232,7 @@ def _ring_buffer_ratio(num_rounds: int) -> float:
     return _time_ratio(steps(64), steps(16), num_rounds)
 
 
-def _gossip_scaling_ratio(num_rounds: int, *, many: int = 1024, few: int = 128) -> float:
+def _gossip_scaling_ratio(num_rounds: int) -> float:
     """Return the time per worker of a gossip step with many workers over that with few; 1 if it is linear in n."""
 
     def step(num_workers: int) -> Callable[[], Any]:
@@ -240,7 +240,7 @@ def _gossip_scaling_ratio(num_rounds: int, *, many: int = 1024, few: int = 128) 
         algorithm = gossip_sgd.build(problem.oracle, num_workers=num_workers)
         return _step_runner(algorithm, problem.init(jax.random.key(0)), problem.data, 1)
 
-    return _time_ratio(step(many), step(few), num_rounds) * few / many
+    return _time_ratio(step(1024), step(128), num_rounds) * 128 / 1024
 
 
 def _pull(params: Array, batch: Array) -> Array:
