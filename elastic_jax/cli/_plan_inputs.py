@@ -104,8 +104,7 @@ def _check_flag_combination(flags: Plan, variants: list[str]) -> None:
         raise ValueError("give the methods to compare: either --algorithm, --curves or --runs")
     for pair in EXCLUSIVE:
         if all(getattr(flags, name) not in (None, ()) for name in pair):
-            first, second = (f"--{name.replace('_', '-')}" for name in pair)
-            raise ValueError(f"{first} and {second} are both given; give one of them")
+            raise ValueError(f"--{pair[0]} and --{pair[1]} are both given; give one of them")
 
 
 def _read_runs(flags: Plan) -> dict[str, StoredRun]:
