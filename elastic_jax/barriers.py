@@ -204,8 +204,7 @@ def _piece_norms_sq(updates: PyTree, *, over: str) -> Array:
 
 def _cumsum_by_arrival(values: Array, coming: Array) -> Array:
     """Return the sums over the first 0, 1, ..., m pieces to arrive: [n, m] -> [n, m + 1]."""
-    sums = jnp.cumsum(jnp.take_along_axis(values, coming, axis=1), axis=1)
-    return jnp.concatenate([jnp.zeros((values.shape[0], 1), values.dtype), sums], axis=1)
+    return jnp.cumulative_sum(jnp.take_along_axis(values, coming, axis=1), axis=1, include_initial=True)
 
 
 def _expected_total(values: Array, *, over: str) -> Array:

@@ -186,17 +186,7 @@ def exponential(mean: float = 1.0) -> Clock:
     Args:
         mean: seconds, > 0: 1/rate.
     """
-    mean = arguments.positive_real("mean", mean)
-    return _iid_clock(
-        partial(_exponential, shift=0.0, mean=mean),
-        mean,
-        _Distribution("expon", scale=mean),
-        partial(_kth_exponential, shift=0.0, mean=mean),
-        is_new_longer=True,
-        is_new_shorter=True,
-        order="uniform",
-        known_slope=_slope_exponential,
-    )
+    return _exponential_clock(0.0, mean)
 
 
 @descriptions.part(name="clocks.shifted_exponential")
@@ -209,7 +199,10 @@ def shifted_exponential(shift: float = 1.0, mean: float = 1.0) -> Clock:
         shift: seconds, >= 0.
         mean: seconds, > 0, of the exponential part.
     """
-    shift = arguments.non_negative_real("shift", shift)
+    return _exponential_clock(arguments.non_negative_real("shift", shift), mean)
+
+
+def _exponential_clock(shift: float, mean: float) -> Clock:
     mean = arguments.positive_real("mean", mean)
     return _iid_clock(
         partial(_exponential, shift=shift, mean=mean),

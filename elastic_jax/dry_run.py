@@ -426,7 +426,12 @@ def _show_costs(
     table = Table(title=Text(texts.visible(title), style="table.title"), caption=caption)
     for heading in ("program", "runs", "steps", "FLOPs", "memory (GB)", "hours"):
         table.add_column(heading, justify="left" if heading == "program" else "right", overflow="fold")
-    for need in program_needs:
+    runs = sum(need.num_programs for need in program_needs)
+    steps = sum(need.num_steps for need in program_needs)
+    total = Need("all", runs, steps, sum(need.flops for need in program_needs), memory, hours, is_complete)
+    for need in (*program_needs, total):
+        if need is total:
+            table.add_section()
         prefix = "" if need.is_complete else "≥ "
         table.add_row(
             need.name,
@@ -437,13 +442,6 @@ def _show_costs(
             f"{prefix}{_format_hours(need.hours)}",
         )
 
-    table.add_section()
-    total_flops = sum(need.flops for need in program_needs)
-    prefix = "" if is_complete else "≥ "
-    runs = sum(need.num_programs for need in program_needs)
-    steps = sum(need.num_steps for need in program_needs)
-    total_hours = f"{prefix}{_format_hours(hours)}"
-    table.add_row("all", f"{runs:,}", f"{steps:,}", f"{prefix}{total_flops:.1e}", f"{memory / 1e9:.2f}", total_hours)
     page().print(table)
 
 

@@ -510,7 +510,7 @@ def pairs(topology: topologies.Topology) -> Mixing:
     """
     topology = topologies.check(topology)
     n = topologies.num_workers(topology)
-    return _random_matching_mixing(_partners([[(int(i), int(j))] for i, j in topologies.edges(topology)], n))
+    return _random_matching_mixing(_partners([[edge] for edge in topologies.edges(topology)], n))
 
 
 @descriptions.part(name="mixings.matchings")

@@ -19,9 +19,10 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
-from elastic_jax import _engine, base, stacked
+from elastic_jax import base, stacked
 from elastic_jax._core import arguments, descriptions, limits, platforms
 from elastic_jax.compressors import split
+from elastic_jax.compressors.compressor import map_with_keys
 from elastic_jax.compressors.entrywise import largest as largest_entries, num_kept
 
 PyTree = Any
@@ -200,14 +201,6 @@ def _check_max_delay(max_delay: int) -> int:
     return arguments.integer("max_delay", max_delay, low=0)
 
 
-def _draw_per_leaf(draw: Callable[[Array, Array], Array], key: Array, writes: PyTree) -> PyTree:
-    """Return `draw(leaf, key)` for each leaf, with a key of its own."""
-    leaves, treedef = jax.tree.flatten(writes)
-    key_of = _engine.kernels.leaf_keys(key, len(leaves))
-    unseen = _engine.kernels.map_leaves(lambda index, leaf: draw(leaf, key_of(index)), leaves)
-    return jax.tree.unflatten(treedef, unseen)
-
-
 def _ages(key: Array, step: Array, writes: PyTree, *, max_delay: int) -> PyTree:
     del step
 
@@ -221,7 +214,7 @@ def _ages(key: Array, step: Array, writes: PyTree, *, max_delay: int) -> PyTree:
         # age by age in a loop: in a single expression XLA would draw the bits again for each age
         return lax.map(lambda age: read_ages >= age, write_ages)
 
-    return _draw_per_leaf(draw_unseen, key, writes)
+    return map_with_keys(draw_unseen, key, writes)
 
 
 def _masks(key: Array, step: Array, writes: PyTree, *, rate: float) -> PyTree:
@@ -229,7 +222,7 @@ def _masks(key: Array, step: Array, writes: PyTree, *, rate: float) -> PyTree:
         return _oldest(key, step, writes)
     # compared as 32-bit integers, since a conversion to floats would make this half as expensive again
     threshold = jnp.uint32(int(rate * 2**32))
-    return _draw_per_leaf(lambda leaf, key: jax.random.bits(key, leaf.shape, jnp.uint32) < threshold, key, writes)
+    return map_with_keys(lambda leaf, key: jax.random.bits(key, leaf.shape, jnp.uint32) < threshold, key, writes)
 
 
 def _whole(key: Array, step: Array, writes: PyTree, *, max_delay: int) -> PyTree:
