@@ -12,8 +12,6 @@ comparison with K = 2, 4 and 8 are the paper's according to a reader who impleme
 claims a better trade-off between error and run time; we measure that by the mean accuracy over time.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Callable, Mapping
@@ -31,12 +29,11 @@ from matplotlib.figure import Figure
 from elastic_jax import algorithms, bands, base, clocks, figures
 from elastic_jax._reports.console import report
 from experiments.parts import baselines, images, jobs, panels, record, sweeps, tables, training_at_times
-from experiments.parts.experiment import Result, Results, experiment
+from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.judging import PAPER, POINT, Claim, above, between, claim
-from experiments.parts.settings import carried_over
 from experiments.parts.training_at_times import Course
 
-QUESTION = (__doc__ or "").splitlines()[0]
+QUESTION = question_of(__doc__)
 ANSWER = (
     "Not from every start: growing from K = 2 to 4, it is 0.7 to 1.2 points less accurate than a fixed K = 2. From "
     "K = 1 it is about as good as the best fixed K. Synchronous SGD is over 6 points behind."
@@ -95,10 +92,6 @@ class Config(images.Images):
     num_measured: int | None = None
     """Training images on which the loss of the curves is measured; None uses all."""
 
-    def replaced(self) -> Config:
-        """Return the configuration with which older folders of size small continue."""
-        return carried_over(self, SIZES["small"], EARLIER_SMALL)
-
 
 EARLIER_SMALL = Config(
     reduce=2,
@@ -113,6 +106,7 @@ EARLIER_SMALL = Config(
     num_times=25,
     starts=(1, 2, 4),
 )
+"""The set-up with which older folders of size small continue."""
 SIZES: Mapping[str, Config] = {
     "smoke": Config(
         dataset="digits",
@@ -258,7 +252,7 @@ def gains(own: Results, fixed: tuple[int, ...], config: Config) -> np.ndarray:
 def claims(results: Results, config: Config) -> list[Claim]:
     """Judge that AdaSync beats each K of `COMPARED`, is within a point of every fixed K, and increases K."""
     judged = []
-    for (clock, waiting), rows in results.by("clock", "waiting").items():
+    for (clock, waiting), rows in results.groups("clock", "waiting"):
         name = f"{WAITING[waiting]}, {TITLES[clock]}"
         adasync = rows.only(K=ADASYNC)
         text = f"{name}: accuracy of AdaSync minus that of K = {{}}, mean over times"
@@ -318,4 +312,4 @@ def draw(axis: Axes, own: Results) -> None:
         figures.draw(axis, row["seconds"][0, 1:], band, label=label(row), **look)
 
 
-main = experiment(QUESTION, measure, table=table, claims=claims, plot=plot)
+main = experiment(QUESTION, measure, claims, plot, table)

@@ -33,12 +33,12 @@ from elastic_jax._reports.console import report
 from elastic_jax.bands import Band
 from elastic_jax.problems import logistic
 from experiments.parts import averaging_time, jobs, record, sweeps, tables, training_at_times
-from experiments.parts.experiment import Result, Results, experiment
+from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.images import some
 from experiments.parts.judging import Claim, at_most, below, claim
 from experiments.parts.training_at_times import Course
 
-QUESTION = (__doc__ or "").splitlines()[0]
+QUESTION = question_of(__doc__)
 ANSWER = "Ringmaster with stops. If some workers are always slow, it is not significantly faster than asynchronous SGD."
 SLOWEST = 30.0
 """Speed of the first worker / speed of the last one."""
@@ -167,7 +167,7 @@ def times_of(config: Config) -> np.ndarray:
     return np.linspace(0.0, config.horizon, config.num_times + 1)
 
 
-def race(config: Config, problem: base.Problem, clock: str, method: str) -> dict[str, np.ndarray]:
+def race(config: Config, problem: base.Problem, clock: str, method: str) -> record.Arrays:
     """Return the fields of a `Course` at the best step size, that step size, and the seconds for each step size."""
     variant, arguments = METHODS[method]
     algorithm = algorithms.variant(variant).build(
@@ -223,7 +223,7 @@ def ratio_of(one: Result, other: Result, config: Config, level: float) -> Band:
 def claims(results: Results, config: Config) -> list[Claim]:
     """Judge for each clock which method is the fastest, and that thresholds and smaller steps cost no time."""
     judged = []
-    for clock, rows in results.by("clock").items():
+    for clock, rows in results.groups("clock"):
         times = [time_of(row, config) for row in rows]
         fastest = int(np.argmin([float(time.middle) for time in times]))
         text = f"{clock}: seconds of the fastest, {rows['method'][fastest]}"
@@ -239,7 +239,7 @@ def claims(results: Results, config: Config) -> list[Claim]:
 def table(results: Results, config: Config) -> list[tables.Titled]:
     """Show a line for each method."""
     lines = []
-    for method, rows in results.by("method").items():
+    for method, rows in results.groups("method"):
         line: dict[str, Any] = {"": method}
         for row in rows:
             line |= {row["clock"]: time_of(row, config), f"α, {row['clock']}": f"{row['step_size']:g}"}
@@ -254,7 +254,7 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
 def plot(results: Results, config: Config) -> Figure:
     """Draw losses against time at the best step size of each method: a panel for each clock."""
     figure, axes = figures.panels(1, len(config.clocks), height=3.2, sharey=True)
-    for axis, (clock, rows) in zip(axes[0], results.by("clock").items(), strict=True):
+    for axis, (clock, rows) in zip(axes[0], results.groups("clock"), strict=True):
         for row, style in zip(rows, figures.CURVES, strict=False):
             figures.draw(axis, row["seconds"][0, 1:], bands.of_mean(row["loss"][:, 1:]), label=row["method"], **style)
         axis.axhline(config.goal, color=figures.GREY, linewidth=0.8, label="target loss")
@@ -265,4 +265,4 @@ def plot(results: Results, config: Config) -> Figure:
     return figure
 
 
-main = experiment(QUESTION, measure, table=table, claims=claims, plot=plot)
+main = experiment(QUESTION, measure, claims, plot, table)

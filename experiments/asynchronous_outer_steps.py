@@ -34,11 +34,11 @@ from elastic_jax.algorithms import fedbuff_sgd, outer_optimizer_sgd
 from elastic_jax.base import Algorithm, Oracle, Problem, PyTree
 from elastic_jax.problems import mlp
 from experiments.parts import clusters, jobs, panels, record, runs, tables
-from experiments.parts.experiment import Result, Results, experiment
+from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.inner_optimizers import renewed, scheduled
 from experiments.parts.judging import Claim, Rule, above, at_most, below, claim
 
-QUESTION = (__doc__ or "").splitlines()[0]
+QUESTION = question_of(__doc__)
 ANSWER = "Mainly because its outer step is √n times larger; with that step, synchronous local SGD is nearly as good."
 CAPTION = (
     "After one job of each worker, the server has moved by ε times their mean change. Right: what the first choice "
@@ -201,7 +201,7 @@ def measure(config: Config, run_dir: Path) -> Results:
     return Results(jobs.each(measure_setting, config.settings))
 
 
-def train(built: Problem, made: Algorithm, number: int, **settings: Any) -> dict[str, np.ndarray]:
+def train(built: Problem, made: Algorithm, number: int, **settings: Any) -> record.Arrays:
     """Return the held-out loss and accuracy of x after one run, and the last value of each metric."""
     result = runs.of_one(made, built, number, progress=False, **settings)
     scores = built.evaluate(result.params)
@@ -309,4 +309,4 @@ def plot(results: Results, _: Config) -> Figure:
     return figure
 
 
-main = experiment(QUESTION, measure, table=table, claims=claims, plot=plot)
+main = experiment(QUESTION, measure, claims, plot, table)

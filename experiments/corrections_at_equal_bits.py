@@ -35,11 +35,11 @@ from elastic_jax import algorithms, bands, base, compressors, data, dry_run, fig
 from elastic_jax._reports.console import report
 from elastic_jax.problems import finite_sum, logistic
 from experiments.parts import arrangements, curves, jobs, panels, ratios, record, splits, sweeps, tables
-from experiments.parts.experiment import Result, Results, experiment
+from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.judging import Claim, above, claim
 from experiments.parts.splits import Splits
 
-QUESTION = (__doc__ or "").splitlines()[0]
+QUESTION = question_of(__doc__)
 ANSWER = "SCAFFOLD, Scaffnew, LEAD and classical error feedback if the data differ; none of them on i.i.d. data."
 CAPTION = (
     "Each point is the final loss above its minimum. The smaller the Dirichlet parameter, the more the workers' data "
@@ -149,7 +149,7 @@ def measure(config: Config, run_dir: Path) -> Results:
             return trace(config, program, shards, minima["values"])
 
         def measure_split(alpha: float) -> list[Result]:
-            name = f"{way}_{batch_size}_{alpha:g}".replace(" ", "_").replace(",", "")
+            name = record.piece_name(f"{way} {batch_size} {alpha:g}")
             traces = record.kept(run_dir, name, partial(compute, alpha))
             labels = {"method": way, "examples": batch_size, "alpha": alpha}
             return [{**labels, "budget": budget, **reported(config, traces, budget)} for budget in BUDGETS]
@@ -173,7 +173,7 @@ def within(gaps: np.ndarray, spent: np.ndarray, limit: float) -> np.ndarray:
     return np.where(curves.ends_before(spent, limit), np.nan, np.where(np.isfinite(means), means, np.inf))
 
 
-def reported(config: Config, kept: Mapping[str, np.ndarray], budget: str) -> Result:
+def reported(config: Config, kept: record.Arrays, budget: str) -> Result:
     """Return the gaps on the reported splits, at the step size that is best on the other splits.
 
     Both are NaN if the run on any split ended before it had spent the budget.
@@ -192,7 +192,7 @@ def _build_problem_and_splits(config: Config, batch_size: int) -> tuple[base.Pro
     return problem, splits.of_features(config, config.alphas, batch_size)
 
 
-def lowest(config: Config, problem: base.Problem, own: Splits) -> dict[str, np.ndarray]:
+def lowest(config: Config, problem: base.Problem, own: Splits) -> record.Arrays:
     """Return {values: float64[S]}, f* of each split; a dry run skips the search."""
     if dry_run.recorder():
         return {"values": np.zeros(len(own))}
@@ -223,7 +223,7 @@ def tracer(config: Config, problem: base.Problem, way: str) -> Tracer:
     return sweeps.tracer(algorithm, params, costs, lambda *args: (problem.objective(*args),), grid, config.seed)
 
 
-def trace(config: Config, traced: Tracer, own: Splits, least: np.ndarray) -> dict[str, np.ndarray]:
+def trace(config: Config, traced: Tracer, own: Splits, least: np.ndarray) -> record.Arrays:
     """Return {gaps: f(x_t) - f* [S, A, m]; each budget: copies sent per worker on average, or seconds [S, m]}.
 
     `least` is f* of each split.
@@ -253,7 +253,7 @@ def claims(results: Results, config: Config) -> list[Claim]:
 def table(results: Results, config: Config) -> list[tables.Titled]:
     """Show a line for each method and size of mini-batch."""
     lines = []
-    for (batch_size, method), rows in results.by("examples", "method").items():
+    for (batch_size, method), rows in results.groups("examples", "method"):
         line = {"": method, "examples": batch_size}
         for row in rows:
             cell = f"{row['gap'].mean():.3g} ({row['step_size']:g})"
@@ -284,4 +284,4 @@ def plot(results: Results, config: Config) -> Figure:
     return figure
 
 
-main = experiment(QUESTION, measure, table=table, claims=claims, plot=plot)
+main = experiment(QUESTION, measure, claims, plot, table)

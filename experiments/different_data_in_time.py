@@ -31,11 +31,11 @@ from elastic_jax import algorithms, bands, base, clocks, data, dry_run, figures,
 from elastic_jax._reports.console import report
 from elastic_jax.problems import finite_sum, logistic
 from experiments.parts import arrangements, jobs, panels, ratios, record, splits, sweeps, tables
-from experiments.parts.experiment import Result, Results, experiment
+from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.judging import Claim, above, at_most, claim_each
 from experiments.parts.splits import Splits
 
-QUESTION = (__doc__ or "").splitlines()[0]
+QUESTION = question_of(__doc__)
 ANSWER = (
     "IA²SGD, if you tune its step size to the slow worker; otherwise Malenia SGD or Ringleader ASGD, whose step sizes "
     "do not depend on its speed."
@@ -175,7 +175,7 @@ def measure(config: Config, run_dir: Path) -> Results:
     )
 
 
-def largest_step_size(config: Config, method: str, slowdown: float) -> dict[str, np.ndarray]:
+def largest_step_size(config: Config, method: str, slowdown: float) -> record.Arrays:
     """Return {step_size: the limit of stability} on quadratics; a dry run skips the search."""
     if dry_run.recorder():
         return {"step_size": np.ones(())}
@@ -199,7 +199,7 @@ def with_contrast(shards: base.Shards, contrast: float) -> base.Shards:
     return base.Shards((images.at[-1].multiply(contrast), labels), shards.sizes)
 
 
-def lowest(config: Config, problem: base.Problem, own: Splits, contrast: float) -> dict[str, np.ndarray]:
+def lowest(config: Config, problem: base.Problem, own: Splits, contrast: float) -> record.Arrays:
     """Return {values: float64[S]}, f* of each split; a dry run skips the search."""
     if dry_run.recorder():
         return {"values": np.zeros(len(own))}
@@ -237,7 +237,7 @@ def tracer(config: Config, problem: base.Problem, method: str, slowdown: float) 
 
 def train(
     traced: Tracer, own: Splits, contrast: float, numbers: Sequence[int], step_sizes: np.ndarray
-) -> dict[str, np.ndarray]:
+) -> record.Arrays:
     """Return {losses and errors: [S, A, m], seconds: [m]} of the splits with these numbers."""
     sizes = jnp.asarray(step_sizes, jnp.float32)
     traces = [list(map(np.asarray, traced(with_contrast(own[number], contrast), sizes, number))) for number in numbers]
@@ -245,21 +245,19 @@ def train(
     return {"losses": losses, "errors": errors, "seconds": seconds[0, 0]}
 
 
-def last_gaps(config: Config, kept: Mapping[str, np.ndarray], least: np.ndarray, slowdown: float) -> np.ndarray:
+def last_gaps(config: Config, kept: record.Arrays, least: np.ndarray, slowdown: float) -> np.ndarray:
     """Return f(x) - f*, averaged over the last tenth of the time: [S, A]; ∞ if a run diverges."""
     gaps = (kept["losses"] - least[:, None, None])[:, :, is_last(config, kept, slowdown)].mean(axis=2)
     return np.where(np.isfinite(gaps), gaps, np.inf)
 
 
-def is_last(config: Config, kept: Mapping[str, np.ndarray], slowdown: float) -> np.ndarray:
+def is_last(config: Config, kept: record.Arrays, slowdown: float) -> np.ndarray:
     """Return which points are within the last tenth of the time: bool[m]."""
     rounds = kept["seconds"] / slowdown / config.num_slow_grads
     return (rounds > 0.89) & (rounds < 1.02)
 
 
-def judged(
-    config: Config, kept: Mapping[str, np.ndarray], least: np.ndarray, labels: Mapping[str, Any]
-) -> list[Result]:
+def judged(config: Config, kept: record.Arrays, least: np.ndarray, labels: Mapping[str, Any]) -> list[Result]:
     """Return gaps at the best step size, and at the one that is best if the slow worker is the least slow."""
     slowdown = labels["slowdown"]
     gaps = last_gaps(config, kept, least, slowdown)
@@ -283,7 +281,7 @@ def claims(results: Results, config: Config) -> list[Claim]:
     judged = []
     first = config.slowdowns[0]
     last = config.slowdowns[-1]
-    for method, rows in results.where(what=STABLE).by("method").items():
+    for method, rows in results.where(what=STABLE).groups("method"):
         ratio = rows.only(slowdown=last)["step_size"] / rows.only(slowdown=first)["step_size"]
         text = f"quadratics, {method}: largest stable step size, {last:g} / {first:g} times slower"
         expected, holds = ("< 0.1", ratio < 0.1) if method == IA2 else ("1, within 5 %", abs(ratio - 1) <= 0.05)
@@ -291,7 +289,7 @@ def claims(results: Results, config: Config) -> list[Claim]:
             judged.append(Claim.exact(text, expected, ratio, holds=holds))
 
     slowest = results.where(what=GAP, slowdown=config.trained[-1])
-    for contrast, rows in slowest.by("contrast").items():
+    for contrast, rows in slowest.groups("contrast"):
         prefix = f"digits, contrast {contrast:g}, {config.trained[-1]:g} times slower: gap of"
         plain = rows.where(method=PLAIN)
         closest = rows.where(method=IA2)
@@ -312,7 +310,7 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
     """Show the largest stable step sizes, and the gaps on digits."""
     stable = [
         {"": method, **{f"{row['slowdown']:g} times slower": row["step_size"] for row in rows}}
-        for method, rows in results.where(what=STABLE).by("method").items()
+        for method, rows in results.where(what=STABLE).groups("method")
     ]
     lines = [
         {
@@ -326,7 +324,7 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
             else typical(row["first_gap"]),
             "test error (%)": 100 * row["error"],
         }
-        for (contrast, slowdown), rows in results.where(what=GAP).by("contrast", "slowdown").items()
+        for (contrast, slowdown), rows in results.where(what=GAP).groups("contrast", "slowdown")
         for row in rows
     ]
     caption = f"three workers with curvatures {', '.join(f'{curvature:g}' for curvature in config.curvatures)}"
@@ -362,4 +360,4 @@ def plot(results: Results, config: Config) -> Figure:
     return figure
 
 
-main = experiment(QUESTION, measure, table=table, claims=claims, plot=plot)
+main = experiment(QUESTION, measure, claims, plot, table)

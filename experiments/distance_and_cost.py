@@ -32,10 +32,10 @@ from elastic_jax import algorithms, compressors, delays, drops, figures, metrics
 from elastic_jax._reports.console import report
 from elastic_jax.base import Problem
 from experiments.parts import arrangements, images, jobs, record, runs, tables
-from experiments.parts.experiment import Result, Results, experiment
+from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.judging import Claim
 
-QUESTION = (__doc__ or "").splitlines()[0]
+QUESTION = question_of(__doc__)
 ANSWER = (
     "Roughly. With SGD and momentum, both α²B² and C rank the costs; with AdamW, neither does well. Only with plain "
     "SGD is C within a factor of 4 of at least 80 % of the large costs."
@@ -174,7 +174,7 @@ def train(config: Config, problems: list[Problem], optimizer: str, family: str, 
 
     options = {"params": problems[0].init, "num_steps": num_steps, "on_divergence": "continue", "progress": False}
 
-    def train_on(problem: Problem) -> dict[str, np.ndarray]:
+    def train_on(problem: Problem) -> record.Arrays:
         history = runs.of_seeds(algorithm, problem, config, metrics=measured, **options).history
         late = {name: values[:, 4 * steps >= 3 * num_steps].mean(axis=1) for name, (steps, values) in history.items()}
         return {"loss": late["loss"], "α²B²": history["distance"][1].mean(axis=(1, 2)), "C": late["curvature"]}
@@ -216,7 +216,7 @@ def factor_between_families(results: Results, predictor: str) -> float:
 def claims(results: Results, _: Config) -> list[Claim]:
     """Judge for each optimiser whether α²B² and C rank the settings, and whether C estimates the excess."""
     judged = []
-    for optimizer, rows in finite(results).by("optimiser").items():
+    for optimizer, rows in finite(results).groups("optimiser"):
         values = {f"rank correlation of {name} with the excess": correlation(rows, name) for name in PREDICTORS}
         limits = dict.fromkeys(values, LEAST_CORRELATION)
         text = f"share of harmful settings in which C is within a factor of {FACTOR:g}"
@@ -232,7 +232,7 @@ def claims(results: Results, _: Config) -> list[Claim]:
 def table(results: Results, config: Config) -> list[tables.Titled]:
     """Show a line for each optimiser, over all models and for each of them."""
     lines = []
-    for optimizer, of_optimizer in results.by("optimiser").items():
+    for optimizer, of_optimizer in results.groups("optimiser"):
         for model, tried in {"all": of_optimizer, **of_optimizer.by("model")}.items():
             rows = finite(tried)
             line = {
@@ -258,7 +258,7 @@ def plot(results: Results, _: Config) -> Figure:
     labels = "squared distance α²B²", "squared distance weighted by curvature, C"
     for axis, name, label in zip(axes, PREDICTORS, labels, strict=True):
         axis.axhline(0, color=figures.GREY, linewidth=0.6)
-        for index, (family, some) in enumerate(rows.by("family").items()):
+        for index, (family, some) in enumerate(rows.groups("family")):
             look = {"color": figures.CURVES[index]["color"], "marker": (*figures.MARKERS, "*")[index]}
             axis.scatter(some[name].mean(axis=0), some["excess"].mean(axis=0), 9, label=family, linewidths=0, **look)
         axis.set(xlabel=label, xscale="log")
@@ -271,4 +271,4 @@ def plot(results: Results, _: Config) -> Figure:
     return figure
 
 
-main = experiment(QUESTION, measure, table=table, claims=claims, plot=plot)
+main = experiment(QUESTION, measure, claims, plot, table)

@@ -24,10 +24,10 @@ from elastic_jax.algorithms import ef21_sgd, synchronous_sgd
 from elastic_jax.base import PyTree, Shards
 from elastic_jax.problems import finite_sum, nonconvex_logistic
 from experiments.parts import record, regressions, tables
-from experiments.parts.experiment import Results, experiment
+from experiments.parts.experiment import Results, experiment, question_of
 from experiments.parts.judging import PAPER, Claim, above, below, claim
 
-QUESTION = (__doc__ or "").splitlines()[0]
+QUESTION = question_of(__doc__)
 ANSWER = "Yes. Its bits, and the floor of classic error feedback, are the published ones within the spread of starts."
 METHODS = {"EF21": partial(ef21_sgd.build), "EF": partial(synchronous_sgd.build, error_feedback=True)}
 GOAL = 1e-7
@@ -71,7 +71,7 @@ def measure(config: Config, run_dir: Path) -> Results:
     return Results([{"method": name, "bits": bits[None], "grad_norm_sq": norms_sq[name]} for name in METHODS])
 
 
-def train(config: Config) -> dict[str, np.ndarray]:
+def train(config: Config) -> record.Arrays:
     """Return {method: ‖∇f(x_t)‖² [S, T + 1]} at the stored parameters; all starts are one program."""
     examples = regressions.examples(config.dataset)
     n = config.num_workers
@@ -150,4 +150,4 @@ def plot(results: Results, config: Config) -> Figure:
     return figure
 
 
-main = experiment(QUESTION, measure, table=table, claims=claims, plot=plot, num_points=100)
+main = experiment(QUESTION, measure, claims, plot, table, num_points=100)

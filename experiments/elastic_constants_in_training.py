@@ -32,13 +32,13 @@ from elastic_jax import bands, base, compressors, figures, metrics, stacked
 from elastic_jax._reports.console import report
 from elastic_jax.algorithms import synchronous_sgd
 from experiments.parts import arrangements, curves, jobs, panels, record, relaxations, runs, tables
-from experiments.parts.experiment import Result, Results, experiment
+from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.images import Images
 from experiments.parts.judging import OURS, PAPER, Claim, above, at_most, claim
 from experiments.parts.relaxations import Relaxation
 from experiments.parts.settings import CHOICES
 
-QUESTION = (__doc__ or "").splitlines()[0]
+QUESTION = question_of(__doc__)
 ANSWER = "Each relaxation that has a bound stays within it to the end of training, and its distance does not grow."
 CAPTION = (
     "B_t is the distance ‖x − v‖ at step t, divided by the step size. τ: longest delay; f: workers that crash; q: "
@@ -113,7 +113,7 @@ def measure(config: Config, run_dir: Path) -> Results:
     return Results(jobs.each(measure_relaxation, [None, *chosen]))
 
 
-def train(config: Config, problem: base.Problem, relaxation: Relaxation | None, run_dir: Path) -> dict[str, np.ndarray]:
+def train(config: Config, problem: base.Problem, relaxation: Relaxation | None, run_dir: Path) -> record.Arrays:
     """Train all seeds of one relaxation, or of synchronous SGD.
 
     Returns:
@@ -145,7 +145,7 @@ def variance(moment: metrics.Moment) -> Array:
 
 
 def result(
-    config: Config, problem: base.Problem, relaxation: Relaxation, kept: Mapping[str, np.ndarray], variance: float
+    config: Config, problem: base.Problem, relaxation: Relaxation, kept: record.Arrays, variance: float
 ) -> Result:
     """Return B², M² and losses of one relaxation in points of a curve, in gradient units, with its bounds on B.
 
@@ -284,4 +284,4 @@ def plot(results: Results, _: Config) -> Figure:
     return figure
 
 
-main = experiment(QUESTION, measure, table=table, claims=claims, plot=plot)
+main = experiment(QUESTION, measure, claims, plot, table)

@@ -13,8 +13,6 @@ layers, in that unit. So the network is real, but link and machine are reduced t
 unsynchronised machines are not modelled.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
@@ -44,13 +42,12 @@ from experiments.parts import (
     sweeps,
     tables,
 )
-from experiments.parts.experiment import Result, Results, experiment
+from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.images import Images, reduced as reduced
 from experiments.parts.judging import OURS, PAPER, POINT, Claim, between, claim_each
 from experiments.parts.layered_time import Layers
-from experiments.parts.settings import carried_over
 
-QUESTION = (__doc__ or "").splitlines()[0]
+QUESTION = question_of(__doc__)
 ANSWER = (
     "Up to 31 % of the simulated time of synchronous SGD, at the same accuracy within a point; 19 % compared with a "
     "good sending order."
@@ -115,12 +112,9 @@ class Config:
     weight_decay: float = 0.0
     published_accuracy: float | None = None
 
-    def replaced(self) -> Config:
-        """Return the configuration with which older folders of size small continue."""
-        return carried_over(self, SIZES["small"], EARLIER_SMALL)
-
 
 EARLIER_SMALL = Config(dataset="mnist", depth=8, num_steps=1280, num_examples=2048, num_test=2000, num_points=40)
+"""The set-up with which older folders of size small continue."""
 TUNED = Config(is_decayed=True, num_search_seeds=2, num_validation=5000)
 SIZES: Mapping[str, Config] = {
     "smoke": Config(
@@ -197,7 +191,7 @@ def measure(config: Config, run_dir: Path) -> Results:
     return Results([*rows, *others(config, costs)])
 
 
-def result(config: Config, costs: layers.Costs, kind: str, share: float, kept: Mapping[str, np.ndarray]) -> Result:
+def result(config: Config, costs: layers.Costs, kind: str, share: float, kept: record.Arrays) -> Result:
     """Return losses, accuracies and times of one scheduler; `loss` is that of the last quarter."""
     return {
         "kind": kind,
@@ -280,7 +274,7 @@ def runner(config: Config, problem: base.Problem, kind: str, share: float) -> ru
     return runs.at_step_sizes(algorithm, problem, config, num_steps=config.num_steps, metrics=measured)
 
 
-def train(config: Config, problem: base.Problem, own: runs.Runs, step_size: float) -> dict[str, np.ndarray]:
+def train(config: Config, problem: base.Problem, own: runs.Runs, step_size: float) -> record.Arrays:
     """Train all seeds of one setting; `awaited` is the number of layers that each worker waited for, int[S, T, n]."""
     result = own(step_size, config.seed + 2, config.num_seeds)
     scores = runs.evaluated(problem, result.params)
@@ -363,4 +357,4 @@ def plot(results: Results, config: Config) -> Figure:
     return figure
 
 
-main = experiment(QUESTION, measure, table=table, claims=claims, plot=plot)
+main = experiment(QUESTION, measure, claims, plot, table)

@@ -16,10 +16,10 @@ from matplotlib.figure import Figure
 
 from elastic_jax import figures, planning
 from experiments.parts import tables
-from experiments.parts.experiment import Results, experiment
+from experiments.parts.experiment import Results, experiment, question_of
 from experiments.parts.judging import PAPER, Claim
 
-QUESTION = (__doc__ or "").splitlines()[0]
+QUESTION = question_of(__doc__)
 ANSWER = "Data-parallel training hundreds of Gbit/s, DiLoCo mostly less than 50, streaming DiLoCo a few."
 CAPTION = "Lines are simulated. H is the number of steps in a round."
 
@@ -170,7 +170,7 @@ def cells_apart(results: Results) -> np.ndarray:
 def claims(results: Results, _: Config) -> list[Claim]:
     """Judge that no result is more than one tried bandwidth from the published one."""
     judged = []
-    for (paper, method), rows in results.by("paper", "method").items():
+    for (paper, method), rows in results.groups("paper", "method"):
         farthest = int(np.abs(cells_apart(rows)).max())
         text = f"{paper}: {method}, {len(rows)} values, tried bandwidths between ours and the published one"
         judged.append(Claim.exact(text, "<= 1", farthest, holds=farthest <= 1, source=PAPER))
@@ -185,7 +185,7 @@ def table(results: Results, _: Config) -> list[tables.Titled]:
             "method": method,
             **{f"{row['compute_share']:.0%}": f"{row['gbit_per_second']:.3g} ({row['published']:g})" for row in rows},
         }
-        for (_, model, method), rows in results.by("paper", "model", "method").items()
+        for (_, model, method), rows in results.groups("paper", "model", "method")
     ]
     caption = "Gbit/s with which workers compute for this share of the time; published values in brackets"
     return [tables.titled(lines, title="Smallest sufficient bandwidth", caption=caption)]
@@ -196,7 +196,7 @@ def plot(results: Results, _: Config) -> Figure:
     figure, axes = figures.panels(1, 2, height=3.2, sharey=True)
     methods = list(results.where(model="10B").by("method"))
     for axis, model in zip(axes.flat, ("10B", "Llama 3 405B"), strict=True):
-        for method, rows in results.where(model=model).by("method").items():
+        for method, rows in results.where(model=model).groups("method"):
             color = figures.COLORS[methods.index(method)]
             axis.plot(rows["compute_share"], rows["gbit_per_second"], color=color, label=method)
             axis.plot(rows["compute_share"], rows["published"], "o", color=color, fillstyle="none")
@@ -209,4 +209,4 @@ def plot(results: Results, _: Config) -> Figure:
     return figure
 
 
-main = experiment(QUESTION, measure, table=table, claims=claims, plot=plot)
+main = experiment(QUESTION, measure, claims, plot, table)

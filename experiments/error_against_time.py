@@ -33,11 +33,11 @@ from elastic_jax._core import platforms
 from elastic_jax._reports.console import report
 from elastic_jax.bands import Band
 from experiments.parts import curves, jobs, panels, published, ratios, record, tables, training_in_time
-from experiments.parts.experiment import Result, Results, experiment
+from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.judging import OURS, PAPER, Claim, above, claim, near
 from experiments.parts.training_in_time import Path, Softmax
 
-QUESTION = (__doc__ or "").splitlines()[0]
+QUESTION = question_of(__doc__)
 ANSWER = "At first the one that waits for no worker, later one that waits for some."
 CAPTION = "f is the training loss and f* its minimum. The paper is Slow and Stale Gradients."
 SYNC = "sync"
@@ -142,14 +142,14 @@ def build(config: Config, problem: base.Problem, way: str) -> base.Algorithm:
     )
 
 
-def train(config: Config, problem: base.Problem, way: str) -> dict[str, np.ndarray]:
+def train(config: Config, problem: base.Problem, way: str) -> record.Arrays:
     """Train all seeds; return the fields of a `Path`."""
     num_steps = max(2, round(config.horizon / expected_seconds(config, way)))
     steps = training_in_time.steps_of(num_steps, config.num_points)
     return config.train(build(config, problem, way), problem, steps)
 
 
-def found_minimum(config: Config, problem: base.Problem) -> dict[str, np.ndarray]:
+def found_minimum(config: Config, problem: base.Problem) -> record.Arrays:
     """Return {minimum: lowest f found, gap: upper bound on its distance from the minimum}.
 
     As f is convex, and strongly so in W: f - f* <= ‖∇_W f‖²/(2 reg) + ‖∇_b f‖ ‖b - b*‖.
@@ -318,4 +318,4 @@ def draw_log(axis: Axes, row: Result, config: Config, number: int) -> None:
         published.draw(axis, published.curve(number, way), color=COLORS[way])
 
 
-main = experiment(QUESTION, measure, table=table, claims=claims, plot=plot)
+main = experiment(QUESTION, measure, claims, plot, table)

@@ -12,8 +12,6 @@ Each setting has its own step size, since lost entries make steps shorter. It is
 separate seeds: by f for the regression, on a validation split for the network. It falls to a tenth at each of `drops`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
@@ -48,11 +46,10 @@ from experiments.parts import (
     sweeps,
     tables,
 )
-from experiments.parts.experiment import Result, Results, experiment
+from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.judging import PAPER, POINT, Claim, between, claim, claim_each, pick
-from experiments.parts.settings import carried_over
 
-QUESTION = (__doc__ or "").splitlines()[0]
+QUESTION = question_of(__doc__)
 ANSWER = "Yes: a CNN gains 10 points of accuracy at top 1 %, and 3 at top 10 %, but only half a point at top 30 %."
 CAPTION = (
     "Only the top k entries of an update are written, and a read may miss the last τ writes. B is the distance ‖x − v‖"
@@ -111,10 +108,6 @@ class Config:
     """Momentum of a process's SGD on the network; the regression has none."""
     published_accuracy: float | None = None
 
-    def replaced(self) -> Config:
-        """Return the configuration with which older folders of size small continue."""
-        return carried_over(self, SIZES["small"], EARLIER_SMALL)
-
     @property
     def sparse(self) -> tuple[float, ...]:
         """Return the fractions below 1."""
@@ -134,6 +127,7 @@ EARLIER_SMALL = Config(
     drops=(0.5, 0.75),
     num_points=20,
 )
+"""The set-up with which older folders of size small continue."""
 SIZES: Mapping[str, Config] = {
     "smoke": Config(dataset="digits", channels=(4, 4), num_gradients=240, batch_size=8, fractions=(0.02,), delays=(8,)),
     "small": Config(
@@ -234,7 +228,7 @@ def measure(config: Config, run_dir: Path) -> Results:
     return Results(rows)
 
 
-def regression(config: Config, setting: Setting) -> dict[str, np.ndarray]:
+def regression(config: Config, setting: Setting) -> record.Arrays:
     """Return the best step size of the convex problem, and for each seed B and the final f - f*, as `loss`."""
     digits = data.load("digits")
     n = config.num_workers
@@ -398,7 +392,7 @@ def names(results: Results) -> list[str]:
 def table(results: Results, _: Config) -> list[tables.Titled]:
     """Show a table for each problem, with a line for each pair of settings."""
     problem_tables = []
-    for problem, rows in results.by("problem").items():
+    for problem, rows in results.groups("problem"):
         lines = []
         for name, pair in zip(names(rows), rows.by("fraction", "delay").values(), strict=True):
             line: dict[str, Any] = {"": name}
@@ -453,4 +447,4 @@ def _fraction_label(fraction: float) -> str:
     return "everything" if fraction == 1 else f"top {100 * fraction:g} %"
 
 
-main = experiment(QUESTION, measure, table=table, claims=claims, plot=plot)
+main = experiment(QUESTION, measure, claims, plot, table)

@@ -39,12 +39,12 @@ from experiments.parts import (
     workers_and_mean,
 )
 from experiments.parts.cooperative_figures import AS_PUBLISHED, VGG, Network
-from experiments.parts.experiment import Result, Results, experiment
+from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.images import LARGE, TINY
 from experiments.parts.judging import PAPER, Claim, above, claim, near
 from experiments.parts.ways_of_mixing import Way
 
-QUESTION = (__doc__ or "").splitlines()[0]
+QUESTION = question_of(__doc__)
 ANSWER = "For the workers' loss on a quadratic, long periods lead at first and short ones at the end, as we predict."
 CAPTION = "Loss of workers that average every τ steps. An all-reduce takes as long as ρ steps."
 
@@ -221,7 +221,7 @@ def in_time(
     return rows
 
 
-def losses(config: Config, name: str, problem: base.Problem, way: Way, run_dir: Path) -> dict[str, np.ndarray]:
+def losses(config: Config, name: str, problem: base.Problem, way: Way, run_dir: Path) -> record.Arrays:
     """Train all seeds; return {losses: float[S, 2, m], of workers and at x; num_steps: int[]}."""
     is_network = name == "network"
     num_steps = config.num_network_steps if is_network else config.num_steps
@@ -269,7 +269,7 @@ def crossings(results: Results, config: Config) -> Results:
     """
     level = bands.simultaneous(len(config.periods))
     rows = []
-    for (problem, family, rho), periods in results.where(problem=PROBLEMS).by("problem", "family", "ρ").items():
+    for (problem, family, rho), periods in results.where(problem=PROBLEMS).groups("problem", "family", "ρ"):
         pairs = list(pairwise(periods))
         if len(periods) > 2:
             pairs.append((periods.rows[0], periods.rows[-1]))
@@ -314,7 +314,7 @@ def claims(results: Results, config: Config) -> list[Claim]:
             ratio = exact[place] / exact[f"expected_{place}"]
             text = f"{family}, quadratic: loss {name} / expected, farthest from 1"
             judged.append(claim(text, ratio.reshape(len(ratio), -1), near(1, TOLERANCE)))
-        for rho, pairs in crossed.where(problem="quadratic", family=family).by("ρ").items():
+        for rho, pairs in crossed.where(problem="quadratic", family=family).groups("ρ"):
             known = [row for row in pairs if 0 < row["expected"] < np.inf]
             if known:
                 ends = np.array([np.array(row["seconds"], float) / row["expected"] for row in known]).T
@@ -358,7 +358,7 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
     """Show when curves cross: a line for each pair of periods."""
     lines = [
         {"": pair, "problem": problem, "loss": loss, **{f"ρ = {row['ρ']:g}": in_words(row) for row in rows}}
-        for (pair, problem, loss), rows in crossings(results, config).by("", "problem", "loss").items()
+        for (pair, problem, loss), rows in crossings(results, config).groups("", "problem", "loss")
     ]
     caption = "when the shorter period stays ahead, in compute times of a step; simultaneous bands; (expected)"
     compared = cooperative_figures.table(results.where(problem=VGG), config)
@@ -386,7 +386,7 @@ def plot(results: Results, config: Config) -> Figure:
         return cooperative_figures.plot(results.where(problem=VGG))
     rho = max(config.ratios)
     figure, axes = figures.panels(len(PROBLEMS), len(config.families), height=5.2, sharey="row")
-    groups = results.where(ρ=rho).by("problem", "family").items()
+    groups = results.where(ρ=rho).groups("problem", "family")
     for axis, ((problem, family), rows) in zip(axes.flat, groups, strict=True):
         for row, style in zip(rows, itertools.cycle(figures.CURVES)):
             figures.draw(axis, row["seconds"][0], bands.of_mean(row["workers"]), label=f"τ = {row['period']}", **style)
@@ -396,4 +396,4 @@ def plot(results: Results, config: Config) -> Figure:
     return figure
 
 
-main = experiment(QUESTION, measure, table=table, claims=claims, plot=plot, num_points=30)
+main = experiment(QUESTION, measure, claims, plot, table, num_points=30)

@@ -41,9 +41,10 @@ from elastic_jax._reports.console import page
 from elastic_jax.problems import supervised
 from experiments.parts import drawing, jobs, record, runs, tables
 from experiments.parts.answer import Answer
+from experiments.parts.experiment import question_of
 from experiments.parts.judging import Claim, at_least
 
-QUESTION = (__doc__ or "").splitlines()[0]
+QUESTION = question_of(__doc__)
 ANSWER = "All are equally accurate; local SGD sends a quarter of the bits, compression with error feedback a fifteenth."
 
 STEP_LENGTHS: Mapping[str, float] = {"demo_sgd": 1e-3}
@@ -327,7 +328,7 @@ def draw_folder(config: Config, run_dir: Path) -> Figure:
     return draw(rows, config)
 
 
-def _read_columns_by_label(path: Path) -> dict[str, np.ndarray]:
+def _read_columns_by_label(path: Path) -> record.Arrays:
     _, *lines = csv.reader(path.read_text(encoding="utf-8").splitlines())
     groups = groupby(lines, itemgetter(0))
     return {

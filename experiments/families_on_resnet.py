@@ -29,11 +29,11 @@ from elastic_jax import algorithms, base, compressors, figures, metrics, reads
 from elastic_jax._reports import terms
 from elastic_jax._reports.console import report
 from experiments.parts import arrangements, baselines, images, jobs, recipe, record, runs, sweeps
-from experiments.parts.experiment import Result, Results, experiment
+from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.judging import POINT, Claim
 from experiments.parts.recipe import CIFAR
 
-QUESTION = (__doc__ or "").splitlines()[0]
+QUESTION = question_of(__doc__)
 ANSWER = (
     "Local SGD, gossip and 8-bit messages end within a point of DDP, in one seed. Two asynchronous runs end 2 points "
     "behind, but so does DDP with their step size and momentum; a third, without error feedback, is 5 behind. All "
@@ -237,4 +237,4 @@ def plot(results: Results, _: Config) -> Figure:
     return figure
 
 
-main = experiment(QUESTION, measure, claims=claims, plot=plot)
+main = experiment(QUESTION, measure, claims, plot)

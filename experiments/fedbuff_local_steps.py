@@ -26,10 +26,10 @@ from elastic_jax.algorithms import fedbuff_sgd
 from elastic_jax.base import Problem
 from elastic_jax.problems import logistic
 from experiments.parts import jobs, published, record, regressions, runs, tables
-from experiments.parts.experiment import Result, Results, experiment
+from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.judging import PAPER, Claim, above, claim
 
-QUESTION = (__doc__ or "").splitlines()[0]
+QUESTION = question_of(__doc__)
 ANSWER = "They start faster and stall higher, as published: all 12 values are within 5 %."
 CAPTION = "A worker takes H local steps for each update. f − f* is the loss above its minimum."
 COMPARED = (1000, 5000, 10_000, 60_000)
@@ -84,7 +84,7 @@ def measure(config: Config, run_dir: Path) -> Results:
         return Results(jobs.each(measure_local_steps, config.local_steps))
 
 
-def train(problem: Problem, whole: Problem, config: Config, steps: int) -> dict[str, np.ndarray]:
+def train(problem: Problem, whole: Problem, config: Config, steps: int) -> record.Arrays:
     """Return {updates [1, m], gap [S, m]}; as in the source, f is that of `whole`, the mean over all examples."""
     algorithm = fedbuff_sgd.build(
         problem.oracle,
@@ -155,4 +155,4 @@ def plot(results: Results, config: Config) -> Figure:
     return figure
 
 
-main = experiment(QUESTION, measure, table=table, claims=claims, plot=plot, num_points=110)
+main = experiment(QUESTION, measure, claims, plot, table, num_points=110)

@@ -20,10 +20,10 @@ from matplotlib.figure import Figure
 
 from elastic_jax import bands, figures, mixings, topologies
 from experiments.parts import baselines, panels, swarm_training
-from experiments.parts.experiment import Result, Results, experiment
+from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.judging import PAPER, Claim, between, claim
 
-QUESTION = (__doc__ or "").splitlines()[0]
+QUESTION = question_of(__doc__)
 ANSWER = "It gains 0.2 points at the same period, but is 0.5 points behind a plain ring with the same traffic."
 CAPTION = (
     "The anchor is one more node, which all workers mix with. It doubles the messages, so a plain ring with the same "
@@ -120,4 +120,4 @@ def plot(results: Results, _: Config) -> Figure:
     return figure
 
 
-main = experiment(QUESTION, measure, claims=claims, plot=plot)
+main = experiment(QUESTION, measure, claims, plot)

@@ -29,12 +29,12 @@ from matplotlib.figure import Figure
 from elastic_jax import algorithms, bands, base, figures
 from elastic_jax._reports.console import report
 from experiments.parts import jobs, one_network, ratios, record, tables, ways_at_equal_bits
-from experiments.parts.experiment import Result, Results, experiment
+from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.images import LARGE, TINY, Images
 from experiments.parts.judging import Claim, above, at_least, at_most, claim, claim_each, near
 from experiments.parts.splits import Splits
 
-QUESTION = (__doc__ or "").splitlines()[0]
+QUESTION = question_of(__doc__)
 ANSWER = "Every method that communicates rarely loses, and the more rarely it communicates, the more it loses."
 CAPTION = "Workers communicate every τ steps. ζ² is the variance of their full gradients, and x their mean model."
 
@@ -150,7 +150,7 @@ def result(
     config: Config,
     method: Method,
     alpha: float,
-    measured: Mapping[str, np.ndarray],
+    measured: record.Arrays,
     zeta_sq: np.ndarray,
     synchronous_loss: np.ndarray,
 ) -> Result:
@@ -218,7 +218,7 @@ def build(config: Config, method: Method, oracle: base.Oracle) -> base.Algorithm
 
 def train(
     config: Config, network: one_network.Network, shards: Mapping[float, Splits], run_dir: Path
-) -> dict[Method, dict[float, dict[str, np.ndarray]]]:
+) -> dict[Method, dict[float, record.Arrays]]:
     """Train with all methods, each compiled once: {method: {α: measurements of all seeds}}."""
     measured = {
         "views": one_network.views(config.num_steps),
@@ -237,9 +237,7 @@ def train(
     return dict(jobs.each(train_method, methods(config)))
 
 
-def _dissimilarity(
-    network: one_network.Network, vectors: np.ndarray, shards: Splits, number: int
-) -> dict[str, np.ndarray]:
+def _dissimilarity(network: one_network.Network, vectors: np.ndarray, shards: Splits, number: int) -> record.Arrays:
     """Return ζ² of a split and ‖∇f‖², both at the final parameters of synchronous SGD."""
     return {"squares": one_network.dissimilarity(network, vectors[number], shards[number])}
 
@@ -259,7 +257,7 @@ def claims(results: Results, config: Config) -> list[Claim]:
     )
 
     # methods that mix in every step are too close to synchronous SGD for ten splits to separate them
-    periodic = Results([row for row in results if row["period"] > 1])
+    periodic = results.without(period=1)
     unlike = periodic.where(alpha=low)
     alike = periodic.where(alpha=high)
     names = unlike["method"]
@@ -281,7 +279,7 @@ def budget_claims(unlike: Results, alike: Results) -> list[Claim]:
     """Judge that local SGD is best within the budget on the most heterogeneous shards, and few steps are worst."""
     judged = []
     local = unlike.where(kind="local")
-    rivals = Results([row for row in unlike if row["kind"] not in ("synchronous", "local")])
+    rivals = unlike.without(kind=("synchronous", "local"))
     if local and rivals:
         excess = rivals["loss"] - local["loss"]
         text = f"α = {unlike['alpha'][0]:g}, equal bits: loss above {local['method'][0]}, smallest for {{}}"
@@ -319,9 +317,9 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
 
 def plot(results: Results, _: Config) -> Figure:
     """Draw loss and accuracy within the budget, loss at other bits, and accuracy of workers, against ζ²."""
-    budgeted = Results([row for row in results.where(has_budget=True) if row["kind"] != "synchronous"])
-    reference, *others = results.where(has_budget=False).by("method").values()
-    other_bits = Results([row for rows in others for row in rows]) if others else budgeted
+    budgeted = results.where(has_budget=True).without(kind="synchronous")
+    reference = results.where(has_budget=False, kind="synchronous")
+    other_bits = results.where(has_budget=False).without(kind="synchronous") or budgeted
     figure, axes = figures.panels(2, 2, height=4.8)
     for axis, panel_rows, value, label, title in (
         (axes[0, 0], budgeted, "above", "training loss above synchronous", "equal bits"),
@@ -329,7 +327,7 @@ def plot(results: Results, _: Config) -> Figure:
         (axes[1, 0], Results([*reference, *budgeted]), "accuracy", "test accuracy of x", "equal bits, and synchronous"),
         (axes[1, 1], budgeted, "workers", "test accuracy of workers", "equal bits, before communicating"),
     ):
-        for (kind, period, method), rows in panel_rows.by("kind", "period", "method").items():
+        for (kind, period, method), rows in panel_rows.groups("kind", "period", "method"):
             color = figures.COLORS[("synchronous", *KINDS).index(kind)]
             marker = figures.MARKERS[list(results.where(kind=kind).by("period")).index(period)]
             zeta_sq = rows["zeta_sq"].mean(axis=0)
@@ -340,4 +338,4 @@ def plot(results: Results, _: Config) -> Figure:
     return figure
 
 
-main = experiment(QUESTION, measure, table=table, claims=claims, plot=plot)
+main = experiment(QUESTION, measure, claims, plot, table)

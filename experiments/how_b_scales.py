@@ -34,12 +34,12 @@ from elastic_jax._reports.console import report
 from elastic_jax.bands import Band
 from elastic_jax.problems import nonconvex_logistic
 from experiments.parts import identical_workers, jobs, panels, record, runs, scaling_laws, tables
-from experiments.parts.experiment import Result, Results, experiment
+from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.judging import OURS, PAPER, Claim, at_most, claim, near_by_share
 from experiments.parts.scaling_laws import Sweep
 from experiments.parts.settings import CHOICES
 
-QUESTION = (__doc__ or "").splitlines()[0]
+QUESTION = question_of(__doc__)
 ANSWER = "About linearly in τ, n and f if all gradients are equal, and with the square root if they are noise."
 CAPTION = (
     "B is the distance ‖x − v‖ divided by the step size, and M bounds the norm of a gradient. Solid lines are "
@@ -145,7 +145,7 @@ def at(config: Config, sweep: Sweep, value: float, run_dir: Path) -> list[Result
 
 def distances(
     config: Config, sweep: Sweep, built: dict[str, base.Problem], value: float, step_size: float, num_steps: int
-) -> dict[str, np.ndarray]:
+) -> record.Arrays:
     """Return one point: {problem: mean_t ‖x - v‖² float[S], "problem declared": its bound}, parameter units squared."""
     problem = identical_workers.side_by_side(built)
     algorithm = sweep.build(problem.oracle, value, problem.num_workers, step_size)
@@ -197,7 +197,7 @@ def claims(results: Results, _: Config) -> list[Claim]:
     sweeps = {sweep.name: sweep for sweep in scaling_laws.sweeps()}
     level = bands.simultaneous(sum(row["workers"] for row in results if row.get("declared", 0) > 0))
     judged = []
-    for (relaxation, problem), rows in of_sweeps(results).by("relaxation", "problem").items():
+    for (relaxation, problem), rows in results.without(parameter=STEP_SIZE).groups("relaxation", "problem"):
         name = f"{sweeps[relaxation].title}, {problem}"
         bounded = Results([row for row in rows if row["declared"] > 0])
         if len(bounded):
@@ -209,15 +209,10 @@ def claims(results: Results, _: Config) -> list[Claim]:
         if sweeps[relaxation].is_linear and expected is not None and band is not None:
             text = f"{name}: exponent of B in {sweeps[relaxation].law}"
             judged.append(claim(text, band, near_by_share(expected, 0.05)))
-    for relaxation, rows in results.where(parameter=STEP_SIZE).by("relaxation").items():
+    for relaxation, rows in results.where(parameter=STEP_SIZE).groups("relaxation"):
         text = f"{relaxation.replace('_', ' ')}, logistic: exponent of E‖x − v‖² in α"
         judged.append(claim(text, bands.of_slope(rows["value"], rows["distance_sq"]), near_by_share(2.0, 0.05)))
     return judged
-
-
-def of_sweeps(results: Results) -> Results:
-    """Select the results of sweeps with a single step size."""
-    return Results([row for row in results if row["parameter"] != STEP_SIZE])
 
 
 def ratio(own: Results, level: float = bands.LEVEL) -> Band:
@@ -238,7 +233,7 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
     """Show a line for each sweep."""
     lines = []
     for sweep in chosen(config):
-        by_problem = of_sweeps(results).where(relaxation=sweep.name).by("problem")
+        by_problem = results.where(relaxation=sweep.name, parameter=sweep.symbol).by("problem")
         bounded = {name: Results([row for row in rows if row["declared"] > 0]) for name, rows in by_problem.items()}
         lines.append(
             {
@@ -263,7 +258,7 @@ def plot(results: Results, config: Config) -> Figure:
     for sweep, axis in zip(
         [sweep for sweep in chosen(config) if sweep.name in STEP_SIZE_SWEEPS], sweep_axes, strict=False
     ):
-        draw_sweep(axis, sweep, of_sweeps(results).where(relaxation=sweep.name))
+        draw_sweep(axis, sweep, results.where(relaxation=sweep.name, parameter=sweep.symbol))
     figures.legend(figure, axes, columns=5)
     draw_step_sizes(step_size_axis, results.where(parameter=STEP_SIZE))
     for axis in sweep_axes:
@@ -274,7 +269,7 @@ def plot(results: Results, config: Config) -> Figure:
 def draw_sweep(axis: Axes, sweep: Sweep, results: Results) -> None:
     """Draw B measured and declared on each problem."""
     first = results.where(problem=PROBLEMS[0])
-    for index, (problem, rows) in enumerate(results.by("problem").items()):
+    for index, (problem, rows) in enumerate(results.groups("problem")):
         if not (rows["declared"] > 0).any():
             continue
         style = {"color": figures.COLORS[index], "marker": figures.MARKERS[index], "label": problem}
@@ -291,7 +286,7 @@ def draw_sweep(axis: Axes, sweep: Sweep, results: Results) -> None:
 def draw_step_sizes(axis: Axes, results: Results) -> None:
     """Draw E‖x - v‖² against α on the logistic problem."""
     titles = {sweep.name: sweep.title for sweep in scaling_laws.sweeps()}
-    for index, (name, rows) in enumerate(results.by("relaxation").items(), start=len(PROBLEMS)):
+    for index, (name, rows) in enumerate(results.groups("relaxation"), start=len(PROBLEMS)):
         figures.draw(
             axis,
             rows["value"],
@@ -304,4 +299,4 @@ def draw_step_sizes(axis: Axes, results: Results) -> None:
     axis.legend(loc="upper left")
 
 
-main = experiment(QUESTION, measure, table=table, claims=claims, plot=plot)
+main = experiment(QUESTION, measure, claims, plot, table)

@@ -36,12 +36,12 @@ from elastic_jax._reports.console import report
 from elastic_jax.algorithms import outer_optimizer_sgd, synchronous_sgd
 from elastic_jax.bands import Band
 from experiments.parts import jobs, language_training, panels, ratios, record, runs, tables
-from experiments.parts.experiment import Result, Results, experiment
+from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.judging import OURS, PAPER, Claim, Rule, at_most, between, claim, pick
 from experiments.parts.language_training import ALIKE, DIFFERENT, MEDIUM, TINY
 from experiments.parts.settings import CHOICES
 
-QUESTION = (__doc__ or "").splitlines()[0]
+QUESTION = question_of(__doc__)
 ANSWER = (
     "About 1 % of perplexity if half of their numbers are pruned, 17 % if half are lost, and nothing measurable "
     "without pretraining. Unchanged, it is about as good as data-parallel training."
@@ -340,4 +340,4 @@ def plot(results: Results, config: Config) -> Figure:
     return figure
 
 
-main = experiment(QUESTION, measure, table=table, claims=claims, plot=plot)
+main = experiment(QUESTION, measure, claims, plot, table)

@@ -25,10 +25,10 @@ from elastic_jax.bands import Band
 from elastic_jax.base import PyTree, Shards
 from elastic_jax.problems import finite_sum, logistic
 from experiments.parts import jobs, published, record, regressions, sparse_gradients, tables
-from experiments.parts.experiment import Result, Results, experiment
+from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.judging import PAPER, Claim, above, claim
 
-QUESTION = (__doc__ or "").splitlines()[0]
+QUESTION = question_of(__doc__)
 ANSWER = "At a level that grows with the period. With three fitted settings, all 16 published values are within 2 %."
 CAPTION = "Workers average after H local steps. f − f* is the loss above its minimum."
 SOURCE = "local_gradient_descent"
@@ -77,7 +77,7 @@ def measure(config: Config, run_dir: Path) -> Results:
     return Results(jobs.concatenate(measure_dataset, range(len(loaded))))
 
 
-def descend(config: Config, examples: tuple[np.ndarray, np.ndarray], steps: np.ndarray) -> dict[str, np.ndarray]:
+def descend(config: Config, examples: tuple[np.ndarray, np.ndarray], steps: np.ndarray) -> record.Arrays:
     """Return {gaps [periods, m]} after `steps` [m]; all periods are one program, which reads the examples once."""
     smoothness = float(finite_sum.row_norms_sq(examples[0]).mean()) / 4
     n = config.num_workers
@@ -124,7 +124,7 @@ def claims(results: Results, _: Config) -> list[Claim]:
         (f"{where}: ours / published", ours / theirs, regressions.within(0.02))
         for where, theirs, ours in compared(results)
     ]
-    for name, rows in results.by("dataset").items():
+    for name, rows in results.groups("dataset"):
         floors = np.array([row["gap"][0, -1] for row in sorted(rows, key=lambda row: row["H"]) if row["H"] > 1])
         if len(floors) > 1:
             ratios.append(
@@ -145,7 +145,7 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
 def plot(results: Results, _: Config) -> Figure:
     """Draw f − f* against the rounds for each period, with the published points: a panel per data set."""
     figure, axes = figures.panels(1, len(results.by("dataset")), height=3.6, sharey=True)
-    for axis, (name, rows) in zip(axes[0], results.by("dataset").items(), strict=True):
+    for axis, (name, rows) in zip(axes[0], results.groups("dataset"), strict=True):
         for number, row in enumerate(rows):
             axis.plot(row["rounds"][0], row["gap"][0], color=regressions.color(number), label=f"H = {row['H']}")
         regressions.draw(axis, [regressions.points(SOURCE, name, f"H={period}") for period in rows["H"]])
@@ -155,4 +155,4 @@ def plot(results: Results, _: Config) -> Figure:
     return figure
 
 
-main = experiment(QUESTION, measure, table=table, claims=claims, plot=plot, num_points=200)
+main = experiment(QUESTION, measure, claims, plot, table, num_points=200)

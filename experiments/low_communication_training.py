@@ -31,7 +31,7 @@ from elastic_jax import bands, clocks, dry_run, figures
 from elastic_jax._reports.console import report
 from elastic_jax.bands import Band
 from experiments.parts import curves, jobs, language_training, panels, ratios, record, round_times, sweeps, tables
-from experiments.parts.experiment import Result, Results, experiment
+from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.judging import PAPER, Claim, Rule, above, at_most, below, claim
 from experiments.parts.language_training import (
     ALIKE,
@@ -50,7 +50,7 @@ from experiments.parts.language_training import (
     Trainer,
 )
 
-QUESTION = (__doc__ or "").splitlines()[0]
+QUESTION = question_of(__doc__)
 ANSWER = "Worse than data-parallel AdamW per token, better per second."
 
 PAPER_CORPUS = {"text": "c4.txt"}
@@ -242,11 +242,11 @@ def published(config: Config) -> dict[str, tuple[Key, Key, float, Rule]]:
 def piece(own: Setting, split: str) -> str:
     """Return the name of a setting's files."""
     law, bandwidth = own.server
-    words = [own.way, own.num_workers, own.period, *((law, f"{bandwidth:g}") if law else ()), split]
-    return "_".join("_".join(map(str, words)).replace(",", "").split())
+    network = f"{law} {bandwidth:g}" if law else ""
+    return record.piece_name(f"{own.way} {own.num_workers} {own.period} {network} {split}")
 
 
-def train(trainer: Trainer, own: Setting, rates: Rates, split: str, number: int) -> dict[str, np.ndarray]:
+def train(trainer: Trainer, own: Setting, rates: Rates, split: str, number: int) -> record.Arrays:
     """Train one seed; return the fields of `Trained`."""
     return trainer.train(own, rates, number, split=split)._asdict()
 
@@ -261,7 +261,7 @@ def best_rates(config: Config, trainer: Trainer, way: str, run_dir: Path) -> Rat
             trained = trainer.train(run_setting, start._replace(**{name: rate}), config.num_seeds, half=1)
             return float(trained.losses[-1])
 
-        file = "_".join(f"rate {name} {way}".replace(",", "").split())
+        file = record.piece_name(f"rate {name} {way}")
         costs = sweeps.kept_search(run_dir, file, cost, getattr(start, name))
         start = start._replace(**{name: sweeps.best(costs)})
     report(f"{way}: rates {start.inner:.3g}, {start.outer or 1:.3g}")
@@ -412,4 +412,4 @@ def draw(axis: Axes, results: Results, config: Config, budget: Budget) -> None:
     panels.logarithmic(axis, title={TOKENS: "computation", BITS: "communication"}.get(name, name))
 
 
-main = experiment(QUESTION, measure, table=table, claims=claims, plot=plot)
+main = experiment(QUESTION, measure, claims, plot, table)

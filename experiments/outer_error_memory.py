@@ -24,11 +24,11 @@ from elastic_jax import bands, compressors, figures
 from elastic_jax._reports.console import report
 from elastic_jax.bands import Band
 from experiments.parts import jobs, language_training, panels, ratios, record, sweeps, tables
-from experiments.parts.experiment import Result, Results, experiment
+from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.judging import Claim, above, below, claim
 from experiments.parts.language_training import ALIKE, DIFFERENT, LANGUAGES, MEDIUM, TINY, Rates, Setting, Trainer, Way
 
-QUESTION = (__doc__ or "").splitlines()[0]
+QUESTION = question_of(__doc__)
 ANSWER = (
     "At equal bits, it lowers the perplexity by 10 to 17 % if it replaces outer momentum. With momentum, and in the "
     "first rounds, it can hurt."
@@ -125,7 +125,7 @@ def ways(config: Config) -> dict[str, Way]:
 
 def piece(name: str) -> str:
     """Return a name for files."""
-    return name.replace(", ", "_").replace(" = ", "_").replace(" ", "_").replace("β", "decay")
+    return record.piece_name(name.replace("β =", "decay"))
 
 
 def train(config: Config, trainer: Trainer, own: Setting, split: str, rate: float, number: int) -> dict[str, Any]:
@@ -183,7 +183,7 @@ def claims(results: Results, config: Config) -> list[Claim]:
 def table(results: Results, config: Config) -> list[tables.Titled]:
     """Show a table for each split."""
     split_tables = []
-    for split, rows in results.by("split").items():
+    for split, rows in results.groups("split"):
         lines = [
             {
                 "outer steps": row["outer"],
@@ -208,7 +208,7 @@ def plot(results: Results, config: Config) -> Figure:
     """Draw the perplexity against the bits sent, and the effect of a memory with and without outer momentum."""
     figure, axes = figures.panels(1, 3, height=2.8, width_ratios=(1, 1, 0.9))
     *curves, effects = axes[0]
-    for panel, (axis, (split, rows)) in enumerate(zip(curves, results.by("split").items(), strict=True)):
+    for panel, (axis, (split, rows)) in enumerate(zip(curves, results.groups("split"), strict=True)):
         for index, row in enumerate(rows.where(outer=PLAIN)):
             is_sent = row["bits"][0] > 0
             figures.draw(
@@ -239,4 +239,4 @@ def plot(results: Results, config: Config) -> Figure:
     return figure
 
 
-main = experiment(QUESTION, measure, table=table, claims=claims, plot=plot)
+main = experiment(QUESTION, measure, claims, plot, table)

@@ -29,7 +29,7 @@ from elastic_jax import bands, figures
 from elastic_jax._reports.console import report
 from elastic_jax.bands import Band
 from experiments.parts import jobs, outer_training, panels, ratios, record, sweeps, tables
-from experiments.parts.experiment import Result, Results, experiment
+from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.images import LARGE, TINY
 from experiments.parts.judging import OURS, PAPER, Claim, above, at_least, at_most, claim, claim_each
 from experiments.parts.outer_training import (
@@ -48,7 +48,7 @@ from experiments.parts.outer_training import (
 )
 from experiments.parts.splits import IID
 
-QUESTION = (__doc__ or "").splitlines()[0]
+QUESTION = question_of(__doc__)
 ANSWER = "Not on these images. With i.i.d. shards SlowMo may; if they differ, averaging the AdamW states halves it."
 CAPTION = "Workers average every H steps. On the right, 0 is plain averaging and 1 is synchronous training."
 
@@ -133,7 +133,7 @@ def measure(config: Config, run_dir: Path) -> Results:
     return Results(jobs.each(measure_setting, config.alphas, settings(config)))
 
 
-def result(config: Config, alpha: float, setting: Setting, rates: Rates, kept: Mapping[str, np.ndarray]) -> Result:
+def result(config: Config, alpha: float, setting: Setting, rates: Rates, kept: record.Arrays) -> Result:
     """Return the held-out loss at x after the last step, and the workers' training losses during the run.
 
     `copies` counts how often a worker sends all parameters, `peak` how much of that falls on its busiest step.
@@ -232,7 +232,7 @@ def closed(own: Results, row: Result, config: Config) -> Band:
 def claims(results: Results, config: Config) -> list[Claim]:
     """Judge that there is a gap, that it grows with H, that momentum closes it, and that sending less costs little."""
     judged = []
-    for alpha, rows in results.by("alpha").items():
+    for alpha, rows in results.groups("alpha"):
         where = split(alpha)
         plain = rows.where(variant="")
         text = f"{where}: loss of averaging with H = {config.period} minus that of synchronous training, the gap"
@@ -289,7 +289,7 @@ def title(row: Result) -> str:
 def table(results: Results, config: Config) -> list[tables.Titled]:
     """Show synchronous training, and all methods with H = `period`."""
     lines = []
-    for alpha, rows in results.by("alpha").items():
+    for alpha, rows in results.groups("alpha"):
         has_gap = bands.of_mean(gap(rows, config)).low > 0
         for row in at_period(rows, config):
             share: Band | str | None = closed(rows, row, config)
@@ -316,7 +316,7 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
 def plot(results: Results, config: Config) -> Figure:
     """Draw the loss against H and the share of the gap that is closed: a row for each split."""
     figure, axes = figures.panels(len(config.alphas), 2, height=2.6 * len(config.alphas) + 0.5)
-    for row, (alpha, split_results) in zip(axes, results.by("alpha").items(), strict=True):
+    for row, (alpha, split_results) in zip(axes, results.groups("alpha"), strict=True):
         draw_periods(row[0], split_results, config)
         row[0].set_title(f"{split(alpha)}: loss after {config.num_steps} steps")
         draw_closed(row[1], split_results, config)
@@ -350,4 +350,4 @@ def draw_closed(axis: Axes, own: Results, config: Config) -> None:
     axis.set_title(f"{'gap closed' if np.isfinite(shares.middle[0]) else 'no gap is seen'}, H = {config.period}")
 
 
-main = experiment(QUESTION, measure, table=table, claims=claims, plot=plot)
+main = experiment(QUESTION, measure, claims, plot, table)

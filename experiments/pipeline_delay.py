@@ -38,10 +38,10 @@ from elastic_jax.algorithms import pipeline_sgd
 from elastic_jax.base import Problem, PyTree
 from elastic_jax.run._tunable import Tunable
 from experiments.parts import jobs, language_training, ratios, record, tables
-from experiments.parts.experiment import Result, Results, experiment
+from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.judging import PAPER, Claim, Estimates, above, claim
 
-QUESTION = (__doc__ or "").splitlines()[0]
+QUESTION = question_of(__doc__)
 ANSWER = (
     "Muon tolerates a few steps, AdamW hardly any, SGD none; prediction recovers 70 % of what Muon loses at 2 steps, "
     "and 25 % at 8."
@@ -194,7 +194,7 @@ def loss_of_frequencies(dataset: data.Dataset) -> float:
     return float(-test @ np.log((train + 1) / (train + 1).sum()) / test.sum())
 
 
-def result(name: str, delay: Delay, prediction: float, kind: str, runs: Mapping[str, np.ndarray], place: int) -> Result:
+def result(name: str, delay: Delay, prediction: float, kind: str, runs: record.Arrays, place: int) -> Result:
     """Return the losses of all seeds with one of the learning rates."""
     return {
         "optimiser": name,
@@ -207,12 +207,12 @@ def result(name: str, delay: Delay, prediction: float, kind: str, runs: Mapping[
     }
 
 
-def chosen(runs: Mapping[str, np.ndarray]) -> int:
+def chosen(runs: record.Arrays) -> int:
     """Return the place of the learning rate with the lowest mean loss on the held-out windows for this choice."""
     return int(np.argmin(runs["losses"][:, :, 0].mean(axis=1)))
 
 
-def searched(config: Config, train: Callable[..., dict[str, np.ndarray]], start: float) -> dict[str, np.ndarray]:
+def searched(config: Config, train: Callable[..., record.Arrays], start: float) -> record.Arrays:
     """Train without delay at several learning rates, until the best one is neither the smallest nor the largest."""
     for _ in range(10):
         runs = train(start * 2.0 ** np.arange(-1, config.num_rates - 1), 0, (0.0,))
@@ -228,7 +228,7 @@ def trained(
     rates: np.ndarray,
     delay: Delay,
     predictions: tuple[float, ...] = PREDICTIONS,
-) -> dict[str, np.ndarray]:
+) -> record.Arrays:
     """Train all seeds with r learning rates and q strengths of prediction.
 
     Returns:
@@ -395,4 +395,4 @@ def draw(axis: Axes, results: Results, config: Config, name: str) -> None:
     )
 
 
-main = experiment(QUESTION, measure, table=table, claims=claims, plot=plot)
+main = experiment(QUESTION, measure, claims, plot, table)

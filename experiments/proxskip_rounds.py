@@ -25,10 +25,10 @@ from elastic_jax.algorithms import scaffnew_sgd
 from elastic_jax.base import PyTree
 from elastic_jax.problems import finite_sum, logistic
 from experiments.parts import published, record, regressions, sparse_gradients, tables
-from experiments.parts.experiment import Results, experiment
+from experiments.parts.experiment import Results, experiment, question_of
 from experiments.parts.judging import PAPER, Claim, below, claim
 
-QUESTION = (__doc__ or "").splitlines()[0]
+QUESTION = question_of(__doc__)
 ANSWER = "About 400 for an error of 5e-8. With the authors' inferred seed, all 5 published values are met within 7 %."
 COMPARED = (52, 103, 206, 308, 411)
 """Rounds of the published points that are compared. That curve levels off at 7.8e-10, so later ones would mislead."""
@@ -69,7 +69,7 @@ def measure(config: Config, run_dir: Path) -> Results:
     return Results([{"rounds": np.arange(gap.shape[1])[None], "their_coins": gap[:1], "gap": gap[1:], **arrays}])
 
 
-def train(config: Config, examples: tuple[np.ndarray, np.ndarray]) -> dict[str, np.ndarray]:
+def train(config: Config, examples: tuple[np.ndarray, np.ndarray]) -> record.Arrays:
     """Return {gap [1 + S, R + 1], gradient_descent [1, R + 1]}: f - f* at the start and after R rounds."""
     order = np.argsort(examples[1], kind="stable")
     n = config.num_workers
@@ -168,4 +168,4 @@ def plot(results: Results, config: Config) -> Figure:
     return figure
 
 
-main = experiment(QUESTION, measure, table=table, claims=claims, plot=plot, num_points=120)
+main = experiment(QUESTION, measure, claims, plot, table, num_points=120)

@@ -28,11 +28,11 @@ from elastic_jax.bands import Band
 from elastic_jax.compressors import Compressor
 from experiments.parts import averaging_time, baselines, jobs, panels, record, swarm_training, tables
 from experiments.parts.baselines import LEARNT as LEARNT
-from experiments.parts.experiment import Result, Results, experiment
+from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.judging import OURS, PAPER, Claim, at_least, below, claim
 from experiments.parts.swarm_training import ACCURACIES, PLACES, RESIDUAL, TINY, Network, Program
 
-QUESTION = (__doc__ or "").splitlines()[0]
+QUESTION = question_of(__doc__)
 ANSWER = "Less than a point with a lattice of 8 or 4 bits; 10 points with QSGD of 8 bits."
 
 EXACT = "exact"
@@ -116,7 +116,7 @@ def measure(config: Config, run_dir: Path) -> Results:
 
     def measure_kind(kind: str) -> Result:
         compute = partial(train, config, problem, build(config, problem, kind))
-        name = "_".join(kind.replace(",", "").split())
+        name = record.piece_name(kind)
         row = result(config, kind, record.kept_seeds(run_dir, name, config.num_seeds, compute))
         mean, node = (row[column].mean() for column in ("accuracy", "accuracy_of_node"))
         report(f"{kind}: {mean:.2f} %, one node {node:.2f} %")
@@ -127,7 +127,7 @@ def measure(config: Config, run_dir: Path) -> Results:
     return Results(jobs.each(measure_kind, config.kinds))
 
 
-def result(config: Config, kind: str, kept: Mapping[str, np.ndarray]) -> Result:
+def result(config: Config, kind: str, kept: record.Arrays) -> Result:
     """Return accuracies (%), losses of x and of one node, simulated seconds, and what was sent."""
     return {
         "kind": kind,
@@ -157,7 +157,7 @@ def build(config: Config, problem: base.Problem, kind: str) -> Program:
     )
 
 
-def train(config: Config, problem: base.Problem, program: Program, number: int) -> dict[str, np.ndarray]:
+def train(config: Config, problem: base.Problem, program: Program, number: int) -> record.Arrays:
     """Train one seed."""
     run = swarm_training.train(problem, program, seed=config.seed, number=number)
     times = clocked(config, run["bits"])
@@ -279,4 +279,4 @@ def plot(results: Results, _: Config) -> Figure:
     return figure
 
 
-main = experiment(QUESTION, measure, table=table, claims=claims, plot=plot)
+main = experiment(QUESTION, measure, claims, plot, table)

@@ -20,10 +20,10 @@ from elastic_jax import clocks, figures, links, metrics, oracles, run
 from elastic_jax._core import arguments
 from elastic_jax.algorithms import local_sgd
 from experiments.parts import cooperative_figures, jobs, panels, published, record, tables
-from experiments.parts.experiment import Result, Results, experiment
+from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.judging import PAPER, Claim
 
-QUESTION = (__doc__ or "").splitlines()[0]
+QUESTION = question_of(__doc__)
 ANSWER = "In one figure of Cooperative SGD, yes: fitted to two periods, they give the third within 0.1 minutes."
 
 FIGURES = {0.04: "5e", 0.4: "5f"}
@@ -66,7 +66,7 @@ def fit() -> tuple[float, float]:
     return float(computing), float(2 * (NUM_WORKERS - 1) / NUM_WORKERS * BITS / all_reduce)
 
 
-def simulate(config: Config, period: int) -> dict[str, np.ndarray]:
+def simulate(config: Config, period: int) -> record.Arrays:
     """Return {minutes: float[]}. One parameter of 32 bits stands for all, on a link that is slower by their number."""
     n = arguments.positive_integer("num_workers", config.num_workers)
     computing, bandwidth = fit()
@@ -147,4 +147,4 @@ def plot(results: Results, _: Config) -> Figure:
     return figure
 
 
-main = experiment(QUESTION, measure, table=table, claims=claims, plot=plot)
+main = experiment(QUESTION, measure, claims, plot, table)

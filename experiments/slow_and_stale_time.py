@@ -40,10 +40,10 @@ from elastic_jax.bands import Band
 from elastic_jax.clocks import Clock
 from elastic_jax.schedules import Schedule
 from experiments.parts import averaging_time, jobs, panels, published, ratios, record, tables
-from experiments.parts.experiment import Result, Results, experiment
+from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.judging import PAPER, Claim, Rule, above, claim, near
 
-QUESTION = (__doc__ or "").splitlines()[0]
+QUESTION = question_of(__doc__)
 ANSWER = "Per update, more than a factor of P, the number of workers; but an asynchronous update has one gradient of P."
 CAPTION = (
     "Compute times are exponential, exp(1), the same plus 1 s, or Pareto with shape 2. The paper is Slow and Stale "
@@ -217,7 +217,7 @@ def seed_keys(config: Config, *numbers: int) -> Array:
     return jax.random.split(key, config.num_seeds)
 
 
-def speed_up_seconds(config: Config, times: str, num_workers: int) -> dict[str, np.ndarray]:
+def speed_up_seconds(config: Config, times: str, num_workers: int) -> record.Arrays:
     """Return {seconds: [S, 2]} per update of synchronous and asynchronous SGD."""
     distribution = clock(times)
     number = TIMES.index(times)
@@ -229,7 +229,7 @@ def speed_up_seconds(config: Config, times: str, num_workers: int) -> dict[str, 
     return {"seconds": np.stack([sync.mean(axis=1), async_[:, num_workers * config.warm_up :].mean(axis=1)], axis=1)}
 
 
-def total_seconds(config: Config, times: str, k: int) -> dict[str, np.ndarray]:
+def total_seconds(config: Config, times: str, k: int) -> record.Arrays:
     """Return {seconds: [S, 3]} of all updates from the start, for each of `WAYS`."""
     makers = (schedules.k_sync, schedules.k_async, schedules.k_batch_async)
     totals = []
@@ -303,8 +303,8 @@ def claims(results: Results, config: Config) -> list[Claim]:
             for more, less in ((PARETO, EXPONENTIAL), (EXPONENTIAL, SHIFTED))
         ]
 
-    for times, ways in total_times.by("times").items():
-        for way, rows in ways.by("line").items():
+    for times, ways in total_times.groups("times"):
+        for way, rows in ways.groups("line"):
             if not np.isnan(rows["expected"][0]):
                 text = f"{times}: {way}, seconds / expected, farthest from 1"
                 judged.append(claim(text, rows["seconds"] / rows["expected"], near(1, TOLERANCE)))
@@ -314,7 +314,7 @@ def claims(results: Results, config: Config) -> list[Claim]:
         for times, rows in speed_ups.items():
             text = f"figure 5, {times}: ln (sync / async), ours minus published"
             judged.append(published_claim(text, rows["x"], rows[SYNC] / rows[ASYNC], published.curve(5, times)))
-        for (times, way), rows in total_times.where(times=(SHIFTED, PARETO)).by("times", "line").items():
+        for (times, way), rows in total_times.where(times=(SHIFTED, PARETO)).groups("times", "line"):
             text = f"figure 6, {times}, {way}: ln seconds, ours minus published"
             judged.append(published_claim(text, rows["x"], rows["seconds"], published.curve(6, f"{times}, {way}")))
     return judged + bound_claims(results.where(figure=7), config)
@@ -340,7 +340,7 @@ def speed_up_claim(times: str, own: Results) -> Claim:
 
 def growth_claim(times: str, own: Results) -> Claim:
     """Judge that the gain grows faster than P."""
-    many = Results([row for row in own if row["x"] > 1])
+    many = own.without(x=1)
     positions = many["x"].astype(float)
     seconds = np.stack([many[SYNC], many[ASYNC]], axis=2)
     expected = float(bands.slope(positions, many["expected"]))
@@ -379,7 +379,7 @@ def pairs(times: str) -> list[tuple[str, str]]:
 def order_claim(times: str, ways: Results, config: Config, slower: str, faster: str) -> Claim:
     """Judge that one takes longer than the other for each K at which they differ."""
     tied_k = config.pool if (slower, faster) == (K_SYNC, K_ASYNC) else 1
-    chosen = ways.where(x=tuple(k for k in config.awaited if k != tied_k))
+    chosen = ways.without(x=tied_k)
     slow, fast = (chosen.where(line=line) for line in (slower, faster))
     ratio = ratios.of_means(slow["seconds"], fast["seconds"], bands.simultaneous(len(slow)))
     text = f"{times}: seconds of {slower} / {faster}, smallest (K = {{}})"
@@ -413,11 +413,11 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
     selected_ks = tuple(config.awaited[index] for index in indices)
     speed_ups = [
         {"": times, **{f"P = {row['x']}": cell(ratios.of_means(row[SYNC], row[ASYNC]), row) for row in rows}}
-        for times, rows in results.where(figure=5).by("times").items()
+        for times, rows in results.where(figure=5).groups("times")
     ]
     total_times = [
         {"": times, "way": way, **{f"K = {row['x']}": cell(bands.of_mean(row["seconds"]), row) for row in rows}}
-        for (times, way), rows in results.where(figure=6, x=selected_ks).by("times", "line").items()
+        for (times, way), rows in results.where(figure=6, x=selected_ks).groups("times", "line")
     ]
     caption = "95 % bands; in parentheses closed forms, which hold for long runs"
     title = f"seconds of {config.num_updates} updates with {config.pool} workers"
@@ -454,7 +454,7 @@ def plot(results: Results, config: Config) -> Figure:
 def draw_speed_ups(axis: Axes, results: Results, config: Config) -> None:
     """Draw figure 5; lines are closed forms, marks are measured."""
     positions = np.arange(min(config.num_workers), max(config.num_workers) + 1)
-    for number, (times, rows) in enumerate(results.by("times").items()):
+    for number, (times, rows) in enumerate(results.groups("times")):
         color = figures.COLORS[number]
         axis.plot(positions, [expected_speed_up(times, int(n)) for n in positions], color=color)
         marks(axis, rows["x"], ratios.of_means(rows[SYNC], rows[ASYNC]), number, times)
@@ -468,7 +468,7 @@ def draw_speed_ups(axis: Axes, results: Results, config: Config) -> None:
 def draw_total(axis: Axes, results: Results, config: Config) -> None:
     """Draw figure 6 of one distribution."""
     positions = np.arange(1, config.pool + 1)
-    for number, (way, rows) in enumerate(results.by("line").items(), start=3):
+    for number, (way, rows) in enumerate(results.groups("line"), start=3):
         times = rows["times"][0]
         color = figures.COLORS[number]
         expected = [expected_total(config, times, way, int(k)) for k in positions]
@@ -489,4 +489,4 @@ def marks(axis: Axes, positions: np.ndarray, band: Band, number: int, label: str
     axis.errorbar(positions, band.middle, spread, color=color, marker=marker, linestyle="", elinewidth=0.8, label=label)
 
 
-main = experiment(QUESTION, measure, table=table, claims=claims, plot=plot, num_points=100)
+main = experiment(QUESTION, measure, claims, plot, table, num_points=100)

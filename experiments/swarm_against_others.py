@@ -14,8 +14,6 @@ mini-batches. A swarm does not wait for slow workers or for a shared network; th
 seconds that this saves are not counted here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
@@ -29,12 +27,11 @@ from elastic_jax import bands, base, figures, mixings, topologies
 from elastic_jax._reports.console import report
 from experiments.parts import baselines, jobs, panels, record, swarm_training, sweeps, tables
 from experiments.parts.baselines import LEARNT as LEARNT
-from experiments.parts.experiment import Result, Results, experiment
+from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.judging import OURS, PAPER, Claim, between, claim
-from experiments.parts.settings import carried_over
 from experiments.parts.swarm_training import ACCURACIES, RESIDUAL, TINY, WHOLE, Network, Program
 
-QUESTION = (__doc__ or "").splitlines()[0]
+QUESTION = question_of(__doc__)
 ANSWER = (
     "With 8 workers it is within a point at equal epochs. With 32 it needs twice the epochs to come within a point of "
     "large batches; at equal epochs, its gap to AD-PSGD and SGP is undecided."
@@ -97,10 +94,6 @@ class Config:
     """Training images that are held out to judge step sizes. With 0, the test accuracy chooses among those with nearly
     the lowest training loss, which flatters it."""
 
-    def replaced(self) -> Config:
-        """Return the configuration with which older folders of size small continue."""
-        return carried_over(self, SIZES["small"], EARLIER_SMALL)
-
 
 EARLIER_SMALL = Config(
     network=replace(WHOLE, num_examples=2048, num_test=5000, step_size=0.05, scaling=0.5),
@@ -109,6 +102,7 @@ EARLIER_SMALL = Config(
     multipliers=(1.0, 1.4),
     is_searched=True,
 )
+"""The set-up with which older folders of size small continue."""
 SIZES: Mapping[str, Config] = {
     "smoke": Config(
         network=TINY,
@@ -149,7 +143,7 @@ class Setting(NamedTuple):
     @property
     def name(self) -> str:
         """Name in files."""
-        return "_".join([*self.way.replace(",", "").split(), str(self.num_workers), f"{self.multiplier:g}"])
+        return record.piece_name(f"{self.way} {self.num_workers} {self.multiplier:g}")
 
 
 def measure(config: Config, run_dir: Path) -> Results:
@@ -224,7 +218,7 @@ def run_all(
     return result(config, setting, sizes()[place], seeds)
 
 
-def result(config: Config, setting: Setting, step_size: float, kept: Mapping[str, np.ndarray]) -> Result:
+def result(config: Config, setting: Setting, step_size: float, kept: record.Arrays) -> Result:
     """Return accuracies (%), training losses, and copies of all parameters that a worker sends in a step."""
     epochs = config.epochs * setting.multiplier
     return {
@@ -244,7 +238,7 @@ def reached(row: Result) -> float:
     return float(row["accuracy"].mean())
 
 
-def train(config: Config, problem: base.Problem, program: Program, number: int) -> dict[str, np.ndarray]:
+def train(config: Config, problem: base.Problem, program: Program, number: int) -> record.Arrays:
     """Train one seed."""
     run = swarm_training.train(problem, program, seed=config.seed, number=number)
     return {
@@ -259,7 +253,7 @@ def claims(results: Results, config: Config) -> list[Claim]:
     level = bands.simultaneous(len(config.num_workers))
     judged = []
     no_worse = between(-ALLOWED, None).simultaneous
-    for n, rows in results.by("n").items():
+    for n, rows in results.groups("n"):
         large, swarm = (rows.only(way=way, multiplier=1.0) for way in (LARGE_BATCH, SWARM))
         published = config.network.published_accuracy
         judged.append(baselines.claim_learnt(f"n = {n}, {LARGE_BATCH}", large["accuracy"], published, level))
@@ -303,8 +297,8 @@ def plot(results: Results, config: Config) -> Figure:
         sharex=True,
         sharey=True,
     )
-    for axis, (n, rows) in zip(axes.flat, results.by("n").items(), strict=True):
-        others = Results([row for row in rows if row["way"] != SWARM])
+    for axis, (n, rows) in zip(axes.flat, results.groups("n"), strict=True):
+        others = rows.without(way=SWARM)
         swarms = rows.where(way=SWARM)
         for index, row in enumerate(swarms):
             panels.differences(
@@ -322,4 +316,4 @@ def plot(results: Results, config: Config) -> Figure:
     return figure
 
 
-main = experiment(QUESTION, measure, table=table, claims=claims, plot=plot)
+main = experiment(QUESTION, measure, claims, plot, table)

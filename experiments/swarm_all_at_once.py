@@ -22,10 +22,10 @@ from elastic_jax import bands, compressors, figures, metrics, topologies
 from elastic_jax.algorithms import swarm_sgd
 from elastic_jax.problems import quadratic
 from experiments.parts import baselines, jobs, panels, record, runs, swarm_training, sweeps
-from experiments.parts.experiment import Result, Results, experiment
+from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.judging import PAPER, POINT, Claim, between, claim
 
-QUESTION = (__doc__ or "").splitlines()[0]
+QUESTION = question_of(__doc__)
 ANSWER = (
     "Its error floor falls with the step size: like α^0.83 on the complete graph, and like α^0.74 on a ring, where we"
     " expected at least α^0.8. A CNN ends 2 points behind large batches."
@@ -86,7 +86,7 @@ def measure(config: Config, run_dir: Path) -> Results:
     return Results(jobs.join(measure_baseline, lambda: jobs.each(measure_swarm, config.graphs, METHODS)))
 
 
-def floors(config: Config, arguments: Mapping[str, Any]) -> dict[str, np.ndarray]:
+def floors(config: Config, arguments: Mapping[str, Any]) -> record.Arrays:
     """Return the floor at each step size, [S, m], on a quadratic whose workers differ in minima and curvatures."""
     problem = quadratic.build(num_workers=config.num_workers, dim=16, low_curvature=0.5, curvature_spread=0.5)
     scaled = sweeps.sweepable(problem)
@@ -134,4 +134,4 @@ def plot(results: Results, config: Config) -> Figure:
     return figure
 
 
-main = experiment(QUESTION, measure, claims=claims, plot=plot)
+main = experiment(QUESTION, measure, claims, plot)

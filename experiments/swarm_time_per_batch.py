@@ -37,11 +37,11 @@ from elastic_jax.bands import Band
 from elastic_jax.problems import quadratic
 from experiments.parts import jobs, meeting_times, panels, ratios, record, tables
 from experiments.parts.averaging_time import Link
-from experiments.parts.experiment import Result, Results, experiment
+from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.judging import PAPER, Claim, End, around, at_least, at_most, claim, near
 from experiments.parts.meeting_times import Compute, Span, Timed
 
-QUESTION = (__doc__ or "").splitlines()[0]
+QUESTION = question_of(__doc__)
 ANSWER = "Not at all in a swarm; with all-reduce a batch takes up to twice as long with 256 workers as with 8."
 CAPTION = "Messages are not quantised. r is the share of the compute time that is random."
 ALL_REDUCE = "all-reduce"
@@ -213,7 +213,7 @@ def message_bits(config: Config, bits: int) -> float:
     return _exchanges.message_bits(quantizer, jnp.zeros(config.num_params, jnp.float32))
 
 
-def seconds(config: Config, setting: Setting, num_workers: int) -> dict[str, np.ndarray]:
+def seconds(config: Config, setting: Setting, num_workers: int) -> record.Arrays:
     """Simulate all methods, each with its own random numbers: {method: float[S]}."""
     times = {}
     for number, method in enumerate(methods(config)):
@@ -261,7 +261,7 @@ def simulate(
     )
 
 
-def library(config: Config) -> dict[str, np.ndarray]:
+def library(config: Config) -> record.Arrays:
     """Measure the library's methods and the simulation, without message times and with exponential compute times.
 
     {meetings_library, meetings_blocking, meetings_non_blocking: of a swarm in a batch; seconds_library, seconds: of a
@@ -428,9 +428,9 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
     """Show a line for each method and link."""
     max_workers = max(config.num_workers)
     lines = []
-    for (bandwidth, family, bits), rows in results.where(method=FAMILIES).by("bandwidth", "method", "bits").items():
+    for (bandwidth, family, bits), rows in results.where(method=FAMILIES).groups("bandwidth", "method", "bits"):
         line = {"": Method(family, bits).name, "Gbit/s": bandwidth / 1e9}
-        for share, group in rows.by("randomness").items():
+        for share, group in rows.groups("randomness"):
             values = group.only(workers=max_workers)["seconds"]
             # constant times do not have a band
             line[f"n = {max_workers}, r = {share:g}"] = values if np.ptp(values) > ROUNDING else values.mean()
@@ -445,7 +445,7 @@ def plot(results: Results, config: Config) -> Figure:
     share = config.randomness[-1]
     shown = results.where(method=(ALL_REDUCE, LOCAL, SGP, AD_PSGD, *SWARMS), bits=WHOLE, randomness=share)
     figure, axes = figures.panels(1, len(config.bandwidths), height=3.1, sharey=True)
-    for axis, (bandwidth, rows) in zip(axes.flat, shown.by("bandwidth").items(), strict=True):
+    for axis, (bandwidth, rows) in zip(axes.flat, shown.groups("bandwidth"), strict=True):
         panels.lines(axis, rows, "workers", "seconds", by="method")
         axis.axhline(config.compute_seconds, color=figures.GREY, linestyle="-.", label="compute time only")
         panels.logarithmic(axis, config.num_workers, title=f"{bandwidth / 1e9:g} Gbit/s, r = {share:g}")
@@ -454,4 +454,4 @@ def plot(results: Results, config: Config) -> Figure:
     return figure
 
 
-main = experiment(QUESTION, measure, table=table, claims=claims, plot=plot)
+main = experiment(QUESTION, measure, claims, plot, table)

@@ -14,8 +14,6 @@ examples for those in which all workers are active. The size smoke does not need
 sequence of numbers backwards, which tests the code and says nothing about languages.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
@@ -38,11 +36,11 @@ from elastic_jax.run._storage import run_folder
 from elastic_jax.run._storage.measurements import Binary
 from experiments.parts import curves, earlier, jobs, one_network, panels, record, runs, sweeps, tables
 from experiments.parts.answer import Answer
-from experiments.parts.experiment import Result, Results, experiment
+from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.judging import OURS, PAPER, Claim, at_least, between, claim
-from experiments.parts.settings import CHOICES, carried_over
+from experiments.parts.settings import CHOICES
 
-QUESTION = (__doc__ or "").splitlines()[0]
+QUESTION = question_of(__doc__)
 ANSWER = (
     "1.2 BLEU points worse than with large-batch Adam, and 1.0 better with 1.5 times as many gradients. Whether the "
     "gap exceeds one point is undecided."
@@ -132,10 +130,6 @@ class Config:
     resend: bool = field(default=True, metadata={record.FORMERLY: False})
     """Quantised messages that were decoded wrongly are sent again in full."""
 
-    def replaced(self) -> Config:
-        """Return the configuration with which older folders of size small continue."""
-        return carried_over(self, SIZES["small"], EARLIER_SMALL)
-
 
 EARLIER_SMALL = Config(
     max_length=20,
@@ -150,6 +144,7 @@ EARLIER_SMALL = Config(
     search_steps=240,
     resend=False,
 )
+"""The set-up with which older folders of size small continue."""
 SIZES: Mapping[str, Config] = {
     "smoke": Config(
         corpus=REVERSAL,
@@ -252,7 +247,7 @@ def measure(config: Config, run_dir: Path) -> Results:
 
 
 def result(
-    config: Config, corpus: Corpus, name: str, multiplier: float, step_size: float, kept: Mapping[str, np.ndarray]
+    config: Config, corpus: Corpus, name: str, multiplier: float, step_size: float, kept: record.Arrays
 ) -> Result:
     """Return the scores of one method; `copies` counts how often a worker sent all parameters, on average."""
     scores = {
@@ -286,10 +281,7 @@ def settings(config: Config) -> list[tuple[str, float]]:
 
 def piece(name: str, multiplier: float = 1.0) -> str:
     """Return the name of a method's files."""
-    words = name.replace(",", "").split()
-    if multiplier != 1:
-        words.append(f"{multiplier:g}")
-    return "_".join(words)
+    return record.piece_name(name if multiplier == 1 else f"{name} {multiplier:g}")
 
 
 def best_step_size(config: Config, problem: base.Problem, run_dir: Path, name: str) -> float:
@@ -395,7 +387,7 @@ def build(
 
 def train(
     config: Config, problem: base.Problem, program: Callable[[], Program], folder: Path, number: int
-) -> dict[str, np.ndarray]:
+) -> record.Arrays:
     """Train one seed; return its losses, the bits sent, and the translations by x and by one worker as tokens."""
     folder = folder.with_name(f"{folder.name}_{number}")
     run_program = program()
@@ -530,7 +522,7 @@ def add_samples(answer: Answer, config: Config, run_dir: Path) -> TranslationAns
     return TranslationAnswer(**vars(answer), samples=samples(config, run_dir), score=bleu.signature())
 
 
-judged = experiment(QUESTION, measure, table=table, claims=claims, plot=plot, remarks=show_samples, extend=add_samples)
+judged = experiment(QUESTION, measure, claims, plot, table, remarks=show_samples, extend=add_samples)
 
 
 def main(config: Config, *, size: str, run_dir: Path) -> TranslationAnswer:

@@ -28,11 +28,11 @@ from matplotlib.figure import Figure
 from elastic_jax import bands, base, data, figures
 from elastic_jax._reports.console import report
 from experiments.parts import jobs, panels, published, ratios, record, sweeps, tables
-from experiments.parts.experiment import Result, Results, experiment
+from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.judging import PAPER, Claim, above, below, claim
 from experiments.parts.training_in_time import Path, Softmax
 
-QUESTION = (__doc__ or "").splitlines()[0]
+QUESTION = question_of(__doc__)
 ANSWER = "Yes: the loss falls smoothly where it jumps up and down with a fixed step size."
 CAPTION = (
     "The step size is fixed, or variable: smaller for staler gradients. “Fresh” has no staleness. f is the training "
@@ -151,7 +151,7 @@ def build(config: Config, oracle: base.Oracle, way: str, step_size: float) -> ba
     return config.server(variant, oracle, seconds=1 / config.rate, num_awaited=1, step_size=step_size, **compensation)
 
 
-def train(config: Config, problem: base.Problem, algorithm: base.Algorithm, multiple: float) -> dict[str, np.ndarray]:
+def train(config: Config, problem: base.Problem, algorithm: base.Algorithm, multiple: float) -> record.Arrays:
     """Train all seeds; return the fields of a `Path`."""
     shards, _ = problem.data
     swept_data = sweeps.with_step_size(problem._replace(data=shards), multiple * config.step_size)
@@ -210,7 +210,7 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
             **{f"rises, {row['way']}": row["rises"] for row in rows},
             "step / α, variable": rows.only(way=VARIABLE)["mean_share"],
         }
-        for step_size, rows in results.by("step_size").items()
+        for step_size, rows in results.groups("step_size")
     ]
     caption = "mean f of the second half over f(x_0); rises of f in between; mean step over α; 95 % bands"
     return [tables.over_seeds(lines, config.num_seeds, caption)]
@@ -219,7 +219,7 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
 def plot(results: Results, config: Config) -> Figure:
     """Draw figure 9 with the published points and one seed of each method, and f against α."""
     figure, (axes,) = figures.panels(1, 2, height=3.0)
-    for (way, rows), color, marker in zip(results.by("way").items(), figures.COLORS, figures.MARKERS, strict=False):
+    for (way, rows), color, marker in zip(results.groups("way"), figures.COLORS, figures.MARKERS, strict=False):
         row = rows.only(multiple=1.0)
         axes[0].plot(row["updates"][0], np.log(row["loss"][0]), color=color, linewidth=0.6, label=way)
         if config.dataset == "cifar10" and way != FRESH:
@@ -232,4 +232,4 @@ def plot(results: Results, config: Config) -> Figure:
     return figure
 
 
-main = experiment(QUESTION, measure, table=table, claims=claims, plot=plot)
+main = experiment(QUESTION, measure, claims, plot, table)

@@ -143,7 +143,7 @@ def curve_name(way: Way, num_workers: int) -> str:
 
 def trainer(
     config: Network, problem: base.Problem, way: Way, step_size: float, epoch_length: int
-) -> Callable[[int], dict[str, np.ndarray]]:
+) -> Callable[[int], record.Arrays]:
     """Return `train(seed) -> {workers, and anchor if there is one: float[E], losses; accuracy: float[], %, at x}`."""
     num_steps = epoch_length * arguments.positive_integer("num_epochs", config.num_epochs)
     losses = {"workers": metrics.loss(1)}
@@ -152,7 +152,7 @@ def trainer(
     sgd = optimizer(config, step_size, epoch_length)
     algorithm = way.with_optimizer(problem.oracle, sgd, num_workers=problem.num_workers)
 
-    def train_seed(number: int) -> dict[str, np.ndarray]:
+    def train_seed(number: int) -> record.Arrays:
         result = runs.of_one(
             algorithm, problem, number, seed=config.seed, num_steps=num_steps, metrics=losses, on_divergence="continue"
         )
@@ -210,7 +210,7 @@ def compared(results: Results) -> Results:
 def claims(results: Results) -> list[Claim]:
     """Judge that the values of each figure are the published ones, and that its outermost curves are in their order."""
     judged = []
-    for (figure, value), rows in compared(results).by("figure", "value").items():
+    for (figure, value), rows in compared(results).groups("figure", "value"):
         name = f"figure {figure}, {value}"
         if figure in ACCURACIES.values():
             text = f"{name}: ours minus published, farthest for {{}}"
@@ -219,7 +219,7 @@ def claims(results: Results) -> list[Claim]:
             continue
 
         # Gossip is judged separately, because a mismatch may come from our choice of graph.
-        for family, family_rows in rows.by("family").items():
+        for family, family_rows in rows.groups("family"):
             text = f"{name}{', our graphs' if family == 'gossip' else ''}: ln(ours / published), farthest for {{}}"
             log_ratios = np.log(family_rows["ours"] / family_rows["published"])
             judged.append(claim(text, log_ratios, near(0, TOLERANCE), family_rows["curve"].tolist(), source=PAPER))

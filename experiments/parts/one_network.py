@@ -64,7 +64,7 @@ def train(
     num_steps: int,
     seed: int,
     number: int,
-) -> dict[str, np.ndarray]:
+) -> record.Arrays:
     """Train seed `number` on its shards; return {metric: float64[m, ...]}, named by leaf for trees, and `PARAMS`.
 
     The program is compiled once per `algorithm` and `measured`, so pass the same objects again.
@@ -78,7 +78,7 @@ def train(
         metrics=measured,
         progress=False,
     )
-    measurements: dict[str, np.ndarray] = {}
+    measurements: record.Arrays = {}
     for name, (_, values) in result.history.items():
         leaves = values.items() if isinstance(values, dict) else [(name, values)]
         measurements |= {leaf: np.asarray(value, np.float64) for leaf, value in leaves}
@@ -95,13 +95,13 @@ def train_on_splits(
     *,
     num_steps: int,
     seed: int,
-) -> dict[float, dict[str, np.ndarray]]:
+) -> dict[float, record.Arrays]:
     """Train and evaluate all seeds on all splits: {α: {metric: float64[S, ...]}}, including the metrics of `judged`.
 
     `measured` must include `views`, which are not returned. Each seed is stored as NAME_α_NUMBER in the run folder.
     """
 
-    def train_seed(seed_shards: splits.Splits, number: int) -> dict[str, np.ndarray]:
+    def train_seed(seed_shards: splits.Splits, number: int) -> record.Arrays:
         measurements = train(
             network, algorithm, seed_shards[number], measured, num_steps=num_steps, seed=seed, number=number
         )
@@ -149,7 +149,7 @@ def _as_vector(params: base.Params) -> Array:
     return ravel_pytree(params)[0]
 
 
-def judged(network: Network, found: Mapping[str, np.ndarray]) -> dict[str, np.ndarray]:
+def judged(network: Network, found: record.Arrays) -> record.Arrays:
     """Return {train_loss, test_loss, test_accuracy: float[]} at x; of_workers: float[k], accuracies at the last views.
 
     The training loss is that of all examples, with equal weights. All runs share the compiled program.

@@ -18,7 +18,7 @@ from elastic_jax import base, compressors, data, metrics, run, stacked
 from elastic_jax.algorithms import local_sgd, outer_optimizer_sgd
 from elastic_jax.problems import cnn
 from elastic_jax.run._tunable import Tunable
-from experiments.parts import jobs, one_network
+from experiments.parts import jobs, one_network, record
 from experiments.parts.images import Images
 
 SYNCHRONOUS = "synchronous"
@@ -76,7 +76,7 @@ class Setting(NamedTuple):
     @property
     def name(self) -> str:
         """Name in files."""
-        return "_".join(f"{self.title} {self.period}".replace(",", "").split())
+        return record.piece_name(f"{self.title} {self.period}")
 
 
 @dataclass(frozen=True)

@@ -46,7 +46,7 @@ def open_folder(run_dir: Path, config: Config, *, size: str) -> Config:
 
     Returns:
         The configuration to run with: `config`, except that a folder with a value `FORMERLY`, or with an earlier set-up
-        of its size, keeps it, with a warning. Earlier set-ups are those of `set_ups`, and `config.replaced()`.
+        of its size, keeps it, with a warning. Earlier set-ups are those of `set_ups`.
     """
     files.check_local("run_dir", run_dir)
     config, _ = _reconcile(run_dir, config, size)  # before anything is written to what may be a foreign folder
@@ -84,6 +84,11 @@ def _invalidate_seed_dependent_pieces(run_dir: Path) -> None:
         f"{run_dir} gets more seeds. Single seeds and searches are kept, so an added seed may be one on which a step "
         "size was chosen. Other pieces are computed again, with a + after their names."
     )
+
+
+def piece_name(title: str) -> str:
+    """Return a name for files: the words of a title, without commas, joined by underscores."""
+    return "_".join(title.replace(",", "").split())
 
 
 def current_name(run_dir: Path, name: str) -> str:

@@ -3,6 +3,7 @@
     python -m experiments.parts.set_ups NAME SIZE       stores the current set-up; run it before you change one
 
 `set_ups.jsonl` has a line for each earlier set-up: the experiment's module, and the content of its config.json.
+Some scripts have a further one, as `EARLIER_SMALL` or `Config.replaced()`.
 """
 
 import json
@@ -94,9 +95,13 @@ def restored(like: Any, stored: Any) -> Any:
 
 def _earlier_set_ups(config: Any, size: str) -> Iterator[Any]:
     """Yield what the same request meant in earlier versions: each of their set-ups, with the changes of `--set`."""
+    name = type(config).__module__
+    script: Any = sys.modules.get(name)
     for module, stored in map(json.loads, FILE.read_text(encoding="utf-8").splitlines()):
-        if module == type(config).__module__ and stored["size"] == size:
-            yield settings.carried_over(config, sys.modules[module].SIZES[size], restored(config, stored))
+        if module == name and stored["size"] == size:
+            yield settings.carried_over(config, script.SIZES[size], restored(config, stored))
+    if hasattr(script, "EARLIER_SMALL"):
+        yield settings.carried_over(config, script.SIZES["small"], script.EARLIER_SMALL)
     if hasattr(config, "replaced") and (replaced := config.replaced()):
         yield replaced
 

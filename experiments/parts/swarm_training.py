@@ -115,7 +115,7 @@ class Comparison:
         """Return the best step size, and for each seed the test accuracy of x (%) and the models sent per gradient."""
         integer("num_validation", self.num_validation, low=1)
         report(name)
-        name = "_".join(name.replace(",", "").split())
+        name = record.piece_name(name)
         shards = {"num_workers": self.num_workers, "seed": self.seed, "split": "dirichlet", "alpha": self.alpha}
         problem, tuning = (
             build_problem(self.network, num_held_out, **shards) for num_held_out in (0, self.num_validation)
@@ -126,7 +126,7 @@ class Comparison:
         best_step_size = cache(lambda: sweeps.best(search(self, tuning, build_program, run_dir, name)))
         program = cache(lambda: build_program(problem, highest=best_step_size()))
 
-        def train_seed(number: int) -> dict[str, np.ndarray]:
+        def train_seed(number: int) -> record.Arrays:
             run = train(problem, program(), seed=self.seed, number=number)
             copies = run["bits"][-1] / bits_of_copy(problem) / program().num_rounds
             return {"accuracy": 100 * run["accuracies"][1, 0], "copies": copies}
@@ -232,7 +232,7 @@ def places(moment: metrics.Moment) -> Array:
     return jnp.stack([ravel_pytree(place)[0] for place in (moment.params, stacked.first(moment.info.views))])
 
 
-def train(problem: base.Problem, program: Program, *, seed: int, number: int) -> dict[str, np.ndarray]:
+def train(problem: base.Problem, program: Program, *, seed: int, number: int) -> record.Arrays:
     """Train seed `number`, which has its own starting point, random numbers and samples.
 
     Wrongly decoded messages are counted without a warning. Runs that diverge continue to the end.
@@ -273,7 +273,7 @@ def bits_of_copy(problem: base.Problem) -> int:
     return 8 * stacked.num_bytes(arrangements.param_shapes(problem))
 
 
-def ends(values: np.ndarray, names: Iterable[str] = ACCURACIES) -> dict[str, np.ndarray]:
+def ends(values: np.ndarray, names: Iterable[str] = ACCURACIES) -> record.Arrays:
     """Return measurements [S, 2, 2] at `TIMES` and `PLACES` under their names, [S] each."""
     return dict(zip(names, values.reshape(len(values), -1).T, strict=True))
 

@@ -96,7 +96,7 @@ def search(cost: Callable[[float], float], start: float) -> dict[float, float]:
 def kept_search(run_dir: Path, name: str, cost: Callable[[float], float], start: float) -> dict[float, float]:
     """Run `search`, or read its result from the run folder; each trial is a piece, too."""
 
-    def run_search() -> dict[str, np.ndarray]:
+    def run_search() -> record.Arrays:
         costs = search(partial(kept_trial, run_dir, name, cost), start)
         return {"step_sizes": np.array(list(costs)), "losses": np.array(list(costs.values()))}
 
