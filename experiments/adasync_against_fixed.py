@@ -23,7 +23,6 @@ from typing import Any
 import jax
 import numpy as np
 from jax import Array
-from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from elastic_jax import algorithms, bands, base, clocks, figures
@@ -295,21 +294,17 @@ def plot(results: Results, config: Config) -> Figure:
     groups = results.by("clock", "waiting")
     figure, axes = figures.panels(len(groups), 2, height=1.8 * len(groups) + 0.6, sharex="col")
     for (left, right), ((clock, waiting), rows) in zip(axes, groups.items(), strict=True):
-        draw(left, rows)
+        looks = [*figures.CURVES[: len(config.fixed)], {"color": "black", "marker": "o"}]  # the last is AdaSync
+        for row, look in zip(rows, looks, strict=True):
+            band = bands.of_accuracy(100 * row["accuracy"][:, 1:])
+            figures.draw(left, row["seconds"][0, 1:], band, label=label(row), **look)
         left.set(title=f"{WAITING[waiting]}, {TITLES[clock]}", xlabel="simulated seconds", ylabel="test accuracy (%)")
         names = map(label, rows.rows[:-1])
-        colors = [look["color"] for look in figures.CURVES[: len(config.fixed)]]
+        colors = [look["color"] for look in looks[:-1]]
         text = "mean accuracy, AdaSync minus fixed K (points)"
         panels.differences(right, gains(rows, config.fixed, config), names, text, color=colors)
     figures.legend(figure, axes, columns=len(config.fixed) + 2)
     return figure
-
-
-def draw(axis: Axes, own: Results) -> None:
-    """Draw the accuracies of all K, and that of AdaSync in black."""
-    for row, look in zip(own, [*figures.CURVES[: len(own) - 1], {"color": "black", "marker": "o"}], strict=True):
-        band = bands.of_accuracy(100 * row["accuracy"][:, 1:])
-        figures.draw(axis, row["seconds"][0, 1:], band, label=label(row), **look)
 
 
 main = experiment(QUESTION, measure, claims, plot, table)

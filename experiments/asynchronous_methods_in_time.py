@@ -211,13 +211,9 @@ def time_of(row: Result, config: Config) -> Band:
     return bands.of_time(partial(seconds_to_goal, config=config), row["loss"])
 
 
-def ratio_of(one: Result, other: Result, config: Config, level: float) -> Band:
-    """Return the ratio of two times to the goal."""
-
-    def statistic(means: np.ndarray) -> float:
-        return seconds_to_goal(means[0], config) / seconds_to_goal(means[1], config)
-
-    return bands.of_time(statistic, np.stack([one["loss"], other["loss"]], axis=1), level)
+def time_ratio(means: np.ndarray, config: Config) -> float:
+    """Return the ratio of the times that two mean curves [2, m] take to the goal."""
+    return seconds_to_goal(means[0], config) / seconds_to_goal(means[1], config)
 
 
 def claims(results: Results, config: Config) -> list[Claim]:
@@ -230,7 +226,8 @@ def claims(results: Results, config: Config) -> list[Claim]:
         judged.append(claim(text, times[fastest], below(config.horizon)))
         compared = rows.where(method=COMPARED)
         for row in compared:
-            ratio = ratio_of(row, rows.only(method=PLAIN), config, bands.simultaneous(len(compared)))
+            losses = Results([row, rows.only(method=PLAIN)])["loss"]
+            ratio = bands.of_time(partial(time_ratio, config=config), losses, bands.simultaneous(len(compared)))
             text = f"{clock}: seconds of {row['method']} / {PLAIN}"
             judged.append(claim(text, ratio, at_most(1 + NEAR, "middle")))
     return judged

@@ -252,7 +252,7 @@ COMPARISONS = (
 
 def compared(results: Results) -> list[Comparison]:
     """Return the comparisons whose settings were trained."""
-    names = {row["name"] for row in results}
+    names = set(results["name"])
     return [comparison for comparison in COMPARISONS if {comparison.first, comparison.second} <= names]
 
 
@@ -297,7 +297,7 @@ def plot(results: Results, _: Config) -> Figure:
     plain = results.where(by_speed=False, is_constant=False, rate_factor=1.0)
     panels.lines(left, plain, "outer_step", "loss", by="method")
     left.set(xlabel="outer step size ε", ylabel="held-out loss", xscale="log")
-    figures.plain_ticks(left, sorted({row["outer_step"] for row in plain}))
+    figures.plain_ticks(left, list(plain.by("outer_step")))
     left.legend()
 
     comparisons = compared(results)

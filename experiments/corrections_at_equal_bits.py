@@ -275,9 +275,8 @@ def plot(results: Results, config: Config) -> Figure:
                 ratios.of_means(rows["gap"]),
                 rows["method"],
                 shift=0.2 * (index - 1),
-                color=figures.COLORS[index],
-                marker=figures.MARKERS[index],
                 label=title,
+                **panels.LOOKS[index],
             )
         axis.set(xscale="log", xlabel="f(x) − f*", title=f"Dirichlet {alpha:g}")
     figures.legend(figure, axes, columns=len(BUDGETS))

@@ -337,13 +337,14 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
 
 def plot(results: Results, config: Config) -> Figure:
     """Draw the limits of stability, and gaps over time for the slowest worker: a panel for each contrast."""
-    figure, axes = figures.panels(1, 1 + len(config.contrasts), height=3.2)
+    figure, [[left, *others]] = figures.panels(1, 1 + len(config.contrasts), height=3.2)
     for index, rows in enumerate(results.where(what=STABLE).by("method").values()):
-        axes[0, 0].plot(rows["slowdown"], rows["step_size"], color=figures.COLORS[index], marker=figures.MARKERS[index])
-    panels.logarithmic(axes[0, 0], config.slowdowns, xlabel="slowdown (factor)", ylabel="largest stable step size")
-    axes[0, 0].set_title("quadratics")
+        left.plot(rows["slowdown"], rows["step_size"], **panels.LOOKS[index])
+    panels.logarithmic(
+        left, config.slowdowns, xlabel="slowdown (factor)", ylabel="largest stable step size", title="quadratics"
+    )
 
-    for axis, contrast in zip(axes[0, 1:], config.contrasts, strict=True):
+    for axis, contrast in zip(others, config.contrasts, strict=True):
         rows = results.where(what=CURVE, slowdown=config.trained[-1], contrast=contrast)
         for index, row in enumerate(rows):
             figures.draw(
@@ -356,7 +357,7 @@ def plot(results: Results, config: Config) -> Figure:
         title = f"digits, contrast {contrast:g}, {config.trained[-1]:g} times slower"
         axis.set(yscale="log", xlabel="gradients of the slow worker", ylabel="f(x) − f*", title=title)
         figures.plain_decades(axis)
-    figures.legend(figure, axes, columns=5)
+    figures.legend(figure, others, columns=5)
     return figure
 
 

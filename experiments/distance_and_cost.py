@@ -148,9 +148,7 @@ def measure(config: Config, run_dir: Path) -> Results:
         ]
 
     settings = [(family, strength) for family in config.families for strength in FAMILIES[family][1]]
-    return Results(
-        [row for rows in jobs.each(measure_setting, config.models, config.optimizers, settings) for row in rows]
-    )
+    return Results(jobs.concatenate(measure_setting, config.models, config.optimizers, settings))
 
 
 def train(config: Config, problems: list[Problem], optimizer: str, family: str, strength: float) -> record.Arrays:
@@ -217,15 +215,11 @@ def claims(results: Results, _: Config) -> list[Claim]:
     """Judge for each optimiser whether α²B² and C rank the settings, and whether C estimates the excess."""
     judged = []
     for optimizer, rows in finite(results).groups("optimiser"):
-        values = {f"rank correlation of {name} with the excess": correlation(rows, name) for name in PREDICTORS}
-        limits = dict.fromkeys(values, LEAST_CORRELATION)
-        text = f"share of harmful settings in which C is within a factor of {FACTOR:g}"
-        values[text] = share_within_factor(rows)
-        limits[text] = LEAST_SHARE
-        for text, value in values.items():
-            judged.append(
-                Claim.exact(f"{optimizer}: {text}", f">= {limits[text]:g}", value, holds=value >= limits[text])
-            )
+        for name in PREDICTORS:
+            text = f"{optimizer}: rank correlation of {name} with the excess"
+            judged.append(Claim.compare(text, correlation(rows, name), ">=", LEAST_CORRELATION))
+        text = f"{optimizer}: share of harmful settings in which C is within a factor of {FACTOR:g}"
+        judged.append(Claim.compare(text, share_within_factor(rows), ">=", LEAST_SHARE))
     return judged
 
 
@@ -263,8 +257,7 @@ def plot(results: Results, _: Config) -> Figure:
             axis.scatter(some[name].mean(axis=0), some["excess"].mean(axis=0), 9, label=family, linewidths=0, **look)
         axis.set(xlabel=label, xscale="log")
         axis.set_yscale("symlog", linthresh=1e-3)
-    low, high = axes[1].get_xlim()
-    estimates = np.geomspace(low, high)
+    estimates = np.geomspace(*axes[1].get_xlim())
     axes[1].fill_between(estimates, estimates / FACTOR, estimates * FACTOR, color="0.9", zorder=0)
     axes[0].set_ylabel("loss minus the twin's")
     figures.legend(figure, axes, columns=4)

@@ -18,7 +18,7 @@ import jax
 import numpy as np
 from matplotlib.figure import Figure
 
-from elastic_jax import bands, compressors, figures, stacked
+from elastic_jax import compressors, figures, stacked
 from elastic_jax._core import arguments, platforms
 from elastic_jax.algorithms import ef21_sgd, synchronous_sgd
 from elastic_jax.base import PyTree, Shards
@@ -121,7 +121,7 @@ def claims(results: Results, config: Config) -> list[Claim]:
     """Judge that only EF21 reaches the goal, and that the published run could be one of ours."""
     judged = []
     for row, (start, choose, rule) in zip(results, (("worst", max, below), ("best", min, above)), strict=True):
-        least = bands.Band(*np.full(3, choose(row["grad_norm_sq"].min(axis=1))))
+        least = float(choose(row["grad_norm_sq"].min(axis=1)))
         judged.append(claim(f"{row['method']}: least ‖∇f‖² from the {start} start", least, rule(GOAL), source=PAPER))
     for name, theirs, ours in compared(results, config):
         if np.isfinite(theirs):

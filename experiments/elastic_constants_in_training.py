@@ -266,9 +266,10 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
 
 def plot(results: Results, _: Config) -> Figure:
     """Draw for each relaxation how close B comes to its bound, how it grows, and the final loss."""
-    synchronous, *relaxed = results
-    names = [row["relaxation"] for row in relaxed]
-    closest = np.array([np.sqrt(row["ratio_sq"].mean(axis=0).max()) for row in relaxed])
+    synchronous = results.rows[0]
+    relaxed = results.without(relaxation=SYNCHRONOUS)
+    names = relaxed["relaxation"]
+    closest = np.sqrt(relaxed["ratio_sq"].mean(axis=0).max(axis=1))
     growths = bands.Band(*np.transpose([bands.of_positive(growth, quarters(row)) for row in relaxed]))
     losses = bands.of_mean(np.stack([curves.last_quarter(row["loss"]) for row in relaxed], axis=1))
     columns = {  # label: (estimates, the dashed line, its meaning)

@@ -300,10 +300,9 @@ def claims(results: Results, config: Config) -> list[Claim]:
     """Judge that each scheduler is as accurate as the control, and faster at the ρ that is closest to 1."""
     schedulers, names, gains = elastic(results)
     rho = min(config.ratios, key=lambda ratio: abs(np.log(ratio)))
-    level = bands.simultaneous(len(schedulers))
     time = f"time_{rho:g}"
     text = "{}: test accuracy minus that of the control"
-    judged = claim_each(text, bands.of_mean(gains, level), between(-POINT, POINT), names, source=PAPER)
+    judged = claim_each(text, gains, between(-POINT, POINT), names, source=PAPER)
     for kind, source in ((PLAIN, PAPER), (CROSSED, OURS)):
         text = f"{{}}: time of an iteration at ρ = {rho:g} / that of {kind}"
         judged += claim_each(
@@ -341,16 +340,15 @@ def plot(results: Results, config: Config) -> Figure:
     figure, [[left, right]] = figures.panels(1, 2, height=1.5 + 0.2 * len(settings(config)), sharey=True)
     schedulers, names, gains = elastic(results)
     panels.differences(right, gains, names, "test accuracy minus synchronous SGD's (points)")
-    for rho, color, marker in zip(config.ratios, figures.COLORS, figures.MARKERS, strict=False):
+    for rho, look in zip(config.ratios, panels.LOOKS, strict=False):
         plain, crossed = (results.only(kind=kind)[f"time_{rho:g}"] for kind in (PLAIN, CROSSED))
         times = np.column_stack([schedulers[f"time_{rho:g}"], np.full(len(gains), crossed)])
         panels.bars(
             left,
             bands.of_mean(100 * (1 - times / plain)),
             [*names, CROSSED],
-            color=color,
-            marker=marker,
             label=f"link time / compute time ρ = {rho:g}",
+            **look,
         )
     left.set_xlabel("simulated time saved over synchronous SGD (%)")
     figures.legend(figure, [left, right], columns=4)

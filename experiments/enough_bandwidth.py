@@ -173,7 +173,7 @@ def claims(results: Results, _: Config) -> list[Claim]:
     for (paper, method), rows in results.groups("paper", "method"):
         farthest = int(np.abs(cells_apart(rows)).max())
         text = f"{paper}: {method}, {len(rows)} values, tried bandwidths between ours and the published one"
-        judged.append(Claim.exact(text, "<= 1", farthest, holds=farthest <= 1, source=PAPER))
+        judged.append(Claim.compare(text, farthest, "<=", 1, source=PAPER))
     return judged
 
 
@@ -202,8 +202,8 @@ def plot(results: Results, _: Config) -> Figure:
             axis.plot(rows["compute_share"], rows["published"], "o", color=color, fillstyle="none")
         axis.set(yscale="log", title=f"{model} parameters" if model == "10B" else model)
         figures.plain_decades(axis)
-        axis.set(xlabel="fraction of the time spent computing")
-    axes[0, 0].set(ylabel="bandwidth needed (Gbit/s)")
+        axis.set_xlabel("fraction of the time spent computing")
+    axes[0, 0].set_ylabel("bandwidth needed (Gbit/s)")
     axes[0, 0].plot([], [], "o", color=figures.GREY, fillstyle="none", label="published")
     figures.legend(figure, axes, columns=3)
     return figure

@@ -16,7 +16,7 @@ ends after 1350 seconds. Figure 10 is reproduced by updates, because the paper's
 in its caption.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import cache, partial
 from pathlib import Path as Folder
@@ -24,14 +24,12 @@ from pathlib import Path as Folder
 import jax
 import jax.numpy as jnp
 import numpy as np
-from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from scipy import optimize
 
 from elastic_jax import bands, base, clocks, data, dry_run, figures
 from elastic_jax._core import platforms
 from elastic_jax._reports.console import report
-from elastic_jax.bands import Band
 from experiments.parts import curves, jobs, panels, published, ratios, record, tables, training_in_time
 from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.judging import OURS, PAPER, Claim, above, claim, near
@@ -45,7 +43,8 @@ K_ASYNC = "K-async"
 K_BATCH = "K-batch-async"
 ASYNC = "async"
 WAYS = (SYNC, K_ASYNC, K_BATCH, ASYNC)
-COLORS = dict(zip(WAYS, (figures.COLORS[0], figures.COLORS[3], figures.COLORS[2], figures.COLORS[1]), strict=True))
+COLORS = dict(zip((SYNC, ASYNC, K_BATCH, K_ASYNC), figures.COLORS, strict=False))
+UNITS = {8: "seconds", 10: "updates"}
 ENDS = {8: 1350.0, 10: 105.0}
 """Ends of the axes of the paper's figures: seconds and updates."""
 PUBLISHED = {8: (SYNC, K_BATCH, ASYNC), 10: (K_ASYNC, K_BATCH)}
@@ -194,6 +193,7 @@ def at(results: Results, ways: tuple[str, ...], name: str, times: np.ndarray) ->
 
 def claims(results: Results, config: Config) -> list[Claim]:
     """Judge that waiting for less is better early and worse late, and that K-batch-async is a faster K-async."""
+    times = grid(results)
     early = np.array([config.early])
     late = late_times(results, config)
     judged = []
@@ -215,39 +215,30 @@ def claims(results: Results, config: Config) -> list[Claim]:
     judged += [time_claim(results, config, *pair) for pair in ((SYNC, ASYNC), (K_BATCH, ASYNC))]
     for pair in config.settled:
         text = f"seconds until the loss of {pair[1]} stays below that of {pair[0]}"
-        judged.append(claim(text, overtaken(results, pair), above(config.early)).unless_ended(config.early > late[-1]))
+        excess = at(results, pair, "excess", times).swapaxes(0, 1)
+        overtaken = bands.of_time(partial(training_in_time.overtaking, times=times), excess)
+        judged.append(claim(text, overtaken, above(config.early)).unless_ended(config.early > late[-1]))
     if config.dataset == "mnist":
-        judged += [published_claim(results, number, way) for number, ways in PUBLISHED.items() for way in ways]
+        for number, ways in PUBLISHED.items():
+            for way in ways:
+                row = results.only(way=way)
+                text = f"figure {number}, {way}: ln f, ours minus published"
+                theirs = published.curve(number, way)
+                judged.append(published.claim_curves(text, row[UNITS[number]], np.log(row["loss"]), theirs))
     return [*judged, same_claim(results), time_claim(results, config, K_ASYNC, K_BATCH)]
-
-
-def published_claim(results: Results, number: int, way: str) -> Claim:
-    """Judge the paper's curve by seconds, figure 8, or by updates, figure 10."""
-    row = results.only(way=way)
-    text = f"figure {number}, {way}: ln f, ours minus published"
-    positions = row["seconds" if number == 8 else "updates"]
-    return published.claim_curves(text, positions, np.log(row["loss"]), published.curve(number, way))
 
 
 def time_claim(results: Results, config: Config, slower: str, faster: str) -> Claim:
     """Judge that early updates of both make equal progress, so that only the time per update matters."""
     times = grid(results)
     goals = np.array(config.goals) - results["minimum"][0]
-    statistic: Callable[[np.ndarray], float] = partial(training_in_time.reaching, times=times, goals=goals)
-    excess = at(results, (slower, faster), "excess", times)
-    band = bands.of_time(statistic, np.moveaxis(excess, 0, 1))
+    excess = at(results, (slower, faster), "excess", times).swapaxes(0, 1)
+    band = bands.of_time(partial(training_in_time.reaching, times=times, goals=goals), excess)
     has_ended = np.isinf(band.middle) and np.isfinite(excess).all()  # short of a goal, not diverged
     expected = expected_seconds(config, slower) / expected_seconds(config, faster)
     text = f"seconds to losses of {config.goals[0]:g} to {config.goals[-1]:g}: {slower} / {faster}"
     source = PAPER if (slower, faster) == (K_ASYNC, K_BATCH) else OURS
     return claim(text, band, near(expected, TOLERANCE * expected), source=source).unless_ended(has_ended)
-
-
-def overtaken(results: Results, pair: tuple[str, str]) -> Band:
-    """Return the time after which the second stays ahead of the first."""
-    times = grid(results)
-    statistic: Callable[[np.ndarray], float] = partial(training_in_time.overtaking, times=times)
-    return bands.of_time(statistic, np.moveaxis(at(results, pair, "excess", times), 0, 1))
 
 
 def same_claim(results: Results) -> Claim:
@@ -299,23 +290,18 @@ def plot(results: Results, config: Config) -> Figure:
             figures.draw(axis, times, band, label=way, color=COLORS[way])
         panels.logarithmic(axis, xlabel="simulated seconds", ylabel=label, title="the whole run")
     for axis, (number, ways) in zip(axes[1], PUBLISHED.items(), strict=True):
+        positions = np.linspace(0, ENDS[number], 200)
         for way in ways:
-            draw_log(axis, results.only(way=way), config, number)
-        axis.set(title=f"figure {number}", xlim=(0, ENDS[number]))
-    axes[1, 0].set(xlabel="simulated seconds", ylabel="ln f")
-    axes[1, 1].set(xlabel="updates", ylabel="ln f")
+            row = results.only(way=way)
+            logs = curves.at(row[UNITS[number]], np.log(row["loss"]), positions)
+            figures.draw(axis, positions, bands.of_mean(logs), label=way, color=COLORS[way])
+            if config.dataset == "mnist":
+                published.draw(axis, published.curve(number, way), color=COLORS[way])
+        axis.set(title=f"figure {number}", xlim=(0, ENDS[number]), ylabel="ln f")
+    axes[1, 0].set_xlabel("simulated seconds")
+    axes[1, 1].set_xlabel("updates")
     figures.legend(figure, axes, columns=5)
     return figure
-
-
-def draw_log(axis: Axes, row: Result, config: Config, number: int) -> None:
-    """Draw the logarithm of f on the axes of one of the paper's figures."""
-    way = row["way"]
-    positions = np.linspace(0, ENDS[number], 200)
-    logs = curves.at(row["seconds" if number == 8 else "updates"], np.log(row["loss"]), positions)
-    figures.draw(axis, positions, bands.of_mean(logs), label=way, color=COLORS[way])
-    if config.dataset == "mnist":
-        published.draw(axis, published.curve(number, way), color=COLORS[way])
 
 
 main = experiment(QUESTION, measure, claims, plot, table)

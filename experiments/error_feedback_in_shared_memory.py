@@ -384,9 +384,11 @@ def claims(results: Results, config: Config) -> list[Claim]:
 
 def names(results: Results) -> list[str]:
     """Return the name of each pair of settings."""
-    return [
-        f"{_fraction_label(fraction)}, {_delay_label(delay)}" for fraction, delay in results.by("fraction", "delay")
-    ]
+    labels = []
+    for fraction, delay in results.by("fraction", "delay"):
+        sent = "everything" if fraction == 1 else f"top {100 * fraction:g} %"
+        labels.append(f"{sent}, {delay}" if isinstance(delay, str) else f"{sent}, τ = {delay}")
+    return labels
 
 
 def table(results: Results, _: Config) -> list[tables.Titled]:
@@ -437,14 +439,6 @@ def draw_map(axis: Axes, own: Results, values: np.ndarray, title: str) -> None:
     axis.set_yticks(range(len(rows)), [f"{100 * fraction:g}" for fraction in rows])
     axis.set(title=f"regression: {title}", xlabel="delay τ (writes)", ylabel="top k (%)")
     axis.grid(visible=False)
-
-
-def _delay_label(delay: int | str) -> str:
-    return delay if isinstance(delay, str) else f"τ = {delay}"
-
-
-def _fraction_label(fraction: float) -> str:
-    return "everything" if fraction == 1 else f"top {100 * fraction:g} %"
 
 
 main = experiment(QUESTION, measure, claims, plot, table)

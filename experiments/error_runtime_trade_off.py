@@ -15,7 +15,7 @@ of Cooperative SGD, arXiv 1808.07576 (read), and is judged by their values (`coo
 from __future__ import annotations
 
 import itertools
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial
 from itertools import pairwise
@@ -36,6 +36,7 @@ from experiments.parts import (
     record,
     runs,
     tables,
+    training_in_time,
     workers_and_mean,
 )
 from experiments.parts.cooperative_figures import AS_PUBLISHED, VGG, Network
@@ -275,11 +276,11 @@ def crossings(results: Results, config: Config) -> Results:
             pairs.append((periods.rows[0], periods.rows[-1]))
         for place in PLACES:
             for shorter, longer in pairs:
-                pair = (longer, shorter)
-                statistic = partial(crossing_of_means, times=[row["seconds"][0] for row in pair])
+                pair = Results([longer, shorter])
+                statistic = partial(training_in_time.overtaking, times=pair["seconds"][0])
                 expected = np.nan
                 if problem == "quadratic":
-                    expected = statistic(np.stack([row[f"expected_{place}"][0] for row in pair]))
+                    expected = statistic(pair[f"expected_{place}"][0])
                 rows.append(
                     {
                         "": f"{family}, τ = {longer['period']} and {shorter['period']}",
@@ -287,17 +288,11 @@ def crossings(results: Results, config: Config) -> Results:
                         "loss": PLACES[place],
                         "family": family,
                         "ρ": rho,
-                        "seconds": bands.of_time(statistic, np.stack([row[place] for row in pair], axis=1), level),
+                        "seconds": bands.of_time(statistic, pair[place], level),
                         "expected": expected,
                     }
                 )
     return Results(rows)
-
-
-def crossing_of_means(means: np.ndarray, *, times: Sequence[np.ndarray]) -> float:
-    """Return when the second of two curves, [2, m], has overtaken the first."""
-    longer, shorter = map(np.stack, zip(times, means, strict=True))
-    return averaging_time.crossing(longer, shorter)
 
 
 band_of_time = bands.of_time
@@ -346,9 +341,9 @@ def network_claims(own: Results) -> list[Claim]:
     ]
 
 
-def gain(means: np.ndarray, *, times: Sequence[np.ndarray]) -> float:
+def gain(means: np.ndarray, *, times: np.ndarray) -> float:
     """Return the time of the first curve, [p, m], to its half-way loss, divided by the shortest time of the others."""
-    first, *others = map(np.stack, zip(times, means, strict=True))
+    first, *others = np.stack([times, means], axis=1)
     goal = first[1, first.shape[1] // 2]
     shortest_time = min(averaging_time.time_to(other, goal) for other in others)
     return averaging_time.time_to(first, goal) / shortest_time
@@ -369,12 +364,7 @@ def in_words(row: Result) -> str:
     """Format the time after which the shorter period stays ahead, with the expected time in parentheses."""
     time = float(row["seconds"].middle)
     expected = row["expected"]
-    if time == np.inf:
-        measured = "never"
-    elif time == 0:
-        measured = "always"
-    else:
-        measured = bands.as_text(row["seconds"])
+    measured = {np.inf: "never", 0: "always"}.get(time, bands.as_text(row["seconds"]))
     if np.isnan(expected):
         return measured
     return f"{measured} ({'never' if expected == np.inf else f'{expected:.3g}'})"

@@ -208,7 +208,7 @@ def claims(results: Results, config: Config) -> list[Claim]:
         return Claim.exact(text, f">= {-POINT:g}, in one seed", gain, holds=gain >= -POINT)
 
     least = baselines.least_accuracy(config.published_accuracy)
-    judged = [Claim.exact(f"{DDP}: accuracy of x (%)", f">= {least:g}", accuracy[DDP], holds=accuracy[DDP] >= least)]
+    judged = [Claim.compare(f"{DDP}: accuracy of x (%)", accuracy[DDP], ">=", least)]
     for row in results:
         count = row["violated checks"]
         judged.append(Claim.exact(f"{row['method']}: violated checks", "0", count, holds=not count))

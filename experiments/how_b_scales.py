@@ -48,6 +48,7 @@ CAPTION = (
 
 PROBLEMS = ("equal gradients", "noise", "logistic")
 AXES = {"τ": "delay τ (steps)", "1 − γ": "share that the compressor keeps, 1 − γ"}
+SWEEPS = {sweep.name: sweep for sweep in scaling_laws.sweeps()}
 STEP_SIZE_SWEEPS = ("messages", "shared_memory", "memory")
 """Sweeps that also run with several step sizes. The figure shows only these; the table shows all sweeps."""
 STEP_SIZE = "α"
@@ -70,9 +71,7 @@ class Config:
     num_seeds: int = 32
     num_values: int = 4
     """Number of values in each sweep, from the first on."""
-    sweeps: tuple[str, ...] = field(
-        default=(), metadata={CHOICES: lambda: [sweep.name for sweep in scaling_laws.sweeps()]}
-    )
+    sweeps: tuple[str, ...] = field(default=(), metadata={CHOICES: lambda: SWEEPS})
     """The sweeps to run; none means all."""
     step_sizes: tuple[float, ...] = (0.1, 0.05, 0.025, 0.0125)
     """Step sizes of the last panel, run for α T = num_steps · step_size."""
@@ -194,20 +193,18 @@ def chosen(config: Config) -> list[Sweep]:
 
 def claims(results: Results, _: Config) -> list[Claim]:
     """Judge that bounds are kept, that B grows as fast as theory says, and that E‖x - v‖² is quadratic in α."""
-    sweeps = {sweep.name: sweep for sweep in scaling_laws.sweeps()}
     level = bands.simultaneous(sum(row["workers"] for row in results if row.get("declared", 0) > 0))
     judged = []
     for (relaxation, problem), rows in results.without(parameter=STEP_SIZE).groups("relaxation", "problem"):
-        name = f"{sweeps[relaxation].title}, {problem}"
-        bounded = Results([row for row in rows if row["declared"] > 0])
-        if len(bounded):
+        name = f"{SWEEPS[relaxation].title}, {problem}"
+        if bounded := with_bound(rows):
             text = f"{name}: largest B measured / declared"
             source = OURS if relaxation in scaling_laws.OURS else PAPER
             judged.append(claim(text, ratio(bounded, level), at_most(1 + ROUNDING, "low"), source=source))
         expected = {"equal gradients": 1.0, "noise": 0.5}.get(problem)
         band = exponent(rows)
-        if sweeps[relaxation].is_linear and expected is not None and band is not None:
-            text = f"{name}: exponent of B in {sweeps[relaxation].law}"
+        if SWEEPS[relaxation].is_linear and expected is not None and band is not None:
+            text = f"{name}: exponent of B in {SWEEPS[relaxation].law}"
             judged.append(claim(text, band, near_by_share(expected, 0.05)))
     for relaxation, rows in results.where(parameter=STEP_SIZE).groups("relaxation"):
         text = f"{relaxation.replace('_', ' ')}, logistic: exponent of E‖x − v‖² in α"
@@ -215,9 +212,14 @@ def claims(results: Results, _: Config) -> list[Claim]:
     return judged
 
 
+def with_bound(results: Results) -> Results:
+    """Select the results whose declared B is positive."""
+    return Results([row for row in results if row["declared"] > 0])
+
+
 def ratio(own: Results, level: float = bands.LEVEL) -> Band:
     """Return measured / declared B, [m]."""
-    return Band(*(end / own["declared"] for end in bands.of_root_mean(own["B_over_M_sq"], level)))
+    return Band(*np.divide(bands.of_root_mean(own["B_over_M_sq"], level), own["declared"]))
 
 
 def exponent(own: Results) -> Band | None:
@@ -233,20 +235,14 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
     """Show a line for each sweep."""
     lines = []
     for sweep in chosen(config):
-        by_problem = results.where(relaxation=sweep.name, parameter=sweep.symbol).by("problem")
-        bounded = {name: Results([row for row in rows if row["declared"] > 0]) for name, rows in by_problem.items()}
-        lines.append(
-            {
-                "": sweep.title,
-                "B declared": sweep.law,
-                "in": sweep.symbol,
-                **{f"exponent, {name}": exponent(rows) for name, rows in by_problem.items()},
-                **{
-                    f"B/declared, {name}": ratio(rows).middle.max() if len(rows) else None
-                    for name, rows in bounded.items()
-                },
-            }
-        )
+        by_problem = results.where(relaxation=sweep.name, parameter=sweep.symbol).groups("problem")
+        line = {"": sweep.title, "B declared": sweep.law, "in": sweep.symbol}
+        exponents = {f"exponent, {name}": exponent(rows) for name, rows in by_problem}
+        largest = {
+            f"B/declared, {name}": ratio(bounded).middle.max() if (bounded := with_bound(rows)) else None
+            for name, rows in by_problem
+        }
+        lines.append(line | exponents | largest)
     caption = "exponent of B in its law (1: the law), on each problem; the largest B measured / declared; 95 % bands"
     return [tables.over_seeds(lines, config.num_seeds, caption)]
 
@@ -270,9 +266,9 @@ def draw_sweep(axis: Axes, sweep: Sweep, results: Results) -> None:
     """Draw B measured and declared on each problem."""
     first = results.where(problem=PROBLEMS[0])
     for index, (problem, rows) in enumerate(results.groups("problem")):
-        if not (rows["declared"] > 0).any():
+        if not with_bound(rows):
             continue
-        style = {"color": figures.COLORS[index], "marker": figures.MARKERS[index], "label": problem}
+        style = panels.LOOKS[index] | {"label": problem}
         figures.draw(axis, rows["value"], bands.of_root_mean(rows["B_over_M_sq"]), **style)
         is_same = np.allclose(rows["declared"], first["declared"])
         if index == 0 or not is_same:
@@ -285,15 +281,9 @@ def draw_sweep(axis: Axes, sweep: Sweep, results: Results) -> None:
 
 def draw_step_sizes(axis: Axes, results: Results) -> None:
     """Draw E‖x - v‖² against α on the logistic problem."""
-    titles = {sweep.name: sweep.title for sweep in scaling_laws.sweeps()}
     for index, (name, rows) in enumerate(results.groups("relaxation"), start=len(PROBLEMS)):
         figures.draw(
-            axis,
-            rows["value"],
-            bands.of_mean(rows["distance_sq"]),
-            color=figures.COLORS[index],
-            marker=figures.MARKERS[index],
-            label=titles[name],
+            axis, rows["value"], bands.of_mean(rows["distance_sq"]), label=SWEEPS[name].title, **panels.LOOKS[index]
         )
     panels.logarithmic(axis, results["value"], xlabel="step size α", ylabel="E‖x − v‖²", title="logistic regression")
     axis.legend(loc="upper left")

@@ -21,7 +21,6 @@ from elastic_jax import figures
 from elastic_jax._core import arguments, platforms
 from elastic_jax._reports.console import page
 from elastic_jax.algorithms import local_sgd
-from elastic_jax.bands import Band
 from elastic_jax.base import PyTree, Shards
 from elastic_jax.problems import finite_sum, logistic
 from experiments.parts import jobs, published, record, regressions, sparse_gradients, tables
@@ -120,17 +119,15 @@ def compared(results: Results) -> list[tuple[str, float, float]]:
 
 def claims(results: Results, _: Config) -> list[Claim]:
     """Judge that floors grow with H, and that each value is within 2 % of the published one."""
-    ratios = [
-        (f"{where}: ours / published", ours / theirs, regressions.within(0.02))
-        for where, theirs, ours in compared(results)
-    ]
+    judged = []
+    for where, theirs, ours in compared(results):
+        judged.append(claim(f"{where}: ours / published", ours / theirs, regressions.within(0.02), source=PAPER))
     for name, rows in results.groups("dataset"):
-        floors = np.array([row["gap"][0, -1] for row in sorted(rows, key=lambda row: row["H"]) if row["H"] > 1])
+        floors = np.array([row["gap"][0, -1] for row in sorted(rows.without(H=1), key=lambda row: row["H"])])
         if len(floors) > 1:
-            ratios.append(
-                (f"{name}: floor / that of the next smaller H, least", min(floors[1:] / floors[:-1]), above(1))
-            )
-    return [claim(text, Band(*np.full(3, ratio)), rule, source=PAPER) for text, ratio, rule in ratios]
+            text = f"{name}: floor / that of the next smaller H, least"
+            judged.append(claim(text, min(floors[1:] / floors[:-1]), above(1), source=PAPER))
+    return judged
 
 
 def table(results: Results, config: Config) -> list[tables.Titled]:

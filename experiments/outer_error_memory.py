@@ -215,18 +215,16 @@ def plot(results: Results, config: Config) -> Figure:
                 axis,
                 row["bits"][0, is_sent],
                 ratios.geometric(row["loss"][:, is_sent]),
-                color=figures.COLORS[index],
-                marker=figures.MARKERS[index],
                 label=row["memory"],
+                **panels.LOOKS[index],
             )
-        panels.logarithmic(axis, xlabel="bits sent for each parameter")
-        axis.set_title(titles(config)[split])
+        panels.logarithmic(axis, xlabel="bits sent for each parameter", title=titles(config)[split])
 
         estimates = [effect(results, split, outer, memory) for outer, memory in EFFECTS]
         names = [f"{memory}, {outer}" for outer, memory in EFFECTS]
         panels.bars(
             effects,
-            Band(*map(np.array, zip(*estimates, strict=True))),
+            Band(*np.transpose(estimates)),
             names,
             color=figures.COLORS[4 + panel],
             shift=0.3 * panel - 0.15,

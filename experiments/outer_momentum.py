@@ -215,18 +215,21 @@ def train(
     }
 
 
+def loss_of(own: Results, method: str, period: int = 1) -> np.ndarray:
+    """Return the final loss of a plain method, on one split: [S]."""
+    return own.only(method=method, period=period, variant="")["loss"]
+
+
 def gap(own: Results, config: Config) -> np.ndarray:
     """Return the loss of plain averaging minus that of synchronous training, on one split: [S]."""
-    averaging = own.only(method=AVERAGING, period=config.period, variant="")
-    return averaging["loss"] - own.only(method=SYNCHRONOUS)["loss"]
+    return loss_of(own, AVERAGING, config.period) - loss_of(own, SYNCHRONOUS)
 
 
 def closed(own: Results, row: Result, config: Config) -> Band:
     """Return the closed share of the gap: 0 for plain averaging, 1 for synchronous training, NaN without a gap."""
     if not bands.of_mean(gap(own, config)).low > 0:
-        return Band(*(np.asarray(np.nan),) * 3)
-    averaging = own.only(method=AVERAGING, period=config.period, variant="")
-    return ratios.signed(averaging["loss"] - row["loss"], gap(own, config))
+        return Band(*np.full(3, np.nan))
+    return ratios.signed(loss_of(own, AVERAGING, config.period) - row["loss"], gap(own, config))
 
 
 def claims(results: Results, config: Config) -> list[Claim]:
@@ -234,24 +237,21 @@ def claims(results: Results, config: Config) -> list[Claim]:
     judged = []
     for alpha, rows in results.groups("alpha"):
         where = split(alpha)
-        plain = rows.where(variant="")
         text = f"{where}: loss of averaging with H = {config.period} minus that of synchronous training, the gap"
         judged.append(claim(text, gap(rows, config), above(0)))
         longest = max(config.periods)
         shortest = min(config.periods)
-        ends = [plain.only(method=AVERAGING, period=period)["loss"] for period in (longest, shortest)]
+        growth = loss_of(rows, AVERAGING, longest) - loss_of(rows, AVERAGING, shortest)
         text = f"{where}: loss of averaging with H = {longest} minus that with H = {shortest}"
-        judged.append(claim(text, ends[0] - ends[1], above(0)))
-        averaging = plain.only(method=AVERAGING, period=config.period)["loss"]
+        judged.append(claim(text, growth, above(0)))
+        averaging = loss_of(rows, AVERAGING, config.period)
         for method in config.outer:
-            gain = averaging - plain.only(method=method, period=config.period)["loss"]
+            gain = averaging - loss_of(rows, method, config.period)
             text = f"{where}, {method}: loss of averaging minus its own"
             source = PAPER if method == NESTEROV else OURS
             band = bands.of_mean(gain, bands.simultaneous(len(config.outer)))
             judged.append(claim(text, band, above(0).simultaneous, source=source))
-        remaining_gap = (
-            rows.only(method=SYNCHRONOUS)["loss"] - plain.only(method=NESTEROV, period=config.period)["loss"]
-        )
+        remaining_gap = loss_of(rows, SYNCHRONOUS) - loss_of(rows, NESTEROV, config.period)
         text = f"{where}, {NESTEROV}: loss of synchronous training minus its own, the whole gap"
         judged.append(claim(text, remaining_gap, at_least(0, "high")))
         judged += streaming_claims(rows.where(method=NESTEROV, period=config.period), where, averaging.mean(), config)
@@ -320,8 +320,7 @@ def plot(results: Results, config: Config) -> Figure:
         draw_periods(row[0], split_results, config)
         row[0].set_title(f"{split(alpha)}: loss after {config.num_steps} steps")
         draw_closed(row[1], split_results, config)
-    for axis, label in zip(axes[-1], ("period H (steps)", "share of the gap closed"), strict=True):
-        axis.set_xlabel(label)
+    panels.label(axes, x=("period H (steps)", "share of the gap closed"), y="held-out loss")
     figures.legend(figure, axes, columns=5)
     return figure
 
@@ -329,17 +328,17 @@ def plot(results: Results, config: Config) -> Figure:
 def draw_periods(axis: Axes, own: Results, config: Config) -> None:
     """Draw the final loss against H."""
     panels.lines(axis, own.where(method=(AVERAGING, NESTEROV), variant=""), "period", "loss", by="method")
-    band = bands.of_mean(own.only(method=SYNCHRONOUS)["loss"])
+    band = bands.of_mean(loss_of(own, SYNCHRONOUS))
     axis.axhline(float(band.middle), color="black", linestyle="--", linewidth=0.8, label=SYNCHRONOUS)
     axis.axhspan(float(band.low), float(band.high), color="black", alpha=0.08, linewidth=0)
-    axis.set(xscale="log", ylabel="held-out loss")
+    axis.set_xscale("log")
     figures.plain_ticks(axis, config.periods)
 
 
 def draw_closed(axis: Axes, own: Results, config: Config) -> None:
     """Draw the share of the gap that each method closes with H = `period`."""
     rows = [row for row in at_period(own, config) if title(row) not in (SYNCHRONOUS, AVERAGING)]
-    shares = Band(*map(np.array, zip(*(closed(own, row, config) for row in rows), strict=True)))
+    shares = Band(*np.transpose([closed(own, row, config) for row in rows]))
     colors = [figures.COLORS[int(row["method"] != AVERAGING)] for row in rows]
     panels.bars(axis, shares, map(title, rows), color=colors)
     axis.tick_params(axis="y", labelsize=7)

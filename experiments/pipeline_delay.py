@@ -312,11 +312,10 @@ def claims(results: Results, config: Config) -> list[Claim]:
     first, *others = config.optimizers
     for other in others:
         for delay in config.delays:
-            their_losses = [PUBLISHED[name, delay] for name in (other, first) if (name, delay) in PUBLISHED]
             published = None
-            if len(their_losses) == 2:
-                (other_fresh, other_late, _), (first_fresh, first_late, _) = their_losses
-                published = other_late - other_fresh - first_late + first_fresh
+            if (other, delay) in PUBLISHED and (first, delay) in PUBLISHED:
+                fresh, late, _ = np.subtract(PUBLISHED[other, delay], PUBLISHED[first, delay])
+                published = late - fresh
             text = f"{in_words(delay)}: what {other} loses minus what {first} loses"
             judged.append(_claim_positive(text, of(results, other, delay) - of(results, first, delay), published))
     return judged
@@ -336,20 +335,28 @@ def in_words(delay: Delay) -> str:
 
 def table(results: Results, config: Config) -> list[tables.Titled]:
     """Show the losses of each optimiser and delay."""
+    columns = {  # heading: (learning rate, prediction)
+        "loss": (FROM_FRESH, 0.0),
+        "predicted": (FROM_FRESH, 1.0),
+        "loss, own rate": (OWN, 0.0),
+        "predicted, own rate": (OWN, 1.0),
+    }
     lines = []
     for name in config.optimizers:
         fresh = results.only(optimiser=name, delay="0")
-        others = dict.fromkeys(("predicted", "loss, own rate", "predicted, own rate"))
-        lines.append({"": f"{name}, no delay", "loss": fresh["loss"], **others, "own rate": fresh["learning_rate"]})
+        lines.append(
+            {
+                "": f"{name}, no delay",
+                **dict.fromkeys(columns),
+                "loss": fresh["loss"],
+                "own rate": fresh["learning_rate"],
+            }
+        )
         for delay in config.delays:
-            line: dict[str, Any] = {"": f"{name}, {in_words(delay)}"}
-            for rate, note in ((FROM_FRESH, ""), (OWN, ", own rate")):
-                for prediction, title in zip(PREDICTIONS, ("loss", "predicted"), strict=True):
-                    row = results.only(optimiser=name, delay=str(delay), prediction=prediction, rate=rate)
-                    line[title + note] = row["loss"]
-                    if rate == OWN and not prediction:
-                        line["own rate"] = row["learning_rate"]
-            lines.append(line)
+            select = partial(results.only, optimiser=name, delay=str(delay))
+            losses = {title: select(rate=rate, prediction=ahead)["loss"] for title, (rate, ahead) in columns.items()}
+            own_rate = select(rate=OWN, prediction=0.0)["learning_rate"]
+            lines.append({"": f"{name}, {in_words(delay)}", **losses, "own rate": own_rate})
     caption = "held-out loss after the last step, nats per token; own rate: the best learning rate without prediction"
     return [tables.over_seeds(lines, config.num_seeds, caption)]
 

@@ -133,8 +133,7 @@ def claims(results: Results, config: Config) -> list[Claim]:
     fall = bands.of_positive(np.mean, gap[:, -1] / gap[:, 3 * gap.shape[1] // 4])
     judged = [claim("f − f* at the end / after three quarters of the rounds", fall, below(0.5), source=PAPER)]
     for x, y, their_coins, _ in lines:
-        ratio = bands.Band(*np.full(3, their_coins / y))
-        judged.append(claim(f"round {x}, their coins: ours / published", ratio, rule, source=PAPER))
+        judged.append(claim(f"round {x}, their coins: ours / published", their_coins / y, rule, source=PAPER))
     return judged + [
         regressions.claim_spread(f"round {x}, our coins: ours / published", our_coins, y)
         for x, y, _, our_coins in lines

@@ -226,17 +226,18 @@ def claims(results: Results, config: Config) -> list[Claim]:
 
 
 def time_band(row: Result, exact: Result, level: float) -> Band:
-    """Estimate `time_ratio`; there is no band if leaving out a seed keeps the mean from reaching the loss."""
-    times = exact["seconds"].mean(axis=0), row["seconds"].mean(axis=0)
-    curves = np.stack([exact["loss"], row["loss"]], axis=1)
-    return bands.of_time(partial(time_ratio, times=times), curves, level)
+    """Estimate the time of `row` to the half-way loss of `exact`, over that of `exact`.
 
+    There is no band if leaving out a seed keeps the mean from reaching the loss.
+    """
+    pair = Results([exact, row])
 
-def time_ratio(means: np.ndarray, *, times: tuple[np.ndarray, np.ndarray]) -> float:
-    """Return the time of the second curve to the half-way loss of the first, over that of the first: [2, m] -> []."""
-    first, second = map(np.stack, zip(times, means, strict=True))
-    goal = first[1, first.shape[1] // 2]
-    return averaging_time.time_to(second, goal) / averaging_time.time_to(first, goal)
+    def time_ratio(means: np.ndarray) -> float:
+        first, second = np.stack([pair["seconds"].mean(axis=0), means], axis=1)
+        goal = first[1, first.shape[1] // 2]
+        return averaging_time.time_to(second, goal) / averaging_time.time_to(first, goal)
+
+    return bands.of_time(time_ratio, pair["loss"], level)
 
 
 def table(results: Results, config: Config) -> list[tables.Titled]:

@@ -37,7 +37,6 @@ from matplotlib.ticker import MaxNLocator
 from elastic_jax import bands, clocks, figures, keys, schedules
 from elastic_jax._reports.console import report
 from elastic_jax.bands import Band
-from elastic_jax.clocks import Clock
 from elastic_jax.schedules import Schedule
 from experiments.parts import averaging_time, jobs, panels, published, ratios, record, tables
 from experiments.parts.experiment import Result, Results, experiment, question_of
@@ -52,7 +51,8 @@ CAPTION = (
 EXPONENTIAL = "exp(1)"
 SHIFTED = "1 + exp(1)"
 PARETO = "Pareto(2,1)"
-TIMES = (EXPONENTIAL, SHIFTED, PARETO)
+CLOCKS = {EXPONENTIAL: clocks.exponential(), SHIFTED: clocks.shifted_exponential(), PARETO: clocks.pareto(shape=2.0)}
+TIMES = tuple(CLOCKS)
 K_SYNC = "K-sync"
 K_ASYNC = "K-async"
 K_BATCH = "K-batch-async"
@@ -167,7 +167,7 @@ def speed_up(times: str, num_workers: int, seconds: np.ndarray) -> Result:
 
 def expected_speed_up(times: str, num_workers: int) -> float:
     """Return P E X_{P:P}/E X."""
-    distribution = clock(times)
+    distribution = CLOCKS[times]
     return num_workers * clocks.mean_of_kth(distribution, num_workers, num_workers) / float(distribution.means(1)[0])
 
 
@@ -184,15 +184,6 @@ def totals(config: Config, times: str, k: int, seconds: np.ndarray) -> list[Resu
         }
         for way, total in zip(WAYS, seconds.T, strict=True)
     ]
-
-
-def clock(times: str) -> Clock:
-    """Build the clock of one of `TIMES`."""
-    return {
-        EXPONENTIAL: clocks.exponential(1.0),
-        SHIFTED: clocks.shifted_exponential(1.0, 1.0),
-        PARETO: clocks.pareto(shape=2.0, scale=1.0),
-    }[times]
 
 
 def elapsed(schedule: Schedule, seed_keys: Array, num_rounds: int) -> np.ndarray:
@@ -219,7 +210,7 @@ def seed_keys(config: Config, *numbers: int) -> Array:
 
 def speed_up_seconds(config: Config, times: str, num_workers: int) -> record.Arrays:
     """Return {seconds: [S, 2]} per update of synchronous and asynchronous SGD."""
-    distribution = clock(times)
+    distribution = CLOCKS[times]
     number = TIMES.index(times)
     sync_schedule = schedules.k_sync(num_workers, num_workers, clock=distribution)
     sync = elapsed(sync_schedule, seed_keys(config, 0, number, num_workers), config.rounds)
@@ -234,7 +225,7 @@ def total_seconds(config: Config, times: str, k: int) -> record.Arrays:
     makers = (schedules.k_sync, schedules.k_async, schedules.k_batch_async)
     totals = []
     for number, make in enumerate(makers):
-        schedule = make(config.pool, k, clock=clock(times))
+        schedule = make(config.pool, k, clock=CLOCKS[times])
         run_keys = seed_keys(config, 2 + number, TIMES.index(times), k)
         totals.append(elapsed(schedule, run_keys, config.num_updates).sum(axis=1))
     return {"seconds": np.stack(totals, axis=1)}
@@ -242,7 +233,7 @@ def total_seconds(config: Config, times: str, k: int) -> record.Arrays:
 
 def expected_total(config: Config, times: str, way: str, k: int) -> float:
     """Return the expected seconds of all updates for long runs; NaN if unknown."""
-    distribution = clock(times)
+    distribution = CLOCKS[times]
     if way == K_BATCH:
         return config.num_updates * k * float(distribution.means(1)[0]) / config.pool
     if way == K_SYNC or times == EXPONENTIAL or k == config.pool:
@@ -257,7 +248,7 @@ def bounds(config: Config) -> list[Result]:
         ValueError: if the step size is larger than the theorem's proof allows.
     """
     n = config.bound_workers
-    distribution = clock(EXPONENTIAL)
+    distribution = CLOCKS[EXPONENTIAL]
     seconds = np.linspace(0.0, config.horizon, 2001)
     fresh = 1 - config.staleness + 1 / (2 * n)  # p_0 = 1/P for exponential times
     rows: list[Result] = []
@@ -295,7 +286,11 @@ def claims(results: Results, config: Config) -> list[Claim]:
     """Judge that times match their closed forms, that gains grow with P, and that waiting for less is not slower."""
     speed_ups = results.where(figure=5).by("times")
     total_times = results.where(figure=6)
-    judged = [speed_up_claim(times, rows) for times, rows in speed_ups.items()]
+    judged = []
+    for times, rows in speed_ups.items():
+        ratio = ratios.of_means(rows[SYNC], rows[ASYNC], bands.simultaneous(len(rows)))
+        text = f"{times}: sync / async over P E X_P:P / E X, farthest from 1"
+        judged.append(claim(text, Band(*np.divide(ratio, rows["expected"])), near(1, TOLERANCE)))
     if len(config.num_workers) > 2:
         judged += [growth_claim(times, rows) for times, rows in speed_ups.items()]
         judged += [
@@ -308,7 +303,11 @@ def claims(results: Results, config: Config) -> list[Claim]:
             if not np.isnan(rows["expected"][0]):
                 text = f"{times}: {way}, seconds / expected, farthest from 1"
                 judged.append(claim(text, rows["seconds"] / rows["expected"], near(1, TOLERANCE)))
-        judged += [order_claim(times, ways, config, *pair) for pair in pairs(times)]
+        judged.append(order_claim(times, ways.without(x=1), K_ASYNC, K_BATCH))
+        # K-sync and K-async are equally fast for exponential times. For Pareto times K-sync is faster from K = 14 of
+        # 20 on, also in the paper's points, because it stops workers that would still take long.
+        if times == SHIFTED:
+            judged.append(order_claim(times, ways.without(x=config.pool), K_SYNC, K_ASYNC))
 
     if is_papers(config):
         for times, rows in speed_ups.items():
@@ -329,13 +328,6 @@ def published_claim(text: str, positions: np.ndarray, values: np.ndarray, points
     """Compare values [S, m] with the paper's points, in logarithms."""
     theirs = published.in_logarithms(published.at(points, positions.tolist()))
     return published.claim(text, np.log(values[:, np.searchsorted(positions, theirs.x)]), theirs)
-
-
-def speed_up_claim(times: str, own: Results) -> Claim:
-    """Judge that every ratio of figure 5 is the expected one."""
-    ratio = ratios.of_means(own[SYNC], own[ASYNC], bands.simultaneous(len(own)))
-    text = f"{times}: sync / async over P E X_P:P / E X, farthest from 1"
-    return claim(text, Band(*(end / own["expected"] for end in ratio)), near(1, TOLERANCE))
 
 
 def growth_claim(times: str, own: Results) -> Claim:
@@ -367,20 +359,9 @@ def most_claim(more: Result, less: Result) -> Claim:
     return claim(text, band, faster(f"{expected:.3g}"), source=PAPER)
 
 
-def pairs(times: str) -> list[tuple[str, str]]:
-    """Return pairs (slower, faster) for one distribution.
-
-    K-sync and K-async are equally fast for exponential times. For Pareto times K-sync is faster from K = 14 of 20 on,
-    also in the paper's points, because it stops workers that would still take long.
-    """
-    return [(K_ASYNC, K_BATCH)] + ([(K_SYNC, K_ASYNC)] if times == SHIFTED else [])
-
-
-def order_claim(times: str, ways: Results, config: Config, slower: str, faster: str) -> Claim:
-    """Judge that one takes longer than the other for each K at which they differ."""
-    tied_k = config.pool if (slower, faster) == (K_SYNC, K_ASYNC) else 1
-    chosen = ways.without(x=tied_k)
-    slow, fast = (chosen.where(line=line) for line in (slower, faster))
+def order_claim(times: str, ways: Results, slower: str, faster: str) -> Claim:
+    """Judge that one takes longer than the other; `ways` leaves out the K at which they are the same."""
+    slow, fast = (ways.where(line=line) for line in (slower, faster))
     ratio = ratios.of_means(slow["seconds"], fast["seconds"], bands.simultaneous(len(slow)))
     text = f"{times}: seconds of {slower} / {faster}, smallest (K = {{}})"
     return claim(text, ratio, above(1), slow["x"], source=PAPER)
@@ -483,10 +464,8 @@ def draw_total(axis: Axes, results: Results, config: Config) -> None:
 
 def marks(axis: Axes, positions: np.ndarray, band: Band, number: int, label: str) -> None:
     """Draw measured points with their bands."""
-    color = figures.COLORS[number]
-    marker = figures.MARKERS[number]
     spread = [np.maximum(band.middle - band.low, 0), np.maximum(band.high - band.middle, 0)]
-    axis.errorbar(positions, band.middle, spread, color=color, marker=marker, linestyle="", elinewidth=0.8, label=label)
+    axis.errorbar(positions, band.middle, spread, linestyle="", elinewidth=0.8, label=label, **panels.LOOKS[number])
 
 
 main = experiment(QUESTION, measure, claims, plot, table, num_points=100)

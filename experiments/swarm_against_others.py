@@ -306,10 +306,9 @@ def plot(results: Results, config: Config) -> Figure:
                 row["accuracy"][:, None] - others["accuracy"],
                 others["way"],
                 "SwarmSGD's lead in\ntest accuracy (points)",
-                color=figures.COLORS[index],
-                marker=figures.MARKERS[index],
                 shift=0.2 * (index - (len(swarms) - 1) / 2),
                 label=f"SwarmSGD with {row['multiplier']:g} × the epochs",
+                **panels.LOOKS[index],
             )
         axis.set_title(f"{n} workers")
     figures.legend(figure, axes, columns=5)

@@ -453,7 +453,7 @@ def claims(results: Results, _: Config) -> list[Claim]:
             judged.append(claim(text, band, between(-ALLOWED, None), source=source_of_claim))
             share = float((row["copies"] / reference["copies"]).mean())
             text = f"{name}: bits that a worker sends / those with {LARGE_BATCH}"
-            judged.append(Claim.exact(text, "< 1", share, holds=share < 1))
+            judged.append(Claim.compare(text, share, "<", 1))
     return judged
 
 
@@ -480,17 +480,17 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
 
 def plot(results: Results, _: Config) -> Figure:
     """Draw training losses, and the final BLEU relative to large-batch Adam."""
-    *trained, _source = results
-    rows = Results(trained)
-    colors = figures.COLORS[: len(trained)]
-    figure, (axes,) = figures.panels(1, 2, height=2.4)
-    for row, color in zip(trained, colors, strict=True):
-        figures.draw(axes[0], row["gradients"][0], bands.of_mean(row["loss"]), color=color, label=row["way"])
-    axes[0].set(xlabel="gradients of a worker", ylabel="training loss (nats per token)")
+    rows = results.without(way=SOURCE)
+    colors = figures.COLORS[: len(rows)]
+    figure, [[left, right]] = figures.panels(1, 2, height=2.4)
+    for row, color in zip(rows, colors, strict=True):
+        figures.draw(left, row["gradients"][0], bands.of_mean(row["loss"]), color=color, label=row["way"])
+    left.set(xlabel="gradients of a worker", ylabel="training loss (nats per token)")
+
     gains = rows["bleu"][:, 1:] - rows["bleu"][:, :1]
     text = f"BLEU minus that of {rows['way'][0]}"
-    panels.differences(axes[1], gains, [way.replace(", ", ",\n") for way in rows["way"][1:]], text, color=colors[1:])
-    figures.legend(figure, axes, columns=4)
+    panels.differences(right, gains, [way.replace(", ", ",\n") for way in rows["way"][1:]], text, color=colors[1:])
+    figures.legend(figure, [left, right], columns=4)
     return figure
 
 
@@ -502,10 +502,8 @@ def samples(config: Config, run_dir: Path) -> tuple[Sample, ...]:
         first_seed = record.kept(run_dir, f"{piece(name, multiplier)}_0", dict, is_lasting=True)
         outputs[title(name, multiplier)] = corpus.as_texts(first_seed["of_mean"][: config.num_samples])
     return tuple(
-        Sample(source, reference, {name: texts[index] for name, texts in outputs.items()})
-        for index, (source, reference) in enumerate(
-            zip(corpus.sources[: config.num_samples], corpus.references, strict=False)
-        )
+        Sample(source, corpus.references[index], {name: texts[index] for name, texts in outputs.items()})
+        for index, source in enumerate(corpus.sources[: config.num_samples])
     )
 
 

@@ -197,7 +197,7 @@ def sweep_claims(fixed: Results, variable: Results) -> list[Claim]:
     return [
         claim(text, ratios.of_means(smooth[:, 0]), below(1)),
         claim("from there on: mean f of the second half, fixed / variable, smallest (α = {:g})", lead, above(1), sizes),
-        Claim.exact("smallest α that diverges, variable / fixed", "> 1", limit_ratio, holds=limit_ratio > 1),
+        Claim.compare("smallest α that diverges, variable / fixed", limit_ratio, ">", 1),
     ]
 
 
@@ -218,17 +218,17 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
 
 def plot(results: Results, config: Config) -> Figure:
     """Draw figure 9 with the published points and one seed of each method, and f against α."""
-    figure, (axes,) = figures.panels(1, 2, height=3.0)
-    for (way, rows), color, marker in zip(results.groups("way"), figures.COLORS, figures.MARKERS, strict=False):
+    figure, [[left, right]] = figures.panels(1, 2, height=3.0)
+    for (way, rows), look in zip(results.groups("way"), panels.LOOKS, strict=False):
         row = rows.only(multiple=1.0)
-        axes[0].plot(row["updates"][0], np.log(row["loss"][0]), color=color, linewidth=0.6, label=way)
+        left.plot(row["updates"][0], np.log(row["loss"][0]), color=look["color"], linewidth=0.6, label=way)
         if config.dataset == "cifar10" and way != FRESH:
-            published.draw(axes[0], published.curve(9, way), color=color)
-        figures.draw(axes[1], rows["step_size"], ratios.of_means(rows["later"]), color=color, marker=marker)
-    axes[0].set(xlabel="updates", ylabel="ln f, one seed", title=f"figure 9, α = {config.step_size:g}")
-    axes[1].axhline(1.0, color=figures.GREY, linestyle=":", linewidth=0.8)
-    panels.logarithmic(axes[1], rows["step_size"], xlabel="step size α", ylabel="f / f(x_0), second half")
-    figures.legend(figure, axes, columns=4)
+            published.draw(left, published.curve(9, way), color=look["color"])
+        figures.draw(right, rows["step_size"], ratios.of_means(rows["later"]), **look)
+    left.set(xlabel="updates", ylabel="ln f, one seed", title=f"figure 9, α = {config.step_size:g}")
+    right.axhline(1.0, color=figures.GREY, linestyle=":", linewidth=0.8)
+    panels.logarithmic(right, rows["step_size"], xlabel="step size α", ylabel="f / f(x_0), second half")
+    figures.legend(figure, left, columns=4)
     return figure
 
 

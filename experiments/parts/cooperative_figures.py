@@ -215,14 +215,14 @@ def claims(results: Results) -> list[Claim]:
         if figure in ACCURACIES.values():
             text = f"{name}: ours minus published, farthest for {{}}"
             rule = near(0, POINTS)
-            judged.append(claim(text, rows["ours"] - rows["published"], rule, rows["curve"].tolist(), source=PAPER))
+            judged.append(claim(text, rows["ours"] - rows["published"], rule, rows["curve"], source=PAPER))
             continue
 
         # Gossip is judged separately, because a mismatch may come from our choice of graph.
         for family, family_rows in rows.groups("family"):
             text = f"{name}{', our graphs' if family == 'gossip' else ''}: ln(ours / published), farthest for {{}}"
             log_ratios = np.log(family_rows["ours"] / family_rows["published"])
-            judged.append(claim(text, log_ratios, near(0, TOLERANCE), family_rows["curve"].tolist(), source=PAPER))
+            judged.append(claim(text, log_ratios, near(0, TOLERANCE), family_rows["curve"], source=PAPER))
         if len(rows) > 1:
             low, *_, high = sorted(rows, key=lambda row: row["published"])
             text = f"{name}: ln of that of {high['curve']} over that of {low['curve']}"

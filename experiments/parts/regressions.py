@@ -121,7 +121,7 @@ def claim_spread(text: str, values: np.ndarray, theirs: float) -> Claim:
     if not np.isfinite(values).all():  # a run has diverged, or has not reached its goal
         return Claim.exact(text, expected, np.nan, holds=False, source=PAPER)
     logs = published.claim(text, np.log(values / theirs)[:, None], Curve(*np.zeros((4, 1))))
-    band = np.exp([logs.measured, logs.low, logs.high]).tolist()
+    band = np.exp([logs.measured, logs.low, logs.high])
     return Claim.of_band(text, expected, band, holds=logs.holds, source=PAPER, limits=around(1))
 
 

@@ -173,9 +173,11 @@ def at(seconds: np.ndarray, values: np.ndarray, times: np.ndarray) -> np.ndarray
 
 
 def overtaking(means: np.ndarray, *, times: np.ndarray) -> float:
-    """Return when the second of two curves [2, k] > 0 becomes and stays the lower one; ∞ if never, 0 if always."""
-    first, second = (np.stack([times, losses]) for losses in means)
-    return averaging_time.crossing(first, second)
+    """Return when the second of two curves [2, k] > 0 becomes and stays the lower one; ∞ if never, 0 if always.
+
+    Their `times` are [k] or [2, k].
+    """
+    return averaging_time.crossing(*np.stack(np.broadcast_arrays(times, means), axis=1))
 
 
 def reaching(means: np.ndarray, *, times: np.ndarray, goals: np.ndarray) -> float:
@@ -183,6 +185,5 @@ def reaching(means: np.ndarray, *, times: np.ndarray, goals: np.ndarray) -> floa
 
     The mean is geometric. It is ∞ if one of the curves does not reach one of the goals.
     """
-    first, second = (np.stack([times, losses]) for losses in means)
-    seconds = np.array([[averaging_time.time_to(curve, goal) for curve in (first, second)] for goal in goals])
+    seconds = np.array([[averaging_time.time_to(np.stack([times, curve]), goal) for curve in means] for goal in goals])
     return float(np.exp(np.mean(np.log(seconds[:, 0] / seconds[:, 1])))) if np.all(np.isfinite(seconds)) else np.inf
