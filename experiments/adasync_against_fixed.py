@@ -15,10 +15,9 @@ claims a better trade-off between error and run time; we measure that by the mea
 import itertools
 import math
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from functools import cache, partial
 from pathlib import Path
-from typing import Any
 
 import jax
 import numpy as np
@@ -27,7 +26,7 @@ from matplotlib.figure import Figure
 
 from elastic_jax import algorithms, bands, base, clocks, figures
 from elastic_jax._reports.console import report
-from experiments.parts import baselines, images, jobs, panels, record, sweeps, tables, training_at_times
+from experiments.parts import baselines, images, jobs, panels, record, runs, sweeps, tables, training_at_times
 from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.judging import PAPER, POINT, Claim, above, between, claim
 from experiments.parts.training_at_times import Course
@@ -86,7 +85,7 @@ class Config(images.Images):
     """Candidates for the initial K of AdaSync; the best one is measured."""
     num_search_seeds: int = 2
     """Seeds for choosing the initial K, if there are several candidates."""
-    num_validation: int = field(default=0, metadata={record.FORMERLY: 0})
+    num_validation: int = record.added_field(0)
     """Training images that are held out to choose the initial K; with 0 the training loss chooses it."""
     num_measured: int | None = None
     """Training images on which the loss of the curves is measured; None uses all."""
@@ -214,27 +213,26 @@ def best_start(config: Config, problem: base.Problem, clock: str, waiting: str, 
     return config.starts[int(searched["costs"].argmin())]
 
 
-def build(config: Config, problem: base.Problem, clock: str, waiting: str, k: int, *, start: int = 1) -> base.Algorithm:
-    """Build the algorithm that always waits for K gradients, or for K = 0 AdaSync, which begins with `start`."""
-    shared: dict[str, Any] = {
-        "num_workers": config.num_workers,
-        "step_size": config.step_size,
-        "clock": CLOCKS[clock],
-        "num_awaited": k or start,
-    }
-    if k:
-        return algorithms.variant(f"{waiting}_sgd").build(problem.oracle, **shared)
-    return algorithms.variant("adasync_sgd").build(problem.oracle, waiting=waiting, window=config.window, **shared)
-
-
 def trainer(
     config: Config, problem: base.Problem, clock: str, waiting: str, k: int, start: int
 ) -> Callable[[Array], record.Arrays]:
-    """Return `train(key)`, which gives the fields of a `Course` for one seed; all have the same starting point."""
-    algorithm = build(config, problem, clock, waiting, k, start=start)
+    """Return `train(key)`, which gives the fields of a `Course` for one seed; all have the same starting point.
+
+    The algorithm always waits for K gradients, or for K = 0 it is AdaSync, which begins with `start`.
+    """
+    variant = algorithms.variant(f"{waiting}_sgd" if k else "adasync_sgd")
+    adaptation = {} if k else {"waiting": waiting, "window": config.window}
+    algorithm = variant.build(
+        problem.oracle,
+        num_workers=config.num_workers,
+        step_size=config.step_size,
+        clock=CLOCKS[clock],
+        num_awaited=k or start,
+        **adaptation,
+    )
     most_steps = math.ceil(config.horizon * config.num_workers / start)  # a gradient takes a second or more on average
     train = training_at_times.trainer(algorithm, problem, times_of(config), most_steps)
-    return lambda key: train(problem.init(jax.random.key(config.seed)), key)._asdict()
+    return lambda key: train(runs.start(problem, config.seed), key)._asdict()
 
 
 def over_time(accuracies: np.ndarray, config: Config) -> np.ndarray:

@@ -32,7 +32,7 @@ from elastic_jax import algorithms, bands, base, clocks, data, figures, schedule
 from elastic_jax._reports.console import report
 from elastic_jax.bands import Band
 from elastic_jax.problems import logistic
-from experiments.parts import averaging_time, jobs, record, sweeps, tables, training_at_times
+from experiments.parts import averaging_time, jobs, record, runs, sweeps, tables, training_at_times
 from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.images import some
 from experiments.parts.judging import Claim, at_most, below, claim
@@ -138,7 +138,7 @@ def measure(config: Config, run_dir: Path) -> Results:
     def measure_method(clock: str, method: str) -> Result:
         report(f"{clock}: {method}")
         arrays = record.kept(run_dir, f"{clock}, {method}", partial(race, config, problem, clock, method))
-        course = Course(**{name: arrays[name] for name in Course._fields})
+        course = Course(*(arrays[name] for name in Course._fields))
         return {
             "clock": clock,
             "method": method,
@@ -150,16 +150,15 @@ def measure(config: Config, run_dir: Path) -> Results:
 
 
 def build_problem(config: Config) -> base.Problem:
-    """Build softmax regression with the step size among its data."""
+    """Build softmax regression."""
     images = some(data.load(config.dataset), config.num_examples, config.num_test)
-    problem = logistic.build(
+    return logistic.build(
         num_workers=config.num_workers,
         dataset=images,
         reg=config.reg,
         batch_size=config.batch_size,
         seed=config.seed,
     )
-    return sweeps.sweepable(problem)
 
 
 def times_of(config: Config) -> np.ndarray:
@@ -170,20 +169,20 @@ def times_of(config: Config) -> np.ndarray:
 def race(config: Config, problem: base.Problem, clock: str, method: str) -> record.Arrays:
     """Return the fields of a `Course` at the best step size, that step size, and the seconds for each step size."""
     variant, arguments = METHODS[method]
+    swept = sweeps.sweepable(problem)
     algorithm = algorithms.variant(variant).build(
-        problem.oracle,
+        swept.oracle,
         num_workers=config.num_workers,
         step_size=1.0,
         **arguments(config.num_workers, CLOCKS[clock](config.num_workers)),
     )
-    params = problem.init(jax.random.key(config.seed))
-    shards, _ = problem.data
+    params = runs.start(problem, config.seed)
 
     def run(step_size: float, key: int, num_seeds: int) -> Course:
-        swept_data = shards, np.full(config.num_workers, step_size, np.float32)
+        swept_data = sweeps.with_step_size(problem, step_size)
         seed_keys = jax.random.split(jax.random.key(key), num_seeds)
         return training_at_times.follow(
-            algorithm, problem, params, swept_data, times=times_of(config), seed_keys=seed_keys
+            algorithm, swept, params, swept_data, times=times_of(config), seed_keys=seed_keys
         )
 
     seconds = []

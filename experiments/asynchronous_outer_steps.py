@@ -18,9 +18,8 @@ All workers draw from the same data, and each job has a new AdamW state. Interva
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax.numpy as jnp
 import numpy as np
@@ -122,7 +121,7 @@ SIZES: Mapping[str, Config] = {
         num_seeds=3,
     ),
     "small": Config(),
-    "paper": Config(width=65_000, num_rounds=400, num_seeds=5),
+    "paper": Config(width=65_000, num_rounds=400),
 }
 
 
@@ -193,20 +192,21 @@ def measure(config: Config, run_dir: Path) -> Results:
                 "noise_cosine": metrics.noise_cosine(num_steps),
                 "critical_batch_size": metrics.critical_batch_size(num_steps, batch_size=config.batch_size),
             }
-        compute = partial(train, task, method, seed=config.seed, num_steps=num_steps, metrics=measured)
-        seeds = record.kept_seeds(run_dir, setting.piece, config.num_seeds, compute)
+
+        def train(number: int) -> record.Arrays:
+            """Return the held-out loss and accuracy of x after one run, and the last value of each metric."""
+            result = runs.of_one(
+                method, task, number, seed=config.seed, num_steps=num_steps, metrics=measured, progress=False
+            )
+            scores = task.evaluate(result.params)
+            last = {name: values[-1] for name, (_, values) in result.history.items()}
+            return {"loss": np.asarray(scores["test_loss"]), "accuracy": np.asarray(scores["test_accuracy"]), **last}
+
+        seeds = record.kept_seeds(run_dir, setting.piece, config.num_seeds, train)
         report(f"{name}: loss {seeds['loss'].mean():.4f}")
         return {"name": name, **setting._asdict(), **seeds}
 
     return Results(jobs.each(measure_setting, config.settings))
-
-
-def train(built: Problem, made: Algorithm, number: int, **settings: Any) -> record.Arrays:
-    """Return the held-out loss and accuracy of x after one run, and the last value of each metric."""
-    result = runs.of_one(made, built, number, progress=False, **settings)
-    scores = built.evaluate(result.params)
-    last = {name: np.asarray(values[-1]) for name, (_, values) in result.history.items()}
-    return {"loss": np.asarray(scores["test_loss"]), "accuracy": np.asarray(scores["test_accuracy"]), **last}
 
 
 class Comparison(NamedTuple):

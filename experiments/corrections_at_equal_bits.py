@@ -20,7 +20,7 @@ which all methods share.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from pathlib import Path
@@ -28,12 +28,10 @@ from typing import Any
 
 import jax.numpy as jnp
 import numpy as np
-from jax import Array
 from matplotlib.figure import Figure
 
-from elastic_jax import algorithms, bands, base, compressors, data, dry_run, figures, stacked
+from elastic_jax import algorithms, bands, base, compressors, figures
 from elastic_jax._reports.console import report
-from elastic_jax.problems import finite_sum, logistic
 from experiments.parts import arrangements, curves, jobs, panels, ratios, record, splits, sweeps, tables
 from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.judging import Claim, above, claim
@@ -81,7 +79,7 @@ COPY_SECONDS = {FAST: 0.1, SLOW: 10.0}
 
 
 @dataclass(frozen=True)
-class Config:
+class Config(sweeps.PowersOfTwo):
     """Configuration of the experiment."""
 
     dataset: str = "digits"
@@ -109,11 +107,6 @@ class Config:
     seed: int = 0
 
     @property
-    def step_sizes(self) -> np.ndarray:
-        """float[A]."""
-        return 2.0 ** -np.array(self.exponents, float)
-
-    @property
     def budgets(self) -> dict[str, float]:
         """{budget: copies or seconds}."""
         return {BITS: self.copies, FAST: self.fast_seconds, SLOW: self.slow_seconds}
@@ -125,9 +118,7 @@ class Config:
 
 
 SIZES: Mapping[str, Config] = {
-    "smoke": Config(
-        alphas=(0.1,), batch_sizes=(32,), ways=("gossip SGD", "exact diffusion"), exponents=(1, 3), num_steps=400
-    ),
+    "smoke": Config(alphas=(0.1,), ways=("gossip SGD", "exact diffusion"), exponents=(1, 3), num_steps=400),
     "small": Config(),
     "paper": Config(
         dataset="mnist", num_steps=20_000, copies=2000.0, fast_seconds=4e3, slow_seconds=4e4, num_splits=10
@@ -137,7 +128,7 @@ SIZES: Mapping[str, Config] = {
 
 def measure(config: Config, run_dir: Path) -> Results:
     """Run all methods on all splits: the gap at the best step size within each budget."""
-    problem_and_splits = cache(partial(_build_problem_and_splits, config))
+    problem_and_splits = cache(partial(splits.regression, config, config.alphas))
 
     def measure_method(batch_size: int, way: str) -> list[Result]:
         problem, splits_by_alpha = problem_and_splits(batch_size)
@@ -145,7 +136,9 @@ def measure(config: Config, run_dir: Path) -> Results:
 
         def compute(alpha: float) -> record.Arrays:
             shards = splits_by_alpha[alpha]
-            minima = record.kept(run_dir, f"lowest_{batch_size}_{alpha:g}", partial(lowest, config, problem, shards))
+            minima = record.kept(
+                run_dir, f"lowest_{batch_size}_{alpha:g}", partial(splits.lowest, config, problem, shards)
+            )
             return trace(config, program, shards, minima["values"])
 
         def measure_split(alpha: float) -> list[Result]:
@@ -185,52 +178,31 @@ def reported(config: Config, kept: record.Arrays, budget: str) -> Result:
     return {"step_size": float(config.step_sizes[best]), "gap": gaps[: config.num_splits, best]}
 
 
-def _build_problem_and_splits(config: Config, batch_size: int) -> tuple[base.Problem, dict[float, Splits]]:
-    """Build the problem and its splits for each α."""
-    dataset = data.load(config.dataset)
-    problem = logistic.build(num_workers=config.num_workers, dataset=dataset, reg=config.reg, batch_size=batch_size)
-    return problem, splits.of_features(config, config.alphas, batch_size)
-
-
-def lowest(config: Config, problem: base.Problem, own: Splits) -> record.Arrays:
-    """Return {values: float64[S]}, f* of each split; a dry run skips the search."""
-    if dry_run.recorder():
-        return {"values": np.zeros(len(own))}
-    shape = arrangements.param_shapes(problem).shape
-    loss = partial(logistic.multinomial_loss, reg=config.reg)
-    return {"values": np.array([finite_sum.minimise(loss, shards, shape)[1] for shards in own])}
-
-
-Tracer = Callable[[base.Shards, Array, int], tuple[Array, ...]]
-
-
-def tracer(config: Config, problem: base.Problem, way: str) -> Tracer:
+def tracer(config: Config, problem: base.Problem, way: str) -> sweeps.Tracer:
     """Return a program for one method on one split.
 
     It returns f(x_t), copies sent and seconds on both networks, [A, m] each, for all step sizes.
     """
     variant, arguments = WAYS[way]
-    oracle = sweeps.sweepable(problem).oracle
-    algorithm = algorithms.variant(variant).build(oracle, num_workers=config.num_workers, step_size=1.0, **arguments)
-    params = jnp.zeros(arrangements.param_shapes(problem).shape, jnp.float32)
-    bits_per_copy = 8.0 * stacked.num_bytes(params)
+    build = partial(algorithms.variant(variant).build, **arguments)
+    bits_per_copy = 32.0 * arrangements.param_shapes(problem).size
     costs: list[sweeps.Cost] = [
         lambda copies, info: copies + jnp.mean(info.bits_sent / bits_per_copy),
         lambda seconds, info: seconds + 1 + COPY_SECONDS[FAST] * jnp.max(info.bits_sent / bits_per_copy),
         lambda seconds, info: seconds + 1 + COPY_SECONDS[SLOW] * jnp.max(info.bits_sent / bits_per_copy),
     ]
     grid = range(0, config.num_steps - config.every + 1, config.every)
-    return sweeps.tracer(algorithm, params, costs, lambda *args: (problem.objective(*args),), grid, config.seed)
+    return sweeps.tracer(build, problem, costs, lambda *args: (problem.objective(*args),), grid, config.seed)
 
 
-def trace(config: Config, traced: Tracer, own: Splits, least: np.ndarray) -> record.Arrays:
+def trace(config: Config, traced: sweeps.Tracer, own: Splits, least: np.ndarray) -> record.Arrays:
     """Return {gaps: f(x_t) - f* [S, A, m]; each budget: copies sent per worker on average, or seconds [S, m]}.
 
     `least` is f* of each split.
     """
     step_sizes = jnp.asarray(config.step_sizes, jnp.float32)
-    traces = [list(map(np.asarray, traced(shards, step_sizes, number))) for number, shards in enumerate(own)]
-    values, copies, fast, slow = map(np.stack, zip(*traces, strict=True))
+    traces = [np.asarray(traced(shards, step_sizes, number)) for number, shards in enumerate(own)]
+    values, copies, fast, slow = np.stack(traces, axis=1)
     return {"gaps": values - least[:, None, None], BITS: copies[:, 0], FAST: fast[:, 0], SLOW: slow[:, 0]}
 
 

@@ -16,7 +16,7 @@ than half of the curvature. The gap f(x) - f* is measured in the last tenth of a
 which all methods share; gaps are geometric means over them.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache, partial
 from pathlib import Path
@@ -27,10 +27,9 @@ import numpy as np
 from jax import Array
 from matplotlib.figure import Figure
 
-from elastic_jax import algorithms, bands, base, clocks, data, dry_run, figures, stability
+from elastic_jax import algorithms, bands, base, clocks, dry_run, figures, stability
 from elastic_jax._reports.console import report
-from elastic_jax.problems import finite_sum, logistic
-from experiments.parts import arrangements, jobs, panels, ratios, record, splits, sweeps, tables
+from experiments.parts import jobs, panels, ratios, record, splits, sweeps, tables
 from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.judging import Claim, above, at_most, claim_each
 from experiments.parts.splits import Splits
@@ -51,14 +50,14 @@ MALENIA = "Malenia"
 IA2 = "IA²SGD"
 SYNCHRONOUS = "synchronous"
 PLAIN = "asynchronous"
-METHODS: Mapping[str, tuple[str, Any]] = {
-    RINGLEADER: ("ringleader_sgd", lambda _: {}),
-    MALENIA: ("malenia_sgd", lambda _: {}),
-    IA2: ("ia2_sgd", lambda _: {}),
-    SYNCHRONOUS: ("k_sync_sgd", lambda n: {"num_awaited": n}),
-    PLAIN: ("parameter_server_sgd", lambda _: {}),
+METHODS: Mapping[str, str] = {
+    RINGLEADER: "ringleader_sgd",
+    MALENIA: "malenia_sgd",
+    IA2: "ia2_sgd",
+    SYNCHRONOUS: "k_sync_sgd",
+    PLAIN: "parameter_server_sgd",
 }
-"""{label: (name of the variant, function of n that returns its arguments)}."""
+"""{label: name of the variant}."""
 ON_QUADRATICS = (RINGLEADER, MALENIA, IA2)
 STEADY = (RINGLEADER, MALENIA)
 """Methods whose best step size should not depend on the slow worker."""
@@ -71,7 +70,7 @@ CURVE = "gap over time"
 
 
 @dataclass(frozen=True)
-class Config:
+class Config(sweeps.PowersOfTwo):
     """Configuration of the experiment."""
 
     curvatures: tuple[float, ...] = (0.1, 0.1, 1.0)
@@ -98,11 +97,6 @@ class Config:
     num_splits: int = 12
     num_tuning_splits: int = 5
     seed: int = 0
-
-    @property
-    def step_sizes(self) -> np.ndarray:
-        """float[A]."""
-        return 2.0 ** -np.array(self.exponents, float)
 
 
 SIZES: Mapping[str, Config] = {
@@ -131,30 +125,24 @@ def measure(config: Config, run_dir: Path) -> Results:
     """Find the largest stable step sizes, and train on digits."""
 
     def measure_stability(method: str, slowdown: float) -> Result:
-        name = f"stable_{METHODS[method][0]}_{slowdown:g}"
+        name = f"stable_{METHODS[method]}_{slowdown:g}"
         limit = record.kept(run_dir, name, partial(largest_step_size, config, method, slowdown))
         return {"what": STABLE, "method": method, "slowdown": slowdown, "step_size": float(limit["step_size"])}
 
-    problem = logistic.build(
-        num_workers=config.num_workers,
-        dataset=data.load(config.dataset),
-        reg=config.reg,
-        batch_size=config.batch_size,
-    )
-    all_splits = split(config)
+    problem, splits_by_alpha = splits.regression(config, [config.alpha], config.batch_size)
+    all_splits = splits_by_alpha[config.alpha]
     reported_splits = range(config.num_splits)
     tuning_splits = range(config.num_splits, len(all_splits))
     program = cache(partial(tracer, config, problem))
 
     def minima(contrast: float) -> np.ndarray:
-        return record.kept(run_dir, f"lowest_{contrast:g}", partial(lowest, config, problem, all_splits, contrast))[
-            "values"
-        ]
+        scaled = (with_contrast(shards, contrast) for shards in all_splits)
+        return record.kept(run_dir, f"lowest_{contrast:g}", partial(splits.lowest, config, problem, scaled))["values"]
 
     def measure_method(method: str, slowdown: float, contrast: float) -> list[Result]:
         def best_step_size(slowdown: float) -> float:
             tune = partial(train, program(method, slowdown), all_splits, contrast, tuning_splits, config.step_sizes)
-            tuning = record.kept(run_dir, f"{METHODS[method][0]}_{slowdown:g}_{contrast:g}_tuning", tune)
+            tuning = record.kept(run_dir, f"{METHODS[method]}_{slowdown:g}_{contrast:g}_tuning", tune)
             gaps = last_gaps(config, tuning, minima(contrast)[tuning_splits], slowdown)
             return float(config.step_sizes[gaps.mean(axis=0).argmin()])
 
@@ -162,7 +150,7 @@ def measure(config: Config, run_dir: Path) -> Results:
             step_sizes = np.array([best_step_size(slowdown), best_step_size(config.trained[0])])
             return train(program(method, slowdown), all_splits, contrast, reported_splits, step_sizes)
 
-        traces = record.kept(run_dir, f"{METHODS[method][0]}_{slowdown:g}_{contrast:g}", compute)
+        traces = record.kept(run_dir, f"{METHODS[method]}_{slowdown:g}_{contrast:g}", compute)
         report(f"{method}, {slowdown:g} times slower, contrast {contrast:g}: done")
         labels = {"method": method, "slowdown": slowdown, "contrast": contrast, "step_size": best_step_size(slowdown)}
         return judged(config, traces, minima(contrast)[reported_splits], labels)
@@ -180,15 +168,9 @@ def largest_step_size(config: Config, method: str, slowdown: float) -> record.Ar
     if dry_run.recorder():
         return {"step_size": np.ones(())}
     n = len(config.curvatures)
-    variant, arguments = METHODS[method]
-    build = partial(algorithms.variant(variant).build, clock=clock(n, slowdown), **arguments(n))
+    build = partial(algorithms.variant(METHODS[method]).build, clock=clock(n, slowdown))
     limit = stability.largest_step_size(build, num_workers=n, curvatures=config.curvatures)
     return {"step_size": np.asarray(limit)}
-
-
-def split(config: Config) -> Splits:
-    """Return the splits that are reported, and then those on which step sizes are chosen."""
-    return splits.of_features(config, (config.alpha,), config.batch_size)[config.alpha]
 
 
 def with_contrast(shards: base.Shards, contrast: float) -> base.Shards:
@@ -199,49 +181,32 @@ def with_contrast(shards: base.Shards, contrast: float) -> base.Shards:
     return base.Shards((images.at[-1].multiply(contrast), labels), shards.sizes)
 
 
-def lowest(config: Config, problem: base.Problem, own: Splits, contrast: float) -> record.Arrays:
-    """Return {values: float64[S]}, f* of each split; a dry run skips the search."""
-    if dry_run.recorder():
-        return {"values": np.zeros(len(own))}
-    shape = arrangements.param_shapes(problem).shape
-    loss = partial(logistic.multinomial_loss, reg=config.reg)
-    return {
-        "values": np.array([finite_sum.minimise(loss, with_contrast(shards, contrast), shape)[1] for shards in own])
-    }
-
-
-Tracer = Callable[[base.Shards, Array, int], tuple[Array, ...]]
-
-
-def tracer(config: Config, problem: base.Problem, method: str, slowdown: float) -> Tracer:
+def tracer(config: Config, problem: base.Problem, method: str, slowdown: float) -> sweeps.Tracer:
     """Return a program for one method on one split: f(x), the test error and the seconds, [A, m] for A step sizes."""
-    variant, arguments = METHODS[method]
     n = config.num_workers
     times = clock(n, slowdown)
-    algorithm = algorithms.variant(variant).build(
-        sweeps.sweepable(problem).oracle, num_workers=n, step_size=1.0, clock=times, **arguments(n)
-    )
+    arguments = {"num_awaited": n} if method == SYNCHRONOUS else {}
+    build = partial(algorithms.variant(METHODS[method]).build, clock=times, **arguments)
     # a step of the synchronous method takes as long as a gradient of the slow worker, others one arrival
     arrivals = config.num_slow_grads * slowdown * np.sum(1 / times.means(n))
     num_steps = config.num_slow_grads if method == SYNCHRONOUS else int(arrivals)
     num_points = min(config.num_points, num_steps)
     every = -(-num_steps // num_points)
-    params = jnp.zeros(arrangements.param_shapes(problem).shape, jnp.float32)
 
     def values(x: Array, shards: base.Shards) -> tuple[Array, Array]:
         return problem.objective(x, shards), 1 - problem.evaluate(x)["test_accuracy"]
 
     grid = range(0, num_points * every, every)
-    return sweeps.tracer(algorithm, params, [lambda seconds, info: seconds + info.elapsed], values, grid, config.seed)
+    return sweeps.tracer(build, problem, [lambda seconds, info: seconds + info.elapsed], values, grid, config.seed)
 
 
 def train(
-    traced: Tracer, own: Splits, contrast: float, numbers: Sequence[int], step_sizes: np.ndarray
+    traced: sweeps.Tracer, own: Splits, contrast: float, numbers: Sequence[int], step_sizes: np.ndarray
 ) -> record.Arrays:
     """Return {losses and errors: [S, A, m], seconds: [m]} of the splits with these numbers."""
     sizes = jnp.asarray(step_sizes, jnp.float32)
-    traces = [list(map(np.asarray, traced(with_contrast(own[number], contrast), sizes, number))) for number in numbers]
-    losses, errors, seconds = map(np.stack, zip(*traces, strict=True))
+    traces = [np.asarray(traced(with_contrast(own[number], contrast), sizes, number)) for number in numbers]
+    losses, errors, seconds = np.stack(traces, axis=1)
     return {"losses": losses, "errors": errors, "seconds": seconds[0, 0]}
 
 

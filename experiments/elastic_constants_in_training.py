@@ -18,7 +18,7 @@ larger ones shrinks more slowly. So B counts as growing only if both B and B_t /
 """
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -119,10 +119,8 @@ def train(config: Config, problem: base.Problem, relaxation: Relaxation | None, 
     Returns:
         {distances_sq, second_moments: [S, T, k], losses: [S, T]}, for synchronous SGD also variances: [S, T].
     """
-    if relaxation is None:
-        algorithm = synchronous_sgd.build(problem.oracle, num_workers=config.num_workers, step_size=config.step_size)
-    else:
-        algorithm = relaxation.build(problem.oracle, num_workers=config.num_workers, step_size=config.step_size)
+    build: Callable[..., base.Algorithm] = relaxation.build if relaxation else synchronous_sgd.build
+    algorithm = build(problem.oracle, num_workers=config.num_workers, step_size=config.step_size)
     num_active = 1 if relaxation and relaxation.is_single_step else config.num_workers
     measured = {
         "distances_sq": metrics.consistency_distance_sq(1),

@@ -99,12 +99,12 @@ class Config:
     """Number of test examples to use, from the first on; None uses all."""
     is_bfloat16: bool = False
     """Layers compute in bfloat16 while they train."""
-    is_decayed: bool = field(default=False, metadata={record.FORMERLY: False})
+    is_decayed: bool = record.added_field(False)
     """The step size falls to 0 as a cosine."""
-    num_search_seeds: int = field(default=1, metadata={record.FORMERLY: 1})
-    num_validation: int = field(default=0, metadata={record.FORMERLY: 0})
+    num_search_seeds: int = record.added_field(1)
+    num_validation: int = record.added_field(0)
     """Training images that are held out to judge step sizes; with 0 the training loss judges them."""
-    is_tuned: bool = field(default=True, metadata={record.FORMERLY: True})
+    is_tuned: bool = record.added_field(True)
     """The step size is searched; otherwise it is `step_size`."""
     norm: str = "group"
     is_augmented: bool = False

@@ -30,7 +30,7 @@ from scipy import optimize
 from elastic_jax import bands, base, clocks, data, dry_run, figures
 from elastic_jax._core import platforms
 from elastic_jax._reports.console import report
-from experiments.parts import curves, jobs, panels, published, ratios, record, tables, training_in_time
+from experiments.parts import curves, jobs, panels, published, ratios, record, runs, tables, training_in_time
 from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.judging import OURS, PAPER, Claim, above, claim, near
 from experiments.parts.training_in_time import Path, Softmax
@@ -93,7 +93,6 @@ SIZES: Mapping[str, Config] = {
         goals=(2.1, 1.9),
         early=20.0,
         step_size=0.05,
-        num_seeds=5,
         settled=ORDERED,
     ),
     "small": Config(),
@@ -129,23 +128,20 @@ def expected_seconds(config: Config, way: str) -> float:
     return config.mean_seconds * k / n
 
 
-def build(config: Config, problem: base.Problem, way: str) -> base.Algorithm:
-    """Build a server: synchronous SGD is K-sync with K = P, and asynchronous SGD is K-async with K = 1."""
+def train(config: Config, problem: base.Problem, way: str) -> record.Arrays:
+    """Train all seeds; return the fields of a `Path`."""
+    # synchronous SGD is K-sync with K = P, and asynchronous SGD is K-async with K = 1
     variant = {SYNC: "k_sync_sgd", K_BATCH: "k_batch_async_sgd"}.get(way, "k_async_sgd")
-    return config.server(
+    server = config.server(
         variant,
         problem.oracle,
         seconds=config.mean_seconds,
         num_awaited=awaited(config, way),
         step_size=config.step_size,
     )
-
-
-def train(config: Config, problem: base.Problem, way: str) -> record.Arrays:
-    """Train all seeds; return the fields of a `Path`."""
     num_steps = max(2, round(config.horizon / expected_seconds(config, way)))
     steps = training_in_time.steps_of(num_steps, config.num_points)
-    return config.train(build(config, problem, way), problem, steps)
+    return config.train(server, problem, steps)
 
 
 def found_minimum(config: Config, problem: base.Problem) -> record.Arrays:
@@ -153,7 +149,7 @@ def found_minimum(config: Config, problem: base.Problem) -> record.Arrays:
 
     As f is convex, and strongly so in W: f - f* <= ‖∇_W f‖²/(2 reg) + ‖∇_b f‖ ‖b - b*‖.
     """
-    start = problem.init(jax.random.key(config.seed))
+    start = runs.start(problem, config.seed)
     with platforms.float64_on_cpu():  # the bound for the intercepts needs a gradient below single precision
         data_float64 = jax.tree.map(platforms.in_float64, problem.data)
         value_and_grad = jax.jit(jax.value_and_grad(problem.objective))

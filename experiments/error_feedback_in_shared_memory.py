@@ -13,13 +13,12 @@ separate seeds: by f for the regression, on a validation split for the network. 
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from functools import cache, partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 import optax
 from matplotlib.axes import Axes
@@ -95,9 +94,9 @@ class Config:
     is_augmented: bool = False
     is_bfloat16: bool = False
     """Layers compute in bfloat16 while they train."""
-    num_validation: int = field(default=0, metadata={record.FORMERLY: 0})
+    num_validation: int = record.added_field(0)
     """Training images that are held out to judge step sizes; with 0 the training loss judges them."""
-    num_convex_seeds: int = field(default=0, metadata={record.FORMERLY: 0})
+    num_convex_seeds: int = record.added_field(0)
     """Seeds of the regression; 0 leaves it out."""
     convex_fractions: tuple[float, ...] = (0.3, 0.1, 0.03, 0.01)
     """k/d < 1 for the regression."""
@@ -129,7 +128,7 @@ EARLIER_SMALL = Config(
 )
 """The set-up with which older folders of size small continue."""
 SIZES: Mapping[str, Config] = {
-    "smoke": Config(dataset="digits", channels=(4, 4), num_gradients=240, batch_size=8, fractions=(0.02,), delays=(8,)),
+    "smoke": Config(dataset="digits", channels=(4, 4), num_gradients=240, fractions=(0.02,), delays=(8,)),
     "small": Config(
         reduction=2,
         channels=(8, 16),
@@ -268,12 +267,7 @@ def settings(config: Config) -> list[Setting]:
     ]
 
 
-def is_neighbour(setting: Setting, other: Setting) -> bool:
-    """Return whether only τ differs; the search then starts at the other setting's best step size."""
-    return setting._replace(delay=None) == other._replace(delay=None)
-
-
-def build(setting: Setting, problem: base.Problem, config: Config = Config()) -> Algorithm:
+def build(setting: Setting, problem: base.Problem, config: Config) -> Algorithm:
     """Build the algorithm with an initial step size of 1, because α is among the data."""
     num_rounds = config.num_gradients // config.num_workers
     falling = optax.piecewise_constant_schedule(1.0, {round(share * num_rounds): 0.1 for share in config.drops})
@@ -317,7 +311,7 @@ def search(config: Config, run_dir: Path, setting: Setting) -> dict[float, float
     if finished := record.read_undivided(run_dir, setting.name):
         return dict(zip(finished["step_sizes"], finished["costs"], strict=True))
     every = settings(config)
-    near = [other for other in every[: every.index(setting)] if is_neighbour(other, setting)]
+    near = [other for other in every[: every.index(setting)] if other._replace(delay=setting.delay) == setting]
     start = sweeps.best(search(config, run_dir, near[-1])) if near else config.step_size
     tuning = cache(partial(build_problem, config, config.num_validation))
     searched = cache(lambda: runner(config, tuning(), setting))
@@ -338,13 +332,13 @@ def train(config: Config, problem: base.Problem, setting: Setting, tried: Mappin
     losses = result.history["losses"][1]
     # from the second on: the first is the starting point, and the end is in the state
     seen = np.concatenate([result.history["memory"][1][:, 1 : config.num_points], result.state.params[:, None]], axis=1)
-    tests = [[problem.evaluate(jnp.asarray(vector)) for vector in vectors] for vectors in seen]
-    accuracies = np.array([[float(test["test_accuracy"]) for test in seed] for seed in tests])
+    scores = record.stack([runs.evaluated(problem, vectors) for vectors in seen])
+    accuracies = scores["test_accuracy"]
     return {
         "step_sizes": np.array(list(tried)),
         "costs": np.array(list(tried.values())),
         "losses": curves.last_quarter(losses),
-        "test_losses": np.array([float(seed[-1]["test_loss"]) for seed in tests]),
+        "test_losses": scores["test_loss"][:, -1],
         "accuracies": accuracies[:, -1],
         "constant_sq": distance_sq(config, result) / best**2,
         "num_bits": np.asarray(result.history["bits"][1][0, -1], np.float64),

@@ -21,7 +21,6 @@ from functools import partial
 from itertools import pairwise
 from pathlib import Path
 
-import jax
 import numpy as np
 from matplotlib.figure import Figure
 
@@ -185,22 +184,18 @@ def ways(config: Config, family: str) -> list[Way]:
     return [Way(family, period, "ring" if family == "gossip" else "") for period in config.periods]
 
 
-def build_problem(config: Config, name: str) -> base.Problem:
-    """Build one of `PROBLEMS`; the quadratic has its minimum of 0 at 0."""
-    if name == "network":
-        return config.problem(num_workers=config.num_network_workers, batch_size=config.batch_size)
-    return mixing_floors.quadratic(config)
-
-
 def run_one(config: Config, name: str, way: Way, run_dir: Path) -> list[Result]:
     """Measure the losses of one method, and compute the expected ones on the quadratic."""
-    problem = build_problem(config, name)
+    if name == "network":
+        problem = config.problem(num_workers=config.num_network_workers, batch_size=config.batch_size)
+    else:
+        problem = mixing_floors.quadratic(config)  # its minimum is 0, at 0
     measured = record.kept(run_dir, f"{name}_{way.name}", partial(losses, config, name, problem, way, run_dir))
     if name == "network":
         return in_time(config, name, way, measured["losses"])
     cycle = mixing_floors.constant(way.matrix(config.num_workers))
     dynamics = mixing_floors.of_quadratic(problem, cycle, period=way.period, step_size=config.step_size)
-    moments = mixing_floors.path(dynamics, np.asarray(problem.init(jax.random.key(config.seed))), config.num_steps)
+    moments = mixing_floors.path(dynamics, np.asarray(runs.start(problem, config.seed)), config.num_steps)
     expected = np.stack([moments.workers, moments.mean]) @ (dynamics.curvatures[0] / 2)
     return in_time(config, name, way, measured["losses"], averaging_time.over_blocks(expected, config.block))
 

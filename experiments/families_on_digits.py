@@ -137,7 +137,7 @@ def main(config: Config, *, size: str, run_dir: Path) -> Answer:
         rows = jobs.each(train_and_report, settings(config))
     else:
         with ThreadPoolExecutor(1) as thread:  # while the runs are compiled, which mostly takes one core
-            thread.submit(supervised.compile_evaluation, problem, problem.init(jax.random.key(config.seed)))
+            thread.submit(supervised.compile_evaluation, problem, runs.start(problem, config.seed))
             thread.submit(importlib.import_module, "matplotlib.pyplot")
             rows = run.side_by_side(train_and_report, settings(config))
 
@@ -180,7 +180,7 @@ def train(
     progress: bool = True,
 ) -> Row:
     """Train all seeds of one setting."""
-    params = problem.init(jax.random.key(config.seed))
+    params = runs.start(problem, config.seed)
     build = partial(module.build, problem.oracle, num_workers=config.num_workers, **bound)
     step_size = STEP_LENGTHS.get(label, config.step_size)
     algorithm = build(step_size=step_size)

@@ -169,7 +169,7 @@ def train(config: Config, method: str) -> dict[str, Any]:
     every = math.ceil(num_steps / config.num_points)
     summary = proofs_check.check_run(
         algorithm,
-        problem.init(jax.random.key(config.seed)),
+        runs.start(problem, config.seed),
         problem.data,
         every=every,
         num_steps=num_steps,

@@ -23,7 +23,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
-import jax
 import numpy as np
 from jax import Array
 from matplotlib.axes import Axes
@@ -32,7 +31,6 @@ from matplotlib.figure import Figure
 from elastic_jax import bands, base, figures, metrics, stacked
 from elastic_jax._reports.console import report
 from elastic_jax.bands import Band
-from elastic_jax.problems import nonconvex_logistic
 from experiments.parts import identical_workers, jobs, panels, record, runs, scaling_laws, tables
 from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.judging import OURS, PAPER, Claim, at_most, claim, near_by_share
@@ -103,10 +101,9 @@ def measure(config: Config, run_dir: Path) -> Results:
 def build_problem(config: Config, name: str, num_workers: int) -> base.Problem:
     """Build one of `PROBLEMS`."""
     if name == "logistic":
-        single_worker = nonconvex_logistic.build(
-            num_workers=1, dim=config.dim, batch_size=config.batch_size, num_examples=config.num_examples
+        return identical_workers.logistic(
+            num_workers=num_workers, dim=config.dim, batch_size=config.batch_size, num_examples=config.num_examples
         )
-        return identical_workers.shared(single_worker, num_workers=num_workers)
     return identical_workers.linear(num_workers=num_workers, dim=config.dim, noise=float(name == "noise"))
 
 
@@ -148,7 +145,7 @@ def distances(
     """Return one point: {problem: mean_t ‖x - v‖² float[S], "problem declared": its bound}, parameter units squared."""
     problem = identical_workers.side_by_side(built)
     algorithm = sweep.build(problem.oracle, value, problem.num_workers, step_size)
-    params = problem.init(jax.random.key(config.seed))
+    params = runs.start(problem, config.seed)
     measured = {"distances_sq": metrics.metric(distances_of_each, 1)}
     result = runs.of_seeds(algorithm, problem, config, num_steps=num_steps, metrics=measured, **runs.CHEAP)
     point = {}

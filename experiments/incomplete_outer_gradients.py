@@ -132,7 +132,8 @@ Stage = tuple[base.Problem, base.Algorithm]
 
 def measure(config: Config, run_dir: Path) -> Results:
     """Train all settings; `loss` is that of the model on held-out windows, nats a token."""
-    single, workers = build_problems(config)
+    single = build_problem(config, ALONE if config.pretrains_alone else PARALLEL)
+    workers = build_problem(config)
     pretraining = single, synchronous_sgd.build(single.oracle, num_workers=1, optimizer=adam(config))
 
     def measure_setting(setting: Setting) -> Result:
@@ -153,11 +154,6 @@ def settings(config: Config) -> list[Setting]:
     return [Setting(), *map(Setting, config.compared), *varied]
 
 
-def build_problems(config: Config) -> tuple[base.Problem, base.Problem]:
-    """Build two problems: that of pretraining, and workers with different parts of the text."""
-    return build_problem(config, ALONE if config.pretrains_alone else PARALLEL), build_problem(config)
-
-
 def build_problem(config: Config, way: str = "") -> base.Problem:
     """Build the problem of DiLoCo or of one of `COMPARED`; data-parallel training is one worker with all examples."""
     model = partial(config.problem, config.load(), batch_size=config.batch_size, seed=config.seed)
@@ -168,13 +164,9 @@ def build_problem(config: Config, way: str = "") -> base.Problem:
     return model(num_workers=config.num_workers, split=ALIKE if way == IID else DIFFERENT)
 
 
-def pretraining_share(config: Config, setting: Setting) -> float:
-    """Return the share of a setting's steps that is pretraining."""
-    return setting.value if setting.changed == PRETRAINED else config.usual
-
-
-def pretraining_steps(config: Config, share: float) -> int:
-    """Return this share of all steps, rounded to whole rounds."""
+def pretraining_steps(config: Config, setting: Setting) -> int:
+    """Return the steps of a setting that are pretraining, rounded to whole rounds."""
+    share = setting.value if setting.changed == PRETRAINED else config.usual
     return round(share * config.num_steps / config.period) * config.period
 
 
@@ -190,7 +182,7 @@ def adam(config: Config, num_done: int = 0) -> optax.GradientTransformation:
 
 def build(config: Config, problem: base.Problem, setting: Setting) -> base.Algorithm:
     """Build the algorithm that follows pretraining."""
-    optimizer = adam(config, pretraining_steps(config, pretraining_share(config, setting)))
+    optimizer = adam(config, pretraining_steps(config, setting))
     if setting.changed in (ALONE, PARALLEL):
         return synchronous_sgd.build(problem.oracle, num_workers=1, optimizer=optimizer)
     nesterov = optax.sgd(config.outer_rate, momentum=0.9, nesterov=True)
@@ -239,25 +231,25 @@ def losing(probability: float) -> compressors.Compressor:
     )
 
 
-def start(config: Config, stage: Stage, run_dir: Path, share: float, number: int) -> tuple[int, base.Params]:
-    """Pretrain a seed for whole rounds; return the number of steps and the parameters."""
-    num_steps = pretraining_steps(config, share)
-    params = stage[0].init(run.seed_key(jax.random.key(config.seed), number))
+def start(config: Config, stage: Stage, run_dir: Path, num_steps: int, number: int) -> base.Params:
+    """Return the parameters of a seed after so many steps of pretraining."""
+    params = stage[0].init(runs.key_of(config.seed, number))
     if not num_steps:
-        return 0, params
+        return params
 
     def pretrain() -> dict[str, Any]:
         trained = follow(config, stage, params, num_steps, number)
         return {"vector": ravel_pytree(trained.params)[0]}
 
     pretrained = record.kept(run_dir, f"start_{num_steps}_{number}", pretrain, is_lasting=True)
-    return num_steps, ravel_pytree(params)[1](jnp.asarray(pretrained["vector"]))
+    return ravel_pytree(params)[1](jnp.asarray(pretrained["vector"]))
 
 
 def train(config: Config, stages: tuple[Stage, Stage], setting: Setting, run_dir: Path, number: int) -> dict[str, Any]:
     """Train one seed: pretraining, then the second stage for the remaining steps."""
     pretraining, second = stages
-    num_done, params = start(config, pretraining, run_dir, pretraining_share(config, setting), number)
+    num_done = pretraining_steps(config, setting)
+    params = start(config, pretraining, run_dir, num_done, number)
     if setting.changed in (ALONE, PARALLEL):  # the same seed would draw the examples of pretraining again
         config = replace(config, seed=config.seed + 1)
     trained = follow(config, second, params, config.num_steps - num_done, number)
@@ -267,7 +259,7 @@ def train(config: Config, stages: tuple[Stage, Stage], setting: Setting, run_dir
 def follow(config: Config, stage: Stage, params: base.Params, num_steps: int, number: int) -> run.Result:
     """Run `num_steps` of a stage with the random numbers and examples of a seed."""
     problem, algorithm = stage
-    key = run.seed_key(jax.random.key(config.seed + 1), number)
+    key = runs.key_of(config.seed + 1, number)
     return runs.train(algorithm, params, problem.data, num_steps=num_steps, key=key)
 
 

@@ -125,7 +125,7 @@ def measure(config: Config, run_dir: Path) -> Results:
             run_dir,
             piece(run_setting, split),
             config.num_seeds,
-            lambda number: train(trainer, run_setting, rates(run_setting.way), split, number),
+            lambda number: trainer.train(run_setting, rates(run_setting.way), number, split=split)._asdict(),
         )
         report(f"{piece(run_setting, split)}: perplexity {np.exp(seeds['losses'][:, -1].mean()):.4g}")
         return key, Trained(**seeds)
@@ -135,11 +135,8 @@ def measure(config: Config, run_dir: Path) -> Results:
     rows = []
     for (run_setting, split), runs in trained:
         declared = trainer.declared(run_setting) if split == ALIKE else None
-        labels = {
-            "inner_rate": rates(run_setting.way).inner,
-            "outer_rate": rates(run_setting.way).outer,
-            "declared": declared,
-        }
+        inner, outer = rates(run_setting.way)
+        labels = {"inner_rate": inner, "outer_rate": outer, "declared": declared}
         rows.append({**result(config, run_setting, split, runs), **labels})
     return Results(rows)
 
@@ -153,11 +150,7 @@ def result(config: Config, own: Setting, split: str, runs: Trained) -> Result:
     spent |= timed(config, own, runs)
     steps = runs.steps[0]
     return {
-        "way": own.way,
-        "workers": own.num_workers,
-        "period": own.period,
-        "network": in_words(own.server) if own.server[0] else "",
-        "split": split,
+        **labels_of(own, split),
         "spread": np.sqrt(runs.distances_sq.mean(axis=1)),
         "update": np.sqrt(runs.updates_sq.mean(axis=1)),
         **{in_words(budget): np.pad(total, ((0, 0), (1, 0)))[:, steps] for budget, total in spent.items()},
@@ -167,14 +160,13 @@ def result(config: Config, own: Setting, split: str, runs: Trained) -> Result:
 
 def of(results: Results, config: Config, way: str, budget: Budget = TOKENS) -> Result:
     """Select the runs of a method that count for a budget."""
-    return of_key(results, (setting(config, way, budget), ALIKE))
+    return results.only(**labels_of(setting(config, way, budget), ALIKE))
 
 
-def of_key(results: Results, key: Key) -> Result:
-    """Select the runs of a setting."""
-    wanted, split = key
-    network = in_words(wanted.server) if wanted.server[0] else ""
-    return results.only(way=wanted.way, workers=wanted.num_workers, period=wanted.period, network=network, split=split)
+def labels_of(own: Setting, split: str) -> Result:
+    """Return the labels of a setting's result."""
+    network = in_words(own.server) if own.server[0] else ""
+    return {"way": own.way, "workers": own.num_workers, "period": own.period, "network": network, "split": split}
 
 
 def losses(results: Results, config: Config, way: str, budget: Budget, within: tuple[str, ...] = ()) -> np.ndarray:
@@ -216,11 +208,11 @@ def setting(config: Config, way: str, budget: Budget = TOKENS) -> Setting:
 def keys(config: Config) -> list[Key]:
     """Return all runs: every method for every budget, and the settings of DiLoCo's tables."""
     budget_keys = [(setting(config, way, budget), ALIKE) for way in config.ways for budget in config.budgets]
-    compared = [key for pair in published(config).values() for key in pair[:2] if key[0].way in config.ways]
+    compared = [key for pair, *_ in published(config).values() for key in pair if key[0].way in config.ways]
     return list(dict.fromkeys(budget_keys + compared))
 
 
-def published(config: Config) -> dict[str, tuple[Key, Key, float, Rule]]:
+def published(config: Config) -> dict[str, tuple[list[Key], float, Rule]]:
     """Return {comparison: (two settings, the published ratio of their perplexities, the rule for our ratio)}."""
     diloco = setting(config, DILOCO)
     parallel = setting(config, DATA_PARALLEL)
@@ -231,11 +223,11 @@ def published(config: Config) -> dict[str, tuple[Key, Key, float, Rule]]:
     alone = parallel._replace(num_workers=1)
     n = config.num_workers
     return {
-        "DiLoCo / data-parallel AdamW, equal steps": ((diloco, ALIKE), (parallel, ALIKE), 15.02 / 15.30, below(1)),
-        f"DiLoCo, {n} workers / a single worker": ((diloco, ALIKE), (alone, ALIKE), 15.08 / 16.23, below(1)),
-        f"DiLoCo, {high} / {low} workers": ((many, ALIKE), (few, ALIKE), 15.02 / 15.23, below(1)),
-        f"DiLoCo, H = {longer.period} / {config.period}": ((longer, ALIKE), (diloco, ALIKE), 1.029, above(1)),
-        "DiLoCo, different shards / alike": ((diloco, DIFFERENT), (diloco, ALIKE), 15.02 / 15.08, at_most(LITTLE)),
+        "DiLoCo / data-parallel AdamW, equal steps": ([(diloco, ALIKE), (parallel, ALIKE)], 15.02 / 15.30, below(1)),
+        f"DiLoCo, {n} workers / a single worker": ([(diloco, ALIKE), (alone, ALIKE)], 15.08 / 16.23, below(1)),
+        f"DiLoCo, {high} / {low} workers": ([(many, ALIKE), (few, ALIKE)], 15.02 / 15.23, below(1)),
+        f"DiLoCo, H = {longer.period} / {config.period}": ([(longer, ALIKE), (diloco, ALIKE)], 1.029, above(1)),
+        "DiLoCo, different shards / alike": ([(diloco, DIFFERENT), (diloco, ALIKE)], 15.02 / 15.08, at_most(LITTLE)),
     }
 
 
@@ -246,26 +238,21 @@ def piece(own: Setting, split: str) -> str:
     return record.piece_name(f"{own.way} {own.num_workers} {own.period} {network} {split}")
 
 
-def train(trainer: Trainer, own: Setting, rates: Rates, split: str, number: int) -> record.Arrays:
-    """Train one seed; return the fields of `Trained`."""
-    return trainer.train(own, rates, number, split=split)._asdict()
-
-
 def best_rates(config: Config, trainer: Trainer, way: str, run_dir: Path) -> Rates:
     """Search for the inner rate at the published outer rate, then for the outer rate, if there is one."""
     run_setting = setting(config, way)
-    start = Rates(config.inner_rate, WAYS[way].outer_rate)
-    for name in ("inner", "outer") if start.outer is not None else ("inner",):
+    rates = Rates(config.inner_rate, WAYS[way].outer_rate)
 
-        def cost(rate: float, name: str = name, start: Rates = start) -> float:
-            trained = trainer.train(run_setting, start._replace(**{name: rate}), config.num_seeds, half=1)
-            return float(trained.losses[-1])
+    def cost(name: str, rate: float) -> float:
+        trained = trainer.train(run_setting, rates._replace(**{name: rate}), config.num_seeds, half=1)
+        return float(trained.losses[-1])
 
-        file = record.piece_name(f"rate {name} {way}")
-        costs = sweeps.kept_search(run_dir, file, cost, getattr(start, name))
-        start = start._replace(**{name: sweeps.best(costs)})
-    report(f"{way}: rates {start.inner:.3g}, {start.outer or 1:.3g}")
-    return start
+    for name, start in rates._asdict().items():
+        if start is not None:
+            costs = sweeps.kept_search(run_dir, record.piece_name(f"rate {name} {way}"), partial(cost, name), start)
+            rates = rates._replace(**{name: sweeps.best(costs)})
+    report(f"{way}: rates {rates.inner:.3g}, {rates.outer or 1:.3g}")
+    return rates
 
 
 def timed(config: Config, own: Setting, runs: Trained) -> dict[Budget, np.ndarray]:
@@ -294,10 +281,10 @@ def claims(results: Results, config: Config) -> list[Claim]:
     """Judge DiLoCo's tables, what each budget buys, whether delayed momentum helps, and whether B predicts losses."""
     judged = []
     compared = published(config)
-    for title, (first, second, theirs, rule) in compared.items():
-        log_ratio = of_key(results, first)["loss"][:, -1] - of_key(results, second)["loss"][:, -1]
+    for title, (pair, theirs, rule) in compared.items():
+        first, second = (results.only(**labels_of(*key))["loss"][:, -1] for key in pair)
         text = f"{title}: perplexity (published: {theirs:.3f})"
-        band = ratios.geometric(log_ratio, bands.simultaneous(len(compared)))
+        band = ratios.geometric(first - second, bands.simultaneous(len(compared)))
         judged.append(claim(text, band, rule.simultaneous, source=PAPER))
     for way in config.ways:
         if way != DATA_PARALLEL:

@@ -92,17 +92,22 @@ def measure(config: Config, run_dir: Path) -> Results:
     def measure_method(split: str, name: str) -> Result:
         outer, memory = name.split(", ")
         setting = Setting(name, config.num_workers, config.period)
-        cost = partial(tuning_cost, config, trainer, setting, split)
+
+        def cost(rate: float) -> float:
+            """Return the last loss of another seed, on other held-out windows."""
+            trained = trainer.train(setting, Rates(config.inner_rate, rate), config.num_seeds, split=split, half=1)
+            return float(trained.losses[-1])
 
         def best_rate() -> float:
             return sweeps.best(sweeps.kept_search(run_dir, f"rate_{split}_{piece(name)}", cost, STARTS[outer][memory]))
 
-        seeds = record.kept_seeds(
-            run_dir,
-            f"{split}_{piece(name)}",
-            config.num_seeds,
-            lambda number: train(config, trainer, setting, split, best_rate(), number),
-        )
+        def train(number: int) -> record.Arrays:
+            """Train one seed; `bits` are those that a worker has sent for each parameter when `loss` is measured."""
+            trained = trainer.train(setting, Rates(config.inner_rate, best_rate()), number, split=split)
+            bits = 32 * np.append(0.0, np.cumsum(trained.copies))[trained.steps]
+            return {"steps": trained.steps, "bits": bits, "loss": trained.losses}
+
+        seeds = record.kept_seeds(run_dir, f"{split}_{piece(name)}", config.num_seeds, train)
         report(f"{split}, {name}, rate {best_rate():g}: perplexity {np.exp(seeds['loss'][:, -1].mean()):.4g}")
         return {"split": split, "outer": outer, "memory": memory, "rate": best_rate(), **seeds}
 
@@ -126,19 +131,6 @@ def ways(config: Config) -> dict[str, Way]:
 def piece(name: str) -> str:
     """Return a name for files."""
     return record.piece_name(name.replace("β =", "decay"))
-
-
-def train(config: Config, trainer: Trainer, own: Setting, split: str, rate: float, number: int) -> dict[str, Any]:
-    """Train one seed; `bits` are those that a worker has sent for each parameter at the measurements of `loss`."""
-    trained = trainer.train(own, Rates(config.inner_rate, rate), number, split=split)
-    bits = 32 * np.append(0.0, np.cumsum(trained.copies))[trained.steps]
-    return {"steps": trained.steps, "bits": bits, "loss": trained.losses}
-
-
-def tuning_cost(config: Config, trainer: Trainer, own: Setting, split: str, rate: float) -> float:
-    """Return the last loss of another seed, on other held-out windows."""
-    rates = Rates(config.inner_rate, rate)
-    return float(trainer.train(own, rates, config.num_seeds, split=split, half=1).losses[-1])
 
 
 def effect(results: Results, split: str, outer: str, memory: str, *, level: float = bands.LEVEL) -> Band:

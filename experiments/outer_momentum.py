@@ -93,7 +93,6 @@ SIZES: Mapping[str, Config] = {
         periods=(10, 50),
         outer=(NESTEROV,),
         variants=(FRAGMENTS, FOUR_BITS),
-        num_points=10,
         step_size=0.008,
     ),
     "small": Config(num_steps=1500, periods=(10, 50, 150)),
@@ -175,20 +174,11 @@ def best_rates(config: Config, method: str, cost: Callable[[Setting, Rates], flo
     """Return the learning rates of a method, tuned as the module's docstring describes."""
     tuned = NESTEROV if method == PUBLISHED else method
     setting = Setting(tuned, 1 if method == SYNCHRONOUS else config.period)
-    start = Rates(config.step_size, OUTER[tuned].rate if tuned in OUTER else 1.0)
-    rates = with_best("inner", setting, start, cost, search)
-    return with_best("outer", setting, rates, cost, search) if method in OUTER else rates
-
-
-def with_best(
-    name: str, setting: Setting, rates: Rates, cost: Callable[[Setting, Rates], float], search: Search
-) -> Rates:
-    """Replace one of the learning rates by the best one."""
-
-    def cost_at_rate(rate: float) -> float:
-        return cost(setting, rates._replace(**{name: rate}))
-
-    return rates._replace(**{name: search(f"{setting.method}_{name}", cost_at_rate, getattr(rates, name))})
+    start = OUTER[tuned].rate if tuned in OUTER else 1.0
+    inner = search(f"{tuned}_inner", lambda rate: cost(setting, Rates(rate, start)), config.step_size)
+    if method not in OUTER:
+        return Rates(inner, start)
+    return Rates(inner, search(f"{tuned}_outer", lambda rate: cost(setting, Rates(inner, rate)), start))
 
 
 def kept_search(run_dir: Path, alpha: float, name: str, cost: Callable[[float], float], start: float) -> float:

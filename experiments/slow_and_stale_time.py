@@ -242,7 +242,7 @@ def expected_total(config: Config, times: str, way: str, k: int) -> float:
 
 
 def bounds(config: Config) -> list[Result]:
-    """Return figure 7, for times exp(1).
+    """Return figure 7: the bounds on E f(x) - f* over time and their floors, for times exp(1).
 
     Raises:
         ValueError: if the step size is larger than the theorem's proof allows.
@@ -256,7 +256,13 @@ def bounds(config: Config) -> list[Result]:
         (SYNC, n, 1.0, clocks.mean_of_kth(distribution, n, n)),
         (ASYNC, 1, fresh, float(distribution.means(n)[0]) / n),
     ):
-        values, floor = bound(config, seconds, k=k, fresh=share, update=update)
+        limit = 1 / (2 * config.smoothness * (config.variance_growth / (k * config.batch_size) + 1))
+        if config.step_size > limit:
+            raise ValueError(f"step_size = {config.step_size:g}; it must be in (0, {limit:g}] with K = {k}")
+        noise = config.step_size * config.smoothness * config.variance
+        floor = noise / (2 * config.convexity * share * k * config.batch_size)
+        decay = (1 - config.step_size * config.convexity * share) ** (seconds / update)
+        values = floor + decay * (config.start - floor)
         rows.append(
             {
                 "figure": 7,
@@ -268,18 +274,6 @@ def bounds(config: Config) -> list[Result]:
             }
         )
     return rows
-
-
-def bound(config: Config, seconds: np.ndarray, *, k: int, fresh: float, update: float) -> tuple[np.ndarray, float]:
-    """Return the bound on E f(x) - f* at `seconds`, [m], and its floor; an update takes `update` seconds."""
-    limit = 1 / (2 * config.smoothness * (config.variance_growth / (k * config.batch_size) + 1))
-    if config.step_size > limit:
-        raise ValueError(f"step_size = {config.step_size:g}; it must be in (0, {limit:g}] with K = {k}")
-    floor = (
-        config.step_size * config.smoothness * config.variance / (2 * config.convexity * fresh * k * config.batch_size)
-    )
-    decay = (1 - config.step_size * config.convexity * fresh) ** (seconds / update)
-    return floor + decay * (config.start - floor), floor
 
 
 def claims(results: Results, config: Config) -> list[Claim]:

@@ -90,7 +90,7 @@ class Config:
     """If true, each method has its own step size, found by doubling and halving from that of the rule. The swarm keeps
     it when it runs for more epochs."""
     num_search_seeds: int = 3
-    num_validation: int = field(default=0, metadata={record.FORMERLY: 0})
+    num_validation: int = record.added_field(0)
     """Training images that are held out to judge step sizes. With 0, the test accuracy chooses among those with nearly
     the lowest training loss, which flatters it."""
 
@@ -159,7 +159,7 @@ def measure(config: Config, run_dir: Path) -> Results:
         if config.is_searched and not config.num_validation:  # otherwise there is only one
             indices = list(range(len(sizes()))) if multiplier == 1 else [best_run(Setting(way, n))[0]]
         measured = [(index, run_all(config, problems(n), setting, sizes, index, run_dir)) for index in indices]
-        return max(measured, key=lambda pair: reached(pair[1]))
+        return max(measured, key=lambda pair: pair[1]["accuracy"].mean())
 
     def measure_setting(setting: Setting) -> Result:
         _, row = best_run(setting)
@@ -231,11 +231,6 @@ def result(config: Config, setting: Setting, step_size: float, kept: record.Arra
         "epochs": (np.arange(config.num_points) + 0.5)[None] / config.num_points * epochs,
         "loss": kept["losses"],
     }
-
-
-def reached(row: Result) -> float:
-    """Return the final accuracy of x, averaged over seeds."""
-    return float(row["accuracy"].mean())
 
 
 def train(config: Config, problem: base.Problem, program: Program, number: int) -> record.Arrays:

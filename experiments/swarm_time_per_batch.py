@@ -244,21 +244,17 @@ def simulate(
             ]
         )
 
-    in_rounds: dict[str, Callable[..., np.ndarray]] = {
-        ALL_REDUCE: partial(meeting_times.together, period=1),
-        LOCAL: partial(meeting_times.together, period=config.local_steps),
-        RING: meeting_times.on_a_ring,
-        ONE_PEER: meeting_times.with_one_peer,
-        SGP: meeting_times.pushing,
-    }
-    return in_rounds[method.family](
-        np.random.default_rng(entropy),
-        compute_time,
-        method_link,
-        num_workers=num_workers,
-        span=span,
-        seeds=config.num_seeds,
+    rounds = meeting_times.Rounds(
+        np.random.default_rng(entropy), compute_time, method_link, num_workers, span, config.num_seeds
     )
+    in_rounds: dict[str, Callable[[], np.ndarray]] = {
+        ALL_REDUCE: rounds.together,
+        LOCAL: partial(rounds.together, config.local_steps),
+        RING: rounds.on_a_ring,
+        ONE_PEER: rounds.with_one_peer,
+        SGP: rounds.pushing,
+    }
+    return in_rounds[method.family]()
 
 
 def library(config: Config) -> record.Arrays:
@@ -278,26 +274,19 @@ def library(config: Config) -> record.Arrays:
 
     span = measured(config, n)
     sources = np.random.SeedSequence((config.seed, n)).spawn(config.num_seeds)
-    simulators: tuple[tuple[Callable[..., Timed], int], ...] = (
-        (meeting_times.asking, 2 * config.local_steps),
-        (meeting_times.waiting, config.local_steps),
-        (meeting_times.asking, 1),
-    )
-    non_blocking, blocking, ad_psgd = (
-        [
-            simulator(np.random.default_rng(source), compute_time, 0.0, num_workers=n, num_steps=steps, span=span)
-            for source in sources
-        ]
-        for simulator, steps in simulators
-    )
+
+    def repeat(simulator: Callable[..., Timed], steps: int) -> record.Arrays:
+        run = partial(simulator, compute=compute_time, exchange=0.0, num_workers=n, num_steps=steps, span=span)
+        return record.stack([run(np.random.default_rng(source))._asdict() for source in sources])
+
     # a batch is n gradients: n/2 steps of two workers, or n of one; a meeting is 2/n of parallel time
     half = n // 2
     return {
         "meetings_library": elapsed(swarm, problem, config, span.batches * half) * half / span.batches,
-        "meetings_blocking": np.array([timed.meetings for timed in blocking]),
-        "meetings_non_blocking": np.array([timed.meetings for timed in non_blocking]),
+        "meetings_blocking": repeat(meeting_times.waiting, config.local_steps)["meetings"],
+        "meetings_non_blocking": repeat(meeting_times.asking, 2 * config.local_steps)["meetings"],
         "seconds_library": elapsed(gossip, problem, config, span.batches * n) / span.batches,
-        "seconds": np.array([timed.seconds for timed in ad_psgd]),
+        "seconds": repeat(meeting_times.asking, 1)["seconds"],
     }
 
 

@@ -21,7 +21,6 @@ from functools import cache, lru_cache, partial
 from pathlib import Path
 from typing import Any, NamedTuple, cast
 
-import jax
 import numpy as np
 import optax
 from jax import Array
@@ -124,8 +123,8 @@ class Config:
     """Multiples of the gradients of SwarmSGD; ascending from 1."""
     search_steps: int = 0
     """Gradients per worker in the runs that find the best step size of each method; with 0 all use `step_size`."""
-    num_search_seeds: int = field(default=1, metadata={record.FORMERLY: 1})
-    num_validation: int = field(default=0, metadata={record.FORMERLY: 0})
+    num_search_seeds: int = record.added_field(1)
+    num_validation: int = record.added_field(0)
     """Training pairs that are held out to judge step sizes; with 0 the training loss judges them."""
     resend: bool = field(default=True, metadata={record.FORMERLY: False})
     """Quantised messages that were decoded wrongly are sent again in full."""
@@ -153,7 +152,6 @@ SIZES: Mapping[str, Config] = {
         num_layers=1,
         hidden_width=64,
         num_workers=4,
-        batch_size=8,
         num_steps=240,
         step_size=3e-3,  # larger steps amplify rounding
         warm_up=50,
@@ -375,7 +373,7 @@ def build(
         **{way.takes_adam_as: adam, **way.others},
         **({"resend": config.resend} if "quantizer" in way.others else {}),
     )
-    num_active = base.num_active(algorithm, problem.init(jax.random.key(config.seed)), problem.data)
+    num_active = base.num_active(algorithm, runs.start(problem, config.seed), problem.data)
     num_steps = gradients * config.num_workers // num_active
     measured = {
         "losses": metrics.loss(1),

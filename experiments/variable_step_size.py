@@ -105,9 +105,15 @@ def measure(config: Config, run_dir: Folder) -> Results:
     # one compiled program for all step sizes: the oracle gives α g, and min(C/‖x - v‖², α)/α is one of C/α
     algorithm = cache(lambda way: build(config, problem().oracle, way, 1.0))
 
+    def train(way: str, multiple: float) -> record.Arrays:
+        shards, _ = problem().data
+        swept_data = sweeps.with_step_size(problem()._replace(data=shards), multiple * config.step_size)
+        steps = np.arange(0, config.num_steps + 1, config.fine if multiple == 1 else config.every)
+        return config.train(algorithm(way), problem()._replace(data=swept_data), steps)
+
     def measure_setting(way: str, multiple: float) -> Result:
         report(f"{way}, step size × {multiple:g}")
-        arrays = record.kept(run_dir, f"{way}_{multiple:g}", lambda: train(config, problem(), algorithm(way), multiple))
+        arrays = record.kept(run_dir, f"{way}_{multiple:g}", partial(train, way, multiple))
         return result(config, way, multiple, Path(**arrays))
 
     return Results(jobs.each(measure_setting, WAYS, sorted(config.multiples)))
@@ -149,14 +155,6 @@ def build(config: Config, oracle: base.Oracle, way: str, step_size: float) -> ba
     variant = "k_sync_sgd" if way == FRESH else "k_async_sgd"
     compensation = {"staleness_compensation": config.limit_ratio * step_size} if way == VARIABLE else {}
     return config.server(variant, oracle, seconds=1 / config.rate, num_awaited=1, step_size=step_size, **compensation)
-
-
-def train(config: Config, problem: base.Problem, algorithm: base.Algorithm, multiple: float) -> record.Arrays:
-    """Train all seeds; return the fields of a `Path`."""
-    shards, _ = problem.data
-    swept_data = sweeps.with_step_size(problem._replace(data=shards), multiple * config.step_size)
-    steps = np.arange(0, config.num_steps + 1, config.fine if multiple == 1 else config.every)
-    return config.train(algorithm, problem._replace(data=swept_data), steps)
 
 
 def claims(results: Results, config: Config) -> list[Claim]:

@@ -87,13 +87,11 @@ def chunks(dataset: str, *, num_workers: int, batch_size: int, reg: float, num_s
 
     problem = problems[0]
     if batch_size == ALL:
-        full_batch_oracle = oracles.from_loss(partial(nonconvex_logistic.nonconvex_loss, reg=reg))
-        problem = problem._replace(oracle=partial(_whole_chunks, oracle=full_batch_oracle))
+        full_batch = oracles.from_loss(partial(nonconvex_logistic.nonconvex_loss, reg=reg))
+        problem = problem._replace(
+            oracle=lambda keys, views, shards, workers: full_batch(keys, views, shards.examples, workers)
+        )
     return Chunks(problem, jax.tree.map(lambda *leaves: jnp.stack(leaves), *(reordered.data for reordered in problems)))
-
-
-def _whole_chunks(keys: Array, views: Any, shards: Any, workers: Array, /, *, oracle: base.Oracle) -> tuple[Array, Any]:
-    return oracle(keys, views, shards.examples, workers)
 
 
 def trace(
@@ -180,20 +178,15 @@ def biased(found: Chunks, weights: np.ndarray) -> np.ndarray:
     start = np.asarray(problem.init(jax.random.key(0)), np.float64)
 
     @jax.jit
-    def weighted_and_uniform_means(params: Array, shards: base.PyTree) -> tuple[Array, Array, Array, Array]:
+    def weighted_and_uniform_means(params: Array, shards: base.PyTree) -> tuple[Array, Array, Array]:
         unused_keys = jax.random.split(jax.random.key(0), n)
         views = stacked.broadcast(params, n)
         losses, grads = problem.oracle(unused_keys, views, shards, jnp.arange(n, dtype=jnp.int32))
         worker_weights = jnp.asarray(weights)
-        return (
-            worker_weights @ losses,
-            stacked.weighted_sum(worker_weights, grads),
-            stacked.worker_mean(losses),
-            stacked.worker_mean(grads),
-        )
+        return worker_weights @ losses, stacked.weighted_sum(worker_weights, grads), stacked.worker_mean(grads)
 
     def value_and_grad(params: np.ndarray, shards: base.PyTree) -> tuple[float, np.ndarray]:
-        value, grad, *_ = weighted_and_uniform_means(jnp.asarray(params), shards)
+        value, grad, _ = weighted_and_uniform_means(params, shards)
         return float(value), np.asarray(grad, np.float64)
 
     norms_sq = []
@@ -201,5 +194,5 @@ def biased(found: Chunks, weights: np.ndarray) -> np.ndarray:
         with platforms.float64_on_cpu():
             shards = jax.tree.map(lambda leaf, index=number: platforms.in_float64(leaf[index]), found.data)
             solution = optimize.minimize(value_and_grad, start, args=(shards,), jac=True, method="L-BFGS-B", tol=1e-10)
-            norms_sq.append(float(stacked.norm_sq(weighted_and_uniform_means(jnp.asarray(solution.x), shards)[3])))
+            norms_sq.append(float(stacked.norm_sq(weighted_and_uniform_means(solution.x, shards)[2])))
     return np.array(norms_sq)

@@ -150,7 +150,7 @@ def trainer(
     if way.family == "elastic":
         losses["anchor"] = metrics.metric(partial(_at_anchor, problem=problem), 1)
     sgd = optimizer(config, step_size, epoch_length)
-    algorithm = way.with_optimizer(problem.oracle, sgd, num_workers=problem.num_workers)
+    algorithm = way.build_with(problem.oracle, problem.num_workers, optimizer=sgd)
 
     def train_seed(number: int) -> record.Arrays:
         result = runs.of_one(

@@ -11,13 +11,15 @@ them all on the same schedule, and each problem has its own leaves.
 
 from collections.abc import Mapping
 from functools import partial
+from typing import Any
 
 import jax
 import jax.numpy as jnp
 from jax import Array
 
 from elastic_jax import stacked
-from elastic_jax.base import Constants, Params, Problem, PyTree, Shards
+from elastic_jax.base import Constants, Params, Problem, PyTree
+from elastic_jax.problems import nonconvex_logistic
 
 
 def linear(*, num_workers: int, dim: int, noise: float) -> Problem:
@@ -55,10 +57,9 @@ def linear(*, num_workers: int, dim: int, noise: float) -> Problem:
     )
 
 
-def shared(problem: Problem, *, num_workers: int) -> Problem:
-    """Extend `problem`, built for one worker, to n workers that all draw from that worker's examples: ζ = 0."""
-    assert problem.num_workers == 1
-    assert isinstance(problem.data, Shards)
+def logistic(*, num_workers: int, **sizes: Any) -> Problem:
+    """Build `nonconvex_logistic` for n workers that all draw from the same examples: ζ = 0."""
+    problem = nonconvex_logistic.build(num_workers=1, **sizes)
     return problem._replace(
         data=jax.tree.map(lambda leaf: jnp.repeat(leaf, num_workers, axis=0), problem.data),
         constants=problem.constants._replace(heterogeneity=0.0),

@@ -22,10 +22,7 @@ def show(chosen: Sequence[papers.Paper] = ()) -> dict[str, Any]:
 
     listing = []
     for title, link, figures in groups:
-        summaries = [
-            {"name": name, "reproduces": list(rows), **_question_and_costs(entries[name])}
-            for name, rows in figures.items()
-        ]
+        summaries: list[dict[str, Any]] = []
         listing.append({"title": title, "link": link, "experiments": summaries})
 
         table = Table(title=f"{title}  {link}".strip(), title_justify="left", show_lines=len(chosen) == 1)
@@ -36,6 +33,10 @@ def show(chosen: Sequence[papers.Paper] = ()) -> dict[str, Any]:
         for index, (name, rows) in enumerate(figures.items()):
             label = f"{name}\n(the main one)" if link and index == 0 and len(figures) > 1 else name
             entry = entries[name]
+            summaries.append(
+                {"name": name, "reproduces": list(rows), "question": entry["question"], "minutes": entry["minutes"]}
+                | {cost: (entry["paper"] or {}).get(cost) for cost in ("hours", "memory_bytes")}
+            )
             costs = "\n".join(entry["data"]) or "–", str(entry["minutes"] or "–"), *catalogue.cost_of_paper(entry)
             table.add_row(label, "\n".join(rows) or terms.display_text(entry["question"]), *costs)
         table.caption = next((paper.caveat for paper in papers.PAPERS if paper.title == title), "")
@@ -53,16 +54,6 @@ def show(chosen: Sequence[papers.Paper] = ()) -> dict[str, Any]:
         soft_wrap=True,
     )
     return {"papers": listing}
-
-
-def _question_and_costs(entry: dict[str, Any]) -> dict[str, Any]:
-    planned = entry["paper"] or {}
-    return {
-        "question": entry["question"],
-        "minutes": entry["minutes"],
-        "hours": planned.get("hours"),
-        "memory_bytes": planned.get("memory_bytes"),
-    }
 
 
 def show_fields(name: str) -> None:

@@ -84,50 +84,65 @@ def message(link: Link) -> float:
     return link.latency + link.transfer
 
 
-def together(
-    random: np.random.Generator, compute: Compute, link: Link, *, num_workers: int, period: int, span: Span, seeds: int
-) -> np.ndarray:
-    """Return the seconds per batch if all workers average every `period` steps, 1 for large batches: float[S]."""
-    first, last = span.turns(period)
-    slowest = [compute.draw(random, period, (seeds, num_workers)).max(axis=1) for _ in range(last - first)]
-    return (np.mean(slowest, axis=0) + averaging_time.all_reduce(link, num_workers=num_workers)) / period
+class Rounds(NamedTuple):
+    """Simulations of the methods that have rounds. Each returns the seconds per batch: float[S]."""
 
+    random: np.random.Generator
+    compute: Compute
+    link: Link
+    num_workers: int
+    span: Span
+    seeds: int
 
-def on_a_ring(
-    random: np.random.Generator, compute: Compute, link: Link, *, num_workers: int, span: Span, seeds: int
-) -> np.ndarray:
-    """Return the seconds per batch of D-PSGD on a ring: float[S]."""
-    exchange = averaging_time.exchange(link) if num_workers > 2 else message(link)
+    def together(self, period: int = 1) -> np.ndarray:
+        """Simulate workers that all average every `period` steps, 1 for large batches."""
+        slowest = [self._draw(period).max(axis=1) for _ in range(*self.span.turns(period))]
+        return (np.mean(slowest, axis=0) + averaging_time.all_reduce(self.link, num_workers=self.num_workers)) / period
 
-    def next_beginnings(done: np.ndarray, _: int) -> np.ndarray:
-        return np.maximum(np.maximum(np.roll(done, 1, axis=1), np.roll(done, -1, axis=1)), done) + exchange
+    def on_a_ring(self) -> np.ndarray:
+        """Simulate D-PSGD on a ring."""
+        exchange = averaging_time.exchange(self.link) if self.num_workers > 2 else message(self.link)
+        return self._simulate(
+            lambda done, _: np.max([np.roll(done, shift, axis=1) for shift in (-1, 0, 1)], axis=0) + exchange
+        )
 
-    return _simulate_rounds(random, compute, next_beginnings, num_workers=num_workers, span=span, seeds=seeds)
+    def with_one_peer(self) -> np.ndarray:
+        """Simulate D-PSGD on the one-peer exponential graph."""
+        return self._simulate(
+            lambda done, number: np.maximum(done, self._peer_times(done, number)) + message(self.link)
+        )
 
+    def pushing(self) -> np.ndarray:
+        """Simulate SGP on the one-peer exponential graph."""
+        link_free = np.zeros((self.seeds, self.num_workers))
 
-def with_one_peer(
-    random: np.random.Generator, compute: Compute, link: Link, *, num_workers: int, span: Span, seeds: int
-) -> np.ndarray:
-    """Return the seconds per batch of D-PSGD on the one-peer exponential graph: float[S]."""
+        def next_beginnings(done: np.ndarray, number: int) -> np.ndarray:
+            sent = np.maximum(done, link_free) + self.link.transfer
+            link_free[:] = sent
+            return np.maximum(done, self._peer_times(sent, number) + self.link.latency)
 
-    def next_beginnings(done: np.ndarray, number: int) -> np.ndarray:
-        return np.maximum(done, np.roll(done, -_distance(number, num_workers), axis=1)) + message(link)
+        return self._simulate(next_beginnings)
 
-    return _simulate_rounds(random, compute, next_beginnings, num_workers=num_workers, span=span, seeds=seeds)
+    def _simulate(self, next_beginnings: Callable[[np.ndarray, int], np.ndarray]) -> np.ndarray:
+        """Return the mean seconds per batch from the end of the warm-up to the end of the simulation.
 
+        `next_beginnings(done float[S, n], t)` returns when workers start again, given when they finish round t.
+        """
+        warm_up, batches = self.span
+        start_times = warm_up_ends = np.zeros((self.seeds, self.num_workers))
+        for number in range(warm_up + batches):
+            if number == warm_up:
+                warm_up_ends = start_times
+            start_times = next_beginnings(start_times + self._draw(1), number)
+        return (start_times - warm_up_ends).mean(axis=1) / batches
 
-def pushing(
-    random: np.random.Generator, compute: Compute, link: Link, *, num_workers: int, span: Span, seeds: int
-) -> np.ndarray:
-    """Return the seconds per batch of SGP on the one-peer exponential graph: float[S]."""
-    link_free = np.zeros((seeds, num_workers))
+    def _draw(self, num_steps: int) -> np.ndarray:
+        return self.compute.draw(self.random, num_steps, (self.seeds, self.num_workers))
 
-    def next_beginnings(done: np.ndarray, number: int) -> np.ndarray:
-        sent = np.maximum(done, link_free) + link.transfer
-        link_free[:] = sent
-        return np.maximum(done, np.roll(sent, -_distance(number, num_workers), axis=1) + link.latency)
-
-    return _simulate_rounds(random, compute, next_beginnings, num_workers=num_workers, span=span, seeds=seeds)
+    def _peer_times(self, times: np.ndarray, number: int) -> np.ndarray:
+        """Return for each worker the time of the peer whose message it receives in a round: [S, n]."""
+        distance = 2 ** (number % (self.num_workers - 1).bit_length())
+        return np.roll(times, -distance, axis=1)
 
 
 def asking(
@@ -265,7 +280,7 @@ def _simulate_events(
 
 
 def expected_together(compute: Compute, link: Link, *, num_workers: int, period: int) -> float:
-    """Return the mean of `together`: E max of n sums of H exponentials is ∫ 1 - P(H, s)^n ds, for H = 1 Σ_k 1/k."""
+    """Return the mean of `Rounds.together`: E max of n sums of H exponentials is ∫ 1 - P(H, s)^n ds."""
     return (
         period * compute.mean * (1 - compute.randomness)
         + compute.mean * compute.randomness * slowest_of(num_workers, period)
@@ -281,33 +296,6 @@ def slowest_of(num_workers: int, num_steps: int) -> float:
 def without_waiting(compute: Compute, exchange: float, *, num_steps: int) -> float:
     """Return the time of `asking` without waiting for a third worker: c + m/k, for every n; else a lower bound."""
     return compute.mean + exchange / num_steps
-
-
-def _simulate_rounds(
-    random: np.random.Generator,
-    compute: Compute,
-    next_beginnings: Callable[[np.ndarray, int], np.ndarray],
-    *,
-    num_workers: int,
-    span: Span,
-    seeds: int,
-) -> np.ndarray:
-    """Return the mean seconds per batch from the end of the warm-up to the end of the simulation: float[S].
-
-    `next_beginnings(done float[S, n], t)` returns when workers start again, given when they finish round t.
-    """
-    start_times = warm_up_ends = np.zeros((seeds, num_workers))
-    for number in range(span.warm_up + span.batches):
-        if number == span.warm_up:
-            warm_up_ends = start_times
-        done = start_times + compute.draw(random, 1, start_times.shape)
-        start_times = next_beginnings(done, number)
-    return (start_times - warm_up_ends).mean(axis=1) / span.batches
-
-
-def _distance(number: int, num_workers: int) -> int:
-    """Return the distance on the ring of workers to the peer whose message a worker receives in a round."""
-    return int(2 ** (number % (num_workers - 1).bit_length()))
 
 
 def _stream_draws(draw: Callable[[], np.ndarray]) -> Iterator[Any]:

@@ -114,14 +114,8 @@ def _enumerate_active_matchings(laplacians: np.ndarray, rates: np.ndarray, step:
 def num_messages(cycle: tuple[Draws, ...]) -> float:
     """Return the mean number of messages that a worker sends in a mixing, over workers, draws and the cycle."""
     is_diagonal = np.eye(len(cycle[0][0][1]), dtype=bool)
-    return float(
-        sum(
-            probability * np.count_nonzero((matrix != 0) & ~is_diagonal)
-            for outcomes in cycle
-            for probability, matrix in outcomes
-        )
-        / (len(cycle) * len(is_diagonal))
-    )
+    counts = (probability * np.count_nonzero(matrix[~is_diagonal]) for probability, matrix in itertools.chain(*cycle))
+    return float(sum(counts) / (len(cycle) * len(is_diagonal)))
 
 
 def stationary(mixed: Mixed) -> Moments:

@@ -6,6 +6,7 @@ not depend on the split: they are losses on all examples, with equal weights, an
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from operator import itemgetter
 from pathlib import Path
 from typing import NamedTuple
 
@@ -15,7 +16,7 @@ import numpy as np
 from jax import Array
 from jax.flatten_util import ravel_pytree
 
-from elastic_jax import base, data, metrics, run, stacked
+from elastic_jax import base, data, metrics, stacked
 from elastic_jax._engine import convolutions
 from elastic_jax.problems import cnn
 from experiments.parts import jobs, record, runs, splits
@@ -71,10 +72,10 @@ def train(
     """
     result = runs.train(
         algorithm,
-        network.problem.init(jax.random.key(seed)),
+        runs.start(network.problem, seed),
         shards,
         num_steps=num_steps,
-        key=run.seed_key(jax.random.key(seed + 1), number),
+        key=runs.key_of(seed + 1, number),
         metrics=measured,
         progress=False,
     )
@@ -105,10 +106,9 @@ def train_on_splits(
         measurements = train(
             network, algorithm, seed_shards[number], measured, num_steps=num_steps, seed=seed, number=number
         )
-        return {
-            **{key: values for key, values in measurements.items() if key != "views"},
-            **judged(network, measurements),
-        }
+        measurements |= judged(network, measurements)
+        del measurements["views"]
+        return measurements
 
     def train_split(alpha: float) -> tuple[float, record.Arrays]:
         return alpha, record.kept_seeds(
@@ -165,7 +165,7 @@ def judged(network: Network, found: record.Arrays) -> record.Arrays:
 
 
 def _unravel_params(network: Network, vector: np.ndarray) -> base.Params:
-    example, unravel = ravel_pytree(network.problem.init(jax.random.key(0)))
+    example, unravel = ravel_pytree(runs.start(network.problem))
     return unravel(jnp.asarray(vector, example.dtype))
 
 
@@ -175,16 +175,12 @@ def dissimilarity(network: Network, vector: np.ndarray, shards: base.Shards) -> 
     objective = network.problem.objective
     grads = np.stack(
         [
-            _gradient(params, _worker_shard(shards, worker), objective=objective)
+            _gradient(params, jax.tree.map(itemgetter(slice(worker, worker + 1)), shards), objective=objective)
             for worker in range(network.problem.num_workers)
         ]
     )
     mean = grads.mean(axis=0, dtype=np.float64)
     return np.array([((grads - mean) ** 2).sum(axis=1).mean(), (mean**2).sum()])
-
-
-def _worker_shard(shards: base.Shards, worker: int) -> base.Shards:
-    return jax.tree.map(lambda leaf: leaf[worker : worker + 1], shards)
 
 
 @partial(jax.jit, static_argnames="objective")

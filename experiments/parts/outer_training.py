@@ -10,15 +10,14 @@ from dataclasses import dataclass, replace
 from functools import cache, partial
 from typing import Any, NamedTuple
 
-import jax
 import numpy as np
 import optax
 
-from elastic_jax import base, compressors, data, metrics, run, stacked
+from elastic_jax import base, compressors, data, metrics, stacked
 from elastic_jax.algorithms import local_sgd, outer_optimizer_sgd
 from elastic_jax.problems import cnn
 from elastic_jax.run._tunable import Tunable
-from experiments.parts import jobs, one_network, record
+from experiments.parts import jobs, one_network, record, runs
 from experiments.parts.images import Images
 
 SYNCHRONOUS = "synchronous"
@@ -71,7 +70,7 @@ class Setting(NamedTuple):
     @property
     def title(self) -> str:
         """Name in tables."""
-        return ", ".join(part for part in (self.method, self.variant) if part)
+        return ", ".join(filter(None, (self.method, self.variant)))
 
     @property
     def name(self) -> str:
@@ -128,10 +127,10 @@ class Trainer:
 
     def train(self, alpha: float, setting: Setting, rates: Rates, number: int) -> Trained:
         """Train seed `number` of a setting; losses are not finite if it diverges."""
-        key = run.seed_key(jax.random.key(self.seed + 1), number)
+        key = runs.key_of(self.seed + 1, number)
         result = self.program(setting).run(
             rates._asdict(),
-            self.problem.init(jax.random.key(self.seed)),
+            runs.start(self.problem, self.seed),
             self.shards[alpha][number],
             num_steps=self.sizes.num_steps,
             key=key,

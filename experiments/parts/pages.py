@@ -77,9 +77,8 @@ def page(name: str, answer: dict[str, Any], before: str = "") -> str:
     alt_text = figure[1] if figure else (script.plot.__doc__ or "").strip().splitlines()[0]
     caption = re.search(r"\.png\)\n\n(\*[^*\n]+\*)\n", before)
     begin, end = MARKS
-    prose = before.partition(begin)[2].partition(end)[0].strip() or escape_markdown(
-        _docstring_body(script.__doc__ or "")
-    )
+    description = (script.__doc__ or "").partition("\n")[2].strip()
+    prose = before.partition(begin)[2].partition(end)[0].strip() or escape_markdown(description)
     claims = [judging.Claim(**claim) for claim in answer["claims"]]
     command = f"elastic-jax reproduce {name} --size {answer['size']}"
     parts = [
@@ -136,10 +135,6 @@ def _configuration_section(name: str) -> str:
     cost = f"A dry run estimates size `paper` at {hours} h and {memory} GB on one NVIDIA H100. " if hours != "–" else ""
     fields = papers.folded("All fields, at each size", table.strip())
     return f"## Configuration\n\n{cost}`--set NAME=VALUE` changes any field.\n\n{fields}"
-
-
-def _docstring_body(docstring: str) -> str:
-    return docstring.partition("\n")[2].strip()
 
 
 def _describe_provenance(name: str, answer: dict[str, Any]) -> str:

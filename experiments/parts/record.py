@@ -13,6 +13,7 @@ import zipfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from contextvars import ContextVar
+from dataclasses import field
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
@@ -34,9 +35,15 @@ EXTENDED = "extended"
 SECONDS = "_seconds"
 
 Config = TypeVar("Config")
+Value = TypeVar("Value")
 Arrays = dict[str, np.ndarray]
 Compute = Callable[[], Mapping[str, Any]]
 _is_reading: ContextVar[bool] = ContextVar("is_reading", default=False)
+
+
+def added_field(default: Value) -> Value:
+    """Return a field of a `Config` whose default is its value `FORMERLY`: older folders keep that at every size."""
+    return field(default=default, metadata={FORMERLY: default})
 
 
 def open_folder(run_dir: Path, config: Config, *, size: str) -> Config:

@@ -23,15 +23,17 @@ def train(algorithm: base.Algorithm, params: base.Params, data: base.PyTree, **o
 
 def of_seeds(algorithm: base.Algorithm, problem: base.Problem, config: Any, **others: Any) -> run.Result:
     """Run `config.num_seeds` seeds from one starting point; arguments of `run.run` in `others` take precedence."""
-    key = jax.random.key(config.seed)
-    defaults = {"params": problem.init(key), "key": jax.random.key(config.seed + 1), "seeds": config.num_seeds}
+    defaults = {
+        "params": start(problem, config.seed),
+        "key": jax.random.key(config.seed + 1),
+        "seeds": config.num_seeds,
+    }
     return train(algorithm, data=problem.data, **defaults | others)
 
 
 def of_one(algorithm: base.Algorithm, problem: base.Problem, number: int, *, seed: int, **others: Any) -> run.Result:
     """Run seed `number` from its own starting point."""
-    init_key, key = (run.seed_key(jax.random.key(root_seed), number) for root_seed in (seed, seed + 1))
-    return train(algorithm, problem.init(init_key), problem.data, key=key, **others)
+    return train(algorithm, problem.init(key_of(seed, number)), problem.data, key=key_of(seed + 1, number), **others)
 
 
 def at_step_sizes(algorithm: base.Algorithm, problem: base.Problem, config: Any, **others: Any) -> Runs:
@@ -50,3 +52,13 @@ def evaluated(problem: base.Problem, params: base.Params) -> dict[str, np.ndarra
     seeds = range(len(jax.tree.leaves(params)[0]))
     scores = [problem.evaluate(pytrees.take(params, seed)) for seed in seeds]
     return {name: np.array([float(seed_scores[name]) for seed_scores in scores]) for name in scores[0]}
+
+
+def start(problem: base.Problem, seed: int = 0) -> base.Params:
+    """Return the starting point of a seed."""
+    return problem.init(jax.random.key(seed))
+
+
+def key_of(seed: int, number: int) -> jax.Array:
+    """Return the key of run `number`, of the runs that derive from `seed`."""
+    return run.seed_key(jax.random.key(seed), number)

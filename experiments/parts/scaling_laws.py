@@ -18,10 +18,6 @@ KEPT = 0.1
 """1 - γ of top-k in sweeps of another parameter."""
 
 
-Parts = tuple[str, dict[str, Any]]
-"""A variant of `algorithms`, and the arguments of its `build` other than the oracle, the workers and the step size."""
-
-
 @dataclass(frozen=True)
 class Sweep:
     """One relaxation at growing strength."""
@@ -33,8 +29,10 @@ class Sweep:
     symbol: str
     """Symbol of the parameter."""
     values: tuple[float, ...]
-    parts: Callable[[float], Parts]
-    """Returns the variant at a value."""
+    variant: str
+    """One of `algorithms`."""
+    arguments: Callable[[Any], dict[str, Any]]
+    """Returns, at a value, the arguments of its `build` other than the oracle, the workers and the step size."""
     paper: Callable[[float, int], float] | None = None
     """`paper(value, d)` returns the paper's constant over M, if it differs."""
     is_over_workers: bool = False
@@ -46,9 +44,8 @@ class Sweep:
 
     def build(self, oracle: Oracle, value: float, num_workers: int, step_size: float) -> Algorithm:
         """Build the algorithm at one value of the parameter."""
-        variant, arguments = self.parts(value)
-        build = algorithms.variant(variant).build
-        return build(oracle, num_workers=num_workers, step_size=step_size, **arguments)
+        build = algorithms.variant(self.variant).build
+        return build(oracle, num_workers=num_workers, step_size=step_size, **self.arguments(value))
 
     def num_workers(self, value: float, default: int) -> int:
         """Return the number of workers at this value."""
@@ -62,42 +59,110 @@ OURS = ("drops", "late_and_lost", "memory_late", "memory_shared")
 def sweeps() -> tuple[Sweep, ...]:
     """Return all sweeps in the order of the table."""
     return (
-        Sweep("messages", "messages late", "(n − 1) τ M / n", "τ", (1, 2, 4, 8, 16), _messages, is_linear=True),
-        Sweep("stand_ins", "messages late, stand-ins", "1.5 (n − 1) τ σ / n", "τ", (1, 2, 4, 8, 16), _stand_ins),
+        Sweep(
+            "messages",
+            "messages late",
+            "(n − 1) τ M / n",
+            "τ",
+            (1, 2, 4, 8, 16),
+            "asynchronous_sgd",
+            lambda delay: {"delays": delays.constant(delay)},
+            is_linear=True,
+        ),
+        Sweep(
+            "stand_ins",
+            "messages late, stand-ins",
+            "1.5 (n − 1) τ σ / n",
+            "τ",
+            (1, 2, 4, 8, 16),
+            "asynchronous_sgd",
+            lambda delay: {"delays": delays.constant(delay), "substitute": True},
+        ),
         Sweep(
             "server",
             "server, one gradient a step",
             "(n − 1) M",
             "n",
             (2, 4, 8, 16, 32),
-            _server,
+            "parameter_server_sgd",
+            lambda _: {"clock": clocks.constant()},
             is_over_workers=True,
             is_linear=True,
         ),
-        Sweep("shared_memory", "shared memory", "τ M", "τ", (1, 2, 4, 8, 16), _shared_memory, paper=_shared_memory_law),
-        Sweep("crashes", "crashes", "f M / n", "f", (1, 2, 3, 4, 6), _crashes, is_linear=True),
-        Sweep("budget", "at most f missing", "f M / n", "f", (1, 2, 4, 8, 16), _budget),
         Sweep(
-            "drops", "drops, sent again", "M √((n−1)q + (n−1)²q²) / (n(1−q))", "q", (0.05, 0.1, 0.2, 0.4, 0.8), _drops
+            "shared_memory",
+            "shared memory",
+            "τ M",
+            "τ",
+            (1, 2, 4, 8, 16),
+            "shared_memory_sgd",
+            lambda delay: {"reads": reads.ages(delay)},
+            paper=lambda delay, dim: dim**0.5 * delay,
         ),
-        Sweep("late_and_lost", "messages late and lost", "((n − 1) τ + f) M / n", "f", (1, 4, 16, 64), _late_and_lost),
+        Sweep(
+            "crashes",
+            "crashes",
+            "f M / n",
+            "f",
+            (1, 2, 3, 4, 6),
+            "crash_sgd",
+            lambda number: {"crashes": crashes.worst(number)},
+            is_linear=True,
+        ),
+        Sweep(
+            "budget",
+            "at most f missing",
+            "f M / n",
+            "f",
+            (1, 2, 4, 8, 16),
+            "lossy_sgd",
+            lambda number: {"drops": drops.random(0.5), "max_missing": number},
+        ),
+        Sweep(
+            "drops",
+            "drops, sent again",
+            "M √((n−1)q + (n−1)²q²) / (n(1−q))",
+            "q",
+            (0.05, 0.1, 0.2, 0.4, 0.8),
+            "lossy_sgd",
+            lambda rate: {"drops": drops.random(rate)},
+        ),
+        Sweep(
+            "late_and_lost",
+            "messages late and lost",
+            "((n − 1) τ + f) M / n",
+            "f",
+            (1, 4, 16, 64),
+            "asynchronous_sgd",
+            lambda number: {"delays": delays.constant(LATE), "drops": drops.random(0.5), "max_lost": number},
+        ),
         Sweep(
             "memory",
             "error feedback",
             "b(γ) M",
             "1 − γ",
             (0.5, 0.2, 0.1, 0.04, 0.02),
-            _memory,
+            "synchronous_sgd",
+            _error_feedback,
             paper=_memory_law,
         ),
-        Sweep("memory_late", "error feedback, late", "((n − 1) τ / n + b(γ)) M", "τ", (1, 4, 16, 64), _memory_late),
+        Sweep(
+            "memory_late",
+            "error feedback, late",
+            "((n − 1) τ / n + b(γ)) M",
+            "τ",
+            (1, 4, 16, 64),
+            "asynchronous_sgd",
+            lambda delay: {"delays": delays.constant(delay), **_error_feedback(KEPT)},
+        ),
         Sweep(
             "memory_shared",
             "error feedback, shared memory",
             "(n b(γ) + τ (1 + b(γ))) M",
             "n",
             (1, 2, 4, 8, 16),
-            _memory_shared,
+            "shared_memory_sgd",
+            lambda _: {"reads": reads.ages(LATE), **_error_feedback(KEPT)},
             is_over_workers=True,
         ),
         Sweep(
@@ -106,7 +171,8 @@ def sweeps() -> tuple[Sweep, ...]:
             "β M",
             "β",
             (0.13, 0.26, 0.38, 0.51, 0.63, 0.76),
-            _norm_bounded,
+            "elastic_scheduling_sgd",
+            lambda share: {"barrier": barriers.missing_norm(share)},
             looks=True,
         ),
         Sweep(
@@ -115,66 +181,14 @@ def sweeps() -> tuple[Sweep, ...]:
             "1.5 (n − 1) σ / n",
             "late fraction",
             (0.125, 0.25, 0.5, 0.75),
-            _variance_bounded,
+            "elastic_scheduling_sgd",
+            lambda share: {"barrier": barriers.number(1 - share), "substitute": True},
         ),
     )
 
 
-def _messages(value: float) -> Parts:
-    return "asynchronous_sgd", {"delays": delays.constant(int(value))}
-
-
-def _stand_ins(value: float) -> Parts:
-    return "asynchronous_sgd", {"delays": delays.constant(int(value)), "substitute": True}
-
-
-def _server(_: float) -> Parts:
-    return "parameter_server_sgd", {"clock": clocks.constant()}
-
-
-def _shared_memory(value: float) -> Parts:
-    return "shared_memory_sgd", {"reads": reads.ages(int(value))}
-
-
-def _crashes(value: float) -> Parts:
-    return "crash_sgd", {"crashes": crashes.worst(int(value))}
-
-
-def _budget(value: float) -> Parts:
-    return "lossy_sgd", {"drops": drops.random(0.5), "max_missing": int(value)}
-
-
-def _drops(value: float) -> Parts:
-    return "lossy_sgd", {"drops": drops.random(value)}
-
-
-def _late_and_lost(value: float) -> Parts:
-    return "asynchronous_sgd", {"delays": delays.constant(LATE), "drops": drops.random(0.5), "max_lost": int(value)}
-
-
-def _memory(value: float) -> Parts:
-    return "synchronous_sgd", {"compressor": compressors.top_k(value), "error_feedback": True}
-
-
-def _memory_late(value: float) -> Parts:
-    return "asynchronous_sgd", {"delays": delays.constant(int(value)), **_memory(KEPT)[1]}
-
-
-def _memory_shared(_: float) -> Parts:
-    return "shared_memory_sgd", {"reads": reads.ages(LATE), **_memory(KEPT)[1]}
-
-
-def _norm_bounded(value: float) -> Parts:
-    return "elastic_scheduling_sgd", {"barrier": barriers.missing_norm(value)}
-
-
-def _variance_bounded(value: float) -> Parts:
-    return "elastic_scheduling_sgd", {"barrier": barriers.number(1 - value), "substitute": True}
-
-
-def _shared_memory_law(value: float, dim: int) -> float:
-    """√d τ."""
-    return float(dim**0.5 * value)
+def _error_feedback(kept: float) -> dict[str, Any]:
+    return {"compressor": compressors.top_k(kept), "error_feedback": True}
 
 
 def _memory_law(value: float, _: int) -> float:

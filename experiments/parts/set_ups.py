@@ -99,9 +99,9 @@ def _earlier_set_ups(config: Any, size: str) -> Iterator[Any]:
     script: Any = sys.modules.get(name)
     for module, stored in map(json.loads, FILE.read_text(encoding="utf-8").splitlines()):
         if module == name and stored["size"] == size:
-            yield settings.carried_over(config, script.SIZES[size], restored(config, stored))
+            yield settings.with_values(restored(config, stored), settings.differences(config, script.SIZES[size]))
     if hasattr(script, "EARLIER_SMALL"):
-        yield settings.carried_over(config, script.SIZES["small"], script.EARLIER_SMALL)
+        yield settings.with_values(script.EARLIER_SMALL, settings.differences(config, script.SIZES["small"]))
     if hasattr(config, "replaced") and (replaced := config.replaced()):
         yield replaced
 

@@ -142,11 +142,6 @@ def differences(config: Any, original: Any) -> dict[str, Any]:
     }
 
 
-def carried_over(config: Config, original: Config, other: Config) -> Config:
-    """Return `other` with the changes that lead from `original` to `config`."""
-    return with_values(other, differences(config, original))
-
-
 def with_values(config: Config, values: Mapping[str, Any]) -> Config:
     """Return `config` with {name: value}, whose names are those of `of`."""
     for name, value in values.items():

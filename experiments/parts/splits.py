@@ -3,8 +3,8 @@
 Shards are padded to the length of the longest shard in all splits, by repeating them from their beginning.
 """
 
-from collections.abc import Sequence
-from functools import lru_cache
+from collections.abc import Iterable, Sequence
+from functools import lru_cache, partial
 from typing import Any
 
 import jax
@@ -12,7 +12,8 @@ import jax.numpy as jnp
 import numpy as np
 
 from elastic_jax import base, data, dry_run
-from elastic_jax.problems import finite_sum
+from elastic_jax.problems import finite_sum, logistic
+from experiments.parts import arrangements, record
 
 IID = np.inf
 """The α of a Dirichlet split whose shards are alike."""
@@ -79,12 +80,14 @@ def build(
     return {alpha: Splits(examples, parts, longest) for alpha, parts in partitions.items()}
 
 
-def of_features(config: Any, alphas: Sequence[float], batch_size: int) -> dict[float, Splits]:
-    """Split `config.dataset` for a linear model: the splits that are reported, then those that choose step sizes."""
-    loaded = finite_sum.examples(data.load(config.dataset), num_examples=1, dim=1, num_classes=2, seed=0)
+def regression(config: Any, alphas: Sequence[float], batch_size: int) -> tuple[base.Problem, dict[float, Splits]]:
+    """Return logistic regression on `config.dataset`, and its splits: those reported, then those for step sizes."""
+    dataset = data.load(config.dataset)
+    problem = logistic.build(num_workers=config.num_workers, dataset=dataset, reg=config.reg, batch_size=batch_size)
+    loaded = finite_sum.examples(dataset, num_examples=1, dim=1, num_classes=2, seed=0)
     examples = (loaded.features, loaded.targets)
     num_seeds = config.num_splits + config.num_tuning_splits
-    return build(
+    return problem, build(
         examples,
         loaded.targets,
         alphas,
@@ -93,3 +96,11 @@ def of_features(config: Any, alphas: Sequence[float], batch_size: int) -> dict[f
         num_seeds=num_seeds,
         seed=config.seed,
     )
+
+
+def lowest(config: Any, problem: base.Problem, splits: Iterable[base.Shards]) -> record.Arrays:
+    """Return {values: float64[S]}, f* of a `regression` on each split; a dry run skips the search."""
+    shape = arrangements.param_shapes(problem).shape
+    loss = partial(logistic.multinomial_loss, reg=config.reg)
+    values = [0.0 if dry_run.recorder() else finite_sum.minimise(loss, shards, shape)[1] for shards in splits]
+    return {"values": np.array(values)}

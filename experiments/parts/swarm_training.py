@@ -209,7 +209,7 @@ def build(
         **arguments,
     )
 
-    num_active = base.num_active(algorithm, problem.init(jax.random.key(0)), problem.data)
+    num_active = base.num_active(algorithm, runs.start(problem), problem.data)
     num_steps = num_rounds * problem.num_workers // num_active
     half_way = (turns // 2 * local_steps + local_steps // 2) * problem.num_workers // num_active
     measured = {
@@ -256,13 +256,13 @@ def train(problem: base.Problem, program: Program, *, seed: int, number: int) ->
     steps, vectors = result.history["places"]
     half_way = vectors[int(np.flatnonzero(steps == program.half_way)[0])]
     last, unravel = ravel_pytree(result.params)
-    ends = last, vectors[-1, 1]
-    held_out = [[problem.evaluate(unravel(jnp.asarray(vector))) for vector in pair] for pair in (half_way, ends)]
+    ends = jnp.stack([last, vectors[-1, 1]])
+    held_out = record.stack([runs.evaluated(problem, jax.vmap(unravel)(pair)) for pair in (half_way, ends)])
     measurements = {
         "losses": result.history["losses"][1],
         "bits": result.history["bits"][1] / problem.num_workers,
-        "accuracies": [[float(scores["test_accuracy"]) for scores in pair] for pair in held_out],
-        "test_losses": [[float(scores["test_loss"]) for scores in pair] for pair in held_out],
+        "accuracies": held_out["test_accuracy"],
+        "test_losses": held_out["test_loss"],
         "num_failures": result.num_failures,
     }
     return {name: finite(np.asarray(values, np.float64)) for name, values in measurements.items()}

@@ -19,10 +19,25 @@ from elastic_jax import stacked
 from elastic_jax._methods import stored
 from elastic_jax.base import Algorithm, Constants, Info, Problem, PyTree, step_key
 from elastic_jax.data import for_validation as for_validation
-from experiments.parts import record
+from experiments.parts import arrangements, record
 
 Cost = Callable[[Array, Info], Array]
 """Adds what a step has spent to a total, float32[]."""
+
+
+Tracer = Callable[[PyTree, Array, int], tuple[Array, ...]]
+"""A program of (data, step sizes [A], number of the run)."""
+
+
+class PowersOfTwo:
+    """A grid of step sizes: a base class for a `Config` with the field `exponents`."""
+
+    exponents: tuple[int, ...]
+
+    @property
+    def step_sizes(self) -> np.ndarray:
+        """Return 2^-k for each exponent k: float[A]."""
+        return 2.0 ** -np.array(self.exponents, float)
 
 
 def sweepable(problem: Problem) -> Problem:
@@ -47,13 +62,20 @@ def with_step_size(problem: Problem, step_size: float) -> PyTree:
 
 
 def tracer(
-    algorithm: Algorithm, params: Array, costs: Sequence[Cost], values: Callable[..., Any], grid: range, seed: int
-) -> Callable[[PyTree, Array, int], tuple[Array, ...]]:
-    """Return a program of (data, step sizes [A], number of the run) for an algorithm on a `sweepable` problem.
+    build: Callable[..., Algorithm],
+    problem: Problem,
+    costs: Sequence[Cost],
+    values: Callable[..., Any],
+    grid: range,
+    seed: int,
+) -> Tracer:
+    """Return one program for all runs and step sizes of a variant's `build`, on a linear model that starts at 0.
 
     It returns [A, m] for each of `values(model, data)`, then for the total of each of `costs`.
     `grid` has the first steps of the m blocks after which they are measured.
     """
+    algorithm = build(sweepable(problem).oracle, num_workers=problem.num_workers, step_size=1.0)
+    params = jnp.zeros(arrangements.param_shapes(problem).shape, jnp.float32)
 
     def run_seed(data: PyTree, step_size: Array, number: Any) -> tuple[Array, ...]:
         key = jax.random.fold_in(jax.random.key(seed), number)

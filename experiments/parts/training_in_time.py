@@ -111,35 +111,27 @@ def follow(
     """Run all seeds, each from its start [S, ...] with its key [S], and measure at `steps`, which ascend from 0."""
     run_keys = keys.unrolled(seed_keys)
     measure = partial(_measure, data=data, algorithm=algorithm, objective=problem.objective, evaluate=problem.evaluate)
-    carried = _start(run_keys, starts, algorithm=algorithm)
+    state = _start(run_keys, starts, algorithm=algorithm)
 
-    def measure_row(seconds: np.ndarray, shares: np.ndarray) -> tuple[Any, ...]:
-        loss, error, test_loss = measure(carried.state)
-        return seconds, loss, error, shares, test_loss
-
-    rows = [measure_row(np.zeros(len(run_keys)), np.ones(len(run_keys)))]
+    rows = [(np.zeros(len(run_keys)), np.ones(len(run_keys)), *measure(state))]
     for before, after in pairwise(steps):
-        carried = _advance(run_keys, carried, data, np.int32(before), np.int32(after), algorithm=algorithm)
         # since the measurement before: a sum over the whole run would lose digits
-        seconds = np.asarray(carried.seconds, np.float64)
-        shares = np.asarray(carried.shares, np.float64) / (after - before)
-        rows.append(measure_row(seconds, shares))
-    seconds, *others = (np.asarray(column, np.float64).T for column in zip(*rows, strict=True))
-    return Path(np.asarray(steps), np.cumsum(seconds, axis=1), *others)
+        state, elapsed, total = _advance(run_keys, state, data, np.int32(before), np.int32(after), algorithm=algorithm)
+        rows.append((elapsed, np.asarray(total, np.float64) / (after - before), *measure(state)))
+    seconds, shares, losses, errors, test_losses = (
+        np.asarray(column, np.float64).T for column in zip(*rows, strict=True)
+    )
+    return Path(np.asarray(steps), np.cumsum(seconds, axis=1), losses, errors, shares, test_losses)
 
 
 @partial(jax.jit, static_argnames="algorithm")
-def _start(keys: Array, starts: Params, *, algorithm: Algorithm) -> _Carried:
-    def init_seed(key: Array, params: Params) -> _Carried:
-        state = algorithm.init(base.step_key(key, INIT), params)
-        return _Carried(state, jnp.zeros((), jnp.float32), jnp.zeros((), jnp.float32))
-
-    return jax.vmap(init_seed)(keys, starts)
+def _start(keys: Array, starts: Params, *, algorithm: Algorithm) -> PyTree:
+    return jax.vmap(lambda key, params: algorithm.init(base.step_key(key, INIT), params))(keys, starts)
 
 
 @partial(jax.jit, static_argnames="algorithm")
 def _advance(
-    keys: Array, carried: _Carried, data: PyTree, before: Array, after: Array, *, algorithm: Algorithm
+    keys: Array, states: PyTree, data: PyTree, before: Array, after: Array, *, algorithm: Algorithm
 ) -> _Carried:
     def advance_seed(key: Array, state: PyTree) -> _Carried:
         zero = jnp.zeros((), jnp.float32)
@@ -150,7 +142,7 @@ def _advance(
         share = jnp.sum(info.weights).astype(jnp.float32)
         return _Carried(state, carried.seconds + info.elapsed, carried.shares + share)
 
-    return jax.vmap(advance_seed)(keys, carried.state)
+    return jax.vmap(advance_seed)(keys, states)
 
 
 @partial(jax.jit, static_argnames=("algorithm", "objective", "evaluate"))

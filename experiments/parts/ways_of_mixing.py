@@ -9,14 +9,10 @@ from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
-import optax
 
 from elastic_jax import algorithms, mixings, topologies
 from elastic_jax._core import arguments
 from elastic_jax.base import Algorithm, Oracle
-
-FAMILIES = ("local", "gossip", "elastic")
-TOPOLOGIES = ("ring", "torus", "exponential", "star")
 
 
 @dataclass(frozen=True)
@@ -24,11 +20,11 @@ class Way:
     """One method of mixing."""
 
     family: str
-    """One of `FAMILIES`."""
+    """One of local, gossip and elastic."""
     period: int
     """H >= 1, steps."""
     topology: str = ""
-    """One of `TOPOLOGIES`, for gossip."""
+    """A name that `topology` takes, for gossip."""
     pull: float = 1.0
     """For elastic averaging: a over 2 / (n + 2)."""
     zeta: float | None = None
@@ -71,13 +67,10 @@ class Way:
 
     def build(self, oracle: Oracle, *, num_workers: int, effective: float) -> Algorithm:
         """Build the algorithm."""
-        return self._build(oracle, num_workers, step_size=self.step_size(effective, num_workers))
+        return self.build_with(oracle, num_workers, step_size=self.step_size(effective, num_workers))
 
-    def with_optimizer(self, oracle: Oracle, optimizer: optax.GradientTransformation, *, num_workers: int) -> Algorithm:
-        """Build the algorithm with this optimiser for each worker, also if there is an anchor."""
-        return self._build(oracle, num_workers, optimizer=optimizer)
-
-    def _build(self, oracle: Oracle, num_workers: int, **others: Any) -> Algorithm:
+    def build_with(self, oracle: Oracle, num_workers: int, **others: Any) -> Algorithm:
+        """Build the algorithm with a `step_size` or an `optimizer` for each worker, also if there is an anchor."""
         if self.family == "gossip":
             others["mixing"] = mixings.constant(self.graph(num_workers))
         if self.family == "elastic":
@@ -87,7 +80,7 @@ class Way:
 
 
 def topology(name: str, num_workers: int) -> topologies.Topology:
-    """Build one of `TOPOLOGIES`; a torus is as square as `num_workers` allows."""
+    """Build the graph "ring", "torus", "exponential" or "star"; a torus is as square as `num_workers` allows."""
     if name == "torus":
         rows = next(rows for rows in range(math.isqrt(num_workers), 0, -1) if num_workers % rows == 0)
         return topologies.torus(rows, num_workers // rows)

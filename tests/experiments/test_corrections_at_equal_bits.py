@@ -8,7 +8,7 @@ from claim_rules import is_met
 
 from experiments import corrections_at_equal_bits as corrections
 from experiments.corrections_at_equal_bits import BITS, BUDGETS, FAST, SLOW, Config
-from experiments.parts import record
+from experiments.parts import record, splits
 from experiments.parts.experiment import Results
 
 pytestmark = pytest.mark.slow
@@ -70,10 +70,10 @@ def test_all_ways_spend_what_their_messages_cost(tmp_path):
     """Check the copies of the parameters that a worker sends per step, and the seconds on both networks."""
     config = dataclasses.replace(CONFIG, exponents=(3,), num_splits=1)
     record.open_folder(tmp_path, config, size="smoke")
-    problem, splits = corrections._build_problem_and_splits(config, 32)
-    least = corrections.lowest(config, problem, splits[0.1])["values"]
+    problem, shards = splits.regression(config, config.alphas, 32)
+    least = splits.lowest(config, problem, shards[0.1])["values"]
     for way, copies in {"gossip SGD": 2, "gradient tracking": 4, "local SGD": 1 / 8}.items():
-        found = corrections.trace(config, corrections.tracer(config, problem, way), splits[0.1], least)
+        found = corrections.trace(config, corrections.tracer(config, problem, way), shards[0.1], least)
         sent = found[BITS][0, -1]
         assert sent == pytest.approx(copies * (16 if way == "local SGD" else 20))
         assert found[FAST][0, -1] == pytest.approx(20 + 0.1 * sent)

@@ -28,15 +28,15 @@ SPAN = Span(12, 60)
 SEEDS = 12
 CONSTANT, HALF, EXPONENTIAL = (Compute(C, share) for share in (0.0, 0.5, 1.0))
 ROUNDS = {
-    "ring": meeting_times.on_a_ring,
-    "one peer": meeting_times.with_one_peer,
-    "push": meeting_times.pushing,
+    "ring": meeting_times.Rounds.on_a_ring,
+    "one peer": meeting_times.Rounds.with_one_peer,
+    "push": meeting_times.Rounds.pushing,
 }
 
 
 def in_rounds(name, compute, *, num_workers, link=LINK, span=SPAN, seeds=SEEDS):
     """float[S]."""
-    return ROUNDS[name](np.random.default_rng(0), compute, link, num_workers=num_workers, span=span, seeds=seeds)
+    return ROUNDS[name](meeting_times.Rounds(np.random.default_rng(0), compute, link, num_workers, span, seeds))
 
 
 def in_pairs(method, compute, *, num_workers, num_steps=1, exchange=M, span=SPAN, seeds=SEEDS, **options):
@@ -108,8 +108,8 @@ class TestConstantTimes:
     @pytest.mark.parametrize("n", [2, 4, 16])
     def test_all_together(self, n):
         for period in (1, 3):
-            given = {"num_workers": n, "period": period, "span": SPAN, "seeds": 2}
-            found = meeting_times.together(np.random.default_rng(0), CONSTANT, LINK, **given)
+            given = {"num_workers": n, "span": SPAN, "seeds": 2}
+            found = meeting_times.Rounds(np.random.default_rng(0), CONSTANT, LINK, **given).together(period)
             reduction = 2 * (n - 1) * 0.01 + 2 * (n - 1) / n * 0.24
             np.testing.assert_allclose(found, C + reduction / period, rtol=1e-12)
             known = meeting_times.expected_together(CONSTANT, LINK, num_workers=n, period=period)
@@ -153,8 +153,8 @@ class TestRandomTimes:
     @pytest.mark.parametrize("period", [1, 3])
     def test_all_together(self, compute, period):
         for n in (2, 32):
-            given = {"num_workers": n, "period": period, "span": Span(0, 3000), "seeds": SEEDS}
-            found = meeting_times.together(np.random.default_rng(0), compute, LINK, **given)
+            given = {"num_workers": n, "span": Span(0, 3000), "seeds": SEEDS}
+            found = meeting_times.Rounds(np.random.default_rng(0), compute, LINK, **given).together(period)
             known = meeting_times.expected_together(compute, LINK, num_workers=n, period=period)
             assert is_in_band(found, known)
             if period == 1:
@@ -323,15 +323,15 @@ def test_bugs_are_noticed(name, monkeypatch):
 @pytest.mark.parametrize(
     ("old", "new", "name"),
     [
-        ("np.roll(done, -_distance(number, num_workers), axis=1)", "np.roll(done, -1, axis=1)", "one peer"),
-        ("np.roll(done, -1, axis=1)), done) + exchange", "np.roll(done, -1, axis=1)), done) + message(link)", "ring"),
+        ("self._peer_times(done, number)", "np.roll(done, -1, axis=1)", "one peer"),
+        ("axis=0) + exchange", "axis=0) + message(self.link)", "ring"),
         ("link_free[:] = sent", "pass", "push"),
-        ("+ link.latency)", ")", "push"),
+        ("+ self.link.latency)", ")", "push"),
     ],
 )
 def test_bugs_of_rounds_are_noticed(old, new, name, monkeypatch):
     broken = planted(old, new)
-    functions = {"ring": broken.on_a_ring, "one peer": broken.with_one_peer, "push": broken.pushing}
+    functions = {"ring": broken.Rounds.on_a_ring, "one peer": broken.Rounds.with_one_peer, "push": broken.Rounds.pushing}
     monkeypatch.setitem(ROUNDS, name, functions[name])
     with pytest.raises(AssertionError):
         TestSchedules().test_rounds_worker_by_worker(name)
