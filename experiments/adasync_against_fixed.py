@@ -29,7 +29,6 @@ from elastic_jax._reports.console import report
 from experiments.parts import baselines, images, jobs, panels, record, runs, sweeps, tables, training_at_times
 from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.judging import PAPER, POINT, Claim, above, between, claim
-from experiments.parts.training_at_times import Course
 
 QUESTION = question_of(__doc__)
 ANSWER = (
@@ -164,7 +163,7 @@ def measure(config: Config, run_dir: Path) -> Results:
             run_dir, name, config.num_seeds, lambda number: train()(keys[number])
         )
         labels = {"waiting": waiting, "clock": clock, "K": k or ADASYNC, "start": start()}
-        return {**labels, **Course(**seeds).as_result(times_of(config))}
+        return {**labels, **training_at_times.Course(**seeds).as_result(times_of(config))}
 
     settings = itertools.product(config.clocks, config.waiting, (*config.fixed, 0))
     baseline = config.clocks[0], config.waiting[0], max(config.fixed)

@@ -30,13 +30,11 @@ from matplotlib.figure import Figure
 
 from elastic_jax import algorithms, bands, base, clocks, data, figures, schedules
 from elastic_jax._reports.console import report
-from elastic_jax.bands import Band
 from elastic_jax.problems import logistic
 from experiments.parts import averaging_time, jobs, record, runs, sweeps, tables, training_at_times
 from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.images import some
 from experiments.parts.judging import Claim, at_most, below, claim
-from experiments.parts.training_at_times import Course
 
 QUESTION = question_of(__doc__)
 ANSWER = "Ringmaster with stops. If some workers are always slow, it is not significantly faster than asynchronous SGD."
@@ -138,7 +136,7 @@ def measure(config: Config, run_dir: Path) -> Results:
     def measure_method(clock: str, method: str) -> Result:
         report(f"{clock}: {method}")
         arrays = record.kept(run_dir, f"{clock}, {method}", partial(race, config, problem, clock, method))
-        course = Course(*(arrays[name] for name in Course._fields))
+        course = training_at_times.Course(*(arrays[name] for name in training_at_times.Course._fields))
         return {
             "clock": clock,
             "method": method,
@@ -178,7 +176,7 @@ def race(config: Config, problem: base.Problem, clock: str, method: str) -> reco
     )
     params = runs.start(problem, config.seed)
 
-    def run(step_size: float, key: int, num_seeds: int) -> Course:
+    def run(step_size: float, key: int, num_seeds: int) -> training_at_times.Course:
         swept_data = sweeps.with_step_size(problem, step_size)
         seed_keys = jax.random.split(jax.random.key(key), num_seeds)
         return training_at_times.follow(
@@ -205,7 +203,7 @@ def seconds_to_goal(losses: np.ndarray, config: Config) -> float:
     return averaging_time.time_to(np.stack([times_of(config), losses]), config.goal)
 
 
-def time_of(row: Result, config: Config) -> Band:
+def time_of(row: Result, config: Config) -> bands.Band:
     """Return the seconds to the goal, with a band over seeds."""
     return bands.of_time(partial(seconds_to_goal, config=config), row["loss"])
 

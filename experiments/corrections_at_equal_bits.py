@@ -35,7 +35,6 @@ from elastic_jax._reports.console import report
 from experiments.parts import arrangements, curves, jobs, panels, ratios, record, splits, sweeps, tables
 from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.judging import Claim, above, claim
-from experiments.parts.splits import Splits
 
 QUESTION = question_of(__doc__)
 ANSWER = "SCAFFOLD, Scaffnew, LEAD and classical error feedback if the data differ; none of them on i.i.d. data."
@@ -195,7 +194,7 @@ def tracer(config: Config, problem: base.Problem, way: str) -> sweeps.Tracer:
     return sweeps.tracer(build, problem, costs, lambda *args: (problem.objective(*args),), grid, config.seed)
 
 
-def trace(config: Config, traced: sweeps.Tracer, own: Splits, least: np.ndarray) -> record.Arrays:
+def trace(config: Config, traced: sweeps.Tracer, own: splits.Splits, least: np.ndarray) -> record.Arrays:
     """Return {gaps: f(x_t) - f* [S, A, m]; each budget: copies sent per worker on average, or seconds [S, m]}.
 
     `least` is f* of each split.

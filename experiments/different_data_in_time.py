@@ -32,7 +32,6 @@ from elastic_jax._reports.console import report
 from experiments.parts import jobs, panels, ratios, record, splits, sweeps, tables
 from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.judging import Claim, above, at_most, claim_each
-from experiments.parts.splits import Splits
 
 QUESTION = question_of(__doc__)
 ANSWER = (
@@ -201,7 +200,7 @@ def tracer(config: Config, problem: base.Problem, method: str, slowdown: float) 
 
 
 def train(
-    traced: sweeps.Tracer, own: Splits, contrast: float, numbers: Sequence[int], step_sizes: np.ndarray
+    traced: sweeps.Tracer, own: splits.Splits, contrast: float, numbers: Sequence[int], step_sizes: np.ndarray
 ) -> record.Arrays:
     """Return {losses and errors: [S, A, m], seconds: [m]} of the splits with these numbers."""
     sizes = jnp.asarray(step_sizes, jnp.float32)

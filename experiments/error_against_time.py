@@ -33,7 +33,6 @@ from elastic_jax._reports.console import report
 from experiments.parts import curves, jobs, panels, published, ratios, record, runs, tables, training_in_time
 from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.judging import OURS, PAPER, Claim, above, claim, near
-from experiments.parts.training_in_time import Path, Softmax
 
 QUESTION = question_of(__doc__)
 ANSWER = "At first the one that waits for no worker, later one that waits for some."
@@ -60,7 +59,7 @@ REACH = 100.0
 
 
 @dataclass(frozen=True)
-class Config(Softmax):
+class Config(training_in_time.Softmax):
     """Configuration of the experiment."""
 
     num_awaited: int = 4
@@ -106,7 +105,7 @@ def measure(config: Config, run_dir: Folder) -> Results:
 
     def measure_server(way: str) -> Result:
         report(way)
-        path = Path(**record.kept(run_dir, way, lambda: train(config, problem(), way)))
+        path = training_in_time.Path(**record.kept(run_dir, way, lambda: train(config, problem(), way)))
         with dry_run.computing():  # when the search ends depends on its values
             minimum = float(record.kept(run_dir, "minimum", lambda: found_minimum(config, problem()))["minimum"])
         return {"way": way, "minimum": minimum, "excess": path.losses - minimum, **path.as_result()}

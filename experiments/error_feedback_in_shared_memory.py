@@ -28,7 +28,6 @@ from elastic_jax import bands, base, compressors, data, figures, metrics, reads,
 from elastic_jax._io import files
 from elastic_jax._reports.console import report
 from elastic_jax.algorithms import shared_memory_sgd, synchronous_sgd
-from elastic_jax.base import Algorithm
 from elastic_jax.problems import logistic
 from experiments.parts import (
     arrangements,
@@ -267,7 +266,7 @@ def settings(config: Config) -> list[Setting]:
     ]
 
 
-def build(setting: Setting, problem: base.Problem, config: Config) -> Algorithm:
+def build(setting: Setting, problem: base.Problem, config: Config) -> base.Algorithm:
     """Build the algorithm with an initial step size of 1, because α is among the data."""
     num_rounds = config.num_gradients // config.num_workers
     falling = optax.piecewise_constant_schedule(1.0, {round(share * num_rounds): 0.1 for share in config.drops})

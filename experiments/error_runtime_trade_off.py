@@ -29,6 +29,7 @@ from elastic_jax._reports.console import report
 from experiments.parts import (
     averaging_time,
     cooperative_figures,
+    images,
     jobs,
     mixing_floors,
     panels,
@@ -40,7 +41,6 @@ from experiments.parts import (
 )
 from experiments.parts.cooperative_figures import AS_PUBLISHED, VGG, Network
 from experiments.parts.experiment import Result, Results, experiment, question_of
-from experiments.parts.images import LARGE, TINY
 from experiments.parts.judging import PAPER, Claim, above, claim, near
 from experiments.parts.ways_of_mixing import Way
 
@@ -116,7 +116,7 @@ SIZES: Mapping[str, Config] = {
         step_size=0.1,
         num_steps=2000,
         num_seeds=10,
-        **TINY,
+        **images.TINY,
         num_network_workers=4,
         num_network_steps=100,
     ),
@@ -127,7 +127,7 @@ EARLIER_PAPER = Config(
     ratios=(0.01, 0.1, 1.0, 10.0, 100.0),
     num_steps=20_000,
     num_seeds=64,
-    **LARGE,
+    **images.LARGE,
     batch_size=16,
     num_network_steps=40_000,
     num_network_seeds=10,

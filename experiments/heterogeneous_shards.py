@@ -28,9 +28,8 @@ from matplotlib.figure import Figure
 
 from elastic_jax import algorithms, bands, base, figures
 from elastic_jax._reports.console import report
-from experiments.parts import jobs, one_network, ratios, record, tables, ways_at_equal_bits
+from experiments.parts import images, jobs, one_network, ratios, record, tables, ways_at_equal_bits
 from experiments.parts.experiment import Result, Results, experiment, question_of
-from experiments.parts.images import LARGE, TINY, Images
 from experiments.parts.judging import Claim, above, at_least, at_most, claim, claim_each, near
 from experiments.parts.splits import Splits
 
@@ -46,7 +45,7 @@ SMALL = 0.02
 
 
 @dataclass(frozen=True)
-class Config(Images):
+class Config(images.Images):
     """Configuration of the experiment."""
 
     alphas: tuple[float, ...] = (0.1, 1.0, 100.0)
@@ -82,7 +81,7 @@ SIZES: Mapping[str, Config] = {
         budget=8,
         other_periods=(),
         often=(),
-        **TINY,
+        **images.TINY,
         num_examples=1000,
         num_test=300,
         num_workers=4,
@@ -94,7 +93,7 @@ SIZES: Mapping[str, Config] = {
         alphas=(0.05, 0.1, 0.3, 1.0, 10.0, 100.0),
         other_periods=(4, 64, 256),
         dataset="cifar10",
-        **LARGE,
+        **images.LARGE,
         num_examples=50_000,
         num_test=10_000,
         num_workers=16,

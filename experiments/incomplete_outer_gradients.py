@@ -38,7 +38,6 @@ from elastic_jax.bands import Band
 from experiments.parts import jobs, language_training, panels, ratios, record, runs, tables
 from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.judging import OURS, PAPER, Claim, Rule, at_most, between, claim, pick
-from experiments.parts.language_training import ALIKE, DIFFERENT, MEDIUM, TINY
 from experiments.parts.settings import CHOICES
 
 QUESTION = question_of(__doc__)
@@ -105,9 +104,9 @@ PROTOCOL = Config(compared=COMPARED, warm_up=40, pretrains_alone=True, lost_keep
 SMALL = replace(PROTOCOL, num_steps=3520, inner_rate=0.008, pruned=(0.5,), lost=(0.5,), pretrained=(0.0,), num_seeds=3)
 """A 25th of the paper's steps: 960 of pretraining, then 128 rounds."""
 SIZES: Mapping[str, Config] = {
-    "smoke": replace(SMALL, **TINY, num_test=64, num_steps=60, inner_rate=0.004, warm_up=4),
+    "smoke": replace(SMALL, **language_training.TINY, num_test=64, num_steps=60, inner_rate=0.004, warm_up=4),
     "small": replace(SMALL, compared=(ALONE, PARALLEL, AVERAGING)),
-    "paper": replace(PROTOCOL, **MEDIUM, num_steps=8800, period=50, warm_up=100, inner_rate=1e-3),
+    "paper": replace(PROTOCOL, **language_training.MEDIUM, num_steps=8800, period=50, warm_up=100, inner_rate=1e-3),
 }
 
 
@@ -161,7 +160,9 @@ def build_problem(config: Config, way: str = "") -> base.Problem:
         return model(num_workers=1)
     if way == PARALLEL:
         return model(num_workers=1, batch_size=config.num_workers * config.batch_size)
-    return model(num_workers=config.num_workers, split=ALIKE if way == IID else DIFFERENT)
+    return model(
+        num_workers=config.num_workers, split=language_training.ALIKE if way == IID else language_training.DIFFERENT
+    )
 
 
 def pretraining_steps(config: Config, setting: Setting) -> int:

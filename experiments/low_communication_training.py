@@ -29,7 +29,6 @@ from matplotlib.figure import Figure
 
 from elastic_jax import bands, clocks, dry_run, figures
 from elastic_jax._reports.console import report
-from elastic_jax.bands import Band
 from experiments.parts import curves, jobs, language_training, panels, ratios, record, round_times, sweeps, tables
 from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.judging import PAPER, Claim, Rule, above, at_most, below, claim
@@ -298,7 +297,7 @@ def claims(results: Results, config: Config) -> list[Claim]:
     return judged
 
 
-def perplexity(results: Results, config: Config, ways: tuple[str, str], budget: Budget) -> Band:
+def perplexity(results: Results, config: Config, ways: tuple[str, str], budget: Budget) -> bands.Band:
     """Estimate the ratio of the perplexities of two methods, at a budget that both reach."""
     first, second = (losses(results, config, way, budget, ways) for way in ways)
     return ratios.geometric(first - second, bands.simultaneous(len(config.budgets)))

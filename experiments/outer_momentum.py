@@ -28,9 +28,8 @@ from matplotlib.figure import Figure
 from elastic_jax import bands, figures
 from elastic_jax._reports.console import report
 from elastic_jax.bands import Band
-from experiments.parts import jobs, outer_training, panels, ratios, record, sweeps, tables
+from experiments.parts import images, jobs, outer_training, panels, ratios, record, sweeps, tables
 from experiments.parts.experiment import Result, Results, experiment, question_of
-from experiments.parts.images import LARGE, TINY
 from experiments.parts.judging import OURS, PAPER, Claim, above, at_least, at_most, claim, claim_each
 from experiments.parts.outer_training import (
     AVERAGING,
@@ -83,7 +82,7 @@ class Config(outer_training.Sizes):
 
 SIZES: Mapping[str, Config] = {
     "smoke": Config(
-        **TINY,
+        **images.TINY,
         num_examples=1000,
         num_test=150,
         alphas=(IID,),
@@ -97,7 +96,7 @@ SIZES: Mapping[str, Config] = {
     ),
     "small": Config(num_steps=1500, periods=(10, 50, 150)),
     "paper": Config(
-        **LARGE,
+        **images.LARGE,
         num_examples=50_000,
         num_test=5000,
         batch_size=32,

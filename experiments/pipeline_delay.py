@@ -35,7 +35,6 @@ from optax.contrib import MuonDimensionNumbers
 from elastic_jax import bands, base, data, dry_run, figures, metrics, run
 from elastic_jax._reports.console import report
 from elastic_jax.algorithms import pipeline_sgd
-from elastic_jax.base import Problem, PyTree
 from elastic_jax.run._tunable import Tunable
 from experiments.parts import jobs, language_training, ratios, record, tables
 from experiments.parts.experiment import Result, Results, experiment, question_of
@@ -80,7 +79,7 @@ def muon(rate: optax.Schedule, weight_decay: float) -> optax.GradientTransformat
     )
 
 
-def matrices(params: base.Params) -> PyTree:
+def matrices(params: base.Params) -> base.PyTree:
     """Return the axes of each hidden matrix; None for embeddings and norms."""
     shapes = {"in": MuonDimensionNumbers(0, (2, 3)), "out": MuonDimensionNumbers((0, 1), 2)}
 
@@ -241,7 +240,7 @@ def trained(
 
 def train_seed(
     config: Config,
-    problem: Problem,
+    problem: base.Problem,
     held_out: list[base.Shards],
     program: Tunable,
     point: dict[str, float],
@@ -265,7 +264,9 @@ def train_seed(
     return {"losses": np.fmin(losses, worst), "training_losses": np.fmin(last_losses.mean(), worst)}
 
 
-def build(config: Config, problem: Problem, name: str, delay: Delay, *, rate: Any, prediction: Any) -> base.Algorithm:
+def build(
+    config: Config, problem: base.Problem, name: str, delay: Delay, *, rate: Any, prediction: Any
+) -> base.Algorithm:
     """Build the pipeline with an optimiser, its highest learning rate, and a strength of prediction."""
     rising = WARM_UP * config.num_steps
     num_steps = config.num_steps

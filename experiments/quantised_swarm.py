@@ -24,8 +24,6 @@ from matplotlib.figure import Figure
 
 from elastic_jax import bands, base, compressors, figures, links
 from elastic_jax._reports.console import report
-from elastic_jax.bands import Band
-from elastic_jax.compressors import Compressor
 from experiments.parts import averaging_time, baselines, jobs, panels, record, swarm_training, tables
 from experiments.parts.baselines import LEARNT as LEARNT
 from experiments.parts.experiment import Result, Results, experiment, question_of
@@ -48,7 +46,7 @@ WHOLE = 32
 class Kind(NamedTuple):
     """One way of sending parameters."""
 
-    quantizer: Compressor | None
+    quantizer: compressors.Compressor | None
     num_bits: int
     """Bits of each number."""
     is_near: bool = True
@@ -225,7 +223,7 @@ def claims(results: Results, config: Config) -> list[Claim]:
     return judged
 
 
-def time_band(row: Result, exact: Result, level: float) -> Band:
+def time_band(row: Result, exact: Result, level: float) -> bands.Band:
     """Estimate the time of `row` to the half-way loss of `exact`, over that of `exact`.
 
     There is no band if leaving out a seed keeps the mean from reaching the loss.
@@ -268,7 +266,7 @@ def plot(results: Results, _: Config) -> Figure:
     colors = figures.COLORS[: len(results)]
     for row, style in zip(results, figures.CURVES, strict=False):
         mean, low, high = bands.of_mean(row["loss"])
-        band = Band(mean, np.where(low > 0, low, np.nan), high)  # no interval while a run diverges
+        band = bands.Band(mean, np.where(low > 0, low, np.nan), high)  # no interval while a run diverges
         for axis, name in ((axes[0], "epochs"), (axes[1], "seconds")):
             figures.draw(axis, row[name].mean(axis=0), band, label=row["kind"], **style)
     for axis, name in zip(axes, ("epochs", "simulated seconds"), strict=False):

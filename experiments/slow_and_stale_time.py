@@ -37,7 +37,6 @@ from matplotlib.ticker import MaxNLocator
 from elastic_jax import bands, clocks, figures, keys, schedules
 from elastic_jax._reports.console import report
 from elastic_jax.bands import Band
-from elastic_jax.schedules import Schedule
 from experiments.parts import averaging_time, jobs, panels, published, ratios, record, tables
 from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.judging import PAPER, Claim, Rule, above, claim, near
@@ -186,7 +185,7 @@ def totals(config: Config, times: str, k: int, seconds: np.ndarray) -> list[Resu
     ]
 
 
-def elapsed(schedule: Schedule, seed_keys: Array, num_rounds: int) -> np.ndarray:
+def elapsed(schedule: schedules.Schedule, seed_keys: Array, num_rounds: int) -> np.ndarray:
     """Return the seconds between two updates, as `schedules.record` does, for all seeds at once: float64[S, T]."""
 
     def run_seed(key: Array) -> Array:

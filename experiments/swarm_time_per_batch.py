@@ -33,7 +33,6 @@ from matplotlib.figure import Figure
 from elastic_jax import algorithms, bands, base, clocks, compressors, dry_run, figures, links
 from elastic_jax._reports.console import report
 from elastic_jax.algorithms.decentralized import _exchanges
-from elastic_jax.bands import Band
 from elastic_jax.problems import quadratic
 from experiments.parts import jobs, meeting_times, panels, ratios, record, tables
 from experiments.parts.averaging_time import Link
@@ -355,7 +354,7 @@ def claims(results: Results, config: Config) -> list[Claim]:
     return [*judged, *library_claims(results.only(method=LIBRARY))]
 
 
-def growth(own: Results, config: Config, level: float = bands.LEVEL) -> Band:
+def growth(own: Results, config: Config, level: float = bands.LEVEL) -> bands.Band:
     """Return the seconds with the most workers over those with `config.reference`."""
     most, reference = (own.where(workers=n)["seconds"] for n in (max(config.num_workers), config.reference))
     return ratios.of_means(most, reference, level)

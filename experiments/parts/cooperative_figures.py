@@ -35,9 +35,8 @@ from elastic_jax import bands, base, figures, metrics
 from elastic_jax._core import arguments
 from elastic_jax._reports.console import report
 from elastic_jax.problems import vgg
-from experiments.parts import jobs, published, record, runs, tables, workers_and_mean
+from experiments.parts import images, jobs, published, record, runs, tables, workers_and_mean
 from experiments.parts.experiment import Result, Results
-from experiments.parts.images import Images
 from experiments.parts.judging import PAPER, Claim, above, claim, near
 from experiments.parts.ways_of_mixing import Way
 
@@ -66,7 +65,7 @@ Run = tuple[Way, float]
 
 
 @dataclass(frozen=True)
-class Network(Images):
+class Network(images.Images):
     """The network of an experiment on Cooperative SGD: a base class for its `Config`."""
 
     model: Literal["cnn", "vgg"] = "cnn"

@@ -34,7 +34,6 @@ import numpy as np
 
 from elastic_jax import clocks
 from experiments.parts import averaging_time
-from experiments.parts.averaging_time import Link
 
 BLOCK = 4096
 """Random numbers drawn at once."""
@@ -79,7 +78,7 @@ class Timed(NamedTuple):
     """Meetings per batch."""
 
 
-def message(link: Link) -> float:
+def message(link: averaging_time.Link) -> float:
     """Return m, the seconds of a message."""
     return link.latency + link.transfer
 
@@ -89,7 +88,7 @@ class Rounds(NamedTuple):
 
     random: np.random.Generator
     compute: Compute
-    link: Link
+    link: averaging_time.Link
     num_workers: int
     span: Span
     seeds: int
@@ -279,7 +278,7 @@ def _simulate_events(
             after_meeting(now, worker, other)
 
 
-def expected_together(compute: Compute, link: Link, *, num_workers: int, period: int) -> float:
+def expected_together(compute: Compute, link: averaging_time.Link, *, num_workers: int, period: int) -> float:
     """Return the mean of `Rounds.together`: E max of n sums of H exponentials is ∫ 1 - P(H, s)^n ds."""
     return (
         period * compute.mean * (1 - compute.randomness)

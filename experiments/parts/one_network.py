@@ -19,8 +19,7 @@ from jax.flatten_util import ravel_pytree
 from elastic_jax import base, data, metrics, stacked
 from elastic_jax._engine import convolutions
 from elastic_jax.problems import cnn
-from experiments.parts import jobs, record, runs, splits
-from experiments.parts.images import Images
+from experiments.parts import images, jobs, record, runs, splits
 
 PARAMS = "params"
 """Name of the final x in the measurements, float[d]."""
@@ -35,7 +34,7 @@ class Network(NamedTuple):
     batch_size: int
 
 
-def build(loaded: Images, *, num_workers: int, batch_size: int) -> Network:
+def build(loaded: images.Images, *, num_workers: int, batch_size: int) -> Network:
     """Build the network on these images."""
     dataset = loaded.load()
     problem = cnn.build(num_workers=num_workers, dataset=dataset, batch_size=batch_size, channels=loaded.channels)

@@ -20,7 +20,6 @@ import experiments
 from elastic_jax._reports import terms
 from experiments.parts import catalogue, judging, papers, settings, tables
 from experiments.parts.answer import summarize_verdicts
-from experiments.parts.papers import escape_markdown
 
 MARKS = "<!-- words: begin -->", "<!-- words: end -->"
 EMPHASIS = {judging.FAILS: "**fails**", judging.UNDECIDED: "*undecided*"}
@@ -78,7 +77,7 @@ def page(name: str, answer: dict[str, Any], before: str = "") -> str:
     caption = re.search(r"\.png\)\n\n(\*[^*\n]+\*)\n", before)
     begin, end = MARKS
     description = (script.__doc__ or "").partition("\n")[2].strip()
-    prose = before.partition(begin)[2].partition(end)[0].strip() or escape_markdown(description)
+    prose = before.partition(begin)[2].partition(end)[0].strip() or papers.escape_markdown(description)
     claims = [judging.Claim(**claim) for claim in answer["claims"]]
     command = f"elastic-jax reproduce {name} --size {answer['size']}"
     parts = [
@@ -105,7 +104,7 @@ def claims_table(name: str, claims: Iterable[dict[str, Any]]) -> str:
         sentence = papers.sentence(name, claim)
         line = (
             "" if sentence in groups else sentence,
-            escape_markdown(claim["claim"]),
+            papers.escape_markdown(claim["claim"]),
             papers.source(name, claim),
             papers.expected(claim),
             papers.measured(claim),
@@ -130,7 +129,7 @@ def _configuration_section(name: str) -> str:
     """Return the cost of size paper, and the table of all fields."""
     sizes = experiments.experiment(name).SIZES
     hours, memory = catalogue.cost_of_paper(catalogue.read()[name])
-    lines = [(f"`{field}`", *map(escape_markdown, others)) for field, *others in settings.lines(sizes)]
+    lines = [(f"`{field}`", *map(papers.escape_markdown, others)) for field, *others in settings.lines(sizes)]
     table = tables.as_markdown(("field", *sizes, "meaning"), lines, numbers=False)
     cost = f"A dry run estimates size `paper` at {hours} h and {memory} GB on one NVIDIA H100. " if hours != "–" else ""
     fields = papers.folded("All fields, at each size", table.strip())
