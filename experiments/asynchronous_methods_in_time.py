@@ -242,7 +242,7 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
     caption = (
         f"simulated seconds until the training loss is {config.goal:g}; bands over {config.num_seeds} seeds in brackets"
     )
-    return [tables.titled(lines, title="The best step size of each", caption=caption)]
+    return [tables.titled(lines, "The best step size of each", caption)]
 
 
 def plot(results: Results, config: Config) -> Figure:

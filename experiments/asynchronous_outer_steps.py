@@ -287,7 +287,7 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
     agreement = [{"": name.replace("_", " "), "mean over the run": plain[name]} for name in names]
     return [
         tables.over_seeds(lines, config.num_seeds, caption),
-        tables.titled(agreement, title="Agreement of the workers in synchronous local SGD", caption="with 95 % bands"),
+        tables.titled(agreement, "Agreement of the workers in synchronous local SGD", "with 95 % bands"),
     ]
 
 

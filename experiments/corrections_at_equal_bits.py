@@ -231,7 +231,7 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
             line[f"{row['alpha']:g}, {row['budget']}"] = tables.unless_ended(cell, np.isnan(row["gap"]))
         lines.append(line)
     caption = "f(x) − f* at the best step size of each method and budget"
-    return [tables.titled(lines, title=f"{config.num_splits} splits", caption=caption)]
+    return [tables.titled(lines, f"{config.num_splits} splits", caption)]
 
 
 def plot(results: Results, config: Config) -> Figure:

@@ -294,8 +294,8 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
     caption = f"three workers with curvatures {', '.join(f'{curvature:g}' for curvature in config.curvatures)}"
     digits = f"at the best α, and at the one that is best if the slow worker is {config.trained[0]:g} times slower"
     return [
-        tables.titled(stable, title="Largest stable step size on quadratics", caption=caption),
-        tables.titled(lines, title=f"{config.dataset}, {config.num_splits} splits", caption=f"{digits}; 95 % bands"),
+        tables.titled(stable, "Largest stable step size on quadratics", caption),
+        tables.titled(lines, f"{config.dataset}, {config.num_splits} splits", f"{digits}; 95 % bands"),
     ]
 
 

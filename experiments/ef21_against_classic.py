@@ -133,9 +133,7 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
     """Show the published values next to ours."""
     lines = zip(compared(results, config), (",.0f", ".2e"), strict=True)
     cells = [{"": name, **regressions.cells(theirs, ours, form)} for (name, theirs, ours), form in lines]
-    return [
-        tables.titled(cells, title=Path(config.dataset).name, caption=f"geometric mean of {config.num_seeds} starts")
-    ]
+    return [tables.titled(cells, Path(config.dataset).name, f"geometric mean of {config.num_seeds} starts")]
 
 
 def plot(results: Results, config: Config) -> Figure:

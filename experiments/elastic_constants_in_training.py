@@ -132,7 +132,7 @@ def train(config: Config, problem: base.Problem, relaxation: Relaxation | None, 
     num_steps = config.num_steps * config.num_workers // num_active
     folder = run_dir / "runs" / record.current_name(run_dir, "synchronous" if relaxation is None else relaxation.name)
     result = runs.of_seeds(algorithm, problem, config, num_steps=num_steps, metrics=measured, run_dir=folder)
-    return {name: np.asarray(result.history[name][1]) for name in measured}
+    return {name: result.history[name][1] for name in measured}
 
 
 def variance(moment: metrics.Moment) -> Array:
@@ -161,9 +161,8 @@ def result(
     leave_one_out_bounds = np.array(
         [declared_bound(largest_mean(np.delete(moments, seed, 0))) for seed in range(len(moments))]
     )
-    noise = base.Constants(grad_variance=variance)
     bound = declared_bound(largest_mean(moments))
-    by_variance = relaxation.bound_by_variance(noise, algorithm)
+    by_variance = relaxation.bound_by_variance(variance, algorithm)
     squares = curves.in_stretches(kept["distances_sq"].mean(axis=2) / step_size**2, config.num_points)
     return {
         "relaxation": relaxation.title,

@@ -188,7 +188,7 @@ def table(results: Results, _: Config) -> list[tables.Titled]:
         for (_, model, method), rows in results.groups("paper", "model", "method")
     ]
     caption = "Gbit/s with which workers compute for this share of the time; published values in brackets"
-    return [tables.titled(lines, title="Smallest sufficient bandwidth", caption=caption)]
+    return [tables.titled(lines, "Smallest sufficient bandwidth", caption)]
 
 
 def plot(results: Results, _: Config) -> Figure:

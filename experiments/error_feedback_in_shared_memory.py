@@ -397,7 +397,7 @@ def table(results: Results, _: Config) -> list[tables.Titled]:
                 line[which] = 100 * row["test_accuracy"] if problem == CNN else ratios.geometric(np.log(row["loss"]))
             lines.append(line)
         caption = f"{'test accuracy (%)' if problem == CNN else 'final f − f*'} without and with error feedback"
-        problem_tables.append(tables.titled(lines, title=f"{problem}, {len(rows['B'])} seeds", caption=caption))
+        problem_tables.append(tables.titled(lines, f"{problem}, {len(rows['B'])} seeds", caption))
     return problem_tables
 
 

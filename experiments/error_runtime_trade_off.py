@@ -352,7 +352,7 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
     ]
     caption = "when the shorter period stays ahead, in compute times of a step; simultaneous bands; (expected)"
     compared = cooperative_figures.table(results.where(problem=VGG), config)
-    return [tables.titled(lines, title="crossings", caption=caption), *compared]
+    return [tables.titled(lines, "crossings", caption), *compared]
 
 
 def in_words(row: Result) -> str:

@@ -144,7 +144,7 @@ def main(config: Config, *, size: str, run_dir: Path) -> Answer:
     title = f"{config.num_workers} workers, {config.num_seeds} seeds, {config.num_gradients} gradients each"
     caption = "B: E‖x − v‖² ≤ α²B², measured (largest over steps and workers) and declared; staleness in steps"
     lines = [cells(row) for row in rows]
-    console.print(tables.as_table(HEADINGS, lines, title=title, caption=caption))
+    console.print(tables.as_table(HEADINGS, lines, title, caption))
     table = tables.as_markdown(HEADINGS, lines)
 
     with jobs.result_folder(run_dir, previous_answer_time) as folder:
@@ -219,11 +219,11 @@ def train(
         label=label,
         num_active=num_active,
         step_size=step_size,
-        steps=np.asarray(steps),
-        losses=np.asarray(losses),
+        steps=steps,
+        losses=losses,
         bits=bits_before[:, steps],
         num_bits=float(bits.sum(axis=1).mean()),
-        distance_steps=np.asarray(distance_steps),
+        distance_steps=distance_steps,
         distances=np.sqrt(np.mean(distances_sq, axis=0).max(-1)),
         bounds=None if declared is None else np.full(len(distance_steps), math.sqrt(declared)),
         accuracies=runs.evaluated(problem, params)["test_accuracy"],

@@ -244,14 +244,13 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
     return [tables.over_seeds(lines, config.num_seeds, caption)]
 
 
-def plot(results: Results, config: Config) -> Figure:
+def plot(results: Results, _: Config) -> Figure:
     """Draw measured and declared B / M for late messages, shared memory and error feedback, and E‖x - v‖² against α."""
     figure, axes = figures.panels(2, 2, height=5.4)
     *sweep_axes, step_size_axis = axes.flat
-    for sweep, axis in zip(
-        [sweep for sweep in chosen(config) if sweep.name in STEP_SIZE_SWEEPS], sweep_axes, strict=False
-    ):
-        draw_sweep(axis, sweep, results.where(relaxation=sweep.name, parameter=sweep.symbol))
+    shown = results.where(relaxation=STEP_SIZE_SWEEPS).without(parameter=STEP_SIZE)
+    for axis, (name, rows) in zip(sweep_axes, shown.groups("relaxation"), strict=False):
+        draw_sweep(axis, SWEEPS[name], rows)
     figures.legend(figure, axes, columns=5)
     draw_step_sizes(step_size_axis, results.where(parameter=STEP_SIZE))
     for axis in sweep_axes:

@@ -136,7 +136,7 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
         {"": where, "published": f"{theirs:.3e}", "ours": f"{ours:.3e}", "ours / published": f"{ours / theirs:.3f}"}
         for where, theirs, ours in compared(results)
     ] or [{"": f"{row['dataset']}, H = {row['H']}, at the end", "ours": f"{row['gap'][0, -1]:.3e}"} for row in results]
-    return [tables.titled(lines, title="f − f*", caption=f"{config.num_workers} workers")]
+    return [tables.titled(lines, "f − f*", f"{config.num_workers} workers")]
 
 
 def plot(results: Results, _: Config) -> Figure:

@@ -192,7 +192,7 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
             f"{config.num_seeds} seeds, 95 % bands; saves: how many times as many bits plain outer steps need for this "
             "perplexity in 32 bits; ratio: to the perplexity without memory"
         )
-        split_tables.append(tables.titled(lines, title=titles(config)[split], caption=caption))
+        split_tables.append(tables.titled(lines, titles(config)[split], caption))
     return split_tables
 
 

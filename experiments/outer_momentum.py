@@ -114,13 +114,10 @@ def measure(config: Config, run_dir: Path) -> Results:
     trainer = Trainer(config, config.alphas, num_seeds=config.num_seeds + config.num_tuning_seeds, seed=config.seed)
 
     def measure_setting(alpha: float, setting: Setting) -> Result:
-        rates = partial(
-            best_rates,
-            config,
-            setting.method,
-            partial(cost, config, trainer, alpha),
-            partial(kept_search, run_dir, alpha),
-        )
+        def search(name: str, cost: Callable[[float], float], start: float) -> float:
+            return sweeps.best(sweeps.kept_search(run_dir, f"{alpha:g}_rate_{name}", cost, start))
+
+        rates = partial(best_rates, config, setting.method, partial(cost, config, trainer, alpha), search)
         name = f"{alpha:g}_{setting.name}"
         seeds = record.read_undivided(run_dir, name) or record.kept_seeds(
             run_dir, name, config.num_seeds, lambda number: train(config, trainer, alpha, setting, rates(), number)
@@ -178,11 +175,6 @@ def best_rates(config: Config, method: str, cost: Callable[[Setting, Rates], flo
     if method not in OUTER:
         return Rates(inner, start)
     return Rates(inner, search(f"{tuned}_outer", lambda rate: cost(setting, Rates(inner, rate)), start))
-
-
-def kept_search(run_dir: Path, alpha: float, name: str, cost: Callable[[float], float], start: float) -> float:
-    """Return the best learning rate of a search, whose result is stored."""
-    return sweeps.best(sweeps.kept_search(run_dir, f"{alpha:g}_rate_{name}", cost, start))
 
 
 def cost(config: Config, trainer: Trainer, alpha: float, setting: Setting, rates: Rates) -> float:
@@ -299,7 +291,7 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
                 }
             )
     caption = "held-out loss after the last step; copies: of all parameters, sent by a worker; 95 % bands"
-    return [tables.titled(lines, title=f"H = {config.period}", caption=caption)]
+    return [tables.titled(lines, f"H = {config.period}", caption)]
 
 
 def plot(results: Results, config: Config) -> Figure:

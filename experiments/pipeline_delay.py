@@ -175,7 +175,7 @@ def measure(config: Config, run_dir: Path) -> Results:
         )
         rows = []
         for index, prediction in enumerate(PREDICTIONS):
-            selected = {key: value if key == "rates" else value[:, index] for key, value in runs.items()}
+            selected = at_prediction(runs, index)
             rows.append(result(name, delay, prediction, FROM_FRESH, selected, 0))
             rows.append(result(name, delay, prediction, OWN, selected, chosen(selected)))
         return rows
@@ -206,6 +206,11 @@ def result(name: str, delay: Delay, prediction: float, kind: str, runs: record.A
     }
 
 
+def at_prediction(runs: record.Arrays, index: int) -> record.Arrays:
+    """Select one strength of prediction from the arrays of `trained`."""
+    return {key: value if key == "rates" else value[:, index] for key, value in runs.items()}
+
+
 def chosen(runs: record.Arrays) -> int:
     """Return the place of the learning rate with the lowest mean loss on the held-out windows for this choice."""
     return int(np.argmin(runs["losses"][:, :, 0].mean(axis=1)))
@@ -214,8 +219,7 @@ def chosen(runs: record.Arrays) -> int:
 def searched(config: Config, train: Callable[..., record.Arrays], start: float) -> record.Arrays:
     """Train without delay at several learning rates, until the best one is neither the smallest nor the largest."""
     for _ in range(10):
-        runs = train(start * 2.0 ** np.arange(-1, config.num_rates - 1), 0, (0.0,))
-        runs = {key: value if key == "rates" else value[:, 0] for key, value in runs.items()}
+        runs = at_prediction(train(start * 2.0 ** np.arange(-1, config.num_rates - 1), 0, (0.0,)), 0)
         start = runs["rates"][chosen(runs)]
         if 0 < chosen(runs) < config.num_rates - 1 or dry_run.recorder() is not None:
             break

@@ -149,7 +149,7 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
         theirs, *others = regressions.cells(y, our_coins, ".2e").values()
         headings = "round", "published", "ours, their coins", "ours, our coins", "least", "most"
         cells.append(dict(zip(headings, (x, theirs, f"{their_coins:.2e}", *others), strict=True)))
-    return [tables.titled(cells, title="f − f*", caption=f"our coins: geometric mean of {config.num_seeds} runs")]
+    return [tables.titled(cells, "f − f*", f"our coins: geometric mean of {config.num_seeds} runs")]
 
 
 def plot(results: Results, config: Config) -> Figure:

@@ -121,7 +121,7 @@ def table(results: Results, _: Config) -> list[tables.Titled]:
     """Show all minutes, and the fitted constants."""
     computing, bandwidth = fit()
     caption = f"a step computes for {1e3 * computing:.1f} ms, and links carry {bandwidth / 1e9:.1f} Gbit/s"
-    return [tables.titled(results.rows, title="Minutes for a run", caption=caption)]
+    return [tables.titled(results.rows, "Minutes for a run", caption)]
 
 
 def plot(results: Results, _: Config) -> Figure:

@@ -22,7 +22,7 @@ finite time.
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from functools import partial
+from functools import partial, reduce
 from pathlib import Path
 from typing import Any
 
@@ -201,9 +201,7 @@ def elapsed(schedule: schedules.Schedule, seed_keys: Array, num_rounds: int) -> 
 
 def seed_keys(config: Config, *numbers: int) -> Array:
     """Return the keys of one setting: key[S]."""
-    key = jax.random.key(config.seed)
-    for number in numbers:
-        key = jax.random.fold_in(key, number)
+    key = reduce(jax.random.fold_in, numbers, jax.random.key(config.seed))
     return jax.random.split(key, config.num_seeds)
 
 
@@ -396,8 +394,8 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
     caption = "95 % bands; in parentheses closed forms, which hold for long runs"
     title = f"seconds of {config.num_updates} updates with {config.pool} workers"
     return [
-        tables.titled(speed_ups, title="time per update, sync / async", caption=caption),
-        tables.titled(total_times, title=title, caption=caption),
+        tables.titled(speed_ups, "time per update, sync / async", caption),
+        tables.titled(total_times, title, caption),
     ]
 
 

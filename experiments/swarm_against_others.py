@@ -46,27 +46,16 @@ ALIKE = 1.15
 """Largest ratio of training losses at which two step sizes count as equally good."""
 
 
-class Way(NamedTuple):
-    """One way of training."""
-
-    variant: str
-    """A variant of `algorithms`."""
-    others: Callable[[int], Mapping[str, Any]]
-    """Function of the number of local steps that returns the variant's additional arguments."""
-
-
-WAYS: Mapping[str, Way] = {
-    LARGE_BATCH: Way("synchronous_sgd", lambda _: {}),
-    "local SGD": Way("local_sgd", lambda steps: {"period": steps}),
-    "D-PSGD": Way("gossip_sgd", lambda _: {"mixing": mixings.around_ring, "combine_first": True}),
-    "AD-PSGD": Way("asynchronous_gossip_sgd", lambda _: {}),
-    "SGP": Way("push_sum_sgd", lambda _: {}),
-    SWARM: Way("swarm_sgd", lambda steps: {"local_steps": steps, "parallel": True}),
-    "swarm, ring": Way(
-        "swarm_sgd", lambda steps: {"local_steps": steps, "parallel": True, "topology": topologies.ring}
-    ),
+WAYS: Mapping[str, tuple[str, Callable[[int], Mapping[str, Any]]]] = {
+    LARGE_BATCH: ("synchronous_sgd", lambda _: {}),
+    "local SGD": ("local_sgd", lambda steps: {"period": steps}),
+    "D-PSGD": ("gossip_sgd", lambda _: {"mixing": mixings.around_ring, "combine_first": True}),
+    "AD-PSGD": ("asynchronous_gossip_sgd", lambda _: {}),
+    "SGP": ("push_sum_sgd", lambda _: {}),
+    SWARM: ("swarm_sgd", lambda steps: {"local_steps": steps, "parallel": True}),
+    "swarm, ring": ("swarm_sgd", lambda steps: {"local_steps": steps, "parallel": True, "topology": topologies.ring}),
 }
-"""Methods; all others are compared with the first."""
+"""{method: (variant, its arguments for a number of local steps)}; all others are compared with the first."""
 
 
 @dataclass(frozen=True)
@@ -182,12 +171,12 @@ def settings(config: Config, num_workers: int) -> list[Setting]:
 
 def build(config: Config, problem: base.Problem, setting: Setting, highest: float | None = None) -> Program:
     """Build the algorithm of a setting, and the number of steps for its epochs."""
-    way = WAYS[setting.way]
+    variant, arguments = WAYS[setting.way]
     return swarm_training.build(
         config.network,
         problem,
-        way.variant,
-        way.others(config.local_steps),
+        variant,
+        arguments(config.local_steps),
         epochs=config.epochs * setting.multiplier,
         local_steps=config.local_steps,
         highest=highest,

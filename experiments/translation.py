@@ -473,7 +473,7 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
     lines.insert(0, {**dict.fromkeys(lines[0]), "": SOURCE, "BLEU of x": source["bleu"]})
     caption = f"{config.num_seeds} seeds; held-out pages; copies: of all parameters, sent by a worker; 95 % bands"
     caption += "; one worker: before the last step and its communication"
-    return [tables.titled(lines, title=load(config).dataset.name, caption=caption)]
+    return [tables.titled(lines, load(config).dataset.name, caption)]
 
 
 def plot(results: Results, _: Config) -> Figure:

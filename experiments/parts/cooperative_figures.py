@@ -237,7 +237,7 @@ def table(results: Results, config: Network) -> list[tables.Titled]:
         for row in compared(results)
     ]
     caption = "compared with the figures of Cooperative SGD; 95 % bands"
-    return [tables.titled(lines, title=f"VGG-16, {config.num_network_seeds} seeds", caption=caption)] if lines else []
+    return [tables.titled(lines, f"VGG-16, {config.num_network_seeds} seeds", caption)] if lines else []
 
 
 def plot(results: Results) -> Figure:

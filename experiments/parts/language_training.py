@@ -68,7 +68,8 @@ class Setting(NamedTuple):
 
 
 Build = Callable[..., base.Algorithm]
-"""`build(oracle, setting, server, inner, outer)`: `inner` are arguments, `outer` is a rate, or None for the default."""
+"""`build(setting, server, rate, **shared)`: `rate` is the outer one, or None for the default; `shared` are the
+arguments `oracle`, `num_workers`, and `optimizer` or `step_size` of a variant."""
 
 
 class Way(NamedTuple):
@@ -85,33 +86,17 @@ class Way(NamedTuple):
     """True if the outer rate is a constant of the program, which is then compiled for each rate."""
 
 
-def _data_parallel(
-    oracle: base.Oracle, setting: Setting, _: Server, inner: Mapping[str, Any], __: Any
-) -> base.Algorithm:
-    outer = {"outer_optimizer": inner["optimizer"]} if "optimizer" in inner else {}
-    return outer_optimizer_sgd.build(oracle, num_workers=setting.num_workers, step_size=1.0, period=1, **outer)
+def _data_parallel(*_: Any, optimizer: optax.GradientTransformation | None = None, **shared: Any) -> base.Algorithm:
+    return outer_optimizer_sgd.build(outer_optimizer=optimizer, period=1, **shared | {"step_size": 1.0})
 
 
-def diloco(
-    oracle: base.Oracle,
-    own: Setting,
-    _: Server,
-    inner: Mapping[str, Any],
-    rate: Any,
-    *,
-    momentum: float | None = 0.9,
-    **others: Any,
-) -> base.Algorithm:
+def diloco(own: Setting, _: Server, rate: Any, *, momentum: float | None = 0.9, **others: Any) -> base.Algorithm:
     """Build DiLoCo with this Nesterov momentum, or None, of the outer optimiser, and other arguments."""
     outer = None if rate is None else optax.sgd(rate, momentum=momentum, nesterov=True)
-    return outer_optimizer_sgd.build(
-        oracle, num_workers=own.num_workers, period=own.period, outer_optimizer=outer, **inner, **others
-    )
+    return outer_optimizer_sgd.build(period=own.period, outer_optimizer=outer, **others)
 
 
-def _asynchronous(
-    oracle: base.Oracle, setting: Setting, server: Server, inner: Mapping[str, Any], rate: Any, *, is_delayed: bool
-) -> base.Algorithm:
+def _asynchronous(setting: Setting, server: Server, rate: Any, *, is_delayed: bool, **shared: Any) -> base.Algorithm:
     if rate is None:
         outer = None
     elif is_delayed:
@@ -119,24 +104,22 @@ def _asynchronous(
     else:
         outer = optax.sgd(rate, momentum=0.9, nesterov=True)
     return fedbuff_sgd.build(
-        oracle,
-        num_workers=setting.num_workers,
         outer_optimizer=outer,
         local_steps=local_steps(setting, server),
         staleness_exponent=0.0,
         clock=server.clock,
         link=links.link(server.copy_seconds),
-        **inner,
+        **shared,
     )
 
 
-def _noloco(oracle: base.Oracle, setting: Setting, _: Server, inner: Mapping[str, Any], rate: Any) -> base.Algorithm:
+def _noloco(setting: Setting, _: Server, rate: Any, **shared: Any) -> base.Algorithm:
     outer = {} if rate is None else {"outer_step_size": rate}
-    return noloco_sgd.build(oracle, num_workers=setting.num_workers, period=setting.period, **outer, **inner)
+    return noloco_sgd.build(period=setting.period, **outer, **shared)
 
 
-def _swarm(oracle: base.Oracle, setting: Setting, _: Server, inner: Mapping[str, Any], __: Any) -> base.Algorithm:
-    return swarm_sgd.build(oracle, num_workers=setting.num_workers, local_steps=setting.period, parallel=True, **inner)
+def _swarm(setting: Setting, *_: Any, **shared: Any) -> base.Algorithm:
+    return swarm_sgd.build(local_steps=setting.period, parallel=True, **shared)
 
 
 OVERLAP = 5
@@ -339,7 +322,9 @@ class Trainer:
 
         def build(inner: Any, outer: Any = constant) -> base.Algorithm:
             adam = optax.adamw(inner, weight_decay=self.sizes.weight_decay)
-            return self.ways[setting.way].build(problem.oracle, setting, server, {"optimizer": adam}, outer)
+            return self.ways[setting.way].build(
+                setting, server, outer, oracle=problem.oracle, num_workers=setting.num_workers, optimizer=adam
+            )
 
         return Tunable(build)
 
@@ -379,7 +364,9 @@ class Trainer:
         """Return B as declared for the same method with plain SGD and instant messages, in norms of an update."""
         server = self.servers(own)._replace(copy_seconds=0.0)
         problem = self.problem(own.num_workers, ALIKE, 0)
-        algorithm = self.ways[own.way].build(problem.oracle, own, server, {"step_size": 1.0}, None)
+        algorithm = self.ways[own.way].build(
+            own, server, None, oracle=problem.oracle, num_workers=own.num_workers, step_size=1.0
+        )
         bound = algorithm.consistency_bound(base.Constants(grad_second_moment=1.0), arrangements.param_shapes(problem))
         return None if bound is None else bound**0.5
 

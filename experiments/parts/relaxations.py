@@ -38,11 +38,11 @@ class Relaxation:
         """Return α of one step."""
         return step_size / num_workers if self.is_single_step else step_size
 
-    def bound_by_variance(self, constants: Constants, algorithm: Algorithm) -> float | None:
+    def bound_by_variance(self, variance: float, algorithm: Algorithm) -> float | None:
         """Return the paper's bound in σ² as if its condition on α held: the declared bound for an L close to 0."""
         if not self.needs_variance:
             return None
-        assumed = Constants(smoothness=1e-9, grad_variance=constants.grad_variance, heterogeneity=0.0)
+        assumed = Constants(smoothness=1e-9, grad_variance=variance, heterogeneity=0.0)
         return algorithm.consistency_bound(assumed, {})
 
 

@@ -31,15 +31,13 @@ from experiments.parts import arrangements, baselines, images, recipe, record, r
 
 PLACES = ("x", "one node")
 """Parameters at which accuracies are measured, in this order."""
-TIMES = ("half-way", "at the end")
-"""Times of these measurements. Half-way, while step sizes are large, is midway between two averagings."""
 ACCURACIES = {
     "half_way": "x, half-way",
     "half_way_of_node": "one node, half-way",
     "accuracy": "x, at the end",
     "accuracy_of_node": "one node, at the end",
 }
-"""{name in results: name in tables}."""
+"""{name in results: name in tables}. Half-way, while step sizes are large, is midway between two averagings."""
 
 
 @dataclass(frozen=True)
@@ -239,7 +237,8 @@ def train(problem: base.Problem, program: Program, *, seed: int, number: int) ->
 
     Returns:
         {losses, bits: [T]: the mean loss of the active workers, and the bits that a worker has sent so far, in the
-        mean; accuracies, test_losses: [2, 2], at `TIMES` and `PLACES`; num_failures: []}, NaN for what is not finite.
+        mean; accuracies, test_losses: [2, 2], half-way and at the end, at `PLACES`; num_failures: []},
+        NaN for what is not finite.
     """
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", ".* messages were decoded wrongly", RuntimeWarning)
@@ -274,7 +273,7 @@ def bits_of_copy(problem: base.Problem) -> int:
 
 
 def ends(values: np.ndarray, names: Iterable[str] = ACCURACIES) -> record.Arrays:
-    """Return measurements [S, 2, 2] at `TIMES` and `PLACES` under their names, [S] each."""
+    """Return measurements [S, 2, 2] of `train` under their names, [S] each."""
     return dict(zip(names, values.reshape(len(values), -1).T, strict=True))
 
 
