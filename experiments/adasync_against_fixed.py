@@ -14,7 +14,7 @@ claims a better trade-off between error and run time; we measure that by the mea
 
 import itertools
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from pathlib import Path
@@ -245,22 +245,19 @@ def gains(own: Results, fixed: tuple[int, ...], config: Config) -> np.ndarray:
     return over_time(own.where(K=ADASYNC)["accuracy"] - own.where(K=fixed)["accuracy"], config)
 
 
-def claims(results: Results, config: Config) -> list[Claim]:
+def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge that AdaSync beats each K of `COMPARED`, is within a point of every fixed K, and increases K."""
-    judged = []
     for (clock, waiting), rows in results.groups("clock", "waiting"):
         name = f"{WAITING[waiting]}, {TITLES[clock]}"
         adasync = rows.only(K=ADASYNC)
         text = f"{name}: accuracy of AdaSync minus that of K = {{}}, mean over times"
         compared = rows.where(K=COMPARED)["K"]
         among = f"{text}; the best of {', '.join(map(str, compared))}"
-        judged.append(claim(among, gains(rows, COMPARED, config), between(0, None), compared, source=PAPER))
-        judged.append(
-            claim(f"{text}; the best K", gains(rows, config.fixed, config), between(-POINT, None), config.fixed)
-        )
-        judged.append(claim(f"{name}: final K", adasync["awaited"][:, -1], above(adasync["start"])))
+        yield claim(among, gains(rows, COMPARED, config), between(0, None), compared, source=PAPER)
+        yield claim(f"{text}; the best K", gains(rows, config.fixed, config), between(-POINT, None), config.fixed)
+        yield claim(f"{name}: final K", adasync["awaited"][:, -1], above(adasync["start"]))
     baseline = results.where(K=max(config.fixed)).rows[0]
-    return [*judged, baselines.claim_learnt(label(baseline), 100 * baseline["accuracy"][:, -1], None)]
+    yield baselines.claim_learnt(label(baseline), 100 * baseline["accuracy"][:, -1], None)
 
 
 def table(results: Results, config: Config) -> list[tables.Titled]:

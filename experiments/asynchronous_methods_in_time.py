@@ -18,7 +18,7 @@ Each method uses the smallest step size, from a grid of powers of 2, that reache
 time on separate seeds. B = K = n/4.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -213,21 +213,19 @@ def time_ratio(means: np.ndarray, config: Config) -> float:
     return seconds_to_goal(means[0], config) / seconds_to_goal(means[1], config)
 
 
-def claims(results: Results, config: Config) -> list[Claim]:
+def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge for each clock which method is the fastest, and that thresholds and smaller steps cost no time."""
-    judged = []
     for clock, rows in results.groups("clock"):
         times = [time_of(row, config) for row in rows]
         fastest = int(np.argmin([float(time.middle) for time in times]))
         text = f"{clock}: seconds of the fastest, {rows['method'][fastest]}"
-        judged.append(claim(text, times[fastest], below(config.horizon)))
+        yield claim(text, times[fastest], below(config.horizon))
         compared = rows.where(method=COMPARED)
         for row in compared:
             losses = Results([row, rows.only(method=PLAIN)])["loss"]
             ratio = bands.of_time(partial(time_ratio, config=config), losses, bands.simultaneous(len(compared)))
             text = f"{clock}: seconds of {row['method']} / {PLAIN}"
-            judged.append(claim(text, ratio, at_most(1 + NEAR, "middle")))
-    return judged
+            yield claim(text, ratio, at_most(1 + NEAR, "middle"))
 
 
 def table(results: Results, config: Config) -> list[tables.Titled]:

@@ -16,7 +16,7 @@ The two differ in several ways at once, so each is changed alone, at equal numbe
 All workers draw from the same data, and each job has a new AdamW state. Intervals are over paired seeds.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
@@ -256,14 +256,12 @@ def compared(results: Results) -> list[Comparison]:
     return [comparison for comparison in COMPARISONS if {comparison.first, comparison.second} <= names]
 
 
-def claims(results: Results, _: Config) -> list[Claim]:
+def claims(results: Results, _: Config) -> Iterator[Claim]:
     """Judge each comparison, and that updates of different workers are nearly orthogonal."""
-    judged = [
-        claim(f"decrease of the loss, {comparison.text}", comparison.gain(results), comparison.rule)
-        for comparison in compared(results)
-    ]
+    for comparison in compared(results):
+        yield claim(f"decrease of the loss, {comparison.text}", comparison.gain(results), comparison.rule)
     cosine = results.only(name="synchronous")["update_cosine"]
-    return [*judged, claim("cosine between two workers' changes", cosine, below(0.2))]
+    yield claim("cosine between two workers' changes", cosine, below(0.2))
 
 
 def table(results: Results, config: Config) -> list[tables.Titled]:

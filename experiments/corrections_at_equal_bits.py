@@ -20,7 +20,7 @@ which all methods share.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from pathlib import Path
@@ -205,20 +205,18 @@ def trace(config: Config, traced: sweeps.Tracer, own: splits.Splits, least: np.n
     return {"gaps": values - least[:, None, None], BITS: copies[:, 0], FAST: fast[:, 0], SLOW: slow[:, 0]}
 
 
-def claims(results: Results, config: Config) -> list[Claim]:
+def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge whether each correction pays off on the most heterogeneous split."""
     pairs = [pair for pair in PAIRS if set(pair) <= set(config.ways)]
     batch_size = config.batch_sizes[-1]
     alpha = config.alphas[0]
-    judged = []
     for budget, title in BUDGETS.items():
         rows = results.where(examples=batch_size, alpha=alpha, budget=budget)
         for corrected, plain in pairs:
             gaps = rows.only(method=plain)["gap"], rows.only(method=corrected)["gap"]
             ratio = ratios.of_means(*gaps, bands.simultaneous(len(pairs)))
             text = f"{title}, Dirichlet {alpha:g}, {batch_size} examples: gap of {plain} / {corrected}"
-            judged.append(claim(text, ratio, above(1).simultaneous).unless_ended(np.isnan(gaps)))
-    return judged
+            yield claim(text, ratio, above(1).simultaneous).unless_ended(np.isnan(gaps))
 
 
 def table(results: Results, config: Config) -> list[tables.Titled]:

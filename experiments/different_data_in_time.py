@@ -16,7 +16,7 @@ than half of the curvature. The gap f(x) - f* is measured in the last tenth of a
 which all methods share; gaps are geometric means over them.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache, partial
 from pathlib import Path
@@ -240,9 +240,8 @@ def typical(values: np.ndarray, level: float | None = None) -> bands.Band:
     return ratios.geometric(np.log(np.maximum(values, 1e-12)), level)
 
 
-def claims(results: Results, config: Config) -> list[Claim]:
+def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge how the best step size depends on the slow worker, and which method ends closest to the optimum."""
-    judged = []
     first = config.slowdowns[0]
     last = config.slowdowns[-1]
     for method, rows in results.where(what=STABLE).groups("method"):
@@ -250,7 +249,7 @@ def claims(results: Results, config: Config) -> list[Claim]:
         text = f"quadratics, {method}: largest stable step size, {last:g} / {first:g} times slower"
         expected, holds = ("< 0.1", ratio < 0.1) if method == IA2 else ("1, within 5 %", abs(ratio - 1) <= 0.05)
         if last > first:
-            judged.append(Claim.exact(text, expected, ratio, holds=holds))
+            yield Claim.exact(text, expected, ratio, holds=holds)
 
     slowest = results.where(what=GAP, slowdown=config.trained[-1])
     for contrast, rows in slowest.groups("contrast"):
@@ -259,15 +258,14 @@ def claims(results: Results, config: Config) -> list[Claim]:
         closest = rows.where(method=IA2)
         steady = rows.where(method=STEADY)
         ratio = typical(plain["gap"] / rows.where(method=RINGLEADER)["gap"])
-        judged += claim_each(f"{prefix} {{}} / {RINGLEADER}", ratio, above(1), plain["method"])
+        yield from claim_each(f"{prefix} {{}} / {RINGLEADER}", ratio, above(1), plain["method"])
         ratio = typical(steady["gap"] / closest["gap"])
-        judged += claim_each(f"{prefix} {{}} / {IA2}", ratio, above(1) if contrast == 1 else SIMILAR, steady["method"])
+        yield from claim_each(f"{prefix} {{}} / {IA2}", ratio, above(1) if contrast == 1 else SIMILAR, steady["method"])
         if len(config.trained) > 1:
             for group, rule in ((closest, above(1)), (steady, SIMILAR)):
                 ratio = typical(group["first_gap"] / group["gap"])
                 text = f"{prefix} {{}} with the best α for {config.trained[0]:g} times slower / with its best"
-                judged += claim_each(text, ratio, rule, group["method"])
-    return judged
+                yield from claim_each(text, ratio, rule, group["method"])
 
 
 def table(results: Results, config: Config) -> list[tables.Titled]:

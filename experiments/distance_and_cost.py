@@ -17,7 +17,7 @@ settings, their rank correlation is at least 0.7, and C is within a factor of 4 
 harmful settings. A setting is harmful if its excess is above 5 % of the twin's loss.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -211,16 +211,14 @@ def factor_between_families(results: Results, predictor: str) -> float:
     return float(np.exp(np.ptp([residuals[used["family"] == family].mean() for family in used.by("family")])))
 
 
-def claims(results: Results, _: Config) -> list[Claim]:
+def claims(results: Results, _: Config) -> Iterator[Claim]:
     """Judge for each optimiser whether α²B² and C rank the settings, and whether C estimates the excess."""
-    judged = []
     for optimizer, rows in finite(results).groups("optimiser"):
         for name in PREDICTORS:
             text = f"{optimizer}: rank correlation of {name} with the excess"
-            judged.append(Claim.compare(text, correlation(rows, name), ">=", LEAST_CORRELATION))
+            yield Claim.compare(text, correlation(rows, name), ">=", LEAST_CORRELATION)
         text = f"{optimizer}: share of harmful settings in which C is within a factor of {FACTOR:g}"
-        judged.append(Claim.compare(text, share_within_factor(rows), ">=", LEAST_SHARE))
-    return judged
+        yield Claim.compare(text, share_within_factor(rows), ">=", LEAST_SHARE)
 
 
 def table(results: Results, config: Config) -> list[tables.Titled]:

@@ -9,7 +9,7 @@ Nothing is inferred: the settings are those of the authors' code. Their start is
 compared with the spread of our starts. One departure: the first worker gets the example left over, not the last.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -117,16 +117,14 @@ def compared(results: Results, config: Config) -> list[tuple[str, float, np.ndar
     return [("bits of EF21 until ‖∇f‖² < 1e-7", theirs[0], bits), ("floor of ‖∇f‖², classic", theirs[1], floors)]
 
 
-def claims(results: Results, config: Config) -> list[Claim]:
+def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge that only EF21 reaches the goal, and that the published run could be one of ours."""
-    judged = []
     for row, (start, choose, rule) in zip(results, (("worst", max, below), ("best", min, above)), strict=True):
         least = float(choose(row["grad_norm_sq"].min(axis=1)))
-        judged.append(claim(f"{row['method']}: least ‖∇f‖² from the {start} start", least, rule(GOAL), source=PAPER))
+        yield claim(f"{row['method']}: least ‖∇f‖² from the {start} start", least, rule(GOAL), source=PAPER)
     for name, theirs, ours in compared(results, config):
         if np.isfinite(theirs):
-            judged.append(regressions.claim_spread(f"{name}: ours / published", ours, theirs))
-    return judged
+            yield regressions.claim_spread(f"{name}: ours / published", ours, theirs)
 
 
 def table(results: Results, config: Config) -> list[tables.Titled]:

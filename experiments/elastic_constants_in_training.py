@@ -18,7 +18,7 @@ larger ones shrinks more slowly. So B counts as growing only if both B and B_t /
 """
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -217,21 +217,19 @@ def least_growth(means: np.ndarray) -> float:
     return min(growth(means), own_growth(means))
 
 
-def claims(results: Results, _: Config) -> list[Claim]:
+def claims(results: Results, _: Config) -> Iterator[Claim]:
     """Judge that bounded relaxations keep their bounds and grow at most with M, and that the others grow."""
-    judged = []
     relaxed = results.rows[1:]
     level = bands.simultaneous(sum(row["B_sq"].shape[1] for row in relaxed if row["declared"] is not None))
     for row in relaxed:
         name = row["relaxation"]
         band = bands.of_positive(least_growth, quarters(row))
         rule = above(GROWTH) if row["grows"] else at_most(GROWTH, "low")
-        judged.append(claim(f"{name}: growth of B or of B / M, the smaller", band, rule))
+        yield claim(f"{name}: growth of B or of B / M, the smaller", band, rule)
         if row["declared"] is not None and not row["grows"]:
             ratio = bands.of_root_mean(row["ratio_sq"], level)
             source = OURS if name.startswith("drops sent again") else PAPER  # EC:E5' was derived here
-            judged.append(claim(f"{name}: largest B_t / declared", ratio, at_most(1, "low"), source=source))
-    return judged
+            yield claim(f"{name}: largest B_t / declared", ratio, at_most(1, "low"), source=source)
 
 
 def table(results: Results, config: Config) -> list[tables.Titled]:

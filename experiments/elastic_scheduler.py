@@ -13,7 +13,7 @@ layers, in that unit. So the network is real, but link and machine are reduced t
 unsynchronised machines are not modelled.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from pathlib import Path
@@ -296,20 +296,20 @@ def elastic(results: Results) -> tuple[Results, list[str], np.ndarray]:
     return schedulers, [f"{row['kind']}, β = {row['share']:g}" for row in schedulers], gains
 
 
-def claims(results: Results, config: Config) -> list[Claim]:
+def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge that each scheduler is as accurate as the control, and faster at the ρ that is closest to 1."""
     schedulers, names, gains = elastic(results)
     rho = min(config.ratios, key=lambda ratio: abs(np.log(ratio)))
     time = f"time_{rho:g}"
     text = "{}: test accuracy minus that of the control"
-    judged = claim_each(text, gains, between(-POINT, POINT), names, source=PAPER)
+    yield from claim_each(text, gains, between(-POINT, POINT), names, source=PAPER)
     for kind, source in ((PLAIN, PAPER), (CROSSED, OURS)):
         text = f"{{}}: time of an iteration at ρ = {rho:g} / that of {kind}"
-        judged += claim_each(
+        yield from claim_each(
             text, schedulers[time] / results.only(kind=kind)[time], between(None, 1), names, source=source
         )
     control = results.only(kind=KINDS[0], share=1.0)
-    return [*judged, baselines.claim_learnt("control", 100 * control["test_accuracy"], config.published_accuracy)]
+    yield baselines.claim_learnt("control", 100 * control["test_accuracy"], config.published_accuracy)
 
 
 def table(results: Results, config: Config) -> list[tables.Titled]:

@@ -6,7 +6,7 @@ is known, for the models and methods of two papers. The result is the smallest b
 suffices; neighbours differ by 21 %.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
@@ -167,14 +167,12 @@ def cells_apart(results: Results) -> np.ndarray:
     return np.rint((ours - published) / step).astype(int)
 
 
-def claims(results: Results, _: Config) -> list[Claim]:
+def claims(results: Results, _: Config) -> Iterator[Claim]:
     """Judge that no result is more than one tried bandwidth from the published one."""
-    judged = []
     for (paper, method), rows in results.groups("paper", "method"):
         farthest = int(np.abs(cells_apart(rows)).max())
         text = f"{paper}: {method}, {len(rows)} values, tried bandwidths between ours and the published one"
-        judged.append(Claim.compare(text, farthest, "<=", 1, source=PAPER))
-    return judged
+        yield Claim.compare(text, farthest, "<=", 1, source=PAPER)
 
 
 def table(results: Results, _: Config) -> list[tables.Titled]:

@@ -16,7 +16,7 @@ ends after 1350 seconds. Figure 10 is reproduced by updates, because the paper's
 in its caption.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cache, partial
 from pathlib import Path as Folder
@@ -186,41 +186,42 @@ def at(results: Results, ways: tuple[str, ...], name: str, times: np.ndarray) ->
     return np.stack([training_in_time.at(row["seconds"], row[name], times) for row in rows])
 
 
-def claims(results: Results, config: Config) -> list[Claim]:
+def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge that waiting for less is better early and worse late, and that K-batch-async is a faster K-async."""
     times = grid(results)
     early = np.array([config.early])
     late = late_times(results, config)
-    judged = []
     is_short = late[0] > late[-1]
     for pair in ORDERED:
         faster, slower = at(results, pair, "excess", early)[:, :, 0]
         text = f"f after {config.early:g} s: {pair[1]} minus {pair[0]}"
         has_ended = [curves.ends_before(row["seconds"], early) for row in results.where(way=pair)]
-        judged.append(claim(text, slower - faster, above(0), source=PAPER).unless_ended(has_ended))
+        yield claim(text, slower - faster, above(0), source=PAPER).unless_ended(has_ended)
     for pair in config.settled:
         floors = at(results, pair, "excess", late).mean(axis=2)
         text = f"f - f*, mean over the end: {pair[0]} / {pair[1]}"
-        judged.append(claim(text, ratios.of_means(*floors), above(1)).unless_ended(is_short))
+        yield claim(text, ratios.of_means(*floors), above(1)).unless_ended(is_short)
     for pair in config.settled:
         higher, lower = 100 * at(results, pair, "test_error", late).mean(axis=2)
         text = f"test error (%), mean over the end: {pair[0]} minus {pair[1]}"
-        judged.append(claim(text, higher - lower, above(0)).unless_ended(is_short))
+        yield claim(text, higher - lower, above(0)).unless_ended(is_short)
 
-    judged += [time_claim(results, config, *pair) for pair in ((SYNC, ASYNC), (K_BATCH, ASYNC))]
+    for pair in ((SYNC, ASYNC), (K_BATCH, ASYNC)):
+        yield time_claim(results, config, *pair)
     for pair in config.settled:
         text = f"seconds until the loss of {pair[1]} stays below that of {pair[0]}"
         excess = at(results, pair, "excess", times).swapaxes(0, 1)
         overtaken = bands.of_time(partial(training_in_time.overtaking, times=times), excess)
-        judged.append(claim(text, overtaken, above(config.early)).unless_ended(config.early > late[-1]))
+        yield claim(text, overtaken, above(config.early)).unless_ended(config.early > late[-1])
     if config.dataset == "mnist":
         for number, ways in PUBLISHED.items():
             for way in ways:
                 row = results.only(way=way)
                 text = f"figure {number}, {way}: ln f, ours minus published"
                 theirs = published.curve(number, way)
-                judged.append(published.claim_curves(text, row[UNITS[number]], np.log(row["loss"]), theirs))
-    return [*judged, same_claim(results), time_claim(results, config, K_ASYNC, K_BATCH)]
+                yield published.claim_curves(text, row[UNITS[number]], np.log(row["loss"]), theirs)
+    yield same_claim(results)
+    yield time_claim(results, config, K_ASYNC, K_BATCH)
 
 
 def time_claim(results: Results, config: Config, slower: str, faster: str) -> Claim:

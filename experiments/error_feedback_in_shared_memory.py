@@ -12,7 +12,7 @@ Each setting has its own step size, since lost entries make steps shorter. It is
 separate seeds: by f for the regression, on a validation split for the network. It falls to a tenth at each of `drops`.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from pathlib import Path
@@ -355,24 +355,24 @@ def advantage(results: Results, name: str = "loss") -> np.ndarray:
     return np.log(without / with_memory) if name == "loss" else with_memory - without
 
 
-def claims(results: Results, config: Config) -> list[Claim]:
+def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge that error feedback gains at most a point somewhere with asynchrony, and where it does help."""
     sparse_rows = results.where(problem=CNN, fraction=config.sparse)
     late = sparse_rows.where(delay=config.delays)
     gains = bands.of_mean(100 * advantage(late, "test_accuracy"), bands.simultaneous(len(late) // 2))
     least = int(gains.high.argmin())
     text = f"CNN: smallest advantage of error feedback in points of accuracy, at {names(late)[least]}"
-    judged = [claim(text, pick(gains, least), between(None, POINT).simultaneous, source=PAPER)]
+    yield claim(text, pick(gains, least), between(None, POINT).simultaneous, source=PAPER)
     sparse_rows = sparse_rows.where(fraction=min(config.sparse))
     text = "CNN, {}: advantage of error feedback in points of accuracy"
-    judged += claim_each(text, 100 * advantage(sparse_rows, "test_accuracy"), between(POINT, None), names(sparse_rows))
+    yield from claim_each(text, 100 * advantage(sparse_rows, "test_accuracy"), between(POINT, None), names(sparse_rows))
     if convex := results.where(problem=CONVEX):
         factors = ratios.geometric(advantage(convex), bands.simultaneous(len(convex) // 2))
         text = "regression: f − f* without / with error feedback, least at {}"
-        judged.append(claim(text, factors, between(1, None), names(convex)))
+        yield claim(text, factors, between(1, None), names(convex))
     control = results.rows[0]
     name = f"CNN, {names(results)[0]}, without error feedback"
-    return [*judged, baselines.claim_learnt(name, 100 * control["test_accuracy"], config.published_accuracy)]
+    yield baselines.claim_learnt(name, 100 * control["test_accuracy"], config.published_accuracy)
 
 
 def names(results: Results) -> list[str]:

@@ -15,7 +15,7 @@ of Cooperative SGD, arXiv 1808.07576 (read), and is judged by their values (`coo
 from __future__ import annotations
 
 import itertools
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from itertools import pairwise
@@ -294,26 +294,25 @@ band_of_time = bands.of_time
 """The name by which other programs call it."""
 
 
-def claims(results: Results, config: Config) -> list[Claim]:
+def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge that losses and crossings are as expected, and that on the network long periods lead only early."""
-    judged = []
     crossed = crossings(results, config)
     for family in config.families:
         exact = results.where(problem="quadratic", family=family, ρ=config.ratios[0])
         for place, name in PLACES.items():
             ratio = exact[place] / exact[f"expected_{place}"]
             text = f"{family}, quadratic: loss {name} / expected, farthest from 1"
-            judged.append(claim(text, ratio.reshape(len(ratio), -1), near(1, TOLERANCE)))
+            yield claim(text, ratio.reshape(len(ratio), -1), near(1, TOLERANCE))
         for rho, pairs in crossed.where(problem="quadratic", family=family).groups("ρ"):
             known = [row for row in pairs if 0 < row["expected"] < np.inf]
             if known:
                 ends = np.array([np.array(row["seconds"], float) / row["expected"] for row in known]).T
                 names = [row[""].partition(", ")[2] for row in known]
                 text = f"{family}, quadratic, ρ = {rho:g}: crossing / expected, farthest from 1, of {{}}"
-                judged.append(claim(text, bands.Band(*ends), near(1, CLOSE)._replace(strain=_abs_log_ratio), names))
+                yield claim(text, bands.Band(*ends), near(1, CLOSE)._replace(strain=_abs_log_ratio), names)
         if config.model != VGG:
-            judged += network_claims(results.where(problem="network", family=family, ρ=max(config.ratios)))
-    return judged + cooperative_figures.claims(results.where(problem=VGG))
+            yield from network_claims(results.where(problem="network", family=family, ρ=max(config.ratios)))
+    yield from cooperative_figures.claims(results.where(problem=VGG))
 
 
 def _abs_log_ratio(ratios: np.ndarray) -> np.ndarray:

@@ -13,7 +13,7 @@ point mean nothing. Distances are root mean squares of ‖x - v‖, and their bo
 """
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -195,7 +195,7 @@ def train(config: Config, method: str) -> dict[str, Any]:
     }
 
 
-def claims(results: Results, config: Config) -> list[Claim]:
+def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge that DDP has learnt, that no check is violated, and that no method is more than a point behind DDP.
 
     The methods with delays are also held against the control.
@@ -208,13 +208,15 @@ def claims(results: Results, config: Config) -> list[Claim]:
         return Claim.exact(text, f">= {-POINT:g}, in one seed", gain, holds=gain >= -POINT)
 
     least = baselines.least_accuracy(config.published_accuracy)
-    judged = [Claim.compare(f"{DDP}: accuracy of x (%)", accuracy[DDP], ">=", least)]
+    yield Claim.compare(f"{DDP}: accuracy of x (%)", accuracy[DDP], ">=", least)
     for row in results:
         count = row["violated checks"]
-        judged.append(Claim.exact(f"{row['method']}: violated checks", "0", count, holds=not count))
+        yield Claim.exact(f"{row['method']}: violated checks", "0", count, holds=not count)
         if row["method"] != DDP:
-            judged.append(claim_level(row["method"], DDP))
-    return judged + [claim_level(method, CONTROL) for method in WITH_DELAYS if {method, CONTROL} <= accuracy.keys()]
+            yield claim_level(row["method"], DDP)
+    for method in WITH_DELAYS:
+        if {method, CONTROL} <= accuracy.keys():
+            yield claim_level(method, CONTROL)
 
 
 def plot(results: Results, _: Config) -> Figure:

@@ -9,7 +9,7 @@ Nothing is inferred: all settings are those of their code. One departure: the wo
 parameters after the update, and theirs before it.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -113,18 +113,17 @@ def compared(results: Results, config: Config) -> list[tuple[int, int, float, np
     return sorted(lines, key=lambda line: line[:2])
 
 
-def claims(results: Results, config: Config) -> list[Claim]:
+def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge each value against the published one, and that the largest H is ahead at first and behind at the end."""
-    judged = [
-        claim(f"update {update}, H = {steps}: ours / published", ours / theirs, regressions.within(0.05), source=PAPER)
-        for update, steps, theirs, ours in compared(results, config)
-    ]
+    for update, steps, theirs, ours in compared(results, config):
+        yield claim(
+            f"update {update}, H = {steps}: ours / published", ours / theirs, regressions.within(0.05), source=PAPER
+        )
     few, many = (results.only(H=choose(config.local_steps)) for choose in (min, max))
     for when, index, first, second in (("early", few["gap"].shape[1] // 20, few, many), ("at the end", -1, many, few)):
         text = f"f − f* {when}, H = {first['H']} / H = {second['H']}"
         ratio = first["gap"] / second["gap"]
-        judged.append(claim(text, bands.of_positive(np.mean, ratio[:, index]), above(1), source=PAPER))
-    return judged
+        yield claim(text, bands.of_positive(np.mean, ratio[:, index]), above(1), source=PAPER)
 
 
 def table(results: Results, config: Config) -> list[tables.Titled]:

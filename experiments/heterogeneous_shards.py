@@ -15,7 +15,7 @@ are judged by the final x: its training loss, with equal weight for all examples
 loses is its loss minus that of synchronous SGD on the same splits, which excludes what all methods lose.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from itertools import pairwise
@@ -241,7 +241,7 @@ def _dissimilarity(network: one_network.Network, vectors: np.ndarray, shards: Sp
     return {"squares": one_network.dissimilarity(network, vectors[number], shards[number])}
 
 
-def claims(results: Results, config: Config) -> list[Claim]:
+def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge that splits differ and bits do not, which methods lose, and which method is best within the budget."""
     low = config.alphas[0]
     high = config.alphas[-1]
@@ -249,11 +249,9 @@ def claims(results: Results, config: Config) -> list[Claim]:
     squares = results.where(num_steps=config.num_steps, kind="synchronous")["zeta_sq"]
     ratio = ratios.of_means(squares[:, :-1], squares[:, 1:], bands.simultaneous(len(pairs)))
     neighbours = [f"{one:g} / at α = {other:g}" for one, other in pairs]
-    judged = [claim("ζ² at α = {}, smallest of adjacent pairs", ratio, above(1), neighbours)]
+    yield claim("ζ² at α = {}, smallest of adjacent pairs", ratio, above(1), neighbours)
     budgeted = results.where(has_budget=True)
-    judged.append(
-        claim("bits sent / budget, farthest from 1, of {}", budgeted["copies"], near(1, EQUAL), budgeted["method"])
-    )
+    yield claim("bits sent / budget, farthest from 1, of {}", budgeted["copies"], near(1, EQUAL), budgeted["method"])
 
     # methods that mix in every step are too close to synchronous SGD for ten splits to separate them
     periodic = results.without(period=1)
@@ -261,35 +259,33 @@ def claims(results: Results, config: Config) -> list[Claim]:
     alike = periodic.where(alpha=high)
     names = unlike["method"]
     text = f"{{}}: loss above synchronous SGD, at α = {low:g} minus at α = {high:g}"
-    judged += claim_each(text, unlike["above"] - alike["above"], above(0), names)
+    yield from claim_each(text, unlike["above"] - alike["above"], above(0), names)
     text = f"α = {high:g}: loss above synchronous SGD, largest for {{}}"
-    judged.append(claim(text, alike["above"], at_most(SMALL, "low"), names))
+    yield claim(text, alike["above"], at_most(SMALL, "low"), names)
     local = sorted(unlike.where(kind="local"), key=itemgetter("period"))
     if len(local) > 1:
         text = f"α = {low:g}: loss of {local[-1]['method']} minus {local[0]['method']}"
-        judged.append(claim(text, local[-1]["loss"] - local[0]["loss"], above(0)))
+        yield claim(text, local[-1]["loss"] - local[0]["loss"], above(0))
 
-    judged += budget_claims(budgeted.where(alpha=low), budgeted.where(alpha=high))
+    yield from budget_claims(budgeted.where(alpha=low), budgeted.where(alpha=high))
     text = f"α = {low:g}: test accuracy of x minus that of the best worker, smallest for {{}}"
-    return [*judged, claim(text, unlike["accuracy"] - unlike["best"], above(0), names)]
+    yield claim(text, unlike["accuracy"] - unlike["best"], above(0), names)
 
 
-def budget_claims(unlike: Results, alike: Results) -> list[Claim]:
+def budget_claims(unlike: Results, alike: Results) -> Iterator[Claim]:
     """Judge that local SGD is best within the budget on the most heterogeneous shards, and few steps are worst."""
-    judged = []
     local = unlike.where(kind="local")
     rivals = unlike.without(kind=("synchronous", "local"))
     if local and rivals:
         excess = rivals["loss"] - local["loss"]
         text = f"α = {unlike['alpha'][0]:g}, equal bits: loss above {local['method'][0]}, smallest for {{}}"
-        judged.append(claim(text, excess, at_least(0, "high"), rivals["method"]))
+        yield claim(text, excess, at_least(0, "high"), rivals["method"])
     for split in (unlike, alike):
         sync = split.rows[0]
         others = Results(split.rows[1:])
         excess = sync["loss"][:, None] - others["loss"]
         text = f"α = {sync['alpha']:g}, equal bits: loss of {sync['num_steps']} synchronous steps above {{}}, smallest"
-        judged.append(claim(text, excess, above(0), others["method"]))
-    return judged
+        yield claim(text, excess, above(0), others["method"])
 
 
 def table(results: Results, config: Config) -> list[tables.Titled]:

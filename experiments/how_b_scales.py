@@ -18,7 +18,7 @@ together with 95 % (Bonferroni over sweeps, values, problems and workers).
 
 import math
 from collections import ChainMap
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -188,25 +188,23 @@ def chosen(config: Config) -> list[Sweep]:
     return [sweep for sweep in scaling_laws.sweeps() if not config.sweeps or sweep.name in config.sweeps]
 
 
-def claims(results: Results, _: Config) -> list[Claim]:
+def claims(results: Results, _: Config) -> Iterator[Claim]:
     """Judge that bounds are kept, that B grows as fast as theory says, and that E‖x - v‖² is quadratic in α."""
     level = bands.simultaneous(sum(row["workers"] for row in results if row.get("declared", 0) > 0))
-    judged = []
     for (relaxation, problem), rows in results.without(parameter=STEP_SIZE).groups("relaxation", "problem"):
         name = f"{SWEEPS[relaxation].title}, {problem}"
         if bounded := with_bound(rows):
             text = f"{name}: largest B measured / declared"
             source = OURS if relaxation in scaling_laws.OURS else PAPER
-            judged.append(claim(text, ratio(bounded, level), at_most(1 + ROUNDING, "low"), source=source))
+            yield claim(text, ratio(bounded, level), at_most(1 + ROUNDING, "low"), source=source)
         expected = {"equal gradients": 1.0, "noise": 0.5}.get(problem)
         band = exponent(rows)
         if SWEEPS[relaxation].is_linear and expected is not None and band is not None:
             text = f"{name}: exponent of B in {SWEEPS[relaxation].law}"
-            judged.append(claim(text, band, near_by_share(expected, 0.05)))
+            yield claim(text, band, near_by_share(expected, 0.05))
     for relaxation, rows in results.where(parameter=STEP_SIZE).groups("relaxation"):
         text = f"{relaxation.replace('_', ' ')}, logistic: exponent of E‖x − v‖² in α"
-        judged.append(claim(text, bands.of_slope(rows["value"], rows["distance_sq"]), near_by_share(2.0, 0.05)))
-    return judged
+        yield claim(text, bands.of_slope(rows["value"], rows["distance_sq"]), near_by_share(2.0, 0.05))
 
 
 def with_bound(results: Results) -> Results:

@@ -17,7 +17,7 @@ the mean changes, so that of its algorithm 1 stays: differences from the server'
 workers. A lost one counts as 0.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -270,17 +270,15 @@ def perplexities(results: Results, level: float = bands.LEVEL) -> Band:
     return ratios.geometric(losses - losses[:, :1], level)
 
 
-def claims(results: Results, config: Config) -> list[Claim]:
+def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge the ratio of each setting to the unchanged one; the texts of the claims contain the published ratios."""
     changed = changes(results)[1:]
     band = perplexities(results, bands.simultaneous(len(changed)))
-    judged = []
     for index, setting in enumerate(changed, start=1):
         published = f" (published: {PUBLISHED[setting]:.3f})" if setting in PUBLISHED else ""
         text = f"{setting.title} / unchanged: perplexity{published}"
         rule, source = expectation(config, setting)
-        judged.append(claim(text, pick(band, index), rule.simultaneous, source=source))
-    return judged
+        yield claim(text, pick(band, index), rule.simultaneous, source=source)
 
 
 def expectation(config: Config, setting: Setting) -> tuple[Rule, str]:

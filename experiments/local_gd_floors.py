@@ -8,7 +8,7 @@ Inferred by fitting, since the paper does not give them: 20 workers, L = mean â€
 """
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -117,17 +117,15 @@ def compared(results: Results) -> list[tuple[str, float, float]]:
     return lines
 
 
-def claims(results: Results, _: Config) -> list[Claim]:
+def claims(results: Results, _: Config) -> Iterator[Claim]:
     """Judge that floors grow with H, and that each value is within 2 % of the published one."""
-    judged = []
     for where, theirs, ours in compared(results):
-        judged.append(claim(f"{where}: ours / published", ours / theirs, regressions.within(0.02), source=PAPER))
+        yield claim(f"{where}: ours / published", ours / theirs, regressions.within(0.02), source=PAPER)
     for name, rows in results.groups("dataset"):
         floors = np.array([row["gap"][0, -1] for row in sorted(rows.without(H=1), key=lambda row: row["H"])])
         if len(floors) > 1:
             text = f"{name}: floor / that of the next smaller H, least"
-            judged.append(claim(text, min(floors[1:] / floors[:-1]), above(1), source=PAPER))
-    return judged
+            yield claim(text, min(floors[1:] / floors[:-1]), above(1), source=PAPER)
 
 
 def table(results: Results, config: Config) -> list[tables.Titled]:

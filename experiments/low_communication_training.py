@@ -18,7 +18,7 @@ training, and the value that each method declares for plain SGD, both in norms o
 does either show which method has the higher perplexity?
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import cache, partial
 from pathlib import Path
@@ -276,25 +276,23 @@ def timed(config: Config, own: Setting, runs: Trained) -> dict[Budget, np.ndarra
     return seconds
 
 
-def claims(results: Results, config: Config) -> list[Claim]:
+def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge DiLoCo's tables, what each budget buys, whether delayed momentum helps, and whether B predicts losses."""
-    judged = []
     compared = published(config)
     for title, (pair, theirs, rule) in compared.items():
         first, second = (results.only(**labels_of(*key))["loss"][:, -1] for key in pair)
         text = f"{title}: perplexity (published: {theirs:.3f})"
         band = ratios.geometric(first - second, bands.simultaneous(len(compared)))
-        judged.append(claim(text, band, rule.simultaneous, source=PAPER))
+        yield claim(text, band, rule.simultaneous, source=PAPER)
     for way in config.ways:
         if way != DATA_PARALLEL:
-            judged += budget_claims(results, config, way)
+            yield from budget_claims(results, config, way)
     if {ASYNCHRONOUS, DELAYED} <= set(config.ways):
         for budget in config.budgets[2:]:
             text = f"{DELAYED} / {ASYNCHRONOUS}: perplexity in equal time, {in_words(budget)}"
-            judged.append(claim(text, perplexity(results, config, (DELAYED, ASYNCHRONOUS), budget), below(1)))
+            yield claim(text, perplexity(results, config, (DELAYED, ASYNCHRONOUS), budget), below(1))
     if len(config.ways) > 3:
-        judged += spread_claims(results, config)
-    return judged
+        yield from spread_claims(results, config)
 
 
 def perplexity(results: Results, config: Config, ways: tuple[str, str], budget: Budget) -> bands.Band:
@@ -318,14 +316,13 @@ def budget_claims(results: Results, config: Config, way: str) -> list[Claim]:
     ]
 
 
-def spread_claims(results: Results, config: Config) -> list[Claim]:
+def spread_claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge the rank correlation over methods of the loss at equal tokens with each constant."""
     from scipy import stats  # slow to import
 
     rows = Results([of(results, config, way) for way in config.ways])
     at_tokens = np.stack([losses(results, config, way, TOKENS, config.ways) for way in config.ways], axis=1)
     declared = np.array([np.inf if bound is None else bound for bound in rows["declared"]])
-    judged = []
     for title, values in {
         "B": rows["spread"],
         "B in norms of an update": rows["spread"] / rows["update"],
@@ -333,8 +330,7 @@ def spread_claims(results: Results, config: Config) -> list[Claim]:
     }.items():
         correlations = [float(stats.spearmanr(*seed).statistic) for seed in zip(values, at_tokens, strict=True)]
         text = f"rank correlation of the loss at equal tokens with {title}, over {len(config.ways)} ways"
-        judged.append(claim(text, np.array(correlations), above(0.5)))
-    return judged
+        yield claim(text, np.array(correlations), above(0.5))
 
 
 def in_words(budget: Budget) -> str:

@@ -15,7 +15,7 @@ held-out images: first the inner rate with the published outer rate, then the ou
 including synchronous training, has its own inner rate. The other periods and the variants use the rates of H = 50.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -213,48 +213,46 @@ def closed(own: Results, row: Result, config: Config) -> Band:
     return ratios.signed(loss_of(own, AVERAGING, config.period) - row["loss"], gap(own, config))
 
 
-def claims(results: Results, config: Config) -> list[Claim]:
+def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge that there is a gap, that it grows with H, that momentum closes it, and that sending less costs little."""
-    judged = []
     for alpha, rows in results.groups("alpha"):
         where = split(alpha)
         text = f"{where}: loss of averaging with H = {config.period} minus that of synchronous training, the gap"
-        judged.append(claim(text, gap(rows, config), above(0)))
+        yield claim(text, gap(rows, config), above(0))
         longest = max(config.periods)
         shortest = min(config.periods)
         growth = loss_of(rows, AVERAGING, longest) - loss_of(rows, AVERAGING, shortest)
         text = f"{where}: loss of averaging with H = {longest} minus that with H = {shortest}"
-        judged.append(claim(text, growth, above(0)))
+        yield claim(text, growth, above(0))
         averaging = loss_of(rows, AVERAGING, config.period)
         for method in config.outer:
             gain = averaging - loss_of(rows, method, config.period)
             text = f"{where}, {method}: loss of averaging minus its own"
             source = PAPER if method == NESTEROV else OURS
             band = bands.of_mean(gain, bands.simultaneous(len(config.outer)))
-            judged.append(claim(text, band, above(0).simultaneous, source=source))
+            yield claim(text, band, above(0).simultaneous, source=source)
         remaining_gap = loss_of(rows, SYNCHRONOUS) - loss_of(rows, NESTEROV, config.period)
         text = f"{where}, {NESTEROV}: loss of synchronous training minus its own, the whole gap"
-        judged.append(claim(text, remaining_gap, at_least(0, "high")))
-        judged += streaming_claims(rows.where(method=NESTEROV, period=config.period), where, averaging.mean(), config)
-    return judged
+        yield claim(text, remaining_gap, at_least(0, "high"))
+        yield from streaming_claims(rows.where(method=NESTEROV, period=config.period), where, averaging.mean(), config)
 
 
-def streaming_claims(own: Results, where: str, averaging: float, config: Config) -> list[Claim]:
+def streaming_claims(own: Results, where: str, averaging: float, config: Config) -> Iterator[Claim]:
     """Judge that fragments make messages smaller, that four bits send an eighth, and that neither costs much."""
     whole = own.only(variant="")
     streamed = own.where(variant=STREAMING)
     change = streamed["loss"] - whole["loss"][:, None]
     text = f"{where}, {{}}: loss minus that without fragments"
-    judged = claim_each(text, change, at_most(ALLOWED * averaging, "middle"), streamed["variant"])
+    yield from claim_each(text, change, at_most(ALLOWED * averaging, "middle"), streamed["variant"])
     fragmented, four_bits = (own.only(variant=variant) for variant in (FRAGMENTS, FOUR_BITS))
     total = fragmented["copies"] / whole["copies"]
     peak = fragmented["peak"] / whole["peak"]
     text = f"{where}, {FRAGMENTS}: largest message / that without fragments, at equal total bits"
     holds = abs(total - 1) < EXACT and 1 / config.num_fragments <= peak < 1
-    judged.append(Claim.exact(text, f"from 1/{config.num_fragments} to 1", peak, holds=holds))
+    yield Claim.exact(text, f"from 1/{config.num_fragments} to 1", peak, holds=holds)
     share = four_bits["copies"] / whole["copies"]
     text = f"{where}, {FOUR_BITS}: total bits / those without fragments"
-    return [*judged, Claim.exact(text, "from 1/8 to 1/7", share, holds=1 / 8 <= share <= 1 / 7)]
+    yield Claim.exact(text, "from 1/8 to 1/7", share, holds=1 / 8 <= share <= 1 / 7)
 
 
 def at_period(own: Results, config: Config) -> list[Result]:

@@ -17,7 +17,7 @@ are of AdamH, another variant of Adam.
 """
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from pathlib import Path
@@ -303,16 +303,15 @@ def of(results: Results, name: str, delay: Delay, prediction: float = 0.0, rate:
     return results.only(optimiser=name, delay=str(delay), prediction=prediction, rate=rate)["loss"] - fresh
 
 
-def claims(results: Results, config: Config) -> list[Claim]:
+def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge whether prediction helps, and which optimiser loses least, with the learning rates from τ = 0."""
-    judged = []
     for name in config.optimizers:
         for delay in config.delays:
             lost, predicted = (of(results, name, delay, prediction) for prediction in PREDICTIONS)
             fresh, late, better = PUBLISHED.get((name, delay), (None, 0.0, 0.0))
             published = None if fresh is None else (late - better) / (late - fresh)
             text = f"{name}, {in_words(delay)}: part of what delay costs that prediction recovers"
-            judged.append(_claim_positive(text, ratios.signed(lost - predicted, lost), published))
+            yield _claim_positive(text, ratios.signed(lost - predicted, lost), published)
 
     first, *others = config.optimizers
     for other in others:
@@ -322,8 +321,7 @@ def claims(results: Results, config: Config) -> list[Claim]:
                 fresh, late, _ = np.subtract(PUBLISHED[other, delay], PUBLISHED[first, delay])
                 published = late - fresh
             text = f"{in_words(delay)}: what {other} loses minus what {first} loses"
-            judged.append(_claim_positive(text, of(results, other, delay) - of(results, first, delay), published))
-    return judged
+            yield _claim_positive(text, of(results, other, delay) - of(results, first, delay), published)
 
 
 def _claim_positive(text: str, judged: Estimates, published: float | None) -> Claim:

@@ -9,7 +9,7 @@ These are the settings of the authors' notebook. Inferred from code that builds 
 has that seed, and the others have ours. The baseline is gradient descent, with one step of size 1/L in each round.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -125,19 +125,17 @@ def compared(results: Results, config: Config) -> list[tuple[int, float, float, 
     return [(x, y, their_coins[x], gap[:, x]) for x, y in zip(map(int, theirs.x), theirs.y, strict=True)]
 
 
-def claims(results: Results, config: Config) -> list[Claim]:
+def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge that f - f* does not stall, that their coins give their values, and that their run could be one of ours."""
     gap = results.only()["gap"]
     lines = compared(results, config)
     rule = regressions.within(0.11)
     fall = bands.of_positive(np.mean, gap[:, -1] / gap[:, 3 * gap.shape[1] // 4])
-    judged = [claim("f − f* at the end / after three quarters of the rounds", fall, below(0.5), source=PAPER)]
+    yield claim("f − f* at the end / after three quarters of the rounds", fall, below(0.5), source=PAPER)
     for x, y, their_coins, _ in lines:
-        judged.append(claim(f"round {x}, their coins: ours / published", their_coins / y, rule, source=PAPER))
-    return judged + [
-        regressions.claim_spread(f"round {x}, our coins: ours / published", our_coins, y)
-        for x, y, _, our_coins in lines
-    ]
+        yield claim(f"round {x}, their coins: ours / published", their_coins / y, rule, source=PAPER)
+    for x, y, _, our_coins in lines:
+        yield regressions.claim_spread(f"round {x}, our coins: ours / published", our_coins, y)
 
 
 def table(results: Results, config: Config) -> list[tables.Titled]:

@@ -13,7 +13,7 @@ their bits count. Seconds are simulated: a step takes `compute`, and a meeting t
 worker sends over `bandwidth`, in both directions at once. All workers are equally fast and do not wait.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -186,13 +186,13 @@ def clocked(config: Config, bits: np.ndarray) -> np.ndarray:
     return np.asarray(computed + link.seconds(bits, meetings(bits)))
 
 
-def claims(results: Results, config: Config) -> list[Claim]:
+def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge that a lattice costs nothing, decodes correctly and saves seconds, and that QSGD loses."""
     exact, *quantised = results
     lattices = [row for row in quantised if KINDS[row["kind"]].is_near]
     level = bands.simultaneous(len(lattices))
     qsgd_level = bands.simultaneous(len(quantised) - len(lattices))
-    judged = [baselines.claim_learnt(EXACT, exact["accuracy"], config.network.published_accuracy)]
+    yield baselines.claim_learnt(EXACT, exact["accuracy"], config.network.published_accuracy)
     for row in lattices:
         kind = row["kind"]
         failures = row["failures"]
@@ -200,27 +200,24 @@ def claims(results: Results, config: Config) -> list[Claim]:
             band = bands.of_mean(row[name] - exact[name], level)
             text = f"{kind}: accuracy of {place} minus that of {place} with exact messages"
             source = PAPER if kind == "8 bits" else OURS
-            judged.append(claim(text, band, at_least(-ALLOWED).simultaneous, source=source))
+            yield claim(text, band, at_least(-ALLOWED).simultaneous, source=source)
         text = f"{kind}: messages decoded wrongly, of {row['messages'].sum():.0f}"
         ends = failures.sum(), failures.min(), failures.max()
         if failures.any() or not config.resend:  # otherwise the claim could not fail; resent messages show in the bits
-            judged.append(Claim.of_band(text, "0", ends, holds=not failures.any()))
+            yield Claim.of_band(text, "0", ends, holds=not failures.any())
         text = f"{kind}: seconds to the loss that exact messages reach half-way / seconds with exact messages"
-        judged.append(claim(text, time_band(row, exact, level), below(1).simultaneous))
+        yield claim(text, time_band(row, exact, level), below(1).simultaneous)
 
     for row in quantised:
         nominal_bits = KINDS[row["kind"]].num_bits
         actual_bits = float(row["bits_of_number"].mean())
         text = f"{row['kind']}: bits of a message for each of its numbers"
         expected = f"{nominal_bits}, and at most {100 * BESIDE:g} % more"
-        judged.append(
-            Claim.exact(text, expected, actual_bits, holds=nominal_bits <= actual_bits <= nominal_bits * (1 + BESIDE))
-        )
+        yield Claim.exact(text, expected, actual_bits, holds=nominal_bits <= actual_bits <= nominal_bits * (1 + BESIDE))
         if not KINDS[row["kind"]].is_near:
             band = bands.of_mean(row["accuracy"] - exact["accuracy"], qsgd_level)
             text = f"{row['kind']}: accuracy of x minus that of x with exact messages"
-            judged.append(claim(text, band, below(-ALLOWED).simultaneous))
-    return judged
+            yield claim(text, band, below(-ALLOWED).simultaneous)
 
 
 def time_band(row: Result, exact: Result, level: float) -> bands.Band:

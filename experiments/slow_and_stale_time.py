@@ -20,7 +20,7 @@ bands of Student's t, but converge slowly, and a worker that continues computing
 finite time.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial, reduce
 from pathlib import Path
@@ -273,41 +273,39 @@ def bounds(config: Config) -> list[Result]:
     return rows
 
 
-def claims(results: Results, config: Config) -> list[Claim]:
+def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge that times match their closed forms, that gains grow with P, and that waiting for less is not slower."""
     speed_ups = results.where(figure=5).by("times")
     total_times = results.where(figure=6)
-    judged = []
     for times, rows in speed_ups.items():
         ratio = ratios.of_means(rows[SYNC], rows[ASYNC], bands.simultaneous(len(rows)))
         text = f"{times}: sync / async over P E X_P:P / E X, farthest from 1"
-        judged.append(claim(text, Band(*np.divide(ratio, rows["expected"])), near(1, TOLERANCE)))
+        yield claim(text, Band(*np.divide(ratio, rows["expected"])), near(1, TOLERANCE))
     if len(config.num_workers) > 2:
-        judged += [growth_claim(times, rows) for times, rows in speed_ups.items()]
-        judged += [
-            most_claim(speed_ups[more].rows[-1], speed_ups[less].rows[-1])
-            for more, less in ((PARETO, EXPONENTIAL), (EXPONENTIAL, SHIFTED))
-        ]
+        for times, rows in speed_ups.items():
+            yield growth_claim(times, rows)
+        for more, less in ((PARETO, EXPONENTIAL), (EXPONENTIAL, SHIFTED)):
+            yield most_claim(speed_ups[more].rows[-1], speed_ups[less].rows[-1])
 
     for times, ways in total_times.groups("times"):
         for way, rows in ways.groups("line"):
             if not np.isnan(rows["expected"][0]):
                 text = f"{times}: {way}, seconds / expected, farthest from 1"
-                judged.append(claim(text, rows["seconds"] / rows["expected"], near(1, TOLERANCE)))
-        judged.append(order_claim(times, ways.without(x=1), K_ASYNC, K_BATCH))
+                yield claim(text, rows["seconds"] / rows["expected"], near(1, TOLERANCE))
+        yield order_claim(times, ways.without(x=1), K_ASYNC, K_BATCH)
         # K-sync and K-async are equally fast for exponential times. For Pareto times K-sync is faster from K = 14 of
         # 20 on, also in the paper's points, because it stops workers that would still take long.
         if times == SHIFTED:
-            judged.append(order_claim(times, ways.without(x=config.pool), K_SYNC, K_ASYNC))
+            yield order_claim(times, ways.without(x=config.pool), K_SYNC, K_ASYNC)
 
     if is_papers(config):
         for times, rows in speed_ups.items():
             text = f"figure 5, {times}: ln (sync / async), ours minus published"
-            judged.append(published_claim(text, rows["x"], rows[SYNC] / rows[ASYNC], published.curve(5, times)))
+            yield published_claim(text, rows["x"], rows[SYNC] / rows[ASYNC], published.curve(5, times))
         for (times, way), rows in total_times.where(times=(SHIFTED, PARETO)).groups("times", "line"):
             text = f"figure 6, {times}, {way}: ln seconds, ours minus published"
-            judged.append(published_claim(text, rows["x"], rows["seconds"], published.curve(6, f"{times}, {way}")))
-    return judged + bound_claims(results.where(figure=7), config)
+            yield published_claim(text, rows["x"], rows["seconds"], published.curve(6, f"{times}, {way}"))
+    yield from bound_claims(results.where(figure=7), config)
 
 
 def is_papers(config: Config) -> bool:

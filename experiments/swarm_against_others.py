@@ -14,7 +14,7 @@ mini-batches. A swarm does not wait for slow workers or for a shared network; th
 seconds that this saves are not counted here.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from pathlib import Path
@@ -232,24 +232,22 @@ def train(config: Config, problem: base.Problem, program: Program, number: int) 
     }
 
 
-def claims(results: Results, config: Config) -> list[Claim]:
+def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge that all learn, that the swarm is as good at equal epochs, and that one node matches x."""
     level = bands.simultaneous(len(config.num_workers))
-    judged = []
     no_worse = between(-ALLOWED, None).simultaneous
     for n, rows in results.groups("n"):
         large, swarm = (rows.only(way=way, multiplier=1.0) for way in (LARGE_BATCH, SWARM))
         published = config.network.published_accuracy
-        judged.append(baselines.claim_learnt(f"n = {n}, {LARGE_BATCH}", large["accuracy"], published, level))
+        yield baselines.claim_learnt(f"n = {n}, {LARGE_BATCH}", large["accuracy"], published, level)
         others = Results([row for row in rows if not row["way"].startswith(SWARM)])
         joint_level = bands.simultaneous(len(config.num_workers) * len(others))
         for row in others:
             text = f"n = {n}, equal epochs: accuracy of x, swarm minus {row['way']}"
             band = bands.of_mean(swarm["accuracy"] - row["accuracy"], joint_level)
-            judged.append(claim(text, band, no_worse, source=OURS if row is large else PAPER))
+            yield claim(text, band, no_worse, source=OURS if row is large else PAPER)
         band = bands.of_mean(swarm["accuracy_of_node"] - swarm["accuracy"], level)
-        judged.append(claim(f"n = {n}, swarm, at the end: accuracy of one node minus that of x", band, no_worse))
-    return judged
+        yield claim(f"n = {n}, swarm, at the end: accuracy of one node minus that of x", band, no_worse)
 
 
 def table(results: Results, config: Config) -> list[tables.Titled]:

@@ -9,7 +9,7 @@ SGD does, a smaller step size reaches a smaller error; a bias would show as an e
 is then trained (`swarm_training`), also by large-batch SGD, each method with its own step size.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -101,21 +101,18 @@ def floors(config: Config, arguments: Mapping[str, Any]) -> record.Arrays:
     }
 
 
-def claims(results: Results, config: Config) -> list[Claim]:
+def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge that the floor falls with α, and that the network is as accurate as with the two other methods."""
-    judged = []
     level = bands.simultaneous(len(config.graphs))
     for row in results.where(method=ALL):
         name = f"{row['graph']} graph, {ALL}"
         exponent = bands.of_slope(row["alpha"][0], row["floor"], level)
-        judged.append(
-            claim(f"{name}: exponent of α in the floor", exponent, between(LEAST_EXPONENT, None), source=PAPER)
-        )
+        yield claim(f"{name}: exponent of α in the floor", exponent, between(LEAST_EXPONENT, None), source=PAPER)
         for other in (results.only(method=CONTROL, graph=row["graph"]), results.only(method=LARGE_BATCH)):
             gain = bands.of_mean(row["accuracy"] - other["accuracy"], level)
-            judged.append(claim(f"{name}: accuracy minus that of {other['method']}", gain, between(-POINT, None)))
+            yield claim(f"{name}: accuracy minus that of {other['method']}", gain, between(-POINT, None))
     accuracies = results.only(method=LARGE_BATCH)["accuracy"]
-    return [*judged, baselines.claim_learnt(LARGE_BATCH, accuracies, config.network.published_accuracy)]
+    yield baselines.claim_learnt(LARGE_BATCH, accuracies, config.network.published_accuracy)
 
 
 def plot(results: Results, config: Config) -> Figure:

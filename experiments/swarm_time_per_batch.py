@@ -18,7 +18,7 @@ The experiment does not ask how much progress a batch makes. A claim is judged b
 simultaneous if many are judged.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import cache, partial
 from pathlib import Path
@@ -317,20 +317,19 @@ def expected(config: Config, setting: Setting, method: Method, num_workers: int)
     )
 
 
-def claims(results: Results, config: Config) -> list[Claim]:
+def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge how times grow with the workers, the order of methods, and what quantisation saves."""
     max_workers = max(config.num_workers)
-    judged = []
     for family in (ALL_REDUCE, LOCAL):
         rows = results.where(method=family)
         ratio = rows["seconds"] / rows["expected"]
-        judged.append(claim(f"{family}: seconds / expected, farthest from 1", ratio, near(1, TOLERANCE)))
+        yield claim(f"{family}: seconds / expected, farthest from 1", ratio, near(1, TOLERANCE))
     for family in (AD_PSGD, *SWARMS):
         rows = results.where(method=family, workers=max_workers)
         names = [f"{row['bits']} bits, {row['setting']}" for row in rows]
         text = f"{family}: seconds with {max_workers} workers / with {config.reference}, largest ({{}})"
         band = growth(results.where(method=family), config, bands.simultaneous(len(rows)))
-        judged.append(claim(text, band, at_most(CONSTANT), names, source=PAPER))
+        yield claim(text, band, at_most(CONSTANT), names, source=PAPER)
 
     unquantized = results.where(workers=max_workers, bits=WHOLE)
     for slow, fast in (
@@ -340,18 +339,16 @@ def claims(results: Results, config: Config) -> list[Claim]:
         (ONE_PEER, SGP),
     ):
         text = f"{slow} / {fast}: seconds with {max_workers} workers, smallest ({{}})"
-        judged.append(
-            quotient_claim(text, unquantized.where(method=slow), unquantized.where(method=fast), 1 - ROUNDING)
-        )
+        yield quotient_claim(text, unquantized.where(method=slow), unquantized.where(method=fast), 1 - ROUNDING)
 
     for bandwidth in config.bandwidths:
         rows = results.where(bandwidth=bandwidth, workers=max_workers)
         for bits in config.bits:
             slower, faster = (rows.where(method=NON_BLOCKING, bits=number) for number in (WHOLE, bits))
             text = f"{NON_BLOCKING}: seconds unquantised / with {bits} bits, {max_workers} workers, smallest ({{}})"
-            judged.append(quotient_claim(text, slower, faster, worth(config, bandwidth, bits), end="high"))
-        judged.append(saving_claim(rows.where(method=BLOCKING), config))
-    return [*judged, *library_claims(results.only(method=LIBRARY))]
+            yield quotient_claim(text, slower, faster, worth(config, bandwidth, bits), end="high")
+        yield saving_claim(rows.where(method=BLOCKING), config)
+    yield from library_claims(results.only(method=LIBRARY))
 
 
 def growth(own: Results, config: Config, level: float = bands.LEVEL) -> bands.Band:
@@ -393,23 +390,20 @@ def saving_claim(own: Results, config: Config) -> Claim:
     return claim(text, saved, near(1, SAVED), whole["setting"])
 
 
-def library_claims(known: Result) -> list[Claim]:
+def library_claims(known: Result) -> Iterator[Claim]:
     """Judge that the simulation agrees with the library's methods."""
-    judged = []
     for form in ("blocking", "non_blocking"):
         band = bands.of_mean(known[f"meetings_{form}"] / known["meetings_library"])
         text = f"swarm_sgd, {form.replace('_', '-')}: meetings per batch, simulation / library"
-        judged.append(
-            Claim.of_band(
-                text,
-                f"1, within {TOLERANCE:g}",
-                band,
-                holds=abs(band.middle - 1) <= TOLERANCE,
-                limits=around(1, TOLERANCE),
-            )
+        yield Claim.of_band(
+            text,
+            f"1, within {TOLERANCE:g}",
+            band,
+            holds=abs(band.middle - 1) <= TOLERANCE,
+            limits=around(1, TOLERANCE),
         )
     text = "asynchronous_gossip_sgd: seconds per batch without messages, simulation / library"
-    return [*judged, claim(text, known["seconds"] / known["seconds_library"], near(1, TOLERANCE))]
+    yield claim(text, known["seconds"] / known["seconds_library"], near(1, TOLERANCE))
 
 
 def table(results: Results, config: Config) -> list[tables.Titled]:

@@ -15,7 +15,7 @@ sequence of numbers backwards, which tests the code and says nothing about langu
 """
 
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cache, lru_cache, partial
 from pathlib import Path
@@ -426,7 +426,7 @@ def translate(problem: base.Problem, params: base.Params) -> np.ndarray:
     return decoding.greedy(params, sources, module=module, max_length=targets.shape[1])
 
 
-def claims(results: Results, _: Config) -> list[Claim]:
+def claims(results: Results, _: Config) -> Iterator[Claim]:
     """Judge that each method translates, that none loses much against large-batch Adam, and no worker against x.
 
     The paper says that its swarm translates as well at the end, but not after how many gradients, so its claim is
@@ -434,25 +434,23 @@ def claims(results: Results, _: Config) -> list[Claim]:
     """
     *trained, source = results
     reference = results.only(way=LARGE_BATCH)
-    judged = []
     max_multiplier = max(row["multiplier"] for row in trained)
     level = bands.simultaneous(len(trained))
     for row in trained:
         name = row["way"]
         scores = row["bleu"]
         text = f"{name}: BLEU of x minus that of the source itself"
-        judged.append(claim(text, bands.of_mean(scores - source["bleu"], level), at_least(MARGIN)))
+        yield claim(text, bands.of_mean(scores - source["bleu"], level), at_least(MARGIN))
         if row is not reference:
             text = f"{name}: BLEU of one worker minus that of x"
-            judged.append(claim(text, bands.of_mean(row["bleu_of_worker"] - scores, level), at_least(-ALLOWED)))
+            yield claim(text, bands.of_mean(row["bleu_of_worker"] - scores, level), at_least(-ALLOWED))
             text = f"{name}: BLEU of x minus that of {LARGE_BATCH}"
             source_of_claim = PAPER if row["multiplier"] == max_multiplier else OURS
             band = bands.of_mean(scores - reference["bleu"], bands.simultaneous(len(trained) - 1))
-            judged.append(claim(text, band, between(-ALLOWED, None), source=source_of_claim))
+            yield claim(text, band, between(-ALLOWED, None), source=source_of_claim)
             share = float((row["copies"] / reference["copies"]).mean())
             text = f"{name}: bits that a worker sends / those with {LARGE_BATCH}"
-            judged.append(Claim.compare(text, share, "<", 1))
-    return judged
+            yield Claim.compare(text, share, "<", 1)
 
 
 def table(results: Results, config: Config) -> list[tables.Titled]:

@@ -17,7 +17,7 @@ Other values of α, from half to sixteen times the paper's, show where a run div
 second half, on all training data, is above f(x_0).
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cache, partial
 from pathlib import Path as Folder
@@ -157,20 +157,20 @@ def build(config: Config, oracle: base.Oracle, way: str, step_size: float) -> ba
     return config.server(variant, oracle, seconds=1 / config.rate, num_awaited=1, step_size=step_size, **compensation)
 
 
-def claims(results: Results, config: Config) -> list[Claim]:
+def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge that fixed steps are rougher and worse, that the paper's runs could be ours, and where methods diverge."""
     fixed, variable = (results.only(way=way, multiple=1.0) for way in (FIXED, VARIABLE))
     where = f"α = {config.step_size:g}"
     text = f"{where}: how much f rises in {config.every} updates, fixed minus variable"
-    judged = [claim(text, fixed["rises"] - variable["rises"], above(0), source=PAPER)]
+    yield claim(text, fixed["rises"] - variable["rises"], above(0), source=PAPER)
     text = f"{where}: mean f of the second half, fixed / variable"
-    judged.append(claim(text, ratios.of_means(fixed["later"], variable["later"]), above(1), source=PAPER))
+    yield claim(text, ratios.of_means(fixed["later"], variable["later"]), above(1), source=PAPER)
     if config.dataset == "cifar10":
         for row in (fixed, variable):
             text = f"{row['way']}: ln f by updates, ours minus published"
             theirs = published.curve(9, row["way"])
-            judged.append(published.claim_curves(text, row["updates"], np.log(row["loss"]), theirs))
-    return judged + sweep_claims(results.where(way=FIXED), results.where(way=VARIABLE))
+            yield published.claim_curves(text, row["updates"], np.log(row["loss"]), theirs)
+    yield from sweep_claims(results.where(way=FIXED), results.where(way=VARIABLE))
 
 
 def first_diverging(own: Results) -> int | None:

@@ -19,7 +19,7 @@ replacement, and the graph for each ζ, see `ways_of_mixing.ring_with`.
 """
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -206,27 +206,25 @@ def compared(results: Results) -> Results:
     return Results(rows)
 
 
-def claims(results: Results) -> list[Claim]:
+def claims(results: Results) -> Iterator[Claim]:
     """Judge that the values of each figure are the published ones, and that its outermost curves are in their order."""
-    judged = []
     for (figure, value), rows in compared(results).groups("figure", "value"):
         name = f"figure {figure}, {value}"
         if figure in ACCURACIES.values():
             text = f"{name}: ours minus published, farthest for {{}}"
             rule = near(0, POINTS)
-            judged.append(claim(text, rows["ours"] - rows["published"], rule, rows["curve"], source=PAPER))
+            yield claim(text, rows["ours"] - rows["published"], rule, rows["curve"], source=PAPER)
             continue
 
         # Gossip is judged separately, because a mismatch may come from our choice of graph.
         for family, family_rows in rows.groups("family"):
             text = f"{name}{', our graphs' if family == 'gossip' else ''}: ln(ours / published), farthest for {{}}"
             log_ratios = np.log(family_rows["ours"] / family_rows["published"])
-            judged.append(claim(text, log_ratios, near(0, TOLERANCE), family_rows["curve"], source=PAPER))
+            yield claim(text, log_ratios, near(0, TOLERANCE), family_rows["curve"], source=PAPER)
         if len(rows) > 1:
             low, *_, high = sorted(rows, key=lambda row: row["published"])
             text = f"{name}: ln of that of {high['curve']} over that of {low['curve']}"
-            judged.append(claim(text, np.log(high["ours"] / low["ours"]), above(0), source=PAPER))
-    return judged
+            yield claim(text, np.log(high["ours"] / low["ours"]), above(0), source=PAPER)
 
 
 def table(results: Results, config: Network) -> list[tables.Titled]:

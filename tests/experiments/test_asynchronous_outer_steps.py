@@ -39,7 +39,7 @@ def results(losses):
 )
 def test_claims_follow_the_losses(losses, failing):
     """The outer step explains the difference in the second case, and staleness in the third."""
-    claims = experiment.claims(results(losses), experiment.Config())
+    claims = list(experiment.claims(results(losses), experiment.Config()))
     assert {number for number, each in enumerate(claims) if not is_met(each)} == failing
 
 

@@ -60,7 +60,7 @@ def test_a_correction_pays_or_does_not(gap, holds):
         for method, own in (("gossip SGD", 0.1), ("exact diffusion", gap))
         for budget in BUDGETS
     ]
-    claims = corrections.claims(Results(rows), CONFIG)
+    claims = list(corrections.claims(Results(rows), CONFIG))
     assert len(claims) == len(BUDGETS)
     assert is_met(claims[0]) == holds
     assert claims[0].measured == pytest.approx(0.1 / gap, rel=1e-6)

@@ -38,7 +38,9 @@ def answered(monkeypatch, run_dir, *, best_of_ia2=SHRINKING, **changed):
 
     monkeypatch.setattr(different_data_in_time, "tracer", tracer)
     monkeypatch.setattr(different_data_in_time, "largest_step_size", largest)
-    monkeypatch.setattr(different_data_in_time.splits, "lowest", lambda *given: {"values": np.zeros(len(list(given[2])))})
+    monkeypatch.setattr(
+        different_data_in_time.splits, "lowest", lambda *given: {"values": np.zeros(len(list(given[2])))}
+    )
     return different_data_in_time.main(CONFIG, size="smoke", run_dir=run_dir)
 
 

@@ -57,7 +57,7 @@ class TestElasticConstants:
 
     def judge(self, **changed):
         results = Results([{"relaxation": "synchronous"}, self.row(**changed)])
-        return verdicts(elastic_constants_in_training.claims(results, elastic_constants_in_training.Config()))
+        return verdicts(list(elastic_constants_in_training.claims(results, elastic_constants_in_training.Config())))
 
     def test_claims_hold_where_the_numbers_say_so(self):
         whole = {"growth of B or of B / M, the smaller": True, "largest B_t / declared": True}

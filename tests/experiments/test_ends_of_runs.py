@@ -69,7 +69,7 @@ def test_a_short_run_is_not_drawn_tabulated_or_judged(ends):
     script, config = how_many_to_wait_for, how_many_to_wait_for.Config(dataset="digits")
     results = Results([falling(ends, awaited=2), *(falling([900.0] * 3, awaited=k) for k in (4, 8))])
     assert ended_cells(script.table(results, config)) == {("2", "after 475 s")}
-    assert unjudged(script.claims(results, config)) == ["ln F after 475 s: K = 2 minus K = 4"]
+    assert unjudged(list(script.claims(results, config))) == ["ln F after 475 s: K = 2 minus K = 4"]
     axis = Figure().subplots()
     script.draw(axis, results.rows[0], config, 12, "black")
     x, y = axis.lines[0].get_data()
@@ -86,7 +86,7 @@ def test_a_run_that_diverged_still_fails():
     results = Results([falling([900.0] * 3, awaited=k) for k in config.awaited])
     results.only(awaited=4)["test_loss"][:, 20:] = np.nan
     assert not ended_cells(how_many_to_wait_for.table(results, config))
-    assert how_many_to_wait_for.claims(results, config)[-1].verdict == "fails"
+    assert list(how_many_to_wait_for.claims(results, config))[-1].verdict == "fails"
 
 
 def test_the_answer_says_why_a_claim_is_not_judged():
@@ -102,7 +102,7 @@ def test_times_and_goals_beyond_the_horizon_are_not_judged():
     results = Results([falling([49.0, 50.0, 51.0], way=way, minimum=0.0) for way in script.WAYS])
     headings = ("f − f*, 60 s", "f − f*, end", "test error, end (%)")
     assert ended_cells(script.table(results, config)) == {(way, each) for way in script.WAYS for each in headings}
-    claims = script.claims(results, config)
+    claims = list(script.claims(results, config))
     judged = [each.claim[:13] for each in claims if each.claim not in unjudged(claims)]
     assert judged == ["f - f* after "]  # equally many updates
     start = script.at(results, (script.SYNC,), "loss", np.array([0.1]))[0, :, 0]

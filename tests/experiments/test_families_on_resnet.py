@@ -67,7 +67,7 @@ def test_the_control_takes_the_values_of_the_server_from_its_pilots(tmp_path, mo
 def test_the_server_is_held_against_the_control(control, holds):
     accuracies = {script.DDP: 88.0, script.SERVER: 85.0, script.CONTROL: control}
     rows = [{"method": method, "accuracy": value, "violated checks": 0} for method, value in accuracies.items()]
-    last = script.claims(Results(rows), CONFIG)[-1]
+    last = list(script.claims(Results(rows), CONFIG))[-1]
     assert (last.claim, last.holds) == ("asynchronous server: accuracy minus that of DDP control", holds)
 
 

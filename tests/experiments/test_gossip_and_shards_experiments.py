@@ -299,7 +299,7 @@ class TestLocalAgainstGossip:
         return Results(rows)
 
     def claims(self, **changed):
-        return local_against_gossip.claims(self.results(**changed), local_against_gossip.Config())
+        return list(local_against_gossip.claims(self.results(**changed), local_against_gossip.Config()))
 
     def judge(self, **changed):
         """Return the claims that fail, without their subjects."""
@@ -344,7 +344,7 @@ class TestLocalAgainstGossip:
     def test_the_network_is_judged_against_the_all_reduce(self):
         def judge(**ring):
             own = [self.training("all-reduce"), self.training("upload", distance=0.5)]
-            claims = network_at_equal_bits.claims(Results([*own, self.training("ring", **ring)]))
+            claims = list(network_at_equal_bits.claims(Results([*own, self.training("ring", **ring)])))
             return [is_met(claim) for claim in claims]
 
         assert judge(distance=1.5, accuracy=0.4, loss=1.1) == [True] * 4
@@ -428,7 +428,7 @@ class TestHeterogeneousShards:
         return Results(rows)
 
     def claims(self, **changed):
-        return heterogeneous_shards.claims(self.results(**changed), self.CONFIG)
+        return list(heterogeneous_shards.claims(self.results(**changed), self.CONFIG))
 
     def fails(self, **changed):
         return failing(self.claims(**changed))

@@ -331,7 +331,11 @@ def test_bugs_are_noticed(name, monkeypatch):
 )
 def test_bugs_of_rounds_are_noticed(old, new, name, monkeypatch):
     broken = planted(old, new)
-    functions = {"ring": broken.Rounds.on_a_ring, "one peer": broken.Rounds.with_one_peer, "push": broken.Rounds.pushing}
+    functions = {
+        "ring": broken.Rounds.on_a_ring,
+        "one peer": broken.Rounds.with_one_peer,
+        "push": broken.Rounds.pushing,
+    }
     monkeypatch.setitem(ROUNDS, name, functions[name])
     with pytest.raises(AssertionError):
         TestSchedules().test_rounds_worker_by_worker(name)
@@ -382,7 +386,7 @@ class TestExperiment:
             "seconds_library": np.linspace(0.99, 1.01, 6),
             "seconds": np.linspace(0.99, 1.01, 6),
         }
-        claims = swarm_time_per_batch.claims(self.results(fine | dict(known), **changed), self.CONFIG)
+        claims = list(swarm_time_per_batch.claims(self.results(fine | dict(known), **changed), self.CONFIG))
         assert len(claims) == 2 + 3 + 10 + 3 * len(self.CONFIG.bandwidths) + 3
         return [claim.claim.split(": ")[0] for claim in claims if not is_met(claim)]
 

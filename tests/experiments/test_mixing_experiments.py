@@ -298,7 +298,7 @@ class TestErrorFloors:
                         theorem=promised,
                     )
                 )
-        return error_floors.claims(Results(rows), error_floors.Config(problems=(problem,)))
+        return list(error_floors.claims(Results(rows), error_floors.Config(problems=(problem,))))
 
     def test_claims_hold_where_the_numbers_say_so(self):
         """Mean, network, bound, slope and the equal means of local SGD; mean, network, bound and a* of elastic."""
@@ -399,7 +399,7 @@ class TestTradeOff:
         rows += [*self.curve("network", 1), *self.curve("network", 10, **(network or {}))]
         results = Results(rows)
         crossed = error_runtime_trade_off.crossings(results, self.CONFIG)
-        return error_runtime_trade_off.claims(results, self.CONFIG), crossed
+        return list(error_runtime_trade_off.claims(results, self.CONFIG)), crossed
 
     def test_more_periods_than_colours_are_all_drawn(self):
         periods = range(1, 11)

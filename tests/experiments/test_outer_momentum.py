@@ -161,8 +161,8 @@ class TestClaims:
     def test_they_hold_where_the_numbers_say_so(self):
         """Gap and growth; three methods and the whole gap; three variants and their bits, twice."""
         assert failing(points(ONE)) == []
-        assert len(outer_momentum.claims(points(ONE), ONE)) == 2 + 3 + 1 + 3 + 2
-        assert len(outer_momentum.claims(points(SMALL), SMALL)) == 22
+        assert len(list(outer_momentum.claims(points(ONE), ONE))) == 2 + 3 + 1 + 3 + 2
+        assert len(list(outer_momentum.claims(points(SMALL), SMALL))) == 22
 
     @pytest.mark.parametrize(
         ("changed", "expected"),

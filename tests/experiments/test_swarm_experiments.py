@@ -217,7 +217,7 @@ class TestSwarmAgainstOthers:
         return Results(rows)
 
     def judge(self, ends, **others):
-        return swarm_against_others.claims(self.results(ends, **others), self.CONFIG)
+        return list(swarm_against_others.claims(self.results(ends, **others), self.CONFIG))
 
     def test_claims_hold_where_the_numbers_say_so(self):
         claims = self.judge({SWARM: 59.5})
@@ -280,7 +280,7 @@ class TestQuantisedSwarm:
         return Results(rows)
 
     def judge(self, **changed):
-        return quantised_swarm.claims(self.results(**changed), self.CONFIG)
+        return list(quantised_swarm.claims(self.results(**changed), self.CONFIG))
 
     def test_claims_hold_where_the_numbers_say_so(self):
         claims = self.judge()
@@ -320,7 +320,7 @@ class TestQuantisedSwarm:
             "accuracies": np.full((SEEDS, 2, 2), 10.0),
         }
         results = self.results(**{"QSGD, 4 bits": diverged})
-        assert failing(quantised_swarm.claims(results, self.CONFIG)) == []
+        assert failing(list(quantised_swarm.claims(results, self.CONFIG))) == []
         with figures.paper():
             figures.save(quantised_swarm.plot(results, self.CONFIG), tmp_path / "figure.png")
         assert (tmp_path / "figure.png").stat().st_size > 30_000

@@ -198,7 +198,7 @@ class TestSlowAndStaleTime:
                     filled[1, column] *= factor
             for k, own in zip(self.CONFIG.awaited, np.moveaxis(noisy(filled), 1, 0), strict=True):
                 rows += slow_and_stale_time.totals(self.CONFIG, times, k, own)
-        return slow_and_stale_time.claims(Results(rows + slow_and_stale_time.bounds(self.CONFIG)), self.CONFIG)
+        return list(slow_and_stale_time.claims(Results(rows + slow_and_stale_time.bounds(self.CONFIG)), self.CONFIG))
 
     def test_claims_hold_where_the_numbers_say_so(self):
         claims = self.claims()
@@ -249,7 +249,7 @@ class TestErrorAgainstTime:
         return Results(rows)
 
     def judge(self, **planted):
-        return error_against_time.claims(self.results(**planted), self.CONFIG)
+        return list(error_against_time.claims(self.results(**planted), self.CONFIG))
 
     def test_claims_hold_where_the_numbers_say_so(self):
         claims = self.judge()
@@ -332,7 +332,7 @@ class TestVariableStepSize:
         return Results(rows)
 
     def test_claims_hold_where_the_numbers_say_so(self):
-        claims = variable_step_size.claims(self.runs(LEVELS), self.CONFIG)
+        claims = list(variable_step_size.claims(self.runs(LEVELS), self.CONFIG))
         assert failing(claims) == []
         assert len(claims) == 2 + 3
         assert claims[-1].measured == 2.0
@@ -347,13 +347,13 @@ class TestVariableStepSize:
         ],
     )
     def test_planted_results_are_noticed(self, changed, expected):
-        found = failing(variable_step_size.claims(self.runs({**LEVELS, **changed}), self.CONFIG))
+        found = failing(list(variable_step_size.claims(self.runs({**LEVELS, **changed}), self.CONFIG)))
         assert len(found) == len(expected)
         for part, claim in zip(expected, found, strict=True):
             assert part in claim
 
     def test_a_smooth_fixed_step_is_noticed(self):
-        found = failing(variable_step_size.claims(self.runs(LEVELS, rises=(0.0, 0.05)), self.CONFIG))
+        found = failing(list(variable_step_size.claims(self.runs(LEVELS, rises=(0.0, 0.05)), self.CONFIG)))
         assert [claim for claim in found if "rises" in claim]
 
     def test_the_table_and_the_record(self, runs):
@@ -397,12 +397,12 @@ class TestHowManyToWaitFor:
         return Results(rows)
 
     def test_claims_hold_where_the_numbers_say_so(self):
-        claims = how_many_to_wait_for.claims(self.results(), self.CONFIG)
+        claims = list(how_many_to_wait_for.claims(self.results(), self.CONFIG))
         assert failing(claims) == []
         assert len(claims) == 6
 
     def test_planted_results_are_noticed(self):
-        found = failing(how_many_to_wait_for.claims(self.results((0.7, 0.7, 0.75)), self.CONFIG))
+        found = failing(list(how_many_to_wait_for.claims(self.results((0.7, 0.7, 0.75)), self.CONFIG)))
         assert [claim.split(":")[1] for claim in found] == [
             " K = 2 minus K = 4",
             " K = 4 minus K = 8",

@@ -71,7 +71,7 @@ def scheduled(losses: dict[float, float], times: dict[float, float]) -> Results:
     ],
 )
 def test_whether_error_feedback_helps_is_read_off_the_accuracies(gains, verdicts):
-    claims = error_feedback.claims(compressed(gains), SHARED)
+    claims = list(error_feedback.claims(compressed(gains), SHARED))
     assert [claim.verdict for claim in claims] == [*verdicts.split(), "holds"]  # the baseline has learnt
     assert claims[0].measured == pytest.approx(100 * gains[4], abs=1e-9)
 
@@ -102,7 +102,7 @@ FAST, LOW = {0.0: 0.5, 0.5: 0.8, 1.0: 1.5}, {0.0: 1.0, 0.5: 1.0, 1.0: 1.0}
     ],
 )
 def test_what_the_scheduler_buys_is_read_off_losses_and_times(losses, times, failing):
-    claims = elastic_scheduler.claims(scheduled(losses, times), SCHEDULER)
+    claims = list(elastic_scheduler.claims(scheduled(losses, times), SCHEDULER))
     assert len(claims) == 2 * 2 * 3 + 1
     for claim in claims:
         assert is_met(claim) != any(part in claim.claim for part in failing), claim

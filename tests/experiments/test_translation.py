@@ -157,7 +157,7 @@ def trained(way, *, mean=25.0, worker=25.0, copies=4.0):
 
 def claims(*rows, source=SOURCE):
     """On these ways."""
-    return translation.claims(Results([*rows, source]), translation.Config())
+    return list(translation.claims(Results([*rows, source]), translation.Config()))
 
 
 @pytest.mark.parametrize(
