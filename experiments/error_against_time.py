@@ -19,7 +19,7 @@ in its caption.
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cache, partial
-from pathlib import Path as Folder
+from pathlib import Path
 
 import jax
 import jax.numpy as jnp
@@ -99,7 +99,7 @@ SIZES: Mapping[str, Config] = {
 }
 
 
-def measure(config: Config, run_dir: Folder) -> Results:
+def measure(config: Config, run_dir: Path) -> Results:
     """Train with all servers; `excess` is f(x) minus its minimum."""
     problem = cache(lambda: config.problem(data.load(config.dataset)))  # not needed if all pieces are kept
 

@@ -306,7 +306,7 @@ def claims(results: Results, config: Config) -> Iterator[Claim]:
         for rho, pairs in crossed.where(problem="quadratic", family=family).groups("ρ"):
             known = [row for row in pairs if 0 < row["expected"] < np.inf]
             if known:
-                ends = np.array([np.array(row["seconds"], float) / row["expected"] for row in known]).T
+                ends = np.transpose([np.divide(row["seconds"], row["expected"]) for row in known])
                 names = [row[""].partition(", ")[2] for row in known]
                 text = f"{family}, quadratic, ρ = {rho:g}: crossing / expected, farthest from 1, of {{}}"
                 yield claim(text, bands.Band(*ends), near(1, CLOSE)._replace(strain=_abs_log_ratio), names)

@@ -250,7 +250,15 @@ def plot(results: Results, _: Config) -> Figure:
     for axis, (name, rows) in zip(sweep_axes, shown.groups("relaxation"), strict=False):
         draw_sweep(axis, SWEEPS[name], rows)
     figures.legend(figure, axes, columns=5)
-    draw_step_sizes(step_size_axis, results.where(parameter=STEP_SIZE))
+
+    swept = results.where(parameter=STEP_SIZE)
+    for index, (name, rows) in enumerate(swept.groups("relaxation"), start=len(PROBLEMS)):
+        band = bands.of_mean(rows["distance_sq"])
+        figures.draw(step_size_axis, rows["value"], band, label=SWEEPS[name].title, **panels.LOOKS[index])
+    panels.logarithmic(
+        step_size_axis, swept["value"], xlabel="step size α", ylabel="E‖x − v‖²", title="logistic regression"
+    )
+    step_size_axis.legend(loc="upper left")
     for axis in sweep_axes:
         axis.set_visible(axis.has_data())
     return figure
@@ -271,16 +279,6 @@ def draw_sweep(axis: Axes, sweep: Sweep, results: Results) -> None:
     if sweep.paper is not None:
         axis.plot(first["value"], first["paper"], color=figures.GREY, linestyle=":", label="paper as recalled")
     panels.logarithmic(axis, first["value"], xlabel=AXES[sweep.symbol], ylabel="B / M", title=sweep.title)
-
-
-def draw_step_sizes(axis: Axes, results: Results) -> None:
-    """Draw E‖x - v‖² against α on the logistic problem."""
-    for index, (name, rows) in enumerate(results.groups("relaxation"), start=len(PROBLEMS)):
-        figures.draw(
-            axis, rows["value"], bands.of_mean(rows["distance_sq"]), label=SWEEPS[name].title, **panels.LOOKS[index]
-        )
-    panels.logarithmic(axis, results["value"], xlabel="step size α", ylabel="E‖x − v‖²", title="logistic regression")
-    axis.legend(loc="upper left")
 
 
 main = experiment(QUESTION, measure, claims, plot, table)

@@ -240,7 +240,7 @@ def claims(results: Results, config: Config) -> Iterator[Claim]:
         large, swarm = (rows.only(way=way, multiplier=1.0) for way in (LARGE_BATCH, SWARM))
         published = config.network.published_accuracy
         yield baselines.claim_learnt(f"n = {n}, {LARGE_BATCH}", large["accuracy"], published, level)
-        others = Results([row for row in rows if not row["way"].startswith(SWARM)])
+        others = [row for row in rows if not row["way"].startswith(SWARM)]
         joint_level = bands.simultaneous(len(config.num_workers) * len(others))
         for row in others:
             text = f"n = {n}, equal epochs: accuracy of x, swarm minus {row['way']}"

@@ -5,6 +5,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -104,7 +105,8 @@ def redraw(run_dir: Path, path: Path) -> list[Path]:
             "elastic-jax reproduce NAME opens older folders, with --run-dir"
         ) from error
     if hasattr(script, "draw_folder"):  # it draws from its tables
-        return save(lambda: script.draw_folder(config, run_dir), path, question=question, size=size, config=config)
-    with record.only_reading():
-        results = script.measure(config, run_dir)
-    return save(lambda: script.plot(results, config), path, question=question, size=size, config=config)
+        plot = partial(script.draw_folder, config, run_dir)
+    else:
+        with record.only_reading():
+            plot = partial(script.plot, script.measure(config, run_dir), config)
+    return save(plot, path, question=question, size=size, config=config)
