@@ -27,6 +27,7 @@ from experiments.parts import (
     outer_training,
     published,
     record,
+    splits,
     tables,
 )
 from experiments.parts.answer import Answer
@@ -187,6 +188,6 @@ def test_the_final_model_of_outer_steps_is_that_of_the_server():
 
 def test_the_gap_of_scaffold_changes_only_when_a_round_ends():
     config = corrections.Config(alphas=(0.1,), exponents=(3,), num_steps=10, every=1, num_splits=1, num_tuning_splits=0)
-    problem, splits = corrections._build_problem_and_splits(config, 32)
-    traced = corrections.trace(config, corrections.tracer(config, problem, "SCAFFOLD"), splits[0.1], np.zeros(1))
+    problem, shards = splits.regression(config, config.alphas, 32)
+    traced = corrections.trace(config, corrections.tracer(config, problem, "SCAFFOLD"), shards[0.1], np.zeros(1))
     assert np.flatnonzero(np.diff(traced["gaps"][0, 0])).tolist() == [6]  # from 7 steps to 8
