@@ -132,7 +132,7 @@ class TestHowBScales:
         config = how_b_scales.Config(num_workers=4, dim=3, num_seeds=2, num_steps=4)
         sweep = next(one for one in scaling_laws.sweeps() if one.name == "messages")
         built = {"equal gradients": how_b_scales.build_problem(config, "equal gradients", 4)}
-        found = how_b_scales.distances(config, sweep, built, 1.0, 0.5, 4)
+        found = how_b_scales.distances(config, sweep, built, 1, 0.5, 4)
         np.testing.assert_allclose(found["equal gradients"], (0.5 * 3 / 4) ** 2, rtol=1e-5)
         np.testing.assert_allclose(found["equal gradients declared"], (0.5 * 3 / 4) ** 2, rtol=1e-5)
 

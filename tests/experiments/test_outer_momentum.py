@@ -324,7 +324,11 @@ NUM_STEPS = 12
 def of_language_models():
     problem, adam = quadratic.build(num_workers=4), optax.adamw(0.01, weight_decay=0.1)
     own = language_training.Setting(language_training.DATA_PARALLEL, problem.num_workers, 20)
-    return problem, adam, language_training.WAYS[own.way].build(problem.oracle, own, None, {"optimizer": adam}, None)
+    return (
+        problem,
+        adam,
+        language_training.WAYS[own.way].build(own, None, None, oracle=problem.oracle, num_workers=4, optimizer=adam),
+    )
 
 
 def of_outer_momentum():
