@@ -64,10 +64,11 @@ def follow(
 
     x is measured after the last step that has ended by each of `times` [m]; they ascend from 0.
     """
+    start = _start(keys.unrolled(seed_keys), params, algorithm=algorithm)
     intervals = jnp.asarray(np.diff(times), jnp.float32)
-    measurements = _run(
+    _, measurements = _run(
         keys.unrolled(seed_keys),
-        params,
+        start,
         data,
         intervals,
         algorithm=algorithm,
@@ -140,16 +141,25 @@ def _as_course(measurements: Any) -> Course:
     return Course(losses, accuracies, grads, np.diff(grads, prepend=0) / np.maximum(np.diff(updates, prepend=0), 1))
 
 
-@partial(jax.jit, static_argnames=("algorithm", "objective", "evaluate"))
-def _run(
-    keys: Array, params: Params, data: PyTree, intervals: Array, *, algorithm: Algorithm, objective: Any, evaluate: Any
-) -> Any:
-    def run_seed(key: Array) -> Any:
+@partial(jax.jit, static_argnames="algorithm")
+def _start(keys: Array, params: Params, *, algorithm: Algorithm) -> _Carried:
+    def init_seed(key: Array) -> _Carried:
         state = algorithm.init(base.step_key(key, INIT), params)
         counts = jnp.zeros(2, jnp.int32)
-        start = _Carried(state, jnp.int32(0), jnp.float32(0), counts, (algorithm.global_params(state), counts))
-        _, others = lax.scan(partial(advance, key), start, intervals)
-        return jax.tree.map(jnp.append, measure(start), others)
+        return _Carried(state, jnp.int32(0), jnp.float32(0), counts, (algorithm.global_params(state), counts))
+
+    return lax.map(init_seed, keys)
+
+
+@partial(jax.jit, static_argnames=("algorithm", "objective", "evaluate"))
+def _run(
+    keys: Array, start: _Carried, data: PyTree, intervals: Array, *, algorithm: Algorithm, objective: Any, evaluate: Any
+) -> Any:
+    def run_seed(key_and_start: tuple[Array, _Carried]) -> Any:
+        key, carried = key_and_start
+        first = measure(carried)
+        carried, others = lax.scan(partial(advance, key), carried, intervals)
+        return carried.step, jax.tree.map(lambda a, b: jnp.concatenate([a[None], b]), first, others)
 
     def advance(key: Array, carried: _Carried, interval: Array) -> tuple[_Carried, Any]:
         done = lax.while_loop(lambda current: current.seconds <= interval, partial(update, key), carried)
@@ -165,4 +175,4 @@ def _run(
         params, counts = carried.before
         return objective(params, data), evaluate(params)["test_accuracy"], *counts
 
-    return lax.map(run_seed, keys)
+    return lax.map(run_seed, (keys, start))
