@@ -120,23 +120,21 @@ def metric(measure: Measure | Total | Running, every: int) -> Metric:
         measure = type(checked)(*map(with_new_identity, checked))
     else:
         measure = with_new_identity(checked)
-    return Metric(measure, arguments.integer("every", every, low=1, high=2**31 - 1))
+    return Metric(measure, arguments.integer("every", every, low=1, high=limits.LARGEST))
 
 
 def check_measure(name: str, measure: Any) -> Measure | Total | Running:
     """Return `measure`, a function of a `Moment`, a `Total` or a `Running`; raise a `TypeError` for anything else."""
     if isinstance(measure, Running):
-        arguments.function(f"{name}.start", measure.start, "of nothing, or of the algorithm")
-        arguments.function(f"{name}.update", measure.update, "of what is carried and a metrics.Moment")
-        if measure.read is not None:
-            arguments.function(f"{name}.read", measure.read, "of what is carried")
-        return measure
-    if isinstance(measure, Total):
-        arguments.function(f"{name}.per_step", measure.per_step, "of a metrics.Moment")
-        if measure.start is not None:
-            arguments.function(f"{name}.start", measure.start, "of the algorithm")
-        return measure
-    return arguments.function(name, measure, "of a metrics.Moment")
+        hints = ["of nothing, or of the algorithm", "of what is carried and a metrics.Moment", "of what is carried"]
+    elif isinstance(measure, Total):
+        hints = ["of a metrics.Moment", "of the algorithm"]
+    else:
+        return arguments.function(name, measure, "of a metrics.Moment")
+    for field, function, hint in zip(measure._fields, measure, hints, strict=True):
+        if function is not None or field not in measure._field_defaults:
+            arguments.function(f"{name}.{field}", function, hint)
+    return measure
 
 
 @descriptions.part(name="metrics.loss")
@@ -259,7 +257,7 @@ def critical_batch_size(every: int, *, batch_size: int) -> Metric:
     Source: McCandlish et al., An Empirical Model of Large-Batch Training, 2018, arXiv 1812.06162 (recalled), where it
     is B_simple.
     """
-    size = arguments.integer("batch_size", batch_size, low=1, high=2**31 - 1)
+    size = arguments.integer("batch_size", batch_size, low=1, high=limits.LARGEST)
     return metric(Running(partial(noise.start, has_means=True), _add_pair, partial(_critical_size, size=size)), every)
 
 

@@ -188,7 +188,7 @@ def _common_exponent(column: Column) -> int:
     return math.floor(math.log10(min(sizes)))
 
 
-def _latex_heading(column: Column, exponent: int = 0) -> str:
+def _latex_heading(column: Column, exponent: int) -> str:
     """Return a heading for LaTeX; a long one has several lines, so that the table fits on a page."""
     width = max(8, 2 + max(map(len, column.heading.split()), default=0))
     lines = [latex.escape(line) for line in textwrap.wrap(column.heading, width)] or [""]

@@ -247,7 +247,7 @@ def positive(name: str, value: Any) -> tuple[float, ...]:
     if not isinstance(value, (list, tuple)):
         raise wrong_type(name, value, valid)
     try:
-        checked = tuple(real(name, item, above=0.0) for item in value)
+        checked = tuple(positive_real(name, item) for item in value)
     except (TypeError, ValueError):
         checked = ()
     if not checked:
@@ -262,7 +262,7 @@ def weights(name: str, value: Any, *, number: int) -> tuple[float, ...]:
     items = _as_python(value, 1)
     if not isinstance(items, Sequence) or isinstance(items, str) or len(items) != number:
         raise ValueError(f"{name} = {value!r} is not {number} numbers; it must be one number > 0 for each worker")
-    checked = [real(f"{name}[{index}]", item, above=0.0) for index, item in enumerate(items)]
+    checked = [positive_real(f"{name}[{index}]", item) for index, item in enumerate(items)]
     total = math.fsum(checked)
     return tuple(item / total for item in checked)
 

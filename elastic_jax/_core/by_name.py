@@ -108,7 +108,7 @@ def assignments(texts: Iterable[str], *, flag: str, of: Sequence[Callable[..., A
         if value is None or not name.isidentifier():
             raise ValueError(f"{flag} {text!r} cannot be read; it must be NAME=VALUE, e.g. period=8")
         if name in bound:
-            warnings.warn(f"{flag} has {name} twice, and only the last value counts", UserWarning, stacklevel=1)
+            warnings.warn(f"{flag} has {name} twice, and only the last value counts", stacklevel=1)
         bound[name] = _parse_typed_value(
             name, value, [kind for function in of for kind in typed.argument_types(function, name)]
         )

@@ -40,11 +40,7 @@ def _describe_transforms(value: Any) -> Iterator[dict[str, Any]]:
         if settings and inspect.isfunction(constructor):
             defaults = {name: argument.default for name, argument in inspect.signature(constructor).parameters.items()}
             default_settings = _scalar_settings(defaults)
-            non_default = {
-                name: item
-                for name, item in settings.items()
-                if name not in default_settings or default_settings[name] != item
-            }
+            non_default = {name: item for name, item in settings.items() if default_settings.get(name) != item}
             yield {"part": constructor.__name__, **non_default}
 
 

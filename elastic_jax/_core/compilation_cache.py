@@ -56,7 +56,6 @@ def keep_by_default() -> None:
         warnings.warn(
             f"compiled programs are not cached: {error}. Or set XDG_CACHE_HOME to a folder of your own, or "
             "JAX_ENABLE_COMPILATION_CACHE=false",
-            UserWarning,
             stacklevel=2,
         )
         return

@@ -50,7 +50,7 @@ def part(constructor: Any = None, *, name: str | None = None) -> Any:
         made_by = getattr(instance, "made_by", None)
         if is_argument or (made_by and made_by[0] == recorded):  # a recursive call is recorded already
             return instance
-        return remember(instance, recorded, _bind_arguments(signature, args, keywords))
+        return remember(instance, recorded, bind_arguments(signature, args, keywords))
 
     return call
 
@@ -63,7 +63,7 @@ def problem(build: Callable[Given, Made]) -> Callable[Given, Made]:
     @functools.wraps(build)
     def call(*args: Any, **keywords: Any) -> Any:
         instance: Any = build(*args, **keywords)
-        arguments = _bind_arguments(signature, args, keywords)
+        arguments = bind_arguments(signature, args, keywords)
         recorded = {argument: value for argument, value in arguments.items() if argument not in _DATA}
         return instance._replace(oracle=remember(instance.oracle, name, recorded))
 
@@ -74,7 +74,7 @@ _DATA = ("dataset", "examples", "test_examples", "labels", "calibration", "const
 """Arguments of problems that hold data or are computed from them. A run has a fingerprint of its data."""
 
 
-def _bind_arguments(signature: inspect.Signature, args: tuple[Any, ...], keywords: Mapping[str, Any]) -> dict[str, Any]:
+def bind_arguments(signature: inspect.Signature, args: tuple[Any, ...], keywords: Mapping[str, Any]) -> dict[str, Any]:
     bound = signature.bind(*args, **keywords)
     bound.apply_defaults()
     return dict(bound.arguments)
@@ -199,11 +199,7 @@ def _reduce(instance: Any) -> tuple[Any, ...]:
     plain = type(instance).__mro__[1]
     if instance.made_by is None:
         return plain, tuple(instance)
-    return _remember_anew, (plain, tuple(instance), *instance.made_by)
-
-
-def _remember_anew(kind: type, fields: tuple[Any, ...], name: str, arguments: dict[str, Any]) -> Any:
-    return remember(kind(*fields), name, arguments)
+    return remember, (plain(*instance), *instance.made_by)
 
 
 def as_data(part: Any) -> Any:

@@ -121,7 +121,7 @@ def _leaf_spec(
     shape = np.shape(leaf)[len(leading) :]
     axes = [axis for axis, length in enumerate(shape) if size > 1 and length and length % size == 0]
     if names is not None and len(names) <= len(shape):  # a factored moment has fewer axes than its box names
-        named = dict(zip(range(len(shape) - len(names), len(shape)), names, strict=True))  # after slots of a ring
+        named = dict(enumerate(names, len(shape) - len(names)))  # after slots of a ring
         declared = [axis for axis in axes if named.get(axis)]
         if declared or not any(names):
             axes = [axis for axis in declared if MODEL_AXIS in jax.tree.leaves(named[axis])] or declared

@@ -204,7 +204,7 @@ def _type_names(state: PyTree) -> Iterator[str]:
 
 
 def _shapes(tree: PyTree) -> tuple[Any, list[tuple[int, ...]]]:
-    return jax.tree.structure(tree), [tuple(jnp.shape(leaf)) for leaf in jax.tree.leaves(tree)]
+    return jax.tree.structure(tree), list(map(jnp.shape, jax.tree.leaves(tree)))
 
 
 def reseed_states(states: PyTree, key: Array) -> PyTree:
@@ -281,15 +281,12 @@ def num_accumulated(optimizer: optax.GradientTransformation, params: PyTree) -> 
     """Return how many gradients `MultiSteps` in `optimizer` accumulates for its first update; 1 without it."""
     if not optax.tree_utils.tree_get_all_with_path(jax.eval_shape(optimizer.init, params), "gradient_step"):
         return 1
-    leaves, treedef = jax.tree.flatten(params)
-    return _count_until_first_update(
-        optimizer, treedef, tuple((jnp.ndim(leaf), jnp.result_type(leaf)) for leaf in leaves)
-    )
+    return _count_until_first_update(optimizer, *pytrees.as_hashable(params))
 
 
 @lru_cache(maxsize=64)
 def _count_until_first_update(
-    optimizer: optax.GradientTransformation, treedef: Any, leaf_types: tuple[tuple[int, Any], ...]
+    optimizer: optax.GradientTransformation, treedef: Any, leaf_types: tuple[jax.ShapeDtypeStruct, ...]
 ) -> int:
     def is_waiting(carry: tuple[PyTree, Array]) -> Array:
         state, number = carry
@@ -301,5 +298,5 @@ def _count_until_first_update(
         return update_optimizer(optimizer, params, state, params, jnp.zeros(()))[1], number + 1
 
     with jax.ensure_compile_time_eval():
-        params = jax.tree.unflatten(treedef, [jnp.zeros((1,) * ndim, dtype) for ndim, dtype in leaf_types])
+        params = jax.tree.unflatten(treedef, [jnp.zeros((1,) * leaf.ndim, leaf.dtype) for leaf in leaf_types])
         return int(lax.while_loop(is_waiting, accumulate, (optimizer.init(params), jnp.int32(0)))[1])

@@ -7,6 +7,7 @@ receives less than its own rows in each direction, whatever n.
 """
 
 import math
+import operator
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -16,7 +17,7 @@ import jax.numpy as jnp
 from jax import Array, lax
 from jax.sharding import AbstractMesh, Mesh, PartitionSpec
 
-from elastic_jax._core import arrays, layouts
+from elastic_jax._core import arrays, layouts, pytrees
 from elastic_jax._core.layouts import AXIS
 
 PyTree = Any
@@ -117,8 +118,7 @@ def one_of_equal(rows: PyTree) -> PyTree:
     """Return one of the rows [n, ...], which must all be equal; each device takes its own, and receives nothing."""
     mesh = layouts.mesh_of(rows)
 
-    def first(leaf: Array) -> Array:
-        return leaf[0]
+    first = operator.itemgetter(0)
 
     def first_local_row(leaf: Array, spec: PartitionSpec) -> Array:
         return layouts.map_over_devices(first, mesh, spec, PartitionSpec(*spec[1:]))(leaf)
@@ -130,7 +130,7 @@ def one_of_equal(rows: PyTree) -> PyTree:
 
 def common_row(rows: PyTree) -> PyTree:
     """Return the first of rows that are all equal: [n, ...] -> [...]. On a mesh, each device reads its own."""
-    first = partial(jax.tree.map, lambda leaf: leaf[0])
+    first = partial(pytrees.take, index=0)
     mesh = layouts.mesh_of(rows)
     if mesh is None or len(jax.tree.leaves(rows)[0]) % layouts.num_groups(mesh):
         return first(rows)

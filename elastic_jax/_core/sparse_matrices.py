@@ -166,14 +166,12 @@ def laplacian_extremes(adjacency: np.ndarray) -> tuple[float, float]:
         eigenvalues = np.linalg.eigvalsh(np.diag(degrees) - adjacency.astype(float))
         return float(eigenvalues[1]), float(eigenvalues[-1])
 
-    edges = entries(adjacency)
-    diagonal = np.arange(len(adjacency))
+    from scipy import sparse
+
     scale = 2.0 * degrees.max()
-    rows = np.concatenate([edges.rows, diagonal])
-    columns = np.concatenate([edges.columns, diagonal])
-    values = np.concatenate([np.full(len(edges.rows), -1 / scale), degrees / scale])
-    scaled = _to_csr(Entries(rows, columns, values), len(diagonal))  # L / (2 max d), with eigenvalues in [0, 1]
-    complement = _to_csr(Entries(rows, columns, np.where(rows == columns, 1.0, 0.0) - values), len(diagonal))
+    edges = sparse.csr_array(adjacency, dtype=float)
+    scaled = sparse.diags_array(degrees / scale) - edges / scale  # L / (2 max d), with eigenvalues in [0, 1]
+    complement = sparse.eye_array(len(adjacency)) - scaled
     return scale * (1 - _spectral_radius(complement, _RESTARTS)), scale * _spectral_radius(scaled, _RESTARTS)
 
 

@@ -33,7 +33,8 @@ class Preset(NamedTuple):
 def presets() -> dict[str, Preset]:
     """Return {name: preset}, file by file."""
     by_name = {}
-    for node in (node for file in FILES for node in _parse_preset_file(file)):
+    modules = [ast.parse(pkgutil.get_data("elastic_jax", f"presets/{file}.py") or b"") for file in FILES]
+    for node in (node for module in modules for node in module.body):
         if isinstance(node, ast.FunctionDef) and node.decorator_list and isinstance(node.decorator_list[0], ast.Call):
             text = ast.get_docstring(node) or ""
             variant = ast.unparse(node.decorator_list[0].args[0])
@@ -41,10 +42,6 @@ def presets() -> dict[str, Preset]:
             equals = _section(text, "Equals")
             by_name[node.name] = Preset(node.name, name, variant, paper(text), equals, mark(text))
     return by_name
-
-
-def _parse_preset_file(file: str) -> list[ast.stmt]:
-    return ast.parse(pkgutil.get_data("elastic_jax", f"presets/{file}.py") or b"").body
 
 
 def _section(docstring: str, heading: str) -> str:

@@ -150,9 +150,7 @@ class Table:
             if len(names) > 1 and name not in column.names:
                 raise ValueError(f"{ambiguity}; rename the one to read to {' or '.join(map(repr, column.names))}")
             if len(names) > 1 and warn:
-                warnings.warn(
-                    f"{ambiguity}; {name!r} is read. Rename those that are not meant", UserWarning, stacklevel=3
-                )
+                warnings.warn(f"{ambiguity}; {name!r} is read. Rename those that are not meant", stacklevel=3)
             if column.units and re.fullmatch(f"({column.aliases})s?", name):
                 suffixes = ", ".join(f"_{unit}" for unit in column.units)
                 raise ValueError(

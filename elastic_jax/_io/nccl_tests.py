@@ -140,7 +140,6 @@ def _num_ranks(path: Path, table: _Table, num_workers: int | None) -> int:
             warnings.warn(
                 f"{path} lists {listed} ranks, but its busbw is {(low + high) / 2:.3g} times its algbw, not "
                 f"{2 - 2 / listed:.3g}; if the list is incomplete, delete it",
-                UserWarning,
                 stacklevel=2,
             )
         return listed

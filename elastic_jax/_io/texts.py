@@ -48,7 +48,6 @@ def read(path: Path) -> str:
         warnings.warn(
             f"{path}, line {damage.count(chr(10)) + 1}: a character is damaged, as the text is {encoding.upper()} "
             "otherwise; it is read as \ufffd, and so is every other one like it",
-            UserWarning,
             stacklevel=3,
         )
     # files that were joined keep their byte-order marks, and `copy` of Windows ends them with Ctrl-Z

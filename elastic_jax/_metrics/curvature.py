@@ -42,9 +42,7 @@ def largest(
     objective: Callable[[Params, PyTree], Array], params: Params, data: PyTree, *, num_iterations: int
 ) -> Array:
     """Return ‖H v‖ after `num_iterations` from a fixed random v: float[], gradient / parameter units."""
-
-    def gradient(x: Params) -> Params:
-        return jax.grad(objective)(x, data)
+    gradient = jax.grad(lambda x: objective(x, data))
 
     def iterate(_: int, carry: tuple[Params, Array]) -> tuple[Params, Array]:
         hessian_product = jax.jvp(gradient, (params,), (_normalize(carry[0]),))[1]

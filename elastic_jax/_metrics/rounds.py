@@ -12,6 +12,7 @@ import jax.numpy as jnp
 from jax import Array, lax
 
 from elastic_jax import stacked
+from elastic_jax._core import pytrees
 from elastic_jax._metrics import noise
 from elastic_jax.base import Algorithm, Info, Params, PyTree, Stacked
 
@@ -58,17 +59,10 @@ def start_ratio(algorithm: Algorithm, params: Params) -> Ratio:
 def add_to_ratio(ratio: Ratio, info: Info, terms: Callable[[PyTree], tuple[Array, Array]]) -> Ratio:
     """Add a step; if it begins a new round, add terms(Δ [n, ...]) of the last one to the two sums."""
     current, is_finished = add(ratio.round, info)
-    dtype = ratio.numerator.dtype
-
-    def compute(moves: PyTree) -> tuple[Array, Array]:
-        numerator, denominator = terms(moves)
-        return numerator.astype(dtype), denominator.astype(dtype)
-
-    def skip(moves: PyTree) -> tuple[Array, Array]:
-        del moves
-        return jnp.zeros((), dtype), jnp.zeros((), dtype)
-
-    numerator, denominator = lax.cond(is_finished, compute, skip, ratio.round.moves)
+    sums = ratio.numerator, ratio.denominator
+    numerator, denominator = lax.cond(
+        is_finished, lambda moves: stacked.like(terms(moves), sums), lambda _: pytrees.zeros(sums), ratio.round.moves
+    )
     return Ratio(current, ratio.numerator + numerator, ratio.denominator + denominator)
 
 

@@ -67,11 +67,6 @@ def find_clock_argument(algorithm: Algorithm) -> str | None:
     return next((name for name, is_timed in has_clock.items() if is_timed), None)
 
 
-def _has_changing_members(algorithm: Algorithm) -> bool:
-    """Return whether workers leave and return, so that those without a gradient in a step are absent."""
-    return getattr(base.hyper_parameters(algorithm).get("members"), "is_changing", False)
-
-
 def start(algorithm: Algorithm, dtype: Any = jnp.float32) -> Times:
     """Return the times before step 0."""
     arguments.one_of("collective", algorithm.communication.collective, COLLECTIVES)
@@ -133,11 +128,9 @@ def step(times: Times, now: Array | float, moment: Any, seconds: Array, link: Li
 
     # communicate: when everything has arrived
     bits = _scatter_to_workers(info.bits_sent.astype(dtype), active, begun)
-    is_present = (
-        _scatter_to_workers(jnp.ones_like(active), active, begun) > 0
-        if _has_changing_members(moment.algorithm)
-        else None
-    )
+    # If workers leave and return, those without a gradient in a step are absent.
+    has_changing_members = getattr(base.hyper_parameters(moment.algorithm).get("members"), "is_changing", False)
+    is_present = _scatter_to_workers(jnp.ones_like(active), active, begun) > 0 if has_changing_members else None
     sent = begun if communication.is_sent_first else ended
     arrivals = times.arrivals
     free = times.free
@@ -152,7 +145,10 @@ def step(times: Times, now: Array | float, moment: Any, seconds: Array, link: Li
             is_reached |= gets_result
         # workers that read old parameters wait for them at the beginning of a step instead
         if not communication.reads_old:
-            arrivals = _add_arrivals(arrivals, t + 1 + communication.max_wait, jnp.where(is_reached, free, -jnp.inf))
+            due = t + 1 + communication.max_wait
+            arrived = jnp.where(is_reached, free, -jnp.inf)
+            row = due % num_rows
+            arrivals = arrivals.at[row].set(jnp.maximum(arrivals[row], arrived))
 
     # wait: b^i = max(a^i, arrivals), T = max_i b^i
     row = (t + 1) % num_rows
@@ -169,12 +165,6 @@ def _scatter_to_workers(values: Array, active: Array, like: Array) -> Array:
     """Return the values [k] of the active workers, and 0 for the others: [n]."""
     active, values = layouts.replicate_for_scatter(active, values)
     return jnp.zeros(like.shape, values.dtype).at[active].add(values, mode="drop")
-
-
-def _add_arrivals(arrivals: Array, step: Array, times: Array) -> Array:
-    """Return `arrivals` in which the workers also wait for `times` float[n] before this step."""
-    row = step % len(arrivals)
-    return arrivals.at[row].set(jnp.maximum(arrivals[row], times))
 
 
 def _list_collectives(

@@ -8,7 +8,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from datetime import timedelta
 from types import FrameType
 from typing import Any
@@ -104,7 +104,6 @@ class Bar:
             BarColumn(),
             TextColumn("{task.fields[pace]}"),
             console=console,
-            transient=False,
             redirect_stdout=sys.stdout.isatty(),
         )
         self._is_shown = is_shown and console.is_terminal and sys.stderr.isatty()
@@ -168,20 +167,18 @@ def interrupts() -> Iterator[Interrupts]:
         yield _main_thread_requests[-1]
         return
     request = Interrupts()
-    old_handlers: dict[signal.Signals, Any] = {}
+    old_handlers = ExitStack()  # closing it restores them
 
     def record_signal(number: int, frame: FrameType | None) -> None:
         del frame
         request.name = signal.Signals(number).name
-        for signum, handler in old_handlers.items():
-            signal.signal(signum, handler)
+        old_handlers.close()
 
     for signum in (signal.SIGINT, signal.SIGTERM):
-        old_handlers[signum] = signal.signal(signum, record_signal)
+        old_handlers.callback(signal.signal, signum, signal.signal(signum, record_signal))
     _main_thread_requests.append(request)
     try:
         yield request
     finally:
         _main_thread_requests.pop()
-        for signum, handler in old_handlers.items():
-            signal.signal(signum, handler)
+        old_handlers.close()

@@ -39,7 +39,6 @@ def add_fallback_fonts(figure: Figure) -> None:
         warnings.warn(
             f"no installed font has the characters {''.join(missing)}, so the figure shows their numbers; install one, "
             "such as Noto Sans CJK, and delete fontlist-*.json in Matplotlib's cache folder",
-            UserWarning,
             stacklevel=3,
         )
 

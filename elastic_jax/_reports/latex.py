@@ -85,7 +85,6 @@ def with_definitions(code: str) -> str:
         f"the table has the characters {''.join(chr(int(number, 16)) for number in numbers)}; LaTeX shows those that "
         f"are not in its fonts by their numbers, such as [U+{next(iter(numbers))}]. Use other labels, or a font "
         "that has them",
-        UserWarning,
         stacklevel=3,
     )
     return _FALLBACK_MACRO + code

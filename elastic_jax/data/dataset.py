@@ -298,7 +298,6 @@ def tell_classes(path: Path, dataset: Dataset, *, is_integer: bool = False) -> N
         warnings.warn(
             f"{path}: its integer targets are used as {f'{num_classes} classes' if num_classes else 'quantities'}; "
             "if they are quantities, pass regression=True (--regression), and if they are classes, regression=False",
-            UserWarning,
             stacklevel=3,
         )
 

@@ -8,6 +8,7 @@ learn these first.
 from __future__ import annotations
 
 import gzip
+import itertools
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -39,10 +40,7 @@ def write(content: Path, folder: Path) -> None:
 
 def paragraphs(text: str) -> Iterator[str]:
     """Yield the paragraphs of all entries as single lines, starting with the first entry."""
-    has_begun = False
-    for block in re.split(r"\n\s*\n", text):
-        has_begun = has_begun or bool(_HEADING.match(block))
-        if has_begun and not _FRAME.search(block):
-            line = " ".join(_SOURCE.sub("", block).split())
-            if line:
-                yield line
+    for block in itertools.dropwhile(lambda block: not _HEADING.match(block), re.split(r"\n\s*\n", text)):
+        line = " ".join(_SOURCE.sub("", block).split())
+        if line and not _FRAME.search(block):
+            yield line

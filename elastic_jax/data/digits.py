@@ -5,22 +5,19 @@ Source: E. Alpaydin, C. Kaynak, "Optical recognition of handwritten digits", UCI
 
 from __future__ import annotations
 
-import gzip
 import importlib.util
 from pathlib import Path
 
 import numpy as np
 
-from elastic_jax.data.dataset import Dataset, stratified_test
+from elastic_jax.data.dataset import Dataset, from_parts
 
 
 def load() -> Dataset:
     """Return float32[8, 8, 1] in [0, 1] (17 grey levels), 10 labels; every fifth image of a label is for testing."""
     pixels, targets = _read_pixels_and_labels()
     inputs = (pixels / 16).astype(np.float32).reshape(-1, 8, 8, 1)
-    targets = targets.astype(np.int32)
-    is_test = stratified_test(targets)
-    return Dataset("digits", inputs[~is_test], targets[~is_test], inputs[is_test], targets[is_test], 10)
+    return from_parts("digits", [inputs], [targets])._replace(classes=None)
 
 
 def _read_pixels_and_labels() -> tuple[np.ndarray, np.ndarray]:
@@ -29,8 +26,7 @@ def _read_pixels_and_labels() -> tuple[np.ndarray, np.ndarray]:
     folders = spec.submodule_search_locations if spec else None
     file = Path(next(iter(folders or ()), "")) / "datasets" / "data" / "digits.csv.gz"
     if file.is_file():
-        with gzip.open(file, "rt", encoding="utf-8") as lines:
-            rows = np.loadtxt(lines, delimiter=",")
+        rows = np.loadtxt(file, delimiter=",", encoding="utf-8")
         return rows[:, :-1], rows[:, -1]
     from sklearn.datasets import load_digits  # a version that keeps its file elsewhere
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import itertools
 import math
-import operator
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import cached_property, partial
@@ -258,7 +257,7 @@ class Batches(Iterator[PyTree]):
     def __next__(self) -> PyTree:
         drawn = self._draw_all(self._next)
         self._next += 1
-        return jax.tree.map(operator.itemgetter(self._order[self._firsts + drawn]), self._examples)
+        return pytrees.take(self._examples, self._order[self._firsts + drawn])
 
     def source(self) -> tuple[Any, ...]:
         """Return all that decides the batches: the examples, their split, the batch size and the seed."""

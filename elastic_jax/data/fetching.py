@@ -129,11 +129,10 @@ def known() -> tuple[str, ...]:
 
 
 def _folder_name(name: str) -> str:
+
     if name in checksums.ARCHIVES:
         return checksums.ARCHIVES[name].folder
-    if name in ONLY_PACKAGES:
-        return name
-    return "libsvm" if name in checksums.LIBSVM else idx.FOLDERS[name][0]
+    return "libsvm" if name in checksums.LIBSVM else name
 
 
 def _file_names(name: str) -> tuple[str, ...]:
@@ -180,7 +179,7 @@ def _fetch_official(name: str, folder: Path, bar: Progress) -> None:
             except (ConnectionError, ValueError):
                 if mirror == mirrors[-1]:
                     raise
-    _write_record(folder, _file_names(name))
+    _write_record(folder, name)
 
 
 def _fetch_from_package(name: str, folder: Path, bar: Progress) -> None:
@@ -204,12 +203,11 @@ def _verify_and_move(name: str, staging: Path, folder: Path) -> None:
     folder.mkdir(exist_ok=True)
     for file in _file_names(name):
         path = _plain_or_gzipped_path(staging, file)
-        for old in (file, f"{file}.gz"):
-            if old != path.name:
-                (folder / old).unlink(missing_ok=True)
+        for old in {file, f"{file}.gz"} - {path.name}:
+            (folder / old).unlink(missing_ok=True)
         path.chmod(0o644)
         os.replace(path, folder / path.name)
-    _write_record(folder, _file_names(name))
+    _write_record(folder, name)
 
 
 def _extract(archive: Path, published: checksums.Archive, folder: Path) -> None:
@@ -248,9 +246,9 @@ def _read_record(folder: Path) -> dict[str, str]:
     return {file: sha256 for sha256, _, file in lines}
 
 
-def _write_record(folder: Path, files: tuple[str, ...]) -> None:
+def _write_record(folder: Path, name: str) -> None:
     recorded = {file: sha256 for file, sha256 in _read_record(folder).items() if (folder / file).is_file()}
-    for file in files:
+    for file in _file_names(name):
         path = _plain_or_gzipped_path(folder, file)
         recorded[path.name] = digest(path, "sha256")
     draft = folder / f"{RECORD}.part"

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import gzip
 import hashlib
+import io
 import math
 import struct
 import zlib
@@ -63,7 +64,7 @@ def load(name: str, root: Path) -> Dataset:
                 f"{path}: {len(images)} images and {len(labels)} labels, must be {expected} of each; {hint}"
             )
         check_labels(labels, 10, path, hint)
-    _check_dataset_identity(name, _find_file(folder, FILES[1]), train_labels, hint)
+    _check_dataset_identity(name, folder, hint)
 
     return Dataset(
         name=name,
@@ -118,11 +119,10 @@ def _parse_idx(file: BinaryIO, path: Path, hint: str) -> np.ndarray:
     # Read in pieces and never beyond the declared end, because a damaged header can declare exabytes, and a compressed
     # file can contain them.
     remaining = math.prod(shape) + 1  # the extra byte detects a file that is too long
-    pieces = []
-    while remaining and (piece := file.read(min(remaining, _CHUNK))):
-        pieces.append(piece)
-        remaining -= len(piece)
-    content = b"".join(pieces)
+    buffer = io.BytesIO()
+    while piece := file.read(min(remaining, _CHUNK)):
+        remaining -= buffer.write(piece)
+    content = buffer.getvalue()
     if remaining != 1:
         state = "truncated" if remaining else "corrupt"
         actual_size = len(content) if remaining else f"more than {len(content) - 1}"
@@ -155,14 +155,16 @@ def _contains_idx_files(folder: Path, name: str | None) -> bool:
         return False
     try:
         if name is not None:
-            _check_dataset_identity(name, _find_file(folder, FILES[1]), read(_find_file(folder, FILES[1]), ""), "")
+            _check_dataset_identity(name, folder, "")
     except (OSError, ValueError):
         return False
     return True
 
 
-def _check_dataset_identity(name: str, path: Path, labels: np.ndarray, hint: str) -> None:
+def _check_dataset_identity(name: str, folder: Path, hint: str) -> None:
     """Distinguish MNIST from Fashion-MNIST, which share names and shapes, by the hash of the 60 kB of labels."""
+    path = _find_file(folder, FILES[1])
+    labels = read(path, hint)
     header = struct.pack(">HBBI", 0, 8, 1, len(labels))
     labels_hash = hashlib.sha256(header + labels.tobytes()).hexdigest()
     for other, hashes in checksums.CONTENT_SHA256.items():

@@ -34,7 +34,7 @@ def load(name: str, root: Path, how: str | None = None, *, with_test: bool = Tru
     folder = next((f for f in (root / "libsvm", root) if (f / published.files[0]).is_file()), root / "libsvm")
     paths = [folder / file for file in published.files[: 2 if with_test else 1]]
     if paths[0].is_file() and not paths[-1].is_file():
-        warnings.warn(f"{paths.pop()} does not exist, so the test part is empty; {how}", UserWarning, stacklevel=3)
+        warnings.warn(f"{paths.pop()} does not exist, so the test part is empty; {how}", stacklevel=3)
         with_test = False
 
     dataset = _build_dataset(paths, name, how, published.num_features, test_every=5 if with_test else None)
@@ -101,9 +101,7 @@ def _build_dataset(paths: list[Path], name: str, hint: str, num_features: int | 
     """
     inputs, targets = _read_files(paths, num_features, hint)
     if len(paths) == 2 and not targets[1].any() and 0 not in targets[0]:
-        warnings.warn(
-            f"{paths[1]} does not have targets (all are 0); its examples are ignored", UserWarning, stacklevel=3
-        )
+        warnings.warn(f"{paths[1]} does not have targets (all are 0); its examples are ignored", stacklevel=3)
         inputs[1] = inputs[1][:0]
         targets[1] = targets[1][:0]
     return from_parts(name, inputs, targets, **options)

@@ -184,13 +184,14 @@ def partition(
     if alpha is None:
         raise ValueError("alpha = None with split = 'dirichlet'; it must be a number in [1e-3, 1e6], e.g. 0.5")
     alpha = arguments.real("alpha", alpha, low=1e-3, high=1e6)
-    pieces: list[list[np.ndarray]] = [[] for _ in range(num_workers)]
+    pieces = []  # [label][worker]
     for group in groups:
         shares = rng.dirichlet(np.full(num_workers, alpha))
         cuts = np.round(np.cumsum(shares)[:-1] * len(group)).astype(np.int64)
-        for worker, piece in enumerate(np.split(group, cuts)):
-            pieces[worker].append(piece)
-    return _top_up_small_shards([rng.permutation(np.concatenate(piece)) for piece in pieces], min_size)
+        pieces.append(np.split(group, cuts))
+    return _top_up_small_shards(
+        [rng.permutation(np.concatenate(piece)) for piece in zip(*pieces, strict=True)], min_size
+    )
 
 
 def labels_of(dataset: Dataset, split: str) -> np.ndarray:

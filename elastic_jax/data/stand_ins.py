@@ -11,6 +11,7 @@ from typing import Any, TypeVar, cast
 
 import numpy as np
 
+from elastic_jax._core import descriptions
 from elastic_jax.data import checksums
 from elastic_jax.data.dataset import Dataset
 
@@ -47,12 +48,11 @@ def in_dry_runs(make: Callable[..., Any]) -> Callable[[Load], Load]:
             try:
                 return load(*args, **kwargs)
             except FileNotFoundError:
-                bound = inspect.signature(load).bind(*args, **kwargs)
-                bound.apply_defaults()
-                stand_in = make(**bound.arguments) if _allowed else None
+                given = descriptions.bind_arguments(inspect.signature(load), args, kwargs)
+                stand_in = make(**given) if _allowed else None
                 if stand_in is None:
                     raise
-                _allowed[-1].add(bound.arguments["name"])
+                _allowed[-1].add(given["name"])
                 return stand_in
 
         return cast(Load, load_or_substitute)

@@ -80,8 +80,7 @@ class Subwords:
 
     def decode(self, rows: np.ndarray) -> list[str]:
         """Return the texts of rows int[m, t], up to the first `END` or `PADDING`."""
-        stops = [np.flatnonzero((row == END) | (row == PADDING)) for row in rows]
-        words = [row[: stop[0] if len(stop) else None].tolist() for row, stop in zip(rows, stops, strict=True)]
+        words = [list(itertools.takewhile(lambda token: token not in (END, PADDING), row.tolist())) for row in rows]
         return self._processor.decode(words)
 
 

@@ -144,7 +144,7 @@ def _encode_short_pairs(side: Sequence[Pair], vocabulary: Subwords, max_length: 
         part = side[start : start + AT_ONCE]
         sources = vocabulary.encode([pair.source for pair in part], has_end=False)
         targets = vocabulary.encode([pair.target for pair in part], has_end=True)
-        longest = np.array([max(map(len, both)) for both in zip(sources, targets, strict=True)])
+        longest = np.maximum(list(map(len, sources)), list(map(len, targets)))
         num_needed = None if limit is None else limit - len(encoded.pairs)
         chosen = np.flatnonzero(longest <= max_length)[:num_needed]
         if len(chosen):

@@ -164,9 +164,8 @@ def _read_xml_pairs(path: Path) -> Iterator[tuple[str, str]]:
         for translation in translations:
             for segment in translation.iter("seg"):
                 references[segment.get("id")] = references.get(segment.get("id")) or _segment_text(segment)
-        for source in document.iter("src"):
-            for segment in source.iter("seg"):
-                yield _segment_text(segment), references.get(segment.get("id"), "")
+        for segment in document.iterfind(".//src//seg"):
+            yield _segment_text(segment), references.get(segment.get("id"), "")
 
 
 def _segment_text(segment: ElementTree.Element) -> str:

@@ -6,14 +6,14 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
-import jax
 import jax.numpy as jnp
 from jax import Array
 
 from elastic_jax import data, oracles, stacked
-from elastic_jax._core import arguments, pytrees
+from elastic_jax._core import arguments
 from elastic_jax.base import Oracle, Params, Shards
 from elastic_jax.data import splits
+from elastic_jax.problems import _means
 from elastic_jax.problems.finite_sum import Loss
 
 _SPLIT_ARGUMENTS = "num_workers", "split", "alpha", "seed"
@@ -81,7 +81,7 @@ def oracle(loss: Loss, *, batch_size: int | None, num_microbatches: int = 1, **o
 
 def _of_shard(params: Params, shard: Shards, *, loss: Loss) -> Array:
     """Return f_i(params) for one worker's row of the shards, without its padding."""
-    losses = jax.vmap(lambda example: loss(params, pytrees.batch_of_one(example)))(shard.examples)
+    losses = _means.example_losses(loss, params, shard.examples)
     is_real = jnp.arange(len(losses), dtype=jnp.int32) < shard.sizes
     total = jnp.sum(jnp.where(is_real, stacked.wide(losses), 0))
     return (total / shard.sizes.astype(total.dtype)).astype(losses.dtype)

@@ -46,6 +46,16 @@ def weighted_means(values: Array | Weighted, is_real: Array | bool = True) -> We
     return Weighted(jnp.sum(weighted, axis=-1) / jnp.where(total != 0, total, 1), total)
 
 
+def example_losses(loss: Callable[..., Any], params: Params, examples: PyTree) -> Any:
+    """Return the loss of each example, as a batch of one."""
+    return jax.vmap(lambda example: loss(params, pytrees.batch_of_one(example)))(examples)
+
+
+def real_examples(values: PyTree, shards: Shards) -> Array:
+    """Return bool[n, m]: which of the values [n, m, ...] belong to examples, and not to the padding of a shard."""
+    return jnp.arange(jax.tree.leaves(values)[0].shape[1], dtype=jnp.int32)[None] < shards.sizes[:, None]
+
+
 def mean_over_workers(values: Array | Weighted, shards: Packed) -> Array:
     """Return the mean over workers of the mean of their values, float[m]; workers of weight 0 are left out."""
     n = shards.shape[0]
@@ -70,8 +80,7 @@ def weighted_over_workers(values: Array | Weighted, shards: Shards, worker_weigh
         )
         means = sums / totals
     else:
-        columns = jnp.arange(jax.tree.leaves(values)[0].shape[1], dtype=jnp.int32)
-        means, totals = weighted_means(values, columns[None] < shards.sizes[:, None])
+        means, totals = weighted_means(values, real_examples(values, shards))
     return weighted_means(Weighted(means, worker_weights), totals != 0).value
 
 
@@ -134,7 +143,7 @@ def _probe_pair(loss: Callable[..., Any], measure: Any, params: Params, pair: Py
     """Return the loss of (a, b); of (a, a) and (b, b); the mean of these; the loss of a and of b; what is measured."""
 
     def batch_losses(*rows: list[int]) -> Any:
-        return lax.map(partial(loss, params), jax.tree.map(lambda leaf: leaf[np.array(rows)], pair))
+        return lax.map(partial(loss, params), pytrees.take(pair, np.array(rows)))
 
     def drop_weight(result: Any) -> Array:
         return result.value if isinstance(result, Weighted) else result

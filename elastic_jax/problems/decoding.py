@@ -144,7 +144,7 @@ def _attend(attention: Params, queries: Array, cache: tuple[Array, Array], mask:
     query = _project(attention["query"], queries)
     keys, values = cache
     scores = jnp.einsum("bhf,bshf->bhs", query, keys) / query.shape[-1] ** 0.5
-    weights = jax.nn.softmax(jnp.where(mask[:, None], scores, jnp.finfo(scores.dtype).min), axis=-1)
+    weights = jax.nn.softmax(jnp.where(mask[:, None], scores, jnp.finfo(scores.dtype).min))
     heads = jnp.einsum("bhs,bshf->bhf", weights, values)
     return jnp.einsum("bhf,hfw->bw", heads, attention["out"]["kernel"]) + attention["out"]["bias"][None]
 

@@ -82,7 +82,7 @@ def moments(problem: Problem, params: Params) -> Moments:
     sizes = problem.data.sizes
     n, longest = jax.tree.leaves(grads)[0].shape[:2]
     flat = jnp.concatenate([leaf.reshape(n, longest, -1) for leaf in jax.tree.leaves(grads)], axis=2)
-    is_real = jnp.arange(longest, dtype=jnp.int32)[None] < sizes[:, None]
+    is_real = _means.real_examples(grads, problem.data)
     weights = is_real.astype(flat.dtype) / sizes[:, None].astype(flat.dtype)
     mean = jax.tree.map(lambda leaf: products.einsum("nm,nm...->n...", weights, leaf), grads)
     flat_mean = products.einsum("nm,nmd->nd", weights, flat)
@@ -111,18 +111,14 @@ def objective(params: Params, shards: Shards, *, loss: Loss, worker_weights: Arr
 
     `worker_weights`, float[n], make the mean over workers a weighted one.
     """
-
-    def example_loss(example: PyTree) -> Array:
-        return loss(params, pytrees.batch_of_one(example))
-
-    shard_losses = jax.vmap(example_loss)
+    shard_losses = partial(_means.example_losses, loss, params)
     losses = shard_losses(shards.pool) if isinstance(shards, Packed) else jax.vmap(shard_losses)(shards.examples)
     if worker_weights is not None:
         return _means.weighted_over_workers(losses, shards, worker_weights)
     if isinstance(shards, Packed):
         return _means.mean_over_workers(losses, shards)
     losses = stacked.wide(losses)
-    is_real = jnp.arange(losses.shape[1], dtype=jnp.int32)[None] < shards.sizes[:, None]
+    is_real = _means.real_examples(losses, shards)
     return jnp.mean(jnp.sum(jnp.where(is_real, losses, 0), axis=1) / shards.sizes.astype(losses.dtype))
 
 
@@ -263,8 +259,7 @@ def with_ones(found: Examples) -> Examples:
     """Return the examples with an additional last feature of 1, for an intercept."""
 
     def append_ones(features: Any) -> np.ndarray:
-        rows = np.asarray(features)
-        return np.concatenate([rows, np.ones((len(rows), 1), rows.dtype)], axis=1)
+        return np.pad(features, ((0, 0), (0, 1)), constant_values=1)
 
     held_out = found.held_out and (jnp.asarray(append_ones(found.held_out[0])), found.held_out[1])
     return found._replace(features=append_ones(found.features), held_out=held_out)

@@ -14,7 +14,7 @@ from flax import linen as nn
 from jax import Array
 
 from elastic_jax import keys, stacked
-from elastic_jax._core import arrays, limits
+from elastic_jax._core import arrays, limits, pytrees
 from elastic_jax._core.tracing import or_usual_keys
 from elastic_jax._engine.jax_internals import Tracer
 from elastic_jax.base import Params, PyTree
@@ -34,7 +34,7 @@ def init(key: Array, *, module: nn.Module, inputs: tuple[jax.ShapeDtypeStruct, .
 @partial(jax.jit, static_argnames=("module", "inputs"))
 def _init(key: Array, *, module: nn.Module, inputs: tuple[jax.ShapeDtypeStruct, ...]) -> Params:
     with jax.numpy_dtype_promotion("standard"):  # as in `apply`
-        variables = module.init(key, *(jnp.zeros(spec.shape, spec.dtype) for spec in inputs))
+        variables = module.init(key, *pytrees.zeros(inputs))
     return variables["params"]
 
 

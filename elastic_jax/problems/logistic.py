@@ -105,7 +105,7 @@ def build(
         samples = finite_sum.with_ones(samples)
 
     is_binary = samples.num_classes == 2
-    shape = (samples.features.shape[1],) if is_binary else (samples.features.shape[1], samples.num_classes)
+    shape = samples.features.shape[1:] + (() if is_binary else (samples.num_classes,))
     loss_options: dict[str, Any] = {"reg": reg}
     if intercept:
         loss_options["intercept"] = True

@@ -27,6 +27,7 @@ from flax import errors, linen as nn, traverse_util
 from jax import Array, lax
 
 from elastic_jax import _engine, keys, stacked
+from elastic_jax._core import pytrees
 from elastic_jax._core.tracing import or_usual_keys
 from elastic_jax.base import Params, PyTree
 from elastic_jax.problems import flax_modules
@@ -144,9 +145,9 @@ def _trace(module: nn.Module, inputs: jax.ShapeDtypeStruct) -> tuple[bool, list[
         return function(*args, **keywords)
 
     def train(key: Array) -> Any:
-        variables = module.init(key, jnp.zeros(inputs.shape, inputs.dtype))
+        variables = module.init(key, pytrees.zeros(inputs))
         wrong_settings.clear()  # ignore calls during initialisation
-        flax_modules.apply(module, variables, jnp.zeros(inputs.shape, inputs.dtype), mutable=["batch_stats"])
+        flax_modules.apply(module, variables, pytrees.zeros(inputs), mutable=["batch_stats"])
         return variables
 
     with nn.intercept_methods(record_wrong_settings):

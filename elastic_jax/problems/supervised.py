@@ -86,10 +86,9 @@ def compile_evaluation(problem: base.Problem, params: Params) -> None:
         params: [...], of which only the shapes and dtypes matter.
     """
     if isinstance(problem.evaluate, partial) and problem.evaluate.func is evaluate:
-        call = inspect.signature(evaluate).bind(params, **problem.evaluate.keywords)
-        call.apply_defaults()
-        array_arguments = [call.arguments.pop(name) for name in ("params", "examples", "calibration")]
-        _evaluate.lower(*array_arguments, **call.arguments).compile()
+        given = descriptions.bind_arguments(inspect.signature(evaluate), (params,), problem.evaluate.keywords)
+        array_arguments = [given.pop(name) for name in ("params", "examples", "calibration")]
+        _evaluate.lower(*array_arguments, **given).compile()
 
 
 @descriptions.problem
@@ -263,7 +262,7 @@ def build(
         for fault in _faults.find(
             init, loss, batch, examples, takes_key=takes_key, measures=measures, prepare=prepared
         ):
-            warnings.warn(fault, UserWarning, stacklevel=3)
+            warnings.warn(fault, stacklevel=3)
 
     if mesh is not None and layouts.devices_per_worker(mesh) != 1:
         sharded_init = _InitOnMesh(init)
@@ -348,10 +347,9 @@ def _objective(
     if isinstance(shards, packing.Packed):
         return _means.mean_over_workers(pytrees.take(losses, 0), shards)
 
-    is_real = jnp.arange(jax.tree.leaves(losses)[0].shape[1], dtype=jnp.int32)[None] < shards.sizes[:, None]
+    is_real = _means.real_examples(losses, shards)
     if isinstance(losses, Weighted):
-        worker_means = _means.weighted_means(losses, is_real)
-        return jnp.mean(worker_means.value, where=worker_means.weight != 0)
+        return _mean_of_weighted(losses, is_real)
     totals = jnp.sum(jnp.where(is_real, losses, 0), axis=1)
     return jnp.mean(totals / shards.sizes.astype(totals.dtype))
 
@@ -363,14 +361,15 @@ def _evaluate(
     prepared = params if prepare is None else prepare(params, calibration)
     rows = pytrees.batch_of_one(examples)
     values = _measure_in_blocks(prepared, rows, layouts.mesh_of(params), measure=measure, block_size=block_size)
-    return {f"test_{name}": _mean_over_examples(value) for name, value in values.items()}
+    return {
+        f"test_{name}": _mean_of_weighted(value) if isinstance(value, Weighted) else jnp.mean(value)
+        for name, value in values.items()
+    }
 
 
-def _mean_over_examples(values: Array | Weighted) -> Array:
-    """Return the mean of [1, m]; NaN if all weights are 0."""
-    if not isinstance(values, Weighted):
-        return jnp.mean(values)
-    mean = _means.weighted_means(values)
+def _mean_of_weighted(values: Weighted, is_real: Array | bool = True) -> Array:
+    """Return the mean of the rows' weighted means, without the rows that have no weight; NaN if none has."""
+    mean = _means.weighted_means(values, is_real)
     return jnp.mean(mean.value, where=mean.weight != 0)
 
 
@@ -426,11 +425,7 @@ def _nan_safe_loss(prepared: Any, block: PyTree, *, measure: Measure) -> dict[st
 
 def _losses_alone(params: Params, batch: PyTree, *, loss: Callable[..., Any]) -> dict[str, Any]:
     """Return the loss of each example as a separate batch."""
-
-    def example_loss(example: PyTree) -> Any:
-        return loss(params, pytrees.batch_of_one(example))
-
-    return {"loss": jax.vmap(example_loss)(batch)}
+    return {"loss": _means.example_losses(loss, params, batch)}
 
 
 def _nothing(params: Params) -> dict[str, Array]:
