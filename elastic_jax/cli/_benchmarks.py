@@ -7,6 +7,7 @@ import shlex
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import asdict
 from functools import partial
+from itertools import zip_longest
 from pathlib import Path
 from typing import Any
 
@@ -55,7 +56,7 @@ def bench(flags: Bench) -> tuple[dict[str, Any], int]:
     for failure in failures:
         page().print(f"not measured: {failure.case}: {failure.error}", style="red")
     record |= {
-        "failures": [asdict(failure) for failure in failures],
+        "failures": list(map(asdict, failures)),
         "machine": provenance.machine(),
         "commit": provenance.commit(),
         "versions": provenance.versions(),
@@ -118,7 +119,7 @@ def _bench_steps(flags: Bench, rounds: int, failures: list[Failure]) -> tuple[di
         missed += missed_rates
         page().print(_table("single mechanisms", RATE_COLUMNS, map(_rate_cells, mechanism_rates), missed_rates))
 
-    record = {"rows": [asdict(row) for row in rows], "rates": [asdict(rate) for rate in mechanism_rates]}
+    record = {"rows": list(map(asdict, rows)), "rates": list(map(asdict, mechanism_rates))}
     cliffs, is_missed = _bench_cliffs(flags, rounds, failures) if flags.rates else ({"cliffs": []}, False)
     return record | cliffs, any(missed) or is_missed
 
@@ -132,7 +133,7 @@ def _bench_cliffs(flags: Bench, rounds: int, failures: list[Failure]) -> tuple[d
         rows.append(_cliffs.measure(cases[name], rounds))
 
     _measure_each("cliffs", [(name,) for name in cases], measure, failures)
-    cells = [_cliff_cells(row) for row in rows]
+    cells = list(map(_cliff_cells, rows))
     missed = [not row.is_met for row in rows]
     if rows:
         page().print(_table("what people run, against a job that needs as much", _CLIFF_COLUMNS, cells, missed))
@@ -153,7 +154,7 @@ def _bench_peers(flags: Bench, rounds: int, failures: list[Failure]) -> tuple[di
             rows.append(peers.compare(comparison, FOLDER, num_rounds=rounds))
         except RuntimeError as error:
             failures.append(Failure(f"{comparison.work}, compared with {comparison.peer.name}", str(error)))
-    cells = [_peer_cells(row) for row in rows]
+    cells = list(map(_peer_cells, rows))
     page().print(_table("rounds or steps of the same work", COLUMNS, cells))
     about = (
         "Made by `make bench-peers`: each side is a program in its own environment, and they compute in turn; medians."
@@ -257,8 +258,8 @@ def _peer_cells(row: peers.Row) -> tuple[str, ...]:
 def _table(title: str, columns: Sequence[str], rows: Iterable[Sequence[str]], is_missed: Sequence[bool] = ()) -> Table:
     """Return a table for the terminal, with missed limits in red."""
     table = Table(*columns, title=title)
-    for number, cells in enumerate(rows):
-        table.add_row(*cells, style="red" if is_missed and is_missed[number] else None)
+    for cells, is_red in zip_longest(rows, is_missed):
+        table.add_row(*cells, style="red" if is_red else None)
     return table
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from elastic_jax import links, planning
@@ -132,21 +132,22 @@ def _levels(link: Link) -> list[Link]:
     return [*_levels(arguments["outer"]), *_levels(arguments["inner"])] if "outer" in arguments else [link]
 
 
-def _tcp_levels(link: Link) -> list[tuple[Link, Mapping[str, Any]]]:
-    """Return the levels that `links.over_tcp` has made, with its arguments."""
-    calls = [(level, getattr(level, "made_by", None)) for level in _levels(link)]
-    return [(level, call[1]) for level, call in calls if call and call[0] == "links.over_tcp"]
+def _tcp_levels(link: Link) -> list[Link]:
+    """Return the levels of `link` that `links.over_tcp` has made."""
+    return [
+        level for level in _levels(link) if (call := getattr(level, "made_by", None)) and call[0] == "links.over_tcp"
+    ]
 
 
 def _throughputs(link: Link) -> list[tuple[float, float]]:
     """Return the nominal bandwidth of each level over TCP, and the one that is assumed to be reached."""
-    return [(arguments["bandwidth"], level.bandwidth) for level, arguments in _tcp_levels(link)]
+    return [(constructor_arguments(level)["bandwidth"], level.bandwidth) for level in _tcp_levels(link)]
 
 
 def _assumes_tcp_latency(flags: Plan, inputs: Inputs) -> bool:
     if inputs.calibration is not None:
         return flags.latency is None and not inputs.calibration.is_latency_fitted and inputs.link.latency > 0
-    return any(arguments["latency"] is None for _, arguments in _tcp_levels(inputs.link))
+    return any(constructor_arguments(level)["latency"] is None for level in _tcp_levels(inputs.link))
 
 
 def _how_to_give_latency(flags: Plan) -> str:

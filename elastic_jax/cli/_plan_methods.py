@@ -36,9 +36,13 @@ def predict(flags: Plan, inputs: Inputs) -> Methods:
     """
     if inputs.runs:
         return _predict_for_runs(flags, inputs)
-    periods = (
-        dict.fromkeys(inputs.variants, inputs.periods) if flags.curves is None else _periods_from_curves(flags, inputs)
-    )
+    periods = dict.fromkeys(inputs.variants, inputs.periods)
+    if flags.curves is not None:
+        # A variant without a curve for --period is left out; if it is named, it has its default.
+        measured = planning.periods_of_curves(flags.curves, inputs.variants, inputs.periods)
+        periods = {
+            name: values for name, values in measured.items() if values or inputs.variants or not takes_period(name)
+        }
     _check_arguments(inputs, list(periods))
     with_period = {name: values for name, values in periods.items() if takes_period(name)}
     rows = planning.plan(list(periods), periods=with_period, has_shares=True, **inputs.settings())
@@ -61,13 +65,6 @@ def takes_period(variant: str) -> bool:
 def arguments_of(variant: str) -> list[str]:
     """Return the names of the arguments of a variant's `build`."""
     return list(inspect.signature(algorithms.variant(variant).build).parameters)
-
-
-def _periods_from_curves(flags: Plan, inputs: Inputs) -> dict[str, list[int]]:
-    """Return {variant: periods}. One without a curve for --period is left out; if it is named, it has its default."""
-    assert flags.curves is not None
-    periods = planning.periods_of_curves(flags.curves, inputs.variants, inputs.periods)
-    return {name: values for name, values in periods.items() if values or inputs.variants or not takes_period(name)}
 
 
 def _predict_for_runs(flags: Plan, inputs: Inputs) -> Methods:

@@ -11,14 +11,15 @@ from rich.table import Table
 
 from elastic_jax._reports.console import counting_jobs, page
 from elastic_jax.cli import _statements
-from proofs_check.own import statements
 from proofs_check.own.statements import Method, Statement
 from proofs_check.worst_cases import class_stalls, saved, stalls
 
 
-def tighten(file: str, *, folder: Path, seed: int, algorithm: str | None) -> tuple[dict[str, Any], int]:
+def tighten(
+    source: _statements.StatementFile, *, folder: Path, seed: int, algorithm: str | None
+) -> tuple[dict[str, Any], int]:
     """Search for a stall of each method; return the JSON data, and 1 if there is one."""
-    statement = _statements.with_method(statements.load(file), algorithm)
+    statement = _statements.with_method(source.statement, algorithm)
     covers = (class_stalls if statement.objective is None else stalls).covers
     console = page()
     rows = []
@@ -45,7 +46,7 @@ def tighten(file: str, *, folder: Path, seed: int, algorithm: str | None) -> tup
     console.print(f"The search covers {covers(statement)}.")
     if any(row["verdict"] == "not found" for row in rows):
         console.print('"not found" proves nothing: a search can miss a stall.')
-    return {"instances": [], "statement": statement.name, "stalls": rows}, int(any(not row["reason"] for row in rows))
+    return {"statement": statement.name, "stalls": rows}, int(any(not row["reason"] for row in rows))
 
 
 _EMPTY_ROW: dict[str, Any] = dict.fromkeys(

@@ -79,7 +79,7 @@ def sweep(flags: Sweep, *, has_table: bool = True) -> tuple[dict[str, Any], int]
     try:
         if len(variants) == 1:
             (variant,) = variants.values()
-            record = _tune(variant, _plan_grid(variant), tuning_problem, has_table=has_table)
+            record = _tune(variant, tuning_problem, has_table=has_table)
             return record | layout, int(record["best"] is None)
         if flags.metric in _distances.LABELS:
             return _compare_distances(flags, variants, problem, run_dir) | layout, 0
@@ -321,9 +321,10 @@ def split_values(name: str, text: str) -> Iterable[str]:
 # Tuning one variant.
 
 
-def _tune(flags: Sweep, plan: Plan, problem: Problem, *, has_table: bool = True) -> dict[str, Any]:
+def _tune(flags: Sweep, problem: Problem, *, has_table: bool = True) -> dict[str, Any]:
     """Train at every point; print the table, and return {config, metric, points, best, run_dir, figures}."""
     run_dir = Path(str(flags.run_dir))
+    plan = _plan_grid(flags)
     add_earlier_points(run_dir, lambda over: _parse_grid(replace(flags, over=tuple(over), num_seeds=1))[0])
     if flags.metric not in _distances.LABELS:
         result = _train_grid(flags, plan, problem, run_dir)
@@ -465,8 +466,8 @@ def _report_grid(
         table.add_row(*row, style="bold green" if is_best else None)
     if has_table:
         page().print(table)
-    if has_table and bounds:
-        page().print(_distances.CAVEAT)
+        if bounds:
+            page().print(_distances.CAVEAT)
 
     # Write sweep.csv and the figure.
     for index, extras in enumerate(extra_columns):
@@ -494,16 +495,20 @@ def _report_grid(
         ],
         "best": None,
         "run_dir": str(run_dir),
-        "figures": [str(file) for file in files],
+        "figures": list(map(str, files)),
     }
 
-    if has_best and (bounds or names == ["num_workers"]):  # neither the smallest distance nor the only point is advice
+    if has_best:
         record["best"] = {**record["points"][order[0]], "edges": [], "ties": []}
-    elif has_best:
+    else:
+        print_line("every run has diverged; try smaller steps")
+    if (
+        has_best and not bounds and names != ["num_workers"]
+    ):  # neither the smallest distance nor the only point is advice
         best = result.best(metric)
         edges = [name for name in names if name in best.edges or _is_at_edge(name, best.point, result.points)]
         ties = [labels[result.points.index(point)] for point in best.ties]
-        record["best"] = {**record["points"][order[0]], "edges": edges, "ties": ties}
+        record["best"] |= {"edges": edges, "ties": ties}
         print_line(f"best: {_as_flags(labels[order[0]])}")
         if ties:
             more = [f"{len(ties) - MAX_TIES} more"] if len(ties) > MAX_TIES else []
@@ -511,8 +516,6 @@ def _report_grid(
             print_line(f"it is a tie with {'; '.join([*map(_as_flags, ties[:MAX_TIES]), *more])}: {why}")
         for name in edges:
             print_line(f"warning: the best {name} is at the edge of what was tried; a better one may lie beyond")
-    else:
-        print_line("every run has diverged; try smaller steps")
     print_line(
         f"{units.as_count(len(labels), 'point')}, {result.num_programs} compiled, {result.seconds:.1f} s; "
         f"the results are in {run_dir}"
@@ -542,7 +545,7 @@ def _compare_distances(flags: Sweep, variants: Mapping[str, Sweep], problem: Pro
     """Measure the distance of each variant at each of its points, and print one table with the bounds."""
     records = []
     for name, variant in variants.items():
-        records.append(_tune(replace(variant, run_dir=run_dir / name), _plan_grid(variant), problem, has_table=False))
+        records.append(_tune(replace(variant, run_dir=run_dir / name), problem, has_table=False))
         for point in records[-1]["points"]:
             point["algorithm"] = name
     _save_points(run_dir / "sweep.csv", records)
@@ -578,9 +581,8 @@ def _tune_and_compare(
         results = []
         for part, num_gradients in variant_parts:
             print_line(f"\n{name}: {part.num_steps} steps of {units.as_count(num_gradients, 'gradient')}")
-            plan = _plan_grid(part)
-            if plan.over:
-                records.append(_tune(part, plan, tuning_problem))
+            if _plan_grid(part).over:
+                records.append(_tune(part, tuning_problem))
                 best = records[-1]["best"]
                 for point in filter(None, [best, *records[-1]["points"]]):
                     point["algorithm"] = name
@@ -689,15 +691,13 @@ def _equalize_gradient_budget(flags: Sweep, problem: Problem, params: Params) ->
     plan = _plan_grid(flags)
 
     grid = labelled_values(plan.over) if plan.over else {}
-    for choice in itertools.product(*grid.values()):  # refuses invalid values
-        plan.build(problem.oracle, **{name: value for name, (_, value) in zip(grid, choice, strict=True)})
-    first = {name: pairs[0][1] for name, pairs in grid.items()}
+    grid_points(partial(plan.build, problem.oracle), grid)  # refuses invalid values
+    build = partial(plan.build, problem.oracle, **{name: pairs[0][1] for name, pairs in grid.items()})
     stored = [run_folder.read_config(file) for file in Path(str(flags.run_dir)).glob(f"**/0/{run_folder.CONFIG}")]
     # a stored sweep that did not count the calls of the oracle keeps its numbers of steps
     is_uncounted = any(config and METRICS_SEE_VARIANT not in config["run"]["config"] for config in stored)
 
-    def num_gradients(point: dict[str, Any]) -> int:
-        algorithm = plan.build(problem.oracle, **first | point)
+    def num_gradients(algorithm: Algorithm) -> int:
         num_active = base.num_active(algorithm, params, problem.data)
         if is_uncounted or descriptions.is_ours(algorithm.step):
             return num_active
@@ -710,12 +710,12 @@ def _equalize_gradient_budget(flags: Sweep, problem: Problem, params: Params) ->
         tried = [value for _, value in pairs]
         if any(isinstance(value, float) for value in tried):
             tried = [tried[0], tried[-1]]  # each takes a trace of the step, and real numbers are rarely sizes
-        if len({num_gradients({name: value}) for value in tried}) > 1:
+        if len({num_gradients(build(**{name: value})) for value in tried}) > 1:
             uneven[name] = pairs
 
-    for choice in itertools.product(*uneven.values()):
-        over = {name: f"{name}={label}" for name, (label, _) in zip(uneven, choice, strict=True)}
-        gradients = num_gradients({name: value for name, (_, value) in zip(uneven, choice, strict=True)})
+    for point in grid_points(build, uneven):
+        over = {name: f"{name}={label}" for name, label in point.labels.items()}
+        gradients = num_gradients(point.algorithm)
         num_steps = max(1, flags.num_steps * flags.num_workers // gradients)
         folder = "-".join(re.sub(r"[^\w=.,()]", "_", text) for text in over.values())
         part = replace(
@@ -739,7 +739,7 @@ def _save_points(file: Path, records: Sequence[Mapping[str, Any]]) -> None:
         result_columns.append("test_accuracy")
     names = dict.fromkeys(name for row in rows for name in row if name not in result_columns)
     with file.open("w", newline="", encoding="utf-8") as table:
-        writer = csv.DictWriter(table, [*names, *result_columns], restval="")
+        writer = csv.DictWriter(table, [*names, *result_columns])
         writer.writeheader()
         writer.writerows(rows)
 
@@ -761,8 +761,8 @@ def _final_run_flags(flags: Sweep, point: Mapping[str, str], run_dir: Path) -> T
 
 def _with_grad_norm(flags: Train, problem: Problem) -> Train:
     """Also measure ‖∇f‖² of an analytic problem, unless the run has begun without it."""
-    stored = run_folder.read_config(Path(str(flags.run_dir)) / run_folder.CONFIG)
-    is_measured = problem.constants.smoothness if stored is None else "grad_norm_sq" in stored["run"]["metrics"]
+    stored = run_folder.read_run_record(Path(str(flags.run_dir)))
+    is_measured = problem.constants.smoothness if stored is None else "grad_norm_sq" in stored["metrics"]
     return replace(flags, measure=tuple(dict.fromkeys([*flags.measure, "grad_norm_sq"]))) if is_measured else flags
 
 
@@ -771,8 +771,8 @@ def _final_run_interval(flags: Sweep, run_dir: Path) -> int:
 
     A run that has begun with that of the sweep, as in earlier versions, keeps it.
     """
-    stored = run_folder.read_config(run_dir / run_folder.CONFIG)
-    if stored is not None and (stored["run"].get("config") or {}).get("measure_every") == flags.measure_every:
+    stored = run_folder.read_run_record(run_dir)
+    if stored is not None and (stored.get("config") or {}).get("measure_every") == flags.measure_every:
         return flags.measure_every
     return _as_interval(flags, min(flags.measure_every, flags.num_steps // (10 * FEWEST_POINTS)))
 

@@ -46,17 +46,16 @@ def _cells(reached: ToLoss) -> tuple[str, str]:
         before, after = reached.between
         return (
             f"≈{_format_significant(max(1, round(reached.steps)), 2)} ({before:.0f} to {after:.0f})",
-            f"≈{_format_significant(reached.seconds, 2)} "
-            f"({_format_significant(low, 3)} to {_format_significant(high, 3)})",
+            f"≈{_format_significant(reached.seconds, 2)} ({_format_significant(low)} to {_format_significant(high)})",
         )
     if reached.band is None:
-        return str(steps), _format_significant(reached.seconds, 3)
+        return str(steps), _format_significant(reached.seconds)
     return (
         f"{steps} [{math.floor(reached.band[0])}, {math.ceil(reached.band[1])}]",
-        f"{_format_significant(reached.seconds, 3)} [{_format_significant(low, 3)}, {_format_significant(high, 3)}]",
+        f"{_format_significant(reached.seconds)} [{_format_significant(low)}, {_format_significant(high)}]",
     )
 
 
-def _format_significant(number: float, digits: int) -> str:
+def _format_significant(number: float, digits: int = 3) -> str:
     """Return a number with so many significant digits, e.g. 1200 rather than 1.2e+03."""
     return f"{float(f'{number:.{digits}g}'):g}"

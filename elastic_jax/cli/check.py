@@ -6,7 +6,7 @@ import keyword
 import re
 import sys
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from importlib.machinery import PathFinder
 from pathlib import Path
 from types import ModuleType
@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 import tyro
 
 from elastic_jax.cli._help import OptionalFile
+from elastic_jax.cli.flags import Assignments
 
 if TYPE_CHECKING:
     from elastic_jax.laws import Finding
@@ -40,15 +41,16 @@ class Check:
     """Write {findings, step_size} to this file; for a run what `prove` writes, and its constants."""
     html: OptionalFile = None
     """Write the results for a run to this file, as a page to read."""
-    statement: Annotated[tuple[str, ...], tyro.conf.arg(metavar="FILE ...")] = field(default=(), kw_only=True)
+    _: KW_ONLY
+    statement: Annotated[tuple[str, ...], tyro.conf.arg(metavar="FILE ...")] = ()
     """For a run: compare both sides of your own statements, ./my_theorem.py, too."""
-    algorithm: str | None = field(default=None, kw_only=True)
+    algorithm: str | None = None
     """For a run: give its gradients to this variant, preset or file, and name the first step whose views differ."""
-    set: Annotated[tuple[str, ...], tyro.conf.arg(metavar="NAME=VALUE ...")] = field(default=(), kw_only=True)
+    set: Assignments = ()
     """Arguments of --algorithm, as in `elastic-jax train`; num_updates is the length of the recording."""
-    on_mesh: bool = field(default=False, kw_only=True)
+    on_mesh: bool = False
     """For a variant: also check that the devices of a mesh exchange no more than it sends, or one dense average."""
-    at_scale: bool = field(default=False, kw_only=True)
+    at_scale: bool = False
     """For a variant: also check that idle workers and long delays add no work on whole sets of parameters to a step."""
 
     def execute(self) -> tuple[dict[str, Any], int]:
@@ -281,5 +283,5 @@ class New:
 
 def _is_installed_module(name: str) -> bool:
     """Return whether Python finds a module of this name outside the current folder."""
-    elsewhere = [folder for folder in sys.path if Path(folder or ".").resolve() != Path.cwd()]
+    elsewhere = [folder for folder in sys.path if Path(folder).resolve() != Path.cwd()]
     return name in sys.stdlib_module_names or PathFinder.find_spec(name, elsewhere) is not None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -57,28 +57,23 @@ class Compare(Look):
     json: OptionalFile = None
     """Write {metric, runs: [{name, settings, step_size, num_steps, totals, value, low, high, values, after, reach,
     num_seeds, remarks, test_accuracy, seeds_share}], figures, tables} to this file."""
-    x: str | None = field(default=None, kw_only=True)
+    _: KW_ONLY
+    x: str | None = None
     """Compare by steps, gradients, bits, seconds, examples or epochs; default: by the first four, if measured."""
-    pool_seeds: bool = field(default=False, kw_only=True)
+    pool_seeds: bool = False
     """Pool folders that differ only in their seed, as a job array leaves them, into a mean with its interval.
     --label then names the pools."""
-    label: Annotated[tuple[str, ...], tyro.conf.arg(metavar="NAME ...")] = field(default=(), kw_only=True)
+    label: Annotated[tuple[str, ...], tyro.conf.arg(metavar="NAME ...")] = ()
     """Names for the legend and the tables, in the order of the runs; those in a folder are in alphabetical order."""
-    after: Annotated[tuple[str, ...], tyro.conf.UseAppendAction, tyro.conf.arg(metavar="WHAT=AMOUNT")] = field(
-        default=(), kw_only=True
-    )
+    after: Annotated[tuple[str, ...], tyro.conf.UseAppendAction, tyro.conf.arg(metavar="WHAT=AMOUNT")] = ()
     """Also compare the metric at an equal cost, which is any of --x, e.g. bits=1e9 or epochs=5; repeatable."""
-    reach: Annotated[tuple[str, ...], tyro.conf.UseAppendAction, tyro.conf.arg(metavar="VALUE")] = field(
-        default=(), kw_only=True
-    )
+    reach: Annotated[tuple[str, ...], tyro.conf.UseAppendAction, tyro.conf.arg(metavar="VALUE")] = ()
     """Also compare the bits and seconds until the metric reached this value, e.g. 0.5; repeatable.
     For another metric: METRIC=VALUE."""
-    table: Annotated[tuple[Path, ...], tyro.conf.UseAppendAction, tyro.conf.arg(metavar="FILE")] = field(
-        default=(), kw_only=True
-    )
+    table: Annotated[tuple[Path, ...], tyro.conf.UseAppendAction, tyro.conf.arg(metavar="FILE")] = ()
     """Write the table as LaTeX (.tex), Markdown (.md) or CSV (.csv); repeatable. With --label, without the settings.
     LaTeX tables leave out columns that are the same in all rows."""
-    columns: Annotated[tuple[str, ...], tyro.conf.arg(metavar="NAME ...")] = field(default=(), kw_only=True)
+    columns: Annotated[tuple[str, ...], tyro.conf.arg(metavar="NAME ...")] = ()
     """Only these columns in the files of --table, by their headings in the CSV file, e.g. name total_bits objective."""
 
     def execute(self, tuned_by: str = "") -> tuple[dict[str, Any], int]:
@@ -135,8 +130,8 @@ class Compare(Look):
         return {
             "metric": metrics[0],
             "runs": [_row_record(row) for row in rows],
-            "figures": [str(file) for file in files],
-            "tables": [str(file) for file in written],
+            "figures": list(map(str, files)),
+            "tables": list(map(str, written)),
         }, 0
 
     def _apply_labels(self, runs: dict[str, StoredRun]) -> dict[str, StoredRun]:
@@ -228,9 +223,10 @@ class Plot(Look):
     """Path of the curves: FIGURE.png and FIGURE.pdf; default RUN/curves, or RUN/figure for an experiment."""
     json: OptionalFile = None
     """Write {figures} to this file."""
-    metric: str | None = field(default=None, kw_only=True)
+    _: KW_ONLY
+    metric: str | None = None
     """Only these metrics, e.g. loss or loss,staleness."""
-    x: str = field(default="steps", kw_only=True)
+    x: str = "steps"
     """The horizontal axis: steps, gradients, bits, seconds, examples or epochs."""
 
     def execute(self) -> tuple[dict[str, Any], int]:
@@ -240,7 +236,7 @@ class Plot(Look):
         is_experiment = any((self.run / name).exists() for name in ("answer.json", "pieces"))
         files = self._plot_experiment() if is_experiment else self._plot_run()
         print_line(f"curves: {', '.join(map(str, files))}")
-        return {"figures": [str(file) for file in files]}, 0
+        return {"figures": list(map(str, files))}, 0
 
     def _plot_run(self) -> list[Path]:
         from elastic_jax import comparisons, figures

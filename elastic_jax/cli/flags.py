@@ -24,6 +24,8 @@ if TYPE_CHECKING:
     from jax.sharding import Mesh
 
 
+Assignments = Annotated[tuple[str, ...], tyro.conf.arg(metavar="NAME=VALUE ...")]
+
 AcceleratorName = Annotated[str, tyro.conf.arg(metavar="NAME|MEMORY,RATE")]
 """A text for `costs.accelerator`, which `--help` must not import."""
 SeedStrategy = Annotated[
@@ -192,7 +194,7 @@ class Distributed(Devices):
             number = (per_process or 1) * arguments.positive_integer("--num-processes", self.num_processes)
             return number, f"the {number} devices of --num-processes = {self.num_processes}"
         if self.distributed:
-            warnings.warn("--dry-run plans for one process, unless --num-processes is given", UserWarning, stacklevel=1)
+            warnings.warn("--dry-run plans for one process, unless --num-processes is given", stacklevel=1)
         return per_process, description
 
     @contextmanager
@@ -209,7 +211,6 @@ class Distributed(Devices):
             warnings.warn(
                 f"{flag} had no effect: it applies to unfinished calls of "
                 "run.run with more than 64 KiB of state, whose workers can be split evenly over the groups of devices",
-                UserWarning,
                 stacklevel=1,
             )
 
@@ -327,7 +328,7 @@ class Flags:
     """Number of steps; each is one update of the global parameters."""
     step_size: float | None = None
     """Step size α > 0; default 0.1, or that of a method with a usual name."""
-    set: Annotated[tuple[str, ...], tyro.conf.arg(metavar="NAME=VALUE ...")] = ()
+    set: Assignments = ()
     """Further arguments of the variant.
     Example: --set period=8 'delays=uniform(4)' 'compressor=top_k(0.01)' error_feedback=True 'optimizer=adam(0.001)'.
     In a schedule, num_updates is the length of the run: 'optimizer=adam(linear_schedule(0.01,0,num_updates))'."""
@@ -337,7 +338,7 @@ class Flags:
     link: str | None = field(default=None, kw_only=True)
     """Network between the workers, by latency in seconds and bits per second.
     Example: --link 'link(0.001, 1e9)'."""
-    problem_set: Annotated[tuple[str, ...], tyro.conf.arg(metavar="NAME=VALUE ...")] = ()
+    problem_set: Assignments = ()
     """Further arguments of the problem, e.g. --problem-set batch_size=16 split=dirichlet alpha=0.1.
     For full gradients on consecutive parts of the file: batch_size=None split=in_order."""
     seed: int = 0

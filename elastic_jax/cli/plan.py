@@ -9,6 +9,7 @@ from typing import Annotated, Any
 import tyro
 
 from elastic_jax.cli._help import OptionalFile
+from elastic_jax.cli.flags import Assignments
 
 NOT_TO_A_LOSS = (
     "These are seconds per step, not seconds to a loss: with a longer period, more steps are needed for the same loss. "
@@ -59,7 +60,7 @@ class Plan:
     period: str = ""
     """Steps between two averagings, separated by commas; default: that of each variant. With --runs or --curves,
     it selects the methods with these periods, and keeps those that do not take a period."""
-    set: Annotated[tuple[str, ...], tyro.conf.arg(metavar="NAME=VALUE ...")] = ()
+    set: Assignments = ()
     """Further arguments, for the variants that take them, e.g. 'compressor=top_k(0.01)' overlap=5."""
     bits_per_number: int = 32
     """Precision in which parameters are sent: 16 or 32."""

@@ -183,9 +183,9 @@ class Tighten:
         sources = _statements.load_files(self.settings)  # an error in the last file shows before the first search
         options: dict[str, Any] = {"folder": self.folder, "seed": self.seed, "algorithm": self.algorithm}
         if self.stalls:
-            results = [_stalls.tighten(source.file, **options) for source in sources]
+            results = [_stalls.tighten(source, **options) for source in sources]
         else:
             results = _attacks.tighten(sources, **options)
-        records = [{name: value for name, value in data.items() if name != "instances"} for data, _ in results]
+        records, statuses = zip(*results, strict=True)
         single = records[0] if len(records) == 1 else {}
-        return {"instances": [], **single, "statements": records}, max(status for _, status in results)
+        return {"instances": [], **single, "statements": list(records)}, max(statuses)

@@ -15,7 +15,7 @@ import tyro
 
 from elastic_jax._io import texts
 from elastic_jax.cli._help import OptionalFile
-from elastic_jax.cli.flags import AcceleratorName, Distributed, Engine, SeedStrategy
+from elastic_jax.cli.flags import AcceleratorName, Assignments, Distributed, Engine, SeedStrategy
 
 
 @dataclass(frozen=True)
@@ -46,7 +46,7 @@ class Reproduce(Engine, Distributed):
     accelerator: AcceleratorName = "h100"
     """The accelerator for --dry-run: a100, h100, h200, tpu-v5e, tpu-v6e, or any other by its memory and its FLOP/s in
     float32, e.g. 24GB,80TFLOPS. You can add its bandwidth and kind: 24GB,80TFLOPS,1000GB/s,tpu."""
-    set: Annotated[tuple[str, ...], tyro.conf.arg(metavar="NAME=VALUE ...")] = ()
+    set: Assignments = ()
     """Change fields of the experiment's configuration, e.g. --set num_workers=4 dataset=mine.npz.
     `elastic-jax reproduce NAME --help` lists them."""
     list: bool = False

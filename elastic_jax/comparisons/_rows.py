@@ -162,13 +162,10 @@ def _remarks(row: Row, run: StoredRun) -> Iterator[str | None]:
     for name in dict.fromkeys(key[0] for key in (*row.values.items(), *row.reach) if not _runs.has_curve(run, key[0])):
         hint = f"; --measure {name} gives a curve" if name == "test_accuracy" else ""
         yield f"has its {name} only after the last step{hint}"
-    for (name, goal), between in row.rough.items():
-        yield crossings.interpolation_warning(f"reached {name} {goal:g}", between, _doubts.measure_more_often_hint(run))
+    reached = [(f"reached {name} {goal:g}", between) for (name, goal), between in row.rough.items()]
     spent = {f"had spent {amount:g} {cost}": between for (_, cost, amount), between in row.rough_after.items()}
-    yield from (
-        crossings.interpolation_warning(what, between, _doubts.measure_more_often_hint(run))
-        for what, between in spent.items()
-    )
+    for what, between in (*reached, *spent.items()):
+        yield crossings.interpolation_warning(what, between, _doubts.measure_more_often_hint(run))
     for (name, goal), costs in row.reach.items():
         if (steps := costs["steps"]) is not None and steps.middle == 0:
             yield f"has reached {name} {goal:g} before its first step"

@@ -255,7 +255,7 @@ def rough_value(run: StoredRun, metric: str, cost: str, amount: float) -> tuple[
     return between if crossings.are_far_apart(*between) else None
 
 
-def cost_to_reach(run: StoredRun, metric: str, goal: float, cost: str, *, rises: bool = False) -> Band | None:
+def cost_to_reach(run: StoredRun, metric: str, goal: float, cost: str, *, rises: bool) -> Band | None:
     """Return what a run had spent when the metric's mean over seeds first reached a goal, with its band.
 
     It is ∞ if the run did not reach the goal, and None if the cost was not measured. The band is missing if the
@@ -270,7 +270,7 @@ def cost_to_reach(run: StoredRun, metric: str, goal: float, cost: str, *, rises:
     return bands.of_time(lambda means: crossings.first_crossing(goal, means[0], means[1], rises=rises), pairs)
 
 
-def rough_crossing(run: StoredRun, metric: str, goal: float, *, rises: bool = False) -> tuple[int, int] | None:
+def rough_crossing(run: StoredRun, metric: str, goal: float, *, rises: bool) -> tuple[int, int] | None:
     """Return the steps of the measurements between which a goal was reached, if they are far apart."""
     between = crossings.rough_bracket(goal, *_doubts.mean_curve(run, metric), rises=rises)
     return between and (int(between[0]), int(between[1]))

@@ -24,8 +24,7 @@ def shapes(program: Program, keys: Array, state: PyTree, data: PyTree) -> Shapes
     """Return `_program.shapes`; a dry run traces the step only once for all seeds."""
     if (recorder := dry_run.recorder()) is None:
         return _program.shapes(program, keys, state, data)
-    leaves, treedef = jax.tree.flatten((keys, state, data))
-    cache_key = "shapes", program, treedef, tuple((leaf.shape, leaf.dtype) for leaf in leaves)
+    cache_key = "shapes", program, pytrees.as_hashable((keys, state, data))
     if cache_key not in recorder.known:
         recorder.known[cache_key] = _program.shapes(program, keys, state, data)
     return recorder.known[cache_key]
@@ -64,7 +63,9 @@ def plan(
         point: of the first lane of a sweep; None for a run.
         keeps_params: False if `params` are donated.
     """
-    measured_steps = {name: _measured_steps(metric.every, num_steps) for name, metric in program.metrics}
+    measured_steps = {
+        name: np.append(np.arange(0, num_steps - 1, metric.every), num_steps - 1) for name, metric in program.metrics
+    }
     inputs = pytrees.shapes((keys, state, data))
     leaves, treedef = jax.tree.flatten((given, inputs))
     cache_key = program, treedef, tuple(leaves)
@@ -161,8 +162,3 @@ def _step_and_metric_costs(
 
     recorder.lower((base.module_of(program.algorithm), step_cost, tuple(metric_costs.items()), leaves), trace_loop)
     return step_cost, metric_costs
-
-
-def _measured_steps(every: int, num_steps: int) -> np.ndarray:
-    """Return int64[m]: the steps at which a metric is measured."""
-    return np.append(np.arange(0, num_steps - 1, every), num_steps - 1)

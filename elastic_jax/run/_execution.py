@@ -9,11 +9,10 @@ from collections.abc import Callable
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 from jax import Array
 
 from elastic_jax import devices, processes, stacked
-from elastic_jax._core import arrays, layouts
+from elastic_jax._core import arrays, layouts, pytrees
 from elastic_jax._reports import console
 from elastic_jax.base import PyTree
 from elastic_jax.run._loop import Loop
@@ -163,7 +162,6 @@ def resume(loop: Loop, checkpoints: Checkpoints, *, progress: bool = False) -> N
             warnings.warn(
                 f"the data of the {done} steps that the run in {checkpoints.folder.parent} has taken have changed. Its "
                 "results are kept; if the loader now gives other examples, delete that folder or use another one",
-                UserWarning,
                 stacklevel=6,
             )
 
@@ -174,7 +172,7 @@ def _stack_states(*states: PyTree) -> PyTree:
         return jax.tree.map(_stack_and_delete, *states)
     if (host_states := arrays.as_numpy_if_small(states)) is None:
         return _stack_on_device(*states)
-    return jax.tree.map(lambda *leaves: jax.device_put(np.stack(leaves)), *host_states)
+    return jax.device_put(pytrees.stack_on_host(host_states))
 
 
 def _stack_and_delete(*leaves: Array) -> Array:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 import zlib
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any
 
 import jax
@@ -169,20 +170,18 @@ class Feed:
             num_steps: number of steps already taken.
             state: from `state_at`; None if the checkpoint has none.
         """
-        if self._stateful is not None and state is not None and self._restore_state(state):
+        is_restored = False
+        if self._stateful is not None and state is not None:
+            with suppress(Exception):  # libraries raise different errors for the state of another pipeline
+                self._stateful.set_state(state["bytes"].encode("latin-1") if "bytes" in state else state["plain"])
+                is_restored = True
+        if is_restored:
             self._num_fetched = num_steps
             self.proceed()
         elif isinstance(self._state_before, dict) and self._state_before.get("next_index") == num_steps:
             self._num_fetched = num_steps + 1  # the caller has already moved the iterator to this batch
         else:
             self.proceed(num_steps)
-
-    def _restore_state(self, state: dict[str, Any]) -> bool:
-        try:
-            self._stateful.set_state(state["bytes"].encode("latin-1") if "bytes" in state else state["plain"])
-        except Exception:  # libraries raise different errors for the state of another pipeline
-            return False
-        return True
 
 
 def _check_shared_rows(name: str, batch: PyTree) -> None:

@@ -57,7 +57,9 @@ def start_lane(
         buffers = _program.make(program.metrics, given.values)
     else:
         shardings = devices.shardings(jax.eval_shape(first_core, *pytrees.shapes((keys, init_keys, params))), mesh)
-        buffers = _replicated_zeros(mesh, jax.eval_shape(partial(_program.make, program.metrics, given.values)))
+        replicated = NamedSharding(mesh, PartitionSpec())
+        shapes = jax.eval_shape(partial(_program.make, program.metrics, given.values))
+        buffers = jax.tree.map(lambda leaf: jnp.zeros(leaf.shape, leaf.dtype, device=replicated), shapes)
         keys, init_keys = devices.replicate((keys, init_keys), mesh)
 
     def create() -> LoopCarry:
@@ -94,8 +96,3 @@ def _place_params(params: Params, mesh: Mesh | None) -> Params:
     """Return the parameters on the mesh; without a copy if they are there already, however they are split."""
     meshes = (getattr(getattr(leaf, "sharding", None), "mesh", None) for leaf in jax.tree.leaves(params))
     return params if mesh is None or all(leaf_mesh == mesh for leaf_mesh in meshes) else devices.place(params, mesh)
-
-
-def _replicated_zeros(mesh: Mesh, shapes: PyTree) -> PyTree:
-    replicated = NamedSharding(mesh, PartitionSpec())
-    return jax.tree.map(lambda leaf: jnp.zeros(leaf.shape, leaf.dtype, device=replicated), shapes)

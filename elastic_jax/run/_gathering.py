@@ -39,7 +39,6 @@ def warn_if_compressors_gather(algorithm: Algorithm, params: Params, mesh: Mesh 
                 f"over the {size} devices of a worker, so "
                 f"each device gathers {what} a message. With the result, that takes at least "
                 f"{units.as_bytes(num_bytes)} of its memory, however many devices share a worker. {REMEDY}",
-                UserWarning,
                 stacklevel=4,
             )
 

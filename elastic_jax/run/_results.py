@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Collection, Mapping
+from itertools import compress
 from pathlib import Path
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -182,7 +183,7 @@ class Sweep(NamedTuple):
             for name, (steps, tree) in self.history.items()
             for label, leaf in _leaves_by_label({name: tree}).items()
         }
-        steps, tree = curves[arguments.one_of("metric", _find_metric(metric, list(curves)) or metric, curves)]
+        steps, tree = curves[arguments.one_of("metric", _find_metric(metric, curves) or metric, curves)]
         values = np.asarray(tree, np.float64)
         values = values[:, None] if self.num_seeds is None else values
         return steps, values.reshape(*values.shape[:3], -1).mean(axis=3)
@@ -252,7 +253,7 @@ class Sweep(NamedTuple):
             other for other in np.argsort(means, kind="stable") if other != best_index and np.isfinite(means[other])
         ]
         excess = bands.of_mean((costs[others] - costs[best_index]).T)
-        ties = [other for other, least in zip(others, np.fmin(excess.low, excess.middle), strict=True) if least <= 0]
+        ties = compress(others, np.fmin(excess.low, excess.middle) <= 0)
         return Best(
             self.points[best_index], value, low, high, tuple(edges), tuple(self.points[other] for other in ties)
         )

@@ -10,6 +10,7 @@ docs/devices.md says when "auto" chooses the loop.
 
 from __future__ import annotations
 
+from itertools import compress
 from typing import Any, NamedTuple
 
 import jax
@@ -109,7 +110,7 @@ def _bytes_of_all_branches(choice: JaxprEqn) -> float:
 
 def shared_leaves_agree(shared: Shared, state: PyTree) -> bool:
     """Return whether the shared leaves of a state [S, ...] are equal; other code may have stored it."""
-    leaves = (leaf for leaf, is_shared in zip(jax.tree.leaves(state), shared.state, strict=True) if is_shared)
+    leaves = compress(jax.tree.leaves(state), shared.state)
     return all(len({row.tobytes() for row in _to_numpy(leaf)}) == 1 for leaf in leaves)
 
 

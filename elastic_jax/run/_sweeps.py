@@ -17,7 +17,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import jax
 import jax.numpy as jnp
@@ -168,8 +168,9 @@ def sweep(
     algorithms: dict[tuple[Kind, bool], Algorithm] = {}
     compiled: set[tuple[Kind, int]] = set()
 
-    def run_program(group: Sequence[Point], folder: str, recorded: Mapping[str, Any]) -> Result:
+    def run_program(program: Program) -> Result:
         """Run these points, which differ only in traced numbers, in one program."""
+        folder, group, recorded = program
         (kind,) = _group_by_program(group, traced)
         first = group[0]
         fixed = {name: value for name, value in first.values.items() if name not in traced}
@@ -223,7 +224,7 @@ def sweep(
             is_new = output_folder is not None and not (output_folder / program.folder / run_folder.CONFIG).exists()
             if output_folder is not None and is_new:
                 _add_program(output_folder, program)
-            results.append(run_program(program.points, program.folder, program.recorded))
+            results.append(run_program(program))
             groups.append(program.points)
             if output_folder is not None and not is_new:
                 _add_program(output_folder, program)
@@ -231,11 +232,10 @@ def sweep(
     run_points(points, "program", is_first=True)
     _warn_of_other_objectives([group[0].algorithm for group in groups], results[0].history)
 
-    readers = _readers(over)
     for widening in range(1, 1 + (0 if widen is None else MAX_WIDENINGS)):
         means = _merge_results(points, groups, results, seeds)._costs(str(widen)).mean(axis=1)
         best = points[int(np.argmin(means))]
-        wider = _widen_grid(build, grid, best, readers, has_diverged=bool(np.isinf(means).all()))
+        wider = _widen_grid(build, grid, best, over, has_diverged=bool(np.isinf(means).all()))
         if wider == grid:
             break
         tried = {point.texts for point in points}
@@ -379,12 +379,9 @@ def add_earlier_points(run_dir: Path, read: Callable[[Sequence[str]], Mapping[st
         return
 
     grid = labelled_values(read(recorded["over"]))
-    groups: dict[Kind, list[tuple[str, ...]]] = {}
-    for choice in itertools.product(*grid.values()):
-        texts = tuple(descriptions.as_text(label) for label, _ in choice)
-        kind = tuple(text for name, text in zip(grid, texts, strict=True) if name not in recorded["points"][0])
-        groups.setdefault(kind, []).append(texts)
-    write_points(run_dir, {str(number): texts for number, texts in enumerate(groups.values())})
+    points = _grid_points(cast(Build, lambda **_: None), grid)  # only their labels are needed
+    groups = _group_by_program(points, recorded["points"][0]).values()
+    write_points(run_dir, {str(number): [point.texts for point in group] for number, group in enumerate(groups)})
 
 
 # Grids that are widened.
@@ -397,10 +394,6 @@ class Readable(dict[str, Any]):
         """Store the values, and `read`, which returns the value of a text."""
         super().__init__(values)
         self.read = read
-
-
-def _readers(over: Mapping[str, Any]) -> dict[str, Callable[[str], Any]]:
-    return {name: values.read for name, values in over.items() if isinstance(values, Readable)}
 
 
 _NUMBER = re.compile(r"(?<![\w.])-?(?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?(?![\w.])")
@@ -436,7 +429,7 @@ def can_widen(over: Mapping[str, Any]) -> bool:
     """Return whether a name has two or more real numbers, or parts that differ in one."""
     if not over:
         return False
-    has_parts = any(find_varying_number(list(over[name])) for name in _readers(over))
+    has_parts = any(find_varying_number(list(values)) for values in over.values() if isinstance(values, Readable))
     return has_parts or any(map(_is_range, labelled_values(over).values()))
 
 
@@ -450,9 +443,7 @@ def _has_ends(pairs: Sequence[tuple[Any, Any]]) -> bool:
     return _is_range(pairs) or (len(pairs) > 2 and all(type(item) is int for pair in pairs for item in pair))
 
 
-def _widen_grid(
-    build: Build, grid: Grid, best: Point, readers: Mapping[str, Callable[[str], Any]], *, has_diverged: bool
-) -> Grid:
+def _widen_grid(build: Build, grid: Grid, best: Point, over: Mapping[str, Any], *, has_diverged: bool) -> Grid:
     """Add a number beyond each end at which the best point is, or at all lower ends if every run has diverged.
 
     Numbers that `build` refuses are not added.
@@ -460,7 +451,7 @@ def _widen_grid(
     wider = dict(grid)
     for name, pairs in grid.items():
         labels = [label for label, _ in pairs]
-        parts = find_varying_number(labels) if name in readers else None
+        parts = find_varying_number(labels) if isinstance(over[name], Readable) else None
         if parts is None and not _is_range(pairs):
             continue
         numbers = [value for _, value in pairs] if parts is None else parts[0]
@@ -476,7 +467,7 @@ def _widen_grid(
 
         try:
             label = number if parts is None else parts[1](number)
-            value = number if parts is None else readers[name](str(label))
+            value = number if parts is None else over[name].read(str(label))
             build(**{**best.values, name: value})
         except (TypeError, ValueError):
             continue
@@ -501,10 +492,10 @@ def _next_number(numbers: Sequence[float]) -> float:
 
     Alternating ratios continue to alternate: 0.01, 0.03, 0.1, 0.3. Numbers > 0 stay > 0.
     """
-    steps = [after - before for before, after in itertools.pairwise(numbers)]
+    steps = np.diff(numbers).tolist()
     following = numbers[-1] + steps[-1]
     if min(numbers) > 0:
-        ratios = [after / before for before, after in itertools.pairwise(numbers)]
+        ratios = np.divide(numbers[1:], numbers[:-1])
         logarithms = np.abs(np.log(ratios))
         is_even = max(logarithms) / min(logarithms) <= max(steps, key=abs) / min(steps, key=abs)
         if following <= 0 or (is_even and (len(steps) > 1 or logarithms[0] > np.log(1.5))):
@@ -522,7 +513,10 @@ def labelled_values(over: Any) -> Grid:
         is_list = isinstance(values, Sequence | np.ndarray | Array | Mapping) and not isinstance(values, str)
         if not is_list or not _length(values):
             raise ValueError(f"over[{name!r}] = {values!r}; it must be a list of at least one value")
-    _check_num_points({name: _length(values) for name, values in values_by_name.items()})
+    lengths = {name: _length(values) for name, values in values_by_name.items()}
+    if math.prod(lengths.values()) > limits.MOST_POINTS:
+        sizes = " times ".join(f"{length} values of {name}" for name, length in lengths.items())
+        raise ValueError(f"over has {sizes}; a sweep can have at most {limits.MOST_POINTS} points")
     for name, values in values_by_name.items():
         for text, count in Counter(map(descriptions.as_text, values)).items():
             if count > 1:
@@ -535,13 +529,6 @@ def labelled_values(over: Any) -> Grid:
         else [(_to_python_scalar(value),) * 2 for value in values]
         for name, values in values_by_name.items()
     }
-
-
-def _check_num_points(lengths: Mapping[str, int]) -> None:
-    """Raise a `ValueError` if a grid with these numbers of values has too many points."""
-    if math.prod(lengths.values()) > limits.MOST_POINTS:
-        sizes = " times ".join(f"{length} values of {name}" for name, length in lengths.items())
-        raise ValueError(f"over has {sizes}; a sweep can have at most {limits.MOST_POINTS} points")
 
 
 def _length(values: Any) -> int:
@@ -558,7 +545,7 @@ def _to_python_scalar(value: Any) -> Any:
 
 def _are_numbers(values: Iterable[Any]) -> bool:
     """Return whether all are numbers and one is a float. Integers are often sizes, which must be fixed in a program."""
-    kinds = {type(value) for value in values}
+    kinds = set(map(type, values))
     return float in kinds and kinds <= {int, float}
 
 
@@ -595,10 +582,9 @@ def _traceable_names(
     dtype = jax.tree.leaves(params)[0].dtype
     for name in names:
         traced = dict.fromkeys((*traceable, name), jax.ShapeDtypeStruct((), dtype))
-        fixed = {other: value for other, value in point.items() if other not in traced}
 
-        def first_step(numbers: dict[str, Array], params: Params, fixed: dict[str, Any] = fixed) -> Any:
-            algorithm = build(**fixed, **numbers)
+        def first_step(numbers: dict[str, Array], params: Params) -> Any:
+            algorithm = build(**{**point, **numbers})
             return algorithm.step(jax.random.key(0), algorithm.init(jax.random.key(0), params), data)
 
         try:

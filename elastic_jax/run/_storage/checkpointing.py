@@ -430,16 +430,15 @@ def completed(template: PyTree, found: Mapping[str, Any]) -> PyTree:
     Raises:
         ValueError: a leaf is missing, and its module does not say how to compute it.
     """
-    leaves, treedef = jax.tree.flatten(template)
-    names = list(leaves_by_path(template))
-    found = {name: leaf for name, leaf in zip(names, leaves, strict=True) if not leaf.size} | dict(found)
-    tree = jax.tree.unflatten(treedef, [found.get(name, leaf) for name, leaf in zip(names, leaves, strict=True)])
-    are_saved = [name in found for name in names]
+    treedef = jax.tree.structure(template)
+    leaves = leaves_by_path(template)
+    tree = jax.tree.unflatten(treedef, [found.get(name, leaf) for name, leaf in leaves.items()])
+    are_saved = [name in found or not leaf.size for name, leaf in leaves.items()]
     if all(are_saved):
         return tree
 
     tree, is_found = _compute_added_fields(tree, jax.tree.unflatten(treedef, are_saved))
-    missing = [name for name, is_there in zip(names, jax.tree.leaves(is_found), strict=True) if not is_there]
+    missing = [name for name, is_there in leaves_by_path(is_found).items() if not is_there]
     if missing:
         raise ValueError(
             f"the checkpoints were saved without {', '.join(missing)}, and no `ADDED` in the module of its named tuple "

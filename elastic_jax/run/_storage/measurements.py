@@ -196,10 +196,10 @@ class History:
         ]
         if self._writes:
             os.truncate(path, mark.size)
-            if any(len(retained) < len(complete) for retained, complete in zip(resumed_rows, stored, strict=True)):
+            if tuple(map(len, resumed_rows)) != mark.counts:
                 mark = truncate_table(path, mark, columns, span)
             self._columns.begin(mark, resumed_rows, span.done, index.saved)
-        values = [leaf.unpack(rows) for leaf, rows in zip(index.leaves, resumed_rows, strict=True)]
+        values = list(map(Leaf.unpack, index.leaves, resumed_rows))
         self._continue_from([rows["step"].copy() for rows in resumed_rows], values)
         return True
 
@@ -226,15 +226,11 @@ class History:
 
     def news(self) -> dict[str, tuple[np.ndarray, PyTree]]:
         """Return the measurements since the last `flush` in the form of `read`, only for metrics that have any."""
-        unwritten: dict[str, tuple[list[np.ndarray], list[list[np.ndarray]]]] = {}
-        for name, steps, leaves in self._unwritten:
-            step_blocks, value_blocks = unwritten.setdefault(name, ([], []))
-            step_blocks.append(steps)
-            value_blocks.append(leaves)
-        return {
-            name: (np.concatenate(steps), self._blocks_to_tree(name, values))
-            for name, (steps, values) in unwritten.items()
-        }
+        news = {}
+        for name in dict.fromkeys(block[0] for block in self._unwritten):
+            _, steps, values = zip(*(block for block in self._unwritten if block[0] == name), strict=True)
+            news[name] = np.concatenate(steps), self._blocks_to_tree(name, list(values))
+        return news
 
     def _running_totals(self, name: str, pairs: Any) -> np.ndarray:
         """Return running totals, float64[m] or [m, S], given what each measurement adds to the one before."""
@@ -289,7 +285,7 @@ def of_history(history: Mapping[str, tuple[np.ndarray, PyTree]], *, has_seeds: b
     curves: Curves = {}
     for name, (steps, tree) in history.items():
         for label, leaf in zip(labels(name, tree), jax.tree.leaves(tree), strict=True):
-            values = np.asarray(leaf) if has_seeds else np.asarray(leaf)[None]
+            values = np.asarray(leaf if has_seeds else [leaf])
             curves[label] = steps, values.reshape(len(values), len(steps), -1)
     return curves
 
@@ -364,7 +360,7 @@ def of_file(path: Path, *, start: int = 0) -> Curves:
         in_whole_step = is_whole[np.searchsorted(steps, indices[:, 0])]
         indices = indices[in_whole_step]
         numbers = np.asarray(values)[in_whole_step]
-        order = np.lexsort((indices[:, 2], indices[:, 0], indices[:, 1]))
+        order = np.lexsort(indices.T[[2, 0, 1]])  # by seed, then step, then entry
         curves[label] = steps[is_whole], numbers[order].reshape(num_seeds, -1, num_entries)
     return curves
 
@@ -385,7 +381,7 @@ def frame(curves: Curves, points: Sequence[Mapping[str, Any]] = ({},)) -> pd.Dat
         raise ImportError("to_frame() needs pandas: pip install pandas") from error
     parts = []
     for label, (steps, values) in curves.items():
-        lanes, step_indices, entries = (index.reshape(-1) for index in np.indices(values.shape))
+        lanes, step_indices, entries = np.indices(values.shape).reshape(3, -1)
         num_seeds = len(values) // len(points)
         columns = {name: pd.Series([point[name] for point in points]).array[lanes // num_seeds] for name in points[0]}
         columns |= {"step": steps[step_indices], "seed": lanes % num_seeds, "metric": label, "entry": entries}

@@ -37,7 +37,10 @@ def probe_optimizer(value: Any, *, params: Params) -> Any:
     with jax.numpy_dtype_promotion("standard"), jax.numpy_rank_promotion("allow"):
         if isinstance(value, optax.GradientTransformation):
             try:
-                trials = partial(jit_fast_compile(partial(_trial_updates, value)), _small_params(params))
+                small_params = jax.tree.map(
+                    lambda leaf: np.full([min(size, 2) for size in leaf.shape], 0.5, leaf.dtype), params
+                )
+                trials = partial(jit_fast_compile(partial(_trial_updates, value)), small_params)
                 checksum = partial(operations_checksum, partial(_first_update, value), pytrees.shapes(params))
                 responses = trials()
                 program = checksum()
@@ -54,11 +57,6 @@ def probe_optimizer(value: Any, *, params: Params) -> Any:
                 "program": operations_checksum(value, jnp.int32(0)),
             }
     return None
-
-
-def _small_params(params: Params) -> Params:
-    """Return parameters of the same structure whose dimensions are at most 2 long."""
-    return jax.tree.map(lambda leaf: np.full([min(size, 2) for size in leaf.shape], 0.5, leaf.dtype), params)
 
 
 def _trial_updates(optimizer: optax.GradientTransformation, params: Params) -> dict[str, Array]:

@@ -240,7 +240,7 @@ def _report_changed_checksums(
 
 def _warn(message: str) -> None:
     """Warn at the line that calls `open_folder`."""
-    warnings.warn(message, UserWarning, stacklevel=4)
+    warnings.warn(message, stacklevel=4)
 
 
 def _drop_repeated(mismatches: Iterable[str]) -> list[str]:
@@ -296,8 +296,8 @@ def read_config(path: Path) -> dict[str, Any] | None:
 
 def drop_newer_metrics(metrics: dict[str, Any], run_dir: Path | str | None, *newer: str) -> dict[str, Any]:
     """Leave out the `newer` metrics that a stored run was begun without, since a resumed run keeps its metrics."""
-    config = None if run_dir is None else read_config(arguments.folder("run_dir", run_dir) / CONFIG)
-    stored = metrics if config is None else config["run"].get("metrics", {})
+    record = None if run_dir is None else read_run_record(arguments.folder("run_dir", run_dir))
+    stored = metrics if record is None else record.get("metrics", {})
     return {name: metric for name, metric in metrics.items() if name in stored or name not in newer}
 
 
