@@ -13,7 +13,6 @@ from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
-from statistics import median
 from typing import Any, NamedTuple
 
 import jax
@@ -115,8 +114,7 @@ def choose(name: str, words: Sequence[str]) -> list[Case]:
 def measure(case: Case, num_rounds: int) -> Row:
     """Measure both jobs of a case alternately, `num_rounds` >= 1 times each, or as often as its meter allows."""
     sides = [case.meter.prepare(job) for job in (case.job, case.job._replace(**case.changes))]
-    rounds = [[side() for side in sides] for _ in range(min(num_rounds, case.meter.most_rounds))]
-    value, baseline = map(median, zip(*rounds, strict=True))
+    value, baseline = timing.medians_in_turn(sides, min(num_rounds, case.meter.most_rounds))
     ratio = value / baseline
     return Row(case.name, case.against, value, baseline, case.meter.unit, ratio, case.limit, ratio <= case.limit)
 

@@ -44,8 +44,7 @@ def _through(tx: optax.GradientTransformation, grads: Any, params: Any, opt_stat
 def _by_hand(optimizer: optax.GradientTransformation, grads: Any, params: Any, state: Any) -> Any:
     count, opt_states = state
     with jax.numpy_dtype_promotion("standard"):  # Adam mixes integers and floats
-        updates, opt_states = jax.vmap(optimizer.update)(grads, opt_states, params)
-    params = optax.apply_updates(params, updates)
+        params, opt_states = jax.vmap(partial(_through, optimizer))(grads, params, opt_states)
 
     def average(rows: Any) -> Any:
         return stacked.broadcast(stacked.worker_mean(rows), stacked.num_rows(rows))

@@ -9,7 +9,6 @@ import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
-from statistics import median
 from typing import Any
 
 import jax
@@ -93,8 +92,8 @@ def measure(
 
     sides = [time_library_loop, lambda steps: hand_loop.seconds(steps, 1), lambda steps: hand_loop.seconds(steps, 2)]
     lengths = [_calibrate_round_length(side) for side in sides]
-    rounds = [[side(length) / length for side, length in zip(sides, lengths, strict=True)] for _ in range(num_rounds)]
-    step, *hand_seconds = map(median, zip(*rounds, strict=True))
+    seconds = timing.medians_in_turn(list(map(partial, sides, lengths)), num_rounds)
+    step, *hand_seconds = map(operator.truediv, seconds, lengths)
 
     # an algorithm that uses k of its n workers in a step is compared with k hand-written steps, on at most k threads
     num_active = base.num_active(built, params, data)

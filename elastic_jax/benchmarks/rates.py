@@ -23,6 +23,9 @@ from proofs_check import live
 NUM_WORKERS = 64
 DIM = 20
 
+_PULL = oracles.from_grad(lambda params, batch: params - batch)
+"""The oracle of ½ ‖x - b‖²."""
+
 TRAINED: Mapping[str, tuple[str, Mapping[str, Any], int]] = {
     "K-async SGD, K = 1": ("k_async_sgd", {}, 1),
     "K-async SGD, K = 8": ("k_async_sgd", {"num_awaited": 8}, 8),
@@ -86,10 +89,22 @@ def all_rates(num_rounds: int) -> list[Rate]:
             "passes",
             3,
         ),
-        *(_training_event_rate(name, None, num_rounds) for name in TRAINED),
-        *(_training_event_rate(name, 1000, num_rounds) for name in TRAINED),
-        *(_schedule_event_rate(name, num_rounds) for name in ALONE),
-        *(_top_k_rate(fraction, num_rounds) for fraction in (0.001, 0.01, 0.1)),
+        *(_training_event_rate(name, seeds, num_rounds) for seeds in (None, 1000) for name in TRAINED),
+        *(
+            _rate_with_minimum(
+                f"events of a schedule alone, {name}, n=10⁴", per_second_alone(name, num_rounds), "events/s", 1e4
+            )
+            for name in ALONE
+        ),
+        *(
+            _rate_with_maximum(
+                f"top {fraction:.1%} of 8 x 10⁶ / the best bare selection",
+                relaxed.selection_ratio(fraction, num_rounds),
+                "ratio",
+                1.3,
+            )
+            for fraction in (0.001, 0.01, 0.1)
+        ),
         _rate_with_maximum(
             "checks at every step, 200 seeds, 1000 steps, d=50, n=8", _seconds_of_checks(num_rounds), "s", 20
         ),
@@ -103,16 +118,6 @@ def _training_event_rate(name: str, seeds: int | None, num_rounds: int) -> Rate:
     title = f"events of {name}, quadratic d=20, n=64{'' if seeds is None else f', {seeds} seeds vmapped'}"
     num_steps = 8000 if seeds is None else 100
     return _rate_with_minimum(title, per_second(name, num_rounds, seeds=seeds, num_steps=num_steps), "events/s", 1e5)
-
-
-def _schedule_event_rate(name: str, num_rounds: int) -> Rate:
-    title = f"events of a schedule alone, {name}, n=10⁴"
-    return _rate_with_minimum(title, per_second_alone(name, num_rounds), "events/s", 1e4)
-
-
-def _top_k_rate(fraction: float, num_rounds: int) -> Rate:
-    name = f"top {fraction:.1%} of 8 x 10⁶ / the best bare selection"
-    return _rate_with_maximum(name, relaxed.selection_ratio(fraction, num_rounds), "ratio", 1.3)
 
 
 def _rate_with_minimum(name: str, value: float, unit: str, limit: float) -> Rate:
@@ -154,7 +159,7 @@ def _meeting_ratio(num_rounds: int) -> float:
     """Compare meetings among many and few workers; the ratio should be 1, since a meeting accesses only two rows."""
 
     def meetings(num_workers: int) -> Callable[[], Any]:
-        algorithm = swarm_sgd.build(oracles.from_grad(_pull), num_workers=num_workers, local_steps=1)
+        algorithm = swarm_sgd.build(_PULL, num_workers=num_workers, local_steps=1)
         return _step_runner(algorithm, jnp.ones(1_000_000), jnp.zeros((num_workers, 1)), 50)
 
     return _time_ratio(meetings(64), meetings(8), num_rounds)
@@ -226,7 +231,7 @@ def _ring_buffer_ratio(num_rounds: int) -> float:
     """Compare a long with a short ring, both larger than caches; the ratio should be 1, as only one row is written."""
 
     def steps(max_delay: int) -> Callable[[], Any]:
-        algorithm = delayed_sgd.build(oracles.from_grad(_pull), num_workers=1, delays=delays.constant(max_delay))
+        algorithm = delayed_sgd.build(_PULL, num_workers=1, delays=delays.constant(max_delay))
         return _step_runner(algorithm, jnp.ones(1_000_000), jnp.zeros((1, 1)), 100)
 
     return _time_ratio(steps(64), steps(16), num_rounds)
@@ -241,11 +246,6 @@ def _gossip_scaling_ratio(num_rounds: int) -> float:
         return _step_runner(algorithm, problem.init(jax.random.key(0)), problem.data, 1)
 
     return _time_ratio(step(1024), step(128), num_rounds) * 128 / 1024
-
-
-def _pull(params: Array, batch: Array) -> Array:
-    """Return the gradient of ½ ‖x - b‖²."""
-    return params - batch
 
 
 def _time_ratio(first: Callable[[], Any], second: Callable[[], Any], num_rounds: int, calls: int = 3) -> float:

@@ -5,10 +5,11 @@ Other load on the machine then slows all of them equally.
 
 import time
 from collections.abc import Callable, Sequence
-from statistics import median
+from functools import partial
 from typing import Any
 
 import jax
+import numpy as np
 from jax import Array, lax
 from jax.sharding import Mesh
 
@@ -47,5 +48,9 @@ def medians(functions: Sequence[Callable[[], Any]], num_rounds: int, *, calls: i
 
     for function in functions:
         jax.block_until_ready(function())
-    rounds = [[seconds(function) for function in functions] for _ in range(num_rounds)]
-    return [median(column) for column in zip(*rounds, strict=True)]
+    return medians_in_turn([partial(seconds, function) for function in functions], num_rounds)
+
+
+def medians_in_turn(sides: Sequence[Callable[[], float]], num_rounds: int) -> list[float]:
+    """Call the sides in turn, `num_rounds` times, and return the median result of each."""
+    return np.median([[side() for side in sides] for _ in range(num_rounds)], axis=0).tolist()

@@ -63,7 +63,7 @@ def curves_from_csv(path: str | os.PathLike[str], rows: Sequence[Row]) -> list[C
                 f"{file} does not have a curve for {row.algorithm} with period {row.period}; "
                 "it must have one for each method"
             )
-    return [(curve[:, 0], curve[:, 1]) for curve in (np.array(points[row.algorithm, row.period]) for row in rows)]
+    return [tuple(np.transpose(points[row.algorithm, row.period])) for row in rows]
 
 
 def periods_of_curves(

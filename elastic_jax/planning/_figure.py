@@ -38,8 +38,7 @@ def draw(rows: Sequence[Row], link: Link, names: Sequence[str] | None = None) ->
     """
     from elastic_jax import figures  # Matplotlib is slow to import
 
-    figure, axes = figures.panels(1, 1, height=3.0)
-    axis = axes.flat[0]
+    figure, (axis,) = figures.flat_panels(1, height=2.5)
     curves = _merge_equal_curves(rows, unique_names(rows, names))
     for number, (shares, labels) in enumerate(curves):
         axis.semilogx(
@@ -64,7 +63,7 @@ def draw(rows: Sequence[Row], link: Link, names: Sequence[str] | None = None) ->
     sender = "a worker" if link.inner is None else "a group"
     axis.set(xlabel=f"bandwidth of {sender}, bits per second", ylabel="fraction of the time spent computing")
     axis.set_ylim(-0.02, 1.02)
-    figures.legend(figure, axes, columns=3)
+    figures.legend(figure, [axis], columns=3)
     if figure.get_figheight() == 3.0:  # unless the layout fixes the height, a long legend must not squeeze the curves
         figure.set_figheight(2.8 + figure.legends[0].get_window_extent().height / figure.dpi)
     return figure

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping
+from functools import reduce
 from typing import Any, NamedTuple
 
 from elastic_jax import base
@@ -79,9 +80,7 @@ def compute_horizon(name: str, algorithm: Algorithm, num_active: int) -> Horizon
             f"{communication.max_wait} steps; a plan with {n} workers takes at most {MOST_IN_FLIGHT // n - 1}"
         )
 
-    cycle = 1
-    for steps in sorted(cycles.values(), reverse=True):
-        cycle = common_cycle(cycle, steps)
+    cycle = reduce(common_cycle, sorted(cycles.values(), reverse=True))
     work = 4 + n // 32 if has_own_times else 24 + n + (width - n) // 8
     return Horizon(
         max([0, *starts.values(), *traces.values()]), cycle, math.ceil(max(event_intervals, default=0)), work

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import compress
 from typing import Any, NamedTuple
 
 import jax
@@ -220,7 +221,7 @@ def _compile_simulation(
         return list(lax.fori_loop(0, num_steps, body, leaves))
 
     def init_needed_leaves() -> list[Array]:
-        return [leaf for leaf, is_kept in zip(jax.tree.leaves(start()), is_needed, strict=True) if is_kept]
+        return list(compress(jax.tree.leaves(start()), is_needed))
 
     leaves = xla.jit_fast_compile(init_needed_leaves)()
     program = jax.jit(run_steps)
@@ -232,7 +233,7 @@ def _compile_simulation(
         leaves = program(constants, leaves, np.int32(num_steps))
         previous = totals
         totals = jax.device_get(leaves[: len(totals)])
-        return _Sums(*(new - old for new, old in zip(totals, previous, strict=True)))
+        return _Sums(*map(np.subtract, totals, previous))
 
     return advance, has_losses
 
@@ -268,7 +269,7 @@ def _step(algorithm: Algorithm, cases: Sequence[Case], key: Array, carry: Any, d
 
     bits = jnp.sum(info.bits_sent, dtype=jnp.float64)
     increments = computing, expected, jnp.sum(is_active, dtype=jnp.float64), bits, (bits > 0).astype(jnp.float64)
-    return (_Sums(now, *(old + new for old, new in zip(sums[1:], increments, strict=True))), t + 1, times), new_state
+    return (_Sums(now, *map(jnp.add, sums[1:], increments)), t + 1, times), new_state
 
 
 def _flatten_link(link: Link | None) -> list[float]:
