@@ -30,7 +30,10 @@ def load(path: Path, how: str = "replace the file") -> Any:
     files.check_local("path", path)
     try:
         with path.open("rb") as file:
-            return _resolve_placeholders(_Reader(file, encoding="bytes").load())
+            value = _Reader(file, encoding="bytes").load()
+        if isinstance(value, dict):  # placeholders of arrays cannot be nested deeper
+            return {key: item.array() if isinstance(item, _Array) else item for key, item in value.items()}
+        return value
     except FileNotFoundError:
         raise FileNotFoundError(f"{path} does not exist; {how}") from None
     except pickle.UnpicklingError as error:
@@ -140,10 +143,3 @@ def _make_array(shape: Any, dtype: Any, order: Any, content: Any) -> np.ndarray:
     if order not in ("C", "F"):
         raise pickle.UnpicklingError(f"an array in the order {order!r}")
     return np.frombuffer(content, np.uint8).reshape(shape, order=order)
-
-
-def _resolve_placeholders(value: Any) -> Any:
-    """Return `value` with its placeholders replaced by arrays, if it is a dict; arrays cannot be nested deeper."""
-    if isinstance(value, dict):
-        return {key: item.array() if isinstance(item, _Array) else item for key, item in value.items()}
-    return value

@@ -220,10 +220,7 @@ def _compile_simulation(
 
         return list(lax.fori_loop(0, num_steps, body, leaves))
 
-    def init_needed_leaves() -> list[Array]:
-        return list(compress(jax.tree.leaves(start()), is_needed))
-
-    leaves = xla.jit_fast_compile(init_needed_leaves)()
+    leaves = xla.jit_fast_compile(lambda: list(compress(jax.tree.leaves(start()), is_needed)))()
     program = jax.jit(run_steps)
     constants = jax.device_put(step.consts)
     totals = [0.0] * len(_Sums._fields)

@@ -105,10 +105,9 @@ class Feed:
                     f"data ended after {self._num_fetched} batches; it must have one for each step"
                 ) from None
             self._num_fetched += 1
+            name = f"data, batch {self._num_fetched - 1}"
             if self._is_summed:
-                self._add_to_sums(arguments.arrays(f"data, batch {self._num_fetched - 1}", batch))
-
-        name = f"data, batch {self._num_fetched - 1}"
+                self._add_to_sums(arguments.arrays(name, batch))
         # copy it at once: a loader may reuse the memory while the transfer or the step is running
         batch = jax.tree.map(np.array, arguments.arrays(name, batch))
         if self._shapes is None:
