@@ -199,7 +199,11 @@ def _reduce(instance: Any) -> tuple[Any, ...]:
     plain = type(instance).__mro__[1]
     if instance.made_by is None:
         return plain, tuple(instance)
-    return remember, (plain(*instance), *instance.made_by)
+    return _remember_anew, (plain, tuple(instance), *instance.made_by)
+
+
+def _remember_anew(kind: type, fields: tuple[Any, ...], name: str, arguments: dict[str, Any]) -> Any:
+    return remember(kind(*fields), name, arguments)  # users' pickles name this function
 
 
 def as_data(part: Any) -> Any:

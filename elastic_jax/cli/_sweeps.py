@@ -502,9 +502,8 @@ def _report_grid(
         record["best"] = {**record["points"][order[0]], "edges": [], "ties": []}
     else:
         print_line("every run has diverged; try smaller steps")
-    if (
-        has_best and not bounds and names != ["num_workers"]
-    ):  # neither the smallest distance nor the only point is advice
+    # neither the smallest distance nor the only point is advice
+    if has_best and not bounds and names != ["num_workers"]:
         best = result.best(metric)
         edges = [name for name in names if name in best.edges or _is_at_edge(name, best.point, result.points)]
         ties = [labels[result.points.index(point)] for point in best.ties]

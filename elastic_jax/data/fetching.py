@@ -129,7 +129,6 @@ def known() -> tuple[str, ...]:
 
 
 def _folder_name(name: str) -> str:
-
     if name in checksums.ARCHIVES:
         return checksums.ARCHIVES[name].folder
     return "libsvm" if name in checksums.LIBSVM else name
