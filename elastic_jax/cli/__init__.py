@@ -24,6 +24,7 @@ from typing import Annotated, Any, get_args
 import tyro
 
 import elastic_jax
+from elastic_jax._core import cpus
 from elastic_jax._io import files, texts
 from elastic_jax.cli import _help
 from elastic_jax.cli.bench import Bench
@@ -66,6 +67,13 @@ class CommandLine:
 
 PACKAGES = Path(__file__).parents[2]
 NAMES = ("elastic_jax", "proofs_check", "experiments")
+
+
+def start() -> None:
+    """Run the command of a process that does nothing else; other programs call `main`."""
+    if sys.argv[1:2] in (["train"], ["sweep"], ["reproduce"]) and not {"-h", "--help", "--no-engine"} & {*sys.argv}:
+        cpus.restart_with_huge_pages()
+    main()
 
 
 def main(argv: Sequence[str] | None = None) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import inspect
 import math
 import os
@@ -42,7 +43,7 @@ from elastic_jax._methods import view_gaps
 from elastic_jax._metrics import timing, weighting
 from elastic_jax._reports.console import Console, counting_seconds, page, print_line
 from elastic_jax.base import Algorithm, Params, Problem
-from elastic_jax.cli import _intervals
+from elastic_jax.cli import _cores, _intervals
 from elastic_jax.cli.flags import PROOFS, plain
 from elastic_jax.metrics import Metric
 from elastic_jax.problems import supervised
@@ -88,19 +89,23 @@ class Prepared(NamedTuple):
     run_dir: Path
     start: partial[run.Result]
     """`run.run` with all its arguments."""
+    chosen_mesh: Mesh | None
+    """The mesh that `_cores` has chosen after the problem was built without one."""
 
 
 def prepare(flags: Train, problem: Problem | None = None, tuned_in: Path | None = None) -> Prepared:
     """Check the flags and build what they name; a sweep passes its problem, and the folder in which it has tuned."""
-    bound, times = parse_arguments(flags)
     num_workers = arguments.positive_integer("--num-workers", flags.num_workers)
     num_steps = arguments.integer("--num-steps", flags.num_steps, low=1, high=run.INIT - 1)
+    run_dir = arguments.folder("--run-dir", flags.run_dir or Path("runs") / name_of(flags))
+    stored = None if flags.dry_run else run_folder.read_run_record(run_dir)
+    requested = _cores.request_devices(flags, stored) if problem is None else {}
+    bound, times = parse_arguments(flags)
     mesh = flags.mesh(num_workers)
 
     if problem is None:
         with counting_seconds("preparing the problem"):
             problem = problem_of(flags, num_workers, mesh, [flags.algorithm])
-    run_dir = arguments.folder("--run-dir", flags.run_dir or Path("runs") / name_of(flags))
 
     tuning_runs = [tuned_in / "0"] if tuned_in else []
     bound |= sizes_as_weights(flags, problem, run_dir, *tuning_runs)
@@ -114,6 +119,7 @@ def prepare(flags: Train, problem: Problem | None = None, tuned_in: Path | None 
     params, key = init_params_and_key(flags, problem)
     if not flags.dry_run and any(isinstance(value, by_name.OfUpdates) for value in bound.values()):
         algorithm = with_num_updates(build, params, problem, num_steps)(**bound)
+    chosen_mesh = _cores.choose_mesh(algorithm, params, problem, stored) if requested else None
 
     objective_every = _intervals.choose_for_objective(flags, algorithm, params, problem, run_dir)
     run_metrics = measures(problem, every, times, objective_every) | requested_metrics(flags.measure, problem, every)
@@ -129,13 +135,13 @@ def prepare(flags: Train, problem: Problem | None = None, tuned_in: Path | None 
         seeds=None if flags.num_seeds == 1 else arguments.positive_integer("--num-seeds", flags.num_seeds),
         seed_strategy=flags.seed_strategy,
         metrics=run_folder.drop_newer_metrics(run_metrics, run_dir, *NEWER),
-        mesh=mesh,
+        mesh=mesh or chosen_mesh,
         run_dir=run_dir,
         checkpoint_every=flags.checkpoint_every,
-        config=flags.config(),
+        config=flags.config() | requested,
         config_defaults=flags.defaults(),
     )
-    return Prepared(problem, algorithm, params, run_dir, start)
+    return Prepared(problem, algorithm, params, run_dir, start, chosen_mesh)
 
 
 def parse_arguments(flags: Train | Sweep) -> tuple[dict[str, Any], dict[str, Any]]:
@@ -458,7 +464,7 @@ OF_PROOFS = (PROOFS, RATE_TERMS, "rate_sums")
 
 def _attach_proofs(flags: Train, prepared: Prepared) -> tuple[Callable[[], run.Result], Proofs | None]:
     """Return the call that trains, and the checks that watch it; None without `--prove`."""
-    problem, algorithm, params, run_dir, start = prepared
+    problem, algorithm, params, run_dir, start, _ = prepared
     if not flags.prove:
         if flags.details:
             warnings.warn("--details has no effect without --prove", stacklevel=1)
@@ -503,8 +509,17 @@ class Proofs:
     def watched(self, train: Callable[..., run.Result]) -> run.Result:
         """Train, and report violations on stderr as they occur; if the run diverges, print the table first."""
         stderr = Console(stderr=True, soft_wrap=True, highlight=False)
+        report_violations = self._live.Watch(self._checks, stderr.print)
+
+        def watch(*news: Any) -> None:
+            # Python is idle between chunks, so it can import what the figure will need.
+            for name in ("matplotlib.pyplot", "matplotlib.backends.backend_pdf"):
+                thread.submit(importlib.import_module, name)
+            report_violations(*news)
+
         try:
-            return train(watch=self._live.Watch(self._checks, stderr.print))
+            with ThreadPoolExecutor(1) as thread:
+                return train(watch=watch)
         except run.Diverged as diverged:
             self.tell(diverged.result)
             raise
@@ -535,6 +550,9 @@ def _run_training(start: Callable[[], run.Result], prepared: Prepared) -> tuple[
     problem, algorithm, params, *_ = prepared
     mesh = prepared.start.keywords["mesh"]
     announce_devices(mesh)
+    if prepared.chosen_mesh:
+        with processes.spreading(mesh):  # so that the oracle finds it
+            return start(), []
     remarks = [_describe_layout(mesh, algorithm, params), _describe_strategy(problem, algorithm, params)]
     with ThreadPoolExecutor(1) as thread:
         if mesh is None:  # while the run compiles, which mostly takes one core
@@ -594,7 +612,7 @@ WITH_BANDS = ("grad_variance", "heterogeneity")
 
 def _report_result(flags: Train, prepared: Prepared, result: run.Result, remarks: Sequence[str]) -> dict[str, Any]:
     """Evaluate the model and print the last values; return the machine-readable result."""
-    problem, _, _, run_dir, start = prepared
+    problem, _, _, run_dir, start, _ = prepared
     mesh = start.keywords["mesh"]
     last_values = _last_values(flags, result)
     scores = evaluate(problem, result, run_dir if processes.writes(mesh) else None)

@@ -24,7 +24,7 @@ class Train(Engine, DryRun, Distributed, Flags):
 
     num_devices: int | None = None
     """Spread the workers over this many GPUs or TPUs, or virtual devices of the CPU.
-    On a CPU, one for each core makes convolutional networks and transformers faster.
+    Default: one; on a CPU, one for each core if a step has 5e9 operations or more. A stored run keeps that choice.
     With several processes, each has this many virtual devices, but uses all GPUs or TPUs that it sees.
     Under SLURM and Open MPI it sees one GPU."""
     run_dir: Path | None = None

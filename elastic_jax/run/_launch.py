@@ -5,10 +5,11 @@ A *lane* is one seed of a run, or one seed at one point of a sweep.
 
 from __future__ import annotations
 
+import sys
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -20,7 +21,7 @@ from jax.sharding import Mesh
 
 from elastic_jax import _engine, base, costs, devices, dry_run, keys, oracles, processes, stacked
 from elastic_jax._compat import old_rules
-from elastic_jax._core import arguments, arrays, descriptions, layouts, limits, platforms, pytrees
+from elastic_jax._core import arguments, arrays, cpus, descriptions, layouts, limits, platforms, pytrees
 from elastic_jax._core.tracing import or_usual_keys, traced_once
 from elastic_jax._engine import packing
 from elastic_jax._engine.jaxprs import selects_between_key_types
@@ -152,6 +153,8 @@ def launch(
     is_too_short = _warn_first(_outcome.short_run_warnings(variant, param_shapes, options.num_steps))
     if recorder := dry_run.recorder():
         return _record_dry_run(recorder, layout, variant, starts[0], points, options)
+    if options.progress and _leaves_cores_idle(layout):
+        _advise_more_devices(cpus.num_useful_devices(layout.shapes.workers.size))
 
     # 4. open the folder, 5. create the loop, 6. train
     with _open_run_folder(layout, variant, starts, points, options, rules) as checkpoints:
@@ -170,6 +173,22 @@ def launch(
     )
     _warn_first(_updates.schedule_warnings(variant, result.state, result.num_steps))
     return result
+
+
+def _leaves_cores_idle(layout: Layout) -> bool:
+    """Return whether a single run computes a large step of several workers on one CPU device."""
+    program = layout.program
+    is_alone = program.mesh is None and layout.num_lanes is None and platforms.is_default_cpu()
+    if not is_alone or program.is_plain or cpus.num_useful_devices(layout.shapes.workers.size) == 1:
+        return False
+    cost = costs.of(traced_once(program.algorithm).trace(layout.key, layout.state, layout.feed.data).jaxpr)
+    return cost.flops + cost.flops_bfloat16 >= cpus.LARGE_STEP_FLOPS
+
+
+@cache  # once in a process
+def _advise_more_devices(number: int) -> None:
+    advice = f"This model may train faster on {number} CPU devices; see 'Speed on a CPU' in docs/devices.md"
+    print(advice, file=sys.stderr)
 
 
 # 1. Check the options, and find the starting points.

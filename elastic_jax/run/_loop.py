@@ -6,7 +6,6 @@ batch, or one of several seeds. All lanes share one program, and after each chun
 
 from __future__ import annotations
 
-import os
 import time
 from collections import deque
 from collections.abc import Callable
@@ -22,7 +21,7 @@ from jax import Array
 from jax.stages import Compiled
 
 from elastic_jax import devices, processes
-from elastic_jax._core import arrays, platforms, pytrees
+from elastic_jax._core import arrays, cpus, platforms, pytrees
 from elastic_jax.base import PyTree
 from elastic_jax.metrics import Running
 from elastic_jax.run import _outcome, _program, _reading
@@ -216,7 +215,7 @@ class Loop:
         memory = self._run.memory_analysis()
         if memory is not None:
             max_threads = SIDE_BY_SIDE_BYTES // max(1, memory.temp_size_in_bytes)
-            self._num_threads = max(1, min(len(self.lanes), _num_cores(), max_threads))
+            self._num_threads = max(1, min(len(self.lanes), cpus.num_cores(), max_threads))
 
     def _advance_all(self, end: int) -> None:
         """Take the steps of all lanes up to `end`."""
@@ -344,11 +343,6 @@ class Loop:
         seed = seed_in_batch if self.program.is_batched else lane
         if self.divergence is None or step < self.divergence.step:
             self.divergence = Divergence(step, worker, None if self.history.num_seeds is None else seed)
-
-
-def _num_cores() -> int:
-    """Return how many cores this process may use."""
-    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 
 
 @jax.jit

@@ -244,7 +244,7 @@ def without_programs():
 @pytest.mark.parametrize("trick", BUGS)
 def test_a_bug_in_a_trick_is_noticed_and_the_switch_avoids_it(trick, monkeypatch):
     (job, bug), key = BUGS[trick], jax.random.key(0)
-    monkeypatch.setattr(_loop, "_num_cores", lambda: 2)
+    monkeypatch.setattr("elastic_jax._core.cpus.num_cores", lambda: 2)
     expected = job.by_reference(key)
     assert_agree(job.by_run(key), expected)
     jax.clear_caches()

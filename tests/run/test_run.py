@@ -282,7 +282,7 @@ def test_each_seed_is_an_independent_run(strategy: str, is_pair: bool) -> None:
 @pytest.mark.slow
 def test_seeds_in_threads_use_the_program_that_was_compiled_before(monkeypatch: pytest.MonkeyPatch) -> None:
     """A context such as `jax.enable_x64` only applies to one thread. Other threads would trace the step differently."""
-    monkeypatch.setattr("elastic_jax.run._loop._num_cores", lambda: 2)
+    monkeypatch.setattr("elastic_jax._core.cpus.num_cores", lambda: 2)
     traced, ran = set(), set()
     advance = Loop._advance
 

@@ -71,6 +71,12 @@ COMPARISONS = (
         ("resnet",),
         (),
     ),
+    Comparison(
+        "language model of 0.7 million parameters, 4 workers x 32 x 64 tokens, one step of DiLoCo with AdamW",
+        PYTORCH._replace(script="with_pytorch_diloco.py"),
+        ("diloco",),
+        (),
+    ),
 )
 
 

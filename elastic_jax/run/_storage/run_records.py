@@ -28,7 +28,9 @@ from elastic_jax.run._storage.optimizer_trials import probe_optimizer
 
 EXTENDABLE = "num_steps"
 """Setting that may grow: a run can be extended."""
-MAY_CHANGE = (EXTENDABLE, "num_devices", "devices_per_worker")
+CPU_DEVICES = "cpu_devices"
+"""Entry among the flags of `train`, if the command has chosen the devices."""
+MAY_CHANGE = (EXTENDABLE, "num_devices", "devices_per_worker", CPU_DEVICES)
 """Settings that may differ when a run is resumed; another mesh changes only rounding."""
 OLD_RULES = "old_rules"
 """Entry with the arguments by which a run of an earlier version continues, see `_compat.old_rules`."""

@@ -1,4 +1,4 @@
-"""The work in this library: `python ours.py federated WORK`, `sampled`, `gossip NUM_WORKERS`, `cnn` or `resnet`."""
+"""The work in this library: `python ours.py federated WORK`, `sampled`, `gossip NUM_WORKERS`, or a key of `WORK`."""
 
 from __future__ import annotations
 
@@ -15,9 +15,10 @@ import work
 from jax import Array
 
 from elastic_jax import base, data, devices, oracles, presets, stacked
+from elastic_jax._core import cpus
 from elastic_jax.algorithms import gossip_sgd, local_sgd
 from elastic_jax.benchmarks import timing
-from elastic_jax.problems import cnn, resnet
+from elastic_jax.problems import cnn, language_model, resnet
 
 
 def federated(name: str) -> Callable[[int], Any]:
@@ -88,13 +89,24 @@ def residual_network() -> Callable[[int], Any]:
     return _steps(algorithm, problem.init(jax.random.key(0)), problem.data, mesh)
 
 
+def diloco() -> Callable[[int], Any]:
+    """Return a function that trains the language model by DiLoCo with AdamW, on two devices."""
+    n = work.DILOCO_WORKERS
+    windows = work.random_windows()
+    examples = windows[:, :-1], windows[:, 1:]
+    text = data.Dataset("random text", *examples, *examples, work.NUM_TOKENS)
+    problem, mesh = _build_on_two_devices(language_model.build, n, dataset=text, **work.LANGUAGE_MODEL)
+    algorithm = presets.diloco(problem.oracle, num_workers=n, period=work.DILOCO_PERIOD)
+    return _steps(algorithm, problem.init(jax.random.key(0)), problem.data, mesh)
+
+
 def _build_on_two_devices(build: Callable[..., base.Problem], n: int, **options: Any) -> tuple[base.Problem, Any]:
-    """Return a problem of n workers on random images, and its mesh."""
+    """Return a problem of n workers, by default on random images, and its mesh."""
     devices.request_cpu_devices(2)
     mesh = devices.make_mesh()
     pixels, labels = work.random_images(n)
-    images = data.Dataset("random images", pixels, labels, pixels[:10], labels[:10], 10)
-    return build(num_workers=n, dataset=images, mesh=mesh, **options), mesh
+    options.setdefault("dataset", data.Dataset("random images", pixels, labels, pixels[:10], labels[:10], 10))
+    return build(num_workers=n, mesh=mesh, **options), mesh
 
 
 def _steps(algorithm: base.Algorithm, params: Any, examples: Any, mesh: Any = None) -> Callable[[int], Any]:
@@ -111,7 +123,9 @@ WORK: dict[str, Callable[..., Callable[[int], Any]]] = {
     "gossip": gossip,
     "cnn": network,
     "resnet": residual_network,
+    "diloco": diloco,
 }
 
 if __name__ == "__main__":
+    cpus.restart_with_huge_pages()  # as `train` does
     work.serve(WORK[sys.argv[1]](*sys.argv[2:]))

@@ -154,6 +154,19 @@ def random_images(num_workers: int) -> Shard:
     return pixels, random.integers(0, 10, len(pixels)).astype(np.int32)
 
 
+LANGUAGE_MODEL = {"width": 96, "num_heads": 4, "num_layers": 3, "hidden_width": 384}
+NUM_TOKENS = 4000
+LENGTH = 64
+DILOCO_WORKERS = 4
+DILOCO_PERIOD = 5
+"""Short, so that every timing has an outer step."""
+
+
+def random_windows() -> np.ndarray:
+    """Return tokens int64[n m, t + 1], without the four special ones."""
+    return np.random.default_rng(0).integers(4, NUM_TOKENS, (DILOCO_WORKERS * NUM_EXAMPLES, LENGTH + 1))
+
+
 ROUND_SECONDS = 0.3
 """Target duration of the computation for one answer."""
 FEWEST_UNITS = 5
