@@ -177,6 +177,7 @@ def coprime_interval(algorithm: Algorithm) -> int:
 
     Every positive integer among its arguments, and those of its parts, counts as a period, and so do 2 to 12.
     """
+    arguments.instance("algorithm", algorithm, Algorithm, "made by a variant's build")
     periods = {*range(2, 13), algorithm.num_workers}
 
     def collect(value: Any) -> None:

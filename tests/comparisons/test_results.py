@@ -291,7 +291,7 @@ def test_a_best_value_at_the_edge_gives_a_warning(tmp_path, monkeypatch, capsys)
         (["step_size=0.1", "step_size=0.2"], "--over step_size is given twice"),
         (["step_size=0.1", "seed=1,2"], "--over seed must be 0:S"),
         (["period=5:2"], r"over\['period'\] = \[\]"),
-        (["num_workers=2,4"], "--over num_workers: another flag gives num_workers a value, too"),
+        (["num_workers=2,4", "num_workers=8"], "--over num_workers: another flag gives num_workers a value, too"),
         (["perod=2"], "argument of local_sgd = 'perod' is unknown.*period"),
         (["step_size=0.1,-1"], "step_size = -1 is out of range"),
     ],

@@ -173,6 +173,7 @@ FUNCTIONS = [
         (make, {"every": 1}, "problem", NOT_A_PART | st.none())
         for make in (
             metrics.objective,
+            metrics.weighted_objective,
             metrics.grad_norm_sq,
             metrics.evaluate,
             metrics.test_accuracy,
@@ -181,6 +182,7 @@ FUNCTIONS = [
     ),
     (metrics.curvature, {"problem": QUADRATIC, "every": 1}, "num_iterations", NOT_A_COUNT | st.none()),
     (metrics.critical_batch_size, {"every": 1}, "batch_size", NOT_A_COUNT | st.none()),
+    (metrics.coprime_interval, {}, "algorithm", NOT_A_PART | st.none()),
     (metrics.promised_state_bytes, {"params": jnp.zeros(3)}, "algorithm", NOT_A_PART | st.none()),
     *((metrics.total_seconds, {"every": 1}, name, NOT_A_PART) for name in ("clock", "link")),
     (stability.largest_step_size, {}, "build", NOT_A_FUNCTION | st.none()),

@@ -290,7 +290,7 @@ def test_a_residual_block_with_zero_kernels_is_its_shortcut(key):
         (vgg.build, {"channels": (1,) * 6}, "has 6 numbers; it must have at most 5"),
         (cnn.build, {"norm": "grup"}, "did you mean 'group'"),
         (mlp.build, {"widths": (3, 0)}, r"widths\[1\] = 0"),
-        (mlp.build, {"dataset": CIFAR._replace(num_classes=0)}, "num_classes = 0"),
+        (cnn.build, {"dataset": CIFAR._replace(num_classes=0)}, "num_classes = 0"),
         (transformer.build, {"width": 10, "num_heads": 4}, "multiple of num_heads = 4"),
         (transformer.build, {"dataset": CIFAR}, "train_inputs has shape"),
         (transformer.build, {"dataset": sequences.copying()._replace(num_classes=5)}, "num_classes = 5"),
