@@ -11,8 +11,6 @@ from contextvars import ContextVar
 from types import ModuleType
 from typing import Any, NamedTuple, cast
 
-import networkx
-
 from elastic_jax import algorithms, barriers, clocks, compressors, crashes, delays, drops, reads, shares
 from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax.base import Algorithm, Oracle
@@ -28,6 +26,8 @@ _MEMORY = {**_TOP_K, "error_feedback": True}
 
 def _uneven(num_workers: int) -> shares.Shares:
     """Return shares with which each worker pushes to the next one, and worker 0 to all: rows of P do not sum to 1."""
+    import networkx  # slow to import, and `train --prove` imports this module
+
     ring = networkx.cycle_graph(num_workers, create_using=networkx.DiGraph)
     ring.add_edges_from((0, other) for other in range(1, num_workers))
     return shares.from_networkx(ring)

@@ -141,12 +141,14 @@ def separately_evaluated(
     names = []
     key = base.step_key(keys, t)
     for name, metric in program.metrics:
+        if isinstance(metric.measure, Total | Running):
+            continue
         value = partial(_measure_one_seed, program.algorithm, metric, t)
         is_condition_costly = metric.every >= APART and not program.is_checked
         would_copy_state = (
             metric.every > 1 and not is_small and _reads_states(value, (data, key), state, new_state, info)
         )
-        if not isinstance(metric.measure, Total | Running) and (is_condition_costly or would_copy_state):
+        if is_condition_costly or would_copy_state:
             names.append(name)
     return tuple(names)
 
