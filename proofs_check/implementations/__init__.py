@@ -1,6 +1,8 @@
-"""Check a job of any framework against a variant: give it the recorded gradients, and compare the views.
+"""Check that a training job, in any framework, takes the same steps as a variant.
 
-No model is needed, and training cannot amplify rounding errors, since the gradients do not depend on our views.
+The check feeds the job's recorded gradients to the variant, and compares the variant's
+views with the recorded views. It does not need the model. Training cannot amplify
+rounding errors, because the recorded gradients do not depend on the replayed views.
 """
 
 import contextlib
@@ -33,16 +35,22 @@ LONGEST_WAIT = 10_000
 
 
 def check_job(source: str | Path | Mapping[str, Any], build: Callable[..., Algorithm], **arguments: Any) -> Finding:
-    """Say whether a recorded job takes the steps of a method; if not, where it first differs, and what it does instead.
+    """Report whether a recorded job takes the steps of a method.
+
+    If it does not, the result says where the job first differs. If a small change of
+    the method explains all steps, the result also says what the job does instead.
 
     Args:
-        source: the folder of `elastic_jax.recorder.Recorder`; or a file of `numpy.savez`, or a dict, with `views` and
-            `grads`, [T, n, d], from the job's first step.
+        source: the recording, which must begin at the job's first step. It is a folder
+            written by `elastic_jax.recorder.Recorder`, a file written by `numpy.savez`,
+            or a dict. A file or dict must have `views` and `grads`, each [T, n, d].
         build: a preset, or the `build` of any variant.
-        **arguments: those of `build` except the oracle; `num_workers` is n by default.
+        **arguments: the arguments of `build`, except the oracle. `num_workers` is n by
+            default.
 
     Raises:
-        ValueError: the recording cannot be read, or the method's steps do not follow from what it has.
+        ValueError: the recording cannot be read, or it does not have enough information
+            to replay the method's steps.
     """
     job = jobs.load(source)
     with float64_on_cpu(), jax.numpy_dtype_promotion("standard"), np.errstate(all="ignore"):

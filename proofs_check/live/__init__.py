@@ -1,28 +1,38 @@
-"""Check the theory's identities and pathwise inequalities in every step of a run, with any model.
+"""Check the theory in every step of a training run, with any model.
+
+The live checks test the identities and pathwise inequalities of the theory while a run
+proceeds. Use them to find out whether a method does what it declares, and how far its
+views are from the global parameters. `check_run` runs the algorithm and returns a
+report:
 
     print(live.check_run(algorithm, params, data, num_steps=200, key=key))
 
-The same in parts:
+To add the checks to your own call of `run.run`, use these functions instead:
 
     checks = live.checks(algorithm, params)
     measured = {live.NAME: live.metric(checks, 10)}
     result = run.run(algorithm, params, data, ..., metrics=measured, watch=live.Watch(checks))
     verdicts = live.verdicts(checks, result.history[live.NAME][1])
 
-Each check compares two sides of a statement within one step, from x_t, x_{t+1}, both states, the step's `Info` and its
-key. Only a small record per check is carried through the run: its worst step so far and the first that violated it.
-The variant's route, its `INVARIANTS`, the annotations of its state and the types of its parts decide which checks
-apply; the others are skipped, with the reason. For statements that need many runs, or ∇f on all data at every view, use
+Each check compares the two sides of a statement within one step. It reads x_t, x_{t+1},
+the states before and after the step, the step's `Info` and the step's key. The run
+carries only a small record for each check: the worst step so far, and the first step
+that violated the check.
+
+Which checks apply depends on the variant's route, its `INVARIANTS`, the annotations of
+its state and the types of its parts. The other checks are skipped, and the report says
+why. For statements that need many runs, or ∇f on all data at every view, use
 `elastic-jax prove`.
 
-Where few workers are active, checks read only a few rows of a large table; `tables` says what is checked when.
+The checks take a few passes over the active workers' rows, which costs less than one
+additional gradient of a CNN. `check_run` also measures `metrics.curvature_distance`, at
+most once in 13 steps.
 
-Cost: a few passes over the active rows, less than one additional gradient of a CNN. `check_run` also measures
-`metrics.curvature_distance`, in at most every 13th step.
-
-A table of the state, such as a server's snapshots or a ring of past parameters, is "large" if it has more than 8 rows
-and more than two for each active worker. Small tables are compared whole in every step. Of a large one with r rows, a
-step with k active workers reads only a few, so that the checks do not cost more as it grows:
+Some states hold tables, such as a server's snapshots or a ring buffer of past
+parameters. A table is "large" if it has more than 8 rows, and more than two rows for
+each active worker. Small tables are compared in full in every step. A step reads only a
+few rows of a large table, so that the cost of the checks does not grow with the table.
+For a large table with r rows, and k active workers in a step:
 
 ----------------------------------------------  ------------------------------------------------------  ----------------
 what                                            is checked                                              a violation is
@@ -41,12 +51,18 @@ sums over all rows: x in a swarm, in            every ⌈r/k⌉ steps and after 
   of SCAFFOLD's controls and of ADSAGA's
   tables
 
-The reported step is that in which the damage was found. Where x is such a sum, the other checks use the last computed x
-plus the updates since. Two kinds of damage can go unnoticed: to a row that is overwritten before its turn without
-having been used, as for a worker that is stopped; and errors that cancel between two computations of a sum.
+The report names the step in which the damage was found. If x is a sum over all rows,
+the other checks use the last computed x plus the updates since then.
 
-Checkpoints include the fingerprints, so that damage just before one is found when the run resumes. If a checkpoint has
-none, the first step after it takes them, and does not compare the large tables with earlier ones.
+Two kinds of damage can go unnoticed in a large table:
+
+- damage to a row that is overwritten before it is used or its turn comes, such as the
+  row of a worker that is stopped;
+- errors that cancel between two computations of a sum.
+
+Checkpoints include the fingerprints, so damage just before a checkpoint is found when
+the run resumes. If a checkpoint does not have fingerprints, the first step after it
+computes them, and does not compare the large tables with their earlier values.
 """
 
 import warnings
@@ -87,24 +103,29 @@ from proofs_check.live.verdict import (
 from proofs_check.recorded.bounds import Bound as Bound
 
 NAME = carry.NAME
-"""The name under which the metric must be passed to `run.run`, so that `Watch` finds it."""
+"""The name to give the metric in `run.run`, so that `Watch` can find it."""
 
 
 def checks(algorithm: Algorithm, params: Params, problem: Problem | None = None) -> tuple[Check, ...]:
-    """Return the checks for a run of `algorithm`, including those that are skipped, with the reason.
+    """Return the checks for a run of `algorithm`, to pass to `metric` and `Watch`.
+
+    The result includes the checks that are skipped, each with its reason.
 
     Args:
-        algorithm: returned by a variant's `build`.
-        params: [...], the parameters of the run; only their shapes matter.
-        problem: adds the descent lemma, if the smoothness L is known and the training data are small.
+        algorithm: the result of a variant's `build`.
+        params: [...], the parameters of the run. Only their shapes matter.
+        problem: the problem of the run. It adds a check of the descent lemma, if the
+            smoothness L is known and the training set is small.
     """
     return chosen(algorithm, params, problem)
 
 
 def metric(checks: Sequence[Check], every: int = 1) -> Metric:
-    """Return a metric that makes the checks in every step of a run and reports their records every `every` steps.
+    """Return a metric for `run.run` that makes the checks in every step.
 
-    A resumed run continues with the checks that it began with, also if this version of the library has others.
+    The metric reports the records of the checks every `every` steps. A resumed run
+    continues with the checks that it began with, even if this version of the library
+    would choose other checks.
     """
     labels = [check.label for check in checks if check.measure is not None]
     live_metric = _metric_for_labels(checks, every, [carry.DISTANCES, carry.SUMS, *labels])
@@ -113,7 +134,11 @@ def metric(checks: Sequence[Check], every: int = 1) -> Metric:
 
 
 def _resume_metric(checks: Sequence[Check], every: int, leaves: Sequence[str], recorded: Any) -> Any:
-    """Return the metric of a stored run, from the leaves of its measurements or else its record; None if it is new."""
+    """Return the metric that a stored run began with, or None for a new run.
+
+    The checks are identified from the leaves of the saved measurements. If there are no
+    measurements, they are taken from the run's record.
+    """
     if leaves:
         sum_names = [leaf.partition(".")[2] for leaf in leaves if leaf.startswith(f"{carry.SUMS}.")]
         return _metric_for_labels(checks, every, [leaf.partition(".")[0] for leaf in leaves], sum_names)
@@ -125,7 +150,7 @@ def _resume_metric(checks: Sequence[Check], every: int, leaves: Sequence[str], r
 def _metric_for_labels(
     checks: Sequence[Check], every: int, labels: Sequence[str], sum_names: Iterable[str] = sums.NAMES
 ) -> Any:
-    """Return the metric with a record under each of these labels that belongs to a check."""
+    """Return the metric, with a record for each label that belongs to a check."""
     pairs = zip(carry.labels_among(checks, labels), checks, strict=True)
     measures = {label: check.measure for label, check in pairs if label is not None}
     plan = next((check.plan for check in checks if check.plan is not None), None)
@@ -147,19 +172,23 @@ def _metric_for_labels(
 
 
 class Watch:
-    """Report violated checks during a run: pass it as `watch` to `run.run`.
+    """Report violated checks while a run proceeds. Pass it as `watch` to `run.run`.
 
-    Each violated check is reported once, after the chunk of steps in which it is violated.
+    Each violated check is reported once, after the chunk of steps that violated it.
     """
 
     def __init__(self, checks: Sequence[Check], tell: Callable[[str], None] | None = None) -> None:
-        """`tell(text)` receives each report; None issues a warning instead."""
+        """Send each report to `tell(text)`, or issue a warning if `tell` is None."""
         self._tell = partial(warnings.warn, stacklevel=2) if tell is None else tell
         self._checks = tuple(checks)
         self._reported = set[str]()
 
     def __call__(self, num_steps: int, carried: dict[str, PyTree]) -> None:
-        """Report new violations in `carried`, the values that metrics carry after `num_steps` steps, by name."""
+        """Report the violations that are new since the last call.
+
+        `carried` maps the name of each metric to the value that the metric carries
+        after `num_steps` steps.
+        """
         del num_steps
         for check, label in zip(self._checks, carry.labels_among(self._checks, carried[NAME]), strict=True):
             is_watched = carry.is_made(check, carried[NAME]) and check.label not in self._reported
@@ -173,8 +202,9 @@ def verdicts(checks: Sequence[Check], values: PyTree) -> list[Verdict]:
     """Return the verdict on each check at the end of a run.
 
     Args:
-        checks: those given to `metric`.
-        values: measurements of that metric, {label: `Record` of [m] or [S, m]} for m measurements and S seeds.
+        checks: the checks that were given to `metric`.
+        values: the measurements of that metric, as {label: `Record`}. The arrays have
+            the shape [m] for m measurements, or [S, m] with S seeds.
     """
     variant = carry.variant_of(check.measure for check in checks)
     counts = (record[-1] for label, record in values.items() if label in carry.labels_among(checks, values))
@@ -203,19 +233,26 @@ def check_run(
     every: int = 10,
     **options: Any,
 ) -> Summary:
-    """Run an algorithm, check every step, and say whether the run is elastically consistent.
+    """Run an algorithm, check every step, and report on its elastic consistency.
+
+    Print the returned `Summary` to see the verdict on each check, how far the views are
+    from x, and what follows for convergence. `Summary.is_consistent` says whether the
+    run is shown to be elastically consistent.
 
     Args:
-        algorithm: returned by a variant's `build`.
-        params: [...], the starting point.
-        data: as in `run.run`.
-        problem: as in `checks`. With L and σ² among its constants, or the metrics "curvature" and "grad_variance",
-            the convergence theorem is evaluated, too.
-        every: >= 1, steps between two points of the figure. B and the verdicts are of all steps.
-        **options: of `run.run`, which needs `num_steps` and `key`. A `run_dir` also gets the files of `Summary.save`.
+        algorithm: the result of a variant's `build`.
+        params: [...], the initial parameters.
+        data: the training data, as in `run.run`.
+        problem: the problem of the run. It can add the descent lemma, as in `checks`.
+            The convergence theorem is evaluated too if L and σ² are among the problem's
+            constants, or are measured by the metrics "curvature" and "grad_variance".
+        every: >= 1, the number of steps between two points of the figure. The constant
+            B and the verdicts always cover all steps.
+        **options: arguments of `run.run`, which requires `num_steps` and `key`. With a
+            `run_dir`, the files of `Summary.save` are written there too.
 
     Raises:
-        Diverged: a loss is not finite; and the other errors of `run.run`.
+        Diverged: a loss is not finite. The other errors of `run.run` can occur too.
     """
     run_checks = checks(algorithm, params, problem)
     all_metrics = {**(options.pop("metrics", None) or {}), NAME: metric(run_checks, every)}

@@ -1,4 +1,10 @@
-"""The answer about a checked run, in three parts: its steps, the distance of its views, and what follows."""
+"""Write the conclusions about a checked run.
+
+The text answers three questions. Did every step do what the method declares? How far
+are the views from x? What follows for convergence?
+
+C stands for the curvature-weighted distance of `metrics.curvature_distance`.
+"""
 
 from collections import Counter
 from collections.abc import Container, Iterator, Sequence
@@ -29,9 +35,9 @@ COUNTED = {
     "skipped": ("does not apply", "do not apply"),
 }
 CURVATURE = "curvature_distance"
-"""The name of the metric of C in a checked run."""
+"""The name of the metric that measures C in a checked run."""
 FEWEST_CURVATURES = 5
-"""Measurements of C in the last quarter that an estimate of the cost needs."""
+"""Number of measurements of C in the last quarter of a run that a cost estimate needs."""
 ASSUMPTIONS = (
     "if the losses are L-smooth and bounded below, α ≤ 1/L, and, given the past, the workers' gradients are "
     "independent, unbiased and of bounded variance"
@@ -46,7 +52,11 @@ def extra_metrics(
     names: Container[str],
     run_dir: Any,
 ) -> dict[str, metrics.Metric]:
-    """Return the metrics of C and of the rate, for a run that has those in `names`; a stored run keeps its own."""
+    """Return the metrics to add to a checked run: C and the sums for the rate.
+
+    `names` are the metrics that the run already has. A resumed run keeps the metrics
+    that it began with.
+    """
     if isinstance(run_dir, Scratch):  # it does not record which metrics its run began with
         return {}
     added = {CURVATURE: metrics.curvature_distance(metrics.coprime_interval(algorithm))}
@@ -59,7 +69,7 @@ def extra_metrics(
 
 
 class Answer:
-    """The findings of a checked run."""
+    """The conclusions about a checked run, as numbers and as text."""
 
     def __init__(
         self,
@@ -70,7 +80,11 @@ class Answer:
         constants: Constants,
         limits: Sequence[str] = (),
     ) -> None:
-        """`largest` is the largest ‖x - v‖ of the run, and `constants` are those that its problem knows."""
+        """Collect the measurements of a run.
+
+        `largest` is the largest ‖x - v‖ of the run. `constants` are the known constants
+        of the problem.
+        """
         self.variant = variant
         self.result = result
         self.verdicts = verdicts
@@ -112,28 +126,40 @@ class Answer:
         }
 
     def root_ratio(self, numerator: str, denominator: str = "update_sq") -> bands.Band:
-        """Return the root of the quotient of two sums over the run, with its interval over the seeds; 0/0 is 0."""
+        """Return the square root of the ratio of two sums over the run.
+
+        The result includes an interval over the seeds. 0/0 counts as 0.
+        """
         numerators, denominators = (self.sums[name].sum(axis=1) for name in (numerator, denominator))
         with np.errstate(all="ignore"):
             return bands.of_root_mean(np.where(numerators == 0, 0, numerators / denominators))
 
     def per_step(self, name: str) -> np.ndarray:
-        """Return the mean of a sum's terms over seeds, and over the steps since the measurement before: float[m]."""
+        """Return the mean term of the sum `name` at each measurement, float[m].
+
+        The mean is over the seeds, and over the steps since the previous measurement.
+        """
         return np.asarray(self.sums[name].mean(axis=0) / np.diff(self.steps, prepend=-1))
 
     @property
     def is_consistent(self) -> bool:
-        """Whether the run is shown to be elastically consistent."""
+        """True if the run is shown to be elastically consistent."""
         return not (self._why_no_theorem() or self._why_not_established())
 
     @property
     def curvature_distance(self) -> float | None:
-        """The mean of C over seeds and over the last quarter of the run; None if it was not measured."""
+        """The mean of C over the seeds and the last quarter of the run.
+
+        It is None if C was not measured.
+        """
         return float(np.mean(self.late_curvatures, dtype=float)) if self.late_curvatures.size else None
 
     @cached_property
     def rate(self) -> theorem.Rate | str:
-        """The theorem, evaluated over the run; or why that was not possible, which is "" if no theorem applies."""
+        """The theorem evaluated over the run, or the reason why it could not be.
+
+        The reason is "" if no theorem applies.
+        """
         if self._why_no_theorem() or self._why_no_rate() or _discards_residual(self.variant):
             return ""
         num_averaged = self.variant.algorithm.num_workers if self._is_parallel() else 1
@@ -176,7 +202,7 @@ class Answer:
             )
 
     def _describe_limits(self) -> Iterator[str]:
-        """Yield what was trusted, and which checks were chosen by a name."""
+        """Yield what was taken on trust, and which checks were inferred from names."""
         has_shifts = self.sums["num_shifts"].any() if "num_shifts" in self.sums else True
         yield trusted.describe(self.variant, self.verdicts, has_unchecked_shift=bool(has_shifts))
         yield from self.limits
@@ -191,7 +217,7 @@ class Answer:
             )
 
     def _why_unchecked(self) -> str:
-        """Return why the run was not compared with a route, or its views with its state; "" if both were."""
+        """Return why the check of the route or of the views was skipped, or ""."""
         return self.no_route or next((check.reason for check in self.verdicts if check.id == "EC:I"), "")
 
     def _describe_distances(self) -> Iterator[str]:
@@ -236,7 +262,10 @@ class Answer:
         return float(np.average(self.per_step("loss")[is_late], weights=np.diff(self.steps, prepend=-1)[is_late]))
 
     def _describe_cost(self) -> str:
-        """Return C as an estimate of the excess loss, which `experiments.distance_and_cost` supports for plain SGD."""
+        """Return a sentence that gives C as an estimate of the excess loss.
+
+        `experiments.distance_and_cost` supports this estimate for plain SGD.
+        """
         curvature = self.curvature_distance or 0.0
         is_as_tested = not (self.variant.not_sgd or _discards_residual(self.variant) or self.has_few_curvatures)
         if not is_as_tested or not 0 < curvature < self._late_loss():
@@ -247,7 +276,11 @@ class Answer:
         )
 
     def _exceeds_declared(self) -> bool:
-        """Return whether a step exceeds a bound for every run, or the mean over steps one on the expectation."""
+        """Return whether the run exceeds the bound that the variant declares.
+
+        A pathwise bound is compared with every step. A bound on the expectation is
+        compared with the mean over steps.
+        """
         if not self.is_of_mean:
             return any(check.id == "EC:P4" and check.verdict == "violated" for check in self.verdicts)
         if not self.sums or not self.declared:
@@ -255,7 +288,7 @@ class Answer:
         return bool(self.sums["distance_sq"].sum(axis=1).mean() / self.result.num_steps > self.declared**2)
 
     def _why_no_theorem(self) -> str:
-        """Return why no convergence theorem applies, whatever the distance; "" if nothing stands in the way."""
+        """Return why no convergence theorem applies, whatever the distance, or ""."""
         if self.has_diverged:
             return "No convergence theorem applies: the run has diverged."
         if self.counts["violated"]:
@@ -289,7 +322,10 @@ class Answer:
         )
 
     def _describe_blow_up(self) -> str:
-        """Return how the run blew up, although its numbers are finite; "" if it did not. This is a rule of thumb."""
+        """Describe how the run blew up although its numbers are finite, or return "".
+
+        The test is a rule of thumb.
+        """
         if rise := _doubts.objective_rise(self.result):
             return f"its objective rose from {rise[0]:.3g} to {rise[1]:.3g}"
         if not self.sums:
@@ -301,7 +337,7 @@ class Answer:
         return ""
 
     def _why_not_established(self) -> str:
-        """Return why the run has not kept a bound that is known in advance; "" if it has."""
+        """Return why the run is not shown to keep a bound known in advance, or ""."""
         if self._exceeds_declared():
             return "the run exceeds the declared bound"
         if self._why_unchecked():
@@ -336,7 +372,7 @@ class Answer:
         return bool(np.all(self.per_step("num_parallel") == 1))
 
     def _why_no_rate(self) -> str:
-        """Return why the step size or the kind of steps rules out a rate; "" if neither does."""
+        """Return why the step size or the kind of steps rules out a rate, or ""."""
         step_size = self.variant.step_size
         if callable(step_size):  # the largest α of a schedule, from at most 100 of the measured steps
             stride = len(self.steps) // 100 + 1
@@ -364,19 +400,19 @@ class Answer:
 
 
 def _discards_residual(variant: Variant) -> bool:
-    """Return whether updates are compressed, and what the compressor leaves out is not kept."""
+    """Return whether updates are compressed and the residual is discarded."""
     return fraction_lost(variant.declarations.lossy_compressor(), variant.params)[0] > 0
 
 
 def _has_memories_outside_x(variant: Variant) -> bool:
-    """Return whether error feedback keeps what a compressor leaves out, in a field that x does not include."""
+    """Return whether error feedback keeps residuals in a field that x excludes."""
     declared = variant.declarations
     has_feedback = declared.argument(declared.first("compressed_updates"), "error_feedback")
     return bool(has_feedback) and view_gaps.UNSENT not in variant.reasons
 
 
 def _describe_lost_updates(variant: Variant) -> str:
-    """Return how the arguments make the method lose updates permanently; "" if they do not."""
+    """Describe how the arguments make the method lose updates for good, or return ""."""
     declared = variant.declarations
     if _discards_residual(variant) and declared.lossy_compressor().variance_factor(variant.params) is None:
         return "the compressor is biased, and without error feedback what it leaves out is lost"

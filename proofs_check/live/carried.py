@@ -1,4 +1,9 @@
-"""The checks of a run, and their running records: the worst step of each so far, and the first that violated it."""
+"""Define a check, and keep its running record during a run.
+
+The record holds the worst step so far and the first step that violated the check.
+`start`, `update` and `read` are the three functions of the running metric that carries
+all records from step to step.
+"""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -24,34 +29,40 @@ from proofs_check.live.variant import Variant
 
 
 class Check(NamedTuple):
-    """A check that is made in every step, or the reason why it is skipped."""
+    """A check that is made in every step, or that is skipped for a stated reason."""
 
     id: str
     what: str
     """The claim that is checked."""
     measure: Callable[[Step], Comparison] | None = None
-    """None if it is skipped."""
+    """The function that compares both sides in a step; None if the check is skipped."""
     reason: str = ""
-    """Why it is skipped; or, if it is made, the name from which it was inferred."""
+    """Why the check is skipped, or else the name from which it was inferred, if any."""
     plan: Plan | None = None
     """The large tables of the variant, if it has any."""
     num_workers: int = 1
-    """n."""
+    """The number of workers, n."""
 
     @property
     def label(self) -> str:
-        """The key of this check in carried records, measurements and run folders: letters, digits and underscores."""
+        """The key of this check in carried records, measurements and run folders.
+
+        It consists of letters, digits and underscores.
+        """
         return _as_label(f"{self.id} {self.what}")
 
 
 @dataclass(frozen=True, eq=False)
 class Measure:
-    """The `measure` of a check of the library: a comparison, and the variant whose arguments and fields it gets."""
+    """The `measure` of a built-in check.
+
+    It calls a comparison with the arguments and the state fields of a variant.
+    """
 
     compare: Callable[[Step], Comparison]
     variant: Variant
     roles: Mapping[str, str | None] | None = None
-    """{role: field}, if the comparison reads the states by roles."""
+    """{role: field}, if the comparison reads the fields of the states by their roles."""
 
     def __call__(self, step: Step) -> Comparison:
         """Compare both sides in one step."""
@@ -68,12 +79,16 @@ class Measure:
 
 
 def needs_route(measure: Any) -> bool:
-    """Return whether a check's `measure` reads what `routed.advance` adds to a step."""
+    """Return whether a check's `measure` needs the results of `routed.advance`."""
     return _function_of(measure) in (routed.follows_route, routed.is_within_accounts)
 
 
 def needs_key(measure: Any) -> bool:
-    """Return whether a check's `measure` is left out for a `Moment` without a key, as those of a route are."""
+    """Return whether a check's `measure` needs the key of the step.
+
+    Such a check is left out for a `Moment` without a key. So are the checks for which
+    `needs_route` is true.
+    """
     return _function_of(measure) in (routed.follows_equations, gradients.are_at_views, graphs.match_matrices)
 
 
@@ -83,12 +98,19 @@ def _function_of(measure: Any) -> Any:
 
 
 def variant_of(measures: Iterable[Any]) -> Variant | None:
-    """Return the variant for which these `measure`s of checks were made; None if all are a user's own."""
+    """Return the variant for which these `measure` functions were made.
+
+    The result is None if the user wrote all of them.
+    """
     return next((measure.variant for measure in measures if isinstance(measure, Measure)), None)
 
 
 def is_made(check: Check, carried: Mapping[str, PyTree]) -> bool:
-    """Return whether a run makes a check that has a record in it. Without `SUMS`, EC:P4 is not that of a route."""
+    """Return whether a run really makes a check for which it has a record.
+
+    A run without `SUMS` does not follow the route, so it makes no check that needs the
+    route. If such a run has a record EC:P4, that record is not about the route's bound.
+    """
     return check.measure is not None and (SUMS in carried or not needs_route(check.measure))
 
 
@@ -97,7 +119,11 @@ def _as_label(text: str) -> str:
 
 
 def labels_among(checks: Sequence[Check], labels: Iterable[str]) -> list[str | None]:
-    """Return the label of each check among those of a run: its own, else one of its id that another version worded."""
+    """Return the label under which a run stores each check, or None if it has none.
+
+    Normally this is the check's own label. If another version of the library worded the
+    claim differently, it is an unmatched label with the same id.
+    """
     run_labels = list(dict.fromkeys(labels))
     unmatched = [label for label in run_labels if all(label != check.label for check in checks)]
 
@@ -116,36 +142,52 @@ class Record(NamedTuple):
     """The running record of one check."""
 
     worst: Array
-    """float32[]. The largest ratio so far; stays NaN after the first NaN."""
+    """float32[]. The largest ratio so far. It stays NaN after the first NaN."""
     worst_step: Array
     """int32[]. The step with that ratio; -1 before the first comparison."""
     first_violated: Array
-    """int32[]. The first step with a ratio above 1, or NaN; -1 if there is none."""
+    """int32[]. The first step whose ratio was above 1 or NaN; -1 if there is none."""
     num_steps: Array
-    """int32[]. Steps in which the comparison could have failed."""
+    """int32[]. Number of steps in which the comparison could have failed."""
 
 
 Measures = Mapping[str, Callable[[Step], Comparison] | None]
-"""{label: measure}; None for a check that an earlier version began, whose record stays as it is."""
+"""{label: measure} for the checks of a run.
+
+The measure is None for a check that an earlier version of the library began and that is
+no longer made. The record of such a check stays unchanged.
+"""
 
 
 NAME = "proofs"
 LEDGER = "ledger"
-"""The key of what is carried about large tables; it is saved in checkpoints, but not recorded in measurements."""
+"""Key of the ledger, the summary of the large tables.
+
+The ledger is saved in checkpoints, but not recorded in measurements.
+"""
 
 
 DISTANCES = "distances_sq"
-"""Key of the largest ‖x - v‖² of each worker since the previous measurement, -1 if it was not active."""
+"""Key of each worker's largest ‖x - v‖² since the previous measurement.
+
+The value is -1 for a worker that was not active.
+"""
 RESOLUTIONS = "resolutions"
-"""Key of each check's finest `Comparison.resolution`. Runs of earlier versions have neither this nor `DISTANCES`."""
+"""Key of each check's finest `Comparison.resolution`.
+
+Runs of earlier versions have neither this key nor `DISTANCES`.
+"""
 MOST_WORKERS = 32
-"""Largest number of entries of `DISTANCES`; the last one also stands for all further workers."""
+"""Maximum length of `DISTANCES`. The last entry also covers all further workers."""
 
 
 SUMS = "sums"
-"""Key of the sums in `sums.NAMES`. Runs of version 0.3 have neither this nor `ACCOUNTS`."""
+"""Key of the sums that `sums.NAMES` lists.
+
+Runs of version 0.3 have neither this key nor `ACCOUNTS`.
+"""
 ACCOUNTS = "accounts"
-"""Key of the accounts of a route. Like the ledger, they are not recorded in measurements."""
+"""Key of a route's accounts. Like the ledger, they are not recorded in measurements."""
 
 
 def start_with_summary(
@@ -156,7 +198,10 @@ def start_with_summary(
     variant: Variant | None = None,
     sum_names: Iterable[str] = sums.NAMES,
 ) -> dict[str, PyTree]:
-    """Return `start` with `DISTANCES` and `RESOLUTIONS`; given the variant, also with `SUMS` and `ACCOUNTS`."""
+    """Return the result of `start`, extended by `DISTANCES` and `RESOLUTIONS`.
+
+    With a `variant`, it also has `SUMS`, and `ACCOUNTS` if a check needs the route.
+    """
     carried: dict[str, PyTree] = {
         DISTANCES: jnp.full(min(num_workers, MOST_WORKERS), -1, jnp.float32),
         RESOLUTIONS: {label: jnp.full((), jnp.inf, jnp.float32) for label in measures},
@@ -169,7 +214,10 @@ def start_with_summary(
 
 
 def start(*, measures: Measures, plan: Plan | None = None, has_route: bool = False) -> dict[str, PyTree]:
-    """Return the records before the first step. Each has its own arrays, so that all buffers can be donated."""
+    """Return the records before the first step.
+
+    Each record has its own arrays, so that all buffers can be donated.
+    """
     shapes = {}
     if plan is not None:
         shapes[LEDGER] = jax.eval_shape(partial(tables.ledger_of, plan, has_route=has_route), plan.state)
@@ -190,7 +238,10 @@ def start(*, measures: Measures, plan: Plan | None = None, has_route: bool = Fal
 
 
 def begun(carried: dict[str, PyTree], state: PyTree, *, plan: Plan) -> dict[str, PyTree]:
-    """Return what `start` made with the ledger of the first state, so that the first step is checked like any other."""
+    """Add the ledger of the initial state to the result of `start`.
+
+    With that ledger, the first step is checked like any other step.
+    """
     return {**carried, LEDGER: jax.jit(partial(tables.ledger_of, plan, has_route=ACCOUNTS in carried))(state)}
 
 
@@ -248,7 +299,7 @@ def update(
 
 
 def _update_max_distances(previous: Array, step: Step) -> Array:
-    """Return the largest ‖x - v‖² of each worker, including this step: float32[w] -> float32[w]."""
+    """Update each worker's largest ‖x - v‖² with this step: float32[w] -> float32[w]."""
     distances = stacked.distances_sq(step.info.views, step.params).astype(jnp.float32)
     is_worker_slot = (
         jnp.minimum(step.info.workers, len(previous) - 1)[None] == jnp.arange(len(previous), dtype=jnp.int32)[:, None]
@@ -257,7 +308,7 @@ def _update_max_distances(previous: Array, step: Step) -> Array:
 
 
 def read(carried: dict[str, PyTree]) -> dict[str, PyTree]:
-    """Return what a measurement records."""
+    """Return the carried values that a measurement records."""
     return {name: value for name, value in carried.items() if name not in (LEDGER, ACCOUNTS)}
 
 

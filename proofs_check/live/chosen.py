@@ -1,4 +1,8 @@
-"""Choose the live checks of an algorithm: by its route, its invariants, its annotations and the types of its parts."""
+"""Choose the live checks that apply to an algorithm.
+
+The choice depends on the variant's route, its invariants, the annotations of its state
+and the types of its parts.
+"""
 
 import math
 from collections.abc import Callable, Iterator, Mapping
@@ -32,14 +36,17 @@ NEVER = {
     "EC:P2, P3, P9": "need ∇f on all training data at every view",
     "EC:X, EC:T": "are about expectations, which need many runs: use `elastic-jax prove`",
 }
-"""{ids: reason} of the statements that cannot be checked within a single step."""
+"""{ids: reason} for the statements that cannot be checked within a single step."""
 
 MOST_DATA = 2**16
-"""The descent lemma is checked if the training data have at most this many numbers, so that f and ∇f are cheap."""
+"""The most numbers in the training data for which the descent lemma is checked.
+
+The limit keeps f and ∇f cheap enough to compute in every step.
+"""
 
 
 def chosen(algorithm: Algorithm, params: Params, problem: Problem | None) -> tuple[Check, ...]:
-    """Return all checks for a run of `algorithm`, including skipped ones. See `live.checks`."""
+    """Return all checks for a run, including the skipped checks. See `live.checks`."""
     arguments.instance("algorithm", algorithm, Algorithm, "made by a variant's build")
     arguments.arrays("params", params)
 
@@ -74,7 +81,10 @@ def chosen(algorithm: Algorithm, params: Params, problem: Problem | None) -> tup
 
 
 def _with_roles(check: Check, variant: Variant, invariant: Invariant | None, more: Mapping[str, None] = {}) -> Check:
-    """Return a check that reads the fields that an invariant names, and says so if that was inferred from a name."""
+    """Make a check read the fields that an invariant names.
+
+    If the invariant was inferred from a name, the check's `reason` says so.
+    """
     if check.measure is None or invariant is None:
         return check
     measure = Measure(check.measure, variant, {**more, **variant.roles_in(invariant)})
@@ -82,7 +92,7 @@ def _with_roles(check: Check, variant: Variant, invariant: Invariant | None, mor
 
 
 def _plan_large_tables(variant: Variant, problem: Problem | None) -> Plan | None:
-    """Return the large tables of a variant whose views are checked; None if there are none."""
+    """Return the large tables of a variant whose views are checked, or None."""
     written = [variant.roles[role] for role in ("history", "snapshots", "read_params", "writes")]
     summed = []
     if view_gaps.UNMIXED in variant.reasons or view_gaps.UNSEEN in variant.reasons:  # see `tables.is_mean`
@@ -122,7 +132,11 @@ def _plan_large_tables(variant: Variant, problem: Problem | None) -> Plan | None
 
 
 def _num_active(variant: Variant, problem: Problem | None) -> int:
-    """Return k. The data of the run are not known here, so the step is traced with an oracle that ignores them."""
+    """Return k, the number of active workers in a step.
+
+    The data of the run are not known here, so the step is traced with an oracle that
+    ignores its data.
+    """
 
     def oracle(keys: Any, views: Params, data: Any, workers: Any) -> tuple[Any, Params]:
         del keys, data
@@ -200,13 +214,20 @@ def _update_checks(variant: Variant) -> Iterator[Check]:
 
 
 def _has_duals(variant: Variant) -> bool:
-    """Return whether the step relies on corrections that add up to 0: as declared, or else if a field is `Learnt`."""
+    """Return whether the step relies on corrections that add up to 0.
+
+    The variant's `same_mean` invariants decide. Without such an invariant, the result
+    is true if a field is annotated `Learnt`.
+    """
     others = [each.fields["other"] for each in variant.declarations.invariants if each.kind == "same_mean"]
     return None in others if others else bool(roles.marked(variant.state, base.Learnt))
 
 
 def _declared_checks(variant: Variant, *kinds: str) -> Iterator[Check]:
-    """Yield the checks of the variant's invariants of these kinds, except those whose field or part is switched off."""
+    """Yield the checks for the variant's invariants of these kinds.
+
+    An invariant is left out if its field or part is switched off.
+    """
     for invariant in variant.declarations.invariants:
         if invariant.kind not in kinds:
             continue
@@ -256,14 +277,14 @@ def _check_of(variant: Variant, invariant: Invariant) -> Check | None:
 
 
 def _why_memories_hold_more(variant: Variant) -> str:
-    """Return why a memory can hold more than a compressor leaves of one update, or "" if it cannot."""
+    """Return why an error memory can exceed the residual of one update, or ""."""
     if view_gaps.UNMIXED in variant.reasons:
         return "a message has the updates of several steps"
     return "gradients decide which workers send" if "bits_sent" in getattr(variant.module, "ADAPTIVE", ()) else ""
 
 
 def _conservation_checks(variant: Variant) -> Iterator[Check]:
-    """Check that no update is lost, if the state has all messages that have not arrived."""
+    """Check that no update is lost, if the state holds all messages in flight."""
     has_messages = variant.has("pendings") or variant.has("due_steps")
     if has_messages and variant.has("received_params") and not variant.has("lost_params"):
         check = Check("EC:I11", "applied + on its way + memories grow by Σ w u", steps.keeps_mass)
@@ -284,9 +305,12 @@ def _equation_checks(variant: Variant) -> Iterator[Check]:
 
 
 def _bound_checks(variant: Variant) -> Iterator[Check]:
-    """Check the variant's `consistency_bound`, unless it only holds on average, and the bound of its route.
+    """Check the variant's `consistency_bound` and the bound of its route.
 
-    In checkpoints and records, the first bound that a run has is EC:P4; see `Verdict.statement`.
+    A `consistency_bound` that holds only on average is not checked.
+
+    Checkpoints and records store the first of these bounds that a run has under the id
+    EC:P4; see `Verdict.statement`.
     """
     what = "‖x - v‖² <= bound of the variant, M = max ‖g‖ so far"
     bound = promised(variant)

@@ -1,4 +1,7 @@
-"""The constant B of a run, measured and promised, for plain SGD with a constant step size."""
+"""Compare the measured constant B of a run with the B that its variant promises.
+
+This applies to plain SGD with a constant step size.
+"""
 
 import numpy as np
 
@@ -7,13 +10,16 @@ from proofs_check.live.variant import Variant, promised
 
 
 def constant(algorithm: Algorithm, params: Params, distances_sq: np.ndarray, values: PyTree) -> str:
-    """Return a line with B = max ‖x_t - v_t^i‖/α as measured and as promised; "" if α is not constant.
+    """Return a line with the measured and the promised B = max ‖x_t - v_t^i‖/α.
+
+    The result is "" if α is not constant.
 
     Args:
-        algorithm: of the run.
-        params: its parameters, of which only the shapes matter.
-        distances_sq: [m, k], ‖x_t - v_t^i‖² in the measured steps; with seeds [S, m, k].
-        values: measurements of `live.metric`, of all seeds as well.
+        algorithm: the algorithm of the run.
+        params: the parameters of the run. Only their shapes matter.
+        distances_sq: [m, k], or [S, m, k] with seeds: ‖x_t - v_t^i‖² in the measured
+            steps.
+        values: the measurements of `live.metric`, which also cover all seeds.
     """
     variant = Variant(algorithm, params)
     step_size = 0.0 if variant.not_sgd else float(variant.declared["step_size"])

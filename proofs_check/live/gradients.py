@@ -1,11 +1,14 @@
-"""The check of the defining equation, g_t^i = g_i(v_t^i): each gradient is computed at the view that is reported.
+"""Check that each gradient is computed at the view that the step reports.
 
-The step is traced once more, with a stand-in for its oracle that returns where it was asked, and for which worker:
+This is the defining equation g_t^i = g_i(v_t^i). To test it, the step is traced once
+more with a mock oracle. The mock's result shows at which point and for which worker it
+was called:
 
     g_i(v) = (1 + (i + 1)/n) v
 
-The gradients that this step reports must be g_i at the views that it reports. No gradient of the model is computed,
-and the check does not depend on how the step derives its keys.
+The gradients that the traced step reports must equal g_i at the views that it reports.
+The check does not compute a gradient of the model, and it does not depend on how the
+step derives its keys.
 """
 
 from functools import partial
@@ -28,11 +31,17 @@ class _Call(NamedTuple):
     workers: Array
     grads: PyTree
     has_own_data: bool
-    """True if the step has selected the data itself, so that `workers` need not be the workers' numbers."""
+    """True if the step has selected the data itself.
+
+    In that case, `workers` need not hold the workers' indices.
+    """
 
 
 def are_at_views(step: Step, *, algorithm: Algorithm) -> Comparison:
-    """In all used slots, g = g(v). Nothing is compared if the step does not call an oracle of `base.bind`."""
+    """Check that g = g(v) in all used slots.
+
+    Nothing is compared if the step does not call an oracle from `base.bind`.
+    """
     algorithm = step.algorithm or algorithm  # in a sweep, that of the point
     state = step.state if step.audit is None else step.new_state  # checks must not read old large tables; see `tables`
     inputs = step.key, stored.unwrap_sweep_state(state), step.data
@@ -63,7 +72,7 @@ def are_at_views(step: Step, *, algorithm: Algorithm) -> Comparison:
 
 
 def _step_with_stand_in(algorithm: Algorithm, calls: list[_Call], key: Array, state: PyTree, data: PyTree) -> Info:
-    """Return the record of a step with the stand-in, whose calls are appended to `calls`."""
+    """Return the `Info` of a step with the mock oracle, and log its calls in `calls`."""
 
     def oracle(keys: Array, views: PyTree, given: PyTree, workers: Array) -> tuple[Array, PyTree]:
         del keys

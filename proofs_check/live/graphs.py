@@ -1,7 +1,8 @@
-"""The check that a mixing, a topology or the shares of push-sum do what their matrix says.
+"""Check that a mixing, a topology or the shares of push-sum agree with their matrix.
 
-The library's routes multiply the parameters by the matrix themselves. This check is for steps without a route, and for
-routes that call the same `mix` as their step. It mixes a few numbers for each worker, with the key of the step.
+The library's routes multiply the parameters by the matrix themselves. This check is for
+steps without a route, and for routes that call the same `mix` as their step. It mixes a
+few test numbers for each worker, using the key of the step.
 """
 
 from collections.abc import Sequence
@@ -23,7 +24,10 @@ KINDS = Mixing, Shares, Topology
 
 
 def match_matrices(step: Step, *, graphs: Sequence[Mixing | Shares | Topology]) -> Comparison:
-    """Each of the `graphs` turns a test array X into W X, for the matrix W that it declares for this step."""
+    """Check that each of the `graphs` turns a test array X into W X.
+
+    W is the matrix that the graph declares for this step.
+    """
     return rounding.worst(*(_compare_with_matrix(step, graph) for graph in graphs))
 
 

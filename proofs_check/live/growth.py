@@ -1,6 +1,7 @@
-"""Rules of thumb for whether a run has blown up, and whether the distance of its views still grows.
+"""Detect whether a run has blown up, and whether the distance of its views still grows.
 
-Both compare means over windows of steps, averaged over seeds. `python -m tools.growth` counts their errors.
+Both tests are rules of thumb. They compare means over windows of steps, averaged over
+seeds. `python -m tools.growth` counts how often they are wrong.
 """
 
 from typing import NamedTuple
@@ -8,23 +9,29 @@ from typing import NamedTuple
 import numpy as np
 
 SHORTEST = 10
-"""Steps in a window, at least."""
+"""Minimum number of steps in a window."""
 FEW = 6
-"""Fewer windows do not show how noisy a run is."""
+"""Minimum number of windows from which the noise of a run can be estimated."""
 RISE = 2.0
-"""Factor by which the loss and the squared updates must rise, the former on top of its noise."""
+"""Factor by which the loss and the squared updates must rise in a blow-up.
+
+The loss must rise by this factor on top of its noise.
+"""
 DEVIATIONS = 4.0
-"""Standard deviations of the logarithm of the loss that count as noise."""
+"""Number of standard deviations of the logarithm of the loss that count as noise."""
 RISE_WITHOUT_LOSS = 100.0
-"""Factor for the squared updates, if losses are not positive. Gradients also grow on the way down from a plateau."""
+"""Factor by which the squared updates must rise if the losses are not positive.
+
+It is large because gradients also grow when a run descends from a plateau.
+"""
 GROWTH = 1.1
-"""Factor by which the squared distance must grow from the third quarter of the run to the last."""
+"""Factor by which the squared distance must grow between the last two quarters."""
 IN_ORDER = 0.85
-"""Share of the pairs of late windows in which the later one must have the larger distance."""
+"""Fraction of the pairs of late windows in which the distance must have increased."""
 
 
 class Rise(NamedTuple):
-    """Two means of a quantity, and the step at which the window of the later one ends."""
+    """An earlier and a later mean, and the step at which the later window ends."""
 
     before: float
     after: float
@@ -32,14 +39,18 @@ class Rise(NamedTuple):
 
 
 def find_blow_up(steps: np.ndarray, losses: np.ndarray, updates_sq: np.ndarray) -> Rise | None:
-    """Return the highest window whose loss and updates are far above their means over an earlier part of the run.
+    """Return the worst blow-up of a run, or None if there is none.
 
-    That part begins with step 0. The shorter it is, the more its noise allows.
+    A window counts as a blow-up if its loss and its updates are far above their means
+    over an earlier part of the run. That part begins at step 0. The shorter the part
+    is, the more of a rise is put down to noise. The highest such window is returned.
 
     Args:
-        steps: int[m], the measured steps, from 0 on.
-        losses: float[m], sums over the steps since the measurement before.
-        updates_sq: float[m], likewise of ‖u‖². They replace the losses if these are not all positive.
+        steps: int[m], the measured steps, starting at 0.
+        losses: float[m], the sums of the loss over the steps since the previous
+            measurement.
+        updates_sq: float[m], the same sums of ‖u‖². They replace the losses if the
+            losses are not all positive.
     """
     ends = np.append(0, _window_ends(steps, most=64))
     totals = np.cumsum([losses, updates_sq], axis=1)[:, ends]
@@ -62,7 +73,10 @@ def find_blow_up(steps: np.ndarray, losses: np.ndarray, updates_sq: np.ndarray) 
 
 
 def find_growth(steps: np.ndarray, distances_sq: np.ndarray) -> Rise | None:
-    """Return the mean ‖x - v‖² in the last two quarters of a run, if it grows steadily; arguments as above."""
+    """Return the mean ‖x - v‖² in each of the last two quarters, if it grows steadily.
+
+    Otherwise return None. The arguments have the same form as in `find_blow_up`.
+    """
     ends = _window_ends(steps, most=16)
     means = np.diff(np.cumsum(distances_sq)[ends], prepend=0) / np.diff(steps[ends], prepend=-1)
     quarter = max(len(means) // 4, 1)
@@ -76,7 +90,10 @@ def find_growth(steps: np.ndarray, distances_sq: np.ndarray) -> Rise | None:
 
 
 def are_positive(losses: np.ndarray) -> bool:
-    """Return whether the sums of losses, float[m], are positive after step 0, so that their ratios mean something."""
+    """Return whether the sums of losses, float[m], are positive after step 0.
+
+    Only then are their ratios meaningful.
+    """
     return bool(np.all(losses[1:] > 0))
 
 
@@ -86,7 +103,10 @@ def has_windows(steps: np.ndarray) -> bool:
 
 
 def _window_ends(steps: np.ndarray, most: int) -> np.ndarray:
-    """Return the indices of the measurements that divide a run into at most so many windows of similar lengths."""
+    """Return the indices of the measurements at which the windows end.
+
+    There are at most `most` windows, of similar lengths.
+    """
     number = max(1, min(most, steps[-1] // SHORTEST, len(steps) - 1))
     targets = np.linspace(0, steps[-1], number + 1)[1:]
     nearest = np.rint(np.interp(targets, steps, np.arange(len(steps)))).astype(int)
@@ -94,7 +114,10 @@ def _window_ends(steps: np.ndarray, most: int) -> np.ndarray:
 
 
 def _noise(logarithms: np.ndarray) -> float:
-    """Estimate the standard deviation of a window from the changes between neighbours, whatever the trend."""
+    """Estimate the standard deviation of a window's value, regardless of the trend.
+
+    The estimate uses the changes between neighbouring windows.
+    """
     changes = np.diff(logarithms)
     if len(logarithms) < FEW or not np.isfinite(changes).all():
         return 1.0

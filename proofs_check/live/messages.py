@@ -1,8 +1,13 @@
-"""Checks of x_t - v_t^i for views that are missing messages: pending, in flight, dropped, or late at a barrier.
+"""Check x_t - v_t^i for views that are missing messages.
 
-Messages from crashing workers can be missing, too. Where the state keeps the missing messages, a check compares their
-sum with x_t - v_t^i; otherwise it compares what this step adds to the difference. Fields are read by their roles. The
-argument `substitute` of the routes that name these checks says whether workers use stand-ins.
+A message can be pending, in flight, dropped, late at a barrier, or sent by a crashing
+worker. If the state keeps the missing messages, a check compares their sum with
+x_t - v_t^i. Otherwise the check compares only what this step adds to that difference.
+
+Below, y^i are the parameters with the updates that worker i has received. The fields of
+the state are read by their roles. The routes that name these checks have an argument
+`substitute`, which says whether a worker substitutes its own update for a missing
+message.
 """
 
 from typing import Any
@@ -21,7 +26,7 @@ from proofs_check.live.rounding import Comparison, Step
 
 
 def differs_by(step: Step, missing: PyTree | None, *, drift: Array | float = 0.0) -> Comparison:
-    """x_t - v_t^i = `missing` [k, ...] in every used slot; None stands for 0."""
+    """Check that x_t - v_t^i = `missing` [k, ...] in every used slot. None means 0."""
     difference = jax.tree.map(lambda x, views: x[None] - views, step.params, step.info.views)
     num_terms = 0.0
     if missing is not None:
@@ -31,7 +36,11 @@ def differs_by(step: Step, missing: PyTree | None, *, drift: Array | float = 0.0
 
 
 def unapplied(state: Any, shares: Array) -> PyTree:
-    """Σ over slots and senders of shares[slot, receiver, sender] · messages[slot, sender] + mean memory: [n, ...]."""
+    """Return the updates that each receiver has not applied yet, [n, ...].
+
+    The result is the sum over slots and senders of
+    shares[slot, receiver, sender] · messages[slot, sender], plus the mean error memory.
+    """
     num_slots, n, _ = shares.shape
     rows = jax.tree.map(lambda leaf: leaf.reshape(num_slots * n, *leaf.shape[2:]), state.messages)
     total = stacked.weighted_sum(shares.transpose(1, 0, 2).reshape(n, num_slots * n), rows)
@@ -41,9 +50,11 @@ def unapplied(state: Any, shares: Array) -> PyTree:
 
 
 def pending(step: Step) -> Comparison:
-    """x_t - v_t^i = the mean of the pending messages to i - the mean of their stand-ins.
+    """Check that the views are missing exactly the pending messages.
 
-    The stand-in for a missing message must also grow by the worker's own update, and be 0 for all others.
+    x_t - v_t^i must be the mean of the pending messages to worker i, minus the mean of
+    their substitutes. The substitute for a missing message must grow by the worker's
+    own update. For all other messages it must be 0.
     """
     state = step.state
     new_state = step.new_state
@@ -61,9 +72,13 @@ def pending(step: Step) -> Comparison:
 
 
 def in_flight(step: Step) -> Comparison:
-    """x_t - v_t^i = (1/n) Σ of the messages due after this step - their stand-ins + the mean of the memories.
+    """Check that the views are missing exactly the messages in flight.
 
-    If messages can be lost, only worker 0 is checked, because the state keeps the lost messages of that worker alone.
+    x_t - v_t^i must be 1/n times the sum of the messages that are due after this step,
+    each minus its substitute, plus the mean of the error memories.
+
+    If messages can be lost, only worker 0 is checked, because the state keeps the lost
+    messages of that worker alone.
     """
     state = step.state
     is_missing = state.due_steps > step.num_steps
@@ -79,10 +94,15 @@ def in_flight(step: Step) -> Comparison:
 
 
 def unheard(step: Step, *, crashes: CrashModel) -> Comparison:
-    """For each survivor i, x - y^i grows by the updates of crashing workers that i did not receive.
+    """Check that the survivors are missing exactly the messages lost in crashes.
 
-    With stand-ins it grows by the difference from the worker's own update. Without them, x leaves out an update that no
-    survivor received. The crashes are drawn again from the key of the step, and must leave the same workers alive.
+    For each survivor i, x - y^i must grow by the updates of crashing workers that i did
+    not receive. With substitution, it grows by the difference between each such update
+    and the worker's own update. Without substitution, x leaves out an update that no
+    survivor received.
+
+    The crashes are drawn again from the key of the step, and must leave the same
+    workers alive.
     """
     is_alive = step.state.is_alive
     is_dying, reaches = crashes.draw(step.schedule_key, step.num_steps, is_alive)
@@ -95,16 +115,21 @@ def unheard(step: Step, *, crashes: CrashModel) -> Comparison:
 
 
 def dropped(step: Step) -> Comparison:
-    """For each worker i, x - y^i grows by the updates that are permanently lost in this step: `num_missing` grows."""
+    """Check that x - y^i grows by the updates that worker i loses in this step.
+
+    An update is lost permanently where `num_missing` grows.
+    """
     num_missing = step.state.num_missing
     added = _missing_updates(step, step.new_state.num_missing > num_missing)
     return rounding.worst(_views_match_received(step), _gap_grows_by(step, added, jnp.ones(num_missing.shape[0], bool)))
 
 
 def late(step: Step, *, barrier: Barrier) -> Comparison:
-    """x_{t+1} - y_{t+1}^i = the updates of this round that are late for i; all earlier rounds are complete.
+    """Check that the workers are missing exactly the updates late at the barrier.
 
-    Which ones are late is computed again by the barrier, from the key of the step.
+    x_{t+1} - y_{t+1}^i must consist of the updates of this round that are late for
+    worker i, since all earlier rounds are complete. The barrier computes again which
+    updates are late, from the key of the step.
     """
     is_late = ~layers.received(barrier, step.schedule_key, step.num_steps, step.info.updates, step.layer_order)
     missing = _missing_updates(step, is_late) if barrier.over == "workers" else _missing_layer_updates(step, is_late)
@@ -118,7 +143,10 @@ def _has_stand_ins(step: Step) -> bool:
 
 
 def _missing_layer_updates(step: Step, is_late: Array) -> PyTree:
-    """The mean update in the layers that are late for each worker, less its own update with stand-ins: [n, ...]."""
+    """Return the mean update in the layers that are late for each worker, [n, ...].
+
+    With substitution, the worker's own update is subtracted.
+    """
     updates = step.info.updates
     means = stacked.worker_mean(updates)
     missing = []
@@ -129,7 +157,10 @@ def _missing_layer_updates(step: Step, is_late: Array) -> PyTree:
 
 
 def _missing_updates(step: Step, is_missing: Array) -> PyTree:
-    """(1/n) Σ_j u^j over the updates that i is missing, `is_missing` [i, j]; with stand-ins of u^j - u^i: [n, ...]."""
+    """Return (1/n) Σ_j u^j over the updates that each worker i is missing, [n, ...].
+
+    `is_missing` [i, j] marks these updates. With substitution, the terms are u^j - u^i.
+    """
     shares = jnp.where(is_missing, 1.0 / is_missing.shape[0], 0.0)
     if _has_stand_ins(step):
         shares = shares - jnp.diag(jnp.sum(shares, axis=1))
@@ -137,7 +168,10 @@ def _missing_updates(step: Step, is_missing: Array) -> PyTree:
 
 
 def _gap_grows_by(step: Step, added: PyTree, applies_to: Array) -> Comparison:
-    """(x_{t+1} - y_{t+1}^i) - (x_t - y_t^i) = `added` [n, ...], for the workers in `applies_to`, bool[n]."""
+    """Check that (x_{t+1} - y_{t+1}^i) - (x_t - y_t^i) = `added` [n, ...].
+
+    Only the workers in `applies_to`, bool[n], are compared.
+    """
     errors = jax.tree.map(
         lambda moved, new, old, expected: moved[None] - (new - old) - expected,
         stacked.subtract(step.new_params, step.params),
@@ -150,6 +184,6 @@ def _gap_grows_by(step: Step, added: PyTree, applies_to: Array) -> Comparison:
 
 
 def _views_match_received(step: Step) -> Comparison:
-    """v_t^i = y_t^i in every used slot: a view is what the worker has received."""
+    """Check that v_t^i = y_t^i in every used slot: a view is what was received."""
     difference = stacked.subtract(step.info.views, step.state.received_params)
     return rounding.close(step, rounding.only_used(step.info.workers, difference))

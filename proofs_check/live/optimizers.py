@@ -1,7 +1,7 @@
-"""The check of the workers' optimiser states, for variants whose arguments say what becomes of them.
+"""Check that the workers' optimiser states change as the variant's arguments say.
 
-A route cannot see a fault in these states, since it takes the updates as they come. `invariants.optimizer_states`
-says which arguments and fields are read.
+A route cannot detect a fault in these states, because it takes the updates as given.
+`invariants.optimizer_states` says which arguments and fields the check reads.
 """
 
 import jax
@@ -17,7 +17,11 @@ from proofs_check.live.rounding import Comparison, Step
 
 
 def has_declared_states(step: Step) -> Comparison:
-    """An active worker's state takes one step of the optimiser, and is kept, averaged, reset or copied as declared."""
+    """Check the optimiser state of each active worker.
+
+    The state must take one step of the optimiser, and must be kept, averaged, reset or
+    copied as the variant declares.
+    """
     info = step.info
     rows = None if len(info.workers) == stacked.num_rows(step.state.opt_states) else step.state.participants
     before = _states_at_start(step, stacked.take_rows(step.state.opt_states, rows))
@@ -33,13 +37,16 @@ def has_declared_states(step: Step) -> Comparison:
 
 
 def _reset_states(step: Step, rows: PyTree, num_steps: jax.Array) -> PyTree:
-    """Return new states for the parameters `rows`, whose schedules continue at `num_steps`."""
+    """Return fresh states for the parameters `rows`, with schedules at `num_steps`."""
     states = stacked.init_optimizers(step.optimizer, rows, base.split_key(step.key).samples)
     return stacked.at_step(states, num_steps, step.optimizer, step.params)
 
 
 def _states_at_start(step: Step, states: PyTree) -> PyTree:
-    """Return the states with which workers take the step, if they join a round or return from an absence."""
+    """Return the states with which the workers begin the step.
+
+    They differ from `states` for workers that join a round or return from an absence.
+    """
     t = step.num_steps
     if rule := step.declared.get("opt_states_at_joining"):
         is_reset = is_exchange(t - 1, step.period, step.declared.get("first_exchange")) & (rule == "reset")

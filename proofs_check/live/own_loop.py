@@ -1,6 +1,11 @@
-"""The live checks in a loop of the user's own, whose length is unknown: their history has a fixed size.
+"""Make the live checks in your own training loop.
 
-Row 0 is step 0, and row j has the steps (j - 1) w + 1, ..., j w. When all rows are full, w doubles.
+Wrap the result of `elastic_jax.as_optax` in `checked`, train as before, and call
+`Checked.summary` for the report.
+
+The length of the loop is not known in advance, so the history of the checks has a fixed
+number of rows. Row 0 holds step 0, and row j covers the steps (j - 1) w + 1, ..., j w.
+When all rows are full, the window width w doubles.
 """
 
 from __future__ import annotations
@@ -30,9 +35,11 @@ UNSEEN = (
 
 
 def checked(tx: Transformation) -> Checked:
-    """Return a transformation of `as_optax` that also makes the checks of `train --prove` in every update.
+    """Add the checks of `train --prove` to a transformation from `as_optax`.
 
-    The updates stay the same. Pass the losses as `value=`, so that `summary` notices a loss that blows up.
+    The returned transformation gives the same updates as `tx`, and checks every step.
+    Call its `summary` with the optimiser state to get the report. Pass the losses to
+    `update` as `value=`, so that `summary` notices a loss that blows up.
     """
     arguments.instance("tx", tx, Transformation, "made by elastic_jax.as_optax")
     stepper = replace(tx._stepper, observer=_Observer(tx.algorithm))
@@ -40,10 +47,12 @@ def checked(tx: Transformation) -> Checked:
 
 
 class Checked(Transformation):
-    """The result of `checked`."""
+    """A transformation that checks every update. `checked` returns it."""
 
     def summary(self, opt_state: PyTree) -> live.Summary:
-        """Return the answer of `train --prove` about all steps so far; not under `jit`.
+        """Return the report of `train --prove` on all steps so far.
+
+        Call this method outside `jit`.
 
         Raises:
             ValueError: no step has been taken with checks.

@@ -1,4 +1,7 @@
-"""Compute what EC:X7 says about any `run.run`, from constants that it has measured. `check_run` uses `theorem` instead.
+"""Evaluate the bound of EC:X7 for any `run.run`, with constants measured in the run.
+
+`check_run` uses the module `theorem` instead. To use this module, measure four metrics
+and pass the history to `rate`:
 
     measured = {
         live.TERMS: live.rate_terms(10), "grad_variance": metrics.grad_variance(10),
@@ -6,8 +9,9 @@
     }
     live.rate(algorithm, run.run(algorithm, ..., metrics=measured).history)
 
-The bound is 2 (f(x_0) - f(x_t))/(α t) + α² L² B² + α L σ²/n, with L the largest curvature of the run and B² the mean of
-‖x_s - v_s^i‖²/α² over all steps s < t. `recorded.bounds` has the proof, and says why the bound is only an estimate.
+The bound is 2 (f(x_0) - f(x_t))/(α t) + α² L² B² + α L σ²/n. Here L is the largest
+curvature of the run, and B² is the mean of ‖x_s - v_s^i‖²/α² over all steps s < t.
+`recorded.bounds` has the proof, and explains why the bound is only an estimate.
 """
 
 from collections.abc import Mapping
@@ -25,7 +29,7 @@ from proofs_check.live import rounding
 from proofs_check.recorded.bounds import GRADIENTS, Bound, conditions
 
 TERMS = "rate_terms"
-"""The name of the metric of `rate_terms`."""
+"""The name to give the metric that `rate_terms` returns."""
 NEEDED = (TERMS, "objective", "curvature", "grad_variance")
 """The names of the metrics that `rate` reads."""
 
@@ -36,24 +40,35 @@ class _Sums(NamedTuple):
     distance_sq: Array
     """float[]. Σ_s (1/n) Σ_i ‖x_s - v_s^i‖²."""
     before: Array
-    """float[]. The same without step t."""
+    """float[]. The same sum without step t."""
     num_others: Array
-    """int32[]. Number of steps in which x did not move by -α times the mean gradient of all workers."""
+    """int32[]. Number of steps in which x did not move by -α times the mean gradient.
+
+    The mean is over all workers.
+    """
 
 
 @descriptions.part(name="live.rate_terms")
 def rate_terms(every: int) -> Metric:
-    """float[2]: mean of ‖x_s - v_s^i‖² over i, summed over steps s < t; and the number of steps unlike plain SGD."""
+    """Return a metric with the two sums that `rate` needs, float[2].
+
+    The first entry is the mean of ‖x_s - v_s^i‖² over the workers i, summed over the
+    steps s < t. The second entry counts the steps in which x did not move as in plain
+    SGD.
+    """
     return metrics.metric(Running(_start, _update, _read), every)
 
 
 def rate(algorithm: Algorithm, history: Mapping[str, tuple[np.ndarray, Any]]) -> Bound:
-    """Return the bound on the mean of ‖∇f(x_t)‖², averaged over seeds; or why there is none.
+    """Return the bound on the mean of ‖∇f(x_t)‖², or the reason why none applies.
+
+    The measurements are averaged over seeds.
 
     Args:
-        algorithm: of the run.
-        history: `Result.history`, with the metrics in `NEEDED`, and for the left side `grad_norm_sq`, measured
-            in every step: a few samples would give the start far too much weight.
+        algorithm: the algorithm of the run.
+        history: a `Result.history` with the metrics in `NEEDED`. To get the measured
+            side too, include `grad_norm_sq`, measured in every step. A few samples
+            would give the start of the run far too much weight.
     """
     skipped = GRADIENTS.skipped
     if missing := [name for name in NEEDED if name not in history]:

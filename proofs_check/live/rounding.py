@@ -1,16 +1,22 @@
-"""Tolerances for comparing two sides of a statement in the dtype of the run: derived, not tuned.
+"""Compare the two sides of a statement, allowing for rounding in the dtype of the run.
 
-One operation rounds its result by at most half an eps of its magnitude. Let s be the largest magnitude in a leaf of the
-parameters, over all values that a step stores or sends; of a large table, over the rows that a check uses. Two ways to
-compute the same leaf then differ by at most
+The tolerances are derived, not tuned. One operation rounds its result by at most half
+an eps of the result's magnitude.
+
+Let s be the largest magnitude in one leaf of the parameters, taken over all values that
+a step stores or sends. In a large table, only the rows that a check uses count. Two
+ways to compute the same leaf then differ by at most
 
     ALLOWANCE · eps · s         eight operations on numbers of up to 4 s, half an eps each
     + 2 · num_terms · eps · s   the sums on both sides: one of m terms with weights w is off by (m / 2) eps s Σ|w|
     + drift                     if a side is updated in every step: the errors of all steps so far
 
-The first two terms do not depend on earlier steps, so the last step of a run is checked as strictly as the first.
-Squared norms are sums over d numbers, computed in blocks. Their relative error is at most λ √d eps, λ = 8 (Higham and
-Mary, A new approach to probabilistic rounding error analysis, 2019).
+The first two terms do not depend on earlier steps, so the last step of a run is checked
+as strictly as the first.
+
+Squared norms are sums over d numbers, computed in blocks. Their relative error is at
+most λ √d eps, with λ = 8 (Higham and Mary, A new approach to probabilistic rounding
+error analysis, 2019).
 """
 
 from collections.abc import Mapping, Sequence
@@ -30,10 +36,14 @@ from elastic_jax.metrics import Moment
 from proofs_check.live.ledger import Audit
 
 ALLOWANCE = 16
-"""In eps · s: eight operations, each off by half an eps of 4 s."""
+"""The basic tolerance in eps · s: eight operations, each off by half an eps of 4 s."""
 
 OF_NORMS = 8
-"""λ: the relative error of a sum of d squares exceeds λ √d eps with a probability of at most 2 exp(-λ² / 2) = 3e-14."""
+"""The factor λ in the tolerance for squared norms.
+
+The relative error of a sum of d squares exceeds λ √d eps with a probability of at most
+2 exp(-λ² / 2) = 3e-14.
+"""
 
 
 class Sizes(NamedTuple):
@@ -44,35 +54,47 @@ class Sizes(NamedTuple):
     sent: tuple[str, ...] = ()
     """Fields whose values are as large as updates."""
     num_terms: float = 0.0
-    """Terms in the sums over rows of these fields, each multiplied by its total weight."""
+    """Number of terms in the sums over these fields' rows, each times its total weight."""
     num_memories: int = 0
-    """Rows of error memories, which the k active workers of a step share: (1/k) Σ_i e^i."""
+    """Number of error memories e^i in the sum (1/k) Σ_i e^i, for k active workers."""
 
 
 NO_FIELDS = Sizes()
 
 
 class Step(NamedTuple):
-    """A step of a run, with the magnitudes of its values and the accumulated quantities that checks need.
+    """One step of a run, as the checks see it.
 
-    It also has the fields of its `Moment`, such as `state`, and the variant's declared arguments, such as `step_size`.
+    A `Step` holds the magnitudes of the step's values, and the quantities that the
+    checks accumulate over the run. The fields of its `Moment`, such as `state`, are
+    available as attributes. So are the variant's declared arguments, such as
+    `step_size`.
     """
 
     moment: Moment
     sizes: PyTree
-    """float32[] for each leaf of the parameters: the largest magnitude in x_t, x_{t+1}, both states and the updates."""
+    """The largest magnitude in x_t, x_{t+1}, both states and the updates.
+
+    There is one float32[] for each leaf of the parameters.
+    """
     largest_grad: Array
-    """float32[], squared gradient units. The largest ‖g‖² up to and including this step."""
+    """float32[], squared gradient units. The largest ‖g‖² so far, this step included."""
     drift: Array
-    """float32[], parameter units. The largest rounding error so far of a sum that is updated in every step."""
+    """float32[], parameter units. A bound on the rounding error accumulated so far.
+
+    It applies to a sum that is updated in every step.
+    """
     declared: Mapping[str, Any] = {}
-    """The arguments that are bound in the variant's functions, and what `routed.advance` adds."""
+    """The arguments bound in the variant's functions, plus what `routed.advance` adds."""
     audit: Audit | None = None
-    """None without large tables; see `tables`."""
+    """The ledger of the large tables, or None if there are none; see `tables`."""
     largest_update: Any = np.float32(0)
     """float32[], parameter units. The largest magnitude in the updates of this step."""
     num_terms: float = 0.0
-    """The number of terms in the sums for x_t, a view and the updates, each multiplied by its total weight."""
+    """Number of terms in the sums for x_t, a view and the updates.
+
+    Each count is multiplied by the total weight of its sum.
+    """
 
     def __getattr__(self, name: str) -> Any:
         if name in Moment._fields:
@@ -82,7 +104,10 @@ class Step(NamedTuple):
         raise AttributeError(name)
 
     def layer_order(self) -> list[int]:
-        """Return the numbers of the leaves from the first layer to the last; without `leaf_order`, as in the tree."""
+        """Return the indices of the leaves, from the first layer to the last.
+
+        Without the argument `leaf_order`, the leaves keep their order in the tree.
+        """
         return layers.order(
             self.declared.get("oracle"), self.params, self.data, self.declared.get("leaf_order", "names")
         )
@@ -97,15 +122,28 @@ class Comparison(NamedTuple):
     """The result of comparing two sides of a statement in one step."""
 
     ratio: Array
-    """float32[]. For an equality, the difference of both sides / its tolerance; for an inequality, measured / claimed.
-    Above 1, or NaN, the statement is violated."""
+    """float32[]. The statement is violated if this ratio is above 1 or NaN.
+
+    For an equality, it is the difference of the two sides divided by the tolerance. For
+    an inequality, it is the measured value divided by the claimed bound.
+    """
     is_measured: Array
-    """bool[]. Whether the comparison could have failed: False if values are not finite, or both sides are zero."""
+    """bool[]. True if the comparison could have failed.
+
+    It is False if values are not finite, or if both sides are zero.
+    """
     notes: Mapping[str, PyTree] = {}
-    """For the ledger: new fingerprints by their name, or `mean_error`. For the sums: `shift`, if that was compared."""
+    """Side results of the comparison, by name.
+
+    The ledger takes new fingerprints and `mean_error` from here. The key `shift` tells
+    the sums that the step's shift was compared.
+    """
     resolution: Any = np.float32(0)
-    """float32[]. The smallest violation that would be noticed: for an equality relative to the largest update, for an
-    inequality to its bound; 0 for a condition, and infinite in a step without updates."""
+    """float32[]. The smallest violation that the comparison would notice.
+
+    For an equality it is relative to the largest update, and infinite in a step without
+    updates. For an inequality it is relative to the bound. For a condition it is 0.
+    """
 
 
 def measure_step(
@@ -116,15 +154,17 @@ def measure_step(
     sizes: Sequence[PyTree] = (),
     fields: Sizes = NO_FIELDS,
 ) -> Step:
-    """Measure a step.
+    """Return the `Step` for a moment, with the magnitudes that tolerances depend on.
 
     Args:
-        moment: of the step.
-        largest_grad: float32[], that of the `Step` before, or 0.
-        drift: float32[], likewise.
-        audit: names the large tables, which are not read. The views and `sizes` replace them.
-        sizes: magnitudes of further values, each with float32[] for every leaf of the parameters.
-        fields: those of the state whose magnitudes count.
+        moment: the moment of the step.
+        largest_grad: float32[], the `largest_grad` of the previous `Step`, or 0.
+        drift: float32[], the `drift` of the previous `Step`, or 0.
+        audit: names the large tables, which are not read. The views and `sizes` are
+            used instead.
+        sizes: the magnitudes of further values, each with one float32[] for every leaf
+            of the parameters.
+        fields: the fields of the state whose magnitudes count.
     """
     info = moment.info
     updates = only_used(info.workers, info.updates)
@@ -157,18 +197,21 @@ def measure_step(
 
 
 def relative_to(step: Step, *trees: PyTree) -> Step:
-    """Return the step with the largest magnitude in `trees` as the size that rounding errors are relative to."""
+    """Return the step with tolerances relative to the largest magnitude in `trees`."""
     return step._replace(sizes=jax.tree.unflatten(jax.tree.structure(step.sizes), largest_in_each(trees)))
 
 
 def close(step: Step, difference: PyTree, *, num_terms: float = 0.0, drift: Array | float = 0.0) -> Comparison:
-    """Compare both sides of an equality: in every leaf, rounding must explain their difference.
+    """Check an equality: in every leaf, rounding must explain the difference.
 
     Args:
         step: the step.
-        difference: [...] or [k, ...], one side minus the other, with the leaves of the parameters.
-        num_terms: `step.num_terms` if a side sums over workers, messages or steps, otherwise 0.
-        drift: parameter units; `step.drift` if a side is updated from step to step, otherwise 0.
+        difference: [...] or [k, ...], one side minus the other, with the same leaves as
+            the parameters.
+        num_terms: `step.num_terms` if a side sums over workers, messages or steps,
+            otherwise 0.
+        drift: parameter units. `step.drift` if a side is updated from step to step,
+            otherwise 0.
     """
     leaves = jax.tree.leaves(difference)
     sizes = jax.tree.leaves(step.sizes)
@@ -187,13 +230,16 @@ def close(step: Step, difference: PyTree, *, num_terms: float = 0.0, drift: Arra
 
 
 def at_most(step: Step, measured: Array, claimed: Array, *, scale: Array | float = 0.0) -> Comparison:
-    """Compare two arrays of squared norms, or of function values: `measured` <= `claimed` in every element.
+    """Check that `measured` <= `claimed` in every element, up to rounding.
+
+    The two arrays hold squared norms or function values.
 
     Args:
-        step: the step; the number of parameters and their dtypes determine the rounding error of a sum over them.
-        measured: float[...].
-        claimed: float[...].
-        scale: the magnitude of the terms, if they cancel in one of the sides.
+        step: the step. The number of parameters and their dtypes determine the rounding
+            error of a sum over the parameters.
+        measured: float[...], the left side.
+        claimed: float[...], the right side.
+        scale: the magnitude of the terms, if terms cancel in one of the sides.
     """
     relative = OF_NORMS * stacked.num_elements(step.params) ** 0.5 * eps(step.params)
     tiny = max(float(jnp.finfo(leaf.dtype).tiny) for leaf in jax.tree.leaves(step.params))
@@ -205,14 +251,15 @@ def at_most(step: Step, measured: Array, claimed: Array, *, scale: Array | float
 
 
 def same(actual: PyTree, expected: PyTree, *sources: PyTree, num_terms: int = 0, params: PyTree = ()) -> Comparison:
-    """Compare any two trees: integers exactly, floats up to rounding, and keys not at all.
+    """Compare any two trees: integers exactly, floats up to rounding, keys not at all.
 
     Args:
         actual: a tree of arrays.
-        expected: its leaves can be broadcast to those of `actual`.
-        sources: trees from which it was computed; rounding is relative to the largest finite magnitude in a leaf.
-        num_terms: of the sums in that computation.
-        params: the parameters, if the computation was only as precise as they are.
+        expected: a tree whose leaves can be broadcast to the leaves of `actual`.
+        sources: the trees from which `expected` was computed. Rounding is relative to
+            the largest finite magnitude in a leaf.
+        num_terms: the number of terms in the sums of that computation.
+        params: the parameters, if the computation was only as precise as their dtype.
     """
     ratios = [jnp.zeros((), jnp.float32)]
     resolution = 0.0
@@ -235,12 +282,16 @@ def same(actual: PyTree, expected: PyTree, *sources: PyTree, num_terms: int = 0,
 
 
 def holds(is_so: Array) -> Comparison:
-    """Turn a condition, bool[], into a comparison: ratio 0 if it is true, otherwise infinity."""
+    """Turn a condition, bool[], into a comparison: ratio 0 if true, else infinity."""
     return Comparison(jnp.where(is_so, 0.0, jnp.inf).astype(jnp.float32), jnp.ones((), bool))
 
 
 def worst(*comparisons: Comparison) -> Comparison:
-    """Combine comparisons: the largest ratio of those that could have failed, or NaN if one of these is NaN."""
+    """Combine comparisons that must all hold.
+
+    The result has the largest ratio among the comparisons that could have failed. The
+    ratio is NaN if one of these ratios is NaN.
+    """
     ratios = [jnp.where(comparison.is_measured, comparison.ratio, 0.0) for comparison in comparisons]
     notes = {name: note for comparison in comparisons for name, note in comparison.notes.items()}
     is_measured = reduce(jnp.logical_or, [comparison.is_measured for comparison in comparisons])
@@ -250,17 +301,20 @@ def worst(*comparisons: Comparison) -> Comparison:
 
 
 def best(*comparisons: Comparison) -> Comparison:
-    """Combine comparisons of which one has to hold: the first, with the smallest ratio of any."""
+    """Combine comparisons of which at least one must hold.
+
+    The result is the first comparison, with the smallest of all the ratios.
+    """
     return comparisons[0]._replace(ratio=reduce(jnp.fmin, [comparison.ratio for comparison in comparisons]))
 
 
 def only_used(workers: Array, rows: PyTree) -> PyTree:
-    """Replace the rows of unused slots, whose values are undefined, by 0: [k, ...] -> [k, ...]."""
+    """Zero the rows of unused slots, which are undefined: [k, ...] -> [k, ...]."""
     return stacked.only_rows(workers >= 0, rows)
 
 
 def _params_like_fields(moment: Moment, names: Sequence[str], excluded: frozenset[str]) -> list[PyTree]:
-    """Return the named fields of the old and the new state that have the tree structure of the parameters."""
+    """Return the named fields of both states that are trees like the parameters."""
     names = [name for name in names if name not in excluded]
     structure: Any = jax.tree.structure(moment.params)
     fields = [getattr(state, name, ()) for state in (moment.state, moment.new_state) for name in names]

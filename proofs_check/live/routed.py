@@ -1,8 +1,9 @@
-"""Checks of a step against the route that its variant declares; see `elastic_jax.routes`.
+"""Check a step against the route that its variant declares; see `elastic_jax.routes`.
 
-`views` checks that x - v is what the state says is missing. Here the new state is compared with what the route makes of
-the old one, entry by entry. So a view misses exactly the declared updates, and rounding errors of earlier steps do not
-weaken the comparison.
+The module `views` checks that x - v equals what the state says is missing. This module
+applies the route to the old state, and compares the result with the new state, entry by
+entry. That shows that a view misses exactly the declared updates. Rounding errors of
+earlier steps do not weaken the comparison.
 """
 
 from collections.abc import Iterator
@@ -30,11 +31,13 @@ def advance(step: Step, variant: Variant, accounts: PyTree) -> tuple[Step, PyTre
 
     Args:
         step: the step.
-        variant: one with a route.
-        accounts: D_t twice: as the lemma has it, and with the rounding errors that each step can add.
+        variant: a variant that has a route.
+        accounts: two versions of the route's accounts D_t. The first is exact, as in
+            the lemma. The second includes the rounding errors that each step can add.
 
     Returns:
-        the step with its `flow`, and `bounds` and `rounded_bounds` on ‖x - v‖; and the new accounts.
+        The step and the new accounts. The step now has the route's `flow`, and the
+        `bounds` and `rounded_bounds` on ‖x - v‖.
     """
     flow = _flow_of(step, variant.route, variant)
 
@@ -46,7 +49,10 @@ def advance(step: Step, variant: Variant, accounts: PyTree) -> tuple[Step, PyTre
 
 
 def is_within_accounts(step: Step, *, has_drift: bool) -> Comparison:
-    """EC:P11. ‖x_t - v_t^i‖ <= Σ_r |c_t^ir| D_t^r; `has_drift` is that of `steps.is_within`."""
+    """Check the route's bound, EC:P11: ‖x_t - v_t^i‖ <= Σ_r |c_t^ir| D_t^r.
+
+    `has_drift` has the same meaning as in `steps.is_within`.
+    """
     # x can be a sum over k workers, and the squares of entries below √tiny vanish in the lengths of updates
     slack = len(step.info.workers) * rounding.eps(step.params) * length(step.params)
     slack += 1e3 * (stacked.num_elements(step.params) * float(jnp.finfo(jnp.float32).tiny)) ** 0.5
@@ -57,12 +63,12 @@ def is_within_accounts(step: Step, *, has_drift: bool) -> Comparison:
 
 
 def follows_route(step: Step) -> Comparison:
-    """The new state, the views and `Info` are as the route says."""
+    """Check that the new state, the views and `Info` agree with the route."""
     return _compare_with_flow(step, step.flow)
 
 
 def follows_equations(step: Step, *, equations: routes.Route, variant: Variant) -> Comparison:
-    """The new state and `Info` are as equations among the variant's invariants say."""
+    """Check the new state and `Info` against equations in the variant's invariants."""
     return _compare_with_flow(step, _flow_of(step, equations, variant))
 
 
@@ -93,7 +99,10 @@ def _compare_with_flow(step: Step, flow: routes.Flow) -> Comparison:
 
 
 def _compare_params(step: Step, actual: PyTree, expected: PyTree) -> Comparison:
-    """Compare trees like the parameters, in the precision of these. Frozen leaves do not take the route."""
+    """Compare two trees like the parameters, in the precision of the parameters.
+
+    Frozen leaves are left out, since they do not take the route.
+    """
     errors = stacked.like(stacked.subtract(actual, expected), step.params)
     if step.declared.get("optimizer") is not None:
         errors = frozen.zero_frozen_leaves(step.optimizer, step.params, errors)
@@ -101,7 +110,10 @@ def _compare_params(step: Step, actual: PyTree, expected: PyTree) -> Comparison:
 
 
 def _compare_rows(step: Step, field: str, indices: Array, rows: PyTree) -> Iterator[Comparison]:
-    """The step turns these rows of a table, as they were last written, into `rows`, and changes no other."""
+    """Check that the step writes `rows` at these indices of a table, and nothing else.
+
+    The old rows at these indices must still be as they were last written.
+    """
     table = getattr(step.new_state, field)
     old_rows = stacked.take_rows(getattr(step.state, field), indices)
     yield _compare_params(rounding.relative_to(step, step.sizes, old_rows), stacked.take_rows(table, indices), rows)

@@ -1,7 +1,8 @@
-"""Checks of one step, except for those of the views: how x moves, its updates and memories, and declared limits.
+"""Check how x moves in one step, the updates and memories, and the declared limits.
 
-Each function compares two sides within a step t and returns a `Comparison`. `views` checks x_t - v_t^i. Fields
-of the state are read by the roles that an invariant gives them; see `elastic_jax.invariants`.
+Each check compares two sides within a step t and returns a `Comparison`. The checks of
+x_t - v_t^i are in the module `views`. The fields of the state are read by the roles
+that an invariant gives them; see `elastic_jax.invariants`.
 """
 
 from functools import partial, reduce
@@ -21,11 +22,11 @@ from proofs_check.live.messages import unapplied
 from proofs_check.live.rounding import Comparison, Step
 
 NEAR = 1e-5
-"""Tolerance for sums of weights, enough for rounding of n · (1/n) in any dtype."""
+"""Tolerance for sums of weights. It covers the rounding of n · (1/n) in any dtype."""
 
 
 def is_finite(step: Step) -> Comparison:
-    """x_t, x_{t+1} and the views in used slots are finite."""
+    """Check that x_t, x_{t+1} and the views in used slots are finite."""
     trees = step.params, step.new_params, rounding.only_used(step.info.workers, step.info.views)
     return rounding.holds(reduce(jnp.logical_and, [jnp.all(jnp.isfinite(leaf)) for leaf in jax.tree.leaves(trees)]))
 
@@ -39,26 +40,32 @@ def has_weights(
     in_a_row: int = 1,
     is_of_present: bool = False,
 ) -> Comparison:
-    """The weights of the updates are not negative, 0 in unused slots, and have the right sum.
+    """Check the weights of the updates.
 
-    - In a parallel step, with one slot for each of the n workers, the sum is at most 1/n for each nonzero weight.
+    The weights must not be negative, must be 0 in unused slots, and must have the right
+    sum:
+
+    - In a parallel step, with one slot for each of the n workers, the sum is at most
+      1/n for each nonzero weight.
     - If x is the mean of r rows, the sum is 1/r for each nonzero weight.
-    - In all other steps the sum is 1, and also if workers leave and return.
+    - In all other steps the sum is 1. It is also 1 if workers leave and return.
 
     Args:
         step: the step.
-        num_workers: n.
+        num_workers: the number of workers, n.
         num_rows: r, or None if x is not a mean of rows.
-        can_be_less: older gradients may have smaller weights, so that sums may be smaller, too.
-        in_a_row: slots for successive gradients of the same worker. They have equal weights, of which only the first
-            enters the sum, and all but the first may be unused.
-        is_of_present: x is the mean of the workers that are present.
+        can_be_less: true if older gradients may have smaller weights, so that the sum
+            may be smaller too.
+        in_a_row: the number of slots for successive gradients of the same worker. These
+            slots have equal weights, and only the first weight enters the sum. All
+            slots but the first may be unused.
+        is_of_present: true if x is the mean of the workers that are present.
     """
     info = step.info
     is_unused = (info.workers < 0).reshape(-1, in_a_row).at[:, 0].set(False) & (info.weights == 0).reshape(-1, in_a_row)
 
     def first_of_group(values: Array) -> tuple[Array, Array]:
-        """Return the first of every `in_a_row` slots, and whether all other used slots equal theirs."""
+        """Return the first slot of each group, and whether all used slots match it."""
         groups = values.reshape(-1, in_a_row)
         return groups[:, 0], jnp.all(is_unused | (groups == groups[:, :1]))
 
@@ -79,24 +86,30 @@ def has_weights(
 
 
 def has_ages(step: Step, *, max_delay: int | None) -> Comparison:
-    """EC:P8 for ages. 0 <= staleness <= min(t, `max_delay`), in steps; without `max_delay` the limit is t."""
+    """Check EC:P8 for ages: 0 <= staleness <= min(t, `max_delay`), in steps.
+
+    Without `max_delay`, the limit is t.
+    """
     ages = jnp.where(step.info.workers < 0, 0, step.info.staleness)
     limit = step.num_steps if max_delay is None else jnp.minimum(step.num_steps, max_delay)
     return rounding.holds(jnp.all((ages >= 0) & (ages <= limit)))
 
 
 def has_few_missing(step: Step, *, most: int) -> Comparison:
-    """EC:P8 for counts. At most `most` messages are missing from any view or, where workers crash, `most` are dead."""
+    """Check EC:P8 for counts: at most `most` messages are missing from any view.
+
+    If workers can crash, at most `most` workers may be dead instead.
+    """
     counts = step.new_state.counts
     totals = jnp.sum(~counts) if counts.dtype == bool else jnp.sum(counts.reshape(len(counts), -1), axis=1)
     return rounding.holds(jnp.max(totals) <= most)
 
 
 def moves_by_updates(step: Step, *, has_duals: bool = False) -> Comparison:
-    """EC:I1. x_{t+1} - x_t = Σ_k w_k u_k + shift.
+    """Check EC:I1: x_{t+1} - x_t = Σ_k w_k u_k + shift.
 
-    With `has_duals` the step relies on duals whose sum is 0. Rounding errors accumulate in that sum, so that the
-    tolerance grows with the number of steps.
+    `has_duals` says that the step relies on duals whose sum is 0. Rounding errors
+    accumulate in that sum, so the tolerance then grows with the number of steps.
     """
     moved = stacked.subtract(stacked.subtract(step.new_params, step.params), step.info.shift)
     difference = stacked.subtract(moved, _weighted_updates(step))
@@ -105,22 +118,29 @@ def moves_by_updates(step: Step, *, has_duals: bool = False) -> Comparison:
 
 
 def is_plain(step: Step) -> Comparison:
-    """Plain SGD, u = -α g, to a few eps of the largest update. The size of x does not matter here."""
+    """Check plain SGD, u = -α g, to a few eps of the largest update.
+
+    The magnitude of x does not affect the tolerance.
+    """
     updates, grads = (rounding.only_used(step.info.workers, rows) for rows in (step.info.updates, step.info.grads))
     expected = stacked.scale(-step.step_size, grads)
     return rounding.close(rounding.relative_to(step, updates), stacked.subtract(updates, expected))
 
 
 def is_by_layers(step: Step, *, deadline: Deadline, chances: np.ndarray | None) -> Comparison:
-    """In layers that a worker reaches before the deadline u = -α g, in all others u = 0.
+    """Check that u = -α g in the layers that a worker reaches before the deadline.
 
-    Reached layers and the seconds of the step are drawn again from its key, and must agree. With `chances`, layer l is
-    scaled by n/(|U_l| (1 - p_l)), for the workers U_l that reach it and the probability p_l that none does.
+    In all other layers, u must be 0. The reached layers and the duration of the step
+    are drawn again from the step's key, and must agree with what the step reports.
+
+    With `chances`, layer l is scaled by n/(|U_l| (1 - p_l)). Here U_l is the set of
+    workers that reach the layer, and p_l is the probability that no worker reaches it.
 
     Args:
         step: the step.
-        deadline: of the variant.
-        chances: [n, L], the probability that a worker reaches a layer; None if updates are not scaled.
+        deadline: the variant's deadline.
+        chances: [n, L], the probability that a worker reaches a layer; None if updates
+            are not scaled.
     """
     info = step.info
     n = len(info.workers)
@@ -144,16 +164,22 @@ def is_by_layers(step: Step, *, deadline: Deadline, chances: np.ndarray | None) 
 
 
 def has_learnt(step: Step) -> Comparison:
-    """AD:I1. The new dual is the negative gradient, π_{t+1}^i = -g_t^i, to a few eps of the largest dual."""
+    """Check AD:I1: the new dual is the negative gradient, π_{t+1}^i = -g_t^i.
+
+    The tolerance is a few eps of the largest dual.
+    """
     error = stacked.add(step.new_state.duals, step.info.grads)
     return rounding.close(rounding.relative_to(step, step.state.duals, step.new_state.duals), error)
 
 
 def has_balance(step: Step) -> Comparison:
-    """CM:I1. The workers' corrections cancel: the mean of `rows` [n, ...] is 0, or that of `other`, [...] or [n, ...].
+    """Check CM:I1: the workers' corrections cancel.
 
-    Both fields are updated in every step, so that rounding errors accumulate. The sides are multiplied by α, to compare
-    them in parameter units.
+    The mean of the field `rows` [n, ...] must be 0. If there is a field `other`, the
+    mean must instead equal `other` [...], or the mean of `other` [n, ...].
+
+    Both fields are updated in every step, so rounding errors accumulate. Both sides are
+    multiplied by α, to compare them in parameter units.
     """
 
     def compare() -> Comparison:
@@ -169,14 +195,20 @@ def has_balance(step: Step) -> Comparison:
 
 
 def is_contracted(step: Step, *, lost: float) -> Comparison:
-    """EC:P6. ‖u + α g‖² <= γ ‖α g‖² for u = C(-α g), without error feedback: what C leaves out is lost."""
+    """Check EC:P6: ‖u + α g‖² <= γ ‖α g‖² for the compressed update u = C(-α g).
+
+    This is the case without error feedback, in which the residual of C is lost.
+    """
     uncompressed = stacked.scale(-step.step_size, rounding.only_used(step.info.workers, step.info.grads))
     residuals = stacked.subtract(rounding.only_used(step.info.workers, step.info.updates), uncompressed)
     return rounding.at_most(step, stacked.norms_sq(residuals), lost * stacked.norms_sq(uncompressed))
 
 
 def has_small_memories(step: Step, *, lost: float) -> Comparison:
-    """EC:P7. ‖e_{t+1}‖² <= γ ‖e_t + u_t‖² for workers that sent a message; the memories of the others do not change."""
+    """Check EC:P7: ‖e_{t+1}‖² <= γ ‖e_t + u_t‖² for workers that sent a message.
+
+    The error memories of the other workers must not change.
+    """
     workers = step.info.workers
     old = step.state.memories
     new = step.new_state.memories
@@ -193,9 +225,11 @@ def has_small_memories(step: Step, *, lost: float) -> Comparison:
 
 
 def has_near_estimates(step: Step, *, lost: float, is_before_mixing: bool) -> Comparison:
-    """EC:P6. ‖x^i - x̂_{t+1}^i‖² <= γ ‖x^i - x̂_t^i‖²: an estimate x̂^i moves towards the parameters of worker i.
+    """Check EC:P6: ‖x^i - x̂_{t+1}^i‖² <= γ ‖x^i - x̂_t^i‖².
 
-    If estimates are updated before the mixing, x^i stands for x_t^i + u_t^i, otherwise for x_{t+1}^i.
+    In words, the estimate x̂^i moves towards the parameters x^i of worker i. If the
+    estimates are updated before the mixing, x^i stands for x_t^i + u_t^i. Otherwise it
+    stands for x_{t+1}^i.
     """
     state = step.state
     new_state = step.new_state
@@ -206,9 +240,11 @@ def has_near_estimates(step: Step, *, lost: float, is_before_mixing: bool) -> Co
 
 
 def keeps_mass(step: Step) -> Comparison:
-    """EC:I11. No update is lost: for every worker i, y^i + messages in flight to i + mean memory grows by Σ_k w_k u_k.
+    """Check EC:I11: no update is lost.
 
-    y^i are the parameters with the updates that i has received.
+    Let y^i be the parameters with the updates that worker i has received. For every
+    worker i, add y^i, the messages in flight to i and the mean error memory. This sum
+    must grow by Σ_k w_k u_k.
     """
     before = _params_with_missing(step.state, step.num_steps)
     after = _params_with_missing(step.new_state, step.num_steps + 1)
@@ -217,10 +253,13 @@ def keeps_mass(step: Step) -> Comparison:
 
 
 def has_mean_of_tables(step: Step) -> Comparison:
-    """FS:I1. `mean_grad` is the mean of all gradients in the tables, and changes by the mean change of the tables.
+    """Check FS:I1: `mean_grad` is the mean of all gradients in the tables.
 
-    It is updated in every step, so that rounding errors accumulate: at most two eps of the largest gradient per step.
-    If the tables are large, the changes are those from one audit to the next.
+    `mean_grad` must also change by the mean change of the tables. If the tables are
+    large, the changes are taken from one audit to the next.
+
+    `mean_grad` is updated in every step, so rounding errors accumulate. Each step adds
+    at most two eps of the largest gradient.
     """
     state = step.state
     new_state = step.new_state
@@ -249,7 +288,10 @@ def has_mean_of_tables(step: Step) -> Comparison:
 
 
 def is_bounded(step: Step, *, bound: float, has_drift: bool) -> Comparison:
-    """EC:X1. ‖x_t - v_t^i‖² <= `bound` · max ‖g‖² over the run so far, with the variant's α² B² for M = 1."""
+    """Check EC:X1: ‖x_t - v_t^i‖² <= `bound` · max ‖g‖².
+
+    The maximum is over the run so far. `bound` is the variant's α² B² for M = 1.
+    """
     claimed = jnp.sqrt(bound * step.largest_grad)
     # a bound of 0 cannot be the unit of a violation
     return is_within(step, claimed, claimed if bound else longest_update(step), has_drift=has_drift)
@@ -262,15 +304,15 @@ def longest_update(step: Step) -> Array:
 
 
 def is_within(step: Step, claimed: Array, unit: Array, *, has_drift: bool, slack: Any = 0.0) -> Comparison:
-    """‖x_t - v_t^i‖ <= `claimed`, up to rounding: a few eps of ‖x_t‖.
+    """Check that ‖x_t - v_t^i‖ <= `claimed`, up to a few eps of ‖x_t‖.
 
     Args:
         step: the step.
-        claimed: float[] or float[k], parameter units.
+        claimed: float[] or float[k], the bound, in parameter units.
         unit: float[], the length to which the resolution is relative.
-        has_drift: x and v are sums that are updated separately, in every step, so that errors accumulate in each of
-            the d numbers.
-        slack: parameter units, further errors of rounding.
+        has_drift: true if x and v are sums that are updated separately in every step.
+            Rounding errors then accumulate in each of the d coordinates.
+        slack: an allowance for further rounding errors, in parameter units.
     """
     params = step.params
     distances = jnp.where(step.info.workers < 0, 0, stacked.distances_sq(step.info.views, params))
@@ -288,7 +330,11 @@ def is_within(step: Step, claimed: Array, unit: Array, *, has_drift: bool, slack
 
 
 def descends(step: Step, *, objective: Measure, smoothness: float) -> Comparison:
-    """EC:P1. f(x_{t+1}) - f(x_t) - ⟨∇f(x_t), x_{t+1} - x_t⟩ <= (L/2) ‖x_{t+1} - x_t‖², for f on all training data."""
+    """Check EC:P1, the descent lemma, with f evaluated on all training data.
+
+    The lemma says f(x_{t+1}) - f(x_t) - ⟨∇f(x_t), x_{t+1} - x_t⟩ <= (L/2)
+    ‖x_{t+1} - x_t‖².
+    """
 
     def f(params: Params) -> Array:
         return jnp.asarray(objective(step.moment._replace(params=params)))
@@ -308,7 +354,11 @@ def _weighted_updates(step: Step) -> PyTree:
 
 
 def _params_with_missing(state: Any, t: Array) -> PyTree:
-    """For each worker i, y^i + pending messages or those in flight to i + the mean of the memories: [n, ...]."""
+    """Return y^i plus all that worker i is still missing, for each i: [n, ...].
+
+    A worker is missing either its pending messages, or the messages in flight to it and
+    the mean of the error memories.
+    """
     if jax.tree.leaves(state.pendings):
         return stacked.add(state.received_params, jax.vmap(stacked.worker_mean)(state.pendings))
     shares = jnp.where(state.due_steps >= t, 1.0 / state.due_steps.shape[1], 0.0)

@@ -1,4 +1,7 @@
-"""The answer to "is this run elastically consistent?": a short table, three paragraphs and a figure."""
+"""Report whether a run is elastically consistent.
+
+The report consists of a short table, three paragraphs and a figure.
+"""
 
 from __future__ import annotations
 
@@ -39,62 +42,86 @@ TITLES = {
     "EC:X1": "views stay within the declared bound",
     "EC:P11": "missed updates bound the distance",
 }
-"""{statement: row of the table}; other checks have the name of their statement."""
+"""{statement: title of its row}. Any other check is listed by its statement's name."""
 
 
 @dataclass(frozen=True, repr=False, eq=False)
 class Summary:
-    """The checks of a run, over all its seeds. Printing it shows the table and the answer of `train --prove`."""
+    """The report on a checked run, over all its seeds.
+
+    Print it to see the table of checks and the conclusions, as `train --prove` shows
+    them.
+    """
 
     result: Result
     verdicts: Sequence[Verdict]
     steps: np.ndarray
-    """int64[m]."""
+    """int64[m]. The measured steps."""
     distances: np.ndarray
-    """float[m, w], parameter units: the largest ‖x - v‖ of each worker since the step before in `steps`; NaN if it was
-    not active. With more than 32 workers, the last column also stands for all further ones."""
+    """float[m, w], parameter units. Each worker's largest ‖x - v‖ per measurement.
+
+    The maximum is over the steps since the previous entry of `steps`. It is NaN for a
+    worker that was not active. With more than 32 workers, the last column also covers
+    all further workers.
+    """
     step_size: float | None
-    """α; None unless the optimiser is SGD with a constant step size."""
+    """The step size α; None unless the optimiser is SGD with a constant step size."""
     bounds: np.ndarray | None
-    """float[m], gradient units: the B that the variant guarantees, with M the largest ‖g‖ so far."""
+    """float[m], gradient units. The constant B that the variant guarantees.
+
+    At each measurement, M is the largest ‖g‖ so far.
+    """
     reason: str
-    """Why `bounds` is None."""
+    """The reason why `bounds` is None, if it is."""
     answer: Answer | None = None
     """The three paragraphs under the table."""
 
     @property
     def is_consistent(self) -> bool:
-        """Whether the run is shown to be elastically consistent. False does not mean that it is shown not to be."""
+        """True if the run is shown to be elastically consistent.
+
+        False means only that consistency was not shown, not that it was refuted.
+        """
         return self.answer is not None and self.answer.is_consistent
 
     @property
     def distance_in_updates(self) -> float | None:
-        """√(Σ_t ‖x - v‖² / Σ_t ‖u‖²), with means over workers; None for a run that version 0.3 or earlier began."""
+        """The distance of the views from x, in units of the length of an update.
+
+        It is √(Σ_t ‖x - v‖² / Σ_t ‖u‖²), where each term is a mean over workers. It is
+        None for a run that was begun with version 0.3 or earlier.
+        """
         return float(self.answer.root_ratio("distance_sq").middle) if self.answer and self.answer.sums else None
 
     @property
     def bound_in_updates(self) -> float | None:
-        """The `distance_in_updates` that the variant's route allows; None without one."""
+        """The route's bound on `distance_in_updates`; None without a route."""
         return float(self.answer.root_ratio("bound_sq").middle) if self.answer and self.answer.has_bound else None
 
     @property
     def curvature_distance(self) -> float | None:
-        """C of `metrics.curvature_distance`, loss units: its mean over the last quarter; None if not measured."""
+        """The mean of `metrics.curvature_distance` over the last quarter of the run.
+
+        This value, C, is in loss units. It is None if it was not measured.
+        """
         return self.answer.curvature_distance if self.answer else None
 
     @property
     def rate(self) -> theorem.Rate | None:
-        """The convergence theorem, evaluated over the run; None if it does not apply, or L or σ² is unknown."""
+        """The convergence theorem, evaluated over the run.
+
+        It is None if the theorem does not apply, or if L or σ² is unknown.
+        """
         return self.answer.rate if self.answer and not isinstance(self.answer.rate, str) else None
 
     @property
     def constant(self) -> float | None:
-        """B = max ‖x - v‖ / α, gradient units; None without a constant α."""
+        """The measured B = max ‖x - v‖ / α, in gradient units; None unless α is constant."""
         return float(np.nanmax(self.distances, initial=0)) / self.step_size if self.step_size else None
 
     @property
     def bound(self) -> float | None:
-        """The B that the theory allows for the whole run; None if it does not have one."""
+        """The B that the theory allows for the whole run; None if it gives no bound."""
         return None if self.bounds is None else float(self.bounds[-1])
 
     def __repr__(self) -> str:
@@ -122,7 +149,12 @@ class Summary:
         return "\n".join(lines)
 
     def draw(self) -> Figure:
-        """Draw ‖x - v‖ over the steps: of each worker under the declared bound, and in the mean under the route's."""
+        """Plot the distance ‖x - v‖ against the steps.
+
+        The first panel shows each worker's largest distance, with the declared bound.
+        If the variant has a route, a second panel shows the root mean square over
+        workers, with the route's bound.
+        """
         from elastic_jax import figures  # Matplotlib is slow to import
 
         answer = self.answer if self.answer and self.answer.has_bound else None
@@ -149,9 +181,11 @@ class Summary:
         return figure
 
     def save(self, folder: Path | str) -> None:
-        """Write proofs.json, the figure as consistency.png and .pdf, and likewise a `rate` as rate.png.
+        """Write the verdicts and the figures to `folder`.
 
-        Of several processes, only the first writes.
+        The verdicts go to proofs.json, and the figure to consistency.png and .pdf. If
+        there is a `rate`, its figure goes to rate.png and .pdf. In a run with several
+        processes, only the first process writes.
         """
         from elastic_jax import figures
 
@@ -176,7 +210,10 @@ def of_run(
     *,
     limits: Sequence[str] = (),
 ) -> Summary:
-    """Return the summary of a run with `live.metric`; of `params`, only the shapes matter. `limits` are printed."""
+    """Return the summary of a run that was measured with `live.metric`.
+
+    Only the shapes of `params` matter. `limits` are caveats to print with the summary.
+    """
     steps, values = result.history[carried.NAME]
     if carried.DISTANCES in values:
         squares = values[carried.DISTANCES]

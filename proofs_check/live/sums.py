@@ -1,4 +1,7 @@
-"""Sums over steps, from which the answer about a run follows. Each measurement has those since the one before."""
+"""Accumulate the sums over steps on which the conclusions about a run are based.
+
+Each measurement holds the sums over the steps since the previous measurement.
+"""
 
 from functools import partial
 from typing import Any
@@ -27,11 +30,11 @@ NAMES = {
     "num_single": "1 if one worker has weight 1",
     "num_shifts": "1 if the step reports a shift of x that no check has compared",
 }
-"""{name: what a step adds}."""
+"""{name of a sum: the term that each step adds to it}."""
 
 
 def of_step(step: Step, variant: Variant, *, is_shift_checked: bool = False) -> dict[str, Array]:
-    """Return what a step adds to each sum, float[]."""
+    """Return the term that a step adds to each sum, float[]."""
     info = step.info
     step_size = variant.step_size
     mean = partial(mean_of_active, info)
@@ -59,13 +62,13 @@ def of_step(step: Step, variant: Variant, *, is_shift_checked: bool = False) -> 
 
 
 def _is_other_move(step: Step, alpha: Any) -> Array:
-    """Return whether x moves by something else than -α Σ w g, beyond rounding."""
+    """Return whether the move of x differs from -α Σ w g by more than rounding."""
     grad = stacked.weighted_sum(step.info.weights, rounding.only_used(step.info.workers, step.info.grads))
     error = length(stacked.add(move_of(step.info), stacked.scale(alpha, grad)))
     return _exceeds_rounding(step, error, alpha * jnp.sqrt(step.largest_grad))
 
 
 def _exceeds_rounding(step: Step, error: Array, update_length: Array) -> Array:
-    """Return whether the length `error` is more than rounding explains when an update is added to x."""
+    """Return whether `error`, a length, exceeds the rounding error of updating x."""
     size = length(step.params) + update_length
     return jnp.asarray(error > rounding.ALLOWANCE * rounding.eps(step.params) * size)

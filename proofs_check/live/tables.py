@@ -1,12 +1,15 @@
-"""Checks of tables and rings, at a cost that does not grow with their rows.
+"""Check tables and ring buffers, at a cost that does not grow with their size.
 
-A small table is compared whole, before and after every step. Of a large one, see `ledger.MOST_ROWS`, checks read only
-the new state: XLA could not write a row in place if the old table were still needed. The ledger replaces it.
+A small table is compared in full, before and after every step. For a large table (see
+`ledger.MOST_ROWS`), the checks read only the new state, because XLA could not write a
+row in place if the old table were still needed. The ledger replaces the old table:
 
-- Rows have fingerprints, taken when they are written. A row is compared with its fingerprint when it is used, when its
-  turn comes, one row per step, and after the last step of a run.
-- Sums over all rows are computed in audits, every `Plan.period` steps and after the last one. If x_t is such a sum, it
-  moves as `Info` says between audits, so that an audit checks all steps since the one before it.
+- A row's fingerprint is taken when the row is written. The row is compared with its
+  fingerprint when it is used, when its turn comes (one row per step), and after the
+  last step of a run.
+- Sums over all rows are computed in audits, every `Plan.period` steps and after the
+  last step. If x_t is such a sum, the ledger's x_t moves between audits as `Info`
+  reports. So an audit checks all steps since the previous audit.
 """
 
 from collections.abc import Callable, Sequence
@@ -28,7 +31,7 @@ from proofs_check.live.rounding import NO_FIELDS, Comparison, Sizes, Step
 
 
 def ledger_of(plan: Plan, state: PyTree, has_route: bool = False) -> Ledger:
-    """Return the ledger of a state, from all its rows."""
+    """Compute the ledger of a state from all its rows."""
     fields = {*plan.written, *(plan.of_route if has_route else ())}
     fingerprints = {
         ledger.name(field, rows): lax.map(ledger.fingerprint, ledger.leaves(state, field, rows))
@@ -41,14 +44,17 @@ def ledger_of(plan: Plan, state: PyTree, has_route: bool = False) -> Ledger:
 
 
 def _global_params_and_sizes(plan: Plan, state: PyTree) -> tuple[Params, list[Array]]:
-    """Return x of a state, and for each leaf the largest magnitude in the tables of which it is a sum."""
+    """Return x, and each leaf's largest magnitude in the tables that sum to x."""
     sizes = rounding.largest_in_each([getattr(state, field) for field in plan.summed])
     return stacked.wide(plan.algorithm.global_params(state)), sizes
 
 
 @custom_vmap
 def _in_any_seed(is_so: Array) -> Array:
-    """Return `is_so`, bool[]; under `vmap` one value for all, since `cond` would otherwise compute both branches."""
+    """Return `is_so`, bool[]; under `vmap`, whether it is true for any seed.
+
+    With a batched condition, `cond` would compute both branches.
+    """
     return is_so
 
 
@@ -58,7 +64,10 @@ _in_any_seed.def_vmap(lambda _size, _is_batched, is_so: (_in_any_seed(jnp.any(is
 def measure_step(
     plan: Plan, old: Ledger, moment: Moment, largest_grad: Array, drift: Array, fields: Sizes = NO_FIELDS
 ) -> tuple[Step, Ledger]:
-    """Return `rounding.measure_step` without reading large tables, and the ledger with x_{t+1}, if that is carried."""
+    """Measure a step like `rounding.measure_step`, without reading large tables.
+
+    Also return the new ledger, which holds x_{t+1} if it carries x.
+    """
     info = moment.info
     new = old._replace(is_known=jnp.ones((), bool))
     is_regular = ((moment.num_steps + 1) % plan.period == 0) | _in_any_seed(~old.is_known)
@@ -91,13 +100,19 @@ def is_large(step: Step, field: str) -> bool:
 
 
 def audited(step: Step, measure: Callable[[], Comparison]) -> Comparison:
-    """Make a comparison only in an audit. The steps in between count as measured: their errors remain in the sums."""
+    """Make a comparison only in the steps that have an audit.
+
+    The steps in between count as measured, because their errors remain in the sums.
+    """
     assert step.audit is not None
     return lax.cond(step.audit.is_due, measure, lambda: rounding.close(step, stacked.zeros(step.sizes)))
 
 
 def is_mean(step: Step, mean: Callable[[PyTree], Params]) -> Comparison:
-    """Compare x with `mean(state)`, a sum over workers: before every step, or in audits if the table is large."""
+    """Check that x equals `mean(state)`, a sum over workers.
+
+    The check is made before every step, or only in audits if the table is large.
+    """
 
     def compare(params: Params, state: PyTree) -> Comparison:
         return rounding.close(step, stacked.subtract(params, mean(state)), num_terms=step.num_terms)
@@ -108,14 +123,16 @@ def is_mean(step: Step, mean: Callable[[PyTree], Params]) -> Comparison:
 
 
 def were_read(step: Step, field: str, indices: Array, rows: PyTree, is_used: Array | None = None) -> Comparison:
-    """`rows` [k, ...] are those of a table before the step.
+    """Check that `rows` [k, ...] are the rows that a table held before the step.
 
     Args:
         step: the step.
-        field: of the state, [r, ...].
-        indices: int32[k]; one that is out of range violates the check.
-        rows: a tree like the parameters. Where rings differ in length, those of one length, and None for the others.
-        is_used: bool[k], the rows to compare; default all.
+        field: the field of the state that holds the table, [r, ...].
+        indices: int32[k], the indices of the rows. An index that is out of range
+            violates the check.
+        rows: a tree like the parameters. If the leaves have ring buffers of different
+            lengths, pass the leaves of one length, and None for the other leaves.
+        is_used: bool[k], the rows to compare. By default, all rows are compared.
     """
     step, num_rows, leaves = _select_leaves(step, field, rows)
     is_used = jnp.ones(indices.shape, bool) if is_used is None else is_used
@@ -137,14 +154,16 @@ def were_read(step: Step, field: str, indices: Array, rows: PyTree, is_used: Arr
 def are_stored(
     step: Step, field: str, indices: Array, row: Callable[[Array], PyTree], *, is_ring: bool = False
 ) -> Comparison:
-    """The step writes these rows of a table, and changes no other.
+    """Check that the step writes these rows of a table, and changes no other row.
 
     Args:
         step: the step.
-        field: of the state, [r, ...].
-        indices: int32[m], of the rows that are written; -1 for none.
-        row: `row(index int32[]) -> [...]`, what is written there; a tree as in `were_read`.
-        is_ring: whether steps write one row after the other. A row then has its turn just before it is overwritten.
+        field: the field of the state that holds the table, [r, ...].
+        indices: int32[m], the indices of the rows that are written; -1 for no row.
+        row: `row(index int32[]) -> [...]`, the value that is written at an index. It is
+            a tree like `rows` in `were_read`.
+        is_ring: true if steps write one row after the other. A row's turn to be checked
+            then comes just before it is overwritten.
     """
     step, num_rows, _ = _select_leaves(step, field, jax.eval_shape(row, indices[0]))
     old, new = (ledger.leaves(state, field, num_rows) for state in (step.state, step.new_state))
@@ -180,7 +199,11 @@ def are_stored(
 
 
 def _select_leaves(step: Step, field: str, rows: PyTree) -> tuple[Step, int, Sequence[Array]]:
-    """Return the step with the sizes of the leaves that `rows` has, the length of their table, and these leaves."""
+    """Restrict a step to the leaves of `rows` that are not None.
+
+    Return the step with only these leaves' sizes, the length of their table, and the
+    leaves themselves.
+    """
     structure: Any = jax.tree.structure(step.sizes)
     indices = [index for index, leaf in enumerate(structure.flatten_up_to(rows)) if leaf is not None]
     sizes = jax.tree.leaves(step.sizes)

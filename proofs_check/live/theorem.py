@@ -1,15 +1,18 @@
 """Evaluate the convergence theorem over the steps of a checked run.
 
-For steps s < t, with d_s² the mean of ‖x_s - v_s^i‖² over the active workers, and m gradients in a step,
+Let d_s² be the mean of ‖x_s - v_s^i‖² over the active workers, and let m be the number
+of gradients in a step. With sums over the steps s < t, the theorem says
 
     Σ α_s ‖∇f(x_s)‖²  <=  2 (f(x_0) - f(x_t))  +  (L σ²/m) Σ α_s²  +  L² Σ α_s d_s²
                           the start               the noise           the relaxation
 
-in expectation. This is EC:X8 for m = n, before f(x_t) is bounded by f*, and EC:X7 for m = 1. Both sides are divided by
-Σ α_s, so that the left one is a mean. One run, or a few seeds, only estimate the expectations.
+in expectation. For m = n this is EC:X8, before f(x_t) is bounded by f*. For m = 1 it is
+EC:X7. Both sides are divided by Σ α_s, so that the left side is a mean. One run, or a
+few seeds, can only estimate the expectations.
 
-f and ∇f need all training data. They are computed in each of the first 64 steps, in which they change fastest, and then
-32 times whenever t doubles. In between they keep their last values, which are at most t/32 steps old.
+f and ∇f need all training data. They are computed in each of the first 64 steps, where
+they change fastest, and then 32 times for each doubling of t. In between they keep
+their last values, which are at most t/32 steps old.
 """
 
 from __future__ import annotations
@@ -38,19 +41,22 @@ History = Mapping[str, tuple[np.ndarray, Any]]
 
 
 class Rate(NamedTuple):
-    """Both sides of the theorem after each of `steps`, averaged over seeds: float[T], gradient units squared."""
+    """Both sides of the theorem after each of `steps`, averaged over seeds.
+
+    Each side and each term is a float[T], in squared gradient units.
+    """
 
     steps: np.ndarray
     measured: np.ndarray
-    """The mean of ‖∇f(x_s)‖² over the steps before, weighted by α_s."""
+    """The mean of ‖∇f(x_s)‖² over the preceding steps, weighted by α_s."""
     terms: dict[str, np.ndarray]
-    """The start, the noise and the relaxation, whose sum is the bound."""
+    """The three terms of the bound: the start, the noise and the relaxation."""
     smoothness: float
-    """L."""
+    """The smoothness constant L."""
     variance: float
-    """σ²."""
+    """The gradient variance σ²."""
     num_averaged: int
-    """m."""
+    """The number m of gradients that a step averages."""
 
     @property
     def bound(self) -> np.ndarray:
@@ -70,7 +76,7 @@ class Rate(NamedTuple):
         )
 
     def draw(self) -> Figure:
-        """Draw the mean of ‖∇f‖² under its bound, and the bound's three terms."""
+        """Plot the mean of ‖∇f‖², its bound, and the three terms of the bound."""
         from elastic_jax import figures  # Matplotlib is slow to import
 
         figure, (axis,) = figures.flat_panels(1, height=3.0)
@@ -85,7 +91,10 @@ class Rate(NamedTuple):
 
 
 def is_wanted(algorithm: Algorithm, constants: Constants, metric_names: Container[str]) -> bool:
-    """Return whether the optimiser is plain SGD, and both L and σ² are known or will be measured."""
+    """Return whether the theorem can be evaluated for a run.
+
+    The optimiser must be plain SGD, and both L and σ² must be known or measured.
+    """
     has_smoothness = constants.smoothness is not None or "curvature" in metric_names
     has_variance = constants.grad_variance is not None or "grad_variance" in metric_names
     return has_smoothness and has_variance and base.hyper_parameters(algorithm).get("step_size") is not None
@@ -93,19 +102,27 @@ def is_wanted(algorithm: Algorithm, constants: Constants, metric_names: Containe
 
 @descriptions.part(name="live.rate_sums")
 def rate_sums(problem: Problem, every: int) -> Metric:
-    """{name: float[]}: f(x_t), ‖∇f(x_t)‖², and the terms α, α², α ‖∇f‖² and α d² of step t, with their sums before."""
+    """Return the metric that `evaluate` reads.
+
+    The metric measures f(x_t) and ‖∇f(x_t)‖², each float[]. It also measures the four
+    terms α, α², α ‖∇f‖² and α d² of step t, and their sums over the preceding steps,
+    each float[4].
+    """
     return metrics.metric(Running(_start, partial(_update, problem=problem)), every)
 
 
 def smoothness(history: History, constants: Constants) -> float | None:
-    """Return the L of the problem, or else the largest curvature that the run has measured."""
+    """Return the problem's L, or else the largest curvature measured in the run."""
     if constants.smoothness is None and NAME in history:
         return float(np.max(history["curvature"][1]))
     return constants.smoothness
 
 
 def evaluate(history: History, constants: Constants, num_averaged: int) -> Rate | str:
-    """Return both sides of the theorem for m = `num_averaged`, or a sentence that says what is missing."""
+    """Return both sides of the theorem for m = `num_averaged`.
+
+    If a constant is missing, return a sentence that says how to get it.
+    """
     if NAME not in history:
         return "To evaluate it, measure L and σ²: --measure curvature grad_variance."
     variance = constants.grad_variance

@@ -1,4 +1,4 @@
-"""The parts and values that the checks of a run have taken on trust."""
+"""List the parts and values that the checks of a run take on trust."""
 
 from collections.abc import Iterator, Sequence
 
@@ -30,11 +30,11 @@ PARTS = {
     Barrier: "the barrier",
     Deadline: "the deadline",
 }
-"""{type of a part that checks call as the step does: its words}."""
+"""{type of part: its name in the report}, for parts that checks call as the step does."""
 
 
 def describe(variant: Variant, verdicts: Sequence[Verdict], *, has_unchecked_shift: bool) -> str:
-    """Return the sentence that names all that was trusted."""
+    """Return the sentence that lists everything that was taken on trust."""
     return f"Taken on trust: {', '.join(_trusted(variant, verdicts, has_unchecked_shift))}, and the count of bits."
 
 
@@ -61,7 +61,7 @@ def _trusted(variant: Variant, verdicts: Sequence[Verdict], has_unchecked_shift:
 
 
 def _has_effect(part: object, variant: Variant) -> bool:
-    """Return False for the parts that stand for no compression, no drops and no absence."""
+    """Return False for a part that means no compression, no drops or no absence."""
     if isinstance(part, Compressor):
         return fraction_lost(part, variant.params)[0] > 0
     if isinstance(part, DropModel):

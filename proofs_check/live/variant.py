@@ -1,4 +1,8 @@
-"""The declarations of a variant: its arguments, the fields of its state, its route, its invariants and its bound."""
+"""Read what a variant declares, so that its checks can be chosen.
+
+The declarations are the variant's arguments, the fields of its state, its route, its
+invariants and its bound.
+"""
 
 import contextlib
 import math
@@ -21,10 +25,13 @@ from proofs_check import cases
 from proofs_check.live.rounding import Sizes
 
 NEVER_ENDING = 10**9
-"""Staleness in steps, so large that a bound covers it only if it holds for every schedule, not just on average."""
+"""A staleness, in steps, that tells pathwise bounds from bounds on average.
+
+It is so large that a bound covers it only if the bound holds for every schedule.
+"""
 
 IN_EXPECTATION = "the compressor is a contraction in expectation only"
-"""Why checks of single steps are skipped for random compressors."""
+"""The reason for skipping checks of single steps with a random compressor."""
 
 
 class Variant:
@@ -53,18 +60,24 @@ class Variant:
         self.roles = self.roles_in(self.views)
 
     def roles_in(self, invariant: Invariant | None) -> dict[str, str | None]:
-        """Return {role: field, or None}: by annotation or type, unless an invariant names the field."""
+        """Return {role: the field with that role, or None}.
+
+        Fields are found by their annotation or type, unless `invariant` names them.
+        """
         found = {role: roles.by_mark(self.state, role) for role in roles.MARKS}
         names = getattr(self.state, "_fields", ())
         found["membership"] = next((name for name in names if isinstance(getattr(self.state, name), Membership)), None)
         return found | dict(invariant.fields if invariant else {})
 
     def has(self, role: str) -> bool:
-        """Return whether the field with this role in the check of the views holds arrays."""
+        """Return whether the field that has this role in the view check holds arrays."""
         return roles.has_arrays(self.state, self.roles.get(role))
 
     def fields(self, *wanted: str) -> list[str]:
-        """Return the fields that hold arrays and have one of these roles, or its annotation."""
+        """Return the fields that hold arrays and have one of the `wanted` roles.
+
+        A field also counts if it has the annotation of such a role.
+        """
         marks = [mark for role in wanted for mark in roles.MARKS.get(role, ())]
         names = dict.fromkeys([*map(self.roles.get, wanted), *roles.marked(self.state, *marks)])
         return [name for name in names if name and roles.has_arrays(self.state, name)]
@@ -74,17 +87,20 @@ class Variant:
         return bool(jax.tree.leaves(getattr(self.state, name))[0].ndim > np.ndim(jax.tree.leaves(self.params)[0]))
 
     def part(self, kind: Any) -> Any:
-        """Return the only argument that is a part of this type; None if there is none, or several."""
+        """Return the argument that is a part of this type; None unless it is unique."""
         return roles.part(self.declared, kind)
 
     @property
     def can_be_lighter(self) -> bool:
-        """Whether an argument in `LIGHTER_BY` is set."""
+        """True if an argument listed in the variant's `LIGHTER_BY` is set."""
         return any(self.declared.get(name) is not None for name in getattr(self.module, "LIGHTER_BY", ()))
 
     @property
     def steps_in_a_row(self) -> Any:
-        """The value of the argument `IN_A_ROW`, a number or one for each worker; 1 without it."""
+        """The value of the argument that `IN_A_ROW` names, or 1 if there is none.
+
+        It is a single number, or one number for each worker.
+        """
         return self.declared.get(getattr(self.module, "IN_A_ROW", ""), 1)
 
     @property
@@ -110,7 +126,11 @@ class Variant:
             yield num_slots**2 * n  # (1/n) Σ over slots and senders
 
     def _find_views(self) -> Views | None:
-        """Return the check of the views: that in `INVARIANTS`, else the route's, else what the annotations say."""
+        """Return the invariant that says how the views are checked.
+
+        It comes from `INVARIANTS`, or else from the route, or else from the
+        annotations.
+        """
         if declared := next((each for each in self.declarations.invariants if isinstance(each, Views)), None):
             return declared
 
@@ -133,7 +153,10 @@ class Variant:
 
 
 def fraction_lost(compressor: Compressor | None, params: Params) -> tuple[float, str]:
-    """Return γ, the largest fraction of a squared norm that is lost, and why it does not bound that of each message."""
+    """Return γ, the largest fraction of a squared norm that the compressor loses.
+
+    The second result says why γ does not hold for every single message, or is "".
+    """
     lost = 0.0 if compressor is None else compressors.residual_fraction(compressor, params)
     if lost is None:
         return math.inf, "the compressor is not a contraction"
@@ -141,7 +164,7 @@ def fraction_lost(compressor: Compressor | None, params: Params) -> tuple[float,
 
 
 def promised(variant: Variant) -> float | str:
-    """Return the variant's bound on ‖x - v‖² in every run for M = 1, or why there is none."""
+    """Return the variant's pathwise bound on ‖x - v‖² for M = 1, or why it has none."""
     if not all(compressor.is_pathwise for compressor in roles.parts(variant.declared, Compressor)):
         return IN_EXPECTATION
     if averaged := cases.averages_over(variant.algorithm, NEVER_ENDING):
@@ -156,9 +179,10 @@ def promised(variant: Variant) -> float | str:
 
 
 def longest_distance(variant: Variant, num_steps: int) -> float:
-    """Return the ‖x - v‖ / (α M) that a run of so many steps can reach if nothing is ever communicated.
+    """Return the largest ‖x - v‖ / (α M) in `num_steps` steps without communication.
 
-    A late view misses at most all moves of x. A worker with parameters of its own can also move the opposite way.
+    A stale view misses at most all moves of x. A worker with its own parameters can
+    also move in the opposite direction.
     """
     only_misses = variant.reasons <= {view_gaps.LATE, view_gaps.LATE_LEAVES, view_gaps.UNSENT, view_gaps.UNSEEN}
     factor = 1 if only_misses else max(1, 2 * (1 - 1 / variant.algorithm.num_workers))
@@ -166,7 +190,7 @@ def longest_distance(variant: Variant, num_steps: int) -> float:
 
 
 def is_out_of_reach(variant: Variant, num_steps: int) -> bool:
-    """Return whether the variant's bound for every run is so large that no run of this length could exceed it."""
+    """Return whether no run of this length could exceed the variant's pathwise bound."""
     bound = None if variant.not_sgd else promised(variant)
     if not isinstance(bound, float) or bound == 0:
         return False
@@ -174,7 +198,10 @@ def is_out_of_reach(variant: Variant, num_steps: int) -> bool:
 
 
 def declared_distance(algorithm: Algorithm, params: Params, largest_grad: float, known: Constants) -> float | None:
-    """Return the root of `consistency_bound` for M = `largest_grad`; if M alone gives none, with the `known` ones."""
+    """Return the square root of `consistency_bound` for M = `largest_grad`.
+
+    If M alone does not give a bound, the `known` constants are used too.
+    """
     for constants in (Constants(), known):
         with contextlib.suppress(TypeError):  # a user's bound may compute with a constant or step size that is None
             bound = algorithm.consistency_bound(constants._replace(grad_second_moment=float(largest_grad) ** 2), params)

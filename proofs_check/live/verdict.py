@@ -1,4 +1,4 @@
-"""Verdicts on the checks of a run, as a table and as plain data."""
+"""Turn the records of a run's checks into verdicts, as a table or as plain data."""
 
 import math
 from collections.abc import Sequence
@@ -19,29 +19,42 @@ eps is 1.2e-07 in float32. In sums that are updated in every step, the errors of
 
 
 STATEMENTS = {"EC:P4": "EC:X1", "EC:X, EC:T": "other EC:X, EC:T"}
-"""{id: statement} where the id of a check, which checkpoints and stored records have, is not that of its statement."""
+"""{id of a check: id of its statement}, for the checks where the two ids differ.
+
+Checkpoints and stored records use the id of the check.
+"""
 GROUPS = {"EC:P2, P3, P9": "Lipschitz gradients, co-coercivity, strong convexity", "EC:X, EC:T": "bounds and rates"}
-"""{id: name} of the rows that stand for several statements."""
+"""{id: name} for the rows that stand for several statements."""
 
 
 class Verdict(NamedTuple):
-    """The result of one check in a run; with several seeds, that of the worst each."""
+    """The result of one check in a run.
+
+    With several seeds, each field has the worst value of any seed.
+    """
 
     id: str
     what: str
     num_steps: int
-    """Steps in which the check could have failed; with several seeds, the fewest of any."""
+    """Number of steps in which the check could have failed; the minimum over seeds."""
     worst: float | None
-    """The largest ratio; above 1 the check is violated. None if nothing was compared."""
+    """The largest ratio, or None if nothing was compared. Above 1 is a violation."""
     worst_step: int | None
     first_violated: int | None
-    """The first step that violated it."""
+    """The first step that violated the check."""
     verdict: str
-    """holds, violated, vacuous (it could not have failed in any step), undecided (`resolution` >= 1) or skipped."""
+    """One of "holds", "violated", "vacuous", "undecided" and "skipped".
+
+    A check is vacuous if it could not have failed in any step. It is undecided if
+    `resolution` >= 1.
+    """
     reason: str = ""
     resolution: float | None = None
-    """The smallest violation that the most precise step would have noticed: for an equality relative to the largest
-    update, for an inequality to its bound; 0 for a condition. None if it is unknown."""
+    """The smallest violation that the most precise step would have noticed.
+
+    For an equality it is relative to the largest update, and for an inequality it is
+    relative to the bound. It is 0 for a condition, and None if it is unknown.
+    """
 
     @property
     def statement(self) -> str:
@@ -54,9 +67,10 @@ def verdict(check: Check, record: Record | None, resolution: float = math.inf) -
 
     Args:
         check: the check.
-        record: arrays of [] for a single run or [S] for S seeds, of which the worst ratio, the first violation and the
-            fewest steps are reported; None if the check is skipped.
-        resolution: see `Verdict`.
+        record: the check's record, or None if the check is skipped. Its arrays have the
+            shape [] for a single run, or [S] for S seeds. The verdict has the worst
+            ratio, the first violation and the fewest steps of any seed.
+        resolution: the value for `Verdict.resolution`.
     """
     if record is None:
         return Verdict(check.id, check.what, 0, None, None, None, "skipped", check.reason)
@@ -111,7 +125,7 @@ def table(found: Sequence[Verdict]) -> Table:
 
 
 def as_json(found: Sequence[Verdict]) -> list[dict[str, Any]]:
-    """Return the verdicts as plain data for JSON, with None for a ratio that is not finite."""
+    """Return the verdicts as plain data for JSON. A non-finite ratio becomes None."""
     return [
         check._asdict()
         | {
@@ -123,6 +137,6 @@ def as_json(found: Sequence[Verdict]) -> list[dict[str, Any]]:
 
 
 def exit_status(found: Sequence[Verdict]) -> int:
-    """Return 1 if a check is violated or none was made, otherwise 0."""
+    """Return 1 if a check is violated or no check holds, otherwise 0."""
     all_verdicts = {check.verdict for check in found}
     return 1 if "violated" in all_verdicts or "holds" not in all_verdicts else 0

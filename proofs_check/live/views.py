@@ -1,9 +1,14 @@
-"""Checks of the views: the identities for x_t - v_t^i (EC:I2 to EC:I11, PS:I1), each within one step.
+"""Check the identities for x_t - v_t^i (EC:I2 to EC:I11, PS:I1), each within one step.
 
-The variant's route or its invariants name the check, and for each a function knows what x_t - v_t^i must be. It is
-computed from the state before the step, whose fields are read by their roles. If the state does not keep what is
-missing, the check computes what this step adds to it instead, and draws the schedule again from the step's key. Without
-a check that fits, the result is "skipped", with an explanation; it never passes.
+The variant's route or its invariants name the check. Each check has a function that
+knows what x_t - v_t^i must be. The function computes that value from the state before
+the step, and reads the fields of the state by their roles.
+
+Some states do not keep the updates that a view is missing. The check then computes only
+what this step adds to x_t - v_t^i, and draws the schedule again from the step's key.
+
+If no check fits a variant, the result is "skipped", with an explanation. It never
+counts as passed.
 """
 
 from collections.abc import Callable
@@ -40,11 +45,11 @@ NEEDED = {
     "unseen_writes": "writes",
     **dict.fromkeys(("in_flight", "dropped", "unheard", "late_at_barrier"), "received_params"),
 }
-"""{kind of `Views`: the role of the annotated field without which it cannot be checked}."""
+"""{kind of `Views`: the role of the annotated field that its check needs}."""
 
 
 def check(variant: Variant) -> Check:
-    """Return the check of x_t - v_t^i for a variant, skipped with an explanation if it has none."""
+    """Return the check of x_t - v_t^i for a variant, or a skipped check that says why."""
     if variant.views is None:
         reason = (
             f"views differ from x_t by what is {', '.join(sorted(variant.reasons))}, and neither a route nor "
@@ -124,7 +129,10 @@ def _check_of_messages(variant: Variant, kind: str) -> Check:
 
 
 def _past(step: Step) -> Comparison:
-    """A view is the row of `history` for its staleness; the step stores x_{t+1} and changes no other row."""
+    """Check that a view is the row of `history` that belongs to its staleness.
+
+    The step must also store x_{t+1}, and change no other row.
+    """
     t = step.num_steps
     ages = step.info.staleness
     num_rows = stacked.num_rows(step.state.history)
@@ -136,9 +144,10 @@ def _past(step: Step) -> Comparison:
 
 
 def _compare_late_leaves(step: Step) -> Comparison:
-    """Each leaf of a view is read from its ring buffer, and extrapolated if `older_params` are stored.
+    """Check that each leaf of a view is read from that leaf's ring buffer.
 
-    The step stores x_{t+1}, and what it has read as the new `older_params`.
+    If the state has `older_params`, the leaf is also extrapolated. The step must store
+    x_{t+1}, and must keep the values that it has read as the new `older_params`.
     """
     t = step.num_steps
     state = step.state
@@ -172,7 +181,10 @@ def _compare_late_leaves(step: Step) -> Comparison:
 
 
 def _compare_with_snapshots(step: Step) -> Comparison:
-    """A view is the x that its worker read `staleness` steps ago; workers that read in this step store x_{t+1}."""
+    """Check that a view is the x that its worker read `staleness` steps ago.
+
+    Workers that read in this step must store x_{t+1}.
+    """
     t = step.num_steps
     workers = step.info.workers
     old_read_steps = step.state.read_steps
@@ -191,16 +203,19 @@ def _compare_with_snapshots(step: Step) -> Comparison:
 def _compare_with_schedule(
     step: Step, *, schedule: Schedule, link: links.Link, number: int | tuple[int, ...]
 ) -> Comparison:
-    """Workers, views, staleness and seconds match the schedule, which is drawn again from the key of the step.
+    """Check that the workers, views, staleness and seconds match the schedule.
 
-    Workers that read in this step must also store what they read, x_t or x_{t+1}.
+    The schedule is drawn again from the key of the step. Workers that read in this step
+    must also store what they read, x_t or x_{t+1}.
 
     Args:
         step: the step.
-        schedule: of the variant; the parameters that workers have read are in `snapshots`, one row per slot.
-        link: of the variant.
-        number: the number of successive local steps H, or one number per worker. After the first step, each view is
-            the previous view plus its update. Slots for more steps than a worker takes are unused.
+        schedule: the variant's schedule. The parameters that workers have read are in
+            `snapshots`, one row per slot.
+        link: the variant's link.
+        number: the number of successive local steps H, or one number per worker. After
+            the first step, each view is the previous view plus its update. Slots beyond
+            a worker's last step are unused.
     """
     info = step.info
     t = step.num_steps
@@ -241,16 +256,20 @@ def _compare_with_schedule(
 
 
 def _successive_views(first: Array, reached: Array, *, number: int) -> Array:
-    """Views of H local steps: the first one, then what each step but the last has reached.
+    """Return the views of H = `number` local steps.
 
-    [K, ...] and [K H, ...] -> [K H, ...], with H = `number`.
+    The first view is given. Each further view is the point that the previous step
+    reached. Shapes: [K, ...] and [K H, ...] -> [K H, ...].
     """
     rows = reached.reshape(-1, number, *reached.shape[1:])
     return jnp.concatenate([first[:, None], rows[:, :-1]], axis=1).reshape(reached.shape)
 
 
 def _unsent(step: Step, *, variant: Variant) -> Comparison:
-    """x_t - v_t = (1/k) Σ_i e_t^i for k active workers, plus the memories without rows."""
+    """Check that x_t - v_t = (1/k) Σ_i e_t^i, for k active workers.
+
+    Memories that do not have a row for each worker are added in full.
+    """
     k = step.info.workers.shape[0]
     held = _sum_of_memories(variant, step.state.whole_state, lambda num_rows: jnp.full(num_rows, 1.0 / k))
     missing = (stacked.broadcast(stacked.scale(factor, held), k) for factor in _conventions(variant))
@@ -258,7 +277,10 @@ def _unsent(step: Step, *, variant: Variant) -> Comparison:
 
 
 def _sum_of_memories(variant: Variant, state: Any, weights: Callable[[int], Array]) -> Params:
-    """Return the sum of all `Unsent` fields; one with r rows is summed with `weights(r)`, float[r]."""
+    """Return the sum of all `Unsent` fields.
+
+    The rows of a field with r rows are weighted by `weights(r)`, float[r].
+    """
 
     def total(name: str) -> Params:
         memory = getattr(state, name)
@@ -268,15 +290,19 @@ def _sum_of_memories(variant: Variant, state: Any, weights: Callable[[int], Arra
 
 
 def _conventions(variant: Variant) -> list[float]:
-    """Return the factors that turn memories into updates: papers also keep α g or g instead of -α g."""
+    """Return the factors that can turn an error memory into an update.
+
+    There are several, because some papers store α g or g instead of -α g.
+    """
     factors = [1.0, -1.0] if variant.not_sgd else [1.0, -1.0, -variant.step_size]
     return factors if view_gaps.UNSENT in variant.reasons else [*factors, 0.0]  # x need not count unmarked ones
 
 
 def _compare_with_read_params(step: Step) -> Comparison:
-    """A view is the worker's row when it started the gradient, and x is the mean of all current rows.
+    """Check that a view is the worker's row at the time when it began the gradient.
 
-    Workers that finish a gradient in this step read their new row.
+    x must be the mean of all current rows. Workers that finish a gradient in this step
+    must read their new row.
     """
     workers = step.info.workers
     return rounding.worst(
@@ -287,14 +313,16 @@ def _compare_with_read_params(step: Step) -> Comparison:
 
 
 def _is_mean(step: Step, mean: PyTree) -> Comparison:
-    """x_t = `mean`, a sum over workers that are all active."""
+    """Check that x_t = `mean`, a sum over workers that are all active."""
     return rounding.close(step, stacked.subtract(step.params, mean), num_terms=step.num_terms)
 
 
 def _unmixed(step: Step, *, variant: Variant) -> Comparison:
-    """Views are the workers' rows, and x is the mean of all rows and of their memories, weighted like the updates.
+    """Check that the views are the workers' rows, and that x is their weighted mean.
 
-    If these weights do not add up to 1, the anchor or the auxiliary rows have the rest.
+    The mean includes the workers' error memories, and has the same weights as the
+    updates. If these weights do not add up to 1, the remaining weight goes to the
+    anchor or the auxiliary rows.
     """
     info = step.info
     state = step.state
@@ -329,7 +357,11 @@ def _unmixed(step: Step, *, variant: Variant) -> Comparison:
 
 
 def _compare_with_present_workers(step: Step) -> Comparison:
-    """Views are the rows of the workers that stay, and x is the mean of the rows that were present before the step."""
+    """Check the views and x when workers can leave and return.
+
+    The views must be the rows of the workers that stay. x must be the mean of the rows
+    of the workers that were present before the step.
+    """
     state = step.state
     n = step.info.workers.shape[0]
     weights = jnp.asarray(step.declared.get("worker_weights", (1.0 / n,) * n))
@@ -340,10 +372,13 @@ def _compare_with_present_workers(step: Step) -> Comparison:
 
 
 def _compare_push_sum(step: Step, *, shares: Shares) -> Comparison:
-    """A view times its push-sum weight is the numerator, and x is the mean of all numerators with those in flight.
+    """Check the views, x and the weights of push-sum.
 
-    Weights are positive and add up to n. The shares are drawn again from the key of the step, and must turn the old
-    weights into the new ones.
+    A view times its push-sum weight must be the worker's numerator. x must be the mean
+    of all numerators, including the numerators in flight.
+
+    The weights must be positive and add up to n. The shares are drawn again from the
+    key of the step, and must turn the old weights into the new weights.
     """
     state = step.state
     weights = state.push_weights
@@ -373,9 +408,11 @@ def _compare_push_sum(step: Step, *, shares: Shares) -> Comparison:
 
 
 def _compare_unseen_writes(step: Step, *, reads: ReadModel) -> Comparison:
-    """x_t - v_t is the part of the last τ writes that the read model hides, plus the sum of all memories.
+    """Check that a view is missing exactly the writes that the read model hides.
 
-    The read model is drawn again from the key of the step. The ring buffer of writes must store the newest one.
+    x_t - v_t must be the hidden part of the last τ writes, plus the sum of all error
+    memories. The hidden part is drawn again from the key of the step. The ring buffer
+    of writes must store the newest write.
     """
     t = step.num_steps
     state = step.state

@@ -1,13 +1,23 @@
-"""CO:T2. Mixing every H steps adds the network error α² L² σ² (H (1 + ζ²)/(1 - ζ²) - 1) to that of synchronous SGD.
+"""CO:T2. Mixing every H steps adds the network error α² L² σ² (H (1 + ζ²)/(1 - ζ²) - 1) to synchronous SGD's error.
 
 Setting
-    n workers and v auxiliary rows, r = n + v; after every H-th step X <- W X, one doubly stochastic W with
-    ζ = ‖W - J‖₂ < 1; x_t is the mean of all rows and moves by η = α n/r times the mean gradient; all rows start equal,
-    T is a multiple of H. Identical workers, gradients unbiased and independent, of variance at most σ²; f with
-    L-Lipschitz gradients, convex or not, f >= f*. C_t = (1/n) ‖(I - J) X_t‖² over all rows,
-    N = H (1 + ζ²)/(1 - ζ²) - 1, k = H/(1 - ζ) - 1, and P_t = (1/n) ‖(I - J) [∇f(x_t^1), ..., ∇f(x_t^n); 0]‖². Or W_m is
-    drawn independently for the m-th mixing, with E‖(I - J) W_{m+b-1} ... W_m X‖² <= (1 - p) ‖(I - J) X‖² for all X and
-    m. Then means are over draws too, N = H (2b/p - 1) - 1, and k = H b/(1 - √(1 - p)) - 1.
+    There are n workers and v auxiliary rows, so r = n + v rows in all. All rows start
+    equal. After every H-th step the rows are mixed, X <- W X, by a fixed doubly
+    stochastic matrix W with ζ = ‖W - J‖₂ < 1. The mean of all rows is x_t, which moves
+    by η = α n/r times the mean gradient. T is a multiple of H.
+
+    The workers are identical. Their gradients are unbiased and independent, with
+    variance at most σ². The objective f has L-Lipschitz gradients and satisfies
+    f >= f*. It need not be convex.
+
+    The spread of all rows is C_t = (1/n) ‖(I - J) X_t‖², and the spread of the
+    gradients is P_t = (1/n) ‖(I - J) [∇f(x_t^1), ..., ∇f(x_t^n); 0]‖². The constants
+    are N = H (1 + ζ²)/(1 - ζ²) - 1 and k = H/(1 - ζ) - 1.
+
+    Alternatively, the matrix W_m of the m-th mixing is drawn independently, with
+    E‖(I - J) W_{m+b-1} ... W_m X‖² <= (1 - p) ‖(I - J) X‖² for all X and m.
+    Expectations are then over the draws too, and the constants are
+    N = H (2b/p - 1) - 1 and k = H b/(1 - √(1 - p)) - 1.
 
 Statement (CO:T2)
     noise alone (tight):      (1/T) Σ_{t<T} E C_t <= α² σ² (1 - 1/r) N/2                          if all ∇f are 0,
@@ -22,22 +32,40 @@ Statement (CO:T2)
     With W = J noise alone is an equality.
 
 Why
-    (I - J) X_t = -α Σ_s (W^m - J) [G_s; 0], m the number of mixings since step s. Noises are orthogonal, and
-    ‖(W^m - J) P‖_F² <= ζ^{2m} n (1 - 1/r) for P that keeps the n workers; in the j-th step of a period j gradients have
-    m = 0, and H have each m >= 1 at most, which sums up to N/2 in the mean of a period. Of the rest, the norms are
-    convolved with a kernel whose rows and columns sum to at most H - 1 + H (ζ + ζ² + ...) = k, so that the sum of
-    squares is at most α² k² times that of the gradients; the factor 2 separates the two. The sum of CO:T1 absorbs the
-    gradients at the workers for the required step sizes: P_t <= (1/n) Σ_i ‖∇f(x_t^i)‖². It bounds the distances of the
-    workers by C_t. W = J: in a period the j-th mean square has at most j times the sum of j squares, and Σ_{j<H}
-    j = H (H - 1)/2 replaces k². Drawn W: later mixings are independent of a gradient, so (1 - p)^⌊m/b⌋ replaces ζ^{2m}
-    in expectation, and its root replaces ζ^m in the norms, which are those of L². Sums over m >= 1 are b/p - 1 for
-    ζ²/(1 - ζ²), and b/(1 - √(1 - p)) - 1 for ζ/(1 - ζ). With b = 1 and p = 1 - ζ² both cases agree.
+    Unroll the steps: (I - J) X_t = -α Σ_s (W^m - J) [G_s; 0], where m is the number of
+    mixings since step s. Split each stochastic gradient into its noise and its mean.
+
+    Noise alone. The noise terms are orthogonal, so their expected squares add up. For
+    the projection P onto the n workers, ‖(W^m - J) P‖_F² <= ζ^{2m} n (1 - 1/r). In the
+    j-th step of a period, j past steps have m = 0, and at most H past steps have each
+    value m >= 1. Sum ζ^{2m} over the past steps and average over the period: the result
+    is at most N/2.
+
+    Spread. For the mean gradients, the norms are convolved with a kernel whose rows
+    and columns sum to at most H - 1 + H (ζ + ζ² + ...) = k. So the sum of squares of
+    this part is at most α² k² times the sum of squares of the gradients. Separating
+    this part from the noise costs a factor of 2.
+
+    Theorem. Use the summed form of CO:T1, and bound the workers' distances in it by
+    C_t. Since P_t <= (1/n) Σ_i ‖∇f(x_t^i)‖², the negative term of CO:T1 absorbs the
+    gradients at the workers if the step size meets its condition.
+
+    The case W = J. In the j-th step of a period, the spread comes from a sum of j
+    gradients, whose square is at most j times the sum of their squares. So
+    Σ_{j<H} j = H (H - 1)/2 replaces k².
+
+    Drawn W. Later mixings are independent of a gradient, so (1 - p)^⌊m/b⌋ replaces
+    ζ^{2m} in expectation. Its square root replaces ζ^m in the norms, which are now root
+    mean squares. In the sums over m >= 1, b/p - 1 replaces ζ²/(1 - ζ²), and
+    b/(1 - √(1 - p)) - 1 replaces ζ/(1 - ζ). With b = 1 and p = 1 - ζ², the results for
+    drawn and fixed W agree.
 
 Source
-    Wang, Joshi, Cooperative SGD, JMLR 2021, arXiv 1808.07576 (read), Theorem 1 for "published" and Corollary 2 for W =
-    J. "Proved" is proved above, with 2 for 5, k for H/(1 - ζ), and f(x_T) for f*. Wang, Joshi, Adaptive Communication
-    Strategies, MLSys 2019, arXiv 1810.08313 (recalled), also has W = J. Koloskova, Loizou, Boreiri, Jaggi, Stich, ICML
-    2020, arXiv 2003.10422 (recalled), for the assumption on drawn W.
+    Wang, Joshi, Cooperative SGD, JMLR 2021, arXiv 1808.07576 (read), Theorem 1 for
+    "published" and Corollary 2 for W = J. "Proved" is proved above, with 2 for 5, k for
+    H/(1 - ζ), and f(x_T) for f*. Wang, Joshi, Adaptive Communication Strategies, MLSys
+    2019, arXiv 1810.08313 (recalled), also has W = J. Koloskova, Loizou, Boreiri,
+    Jaggi, Stich, ICML 2020, arXiv 2003.10422 (recalled), for the assumption on drawn W.
 """
 
 from collections.abc import Iterator, Mapping
