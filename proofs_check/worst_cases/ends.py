@@ -129,7 +129,7 @@ def _detect_cycle(history: Seen, *, smallest: float, is_strict: bool) -> tuple[b
     if not (np.isfinite(history.params).all() and np.isfinite(history.slopes_sq).all()):
         return True, None
     rounding = ROUNDING * max_norm(history.params)
-    is_counted = _counted_steps(history.apart_sq <= (1000 * rounding) ** 2)
+    is_counted = _counted_steps(history.apart_sq <= np.square(1000 * rounding))
     if history.slopes_sq[is_counted].max() <= smallest:
         return True, None
 

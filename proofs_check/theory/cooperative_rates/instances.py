@@ -27,7 +27,6 @@ def lazy(num_workers: int, share: float = 0.5) -> mixings.Mixing:
     return mixings.cycle([share * np.eye(num_workers) + (1 - share) / num_workers])
 
 
-# arguments of variants that replace rows by their mean, and of variants that gossip
 def local(period: int) -> dict[str, Any]:
     """Return arguments that select local SGD among the variants."""
     return {"period": period, "opt_states_at_averaging": "kept"}
