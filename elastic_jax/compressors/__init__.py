@@ -1,24 +1,35 @@
-"""Compressors, which make messages cheaper to send, with their accuracy factors and exact sizes.
+"""Compressors make messages cheaper to send, and state their accuracy and exact size.
 
-A compressor C is a pair `encode`, `decode`. `encode(key, message)` returns the code that is sent, and `decode(key,
-code, reference)` reconstructs the message. The receiver knows the key (shared randomness) and a `reference` with the
-message's shape. Norm-based compressors read only the shape of the reference. Distance-based ones (`lattice`) also read
-its values, which must be close to the message; see `Compressor.nearness`.
+A compressor C is a pair of functions. `encode(key, message)` returns the code that is
+sent, and `decode(key, code, reference)` reconstructs the message. The receiver knows
+the key (shared randomness) and a `reference` with the message's shape.
 
-- δ, the contraction factor, is the fraction that is *kept*: E‖C(w) - w‖² <= (1 - δ) ‖w‖².
-- γ = 1 - δ in the elastic consistency paper is the fraction that is lost (`residual_fraction`).
+Norm-based compressors read only the shape of the reference. Distance-based compressors
+(`lattice`) also read its values, which must be close to the message; see
+`Compressor.nearness`.
+
+These factors describe the accuracy:
+
+- δ, the contraction factor, is the fraction that is *kept*: E‖C(w) - w‖² <= (1 - δ)
+  ‖w‖².
+- γ = 1 - δ in the elastic consistency paper is the fraction that is lost
+  (`residual_fraction`).
 - ω is the variance factor of an unbiased compressor: E‖C(w) - w‖² <= ω ‖w‖².
-- κ is the norm factor: E‖C(w)‖² <= κ² ‖w‖² (`norm_factor`). It follows from the others.
+- κ is the norm factor: E‖C(w)‖² <= κ² ‖w‖² (`norm_factor`). It follows from the other
+  factors.
 
-All factors are functions of the message, because they depend on its shapes. `bits` is an exact integer formula.
+All factors are functions of the message, because they depend on the shapes of its
+leaves. `bits` is an exact integer formula.
 
-The library's compressors, and your own function in `scoped`, are traced and compiled once for each shape of a leaf. So
-the time to compile depends mostly on the number of different shapes. Twelve or more leaves of one shape with at most
-16,384 numbers each may be stacked and share a loop; larger leaves are not copied. A leaf's random numbers depend only
-on the key and on its place in the tree.
+The library's compressors, and your own function in `scoped`, are traced and compiled
+once for each leaf shape. Compile time therefore depends mostly on the number of
+different shapes. Twelve or more leaves of one shape, with at most 16,384 numbers each,
+may be stacked and share a loop. Larger leaves are not copied. A leaf's random numbers
+depend only on the key and on the leaf's position in the tree.
 
-A `Compressor` that you put together by hand gets the whole message. If it draws numbers for each leaf, let `scoped`
-apply it instead: with `jax.random.fold_in(key, place)` in a Python loop, XLA compiles each draw separately.
+A `Compressor` that you construct by hand gets the whole message. If your compressor
+draws random numbers for each leaf, let `scoped` apply it instead. With
+`jax.random.fold_in(key, place)` in a Python loop, XLA compiles each draw separately.
 """
 
 from __future__ import annotations
@@ -74,8 +85,9 @@ def compress(compressor: Compressor, key: Array, message: PyTree) -> PyTree:
 def compress_rows(compressor: Compressor, keys: Array, messages: PyTree) -> PyTree:
     """Return C(message) for every worker: key[k] and [k, ...] -> [k, ...].
 
-    Except on a GPU, large messages are compressed one after the other, because a batched selection does not fit into
-    the cache. On a mesh, each device compresses only its own workers' messages; `vmap` of `compress` would gather them.
+    Except on a GPU, large messages are compressed one after the other, because a
+    batched selection does not fit into the cache. On a mesh, each device compresses
+    only its own workers' messages, whereas `vmap` of `compress` would gather them.
     """
     if is_identity(compressor):
         return messages
@@ -86,16 +98,20 @@ def compress_rows(compressor: Compressor, keys: Array, messages: PyTree) -> PyTr
 
 
 def residual_fraction(compressor: Compressor, message: PyTree) -> float | None:
-    """Return γ = 1 - δ, the fraction of ‖message‖² that can be lost, as in the elastic consistency paper."""
+    """Return γ = 1 - δ, the fraction of ‖message‖² that can be lost.
+
+    The elastic consistency paper describes compressors by this factor.
+    """
     contraction = compressor.contraction_factor(message)
     return None if contraction is None else 1.0 - contraction
 
 
 def norm_factor(compressor: Compressor, message: PyTree) -> float | None:
-    """Return the smallest κ with E‖C(message)‖² <= κ² ‖message‖² that follows from the declared factors, or None.
+    """Return the smallest norm factor κ that the declared factors imply, or None.
 
-    κ is 1 if C never increases the norm, √(1 + ω) if it is unbiased, and 1 + √γ if it is a contraction, by the triangle
-    inequality.
+    κ satisfies E‖C(message)‖² <= κ² ‖message‖². It is 1 if C never increases the norm,
+    and √(1 + ω) if C is unbiased. If C is a contraction, the triangle inequality gives
+    1 + √γ.
     """
     variance = compressor.variance_factor(message)
     residual = residual_fraction(compressor, message)
@@ -109,7 +125,10 @@ def norm_factor(compressor: Compressor, message: PyTree) -> float | None:
 
 @descriptions.part(name="compressors.identity")
 def identity() -> Compressor:
-    """Sends everything: C(w) = w, δ = 1, ω = 0, one full-precision number per element."""
+    """Send the message uncompressed: C(w) = w, δ = 1, ω = 0.
+
+    Each element costs one full-precision number.
+    """
     return Compressor(
         encode=_encode_identity,
         decode=decode_whole,
@@ -123,18 +142,21 @@ def identity() -> Compressor:
 
 
 def is_identity(compressor: Compressor) -> bool:
-    """Return whether messages are sent as they are, so that they can be added up on their way."""
+    """Return whether messages are sent unchanged, so they can be summed in transit."""
     return compressor.encode is _encode_identity
 
 
 def check(compressor: Compressor | None, *, name: str = "compressor", has_reference: bool = False) -> Compressor:
-    """Return `compressor`, or the identity for None; raise an error if it is invalid or receivers cannot decode it.
+    """Validate a variant's compressor and return it, or the identity for None.
+
+    An error is raised if the compressor is invalid, or if receivers cannot decode its
+    messages.
 
     Args:
-        compressor: the argument of a variant.
+        compressor: the value that was passed to the variant.
         name: the name of the argument.
-        has_reference: whether receivers have their own parameters close to the message. This is true if workers
-            exchange parameters, but not if they send updates.
+        has_reference: whether receivers have their own parameters close to the message.
+            This is true if workers exchange parameters, but not if they send updates.
     """
     if compressor is None:
         return identity()

@@ -1,4 +1,7 @@
-"""Compressors that cast to half precision, and the ring all-reduce that adds up their messages in that precision."""
+"""Compressors that cast messages to half precision.
+
+This module also has the ring all-reduce that sums such messages in half precision.
+"""
 
 from __future__ import annotations
 
@@ -18,15 +21,20 @@ from elastic_jax.compressors.compressor import UNKNOWN, AllReduce, Compressor, c
 
 @descriptions.part(name="compressors.float16")
 def float16() -> Compressor:
-    """Rounds every entry to the nearest float16: PyTorch's `fp16_compress_hook`.
+    """Round every entry to the nearest float16, like PyTorch's `fp16_compress_hook`.
 
-    An entry changes by at most 2^-11 of its size if that is at least 2^-14. Entries below 3e-8 become 0 and those from
-    65,520 on infinite, so it is not a contraction. Biased.
+    An entry of magnitude at least 2^-14 changes by at most 2^-11 of that magnitude.
+    Entries below 3e-8 become 0, and entries from 65,520 on become infinite, so the
+    compressor is not a contraction. It is biased.
+
     Bits: 16 per entry.
 
-    In `data_parallel_sgd`, each worker divides its rounded gradient by n, and a ring all-reduce adds these up in
-    float16. The result depends on the order of the sums. It is that of gloo for a small model, whose gradients are one
-    bucket, if the leaves are in the order of `model.parameters()`. Otherwise the last bits of the mean can differ.
+    In `data_parallel_sgd`, each worker divides its rounded gradient by n, and a ring
+    all-reduce sums the quotients in float16. The result depends on the order of
+    summation. It equals gloo's result if the model is so small that its gradients are
+    one bucket, and the leaves are in the order of `model.parameters()`. Otherwise the
+    last bits of the mean can differ.
+
     Source: `ddp_comm_hooks.default_hooks` of PyTorch 2.13 (read).
     """
     return _cast_compressor("float16", UNKNOWN)
@@ -34,13 +42,17 @@ def float16() -> Compressor:
 
 @descriptions.part(name="compressors.bfloat16")
 def bfloat16() -> Compressor:
-    """Rounds every entry to the nearest bfloat16: PyTorch's `bf16_compress_hook`.
+    """Round every entry to the nearest bfloat16, like PyTorch's `bf16_compress_hook`.
 
-    An entry changes by at most 2^-8 of its size, so δ = 1 - 2^-16 within the normal range of float32. Biased.
+    An entry changes by at most 2^-8 of its magnitude, so δ = 1 - 2^-16 within the
+    normal range of float32. The compressor is biased.
+
     Bits: 16 per entry.
 
-    `data_parallel_sgd` adds up the messages in bfloat16, as described for `float16`. Unlike that one, it was not run
-    against PyTorch, which refuses this hook on gloo.
+    `data_parallel_sgd` sums the messages in bfloat16, as described for `float16`.
+    Unlike `float16`, this compressor was not run against PyTorch, which refuses the
+    hook on gloo.
+
     Source: `ddp_comm_hooks.default_hooks` of PyTorch 2.13 (read).
     """
     return _cast_compressor("bfloat16", partial(constant, value=1.0 - 2.0**-16))
@@ -61,7 +73,10 @@ def _cast_compressor(dtype: str, contraction_factor: Any) -> Compressor:
 
 
 def _round_to(leaf: Array, dtype: str) -> Array:
-    """Cast by way of float32, as PyTorch does; without the barriers, XLA may skip a cast that is undone later."""
+    """Cast via float32, as PyTorch does.
+
+    Without the barriers, XLA may skip a cast that is undone later.
+    """
     single = lax.optimization_barrier(leaf.astype(jnp.float32)) if leaf.dtype == jnp.float64 else leaf
     return lax.optimization_barrier(single.astype(dtype))
 
@@ -81,7 +96,10 @@ def _no_factors(key: Array, params: PyTree) -> tuple[Array, ...]:
 
 
 def _mean(rows: PyTree, factors: tuple[Array, ...], num_steps: Array, *, dtype: str) -> tuple[PyTree, PyTree, Any]:
-    """Average the workers' rows by a ring all-reduce in half precision; see `AllReduce.mean`."""
+    """Average the workers' rows by a ring all-reduce in half precision.
+
+    See `AllReduce.mean` for the arguments and results.
+    """
     leaves, treedef = jax.tree.flatten(rows)
     n = len(leaves[0])
     shares = [_round_to(_round_to(leaf, dtype).astype(jnp.float32) / n, dtype) for leaf in leaves]
@@ -98,14 +116,18 @@ def _mean(rows: PyTree, factors: tuple[Array, ...], num_steps: Array, *, dtype: 
 
 
 def _sum_as_bucket(leaves: list[Array]) -> list[Array]:
-    """Return the sums over the workers of leaves [n, ...] that are sent as one vector."""
+    """Sum leaves [n, ...] over the workers, as if they were sent as one vector."""
     total = _ring_sum(jnp.concatenate([leaf.reshape(len(leaf), leaf[0].size) for leaf in leaves], axis=1))
     parts = jnp.split(total, np.cumsum([leaf[0].size for leaf in leaves])[:-1])
     return [part.reshape(leaf.shape[1:]) for part, leaf in zip(parts, leaves, strict=True)]
 
 
 def _ring_sum(rows: Array) -> Array:
-    """Return Σ_i rows[i], [n, d] -> [d]: chunk c goes down the ring from worker c - 1 to c; each adds its own."""
+    """Return Σ_i rows[i] in the order of a ring all-reduce: [n, d] -> [d].
+
+    Chunk c travels down the ring from worker c - 1 to worker c, and each worker adds
+    its own chunk.
+    """
     n, size = rows.shape
     length = _chunk_length(size, n)
     chunks = jnp.pad(rows, ((0, 0), (0, n * length - size))).reshape(n, n, length)
@@ -130,7 +152,10 @@ def _chunk_length(size: int, n: int) -> int:
 
 
 def _ring_ends(leaves: list[Array]) -> list[Array]:
-    """Return c for every entry of leaves [n, ...] that are sent as one vector: int32[...]."""
+    """Return the chunk c of every entry, for leaves [n, ...] sent as one vector.
+
+    The results are int32[...].
+    """
     starts = np.cumsum([0, *(leaf[0].size for leaf in leaves)]).tolist()
     length = _chunk_length(starts[-1], len(leaves[0]))
     ends = []

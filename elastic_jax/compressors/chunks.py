@@ -1,13 +1,18 @@
 """Division of large leaves into chunks that are compressed separately.
 
-A leaf with at least two axes is a matrix whose columns are the last axis, as in `low_rank`. Chunks have at most 64 × 64
-entries, and those of a vector at most 4,096. Each side is divided into as few parts as possible, which are equal except
-for a shorter last one.
+A leaf with at least two axes is treated as a matrix whose columns are the last axis, as
+in `low_rank`. The chunks of a matrix have at most 64 × 64 entries, and the chunks of a
+vector at most 4,096. Each side is divided into as few parts as possible. The parts are
+equal, except that the last can be shorter.
 
-Public implementations of DeMo and SparseLoCo take the largest divisor of a side that is at most 64. For 768, both rules
-give 64. But a prime side would be divided into single entries, and top-k, which keeps at least one entry of each chunk,
-would send all of them. The 50,257 = 29 · 1,733 rows of GPT-2's embedding would be divided by 29.
-Their rule is used where a `divisor` is given: the upper limit of that divisor, for vectors too.
+Public implementations of DeMo and SparseLoCo use another rule: they take the largest
+divisor of a side that is at most 64. For 768, both rules give 64. But their rule
+divides a side of prime length into single entries. Top-k keeps at least one entry of
+each chunk, so it would send all entries. The 50,257 = 29 · 1,733 rows of GPT-2's
+embedding would be divided by 29.
+
+Pass `divisor` to use their rule. Its value is the upper limit of the divisor, and
+applies to vectors too.
 """
 
 from __future__ import annotations
@@ -26,7 +31,7 @@ from elastic_jax._core.layouts import MODEL_AXIS
 from elastic_jax.compressors import split
 
 SIDE = 64
-"""Maximum side of the chunks of a matrix; a vector's have its square."""
+"""Maximum side of a matrix's chunks. Its square limits a vector's chunks."""
 
 
 class Parts(NamedTuple):
@@ -38,21 +43,21 @@ class Parts(NamedTuple):
 
     @property
     def all(self) -> slice:
-        """The range of all parts."""
+        """The slice that covers all parts."""
         return slice(self.start, self.start + self.number * self.length)
 
 
 Region = tuple[Parts, Parts]
-"""The rows and the columns of chunks of equal size."""
+"""The row parts and column parts of a block of equally sized chunks."""
 
 
 def shape(leaf: Any) -> tuple[int, int]:
-    """Return the numbers of rows and columns of a leaf as it is divided; a vector is one row."""
+    """Return a leaf's numbers of rows and columns for chunking; a vector is one row."""
     return split.as_matrix(leaf.shape)
 
 
 def sizes(leaf: Any, *, divisor: int | None = None) -> Iterator[tuple[int, int]]:
-    """Yield (number of chunks, entries of each) for all sizes of chunks."""
+    """Yield (number of chunks, entries per chunk) for each chunk size."""
     for rows, columns in _regions(leaf, divisor=divisor):
         yield rows.number * columns.number, rows.length * columns.length
 
@@ -65,14 +70,19 @@ def apply(
     longest: int = SIDE**2,
     divisor: int | None = None,
 ) -> Array:
-    """Replace the chunks of a leaf. If devices share it, each gets a band of whole chunks.
+    """Return a leaf with `function` applied to its chunks.
+
+    If several devices share the leaf, each device gets a band of whole chunks.
 
     Args:
-        function: `function(keys [c], chunks [c, h, w]) -> [c, h, w]`, called for each size of chunks.
-        leaf: [...], not empty.
-        key: from which each chunk gets its own; None gives None.
-        longest: maximum length of the chunks of a vector.
-        divisor: if given, each side is cut by its largest divisor that is at most this.
+        function: `function(keys [c], chunks [c, h, w]) -> [c, h, w]`, called once for
+            each chunk size.
+        leaf: a non-empty array [...].
+        key: the key from which each chunk's key is derived. If it is None, `function`
+            gets None.
+        longest: the maximum length of a vector's chunks.
+        divisor: if given, each side is cut by its largest divisor that is at most this
+            number.
     """
     regions = _regions(leaf, longest, divisor)
     if not split.is_split(leaf):

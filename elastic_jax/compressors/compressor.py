@@ -1,4 +1,4 @@
-"""The type of compressors."""
+"""The `Compressor` type, and helpers that build compressors."""
 
 from __future__ import annotations
 
@@ -20,31 +20,54 @@ from elastic_jax.compressors import chunks, split
 
 
 class Nearness(NamedTuple):
-    """Requirements of a compressor whose receiver decodes relative to its own parameters: how close they must be."""
+    """How close a receiver's parameters must be to the message for decoding to work.
+
+    Only a compressor whose receiver decodes relative to its own parameters has this
+    requirement.
+    """
 
     norm: Callable[[PyTree], Array]
-    """`norm(difference [...]) -> float[]`: an upper bound on the largest rounded entry of message - reference. With a
-    rotation, it holds except for the probability documented in the constructor. The `distance` of `within` is compared
-    with this norm."""
+    """`norm(difference [...]) -> float[]`: the measure of distance.
+
+    It is an upper bound on the largest rounded entry of message - reference. With a
+    rotation, the bound can fail with the probability that the constructor documents.
+    The `distance` of `within` is compared with this norm.
+    """
     within: Callable[[Array], Compressor]
-    """`within(distance float[])`: the compressor for messages whose difference from the reference has at most this
-    `norm`; its distance is fixed."""
+    """`within(distance float[])`: the same compressor with a fixed distance.
+
+    The result is for messages whose difference from the reference has a `norm` of at
+    most `distance`.
+    """
     num_failures: Callable[[Array, PyTree, PyTree], Array]
-    """`num_failures(key, message [...], decoded [...]) -> int32[]`: number of entries that were decoded into the wrong
-    cell, for a compressor with a fixed distance."""
+    """`num_failures(key, message [...], decoded [...]) -> int32[]`: decoding errors.
+
+    It counts the entries that were decoded into the wrong cell. The compressor must
+    have a fixed distance.
+    """
     margin: float
-    """c >= 1, the factor by which a running maximum of distances is multiplied before it is used."""
+    """The factor c >= 1 that multiplies a running maximum of distances before use."""
     is_running: bool
-    """True if no distance was given; workers then keep a running maximum of the distances that they measure."""
+    """True if no distance was given.
+
+    Workers then keep a running maximum of the distances that they measure.
+    """
 
 
 class AllReduce(NamedTuple):
-    """The mean of compressed messages that can be added up on their way."""
+    """How to average compressed messages that can be summed in transit."""
 
     init: Callable[[Array, PyTree], tuple[Array, ...]]
-    """`init(key, params [...]) -> factors`: arrays that all workers share from one step to the next."""
+    """`init(key, params [...]) -> factors`: the initial factors.
+
+    Factors are arrays that all workers share and keep from one step to the next.
+    """
     mean: Callable[[PyTree, tuple[Array, ...], Array], tuple[PyTree, PyTree, tuple[Array, ...]]]
-    """`mean(rows [n, ...], factors, num_steps) -> (mean [...], what is sent of the rows [n, ...], new factors)`."""
+    """`mean(rows [n, ...], factors, num_steps)`: the all-reduce itself.
+
+    It returns the mean [...], the part of the rows that is sent [n, ...], and the new
+    factors.
+    """
     has_factors: bool = False
     """True for PowerSGD, which needs two all-reduces, one after the other."""
 
@@ -57,36 +80,47 @@ class Compressor(NamedTuple):
     decode: Callable[[Array, PyTree, PyTree], PyTree]
     """`decode(key, code, reference [...]) -> message [...]`."""
     bits: Callable[[PyTree], int]
-    """`bits(message) -> int`: size of the code, bits."""
+    """`bits(message) -> int`: the size of the code in bits."""
     contraction_factor: Callable[[PyTree], float | None]
-    """`contraction_factor(message) -> δ` in (0, 1]; None if it is not a contraction."""
+    """`contraction_factor(message) -> δ` in (0, 1]; None if C is not a contraction."""
     variance_factor: Callable[[PyTree], float | None]
-    """`variance_factor(message) -> ω >= 0`; None if it is biased."""
+    """`variance_factor(message) -> ω >= 0`; None if the compressor is biased."""
     is_pathwise: bool
-    """True if the contraction holds for every draw of the key; False if only in expectation."""
+    """True if the contraction holds for every key; False if only in expectation."""
     is_shrinking: bool
-    """True if E‖C(w)‖² <= ‖w‖² for every message, so compression never increases the norm."""
+    """True if compression never increases the norm: E‖C(w)‖² <= ‖w‖² for all w."""
     nearness: Nearness | None = None
-    """None if only the shape of the reference is used."""
+    """How close the reference must be; None if only its shape is used."""
     is_sparse: bool = False
     """True if only some entries are sent, and the others are decoded as 0."""
     all_reduce: AllReduce | None = None
-    """The mean that `data_parallel_sgd` takes; None if each is compressed alone, and all are gathered."""
+    """How `data_parallel_sgd` averages the messages.
+
+    With None, each message is compressed separately, and all messages are gathered.
+    """
     gathers: str = "message"
-    """The part that a device must hold whole if several share a worker; the result does not depend on it. "message":
-    `encode` and `decode` get all of it. "nothing": they get split leaves, which is right if they keep their shapes, and
-    use only entrywise operations and reductions. "leaves" is for `scoped`, which gathers them one by one."""
+    """The part of a message that a device must hold whole if devices share a worker.
+
+    The result does not depend on this setting.
+
+    - "message": `encode` and `decode` get the whole message.
+    - "nothing": they get split leaves. This is correct if they keep the leaves' shapes,
+      and use only entrywise operations and reductions.
+    - "leaves": for `scoped`, which gathers the leaves one by one.
+    """
 
 
 GATHERED = ("message", "leaves", "nothing")
 
 
 def check_decodes_alone(name: str, compressor: Compressor) -> Compressor:
-    """Return `compressor`; raise a `ValueError` if its receiver needs its own parameters to decode.
+    """Return `compressor` if receivers can decode without their own parameters.
+
+    Otherwise, raise a `ValueError`.
 
     Args:
         name: the name of the argument.
-        compressor: its value.
+        compressor: the value of the argument.
     """
     if compressor.nearness is not None:
         raise ValueError(
@@ -109,7 +143,7 @@ def constant(message: Any, *, value: float | None) -> float | None:
 
 
 UNKNOWN = partial(constant, value=None)
-"""A factor that a compressor does not have."""
+"""The function for a factor that a compressor does not have. It returns None."""
 
 
 @descriptions.part(name="compressors.scoped")
@@ -123,19 +157,22 @@ def scoped(
     is_pathwise: bool = True,
     is_shrinking: bool = True,
 ) -> Compressor:
-    """Return the compressor that applies `compress` to each leaf, to chunks of it, or to all leaves as one vector.
+    """Build a compressor of pytrees from a function that compresses one vector.
 
-    By default it is biased and deterministic, and never increases the norm.
+    `compress` is applied to each leaf, to the chunks of each leaf, or to all leaves as
+    one vector. The defaults declare a compressor that is biased and deterministic, and
+    never increases the norm.
 
     Args:
-        scope: "leaf", "chunk" (see `chunks`) or "model". If devices share a worker, each of them gathers a leaf,
-            nothing or the whole message.
-        compress: compresses one vector, (key, [d]) -> [d].
-        bits: size of one compressed vector, (d, bits per number) -> bits.
-        contraction: d -> δ for one vector; None if it is not a contraction.
-        variance: d -> ω for one vector; None if it is biased.
-        is_pathwise: as in `Compressor`.
-        is_shrinking: as in `Compressor`.
+        scope: "leaf", "chunk" (see `chunks`) or "model". If devices share a worker,
+            each device gathers a leaf, nothing or the whole message, respectively.
+        compress: the function that compresses one vector, (key, [d]) -> [d].
+        bits: the size of one compressed vector, (d, bits per number) -> bits.
+        contraction: d -> δ for one vector. It returns None if `compress` is not a
+            contraction.
+        variance: d -> ω for one vector. It returns None if `compress` is biased.
+        is_pathwise: whether the contraction holds for every key, as in `Compressor`.
+        is_shrinking: whether the norm never increases, as in `Compressor`.
     """
     arguments.one_of("scope", scope, SCOPES)
     whole = scope == "model"
@@ -166,7 +203,10 @@ def scoped(
 
 
 def any_shape(compress: Function) -> Function:
-    """Mark a compressor of vectors that can be given a split leaf as it is, because it never flattens it."""
+    """Mark a compressor of vectors as one that never flattens its input.
+
+    Such a function can be given a split leaf as it is.
+    """
     vars(compress)["takes_any_shape"] = True
     return compress
 
@@ -176,14 +216,14 @@ def _takes_any_shape(compress: Callable[..., Array]) -> bool:
 
 
 def total_of(scope: str, bits: Callable[[int, int], int]) -> Callable[[PyTree], int]:
-    """Return the function that adds up `bits(d, bits per number)` over all vectors of a message."""
+    """Return a function that sums `bits(d, bits per number)` over a message's vectors."""
     if scope == "chunk":
         return partial(_bits_of_chunks, bits=bits)
     return partial(_bits, bits=bits, whole=scope == "model")
 
 
 def decode_whole(key: Array, code: PyTree, reference: PyTree) -> PyTree:
-    """Return the code itself, for compressors whose code is already the reconstructed message."""
+    """Decode a code that already is the reconstructed message, by returning it."""
     del key, reference
     return code
 
@@ -236,7 +276,10 @@ def _nonempty_leaves(message: PyTree) -> list[Array]:
 
 
 def sizes(message: PyTree, whole: bool) -> list[tuple[int, int]]:
-    """Return (number of entries, bits per number) of every vector that is compressed, without empty ones."""
+    """Return (number of entries, bits per number) of each vector that is compressed.
+
+    Empty vectors are left out.
+    """
     vectors = [(leaf.size, 8 * leaf.dtype.itemsize) for leaf in _nonempty_leaves(message)]
     if whole and vectors:
         lengths, widths = zip(*vectors, strict=True)
@@ -254,7 +297,7 @@ def _bits_of_chunks(message: PyTree, *, bits: Callable[[int, int], int]) -> int:
 
 
 def _worst_of_chunks(message: PyTree, *, factor: Callable[[PyTree], float | None]) -> float | None:
-    """Return the factor of a tree with one vector for each size of the message's chunks."""
+    """Return the factor of a tree with one vector for each chunk size of the message."""
     leaves = _nonempty_leaves(message)
     return factor([jax.ShapeDtypeStruct((size,), leaf.dtype) for leaf in leaves for _, size in chunks.sizes(leaf)])
 
@@ -262,7 +305,7 @@ def _worst_of_chunks(message: PyTree, *, factor: Callable[[PyTree], float | None
 def _worst(
     message: PyTree, *, factor: Callable[[int], float | None], whole: bool, worst: Callable[[list[float]], float]
 ) -> float | None:
-    """Return the worst factor over the vectors of a message; None if that of any vector is unknown."""
+    """Return the worst factor of a message's vectors; None if any factor is unknown."""
     factors = [factor(size) for size, _ in sizes(message, whole)]
     known = [value for value in factors if value is not None]
     lossless = 1.0 if worst is min else 0.0
@@ -270,7 +313,10 @@ def _worst(
 
 
 def contraction_of_unbiased(variance: float) -> float | None:
-    """Return δ = 1 - ω for an unbiased compressor, or None if ω >= 1, because it is then not a contraction."""
+    """Return δ = 1 - ω for an unbiased compressor.
+
+    If ω >= 1, the compressor is not a contraction, and the result is None.
+    """
     return 1.0 - variance if variance < 1 else None
 
 
@@ -279,18 +325,25 @@ def contraction_of_unbiased(variance: float) -> float | None:
 
 @descriptions.part(name="compressors.contracted")
 def contracted(compressor: Compressor) -> Compressor:
-    """Turn an unbiased compressor Q into a contraction: C(w) = Q(w)/(1 + ω), with ω for the whole message.
+    """Turn an unbiased compressor Q into a contraction: C(w) = Q(w)/(1 + ω).
 
-    E‖C(w) - w‖² = (E‖Q(w) - w‖² + ω² ‖w‖²)/(1 + ω)² <= ‖w‖² ω/(1 + ω), so δ = 1/(1 + ω), in expectation only. This is
-    an equality if the bound with ω is one. The receiver divides, so the bits are those of Q.
-    Source: Beznosikov, Horváth, Richtárik, Safaryan, On Biased Compression for Distributed Learning, 2020, arXiv
-    2002.12410 (recalled), §2.
+    Here ω is the variance factor of Q for the whole message. The error is
+
+    E‖C(w) - w‖² = (E‖Q(w) - w‖² + ω² ‖w‖²)/(1 + ω)² <= ‖w‖² ω/(1 + ω).
+
+    So δ = 1/(1 + ω), in expectation only. Equality holds if Q meets its variance bound
+    with equality. The receiver does the division, so C sends as many bits as Q.
+
+    Source: Beznosikov, Horváth, Richtárik, Safaryan, On Biased Compression for
+    Distributed Learning, 2020, arXiv 2002.12410 (recalled), §2.
 
     Args:
-        compressor: an unbiased compressor, such as `qsgd(4)`, `terngrad()` or `random_k(0.1, is_scaled=True)`.
+        compressor: an unbiased compressor, such as `qsgd(4)`, `terngrad()` or
+            `random_k(0.1, is_scaled=True)`.
 
     Raises:
-        TypeError, ValueError: if it is not a compressor, is biased, or needs the receiver's parameters.
+        TypeError, ValueError: if the argument is not a compressor, is biased, or needs
+            the receiver's parameters.
     """
     arguments.instance("compressor", compressor, Compressor, "e.g. compressors.qsgd(4)")
     check_decodes_alone("compressor", compressor)
@@ -319,7 +372,10 @@ def _require_variance_factor(message: PyTree, *, compressor: Compressor) -> floa
 
 
 def _encode_contracted(key: Array, message: PyTree, *, compressor: Compressor) -> PyTree:
-    """Return the code of the inner compressor; this function's name identifies the compressor when it is printed."""
+    """Return the code of the inner compressor.
+
+    This function's name identifies the compressor when it is printed.
+    """
     return compressor.encode(key, message)
 
 
@@ -333,5 +389,5 @@ def _contraction_of_contracted(message: PyTree, *, compressor: Compressor) -> fl
 
 
 def _variance_left(message: PyTree, *, compressor: Compressor) -> float | None:
-    """Return 0 if nothing is divided, else None, because dividing makes the compressor biased."""
+    """Return 0 if the divisor is 1, else None: dividing makes the compressor biased."""
     return 0.0 if _require_variance_factor(message, compressor=compressor) == 0 else None

@@ -1,4 +1,7 @@
-"""Compressors that treat every entry separately: random rounding, powers of two, signs, and selections of entries."""
+"""Compressors that treat every entry separately.
+
+They round at random, round to powers of two, send signs, or select entries.
+"""
 
 from __future__ import annotations
 
@@ -30,23 +33,32 @@ from elastic_jax.compressors.compressor import (
 from elastic_jax.compressors.sparse import with_values
 
 FINEST = 2**23
-"""Maximum number of levels; float32 does not have finer ones."""
+"""Maximum number of levels. float32 cannot resolve finer levels."""
 
 
 @descriptions.part(name="compressors.qsgd")
 def qsgd(num_levels: int, *, scope: str = "leaf") -> Compressor:
-    """Rounds |w_j|/‖w‖₂ randomly to a neighbouring multiple of 1/s, such that E C(w) = w.
+    """Round |w_j|/‖w‖₂ randomly to a neighbouring multiple of 1/s, so that E C(w) = w.
 
-    With f_j the fractional part of s |w_j|/‖w‖₂, E‖C(w) - w‖² = (‖w‖₂/s)² Σ_j f_j (1 - f_j) exactly. So ω = d/(4 s²)
-    for d <= 4 s², because f (1 - f) <= 1/4; otherwise ω = √d/s - 1, attained by a message whose entries are all equal.
-    Both are below the min(d/s², √d/s) of the source. It is a contraction, with δ = 1 - ω, only if ω < 1.
-    Bits: a code of fixed width with one number, and for each entry a sign and one of s + 1 levels, which is 1 + ⌈log₂(s
-    + 1)⌉ bits. The source's variable-width code is shorter on average but does not have a fixed length.
-    Source: Alistarh, Grubic, Li, Tomioka, Vojnovic, QSGD, NeurIPS 2017, arXiv 1610.02132 (read), §3.1, Lemma 3.1.
+    Let f_j be the fractional part of s |w_j|/‖w‖₂. Then E‖C(w) - w‖² = (‖w‖₂/s)² Σ_j
+    f_j (1 - f_j) exactly.
+
+    For d <= 4 s², this gives ω = d/(4 s²), because f (1 - f) <= 1/4. Otherwise
+    ω = √d/s - 1, which a message with all entries equal attains. Both values are below
+    the source's min(d/s², √d/s). The compressor is a contraction, with δ = 1 - ω, only
+    if ω < 1.
+
+    Bits: one number, plus 1 + ⌈log₂(s + 1)⌉ bits per entry for a sign and one of s + 1
+    levels. This code has a fixed width. The source's variable-width code is shorter on
+    average, but does not have a fixed length.
+
+    Source: Alistarh, Grubic, Li, Tomioka, Vojnovic, QSGD, NeurIPS 2017,
+    arXiv 1610.02132 (read), §3.1, Lemma 3.1.
 
     Args:
-        num_levels: s, in [1, 2^23].
-        scope: "leaf": one norm per leaf; "chunk": one per chunk, see `top_k`; "model": one for the whole tree.
+        num_levels: the number of levels s, in [1, 2^23].
+        scope: "leaf" for one norm per leaf, "chunk" for one per chunk (see `top_k`), or
+            "model" for one for the whole tree.
     """
     num_levels = arguments.integer("num_levels", num_levels, low=1, high=FINEST)
     variance = partial(_variance_of_levels, num_levels=num_levels)
@@ -63,16 +75,23 @@ def qsgd(num_levels: int, *, scope: str = "leaf") -> Compressor:
 
 @descriptions.part(name="compressors.terngrad")
 def terngrad(*, scope: str = "leaf") -> Compressor:
-    """Sends each entry as -‖w‖∞, 0 or ‖w‖∞, where |w_j|/‖w‖∞ is the probability of a non-zero, so E C(w) = w.
+    """Send each entry as -‖w‖∞, 0 or ‖w‖∞, at random.
 
-    E‖C(w)‖² = ‖w‖₁ ‖w‖∞ exactly, so ω = (√d - 1)/2, attained if one entry is 1 and the others are 1/(1 + √d). It is a
-    contraction, with δ = 1 - ω, only for d < 9.
+    An entry is non-zero with probability |w_j|/‖w‖∞, so E C(w) = w.
+
+    E‖C(w)‖² = ‖w‖₁ ‖w‖∞ exactly, so ω = (√d - 1)/2. This is attained if one entry is 1
+    and the others are 1/(1 + √d). The compressor is a contraction, with δ = 1 - ω, only
+    for d < 9.
+
     Bits: two per entry, plus one number.
-    Source: Wen, Xu, Yan, Wu, Wang, Chen, Li, TernGrad, NeurIPS 2017, arXiv 1705.07878 (recalled), §3.1, without its
-    clipping of gradients and without a scale that workers share.
+
+    Source: Wen, Xu, Yan, Wu, Wang, Chen, Li, TernGrad, NeurIPS 2017,
+    arXiv 1705.07878 (recalled), §3.1, without its clipping of gradients and without a
+    scale that workers share.
 
     Args:
-        scope: "leaf": one scale per leaf; "chunk": one per chunk, see `top_k`; "model": one for the whole tree.
+        scope: "leaf" for one scale per leaf, "chunk" for one per chunk (see `top_k`),
+            or "model" for one for the whole tree.
     """
     return scoped(
         scope,
@@ -105,7 +124,10 @@ def _terngrad(key: Array, vector: Array) -> Array:
 
 
 def _normalize_by_max(vector: Array) -> tuple[Array, Array]:
-    """Return w/‖w‖∞ and ‖w‖∞, so that squares neither overflow nor underflow; zeros stay zeros."""
+    """Return w/‖w‖∞ and ‖w‖∞, so that squares neither overflow nor underflow.
+
+    A vector of zeros stays zero.
+    """
     exact = wide(vector)
     largest = jnp.max(jnp.abs(exact))
     return exact / jnp.where(largest == 0, 1, largest), largest
@@ -136,19 +158,33 @@ def _bits_ternary(size: int, width: int) -> int:
 
 @descriptions.part(name="compressors.powers_of_two")
 def powers_of_two(num_bits: int = 4, *, scope: str = "leaf") -> Compressor:
-    """Rounds w_j to the nearest of 0 and ±‖w‖∞ 2^-k, k = 0, ..., L - 1, with L = 2^(num_bits - 1) - 1.
+    """Round each entry to 0, or to the largest magnitude times a power of two.
 
-    An entry below ‖w‖∞ 2^-L becomes 0. The error of any other entry is at most its size, and at most a third of it
-    above ‖w‖∞ 2^(1-L). The largest entry is exact. The lost fraction γ of ‖w‖² is therefore at most the larger of two
-    values: (d-1)/(4^L + d-1), if all other entries are just below ‖w‖∞ 2^-L, and for L > 1 (d-1)/(16 + 9 (d-1)), if
-    they are 3/4 ‖w‖∞. Both are attained; δ = 1 - γ.
-    Bits: `num_bits` per entry, for a sign and an exponent, one value of which means 0; plus one number. With four bits,
-    these are the E3M0 floats in which Streaming DiLoCo sends outer gradients, here relative to the largest entry.
-    Source: Douillard et al., Streaming DiLoCo with overlapping communication, 2025, arXiv 2501.18512 (second hand).
+    w_j becomes the nearest of 0 and ±‖w‖∞ 2^-k, k = 0, ..., L - 1, with
+    L = 2^(num_bits - 1) - 1.
+
+    An entry below ‖w‖∞ 2^-L becomes 0. The error of any other entry is at most its
+    magnitude. Above ‖w‖∞ 2^(1-L), the error is at most a third of the magnitude. The
+    largest entry is exact.
+
+    The lost fraction γ of ‖w‖² is therefore at most the larger of two values:
+
+    - (d-1)/(4^L + d-1), attained if all other entries are just below ‖w‖∞ 2^-L.
+    - For L > 1, (d-1)/(16 + 9 (d-1)), attained if all other entries are 3/4 ‖w‖∞.
+
+    The contraction factor is δ = 1 - γ.
+
+    Bits: one number, plus `num_bits` per entry for a sign and an exponent. One value of
+    the exponent means 0. With four bits, the codes are the E3M0 floats in which
+    Streaming DiLoCo sends outer gradients, here relative to the largest entry.
+
+    Source: Douillard et al., Streaming DiLoCo with overlapping communication, 2025,
+    arXiv 2501.18512 (second hand).
 
     Args:
-        num_bits: in [2, 8].
-        scope: "leaf": one largest entry per leaf; "chunk": per chunk, see `top_k`; "model": one for the whole tree.
+        num_bits: the bits per entry, in [2, 8].
+        scope: where the largest entry is taken: in each "leaf", in each "chunk" (see
+            `top_k`), or in the whole "model".
     """
     num_bits = arguments.integer("num_bits", num_bits, low=2, high=8)
     num_powers = 2 ** (num_bits - 1) - 1
@@ -192,16 +228,22 @@ def _contraction_of_powers(size: int, *, num_powers: int) -> float:
 
 @descriptions.part(name="compressors.scaled_sign")
 def scaled_sign(*, scope: str = "leaf") -> Compressor:
-    """Sends signs and one scale: C(w) = (‖w‖₁/d) sign(w), with sign(0) = +1.
+    """Send signs and one scale: C(w) = (‖w‖₁/d) sign(w), with sign(0) = +1.
 
-    ‖w - C(w)‖² = ‖w‖² - ‖w‖₁²/d exactly, so δ >= 1/d, attained by a message with a single non-zero entry.
-    An entry of exactly 0 is sent as +1 times the scale, so parameters without a gradient move. Leaves that the
-    optimiser freezes do not.
+    ‖w - C(w)‖² = ‖w‖² - ‖w‖₁²/d exactly, so δ >= 1/d. A message with a single non-zero
+    entry attains this bound.
+
+    An entry of exactly 0 is sent as +1 times the scale, so parameters without a
+    gradient move. Leaves that the optimiser freezes do not move.
+
     Bits: d signs and one number.
-    Source: Karimireddy, Rebjock, Stich, Jaggi, Error Feedback Fixes SignSGD, 2019, arXiv 1901.09847 (recalled), §3.
+
+    Source: Karimireddy, Rebjock, Stich, Jaggi, Error Feedback Fixes SignSGD, 2019,
+    arXiv 1901.09847 (recalled), §3.
 
     Args:
-        scope: "leaf": a scale for every leaf; "chunk": for every chunk, see `top_k`; "model": one for the whole tree.
+        scope: "leaf" for one scale per leaf, "chunk" for one per chunk (see `top_k`),
+            or "model" for one for the whole tree.
     """
     return scoped(
         scope,
@@ -213,18 +255,27 @@ def scaled_sign(*, scope: str = "leaf") -> Compressor:
 
 @descriptions.part(name="compressors.two_means")
 def two_means(*, scope: str = "leaf") -> Compressor:
-    """Sends signs and two numbers: each entry becomes the mean of all entries with the same sign, where sign(0) = +1.
+    """Send signs and two numbers: the mean of the entries of each sign.
 
-    With n₊ entries >= 0 of mean m₊ and n₋ entries < 0 of mean m₋, ‖w - C(w)‖² = ‖w‖² - n₊ m₊² - n₋ m₋² exactly. This is
-    never more than with `scaled_sign`, so δ >= 1/d, attained by a message with a single positive entry.
-    An entry of exactly 0 is sent as the mean m₊, so parameters without a gradient move. Leaves that the
-    optimiser freezes do not.
+    Each entry becomes the mean of all entries with the same sign, where sign(0) = +1.
+
+    Suppose that n₊ entries are >= 0 with mean m₊, and n₋ entries are < 0 with mean m₋.
+    Then ‖w - C(w)‖² = ‖w‖² - n₊ m₊² - n₋ m₋² exactly. This error is never larger than
+    with `scaled_sign`, so δ >= 1/d. A message with a single positive entry attains this
+    bound.
+
+    An entry of exactly 0 is sent as the mean m₊, so parameters without a gradient move.
+    Leaves that the optimiser freezes do not move.
+
     Bits: d signs and two numbers.
-    Source: Seide, Fu, Droppo, Li, Yu, 1-Bit Stochastic Gradient Descent, Interspeech 2014 (recalled), §3.2, with one
-    pair of numbers per leaf or model instead of one per column of a matrix.
+
+    Source: Seide, Fu, Droppo, Li, Yu, 1-Bit Stochastic Gradient Descent, Interspeech
+    2014 (recalled), §3.2, with one pair of numbers per leaf or model instead of one per
+    column of a matrix.
 
     Args:
-        scope: "leaf": two means per leaf; "chunk": per chunk, see `top_k`; "model": two for the whole tree.
+        scope: "leaf" for two means per leaf, "chunk" for two per chunk (see `top_k`),
+            or "model" for two for the whole tree.
     """
     return scoped(
         scope,
@@ -236,17 +287,22 @@ def two_means(*, scope: str = "leaf") -> Compressor:
 
 @descriptions.part(name="compressors.sign_l2")
 def sign_l2(*, scope: str = "leaf") -> Compressor:
-    """Sends signs with a scale that is too large, for comparison: C(w) = (‖w‖₂/√d) sign(w), with sign(0) = +1.
+    """Send signs with a scale that is too large, for comparison.
 
-    C(w) has the norm of w. ‖w - C(w)‖² = 2 ‖w‖² - 2 ‖w‖₁ ‖w‖₂/√d exactly, up to 2 - 2/√d times ‖w‖² for a single
-    non-zero entry. So δ = 2/√d - 1 for d <= 3. With more entries it is not a contraction, and error feedback may
-    diverge.
-    An entry of exactly 0 is sent as +1 times the scale, so parameters without a gradient move. Leaves that the
-    optimiser freezes do not.
+    C(w) = (‖w‖₂/√d) sign(w), with sign(0) = +1, so C(w) has the same norm as w.
+
+    ‖w - C(w)‖² = 2 ‖w‖² - 2 ‖w‖₁ ‖w‖₂/√d exactly. This error is largest for a single
+    non-zero entry, where it is 2 - 2/√d times ‖w‖². So δ = 2/√d - 1 for d <= 3. With
+    more entries, the compressor is not a contraction, and error feedback may diverge.
+
+    An entry of exactly 0 is sent as +1 times the scale, so parameters without a
+    gradient move. Leaves that the optimiser freezes do not move.
+
     Bits: d signs and one number.
 
     Args:
-        scope: "leaf": a scale for every leaf; "chunk": for every chunk, see `top_k`; "model": one for the whole tree.
+        scope: "leaf" for one scale per leaf, "chunk" for one per chunk (see `top_k`),
+            or "model" for one for the whole tree.
     """
     return scoped(
         scope,
@@ -307,21 +363,32 @@ def _bits_sign(size: int, width: int, *, num_numbers: int) -> int:
 
 @descriptions.part(name="compressors.four_means")
 def four_means(*, scope: str = "leaf") -> Compressor:
-    """Sends each entry as the mean of its bin, one of four that are 1.5 σ wide, apart from the outer two.
+    """Sort the entries into four bins, and send each entry as the mean of its bin.
 
-    Entries are rounded to m - 3 σ, m - 1.5 σ, m or m + 1.5 σ, with m and σ the mean and standard deviation of all. The
-    receiver gets the means of the four bins instead of these values. This is for the numbers that `top_k` keeps, which
-    are far from 0: they mostly use two bins, one for each sign. Of normally distributed numbers, the largest 1/64 lose
-    1 % of their square norm, and all of them would lose 18 %.
-    C(w) is a projection that keeps the mean, so the worst mean is 0. Entries of the middle bin then have squares of at
-    most 9/16 σ², and the others keep at least δ = 3 (√(7 d + 9) - 3)/(4 d) of ‖w‖², about 2/√d, or (7 + 9/d)/16 if
-    d < 4. This is nearly attained for large d.
+    Let m and σ be the mean and standard deviation of all entries. Entries are rounded
+    to m - 3 σ, m - 1.5 σ, m or m + 1.5 σ, so the two inner bins are 1.5 σ wide. The
+    receiver gets the means of the four bins instead of these values.
+
+    The compressor is meant for the numbers that `top_k` keeps. They are far from 0, and
+    mostly use two bins, one for each sign. For normally distributed numbers, the
+    largest 1/64 lose 1 % of their square norm, whereas the full set would lose 18 %.
+
+    C(w) is a projection that keeps the mean, so the worst case has mean 0. Entries of
+    the middle bin then have squares of at most 9/16 σ². The other entries keep at least
+    the fraction δ = 3 (√(7 d + 9) - 3)/(4 d) of ‖w‖², which is about 2/√d. If d < 4,
+    the fraction is (7 + 9/d)/16. The bound is nearly attained for large d.
+
     Bits: two per entry, and four numbers.
-    Source: the quantiser of SparseLoCo in templar, github.com/tplr-ai/templar (read), with four bins.
-    Departures: σ divides by d instead of d - 1; otherwise, two numbers would always be in the same bin.
+
+    Source: the quantiser of SparseLoCo in templar, github.com/tplr-ai/templar (read),
+    with four bins.
+
+    Departures: σ divides by d instead of d - 1. Otherwise, a message of two numbers
+    would always have both in the same bin.
 
     Args:
-        scope: "leaf": four means per leaf; "chunk": per chunk, see `top_k`; "model": four for the whole tree.
+        scope: "leaf" for four means per leaf, "chunk" for four per chunk (see `top_k`),
+            or "model" for four for the whole tree.
     """
     return scoped(scope, compress=_four_means, bits=_bits_of_bins, contraction=_kept_by_bins)
 
@@ -355,20 +422,26 @@ def _kept_by_bins(size: int) -> float:
 
 @descriptions.part(name="compressors.top_k")
 def top_k(fraction: float, *, scope: str = "leaf", values: Compressor | None = None) -> Compressor:
-    """Keeps the k entries of largest magnitude, k = ⌈fraction · d⌉ exactly; ties go to the lowest index.
+    """Keep the k entries of largest magnitude, with exactly k = ⌈fraction · d⌉.
+
+    Ties go to the lowest index.
 
     Args:
-        fraction: in (0, 1].
-        scope: "leaf": k entries per leaf (δ is the smallest k/d over the leaves); "chunk": of each 64 × 64 chunk of a
-            matrix, whose indices are shorter and whose entries are selected faster; "model": k entries of the whole
-            tree.
-        values: compresses the numbers that are sent, e.g. `four_means()`; default none. It sees one vector per leaf, or
-            one with scope="model".
+        fraction: the fraction of entries to keep, in (0, 1].
+        scope: where entries are selected. "leaf" keeps k entries per leaf, and δ is the
+            smallest k/d over the leaves. "chunk" keeps k entries of each 64 × 64 chunk
+            of a matrix, which gives shorter indices and a faster selection. "model"
+            keeps k entries of the whole tree.
+        values: a compressor for the numbers that are sent, e.g. `four_means()`; by
+            default none. It sees one vector per leaf, or a single vector with
+            scope="model".
 
-    Bits: k · (bits of a number + ⌈log₂ d⌉ of an index), summed over the leaves or chunks. With `values`, its bits
-    replace those of the numbers.
-    Source: Stich, Cordonnier, Jaggi, Sparsified SGD with Memory, 2018, arXiv 1809.07599 (recalled), Definition 2.1;
-    chunks and two bits per value: Sarfi, Thérien, Lidin, Belilovsky, SparseLoCo, 2025, arXiv 2508.15706 (second hand).
+    Bits: k · (bits of a number + ⌈log₂ d⌉ of an index), summed over the leaves or
+    chunks. With `values`, the bits of that compressor replace the bits of the numbers.
+
+    Source: Stich, Cordonnier, Jaggi, Sparsified SGD with Memory, 2018,
+    arXiv 1809.07599 (recalled), Definition 2.1; chunks and two bits per value: Sarfi,
+    Thérien, Lidin, Belilovsky, SparseLoCo, 2025, arXiv 2508.15706 (second hand).
     """
     fraction = arguments.fraction("fraction", fraction)
     selection = scoped(
@@ -384,20 +457,25 @@ def top_k(fraction: float, *, scope: str = "leaf", values: Compressor | None = N
 
 @descriptions.part(name="compressors.chunk_top_k")
 def chunk_top_k(k: int, *, chunk_size: int = 64, values: Compressor | None = None) -> Compressor:
-    """Keeps the k largest entries of each chunk, with the chunks of the authors' code of DeMo and SparseLoCo.
+    """Keep the k largest entries of each chunk, with DeMo's and SparseLoCo's chunks.
 
-    Each side of a leaf is cut by its largest divisor that is at most `chunk_size`. k is a count, not a fraction: it is
-    the same for the 64 entries of a chunk of a vector as for the 64 × 64 of a matrix, and smaller chunks are sent
-    whole. Leaves with more than two axes are matrices whose columns are the last axis.
+    As in the authors' code, each side of a leaf is cut by its largest divisor that is
+    at most `chunk_size`. A leaf with more than two axes is treated as a matrix whose
+    columns are the last axis.
+
+    k is a count, not a fraction. It is the same for a vector's chunk of 64 entries as
+    for a matrix's chunk of 64 × 64. Chunks with fewer than k entries are sent whole.
 
     Args:
-        k: >= 1.
-        chunk_size: >= 1.
-        values: compresses the numbers that are sent of each leaf, as in `top_k`; default none.
+        k: the number of entries to keep per chunk, >= 1.
+        chunk_size: the maximum side of a chunk, >= 1.
+        values: a compressor for the numbers that are sent of each leaf, as in `top_k`;
+            by default none.
 
     Bits: as for `top_k`.
-    Source: github.com/bloc97/DeMo (read); Sarfi, Thérien, Lidin, Belilovsky, SparseLoCo, 2025, arXiv 2508.15706
-    (second hand).
+
+    Source: github.com/bloc97/DeMo (read); Sarfi, Thérien, Lidin, Belilovsky,
+    SparseLoCo, 2025, arXiv 2508.15706 (second hand).
     """
     settings: dict[str, Any] = {
         "k": arguments.positive_integer("k", k),
@@ -440,7 +518,11 @@ def _chunk_top_k(key: Array, message: PyTree, *, k: int, divisor: int) -> PyTree
 
 
 def _chunk_counts(message: PyTree, k: int, divisor: int) -> list[tuple[int, int, int, int]]:
-    """Return (number of chunks, entries of each, those that are kept, bits of a number) of each leaf."""
+    """Return the counts from which the bits of `chunk_top_k` follow, for each leaf.
+
+    They are (number of chunks, entries per chunk, entries kept per chunk, bits per
+    number).
+    """
     return [
         (number, size, min(k, size), 8 * leaf.dtype.itemsize)
         for leaf in jax.tree.leaves(message)
@@ -466,17 +548,20 @@ def _kept_of_counts(message: PyTree, *, k: int, divisor: int) -> float:
 
 @descriptions.part(name="compressors.random_k")
 def random_k(fraction: float, *, is_scaled: bool = False, scope: str = "leaf") -> Compressor:
-    """Keeps k entries chosen uniformly without replacement, k = ⌈fraction · d⌉.
+    """Keep k = ⌈fraction · d⌉ entries, chosen uniformly without replacement.
 
     Args:
-        fraction: in (0, 1].
-        is_scaled: False sends the entries unchanged, with δ = k/d, an equality, in expectation only. True multiplies
-            them by d/k. The compressor is then unbiased with ω = d/k - 1, and not a contraction if d >= 2k.
+        fraction: the fraction of entries to keep, in (0, 1].
+        is_scaled: whether to multiply the kept entries by d/k. Unscaled, the
+            contraction with δ = k/d holds with equality, but only in expectation.
+            Scaled, the compressor is unbiased with ω = d/k - 1, and is not a
+            contraction if d >= 2k.
         scope: "leaf", "chunk" or "model", as in `top_k`.
 
-    Bits: k numbers and one 32-bit seed from which the receiver draws the same indices.
-    Source: Stich, Cordonnier, Jaggi, 2018, arXiv 1809.07599 (recalled), Definition 2.1; scaled: Wangni et al.,
-    arXiv 1710.09854 (recalled).
+    Bits: k numbers, and one 32-bit seed from which the receiver draws the same indices.
+
+    Source: Stich, Cordonnier, Jaggi, 2018, arXiv 1809.07599 (recalled), Definition 2.1;
+    scaled: Wangni et al., arXiv 1710.09854 (recalled).
     """
     fraction = arguments.fraction("fraction", fraction)
     arguments.flag("is_scaled", is_scaled)
@@ -492,7 +577,7 @@ def random_k(fraction: float, *, is_scaled: bool = False, scope: str = "leaf") -
 
 
 def num_kept(fraction: float, size: int) -> int:
-    """Return k = ⌈fraction · size⌉, at least 1: the exact number of entries that a sparsifier keeps."""
+    """Return how many entries a sparsifier keeps: k = ⌈fraction · size⌉, at least 1."""
     return max(1, min(size, math.ceil(fraction * size - 1e-9)))
 
 
@@ -540,15 +625,17 @@ def _bits_seeded(size: int, width: int, *, fraction: float) -> int:
 # Select exactly the k largest entries of a vector, fast for all sizes.
 
 LARGE = 50_000
-"""Size above which a CPU selects entries by radix selection, and compresses workers one after the other."""
+"""Size above which a CPU uses radix selection, and compresses workers in turn."""
 
 
 def largest(magnitudes: Array, k: int) -> Array:
-    """Return a mask of exactly the k largest entries of a non-negative vector; ties go to the lowest index.
+    """Return a mask of exactly the k largest entries of a non-negative vector.
+
+    Ties go to the lowest index.
 
     Args:
-        magnitudes: float[d], >= 0.
-        k: in [1, d].
+        magnitudes: the vector, float[d], >= 0.
+        k: the number of entries to select, in [1, d].
 
     Returns:
         bool[d] with k True entries.
@@ -571,10 +658,14 @@ def by_indices(magnitudes: Array, k: int) -> Array:
 
 
 def by_digits(magnitudes: Array, k: int) -> Array:
-    """Return the mask of `largest`, by radix selection: the digits of a bit pattern, then those of its place, decide.
+    """Return the mask of `largest`, computed by radix selection.
 
-    The passes are a loop, so that all of them read the same numbers from memory. Otherwise XLA computes the magnitudes
-    again in each kernel, which is slow for random ones, and may round them differently each time.
+    Entries are compared by the digits of their bit patterns, and then by the digits of
+    their indices.
+
+    The passes are a loop, so that all passes read the same numbers from memory.
+    Otherwise XLA computes the magnitudes again in each kernel. That is slow for random
+    magnitudes, and may round them differently each time.
     """
     size = magnitudes.size
     width = 8 * magnitudes.dtype.itemsize
@@ -610,9 +701,15 @@ def by_digits(magnitudes: Array, k: int) -> Array:
 _DIGIT = 11
 """Bits of a digit."""
 _OPEN = 0
-"""The status of an entry whose digits so far are those of the k-th largest; 1 is kept, and -1 is not."""
+"""The status of an entry whose digits so far match the k-th largest entry.
+
+The status 1 means kept, and -1 means dropped.
+"""
 
 
 def _digit_shifts(num_bits: int) -> list[int]:
-    """Return the lowest bit of each digit of a number, from the highest digit down; the last two may overlap."""
+    """Return the lowest bit of each digit of a number, from the highest digit down.
+
+    The last two digits may overlap.
+    """
     return [*range(num_bits - _DIGIT, 0, -_DIGIT), 0]

@@ -1,24 +1,35 @@
-"""A quantiser whose error depends on the distance between message and receiver, not on the norm of the message.
+"""A quantiser whose error depends on the distance between message and receiver.
 
-The sender x and the receiver y share a key, which determines a random shift θ of a cubic lattice with side s:
+The error does not depend on the norm of the message. The sender holds x and the
+receiver holds y. They share a key, which determines a random shift θ of a cubic lattice
+with side s:
 
     s = 2 y_∞/(q - 1)                             for |x - y| <= y_∞; 2 y_∞/(q - 2) if k is rounded at random
     θ ~ U[-s/2, s/2]                              from the shared key
     k = round((x - θ)/s),    c = k mod q          the sender: sends one of q colours for each coordinate
     z = θ + s (c + q round(((y - θ)/s - c)/q))    the receiver: the point of this colour nearest to y
 
-z is the sender's point θ + s k if and only if |s k + θ - y| < q s/2, for which |x - y| <= y_∞ is sufficient. With
-rounding to the nearest point, E z = x over the shift, |z - x| <= s/2, and E(z - x)² = s²/12 = y_∞²/(3 (q - 1)²). With
-random rounding, E z = x for every shift, |z - x| < s, and E(z - x)² = s²/6 over the shift. If |x - y| > y_∞, z may be
-wrong by a multiple of q s. The receiver cannot notice this, but `Nearness.num_failures` can count such errors if both
-ends are known.
+The decoded point z is the sender's point θ + s k if and only if |s k + θ - y| < q s/2.
+A sufficient condition is |x - y| <= y_∞.
 
-Source: Davies, Gurunathan, Moshrefi, Ashkboos, Alistarh, New Bounds for Distributed Mean Estimation and Variance
-Reduction, ICLR 2021, arXiv 2002.09268 (recalled): its cubic lattice, with the constants derived here.
-Departures: the shifts are hashed from the key, see the section on random bits. Each shift is uniform, but two of them
-are not independent, and 0 is in the middle of a cell only for one q; the results do not show the position of the
-lattice. s is larger by 16 units of rounding, so rounding errors at the boundary never lead to a wrong cell. The
-receiver does not detect failures; they are counted where both ends are known.
+With rounding to the nearest point, E z = x over the shift, |z - x| <= s/2, and
+E(z - x)² = s²/12 = y_∞²/(3 (q - 1)²).
+
+With random rounding, E z = x for every shift, |z - x| < s, and E(z - x)² = s²/6 over
+the shift.
+
+If |x - y| > y_∞, then z may be wrong by a multiple of q s. The receiver cannot notice
+such an error, but `Nearness.num_failures` can count the errors if both ends are known.
+
+Source: Davies, Gurunathan, Moshrefi, Ashkboos, Alistarh, New Bounds for Distributed
+Mean Estimation and Variance Reduction, ICLR 2021, arXiv 2002.09268 (recalled): its
+cubic lattice, with the constants derived here.
+
+Departures: the shifts are hashed from the key; see the section on random bits. Each
+shift is uniform, but two shifts are not independent. 0 is in the middle of a cell only
+for one q, but the results do not show the position of the lattice. The side s is larger
+by 16 units of rounding, so that rounding errors at the boundary never lead to a wrong
+cell. The receiver does not detect failures. They are counted where both ends are known.
 """
 
 from __future__ import annotations
@@ -40,15 +51,23 @@ from elastic_jax.compressors import split
 from elastic_jax.compressors.compressor import UNKNOWN, Compressor, Nearness, wide
 
 Signs: TypeAlias = "tuple[Words, Words] | None"
-"""Seeds for the signs of a rotation, and separately for those of its last block; None without a rotation."""
+"""Seeds for the signs of a rotation's blocks, and separately of its last block.
+
+None means that there is no rotation.
+"""
 Start: TypeAlias = "int | Array"
-"""The number of coordinates of a message before a leaf; as uint32[] if leaves share their code."""
+"""The number of a message's coordinates that precede a leaf.
+
+It is a uint32[] array if several leaves share their compiled code.
+"""
 ROUNDINGS = ("nearest", "stochastic")
 SHIFTS, COINS, SIGNS, LAST_SIGNS = range(4)
 """Uses of the random bits that are derived from the shared key."""
 FAILURE = 1e-6
-"""δ, the probability that the norm bound of a rotated message is too small. A thousandth of it would make s 10 %
-larger."""
+"""The probability δ that the norm bound of a rotated message is too small.
+
+A thousandth of this probability would make s 10 % larger.
+"""
 
 
 @descriptions.part(name="compressors.lattice")
@@ -60,28 +79,37 @@ def lattice(
     rounding: str = "nearest",
     is_rotated: bool = False,
 ) -> Compressor:
-    """Rounds to a shifted lattice, from which a receiver with similar parameters can decode the message.
+    """Round to a shifted lattice, for a receiver that has similar parameters.
 
-    It has neither a contraction nor a variance factor, because its error depends on the distance. Use it as
-    `quantizer=` of variants whose workers exchange parameters, not in variants that send updates.
-    Bits: ⌈log₂ q⌉ per number, packed into words (see `pack`), plus one number for the distance if it is a running
-    maximum.
-    Rounding: numbers are reduced modulo q s before they are divided by s. In float32 with |x| <= 2¹² q s (2²⁶ in
-    float64), this is as exact as floats of size q s. For larger |x|/s, the statements above hold up to two units in the
-    last place of x, so choose a slightly larger `distance`. Leaves in half precision are rounded once more when they
-    are decoded. NaN and infinities cannot be sent: they are decoded as numbers near those of the receiver, and count as
-    failures.
+    The receiver decodes the message relative to its own parameters. The error depends
+    on the distance between the two, so the compressor has neither a contraction factor
+    nor a variance factor. Use it as `quantizer=` of variants whose workers exchange
+    parameters, not in variants that send updates.
+
+    Bits: ⌈log₂ q⌉ per number, packed into words (see `pack`). If the distance is a
+    running maximum, it costs one more number.
+
+    Rounding: numbers are reduced modulo q s before they are divided by s. In float32
+    with |x| <= 2¹² q s (2²⁶ in float64), the result is as exact as floats of size q s.
+    For larger |x|/s, the guarantees hold up to two units in the last place of x, so
+    choose a slightly larger `distance`. Leaves in half precision are rounded once more
+    when they are decoded. NaN and infinities cannot be sent. They are decoded as
+    numbers near the receiver's values, and count as failures.
 
     Args:
-        num_levels: q, in [3, 65536]; a power of two is fastest.
-        distance: y_∞ > 0, an upper bound on the `Nearness.norm` of the difference between message and receiver. None:
-            workers keep a running maximum of it.
-        margin: c >= 1, the factor for a running maximum. With `is_rotated`, use 1: the norm already includes a margin,
-            and cells that are 1.5 times as large cost much accuracy.
-        rounding: "nearest", unbiased over the shift; "stochastic", unbiased for every shift, with twice the variance.
-        is_rotated: whether to apply a random rotation first (see `rotate`). This allows a smaller s if only few
-            coordinates differ much. All coordinates of a message whose norm is at most `distance` are then decoded
-            correctly with probability 1 - 10⁻⁶.
+        num_levels: the number of levels q, in [3, 65536]. A power of two is fastest.
+        distance: y_∞ > 0, an upper bound on the `Nearness.norm` of the difference
+            between message and receiver. With None, workers keep a running maximum of
+            that norm.
+        margin: the factor c >= 1 that multiplies a running maximum. With `is_rotated`,
+            use 1: the norm already includes a margin, and cells that are 1.5 times as
+            large cost much accuracy.
+        rounding: "nearest" is unbiased over the shift. "stochastic" is unbiased for
+            every shift, but has twice the variance.
+        is_rotated: whether to apply a random rotation first (see `rotate`). A rotation
+            allows a smaller s if only a few coordinates differ much. All coordinates of
+            a message whose norm is at most `distance` are then decoded correctly with
+            probability 1 - 10⁻⁶.
     """
     num_levels = arguments.integer("num_levels", num_levels, low=3, high=2**WIDEST)
     return _bound(
@@ -98,8 +126,8 @@ def side(distance: float | Array, num_levels: int, rounding: str) -> float | Arr
     """Return the side s of a lattice cell for |x - y| <= `distance`: float[].
 
     Args:
-        distance: y_∞.
-        num_levels: q.
+        distance: the bound y_∞.
+        num_levels: the number of levels q.
         rounding: "nearest" or "stochastic".
     """
     return distance * (2.0 / (num_levels - (2 if rounding == "stochastic" else 1)))
@@ -206,7 +234,10 @@ def _num_failures(
     rounding: str,
     is_rotated: bool,
 ) -> Array:
-    """Count entries farther than q s/2 from the message; correct ones are within s, wrong ones beyond (q - 1) s."""
+    """Count the decoded entries that are farther than q s/2 from the message.
+
+    Correct entries are within s of the message, and wrong entries are beyond (q - 1) s.
+    """
     arguments.like("decoded", decoded, message, "message")
     signs = _sign_seeds(key) if is_rotated else None
 
@@ -251,7 +282,10 @@ def _float_leaves(name: str, tree: PyTree) -> list[Array]:
 
 
 def _map_with_offsets(function: Callable[..., Array], leaves: list[Array], *others: list[Array]) -> list[Array]:
-    """Return `function(start, leaf, *others)` for each leaf, with the number of entries before it."""
+    """Return `function(start, leaf, *others)` for each leaf.
+
+    `start` is the number of entries before the leaf.
+    """
     starts = np.cumsum([0, *(leaf.size for leaf in leaves)]).astype(np.uint32)
 
     def apply_to_leaf(index: int | Array, *arrays: Array) -> Array:
@@ -261,13 +295,13 @@ def _map_with_offsets(function: Callable[..., Array], leaves: list[Array], *othe
 
 
 def _widest_dtype(tree: PyTree) -> np.dtype:
-    """Return the dtype that can hold all leaves in the precision used for computing."""
+    """Return the dtype that holds all leaves in the precision used for computing."""
     widths = [max(leaf.dtype.itemsize, 4) for leaf in jax.tree.leaves(tree)]
     return np.dtype(f"float{8 * max(widths, default=4)}")
 
 
 def _coordinates(signs: Signs, leaf: Array, start: Start) -> Array:
-    """Return the numbers that are rounded: those of the leaf, or of its rotation."""
+    """Return the numbers that are rounded: the leaf's entries, rotated if requested."""
     vector = wide(leaf.reshape(-1))
     return vector if signs is None else rotate(vector, signs, start)
 
@@ -298,8 +332,9 @@ def _code_width(num_levels: int) -> int:
 def _phases(vector: Array, period: Array) -> Array:
     """Return x/(q s) 2^w mod 2^w, up to a constant: float[d] -> uint[d].
 
-    x is reduced by two products, of which the first is exact (Cody and Waite). The result is shifted to [1, 2), and its
-    mantissa is the phase. NaN, infinities and numbers that are too large have an arbitrary phase.
+    x is reduced by two products, of which the first is exact (Cody and Waite). The
+    result is shifted to [1, 2), and its mantissa is the phase. NaN, infinities and
+    numbers that are too large have an arbitrary phase.
     """
     float_info = jnp.finfo(vector.dtype)
     width = 8 * vector.dtype.itemsize
@@ -319,7 +354,7 @@ def _shifts(words: Words, start: Start, vector: Array, num_levels: int) -> Array
 
 
 def _rounding_offsets(words: Words, start: Start, vector: Array, rounding: str) -> Array:
-    """Return the offset to add before truncation: one half, or a random number for every coordinate."""
+    """Return the offset to add before truncation: 1/2, or random per coordinate."""
     if rounding == "stochastic":
         return _random_words(words, start, vector)
     width = 8 * vector.dtype.itemsize
@@ -333,7 +368,10 @@ def _random_words(words: Words, start: Start, vector: Array) -> Array:
 
 
 def _colours(phases: Array, roundings: Array, num_levels: int) -> Array:
-    """Return ⌊q phase/2^w + rounding/2^w⌋ mod q: uint[d] -> uint[d], computed in half words to avoid overflow."""
+    """Return ⌊q phase/2^w + rounding/2^w⌋ mod q: uint[d] -> uint[d].
+
+    The computation uses half words to avoid overflow.
+    """
     uint = phases.dtype.type
     width = 8 * phases.dtype.itemsize
     half = uint(width // 2)
@@ -381,17 +419,21 @@ Words = tuple[Array, Array]
 
 
 def block_size(size: int) -> int:
-    """Return B for a leaf of `size` numbers: the largest power of two that is at most 4096 and at most `size`."""
+    """Return the block size B of a rotation, for a leaf of `size` numbers.
+
+    B is the largest power of two that is at most 4096 and at most `size`.
+    """
     return min(LARGEST_BLOCK, 1 << (size.bit_length() - 1)) if size else 1
 
 
 def rotate(vector: Array, words: tuple[Words, Words], start: Start) -> Array:
-    """Return R v: [d] -> [d].
+    """Return R v, a randomised Hadamard rotation of a vector: [d] -> [d].
 
     Args:
-        vector: v.
-        words: two results of `seed`, for the signs of the blocks and for those of the last block.
-        start: number of coordinates of the message before this vector.
+        vector: the vector v.
+        words: two results of `seed`, one for the signs of the blocks and one for the
+            signs of the last block.
+        start: the number of the message's coordinates that precede this vector.
     """
     size, block, blocks_end = _block_layout(vector)
     blocks = _hadamard(_flip_signs(vector[:blocks_end], words[0], start), block, is_inverse=False)
@@ -403,12 +445,12 @@ def rotate(vector: Array, words: tuple[Words, Words], start: Start) -> Array:
 
 
 def rotate_back(vector: Array, words: tuple[Words, Words], start: Start) -> Array:
-    """Return R⁻¹ w: [d] -> [d].
+    """Return R⁻¹ w, which undoes `rotate`: [d] -> [d].
 
     Args:
-        vector: w.
-        words: those of `rotate`.
-        start: that of `rotate`.
+        vector: the rotated vector w.
+        words: the `words` that were passed to `rotate`.
+        start: the `start` that was passed to `rotate`.
     """
     size, block, blocks_end = _block_layout(vector)
     if blocks_end < size:
@@ -419,14 +461,18 @@ def rotate_back(vector: Array, words: tuple[Words, Words], start: Start) -> Arra
 
 
 def largest_rotated(vector: Array, *, num_coordinates: int, failure: float) -> Array:
-    """Return a bound that any |(R v)_i| exceeds only with a small probability: [d] -> [].
+    """Return a high-probability bound on all rotated coordinates |(R v)_i|: [d] -> [].
 
-    The bound is the maximum over blocks of min(√(2 log(2 N/δ)), √B) ‖v‖₂/√B. The first term follows from a union bound
-    over N coordinates, each of which exceeds it with probability at most δ/N. The second one always holds. For the
-    block that is rotated last, ‖v‖² is at most that of the last whole block plus that of the coordinates after it.
+    The bound is the maximum over blocks of min(√(2 log(2 N/δ)), √B) ‖v‖₂/√B.
+
+    The first term follows from a union bound over N coordinates, each of which exceeds
+    the term with probability at most δ/N. The second term always holds.
+
+    For the block that is rotated last, ‖v‖² is at most the square norm of the last
+    whole block plus the square norm of the coordinates after it.
 
     Args:
-        vector: v.
+        vector: the vector v.
         num_coordinates: N, the number of coordinates of the whole message.
         failure: δ, the probability that any of the N coordinates exceeds the bound.
     """
@@ -484,7 +530,7 @@ WORDS = tuple(np.dtype(f"uint{size}") for size in (8, 16, 32))
 
 
 def word(width: int) -> tuple[np.dtype, int]:
-    """Return the dtype of a word, and the number of codes of `width` bits that it holds."""
+    """Return the dtype of a word, and how many codes of `width` bits it holds."""
     fitting = [(dtype, 8 * dtype.itemsize // width) for dtype in WORDS if 8 * dtype.itemsize >= width]
     return min(fitting, key=lambda fit: (fit[0].itemsize / fit[1], fit[0].itemsize))
 
@@ -522,7 +568,7 @@ def pack(codes: Array, width: int) -> Array:
 
 
 def unpack(words: Array, width: int, size: int) -> Array:
-    """Return the codes that were packed by `pack`: uint[W] -> uint[d], with the dtype of the words.
+    """Return the codes that `pack` packed: uint[W] -> uint[d], in the words' dtype.
 
     Args:
         words: the result of `pack`.
@@ -563,10 +609,13 @@ _LENGTHS = range(4096, 63, -1)
 
 
 def seed(key: Array, use: int) -> Words:
-    """Return the words a, b for one use of a key: key[] -> uint32[], uint32[]; they differ between uses.
+    """Return the words a, b for one use of a key: key[] -> uint32[], uint32[].
+
+    Different uses get different words.
 
     Args:
-        key: a typed key of any generator; if it has more than two words, all are mixed in.
+        key: a typed key of any generator. If it has more than two words, all are mixed
+            in.
         use: a small integer that identifies what the bits are used for.
     """
     data = jax.random.key_data(key).reshape(-1)
@@ -581,12 +630,14 @@ def seed(key: Array, use: int) -> Words:
 
 
 def bits(words: Words, start: Start, size: int) -> Array:
-    """Return h_j for j = start, ..., start + size - 1: uint32[size]. The highest bits are the most random ones.
+    """Return the hashes h_j for j = start, ..., start + size - 1: uint32[size].
+
+    The highest bits are the most random.
 
     Args:
-        words: a and b, from `seed`.
-        start: number of coordinates of the message before this part.
-        size: number of coordinates.
+        words: the words a and b from `seed`.
+        start: the number of the message's coordinates that precede this part.
+        size: the number of coordinates.
     """
     # in rows of equal length, j = first + column and M₁ j + a = (M₁ first + a) + M₁ column, where the second part comes
     # from a table; for a single row, XLA would use 64-bit indices, which takes twice as long
@@ -614,7 +665,10 @@ def _finish_hash(mixed: Array, words: Words) -> Array:
 
 
 def scrambled_bits(words: Words, start: Start, size: int) -> Array:
-    """Return `bits` hashed once more, at three times the cost, for uses that need practically independent bits."""
+    """Return `bits` hashed once more, for uses that need practically independent bits.
+
+    This costs three times as much as `bits`.
+    """
     return _scramble(bits(words, start, size) + words[1])
 
 

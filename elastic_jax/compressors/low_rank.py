@@ -1,4 +1,4 @@
-"""Low-rank approximations of matrices."""
+"""Compressors that send low-rank approximations of matrices."""
 
 from __future__ import annotations
 
@@ -19,25 +19,34 @@ from elastic_jax.compressors.compressor import UNKNOWN, AllReduce, Compressor, d
 
 @descriptions.part(name="compressors.power")
 def power(rank: int, *, num_iterations: int = 2) -> Compressor:
-    """Sends each matrix as the product of two thin ones: C(M) = P Pᵀ M, where P has r orthonormal columns.
+    """Send each matrix as the product of two thin matrices, found by power iteration.
+
+    C(M) = P Pᵀ M, where P has r orthonormal columns:
 
         Q = Gaussian, b × r;    P = orth(M Q),  Q = Mᵀ P    repeated; P and Q are sent
 
-    Leaves with at least two axes are a × b matrices, where b is the last axis, which has the outputs of a flax layer.
-    Vectors, and matrices with fewer numbers than their factors, are sent uncompressed.
+    A leaf with at least two axes is treated as an a × b matrix. Here b is the last
+    axis, which holds the outputs of a flax layer. Vectors, and matrices with fewer
+    numbers than their factors, are sent uncompressed.
 
-    δ = r/min(a, b) in expectation. This is attained if all singular values are equal, because P then covers all
-    singular vectors equally; otherwise it covers more of those with larger values. Biased.
+    The compressor is biased, with δ = r/min(a, b) in expectation. This value is
+    attained if all singular values are equal, because P then covers all singular
+    vectors equally. Otherwise P covers more of the vectors with larger singular values.
+
     Bits: r (a + b) numbers.
-    Source: Vogels, Karimireddy, Jaggi, PowerSGD, NeurIPS 2019, arXiv 1905.13727 (second hand), for one worker's
-    message. With `power_sgd`, the complete method, all workers share P and continue from the last Q.
+
+    Source: Vogels, Karimireddy, Jaggi, PowerSGD, NeurIPS 2019,
+    arXiv 1905.13727 (second hand), for one worker's message. With `power_sgd`, the
+    complete method, all workers share P and continue from the last Q.
 
     Args:
-        rank: r >= 1.
-        num_iterations: in [1, 10,000]; more get closer to the best matrix of rank r, and cost 4 a b r operations each.
+        rank: the rank r >= 1.
+        num_iterations: the number of power iterations, in [1, 10,000]. More iterations
+            get closer to the best matrix of rank r, and cost 4 a b r operations each.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: if an argument is invalid. The message names the
+            argument, its value and its range.
     """
     rank = arguments.positive_integer("rank", rank)
     num_iterations = arguments.integer("num_iterations", num_iterations, low=1, high=limits.MOST_UNROLLED)
@@ -59,26 +68,35 @@ def power(rank: int, *, num_iterations: int = 2) -> Compressor:
 
 @descriptions.part(name="compressors.power_sgd")
 def power_sgd(rank: int = 1, *, min_compression_rate: float = 2.0) -> Compressor:
-    """PowerSGD for `data_parallel_sgd`: PyTorch's `powerSGD_hook`, in which workers share the factors of each matrix.
+    """PowerSGD for `data_parallel_sgd`, like PyTorch's `powerSGD_hook`.
+
+    Workers share the factors of each matrix:
 
         P = orth((1/n) Σ_i M^i Q),    Q = (1/n) Σ_i (M^i)ᵀ P        two all-reduces; Q is kept for the next step
 
-    The mean is P Qᵀ, and worker i has sent P Pᵀ M^i. PyTorch subtracts the mean from every memory instead, which gives
-    the same parameters. The first Q is Gaussian. Matrices are as in `power`, with Q on the last axis: PyTorch's Q fits
-    a `Linear.weight`, not its transpose, a flax kernel.
+    The mean is P Qᵀ, and worker i has sent P Pᵀ M^i. PyTorch instead subtracts the mean
+    from every worker's memory, which gives the same parameters. The first Q is
+    Gaussian.
 
-    In other variants, where messages are compressed one by one, it is `power` with one iteration, and so is its δ.
+    Leaves are treated as matrices as in `power`, with Q on the last axis. PyTorch's Q
+    therefore fits a `Linear.weight`, but not a flax kernel, which is its transpose.
+
+    Other variants compress messages one by one. There, this compressor is `power` with
+    one iteration, and has the same δ.
+
     Bits: r (a + b) numbers for each compressed matrix.
-    Source: Vogels, Karimireddy, Jaggi, PowerSGD, NeurIPS 2019, arXiv 1905.13727 (second hand); the defaults are
-    PyTorch's.
+
+    Source: Vogels, Karimireddy, Jaggi, PowerSGD, NeurIPS 2019,
+    arXiv 1905.13727 (second hand); the defaults are PyTorch's.
 
     Args:
-        rank: r >= 1, PyTorch's `matrix_approximation_rank`.
-        min_compression_rate: >= 1; a matrix is compressed only if it has more than this many times the numbers of its
-            factors.
+        rank: the rank r >= 1, PyTorch's `matrix_approximation_rank`.
+        min_compression_rate: a threshold >= 1. A matrix is compressed only if it has
+            more than this many times as many numbers as its factors.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: if an argument is invalid. The message names the
+            argument, its value and its range.
     """
     settings: dict[str, Any] = {
         "rank": arguments.positive_integer("rank", rank),
@@ -105,7 +123,10 @@ def first_factors(key: Array, params: PyTree, *, rank: int, rate: float = 1.0) -
 def shared_step(
     rows: PyTree, factors: tuple[Array, ...], *, rank: int, rate: float = 1.0
 ) -> tuple[PyTree, PyTree, tuple[Array, ...]]:
-    """Return the mean P Qᵀ [...], each worker's P Pᵀ M [n, ...] and the new Q, for the messages `rows` [n, ...]."""
+    """Take one step of PowerSGD on the messages `rows` [n, ...].
+
+    Return the mean P Qᵀ [...], each worker's P Pᵀ M [n, ...] and the new Q.
+    """
     leaves, treedef = jax.tree.flatten(rows)
     is_factored = [sides(jax.ShapeDtypeStruct(leaf.shape[1:], leaf.dtype), rank, rate) for leaf in leaves]
     matrices = list(itertools.compress(leaves, is_factored))
@@ -139,7 +160,7 @@ def _shared_power_iteration(rows: Array, factor: Array) -> tuple[Array, Array, A
 
 
 def sides(leaf: Any, rank: int, rate: float = 1.0) -> tuple[int, int] | None:
-    """Return (a, b) for a leaf that is sent as factors of this rank, or None if it is sent uncompressed."""
+    """Return a leaf's sides (a, b) if it is sent as factors of this rank, else None."""
     if len(leaf.shape) < 2 or not leaf.size:
         return None
     rows, columns = split.as_matrix(leaf.shape)
@@ -147,12 +168,16 @@ def sides(leaf: Any, rank: int, rate: float = 1.0) -> tuple[int, int] | None:
 
 
 def orthonormal(matrix: Array) -> Array:
-    """Return an orthonormal basis of the columns [a, r], even if some of them are 0."""
+    """Return an orthonormal basis [a, r] of the columns, even if some are 0."""
     return jnp.asarray(split.whole(lambda thin: jnp.linalg.qr(thin)[0], wide(matrix)), matrix.dtype)
 
 
 def _right_factor(matrix: Array, left: Array) -> Array:
-    """Return Mᵀ P [b, r]. Where M is split, so is the product: else XLA may gather M instead of this thin matrix."""
+    """Return Mᵀ P [b, r].
+
+    If M is split, the product is split too. Otherwise XLA may gather M instead of this
+    thin matrix.
+    """
     right = products.matmul(matrix.T, left)
     return split.by_columns(right.T).T if split.shared_mesh(matrix) else right
 
@@ -177,7 +202,7 @@ def _low_rank_approximation(key: Array, leaf: Array, rank: int, num_iterations: 
 
 
 def num_bits(message: PyTree, *, rank: int, rate: float = 1.0) -> int:
-    """Return the bits of the factors of all matrices, and of the uncompressed leaves."""
+    """Return the bits of all matrices' factors and of the uncompressed leaves."""
     total = 0
     for leaf in jax.tree.leaves(message):
         shape = sides(leaf, rank, rate)

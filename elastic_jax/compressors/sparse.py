@@ -1,4 +1,4 @@
-"""Sparse messages whose numbers are compressed, too."""
+"""Sparse messages whose values are compressed, too."""
 
 from __future__ import annotations
 
@@ -19,14 +19,19 @@ from elastic_jax.compressors.compressor import UNKNOWN, Compressor, decode_whole
 def with_values(
     selection: Compressor, values: Compressor, *, num_kept: Callable[[PyTree], int], whole: bool
 ) -> Compressor:
-    """Return the compressor that sends the entries of a selection, with their numbers compressed by `values`.
+    """Return a compressor that selects entries and then compresses their values.
 
-    The two errors are in different entries, so ‖w - C(w)‖² = ‖w - S(w)‖² + ‖S(w) - V(S(w))‖², and δ is the product of
-    both factors. A selected entry that is 0 stays 0, because its place in the message can repeat another entry.
+    The two errors are in different entries, so
+    ‖w - C(w)‖² = ‖w - S(w)‖² + ‖S(w) - V(S(w))‖². Hence δ is the product of both
+    contraction factors.
+
+    A selected entry that is 0 stays 0, because its slot in the message can repeat
+    another entry.
 
     Args:
-        selection: S, a sparsifier that sends entries unchanged.
-        values: V, compresses the numbers of each leaf, or those of the whole model as one vector.
+        selection: the sparsifier S, which must send entries unchanged.
+        values: the compressor V. It gets the selected numbers of each leaf, or of the
+            whole model as one vector.
         num_kept: `num_kept(message) -> int`, the number of entries that are sent.
         whole: whether S selects from the whole model.
     """
@@ -63,7 +68,10 @@ def _encode_values(
 
 
 def _encode_leaves(key: Array, leaves: list[Array], numbers_kept: list[int], values: Compressor) -> list[Array]:
-    """Compress the non-zero entries of sparse leaves, each of which has at most the given number of them."""
+    """Compress the non-zero entries of sparse leaves.
+
+    `numbers_kept` gives the maximum number of non-zero entries of each leaf.
+    """
 
     def compress(key: Array, nonzeros: list[Array]) -> Any:
         return values.decode(key, values.encode(key, nonzeros), nonzeros)
@@ -77,7 +85,10 @@ def _encode_leaves(key: Array, leaves: list[Array], numbers_kept: list[int], val
 def _bits(
     message: PyTree, *, selection: Compressor, values: Compressor, num_kept: Callable[[PyTree], int], whole: bool
 ) -> int:
-    """Return the bits of the indices, which are those of the selection without its numbers, and of the values."""
+    """Return the bits of the indices and of the compressed values.
+
+    The indices cost the selection's bits minus the bits of its uncompressed numbers.
+    """
     value_shapes = _value_shapes(message, num_kept, whole=whole)
     return selection.bits(message) - 8 * stacked.num_bytes(value_shapes) + values.bits(value_shapes)
 
@@ -91,7 +102,7 @@ def _contraction(
 
 
 def _value_shapes(message: PyTree, num_kept: Callable[[PyTree], int], *, whole: bool) -> list[jax.ShapeDtypeStruct]:
-    """Return the shapes of the numbers that are sent, one vector per leaf or one for the whole model."""
+    """Return the shapes of the values sent: a vector per leaf, or one for the model."""
     leaves = [leaf for leaf in jax.tree.leaves(message) if leaf.size]
     if whole and leaves:
         widest = max((leaf.dtype for leaf in leaves), key=lambda dtype: dtype.itemsize)

@@ -1,9 +1,12 @@
-"""Leaves that are split over the devices of a mesh, and ways to work on them without gathering them.
+"""Operations on leaves that are split over a mesh, without gathering the leaves.
 
-XLA splits sums and entrywise operations by itself, in any layout. But it gathers a leaf that is flattened, sorted or
-cut into chunks, and a cumulative sum along a split axis takes quadratic time. Such work is done in a `shard_map`: on
-`Bands` of a large leaf, and on the `whole` of a small one. The mesh is read from the type of a leaf. Its layout is not
-known while it is traced, so everything here is written for any layout.
+XLA splits sums and entrywise operations by itself, in any layout. But it gathers a leaf
+that is flattened, sorted or cut into chunks, and a cumulative sum along a split axis
+takes quadratic time. This module does such work in a `shard_map`: on `Bands` of a large
+leaf, and on the `whole` of a small leaf.
+
+The mesh is read from the type of a leaf. The leaf's layout is not known during tracing,
+so everything here works for any layout.
 """
 
 from __future__ import annotations
@@ -25,7 +28,7 @@ from elastic_jax._core.layouts import AXIS, MODEL_AXIS
 PyTree = Any
 
 MOST_ENTRIES = 2**32 - 1
-"""Entries that can be counted and numbered."""
+"""Maximum number of entries that can be counted and numbered."""
 
 
 def shared_mesh(tree: PyTree) -> AbstractMesh | None:
@@ -35,20 +38,27 @@ def shared_mesh(tree: PyTree) -> AbstractMesh | None:
 
 
 def is_split(leaf: Array) -> bool:
-    """Return whether a leaf [...] is of a kind that is split over the devices of a worker."""
+    """Return whether a leaf [...] is of a kind that a worker's devices split."""
     mesh = shared_mesh(leaf)
     return mesh is not None and MODEL_AXIS in layouts.specs(leaf, mesh)
 
 
 def whole(function: Callable[..., PyTree], *trees: PyTree) -> Any:
-    """Return `function(*trees)`; devices that share a worker gather the arguments, and each computes all of it."""
+    """Return `function(*trees)`, computed on whole arguments.
+
+    Devices that share a worker gather the arguments, and each device computes the whole
+    result.
+    """
     if (mesh := shared_mesh(trees)) is None:
         return function(*trees)
     return layouts.map_over_devices(function, mesh, PartitionSpec(), PartitionSpec())(*trees)
 
 
 def after(before: Array | None, function: Callable[[Array, Array], Array], key: Array, leaf: Array) -> Array:
-    """Return `whole(function, key, leaf)`, split again, once `before` is there: else XLA gathers all leaves first."""
+    """Return `whole(function, key, leaf)`, split again, once `before` is computed.
+
+    Without waiting for `before`, XLA gathers all leaves first.
+    """
     mesh = jax.typeof(leaf).sharding.mesh
     spec = layouts.specs(leaf, mesh)
     axis = spec.index(MODEL_AXIS)
@@ -65,7 +75,10 @@ def after(before: Array | None, function: Callable[[Array, Array], Array], key: 
 
 
 def numbers(shape: tuple[int, ...], start: int = 0) -> Array:
-    """Return `start` plus the place of every entry in the flattened leaf, uint32[...], without flattening it."""
+    """Return `start` plus each entry's index in the flattened leaf: uint32[...].
+
+    The leaf is not flattened to compute the indices.
+    """
     if start + math.prod(shape) > MOST_ENTRIES:
         raise ValueError(
             f"a leaf of shape {shape} ends at entry {start + math.prod(shape):,}, but this compressor can number "
@@ -75,9 +88,12 @@ def numbers(shape: tuple[int, ...], start: int = 0) -> Array:
 
 
 def largest(magnitudes: PyTree, k: int) -> PyTree:
-    """Return masks of exactly the k largest entries of a tree [...] >= 0 of one dtype; ties go to the lowest place.
+    """Return masks of exactly the k largest entries of a tree [...].
 
-    Two bisections, of which each step is one count: for the k-th largest bit pattern, and for its last place.
+    The entries must be >= 0 and of one dtype. Ties go to the lowest index.
+
+    One bisection finds the k-th largest bit pattern, and a second finds the last index
+    at which that pattern is kept. Each step of a bisection is one count.
     """
     leaves, treedef = jax.tree.flatten(magnitudes)
     word = np.dtype(f"uint{8 * leaves[0].dtype.itemsize}")
@@ -109,7 +125,10 @@ def largest(magnitudes: PyTree, k: int) -> PyTree:
 
 
 def _bisect_bits(holds: Callable[[Array], Array], dtype: np.dtype, num_bits: int) -> Array:
-    """Return the highest unsigned integer of `num_bits` bits for which a condition holds that holds for all below."""
+    """Return the highest unsigned integer of `num_bits` bits that satisfies `holds`.
+
+    If the condition holds for an integer, it must hold for all smaller integers.
+    """
 
     def try_bit(prefix: Array, bit: Array) -> tuple[Array, None]:
         return jnp.where(holds(prefix | bit), prefix | bit, prefix), None
@@ -119,7 +138,10 @@ def _bisect_bits(holds: Callable[[Array], Array], dtype: np.dtype, num_bits: int
 
 
 def as_matrix(shape: tuple[int, ...]) -> tuple[int, int]:
-    """Return the numbers of rows and columns of a leaf whose columns are the last axis; a vector is one row."""
+    """Return the numbers of rows and columns of a leaf that is treated as a matrix.
+
+    The columns are the last axis. A vector is one row.
+    """
     return (math.prod(shape[:-1]), shape[-1]) if len(shape) > 1 else (1, math.prod(shape))
 
 
@@ -132,12 +154,20 @@ def by_columns(array: Array) -> Array:
 
 
 def reshaped(array: Array, shape: tuple[int, ...]) -> Array:
-    """Merge or divide axes before the last. That one is split meanwhile, since XLA would gather any other."""
+    """Merge or divide the axes before the last axis.
+
+    The array is split along its last axis meanwhile, since XLA would gather any other
+    split axis.
+    """
     return by_columns(by_columns(array).reshape(shape))
 
 
 def nonzeros(leaf: Array, number: int) -> tuple[Array, Callable[[Array], Array]]:
-    """Return the non-zero entries of a leaf in order, then zeros: [number]; and a function that puts others there."""
+    """Return a leaf's non-zero entries, and a function that replaces them.
+
+    The entries are in order, and padded with zeros to the shape [number]. The function
+    puts other values at the positions of these entries.
+    """
     if is_split(leaf):
         return bands(leaf).nonzeros(leaf, number)
     indices, values = whole(partial(_take_nonzeros, number=number), leaf)
@@ -145,7 +175,10 @@ def nonzeros(leaf: Array, number: int) -> tuple[Array, Callable[[Array], Array]]
 
 
 def _take_nonzeros(leaf: Array, number: int) -> tuple[Array, Array]:
-    """Return the places of the first `number` non-zero entries, d where there are fewer, and their values."""
+    """Return the indices and values of the first `number` non-zero entries.
+
+    If there are fewer such entries, the remaining indices are d.
+    """
     vector = leaf.reshape(-1)
     indices = jnp.searchsorted(jnp.cumsum(vector != 0, dtype=jnp.int32), jnp.arange(1, number + 1, dtype=jnp.int32))
     return indices, vector.at[indices].get(mode="fill", fill_value=0)
@@ -156,9 +189,13 @@ def _scatter(shape: tuple[int, ...], indices: Array, values: Array) -> Array:
 
 
 class Bands(NamedTuple):
-    """A leaf as a matrix, of which each device of a worker holds consecutive rows, or columns; zeros fill the last.
+    """A leaf as a matrix, divided into one band for each device of a worker.
 
-    Entries get there and back by all-to-alls, and stay where they are if the leaf is split like this already.
+    A band consists of consecutive rows, or of consecutive columns. The last band is
+    padded with zeros.
+
+    All-to-alls move the entries into the bands and back. If the leaf is already split
+    like this, the entries stay where they are.
     """
 
     mesh: AbstractMesh
@@ -167,7 +204,7 @@ class Bands(NamedTuple):
     axis: int
     """0 for bands of rows, 1 for bands of columns."""
     length: int
-    """Rows or columns of a band."""
+    """Number of rows or columns of a band."""
 
     def replace(self, function: Callable[..., Array], leaf: Array, *shared: PyTree) -> Array:
         """Return the leaf with every band replaced by `function(band, *shared)`."""
@@ -177,7 +214,7 @@ class Bands(NamedTuple):
         )
 
     def nonzeros(self, leaf: Array, number: int) -> tuple[Array, Callable[[Array], Array]]:
-        """Return what `nonzeros` does; the devices share only these numbers."""
+        """Compute `nonzeros` on bands; the devices exchange only those entries."""
         num_devices = self.mesh.shape[MODEL_AXIS]
         band_shape = tuple(
             self.length if axis == self.axis else side for axis, side in enumerate(as_matrix(self.shape))
@@ -217,7 +254,7 @@ class Bands(NamedTuple):
         return reshaped(matrix, self.shape) if len(self.shape) > 2 else matrix.reshape(self.shape)
 
     def _resize(self, matrix: Array, side: int | None) -> Array:
-        """Add or remove zeros at the end; None: up to the end of the last band."""
+        """Pad or trim the matrix to `side`; None pads to the end of the last band."""
         num_devices = self.mesh.shape[MODEL_AXIS]
         padding = (side or num_devices * self.length) - matrix.shape[self.axis]
         if not padding:
@@ -236,7 +273,10 @@ class Bands(NamedTuple):
 
 
 def bands(leaf: Array, chunk: tuple[int, int] = (1, 1)) -> Bands:
-    """Return the smallest bands of a split leaf that consist of whole chunks of this height and width."""
+    """Return the smallest bands of a split leaf that consist of whole chunks.
+
+    `chunk` is the height and width of a chunk.
+    """
     mesh = jax.typeof(leaf).sharding.mesh
     sides = as_matrix(leaf.shape)
     lengths = [part * -(-side // (part * mesh.shape[MODEL_AXIS])) for side, part in zip(sides, chunk, strict=True)]
@@ -253,10 +293,11 @@ def over_workers(function: Callable[..., Array], rows: PyTree, *others: PyTree) 
     """Reduce `rows` [n, ...] on a mesh to [...], leaf by leaf.
 
     Args:
-        function: `function(own [r, s], *others [s]) -> [⌈s/g⌉]`. It gets the r rows of a device, with its s entries of
-            each, and returns the result for those entries that `parts` gives the device, one of g.
-        rows: n is a multiple of g.
-        *others: trees [...] like one row.
+        function: `function(own [r, s], *others [s]) -> [⌈s/g⌉]`. It runs on each of g
+            devices, and gets the device's r rows with the device's s entries of each
+            row. It returns the result for the entries that `parts` gives to the device.
+        rows: the workers' rows. n must be a multiple of g.
+        *others: trees [...] with the shape of one row.
     """
     mesh = layouts.mesh_of(rows)
     assert mesh is not None
@@ -276,17 +317,23 @@ def over_workers(function: Callable[..., Array], rows: PyTree, *others: PyTree) 
 
 
 def parts(own: Array) -> Array:
-    """In `over_workers`, exchange rows for this device's part of all devices' rows: [r, s] -> [g r, ⌈s/g⌉]."""
+    """Exchange a device's rows for its part of all rows: [r, s] -> [g r, ⌈s/g⌉].
+
+    Call this inside `over_workers`.
+    """
     return lax.all_to_all(_pad_to_mesh_axis(own), AXIS, 1, 0, tiled=True)
 
 
 def own_part(vector: Array) -> Array:
-    """In `over_workers`, return this device's part of a vector that all have: [s] -> [⌈s/g⌉]."""
+    """Return this device's part of a vector that all devices hold: [s] -> [⌈s/g⌉].
+
+    Call this inside `over_workers`.
+    """
     return _pad_to_mesh_axis(vector[None]).reshape(lax.axis_size(AXIS), -1)[lax.axis_index(AXIS)]
 
 
 def has_groups(rows: PyTree) -> bool:
-    """Return whether `rows` [n, ...] are on a mesh over which they can be split evenly."""
+    """Return whether `rows` [n, ...] are on a mesh that can split them evenly."""
     mesh = layouts.mesh_of(rows)
     return mesh is not None and len(jax.tree.leaves(rows)[0]) % layouts.num_groups(mesh) == 0
 
