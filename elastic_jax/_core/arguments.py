@@ -1,7 +1,7 @@
-"""Checks of arguments: every error names the argument, its value and what it must be.
+"""Validate arguments, with errors that name the argument, its value and what it must be.
 
-Arguments are checked when something is built, before anything is compiled, so that a wrong number does not cause an
-error inside JAX.
+Arguments are checked when an object is built, before anything is compiled, so that a
+wrong number does not cause an error inside JAX.
 """
 
 import difflib
@@ -34,18 +34,19 @@ from elastic_jax._io import files
 
 
 class ObjectiveWarning(UserWarning):
-    """With these arguments, a method minimises another objective than the mean of the workers' losses."""
+    """The arguments make a method minimise something other than the workers' mean loss."""
 
 
 def wrong_type(name: str, value: Any, valid: str) -> TypeError:
-    """Return the error for an argument of another type; `valid` completes "it must be"."""
+    """Return the error for an argument of a wrong type; `valid` follows "it must be"."""
     return TypeError(f"{name} = {value!r} is a {type(value).__name__}; it must be {valid}")
 
 
 def integer(name: str, value: Any, *, low: int, high: float | None = None) -> int:
-    """Return `value` as an int in [low, high]; raise a `TypeError` or `ValueError` if it is not.
+    """Return `value` as an int in [low, high], or raise a `TypeError` or `ValueError`.
 
-    Without `high`, it is the limit of this name, `limits.most(name)`: int32 for most. `math.inf` allows any size.
+    By default, `high` is `limits.upper_limit(name)`, which is the largest int32 for
+    most names. `math.inf` allows any size.
     """
     valid = f"an integer >= {low}" if high in (None, math.inf) else f"an integer in [{low}, {high}]"
     value = _as_python(value, 0)
@@ -61,7 +62,7 @@ def integer(name: str, value: Any, *, low: int, high: float | None = None) -> in
 
 
 def positive_integer(name: str, value: Any) -> int:
-    """Return `value` as an int from 1 to the limit of this name."""
+    """Return `value` as an int from 1 to the upper limit for this name."""
     return integer(name, value, low=1)
 
 
@@ -71,7 +72,7 @@ def worker_count(num_workers: Any) -> int:
 
 
 def seeded_generator(seed: Any) -> np.random.Generator:
-    """Return NumPy's random generator for the argument `seed`, which must be an integer >= 0."""
+    """Return NumPy's random generator for `seed`, which must be an integer >= 0."""
     return np.random.default_rng(integer("seed", seed, low=0))
 
 
@@ -84,9 +85,11 @@ def real(
     high: float | None = None,
     below: float | None = None,
 ) -> float:
-    """Return `value` as a finite float > above, >= low, <= high, < below; raise a `TypeError` or `ValueError` if not.
+    """Return `value` as a finite float, or raise a `TypeError` or `ValueError`.
 
-    A traced number has no value yet and is returned unchecked; a sweep builds algorithms with traced numbers.
+    The value must be > `above`, >= `low`, <= `high` and < `below`, where these are
+    given. A traced number has no value yet, and is returned unchecked. Sweeps build
+    algorithms with traced numbers.
     """
     if isinstance(value, Tracer) and value.ndim == 0 and has_float_dtype(value):
         return cast(float, value)
@@ -138,7 +141,10 @@ def fraction(name: str, value: Any) -> float:
 
 
 def step_size(name: str, value: Any) -> float | Callable[[Any], Any]:
-    """Return a step size: a float > 0, or an optax schedule (a function of the step), which is returned unchanged."""
+    """Return a step size: a float > 0, or an optax schedule.
+
+    A schedule, which is a function of the step, is returned unchanged.
+    """
     return value if callable(value) else positive_real(name, value)
 
 
@@ -159,14 +165,20 @@ def instance(name: str, value: Any, kind: type, hint: str) -> Any:
 
 
 def optimizer(name: str, value: Any) -> optax.GradientTransformation:
-    """Return `value`, which must be an optax optimiser; `optax.MultiSteps` has a class of its own."""
+    """Return `value`, which must be an optax optimiser.
+
+    An `optax.MultiSteps`, which has a class of its own, is converted.
+    """
     if isinstance(value, optax.MultiSteps):
         value = value.gradient_transformation()
     return instance(name, value, optax.GradientTransformation, "e.g. optax.sgd(0.1)")
 
 
 def check_within_record(name: str, value: int, part: str, length: int | None) -> None:
-    """Raise a `ValueError` if a number of steps exceeds the `length` of a recorded part that does not repeat."""
+    """Raise a `ValueError` if `value` steps go beyond the end of a recorded part.
+
+    `length` is the number of steps of a recording that does not repeat, or None.
+    """
     if length is not None and value > length:
         raise ValueError(
             f"{name} = {value}, but the recorded {part} ends after {length} steps; it must be at most that"
@@ -181,7 +193,10 @@ def function(name: str, value: Any, hint: str) -> Any:
 
 
 def _as_python(value: Any, num_axes: int) -> Any:
-    """Convert an array of numbers with `num_axes` axes (0 or 1) to a number or list; return other values unchanged."""
+    """Convert an array of numbers with `num_axes` axes (0 or 1) to a number or list.
+
+    Other values are returned unchanged.
+    """
     is_array = isinstance(value, np.ndarray | jax.Array) and value.ndim == num_axes
     if not is_array or not jnp.issubdtype(value.dtype, np.number):
         return value
@@ -192,7 +207,10 @@ def _as_python(value: Any, num_axes: int) -> Any:
 
 
 def _short_repr(value: Any) -> str:
-    """Return `value` in one line of at most 200 characters, short enough for the explanation after it to be seen."""
+    """Return `value` as one line of at most 200 characters.
+
+    The limit keeps the explanation that follows the value in view.
+    """
     line = " ".join(map(str.strip, repr(value).splitlines()))
     return line if len(line) <= 200 else f"{line[:197]}..."
 
@@ -200,10 +218,11 @@ def _short_repr(value: Any) -> str:
 def one_of(
     name: str, value: Any, known: Iterable[str], *, listed_by: str = "", kind: str = "", compared: str = ""
 ) -> str:
-    """Return `value`, which must be one of the names `known`; otherwise the error suggests the closest one.
+    """Return `value`, which must be in `known`; an error suggests the closest name.
 
-    If there are too many names for an error, `listed_by` is the command that shows them, or `kind` says what they are.
-    The closest name is that to `compared`, if it is given.
+    If there are too many names to list in an error, pass `listed_by`, the command that
+    shows them, or `kind`, which says what they are. If `compared` is given, the
+    suggested name is the closest to `compared` instead of `value`.
     """
     names = list(known)
     if not isinstance(value, str):
@@ -221,7 +240,10 @@ def one_of(
 
 
 def integers(name: str, value: Any, *, low: int, high: int | None = None) -> tuple[int, ...]:
-    """Return a list, tuple or array as a tuple of ints >= low; raise a `TypeError` or `ValueError` if it is not one."""
+    """Return a list, tuple or array as a tuple of ints >= `low`.
+
+    Anything else raises a `TypeError` or `ValueError`.
+    """
     if not isinstance(value, np.ndarray | jax.Array) or jnp.issubdtype(value.dtype, np.integer):
         value = _as_python(value, 1)
     if not isinstance(value, (list, tuple)):
@@ -230,7 +252,10 @@ def integers(name: str, value: Any, *, low: int, high: int | None = None) -> tup
 
 
 def one_or_each(name: str, value: Any, *, num_workers: int | None, high: int | None = None) -> int | tuple[int, ...]:
-    """Return an integer in [1, high], or a tuple with one for each worker; None allows any number of workers."""
+    """Return an integer in [1, high], or a tuple with such an integer for each worker.
+
+    If `num_workers` is None, any number of workers is allowed.
+    """
     if not isinstance(value, (list, tuple)):
         return integer(name, value, low=1, high=high)
     checked = integers(name, value, low=1, high=high)
@@ -241,7 +266,10 @@ def one_or_each(name: str, value: Any, *, num_workers: int | None, high: int | N
 
 
 def positive(name: str, value: Any) -> tuple[float, ...]:
-    """Return a non-empty list, tuple or array of finite floats > 0 as a tuple; raise a `TypeError` or `ValueError`."""
+    """Return a non-empty list, tuple or array of finite floats > 0 as a tuple.
+
+    Anything else raises a `TypeError` or `ValueError`.
+    """
     valid = "a list or a tuple of finite numbers > 0, one at least"
     value = _as_python(value, 1)
     if not isinstance(value, (list, tuple)):
@@ -256,7 +284,7 @@ def positive(name: str, value: Any) -> tuple[float, ...]:
 
 
 def weights(name: str, value: Any, *, number: int) -> tuple[float, ...]:
-    """Return `value` as `number` floats > 0, scaled to sum to 1; for None they are equal."""
+    """Return `value` as `number` floats > 0 that sum to 1; None gives equal weights."""
     if value is None:
         return (1.0 / number,) * number
     items = _as_python(value, 1)
@@ -275,7 +303,10 @@ def mapping(name: str, value: Any, hint: str) -> dict[str, Any]:
 
 
 def folder(name: str, value: Any) -> Path:
-    """Return `value` as the path of a folder, which need not exist; a leading ~ is the home folder."""
+    """Return `value` as the path of a folder, which need not exist.
+
+    A leading ~ stands for the home folder.
+    """
     if not isinstance(value, (str, os.PathLike)):
         raise wrong_type(name, value, "the path of a folder")
     path = files.expand_path(value, name)
@@ -285,7 +316,7 @@ def folder(name: str, value: Any) -> Path:
 
 
 def arrays(name: str, tree: Any) -> Any:
-    """Return `tree`, whose leaves must be numbers, or arrays of numbers, that JAX can represent.
+    """Return `tree`, whose leaves must be numbers or arrays that JAX can represent.
 
     NumPy arrays in a foreign byte order, as in old file formats, are converted.
     """
@@ -302,7 +333,10 @@ READ_FIRST = (
 
 
 def numeric(name: str, tree: Any) -> None:
-    """Raise a `TypeError` unless each leaf is a number or an array of numbers, in any byte order."""
+    """Raise a `TypeError` unless each leaf is a number or an array of numbers.
+
+    Any byte order is accepted.
+    """
     for path, leaf in jax.tree.leaves_with_path(tree):
         dtype = _dtype(leaf)
         is_number = jnp.issubdtype(dtype, jnp.number) and dtype not in (np.longdouble, np.clongdouble)
@@ -313,14 +347,17 @@ def numeric(name: str, tree: Any) -> None:
 
 
 def one_array(name: str, value: Any) -> jax.Array:
-    """Return `value`, which must be one array or number and not a tree of them, as a JAX array."""
+    """Return `value` as a JAX array. It must be one array or number, not a tree."""
     if not jax.tree_util.all_leaves([value]):
         raise TypeError(f"{name} = {describe(value)}; it must be one array")
     return jnp.asarray(arrays(name, value))
 
 
 def array(name: str, value: Any) -> np.ndarray:
-    """Return an array, or nested lists of equal lengths, as a NumPy array of numbers or booleans."""
+    """Return an array, or nested lists of equal lengths, as a NumPy array.
+
+    The entries must be numbers or booleans.
+    """
     if is_source(value):
         numeric(name, value)
     try:
@@ -343,7 +380,10 @@ def square_matrix(name: str, value: Any) -> np.ndarray:
 
 
 def matrices(name: str, value: Any, check: Callable[[str, Any], np.ndarray]) -> np.ndarray:
-    """Return a sequence of at least one matrix as float64[c, n, n]; `check` converts each, given its name."""
+    """Return a non-empty sequence of matrices as float64[c, n, n].
+
+    `check(name, matrix)` validates and converts each matrix.
+    """
     if not isinstance(value, Sequence | np.ndarray) or isinstance(value, str) or not len(value):
         raise ValueError(f"{name} = {describe(value)}; it must be a sequence of at least one [n, n]")
     checked = [check(f"{name}[{number}]", matrix) for number, matrix in enumerate(value)]
@@ -363,7 +403,7 @@ def flags_of_pairs(name: str, value: Any) -> np.ndarray:
 
 
 def check_trace_fits(name: str, function: Any, num_workers: int) -> None:
-    """Raise a `ValueError` if a part's function replays a trace of another number of workers."""
+    """Raise a `ValueError` if a part replays a trace for the wrong number of workers."""
     recorded = getattr(function, "keywords", {}).get("recorded")
     if recorded is not None and recorded.shape[1] != num_workers:
         raise ValueError(
@@ -372,17 +412,19 @@ def check_trace_fits(name: str, function: Any, num_workers: int) -> None:
 
 
 def check_num_workers(name: str, part: Any, num_workers: int) -> Any:
-    """Return a part, such as a clock, after checking that it is for `num_workers`, or for any number."""
+    """Return a part, such as a clock, which must fit `num_workers` or any number."""
     if part.num_workers not in (None, num_workers):
         raise ValueError(f"{name} is for {part.num_workers} workers; it must be for num_workers = {num_workers}")
     return part
 
 
 def balanced(matrix: np.ndarray, given: Any) -> np.ndarray:
-    """Scale `matrix` float64[n, n] so that rows and columns sum to 1 exactly, if they do in the precision of `given`.
+    """Remove rounding errors from the row and column sums of `matrix`, float64[n, n].
 
-    `given` is the original matrix. Zeros stay zeros, and a symmetric matrix stays symmetric. A matrix whose sums are
-    farther from 1 is returned unchanged.
+    `given` is the matrix as the user passed it. If the rows and columns sum to 1 within
+    the precision of `given`, they are scaled to sum to 1 exactly. Zeros stay zeros, and
+    a symmetric matrix stays symmetric. A matrix whose sums are farther from 1 is
+    returned unchanged.
     """
     dtype = np.dtype(getattr(given, "dtype", np.float64))
     allowed = len(matrix) * float(jnp.finfo(dtype).eps) if jnp.issubdtype(dtype, jnp.floating) else 0.0
@@ -424,9 +466,10 @@ def pair(name: str, value: Any, kind: str) -> tuple[Any, Any]:
 
 
 def like(name: str, tree: Any, template: Any, what: str, *, has_dtypes: bool = True) -> Any:
-    """Return `tree`, which must have the structure, shapes and dtypes of `template`; errors call the template `what`.
+    """Return `tree`, which must have the structure, shapes and dtypes of `template`.
 
-    With traced arrays the check costs nothing when the program runs. `template` may have `jax.ShapeDtypeStruct`s.
+    Errors refer to the template as `what`. `template` may hold `jax.ShapeDtypeStruct`s.
+    With traced arrays, the check costs nothing when the program runs.
     """
     structures: list[Any] = [jax.tree.structure(either) for either in (tree, template)]
     is_like = structures[0] == structures[1] and all(
@@ -450,11 +493,14 @@ def like(name: str, tree: Any, template: Any, what: str, *, has_dtypes: bool = T
 
 
 def float_params(name: str, params: Any, *, is_copied: bool = True) -> Any:
-    """Return `params` as a tree of newly allocated JAX arrays; every leaf must be a floating-point array.
+    """Return `params`, a tree of floating-point arrays, as newly allocated JAX arrays.
 
-    The copy allows a state to be donated without deleting the caller's arrays. The dtype is set explicitly, since
-    weakly typed leaves (as in `jnp.full(2, 5.0)`) would cause a second trace after the first step. Unless
-    `is_copied`, arrays of JAX and NumPy stay where they are, for a caller that only reads them.
+    The copy allows a state to be donated without deleting the caller's arrays. The
+    dtype is set explicitly, since weakly typed leaves (as in `jnp.full(2, 5.0)`) would
+    cause a second trace after the first step.
+
+    A caller that only reads the arrays can pass `is_copied=False`. JAX and NumPy arrays
+    then stay where they are.
     """
     leaves = jax.tree.leaves_with_path(params)
     if not leaves:
@@ -475,13 +521,19 @@ def float_params(name: str, params: Any, *, is_copied: bool = True) -> Any:
 
 
 def keys(name: str, value: Any) -> None:
-    """Raise a `TypeError` unless `value` is a typed key, or two stacked: one for the schedule, one for the samples."""
+    """Raise a `TypeError` unless `value` is one typed key, or two stacked keys.
+
+    Of two keys, one is for the schedule and the other for the samples.
+    """
     if not is_key_array(value) or value.shape not in ((), (2,)):
         raise TypeError(f"{name} = {value!r} must be a typed key, jax.random.key(0), or two of them stacked, key[2]")
 
 
 def describe(tree: Any) -> str:
-    """Return the shapes of a tree as short text: 'float64[3]', "{'w': float64[3]}", 'the str 'a''."""
+    """Return the shapes of a tree as short text.
+
+    Examples are 'float64[3]', "{'w': float64[3]}" and "the str 'a'".
+    """
     if not jax.tree_util.all_leaves([tree]):
         text = str(jax.tree.map(lambda leaf: _Unquoted(describe(leaf)), tree))
         return text if len(text) <= MAX_REPR_LENGTH else text[:MAX_REPR_LENGTH] + "..."

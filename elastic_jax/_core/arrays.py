@@ -1,4 +1,7 @@
-"""Functions that make arrays without compiling a program; JAX's own compile one for each shape."""
+"""Make arrays without compiling a program.
+
+JAX's own functions compile one program for each shape.
+"""
 
 from collections.abc import Mapping, Sequence, Set
 from typing import Any
@@ -29,7 +32,10 @@ def copy_as(value: Any, dtype: Any) -> Array:
 
 
 def view_as(value: Any, dtype: Any) -> Any:
-    """Return `value` as an array of `dtype` that is not weakly typed, where it is, and if possible without a copy."""
+    """Return `value` as an array of `dtype` that is not weakly typed.
+
+    The array stays on its device or host, and is not copied if that can be avoided.
+    """
     if not isinstance(value, Array):
         return np.asarray(value, dtype) if isinstance(value, np.ndarray) else copy_as(value, dtype)
     return value if value.dtype == dtype and not value.weak_type else copy_as(value, dtype)
@@ -43,16 +49,19 @@ def zeros(shape: tuple[int, ...], dtype: Any) -> Array:
 def of_numbers(numbers: float | Sequence[float], dtype: Any = None) -> Array:
     """Return Python numbers, such as one for each worker, as an array.
 
-    `jnp.asarray` inspects each of them in Python, which takes seconds for a run with thousands of clients.
+    `jnp.asarray` inspects each number in Python, which takes seconds for a run with
+    thousands of clients.
     """
     return jnp.asarray(np.asarray(numbers, dtype))
 
 
 def as_numpy_if_small(tree: Any, num_copies: int = 1) -> Any:
-    """Return a small tree of JAX arrays as NumPy arrays, without copying them; None if that is not possible.
+    """Return a small tree of JAX arrays as NumPy arrays without copying, or else None.
 
-    It is not for arrays that are traced, on an accelerator or bound to a device, nor for keys. If `num_copies` of the
-    tree take more than `SMALL_BYTES`, it is left to JAX, which cannot reuse the memory of a donated array from NumPy.
+    The result is None for keys, and for arrays that are traced, on an accelerator or
+    committed to a device. It is also None if `num_copies` of the tree take more than
+    `SMALL_BYTES`, because JAX cannot reuse the memory of a donated array that comes
+    from NumPy.
     """
     leaves = jax.tree.leaves(tree)
     is_small = all(map(_is_plain_cpu_array, leaves)) and num_copies * sum(leaf.nbytes for leaf in leaves) <= SMALL_BYTES
@@ -85,16 +94,17 @@ def is_key_array(value: Any) -> bool:
 
 
 def to_native_byte_order(leaf: Any) -> Any:
-    """Convert a NumPy array in a foreign byte order to that of this machine, which JAX requires."""
+    """Convert a NumPy array to this machine's byte order, which JAX requires."""
     if isinstance(leaf, np.ndarray | np.generic) and not leaf.dtype.isnative:
         return leaf.astype(leaf.dtype.newbyteorder("="))
     return leaf
 
 
 def is_source(leaf: Any) -> bool:
-    """Return whether `leaf` has to be read item by item, like a `Dataset` or `DataLoader` of PyTorch.
+    """Return whether `leaf` must be read item by item.
 
-    NumPy would read all items, without an end if no index is out of range.
+    Examples are PyTorch's `Dataset` and `DataLoader`. NumPy would read all their items,
+    and would never stop if no index is out of range.
     """
     return (
         hasattr(leaf, "__len__")
@@ -114,7 +124,7 @@ def _has_buffer(leaf: Any) -> bool:
 
 
 def dtype_of(leaf: Any) -> Any:
-    """Return the dtype of a leaf, or that of the array it would become; `object` if it cannot become one."""
+    """Return the dtype that a leaf has, or would have as an array; else `object`."""
     if hasattr(leaf, "dtype") and type(leaf.dtype).__module__ != "torch":  # NumPy does not know the dtypes of PyTorch
         return leaf.dtype
     if is_source(leaf):

@@ -1,8 +1,11 @@
-"""Parts written as text, for the command line and configurations: 'top_k(0.01)' is `compressors.top_k(0.01)`.
+"""Parse parts that are written as text, on the command line or in a configuration.
 
-The name of the argument determines the module of the part. The value is a Python literal, or a call of a constructor in
-that module whose arguments are literals or such calls. The module's name may stand before the constructor, as in
-'compressors.top_k(1/64)'. Nothing else is evaluated, except arithmetic on numbers.
+For example, 'top_k(0.01)' means `compressors.top_k(0.01)`. The name of the argument
+determines the module of the part. The value is a Python literal, or a call of a
+constructor in that module. The arguments of a call are again literals or such calls.
+
+The module's name may precede the constructor, as in 'compressors.top_k(1/64)'. Nothing
+else is evaluated, except arithmetic on numbers.
 """
 
 import ast
@@ -47,7 +50,7 @@ PARTS: Mapping[str, str] = {
     "shares": "elastic_jax.shares",
     "topology": "elastic_jax.topologies",
 }
-"""{name of an argument: module that makes its parts}; modules are imported when they are needed."""
+"""{name of an argument: module that makes its parts}. Modules are imported on demand."""
 
 KINDS = frozenset(
     (
@@ -64,7 +67,10 @@ GRAPHS = ("mixing", "shares")
 """Parts that may be given as a graph, also under the name `topology`."""
 
 FOR_ANY_NUMBER = ("mixing", "schedule", "shares", "topology")
-"""Parts that may be given as a bare constructor, which `build` then calls with its number of workers."""
+"""Parts that may be given as a bare constructor.
+
+`build` then calls the constructor with its number of workers.
+"""
 
 
 _MAX_NAMES_SHOWN = 8
@@ -85,12 +91,15 @@ _ARITHMETIC = {
 
 
 class OfUpdates(NamedTuple):
-    """An optimiser or a schedule whose text has `num_updates`, which only the method can tell."""
+    """The text of an optimiser or a schedule that mentions `num_updates`.
+
+    Only the method knows that number, so the text is evaluated later.
+    """
 
     text: str
 
     def at(self, num_updates: int = 10**9) -> Any:
-        """Return its value; by default, one for checks."""
+        """Evaluate the text for `num_updates`. The default is a placeholder for checks."""
         return _parse_value("optimizer", _NUM_UPDATES.sub(str(num_updates), self.text))
 
 
@@ -98,9 +107,11 @@ def assignments(texts: Iterable[str], *, flag: str, of: Sequence[Callable[..., A
     """Parse texts like "period=8" and "delays=uniform(4)" into keyword arguments.
 
     Args:
-        texts: "name=value" each; a value is a literal, a bare word (a string), or the call of a part's constructor.
-        flag: the command-line flag that they were given to, for errors.
-        of: the functions that get them, whose annotations and defaults decide what texts such as "no" and "1e3" mean.
+        texts: texts of the form "name=value". A value is a literal, a bare word (read
+            as a string), or a call of a part's constructor.
+        flag: the command-line flag that the texts were given to, for errors.
+        of: the functions that receive the arguments. Their annotations and defaults
+            decide what texts such as "no" and "1e3" mean.
     """
     bound = {}
     for text in texts:
@@ -116,7 +127,11 @@ def assignments(texts: Iterable[str], *, flag: str, of: Sequence[Callable[..., A
 
 
 def _parse_typed_value(name: str, text: str, kinds: Sequence[Any]) -> Any:
-    """Return what Python would read if that is of one of these types; else the text as such a type, if possible."""
+    """Parse `text` as a value of one of the types `kinds`.
+
+    Python's reading of the text is used if it has such a type. Otherwise the text is
+    converted to one of the types, if possible.
+    """
     is_word = text.isidentifier() and (str in kinds or text.lower() == "none")
     value = _parse_value("" if is_word else name, text)
     is_list = isinstance(value, tuple | list) and any(typing.get_origin(kind) in typed.LISTS for kind in kinds)
@@ -135,13 +150,15 @@ def _parse_typed_value(name: str, text: str, kinds: Sequence[Any]) -> Any:
 
 
 def call(function: Callable[..., Any], bound: Mapping[str, Any], *, what: str, **fixed: Any) -> Any:
-    """Call `function(**fixed, **bound)`; for an unknown name, raise a `ValueError` that suggests the closest one.
+    """Call `function(**fixed, **bound)`.
+
+    An unknown name raises a `ValueError` that suggests the closest known name.
 
     Args:
-        function: its keyword arguments are the known names.
-        bound: arguments given by name.
-        what: name of the object being made, for errors.
-        fixed: further arguments; those in `bound` take precedence.
+        function: the function to call. Its keyword arguments are the known names.
+        bound: the arguments that were given by name.
+        what: the name of the object being made, for errors.
+        fixed: further arguments. The arguments in `bound` take precedence.
     """
     accepted = inspect.signature(function).parameters
     bound = {accepted_name(name, accepted.keys() - (bound.keys() - {name})): value for name, value in bound.items()}
@@ -192,7 +209,7 @@ def _parse_value(name: str, text: str) -> Any:
 
 
 def _evaluate_literal(node: ast.expr, operators: Mapping[Any, Any] = _QUOTIENTS) -> Any:
-    """Return the value of a Python literal, in which these operators may join numbers, as in 1/64."""
+    """Evaluate a Python literal, in which `operators` may join numbers, as in 1/64."""
 
     class Computed(ast.NodeTransformer):
         def visit_BinOp(self, node: ast.BinOp) -> ast.expr:
@@ -206,7 +223,7 @@ def _evaluate_literal(node: ast.expr, operators: Mapping[Any, Any] = _QUOTIENTS)
 
 
 def _constructor_name(module: str, node: ast.expr) -> str | None:
-    """Return the name of a constructor, without that of its module, as in `top_k` and `compressors.top_k`."""
+    """Return a constructor's bare name: "top_k" for `top_k` or `compressors.top_k`."""
     if isinstance(node, ast.Name):
         return node.id
     if not isinstance(node, ast.Attribute):
@@ -285,7 +302,10 @@ def _evaluate_argument(name: str, node: ast.expr, text: str) -> Any:
 
 
 def _call(function: Callable[..., Any]) -> str:
-    """Return a call with the names of its arguments; with types and defaults it could be longer than a line."""
+    """Return a function's signature with only the names of its arguments.
+
+    With types and defaults, the signature could be longer than a line.
+    """
     names = list(inspect.signature(function).parameters)
     if len(names) > _MAX_NAMES_SHOWN:
         names[_MAX_NAMES_SHOWN:] = [f"and {len(names) - _MAX_NAMES_SHOWN} more"]

@@ -1,7 +1,9 @@
-"""The CRC-32 of an array's bytes in row-major order, wherever its pieces are; it is never gathered.
+"""Compute the CRC-32 of an array that may be split over devices, without gathering it.
 
-CRC-32 is linear: crc(A B) = shift(crc(A), len(B)) xor crc(B), as in `crc32_combine` of zlib. So every run of bytes that
-is contiguous in the whole array adds a term of its own, and each process computes the terms of the pieces that it has.
+The checksum is over the array's bytes in row-major order. CRC-32 is linear: crc(A
+B) = shift(crc(A), len(B)) xor crc(B), as in zlib's `crc32_combine`. So every run of
+bytes that is contiguous in the whole array contributes a separate term, and each
+process computes the terms for its own pieces.
 """
 
 import functools
@@ -23,9 +25,11 @@ def is_split(leaf: Any) -> bool:
 
 
 def checksum_copies(leaf: Any) -> list[str]:
-    """Return dtype, shape and CRC-32 of each copy of an array; if it `is_split`, all processes must call this.
+    """Return the dtype, shape and CRC-32 of each replica of an array.
 
-    Only an array that is split has several: processes that hold the same piece may have different numbers in it.
+    If the array `is_split`, all processes must call this function. Only such an array
+    has several results, because processes that hold the same piece may have different
+    numbers in it.
     """
     if arrays.is_key_array(leaf):
         return [f"{leaf.dtype} {text}" for text in checksum_copies(jax.random.key_data(leaf))]
@@ -37,7 +41,10 @@ def checksum_copies(leaf: Any) -> list[str]:
 
 
 def checksum_rows(leaf: Any, axis: int) -> list[list[str]]:
-    """Return, for each copy as in `checksum_copies`, the CRC-32 of every slice along `axis`."""
+    """Return the CRC-32 of every slice along `axis`, for each replica.
+
+    The replicas are the same as in `checksum_copies`.
+    """
     leaf = jax.random.key_data(leaf) if arrays.is_key_array(leaf) else leaf
     sums = _zero_sums(leaf, leaf.shape[axis])
     shape = np.delete(leaf.shape, axis).tolist()
@@ -59,7 +66,7 @@ def _combine_across_processes(leaf: Any, sums: np.ndarray) -> np.ndarray:
 
 
 def _local_pieces(leaf: Any) -> Iterator[tuple[list[int], tuple[int, ...], np.ndarray]]:
-    """Yield each different piece in this process: the copies that it belongs to, its first index, and its numbers."""
+    """Yield (replicas, first index, values) for each distinct piece in this process."""
     if not isinstance(leaf, jax.Array):
         yield [0], (0,) * leaf.ndim, leaf
         return
@@ -74,7 +81,7 @@ def _local_pieces(leaf: Any) -> Iterator[tuple[list[int], tuple[int, ...], np.nd
 
 
 def _crc_term(piece: np.ndarray, corner: Sequence[int], shape: Sequence[int]) -> np.uint32:
-    """Return what a piece whose first index is `corner` adds to the CRC-32 of an array of this shape."""
+    """Return the term that a piece at index `corner` adds to the whole array's CRC-32."""
     content = np.ascontiguousarray(piece).reshape(-1).view(np.uint8)
     if piece.size in (0, math.prod(shape)):
         return np.uint32(zlib.crc32(content.data))
@@ -101,7 +108,7 @@ def _shift(sums: np.ndarray, power: int) -> np.ndarray:
 
 @functools.cache
 def _shift_table(power: int) -> np.ndarray:
-    """Return uint32[4, 256]: shift(value, 2^power) for every value of each of the four bytes of a sum."""
+    """Return shift(value, 2^power) for each value of a sum's 4 bytes: uint32[4, 256]."""
     if power:
         return _shift(_shift_table(power - 1), power - 1)
     values = [[zlib.crc32(b"\0", value << 8 * byte) for value in range(256)] for byte in range(4)]

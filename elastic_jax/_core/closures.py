@@ -1,4 +1,4 @@
-"""Settings of optax optimisers, which are stored only in the closures of their functions."""
+"""Read the settings of optax optimisers, which exist only in their functions' closures."""
 
 import contextlib
 import inspect
@@ -10,10 +10,10 @@ import numpy as np
 
 
 def transforms(optimizer: Any) -> list[dict[str, Any]]:
-    """Return the transformations that an optimiser consists of, in order, with their arguments as plain data.
+    """Return an optimiser's transformations in order, with their arguments as data.
 
-    Arguments that have their default value are left out: `optax.adam(0.001)` gives [{"part": "scale_by_adam"},
-    {"part": "scale", "step_size": -0.001}].
+    Arguments that have their default value are left out: `optax.adam(0.001)` gives
+    [{"part": "scale_by_adam"}, {"part": "scale", "step_size": -0.001}].
     """
     parts: list[dict[str, Any]] = []
     for function in (optimizer.update, optimizer.init):  # most settings are in both
@@ -24,7 +24,7 @@ def transforms(optimizer: Any) -> list[dict[str, Any]]:
 
 
 def schedules(optimizer: Any) -> Iterator[Callable[..., Any]]:
-    """Yield the schedules of an optimiser's step size, also that of `optax.inject_hyperparams`."""
+    """Yield an optimiser's step-size schedules, also from `optax.inject_hyperparams`."""
     for function, captured in _walk_functions(optimizer.update, set()):
         if not str(function.__module__).startswith("optax."):  # a user's variables may mean anything
             continue
@@ -67,7 +67,7 @@ def _walk_functions(value: Any, seen: set[Any]) -> Iterator[tuple[FunctionType, 
 
 
 def _scalar_settings(captured: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the numbers and names among captured variables, and those in dictionaries of them."""
+    """Return the captured numbers and strings, including any in nested dictionaries."""
     numbers: dict[str, Any] = {}
     for name, value in captured.items():
         if isinstance(value, Mapping):

@@ -1,11 +1,15 @@
-"""Folders in which JAX keeps compiled programs, so that later processes need not compile them again.
+"""Manage the folders in which JAX keeps compiled programs for later processes.
+
+The command
 
     python -m elastic_jax._core.compilation_cache FOLDER
 
-prepares the folder for this machine's processor in FOLDER, and prints its path for JAX_COMPILATION_CACHE_DIR.
+prepares a folder inside FOLDER for this machine's processor, and prints its path for
+JAX_COMPILATION_CACHE_DIR.
 
-JAX executes what it finds in the cache, so the folder is created with mode 0700, and a folder that others could only
-read is closed to them. It is not used if another user could write to it or replace it.
+JAX executes whatever it finds in the cache. So the folder is created with mode 0700,
+and an existing folder that other users could only read is closed to them. A folder is
+not used if another user could write to it or replace it.
 """
 
 import contextlib
@@ -23,9 +27,15 @@ from pathlib import Path
 MAX_BYTES = 2**30
 """Largest total size of the entries in a folder."""
 MAX_SHARE = 0.25
-"""Largest share of `MAX_BYTES` for one entry. A program with large arrays as constants would replace thousands."""
+"""Largest share of `MAX_BYTES` that one entry may take.
+
+A program with large arrays as constants would otherwise evict thousands of entries.
+"""
 MIN_BYTES = 2**15
-"""Smallest size that an entry counts with, which limits the number of small files to 32,768 in a folder."""
+"""Smallest size that is counted for an entry.
+
+This limits a folder to 32,768 small files.
+"""
 SUFFIX = "-cache"
 """Suffix of every entry."""
 
@@ -35,11 +45,14 @@ class UnsafeFolderError(PermissionError):
 
 
 def keep_by_default() -> None:
-    """Make JAX keep this process's programs in the user's cache folder; call it before JAX is imported.
+    """Make JAX keep this process's programs in the user's cache folder.
 
-    JAX's environment variables take precedence: JAX_COMPILATION_CACHE_DIR chooses another folder, and
-    JAX_ENABLE_COMPILATION_CACHE=false turns the cache off. Nothing is read or kept if the folder is read-only, or, with
-    a warning, if another user could change it.
+    Call this function before JAX is imported. JAX's environment variables take
+    precedence: JAX_COMPILATION_CACHE_DIR chooses another folder, and
+    JAX_ENABLE_COMPILATION_CACHE=false turns the cache off.
+
+    The cache is not used if the folder is read-only. If another user could change the
+    folder, the cache is not used either, and a warning says so.
     """
     is_off = os.environ.get("JAX_ENABLE_COMPILATION_CACHE", "").lower() in ("0", "false", "f", "no", "n", "off")
     if is_off or "JAX_COMPILATION_CACHE_DIR" in os.environ or "jax" in sys.modules:
@@ -68,14 +81,17 @@ def keep_by_default() -> None:
 
 
 def prepare_folder(parent: Path) -> Path:
-    """Return the folder in `parent` for this machine's processor, after removing broken entries and limiting its size.
+    """Return the cache folder in `parent` for this machine's processor.
 
-    Each kind of processor has its own folder, since clusters share home directories, and a program may use instructions
-    that other processors do not have. Only the user has access to it, and links in its path are resolved.
+    Broken entries are removed first, and the size of the folder is limited. Only the
+    user has access to the folder, and links in its path are resolved.
+
+    Each kind of processor has its own folder, because clusters share home directories,
+    and a program may use instructions that other processors do not have.
 
     Raises:
-        UnsafeFolderError: another user could change it.
-        OSError: it cannot be created, or is read-only.
+        UnsafeFolderError: another user could change the folder.
+        OSError: the folder cannot be created, or is read-only.
     """
     folder = _create_private_folder(parent.absolute() / _processor_name())
     stamp = folder.with_name(f"{folder.name}.checked")
@@ -89,7 +105,10 @@ def prepare_folder(parent: Path) -> Path:
 
 
 def _create_private_folder(path: Path) -> Path:
-    """Create a folder to which only the user has access, or close an existing one; return its real path."""
+    """Create a folder, or restrict an existing one, so that only the user has access.
+
+    Return the folder's real path.
+    """
     folder = Path(os.path.realpath(path))
     for level in (*reversed(path.parents), path):
         if os.path.lexists(level):
@@ -109,7 +128,10 @@ def _create_private_folder(path: Path) -> Path:
 
 
 def _check_safe(path: Path, *, is_cache: bool) -> None:
-    """Raise an `UnsafeFolderError` if another user can write to a folder of the cache, or replace one further down."""
+    """Raise an `UnsafeFolderError` if `path` lets another user change the cache.
+
+    That user could write to a folder of the cache, or replace a folder below `path`.
+    """
     if sys.platform == "win32":  # its permissions are not in the mode, and a user's profile is private
         return
     status = path.lstat()
@@ -125,7 +147,10 @@ def _check_safe(path: Path, *, is_cache: bool) -> None:
 
 
 def _is_own_group(group_id: int) -> bool:
-    """Return whether this is the user's private group; systems that have these let the group write by default."""
+    """Return whether this is the user's private group.
+
+    Systems with private groups let the group write by default.
+    """
     import grp  # only on Unix
     import pwd
 
@@ -138,9 +163,11 @@ def _is_own_group(group_id: int) -> bool:
 
 
 def _remove_broken_and_old(folder: Path, last: int) -> None:
-    """Delete entries newer than `last` that cannot be unpacked, too large ones, and then the longest unused ones.
+    """Delete broken and oversized entries, and then the least recently used entries.
 
-    JAX writes an entry in place, so a killed process can leave half an entry, which JAX would never replace.
+    An entry is broken if it cannot be unpacked. Only entries newer than `last` are
+    tested. JAX writes an entry in place, so a killed process can leave half an entry,
+    which JAX would never replace.
     """
     entries = []
     for path in folder.glob(f"*{SUFFIX}"):
@@ -162,7 +189,10 @@ def _remove_broken_and_old(folder: Path, last: int) -> None:
 
 
 def _can_be_unpacked(entry: bytes) -> bool:
-    """Return whether an entry can be unpacked; JAX compresses with Zstandard if it is installed, else with zlib."""
+    """Return whether an entry can be decompressed.
+
+    JAX compresses with Zstandard if that is installed, and otherwise with zlib.
+    """
     unpack = _zstandard_decompressor() if entry.startswith(b"\x28\xb5\x2f\xfd") else zlib.decompress
     if unpack is None:  # written by another environment, and JAX will not read it in this one
         return True
@@ -181,7 +211,7 @@ def _zstandard_decompressor() -> Callable[[bytes], object] | None:
 
 
 def _processor_name() -> str:
-    """Return a name for this kind of processor: its architecture, and a digest of its model and instructions."""
+    """Name this processor by its architecture and a hash of its model and features."""
     kind = platform.processor()
     if (file := Path("/proc/cpuinfo")).is_file():
         names = ("cpu family", "model", "model name", "flags", "Features", "CPU implementer", "CPU part")

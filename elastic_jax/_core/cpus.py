@@ -1,4 +1,4 @@
-"""The cores and the memory pages of this process. It does not import JAX."""
+"""Count this process's cores and set up its memory pages, without importing JAX."""
 
 import os
 import sys

@@ -1,6 +1,8 @@
-"""Descriptions of algorithms and parts, for records and for people: the call that made them, or their functions.
+"""Describe algorithms and parts, for run records and for display.
 
-A part remembers the call that made it, so that its record has only public names and values:
+A description names the call that made the object, or else the object's functions. A
+part remembers the call that made it, so that its record has only public names and
+values:
 
     as_record(delays.uniform(4))        {"part": "delays.uniform", "max_delay": 4, "min_delay": 0}
 """
@@ -19,7 +21,10 @@ Given = ParamSpec("Given")
 Made = TypeVar("Made")
 LIBRARY = "elastic_jax"
 LARGEST = 2**20
-"""Largest number of entries for which an array's values are recorded, as a checksum; else only dtype and shape are."""
+"""Largest number of entries for which a checksum of an array's values is recorded.
+
+For a larger array, only the dtype and the shape are recorded.
+"""
 UNRECORDED = {"Compressor": ("gathers",), "Schedule": ("num_recorded_rounds",)}
 """Fields of parts that do not change a result, and that older records do not have."""
 
@@ -29,14 +34,16 @@ def part(constructor: Callable[Given, Made]) -> Callable[Given, Made]: ...
 @overload
 def part(*, name: str) -> Callable[[Callable[Given, Made]], Callable[Given, Made]]: ...
 def part(constructor: Any = None, *, name: str | None = None) -> Any:
-    """Decorate a public constructor: the part that it returns, a named tuple or a `partial`, remembers the call.
+    """Decorate a public constructor, so that the part it returns remembers the call.
 
-    A part made by `_replace` does not remember the call, which no longer describes it.
+    The part must be a named tuple or a `partial`. A part made by `_replace` does not
+    remember the call, which no longer describes it.
 
     Args:
         constructor: the function, when used as `@part`.
-        name: recorded for the constructor, such as "delays.uniform"; default its module and name. Run folders contain
-            it, so do not change it when the function is moved or renamed.
+        name: the name to record for the constructor, such as "delays.uniform". The
+            default is the constructor's module and name. Run folders contain this name,
+            so do not change it when the function is moved or renamed.
     """
     if constructor is None:
         return functools.partial(part, name=name)
@@ -71,7 +78,10 @@ def problem(build: Callable[Given, Made]) -> Callable[Given, Made]:
 
 
 _DATA = ("dataset", "examples", "test_examples", "labels", "calibration", "constants")
-"""Arguments of problems that hold data or are computed from them. A run has a fingerprint of its data."""
+"""Arguments of problems that hold data, or are computed from data.
+
+They are not recorded, since a run has a separate fingerprint of its data.
+"""
 
 
 def bind_arguments(signature: inspect.Signature, args: tuple[Any, ...], keywords: Mapping[str, Any]) -> dict[str, Any]:
@@ -81,30 +91,35 @@ def bind_arguments(signature: inspect.Signature, args: tuple[Any, ...], keywords
 
 
 def is_plain_call(instance: Any) -> bool:
-    """Return whether a part remembers its call, and that has only numbers and names, so that its record says all."""
+    """Return whether a part remembers a call with only numbers and strings.
+
+    The record of such a part describes it completely.
+    """
     call = getattr(instance, "made_by", None)
     return call is not None and all(isinstance(leaf, str | int | float) for leaf in jax.tree.leaves(call[1]))
 
 
 class Arguments(dict[str, Any]):
-    """{name: value} that can be hashed, so that it can be a part of a static argument of `jax.jit`."""
+    """A hashable {name: value}, which can be part of a static argument of `jax.jit`."""
 
     def __hash__(self) -> int:  # type: ignore[override]  # it is never changed
         return hash(frozenset(self))
 
 
 class Deferred(functools.partial[Any]):
-    """An argument in `remember` that would take much memory: this function makes it when it is recorded."""
+    """A function that makes a large argument of `remember` only when it is recorded."""
 
 
 def as_record(value: Any, describe: Callable[[Any], Any] | None = None) -> Any:
-    """Convert a part, an argument or a metric to plain data that identifies it, for records read by later versions.
+    """Convert a part, an argument or a metric to plain data that identifies it.
 
-    Private names of this library are left out, since they may change; private names of users are kept.
+    Later versions of the library read these records. So the library's private names,
+    which may change, are left out. A user's private names are kept.
 
     Args:
-        value: anything.
-        describe: called first for each value inside; its result is recorded unless it is None.
+        value: the value to convert, of any type.
+        describe: a function that is called first for each nested value. Its result is
+            recorded, unless it is None.
     """
     value = value() if isinstance(value, Deferred) else value
     described = None if describe is None else describe(value)
@@ -136,7 +151,10 @@ def as_record(value: Any, describe: Callable[[Any], Any] | None = None) -> Any:
 
 
 def _recorded_fields(value: Any) -> Mapping[str, Any]:
-    """Return the fields of a named tuple; one that computes them on demand has a cheaper stand-in for records."""
+    """Return the fields of a named tuple.
+
+    A tuple that computes its fields on demand has a cheaper version for records.
+    """
     return getattr(type(value), "_as_recorded", type(value)._asdict)(value)
 
 
@@ -152,7 +170,10 @@ def is_ours(function: Any) -> bool:
 
 
 def checksum(leaf: Any) -> str:
-    """Return dtype, shape and CRC-32 of the bytes; without the CRC-32 if an array is split over processes."""
+    """Return an array's dtype, its shape and the CRC-32 of its bytes.
+
+    The CRC-32 is left out if the array is split over processes.
+    """
     if arrays.is_key_array(leaf):
         return f"{leaf.dtype} {checksum(jax.random.key_data(leaf))}"
     return f"{leaf.dtype}{list(leaf.shape)}" if checksums.is_split(leaf) else checksums.checksum_copies(leaf)[0]
@@ -174,7 +195,10 @@ def _subclass_with_made_by(kind: Any) -> type:
 
 
 class _Partial(functools.partial[Any]):
-    """A `partial` that stores a call in a slot: with an attribute, `partial(this, ...)` would not be flattened."""
+    """A `partial` that stores a call in a slot.
+
+    With an ordinary attribute, `partial(this, ...)` would not be flattened.
+    """
 
     __slots__ = ("made_by",)
     made_by: tuple[str, dict[str, Any]]
@@ -184,7 +208,7 @@ class _Partial(functools.partial[Any]):
 
 
 def remember(instance: Any, name: str, arguments: dict[str, Any]) -> Any:
-    """Return a copy of a named tuple or a `partial`, with the call `name(**arguments)` as `made_by`."""
+    """Copy a named tuple or a `partial`, and set `made_by` to `name(**arguments)`."""
     if isinstance(instance, functools.partial):
         instance = _Partial(instance.func, *instance.args, **instance.keywords)
     else:
@@ -207,7 +231,10 @@ def _remember_anew(kind: type, fields: tuple[Any, ...], name: str, arguments: di
 
 
 def as_data(part: Any) -> Any:
-    """Return the hyper-parameters of an algorithm or a part as plain data (dicts, numbers, strings), for a record."""
+    """Return the hyper-parameters of an algorithm or a part as plain data.
+
+    The result consists of dicts, numbers and strings, and is meant for a record.
+    """
     if hasattr(part, "func") and hasattr(part, "keywords"):
         bound = {name: as_data(value) for name, value in part.keywords.items()}
         return {"function": part.func.__qualname__, **bound}
@@ -225,7 +252,11 @@ def as_data(part: Any) -> Any:
 
 
 def as_text(part: Any) -> str:
-    """Return the same in one line: the first function of a part, which identifies it, with its bound arguments."""
+    """Describe a part in one line.
+
+    The line shows the part's first function, which identifies the part, with the
+    function's bound arguments.
+    """
     if hasattr(part, "func") and hasattr(part, "keywords"):
         bound = ", ".join(f"{name}={as_text(value)}" for name, value in part.keywords.items())
         return f"{_display_name(part.func)}({bound})"
@@ -237,5 +268,5 @@ def as_text(part: Any) -> str:
 
 
 def _display_name(function: Any) -> str:
-    """Return a function's name for display; a nested function gets the name of the outer one."""
+    """Return a function's name for display; for a nested function, the outer name."""
     return getattr(function, "__qualname__", type(function).__name__).partition(".<locals>")[0].strip("_")

@@ -1,7 +1,7 @@
-"""The axes of a mesh, and along which of its axes an array is split over the devices of a worker.
+"""Name the axes of a mesh, and choose how an array is split over a worker's devices.
 
-The rules read only shapes, dtypes and flax's boxes. So parameters, gradients, moments and memories are split alike,
-whatever the tree that holds them.
+The rules read only shapes, dtypes and flax's boxes. So parameters, gradients, moments
+and memories are split in the same way, whichever tree holds them.
 """
 
 import math
@@ -23,14 +23,17 @@ AXIS = "workers"
 MODEL_AXIS = "model"
 """Name of the second mesh axis, if there is one: the devices that share a worker."""
 SMALLEST_SPLIT = 2**12
-"""Number of entries from which a leaf is split over the devices of a worker, unless the model says otherwise."""
+"""Fewest entries for which a leaf is split over the devices of a worker.
+
+The model's own annotations take precedence.
+"""
 
 default_mesh: ContextVar[Mesh | None] = ContextVar("default_mesh", default=None)
 """The mesh of `processes.spreading`."""
 
 
 def num_groups(mesh: Mesh | AbstractMesh | None) -> int:
-    """Return the number of groups of devices over which workers are split; 1 without a mesh."""
+    """Return the number of device groups that workers are split over; 1 for no mesh."""
     return 1 if mesh is None else mesh.shape[AXIS]
 
 
@@ -40,16 +43,20 @@ def devices_per_worker(mesh: Mesh | AbstractMesh | None) -> int:
 
 
 def mesh_of(tree: PyTree) -> AbstractMesh | None:
-    """Return the mesh in the types of the leaves, if it has several devices over which XLA may split workers."""
+    """Return the mesh in the types of the leaves, or None.
+
+    Only a mesh with several devices, over which XLA may split workers, is returned.
+    """
     meshes = (jax.typeof(leaf).sharding.mesh for leaf in jax.tree.leaves(tree))
     return next((mesh for mesh in meshes if AXIS in mesh.auto_axes and mesh.size > 1), None)
 
 
 def replicate_for_scatter(*vectors: Any) -> Any:
-    """Return the indices [m] and the values [m] of `.at[].add` or `.max`, on every device where that is necessary.
+    """Replicate the indices [m] and values [m] of `.at[].add` or `.max` if necessary.
 
-    On two axes, XLA may split them although the groups do not divide m. It then applies the padding to entry 0, without
-    an error (JAX 0.10.2). `.at[].set` is not affected.
+    On a mesh with two axes, XLA may split these vectors although the number of groups
+    does not divide m. XLA then applies the padding to entry 0, without an error (JAX
+    0.10.2). `.at[].set` is not affected.
     """
     mesh = mesh_of(vectors)
     if devices_per_worker(mesh) == 1 or len(vectors[0]) % num_groups(mesh) == 0:
@@ -59,14 +66,17 @@ def replicate_for_scatter(*vectors: Any) -> Any:
 
 
 def map_over_devices(function: Callable[..., PyTree], mesh: Any, in_specs: Any, out_specs: Any) -> Callable[..., Any]:
-    """Return a function that runs `function` on each device, with that device's parts of the arguments."""
+    """Return a function that runs `function` on each device's share of the arguments."""
     # without vma, because a loop in `function` that starts from a constant would be a type error
     spread = jax.shard_map(function, mesh=mesh, in_specs=in_specs, out_specs=out_specs, check_vma=False)
     return jax.jit(spread, inline=True)
 
 
 def flat_indices(shape: tuple[int, ...]) -> jax.Array:
-    """Return 0, 1, 2, ... in the order of the entries, uint32[...]; unlike a reshaped range, XLA can split it."""
+    """Return 0, 1, 2, ... in the order of the entries, uint32[...].
+
+    XLA can split this array, unlike a reshaped range.
+    """
     indices = jnp.zeros(shape, jnp.uint32)
     for axis, length in enumerate(shape):
         indices = indices * np.uint32(length) + jax.lax.broadcasted_iota(jnp.uint32, shape, axis)
@@ -74,17 +84,21 @@ def flat_indices(shape: tuple[int, ...]) -> jax.Array:
 
 
 def default_mesh_of(tree: PyTree) -> Mesh | None:
-    """Return the mesh of `processes.spreading` if the traced arrays of `tree` are on it; else None."""
+    """Return the mesh of `processes.spreading` if the traced `tree` is on it, or None."""
     mesh = default_mesh.get()
     return mesh if mesh is not None and mesh_of(tree) == mesh.abstract_mesh else None
 
 
 def specs(tree: PyTree, mesh: Mesh | AbstractMesh, leading: tuple[str | None, ...] = ()) -> PyTree:
-    """Return a `PartitionSpec` for each leaf: its first axes as `leading` says, and one more split over "model".
+    """Return a `PartitionSpec` for each leaf.
 
-    That is the axis which the leaf's flax box names "model"; else the longest one with any name; none if the box names
-    none. Without a box it is the longest axis of a large leaf, the first of equal ones. Only axes whose size is a
-    multiple of the number of devices count.
+    The first axes are split as `leading` says, and one further axis is split over
+    "model". Only axes whose size is a multiple of the number of devices count.
+
+    If the leaf has a flax box, the further axis is the one that the box names "model",
+    or else the longest axis with any name. A box that names no axis prevents the split.
+    Without a box, a large leaf is split along its longest axis, or the first of several
+    equally long axes.
     """
     leaf_spec = partial(_leaf_spec, size=devices_per_worker(mesh), leading=leading)
     return jax.tree.map(
@@ -93,9 +107,11 @@ def specs(tree: PyTree, mesh: Mesh | AbstractMesh, leading: tuple[str | None, ..
 
 
 def drop_box_constraints(tree: PyTree) -> PyTree:
-    """Return the tree with boxes of flax linen that do not constrain their values when a module opens them.
+    """Return the tree with flax linen boxes that do not constrain their values.
 
-    `specs` has placed the values already, and JAX would refuse the names of axes that the mesh does not have.
+    Normally a box constrains its value when a module unboxes it. But `specs` has placed
+    the values already, and JAX would refuse the names of axes that the mesh does not
+    have.
     """
     linen = sys.modules.get("flax.linen")
     if linen is None:
@@ -133,7 +149,10 @@ def _leaf_spec(
 
 
 def _is_index(dtype: Any) -> bool:
-    """Return whether an array holds keys or indices, which all devices need; narrow integers are codes or masks."""
+    """Return whether an array holds keys or indices, which all devices need.
+
+    Narrow integers are taken for codes or masks.
+    """
     return jnp.issubdtype(dtype, jax.dtypes.prng_key) or (jnp.issubdtype(dtype, jnp.integer) and dtype.itemsize >= 4)
 
 
@@ -142,7 +161,10 @@ def _is_box(part: Any) -> bool:
 
 
 def _declared_axes(part: Any) -> tuple[Any, ...] | None:
-    """Return the mesh axes that a box of flax declares, after its logical rules; None for anything else."""
+    """Return the mesh axes that a flax box declares, after its logical rules.
+
+    The result is None for anything but a box.
+    """
     # without an import: if there is a box, its module is loaded
     linen = sys.modules.get("flax.linen")
     nnx = sys.modules.get("flax.nnx")

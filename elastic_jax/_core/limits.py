@@ -1,7 +1,8 @@
-"""The largest values of integer arguments, and the memory that a job may ask for.
+"""Limit the values of integer arguments, and the memory that a job may ask for.
 
-An argument has the same limit wherever its name is used, unless its check gives another one. Sizes within their limits
-can still have a product that does not fit into memory. Code that allocates such a product calls `check_memory` first.
+An argument has the same limit wherever its name is used, unless its check sets another
+limit. Sizes that are within their limits can still have a product that does not fit
+into memory. Code that allocates such a product calls `check_memory` first.
 """
 
 import math
@@ -13,15 +14,18 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 LARGEST = 2**31 - 1
-"""The limit of all integers that `LIMITS` does not list. Steps are counted in int32, and no run reaches this one."""
+"""The limit of all integers that `LIMITS` does not list.
+
+Steps are counted in int32, and no run reaches this step.
+"""
 MOST_IN_STEP = 2**24
 """Largest number of workers, and of gradients that one step computes."""
 MOST_UNROLLED = 10_000
 """Largest number of layers, iterations or matrices that are compiled one by one."""
 MOST_IN_CHAIN = 2**18
-"""Largest number of words of a Markov chain, which draws a permutation of all words for each."""
+"""Largest vocabulary of a Markov chain, which permutes all words once for each word."""
 MOST_POINTS = 100_000
-"""Largest number of points of a sweep; an algorithm is built for each before the first run."""
+"""Largest number of points of a sweep. All their algorithms are built up front."""
 MOST_PLANNED_WORKERS = 10**6
 """Largest number of workers in a plan."""
 MOST_PLANNED_STEPS = 10**7
@@ -44,7 +48,10 @@ _MOST = {name: most for names, most in LIMITS.items() for name in names}
 
 
 def upper_limit(name: str) -> float:
-    """Return the limit of an argument; "--num-workers" has that of "num_workers", and "widths[0]" that of "widths"."""
+    """Return the limit of an argument.
+
+    "--num-workers" is looked up as "num_workers", and "widths[0]" as "widths".
+    """
     return _MOST.get(name.removeprefix("--").replace("-", "_").partition("[")[0], LARGEST)
 
 
@@ -60,7 +67,10 @@ class Memory(NamedTuple):
 
 
 def free_address_space() -> Memory:
-    """Return the address space that this process has left. Unlike memory, arrays take it before they are written."""
+    """Return the address space that this process has left.
+
+    An array takes address space before it is written to, but not memory.
+    """
     if sys.platform != "win32":
         import resource  # not on Windows
 
@@ -71,7 +81,7 @@ def free_address_space() -> Memory:
 
 
 def host_memory() -> Memory:
-    """Return the memory that this process can have at most, even if no other one needs any."""
+    """Return the most memory that this process could get if it ran alone."""
     limits = [free_address_space()]
     if sys.platform != "win32":
         installed = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
@@ -83,7 +93,7 @@ def host_memory() -> Memory:
 
 
 def device_memory() -> Memory:
-    """Return the memory of the first device of this process; for a CPU, that of the host."""
+    """Return the memory of this process's first device; for a CPU, the host's memory."""
     import jax  # commands read the limits before they import it
 
     device = jax.local_devices()[0]
@@ -93,13 +103,17 @@ def device_memory() -> Memory:
 
 
 def check_memory(num_bytes: float, what: str, sizes: Mapping[str, Any], of: Callable[[], Memory] | None = None) -> None:
-    """Raise a `ValueError` that names the sizes, the memory that they need and the limit, if they need too much.
+    """Raise a `ValueError` if an allocation would not fit into memory.
+
+    The error names the sizes, the memory that they need and the limit.
 
     Args:
-        num_bytes: a lower bound of the need, so that nothing is refused that fits.
+        num_bytes: a lower bound on the memory needed, so that nothing that fits is
+            refused.
         what: the things that take the memory.
-        sizes: {argument: value} of those that the need grows with.
-        of: `device_memory` for arrays of JAX; by default they are NumPy's, `host_memory`.
+        sizes: {argument: value} for the arguments that increase the memory needed.
+        of: `device_memory` for JAX arrays. The default is `host_memory`, for NumPy
+            arrays.
     """
     if num_bytes >= ALWAYS_FITS and num_bytes > (memory := (of or host_memory)()).num_bytes:
         listed_sizes = ", ".join(f"{name} = {value}" for name, value in sizes.items())
@@ -109,12 +123,15 @@ def check_memory(num_bytes: float, what: str, sizes: Mapping[str, Any], of: Call
 
 
 def check_matrices(number: int, num_rows: int, sizes: Mapping[str, Any]) -> None:
-    """Raise a `ValueError` if `number` dense float64[num_rows, num_rows] do not fit into memory."""
+    """Raise a `ValueError` unless `number` float64[num_rows, num_rows] fit in memory."""
     check_memory(8 * number * num_rows**2, f"matrices of {num_rows} x {num_rows} numbers", sizes)
 
 
 def check_record(num_steps: int, bytes_per_step: int, **sizes: int) -> None:
-    """Raise a `ValueError` if the draws of a part in `num_steps` steps, and their numbers, do not fit into memory."""
+    """Raise a `ValueError` if a recording of a part does not fit into memory.
+
+    The recording holds the part's draws in `num_steps` steps, and the step numbers.
+    """
     check_memory(num_steps * (4 + bytes_per_step), "the record", {"num_steps": num_steps, **sizes}, device_memory)
 
 

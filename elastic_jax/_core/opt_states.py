@@ -1,7 +1,11 @@
-"""States of optax's optimisers: their keys, schedules and hyper-parameters, and whether an optimiser can be used.
+"""Adapt the states of optax optimisers to runs with many workers.
 
-Optimisers are written for one run on one machine. Here each worker has its own state; some states are reset during the
-run, and others skip steps. So their random keys must differ, and their schedules must follow the steps of the run.
+This module handles their random keys, schedules and hyper-parameters, and checks
+whether an optimiser can be used at all.
+
+Optimisers are written for one run on one machine. Here each worker has its own state.
+Some states are reset during the run, and other states skip steps. So their random keys
+must differ, and their schedules must follow the steps of the run.
 """
 
 from collections.abc import Callable, Iterator
@@ -26,7 +30,10 @@ CLOCKS = frozenset(
         *("ConditionallyTransformState", "ConditionallyMaskState"),
     }
 )
-"""States of optax whose count is the argument of a schedule; in other states a count corrects the bias of a mean."""
+"""The optax states whose count is the argument of a schedule.
+
+In other states, a count corrects the bias of a mean.
+"""
 LONGEST = 100_000
 """Largest number of gradients that `optax.MultiSteps` may accumulate for one update."""
 
@@ -38,18 +45,22 @@ def init_optimizers(
     *,
     num_workers: int | None = None,
 ) -> PyTree:
-    """Return one optimiser state for each worker, with a leading worker axis: [n, ...] -> [n, ...].
+    """Return one optimiser state for each worker, stacked: [n, ...] -> [n, ...].
 
     Args:
         optimizer: an optax optimiser.
-        local_params: [n, ...]; with `num_workers`, one set [...] from which all workers start.
-        key: key[], of `init` or of a step; optimisers that draw random numbers then draw different ones for each worker
-            and key. None: every worker has the state that `optimizer.init` returns.
-        num_workers: n >= 1, to start all workers without allocating n copies of the parameters.
+        local_params: [n, ...], the workers' parameters. With `num_workers`, pass one
+            set [...] from which all workers start.
+        key: key[], the key of `init` or of a step. An optimiser that draws random
+            numbers then draws different numbers for each worker and key. With None,
+            every worker gets the state that `optimizer.init` returns.
+        num_workers: n >= 1, to start all workers without allocating n copies of the
+            parameters.
 
     Raises:
         ValueError: `num_workers` is out of range.
-        TypeError: the optimiser needs more than gradients, parameters and losses; the message names its state's type.
+        TypeError: the optimiser needs more than gradients, parameters and losses. The
+            message names the type of its state.
     """
     if num_workers is None:
         check(optimizer, pytrees.row_shapes(local_params))
@@ -62,16 +73,19 @@ def init_optimizers(
 
 
 def init_optimizer(optimizer: optax.GradientTransformation, params: PyTree, key: Array) -> PyTree:
-    """Return the state of one optimiser, as `init_optimizers` does for each worker: [...] -> [...]."""
+    """Return the state of a single optimiser, like `init_optimizers`: [...] -> [...]."""
     check(optimizer, params)
     return reseed_states(optimizer.init(params), key)
 
 
 def check(optimizer: optax.GradientTransformation, params: PyTree) -> None:
-    """Check, without computing anything, that `optimizer` updates `params` using only gradients and losses.
+    """Check that `optimizer` can update `params` from only gradients and losses.
+
+    The optimiser is only traced, so nothing is computed.
 
     Raises:
-        TypeError: it does not; the message has the type of its state and its own error.
+        TypeError: the optimiser cannot. The message has the type of its state and its
+            own error.
     """
     reason = _find_incompatibility(optimizer, *pytrees.as_hashable(params))
     if reason is not None:
@@ -105,11 +119,14 @@ class Fixed(NamedTuple):
     updates: tuple[bool, ...]
     """For each leaf of the parameters, whether it is frozen: all its updates are 0."""
     state: tuple[bool, ...]
-    """For each leaf of the state, whether it is a hyper-parameter: in a field `hyperparams`, or a constant number."""
+    """For each leaf of the state, whether it is a hyper-parameter.
+
+    A hyper-parameter is in a field `hyperparams`, or is a constant number.
+    """
 
 
 def find_fixed_leaves(optimizer: optax.GradientTransformation, params: PyTree) -> Fixed:
-    """Return the frozen leaves of `params` [...] and the hyper-parameters in the state, from the traced optimiser."""
+    """Trace the optimiser on `params` [...] to find frozen leaves and hyper-parameters."""
     return _trace_fixed_leaves(optimizer, *pytrees.as_hashable(params))
 
 
@@ -142,7 +159,10 @@ def _trace_fixed_leaves(
 
 
 def _are_named_hyperparams(states: PyTree) -> tuple[bool, ...]:
-    """Return for each leaf whether it is in a field `hyperparams`, as those of `optax.inject_hyperparams` are."""
+    """Return for each leaf whether it is in a field `hyperparams`.
+
+    `optax.inject_hyperparams` keeps its values in such a field.
+    """
     field = jax.tree_util.GetAttrKey("hyperparams")
     return tuple(field in path for path, _ in jax.tree.leaves_with_path(states))
 
@@ -150,9 +170,11 @@ def _are_named_hyperparams(states: PyTree) -> tuple[bool, ...]:
 def split_hyperparams(
     states: PyTree, optimizer: optax.GradientTransformation | None, params: PyTree
 ) -> tuple[PyTree, Callable[[PyTree], PyTree]]:
-    """Return optimiser states, one or stacked, with None for hyper-parameters, and a function that puts them back.
+    """Take the hyper-parameters out of one optimiser state, or out of stacked states.
 
-    Without `optimizer` or `params` [...], only those in a field `hyperparams` are found.
+    Return the states with None for each hyper-parameter, and a function that puts the
+    hyper-parameters back. Without `optimizer` or `params` [...], only the
+    hyper-parameters in a field `hyperparams` are found.
     """
     leaves, treedef = jax.tree.flatten(states)
     are_fixed = (
@@ -167,7 +189,10 @@ def split_hyperparams(
 
 
 class NeedsMissing(optax.GradientTransformationExtraArgs):
-    """An optimiser whose `update` takes x_t - v_t as `missing`; those of users need not accept this argument."""
+    """An optimiser whose `update` takes x_t - v_t as `missing`.
+
+    A user's optimiser need not accept this argument.
+    """
 
 
 def update_optimizer(
@@ -178,10 +203,11 @@ def update_optimizer(
     loss: Array | None = None,
     missing: PyTree | None = None,
 ) -> tuple[PyTree, PyTree]:
-    """Return the update of one optimiser [...] and its new state; some, like `reduce_on_plateau`, use the loss.
+    """Return the update [...] of one optimiser, and its new state.
 
-    The gradient is rounded to the dtypes of the parameters first, so that the state keeps its own. `missing` is the
-    difference x_t - v_t that `compensations` need.
+    Some optimisers, such as `reduce_on_plateau`, use the `loss`. `missing` is the
+    difference x_t - v_t that `compensations` need. The gradient is first rounded to the
+    dtypes of the parameters, so that the state keeps its dtypes.
     """
     grad = products.like(grad, params)
     extra_args = {} if loss is None else {"value": loss, "grad": grad}
@@ -208,11 +234,12 @@ def _shapes(tree: PyTree) -> tuple[Any, list[tuple[int, ...]]]:
 
 
 def reseed_states(states: PyTree, key: Array) -> PyTree:
-    """Return `states` with random keys that depend on `key`, and on the worker if they are stacked.
+    """Return `states` with random keys that depend on `key` and on the worker.
 
     Args:
-        states: of optimisers; their random keys are key[], or key[n] if stacked.
-        key: key[], of `init` or of a step.
+        states: optimiser states. Their random keys are key[], or key[n] if the states
+            are stacked.
+        key: key[], the key of `init` or of a step.
     """
     if not any(map(_is_key, jax.tree.leaves(states))):
         return states
@@ -238,12 +265,15 @@ def _is_key(leaf: Any) -> bool:
 def at_step(
     opt_states: PyTree, num_steps: Array, optimizer: optax.GradientTransformation | None = None, params: PyTree = None
 ) -> PyTree:
-    """Return optimiser states, one or stacked, whose schedules are at step `num_steps` of the run.
+    """Set the schedules in one or in stacked optimiser states to step `num_steps`.
 
-    Schedules are found by the types of optax's states; a named tuple that holds only a count is also a schedule. A
-    count next to moments corrects their bias, and is not changed. Within `optax.MultiSteps` schedules count updates;
-    the number of gradients for one update is found by trying `optimizer` on `params` [...]. Without `optimizer` they
-    are not changed. Hyper-parameters are not counts, even if they are integers.
+    Schedules are found by the types of optax's states. A named tuple that holds only a
+    count is also a schedule. A count next to moments corrects their bias, and is not
+    changed. Hyper-parameters are not counts, even if they are integers.
+
+    Inside `optax.MultiSteps`, schedules count updates. The number of gradients per
+    update is found by trying `optimizer` on `params` [...]. Without `optimizer`, these
+    schedules are not changed.
     """
     others, put_back = split_hyperparams(opt_states, optimizer, params)
     return put_back(_set_schedule_counts(others, num_steps, optimizer, params))
@@ -278,7 +308,10 @@ def _is_count(leaf: Any) -> bool:
 
 
 def num_accumulated(optimizer: optax.GradientTransformation, params: PyTree) -> int:
-    """Return how many gradients `MultiSteps` in `optimizer` accumulates for its first update; 1 without it."""
+    """Return how many gradients `MultiSteps` accumulates for its first update.
+
+    The result is 1 if `optimizer` does not contain a `MultiSteps`.
+    """
     if not optax.tree_utils.tree_get_all_with_path(jax.eval_shape(optimizer.init, params), "gradient_step"):
         return 1
     return _count_until_first_update(optimizer, *pytrees.as_hashable(params))

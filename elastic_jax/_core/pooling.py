@@ -1,9 +1,12 @@
-"""Combine the rows of workers on a mesh, without sending all rows to all devices.
+"""Combine the workers' rows on a mesh, without sending all rows to all devices.
 
-Rows are split by worker, so XLA gathers them for a permutation or a product with an n x n matrix: n P for each device.
-But such operations treat each entry of the parameters separately. If the rows are *pooled*, each of g devices holds
-1/g of the entries of all rows, and combines them alone. An all-to-all converts between the two layouts, and a device
-receives less than its own rows in each direction, whatever n.
+Rows are split by worker. For a permutation, or a product with an n x n matrix, XLA
+therefore gathers all rows: each device receives n P, where P is the size of a row.
+
+But such operations treat each entry of the parameters separately. If the rows are
+*pooled*, each of g devices holds 1/g of the entries of all rows, and combines them on
+its own. An all-to-all converts between the two layouts. In each direction, a device
+receives less than the size of its own rows, whatever n is.
 """
 
 import math
@@ -24,9 +27,11 @@ PyTree = Any
 
 
 def specs(tree: PyTree, mesh: Mesh | AbstractMesh, leading: tuple[str | None, ...] = ()) -> PyTree:
-    """Return `layouts.specs`, but with the last axis that the groups divide split over "workers", if there is one.
+    """Return the `PartitionSpec`s of the pooled layout.
 
-    Trees with few entries after their `leading` axes stay as they are.
+    They are like `layouts.specs`, but "workers" splits the last axis that the number of
+    groups divides, if there is such an axis. Trees with few entries after their
+    `leading` axes are not pooled.
     """
     usual = layouts.specs(tree, mesh, leading)
     size = layouts.num_groups(mesh)
@@ -38,7 +43,10 @@ def specs(tree: PyTree, mesh: Mesh | AbstractMesh, leading: tuple[str | None, ..
 
 
 def reduces_traffic(rows: PyTree, num_results: int, instead_of: float, *, num_axes: int = 1) -> bool:
-    """Return whether rows are large, on a mesh, and `combine` makes a device receive fewer than `instead_of` rows."""
+    """Return whether `combine` makes a device receive fewer than `instead_of` rows.
+
+    The result is False unless the rows are large and on a mesh.
+    """
     size = layouts.num_groups(layouts.mesh_of(rows))
     if size == 1 or not _is_large(rows, num_axes):
         return False
@@ -50,17 +58,22 @@ def reduces_traffic(rows: PyTree, num_results: int, instead_of: float, *, num_ax
 def combine(
     function: Callable[..., Array], rows: PyTree, *operands: Array, num_axes: int = 1, is_pooled: bool = False
 ) -> PyTree:
-    """Return `function(leaf, *operands)` for each leaf, computed on pooled rows; use it only if `reduces_traffic`.
+    """Return `function(leaf, *operands)` for each leaf, computed on pooled rows.
+
+    Call this function only if `reduces_traffic` is true.
 
     Args:
-        function: [r, ...] -> [k, ...]; it treats all entries alike and separately, whatever their shape.
+        function: [r, ...] -> [k, ...]. It must treat all entries alike and separately,
+            whatever their shape.
         rows: [r, ...], split by worker along the last of their first `num_axes` axes.
         *operands: small arrays, which all devices get.
-        num_axes: number of axes that `function` replaces by one.
-        is_pooled: True if the rows have the layout of `specs`, which their results then keep.
+        num_axes: the number of axes that `function` replaces by one axis.
+        is_pooled: True if the rows have the layout of `specs`. The results then keep
+            that layout.
 
     Returns:
-        leaves [k, ...], split by worker if the groups divide k, and otherwise replicated.
+        Leaves [k, ...], split by worker if the number of groups divides k, and
+        otherwise replicated.
     """
     mesh = layouts.mesh_of(rows)
     assert mesh is not None
@@ -89,9 +102,10 @@ def combine(
 
 
 def convert(rows: PyTree, *, to_pooled: bool, may_flatten: bool = False) -> PyTree:
-    """Move rows [n, ...] from their workers to the layout of `specs`, or back; without a mesh, return them.
+    """Move rows [n, ...] from their workers to the pooled layout of `specs`, or back.
 
-    With `may_flatten`, leaves without an axis to split are pooled, too: as [n, d], in any order and padded with 0.
+    Without a mesh, the rows are returned unchanged. With `may_flatten`, leaves that
+    have no axis to split are pooled too, as [n, d], in any order and padded with 0.
     """
     mesh = layouts.mesh_of(rows)
     if mesh is None or not reduces_traffic(rows, 0, instead_of=math.inf):
@@ -115,7 +129,10 @@ def convert(rows: PyTree, *, to_pooled: bool, may_flatten: bool = False) -> PyTr
 
 
 def one_of_equal(rows: PyTree) -> PyTree:
-    """Return one of the rows [n, ...], which must all be equal; each device takes its own, and receives nothing."""
+    """Return one of the rows [n, ...], which must all be equal.
+
+    Each device takes a row of its own, and receives nothing.
+    """
     mesh = layouts.mesh_of(rows)
 
     first = operator.itemgetter(0)
@@ -129,7 +146,10 @@ def one_of_equal(rows: PyTree) -> PyTree:
 
 
 def common_row(rows: PyTree) -> PyTree:
-    """Return the first of rows that are all equal: [n, ...] -> [...]. On a mesh, each device reads its own."""
+    """Return the first of rows that are all equal: [n, ...] -> [...].
+
+    On a mesh, each device reads its own first row.
+    """
     first = partial(pytrees.take, index=0)
     mesh = layouts.mesh_of(rows)
     if mesh is None or len(jax.tree.leaves(rows)[0]) % layouts.num_groups(mesh):
@@ -146,12 +166,15 @@ def _map_with_specs(
 
 
 def _is_large(tree: PyTree, num_axes: int) -> bool:
-    """Return whether a row is so large that its bytes matter more than the number of exchanges."""
+    """Return whether a row's bytes matter more than the number of exchanges."""
     return sum(math.prod(leaf.shape[num_axes:]) for leaf in jax.tree.leaves(tree)) >= layouts.SMALLEST_SPLIT
 
 
 def _pooling_axis(leaf: Array, spec: PartitionSpec, mesh: Mesh | AbstractMesh, num_axes: int) -> int | None:
-    """Return the last axis of a leaf of floats, after the first `num_axes`, of which each device can take a part."""
+    """Return the last axis of a float leaf that can be split over all devices, or None.
+
+    The first `num_axes` axes are not considered.
+    """
     if not arrays.has_float_dtype(leaf):
         return None
     for axis in reversed(range(num_axes, leaf.ndim)):
@@ -171,7 +194,10 @@ def _pooled_spec(spec: PartitionSpec, axis: int | None) -> PartitionSpec:
 
 
 def _flatten_and_exchange(block: Array, num_axes: int, size: int) -> Array:
-    """Flatten a device's rows after `num_axes` axes, pad them with 0, and exchange them for a part of all rows."""
+    """Exchange a device's own rows for a slice of all rows.
+
+    The rows are first flattened after `num_axes` axes, and padded with 0.
+    """
     length = math.prod(block.shape[num_axes:])
     flat = jnp.pad(block.reshape(*block.shape[:num_axes], length), [(0, 0)] * num_axes + [(0, -length % size)])
     return lax.all_to_all(flat, AXIS, num_axes, num_axes - 1, tiled=True)

@@ -1,7 +1,8 @@
-"""Matrix products in the full precision of their factors on every device; half precision is first made float32.
+"""Multiply matrices in the full precision of their factors, on every device.
 
-By default, recent GPUs round float32 factors to TF32 and TPUs round them to bfloat16, which leaves three digits. That
-is fine for the layers of networks, which do not use these functions.
+Half precision is first converted to float32. By default, recent GPUs round float32
+factors to TF32 and TPUs round them to bfloat16, which leaves three digits. That is fine
+for the layers of networks, which do not use these functions.
 """
 
 import math
@@ -25,7 +26,10 @@ vdot = partial(jnp.vdot, precision=lax.Precision.HIGHEST)
 
 
 def wide(vector: Array) -> Array:
-    """Upcast `vector` to float32 if it is narrower: half precision is too coarse for sums and probabilities."""
+    """Upcast `vector` to float32 if it is narrower.
+
+    Half precision is too coarse for sums and probabilities.
+    """
     return vector.astype(wide_dtype(vector.dtype))
 
 
@@ -36,7 +40,10 @@ def wide_dtype(dtype: Any) -> Any:
 
 
 def prevent_merging(weights: Any, leaf: Array) -> tuple[Array, Array]:
-    """Return both factors of a product. Without this, a GPU concatenates all leaves that meet the same matrix."""
+    """Return both factors of a product, behind an optimisation barrier on a GPU.
+
+    Otherwise a GPU concatenates all leaves that are multiplied by the same matrix.
+    """
     return lax.optimization_barrier((weights, leaf)) if platforms.is_gpu() and weights.ndim > 1 else (weights, leaf)
 
 
@@ -48,15 +55,22 @@ def like(tree: PyTree, other: PyTree) -> PyTree:
 # Mixing of stacked parameters, W X.
 
 FEW = 5
-"""Number of neighbours, including the worker itself, up to which rows are always rolled; enough for a torus."""
+"""Most neighbours, including the worker itself, for which rows are always rolled.
+
+This is enough for a torus.
+"""
 _AT_ONCE = 32
-"""Number of neighbours whose rows are added in one pass over the result; more take longer to compile."""
+"""Number of neighbours whose rows are added in one pass; more compile more slowly."""
 
 
 def product_or_rolls(
     matrix: np.ndarray, grid: tuple[int, ...] | None, rows: PyTree, *, is_relative: bool = False
 ) -> PyTree:
-    """Implement `topologies.mix` for any matrix [n, n]; or return Σ_j W_ij (x^j - x^i), if its rows sum to 1."""
+    """Implement `topologies.mix` for any matrix [n, n].
+
+    With `is_relative`, return Σ_j W_ij (x^j - x^i) instead. The rows of the matrix must
+    then sum to 1.
+    """
     matrix, grid = np.asarray(matrix), grid or (len(matrix),)
     weights = sparse_matrices.entries(matrix)
     shifts = _shifts(matrix, weights, grid)
@@ -88,7 +102,10 @@ def product_or_rolls(
 
 
 def entries_in_turn(key: Array, number: Array, *, matrices: np.ndarray) -> sparse_matrices.Entries | None:
-    """List the entries of one of the matrices [c, n, n], which are used in turn; see `sparse_matrices`."""
+    """List the entries of the current one of the matrices [c, n, n].
+
+    The matrices are used in turn. See `sparse_matrices`.
+    """
     del key
     entries = sparse_matrices.union_entries(matrices)
     return entries and entries._replace(values=jnp.asarray(entries.values)[number % len(matrices)])
@@ -100,7 +117,7 @@ def product(matrix: Array, rows: PyTree) -> PyTree:
 
 
 def sparse_product(weights: sparse_matrices.Entries, rows: PyTree) -> PyTree:
-    """Return W X for the non-zeros of a matrix [n, n], whose values may be traced, and rows [n, ...]."""
+    """Return W X for rows [n, ...] and the non-zeros, possibly traced, of W [n, n]."""
     n = len(jax.tree.leaves(rows)[0])
 
     def mix_leaf(leaf: Array, values: Array) -> Array:
@@ -115,7 +132,7 @@ def permute_rows(rows: PyTree, sources: Array) -> PyTree:
 
 
 def average_pairs(rows: PyTree, partners: Array) -> PyTree:
-    """Return the mean of each row [n, ...] and that of its partner, int32[n]."""
+    """Return the mean of each row [n, ...] and its partner's row; `partners` int32[n]."""
 
     def mix_leaf(leaf: Array, partners: Array) -> Array:
         numbers = wide(leaf)
@@ -125,7 +142,10 @@ def average_pairs(rows: PyTree, partners: Array) -> PyTree:
 
 
 def push_shares(rows: PyTree, receivers: Array, share: float) -> PyTree:
-    """Return what each worker gets if row j of [n, ...] sends a share of itself to receivers[j], int32[n]."""
+    """Return what each worker receives if worker j sends a `share` of its row.
+
+    `rows` is [n, ...], and `receivers`, int32[n], has the receiver of each worker.
+    """
 
     def mix_leaf(leaf: Array, receivers: Array) -> Array:
         return jax.ops.segment_sum(share * wide(leaf), receivers, len(leaf)).astype(leaf.dtype)
@@ -134,7 +154,10 @@ def push_shares(rows: PyTree, receivers: Array, share: float) -> PyTree:
 
 
 def group_sums(weights: np.ndarray, leaf: Array) -> Array:
-    """Return the weighted sum of each group of s consecutive rows: float[G, s] and [G s, ...] -> [G, ...]."""
+    """Return the weighted sum of each group of s consecutive rows.
+
+    Shapes: float[G, s] and [G s, ...] -> [G, ...].
+    """
     numbers = wide(leaf).reshape(*weights.shape, *leaf.shape[1:])
     return einsum("gs,gs...->g...", jnp.asarray(weights, numbers.dtype), numbers).astype(leaf.dtype)
 
@@ -142,9 +165,10 @@ def group_sums(weights: np.ndarray, leaf: Array) -> Array:
 def _mix_leaves(
     mix_leaf: Callable[..., Array], rows: PyTree, num_rows: int, *operands: Array, is_sparse: bool = False
 ) -> PyTree:
-    """Return `mix_leaf(leaf, *operands)` for every leaf, each row of which may depend on all rows.
+    """Return `mix_leaf(leaf, *operands)` for every leaf.
 
-    With `is_sparse`, small rows are pooled, too: XLA would send all of them again for each neighbour.
+    Each row of a result may depend on all rows. With `is_sparse`, small rows are pooled
+    too, because XLA would otherwise send all rows again for each neighbour.
     """
     num_groups = layouts.num_groups(layouts.mesh_of(rows))
     if pooling.reduces_traffic(rows, num_rows, 2 * num_rows) or (
@@ -155,13 +179,17 @@ def _mix_leaves(
 
 
 def _by_product(leaf: Array, matrix: np.ndarray | Array) -> Array:
-    """Mix one leaf [n, ...] by any matrix [n, n], in float32 or wider, with a single rounding."""
+    """Mix one leaf [n, ...] by any matrix [n, n], in float32 or wider, rounding once."""
     rows = wide(leaf)
     return tensordot(*prevent_merging(jnp.asarray(matrix, rows.dtype), rows), 1).astype(leaf.dtype)
 
 
 def _shifts(matrix: np.ndarray, weights: sparse_matrices.Entries, grid: tuple[int, ...]) -> list[int] | None:
-    """Return the columns of row 0's non-zeros, if they are few and all rows are shifted copies of it on the grid."""
+    """Return the columns of the non-zeros in row 0, or None.
+
+    The result is None unless these columns are few, and all rows are shifted copies of
+    row 0 on the grid.
+    """
     shifts = np.flatnonzero(matrix[0]).tolist()
     n = len(matrix)
     if (
@@ -178,10 +206,12 @@ def _shifts(matrix: np.ndarray, weights: sparse_matrices.Entries, grid: tuple[in
 def _multiply_sparse(
     leaf: Array, weights: sparse_matrices.Entries, num_results: int, *, unroll: int = _AT_ONCE
 ) -> Array:
-    """Return W X for one leaf [n, ...] and the m non-zeros of W [k, n], row by row, at a cost of O(m) rows.
+    """Return W X for one leaf [n, ...] and the m non-zeros of W [k, n].
 
-    All rows add their first neighbour, then their second, and so on, up to twice the mean degree. What is left belongs
-    to less than half of them, the hubs, and is a matrix of its own.
+    The non-zeros are given row by row, and the cost is O(m) rows. All rows add their
+    first neighbour, then their second, and so on, up to twice the mean degree. The
+    remaining entries belong to the hubs, which are fewer than half of the rows. They
+    are handled as a separate matrix.
     """
     rows, columns, values = weights
     numbers, m = wide(jnp.asarray(leaf)), len(rows)

@@ -1,4 +1,7 @@
-"""Operations on every leaf of any tree, such as examples, shapes or results. `stacked` has those for workers' rows."""
+"""Apply an operation to every leaf of any tree, such as examples, shapes or results.
+
+The operations on workers' rows are in `stacked`.
+"""
 
 from collections.abc import Iterable
 from typing import Any
@@ -44,7 +47,7 @@ def row_shapes(tree: Any) -> Any:
 
 
 def as_hashable(tree: Any) -> tuple[Any, tuple[jax.ShapeDtypeStruct, ...]]:
-    """Return the structure of a tree, and the shapes and dtypes of its leaves, as the key of a cache."""
+    """Return a tree's structure and its leaves' shapes and dtypes, as a cache key."""
     leaves, treedef = jax.tree.flatten(tree)
     return treedef, tuple(jax.ShapeDtypeStruct(jnp.shape(leaf), jnp.result_type(leaf)) for leaf in leaves)
 

@@ -1,4 +1,4 @@
-"""Computing on a user's own mesh, whose axes can have any names and types."""
+"""Compute on a user's own mesh, whose axes can have any names and types."""
 
 from collections.abc import Callable
 from typing import Any
@@ -10,7 +10,10 @@ PyTree = Any
 
 
 def in_types(tree: PyTree) -> PyTree:
-    """Return the shardings that the types of the leaves state; None unless one is on a mesh with explicit axes."""
+    """Return the shardings in the types of the leaves.
+
+    The result is None unless a leaf is on a mesh with explicit axes.
+    """
     meshes = (jax.typeof(leaf).sharding.mesh for leaf in jax.tree.leaves(tree))
     mesh = next((mesh for mesh in meshes if mesh.explicit_axes), None)
     return (
@@ -19,9 +22,10 @@ def in_types(tree: PyTree) -> PyTree:
 
 
 def call(function: Callable[..., PyTree], *args: PyTree, out: PyTree = None) -> PyTree:
-    """Call a function under `jit`, with explicit axes treated as automatic, since steps leave sharding to the compiler.
+    """Call a function under `jit`, with explicit mesh axes treated as automatic.
 
-    `out` has the shardings of the result. Without them, it is replicated over explicit axes.
+    Steps need this, because they leave sharding to the compiler. `out` has the
+    shardings of the result. Without `out`, the result is replicated over explicit axes.
     """
     if explicit := jax.tree.leaves(in_types(args)):
         out = NamedSharding(explicit[0].mesh, PartitionSpec()) if out is None else out
@@ -30,7 +34,11 @@ def call(function: Callable[..., PyTree], *args: PyTree, out: PyTree = None) -> 
 
 
 def like_rows(tree: PyTree, rows: PyTree) -> PyTree:
-    """Return shardings for a tree of shapes, whose parts like `rows` [k, ...] are split alike; None without a mesh."""
+    """Return shardings for a tree of shapes, or None without a mesh.
+
+    Subtrees that have the structure of `rows` [k, ...] are split in the same way as
+    `rows`.
+    """
     structure: Any = jax.tree.structure(rows)
     leaves = jax.tree.leaves(rows)
     of_rows = jax.tree.leaves(in_types(rows)) or [getattr(leaf, "sharding", None) for leaf in leaves]

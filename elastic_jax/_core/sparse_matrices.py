@@ -1,7 +1,8 @@
-"""Graphs and mixing matrices of many workers, represented by their few non-zeros instead of all n² entries.
+"""Represent the graphs and mixing matrices of many workers by their few non-zeros.
 
-Eigenvalues are computed by Lanczos' method. If they are too close to 1, as for long rings, they are computed from the
-inverse of I - W, whose factors then have few non-zeros. Both agree with a dense decomposition to about 1e-14.
+Eigenvalues are computed by Lanczos' method. If they are too close to 1, as for long
+rings, they are computed from the inverse of I - W, whose factors then have few
+non-zeros. Both methods agree with a dense decomposition to about 1e-14.
 """
 
 import hashlib
@@ -16,13 +17,19 @@ from elastic_jax._core import limits
 Function = TypeVar("Function", bound=Callable[..., Any])
 
 WHOLE = 256
-"""Largest number of workers for which matrices are decomposed densely, which takes milliseconds."""
+"""Most workers for which a matrix is decomposed densely, which takes milliseconds."""
 MOST_WORKERS = 1 << 15
 """Largest number of workers in a graph: W is a dense array of n² numbers, here 8 GiB."""
 SPARSE = 16
-"""A matrix is used by its non-zeros if it has more than so many entries for each; products are faster per entry."""
+"""A matrix counts as sparse if it has more than this many entries per non-zero.
+
+Dense products are faster per entry.
+"""
 _RESTARTS = 150
-"""Restarts of Lanczos' method with 20 vectors; the products with W take about a second for 10,000 workers."""
+"""Number of restarts of Lanczos' method with 20 vectors.
+
+The products with W then take about a second for 10,000 workers.
+"""
 _BEYOND = 1e-6
 """Distance outside [-1, 1] at which the shifted matrix is inverted."""
 _NORMS: dict[bytes, float] = {}
@@ -30,7 +37,10 @@ _NORMS: dict[bytes, float] = {}
 
 
 class Entries(NamedTuple):
-    """The non-zeros of a matrix [n, n], row by row; those that change from step to step are traced."""
+    """The non-zeros of a matrix [n, n], row by row.
+
+    Arrays that change from step to step are traced.
+    """
 
     rows: Any
     """int[m]."""
@@ -47,12 +57,18 @@ def entries(matrix: np.ndarray) -> Entries:
 
 
 def is_sparse(num_nonzeros: int, num_entries: int) -> bool:
-    """Return whether a matrix is best used by its non-zeros; never for up to 32 workers with a neighbour each."""
+    """Return whether a matrix is best handled as a list of its non-zeros.
+
+    This is never so for up to 32 workers that each have a neighbour.
+    """
     return SPARSE * num_nonzeros < num_entries
 
 
 def num_others(matrix: np.ndarray) -> np.ndarray:
-    """Return int32[n]: the non-zeros of each column outside the diagonal, which are the messages of its worker."""
+    """Return the number of messages that each worker sends, int32[n].
+
+    This is the number of non-zeros in the worker's column, outside the diagonal.
+    """
     return (np.count_nonzero(matrix, axis=0) - (matrix.diagonal() != 0)).astype(np.int32)
 
 
@@ -63,7 +79,10 @@ def as_factor(matrix: np.ndarray) -> Any:
 
 
 def union_entries(matrices: np.ndarray) -> Entries | None:
-    """Return the places where any of the matrices [c, n, n] is not zero, with values [c, m]; None if they are many."""
+    """Return the positions where any of the matrices [c, n, n] is not zero.
+
+    The values have the shape [c, m]. The result is None if there are many positions.
+    """
     is_used = np.asarray(matrices.any(axis=0))
     if not is_sparse(int(np.count_nonzero(is_used)), is_used.size):
         return None
@@ -72,10 +91,12 @@ def union_entries(matrices: np.ndarray) -> Entries | None:
 
 
 def listed_by(listing: Callable[..., Entries | None]) -> Callable[[Function], Function]:
-    """Decorate a function that returns a matrix with one that lists its entries, given the same arguments.
+    """Attach a `listing` of the entries to a function that returns a matrix.
 
-    The list has all that matter off the diagonal, in any order; it may be None if they are many. Since it belongs to
-    the function, a part whose function is replaced does not keep a list that no longer fits.
+    `listing` takes the same arguments as the function. It returns all relevant entries
+    off the diagonal, in any order, and may return None if there are many. The listing
+    belongs to the function, so a part whose function is replaced does not keep an
+    outdated listing.
     """
 
     def decorate(function: Function) -> Function:
@@ -86,7 +107,7 @@ def listed_by(listing: Callable[..., Entries | None]) -> Callable[[Function], Fu
 
 
 def list_entries(function: Callable[..., Any], *args: Any) -> Entries | None:
-    """Return the entries of `function(*args)` without making that matrix; None if it cannot list them."""
+    """Return the entries of `function(*args)` without building the matrix, or None."""
     bound = function if isinstance(function, partial) else partial(function)
     listing = getattr(bound.func, "listing", None)
     # `functools.wraps` copies the attribute to a function that may return something else
@@ -99,7 +120,8 @@ def empty(num_workers: int, dtype: Any) -> np.ndarray:
     """Return zeros [n, n], which take no memory until they are written to.
 
     Raises:
-        ValueError: there are more workers than a graph can have, or than its mixing matrix has room for.
+        ValueError: there are more workers than a graph can have, or the mixing matrix
+            does not fit into the address space.
     """
     if num_workers > MOST_WORKERS:
         raise ValueError(
@@ -129,9 +151,10 @@ def num_components(nonzero: Entries, num_workers: int) -> int:
 
 
 def is_bipartite(nonzero: Entries, num_workers: int) -> bool:
-    """Return whether workers can be split into two groups with edges only between them.
+    """Return whether the workers form two groups, with edges only between the groups.
 
-    If so, the graph on two copies of the workers, with edges only between the copies, has twice as many components.
+    The test builds a graph on two copies of the workers, with edges only between the
+    copies. If the original graph is bipartite, this graph has twice as many components.
     """
     sources = np.concatenate([nonzero.rows, nonzero.columns])
     targets = np.concatenate([nonzero.columns, nonzero.rows]) + num_workers
@@ -145,7 +168,10 @@ def asymmetry(matrix: np.ndarray, nonzero: Entries) -> float:
 
 
 def zeta(matrix: np.ndarray, nonzero: Entries) -> float:
-    """Return ‖W - J‖₂ of a symmetric matrix whose rows sum to 1, given its non-zeros; results are cached."""
+    """Return ‖W - J‖₂ for a symmetric matrix whose rows sum to 1, given its non-zeros.
+
+    Results are cached.
+    """
     n = len(matrix)
     are_few = 8 * len(nonzero.rows) < matrix.size
     content = hashlib.blake2b(f"{n} {are_few}".encode(), digest_size=16)
@@ -160,7 +186,7 @@ def zeta(matrix: np.ndarray, nonzero: Entries) -> float:
 
 
 def laplacian_extremes(adjacency: np.ndarray) -> tuple[float, float]:
-    """Return λ₂ and λ_n of the Laplacian D - A of a connected graph of at least two workers."""
+    """Return λ₂ and λ_n of the Laplacian D - A of a connected graph with n >= 2."""
     degrees = adjacency.sum(axis=1)
     if len(adjacency) <= 4 * WHOLE:  # computed densely, since weights depend on them to the last digit
         eigenvalues = np.linalg.eigvalsh(np.diag(degrees) - adjacency.astype(float))
@@ -182,7 +208,10 @@ def _to_csr(nonzero: Entries, num_workers: int) -> Any:
 
 
 def _spectral_radius(matrix: Any, restarts: int) -> float:
-    """Return the largest |eigenvalue| of a symmetric matrix, except that of the mean; all are in [-1, 1]."""
+    """Return the largest |eigenvalue| of a symmetric matrix, with all in [-1, 1].
+
+    The eigenvalue of the constant vector is ignored.
+    """
     from scipy.sparse import linalg
 
     start = np.random.default_rng(0).normal(size=matrix.shape[0])
@@ -205,7 +234,10 @@ def _spectral_radius(matrix: Any, restarts: int) -> float:
 
 
 def _nearest_eigenvalue(matrix: Any, shift: float, start: np.ndarray) -> float:
-    """Return the eigenvalue of W nearest to `shift`, which is outside their range, ignoring that of the mean."""
+    """Return the eigenvalue of W nearest to `shift`, which is outside the spectrum.
+
+    The eigenvalue of the constant vector is ignored.
+    """
     from scipy import sparse
     from scipy.sparse import linalg
 

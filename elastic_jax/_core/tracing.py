@@ -1,4 +1,4 @@
-"""Tracing of users' functions: once for all programs, and with JAX's own keys if they take no others."""
+"""Trace users' functions once for all programs, with JAX's own keys if they need them."""
 
 import copy
 from collections.abc import Callable
@@ -13,7 +13,7 @@ Given = ParamSpec("Given")
 Found = TypeVar("Found")
 
 usual_keys: Any = jax.make_user_context(False)
-"""Within `usual_keys(True)`, the library makes keys of JAX's own generator instead of faster ones."""
+"""Within `usual_keys(True)`, the library makes JAX's own keys instead of fast keys."""
 counting: Any = jax.make_user_context(False)
 """Within `counting(True)`, an oracle marks its gradients, see `_engine.oracle_calls`."""
 replaced_oracle: Any = jax.make_user_context(None)
@@ -21,7 +21,11 @@ replaced_oracle: Any = jax.make_user_context(None)
 
 
 def or_usual_keys(function: Callable[Given, Found]) -> Callable[Given, Found]:
-    """Decorate a function without side effects that hands fast keys to a user's code; if that fails, try JAX's own."""
+    """Decorate a function that passes fast keys to a user's code.
+
+    If the call fails, it is repeated with JAX's own keys. So the function must not have
+    side effects.
+    """
 
     @wraps(function)
     def call(*args: Given.args, **keywords: Given.kwargs) -> Found:
@@ -37,9 +41,11 @@ def or_usual_keys(function: Callable[Given, Found]) -> Callable[Given, Found]:
 
 
 def with_new_identity(function: Any) -> Any:
-    """Return a user's function as a new object with the same record; None and the library's own stay as they are.
+    """Return a user's function as a new object with the same record.
 
-    JAX keeps traces by the identity of a function, but what that reads from outside may have changed since.
+    JAX caches traces by the identity of a function, but outside values that the
+    function reads may have changed since it was traced. None and the library's own
+    functions are returned unchanged.
     """
     if function is None or descriptions.is_ours(function):
         return function
@@ -66,5 +72,8 @@ class HasStep(Protocol):
 
 @lru_cache(maxsize=32)
 def traced_once(algorithm: HasStep) -> Any:
-    """Return `algorithm.step` under `jit`, traced once for all programs that contain it and for shape inference."""
+    """Return `algorithm.step` under `jit`.
+
+    It is traced only once, for all programs that contain it and for shape inference.
+    """
     return jax.jit(algorithm.step, inline=True)

@@ -1,4 +1,7 @@
-"""The names and papers of methods, read from the source files: commands can list and resolve them without JAX."""
+"""Read the names and papers of methods from the source files.
+
+This lets commands list and resolve methods without importing JAX.
+"""
 
 import ast
 import pkgutil
@@ -19,7 +22,7 @@ class Preset(NamedTuple):
 
     name: str
     usual_name: str
-    """As the field writes it, e.g. "DiLoCo"."""
+    """The name as the field writes it, e.g. "DiLoCo"."""
     variant: str
     """The variant that it calls."""
     paper: str
@@ -50,7 +53,10 @@ def _section(docstring: str, heading: str) -> str:
 
 
 def paper(docstring: str) -> str:
-    """Return the first paper under "Source:", preferring one on arXiv: its first author, year and arXiv number."""
+    """Return the first author, year and arXiv number of the paper under "Source:".
+
+    If several papers are cited, take the first on arXiv, or else the first of all.
+    """
     first = _first_citation(docstring)
     author = re.search(r"((?:[A-Z]\w+ )?[A-ZÀ-Þ][\w'-]+)(?: et al\.)?,", first)
     year = re.search(r"\b(?:19|20)\d\d\b(?!\.\d)", first)
@@ -60,7 +66,10 @@ def paper(docstring: str) -> str:
 
 
 def mark(docstring: str) -> str:
-    """Return how that paper is known: "read", "second hand" or "recalled"; "" if the docstring does not say."""
+    """Return how the paper that `paper` finds is known, or "" if that is not stated.
+
+    The mark is "read", "second hand" or "recalled".
+    """
     match = MARK.search(_first_citation(docstring))
     return match[1] if match else ""
 
@@ -71,7 +80,10 @@ def _first_citation(docstring: str) -> str:
 
 
 def resolved(text: str, variants: Iterable[str]) -> str | None:
-    """Return the preset or variant that `text` names, in any letter case and with or without "-", "_" and "_sgd"."""
+    """Return the preset or variant that `text` names, or None.
+
+    Letter case, "-", "_" and the suffix "_sgd" are ignored.
+    """
     names = list(variants)
     known = {_normalize_name(name.removesuffix("_sgd")): name for name in names}
     known |= {
