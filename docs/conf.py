@@ -17,6 +17,7 @@ import docstrings
 import equations
 import executed
 import links
+import outputs
 import papers
 import pretrained
 import proofs
@@ -72,6 +73,17 @@ maximum_signature_line_length = 100
 napoleon_numpy_docstring = False
 napoleon_use_rtype = False
 
+ONLY_ON_SITE = {
+    "<!-- site: reference loop -->": "```{literalinclude} ../elastic_jax/run/_reference.py\n:start-at: def run(\n```",
+    "<!-- site: proof page -->": (
+        '<iframe src="_static/proofs.html" title="proof page" '
+        'style="width: 100%; height: 34rem; border: 1px solid #ccc"></iframe>\n\n'
+        '<a href="_static/proofs.html">Open the page alone</a>. `make site` checks all statements for it, in fewer '
+        "settings and without planted bugs, or shows the result of `make test-proofs` if the code has not changed."
+    ),
+}
+"""{comment in a page: what the site shows in its place}, for markup that a code host cannot show."""
+
 
 def _convert(app: Any, what: str, name: str, obj: Any, options: Any, lines: list[str]) -> None:
     del app, obj, options
@@ -84,7 +96,9 @@ def _convert(app: Any, what: str, name: str, obj: Any, options: Any, lines: list
 def _link(app: Any, name: str, text: list[str]) -> None:
     page = Path(app.env.doc2path(name))
     if page.suffix == ".md" and page.parent.name != "reference":
-        text[0] = links.rewritten(text[0], page, page)
+        text[0] = links.rewritten(outputs.without_stored(text[0]), page, page)
+        for comment, markup in ONLY_ON_SITE.items():
+            text[0] = text[0].replace(comment, markup)
     if name == "index":
         readme = links.ROOT / "README.md"
         text[0] = links.rewritten(readme.read_text(encoding="utf-8"), readme, page) + "\n" + text[0]

@@ -24,8 +24,8 @@ BELOW = {"reference/experiments": "../experiments/*", "statements": "statements/
 MOVED = {
     "own_problem": "own_variant#your-own-problem",
     "presets": "from_pytorch#presets",
-    "marks": "variants#annotations-of-a-variant",
-    "cost": "variants#the-cost-of-a-step",
+    "marks": "declarations#annotations-of-a-variant",
+    "cost": "declarations#the-cost-of-a-step",
     "declared_bounds": "proof_page#worst-cases-of-declared-bounds",
     "replay": "recorded_runs#replay-your-asynchronous-job",
     "stalls": "notebooks/stalls",
@@ -41,6 +41,7 @@ MOVED = {
     "large_models": "devices#large-models",
     "accelerators": "devices#gpus-and-tpus",
     "rates": "statements/tightness",
+    "from_the_paper": "proof_page#from-the-papers-to-the-library",
 }
 """{former page: the page and section that replace it}."""
 LINK = re.compile(r"\]\(([^)#:\s]+)(#[^)]*)?\)")

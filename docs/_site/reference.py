@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import importlib
 import inspect
+import operator
 from pathlib import Path
 from types import ModuleType
 from typing import Any
+
+import docstrings
 
 from elastic_jax import algorithms, base
 
@@ -53,6 +56,22 @@ DETAILS = {
 }
 """{module: title}: only their docstrings are shown, and their names are not offered to programs."""
 
+FIRST_NAMES: dict[str, str] = {
+    "Methods": "presets.ddp presets.diloco presets.fedavg algorithms.local_sgd.build algorithms.gossip_sgd.build "
+    "algorithms.parameter_server_sgd.build own_loop.as_optax",
+    "Models and data": "problems.supervised.build oracles.from_loss data.load data.batches",
+    "Training": "run.run run.sweep run.side_by_side run.load_params devices.make_mesh devices.request_cpu_devices",
+    "Metrics": "metrics.objective metrics.test_accuracy metrics.total_bits metrics.total_seconds "
+    "metrics.distance_in_updates",
+    "The system": "compressors.top_k compressors.qsgd delays.uniform topologies.ring clocks.exponential links.link "
+    "planning.plan",
+    "Results": "comparisons.read comparisons.compare comparisons.draw tables.save figures.paper",
+    "Checks": "proofs_check.live.check_run proofs_check.live.own_loop.checked proofs_check.implementations.check_job "
+    "recorder.Recorder",
+    "Your own variant": "base.Algorithm base.bind base.info stacked.worker_mean stacked.broadcast",
+}
+"""{heading: the names that the guides use most}, with which the reference opens."""
+
 FOLDER = Path(__file__).parents[1] / "reference"
 
 
@@ -91,7 +110,21 @@ def _index(topics: list[str]) -> str:
         f".. toctree::\n   :maxdepth: 1\n   :caption: {caption}\n\n" + "".join(f"   {name}\n" for name in names)
         for caption, names in {"Modules": topics, "Details": list(map(_slug, DETAILS.values())), **families}.items()
     ]
-    return "\n".join([_titled("Reference", "="), *lists])
+    opening = "These are the names that the guides use most. The pages below have all others.\n"
+    tables = [f".. rubric:: {heading}\n\n{_summaries(names.split())}" for heading, names in FIRST_NAMES.items()]
+    return "\n".join([_titled("API reference", "="), opening, *tables, *lists])
+
+
+def _summaries(names: list[str]) -> str:
+    """Return a table that links each name, and shows the first line of its docstring."""
+    lines = [".. list-table::", "   :widths: 2 3", ""]
+    for name in names:
+        home, _, attribute = (name if name.startswith("proofs_check") else f"elastic_jax.{name}").rpartition(".")
+        module = operator.attrgetter(home.partition(".")[2])(importlib.import_module(home.partition(".")[0]))
+        [summary] = docstrings.converted((inspect.getdoc(getattr(module, attribute)) or "").splitlines()[:1])
+        shown = f"proofs_check.{attribute}" if name.startswith("proofs_check") else name.removeprefix("own_loop.")
+        lines += [f"   * - :py:obj:`{shown} <{module.__name__}.{attribute}>`", f"     - {summary}"]
+    return "\n".join(lines) + "\n"
 
 
 def _topic(topic: str, modules: tuple[str, ...]) -> str:

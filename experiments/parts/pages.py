@@ -138,7 +138,7 @@ def _configuration_section(name: str) -> str:
 
 def _describe_provenance(name: str, answer: dict[str, Any]) -> str:
     versions = ", ".join(f"{package} {version}" for package, version in answer["versions"].items())
-    environment = f"{answer['machine']}, at commit {answer['commit']}, with {versions}"
+    environment = f"{answer['machine'].removeprefix('1 x cpu (cpu), ')}, at commit {answer['commit']}, with {versions}"
     files = f"[Every point]({name}.csv), [the answer]({name}.json) and [the script](../../experiments/{name}.py)"
     duration = (
         f"{answer['seconds'] / 60:.0f} minutes" if answer["seconds"] >= 90 else f"{answer['seconds']:.0f} seconds"

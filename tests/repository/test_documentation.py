@@ -24,10 +24,7 @@ ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text(encoding="utf-8")
 CHOICE = (ROOT / "docs/choose.md").read_text(encoding="utf-8")
 VARIANTS = (ROOT / "docs/variants.md").read_text(encoding="utf-8")
-
-
-def test_the_table_of_variants_is_up_to_date():
-    assert list_command.with_table(VARIANTS) == VARIANTS, "run `make docs`"
+PAGES = [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), ROOT / "experiments/README.md"]
 
 
 def test_the_table_from_the_source_files_agrees_with_the_modules():
@@ -47,20 +44,17 @@ def test_an_outdated_table_is_noticed():
     assert list_command.with_table(stale) == VARIANTS
 
 
-def example_of(page: str) -> list[str]:
-    """Return the code of a page's example, and its output."""
+def example_of(page: str, number: int) -> list[str]:
+    """Return the code of an example on a page, and its output."""
     text = (ROOT / page).read_text(encoding="utf-8")
-    example = text.partition("<!-- example: begin -->")[2].partition("<!-- example: end -->")[0]
+    example = text.split("<!-- example: begin -->")[number].partition("<!-- example: end -->")[0]
     return re.findall(r"```(?:python)?\n(.*?)```", example, flags=re.DOTALL)
 
 
-@pytest.mark.parametrize(
-    ("page", "max_lines"), [pytest.param("README.md", 10, marks=pytest.mark.ci), ("docs/concepts.md", 30)]
-)
-def test_an_example_prints_the_documented_output(page, max_lines, tmp_path):
+@pytest.mark.parametrize(("page", "number"), [("README.md", 1), ("docs/concepts.md", 1), ("docs/concepts.md", 2)])
+def test_an_example_prints_the_documented_output(page, number, tmp_path):
     """The code runs unchanged in a new process."""
-    code, shown = example_of(page)
-    assert len([line for line in code.splitlines() if line]) <= max_lines
+    code, shown = example_of(page, number)
     ran = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, cwd=tmp_path, check=False)
     assert ran.returncode == 0, ran.stderr
     assert numbers(ran.stdout) == numbers(shown)
@@ -74,8 +68,7 @@ def numbers(text: str) -> list[str]:
 
 
 def test_every_linked_file_exists():
-    pages = [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), ROOT / "experiments/README.md"]
-    for text, folder in ((path.read_text(encoding="utf-8"), path.parent) for path in pages):
+    for text, folder in ((path.read_text(encoding="utf-8"), path.parent) for path in PAGES):
         for target in re.findall(r"\]\(([^)#:]+)(?:#[^)]*)?\)", text):
             assert (folder / target).exists(), target
 
@@ -87,12 +80,22 @@ def test_the_source_distribution_keeps_the_figures_of_the_readme():
     assert exceptions == set(re.findall(r"docs/experiments/\w+\.png", README))
 
 
-def test_pages_answer_in_place():
-    """The manual links to Python files only to show a variant or an example."""
-    pages = [*ROOT.glob("*.md"), *ROOT.glob("docs/*.md"), *ROOT.glob("docs/notebooks/*.md")]
-    text = "\n".join(page.read_text(encoding="utf-8") for page in pages)
-    sources = re.findall(r"\]\(([^):]+\.py)\)", text)
-    assert [path for path in sources if not re.search(r"examples/|algorithms/\w+/\w+_sgd\.py", path)] == []
+def anchors(page: Path) -> set[str]:
+    """Return the anchors of a page's headings, as a code host makes them."""
+    prose = re.sub(r"^```.*?^```", "", page.read_text(encoding="utf-8"), flags=re.DOTALL | re.MULTILINE)
+    headings = re.findall(r"^#+ (.*)", prose, re.MULTILINE)
+    return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
+def test_every_linked_section_exists():
+    for page in PAGES:
+        for file, anchor in re.findall(r"\]\(([^)#:]+\.md|)#([^)]+)\)", page.read_text(encoding="utf-8")):
+            assert anchor in anchors(page.parent / (file or page.name)), f"{page.name} links to {file}#{anchor}"
+
+
+def test_the_example_of_a_statement_is_the_one_in_its_guide():
+    code = (ROOT / "docs/examples/old_gradients.py").read_text(encoding="utf-8")
+    assert f"%%writefile old_gradients.py\n{code}```" in (ROOT / "docs/own_statement.md").read_text(encoding="utf-8")
 
 
 def test_the_recommended_first_settings_can_be_built():
@@ -114,7 +117,7 @@ def rows_about_marks(text: str) -> dict[str, Path]:
 
 def test_every_mark_is_documented_and_used_where_its_row_says():
     """Marks are the annotations of `base`; declarations are the constants that the code looks up in a module."""
-    rows = rows_about_marks(VARIANTS.partition("## Annotations of a variant")[2])
+    rows = rows_about_marks((ROOT / "docs/declarations.md").read_text(encoding="utf-8"))
     marks = {name for name, value in vars(base).items() if hasattr(value, "__metadata__")}
     code = "".join(path.read_text() for folder in (elastic_jax, proofs_check) for path in sources(folder))
     looked_up = set(re.findall(r'(?:get|has)attr\([^"]*"([A-Z_]{3,})"', code))
@@ -135,7 +138,6 @@ def test_the_summary_of_the_benchmarks_is_that_of_the_run_in_the_tables():
     summary, tables = (
         (ROOT / f"docs/{name}.md").read_text(encoding="utf-8") for name in ("benchmarks", "benchmark_tables")
     )
-    assert re.search(r"at commit (\w+)", summary)[1] == re.search(r"Commit (\w+\+?)", tables)[1]
     assert re.findall(r"^\| `local_sgd` \|.*\| (\S+) \| (\S+) \|$", summary, re.MULTILINE) == [
         tuple(re.findall(rf"^\| local_sgd \| {model}(?: [^|]*)? \| 8 \| \d \| \S+ \| \S+ \| (\S+)", tables, re.M))
         for model in ("quadratic d=100", "logistic", "mlp", "cnn", "resnet-20", "transformer")

@@ -24,6 +24,7 @@ import executed
 import formulas
 import latex
 import links
+import outputs
 import proofs
 import redraw
 
@@ -127,7 +128,7 @@ def test_a_long_formula_can_be_broken_at_signs_outside_of_brackets():
     [
         ("synchronous_sgd", [], ["slow links"]),
         ("parameter_server_sgd", ["server", "clock"], ["stragglers"]),
-        ("scaffold_sgd", ["server"], ["slow links", "different data"]),
+        ("scaffold_sgd", ["server"], ["slow links", "non-IID data"]),
         ("asynchronous_gossip_sgd", ["graph", "clock"], ["stragglers"]),
         ("lossy_sgd", [], ["lost messages"]),
     ],
@@ -170,6 +171,32 @@ def test_former_addresses_lead_to_sections_that_exist(tmp_path):
         page, anchor = re.search(r'href="(.*).html#(.*)"', (tmp_path / f"{old}.html").read_text("utf-8")).groups()
         headings = re.findall(r"^#+ (.*)", (links.DOCS / f"{page}.md").read_text("utf-8"), re.MULTILINE)
         assert anchor in {"", *(each.lower().replace(",", "").replace(" ", "-") for each in headings)}
+
+
+def test_outputs_are_stored_below_their_cells_and_left_out_of_the_site(tmp_path):
+    text = "Text.\n\n```{code-cell}\nx = 1\n```\n\n```{code-cell}\n:tags: [hide-input]\nshow(x)\n```\n\nMore.\n"
+    page = tmp_path / "page.md"
+    page.write_text(text, encoding="utf-8")
+    shown = [
+        {"name": "stderr", "text": ["a warning\n"]},
+        {"name": "stdout", "text": ["\x1b[1mx = 1\x1b[0m\n"]},
+        {"data": {"image/png": "UE5H", "text/plain": ["<Figure>"]}},
+    ]
+    cells = [{"source": ["x = 1"], "outputs": []}, {"source": ["show(x)"], "outputs": shown}]
+    notebook = {"cells": [cell | {"cell_type": "code"} for cell in cells]}
+    for _ in range(2):  # the second call replaces what the first has stored
+        outputs.store(page, notebook, tmp_path / "images")
+    stored = page.read_text(encoding="utf-8")
+    assert stored.partition("show(x)\n```\n")[2] == (
+        "\n<!-- output: begin -->\n```text\nx = 1\n```\n\n![The figure that this code draws](images/page_2_1.png)\n"
+        "<!-- output: end -->\n\nMore.\n"
+    )
+    assert (tmp_path / "images/page_2_1.png").read_bytes() == b"PNG"
+    assert outputs.without_stored(stored) == text
+
+    page.write_text(stored.replace("show(x)", "show(y)"), encoding="utf-8")
+    with pytest.raises(ValueError, match="has changed since its cells were executed"):
+        outputs.store(page, notebook, tmp_path / "images")
 
 
 def test_the_rows_of_a_table_in_a_docstring_may_take_several_lines():

@@ -551,7 +551,7 @@ def test_checks_gather_no_more_than_the_rows_of_a_pair(setting):
 @pytest.mark.slow
 @pytest.mark.ci
 def test_the_route_of_the_manual(monkeypatch):
-    page = (Path(__file__).parents[3] / "docs/variants.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[3] / "docs/declarations.md").read_text(encoding="utf-8")
     example = page.partition("This is local SGD:\n\n```python\n")[2].partition("```")[0]
     module = copy_of(TEMPLATE, "ROUTE = routes.local", example, monkeypatch)
     assert_passes(check_steps(build(TEMPLATE, module=module))[0])

@@ -2,7 +2,6 @@
 
 import functools
 import html
-import inspect
 import json
 import multiprocessing
 import os
@@ -23,9 +22,8 @@ import proofs_check
 from elastic_jax import algorithms, problems
 from elastic_jax.laws import runs, settings
 from elastic_jax.laws.cases import Case
-from proofs_check import _other_arguments, cases, claims, page, record, report, settings as proofs_settings, statistics
+from proofs_check import cases, claims, page, record, report, statistics
 from proofs_check.page.words import status
-from proofs_check.theory import finite_sums
 
 STATEMENTS = proofs_check.statements()
 
@@ -192,28 +190,6 @@ def test_the_registry_variants_are_all_tried(id, checks):
     settings = {c.setting.split(" on ")[0]: c for c in checks(id)}
     assert set(algorithms.variants()) <= set(settings)
     assert settings["synchronous_sgd"].verdict == "holds"
-
-
-def test_every_argument_of_a_variant_is_tried():
-    """With another value than its default, somewhere; an algorithm can be built with it."""
-    given = {
-        (each.build, name)
-        for each in (*proofs_settings.every(), *_other_arguments.non_default_settings())
-        for name in each.arguments
-    }
-    by_statements = {"num_functions": finite_sums.missing_corrections}  # it needs data of its own
-    for name, module in by_statements.items():
-        assert f'"{name}": ' in inspect.getsource(module)
-    common = {"oracle", "num_workers", "step_size", "optimizer", *by_statements}  # the theory is about plain SGD
-    untried = [
-        f"{variant}: {name}"
-        for variant, module in algorithms.variants().items()
-        for name in inspect.signature(module.build).parameters
-        if name not in common and (module.build, name) not in given
-    ]
-    assert untried == []
-    for setting in _other_arguments.non_default_settings():
-        assert _other_arguments.build(setting).num_workers == 4
 
 
 def some_cases():

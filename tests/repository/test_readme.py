@@ -1,0 +1,46 @@
+"""Every command of the README runs as it stands, and prints what the README shows."""
+
+import os
+import re
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+pytestmark = [pytest.mark.slow, pytest.mark.ci]
+
+
+ROOT = Path(__file__).parents[2]
+README = (ROOT / "README.md").read_text(encoding="utf-8")
+BLOCKS = re.findall(r"^```sh\n(.*?)^```", README, re.DOTALL | re.MULTILINE)
+OUTPUTS = dict(
+    zip(("--prove", "check run", "check ./"), re.findall(r"^```text\n(.*?)^```", README, re.S | re.M), strict=True)
+)
+"""{part of a command: the lines of its output that the README shows}."""
+FINDS_A_FAULT = ("check run", "tighten")
+"""Commands that the README shows with a bug or a false claim, so that their exit status is 1."""
+
+
+def without_numbers(text: str) -> str:
+    """Return the words of a text with # for each decimal fraction, whose last digits depend on the processor."""
+    return " ".join(re.sub(r"\d+\.\d+", "#", text).split())
+
+
+@pytest.mark.parametrize("block", BLOCKS, ids=lambda block: re.findall(r"elastic-jax (\w+)", block)[0])
+def test_the_commands_run(block, tmp_path):
+    if "diloco_job.py" in block:
+        pytest.importorskip("torch")
+    (tmp_path / "docs").symlink_to(ROOT / "docs")
+    environment = os.environ | {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
+    for line in block.splitlines():
+        if line.startswith("make install"):  # it has made the environment of this test
+            continue
+        command = shlex.split(line, comments=True)
+        ran = subprocess.run(command, capture_output=True, encoding="utf-8", cwd=tmp_path, env=environment, check=False)
+        assert ran.returncode == any(part in line for part in FINDS_A_FAULT), ran.stdout + ran.stderr
+        assert "Traceback" not in ran.stderr
+        for shown in (output for part, output in OUTPUTS.items() if part in line):
+            for expected in shown.splitlines():
+                assert without_numbers(expected) in without_numbers(ran.stdout), ran.stdout
