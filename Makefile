@@ -36,7 +36,7 @@ APART = optimized or proofs or realdata or smoke or paper or slurm
 
 .PHONY: help install install-docs demo test test-all test-ci test-slow test-optimized test-proofs test-smoke
 .PHONY: test-wheel test-lowest test-site test-pytorch test-gpu-compiler test-paper test-slurm check-all check-release
-.PHONY: install-peers test-peers resnet-in-pytorch peers-table lint types prove bench bench-peers bench-jobs data test-data docs site accelerator clean
+.PHONY: install-peers test-peers resnet-in-pytorch peers-table lint types prove bench bench-peers bench-jobs data test-data docs site outputs accelerator clean
 
 help:  ## what can be made
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
@@ -122,7 +122,7 @@ install-peers: $(VENV)/pytorch/.installed
 	$(WITH_PEERS) $(BIN)/python -c 'import torch, transformers, flwr.server, torchft'
 
 test-pytorch: install-peers  ## the examples for users of PyTorch
-	$(WITH_PEERS) $(KEPT) $(BIN)/python -m pytest -q tests/presets/test_from_pytorch.py
+	$(WITH_PEERS) $(KEPT) $(BIN)/python -m pytest -q tests/presets/test_from_pytorch.py 'tests/repository/test_readme.py::test_the_commands_run[check]'
 
 test-peers: install-peers  ## real PyTorch, in several processes, torchft and Flower give the same parameters as the presets
 	$(WITH_PEERS) $(QUICK) $(KEPT) $(BIN)/python -m pytest -q tests/peers $(ARGS)
@@ -182,7 +182,8 @@ test-data: install  ## tests on the fetched data sets
 accelerator:  ## ten minutes on a GPU or TPU, installing nothing: make accelerator PYTHON=python3 OUT=folder
 	PYTHONPATH="$(CURDIR)" $(PYTHON) -m tools.accelerator "$(OUT)" $(ARGS)
 
-docs: install  ## write the generated tables of README.md and docs/ anew
+docs: install  ## update the lists of offered names, and the generated tables and pages of docs/
+	$(BIN)/python tests/offered.py
 	$(BIN)/elastic-jax list --write-tables
 	$(BIN)/python -m experiments.parts.pages
 	$(BIN)/python docs/_site/statements.py
@@ -192,6 +193,9 @@ site: install-docs  ## the documentation as a web site, in site/html/: all pages
 	@echo "Checking all statements, then executing the pages: about a quarter of an hour, unless nothing has changed."
 	$(QUICK) $(KEPT) PATH="$(CURDIR)/$(BIN):$$PATH" $(BIN)/python docs/_site/proofs.py
 	$(QUICK) $(KEPT) $(BIN)/python -m sphinx -j 2 -q -W --keep-going docs site/html
+
+outputs: test-site  ## execute the guides, and store their outputs in the pages for readers on a code host
+	$(BIN)/python docs/_site/outputs.py
 
 clean:  ## remove what was made
 	rm -rf docs/reference docs/_site/static/proofs.html

@@ -1,10 +1,10 @@
-"""The public interface that programs rely on; as a script, this file prints what `offered.txt` lacks.
+"""The public interface that programs rely on; as a script, this file adds what the lists lack.
 
     python tests/offered.py
 
 It consists of the modules that the site's reference documents, the top level of `proofs_check`, the flags of the
-command line, and the keys of `--json` that `docs/json.md` names. `offered.txt` keeps what earlier versions offered.
-Its lines are added by hand, since each is a promise. `offered_tuples.txt` has the items of its named tuples.
+command line, and the keys of `--json` that `docs/json.md` names. `offered.txt` keeps what earlier versions offered,
+and `offered_tuples.txt` has the items of its named tuples. Each line is a promise, so none is ever removed.
 """
 
 import ast
@@ -200,6 +200,21 @@ def missing(old):
     return list(broken(old, [*today, *(next(described(*named)) for named in values(old))]))
 
 
+def unlisted(names_file=FILE, tuples_file=TUPLES):
+    """Return {file: the lines that it lacks}."""
+    names, tuples = (file.read_text(encoding="utf-8").splitlines() for file in (names_file, tuples_file))
+    today = surface()
+    return {names_file: sorted({*today} - {*names}), tuples_file: unlisted_tuples([*names, *today], tuples)}
+
+
+def add(lines_by_file):
+    """Add lines to their files, and print them."""
+    for file, lines in lines_by_file.items():
+        listed = file.read_text(encoding="utf-8").splitlines()
+        file.write_text("".join(f"{line}\n" for line in sorted([*listed, *lines])), encoding="utf-8")
+        for line in lines:
+            print(f"{file.name} now promises {line}")
+
+
 if __name__ == "__main__":
-    listed = FILE.read_text(encoding="utf-8").splitlines()
-    print(*sorted({*surface()} - {*listed}), sep="\n")
+    add(unlisted())

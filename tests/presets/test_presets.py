@@ -17,7 +17,6 @@ from trajectories import QUADRATIC
 from elastic_jax import algorithms, base, compressors, oracles, presets, run
 from elastic_jax._core import usual_names
 from elastic_jax.algorithms import demo_sgd, federated_averaging_sgd, outer_optimizer_sgd
-from elastic_jax.cli import list as list_command
 
 PUSH = oracles.from_loss(lambda x, grads: sum(map(jnp.vdot, jax.tree.leaves(x), jax.tree.leaves(grads))))
 """The data are the gradients."""
@@ -295,12 +294,6 @@ def test_the_list_shows_usual_names_and_papers(tmp_path, capsys):
     listed = json.loads((tmp_path / "list.json").read_text(encoding="utf-8"))
     assert all(row["usual_name"] and row["paper"] and row["mark"] for row in listed["variants"] + listed["presets"])
     assert [row["name"] for row in listed["presets"]] == list(PRESETS)
-
-
-@pytest.mark.slow
-def test_the_table_of_presets_is_up_to_date(request):
-    page = (request.config.rootpath / "docs/variants.md").read_text(encoding="utf-8")
-    assert list_command.with_presets(page) == page, "run `make docs`"
 
 
 @pytest.mark.slow

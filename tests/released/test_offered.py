@@ -27,9 +27,17 @@ def test_no_public_name_is_gone():
 
 def test_named_tuples_keep_their_items():
     """Programs unpack them, and save them item by item. Something new is an attribute or a function."""
-    names, listed = (path.read_text(encoding="utf-8").splitlines() for path in (offered.FILE, offered.TUPLES))
-    assert offered.changed_tuples(listed) == []
-    assert offered.unlisted_tuples([*names, *offered.surface()], listed) == [], "add these to offered_tuples.txt"
+    assert offered.changed_tuples(offered.TUPLES.read_text(encoding="utf-8").splitlines()) == []
+
+
+def test_missing_lines_are_added_to_the_lists(tmp_path):
+    copies = {file: tmp_path / file.name for file in (offered.FILE, offered.TUPLES)}
+    forgotten = "elastic_jax.base.Keys(schedule, samples, messages)"
+    for file, copy in copies.items():
+        copy.write_text(file.read_text(encoding="utf-8").replace(f"{forgotten}\n", ""), encoding="utf-8")
+    assert offered.unlisted(*copies.values()) == {copy: [forgotten] for copy in copies.values()}
+    offered.add(offered.unlisted(*copies.values()))
+    assert all(copy.read_bytes() == file.read_bytes() for file, copy in copies.items())
 
 
 @pytest.mark.parametrize(

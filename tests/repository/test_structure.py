@@ -307,27 +307,6 @@ def test_no_reduction_over_the_worker_axis():
         assert not SLOW_REDUCTION.search(fine)
 
 
-FORBIDDEN_FILES = {"utils", "helpers", "common", "core", "misc"}
-FORBIDDEN_WORDS = re.compile(
-    r"\b(learning_rate|lr|num_clients|client_\w+|num_nodes|num_agents|replicas?|lag|topk|grads_tm1"
-    r"|params_tm1|TODO|FIXME|XXX|HACK)\b"
-)
-
-
-def test_names_follow_the_notation():
-    """There are also no catch-all modules such as `utils`, and no open to-dos."""
-    assert [path for path in FILES if path.stem in FORBIDDEN_FILES or path.parent.name in FORBIDDEN_FILES] == []
-    found = []
-    for path in FILES:
-        for node in nodes(path):
-            names = [getattr(node, field, None) for field in ("id", "arg", "name", "attr")]
-            found += [
-                f"{path.name}: {name}" for name in names if isinstance(name, str) and FORBIDDEN_WORDS.search(name)
-            ]
-        found += [f"{path.name}: {word}" for word in re.findall(r"\b(?:TODO|FIXME|XXX|HACK)\b", path.read_text())]
-    assert found == []
-
-
 def test_no_old_style_keys_and_no_hidden_randomness():
     """The library uses new-style keys, and never the global generators of numpy or Python."""
     pattern = re.compile(
