@@ -1,8 +1,14 @@
-"""Clocks, or compute-time distributions: how many simulated seconds a worker takes for one gradient.
+"""Clocks: how many simulated seconds a worker takes to compute one gradient.
 
-A clock determines the order in which the gradients of an asynchronous method arrive, and the duration of a step. X is
-the time of one gradient; times of different workers and gradients are independent. X_{K:P} is the K-th smallest of P
-such times.
+A clock is a distribution of compute times. It determines the duration of a step, and
+the order in which the gradients of an asynchronous method arrive.
+
+X is the time of one gradient. The times of different workers and gradients are
+independent. X_{K:P} is the K-th smallest of P such times.
+
+A distribution is *new longer than used* if a gradient that has just started tends to
+need longer than one that is already under way. *New shorter than used* is the reverse.
+`Clock.is_new_longer` has the definition.
 """
 
 from __future__ import annotations
@@ -28,42 +34,67 @@ from elastic_jax._io import csv_tables
 
 
 class Clock(NamedTuple):
-    """Compute times, made by `clocks.exponential()` and the like."""
+    """A model of compute times, made by a function like `clocks.exponential()`."""
 
     draw: Callable[[Array, Array, Array], Array]
-    """`draw(key, workers int32[k], numbers int32[k]) -> float32[k]`, simulated seconds, >= 0: the time of each worker's
-    gradient with this number; each worker counts its own gradients from 0."""
+    """`draw(key, workers int32[k], numbers int32[k]) -> float32[k]`: compute times.
+
+    It returns the simulated seconds, >= 0, of each worker's gradient with the given
+    number. Each worker numbers its own gradients from 0.
+    """
     means: Callable[[int], np.ndarray]
-    """`means(num_workers) -> float64[n]`, seconds: E X of each worker; may be inf."""
+    """`means(num_workers) -> float64[n]`: each worker's E X in seconds; may be inf."""
     survival: Callable[[float, int], np.ndarray] | None
-    """`survival(seconds, num_workers) -> float64[n]`: P(X > seconds) of each worker; None if times are recorded."""
+    """`survival(seconds, num_workers) -> float64[n]`: each worker's P(X > seconds).
+
+    The field is None if times are recorded.
+    """
     known_mean_of_kth: Callable[[int, int], float] | None
-    """`known_mean_of_kth(K, P) -> E X_{K:P}`, seconds, in closed form; None if there is no closed form."""
+    """`known_mean_of_kth(K, P) -> E X_{K:P}` in seconds; None without a closed form."""
     order: str | None
-    """"uniform": the next gradient comes from a uniformly random worker, whatever happened before; "in turn": workers
-    finish one after the other, always in the same order; None: neither."""
+    """The order in which workers finish their gradients.
+
+    - "uniform": the next gradient comes from a uniformly random worker, whatever
+      happened before.
+    - "in turn": workers finish one after the other, always in the same order.
+    - None: neither of these.
+    """
     is_new_longer: bool | None
-    """New longer than used: P(X > u + t | X > t) <= P(X > u) for all u, t; None if unknown."""
+    """True if times are new longer than used; None if unknown.
+
+    This means that P(X > u + t | X > t) <= P(X > u) for all u, t.
+    """
     is_new_shorter: bool | None
-    """New shorter than used: the same with >=; both hold only for exponential times."""
+    """True if times are new shorter than used.
+
+    This is the inequality of `is_new_longer`, reversed. Only exponential times have
+    both properties.
+    """
     num_workers: int | None = None
     """The required number of workers; None if any number works."""
     known_slope: Callable[[float, int], float] | None = None
-    """`known_slope(K, P)`: d E X_{K:P}/dK up to a factor, at real K < P, in its asymptotic form for large P; None if
-    unknown."""
+    """`known_slope(K, P)`: the slope d E X_{K:P}/dK, up to a factor; None if unknown.
+
+    It takes a real K < P, and uses the asymptotic form for large P.
+    """
     unit: float | None = None
-    """Seconds, such as 0.1, of which all times are multiples; None if there is no such unit."""
+    """A time in seconds, such as 0.1, of which all times are multiples, or None."""
     num_recorded: int = 0
-    """Largest number of recorded times of a worker, after which they repeat; 0 if times are not recorded."""
+    """Largest number of recorded times of a worker, after which the times repeat.
+
+    It is 0 if times are not recorded.
+    """
 
     def snap_to_unit(self, times: Array, message_seconds: float | Array = 0.0) -> Array:
-        """Remove rounding errors of earlier sums and differences from `times`, if all are multiples of `unit`.
+        """Round `times` to multiples of `unit`, if the clock has a unit.
 
-        Otherwise rounding would decide the order of workers that finish at the same time.
+        This removes the rounding errors of earlier sums and differences. Such errors
+        would otherwise decide the order of workers that finish at the same time.
 
         Args:
-            times: float32[...], seconds.
-            message_seconds: the part of `times` that does not come from the clock; if it is not 0, nothing is rounded.
+            times: the times in seconds, float32[...].
+            message_seconds: the part of `times` that does not come from the clock. If
+                it is not 0, nothing is rounded.
         """
         if self.unit is None or not isinstance(message_seconds, int | float) or message_seconds != 0:
             return times
@@ -76,21 +107,26 @@ class Clock(NamedTuple):
     def staleness_second_moment(
         self, num_workers: int, *, num_awaited: int = 1, rule: str = "k_batch_async"
     ) -> float | None:
-        """Return E[s²], steps²: the staleness of gradients at a server that waits for K of them; None if unknown.
+        """Return E[s²] of the staleness s at a server that waits for K gradients.
+
+        The result is in steps², or None if it is unknown.
 
         Args:
-            num_workers: P >= 1.
-            num_awaited: K, in [1, P].
-            rule: which workers restart when: "k_sync", "k_batch_sync", "k_async" or "k_batch_async", see `schedules`.
+            num_workers: the number of workers P >= 1.
+            num_awaited: the number of awaited gradients K, in [1, P].
+            rule: the rule for which workers restart when: "k_sync", "k_batch_sync",
+                "k_async" or "k_batch_async". See `schedules`.
         """
         return _second_moment(self.order, num_workers, num_awaited, rule)
 
     def covers(self, num_workers: int, staleness: int) -> bool:
-        """Return whether bounds computed from E[s²] for K = 1 hold for every single schedule, not only on average.
+        """Return whether bounds from E[s²] hold for a schedule, not only on average.
+
+        The bounds in question are computed from E[s²] for K = 1.
 
         Args:
-            num_workers: P.
-            staleness: the largest staleness in the schedule, steps.
+            num_workers: the number of workers P.
+            staleness: the largest staleness in the schedule, in steps.
         """
         second_moment = self.staleness_second_moment(num_workers)
         return second_moment is not None and second_moment >= staleness**2
@@ -103,7 +139,9 @@ RULES = (*FRESH, "k_async", "k_batch_async")
 
 
 def _second_moment(order: str | None, num_workers: int, num_awaited: int, rule: str) -> float | None:
-    """Return E[s²], steps², for the stalest of the K gradients of an update in the long run, which is also the maximum.
+    """Return E[s²], in steps², for the stalest of the K gradients of an update.
+
+    The value is the long-run limit, which is also the maximum.
 
         k_sync, k_batch_sync, k_batch_fresh     0
         k_async                 "uniform": each is fresh with p = K/P, P(s) = p (1 - p)^s: E[s²] = (1 - p)(2 - p)/p²;
@@ -113,13 +151,15 @@ def _second_moment(order: str | None, num_workers: int, num_awaited: int, rule: 
                                 largest for k = 1;
                                 "in turn": A = P, s <= ⌈(P - 1)/K⌉
 
-    For K = 1, a server that applies each gradient as it arrives, these are (P - 1)(2 P - 1) and (P - 1)².
+    For K = 1, the server applies each gradient as it arrives. The values are then
+    (P - 1)(2 P - 1) for "uniform" and (P - 1)² for "in turn".
 
     Args:
-        order: "uniform", "in turn" or None, see `Clock`.
-        num_workers: P >= 1.
-        num_awaited: K >= 1; at most P if a worker cannot arrive twice in an update.
-        rule: see `schedules`.
+        order: "uniform", "in turn" or None; see `Clock`.
+        num_workers: the number of workers P >= 1.
+        num_awaited: the number of awaited gradients K >= 1. It is at most P if a worker
+            cannot arrive twice in an update.
+        rule: the server's rule; see `schedules`.
 
     Returns:
         None if no closed form is known.
@@ -144,20 +184,24 @@ def _second_moment(order: str | None, num_workers: int, num_awaited: int, rule: 
 
 
 def check(clock: Clock | None, *, num_workers: int) -> Clock:
-    """Return `clock`, or exponential times with mean 1 second for None, after checking its number of workers.
+    """Check that `clock` fits the number of workers, and return it.
+
+    For None, return exponential times with a mean of 1 second.
 
     Raises:
-        TypeError, ValueError: it is not a clock, or is for another number of workers.
+        TypeError, ValueError: if `clock` is not a clock, or is for another number of
+            workers.
     """
     checked = exponential() if clock is None else arguments.instance("clock", clock, Clock, "e.g. clocks.exponential()")
     return arguments.check_num_workers("clock", checked, num_workers)
 
 
 def finite_means(clock: Clock, *, num_workers: int) -> np.ndarray:
-    """Return E X of each worker: float64[n], seconds.
+    """Return each worker's mean time E X in seconds: float64[n].
 
     Raises:
-        TypeError, ValueError: it is not a clock, is for another number of workers, or has an infinite mean.
+        TypeError, ValueError: if `clock` is not a clock, is for another number of
+            workers, or has an infinite mean.
     """
     means = check(clock, num_workers=num_workers).means(num_workers)
     is_finite = np.isfinite(means)
@@ -179,25 +223,29 @@ def finite_means(clock: Clock, *, num_workers: int) -> np.ndarray:
 
 @descriptions.part(name="clocks.exponential")
 def exponential(mean: float = 1.0) -> Clock:
-    """Memoryless times: P(X > t) = exp(-t/mean). The next gradient comes from a uniformly random worker.
+    """Memoryless times: P(X > t) = exp(-t/mean).
 
-    E X_{K:P} = mean (H_P - H_{P-K}), H_n = Σ_{k <= n} 1/k.
+    The next gradient comes from a uniformly random worker. E X_{K:P} = mean
+    (H_P - H_{P-K}), where H_n = Σ_{k <= n} 1/k.
 
     Args:
-        mean: seconds, > 0: 1/rate.
+        mean: the mean time in seconds, > 0, which is 1/rate.
     """
     return _exponential_clock(0.0, mean)
 
 
 @descriptions.part(name="clocks.shifted_exponential")
 def shifted_exponential(shift: float = 1.0, mean: float = 1.0) -> Clock:
-    """An exponential time after `shift` seconds: P(X > t) = exp(-(t - shift)/mean), t >= shift. New longer than used.
+    """A fixed time of `shift` seconds, followed by an exponential time.
 
-    E X = shift + mean, E X_{K:P} = shift + mean (H_P - H_{P-K}).
+    P(X > t) = exp(-(t - shift)/mean) for t >= shift. The distribution is new longer
+    than used.
+
+    E X = shift + mean, and E X_{K:P} = shift + mean (H_P - H_{P-K}).
 
     Args:
-        shift: seconds, >= 0.
-        mean: seconds, > 0, of the exponential part.
+        shift: the fixed part in seconds, >= 0.
+        mean: the mean of the exponential part in seconds, > 0.
     """
     return _exponential_clock(arguments.non_negative_real("shift", shift), mean)
 
@@ -218,10 +266,12 @@ def _exponential_clock(shift: float, mean: float) -> Clock:
 
 @descriptions.part(name="clocks.constant")
 def constant(seconds: float = 1.0) -> Clock:
-    """Every gradient takes the same time, so workers take turns. New longer than used.
+    """Every gradient takes the same time, so workers take turns.
+
+    The distribution is new longer than used.
 
     Args:
-        seconds: > 0.
+        seconds: the time of a gradient, > 0.
     """
     seconds = arguments.positive_real("seconds", seconds)
     return Clock(
@@ -237,14 +287,18 @@ def constant(seconds: float = 1.0) -> Clock:
 
 @descriptions.part(name="clocks.pareto")
 def pareto(shape: float, scale: float = 1.0) -> Clock:
-    """Heavy tails: P(X > t) = (scale/t)^shape for t >= scale. Neither new longer nor new shorter than used.
+    """Heavy-tailed times: P(X > t) = (scale/t)^shape for t >= scale.
 
-    E X = scale shape/(shape - 1), infinite for shape <= 1; E X_{K:P} = scale Γ(P + 1) Γ(P - K + 1 - 1/shape) /
-    (Γ(P - K + 1) Γ(P + 1 - 1/shape)), infinite for shape <= 1/(P - K + 1).
+    The distribution is neither new longer nor new shorter than used.
+
+    E X = scale shape/(shape - 1). This mean is infinite for shape <= 1.
+
+    E X_{K:P} = scale Γ(P + 1) Γ(P - K + 1 - 1/shape) / (Γ(P - K + 1)
+    Γ(P + 1 - 1/shape)). This mean is infinite for shape <= 1/(P - K + 1).
 
     Args:
-        shape: a > 0, the exponent of the tail.
-        scale: seconds, > 0: the shortest time.
+        shape: the tail exponent a > 0.
+        scale: the shortest time in seconds, > 0.
     """
     shape = arguments.positive_real("shape", shape)
     scale = arguments.positive_real("scale", scale)
@@ -261,11 +315,14 @@ def pareto(shape: float, scale: float = 1.0) -> Clock:
 
 @descriptions.part(name="clocks.uniform")
 def uniform(low: float = 0.0, high: float = 1.0) -> Clock:
-    """Uniform on [low, high]; E X_{K:P} = low + (high - low) K/(P + 1). New longer than used.
+    """Times that are uniform on [low, high].
+
+    The distribution is new longer than used, and E X_{K:P} = low + (high - low)
+    K/(P + 1).
 
     Args:
-        low: seconds, >= 0.
-        high: seconds, > low.
+        low: the shortest time in seconds, >= 0.
+        high: the longest time in seconds, > low.
     """
     low = arguments.non_negative_real("low", low)
     high = arguments.real("high", high, above=low)
@@ -281,13 +338,17 @@ def uniform(low: float = 0.0, high: float = 1.0) -> Clock:
 
 @descriptions.part(name="clocks.weibull")
 def weibull(shape: float, scale: float = 1.0) -> Clock:
-    """P(X > t) = exp(-(t/scale)^shape): new longer than used for shape >= 1, new shorter for shape <= 1.
+    """Weibull times: P(X > t) = exp(-(t/scale)^shape).
 
-    E X = scale Γ(1 + 1/shape); the mean of X_{K:P} is an alternating sum of K such means.
+    The distribution is new longer than used for shape >= 1, and new shorter than used
+    for shape <= 1.
+
+    E X = scale Γ(1 + 1/shape). The mean of X_{K:P} is an alternating sum of K such
+    means.
 
     Args:
-        shape: c > 0.
-        scale: seconds, > 0.
+        shape: the shape parameter c > 0.
+        scale: the scale in seconds, > 0.
     """
     from scipy import special  # slow to import and rarely needed
 
@@ -306,13 +367,17 @@ def weibull(shape: float, scale: float = 1.0) -> Clock:
 
 @descriptions.part(name="clocks.gamma")
 def gamma(shape: float, scale: float = 1.0) -> Clock:
-    """Density proportional to t^{shape - 1} exp(-t/scale): new longer than used for shape >= 1, new shorter for <= 1.
+    """Gamma times, with a density proportional to t^{shape - 1} exp(-t/scale).
 
-    For an integer `shape` it is the sum of so many exponential times with mean `scale`. E X = shape scale.
+    The distribution is new longer than used for shape >= 1, and new shorter than used
+    for shape <= 1.
+
+    E X = shape scale. For an integer `shape`, X is the sum of that many exponential
+    times with mean `scale`.
 
     Args:
-        shape: k > 0.
-        scale: seconds, > 0; 1/rate.
+        shape: the shape parameter k > 0.
+        scale: the scale in seconds, > 0, which is 1/rate.
     """
     shape = arguments.positive_real("shape", shape)
     scale = arguments.positive_real("scale", scale)
@@ -329,12 +394,13 @@ def gamma(shape: float, scale: float = 1.0) -> Clock:
 
 @descriptions.part(name="clocks.half_normal")
 def half_normal(scale: float = 1.0) -> Clock:
-    """The absolute value of a normal variable: X = scale |Z|, Z ~ N(0, 1). New longer than used.
+    """The absolute value of a normal variable: X = scale |Z|, Z ~ N(0, 1).
 
-    P(X > t) = erfc(t/(scale √2)), E X = scale √(2/π).
+    The distribution is new longer than used. P(X > t) = erfc(t/(scale √2)), and E
+    X = scale √(2/π).
 
     Args:
-        scale: seconds, > 0: the root of E X².
+        scale: the square root of E X², in seconds, > 0.
     """
     scale = arguments.positive_real("scale", scale)
     return _iid_clock(
@@ -349,13 +415,17 @@ def half_normal(scale: float = 1.0) -> Clock:
 
 @descriptions.part(name="clocks.hyperexponential")
 def hyperexponential(means: tuple[float, ...], probabilities: tuple[float, ...]) -> Clock:
-    """Exponential times with a random mean for each gradient: mostly short, sometimes long. New shorter than used.
+    """Exponential times whose mean is drawn at random for each gradient.
 
-    P(X > t) = Σ_j p_j exp(-t/mean_j), E X = Σ_j p_j mean_j.
+    This models gradients that are mostly fast and sometimes slow. The distribution is
+    new shorter than used.
+
+    P(X > t) = Σ_j p_j exp(-t/mean_j), and E X = Σ_j p_j mean_j.
 
     Args:
-        means: seconds, each > 0.
-        probabilities: p_j > 0, one for each mean; normalised to sum to 1.
+        means: the possible means in seconds, each > 0.
+        probabilities: the probability p_j > 0 of each mean. They are normalised to sum
+            to 1.
     """
     seconds = np.array(arguments.positive("means", means))
     positive = arguments.positive("probabilities", probabilities)
@@ -372,9 +442,11 @@ def hyperexponential(means: tuple[float, ...], probabilities: tuple[float, ...])
 
 
 class _Distribution:
-    """P(X > t) of a named distribution with its parameters: the values of `scipy.stats`, in a tenth of the time.
+    """P(X > t) of a named distribution with given parameters.
 
-    The quadrature for the mean of the K-th of P workers evaluates it more than ten thousand times.
+    The values equal the values of `scipy.stats`, but take a tenth of the time. The
+    quadrature for the mean of the K-th of P workers needs more than ten thousand of
+    them.
     """
 
     def __init__(self, name: str, *shapes: float, loc: float = 0.0, scale: float = 1.0) -> None:
@@ -425,7 +497,10 @@ def _iid_clock(
     order: str | None = None,
     **fields: Any,
 ) -> Clock:
-    """Return a clock with this mean, seconds, and this distribution for all workers; `fields` are passed to `Clock`."""
+    """Return a clock with the same mean, in seconds, and distribution for all workers.
+
+    `fields` are passed to `Clock`.
+    """
     means = partial(_alike_means, mean=mean)
     survival = partial(_alike_survival, distribution=distribution)
     return Clock(draw, means, survival, known_mean_of_kth, order, **fields)
@@ -495,7 +570,7 @@ def _hyperexponential(key: Array, workers: Array, numbers: Array, *, means: np.n
 # Means of the K-th of P times in closed form, E X_{K:P}, seconds, and their growth with K.
 
 STABLE = 20
-"""Largest K for which an alternating sum with binomial coefficients is accurate to 10 digits."""
+"""Largest K for which an alternating binomial sum is accurate to 10 digits."""
 
 
 def _kth_exponential(k: int, num_workers: int, *, shift: float, mean: float) -> float:
@@ -510,7 +585,10 @@ def _kth_constant(k: int, num_workers: int, *, seconds: float) -> float:
 
 
 def _kth_pareto(k: int, num_workers: int, *, shape: float, scale: float) -> float:
-    """Return scale Γ(P + 1) Γ(P - K + 1 - 1/a) / (Γ(P - K + 1) Γ(P + 1 - 1/a)), or inf if a (P - K + 1) <= 1."""
+    """Return scale Γ(P + 1) Γ(P - K + 1 - 1/a) / (Γ(P - K + 1) Γ(P + 1 - 1/a)).
+
+    The result is inf if a (P - K + 1) <= 1.
+    """
     num_remaining = num_workers - k + 1
     if shape * num_remaining <= 1:
         return math.inf
@@ -535,7 +613,7 @@ def _kth_weibull(k: int, num_workers: int, *, shape: float, scale: float) -> flo
 
 
 def _slope_exponential(k: float, num_workers: int) -> float:
-    """Return the derivative of log(P/(P - K)), which H_P - H_{P-K} approaches for large P."""
+    """Return the derivative of log(P/(P - K)), the limit of H_P - H_{P-K} at large P."""
     return 1 / (num_workers - k)
 
 
@@ -550,28 +628,34 @@ PRECISION = 1e-9
 """Relative tolerance of a quadrature, and of the neglected part of a tail."""
 
 FAR = 60
-"""Number of doublings beyond the median after which a mean can be called infinite: a factor of 1e18."""
+"""Number of doublings beyond the median after which a mean can count as infinite.
+
+This many doublings are a factor of 1e18.
+"""
 
 
 def mean_of_kth(clock: Clock, k: int, num_workers: int) -> float:
-    """Return E X_{K:P}, seconds, if all P workers begin at the same time.
+    """Return E X_{K:P}, the mean time until K of P workers have finished a gradient.
 
-    In closed form if the clock has one, otherwise
+    All P workers begin at the same time. The result is a closed form if the clock has
+    one. Otherwise it is the integral
 
         E X_{K:P} = ∫ P(fewer than K of the P have finished by t) dt,
 
-    where the number of finished workers is binomial, or Poisson-binomial if workers differ.
+    where the number of finished workers is binomial, or Poisson-binomial if workers
+    differ.
 
     Args:
-        clock: of `clocks`.
-        k: K, in [1, P].
-        num_workers: P >= 1.
+        clock: a clock from `clocks`.
+        k: the number of awaited workers K, in [1, P].
+        num_workers: the number of workers P >= 1.
 
     Returns:
-        seconds; may be inf.
+        The mean time in seconds, which may be inf.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range; or times are recorded.
+        TypeError, ValueError: if the clock's times are recorded, or an argument is
+            invalid. The message then names the argument, its value and its range.
     """
     arguments.instance("clock", clock, Clock, "e.g. clocks.exponential()")
     num_workers = arguments.worker_count(num_workers)
@@ -605,10 +689,12 @@ def _survival_of_kth(seconds: float, *, clock: Clock, k: int, num_workers: int) 
 
 
 def _integrate_survival(survives: partial[float]) -> float:
-    """Integrate a function that falls from 1 to 0 over intervals that double in length; inf if the integral diverges.
+    """Integrate a function that falls from 1 to 0; return inf if the integral diverges.
 
-    For a tail t^{-b} each interval contributes 2^{1-b} times as much as the one before. If contributions still do not
-    shrink `FAR` intervals beyond the median, the mean is infinite.
+    The integral is split into intervals that double in length. For a tail t^{-b}, each
+    interval contributes 2^{1-b} times as much as the previous interval. If the
+    contributions still do not shrink `FAR` intervals beyond the median, the mean is
+    infinite.
     """
     from scipy import integrate  # slow to import and rarely needed
 
@@ -640,14 +726,16 @@ def _integrate_survival(survives: partial[float]) -> float:
 
 @descriptions.part(name="clocks.per_worker")
 def per_worker(clock: Clock, speeds: tuple[float, ...]) -> Clock:
-    """Divide the times of `clock` by the speed of each worker.
+    """Give workers different speeds, by dividing the times of `clock` by each speed.
 
     Args:
-        clock: the same for all workers, or for as many workers as there are speeds.
-        speeds: each > 0, one for each worker: 2 is twice as fast.
+        clock: a clock that is the same for all workers, or is for as many workers as
+            there are speeds.
+        speeds: one speed > 0 for each worker. A speed of 2 is twice as fast.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: if an argument is invalid. The message names the
+            argument, its value and its range.
     """
     arguments.instance("clock", clock, Clock, "e.g. clocks.exponential()")
     worker_speeds = np.array(arguments.positive("speeds", speeds))
@@ -686,16 +774,19 @@ def _survival_at_speeds(seconds: float, num_workers: int, *, clock: Clock, speed
 
 @descriptions.part(name="clocks.in_a_row")
 def in_a_row(clock: Clock, number: int | Sequence[int]) -> Clock:
-    """Return the clock of X_1 + ... + X_H: H consecutive gradients of a worker.
+    """Return the clock of H consecutive gradients of a worker: X_1 + ... + X_H.
 
-    A sum of times that are new longer than used is new longer than used, too; for new shorter this need not hold.
+    A sum of times that are new longer than used is new longer than used, too. The same
+    need not hold for new shorter than used.
 
     Args:
-        clock: of one gradient.
-        number: H >= 1, or one for each worker; 1 is `clock`.
+        clock: the clock of one gradient.
+        number: the number of gradients H >= 1, or one number for each worker. With 1,
+            the result is `clock`.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: if an argument is invalid. The message names the
+            argument, its value and its range.
     """
     arguments.instance("clock", clock, Clock, "e.g. clocks.exponential()")
     number = arguments.one_or_each("number", number, num_workers=clock.num_workers, high=limits.MOST_IN_STEP)
@@ -727,17 +818,21 @@ def in_a_row(clock: Clock, number: int | Sequence[int]) -> Clock:
 
 
 def steps_by_speed(clock: Clock, *, num_workers: int, most: int) -> tuple[int, ...]:
-    """Return H_i = max(1, ⌊H t_min/t_i⌋): the gradients that each worker finishes while the fastest finishes H.
+    """Return how many gradients each worker finishes while the fastest finishes H.
+
+    Worker i gets H_i = max(1, ⌊H t_min/t_i⌋), where t_i is its mean time per gradient.
 
     Args:
-        clock: its mean times t_i of a gradient must be finite.
-        num_workers: n >= 1.
-        most: H >= 1.
+        clock: a clock whose mean times t_i are finite.
+        num_workers: the number of workers n >= 1.
+        most: the fastest worker's number of gradients H >= 1.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: if an argument is invalid. The message names the
+            argument, its value and its range.
 
-    Source: Liu et al., Asynchronous Local-SGD Training for Language Modeling, 2024, arXiv 2401.09135 (second hand).
+    Source: Liu et al., Asynchronous Local-SGD Training for Language Modeling, 2024,
+    arXiv 2401.09135 (second hand).
 
     Example:
         >>> from elastic_jax import clocks
@@ -753,7 +848,7 @@ def steps_by_speed(clock: Clock, *, num_workers: int, most: int) -> tuple[int, .
 
 
 ROUNDING = 1e-9
-"""Tolerance for the quotient of two times, so that e.g. 10 · 0.4 counts as 4 and not as 3."""
+"""Tolerance for a quotient of two times, so that e.g. 10 · 0.4 counts as 4, not 3."""
 _MOST_UNROLLED = 64
 """Largest number of draws in a row that are compiled one by one."""
 
@@ -797,23 +892,24 @@ def _kth_constant_in_a_row(k: int, num_workers: int, *, clock: Clock, number: in
 COLUMNS = ("worker", "seconds")
 _TIME = r"((step|iter|iteration|batch)[_ ]?)?(time|duration)"
 MIN_STEPS = 5
-"""Smallest number of steps of a worker in a log in which `from_csv` looks for signs of wrong measurements."""
+"""Fewest steps per worker at which `from_csv` checks a log for wrong measurements."""
 SAME = 0.02
-"""Workers whose times of a step differ by at most this fraction probably wait for each other."""
+"""Relative difference of step times up to which workers probably wait for each other."""
 FAR_LONGER = 5.0
-"""A first step that takes this many times the median of the later ones probably includes compilation."""
+"""Ratio to the later steps' median above which a first step probably compiles."""
 NUM_JUDGED = 2**20
-"""About this many steps of a worker suffice for these signs."""
+"""Approximate number of a worker's steps that suffice to detect wrong measurements."""
 LARGEST_MULTIPLE = 2**20
-"""Largest multiple of a unit that float32 still resolves after some sums and differences."""
+"""Largest multiple of a unit that float32 resolves after some sums and differences."""
 
 
 @descriptions.part(name="clocks.recorded")
 def recorded(times: Any) -> Clock:
-    """Replay recorded times; each worker starts again from its first after its last.
+    """Replay recorded times. After its last time, each worker starts from its first.
 
     Args:
-        times: for each worker the seconds, > 0, of its gradients: float[n, m], or lists of different lengths.
+        times: the seconds, > 0, of each worker's gradients, as float[n, m] or as lists
+            of different lengths.
     """
     return _replay_clock(_check_times(times))
 
@@ -842,24 +938,33 @@ def _replay_clock(rows: list[np.ndarray]) -> Clock:
 
 
 def from_csv(path: str | os.PathLike[str], *, num_workers: int | None = None) -> Clock:
-    """Read times from a file: a line for each gradient, with columns `worker` (0, 1, ...) and `seconds` (its duration).
+    """Read recorded compute times from a CSV file, and replay them.
 
-    Headings of training logs are read, too: `rank` or `global_rank`, and e.g. `step_time_ms`, `iter_time_s` or
-    `duration (us)`, whose end is the unit. Such a column is read instead of `seconds` if those count from the start.
+    The file has one line for each gradient, with the columns `worker` (0, 1, ...) and
+    `seconds` (the gradient's duration). Other columns are ignored.
 
-    The lines of one worker must be in the order of its gradients, which is checked if there is a column `step`; lines
-    of different workers may be mixed. Other columns are ignored. The times must not include communication, which links
-    and methods add. A `UserWarning` says if they seem to, if they keep rising like seconds since the start, or if the
-    first steps are far longer than the others.
+    The headings of training logs are accepted, too. The worker can be `rank` or
+    `global_rank`. The duration can be e.g. `step_time_ms`, `iter_time_s` or
+    `duration (us)`, where the end of the heading gives the unit. If the column
+    `seconds` counts from the start of the run, such a duration column is read instead.
+
+    The lines of one worker must be in the order of its gradients. The order is checked
+    if there is a column `step`. Lines of different workers may be interleaved.
+
+    The times must not include communication, because links and methods add it. A
+    `UserWarning` is issued if the times seem to include communication, if they keep
+    rising like seconds since the start, or if the first steps are far longer than the
+    others.
 
     Args:
-        path: the file, with a line of headings.
-        num_workers: n; None: as many as the file has.
+        path: the file, which has a line of headings.
+        num_workers: the number of workers n. None means as many as the file has.
 
     Raises:
-        FileNotFoundError: the file does not exist.
-        ValueError: a line is wrong (its number is given), a worker is missing, the times are without a unit, the
-            table can be read in two ways, or it is larger than 1 GiB.
+        FileNotFoundError: if the file does not exist.
+        ValueError: if a line is wrong (its number is given), a worker is missing, the
+            times do not have a unit, the table can be read in two ways, or the table is
+            larger than 1 GiB.
     """
     if num_workers is not None:
         num_workers = arguments.worker_count(num_workers)
@@ -871,7 +976,7 @@ def from_csv(path: str | os.PathLike[str], *, num_workers: int | None = None) ->
 
 
 def _diagnose_times(rows: list[np.ndarray]) -> Iterator[str]:
-    """Yield why the times of the workers are probably not those of their gradients alone."""
+    """Yield reasons why the times probably measure more than the gradients alone."""
     min_length = min(map(len, rows))
     if max(map(len, rows)) > 2 and _is_rising(np.concatenate([np.diff(times[:1000]) for times in rows]), MIN_STEPS - 1):
         yield (
@@ -903,14 +1008,21 @@ def _diagnose_times(rows: list[np.ndarray]) -> Iterator[str]:
 
 
 def _is_rising(changes: np.ndarray, fewest: int) -> bool:
-    """Return whether times rise at least `fewest` times, and fall as rarely as a clock that a restart resets."""
+    """Return whether times rise at least `fewest` times, and rarely fall.
+
+    They may fall as rarely as a clock that a restart resets.
+    """
     return bool(np.sum(changes > 0) >= fewest + 5 * np.sum(changes < 0))
 
 
 def _choose_duration_column(
     table: csv_tables.Table, ranks: csv_tables.Column, times: csv_tables.Column
 ) -> csv_tables.Column:
-    """Return the column `times`; it prefers another heading if the first one has a running total of that column."""
+    """Return the column `times`, with the heading that holds durations first.
+
+    Another matching heading is preferred if the first holds that heading's running
+    total.
+    """
     table.find(ranks, times, warn=False)
     for name in times.matching_headings(table.headings)[1:]:
         candidate = times._replace(names=(name, *times.names))
@@ -985,7 +1097,10 @@ def _check_times(times: Any) -> list[np.ndarray]:
 
 
 def _find_time_unit(rows: list[np.ndarray]) -> float | None:
-    """Return the largest of 1, 0.1, 0.01, ... of which all times are multiples within float32, or None."""
+    """Return the largest of 1, 0.1, 0.01, ... that divides all times, or None.
+
+    Divisibility is judged at the precision of float32.
+    """
     longest = max(row.max() for row in rows)
     for digits in range(10):
         if longest * 10.0**digits > LARGEST_MULTIPLE:

@@ -1,12 +1,18 @@
-"""Delay models: how many steps old each worker's view is, or how many steps each message is in flight.
+"""Delay models: how stale each worker's view is, or how long a message is in flight.
 
-A delay of 0 is a gradient at the current parameters. Delays are drawn from the key of the schedule, never from that
-of the samples: the schedule is oblivious. The exception is `largest_late`, an adversary, which declares it. Every model
-declares its largest delay, which determines the size of buffers, and its mean delay.
+Delays are counted in steps. A delay of 0 means a gradient at the current parameters.
+Every model declares its mean delay and its largest delay, which determines the size of
+buffers.
 
-Of all models with a largest delay τ, `constant(τ)` allows the largest ‖x - v‖ for gradients of limited norm. Other
-delays can be worse for the loss: gradient descent with α = 0.6/L on convex L-smooth functions has f(x_6) - f* up to
-0.205 L ‖x_0 - x*‖² with the delays 0, 1, 2, 0, 1, 2, but at most 0.193 L ‖x_0 - x*‖² with a constant delay of 2.
+Delays are drawn from the schedule's key, never from the samples' key, so the schedule
+is oblivious. The exception is the adversary `largest_late`, which declares that it is
+not oblivious.
+
+Among all models with a largest delay τ, `constant(τ)` allows the largest ‖x - v‖ for
+gradients of bounded norm. But other delays can be worse for the loss. Take gradient
+descent with α = 0.6/L on convex L-smooth functions. With the delays 0, 1, 2, 0, 1, 2,
+the gap f(x_6) - f* can reach 0.205 L ‖x_0 - x*‖². With a constant delay of 2, it is at
+most 0.193 L ‖x_0 - x*‖².
 """
 
 from __future__ import annotations
@@ -26,25 +32,35 @@ from elastic_jax._core import arguments, descriptions, limits
 from elastic_jax._io import csv_tables
 
 LONGEST = limits.LARGEST - 1
-"""The longest delay, steps, that fits into int32."""
+"""The longest delay, in steps, that fits into int32."""
 
 
 class DelayModel(NamedTuple):
-    """A delay model, made by `delays.uniform(4)` and the like."""
+    """A delay model, made by a function like `delays.uniform(4)`."""
 
     draw: Callable[[Array, Array, Array], Array]
-    """`draw(key, step int32[], workers int32[k]) -> int32[k]`, steps, in [0, max_delay]."""
+    """`draw(key, step int32[], workers int32[k]) -> int32[k]`: the workers' delays.
+
+    The delays are in steps, in [0, max_delay].
+    """
     draw_pairs: Callable[[Array, Array, Array], Array]
-    """`draw_pairs(key, step int32[], sizes float[n]) -> int32[n receiver, n sender]`, steps, in [0, max_delay], 0 from
-    a worker to itself; `sizes` are the norms of the messages, which only an adversary uses."""
+    """`draw_pairs(key, step int32[], sizes float[n]) -> int32[n receiver, n sender]`.
+
+    It returns a delay for each receiver and sender, in steps, in [0, max_delay]. The
+    delay from a worker to itself is 0. `sizes` are the norms of the messages, which
+    only an adversary uses.
+    """
     max_delay: int
-    """τ: the largest delay, steps."""
+    """The largest delay τ, in steps."""
     mean: float
-    """The mean delay over workers and draws, steps."""
+    """The mean delay over workers and draws, in steps."""
     is_paired: bool = False
-    """True if each pair of sender and receiver has its own delay; `draw` then raises an error."""
+    """True if each pair of sender and receiver has its own delay.
+
+    `draw` then raises an error.
+    """
     is_adaptive: bool = False
-    """True if delays depend on the messages; the schedule is then not oblivious."""
+    """True if delays depend on the messages, so that the schedule is not oblivious."""
 
 
 @descriptions.part(name="delays.constant")
@@ -56,7 +72,10 @@ def constant(delay: int) -> DelayModel:
 
 @descriptions.part(name="delays.uniform")
 def uniform(max_delay: int, *, min_delay: int = 0) -> DelayModel:
-    """Each worker's delay is uniform on {min_delay, ..., max_delay}, 0 <= min_delay <= max_delay."""
+    """Each worker's delay is uniform on {min_delay, ..., max_delay}.
+
+    The limits must satisfy 0 <= min_delay <= max_delay.
+    """
     max_delay = _check_max_delay(max_delay)
     min_delay = arguments.integer("min_delay", min_delay, low=0, high=max_delay)
     draw = partial(_uniform, min_delay=min_delay, max_delay=max_delay)
@@ -65,13 +84,16 @@ def uniform(max_delay: int, *, min_delay: int = 0) -> DelayModel:
 
 @descriptions.part(name="delays.geometric")
 def geometric(mean: float, *, max_delay: int) -> DelayModel:
-    """P(delay = s) ∝ (1 - q) q^s with q = mean/(1 + mean), for s <= max_delay.
+    """Geometric delays, truncated at `max_delay`.
 
-    This is the memoryless delay of a server with 1 + mean equal workers, conditioned on not exceeding `max_delay`.
+    P(delay = s) ∝ (1 - q) q^s for s <= max_delay, with q = mean/(1 + mean). This is the
+    memoryless delay at a server with 1 + mean equal workers, conditioned on not
+    exceeding `max_delay`.
 
     Args:
-        mean: > 0, steps; the mean without the condition. `DelayModel.mean` is the mean with it.
-        max_delay: >= 0, steps.
+        mean: the mean delay before truncation, in steps, > 0. `DelayModel.mean` is the
+            mean after truncation.
+        max_delay: the largest delay, in steps, >= 0.
     """
     mean = arguments.positive_real("mean", mean)
     max_delay = _check_max_delay(max_delay)
@@ -81,11 +103,14 @@ def geometric(mean: float, *, max_delay: int) -> DelayModel:
 
 @descriptions.part(name="delays.heavy_tailed")
 def heavy_tailed(shape: float, *, max_delay: int) -> DelayModel:
-    """P(delay = s) ∝ (1 + s)^-(1 + shape) for s <= max_delay: most gradients are fresh, a few are very late.
+    """Heavy-tailed delays: most gradients are fresh, and a few are very late.
+
+    P(delay = s) ∝ (1 + s)^-(1 + shape) for s <= max_delay.
 
     Args:
-        shape: > 0, the tail exponent a of P(delay >= s) ~ s^-a; the smaller the heavier.
-        max_delay: >= 0, steps.
+        shape: the tail exponent a > 0 in P(delay >= s) ~ s^-a. A smaller exponent gives
+            a heavier tail.
+        max_delay: the largest delay, in steps, >= 0.
     """
     shape = arguments.positive_real("shape", shape)
     max_delay = _check_max_delay(max_delay)
@@ -94,9 +119,10 @@ def heavy_tailed(shape: float, *, max_delay: int) -> DelayModel:
 
 @descriptions.part(name="delays.alternating")
 def alternating(max_delay: int) -> DelayModel:
-    """Alternate between 0 and `max_delay` >= 0 steps: worker i is late in steps t with t + i odd.
+    """Delays that alternate between 0 and `max_delay` >= 0 steps.
 
-    Messages without a delay overtake earlier ones, unless channels preserve the order.
+    Worker i is late in the steps t for which t + i is odd. Messages without a delay
+    overtake earlier messages, unless channels preserve the order.
     """
     max_delay = _check_max_delay(max_delay)
     return _oblivious_model(partial(_alternating, max_delay=max_delay), max_delay, max_delay / 2)
@@ -104,10 +130,13 @@ def alternating(max_delay: int) -> DelayModel:
 
 @descriptions.part(name="delays.largest_late")
 def largest_late(max_delay: int) -> DelayModel:
-    """An adversary: the larger half of the messages of a step are `max_delay` >= 0 steps late, the others on time.
+    """An adversary that delays the largest messages.
 
-    Delays depend on the messages, so the schedule is not oblivious: bounds that hold for every run still hold, but
-    those that require independent noise do not.
+    In each step, the larger half of the messages are `max_delay` >= 0 steps late, and
+    the others are on time.
+
+    The delays depend on the messages, so the schedule is not oblivious. Bounds that
+    hold for every run still hold, but bounds that require independent noise do not.
     """
     max_delay = _check_max_delay(max_delay)
     draw_pairs = partial(_largest_late, max_delay=max_delay)
@@ -119,9 +148,11 @@ def trace(recorded: Any) -> DelayModel:
     """Replay recorded delays, starting again from the first row after the last.
 
     Args:
-        recorded: int[num_steps, num_workers], steps, in [0, 2^31); or int[num_steps, num_workers, num_workers], a delay
-            for each receiver and sender, 0 from a worker to itself. Or the path of a text file with a two-dimensional
-            table: a line for each step, with or without headings.
+        recorded: the delays, in steps, in [0, 2^31). An array
+            int[num_steps, num_workers] has a delay for each worker. An array
+            int[num_steps, num_workers, num_workers] has a delay for each receiver and
+            sender, with 0 from a worker to itself. A path names a text file with a
+            two-dimensional table: one line for each step, with or without headings.
     """
     if isinstance(recorded, str | os.PathLike):
         column = csv_tables.Column((), np.int32, 0, 2**31 - 1, "a whole number of steps, in [0, 2^31)")
@@ -158,13 +189,13 @@ def record(model: DelayModel, key: Array, *, num_steps: int, num_workers: int) -
     """Return the delays that a run with this key draws, for `trace` to replay.
 
     Args:
-        model: any oblivious model.
-        key: of the run, as `run.run` and `base.step_key` take it.
-        num_steps: T >= 1.
-        num_workers: n >= 1.
+        model: any oblivious delay model.
+        key: the run's key, as passed to `run.run` and `base.step_key`.
+        num_steps: the number of steps T >= 1.
+        num_workers: the number of workers n >= 1.
 
     Returns:
-        int32[T, n receiver, n sender], steps.
+        The delays in steps, int32[T, n receiver, n sender].
     """
     arguments.keys("key", key)
     arguments.instance("model", model, DelayModel, "e.g. delays.uniform(4)")
@@ -181,7 +212,10 @@ def record(model: DelayModel, key: Array, *, num_steps: int, num_workers: int) -
 
 
 def check_fits(delays: DelayModel, *, max_delay: int | None, num_workers: int, takes_pairs: bool = False) -> int:
-    """Return the number of past steps to buffer for `delays`: `max_delay`, or if None what the model needs."""
+    """Check that `delays` fits a variant, and return how many past steps to buffer.
+
+    That number is `max_delay`, or the model's largest delay if `max_delay` is None.
+    """
     arguments.instance("delays", delays, DelayModel, "e.g. delays.uniform(4)")
     if delays.is_paired and not takes_pairs:
         raise ValueError(
@@ -206,7 +240,10 @@ def _oblivious_model(draw: Callable[[Array, Array, Array], Array], max_delay: in
 
 
 def _possible_delays(max_delay: int) -> np.ndarray:
-    """Return 0, ..., max_delay, for a table of probabilities; a draw compares its coin with all of them."""
+    """Return 0, ..., max_delay, for a table of probabilities.
+
+    A draw compares its random number with every entry of the table.
+    """
     return np.arange(arguments.integer("max_delay", max_delay, low=0, high=limits.MOST_IN_STEP) + 1)
 
 
@@ -244,7 +281,7 @@ def _uniform(key: Array, step: Array, workers: Array, *, min_delay: int, max_del
 
 
 def _inverse(key: Array, step: Array, workers: Array, *, thresholds: np.ndarray) -> Array:
-    """Draw delays by inverse transform sampling, from one uniform number for each worker."""
+    """Draw delays by inverse transform sampling, from one uniform number per worker."""
     del step
     coins = jax.random.uniform(key, workers.shape, jnp.float32)
     return jnp.sum(coins[:, None] >= thresholds[None, :], axis=1, dtype=jnp.int32)

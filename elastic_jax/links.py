@@ -1,9 +1,10 @@
-"""Links: how many simulated seconds a message takes, and the mean of many messages.
+"""Links: how many simulated seconds it takes to send a message, or to average many.
 
     seconds = latency + bits/bandwidth
 
-Every worker has its own link, which sends and receives at the same time, and all links are equal. With ℓ the latency, b
-the bandwidth and S the bits of one worker's message, m workers need for
+Every worker has its own link, which sends and receives at the same time. All links are
+equal. Let ℓ be the latency, b the bandwidth and S the bits of one worker's message.
+Then m workers need these times:
 
     an all-reduce       ring                2 (m - 1) ℓ + 2 (m - 1)/m S/b
                         halving_doubling    2 ⌈log₂ m⌉ ℓ + 2 (m - 1)/m S/b
@@ -11,19 +12,19 @@ the bandwidth and S the bits of one worker's message, m workers need for
     an all-gather                           (m - 1) (ℓ + S/b)
     a server whose link they share          2 (ℓ + m S/b)
 
-Source: the α-β model; Thakur, Rabenseifner, Gropp, Optimization of Collective Communication Operations in MPICH, 2005
-(recalled).
+Source: the α-β model; Thakur, Rabenseifner, Gropp, Optimization of Collective
+Communication Operations in MPICH, 2005 (recalled).
 
-Sending to d neighbours takes ℓ + d S/b, with twice the second part if `is_half_duplex`. Compressed messages cannot be
-added up on their way, so they take an all-gather.
+Sending to d neighbours takes ℓ + d S/b. With `is_half_duplex`, the second term doubles.
+Compressed messages cannot be summed in transit, so they need an all-gather.
 
 `links.groups(inner, outer, g)` puts g consecutive workers into each machine:
 
 - An all-reduce runs inside each machine, and then between the machines that take part.
-- An all-gather takes the outer link, unless all its workers are in one machine.
-- A message to a neighbour in the same machine takes the inner link. All messages that leave a machine share its outer
-  link.
-- Messages of servers and of variants with their own clock take the outer link.
+- An all-gather uses the outer link, unless all its workers are in one machine.
+- A message to a neighbour in the same machine uses the inner link. All messages that
+  leave a machine share its outer link.
+- Messages of servers, and of variants with their own clock, use the outer link.
 """
 
 from __future__ import annotations
@@ -50,18 +51,18 @@ ALL_REDUCES = ("ring", "halving_doubling", "tree")
 
 
 class Link(NamedTuple):
-    """A link; `links.link(1e-4, 1e9)` makes one."""
+    """A network link, made by a call like `links.link(1e-4, 1e9)`."""
 
     latency: float
-    """L: seconds until the first bit arrives."""
+    """The latency L: seconds until the first bit arrives."""
     bandwidth: float
-    """B: bits per second; inf if the size of a message does not matter."""
+    """The bandwidth B in bits per second; inf if message size does not matter."""
     all_reduce: str = "ring"
     """The algorithm with which workers compute a mean, one of `ALL_REDUCES`."""
     is_half_duplex: bool = False
     """True if a worker cannot send and receive at the same time."""
     group_size: int = 1
-    """g: number of workers in a group, such as the accelerators of one machine; see `groups`."""
+    """Number g of workers in a group, such as a machine's accelerators; see `groups`."""
     inner: Link | None = None
     """The `Link` between the workers of a group; None without groups."""
 
@@ -71,25 +72,26 @@ class Link(NamedTuple):
         return self.latency > 0 or math.isfinite(self.bandwidth) or (self.inner is not None and self.inner.takes_time)
 
     def seconds(self, bits: Numbers, num_messages: Numbers = 1) -> Any:
-        """Return the seconds that `num_messages` messages take one after the other, `bits` in total.
+        """Return the seconds that `num_messages` messages take one after the other.
 
         Args:
-            bits: >= 0, total over the messages; a number or an array.
-            num_messages: >= 0, likewise.
+            bits: the total size of the messages, >= 0, as a number or an array.
+            num_messages: the number of messages, >= 0, as a number or an array.
         """
         return self.latency * num_messages + bits / self.bandwidth
 
     def exchange_seconds(self, bits: Numbers) -> Any:
-        """Return the seconds in which workers send `bits` each to others, and receive as many from them."""
+        """Return the seconds in which each worker sends `bits` and receives as many."""
         return self.seconds((2 if self.is_half_duplex else 1) * bits)
 
     def all_reduce_seconds(self, bits: Numbers, num_workers: Numbers, num_rounds: int = 1) -> Any:
-        """Return the seconds in which m workers compute the mean of messages of `bits` each; 0 for one worker.
+        """Return the seconds in which m workers average their messages; 0 for m = 1.
 
         Args:
-            bits: S >= 0, total over the rounds; a number or an array.
-            num_workers: m >= 1, likewise.
-            num_rounds: >= 1, number of all-reduces, one after the other.
+            bits: the size S >= 0 of each worker's message, summed over the rounds, as a
+                number or an array.
+            num_workers: the number of workers m >= 1, as a number or an array.
+            num_rounds: the number of consecutive all-reduces, >= 1.
         """
         xp = _array_namespace(num_workers)
         if self.inner is not None:
@@ -104,13 +106,19 @@ class Link(NamedTuple):
         return self.seconds(2 * sent * bits, 2 * num_hops * num_rounds)
 
     def all_gather_seconds(self, bits: Numbers, num_workers: Numbers) -> Any:
-        """Return the seconds in which each of m workers receives the messages of `bits` each of all others."""
+        """Return the seconds in which each of m workers receives all others' messages.
+
+        Each message has the size `bits`.
+        """
         if self.inner is not None and not isinstance(num_workers, jax.Array) and np.all(num_workers <= self.group_size):
             return self.inner.all_gather_seconds(bits, num_workers)
         return self.seconds((num_workers - 1) * bits, num_workers - 1)
 
     def server_seconds(self, bits: Numbers) -> Any:
-        """Return the seconds in which a server receives `bits` in total over one link, and sends as many back."""
+        """Return the seconds in which a server receives `bits` and sends as many back.
+
+        `bits` is the total over all workers, which share the server's one link.
+        """
         return self.seconds(2 * bits, 2)
 
 
@@ -122,13 +130,15 @@ def link(
     all_reduce: str = "ring",
     is_half_duplex: bool = False,
 ) -> Link:
-    """Make a link with these properties; by default messages take no time.
+    """Make a link from a latency and a bandwidth. By default, messages take no time.
 
     Args:
-        latency: seconds, >= 0, or a text with a unit, such as "5us".
-        bandwidth: bits per second, > 0, or a text such as "10Gbit" or "1.5GB/s"; None: unlimited. To predict real runs,
-            use the measured throughput of an all-reduce, which is lower than the nominal bandwidth.
-        all_reduce: "ring", "halving_doubling" or "tree"; see the module.
+        latency: the latency in seconds, >= 0, or a string with a unit, such as "5us".
+        bandwidth: the bandwidth in bits per second, > 0, or a string such as "10Gbit"
+            or "1.5GB/s". None means unlimited. To predict real runs, use the measured
+            throughput of an all-reduce, which is lower than the nominal bandwidth.
+        all_reduce: the all-reduce algorithm: "ring", "halving_doubling" or "tree". The
+            module's docstring gives their times.
         is_half_duplex: whether a worker cannot send and receive at the same time.
     """
     if units.has_unit(latency) or units.has_unit(bandwidth):  # so that a run records the numbers
@@ -145,21 +155,29 @@ def link(
 
 
 EFFECTIVE_LATENCY = 0.0038
-"""Seconds of one hop of an all-reduce in PyTorch: about 45 messages of 85 µs, since it averages tensor by tensor."""
+"""Seconds for one hop of an all-reduce in PyTorch.
+
+This is about 45 messages of 85 µs, since PyTorch averages tensor by tensor.
+"""
 LOST_BANDWIDTH = 0.086
-"""Loss of throughput on slow links: an all-reduce reaches B/(1 + 0.086 ln(1 Gbit/s / B))."""
+"""Coefficient of the throughput that is lost on slow links.
+
+An all-reduce reaches B/(1 + 0.086 ln(1 Gbit/s / B)).
+"""
 
 
 @descriptions.part(name="links.over_tcp")
 def over_tcp(bandwidth: float | str, latency: float | str | None = None) -> Link:
     """Make the link that real training over TCP sees at a nominal bandwidth.
 
-    `EFFECTIVE_LATENCY` and `LOST_BANDWIDTH` were fitted to ten runs of data-parallel training and DiLoCo on four
-    machines; see `docs/time.md` for the errors.
+    `EFFECTIVE_LATENCY` and `LOST_BANDWIDTH` were fitted to ten runs of data-parallel
+    training and DiLoCo on four machines. See `docs/time.md` for the errors of the fit.
 
     Args:
-        bandwidth: nominal, bits per second, > 0, or a text with a unit, such as "10Gbit" or "1.5GB/s".
-        latency: seconds of one hop, >= 0, or a text such as "5us"; default `EFFECTIVE_LATENCY`.
+        bandwidth: the nominal bandwidth in bits per second, > 0, or a string with a
+            unit, such as "10Gbit" or "1.5GB/s".
+        latency: the seconds for one hop, >= 0, or a string such as "5us". The default
+            is `EFFECTIVE_LATENCY`.
     """
     if units.has_unit(latency) or units.has_unit(bandwidth):  # so that a run records the numbers
         return over_tcp(
@@ -176,7 +194,10 @@ def _parse_quantity(read: Callable[[str, Any], Any], name: str, value: Any) -> A
 
 
 POOR_FIT = 0.25
-"""Relative error of a fitted link, at the largest message or in the median, from which on `calibrate` warns."""
+"""Relative error of a fitted link at which `calibrate` starts to warn.
+
+The threshold applies to the error at the largest message, and to the median error.
+"""
 
 
 class Calibration(NamedTuple):
@@ -184,13 +205,13 @@ class Calibration(NamedTuple):
 
     link: Link
     num_workers: int
-    """n, between which the times were measured."""
+    """The number of workers n between which the times were measured."""
     num_hosts: int | None
-    """Number of machines that they were on; None if the file does not say."""
+    """Number of machines that the workers were on; None if the file does not say."""
     num_bytes: np.ndarray
-    """float64[m]: the size of each measured message."""
+    """float64[m]. The size of each measured message in bytes."""
     errors: np.ndarray
-    """float64[m]: fitted seconds/measured seconds - 1."""
+    """float64[m]. The relative errors, fitted seconds/measured seconds - 1."""
     is_latency_fitted: bool
     """False if the latency was given or assumed."""
 
@@ -198,24 +219,32 @@ class Calibration(NamedTuple):
 def calibrate(
     path: str | os.PathLike[str], *, num_workers: int | None = None, latency: float | str | None = None
 ) -> Calibration:
-    """Fit the link of a ring to measured all-reduces, by least squares of the relative errors.
+    """Fit a link to measured all-reduces, assuming the ring algorithm.
 
-    The file is a table with the columns `bits` (or `bytes`) of a message and `seconds`, or the output of nccl-tests'
-    `all_reduce_perf`. NCCL changes its protocol with the size of a message, and those of training are large; so its
-    bandwidth is that of the messages with at least a quarter of the largest size. A `UserWarning` says if the link fits
-    poorly, or if all messages are too small to tell the bandwidth.
+    The fit is by least squares of the relative errors. The file is either a table with
+    the columns `bits` (or `bytes`) of a message and `seconds`, or the output of
+    nccl-tests' `all_reduce_perf`.
+
+    NCCL changes its protocol with the size of a message, and messages in training are
+    large. For NCCL, the bandwidth is therefore taken from the messages with at least a
+    quarter of the largest size.
+
+    A `UserWarning` is issued if the link fits poorly, or if all messages are too small
+    to determine the bandwidth.
 
     Args:
-        path: the file.
-        num_workers: n >= 2, with which the times of a table were measured. The output of nccl-tests tells its own
-            number of ranks, which is used instead.
-        latency: seconds of one hop, >= 0, or a text such as "5us". Default: fitted if the file has messages of several
-            sizes; otherwise `EFFECTIVE_LATENCY` for a table, and 0 for nccl-tests.
+        path: the file with the measurements.
+        num_workers: the number of workers n >= 2 with which a table's times were
+            measured. The output of nccl-tests states its own number of ranks, which is
+            used instead.
+        latency: the seconds for one hop, >= 0, or a string such as "5us". By default,
+            the latency is fitted if the file has messages of several sizes. Otherwise
+            the default is `EFFECTIVE_LATENCY` for a table, and 0 for nccl-tests.
 
     Raises:
-        FileNotFoundError: the file does not exist.
-        ValueError: a line is wrong (its number is given), another collective operation was measured, or the messages
-            take no longer than the latency.
+        FileNotFoundError: if the file does not exist.
+        ValueError: if a line is wrong (its number is given), another collective
+            operation was measured, or the messages take no longer than the latency.
     """
     n = None if num_workers is None else arguments.integer("num_workers", num_workers, low=2)
     known_latency = (
@@ -275,7 +304,10 @@ def _read_timings(file: Path) -> tuple[np.ndarray, np.ndarray]:
 
 
 def _diagnose_fit(num_bytes: np.ndarray, errors: np.ndarray, latency_over_sending: float) -> str | None:
-    """Return why a fit cannot be relied on; the last argument compares the two terms of the largest message."""
+    """Return the reason why a fit is unreliable, or None.
+
+    `latency_over_sending` is the ratio of the two terms of the largest message's time.
+    """
     largest = units.as_bytes(num_bytes.max())
     if latency_over_sending > 1:
         return (
@@ -295,21 +327,27 @@ def _diagnose_fit(num_bytes: np.ndarray, errors: np.ndarray, latency_over_sendin
 def from_csv(
     path: str | os.PathLike[str], *, num_workers: int | None = None, latency: float | str | None = None
 ) -> Link:
-    """Return the link that `calibrate` fits to the all-reduces in a file; the arguments and errors are the same."""
+    """Return the link that `calibrate` fits to the all-reduces in a file.
+
+    The arguments and errors are the same as for `calibrate`.
+    """
     return calibrate(path, num_workers=num_workers, latency=latency).link
 
 
 @descriptions.part(name="links.groups")
 def groups(inner: Link, outer: Link, group_size: int) -> Link:
-    """Make the links of groups with a fast network inside, such as machines with several accelerators each.
+    """Make a network of groups that have fast links inside, and one uplink each.
 
-    A mean is computed within each group first, and then between the groups. Messages to neighbours take the inner link
-    if they stay in a group, and otherwise share its uplink. Those of servers always take the uplink.
+    An example is machines with several accelerators each. A mean is computed within
+    each group first, and then between the groups.
+
+    Messages to neighbours use the inner link if they stay in a group. Otherwise they
+    share the group's uplink. Messages of servers always use the uplink.
 
     Args:
-        inner: between the workers of a group.
-        outer: the uplink of each group; without groups of its own.
-        group_size: g >= 1, workers in a group.
+        inner: the link between the workers of a group.
+        outer: the uplink of each group. It must not have groups of its own.
+        group_size: the number of workers in a group, g >= 1.
     """
     arguments.instance("inner", inner, Link, "e.g. links.link(1e-4, 1e9)")
     arguments.instance("outer", outer, Link, "e.g. links.link(1e-4, 1e9)")
@@ -319,26 +357,31 @@ def groups(inner: Link, outer: Link, group_size: int) -> Link:
 
 
 def check(given: Link | None) -> Link:
-    """Return `given`, or for None a link without delay; raise a `TypeError` for anything else."""
+    """Return the link `given`, or an instantaneous link for None.
+
+    Anything else raises a `TypeError`.
+    """
     return link() if given is None else arguments.instance("link", given, Link, "e.g. links.link(1e-4, 1e9)")
 
 
 def round_trip_seconds(given: Link, params: Any) -> float:
-    """Return the seconds in which a worker receives all parameters [...] and sends a gradient of the same size.
+    """Return the seconds in which a worker receives the parameters and sends a gradient.
+
+    The gradient has the same size as the parameters.
 
     Args:
-        given: of `link`.
-        params: [...]; only their shapes matter.
+        given: a link from `link`.
+        params: the parameters [...]. Only their shapes matter.
     """
     return float(given.seconds(2 * 8 * stacked.num_bytes(params), 2))
 
 
 there_and_back = round_trip_seconds
-"""Alias for programs of earlier versions."""
+"""Alias of `round_trip_seconds`, for programs of earlier versions."""
 
 
 def _array_namespace(value: Numbers) -> Any:
-    """Return the module with the functions for `value`, so that plain numbers are computed in float64."""
+    """Return `jnp` or `np` for `value`, so that plain numbers use float64."""
     return jnp if isinstance(value, jax.Array) else np
 
 

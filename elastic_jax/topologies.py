@@ -1,12 +1,16 @@
-"""Topologies: undirected graphs of workers, their mixing matrices and the spectral constants of both.
+"""Topologies: undirected graphs of workers, with mixing matrices and spectral constants.
+
+In one mixing, each worker takes a weighted mean of its own and its neighbours' values:
 
     x^i = Σ_j W_ij y^j          one mixing, W symmetric and doubly stochastic
 
-W is zero for two workers that are not neighbours. One mixing shrinks the distance to the mean at least by the factor
-ζ = ‖W - J‖₂, J = 11ᵀ/n; for a symmetric W it is max(|λ₂|, |λ_n|).
+W_ij is zero if workers i and j are not neighbours. One mixing shrinks the distance to
+the mean at least by the factor ζ = ‖W - J‖₂, where J = 11ᵀ/n. For a symmetric W, this
+factor is max(|λ₂|, |λ_n|).
 
-Sources: Xiao, Boyd, Fast Linear Iterations for Distributed Averaging, Systems & Control Letters 2004 (recalled), for
-the weights; Wang, Joshi, Cooperative SGD, JMLR 2021, arXiv 1808.07576 (read), for ζ.
+Sources: Xiao, Boyd, Fast Linear Iterations for Distributed Averaging, Systems & Control
+Letters 2004 (recalled), for the weights; Wang, Joshi, Cooperative SGD, JMLR 2021,
+arXiv 1808.07576 (read), for ζ.
 """
 
 from __future__ import annotations
@@ -24,30 +28,32 @@ from elastic_jax.base import PyTree
 # The type of topologies, and how to make one from your own graph or matrix.
 
 ROUNDING = 1e-9
-"""Largest accepted deviation of a mixing matrix from a symmetric and doubly stochastic one."""
+"""Tolerance with which a mixing matrix must be symmetric and doubly stochastic."""
 
 
 class Topology(NamedTuple):
-    """A connected graph on n workers, made by `topologies.ring(8)` and the like."""
+    """A connected graph on n workers, made by a function like `topologies.ring(8)`."""
 
     name: str
-    """The call that made it, for messages."""
+    """The call that made the topology, for use in messages."""
     mixing_matrix: np.ndarray
-    """W: float64[n, n], symmetric, rows and columns sum to 1, ‖W - J‖₂ < 1."""
+    """float64[n, n]. The symmetric W: rows and columns sum to 1, and ‖W - J‖₂ < 1."""
     adjacency: np.ndarray
-    """bool[n, n]: whether two workers are neighbours; symmetric, False on the diagonal."""
+    """bool[n, n]. True for neighbours; symmetric, and False on the diagonal."""
     grid: tuple[int, ...] | None = None
-    """Shape of a periodic grid on which all workers have the same relative neighbours, e.g. (n,) for a ring; None means
-    (n,), one ring."""
+    """Shape of a periodic grid on which all workers have the same relative neighbours.
+
+    For example, a ring has the shape (n,). None means (n,), a single ring.
+    """
 
 
 def from_networkx(graph: Any, *, weights: str = "metropolis") -> Topology:
     """Make a topology from an undirected networkx graph.
 
     Args:
-        graph: connected, undirected, without parallel edges and without edges from a node to itself; its nodes, in
-            their order, are workers 0, 1, ... Edge attributes are ignored.
-        weights: see `from_adjacency`.
+        graph: a connected, undirected graph without parallel edges or self-loops. Its
+            nodes, in their order, become workers 0, 1, ... Edge attributes are ignored.
+        weights: the rule for the mixing weights; see `from_adjacency`.
     """
     import networkx  # slow to import, and needed only for graphs
 
@@ -70,12 +76,13 @@ def from_networkx(graph: Any, *, weights: str = "metropolis") -> Topology:
 
 @descriptions.part(name="topologies.from_matrix")
 def from_matrix(matrix: Any, *, name: str = "from_matrix") -> Topology:
-    """Make a topology from a mixing matrix; its non-zero entries are the edges.
+    """Make a topology from a mixing matrix, whose non-zero entries are the edges.
 
     Args:
-        matrix: float[n, n], also a sparse one of SciPy; symmetric, rows sum to 1, ‖W - J‖₂ < 1; entries may be
-            negative.
-        name: of the topology, for messages.
+        matrix: the mixing matrix W, float[n, n], as an array or a SciPy sparse matrix.
+            It must be symmetric, with rows that sum to 1 and ‖W - J‖₂ < 1. Entries may
+            be negative.
+        name: the name of the topology, for use in messages.
     """
     if _is_sparse(matrix):
         return from_matrix(_densify("matrix", matrix), name=name)
@@ -96,17 +103,21 @@ def from_adjacency(
     """Make a topology from an adjacency matrix.
 
     Args:
-        adjacency: bool[n, n], symmetric and False on the diagonal; the graph must be connected. Or a sparse matrix of
-            SciPy, whose entries may also be the numbers 0 and 1.
-        weights: for neighbours i, j of degrees d_i, d_j. "metropolis": W_ij = 1 / (1 + max(d_i, d_j)). "max_degree":
-            W_ij = 1 / (1 + max_k d_k). Both have a positive diagonal, so that mixing also converges on bipartite
-            graphs. "best_constant": the best weight that is the same for all edges. "fastest": the best weights of all
-            (needs cvxpy).
-        name: of the topology, for messages.
-        grid: see `Topology`.
+        adjacency: the adjacency matrix of a connected graph, bool[n, n], symmetric and
+            False on the diagonal. A SciPy sparse matrix is also accepted, and its
+            entries may also be the numbers 0 and 1.
+        weights: the rule for the weight of neighbours i, j with degrees d_i, d_j.
+            "metropolis" is W_ij = 1 / (1 + max(d_i, d_j)), and "max_degree" is
+            W_ij = 1 / (1 + max_k d_k). Both rules give a positive diagonal, so mixing
+            also converges on bipartite graphs. "best_constant" is the best weight that
+            is the same for all edges. "fastest" gives the best weights of all, and
+            needs cvxpy.
+        name: the name of the topology, for use in messages.
+        grid: the shape of the periodic grid; see `Topology`.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and what it must be.
+        TypeError, ValueError: if an argument is invalid. The message names the
+            argument, its value and what it must be.
     """
     arguments.one_of("weights", weights, WEIGHTS)
     if _is_sparse(adjacency):
@@ -139,13 +150,16 @@ def _densify(name: str, matrix: Any) -> np.ndarray:
 
 
 def check(topology: Topology | Callable[[int], Topology], *, num_workers: int | None = None) -> Topology:
-    """Return `topology` after checking that it is connected, mixes to the mean and has `num_workers` workers, if given.
+    """Validate a topology and return it.
 
-    With `num_workers`, it may be a function such as `topologies.ring`, which is called with that number. A networkx
-    graph is converted by `from_networkx`.
+    The topology must be connected, and repeated mixing must converge to the mean. If
+    `num_workers` is given, the topology must have that many workers.
+
+    With `num_workers`, `topology` may also be a function such as `topologies.ring`,
+    which is called with that number. A networkx graph is converted by `from_networkx`.
 
     Raises:
-        TypeError, ValueError: naming the condition that does not hold.
+        TypeError, ValueError: if a condition does not hold. The message names it.
     """
     resolved: Any = topology(num_workers) if num_workers is not None and callable(topology) else topology
     if is_graph(resolved) and not isinstance(resolved, Topology):
@@ -196,7 +210,10 @@ def check(topology: Topology | Callable[[int], Topology], *, num_workers: int | 
 
 
 def is_graph(value: Any) -> bool:
-    """Return whether `value` is a topology or a networkx graph, without importing networkx."""
+    """Return whether `value` is a topology or a networkx graph.
+
+    The test does not import networkx.
+    """
     return isinstance(value, Topology) or any(base.__module__.startswith("networkx.") for base in type(value).__mro__)
 
 
@@ -206,7 +223,7 @@ def num_workers(topology: Topology) -> int:
 
 
 def degrees(topology: Topology) -> np.ndarray:
-    """Return int[n]: the number of neighbours of each worker."""
+    """Return the number of neighbours of each worker: int[n]."""
     return np.asarray(topology.adjacency).sum(axis=1)
 
 
@@ -216,20 +233,24 @@ def neighbours(topology: Topology) -> list[list[int]]:
 
 
 def edges(topology: Topology) -> np.ndarray:
-    """Return int32[m, 2]: every edge once, smaller worker first, in lexicographic order."""
+    """Return every edge once, smaller worker first, sorted by workers: int32[m, 2]."""
     return np.argwhere(np.triu(topology.adjacency)).astype(np.int32)
 
 
 @descriptions.part(name="topologies.lazy")
 def lazy(topology: Topology, share: float = 0.5) -> Topology:
-    """Use (1 - s) I + s W: workers move only a fraction s of the way. With s = 1/2 no eigenvalue is negative.
+    """Make mixing lazy: replace W by (1 - s) I + s W.
+
+    Workers then move only a fraction s of the way. With s = 1/2, no eigenvalue is
+    negative.
 
     Args:
-        topology: W.
-        share: s in (0, 1].
+        topology: the topology with the mixing matrix W.
+        share: the fraction s, in (0, 1].
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: if an argument is invalid. The message names the
+            argument, its value and its range.
     """
     topology = check(topology)
     share = arguments.fraction("share", share)
@@ -239,7 +260,7 @@ def lazy(topology: Topology, share: float = 0.5) -> Topology:
 
 
 def num_messages(topology: Topology) -> np.ndarray:
-    """Return int32[n]: the number of other workers that each worker sends its parameters to."""
+    """Return how many other workers each worker sends its parameters to: int32[n]."""
     return sparse_matrices.num_others(np.asarray(topology.mixing_matrix).T)
 
 
@@ -250,7 +271,7 @@ def norm_of_deviations(matrix: np.ndarray) -> float:
 
 
 def _norm_of_deviations(matrix: np.ndarray, nonzero: sparse_matrices.Entries) -> float:
-    """Return ‖W - J‖₂; the non-zeros `nonzero` make it fast for many workers."""
+    """Return ‖W - J‖₂, using the entries `nonzero` to be fast for many workers."""
     if len(matrix) > sparse_matrices.WHOLE and sparse_matrices.asymmetry(matrix, nonzero) <= ROUNDING:
         return sparse_matrices.zeta(matrix, nonzero)
     return float(np.linalg.norm(matrix - 1.0 / len(matrix), 2))
@@ -276,7 +297,10 @@ def _explain_no_convergence(matrix: np.ndarray, edges: sparse_matrices.Entries) 
 
 
 def _metropolis(adjacency: np.ndarray) -> np.ndarray:
-    """W_ij = 1 / (1 + max(d_i, d_j)), d the degrees: workers need to know only the degrees of their neighbours."""
+    """Return W_ij = 1 / (1 + max(d_i, d_j)), where d are the degrees.
+
+    Workers need to know only the degrees of their neighbours.
+    """
     degrees = adjacency.sum(axis=1)
     edges = sparse_matrices.entries(adjacency)
     return _matrix_from_edge_weights(
@@ -292,9 +316,10 @@ def _max_degree(adjacency: np.ndarray) -> np.ndarray:
 
 
 def _best_constant(adjacency: np.ndarray) -> np.ndarray:
-    """W = I - a L with the Laplacian L and a = 2 / (λ₂(L) + λ_n(L)): the least ζ with the same weight for all edges.
+    """Return the W with the least ζ that has the same weight on all edges.
 
-    The diagonal may be negative, e.g. 1 - a d_i for the centre of a star.
+    It is W = I - a L, with the Laplacian L and a = 2 / (λ₂(L) + λ_n(L)). The diagonal
+    may be negative, e.g. 1 - a d_i for the centre of a star.
     """
     if len(adjacency) == 1:
         return np.ones((1, 1))
@@ -303,7 +328,7 @@ def _best_constant(adjacency: np.ndarray) -> np.ndarray:
 
 
 def _fastest(adjacency: np.ndarray) -> np.ndarray:
-    """Compute the symmetric W with the least ζ on this graph by a semidefinite program; needs `cvxpy`.
+    """Compute the symmetric W with the least ζ by a semidefinite program in `cvxpy`.
 
     Raises:
         ImportError: cvxpy is not installed; the message says how to install it.
@@ -332,7 +357,7 @@ def _fastest(adjacency: np.ndarray) -> np.ndarray:
 def _matrix_from_edge_weights(
     edges: sparse_matrices.Entries, num_workers: int, weights: np.ndarray | float
 ) -> np.ndarray:
-    """Return the matrix with these weights of edges, and the diagonal that makes rows sum to 1."""
+    """Return the matrix with these edge weights, and rows that sum to 1."""
     matrix = sparse_matrices.empty(num_workers, float)
     matrix[edges.rows, edges.columns] = weights
     return _completed(matrix)
@@ -352,7 +377,7 @@ WEIGHTS: Mapping[str, Callable[[np.ndarray], np.ndarray]] = {
     "best_constant": _best_constant,
     "fastest": _fastest,
 }
-"""{name: function of the adjacency bool[n, n]}."""
+"""Rules for mixing weights by name. Each maps the adjacency bool[n, n] to W."""
 
 
 # Common graphs.
@@ -363,7 +388,7 @@ MOST_DRAWS = 100
 
 @descriptions.part(name="topologies.complete")
 def complete(num_workers: int, *, weights: str = "metropolis") -> Topology:
-    """All workers are neighbours, so W = J."""
+    """Connect every worker with every other worker, so W = J."""
     n = arguments.worker_count(num_workers)
     if n <= sparse_matrices.MOST_WORKERS:  # above, that limit is the one to name
         limits.check_matrices(4, n, {"num_workers": n})  # W, and the row, column and weight of each edge
@@ -374,14 +399,20 @@ def complete(num_workers: int, *, weights: str = "metropolis") -> Topology:
 
 @descriptions.part(name="topologies.ring")
 def ring(num_workers: int, *, weights: str = "metropolis") -> Topology:
-    """Connect worker i with i - 1 and i + 1 modulo n. For n >= 3, the worker and both neighbours have weight 1/3."""
+    """Connect worker i with workers i - 1 and i + 1 modulo n.
+
+    For n >= 3, the worker and both its neighbours have weight 1/3.
+    """
     n = arguments.worker_count(num_workers)
     return from_adjacency(_circulant(n, [1]), weights=weights, name=f"ring({n})", grid=(n,))
 
 
 @descriptions.part(name="topologies.torus")
 def torus(num_rows: int, num_columns: int, *, weights: str = "metropolis") -> Topology:
-    """A grid with periodic boundaries; worker r · num_columns + c is at row r and column c."""
+    """Connect workers in a grid with periodic boundaries.
+
+    Worker r · num_columns + c is at row r and column c.
+    """
     rows = arguments.positive_integer("num_rows", num_rows)
     columns = arguments.positive_integer("num_columns", num_columns)
     if rows * columns > sparse_matrices.MOST_WORKERS:
@@ -398,14 +429,17 @@ def torus(num_rows: int, num_columns: int, *, weights: str = "metropolis") -> To
 
 
 def _squarest_torus(num_workers: int) -> Topology:
-    """The graph that the bare name `torus` means in commands: 2 by 4 for 8 workers."""
+    """Return the graph that a bare `torus` means in commands: 2 by 4 for 8 workers."""
     num_rows = max(rows for rows in range(1, int(num_workers**0.5) + 1) if num_workers % rows == 0)
     return torus(num_rows, num_workers // num_rows)
 
 
 @descriptions.part(name="topologies.hypercube")
 def hypercube(num_workers: int, *, weights: str = "metropolis") -> Topology:
-    """Connect workers whose numbers differ in one binary digit; `num_workers` must be a power of two."""
+    """Connect workers whose numbers differ in one binary digit.
+
+    `num_workers` must be a power of two.
+    """
     n = arguments.worker_count(num_workers)
     if n & (n - 1):
         raise ValueError(f"num_workers = {n} is not a power of two; a hypercube has 1, 2, 4, 8, ... workers")
@@ -416,7 +450,10 @@ def hypercube(num_workers: int, *, weights: str = "metropolis") -> Topology:
 
 @descriptions.part(name="topologies.exponential")
 def exponential(num_workers: int, *, weights: str = "metropolis") -> Topology:
-    """Connect worker i with i ± 1, i ± 2, i ± 4, ... modulo n: 2 log₂ n neighbours, a gap that shrinks as 1 / log n."""
+    """Connect worker i with i ± 1, i ± 2, i ± 4, ... modulo n.
+
+    A worker has about 2 log₂ n neighbours, and the spectral gap shrinks as 1 / log n.
+    """
     n = arguments.worker_count(num_workers)
     powers = [2**power for power in range(max(1, (n - 1).bit_length()))]
     return from_adjacency(_circulant(n, powers), weights=weights, name=f"exponential({n})", grid=(n,))
@@ -433,16 +470,18 @@ def star(num_workers: int, *, weights: str = "metropolis") -> Topology:
 
 @descriptions.part(name="topologies.erdos_renyi")
 def erdos_renyi(num_workers: int, rate: float, *, seed: int = 0, weights: str = "metropolis") -> Topology:
-    """Connect each pair of workers with probability `rate`; graphs are drawn until one is connected.
+    """Connect each pair of workers with probability `rate`.
+
+    Graphs are drawn until one is connected.
 
     Args:
-        num_workers: n >= 1.
-        rate: in [0, 1].
-        seed: >= 0; the same seed gives the same graph.
-        weights: see `from_adjacency`.
+        num_workers: the number of workers n >= 1.
+        rate: the probability of an edge, in [0, 1].
+        seed: an integer >= 0. The same seed gives the same graph.
+        weights: the rule for the mixing weights; see `from_adjacency`.
 
     Raises:
-        ValueError: an argument is out of range, or none of 100 graphs is connected.
+        ValueError: if an argument is out of range, or none of 100 graphs is connected.
     """
     n = arguments.worker_count(num_workers)
     rate = arguments.zero_to_one("rate", rate)
@@ -469,7 +508,10 @@ def _circulant(num_workers: int, distances: list[int]) -> np.ndarray:
 
 
 def _adjacency_from_edges(workers: np.ndarray, ends: list[np.ndarray]) -> np.ndarray:
-    """Return bool[n, n]: True between workers[k] and each ends[...][k], except from a worker to itself."""
+    """Return the adjacency bool[n, n] that joins workers[k] with each ends[...][k].
+
+    Self-loops are left out.
+    """
     adjacency = sparse_matrices.empty(len(workers), bool)
     for partners in ends:
         adjacency[workers, partners] = adjacency[partners, workers] = True
@@ -481,12 +523,12 @@ def _adjacency_from_edges(workers: np.ndarray, ends: list[np.ndarray]) -> np.nda
 
 
 def zeta(topology: Topology) -> float:
-    """Return ζ = ‖W - J‖₂ in [0, 1): ‖W X - X̄‖ <= ζ ‖X - X̄‖."""
+    """Return ζ = ‖W - J‖₂ in [0, 1), for which ‖W X - X̄‖ <= ζ ‖X - X̄‖."""
     return norm_of_deviations(topology.mixing_matrix)
 
 
 def spectral_gap(topology: Topology) -> float:
-    """Return 1 - max(|λ₂|, |λ_n|) of W, in (0, 1]; 1 with one worker."""
+    """Return the spectral gap 1 - max(|λ₂|, |λ_n|) of W, in (0, 1]; 1 for n = 1."""
     if num_workers(topology) > sparse_matrices.WHOLE:
         return 1.0 - zeta(topology)
     eigenvalues = np.linalg.eigvalsh(topology.mixing_matrix)[::-1]
@@ -494,23 +536,29 @@ def spectral_gap(topology: Topology) -> float:
 
 
 def mixing_rate(topology: Topology) -> float:
-    """Return p = 1 - ζ² in (0, 1]: ‖W X - X̄‖² <= (1 - p) ‖X - X̄‖².
+    """Return p = 1 - ζ² in (0, 1], for which ‖W X - X̄‖² <= (1 - p) ‖X - X̄‖².
 
-    Source: Koloskova, Loizou, Boreiri, Jaggi, Stich, A Unified Theory of Decentralized SGD, ICML 2020, arXiv
-    2003.10422 (recalled).
+    Source: Koloskova, Loizou, Boreiri, Jaggi, Stich, A Unified Theory of Decentralized
+    SGD, ICML 2020, arXiv 2003.10422 (recalled).
     """
     return 1.0 - zeta(topology) ** 2
 
 
 def laplacian_lambda_2(topology: Topology) -> float:
-    """Return λ₂ > 0 of the graph's Laplacian D - A: 2 - 2 cos(2π/n) for a ring; ∞ for n = 1."""
+    """Return the eigenvalue λ₂ > 0 of the graph's Laplacian D - A.
+
+    It is 2 - 2 cos(2π/n) for a ring, and ∞ for n = 1.
+    """
     if num_workers(topology) == 1:
         return float("inf")
     return sparse_matrices.laplacian_extremes(np.asarray(topology.adjacency))[0]
 
 
 def is_bipartite(topology: Topology) -> bool:
-    """Return whether workers form two groups with edges only between them; W then needs a positive diagonal."""
+    """Return whether the workers form two groups, with edges only between the groups.
+
+    On such a graph, W needs a positive diagonal.
+    """
     return sparse_matrices.is_bipartite(sparse_matrices.entries(np.asarray(topology.adjacency)), num_workers(topology))
 
 
@@ -518,21 +566,27 @@ def is_bipartite(topology: Topology) -> bool:
 
 
 def mix(topology: Topology, rows: PyTree) -> PyTree:
-    """Return W X, leaf by leaf: [n, ...] -> [n, ...].
+    """Mix the workers' rows once: return W X, leaf by leaf, [n, ...] -> [n, ...].
 
-    If all workers of a grid have the same relative neighbours (rings, tori) and these are few, W is applied by rolls.
-    They cost O(n d), and only neighbours communicate if workers are spread over devices. Otherwise, if less than one
-    entry of W in 16 is not zero, only the rows of neighbours are read, at a cost of O(d) for each edge. Any other W is
-    applied by a matrix product in full precision.
+    W is applied in one of three ways:
+
+    - By rolls, if all workers of a grid have the same few relative neighbours (rings,
+      tori). Rolls cost O(n d). If workers are spread over devices, only neighbours
+      communicate.
+    - Otherwise by reading only the neighbours' rows, if fewer than one in 16 entries of
+      W is non-zero. This costs O(d) for each edge.
+    - Otherwise by a matrix product in full precision.
     """
     return products.product_or_rolls(topology.mixing_matrix, topology.grid, rows)
 
 
 def differences(topology: Topology, rows: PyTree) -> PyTree:
-    """Return (I - W) X = Σ_j W_ij (x^i - x^j), leaf by leaf: [n, ...] -> [n, ...], in float32 or wider.
+    """Return (I - W) X = Σ_j W_ij (x^i - x^j), leaf by leaf: [n, ...] -> [n, ...].
 
-    Computed from differences, it has rounding errors relative to the differences. X - W X would have errors relative to
-    X, and a dual that accumulates them would make the mean of the workers drift with the square of the steps.
+    The result is in float32 or wider. It is computed from the differences, so its
+    rounding errors are relative to the differences. X - W X would have errors relative
+    to X. A dual variable that accumulated those errors would make the workers' mean
+    drift with the square of the number of steps.
     """
     rows = jax.tree.map(products.wide, rows)
     return jax.tree.map(
