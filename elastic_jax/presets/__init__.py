@@ -1,15 +1,19 @@
-"""Methods by their usual names, with the arguments, defaults and conventions of their sources.
+"""Methods by their usual names, such as DDP, DiLoCo and FedAvg.
+
+A preset has the arguments, defaults and conventions of the method's source:
 
     from elastic_jax import presets
 
     algorithm = presets.ddp(oracle, num_workers=8, optimizer=optax.adamw(1e-3))
 
-A preset calls the `build` of one variant, and returns an ordinary `Algorithm`. Every preset takes `oracle`,
-`num_workers`, and `step_size` or `optimizer`, as that `build` does. Its docstring describes its own arguments; the
-other arguments of the variant are passed on. A wrong argument raises a `TypeError` or `ValueError` that names it.
+Each preset calls the `build` of one variant and returns an ordinary `Algorithm`. Like
+that `build`, it takes `oracle`, `num_workers`, and either `step_size` or `optimizer`. A
+preset's docstring describes only the preset's own arguments. The variant's other
+arguments are passed on to `build`. A wrong argument raises a `TypeError` or
+`ValueError` that names the argument.
 
-"Equals" names the implementation whose trajectory the preset has reproduced to rounding, from the same parameters and
-batches in float64; see docs/variants.md.
+The line "Equals" names an implementation whose trajectory the preset has reproduced up
+to rounding, from the same parameters and batches in float64. See docs/variants.md.
 """
 
 from elastic_jax.presets._classic import (

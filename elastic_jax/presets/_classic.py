@@ -1,4 +1,8 @@
-"""The methods that the papers on elastic consistency, Cooperative SGD, stale gradients and SwarmSGD analyse."""
+"""Presets for classic methods.
+
+These methods are analysed in the papers on elastic consistency, Cooperative SGD, stale
+gradients and SwarmSGD.
+"""
 
 # ruff: noqa: D417  (the arguments that are passed on are documented by the variants)
 
@@ -17,7 +21,9 @@ from elastic_jax.presets._preset import calls
 
 @calls(shared_memory_sgd)
 def hogwild(oracle: Oracle, **more: Any) -> Algorithm:
-    """Hogwild: processes read and write shared parameters without locks; `reads` says what a read misses.
+    """Hogwild: processes read and write shared parameters without locks.
+
+    The argument `reads` says which writes a read misses.
 
     Source: Niu, Recht, Ré, Wright, Hogwild!, NeurIPS 2011, arXiv 1106.5730 (recalled).
     """
@@ -26,16 +32,21 @@ def hogwild(oracle: Oracle, **more: Any) -> Algorithm:
 
 @calls(parameter_server_sgd)
 def asgd(oracle: Oracle, **more: Any) -> Algorithm:
-    """ASGD: asynchronous SGD, whose server applies each gradient as it arrives; not `torch.optim.ASGD`.
+    """ASGD: asynchronous SGD, whose server applies each gradient as it arrives.
 
-    Source: Dutta, Joshi, Ghosh, Dube, Nagpurkar, Slow and Stale Gradients, AISTATS 2018, arXiv 1803.01113 (read).
+    This method is not `torch.optim.ASGD`.
+
+    Source: Dutta, Joshi, Ghosh, Dube, Nagpurkar, Slow and Stale Gradients, AISTATS
+    2018, arXiv 1803.01113 (read).
     """
     return parameter_server_sgd.build(oracle, **more)
 
 
 @calls(local_sgd)
 def pasgd(oracle: Oracle, **more: Any) -> Algorithm:
-    """PASGD: periodic averaging SGD, or local SGD, with an average after steps H, 2 H, ....
+    """PASGD: periodic averaging SGD, also called local SGD.
+
+    Workers average their parameters after steps H, 2 H, ....
 
     Source: Wang, Joshi, Cooperative SGD, JMLR 2021, arXiv 1808.07576 (read).
     Equals: torchft 0.2.0, `LocalSGD` with `init_sync=False`.
@@ -45,36 +56,43 @@ def pasgd(oracle: Oracle, **more: Any) -> Algorithm:
 
 @calls(elastic_averaging_sgd)
 def easgd(oracle: Oracle, *, period: int = 1, combine_first: bool = True, **more: Any) -> Algorithm:
-    """EASGD: workers and an anchor pull each other closer.
+    """EASGD: workers and a shared anchor pull each other closer.
 
-    This is the synchronous form. The asynchronous one is `asynchronous_elastic_averaging_sgd`.
+    This preset is the synchronous form. For the asynchronous form, use
+    `asynchronous_elastic_averaging_sgd`.
 
-    Source: Zhang, Choromanska, LeCun, Deep Learning with Elastic Averaging SGD, NeurIPS 2015, arXiv 1412.6651
-    (second hand).
+    Source: Zhang, Choromanska, LeCun, Deep Learning with Elastic Averaging SGD, NeurIPS
+    2015, arXiv 1412.6651 (second hand).
 
     Keyword Args:
-        period: H >= 1, steps between pulls.
-        combine_first: True computes the pull before the local step; False after it, as Cooperative SGD does.
+        period: the number of steps H >= 1 between pulls.
+        combine_first: True computes the pull before the local step. False computes the
+            pull after the local step, as Cooperative SGD does.
     """
     return elastic_averaging_sgd.build(oracle, period=period, combine_first=combine_first, **more)
 
 
 @calls(gossip_sgd, sets=("combine_first",))
 def d_psgd(oracle: Oracle, **more: Any) -> Algorithm:
-    """D-PSGD: workers average with their neighbours, and add the gradient that they have computed meanwhile.
+    """D-PSGD: workers average their parameters with their neighbours.
 
-    Source: Lian et al., Can Decentralized Algorithms Outperform Centralized Algorithms?, NeurIPS 2017, arXiv
-    1705.09056 (recalled).
+    Each worker then applies the gradient that it has computed in the meantime.
+
+    Source: Lian et al., Can Decentralized Algorithms Outperform Centralized
+    Algorithms?, NeurIPS 2017, arXiv 1705.09056 (recalled).
     """
     return gossip_sgd.build(oracle, combine_first=True, **more)
 
 
 @calls(asynchronous_gossip_sgd)
 def ad_psgd(oracle: Oracle, **more: Any) -> Algorithm:
-    """AD-PSGD: a worker that finishes a gradient averages with a random neighbour, then applies it.
+    """AD-PSGD: workers average asynchronously with random neighbours.
 
-    Source: Lian, Zhang, Zhang, Liu, Asynchronous Decentralized Parallel Stochastic Gradient Descent, ICML 2018, arXiv
-    1710.06952 (recalled).
+    A worker that finishes a gradient averages its parameters with a random neighbour,
+    and then applies the gradient.
+
+    Source: Lian, Zhang, Zhang, Liu, Asynchronous Decentralized Parallel Stochastic
+    Gradient Descent, ICML 2018, arXiv 1710.06952 (recalled).
     """
     return asynchronous_gossip_sgd.build(oracle, **more)
 
@@ -83,7 +101,8 @@ def ad_psgd(oracle: Oracle, **more: Any) -> Algorithm:
 def sgp(oracle: Oracle, **more: Any) -> Algorithm:
     """SGP: stochastic gradient push, by default on the directed exponential graph.
 
-    Source: Assran, Loizou, Ballas, Rabbat, Stochastic Gradient Push, ICML 2019, arXiv 1811.10792 (second hand).
+    Source: Assran, Loizou, Ballas, Rabbat, Stochastic Gradient Push, ICML 2019,
+    arXiv 1811.10792 (second hand).
     Equals: the authors' code at e682064, `PushSum` on that graph.
     """
     return push_sum_sgd.build(oracle, **more)
@@ -91,35 +110,45 @@ def sgp(oracle: Oracle, **more: Any) -> Algorithm:
 
 @calls(data_parallel_sgd, sets=("compressor", "error_feedback"))
 def qsgd(oracle: Oracle, *, num_levels: int = 16, scope: str = "leaf", **more: Any) -> Algorithm:
-    """QSGD: data-parallel SGD whose gradients are rounded randomly, without bias, to a few levels.
+    """QSGD: data-parallel SGD with quantised gradients.
 
-    Source: Alistarh, Grubic, Li, Tomioka, Vojnovic, QSGD, NeurIPS 2017, arXiv 1610.02132 (read).
+    Each gradient is rounded randomly, without bias, to a few levels.
+
+    Source: Alistarh, Grubic, Li, Tomioka, Vojnovic, QSGD, NeurIPS 2017,
+    arXiv 1610.02132 (read).
 
     Keyword Args:
-        num_levels: s >= 1, see `compressors.qsgd`.
-        scope: "leaf", "chunk" or "model": the entries that share a norm.
+        num_levels: the number of levels s >= 1, see `compressors.qsgd`.
+        scope: which entries share a norm: "leaf", "chunk" or "model".
     """
     return data_parallel_sgd.build(oracle, compressor=compressors.qsgd(num_levels, scope=scope), **more)
 
 
 @calls(data_parallel_sgd, sets=("compressor", "error_feedback"))
 def one_bit_sgd(oracle: Oracle, **more: Any) -> Algorithm:
-    """1-bit SGD: workers send the signs of their gradients and two means for each leaf, with error feedback.
+    """1-bit SGD: workers send the signs of their gradients, with error feedback.
 
-    Source: Seide, Fu, Droppo, Li, Yu, 1-Bit Stochastic Gradient Descent, Interspeech 2014 (recalled).
+    Besides the signs, a message holds two means for each leaf.
+
+    Source: Seide, Fu, Droppo, Li, Yu, 1-Bit Stochastic Gradient Descent, Interspeech
+    2014 (recalled).
     """
     return data_parallel_sgd.build(oracle, compressor=compressors.two_means(), error_feedback=True, **more)
 
 
 @calls(synchronous_sgd, sets=("error_feedback",))
 def ef_sgd(oracle: Oracle, *, compressor: compressors.Compressor | None = None, **more: Any) -> Algorithm:
-    """EF-SGD: workers compress their updates, and add what was dropped to the next ones.
+    """EF-SGD: workers compress their updates, with error feedback.
 
-    Source: Karimireddy, Rebjock, Stich, Jaggi, Error Feedback Fixes SignSGD, ICML 2019, arXiv 1901.09847 (recalled).
+    Each worker adds what the compressor dropped to its next update.
+
+    Source: Karimireddy, Rebjock, Stich, Jaggi, Error Feedback Fixes SignSGD, ICML 2019,
+    arXiv 1901.09847 (recalled).
 
     Keyword Args:
-        compressor: default `compressors.scaled_sign()`, EF-signSGD; `compressors.top_k(0.01)` gives sparsified SGD
-            with memory.
+        compressor: a compressor from `compressors`. The default,
+            `compressors.scaled_sign()`, gives EF-signSGD. `compressors.top_k(0.01)`
+            gives sparsified SGD with memory.
     """
     if compressor is None:
         compressor = compressors.scaled_sign()

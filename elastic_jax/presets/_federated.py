@@ -1,8 +1,9 @@
-"""Federated methods, with the conventions of Flower and FedJAX.
+"""Presets for federated methods, with the conventions of Flower and FedJAX.
 
-Clients begin each round with a new optimiser. `period` counts their local steps, not epochs. Pass their numbers of
-examples as `worker_weights`, and the number of clients of a round as `num_sampled`. The servers' defaults are those
-of `flwr.server.strategy`.
+Clients begin each round with a new optimiser state. `period` counts a client's local
+steps, not epochs. Pass the clients' numbers of examples as `worker_weights`, and the
+number of clients per round as `num_sampled`. The servers have the same defaults as in
+`flwr.server.strategy`.
 """
 
 # ruff: noqa: D417  (the arguments that are passed on are documented by the variants)
@@ -26,10 +27,15 @@ _SERVER = (*_CLIENTS, "server_optimizer")
 
 @calls(federated_averaging_sgd, sets=(*_SERVER, "proximal"))
 def fedavg(oracle: Oracle, **more: Any) -> Algorithm:
-    """FedAvg: sampled clients take `period` local steps, and the server takes their weighted mean.
+    """FedAvg: sampled clients train locally, and the server averages their parameters.
 
-    Source: McMahan et al., Communication-Efficient Learning of Deep Networks from Decentralized Data, AISTATS 2017,
-    arXiv 1602.05629 (second hand).
+    In each round, `num_sampled` clients start from the server's parameters, with a new
+    optimiser state, and take `period` local steps. The server then takes the mean of
+    their parameters, weighted by `worker_weights`. See `federated_averaging_sgd.build`
+    for all arguments.
+
+    Source: McMahan et al., Communication-Efficient Learning of Deep Networks from
+    Decentralized Data, AISTATS 2017, arXiv 1602.05629 (second hand).
     Equals: Flower 1.42, `FedAvg`; FedJAX 0.0.17, `federated_averaging`.
     """
     return _build_federated(oracle, **more)
@@ -37,26 +43,34 @@ def fedavg(oracle: Oracle, **more: Any) -> Algorithm:
 
 @calls(federated_averaging_sgd, sets=(*_SERVER, "proximal"))
 def fedprox(oracle: Oracle, *, mu: float = 0.01, **more: Any) -> Algorithm:
-    """FedProx: FedAvg whose clients add (μ/2) ‖x - z‖² to their loss, where z are the server's parameters.
+    """FedProx: FedAvg with a proximal term that keeps clients near the server.
 
-    Source: Li et al., Federated Optimization in Heterogeneous Networks, MLSys 2020, arXiv 1812.06127 (second hand).
+    Each client adds (μ/2) ‖x - z‖² to its loss, where z are the server's parameters.
+
+    Source: Li et al., Federated Optimization in Heterogeneous Networks, MLSys 2020,
+    arXiv 1812.06127 (second hand).
     Equals: Flower 1.42, `FedProx(proximal_mu=mu)`, with clients that add this term.
 
     Keyword Args:
-        mu: μ >= 0, gradient / parameter units.
+        mu: the weight μ >= 0 of the proximal term, in gradient / parameter units.
     """
     return _build_federated(oracle, proximal=arguments.non_negative_real("mu", mu), **more)
 
 
 @calls(federated_averaging_sgd, sets=_CLIENTS)
 def fedopt(oracle: Oracle, *, server_optimizer: optax.GradientTransformation | None = None, **more: Any) -> Algorithm:
-    """FedOpt: the server's optimiser takes its parameters minus the clients' weighted mean as the gradient.
+    """FedOpt: FedAvg with an optimiser at the server.
 
-    Source: Reddi et al., Adaptive Federated Optimization, ICLR 2021, arXiv 2003.00295 (second hand).
+    The gradient for this optimiser is the server's parameters minus the clients'
+    weighted mean.
+
+    Source: Reddi et al., Adaptive Federated Optimization, ICLR 2021,
+    arXiv 2003.00295 (second hand).
     Equals: FedJAX 0.0.17, `federated_averaging` with a `server_optimizer`.
 
     Keyword Args:
-        server_optimizer: an optax optimiser, whose schedules count rounds; default none, which is FedAvg.
+        server_optimizer: an optax optimiser, whose schedules count rounds. By default
+            there is none, which gives FedAvg.
     """
     return _build_federated(oracle, server_optimizer=server_optimizer, **more)
 
@@ -67,13 +81,15 @@ def fedavgm(
 ) -> Algorithm:
     """FedAvgM: FedOpt with momentum SGD at the server.
 
-    Source: Hsu, Qi, Brown, Measuring the Effects of Non-Identical Data Distribution, 2019, arXiv 1909.06335
-    (second hand).
+    Source: Hsu, Qi, Brown, Measuring the Effects of Non-Identical Data Distribution,
+    2019, arXiv 1909.06335 (second hand).
     Equals: Flower 1.42, `FedAvgM`.
 
     Keyword Args:
-        server_step_size: > 0, a float or an optax schedule over the rounds.
-        server_momentum: in [0, 1). Flower's default is 0, which is FedAvg.
+        server_step_size: the server's step size, > 0. A float, or an optax schedule
+            over the rounds.
+        server_momentum: the server's momentum, in [0, 1). Flower's default is 0, which
+            gives FedAvg.
     """
     momentum = arguments.decay_factor("server_momentum", server_momentum)
     return _build_federated(oracle, server_optimizer=optax.sgd(_check_step_size(server_step_size), momentum), **more)
@@ -92,15 +108,17 @@ def fedadam(
 ) -> Algorithm:
     """FedAdam: FedOpt with Adam at the server.
 
-    Source: Reddi et al., Adaptive Federated Optimization, ICLR 2021, arXiv 2003.00295 (second hand).
+    Source: Reddi et al., Adaptive Federated Optimization, ICLR 2021,
+    arXiv 2003.00295 (second hand).
     Equals: Flower 1.42, `FedAdam`; with `convention="optax"`, FedJAX 0.0.17.
 
     Keyword Args:
-        server_step_size: η > 0, a float or an optax schedule over the rounds.
-        b1: β₁ in [0, 1).
-        b2: β₂ in [0, 1).
-        tau: τ > 0, added to the root of the second moment.
-        convention: "flower", see `optimizers.federated`; or "optax", for `optax.adam`.
+        server_step_size: the server's step size η > 0, a float or an optax schedule
+            over the rounds.
+        b1: the decay β₁ of the first moment, in [0, 1).
+        b2: the decay β₂ of the second moment, in [0, 1).
+        tau: the constant τ > 0 that is added to the root of the second moment.
+        convention: "flower" uses `optimizers.federated`, and "optax" uses `optax.adam`.
     """
     server = optimizers.federated("adam", _check_step_size(server_step_size), b1=b1, b2=b2, tau=tau)
     if arguments.one_of("convention", convention, CONVENTIONS) == "optax":
@@ -121,15 +139,17 @@ def fedyogi(
 ) -> Algorithm:
     """FedYogi: FedOpt with Yogi at the server.
 
-    Source: Reddi et al., Adaptive Federated Optimization, ICLR 2021, arXiv 2003.00295 (second hand).
+    Source: Reddi et al., Adaptive Federated Optimization, ICLR 2021,
+    arXiv 2003.00295 (second hand).
     Equals: Flower 1.42, `FedYogi`.
 
     Keyword Args:
-        server_step_size: η > 0, a float or an optax schedule over the rounds.
-        b1: β₁ in [0, 1).
-        b2: β₂ in [0, 1).
-        tau: τ > 0, added to the root of the second moment.
-        convention: "flower", see `optimizers.federated`; or "optax", for `optax.yogi`.
+        server_step_size: the server's step size η > 0, a float or an optax schedule
+            over the rounds.
+        b1: the decay β₁ of the first moment, in [0, 1).
+        b2: the decay β₂ of the second moment, in [0, 1).
+        tau: the constant τ > 0 that is added to the root of the second moment.
+        convention: "flower" uses `optimizers.federated`, and "optax" uses `optax.yogi`.
     """
     server = optimizers.federated("yogi", _check_step_size(server_step_size), b1=b1, b2=b2, tau=tau)
     if arguments.one_of("convention", convention, CONVENTIONS) == "optax":
@@ -141,12 +161,14 @@ def fedyogi(
 def fedadagrad(oracle: Oracle, *, server_step_size: StepSize = 0.1, tau: float = 1e-9, **more: Any) -> Algorithm:
     """FedAdagrad: FedOpt with Adagrad at the server, see `optimizers.federated`.
 
-    Source: Reddi et al., Adaptive Federated Optimization, ICLR 2021, arXiv 2003.00295 (second hand).
+    Source: Reddi et al., Adaptive Federated Optimization, ICLR 2021,
+    arXiv 2003.00295 (second hand).
     Equals: Flower 1.42, `FedAdagrad`.
 
     Keyword Args:
-        server_step_size: η > 0, a float or an optax schedule over the rounds.
-        tau: τ > 0, added to the root of the second moment.
+        server_step_size: the server's step size η > 0, a float or an optax schedule
+            over the rounds.
+        tau: the constant τ > 0 that is added to the root of the second moment.
     """
     server = optimizers.federated("adagrad", _check_step_size(server_step_size), b1=0.0, tau=tau)
     return _build_federated(oracle, server_optimizer=server, **more)

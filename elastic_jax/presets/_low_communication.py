@@ -1,4 +1,4 @@
-"""Methods that train large models over slow links."""
+"""Presets for methods that train large models over slow links."""
 
 # ruff: noqa: D417  (the arguments that are passed on are documented by the variants)
 
@@ -21,16 +21,23 @@ _STREAMING = ("num_fragments", "fragments", "overlap")
 
 @calls(outer_optimizer_sgd)
 def diloco(oracle: Oracle, *, period: int = 500, **more: Any) -> Algorithm:
-    """DiLoCo: H local steps of AdamW, then an outer step of size 0.7 with Nesterov momentum 0.9.
+    """DiLoCo: H local steps of AdamW, then an outer step with Nesterov momentum.
 
-    Without `optimizer`, the inner one is AdamW with weight decay 0.1, and `step_size` is its learning rate, by default
-    4e-4. For exo gym, whose first round is one step longer, pass `first_exchange=period + 1`.
+    The outer optimiser treats the workers' mean change over a round as a negative
+    gradient. By default it is SGD with step size 0.7 and Nesterov momentum 0.9.
+
+    The inner optimiser is AdamW with weight decay 0.1, unless you pass `optimizer`.
+    `step_size` is AdamW's learning rate, by default 4e-4.
+
+    To match exo gym, whose first round is one step longer, pass
+    `first_exchange=period + 1`.
 
     Source: Douillard et al., DiLoCo, 2023, arXiv 2311.08105 (read).
-    Equals: MaxText e591f30cb; torchft 0.2.0, `DiLoCo` with `init_sync=False`, where `merge` is `fragment_update_alpha`.
+    Equals: MaxText e591f30cb; torchft 0.2.0, `DiLoCo` with `init_sync=False`, where
+    `merge` is `fragment_update_alpha`.
 
     Keyword Args:
-        period: H >= 1, steps.
+        period: the number of local steps H >= 1 per round.
     """
     return outer_optimizer_sgd.build(oracle, period=period, **_with_adamw(**more))
 
@@ -47,21 +54,30 @@ def streaming_diloco(
     convention: str = "maxtext",
     **more: Any,
 ) -> Algorithm:
-    """Streaming DiLoCo: DiLoCo in F fragments, sent in turn, each of which arrives D steps later.
+    """Streaming DiLoCo: DiLoCo that sends the parameters in F fragments, in turn.
 
-    The optimisers are those of `diloco`.
+    Each fragment arrives D steps after it is sent. The inner and outer optimisers are
+    the same as in `diloco`.
 
-    Source: Douillard et al., Streaming DiLoCo with overlapping communication, 2025, arXiv 2501.18512 (second hand).
-    Equals: MaxText e591f30cb; with `convention="torchft"`, torchft 0.2.0 with `init_sync=False`.
+    Source: Douillard et al., Streaming DiLoCo with overlapping communication, 2025,
+    arXiv 2501.18512 (second hand).
+    Equals: MaxText e591f30cb; with `convention="torchft"`, torchft 0.2.0 with
+    `init_sync=False`.
 
     Keyword Args:
-        period: H >= 1, steps between two messages of one fragment; torchft's `sync_every`.
-        num_fragments: F in [1, H]; default the number in `fragments`, or 2.
-        fragments: the fragment of each leaf, as in `outer_optimizer_sgd`; default consecutive leaves.
-        overlap: D in [0, H - 1], steps; torchft's `fragment_sync_delay`, which must be below H / F.
-        merge: in [0, 1], the weight of a worker's own parameters; torchft's `fragment_update_alpha`.
-        convention: "maxtext" sends a fragment after every H / F steps, and merges it D steps later; "torchft" merges
-            it after every H / F steps, and has sent it D steps before.
+        period: the number of steps H >= 1 between two messages of the same fragment.
+            This is torchft's `sync_every`.
+        num_fragments: the number of fragments F in [1, H]. Default the number that
+            `fragments` uses, or 2.
+        fragments: the fragment of each leaf, as in `outer_optimizer_sgd`. By default, a
+            fragment consists of consecutive leaves.
+        overlap: the number of steps D in [0, H - 1] that a fragment takes to arrive.
+            This is torchft's `fragment_sync_delay`, which must be below H / F.
+        merge: the weight in [0, 1] of a worker's own parameters when a fragment
+            arrives. This is torchft's `fragment_update_alpha`.
+        convention: with "maxtext", a fragment is sent after every H / F steps, and
+            merged D steps later. With "torchft", a fragment is merged after every H / F
+            steps, and sent D steps earlier.
     """
     if num_fragments is None:
         num_fragments = 2 if fragments is None else cuts.check(fragments, 1)[1]
@@ -94,20 +110,27 @@ def sparse_loco(
     quantize: bool = True,
     **more: Any,
 ) -> Algorithm:
-    """SparseLoCo: DiLoCo that sends the k largest entries of each chunk, with a decaying memory instead of momentum.
+    """SparseLoCo: DiLoCo that sends only the k largest entries of each chunk.
 
-    An entry is averaged over the workers that sent it. The inner optimiser is that of `diloco`.
+    A decaying error-feedback memory replaces the outer momentum. Each entry is averaged
+    over the workers that sent it. The inner optimiser is the same as in `diloco`.
 
-    Source: Sarfi, Thérien, Lidin, Belilovsky, SparseLoCo, 2025, arXiv 2508.15706 (second hand).
-    Equals: the authors' code at 276fa59, with `quantize=False`; see `compressors.four_means` for its σ.
+    Source: Sarfi, Thérien, Lidin, Belilovsky, SparseLoCo, 2025,
+    arXiv 2508.15706 (second hand).
+    Equals: the authors' code at 276fa59, with `quantize=False`; see
+    `compressors.four_means` for its σ.
 
     Keyword Args:
-        period: H >= 1, steps.
-        outer_step_size: > 0 of plain SGD, a float or an optax schedule over the rounds.
-        top_k: k >= 1, entries of each chunk, see `compressors.chunk_top_k`.
-        chunk_size: >= 1, the largest side of a chunk.
-        error_decay: β in (0, 1], by which the memories are multiplied before each round.
-        quantize: whether the entries are sent in two bits each, by `compressors.four_means`.
+        period: the number of local steps H >= 1 per round.
+        outer_step_size: the step size, > 0, of the outer optimiser, which is plain SGD.
+            A float, or an optax schedule over the rounds.
+        top_k: the number of entries k >= 1 that are sent from each chunk, see
+            `compressors.chunk_top_k`.
+        chunk_size: the largest side length of a chunk, >= 1.
+        error_decay: the factor β in (0, 1] that multiplies the memories before each
+            round.
+        quantize: whether to send each entry in two bits, using
+            `compressors.four_means`.
     """
     values = compressors.four_means() if arguments.flag("quantize", quantize) else None
     return outer_optimizer_sgd.build(
@@ -127,13 +150,16 @@ def slowmo(
 ) -> Algorithm:
     """SlowMo: H steps of local SGD, then an outer step with momentum.
 
-    Source: Wang, Tantia, Ballas, Rabbat, SlowMo, ICLR 2020, arXiv 1910.00643 (second hand).
-    Equals: Overlap_Local_SGD at 93ff6b7, at a constant step size, if its first round has H steps, not H + 1.
+    Source: Wang, Tantia, Ballas, Rabbat, SlowMo, ICLR 2020,
+    arXiv 1910.00643 (second hand).
+    Equals: Overlap_Local_SGD at 93ff6b7, at a constant step size, if its first round
+    has H steps, not H + 1.
 
     Keyword Args:
-        period: H >= 1, steps.
-        outer_step_size: > 0, the slow learning rate; a float or an optax schedule over the rounds.
-        momentum: in [0, 1), the slow momentum.
+        period: the number of local steps H >= 1 per round.
+        outer_step_size: the slow learning rate, > 0. A float, or an optax schedule over
+            the rounds.
+        momentum: the slow momentum, in [0, 1).
     """
     size = arguments.step_size("outer_step_size", outer_step_size)
     outer = optax.sgd(size, arguments.decay_factor("momentum", momentum))
@@ -151,17 +177,25 @@ def demo(
     weight_decay: float = 0.0,
     **more: Any,
 ) -> Algorithm:
-    """DeMo: workers send the k strongest frequencies of each chunk of their momentum, and x moves by signs.
+    """DeMo: workers send the k strongest frequencies of each chunk of their momentum.
 
-    Source: Peng et al., DeMo: Decoupled Momentum Optimization, ICLR 2026, arXiv 2411.19870 (second hand).
-    Equals: the authors' code at 0e48145, at a constant step size; `momentum` is its `compression_decay`.
+    The parameters move by the signs of the averaged messages, transformed back.
+
+    Source: Peng et al., DeMo: Decoupled Momentum Optimization, ICLR 2026,
+    arXiv 2411.19870 (second hand).
+    Equals: the authors' code at 0e48145, at a constant step size; `momentum` is its
+    `compression_decay`.
 
     Keyword Args:
-        step_size: α > 0, by which every parameter moves in a step; a float or an optax schedule; default 1e-3.
-        optimizer: instead of plain SGD, applied to the signs and the decay.
-        top_k: k >= 1, frequencies of each chunk, see `compressors.chunk_top_k`.
-        chunk_size: >= 1, the largest side of a chunk.
-        weight_decay: λ >= 0; each step multiplies the parameters by 1 - α λ.
+        step_size: the distance α > 0 by which every parameter moves in a step. A float
+            or an optax schedule. Default 1e-3.
+        optimizer: an optax optimiser to use instead of plain SGD. It receives the signs
+            plus the weight decay.
+        top_k: the number of frequencies k >= 1 that are sent from each chunk, see
+            `compressors.chunk_top_k`.
+        chunk_size: the largest side length of a chunk, >= 1.
+        weight_decay: the weight decay λ >= 0. Each step multiplies the parameters by
+            1 - α λ.
     """
     decay = optax.add_decayed_weights(arguments.non_negative_real("weight_decay", weight_decay))
     size = 1e-3 if step_size is None and optimizer is None else step_size
@@ -177,7 +211,7 @@ def demo(
 def _with_adamw(
     *, step_size: StepSize | None = None, optimizer: optax.GradientTransformation | None = None, **more: Any
 ) -> dict[str, Any]:
-    """Return the arguments with AdamW as the optimiser, unless they have one."""
+    """Return the arguments, with AdamW as the optimiser if none is given."""
     if optimizer is not None:
         return {"step_size": step_size, "optimizer": optimizer, **more}
     size = arguments.step_size("step_size", 4e-4 if step_size is None else step_size)

@@ -1,4 +1,4 @@
-"""The decorator of presets."""
+"""The decorator that ties a preset to the variant that it builds."""
 
 from __future__ import annotations
 
@@ -12,11 +12,15 @@ Preset = TypeVar("Preset", bound=Callable[..., Any])
 
 
 def calls(variant: ModuleType, *, sets: tuple[str, ...] = ()) -> Callable[[Preset], Preset]:
-    """Decorate a preset that passes `**more` on: its signature lists these arguments, for people and for commands.
+    """Decorate a preset that passes `**more` on to a variant's `build`.
+
+    The decorated preset's signature lists the forwarded arguments, so that readers and
+    the command line can see them.
 
     Args:
-        variant: the module whose `build` it calls.
-        sets: the arguments of `build` that the preset decides itself; to give one is a `TypeError`.
+        variant: the module whose `build` the preset calls.
+        sets: the arguments of `build` that the preset sets itself. Passing any of them
+            raises a `TypeError`.
     """
 
     def decorate(preset: Preset) -> Preset:

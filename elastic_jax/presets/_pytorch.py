@@ -1,4 +1,7 @@
-"""The methods of `torch.distributed`. PyTorch counts steps from 0 and averages after its step 0."""
+"""Presets for the methods of `torch.distributed`.
+
+PyTorch counts steps from 0, and averages after its step 0.
+"""
 
 # ruff: noqa: D417  (the arguments that are passed on are documented by the variants)
 
@@ -27,13 +30,22 @@ def ddp(
 ) -> Algorithm:
     """DDP: workers average their gradients, and one optimiser takes the step.
 
+    This is ordinary data-parallel training. See `data_parallel_sgd.build` for the other
+    arguments.
+
     Source: Li et al., PyTorch Distributed, VLDB 2020, arXiv 2006.15704 (second hand).
-    Equals: PyTorch 2.13, `DistributedDataParallel`, also with `fp16_compress_hook` or `powerSGD_hook`.
+    Equals: PyTorch 2.13, `DistributedDataParallel`, also with `fp16_compress_hook` or
+    `powerSGD_hook`.
 
     Keyword Args:
-        compressor: the communication hook, e.g. `compressors.float16()` or `compressors.power_sgd(2)`; default none.
-        error_feedback: as `use_error_feedback`; default True for PowerSGD, and False for other compressors.
-        warmup_steps: >= 0, uncompressed first steps, as `start_powerSGD_iter`; default 1000 for PowerSGD, else 0.
+        compressor: the communication hook that compresses the gradients, e.g.
+            `compressors.float16()` or `compressors.power_sgd(2)`. Default no
+            compression.
+        error_feedback: whether workers keep what the compressor drops and send it
+            later, like PyTorch's `use_error_feedback`. Default True for PowerSGD, and
+            False for other compressors.
+        warmup_steps: the number of initial steps, >= 0, without compression, like
+            PyTorch's `start_powerSGD_iter`. Default 1000 for PowerSGD, and 0 otherwise.
 
     Example:
         >>> import jax, optax
@@ -58,14 +70,18 @@ def ddp(
 
 @calls(local_sgd, sets=("first_exchange", "group_size"))
 def periodic_averaging(oracle: Oracle, *, period: int = 4, warmup_steps: int = 0, **more: Any) -> Algorithm:
-    """Periodic model averaging: local steps, and an average of the parameters after steps w + 1, w + 1 + H, ....
+    """Periodic model averaging: workers take local steps and average every H steps.
 
-    Source: Stich, Local SGD Converges Fast and Communicates Little, ICLR 2019, arXiv 1805.09767 (recalled).
-    Equals: PyTorch 2.13, `PeriodicModelAverager`, called after every step of a model without DDP.
+    The parameters are averaged after steps w + 1, w + 1 + H, ....
+
+    Source: Stich, Local SGD Converges Fast and Communicates Little, ICLR 2019,
+    arXiv 1805.09767 (recalled).
+    Equals: PyTorch 2.13, `PeriodicModelAverager`, called after every step of a model
+    without DDP.
 
     Keyword Args:
-        period: H >= 1, steps.
-        warmup_steps: w >= 0, first steps in which nothing is sent.
+        period: the number of steps H >= 1 between averagings.
+        warmup_steps: the number of initial steps w >= 0 in which nothing is sent.
     """
     return local_sgd.build(oracle, period=period, first_exchange=_check_warmup(warmup_steps) + 1, **more)
 
@@ -74,17 +90,21 @@ def periodic_averaging(oracle: Oracle, *, period: int = 4, warmup_steps: int = 0
 def post_local_sgd(
     oracle: Oracle, *, period: int = 4, warmup_steps: int = 0, group_size: int = 1, **more: Any
 ) -> Algorithm:
-    """Post-local SGD: w steps of DDP, then local steps, with an average after steps w + 1, w + 1 + H, ....
+    """Post-local SGD: w steps of DDP, followed by local SGD.
 
-    Source: Lin, Stich, Patel, Jaggi, Don't Use Large Mini-Batches, Use Local SGD, ICLR 2020, arXiv 1808.07217
-    (second hand).
+    The parameters are averaged after steps w + 1, w + 1 + H, ....
+
+    Source: Lin, Stich, Patel, Jaggi, Don't Use Large Mini-Batches, Use Local SGD, ICLR
+    2020, arXiv 1808.07217 (second hand).
     Equals: PyTorch 2.13, `PostLocalSGDOptimizer` with `post_localSGD_hook`.
 
     Keyword Args:
-        period: H >= 1, steps.
-        warmup_steps: w >= 0, both the averager's `warmup_steps` and the hook's `start_localSGD_iter`.
-        group_size: a divisor of n, the size of the hook's `subgroup`, in which gradients are still averaged after the
-            warm-up; 1 is `post_local_gradient_allreduce=False`.
+        period: the number of steps H >= 1 between averagings.
+        warmup_steps: the number of DDP steps w >= 0. It stands for both the averager's
+            `warmup_steps` and the hook's `start_localSGD_iter`.
+        group_size: the size of the hook's `subgroup`, a divisor of n. Gradients are
+            still averaged within each subgroup after the warm-up. A size of 1
+            corresponds to `post_local_gradient_allreduce=False`.
     """
     first = _check_warmup(warmup_steps) + 1
     return local_sgd.build(
@@ -106,16 +126,22 @@ def hierarchical_averaging(
     warmup_steps: int = 0,
     **more: Any,
 ) -> Algorithm:
-    """Hierarchical model averaging: groups average after steps 1, 1 + h, ..., and all workers after 1, 1 + H, ....
+    """Hierarchical model averaging: groups average often, and all workers less often.
+
+    Each group averages after steps 1, 1 + h, ..., and all workers average after steps
+    1, 1 + H, ....
 
     Source: Wang et al., hierarchical SGD, 2020, arXiv 2010.12998 (second hand).
-    Equals: PyTorch 2.13, `HierarchicalModelAverager({h: group_size, H: n})`, for a model without DDP.
+    Equals: PyTorch 2.13, `HierarchicalModelAverager({h: group_size, H: n})`, for a
+    model without DDP.
 
     Keyword Args:
-        period: h >= 1, steps.
-        global_period: H, a multiple of h, steps.
-        group_size: a divisor of n; workers of a group have consecutive numbers.
-        warmup_steps: >= 0, first steps whose averagings are left out.
+        period: the number of steps h >= 1 between averagings within a group.
+        global_period: the number of steps H between averagings of all workers, a
+            multiple of h.
+        group_size: the number of workers in a group, a divisor of n. The workers of a
+            group have consecutive indices.
+        warmup_steps: the number of initial steps, >= 0, whose averagings are skipped.
     """
     h = arguments.positive_integer("period", period)
     w = _check_warmup(warmup_steps)
