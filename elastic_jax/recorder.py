@@ -1,12 +1,14 @@
-"""Record a training job of any framework, for `elastic-jax check FOLDER --algorithm NAME`.
+"""Record a training job of any framework, so that it can be checked afterwards.
 
-This file needs only NumPy, so it can be copied into a job that does not have JAX:
+Check the recording with `elastic-jax check FOLDER --algorithm NAME`. This file needs
+only NumPy, so you can copy it into a job that does not have JAX:
 
     recorder = Recorder("run", rank=rank, num_workers=world_size)
     ...
     recorder.record(model.named_parameters())       # in each step, just before optimizer.step()
 
-A rank's file has one line of JSON, and then the sampled parameters and gradients of each step as raw numbers.
+Each rank writes one file. The file begins with one line of JSON, followed by the
+sampled parameters and gradients of each step as raw numbers.
 """
 
 from __future__ import annotations
@@ -22,13 +24,18 @@ import numpy as np
 
 
 class Recorder:
-    """Appends each step of one worker to its file, so that a job that is killed leaves what it had recorded.
+    """A recorder of one worker's parameters and gradients.
+
+    Each step is appended to the worker's file at once, so a job that is killed keeps
+    what it has recorded.
 
     Args:
-        folder: the same for all ranks. The file of an earlier job is replaced.
-        rank: this worker, in [0, num_workers).
-        num_workers: n >= 1.
-        num_entries: >= 1, the size of the sample from each parameter, the same in all steps and ranks; None for all.
+        folder: the output folder, the same for all ranks. A file that an earlier job
+            wrote for this rank is replaced.
+        rank: the index of this worker, in [0, num_workers).
+        num_workers: the number of workers n >= 1.
+        num_entries: the number of entries, >= 1, to sample from each parameter, or None
+            for all entries. The sample is the same in all steps and ranks.
     """
 
     def __init__(self, folder: str | Path, *, rank: int, num_workers: int, num_entries: int | None = 32) -> None:
@@ -43,11 +50,14 @@ class Recorder:
         self._header: dict[str, Any] = {"format": 1, "rank": int(rank), "num_workers": int(num_workers)}
 
     def record(self, params: Any, grads: Any = None) -> None:
-        """Append the parameters before a step, and the gradients that its optimiser gets.
+        """Append the parameters before a step, and the gradients for that step.
 
         Args:
-            params: named tensors of PyTorch, of which frozen ones are left out; or a tree of arrays.
-            grads: with the same names; default the `.grad` of each parameter. None counts as zeros.
+            params: PyTorch's named tensors, or a tree of arrays. Frozen tensors are
+                left out.
+            grads: the gradients that the optimiser receives, with the same names as
+                `params`. Default the `.grad` of each parameter. A gradient that is None
+                counts as zeros.
         """
         views = dict(_flatten(params))
         if grads is None:
@@ -98,7 +108,7 @@ def _flatten(tree: Any, path: str = "") -> Iterator[tuple[str, Any]]:
 
 
 def _take(leaf: Any, places: list[int] | None) -> np.ndarray:
-    """Return these entries; only they leave the accelerator."""
+    """Return the entries at `places`. Only these entries leave the accelerator."""
     is_torch = hasattr(leaf, "detach")
     flat = (leaf.detach() if is_torch else leaf).reshape(-1)
     sample = flat if places is None else flat[np.array(places)]

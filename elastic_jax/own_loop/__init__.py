@@ -1,9 +1,12 @@
-"""Any variant as an optax optimiser, for a training loop of your own; see docs/own_loop.md.
+"""Use any variant as an optax optimiser in your own training loop.
 
-Its parameters are the stacked views v_t. An update takes the variant's own step, and moves them to the next views:
+The parameters that your loop holds are the workers' stacked views v_t. Each update
+takes one step of the variant, and moves these parameters to the next views:
 
     s_{t+1} = step(s_t, g_t)            the variant's state, given the gradients at v_t
     update  = v_{t+1} - v_t             v_{t+1} is what the next step will read from s_{t+1}
+
+See docs/own_loop.md for a guide.
 """
 
 from __future__ import annotations
@@ -38,25 +41,36 @@ def as_optax(
     check_params: bool = True,
     **build_arguments: Any,
 ) -> Transformation:
-    """Return a method as an optax transformation, whose parameters and gradients are stacked: [k, ...].
+    """Turn a distributed method into an optax transformation for your own training loop.
 
-    k is the number of workers that are active in a step. Row j of the gradients must be computed at row j of the
-    parameters, on a batch of worker `tx.workers(opt_state)[j]`. `update` takes their losses as `value=`, float[k].
+    Parameters and gradients are stacked: every leaf has shape [k, ...], where k is the
+    number of workers that are active in a step. Use `tx.replicate` to stack your
+    initial parameters.
+
+    In each step, compute row j of the gradients at row j of the parameters, on a batch
+    of worker `tx.workers(opt_state)[j]`. `update` takes the workers' losses as
+    `value=`, float[k].
 
     Args:
         build: a preset, or the `build` of any variant.
-        key: for delays, compressors and other random choices, as in `run.run`; default `jax.random.key(0)`.
-        axis_name: of a `jax.pmap` or `shard_map` with one worker on each device. Parameters, gradients and `value`
-            then lack the worker axis. Each device receives all gradients, and keeps the state of all workers.
-        check_params: whether `update` fails if `params` are not what the last one gave, judged by 64 entries of each
-            row of each leaf. Under `jit` that takes a host callback, with which JAX can neither export the program nor
-            keep it in its compilation cache.
-        **build_arguments: those of `build` except the oracle, such as `num_workers` and `optimizer`.
+        key: the random key for delays, compressors and other random choices, as in
+            `run.run`. Default `jax.random.key(0)`.
+        axis_name: the axis name of a `jax.pmap` or `shard_map` that has one worker on
+            each device. Parameters, gradients and `value` then have no worker axis.
+            Each device receives all gradients, and keeps the state of all workers.
+        check_params: whether `update` fails if `params` are not the result of the
+            previous update. The check compares 64 entries of each row of each leaf.
+            Under `jit` the check needs a host callback, so JAX can neither export the
+            program nor keep it in the compilation cache.
+        **build_arguments: the arguments of `build` except the oracle, such as
+            `num_workers` and `optimizer`.
 
     Raises:
-        ValueError: the method reads the data itself, calls its oracle twice, or computes views from gradients of the
-            same step; or it has idle workers, with `axis_name`. If its arguments only fit your own parameters, as
-            fragments by name do, `replicate` and `init` raise this.
+        ValueError: the method reads the data itself, calls its oracle twice, or
+            computes views from gradients of the same step. With `axis_name`, a method
+            with idle workers is refused too. If the method's arguments fit only your
+            own parameters, as fragments chosen by name do, `replicate` and `init` raise
+            the error instead.
 
     Example:
         >>> import jax.numpy as jnp, optax
@@ -96,36 +110,51 @@ def as_optax(
 
 
 class Transformation(optax.GradientTransformationExtraArgs):
-    """The result of `as_optax`. Its methods also read an `opt_state` of `nnx.Optimizer`, or one replicated for pmap."""
+    """The optax transformation that `as_optax` returns, with methods to read its state.
+
+    The methods also accept the `opt_state` of an `nnx.Optimizer`, and an `opt_state`
+    that is replicated for pmap.
+    """
 
     @property
     def algorithm(self) -> Algorithm:
-        """The method with its arguments."""
+        """The `Algorithm` behind this transformation, with its arguments bound."""
         return self._stepper.algorithm
 
     def replicate(self, params: Params) -> PyTree:
-        """Return the first views, or k copies of another tree, such as batch statistics: [...] -> [k, ...]."""
+        """Stack k copies of a tree: [...] -> [k, ...].
+
+        Use this method to turn initial parameters into the first views, or to copy
+        another tree, such as batch statistics.
+        """
         stepper = self._stepper
         return stacked.broadcast(params, stepper.traced.get("num_rows") or stepper.needs(params).num_rows)
 
     def workers(self, opt_state: PyTree) -> Array:
-        """Return whose batches the next step needs, int32[k]. The gradient of a row with -1 is ignored."""
+        """Return the workers whose batches the next step needs, int32[k].
+
+        The gradient of a row whose worker is -1 is ignored.
+        """
         return self._field(opt_state, "workers")
 
     def global_params(self, opt_state: PyTree) -> Params:
-        """Return x_t, [...]: the mean of the workers, or the server's parameters, or a virtual iterate."""
+        """Return the global parameters x_t, [...].
+
+        Depending on the method, x_t is the mean over workers, the server's parameters,
+        or a virtual iterate.
+        """
         return _read(_global_params, self.algorithm, self._field(opt_state, "variant"))
 
     def model_params(self, opt_state: PyTree) -> Params:
-        """Return the parameters to evaluate, [...], as `run.Result.model_params` does."""
+        """Return the parameters to evaluate, [...], like `run.Result.model_params`."""
         return _read(_model_params, self.algorithm, self._field(opt_state, "variant"))
 
     def stored_params(self, opt_state: PyTree) -> Params:
-        """Return the parameters to export, [...], as `run.Result.stored_params` does."""
+        """Return the parameters to export, [...], like `run.Result.stored_params`."""
         return _read(_stored_params, self.algorithm, self._field(opt_state, "variant"))
 
     def bits_sent(self, opt_state: PyTree) -> Array:
-        """Return the bits that the worker of each row sent in the last step, float32[k]."""
+        """Return the bits that each row's worker sent in the last step, float32[k]."""
         return self._field(opt_state, "bits_sent")
 
     def staleness(self, opt_state: PyTree) -> Array:
@@ -133,7 +162,10 @@ class Transformation(optax.GradientTransformationExtraArgs):
         return self._field(opt_state, "staleness")
 
     def elapsed(self, opt_state: PyTree) -> Array:
-        """Return the simulated seconds of the last step, float32[]; see `base.Info.elapsed`."""
+        """Return the simulated seconds that the last step took, float32[].
+
+        See `base.Info.elapsed`.
+        """
         return self._field(opt_state, "elapsed")
 
     @property

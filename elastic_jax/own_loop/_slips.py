@@ -1,4 +1,8 @@
-"""Noticing parameters that are not the views: rows that start unequal, and changes outside the transformation."""
+"""Detect parameters that are not the views that the transformation expects.
+
+This happens if the rows are unequal at the start, or if the parameters are changed
+outside the transformation.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +34,10 @@ def has_equal_rows(rows: PyTree) -> Array:
 
 
 def sample(rows: PyTree) -> Array:
-    """Return 64 entries of each row of each leaf, float32[leaves, k, 64]; to compare all would copy the views."""
+    """Return 64 entries of each row of each leaf, float32[leaves, k, 64].
+
+    Comparing all entries would need a copy of the views.
+    """
 
     def of_leaf(leaf: Array) -> Array:
         size = math.prod(leaf.shape[1:])
@@ -44,9 +51,12 @@ def sample(rows: PyTree) -> Array:
 
 
 def spoil_if(is_changed: Array, updates: PyTree, num_steps: Array, *, raises: bool) -> PyTree:
-    """Return the updates, or NaN if `is_changed`; with `raises`, the compiled program then fails with the message.
+    """Return the updates, or NaN if `is_changed`.
 
-    Since the result depends on the comparison, XLA reads the parameters before it overwrites them, without a copy.
+    With `raises`, the compiled program also fails with an error message in that case.
+
+    The result depends on the comparison, so XLA reads the parameters before it
+    overwrites them, and needs no copy.
     """
     if raises:  # unlike other callbacks, a pure one does not slow down each call
         refuse = partial(jax.pure_callback, refuse_changed, jax.ShapeDtypeStruct((), bool), vmap_method="sequential")
@@ -55,16 +65,18 @@ def spoil_if(is_changed: Array, updates: PyTree, num_steps: Array, *, raises: bo
 
 
 def refuse_changed(is_changed: Array, num_steps: Array) -> Array:
-    """Raise a `ValueError` if `is_changed`, and return it otherwise."""
+    """Raise a `ValueError` if `is_changed`; otherwise return `is_changed`."""
     if is_changed:
         raise ValueError(f"in step {num_steps}, {_CHANGED_OUTSIDE}" if num_steps else UNEQUAL_ROWS)
     return is_changed
 
 
 def differ(params: PyTree, samples: Array, axis_name: str | None) -> Array:
-    """Return whether `params` differ from the views by more than the rounding of p + (v - p), and of v itself.
+    """Return whether `params` differ from the views by more than rounding.
 
-    `samples` are those of the views and of the views before, float32[2, leaves, k, 64].
+    The tolerance covers the rounding of p + (v - p), and of v itself. `samples`,
+    float32[2, leaves, k, 64], holds the sampled entries of the current views and of the
+    previous views.
     """
     if axis_name is None:
         found = sample(params)

@@ -23,7 +23,10 @@ from elastic_jax.run._start import first_state, init_key, moment_of
 
 
 class State(NamedTuple):
-    """The `opt_state`, a tree of arrays. Read it by the methods of `Transformation`."""
+    """The `opt_state` of `as_optax`, a tree of arrays.
+
+    Read it with the methods of `Transformation`.
+    """
 
     num_steps: Array
     variant: PyTree
@@ -33,9 +36,9 @@ class State(NamedTuple):
     staleness: Array
     elapsed: Array
     samples: Array
-    """float32[2, leaves, k, 64]: some entries of the next views, and of those before."""
+    """float32[2, leaves, k, 64]. Sampled entries of the next and the previous views."""
     observed: PyTree
-    """The records of `proofs_check.checked`; () without it."""
+    """The records of `proofs_check.checked`; () if the run is not checked."""
 
 
 class _Observer(Protocol):
@@ -50,12 +53,12 @@ class Stepper:
     build: Callable[[Oracle], Algorithm]
     algorithm: Algorithm
     make_key: Callable[[], Array]
-    """Returns the key; an array would be tied to its devices."""
+    """A function that returns the key. A stored array would be tied to its devices."""
     axis_name: str | None
     check_params: bool
     observer: _Observer | None = None
     traced: dict[str, int] = field(default_factory=dict)
-    """k, once any parameters have shown it."""
+    """A cache for the number of rows k, filled once a step has been traced."""
 
     def needs(self, params: Params) -> given.Needs:
         """Return what a step needs for parameters [...]."""
@@ -98,7 +101,10 @@ class Stepper:
     def advance(
         self, is_traced: bool, grads: PyTree, state: State, params: PyTree, losses: Any
     ) -> tuple[PyTree, State, Array]:
-        """Return the updates, the next state, and whether `params` differ from the views of this step."""
+        """Return the updates, the next state, and whether `params` were changed.
+
+        `params` count as changed if they differ from the views of this step.
+        """
         t = state.num_steps
         k = len(state.workers)
         key = base.step_key(self.make_key(), t)
@@ -149,7 +155,7 @@ class Stepper:
             )
 
     def _gather(self, grads: PyTree, losses: Any, params: PyTree, x: Params) -> given.Gradients:
-        """Check the arguments of `update`, and return the losses and gradients of all workers."""
+        """Check the arguments of `update`; return all workers' losses and gradients."""
         k, uses_losses = self.needs(x)
         views = x if self.axis_name else jax.eval_shape(partial(stacked.broadcast, num_workers=k), x)
         hint = "With axis_name, a device has its own worker's, without a worker axis"
@@ -188,7 +194,11 @@ def _advance(stepper: Stepper, is_traced: bool, grads: PyTree, state: State, par
 
 
 def _pack(tree: PyTree, params: PyTree) -> PyTree:
-    """Return a tree that can be saved: flax refuses typed keys, and orbax empty arrays, unless `params` have some."""
+    """Convert a tree to a form that checkpoint libraries can save.
+
+    Flax refuses typed keys, so they become key data. Orbax refuses empty arrays, so
+    they become scalars, unless `params` contain empty arrays too.
+    """
     keeps_empty = not all(leaf.size for leaf in jax.tree.leaves(params))
     tree = jax.tree.map(lambda leaf: jax.random.key_data(leaf) if arrays.has_key_dtype(leaf) else leaf, tree)
     return jax.tree.map(lambda leaf: leaf if leaf.size or keeps_empty else jnp.zeros((), leaf.dtype), tree)
@@ -208,7 +218,10 @@ def _shape_of_row(leaf: Array) -> jax.ShapeDtypeStruct:
 
 
 def without_variables(tree: PyTree) -> PyTree:
-    """Return the tree with the arrays of nnx's variables in their place, as `nnx.Optimizer` passes it to `update`."""
+    """Replace each nnx variable in a tree by its array.
+
+    `nnx.Optimizer` passes trees to `update` in this form.
+    """
     variable = getattr(sys.modules.get("flax.nnx"), "Variable", ())
 
     def is_variable(node: Any) -> bool:
