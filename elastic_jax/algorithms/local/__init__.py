@@ -1,4 +1,4 @@
-"""Local methods: workers take steps on their own parameters and average them now and then."""
+"""Local methods: workers take steps on their own parameters, and average at intervals."""
 
 from typing import TYPE_CHECKING
 

@@ -1,8 +1,11 @@
-"""Streaming: the parameters are sent in F fragments, each with its own outer optimiser, and arrive D steps later.
+"""Streaming: the parameters are sent in F fragments, which arrive D steps later.
 
-Fragment f = 1, ..., F is sent if t + 1 is ⌊f H / F⌋ plus a multiple of H. With T = `first_exchange`, all these steps
-move by T - ⌊H / F⌋. With F = 1 and D = 0, everything is sent and arrives at the end of a round. `cuts` says what
-belongs to each fragment.
+Each fragment has its own outer optimiser. `cuts` decides which parameters belong to
+each fragment.
+
+Fragment f = 1, ..., F is sent if t + 1 is ⌊f H / F⌋ plus a multiple of H. With
+T = `first_exchange`, all these steps move by T - ⌊H / F⌋. With F = 1 and D = 0, all
+parameters are sent and arrive at the end of a round.
 """
 
 from __future__ import annotations
@@ -26,7 +29,7 @@ from elastic_jax.periods import Period, Periods
 
 
 class Stream(NamedTuple):
-    """When each fragment is sent and arrives."""
+    """The timetable by which each fragment is sent and arrives."""
 
     period: int | Period
     first_exchange: int | None
@@ -34,20 +37,23 @@ class Stream(NamedTuple):
     num_fragments: int
     overlap: int
     optimizer: optax.GradientTransformation
-    """The outer one."""
+    """The outer optimiser."""
     bits: Callable[[Params], int]
-    """`bits(leaves)`: the size of their message."""
+    """`bits(leaves)` is the size of the message for these leaves."""
 
     def exchange(
         self, send: Callable[..., Any], receive: Callable[..., Any], state: Any, due: Due
     ) -> tuple[Any, Params, Array]:
-        """Send the fragments that are due and receive those that arrive; return the state, the shift and the bits sent.
+        """Send the fragments that are due, and receive the fragments that arrive.
+
+        The result is the new state, the shift and the bits sent.
 
         Args:
-            send: `send(z, y, e, outer) -> (z, e, opt_state)` of a fragment, with `outer(Δ) -> (update, opt_state)`.
-            receive: `receive(y, z) -> (x, shift)`.
-            state: after the local step, which `num_steps` counts.
-            due: the end of the round.
+            send: the function `send(z, y, e, outer) -> (z, e, opt_state)` for one
+                fragment, where `outer(Δ) -> (update, opt_state)`.
+            receive: the function `receive(y, z) -> (x, shift)`.
+            state: the state after the local step, which `num_steps` already counts.
+            due: the averaging that is due if the round ends.
         """
         shift = stacked.zeros(state.outer_params, is_wide=False)
         bits_sent = jnp.zeros((), jnp.float32)
@@ -71,7 +77,7 @@ class Stream(NamedTuple):
         return state._replace(outer_opt_states=tuple(opt_states)), shift, bits_sent
 
     def _is_sent_and_received(self, index: int, num_steps: Array, due: Due) -> tuple[Array, Array]:
-        """Return whether a fragment is sent after `num_steps` steps, and whether it arrives."""
+        """Return whether a fragment is sent, and whether it arrives, at `num_steps`."""
         if isinstance(self.period, Period) or self.num_fragments + self.overlap == 1:
             return due.workers[0], due.is_end
         since = num_steps - first_sent(index, self.period, self.num_fragments, self.first_exchange)
@@ -86,7 +92,10 @@ def first_sent(index: int, period: int, num_fragments: int, first_exchange: int 
 
 
 def check_overlap(overlap: int, *, period: Periods, num_fragments: int, is_chosen: bool) -> int:
-    """Return D after checking that it and F fit into a round; `is_chosen` says whether the user gave `fragments`."""
+    """Check that the overlap D and the F fragments fit into a round, and return D.
+
+    `is_chosen` says whether the user passed `fragments`.
+    """
     if isinstance(period, int):
         arguments.integer(
             "the number of fragments" if is_chosen else "num_fragments", num_fragments, low=1, high=period
@@ -116,14 +125,17 @@ def start(
 def update(
     optimizer: Any, opt_state: PyTree, params: PyTree, grads: PyTree, *, pieces: Pieces, like: Params
 ) -> tuple[PyTree, PyTree]:
-    """Apply the optimiser to one fragment, which it sees within the tree of the parameters."""
+    """Apply the optimiser to one fragment, embedded in the tree of the parameters."""
     grads, params = (_embed_in_tree(leaves, pieces=pieces, like=like) for leaves in (grads, params))
     updates, opt_state = stacked.update_optimizer(optimizer, grads, opt_state, params)
     return take(updates, dict.fromkeys(pieces)), opt_state
 
 
 def take(tree: PyTree, pieces: Pieces, *, axis: int = 0) -> list[Array]:
-    """Return these pieces, whose rows are along `axis`; none of an empty tree."""
+    """Return the given pieces of a tree, whose rows are along `axis`.
+
+    An empty tree gives an empty list.
+    """
     leaves = jax.tree.leaves(tree)
     leading_axes = (slice(None),) * axis
     return [
@@ -134,7 +146,10 @@ def take(tree: PyTree, pieces: Pieces, *, axis: int = 0) -> list[Array]:
 
 
 def put(tree: PyTree, pieces: Pieces, values: list[Array], *, axis: int = 0) -> PyTree:
-    """Replace these pieces, whose rows are along `axis`; an empty tree stays empty."""
+    """Replace the given pieces of a tree, whose rows are along `axis`.
+
+    An empty tree stays empty.
+    """
     leaves, treedef = jax.tree.flatten(tree)
     leading_axes = (slice(None),) * axis
     for (index, rows), value in zip(pieces.items(), values, strict=bool(leaves)):
@@ -143,9 +158,10 @@ def put(tree: PyTree, pieces: Pieces, values: list[Array], *, axis: int = 0) -> 
 
 
 def _embed_in_tree(values: list[Array], *, pieces: Pieces, like: Params) -> Params:
-    """Return the tree `like` with `values` in place of the leaves of these pieces, and all other leaves empty.
+    """Return the tree `like` with `values` at the leaves of `pieces`.
 
-    A user's optimiser can then find its parameters by name, and does not store a state for the others.
+    All other leaves are empty. A user's optimiser can then find its parameters by name,
+    and stores no state for the other leaves.
     """
     return put(
         jax.tree.map(lambda leaf: jnp.zeros((0, *leaf.shape[1:]), leaf.dtype), like), dict.fromkeys(pieces), values

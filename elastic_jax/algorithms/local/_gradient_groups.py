@@ -1,9 +1,12 @@
-"""An option of local SGD: workers average their gradients before their optimisers, as in PyTorch's post-local SGD.
+"""An option of local SGD: workers average their gradients before their optimisers run.
+
+PyTorch's post-local SGD works this way:
 
     G(i)  = all workers in the first w steps, and then the group of consecutive workers to which i belongs
     ḡ^i   = Σ_{j in G(i)} p_j g^j / Σ_{j in G(i)} p_j           what the optimiser of worker i gets instead of g^i
 
-All optimisers get the same gradients in the warm-up, so their states are equal when local steps begin.
+During the warm-up, all optimisers receive the same gradients. So their states are equal
+when the local steps begin.
 """
 
 from __future__ import annotations
@@ -25,7 +28,7 @@ from elastic_jax.members import MemberModel
 
 
 def check(warmup_steps: int, group_size: int, members: MemberModel, *, num_workers: int) -> tuple[int, int]:
-    """Return the first two arguments of a `build` after checking them."""
+    """Check and return the arguments `warmup_steps` and `group_size` of a `build`."""
     warmup_steps = arguments.integer("warmup_steps", warmup_steps, low=0, high=2**31 - 1)
     group_size = arguments.integer("group_size", group_size, low=1, high=num_workers)
     if num_workers % group_size:
@@ -48,7 +51,11 @@ def around_local_step(
     warmup_steps: int = 0,
     group_size: int = 1,
 ) -> tuple[Any, Info]:
-    """Take a step of local SGD with the gradients ḡ^i; the record has the g^i, and the updates from each alone."""
+    """Take a step of local SGD with the averaged gradients ḡ^i.
+
+    The returned `Info` holds the workers' own gradients g^i, and the update that each
+    g^i would give alone.
+    """
     if not warmup_steps and group_size == 1:
         return step(key, state, data)
     views = state.local_params
@@ -70,7 +77,10 @@ def around_local_step(
 
 
 def _means(worker_weights: tuple[float, ...], size: int, rows: PyTree) -> PyTree:
-    """Replace each row by the weighted mean of its group of `size` consecutive rows: [n, ...] -> [n, ...]."""
+    """Replace each row by the weighted mean of its group: [n, ...] -> [n, ...].
+
+    A group consists of `size` consecutive rows.
+    """
     if size == 1:
         return rows
     groups = np.arange(len(worker_weights), dtype=np.int32) // size
@@ -91,14 +101,17 @@ def _means(worker_weights: tuple[float, ...], size: int, rows: PyTree) -> PyTree
 
 
 def communication(warmup_steps: int, group_size: int, *, num_workers: int) -> Communication:
-    """Return who waits for whom; gradients and parameters that all workers average count as one message."""
+    """Return the `Communication` that says which workers wait for each other.
+
+    Gradients and parameters that all workers average count as one message.
+    """
     if group_size in (1, num_workers):
         return Communication()
     return Communication(levels=partial(_levels, warmup_steps=warmup_steps, group_size=group_size))
 
 
 def _levels(moment: Any, *, warmup_steps: int, group_size: int) -> list[tuple[int, Array]]:
-    """Return `Communication.levels`: the gradients in each group, and then what else a worker sends."""
+    """Return `Communication.levels`: each group's gradients, then all other bits."""
     bits = moment.info.bits_sent
     gradient_bits = jnp.float32(8.0 * stacked.num_bytes(moment.info.grads) / len(bits))
     group_bits = jnp.where(moment.num_steps < warmup_steps, 0, jnp.full_like(bits, gradient_bits))

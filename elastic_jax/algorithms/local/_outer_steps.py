@@ -1,4 +1,4 @@
-"""The outer steps of local variants, written a second time, as equations for their `INVARIANTS`."""
+"""The outer steps of local variants, restated as equations for their `INVARIANTS`."""
 
 from __future__ import annotations
 
@@ -22,7 +22,10 @@ from elastic_jax.routes._timetable import ends_round, is_exchange
 
 @route("server_params", "server_opt_state", "last_average")
 def server_step(step: Step, *, period: int, first_exchange: int | None, server_optimizer: Any = None) -> Flow:
-    """After each round, the server's z becomes the participants' mean, or takes a step of its optimiser towards it."""
+    """After each round, the server's z becomes the participants' mean.
+
+    With a server optimiser, z instead takes an optimiser step towards that mean.
+    """
     is_due = is_exchange(step.num_steps, period, first_exchange)
     if server_optimizer is not None:
         return serve_mean(step, is_due, server_optimizer)
@@ -35,7 +38,11 @@ def server_step(step: Step, *, period: int, first_exchange: int | None, server_o
 def corrected_round(
     step: Step, *, step_size: Any, period: int, first_exchange: int | None, server_step_size: float
 ) -> Flow:
-    """Participants take steps y^i = x^i + u^i + α (q^i - q), and after each round z = z + ε (the mean of y^i - z)."""
+    """Participants take corrected steps, and the server moves towards their mean.
+
+    A local step is y^i = x^i + u^i + α (q^i - q). After each round, z = z + ε (the mean
+    of y^i - z).
+    """
     state = step.state
     controls = stacked.take_rows(state.controls, step.info.workers)
     correction = stacked.subtract(stacked.worker_mean(controls), state.mean_control)
@@ -68,7 +75,10 @@ def outer_step(
     mean_over: str,
     min_members: int,
 ) -> Flow:
-    """When a fragment is sent, z = z + outer(the mean of C(z - y^i + β e^i)); when it arrives, x moves towards z."""
+    """Sending a fragment updates z, and x moves towards z when the fragment arrives.
+
+    The update is z = z + outer(the mean of C(z - y^i + β e^i)).
+    """
     state = step.state
     stepped = stacked.add(step.info.views, step.updates)
     n = len(step.info.workers)
@@ -141,7 +151,10 @@ def outer_steps(
     first_group_exchange: int | None,
     merge: float,
 ) -> Flow:
-    """Each group's z_q steps towards its workers' mean, and less often w steps along the mean of s_q - z_q."""
+    """Each group's z_q steps towards the mean of the group's workers.
+
+    Less often, the outer parameters w step along the mean of s_q - z_q.
+    """
     state = step.state
     stepped = stacked.add(step.info.views, step.updates)
     n = len(step.info.workers)

@@ -1,4 +1,8 @@
-"""Routes of single local variants. They stand apart from the steps, so that a mistake is not made in both."""
+"""Routes that each belong to a single local variant.
+
+The routes are written separately from the steps, so that the same mistake is not made
+in both.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +35,7 @@ from elastic_jax.routes._timetable import is_exchange
 def sampled_rounds(
     step: Step, *, period: int, first_exchange: int | None, worker_weights: Any, num_sampled: int, server_optimizer: Any
 ) -> Flow:
-    """As `routes.outer` among the participants of a round, after which the next ones are drawn."""
+    """Follow `routes.outer` among a round's participants, then draw new participants."""
     workers = step.state.participants
     weights = jnp.asarray(worker_weights)[workers]
     is_due = is_exchange(step.num_steps, period, first_exchange)
@@ -45,7 +49,10 @@ def sampled_rounds(
 
 
 def first_sending(index: int, period: Any, num_fragments: int, first_exchange: int | None) -> int | None:
-    """Return the step after which a fragment is first sent: fragments divide the period evenly, rounded down."""
+    """Return the step after which a fragment is first sent.
+
+    The fragments divide the period evenly, with steps rounded down.
+    """
     if not isinstance(period, int):
         return first_exchange
     ends = [period * number // num_fragments for number in range(1, num_fragments + 1)]
@@ -64,7 +71,10 @@ def outer_in_fragments(
     overlap: int,
     num_workers: int,
 ) -> Flow:
-    """As `routes.outer` for each fragment, `overlap` steps after it is sent. With several, ρ is measured."""
+    """Follow `routes.outer` for each fragment, `overlap` steps after it is sent.
+
+    With several fragments, ρ is measured.
+    """
 
     def fragment_flow(index: int) -> Flow:
         sending = first_sending(index, period, num_fragments, first_exchange)
@@ -98,7 +108,11 @@ def two_levels(
     merge: float,
     num_workers: int,
 ) -> Flow:
-    """One account is a worker's distance from its group's mean, as in `local`, the other that of the mean from x."""
+    """Keep two accounts, one within the groups and one between the groups.
+
+    The first account is a worker's distance from its group's mean, as in `local`. The
+    second account is the distance of the group's mean from x.
+    """
     size = num_workers // num_groups
     is_due = is_exchange(step.num_steps, period, first_group_exchange)
     is_global = is_exchange(step.num_steps, period * global_period, first_exchange)
@@ -121,7 +135,10 @@ def two_levels(
 
 @route("local_params", "anchor_params", views=OWN_PARAMS)
 def anchor(step: Step, *, elasticity: float, period: int, first_exchange: int | None, combine_first: bool) -> Flow:
-    """Every H steps, each worker moves the share a of the way to the anchor, and the anchor by the opposite."""
+    """Every H steps, each worker moves the fraction a of the way to the anchor.
+
+    The anchor moves by the opposite of the workers' moves.
+    """
     stepped = local_steps(step)
     share = elasticity * is_exchange(step.num_steps, period, first_exchange)
     forces = pull(share, step.state.local_params if combine_first else stepped, step.state.anchor_params)
@@ -131,7 +148,7 @@ def anchor(step: Step, *, elasticity: float, period: int, first_exchange: int | 
 
 @route("local_params", "anchor_params", "jobs", "num_local_steps", views=OWN_PARAMS)
 def anchor_in_turn(step: Step, *, elasticity: float, period: int, first_exchange: int | None, num_workers: int) -> Flow:
-    """As `anchor`, for the worker whose job ends first, and by the count of its own steps."""
+    """Follow `anchor` for the worker whose job ends first, counting its own steps."""
     state = step.state
     workers = schedules.next_done(state.jobs)[0][None]
     counts = state.num_local_steps.at[workers].add(1)
@@ -149,7 +166,10 @@ def anchor_in_turn(step: Step, *, elasticity: float, period: int, first_exchange
 
 @route("local_params", "anchor_params", "anchor_momentum", views=OWN_PARAMS)
 def late_anchor(step: Step, *, pull: float, anchor_decay: float, period: int, first_exchange: int | None) -> Flow:
-    """Every H steps, workers are pulled towards the anchor, which then moves to their mean, and on by its momentum."""
+    """Every H steps, the workers are pulled towards the anchor.
+
+    The anchor then moves to the workers' mean, and further by its momentum.
+    """
     old = step.state.anchor_params
     stepped = local_steps(step)
     rows = add_to_all(stacked.scale(1 - pull, stepped), stacked.scale(pull, old))
@@ -162,7 +182,7 @@ def late_anchor(step: Step, *, pull: float, anchor_decay: float, period: int, fi
 
 @route("local_params", "round_params", views=OWN_PARAMS)
 def late_average(step: Step, *, period: int, first_exchange: int | None) -> Flow:
-    """Every H steps, a worker's distance from the mean at the start of the round is removed."""
+    """Every H steps, subtract each worker's offset from the mean at the round's start."""
     starts = step.state.round_params
     is_due = is_exchange(step.num_steps, period, first_exchange)
     rows = stacked.add(local_steps(step), pull(is_due, starts, stacked.worker_mean(starts)))

@@ -1,6 +1,8 @@
-"""The server of federated methods: its parameters z, its optimiser, and the pull of the clients towards z.
+"""The server of federated methods.
 
-The functions read `server_params`, `server_opt_state`, `last_average` and `local_params` of a state.
+This module handles the server's parameters z, the server's optimiser, and the proximal
+pull of the clients towards z. The functions read the fields `server_params`,
+`server_opt_state`, `last_average` and `local_params` of a state.
 """
 
 from __future__ import annotations
@@ -28,10 +30,11 @@ def pulled(grads: PyTree, state: Any, proximal: float | None) -> PyTree:
 
 
 def average(weights: Array, rows: PyTree, state: Any) -> Params:
-    """Return ȳ = Σ_j q_j y^j: float[c] and [c, ...] -> [...].
+    """Return the weighted mean ȳ = Σ_j q_j y^j: float[c] and [c, ...] -> [...].
 
-    With a server it is z + Σ_j q_j (y^j - z), which is exactly z where no client has moved. A server's Adam would turn
-    a rounding error there into a full step.
+    If the state has server parameters z, the mean is computed as z + Σ_j q_j (y^j - z).
+    This form gives exactly z in entries where no client has moved. Adam at the server
+    would turn a rounding error in such an entry into a full step.
     """
     if not jax.tree.leaves(state.server_params):
         return stacked.weighted_sum(weights, rows)
@@ -40,7 +43,10 @@ def average(weights: Array, rows: PyTree, state: Any) -> Params:
 
 
 def mean_of_clients(state: Any) -> Params:
-    """Return z for a checkpoint without it, of one seed or all. Within a round it is lost, and the mean replaces it."""
+    """Return z for a checkpoint that does not store z, for one seed or all seeds.
+
+    Within a round the true z is lost, and the clients' mean replaces it.
+    """
     return (jax.vmap(stacked.worker_mean) if state.num_steps.ndim else stacked.worker_mean)(state.local_params)
 
 
@@ -54,7 +60,10 @@ def around_round(
     first_exchange: int | None = None,
     server_optimizer: optax.GradientTransformation | None = None,
 ) -> tuple[Any, Info]:
-    """Take a step of federated averaging; after a round with the average ȳ, all start from z = z + server(z - ȳ)."""
+    """Take a step of federated averaging, with the server's step if a round ends.
+
+    After a round with the average ȳ, all clients start from z = z + server(z - ȳ).
+    """
     new_state, info = step(key, state, data)
     if jax.tree.leaves(state.last_average):
         is_due = timetables.is_due(new_state.num_steps, period, first_exchange)

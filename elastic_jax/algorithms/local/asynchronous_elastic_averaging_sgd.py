@@ -9,18 +9,27 @@
     z_{t+1}   = z_t + e_t                       the anchor
     r_{t+1}^i = r_t^i - r_t^{i_t}, and for i_t a new compute time, plus that of the messages if a meeting is due
 
-View: the local parameters of the worker, before it meets the anchor. Staleness is the number of steps since their last
-meeting.
-Global parameters: x_t = (z_t + Σ_i x_t^i)/(n + 1), the mean of workers and anchor, a virtual iterate. A meeting moves
-worker and anchor by opposite amounts, so it does not change x. Each update enters x with weight 1/(n + 1).
-Optimiser: one per worker; its state stays with the worker. The anchor has none.
+View: the worker's local parameters, before the worker meets the anchor. Staleness is
+the number of steps since the worker last met the anchor.
+
+Global parameters: x_t = (z_t + Σ_i x_t^i)/(n + 1), the mean of the workers and the
+anchor, which is a virtual iterate. A meeting moves the worker and the anchor by
+opposite amounts, so meetings do not change x. Each update enters x with weight
+1/(n + 1).
+
+Optimiser: one per worker. The optimiser's state stays with the worker. The anchor has
+no optimiser.
+
 Limit: none; see `SGD_LIMIT`.
 
-Source: Zhang, Choromanska, LeCun, Deep Learning with Elastic Averaging SGD, NeurIPS 2015, arXiv 1412.6651
-(second hand), Algorithm 1.
-Departures: a worker first meets the anchor in its step H instead of its first step, in which both are equal.
+Source: Zhang, Choromanska, LeCun, Deep Learning with Elastic Averaging SGD, NeurIPS
+2015, arXiv 1412.6651 (second hand), Algorithm 1.
 
-Options: with T = `first_exchange`, a worker meets the anchor in its steps T, T + H, ...; the source has T = 1.
+Departures: a worker first meets the anchor in its step H. In the source they meet in
+the worker's first step, when worker and anchor are still equal.
+
+Options: with T = `first_exchange`, a worker meets the anchor in its own steps T, T + H,
+.... The source has T = 1.
 """
 
 from __future__ import annotations
@@ -50,8 +59,11 @@ from elastic_jax.base import (
 )
 
 SGD_LIMIT = None
-"""Updates enter x with weight 1/(n + 1), which is 1/2 for one worker. The synchronous form is
-`elastic_averaging_sgd`."""
+"""No arguments turn this variant into synchronous SGD.
+
+Updates enter x with weight 1/(n + 1), which is 1/2 for one worker. The synchronous form
+of this method is `elastic_averaging_sgd`.
+"""
 
 ROUTE = _routes.anchor_in_turn.on("local_params", "anchor_params", "jobs", "num_local_steps")
 INVARIANTS = (invariants.rounds("period", first="first_exchange"),)
@@ -61,15 +73,18 @@ class State(NamedTuple):
     """State of asynchronous elastic averaging SGD. Bytes: 4 + P + n * (P + O + 16)."""
 
     num_steps: Array
-    """int32[]. Steps taken, one for each gradient of any worker."""
+    """int32[]. Number of steps taken. Each gradient of any worker is one step."""
     anchor_params: Anchored[Pooled[Params]]
-    """[...], parameter units. z_t."""
+    """[...], parameter units. The anchor z_t."""
     local_params: Unmixed[Pooled[Stacked[Params]]]
-    """[n, ...], parameter units. x_t^i."""
+    """[n, ...], parameter units. Each worker's parameters x_t^i."""
     num_local_steps: Stacked[Array]
-    """int32[n]. Steps taken by each worker."""
+    """int32[n]. Number of steps that each worker has taken."""
     meeting_steps: Stacked[Array]
-    """int32[n], steps. The value of `num_steps` at each worker's last meeting with the anchor; 0 at the start."""
+    """int32[n], steps. `num_steps` at each worker's last meeting with the anchor.
+
+    The value is 0 at the start.
+    """
     jobs: Stacked[schedules.Jobs]
     """The current job of each worker; `remaining_times` holds r_t^i."""
     opt_states: Pooled[Stacked[PyTree]]
@@ -87,7 +102,7 @@ def init(
     link: links.Link,
     num_workers: int,
 ) -> State:
-    """Initial state: workers and anchor start from `params` [...]."""
+    """Return the initial state: workers and anchor start from `params` [...]."""
     params = arguments.float_params("params", params)
     local_params = stacked.broadcast(params, num_workers)
     meeting_seconds = links.round_trip_seconds(link, params) if timetables.is_due(1, period, first_exchange) else 0.0
@@ -117,7 +132,7 @@ def step(
     link: links.Link,
     num_workers: int,
 ) -> tuple[State, Info]:
-    """One step of the worker that finishes next: the equations of the module, in order."""
+    """Step the worker that finishes next, following the module's equations in order."""
     key_schedule, key_samples, _ = base.split_key(key)
 
     # read: i = argmin r, v = x^i
@@ -168,14 +183,18 @@ def step(
 
 @frozen.read_from("local_params")
 def global_params(state: State) -> Params:
-    """x_t = (z_t + Σ_i x_t^i)/(n + 1)."""
+    """Return the mean of workers and anchor, x_t = (z_t + Σ_i x_t^i)/(n + 1)."""
     n = stacked.num_rows(state.local_params)
     total = stacked.weighted_sum(jnp.full(n, 1.0 / (n + 1)), state.local_params)
     return stacked.add(total, stacked.scale(1.0 / (n + 1), state.anchor_params))
 
 
 def consistency_bound(constants: Constants, params: Params, *, step_size: StepSize | None) -> float | None:
-    """None: the time between two meetings with the anchor depends on all drawn times; no closed form is known."""
+    """Return None, because no bound is known in closed form.
+
+    The time between two meetings with the anchor depends on all the times that are
+    drawn.
+    """
     del constants, params, step_size
     return None
 
@@ -192,23 +211,34 @@ def build(
     clock: clocks.Clock | None = None,
     link: links.Link | None = None,
 ) -> Algorithm:
-    """Asynchronous elastic averaging SGD with n workers and an anchor; each gradient is a step.
+    """Build asynchronous elastic averaging SGD with n workers and an anchor.
+
+    Each gradient counts as one step.
 
     Args:
-        oracle: stacked stochastic gradients, see `base.Oracle`; called with k = 1.
-        num_workers: n >= 1.
-        step_size: α > 0 of plain SGD, a float or an optax schedule over the worker's own steps, in parameter / gradient
-            units; default 0.1. A step moves x by α/(n + 1) times one gradient.
-        optimizer: an optax optimiser instead of plain SGD, one copy per worker.
-        elasticity: a in (0, 1); default 0.9/n, as in the source.
-        period: H >= 1, steps of a worker between its meetings with the anchor.
-        first_exchange: T >= 1, the worker's own step with its first meeting; others follow every H steps. Default H.
-        clock: compute times, from `clocks`; default exponential with mean 1 second.
-        link: time per message, from `links`. Each meeting costs two messages with all parameters, one in each
-            direction. By default, messages take no time.
+        oracle: the function that gives stacked stochastic gradients, see `base.Oracle`.
+            It is called with k = 1.
+        num_workers: the number of workers n >= 1.
+        step_size: the step size α > 0 of plain SGD, in parameter / gradient units. A
+            float, or an optax schedule over the worker's own steps. Default 0.1. A step
+            moves x by α/(n + 1) times one gradient.
+        optimizer: an optax optimiser to use instead of plain SGD. Each worker has its
+            own copy.
+        elasticity: the strength a in (0, 1) of the pull. Default 0.9/n, as in the
+            source.
+        period: the number of steps H >= 1 that a worker takes between its meetings with
+            the anchor.
+        first_exchange: the worker's own step T >= 1 in which it first meets the anchor.
+            Later meetings follow every H steps. Default H.
+        clock: a model of compute times from `clocks`. Default exponential times with a
+            mean of 1 second.
+        link: a model of message times from `links`. Each meeting costs two messages
+            with all parameters, one in each direction. By default, messages take no
+            time.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: an argument is invalid. The message names the argument,
+            its value and its range.
 
     Example:
         >>> import jax, jax.numpy as jnp

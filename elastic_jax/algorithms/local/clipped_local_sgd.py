@@ -8,18 +8,27 @@
               = y_t^i                           otherwise
 
 View: the local parameters, which drift apart between two averagings.
-Global parameters: x_t = (1/n) Σ_i x_t^i, a virtual iterate except right after an averaging.
+
+Global parameters: x_t = (1/n) Σ_i x_t^i, which is a virtual iterate except right after
+an averaging.
+
 Optimiser: one per worker.
-Limit: with H = 1 and γ larger than all updates this is synchronous SGD.
 
-Source: Liu, Zhuang, Lei, Liao, A Communication-Efficient Distributed Gradient Clipping Algorithm for Training Deep
-Neural Networks, NeurIPS 2022, arXiv 2205.05040 (second hand).
-Departures: any optimiser can be used, and its update is clipped; with plain SGD this gives u_t^i as above. With
-momentum, the authors' code shortens the step by the norm of the raw gradient instead.
+Limit: with H = 1 and a γ larger than all updates, the method is synchronous SGD.
 
-Options: with T = `first_exchange`, exchanges are after steps T, T + H, ... instead of H, 2 H, ....
+Source: Liu, Zhuang, Lei, Liao, A Communication-Efficient Distributed Gradient Clipping
+Algorithm for Training Deep Neural Networks, NeurIPS 2022,
+arXiv 2205.05040 (second hand).
 
-Use it if some gradients are much longer than usual, as in recurrent networks and language models.
+Departures: any optimiser can be used, and the optimiser's update is clipped. With plain
+SGD this gives the u_t^i above. With momentum, the authors' code instead shortens the
+step according to the norm of the raw gradient.
+
+Options: with T = `first_exchange`, workers exchange after steps T, T + H, ... instead
+of H, 2 H, ....
+
+Use this variant if some gradients are much longer than usual, as in recurrent networks
+and language models.
 """
 
 from __future__ import annotations
@@ -46,15 +55,15 @@ class State(NamedTuple):
     """State of clipped local SGD. Bytes: 4 + n * (P + O)."""
 
     num_steps: Array
-    """int32[]. Steps taken, by each worker."""
+    """int32[]. Number of steps that each worker has taken."""
     local_params: Unmixed[Stacked[Params]]
-    """[n, ...], parameter units. x_t^i."""
+    """[n, ...], parameter units. Each worker's parameters x_t^i."""
     opt_states: Stacked[PyTree]
     """[n, ...]. The state of each worker's optimiser."""
 
 
 def init(key: Array, params: Params, *, optimizer: optax.GradientTransformation, num_workers: int) -> State:
-    """Initial state: every worker starts from `params` [...]."""
+    """Return the initial state: every worker starts from `params` [...]."""
     local_params = stacked.broadcast(arguments.float_params("params", params), num_workers)
     return State(
         num_steps=jnp.zeros((), jnp.int32),
@@ -76,7 +85,10 @@ def step(
     first_exchange: int | None = None,
     num_workers: int,
 ) -> tuple[State, Info]:
-    """One local step of all n workers, and the averaging when it is due: the equations of the module."""
+    """Take one clipped local step on all n workers, and average if that is due.
+
+    The equations are in the module's docstring.
+    """
     workers = jnp.arange(num_workers, dtype=jnp.int32)
 
     # read: v^i = x^i
@@ -107,7 +119,7 @@ def step(
 
 @frozen.read_from("local_params")
 def global_params(state: State) -> Params:
-    """x_t = (1/n) Σ_i x_t^i: the result of an averaging now."""
+    """Return x_t = (1/n) Σ_i x_t^i, the result that an averaging would have now."""
     return stacked.worker_mean(state.local_params)
 
 
@@ -121,12 +133,15 @@ def consistency_bound(
     first_exchange: int | None = None,
     num_workers: int,
 ) -> float:
-    """E‖x_t - v_t^i‖² <= (2 (1 - 1/n) (H - 1) l)², with l = min(γ, α M), or γ if α M is unknown.
+    """Return the bound E‖x_t - v_t^i‖² <= (2 (1 - 1/n) (H - 1) l)².
 
-    x_t - x_t^i = Σ_s Σ_j (1/n - [i = j]) u_s^j over at most H - 1 steps s since the last averaging, and
-    Σ_j |1/n - [i = j]| = 2 (1 - 1/n).
+    Here l = min(γ, α M), or l = γ if α M is unknown. H is the length of the longest
+    round, which may be the first round.
 
-    H is that of the longest round, which may be the first.
+    The distance is x_t - x_t^i = Σ_s Σ_j (1/n - [i = j]) u_s^j, where s runs over the
+    at most H - 1 steps since the last averaging.
+
+    In each step, the coefficients add up to Σ_j |1/n - [i = j]| = 2 (1 - 1/n).
     """
     del params
     longest_sq = max_length**2
@@ -145,20 +160,24 @@ def build(
     period: int = 4,
     first_exchange: int | None = None,
 ) -> Algorithm:
-    """Clipped local SGD with n workers.
+    """Build clipped local SGD with n workers.
 
     Args:
-        oracle: stacked stochastic gradients, see `base.Oracle`.
-        num_workers: n >= 1.
-        step_size: α > 0 of plain SGD, a float or an optax schedule over the steps of the run, in parameter / gradient
-            units; default 0.1.
-        optimizer: an optax optimiser instead of plain SGD, one copy per worker.
-        max_length: γ > 0, in parameter units, the maximum norm of an update over all its leaves.
-        period: H >= 1, steps between averagings.
-        first_exchange: T >= 1, the step after which the first exchange is; the others follow every H steps. Default H.
+        oracle: the function that gives stacked stochastic gradients, see `base.Oracle`.
+        num_workers: the number of workers n >= 1.
+        step_size: the step size α > 0 of plain SGD, in parameter / gradient units. A
+            float, or an optax schedule over the steps of the run. Default 0.1.
+        optimizer: an optax optimiser to use instead of plain SGD. Each worker has its
+            own copy.
+        max_length: the largest norm γ > 0 of an update, over all its leaves, in
+            parameter units.
+        period: the number of steps H >= 1 between averagings.
+        first_exchange: the step T >= 1 after which the first exchange happens. Later
+            exchanges follow every H steps. Default H.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: an argument is invalid. The message names the argument,
+            its value and its range.
 
     Example:
         >>> import jax, jax.numpy as jnp

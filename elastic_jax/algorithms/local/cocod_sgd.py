@@ -9,16 +9,24 @@
     z_{t+1}^i = x_{t+1}^i                       averaged during the next round
     otherwise x_{t+1}^i = y_t^i, z_{t+1}^i = z_t^i
 
-View: the local parameters, which differ by the steps of this round and the previous one.
-Global parameters: x_t = (1/n) Σ_i x_t^i, a virtual iterate: the corrections sum to zero.
-Optimiser: one per worker; its state stays with the worker.
-Limit: with one worker this is SGD.
+View: the local parameters. They differ between workers by the steps of the current
+round and the previous round.
 
-Source: Shen, Xu, Cheng, Liu, Luo, Faster Distributed Deep Net Training: Computation and Communication Decoupled
-Stochastic Gradient Descent, IJCAI 2019, arXiv 1906.12043 (recalled).
+Global parameters: x_t = (1/n) Σ_i x_t^i, a virtual iterate. The corrections sum to
+zero, so they do not change x.
+
+Optimiser: one per worker. The optimiser's state stays with the worker.
+
+Limit: with one worker, the method is SGD.
+
+Source: Shen, Xu, Cheng, Liu, Luo, Faster Distributed Deep Net Training: Computation and
+Communication Decoupled Stochastic Gradient Descent, IJCAI 2019,
+arXiv 1906.12043 (recalled).
+
 Departures: none.
 
-Options: with T = `first_exchange`, exchanges are after steps T, T + H, ... instead of H, 2 H, ....
+Options: with T = `first_exchange`, workers exchange after steps T, T + H, ... instead
+of H, 2 H, ....
 """
 
 from __future__ import annotations
@@ -47,18 +55,20 @@ class State(NamedTuple):
     """State of CoCoD-SGD. Bytes: 4 + n * (2 * P + O)."""
 
     num_steps: Array
-    """int32[]. Steps taken, by each worker."""
+    """int32[]. Number of steps that each worker has taken."""
     local_params: Unmixed[Stacked[Params]]
-    """[n, ...], parameter units. x_t^i."""
+    """[n, ...], parameter units. Each worker's parameters x_t^i."""
     round_params: Stacked[Params]
-    """[n, ...], parameter units. z_t^i: each worker's parameters at the start of this round, in flight to the
-    others."""
+    """[n, ...], parameter units. Each worker's parameters z_t^i at the round's start.
+
+    These parameters are in flight to the other workers.
+    """
     opt_states: Stacked[PyTree]
     """[n, ...]. The state of each worker's optimiser."""
 
 
 def init(key: Array, params: Params, *, optimizer: optax.GradientTransformation, num_workers: int) -> State:
-    """Initial state: every worker starts from `params` [...]."""
+    """Return the initial state: every worker starts from `params` [...]."""
     local_params = stacked.broadcast(arguments.float_params("params", params), num_workers)
     return State(
         num_steps=jnp.zeros((), jnp.int32),
@@ -80,7 +90,10 @@ def step(
     first_exchange: int | None = None,
     num_workers: int,
 ) -> tuple[State, Info]:
-    """One local step of all n workers, and the correction at the end of a round: the equations of the module."""
+    """Take one local step on all n workers, and apply the correction if a round ends.
+
+    The equations are in the module's docstring.
+    """
     key_samples = base.split_key(key).samples
     workers = jnp.arange(num_workers, dtype=jnp.int32)
 
@@ -116,7 +129,7 @@ def step(
 
 @frozen.read_from("local_params")
 def global_params(state: State) -> Params:
-    """x_t = (1/n) Σ_i x_t^i."""
+    """Return the mean over workers, x_t = (1/n) Σ_i x_t^i."""
     return stacked.worker_mean(state.local_params)
 
 
@@ -129,12 +142,16 @@ def consistency_bound(
     first_exchange: int | None = None,
     num_workers: int,
 ) -> float | None:
-    """E‖x_t - v_t^i‖² <= α² (2 (1 - 1/n) (2 H - 1) M)²: the steps of two rounds, except for the current step.
+    """Return the bound E‖x_t - v_t^i‖² <= α² (2 (1 - 1/n) (2 H - 1) M)².
 
-    At the end of a round, x^i - x is the worker's own change in the round minus the mean change. See `local_sgd` for
-    the rest. None if the optimiser is not SGD with a constant step size, or if M is unknown.
+    At the end of a round, x^i - x is the worker's own change during the round minus the
+    mean change. So the distance contains the steps of two rounds, except for the
+    current step. A longer first round adds T - H steps.
 
-    A longer first round adds T - H steps.
+    The rest of the argument is the same as in `local_sgd`.
+
+    The result is None if the optimiser is not SGD with a constant step size, or if M is
+    unknown.
     """
     del params
     two_rounds = period + timetables.longest(period, first_exchange)
@@ -150,19 +167,23 @@ def build(
     period: int = 4,
     first_exchange: int | None = None,
 ) -> Algorithm:
-    """CoCoD-SGD with n workers.
+    """Build CoCoD-SGD with n workers.
 
     Args:
-        oracle: stacked stochastic gradients, see `base.Oracle`.
-        num_workers: n >= 1.
-        step_size: α > 0 of plain SGD, a float or an optax schedule over the steps of the run, in parameter / gradient
-            units; default 0.1.
-        optimizer: an optax optimiser instead of plain SGD, one copy per worker.
-        period: H >= 1, steps per round, during which the parameters at its start are averaged.
-        first_exchange: T >= 1, the step after which the first exchange is; the others follow every H steps. Default H.
+        oracle: the function that gives stacked stochastic gradients, see `base.Oracle`.
+        num_workers: the number of workers n >= 1.
+        step_size: the step size α > 0 of plain SGD, in parameter / gradient units. A
+            float, or an optax schedule over the steps of the run. Default 0.1.
+        optimizer: an optax optimiser to use instead of plain SGD. Each worker has its
+            own copy.
+        period: the number of steps H >= 1 per round. The parameters from the start of a
+            round are averaged during that round.
+        first_exchange: the step T >= 1 after which the first exchange happens. Later
+            exchanges follow every H steps. Default H.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: an argument is invalid. The message names the argument,
+            its value and its range.
 
     Example:
         >>> import jax, jax.numpy as jnp

@@ -7,17 +7,26 @@
     x_{t+1}^i = Σ_j W_{k,ij} y_t^j              if t + 1 = (k + 1) H, all n + v rows
               = y_t^i                           otherwise
 
-View: the local parameters, which drift apart between two mixings, and still differ after a mixing unless W = J.
-Global parameters: x_t = (1/(n + v)) Σ_i x_t^i over all rows, a virtual iterate. W is doubly stochastic, so mixing does
-not change x. Each update enters x with weight 1/(n + v).
-Optimiser: one per worker; its state stays with the worker and is not mixed.
-Limit: without auxiliary rows, H = 1 and W = J, this is synchronous SGD.
+View: the local parameters. They drift apart between two mixings, and still differ after
+a mixing unless W = J.
 
-Source: Wang, Joshi, Cooperative SGD, JMLR 2021, arXiv 1808.07576 (read): A(τ, W, v) with τ = H. Local SGD, elastic
-averaging and gossip are special cases. Each has its own module, which equals this one row by row.
-Departures: W_k may be drawn at random each time. It must be doubly stochastic, but need not be symmetric.
+Global parameters: x_t = (1/(n + v)) Σ_i x_t^i, the mean over all rows, which is a
+virtual iterate. W is doubly stochastic, so mixing does not change x. Each update enters
+x with weight 1/(n + v).
 
-Options: with T = `first_exchange`, exchanges are after steps T, T + H, ... instead of H, 2 H, ....
+Optimiser: one per worker. The optimiser's state stays with the worker and is not mixed.
+
+Limit: with H = 1, W = J and no auxiliary rows, the method is synchronous SGD.
+
+Source: Wang, Joshi, Cooperative SGD, JMLR 2021, arXiv 1808.07576 (read): A(τ, W, v)
+with τ = H. Local SGD, elastic averaging and gossip are special cases. Each special case
+has its own module, which equals this variant row by row.
+
+Departures: W_k may be drawn at random for each mixing. W_k must be doubly stochastic,
+but need not be symmetric.
+
+Options: with T = `first_exchange`, workers exchange after steps T, T + H, ... instead
+of H, 2 H, ....
 """
 
 from __future__ import annotations
@@ -58,11 +67,11 @@ class State(NamedTuple):
     """State of cooperative SGD. Bytes: 4 + n * (P + O) + num_auxiliary * P."""
 
     num_steps: Array
-    """int32[]. Steps taken, by each worker."""
+    """int32[]. Number of steps that each worker has taken."""
     auxiliary_params: Anchored[Pooled[PyTree]]
-    """[v, ...], parameter units. Rows without gradients; () if v = 0."""
+    """[v, ...], parameter units. The rows that compute no gradients; () if v = 0."""
     local_params: Unmixed[Stacked[Params]]
-    """[n, ...], parameter units. x_t^i."""
+    """[n, ...], parameter units. Each worker's parameters x_t^i."""
     opt_states: Stacked[PyTree]
     """[n, ...]. The state of each worker's optimiser."""
 
@@ -75,7 +84,7 @@ def init(
     num_auxiliary: int,
     num_workers: int,
 ) -> State:
-    """Initial state: all rows start from `params` [...]."""
+    """Return the initial state: all rows start from `params` [...]."""
     params = arguments.float_params("params", params)
     local_params = stacked.broadcast(params, num_workers)
     return State(
@@ -100,7 +109,10 @@ def step(
     first_exchange: int | None = None,
     num_workers: int,
 ) -> tuple[State, Info]:
-    """One local step of all n workers, and the mixing when it is due: the equations of the module."""
+    """Take one local step on all n workers, and mix the rows if that is due.
+
+    The equations are in the module's docstring.
+    """
     key_schedule, key_samples, _ = base.split_key(key)
     workers = jnp.arange(num_workers, dtype=jnp.int32)
 
@@ -140,7 +152,7 @@ def step(
 
 @frozen.read_from("local_params")
 def global_params(state: State, *, num_auxiliary: int) -> Params:
-    """x_t = (1/(n + v)) Σ_i x_t^i over all rows."""
+    """Return the mean over all rows, x_t = (1/(n + v)) Σ_i x_t^i."""
     if not num_auxiliary:
         return stacked.worker_mean(state.local_params)
     n = stacked.num_rows(state.local_params)
@@ -162,10 +174,13 @@ def consistency_bound(
     first_exchange: int | None = None,
     num_workers: int,
 ) -> float | None:
-    """E‖x_t - v_t^i‖² <= (α c M)² with c from `mixings.spread`, the time to mix in the gradients of others.
+    """Return the bound E‖x_t - v_t^i‖² <= (α c M)², with c from `mixings.spread`.
 
-    None if the optimiser is not SGD with a constant step size, if M is unknown, or if the mixing does not make all
-    workers converge to their mean.
+    The constant c is the time that mixing takes to bring in the other workers'
+    gradients.
+
+    The result is None if the optimiser is not SGD with a constant step size, if M is
+    unknown, or if the mixing does not make all workers converge to their mean.
     """
     del params
     missing = mixings.spread(mixing, period=timetables.longest(period, first_exchange), num_workers=num_workers)
@@ -183,22 +198,28 @@ def build(
     period: int = 4,
     first_exchange: int | None = None,
 ) -> Algorithm:
-    """Cooperative SGD with n workers and v auxiliary rows.
+    """Build Cooperative SGD with n workers and v auxiliary rows.
 
     Args:
-        oracle: stacked stochastic gradients, see `base.Oracle`.
-        num_workers: n >= 1.
-        step_size: α > 0 of plain SGD, a float or an optax schedule over the steps of the run, in parameter / gradient
-            units; default 0.1. x moves by α n / (n + v) times the mean gradient: compare at equal effective step sizes.
-        optimizer: an optax optimiser instead of plain SGD, one copy per worker.
-        mixing: W_k on n + v rows, from `mixings`, or a function that builds it from n + v; default the average of all
-            rows.
-        num_auxiliary: v >= 0, rows without gradients, which start from the same parameters as the workers.
-        period: H >= 1, steps between mixings.
-        first_exchange: T >= 1, the step after which the first exchange is; the others follow every H steps. Default H.
+        oracle: the function that gives stacked stochastic gradients, see `base.Oracle`.
+        num_workers: the number of workers n >= 1.
+        step_size: the step size α > 0 of plain SGD, in parameter / gradient units. A
+            float, or an optax schedule over the steps of the run. Default 0.1. The
+            global parameters move by α n / (n + v) times the mean gradient, so compare
+            methods at equal effective step sizes.
+        optimizer: an optax optimiser to use instead of plain SGD. Each worker has its
+            own copy.
+        mixing: the matrices W_k on n + v rows, as a mixing from `mixings` or a function
+            that builds a mixing from n + v. Default the average of all rows.
+        num_auxiliary: the number v >= 0 of rows that compute no gradients. These rows
+            start from the same parameters as the workers.
+        period: the number of steps H >= 1 between mixings.
+        first_exchange: the step T >= 1 after which the first exchange happens. Later
+            exchanges follow every H steps. Default H.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: an argument is invalid. The message names the argument,
+            its value and its range.
 
     Example:
         >>> import jax, jax.numpy as jnp
@@ -236,7 +257,7 @@ def build(
 
 
 def _mix_with_auxiliary(mix: Callable[[PyTree], PyTree], rows: PyTree, auxiliary: PyTree) -> tuple[PyTree, PyTree]:
-    """Mix the rows of the workers [n, ...] together with the auxiliary ones [v, ...], which may be ()."""
+    """Mix the workers' rows [n, ...] with the auxiliary rows [v, ...], or with ()."""
     if not jax.tree.leaves(auxiliary):
         return mix(rows), auxiliary
     mixed, auxiliary = stacked.split(mix(stacked.concatenate(stacked.pool(rows), auxiliary)), stacked.num_rows(rows))

@@ -7,19 +7,28 @@
     x_{t+1}^i = y_t^i - a (y_t^i - z_t)         if t + 1 is a multiple of H, else y_t^i
     z_{t+1}   = z_t + a Σ_i (y_t^i - z_t)       if t + 1 is a multiple of H, else z_t; both with the old y and z
 
-View: the local parameters, which are kept close to the anchor but never become equal.
-Global parameters: x_t = (z_t + Σ_i x_t^i)/(n + 1), the mean of workers and anchor, a virtual iterate. Elastic forces do
-not change x. Each update enters x with weight 1/(n + 1).
-Optimiser: one per worker; its state stays with the worker. The anchor has none.
+View: the local parameters, which stay close to the anchor but never become equal.
+
+Global parameters: x_t = (z_t + Σ_i x_t^i)/(n + 1), the mean of the workers and the
+anchor, which is a virtual iterate. The elastic forces do not change x. Each update
+enters x with weight 1/(n + 1).
+
+Optimiser: one per worker. The optimiser's state stays with the worker. The anchor has
+no optimiser.
+
 Limit: none; see `SGD_LIMIT`.
 
-Source: Zhang, Choromanska, LeCun, Deep Learning with Elastic Averaging SGD, NeurIPS 2015, arXiv 1412.6651
-(second hand), the synchronous form with their elasticity a = α ρ; A(τ, W_a, 1) with τ = H in Wang, Joshi, Cooperative
-SGD, JMLR 2021, arXiv 1808.07576 (read), whose best a = 2/(n + 2) is the default.
-Departures: adapts, then combines, like Cooperative SGD. The original computes the elastic force at x_t^i, which is
-`combine_first=True`.
+Source: Zhang, Choromanska, LeCun, Deep Learning with Elastic Averaging SGD, NeurIPS
+2015, arXiv 1412.6651 (second hand), the synchronous form with their elasticity a = α ρ;
+A(τ, W_a, 1) with τ = H in Wang, Joshi, Cooperative SGD, JMLR 2021,
+arXiv 1808.07576 (read), whose best a = 2/(n + 2) is the default.
 
-Options: with T = `first_exchange`, exchanges are after steps T, T + H, ... instead of H, 2 H, ....
+Departures: a worker takes its local step first and is pulled afterwards (adapt, then
+combine), as in Cooperative SGD. The original method computes the elastic force at
+x_t^i. Pass `combine_first=True` for that order.
+
+Options: with T = `first_exchange`, workers exchange after steps T, T + H, ... instead
+of H, 2 H, ....
 """
 
 from __future__ import annotations
@@ -40,8 +49,11 @@ from elastic_jax.algorithms.local import _routes
 from elastic_jax.base import Algorithm, Anchored, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT = None
-"""There is no limit at the same α, because x moves by α n/(n + 1) times the mean gradient. In general, this is
-`cooperative_sgd` with one auxiliary row."""
+"""No arguments turn this variant into synchronous SGD with the same α.
+
+The reason is that x moves by α n/(n + 1) times the mean gradient. In general, this
+variant is `cooperative_sgd` with one auxiliary row.
+"""
 
 ROUTE = _routes.anchor
 INVARIANTS = (invariants.rounds("period", first="first_exchange"),)
@@ -50,24 +62,28 @@ COOPERATIVE: tuple[tuple[Mapping[str, Any], Callable[[int], Mapping[str, Any]]],
     ({"period": 2}, lambda n: {"period": 2, "num_auxiliary": 1, "mixing": mixings.elastic(n)}),
     ({"period": 1, "elasticity": 0.3}, lambda n: {"period": 1, "num_auxiliary": 1, "mixing": mixings.elastic(n, 0.3)}),
 )
-"""Arguments of this variant, and those with which `cooperative_sgd` on n workers is the same, row by row."""
+"""Pairs of arguments with which this variant equals `cooperative_sgd`, row by row.
+
+Each pair has the arguments of this variant, and a function that gives the arguments of
+`cooperative_sgd` for n workers.
+"""
 
 
 class State(NamedTuple):
     """State of elastic averaging SGD. Bytes: 4 + P + n * (P + O)."""
 
     num_steps: Array
-    """int32[]. Steps taken, by each worker."""
+    """int32[]. Number of steps that each worker has taken."""
     anchor_params: Anchored[Params]
-    """[...], parameter units. z_t."""
+    """[...], parameter units. The anchor z_t."""
     local_params: Unmixed[Stacked[Params]]
-    """[n, ...], parameter units. x_t^i."""
+    """[n, ...], parameter units. Each worker's parameters x_t^i."""
     opt_states: Stacked[PyTree]
     """[n, ...]. The state of each worker's optimiser."""
 
 
 def init(key: Array, params: Params, *, optimizer: optax.GradientTransformation, num_workers: int) -> State:
-    """Initial state: workers and anchor start from `params` [...]."""
+    """Return the initial state: workers and anchor start from `params` [...]."""
     params = arguments.float_params("params", params)
     local_params = stacked.broadcast(params, num_workers)
     return State(
@@ -92,7 +108,10 @@ def step(
     combine_first: bool = False,
     num_workers: int,
 ) -> tuple[State, Info]:
-    """One local step of all n workers, and the elastic forces when they are due: the equations of the module."""
+    """Take one local step on all n workers, and apply the elastic forces if due.
+
+    The equations are in the module's docstring.
+    """
     key_samples = base.split_key(key).samples
     workers = jnp.arange(num_workers, dtype=jnp.int32)
 
@@ -129,7 +148,7 @@ def step(
 
 @frozen.read_from("local_params")
 def global_params(state: State) -> Params:
-    """x_t = (z_t + Σ_i x_t^i)/(n + 1)."""
+    """Return the mean of workers and anchor, x_t = (z_t + Σ_i x_t^i)/(n + 1)."""
     n = stacked.num_rows(state.local_params)
     total = stacked.weighted_sum(jnp.full(n, 1.0 / (n + 1)), state.local_params)
     return stacked.add(total, stacked.scale(1.0 / (n + 1), state.anchor_params))
@@ -146,9 +165,12 @@ def consistency_bound(
     combine_first: bool = False,
     num_workers: int,
 ) -> float | None:
-    """E‖x_t - v_t^i‖² <= (α c M)² with c from `mixings.spread`, the time that gradients take through the anchor.
+    """Return the bound E‖x_t - v_t^i‖² <= (α c M)², with c from `mixings.spread`.
 
-    None if the optimiser is not SGD with a constant step size, or if M is unknown.
+    The constant c is the time that gradients take to pass through the anchor.
+
+    The result is None if the optimiser is not SGD with a constant step size, or if M is
+    unknown.
     """
     del params
     mixing = mixings.elastic(num_workers, elasticity)
@@ -168,22 +190,29 @@ def build(
     first_exchange: int | None = None,
     combine_first: bool = False,
 ) -> Algorithm:
-    """Elastic averaging SGD with n workers and an anchor.
+    """Build elastic averaging SGD with n workers and an anchor.
 
     Args:
-        oracle: stacked stochastic gradients, see `base.Oracle`.
-        num_workers: n >= 1.
-        step_size: α > 0 of plain SGD, a float or an optax schedule over the steps of the run, in parameter / gradient
-            units; default 0.1. x moves by α n / (n + 1) times the mean gradient: compare at equal effective step sizes.
-        optimizer: an optax optimiser instead of plain SGD, one copy per worker.
-        elasticity: a, 0 < a < 2/(n + 1); larger values make workers and anchor overshoot. Default 2/(n + 2), which
-            averages fastest.
-        period: H >= 1, steps between pulls.
-        first_exchange: T >= 1, the step after which the first exchange is; the others follow every H steps. Default H.
-        combine_first: whether the force is computed at x^i and the update is added afterwards, as in the source.
+        oracle: the function that gives stacked stochastic gradients, see `base.Oracle`.
+        num_workers: the number of workers n >= 1.
+        step_size: the step size α > 0 of plain SGD, in parameter / gradient units. A
+            float, or an optax schedule over the steps of the run. Default 0.1. The
+            global parameters move by α n / (n + 1) times the mean gradient, so compare
+            methods at equal effective step sizes.
+        optimizer: an optax optimiser to use instead of plain SGD. Each worker has its
+            own copy.
+        elasticity: the strength a of the pull, with 0 < a < 2/(n + 1). Larger values
+            make the workers and the anchor overshoot. Default 2/(n + 2), which averages
+            fastest.
+        period: the number of steps H >= 1 between pulls.
+        first_exchange: the step T >= 1 after which the first exchange happens. Later
+            exchanges follow every H steps. Default H.
+        combine_first: whether to compute the force at x^i and add the update
+            afterwards, as in the source.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: an argument is invalid. The message names the argument,
+            its value and its range.
 
     Example:
         >>> import jax, jax.numpy as jnp

@@ -9,24 +9,35 @@
               = y_t^i                           otherwise
 
 View: the participants' parameters, which drift apart during a round.
-Global parameters: x_t = Σ_{i in S_r} q_i x_t^i, the result of an averaging now, a virtual iterate except at the end of
-a round. Workers outside the sample do not have parameters.
-Optimiser: one per worker. When a worker is sampled again, it continues with its last state (`kept`) or a new one
-(`reset`). Schedules count the steps of the run, so all workers have the same step size in step t.
-Limit: with H = 1, all workers and equal weights, this is synchronous SGD.
 
-Source: McMahan, Moore, Ramage, Hampson, Agüera y Arcas, Communication-Efficient Learning of Deep Networks from
-Decentralized Data, AISTATS 2017, arXiv 1602.05629 (second hand), Algorithm 1; Li et al., MLSys 2020,
-arXiv 1812.06127 (second hand), for FedProx; Reddi et al., ICLR 2021, arXiv 2003.00295 (second hand), for FedOpt.
-Departures: local steps are counted, not epochs. Workers outside the sample are overwritten, so this is not a doubly
-stochastic mixing; for one, use `local_sgd` with `num_sampled`.
+Global parameters: x_t = Σ_{i in S_r} q_i x_t^i, the result that an averaging would have
+now. This is a virtual iterate except at the end of a round. Workers outside the sample
+hold no parameters.
 
-Options: with `first_exchange`, the first round has that many steps. With z_r, the server's parameters in round r,
+Optimiser: one per worker. A worker that is sampled again continues with its last
+optimiser state (`kept`), or starts with a new state (`reset`). Schedules count the
+steps of the run, so all workers have the same step size in step t.
+
+Limit: with H = 1, equal weights and all workers sampled, the method is synchronous SGD.
+
+Source: McMahan, Moore, Ramage, Hampson, Agüera y Arcas, Communication-Efficient
+Learning of Deep Networks from Decentralized Data, AISTATS 2017,
+arXiv 1602.05629 (second hand), Algorithm 1; Li et al., MLSys 2020,
+arXiv 1812.06127 (second hand), for FedProx; Reddi et al., ICLR 2021,
+arXiv 2003.00295 (second hand), for FedOpt.
+
+Departures: a round is counted in local steps, not in epochs. Workers outside the sample
+are overwritten, so the averaging is not a doubly stochastic mixing. For a doubly
+stochastic mixing, use `local_sgd` with `num_sampled`.
+
+Options: `first_exchange` sets the number of steps in the first round. FedProx and
+FedOpt use the server's parameters z_r in round r:
 
     u_t^i     = -α (g_t^i + μ (x_t^i - z_r))    μ = `proximal`: FedProx
     z_{r+1}   = z_r + server(z_r - Σ_j q_j y^j) `server_optimizer`: FedOpt
 
-and the next participants start from z_{r+1}. `shift` is its difference from their average.
+The next participants then start from z_{r+1}. `shift` is the difference between z_{r+1}
+and the participants' average.
 """
 
 from __future__ import annotations
@@ -57,7 +68,11 @@ INVARIANTS = (
 COOPERATIVE: tuple[tuple[Mapping[str, Any], Callable[[int], Mapping[str, Any]]], ...] = (
     ({"period": 3}, lambda n: {"period": 3, "mixing": mixings.average(n)}),
 )
-"""Arguments with which all workers participate, and those with which `cooperative_sgd` on n workers is the same."""
+"""Pairs of arguments with which this variant equals `cooperative_sgd`.
+
+Each pair has arguments of this variant, with which all workers participate, and a
+function that gives the arguments of `cooperative_sgd` for n workers.
+"""
 
 ADDED = {"last_average": _servers.mean_of_clients}
 
@@ -67,22 +82,31 @@ _EXTRA_TRAFFIC = "every step moves the optimiser states of the participants, whi
 
 
 class State(NamedTuple):
-    """State of federated averaging. Bytes: 4 + num_sampled * (4 + P) + n * O + P + server_O."""
+    """State of federated averaging.
+
+    Bytes: 4 + num_sampled * (4 + P) + n * O + P + server_O.
+    """
 
     num_steps: Array
-    """int32[]. Steps taken, by each participant."""
+    """int32[]. Number of local steps taken since the start of the run."""
     participants: Stacked[Array]
-    """int32[c]. S_r, ascending."""
+    """int32[c]. The workers S_r of the current round, in ascending order."""
     local_params: Unmixed[Stacked[Params]]
-    """[c, ...], parameter units. x_t^i of the participants."""
+    """[c, ...], parameter units. Each participant's parameters x_t^i."""
     opt_states: Stacked[PyTree]
     """[n, ...]. The state of each worker's optimiser."""
     server_params: Served[PyTree] = ()
-    """[...], parameter units. z_r; () without a server optimiser and a proximal term."""
+    """[...], parameter units. The server's parameters z_r.
+
+    The field is () if there is neither a server optimiser nor a proximal term.
+    """
     server_opt_state: PyTree = ()
-    """The state of the server's optimiser; () without one."""
+    """The state of the server's optimiser; () if the server has no optimiser."""
     last_average: Served[PyTree] = ()
-    """[...], parameter units. z_r if no step reads it; () if `server_params` has it."""
+    """[...], parameter units. The server's parameters z_r, if no step reads them.
+
+    The field is () if `server_params` holds z_r.
+    """
 
 
 def init(
@@ -95,7 +119,7 @@ def init(
     num_sampled: int,
     num_workers: int,
 ) -> State:
-    """Initial state: the first participants start from `params` [...]."""
+    """Return the initial state: the first participants start from `params` [...]."""
     params = arguments.float_params("params", params)
     return State(
         num_steps=jnp.zeros((), jnp.int32),
@@ -125,7 +149,10 @@ def step(
     proximal: float | None = None,
     num_workers: int,
 ) -> tuple[State, Info]:
-    """One local step of the c participants, and the server step at the end of a round: the equations of the module."""
+    """Take one local step on the c participants, and the server's step if a round ends.
+
+    The equations are in the module's docstring.
+    """
     keys = base.split_key(key)
     workers = state.participants
     t = state.num_steps
@@ -164,15 +191,17 @@ def step(
 
 @frozen.read_from("local_params")
 def global_params(state: State, *, worker_weights: tuple[float, ...]) -> Params:
-    """x_t = Σ_{i in S_r} q_i x_t^i."""
+    """Return the participants' weighted mean, x_t = Σ_{i in S_r} q_i x_t^i."""
     return stacked.weighted_sum(_shares(state.participants, worker_weights), state.local_params)
 
 
 def objective_weights(*, worker_weights: Sequence[float], num_sampled: int) -> Any:
-    """The expected q_i of each worker, up to a factor, see `metrics.weighted_objective`.
+    """Return each worker's expected weight q_i, up to a common factor.
 
-    They are the p_i if all workers take part, and equal if only one does. In between,
-    they are estimated from at least 100 samples with each worker, always the same ones.
+    `metrics.weighted_objective` uses these weights. They are the p_i if all workers
+    take part, and they are equal if only one worker takes part. In between, they are
+    estimated from at least 100 samples that contain each worker. The samples are the
+    same in every call.
     """
     n = len(worker_weights)
     if num_sampled == n or len(set(worker_weights)) == 1:
@@ -197,10 +226,16 @@ def consistency_bound(
     worker_weights: tuple[float, ...],
     proximal: float | None = None,
 ) -> float | None:
-    """E‖x_t - v_t^i‖² <= α² (2 (1 - q) (H - 1) M)², where q is the smallest possible q_i; see `local_sgd`.
+    """Return the bound E‖x_t - v_t^i‖² <= α² (2 (1 - q) (H - 1) M)².
 
-    H is the longest round. The proximal term multiplies the differences between workers by 1 - α μ in each step. None
-    if α μ > 2, if the optimiser is not SGD with a constant step size, or if M is unknown.
+    Here q is the smallest possible q_i, and H is the length of the longest round. See
+    `local_sgd` for the derivation.
+
+    The proximal term multiplies the differences between workers by 1 - α μ in each
+    step.
+
+    The result is None if α μ > 2, if the optimiser is not SGD with a constant step
+    size, or if M is unknown.
     """
     del params
     if proximal is not None and isinstance(step_size, float) and step_size * proximal > 2:
@@ -225,26 +260,33 @@ def build(
     server_optimizer: optax.GradientTransformation | None = None,
     proximal: float | None = None,
 ) -> Algorithm:
-    """Federated averaging with n workers, of which c participate in each round.
+    """Build federated averaging with n workers, of which c participate in each round.
 
     Args:
-        oracle: stacked stochastic gradients, see `base.Oracle`; called with k = c.
-        num_workers: n >= 1.
-        step_size: α > 0 of plain SGD, a float or an optax schedule over the steps of the run, in parameter / gradient
-            units; default 0.1.
-        optimizer: an optax optimiser instead of plain SGD, one copy per worker.
-        period: H >= 1, local steps per round.
-        first_exchange: T >= 1, the step after which the first exchange is; the others follow every H steps. Default H.
-        num_sampled: c in [1, n], participants per round; default all workers.
-        worker_weights: n numbers > 0, p_i up to a common factor, e.g. the number of examples of each worker; default
-            equal.
-        opt_states_at_joining: "kept", or "reset" as in Flower and FedJAX.
-        server_optimizer: an optax optimiser for the pseudo-gradients, whose schedules count rounds; default none, so
-            that the server takes the average.
-        proximal: μ >= 0, gradient / parameter units; default none.
+        oracle: the function that gives stacked stochastic gradients, see `base.Oracle`.
+            It is called with k = c.
+        num_workers: the number of workers n >= 1.
+        step_size: the step size α > 0 of plain SGD, in parameter / gradient units. A
+            float, or an optax schedule over the steps of the run. Default 0.1.
+        optimizer: an optax optimiser to use instead of plain SGD. Each worker has its
+            own copy.
+        period: the number of local steps H >= 1 per round.
+        first_exchange: the step T >= 1 after which the first exchange happens. Later
+            exchanges follow every H steps. Default H.
+        num_sampled: the number of participants c in [1, n] per round. Default all
+            workers.
+        worker_weights: the weights p_i up to a common factor, as n numbers > 0, e.g.
+            each worker's number of examples. Default equal weights.
+        opt_states_at_joining: what happens to a worker's optimiser state when the
+            worker joins a round: "kept", or "reset" as in Flower and FedJAX.
+        server_optimizer: an optax optimiser for the pseudo-gradients, whose schedules
+            count rounds. By default there is none, and the server takes the average.
+        proximal: the weight μ >= 0 of FedProx's proximal term, in gradient / parameter
+            units. By default there is no such term.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: an argument is invalid. The message names the argument,
+            its value and its range.
 
     Example:
         >>> import jax, jax.numpy as jnp
@@ -294,6 +336,6 @@ def build(
 
 
 def _shares(participants: Array, worker_weights: tuple[float, ...]) -> Array:
-    """Return float[c]: q_i of the participants."""
+    """Return the participants' weights q_i, float[c]."""
     weights = arrays.of_numbers(worker_weights)[participants]
     return weights / jnp.sum(weights)

@@ -11,19 +11,30 @@
     z_q       = b z_q + (1 - b) w,  s_q = z_q                   b = `merge`, the weight of the own parameters
     in both cases x_{t+1}^i = z_q for i in q; otherwise x_{t+1}^i = y_t^i
 
-View: the local parameters, which drift apart for H₁ steps within a group, and for H₁ H₂ steps between groups.
-Global parameters: x_t = (1/n) Σ_i x_t^i, a virtual iterate. `shift` is its change by the optimisers of both levels.
-Optimiser: one inner optimiser per worker, whose state stays with the worker, one per group, and an outer one for w.
-Limit: with H₁ = H₂ = 1, b = 0 and plain SGD of step size 1 in both levels, this is synchronous SGD. With H₂ = 1, b = 0
-and plain SGD in the groups, or with one group, b = 0 and a plain outer SGD, it is `outer_optimizer_sgd`.
+View: the local parameters, which drift apart for H₁ steps within a group, and for H₁ H₂
+steps between groups.
 
-Source: Kim et al., HALoS: Hierarchical Asynchronous Local SGD over Slow Networks, ICML 2025, arXiv 2506.04531
-(second hand), for optimisers in both levels and b = 3/4; Wang, Joshi, Cooperative SGD, JMLR 2021, arXiv 1808.07576
-(read), for plain averages.
-Departures: in HALoS neither workers nor groups wait for each other, and each sends its own pseudo-gradient.
+Global parameters: x_t = (1/n) Σ_i x_t^i, a virtual iterate. `shift` is the change of x
+that the group optimisers and the outer optimiser cause.
 
-Options: with T = `first_exchange`, all groups exchange after steps T, T + H₁ H₂, .... The groups average every H₁ steps
-before and after T, but not before step `first_group_exchange`.
+Optimiser: one inner optimiser per worker, one optimiser per group, and one outer
+optimiser for w. The inner optimiser's state stays with the worker.
+
+Limit: with H₁ = H₂ = 1, b = 0 and plain SGD of step size 1 at both levels, the method
+is synchronous SGD. The method is `outer_optimizer_sgd` in two cases. The first case is
+H₂ = 1, b = 0 and plain SGD in the groups. The second case is one group, b = 0 and plain
+SGD as the outer optimiser.
+
+Source: Kim et al., HALoS: Hierarchical Asynchronous Local SGD over Slow Networks, ICML
+2025, arXiv 2506.04531 (second hand), for optimisers in both levels and b = 3/4; Wang,
+Joshi, Cooperative SGD, JMLR 2021, arXiv 1808.07576 (read), for plain averages.
+
+Departures: in HALoS, neither workers nor groups wait for each other, and each worker or
+group sends its own pseudo-gradient.
+
+Options: with T = `first_exchange`, all groups exchange after steps T, T + H₁ H₂, ....
+Each group averages every H₁ steps, before and after T, but not before step
+`first_group_exchange`.
 """
 
 from __future__ import annotations
@@ -70,29 +81,36 @@ COOPERATIVE: tuple[tuple[Mapping[str, Any], Callable[[int], Mapping[str, Any]]],
         lambda n: {"period": 2, "mixing": mixings.hierarchical(2, n // 2, every=3)},
     ),
 )
-"""Arguments of this variant, and those with which `cooperative_sgd` on n workers is the same, row by row."""
+"""Pairs of arguments with which this variant equals `cooperative_sgd`, row by row.
+
+Each pair has the arguments of this variant, and a function that gives the arguments of
+`cooperative_sgd` for n workers.
+"""
 
 OUTER_STEP_SIZE, OUTER_DECAY = 0.7, 0.9
 """Step size and momentum of the default outer optimiser, as in DiLoCo."""
 
 
 class State(NamedTuple):
-    """State of hierarchical SGD. Bytes: 4 + P + outer_O + num_groups * (2 * P + group_O) + n * (P + O)."""
+    """State of hierarchical SGD.
+
+    Bytes: 4 + P + outer_O + num_groups * (2 * P + group_O) + n * (P + O).
+    """
 
     num_steps: Array
-    """int32[]. Steps taken, by each worker."""
+    """int32[]. Number of steps that each worker has taken."""
     outer_params: Served[Pooled[Params]]
-    """[...], parameter units. w."""
+    """[...], parameter units. The outer parameters w."""
     outer_opt_state: Pooled[PyTree]
     """The state of the outer optimiser."""
     group_params: Pooled[PyTree]
-    """[G, ...], parameter units. z_q."""
+    """[G, ...], parameter units. Each group's parameters z_q."""
     base_params: Pooled[PyTree]
-    """[G, ...], parameter units. s_q."""
+    """[G, ...], parameter units. s_q: z_q after the last exchange between groups."""
     group_opt_states: Pooled[PyTree]
     """[G, ...]. The state of each group's optimiser."""
     local_params: Unmixed[Stacked[Params]]
-    """[n, ...], parameter units. x_t^i."""
+    """[n, ...], parameter units. Each worker's parameters x_t^i."""
     opt_states: Stacked[PyTree]
     """[n, ...]. The state of each worker's inner optimiser."""
 
@@ -107,7 +125,7 @@ def init(
     num_groups: int,
     num_workers: int,
 ) -> State:
-    """Initial state: workers, groups and outer parameters start from `params` [...]."""
+    """Return the initial state: workers, groups and w start from `params` [...]."""
     params = arguments.float_params("params", params)
     group_params = stacked.broadcast(params, num_groups)
     local_params = stacked.broadcast(params, num_workers)
@@ -141,7 +159,10 @@ def step(
     merge: float,
     num_workers: int,
 ) -> tuple[State, Info]:
-    """One local step of all n workers, and the steps of groups when they are due: the equations of the module."""
+    """Take one local step on all n workers, and the group and outer steps if due.
+
+    The equations are in the module's docstring.
+    """
     key_samples = base.split_key(key).samples
     workers = jnp.arange(num_workers, dtype=jnp.int32)
     num_steps = state.num_steps + 1
@@ -192,7 +213,7 @@ def step(
 
 @frozen.read_from("local_params")
 def global_params(state: State) -> Params:
-    """x_t = (1/n) Σ_i x_t^i."""
+    """Return the mean over workers, x_t = (1/n) Σ_i x_t^i."""
     return stacked.worker_mean(state.local_params)
 
 
@@ -210,18 +231,34 @@ def consistency_bound(
     merge: float,
     num_workers: int,
 ) -> float | None:
-    """E‖x_t - v_t^i‖² <= α² (2 (1 - 1/G) (H₁ H₂ / (1 - b) - H₁) + 2 (1 - 1/n) (H₁ - 1))² M².
+    """Return a bound on the distance between the views and the global parameters.
 
-    A step that has not been averaged yet has weight 1 in its own row and 1/n in x: Σ_j |1/n - [i = j]| = 2 (1 - 1/n),
-    for at most H₁ - 1 steps. One that has been averaged in its group has weight G/n in the rows of the group, which
-    makes 2 (1 - 1/G), for at most H₁ H₂ - H₁ steps. Every exchange between groups multiplies their differences by
-    b, and the outer optimiser moves all groups equally, so that older steps add H₁ H₂ b/(1 - b). Workers that push in
-    different directions attain the bound. A later first exchange replaces H₁ H₂ / (1 - b) by T if that is larger, and
-    H₁ by `first_group_exchange`.
+    E‖x_t - v_t^i‖² <= α² (2 (1 - 1/G) (H₁ H₂ / (1 - b) - H₁) + 2 (1 - 1/n) (H₁ - 1))²
+    M².
 
-    None for b = 1, with which groups never learn of each other; if there are several groups whose optimiser is not SGD
-    of step size 1, which can drive them apart; if the inner optimiser is not SGD with a constant step size, or if M is
-    unknown.
+    A step that has not been averaged yet has weight 1 in its own row, and weight 1/n in
+    x. Such a step contributes Σ_j |1/n - [i = j]| = 2 (1 - 1/n), and there are at most
+    H₁ - 1 such steps.
+
+    A step that has been averaged within its group has weight G/n in the rows of that
+    group. Such a step contributes 2 (1 - 1/G), and there are at most H₁ H₂ - H₁ such
+    steps.
+
+    Every exchange between groups multiplies the differences between groups by b, and
+    the outer optimiser moves all groups equally. So the older steps add H₁ H₂ b/(1 - b)
+    to that count.
+
+    Workers that push in different directions attain the bound.
+
+    With a later first exchange, T replaces H₁ H₂ / (1 - b) if T is larger. Likewise,
+    `first_group_exchange` replaces H₁.
+
+    The result is None in these cases:
+
+    - b = 1, because the groups then never learn from each other.
+    - There are several groups, and their optimiser is not SGD of step size 1. Such an
+      optimiser can drive the groups apart.
+    - The inner optimiser is not SGD with a constant step size, or M is unknown.
     """
     del params
     if merge == 1 or (num_groups > 1 and not is_plain):
@@ -247,31 +284,36 @@ def build(
     first_group_exchange: int | None = None,
     merge: float = 0.0,
 ) -> Algorithm:
-    """Hierarchical SGD with n workers in G groups.
+    """Build hierarchical SGD with n workers in G groups.
 
     Args:
-        oracle: stacked stochastic gradients, see `base.Oracle`.
-        num_workers: n >= 1.
-        step_size: α > 0 of plain SGD as the inner optimiser, a float or an optax schedule over the steps of the run, in
-            parameter / gradient units; default 0.1.
-        optimizer: an optax optimiser as the inner optimiser instead of plain SGD, one copy per worker, whose state is
-            kept.
-        group_optimizer: an optax optimiser for the pseudo-gradients of a group; default SGD with step size 1, which
-            averages. Momentum here and in `outer_optimizer` drives the groups apart.
-        outer_optimizer: an optax optimiser for the pseudo-gradients of all groups; default SGD with step size 0.7 and
-            Nesterov momentum 0.9.
-        num_groups: G >= 1, a divisor of n; workers of a group have consecutive numbers. Default 2, or 1 for an
-            odd n.
-        period: H₁ >= 1, steps between averagings in the groups.
-        global_period: H₂ >= 1, averagings in the groups for each exchange between them.
-        first_exchange: T >= 1, the step after which the first exchange between groups is; the others follow every
-            H₁ H₂ steps. Default H₁ H₂.
-        first_group_exchange: the step after which the groups first average: T, or a multiple of H₁ steps before it.
-            Default the earliest such step.
-        merge: b in [0, 1], the weight of a group's own parameters when it receives the outer ones; 0.75 in HALoS.
+        oracle: the function that gives stacked stochastic gradients, see `base.Oracle`.
+        num_workers: the number of workers n >= 1.
+        step_size: the step size α > 0 if the inner optimiser is plain SGD, in
+            parameter / gradient units. A float, or an optax schedule over the steps of
+            the run. Default 0.1.
+        optimizer: an optax optimiser to use as the inner optimiser instead of plain
+            SGD. Each worker has its own copy, and keeps its state between rounds.
+        group_optimizer: an optax optimiser for the pseudo-gradients of a group. Default
+            SGD with step size 1, which averages the group. Momentum both here and in
+            `outer_optimizer` drives the groups apart.
+        outer_optimizer: an optax optimiser for the pseudo-gradients of all groups.
+            Default SGD with step size 0.7 and Nesterov momentum 0.9.
+        num_groups: the number of groups G >= 1, a divisor of n. The workers of a group
+            have consecutive indices. Default 2, or 1 if n is odd.
+        period: the number of steps H₁ >= 1 between averagings within the groups.
+        global_period: the number H₂ >= 1 of averagings within the groups per exchange
+            between the groups.
+        first_exchange: the step T >= 1 after which the groups first exchange with each
+            other. Later exchanges follow every H₁ H₂ steps. Default H₁ H₂.
+        first_group_exchange: the step after which each group first averages. It must be
+            T, or a multiple of H₁ steps before T. Default the earliest such step.
+        merge: the weight b in [0, 1] of a group's own parameters when the group
+            receives the outer parameters. HALoS uses 0.75.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: an argument is invalid. The message names the argument,
+            its value and its range.
 
     Example:
         >>> import jax, jax.numpy as jnp
@@ -329,7 +371,10 @@ def build(
 def _check_group_exchange(
     requested: int | None, first_exchange: int | None, period: int, global_period: int
 ) -> int | None:
-    """Return `first_group_exchange` after checking it, or its default; None if that is H₁, as without T."""
+    """Check and return `first_group_exchange`, or return its default.
+
+    Without T, the default is None, which stands for H₁.
+    """
     first = timetables.check(requested, "first_group_exchange")
     if first is None:
         return None if first_exchange is None else (first_exchange - 1) % period + 1
@@ -343,7 +388,11 @@ def _check_group_exchange(
 
 
 def _levels(moment: Any, *, size: int, every: int, first: int | None) -> list[tuple[int, Array]]:
-    """Return `Communication.levels`: an all-reduce in each group, then one of their first workers, which all await."""
+    """Return `Communication.levels`: an all-reduce in each group, then between groups.
+
+    The first worker of each group takes part in the second all-reduce, and all workers
+    wait for its result.
+    """
     bits = moment.info.bits_sent
     is_first = moment.info.workers % size == 0
     between = jnp.where(is_first & timetables.is_due(moment.num_steps + 1, every, first), bits / 2, 0)

@@ -10,18 +10,26 @@
     z_{t+1}   = z_t - m_{t+1}                   the next one; with β = 0 the mean (1/n) Σ_i x_{t+1}^i
     otherwise x_{t+1}^i = y_t^i, and anchor and momentum do not change
 
-View: the local parameters. Each round shrinks their differences by a factor 1 - a.
-Global parameters: x_t = (1 - a) (1/n) Σ_i x_t^i + a z_t, a virtual iterate: the mean after a pull now. Each update
-enters x with weight (1 - a)/n, so steps are shorter than those of local SGD. `shift` is -a β m_t if t + 1 is a multiple
-of H.
-Optimiser: one per worker; its state stays with the worker.
+View: the local parameters. Each round shrinks the differences between workers by the
+factor 1 - a.
+
+Global parameters: x_t = (1 - a) (1/n) Σ_i x_t^i + a z_t, a virtual iterate. This is the
+mean that the workers would have if they were pulled now. Each update enters x with
+weight (1 - a)/n, so x takes shorter steps than in local SGD. `shift` is -a β m_t if
+t + 1 is a multiple of H.
+
+Optimiser: one per worker. The optimiser's state stays with the worker.
+
 Limit: none; see `SGD_LIMIT`.
 
-Source: Wang, Liang, Joshi, Overlap Local-SGD, ICASSP 2020, arXiv 2002.09539 (second hand).
-Departures: m is in parameter units, like all messages. The source divides it by the step size and multiplies by it
-again.
+Source: Wang, Liang, Joshi, Overlap Local-SGD, ICASSP 2020,
+arXiv 2002.09539 (second hand).
 
-Options: with T = `first_exchange`, exchanges are after steps T, T + H, ... instead of H, 2 H, ....
+Departures: the momentum m is in parameter units, like all messages. The source divides
+m by the step size, and later multiplies by the step size again.
+
+Options: with T = `first_exchange`, workers exchange after steps T, T + H, ... instead
+of H, 2 H, ....
 """
 
 from __future__ import annotations
@@ -41,8 +49,11 @@ from elastic_jax.algorithms.local import _routes
 from elastic_jax.base import Algorithm, Anchored, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
 SGD_LIMIT = None
-"""There is no limit at the same α, because one worker with H = 1 takes steps of (1 - a) α. `cocod_sgd` is similar and
-has a limit."""
+"""No arguments turn this variant into synchronous SGD with the same α.
+
+One worker with H = 1 takes steps of size (1 - a) α. `cocod_sgd` is a similar method
+that does have such a limit.
+"""
 
 ROUTE = _routes.late_anchor.on("local_params", "anchor_params", "anchor_momentum")
 INVARIANTS = (invariants.rounds("period", first="first_exchange"),)
@@ -52,19 +63,22 @@ class State(NamedTuple):
     """State of overlap local SGD. Bytes: 4 + 2 * P + n * (P + O)."""
 
     num_steps: Array
-    """int32[]. Steps taken, by each worker."""
+    """int32[]. Number of steps that each worker has taken."""
     anchor_params: Anchored[Params]
-    """[...], parameter units. z_t: in flight, and used at the end of the round."""
+    """[...], parameter units. The anchor z_t, in flight until the round ends."""
     anchor_momentum: Params
-    """[...], parameter units. m_t."""
+    """[...], parameter units. The anchor's momentum m_t."""
     local_params: Unmixed[Stacked[Params]]
-    """[n, ...], parameter units. x_t^i."""
+    """[n, ...], parameter units. Each worker's parameters x_t^i."""
     opt_states: Stacked[PyTree]
     """[n, ...]. The state of each worker's optimiser."""
 
 
 def init(key: Array, params: Params, *, optimizer: optax.GradientTransformation, num_workers: int) -> State:
-    """Initial state: workers and anchor start from `params` [...], without momentum."""
+    """Return the initial state: workers and anchor start from `params` [...].
+
+    The anchor's momentum starts at 0.
+    """
     params = arguments.float_params("params", params)
     local_params = stacked.broadcast(params, num_workers)
     return State(
@@ -90,7 +104,10 @@ def step(
     first_exchange: int | None = None,
     num_workers: int,
 ) -> tuple[State, Info]:
-    """One local step of all n workers, and the pull at the end of a round: the equations of the module."""
+    """Take one local step on all n workers, and pull them if a round ends.
+
+    The equations are in the module's docstring.
+    """
     key_samples = base.split_key(key).samples
     workers = jnp.arange(num_workers, dtype=jnp.int32)
 
@@ -130,7 +147,7 @@ def step(
 
 @frozen.read_from("local_params")
 def global_params(state: State, *, pull: float) -> Params:
-    """x_t = (1 - a) (1/n) Σ_i x_t^i + a z_t."""
+    """Return the global parameters x_t = (1 - a) (1/n) Σ_i x_t^i + a z_t."""
     mean = stacked.worker_mean(state.local_params)
     return stacked.add(stacked.scale(1.0 - pull, mean), stacked.scale(pull, state.anchor_params))
 
@@ -146,14 +163,21 @@ def consistency_bound(
     first_exchange: int | None = None,
     num_workers: int,
 ) -> float | None:
-    """E‖x_t - v_t^i‖² <= (α c M)², c = (H - 1) (1 + (1 - a) (1 - 2/n)) + 2 H (1 - 1/n) (1 - a) / a.
+    """Return the bound E‖x_t - v_t^i‖² <= (α c M)².
 
-    Gradients of the current round, at most H - 1 per worker, have weight (1 - a)/n in x. In x^i, they have weight 1 if
-    they are its own, else 0. Gradients from m rounds ago are equally in x and in the mean of all workers, and x^i
-    differs from this mean by (1 - a)^m of the original difference. None if the anchor has momentum, if the optimiser is
-    not SGD with a constant step size, or if M is unknown.
+    The constant is c = (H - 1) (1 + (1 - a) (1 - 2/n)) + 2 H (1 - 1/n) (1 - a) / a. H
+    is the length of the longest round, which may be the first round.
 
-    H is that of the longest round, which may be the first.
+    The first term comes from the current round, which has at most H - 1 gradients per
+    worker. Each such gradient has weight (1 - a)/n in x. In x^i, the gradient has
+    weight 1 if worker i computed it, and weight 0 otherwise.
+
+    The second term comes from earlier rounds. A gradient from m rounds ago has the same
+    weight in x as in the mean of all workers. The parameters x^i differ from this mean
+    by (1 - a)^m times the original difference.
+
+    The result is None if the anchor has momentum, if the optimiser is not SGD with a
+    constant step size, or if M is unknown.
     """
     del params
     if anchor_decay > 0:
@@ -176,21 +200,28 @@ def build(
     period: int = 4,
     first_exchange: int | None = None,
 ) -> Algorithm:
-    """Overlap local SGD with n workers.
+    """Build overlap local SGD with n workers.
 
     Args:
-        oracle: stacked stochastic gradients, see `base.Oracle`.
-        num_workers: n >= 1.
-        step_size: α > 0 of plain SGD, a float or an optax schedule over the steps of the run, in parameter / gradient
-            units; default 0.1. x moves by (1 - a) α times the mean gradient: compare at equal effective step sizes.
-        optimizer: an optax optimiser instead of plain SGD, one copy per worker.
-        pull: a in (0, 1), the fraction of the distance by which each worker is pulled towards the anchor.
-        anchor_decay: β in [0, 1), the momentum of the anchor.
-        period: H >= 1, steps per round, during which the parameters of the previous round are averaged.
-        first_exchange: T >= 1, the step after which the first exchange is; the others follow every H steps. Default H.
+        oracle: the function that gives stacked stochastic gradients, see `base.Oracle`.
+        num_workers: the number of workers n >= 1.
+        step_size: the step size α > 0 of plain SGD, in parameter / gradient units. A
+            float, or an optax schedule over the steps of the run. Default 0.1. The
+            global parameters move by (1 - a) α times the mean gradient, so compare
+            methods at equal effective step sizes.
+        optimizer: an optax optimiser to use instead of plain SGD. Each worker has its
+            own copy.
+        pull: the fraction a in (0, 1) of the distance to the anchor by which each
+            worker is pulled.
+        anchor_decay: the momentum β in [0, 1) of the anchor.
+        period: the number of steps H >= 1 per round. The parameters of the previous
+            round are averaged during these steps.
+        first_exchange: the step T >= 1 after which the first exchange happens. Later
+            exchanges follow every H steps. Default H.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: an argument is invalid. The message names the argument,
+            its value and its range.
 
     Example:
         >>> import jax, jax.numpy as jnp
@@ -227,7 +258,7 @@ def build(
 def _meet(
     local_params: PyTree, anchor_params: PyTree, anchor_momentum: PyTree, *, pull: float, anchor_decay: float
 ) -> tuple[PyTree, PyTree, PyTree]:
-    """Pull the workers towards the anchor that has arrived, and compute the next one."""
+    """Pull the workers towards the anchor that arrived, and compute the next anchor."""
     rows, anchor = stacked.wide((local_params, anchor_params))
     rows = jax.tree.map(lambda rows, one: (1.0 - pull) * rows + pull * one[None], rows, anchor)
     pseudo_gradient = stacked.subtract(anchor, stacked.worker_mean(rows))

@@ -10,16 +10,23 @@
     otherwise x_{t+1}^i = y_t^i, π_{t+1}^i = π_t^i
 
 View: the local parameters, which drift apart between two averagings.
-Global parameters: x_t = (1/n) Σ_i x_t^i, a virtual iterate. Neither averaging nor the duals, whose sum is 0, change x.
-Optimiser: one per worker; its state stays with the worker.
-Limit: with H = 1 this is synchronous SGD.
 
-Source: Mishchenko, Malinovsky, Stich, Richtárik, ProxSkip, ICML 2022, arXiv 2202.09357 (read), where π^i is
-written -h_i.
-Departures: none. With averaging after exactly H steps, it is `scaffold_sgd` with all workers.
+Global parameters: x_t = (1/n) Σ_i x_t^i, a virtual iterate. Averaging does not change
+x. The duals sum to 0, so they do not change x either.
 
-Use it if workers have different data and communication is expensive. On a strongly convex f with condition number κ, it
-needs as many steps as gradient descent for all H up to √κ.
+Optimiser: one per worker. The optimiser's state stays with the worker.
+
+Limit: with H = 1, the method is synchronous SGD.
+
+Source: Mishchenko, Malinovsky, Stich, Richtárik, ProxSkip, ICML 2022,
+arXiv 2202.09357 (read), where π^i is written -h_i.
+
+Departures: none. If the workers averaged after exactly H steps, the method would be
+`scaffold_sgd` with all workers participating.
+
+Use this variant if the workers' data are heterogeneous and communication is expensive.
+On a strongly convex f with condition number κ, Scaffnew needs as many steps as gradient
+descent, for all H up to √κ.
 """
 
 from __future__ import annotations
@@ -43,24 +50,24 @@ SGD_LIMIT: Mapping[str, Any] = {"mean_period": 1.0}
 INVARIANTS = (invariants.own_params(), invariants.same_mean("duals", text="Σ_i π^i = 0"))
 
 EXACT: tuple[Mapping[str, Any], ...] = ({"mean_period": 4.0},)
-"""Arguments with which workers with different data converge to the optimum, if gradients are exact."""
+"""Arguments with which exact gradients lead to the optimum on heterogeneous data."""
 
 
 class State(NamedTuple):
     """State of Scaffnew. Bytes: 4 + n * (2 * P + O)."""
 
     num_steps: Array
-    """int32[]. Steps taken, by each worker."""
+    """int32[]. Number of steps that each worker has taken."""
     local_params: Unmixed[Stacked[Params]]
-    """[n, ...], parameter units. x_t^i."""
+    """[n, ...], parameter units. Each worker's parameters x_t^i."""
     duals: Learnt[Stacked[Params]]
-    """[n, ...], gradient units. π_t^i; their sum is 0."""
+    """[n, ...], gradient units. The dual variables π_t^i, which sum to 0."""
     opt_states: Stacked[PyTree]
     """[n, ...]. The state of each worker's optimiser."""
 
 
 def init(key: Array, params: Params, *, optimizer: optax.GradientTransformation, num_workers: int) -> State:
-    """Initial state: every worker starts from `params` [...], and all duals are 0."""
+    """Return the initial state: all workers start from `params` [...], with duals 0."""
     local_params = stacked.broadcast(arguments.float_params("params", params), num_workers)
     return State(
         num_steps=jnp.zeros((), jnp.int32),
@@ -82,7 +89,10 @@ def step(
     mean_period: float,
     num_workers: int,
 ) -> tuple[State, Info]:
-    """One local step of all n workers, and with probability 1/H the averaging: the equations of the module."""
+    """Take one local step on all n workers, and average with probability 1/H.
+
+    The equations are in the module's docstring.
+    """
     key_schedule, key_samples, _ = base.split_key(key)
     workers = jnp.arange(num_workers, dtype=jnp.int32)
     size = duals.step_size_now(step_size, state.num_steps)
@@ -115,12 +125,15 @@ def step(
 
 @frozen.read_from("local_params")
 def global_params(state: State) -> Params:
-    """x_t = (1/n) Σ_i x_t^i."""
+    """Return the mean over workers, x_t = (1/n) Σ_i x_t^i."""
     return stacked.worker_mean(state.local_params)
 
 
 def consistency_bound(constants: Constants, params: Params, *, mean_period: float) -> float | None:
-    """0 for H = 1; otherwise None, because the number of steps between two averagings is unbounded."""
+    """Return 0 for H = 1, and None otherwise.
+
+    For H > 1, the number of steps between two averagings is unbounded.
+    """
     del constants, params
     return 0.0 if mean_period == 1 else None
 
@@ -133,20 +146,23 @@ def build(
     optimizer: optax.GradientTransformation | None = None,
     mean_period: float = 8.0,
 ) -> Algorithm:
-    """Scaffnew with n workers.
+    """Build Scaffnew with n workers.
 
     Args:
-        oracle: stacked stochastic gradients, see `base.Oracle`.
-        num_workers: n >= 1.
-        step_size: α > 0 of plain SGD, a float or an optax schedule over the steps of the run, in parameter / gradient
-            units; default 0.1. At most 1/L.
-        optimizer: an optax optimiser instead of plain SGD, one copy per worker.
-            A nonlinear one, such as Adam, moves the fixed point and gives a warning.
-        mean_period: H >= 1, mean number of steps between averagings. Each step ends with an averaging with probability
-            1/H.
+        oracle: the function that gives stacked stochastic gradients, see `base.Oracle`.
+        num_workers: the number of workers n >= 1.
+        step_size: the step size α > 0 of plain SGD, in parameter / gradient units. A
+            float, or an optax schedule over the steps of the run. Default 0.1. It
+            should be at most 1/L.
+        optimizer: an optax optimiser to use instead of plain SGD. Each worker has its
+            own copy. A nonlinear optimiser, such as Adam, moves the fixed point and
+            gives a warning.
+        mean_period: the mean number of steps H >= 1 between averagings. Each step ends
+            in an averaging with probability 1/H.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: an argument is invalid. The message names the argument,
+            its value and its range.
 
     Example:
         >>> import jax, jax.numpy as jnp

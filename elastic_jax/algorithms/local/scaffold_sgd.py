@@ -11,22 +11,33 @@
     q_{r+1}   = (1/n) Σ_i q_{r+1}^i             `mean_control`
     otherwise x_{t+1}^i = y_t^i
 
-q^i is the mean of the worker's gradients in its last round, and q that of all workers.
+The control variate q^i is the mean of the gradients of worker i in its last round. The
+mean of the q^i over all workers is q.
 
 View: the participants' parameters, which drift apart during a round.
-Global parameters: x_t = (1/c) Σ_{i in S_r} x_t^i, a virtual iterate except at the end of a round. `shift` is the mean
-of the corrections, which is 0 if all workers participate, plus the effect of ε != 1 at the end of a round.
-Optimiser: one per worker; its schedules count the steps of the run.
-Limit: with H = 1, ε = 1 and all workers this is synchronous SGD.
 
-Source: Karimireddy, Kale, Mohri, Reddi, Stich, Suresh, SCAFFOLD, ICML 2020, arXiv 1910.06378 (recalled), with controls
-computed from the change over a round (its option II).
-Departures: local steps are counted, not epochs. The server computes the new controls from the parameters that it
-receives, so workers send nothing else.
+Global parameters: x_t = (1/c) Σ_{i in S_r} x_t^i, which is a virtual iterate except at
+the end of a round. `shift` has two parts. The first part is the mean of the
+corrections, which is 0 if all workers participate. The second part is the effect of ε
+!= 1 at the end of a round.
 
-Options: with T = `first_exchange`, exchanges are after steps T, T + H, ..., and the first divides by α T, not α H.
+Optimiser: one per worker. The optimiser's schedules count the steps of the run.
 
-Use it instead of `federated_averaging_sgd` if workers have different data.
+Limit: with H = 1, ε = 1 and all workers participating, the method is synchronous SGD.
+
+Source: Karimireddy, Kale, Mohri, Reddi, Stich, Suresh, SCAFFOLD, ICML 2020,
+arXiv 1910.06378 (recalled), with controls computed from the change over a round (its
+option II).
+
+Departures: a round is counted in local steps, not in epochs. The server computes the
+new control variates from the parameters that it receives, so workers send only their
+parameters.
+
+Options: with T = `first_exchange`, workers exchange after steps T, T + H, .... The
+first exchange then divides by α T instead of α H.
+
+Use this variant instead of `federated_averaging_sgd` if the workers' data are
+heterogeneous.
 """
 
 from __future__ import annotations
@@ -67,7 +78,7 @@ INVARIANTS = (
 )
 
 EXACT: tuple[Mapping[str, Any], ...] = ({"period": 4}, {"period": 4, "num_sampled": 2})
-"""Arguments with which workers with different data converge to the optimum, if gradients are exact."""
+"""Arguments with which exact gradients lead to the optimum on heterogeneous data."""
 
 _EXTRA_TRAFFIC = "every step reads the controls of the participants, which stay on the devices of their workers"
 
@@ -76,17 +87,17 @@ class State(NamedTuple):
     """State of SCAFFOLD. Bytes: 4 + num_sampled * (4 + P) + 2 * P + n * (P + O)."""
 
     num_steps: Array
-    """int32[]. Steps taken, by each participant."""
+    """int32[]. Number of local steps taken since the start of the run."""
     participants: Stacked[Array]
-    """int32[c]. S_r, ascending."""
+    """int32[c]. The workers S_r of the current round, in ascending order."""
     local_params: Unmixed[Stacked[Params]]
-    """[c, ...], parameter units. x_t^i of the participants."""
+    """[c, ...], parameter units. Each participant's parameters x_t^i."""
     round_start: Served[Params]
-    """[...], parameter units. z_r: the parameters from which all participants started this round."""
+    """[...], parameter units. z_r, from which all participants started this round."""
     controls: Learnt[Stacked[Params]]
-    """[n, ...], gradient units. q_r^i."""
+    """[n, ...], gradient units. Each worker's control variate q_r^i."""
     mean_control: Params
-    """[...], gradient units. q_r = (1/n) Σ_i q_r^i."""
+    """[...], gradient units. The mean control variate q_r = (1/n) Σ_i q_r^i."""
     opt_states: Stacked[PyTree]
     """[n, ...]. The state of each worker's optimiser."""
 
@@ -94,7 +105,10 @@ class State(NamedTuple):
 def init(
     key: Array, params: Params, *, optimizer: optax.GradientTransformation, num_sampled: int, num_workers: int
 ) -> State:
-    """Initial state: the first participants start from `params` [...], and all controls are 0."""
+    """Return the initial state: the first participants start from `params` [...].
+
+    All control variates start at 0.
+    """
     params = arguments.float_params("params", params)
     return State(
         num_steps=jnp.zeros((), jnp.int32),
@@ -122,7 +136,10 @@ def step(
     server_step_size: float,
     num_workers: int,
 ) -> tuple[State, Info]:
-    """One local step of the c participants, and the server step at the end of a round: the equations of the module."""
+    """Take one local step on the c participants, and the server's step if a round ends.
+
+    The equations are in the module's docstring.
+    """
     keys = base.split_key(key)
     workers = state.participants
     is_due = timetables.is_due(state.num_steps + 1, period, first_exchange)
@@ -173,7 +190,7 @@ def step(
 
 @frozen.read_from("local_params")
 def global_params(state: State) -> Params:
-    """x_t = (1/c) Σ_{i in S_r} x_t^i."""
+    """Return the participants' mean, x_t = (1/c) Σ_{i in S_r} x_t^i."""
     return stacked.worker_mean(state.local_params)
 
 
@@ -188,13 +205,19 @@ def consistency_bound(
     server_step_size: float,
     num_workers: int,
 ) -> float | None:
-    """E‖x_t - v_t^i‖² <= α² (4 (1 - 1/n) (H - 1) M)² if all workers participate and ε = 1.
+    """Return the bound E‖x_t - v_t^i‖² <= α² (4 (1 - 1/n) (H - 1) M)².
 
-    This is twice the distance of `local_sgd`: a worker's step differs from the mean step by at most 2 (1 - 1/n) α M,
-    and so does its correction, which is computed from past gradients. With fewer participants or ε != 1, None for H >
-    1. None if the optimiser is not SGD with a constant step size, or if M is unknown.
+    The bound holds if all workers participate and ε = 1. The distance is twice as large
+    as in `local_sgd`.
 
-    Corrections are 0 in the first round, so that its T steps count as in `local_sgd`.
+    A worker's step differs from the mean step by at most 2 (1 - 1/n) α M. The same
+    limit holds for the worker's correction, which is computed from past gradients.
+
+    The corrections are 0 in the first round, so the T steps of that round count as in
+    `local_sgd`.
+
+    With fewer participants or with ε != 1, the result is None for H > 1. It is also
+    None if the optimiser is not SGD with a constant step size, or if M is unknown.
     """
     del params
     longest = timetables.longest(period, first_exchange)
@@ -216,22 +239,27 @@ def build(
     num_sampled: int | None = None,
     server_step_size: float = 1.0,
 ) -> Algorithm:
-    """SCAFFOLD with n workers, of which c participate in each round.
+    """Build SCAFFOLD with n workers, of which c participate in each round.
 
     Args:
-        oracle: stacked stochastic gradients, see `base.Oracle`; called with k = c.
-        num_workers: n >= 1.
-        step_size: α > 0 of plain SGD, a float or an optax schedule over the steps of the run, in parameter / gradient
-            units; default 0.1.
-        optimizer: an optax optimiser instead of plain SGD, one copy per worker.
-            A nonlinear one, such as Adam, moves the fixed point and gives a warning.
-        period: H >= 1, local steps per round.
-        first_exchange: T >= 1, the step after which the first exchange is; the others follow every H steps. Default H.
-        num_sampled: c in [1, n], participants per round; default all workers.
-        server_step_size: ε > 0, the server's step size.
+        oracle: the function that gives stacked stochastic gradients, see `base.Oracle`.
+            It is called with k = c.
+        num_workers: the number of workers n >= 1.
+        step_size: the step size α > 0 of plain SGD, in parameter / gradient units. A
+            float, or an optax schedule over the steps of the run. Default 0.1.
+        optimizer: an optax optimiser to use instead of plain SGD. Each worker has its
+            own copy. A nonlinear optimiser, such as Adam, moves the fixed point and
+            gives a warning.
+        period: the number of local steps H >= 1 per round.
+        first_exchange: the step T >= 1 after which the first exchange happens. Later
+            exchanges follow every H steps. Default H.
+        num_sampled: the number of participants c in [1, n] per round. Default all
+            workers.
+        server_step_size: the server's step size ε > 0.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: an argument is invalid. The message names the argument,
+            its value and its range.
 
     Example:
         >>> import jax, jax.numpy as jnp

@@ -7,15 +7,21 @@
     x_{t+1}^i = (1/n) Σ_j y_t^j                 in the entries that are drawn at random, the same for all workers
               = y_t^i                           elsewhere
 
-View: the local parameters. Each entry drifts apart until it is drawn.
-Global parameters: x_t = (1/n) Σ_i x_t^i, a virtual iterate. Averaging does not change x.
-Optimiser: one per worker, whose state stays with the worker.
-Limit: if all entries are drawn, this is synchronous SGD.
+View: the local parameters. The workers' values of an entry drift apart until that entry
+is drawn.
 
-Source: EXO Labs, SPARTA: Distributed Training with Sparse Parameter Averaging, 2024, blog.exolabs.net/day-12
-(recalled), and its code, github.com/exo-explore/gym (read).
-Departures: exactly ⌈p d⌉ of the d entries of a leaf are drawn, so that all messages have the same size. In the source,
-each entry is drawn with probability p.
+Global parameters: x_t = (1/n) Σ_i x_t^i, a virtual iterate. Averaging does not change
+x.
+
+Optimiser: one per worker. The optimiser's state stays with the worker.
+
+Limit: if all entries are drawn, the method is synchronous SGD.
+
+Source: EXO Labs, SPARTA: Distributed Training with Sparse Parameter Averaging, 2024,
+blog.exolabs.net/day-12 (recalled), and its code, github.com/exo-explore/gym (read).
+
+Departures: exactly ⌈p d⌉ of the d entries of a leaf are drawn, so that all messages
+have the same size. The source draws each entry with probability p.
 """
 
 from __future__ import annotations
@@ -44,9 +50,9 @@ class State(NamedTuple):
     """State of SPARTA. Bytes: 4 + n * (P + O)."""
 
     num_steps: Array
-    """int32[]. Steps taken, by each worker."""
+    """int32[]. Number of steps that each worker has taken."""
     local_params: Unmixed[Stacked[Params]]
-    """[n, ...], parameter units. x_t^i."""
+    """[n, ...], parameter units. Each worker's parameters x_t^i."""
     opt_states: Stacked[PyTree]
     """[n, ...]. The state of each worker's optimiser."""
 
@@ -55,7 +61,7 @@ class _Drawn(NamedTuple):
     """The entries that are averaged in a step."""
 
     fraction: float
-    """p."""
+    """The fraction p of the entries that is drawn."""
 
     def covers(self, num_workers: int, staleness: int) -> bool:
         """Return whether the bound holds for every draw, not only on average."""
@@ -64,7 +70,7 @@ class _Drawn(NamedTuple):
 
 
 def init(key: Array, params: Params, *, optimizer: optax.GradientTransformation, num_workers: int) -> State:
-    """Initial state: every worker starts from `params` [...]."""
+    """Return the initial state: every worker starts from `params` [...]."""
     local_params = stacked.broadcast(arguments.float_params("params", params), num_workers)
     return State(
         num_steps=jnp.zeros((), jnp.int32),
@@ -84,7 +90,10 @@ def step(
     fraction: float,
     num_workers: int,
 ) -> tuple[State, Info]:
-    """One local step of all n workers, and the averaging of some entries: the equations of the module."""
+    """Take one local step on all n workers, and average the entries that are drawn.
+
+    The equations are in the module's docstring.
+    """
     key_schedule, key_samples, _ = base.split_key(key)
     workers = jnp.arange(num_workers, dtype=jnp.int32)
 
@@ -119,19 +128,26 @@ def step(
 
 @frozen.read_from("local_params")
 def global_params(state: State) -> Params:
-    """x_t = (1/n) Σ_i x_t^i."""
+    """Return the mean over workers, x_t = (1/n) Σ_i x_t^i."""
     return stacked.worker_mean(state.local_params)
 
 
 def consistency_bound(
     constants: Constants, params: Params, *, step_size: StepSize | None, drawn: _Drawn, num_workers: int
 ) -> float | None:
-    """E‖x_t - v_t^i‖² <= (2 (1 - 1/n) α M q/(1 - q))², with q² = 1 - p the chance that an entry is not drawn.
+    """Return the bound E‖x_t - v_t^i‖² <= (2 (1 - 1/n) α M q/(1 - q))².
 
-    After s steps, each entry of an update is still different between workers with a probability of at most q^(2 s), so
-    the norm of this difference shrinks by q^s in L². Add these up by Minkowski's inequality. See `local_sgd` for the
-    factor 2 (1 - 1/n). p is the smallest drawn part of a leaf. None if the optimiser is not SGD with a constant step
-    size, or if M is unknown.
+    Here q² = 1 - p is the probability that an entry is not drawn, and p is the smallest
+    fraction that is drawn from any leaf.
+
+    After s steps, an entry of an update still differs between workers with probability
+    at most q^(2 s). So the norm of this difference shrinks by the factor q^s in L².
+
+    Minkowski's inequality adds up these norms over the past steps. See `local_sgd` for
+    the factor 2 (1 - 1/n).
+
+    The result is None if the optimiser is not SGD with a constant step size, or if M is
+    unknown.
     """
     kept_apart = (compressors.residual_fraction(compressors.random_k(drawn.fraction), params) or 0.0) ** 0.5
     missing = 2 * (1 - 1 / num_workers) * kept_apart / (1 - kept_apart)
@@ -146,19 +162,21 @@ def build(
     optimizer: optax.GradientTransformation | None = None,
     fraction: float = 0.05,
 ) -> Algorithm:
-    """SPARTA with n workers.
+    """Build SPARTA with n workers.
 
     Args:
-        oracle: stacked stochastic gradients, see `base.Oracle`.
-        num_workers: n >= 1.
-        step_size: α > 0 of plain SGD, a float or an optax schedule over the steps of the run, in parameter / gradient
-            units; default 0.1.
-        optimizer: an optax optimiser instead of plain SGD, one copy per worker.
-        fraction: p in (0, 1], the part of the parameters that is averaged in each step. The source uses 0.005 for
-            language models.
+        oracle: the function that gives stacked stochastic gradients, see `base.Oracle`.
+        num_workers: the number of workers n >= 1.
+        step_size: the step size α > 0 of plain SGD, in parameter / gradient units. A
+            float, or an optax schedule over the steps of the run. Default 0.1.
+        optimizer: an optax optimiser to use instead of plain SGD. Each worker has its
+            own copy.
+        fraction: the fraction p in (0, 1] of the parameters that is averaged in each
+            step. The source uses 0.005 for language models.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: an argument is invalid. The message names the argument,
+            its value and its range.
 
     Example:
         >>> import jax, jax.numpy as jnp
