@@ -1,8 +1,11 @@
-"""The orthonormal discrete cosine transform (type 2) of each chunk of a leaf, as two products with small matrices.
+"""The orthonormal discrete cosine transform (type 2) of each chunk of a leaf.
+
+The transform is computed as two products with small matrices:
 
     DCT(X) = D_h X D_wᵀ,    (D_s)_kj = √((2 - [k = 0])/s) cos(π k (2 j + 1)/(2 s))      for a chunk X of h × w numbers
 
-For sides of at most 64, the products run several times as fast as Fourier transforms, and need far fewer kernels.
+For sides of at most 64, the products run several times as fast as Fourier transforms,
+and need far fewer kernels.
 """
 
 from __future__ import annotations
@@ -20,7 +23,10 @@ from elastic_jax.compressors import chunks
 
 
 def transform(rows: PyTree, divisor: int | None) -> PyTree:
-    """Replace each chunk by its frequencies: [n, ...] -> [n, ...]; `divisor` is that of `chunks.apply`."""
+    """Replace each chunk by its frequencies: [n, ...] -> [n, ...].
+
+    `divisor` is passed to `chunks.apply`.
+    """
     return _chunked_dct(rows, divisor, is_inverse=False)
 
 
@@ -50,7 +56,11 @@ def _chunked_dct(rows: PyTree, divisor: int | None, *, is_inverse: bool) -> PyTr
 
 
 def _matrix(side: int) -> np.ndarray:
-    """Return D, float64[s, s]. Its zeros are exact, since the sign of a rounding error would move a parameter."""
+    """Return the transform's matrix D, float64[s, s].
+
+    The zeros of D are exact, because the sign of a rounding error would move a
+    parameter.
+    """
     frequencies, positions = np.ogrid[:side, :side]
     angles = frequencies * (2 * positions + 1) % (4 * side)  # in units of π/(2 s)
     cosines = np.where(angles % (2 * side) == side, 0.0, np.cos(np.pi * angles / (2 * side)))

@@ -1,7 +1,8 @@
-"""Communication hooks: the mean of the workers' compressed gradients.
+"""Communication hooks, which compute the mean of the workers' compressed gradients.
 
-Most compressors act on each worker's message alone, and the messages are gathered. Those with an `all_reduce` of their
-own add up the messages on the way, and may keep factors that all workers share.
+Most compressors act on each worker's message separately, and the messages are then
+gathered. A compressor with its own `all_reduce` adds up the messages in transit, and
+may keep factors that all workers share.
 """
 
 from __future__ import annotations
@@ -21,13 +22,13 @@ class Averaged(NamedTuple):
     """The result of a hook."""
 
     mean: PyTree
-    """[...]. What every worker receives."""
+    """[...]. The mean that every worker receives."""
     sent: PyTree
     """[n, ...]. The part of each worker's row that is in the mean."""
     factors: tuple[Array, ...]
-    """For the next step."""
+    """The shared factors for the next step."""
     bits: Array
-    """float32[]. Sent by each worker."""
+    """float32[]. Number of bits that each worker sent."""
 
 
 def start(key: Array, params: Params, compressor: Compressor) -> tuple[Array, ...]:
@@ -36,7 +37,10 @@ def start(key: Array, params: Params, compressor: Compressor) -> tuple[Array, ..
 
 
 def average(key: Array, rows: PyTree, state: Any, compressor: Compressor, warmup_steps: int) -> Averaged:
-    """Average `rows` [n, ...], uncompressed in the first steps; `state` has `num_steps`, `params` and `factors`."""
+    """Average `rows` [n, ...], without compression in the first `warmup_steps` steps.
+
+    `state` must have the fields `num_steps`, `params` and `factors`.
+    """
 
     def average_with(hook: Compressor) -> Averaged:
         if hook.all_reduce is None:

@@ -1,4 +1,8 @@
-"""Routes of single synchronous variants. They stand apart from the steps, so that a mistake is not made in both."""
+"""Routes that each belong to a single synchronous variant.
+
+The routes are written separately from the steps, so that the same mistake is not made
+in both.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,10 @@ from elastic_jax.routes._outer import optimize, rounding_of_mean, with_slack
 def all_reduce(
     step: Step, *, optimizer: Any, compressor: compressors.Compressor, error_feedback: bool, warmup_steps: int
 ) -> Flow:
-    """The optimiser gets (1/n) Σ_i C(e^i + g^i), and the memories e^i keep what C leaves out, after the warm-up."""
+    """After the warm-up, the optimiser receives (1/n) Σ_i C(e^i + g^i).
+
+    The memories e^i keep what C leaves out.
+    """
     state = step.state
     info = step.info
     unsent = stacked.add(state.grad_memories, info.grads) if error_feedback else info.grads
@@ -62,13 +69,19 @@ def shared_factors(step: Step, *, rank: int) -> Flow:
 
 
 def _missed_updates(step: Step, is_missing: Array, substitute: bool) -> base.PyTree:
-    """Return (1/n) Σ_j u^j over the updates that i misses, bool[i, j]; with stand-ins, of u^j - u^i: [n, ...]."""
+    """Return (1/n) Σ_j u^j over the updates that each worker i misses, [n, ...].
+
+    `is_missing` is bool[i, j]. With `substitute`, the sum is over u^j - u^i instead.
+    """
     return stacked.pooled_sum(missing_shares(is_missing, substitute), stacked.pool(step.updates))
 
 
 @route("is_alive", views=Views("unheard", {"is_alive": "is_alive"}))
 def crashes(step: Step, *, crashes: Any, substitute: bool, num_workers: int) -> Flow:
-    """A survivor permanently misses the last updates of crashed workers that did not reach it, if x has them."""
+    """A survivor permanently misses a crashed worker's last update if it was not delivered.
+
+    Only updates that x contains count as missing.
+    """
     is_alive = step.state.is_alive
     is_dying, reaches = crashes.draw(step.keys.schedule, step.num_steps, is_alive)
     is_survivor = is_alive & ~is_dying
@@ -87,7 +100,11 @@ def crashes(step: Step, *, crashes: Any, substitute: bool, num_workers: int) -> 
 def drops(
     step: Step, *, drops: Any, piggyback: bool, substitute: bool, max_missing: int | None, num_workers: int
 ) -> Flow:
-    """A dropped update stays in its receiver's account; with `piggyback`, in that of its channel, until that works."""
+    """A dropped update stays in the account of its receiver.
+
+    With `piggyback`, the update instead stays in the account of its channel, until the
+    channel works again.
+    """
     counts = step.state.num_missing
     is_dropped = ~drops.draw(step.keys.schedule, step.num_steps, num_workers)
     resent, lost = (counts, 0 * counts) if piggyback else (0 * counts, counts)
@@ -108,7 +125,10 @@ def drops(
 def barrier(
     step: Step, *, barrier: Any, substitute: bool, oracle: base.Oracle, leaf_order: str, num_workers: int
 ) -> Flow:
-    """A view misses the updates or layers of the last round that were late at its barrier, and nothing older."""
+    """A view misses the updates or layers that were late at its last barrier.
+
+    Nothing older than the last round is missing.
+    """
     order = partial(layers.order, oracle, step.params, step.data, leaf_order)
     is_late = ~layers.received(barrier, step.keys.schedule, step.num_steps, step.updates, order)
     if barrier.over == "workers":

@@ -7,20 +7,29 @@
                                                 R_t^i: senders whose messages reach i in step t, and i
     x_{t+1}   = x_t + (1/n) Σ_{j in H_t} u_t^j  H_t: workers whose update reaches a survivor
 
-View: the worker's own copy of the parameters. It permanently misses the last updates of crashed workers that did not
-reach it. With substitution, the worker's own updates of those steps replace them. Lost messages do not count as late,
-so staleness is 0.
-Global parameters: x_t, virtual, but stored in the state. It contains every update that reached at least one survivor of
-its step. With substitution, it contains all updates of the workers that were alive.
-Optimiser: one per worker, acting on its own gradients.
-Limit: without crashes this is synchronous SGD.
+View: the worker's own copy of the parameters. If the last update of a crashed worker
+did not reach this worker, the view misses that update permanently. With substitution,
+the worker's own update from the same step replaces the missing update. Lost messages do
+not count as late, so the staleness is 0.
 
-Source: Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled), synchronous message passing with
-crash faults, in its norm-bounded and its variance-bounded (substitution) form.
-Departures: survivors notice a crash immediately. A gradient that no survivor received counts as never computed, except
-with substitution, where every survivor has replaced it.
+Global parameters: x_t, a virtual iterate that the state stores. It contains every
+update that reached at least one worker that survived that step. With substitution, x_t
+contains all updates of the workers that were alive.
 
-Options: with `substitute`, where A_t are the workers alive at the start of the step,
+Optimiser: one per worker, acting on the worker's own gradients.
+
+Limit: without crashes, the method is synchronous SGD.
+
+Source: Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled),
+synchronous message passing with crash faults, in its norm-bounded and its
+variance-bounded (substitution) form.
+
+Departures: survivors notice a crash immediately. A gradient that no survivor received
+counts as never computed. The exception is substitution, where every survivor has
+replaced that gradient.
+
+Options: let A_t be the workers that are alive at the start of step t. With
+`substitute`, the updates are
 
     y_{t+1}^i = y_t^i + (1/n) Σ_{j in R_t^i} u_t^j + (1/n) (|A_t| - |R_t^i|) u_t^i      own updates stand in
     x_{t+1}   = x_t + (1/n) Σ_{j in A_t} u_t^j
@@ -47,7 +56,7 @@ ROUTE = _routes.crashes.on("is_alive")
 INVARIANTS = (invariants.budget("is_alive", "crashes"),)
 
 _FEW = 32
-"""Number of workers up to which n sums of n updates cost less than a condition that avoids them."""
+"""The largest n for which n sums of n updates cost less than a `cond` to avoid them."""
 _EXTRA_COST = "in a step with a crash, each survivor adds up its own selection of the n updates"
 
 
@@ -55,19 +64,22 @@ class State(NamedTuple):
     """State of crash SGD. Bytes: 4 + P + n * (1 + P + O)."""
 
     num_steps: Array
-    """int32[]. Steps taken."""
+    """int32[]. Number of steps taken."""
     params: Pooled[Params]
-    """[...], parameter units. x_t, a virtual iterate."""
+    """[...], parameter units. The global parameters x_t, a virtual iterate."""
     is_alive: Stacked[Array]
     """bool[n]. Whether each worker is still running."""
     received_params: Undelivered[Pooled[Stacked[Params]]]
-    """[n, ...], parameter units. y_t^i: the parameters with everything that worker i has received."""
+    """[n, ...], parameter units. Each worker's own copy y_t^i of the parameters.
+
+    The copy contains every update that worker i has received.
+    """
     opt_states: Stacked[PyTree]
     """[n, ...]. The state of each worker's optimiser."""
 
 
 def init(key: Array, params: Params, *, optimizer: optax.GradientTransformation, num_workers: int) -> State:
-    """Initial state: every worker is alive and starts from `params` [...]."""
+    """Return the initial state: every worker is alive and starts from `params` [...]."""
     params = arguments.float_params("params", params)
     received_params = stacked.broadcast(params, num_workers)
     return State(
@@ -90,7 +102,7 @@ def step(
     substitute: bool,
     num_workers: int,
 ) -> tuple[State, Info]:
-    """One round of all workers that are alive: the equations of the module, in order."""
+    """Run one round of the live workers, following the module's equations in order."""
     key_schedule, key_samples, _ = base.split_key(key)
     workers = jnp.arange(num_workers, dtype=jnp.int32)
     is_alive = state.is_alive
@@ -137,7 +149,10 @@ def step(
 
 
 def _receive(rows: PyTree, shares: Array, updates: PyTree, change: Params, *, has_crash: Array) -> PyTree:
-    """Return y^i + Σ_j shares^ij u^j, [n, ...]. In a step without a crash, that sum is `change` for every survivor."""
+    """Return y^i + Σ_j shares^ij u^j, [n, ...].
+
+    In a step without a crash, the sum equals `change` for every survivor.
+    """
 
     def per_worker_sums() -> PyTree:
         return stacked.pooled_sum(shares, updates)
@@ -151,7 +166,10 @@ def _receive(rows: PyTree, shares: Array, updates: PyTree, change: Params, *, ha
 
 
 def global_params(state: State) -> Params:
-    """x_t: all updates that reached a survivor; with substitution, all updates."""
+    """Return x_t, which contains all updates that reached a survivor.
+
+    With substitution, x_t contains all updates.
+    """
     return state.params
 
 
@@ -164,14 +182,25 @@ def consistency_bound(
     substitute: bool,
     num_workers: int,
 ) -> float | None:
-    """E‖x_t - v_t^i‖² <= α² (f/n)² M² for at most f crashes; with substitution α² times (2 f M / n)² or (1.5 σ f / n)².
+    """Return the bound E‖x_t - v_t^i‖² <= α² (f/n)² M² for at most f crashes.
 
-    A worker's gradient can only fail to reach others in the step in which the worker crashes, so at most f gradients
-    are missing, permanently. With substitution, at most f differences of two gradients are missing instead, each with
-    norm at most 2 M in L². For identical workers (ζ = 0), a schedule that does not depend on the samples, and α <= n /
-    (6 L f), such a difference is at most √(2σ² + 4 L² α² B²). Then B <= 1.5 σ f / n: arXiv 2001.05918 (recalled), Table
-    1, with 1.5 instead of its 3. If both bounds are known, the smaller one is returned. None if the optimiser is not
-    SGD with a constant step size, or if the constants are unknown.
+    With substitution, the bound is α² times (2 f M / n)² or (1.5 σ f / n)². If both
+    values are known, the smaller value is returned.
+
+    A worker's gradient can fail to reach the others only in the step in which the
+    worker crashes. So at most f gradients are missing, and they are missing
+    permanently.
+
+    With substitution, at most f differences of two gradients are missing instead. Each
+    difference has norm at most 2 M in L².
+
+    Now assume identical workers (ζ = 0), a crash schedule that does not depend on the
+    samples, and α <= n / (6 L f). Each difference is then at most √(2σ² + 4 L² α² B²),
+    which gives B <= 1.5 σ f / n. This is the bound in arXiv 2001.05918 (recalled),
+    Table 1, with 1.5 instead of the paper's 3.
+
+    The result is None if the optimiser is not SGD with a constant step size, or if the
+    constants are unknown.
     """
     del params
     lost = crashes.max_crashes / num_workers
@@ -202,22 +231,26 @@ def build(
     substitute: bool = False,
     own_optimizers: bool = False,
 ) -> Algorithm:
-    """Synchronous SGD with n workers that crash.
+    """Build synchronous SGD with n workers that can crash.
 
     Args:
-        oracle: stacked stochastic gradients, see `base.Oracle`.
-        num_workers: n >= 1, the number of workers at the start.
-        step_size: α > 0 of plain SGD, a float or an optax schedule over the steps of the run, in parameter / gradient
-            units; default 0.1.
-        optimizer: an optax optimiser instead of plain SGD, one copy per worker.
-        crashes: a model from `crashes` with at most n - 1 crashes; default one crash, with probability 0.05 for each
-            worker and step.
-        substitute: whether a worker uses its own update instead of each one that it does not receive.
-        own_optimizers: True says that one optimiser for each worker is meant. Otherwise one that is not linear in the
-            gradients, such as Adam, gives a warning, because this is then not `data_parallel_sgd`.
+        oracle: the function that gives stacked stochastic gradients, see `base.Oracle`.
+        num_workers: the number of workers n >= 1 at the start.
+        step_size: the step size α > 0 of plain SGD, in parameter / gradient units. A
+            float, or an optax schedule over the steps of the run. Default 0.1.
+        optimizer: an optax optimiser to use instead of plain SGD. Each worker has its
+            own copy.
+        crashes: a model from `crashes` with at most n - 1 crashes. The default allows
+            one crash, with probability 0.05 per worker and step.
+        substitute: whether a worker uses its own update instead of each update that it
+            does not receive.
+        own_optimizers: pass True to confirm that you want one optimiser per worker.
+            Otherwise an optimiser that is not linear in the gradients, such as Adam,
+            gives a warning, because the method then differs from `data_parallel_sgd`.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: an argument is invalid. The message names the argument,
+            its value and its range.
 
     Example:
         >>> import jax, jax.numpy as jnp

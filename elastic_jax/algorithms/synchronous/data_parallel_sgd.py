@@ -6,24 +6,29 @@
     x_{t+1}   = x_t - α ḡ_t                     the global step, by the optimiser
 
 View: x_t, without staleness.
+
 Global parameters: x_t, stored on every machine.
-Optimiser: one for x, acting on the mean gradient. Adam's moments and the norm that is clipped are those of ḡ.
-Limit: this is SGD with n times the batch. With an optimiser that is linear in the gradients, such as SGD with momentum,
-it is `synchronous_sgd`.
 
-Source: Li et al., PyTorch Distributed, VLDB 2020, arXiv 2006.15704 (second hand); `DistributedDataParallel` and its
-communication hooks in PyTorch 2.13 (read).
-Departures: gradients are sent at once, not in buckets.
+Optimiser: a single optimiser for x, acting on the mean gradient ḡ. So Adam keeps the
+moments of ḡ, and clipping uses the norm of ḡ.
 
-Options: a compressor C is a communication hook, which acts from step `warmup_steps` on.
+Limit: the method is SGD with a batch that is n times as large. If the optimiser is
+linear in the gradients, as SGD with momentum is, the method equals `synchronous_sgd`.
+
+Source: Li et al., PyTorch Distributed, VLDB 2020, arXiv 2006.15704 (second hand);
+`DistributedDataParallel` and its communication hooks in PyTorch 2.13 (read).
+
+Departures: all gradients are sent at once, not in buckets.
+
+Options: a compressor C acts as a communication hook, from step `warmup_steps` on:
 
     w_t^i     = e_t^i + g_t^i                   what is left to send
     m_t^i     = C(w_t^i)                        `sent`
     e_{t+1}^i = w_t^i - m_t^i                   `grad_memories` with error feedback; otherwise lost
     ḡ_t       = (1/n) Σ_i m_t^i                 by an all-gather, or by the compressor's own all-reduce
 
-The memories are in gradient units, so they do not affect views: x_t is what the workers store. `shift` has what they
-hold back and release.
+The memories are in gradient units, so they do not affect the views, and x_t is still
+what the workers store. `shift` contains what the memories hold back and release.
 """
 
 from __future__ import annotations
@@ -50,18 +55,29 @@ INVARIANTS = (
 
 
 class State(NamedTuple):
-    """State of data-parallel SGD. Bytes: 4 + P + O + n * P * error_feedback. Plus the factors of PowerSGD."""
+    """State of data-parallel SGD.
+
+    Bytes: 4 + P + O + n * P * error_feedback. PowerSGD adds its factors.
+    """
 
     num_steps: Array
-    """int32[]. Steps taken."""
+    """int32[]. Number of steps taken."""
     params: Params
     """[...], parameter units. x_t, stored on every machine."""
     opt_state: PyTree
     """The state of the optimiser, the same on every machine."""
     factors: tuple[Array, ...]
-    """[b, r] for each matrix that `compressors.power_sgd` compresses, gradient units. Q_t; () for other compressors."""
+    """[b, r] per compressed matrix, gradient units. PowerSGD's factors Q_t.
+
+    There is a factor for each matrix that `compressors.power_sgd` compresses. The field
+    is () for other compressors.
+    """
     grad_memories: NotInViews[Stacked[PyTree]]
-    """[n, ...], gradient units. e_t^i: what the compressor has dropped so far; () without error feedback."""
+    """[n, ...], gradient units. The error-feedback memories e_t^i.
+
+    They hold what the compressor has dropped so far. The field is () without error
+    feedback.
+    """
 
 
 def init(
@@ -73,7 +89,7 @@ def init(
     error_feedback: bool,
     num_workers: int,
 ) -> State:
-    """Initial state: every machine starts from `params` [...], with empty memories."""
+    """Return the initial state: parameters `params` [...], and empty memories."""
     params = arguments.float_params("params", params)
     return State(
         num_steps=jnp.zeros((), jnp.int32),
@@ -96,7 +112,7 @@ def step(
     warmup_steps: int,
     num_workers: int,
 ) -> tuple[State, Info]:
-    """One round of all n workers: the equations of the module, in order."""
+    """Run one round of all n workers, following the module's equations in order."""
     _, key_samples, key_messages = base.split_key(key)
     workers = jnp.arange(num_workers, dtype=jnp.int32)
     weights = jnp.full(num_workers, 1.0 / num_workers)
@@ -132,12 +148,12 @@ def step(
 
 
 def global_params(state: State) -> Params:
-    """x_t: the parameters that every machine stores."""
+    """Return x_t, the parameters that every machine stores."""
     return state.params
 
 
 def consistency_bound(constants: Constants, params: Params, *, step_size: StepSize | None) -> float:
-    """0 for every step size, because all gradients are computed at x_t."""
+    """Return 0 for every step size, because all gradients are computed at x_t."""
     del constants, params, step_size
     return 0.0
 
@@ -152,21 +168,26 @@ def build(
     error_feedback: bool = False,
     warmup_steps: int = 0,
 ) -> Algorithm:
-    """Data-parallel SGD with n workers.
+    """Build data-parallel SGD with n workers.
 
     Args:
-        oracle: stacked stochastic gradients, see `base.Oracle`.
-        num_workers: n >= 1.
-        step_size: α > 0 of plain SGD, a float or an optax schedule over the steps of the run, in parameter / gradient
-            units; default 0.1.
-        optimizer: an optax optimiser instead of plain SGD, applied to the mean gradient.
-        compressor: C, from `compressors`, applied to the gradients; default none. PyTorch's hooks are `float16()`,
-            `bfloat16()` and `power_sgd(rank)`.
-        error_feedback: whether workers store what the compressor drops and send it later; otherwise it is lost.
-        warmup_steps: >= 0, the first steps, in which gradients are sent uncompressed.
+        oracle: the function that gives stacked stochastic gradients, see `base.Oracle`.
+        num_workers: the number of workers n >= 1.
+        step_size: the step size α > 0 of plain SGD, in parameter / gradient units. A
+            float, or an optax schedule over the steps of the run. Default 0.1.
+        optimizer: an optax optimiser to use instead of plain SGD. It is applied to the
+            mean gradient.
+        compressor: the compressor C for the gradients, from `compressors`. Default no
+            compression. PyTorch's hooks correspond to `float16()`, `bfloat16()` and
+            `power_sgd(rank)`.
+        error_feedback: whether workers store what the compressor drops and send it
+            later. Otherwise the dropped part is lost.
+        warmup_steps: the number of initial steps, >= 0, in which gradients are sent
+            uncompressed.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: an argument is invalid. The message names the argument,
+            its value and its range.
 
     Example:
         The mean gradient -2 is clipped, not the gradients 0 and -4 of the workers:

@@ -8,23 +8,31 @@
     q̄_t       = Σ_i q_t^i / n_t                         n_t: for each frequency, the number of its senders
     x_{t+1}   = x_t - α sign(DCT⁻¹(q̄_t))                the global step; `updates`
 
-The DCT is the orthonormal discrete cosine transform (type 2) of each chunk of at most 64 × 64 parameters, or 64 of a
-vector. It mixes all entries of a chunk, so even a few frequencies move all parameters of the chunk by α.
+DCT is the orthonormal discrete cosine transform (type 2) of each chunk. A chunk has at
+most 64 × 64 parameters, or 64 entries of a vector. The transform mixes all entries of a
+chunk, so even a few frequencies move all parameters of the chunk by α.
 
 View: x_t, without staleness.
+
 Global parameters: x_t, stored on every machine.
-Optimiser: one for x, whose gradients are the signs. `optax.chain(optax.add_decayed_weights(0.1), optax.sgd(1e-3))`
-decays the parameters.
+
+Optimiser: a single optimiser for x, which receives the signs as its gradients. For
+weight decay, pass `optax.chain(optax.add_decayed_weights(0.1), optax.sgd(1e-3))`.
+
 Limit: without a compressor, x moves by the signs of the mean gradient, for every β.
 
-Source: Peng, Chen, Su, Quesnelle, Kingma, Liu, DeMo: Decoupled Momentum Optimization, ICLR 2026, arXiv 2411.19870
-(second hand), and the authors' code, github.com/bloc97/DeMo (read).
-Departures: the code adds α g to the momentum. This is the same if α is constant, since signs and the choice of the
-largest frequencies do not depend on the scale. C chooses from 4,096 numbers of a vector at a time, not from 64, and the
-code's chunks differ for sides that 64 does not divide, see `compressors.chunks`; `presets.demo` has neither
-of these two differences.
+Source: Peng, Chen, Su, Quesnelle, Kingma, Liu, DeMo: Decoupled Momentum Optimization,
+ICLR 2026, arXiv 2411.19870 (second hand), and the authors' code, github.com/bloc97/DeMo
+(read).
 
-Options: with `mean_over="workers"`, n_t = n.
+Departures: the authors' code adds α g to the momentum, instead of g. The result is the
+same for a constant α, because neither the signs nor the choice of the largest
+frequencies depend on the scale. There are two differences in the chunks. First, C here
+chooses from 4,096 entries of a vector at a time, not from 64. Second, the authors'
+chunks differ for sides that are not multiples of 64, see `compressors.chunks`.
+`presets.demo` has neither of these two differences.
+
+Options: with `mean_over="workers"`, every frequency is divided by n_t = n.
 """
 
 from __future__ import annotations
@@ -49,24 +57,24 @@ ROUTE = routes.fresh
 INVARIANTS = ()
 
 CORRECTED: Mapping[str, Any] = {"mean_over": "workers"}
-"""Runs that were stored without this argument divided every frequency by n."""
+"""Runs that were stored without `mean_over` divided every frequency by n."""
 
 
 class State(NamedTuple):
     """State of DeMo. Bytes: 4 + P + O + n * P."""
 
     num_steps: Array
-    """int32[]. Steps taken."""
+    """int32[]. Number of steps taken."""
     params: Params
     """[...], parameter units. x_t, stored on every machine."""
     opt_state: PyTree
     """The state of the optimiser."""
     momenta: NotInViews[Stacked[Params]]
-    """[n, ...], gradient units. m_t^i: what each worker has not sent yet."""
+    """[n, ...], gradient units. The momentum m_t^i that each worker has not sent yet."""
 
 
 def init(key: Array, params: Params, *, optimizer: optax.GradientTransformation, num_workers: int) -> State:
-    """Initial state: every machine starts from `params` [...], without momentum."""
+    """Return the initial state: parameters `params` [...], and zero momentum."""
     params = arguments.float_params("params", params)
     return State(
         num_steps=jnp.zeros((), jnp.int32),
@@ -89,7 +97,7 @@ def step(
     chunk_size: int | None = None,
     num_workers: int,
 ) -> tuple[State, Info]:
-    """One round of all n workers: the equations of the module, in order."""
+    """Run one round of all n workers, following the module's equations in order."""
     _, key_samples, key_messages = base.split_key(key)
     workers = jnp.arange(num_workers, dtype=jnp.int32)
     weights = jnp.full(num_workers, 1.0 / num_workers)
@@ -130,12 +138,12 @@ def step(
 
 
 def global_params(state: State) -> Params:
-    """x_t: the parameters that every machine stores."""
+    """Return x_t, the parameters that every machine stores."""
     return state.params
 
 
 def consistency_bound(constants: Constants, params: Params, *, step_size: StepSize | None) -> float:
-    """0 for every step size, because all gradients are computed at x_t."""
+    """Return 0 for every step size, because all gradients are computed at x_t."""
     del constants, params, step_size
     return 0.0
 
@@ -151,22 +159,27 @@ def build(
     mean_over: str = "senders",
     chunk_size: int | None = None,
 ) -> Algorithm:
-    """DeMo with n workers.
+    """Build DeMo with n workers.
 
     Args:
-        oracle: stacked stochastic gradients, see `base.Oracle`.
-        num_workers: n >= 1.
-        step_size: α > 0, by which every parameter moves in a step, a float or an optax schedule over the steps of the
-            run, in parameter units; default 0.1. Models need much less, such as 1e-3.
-        optimizer: an optax optimiser instead of plain SGD, applied to the signs.
-        compressor: C, from `compressors`, applied to the frequencies; default `top_k(1 / 128, scope="chunk")`, which is
-            32 of 64 × 64 numbers.
-        momentum: β in [0, 1), the decay of each worker's momentum.
-        mean_over: "senders": a frequency is averaged over the workers that sent it; or "workers": over all n.
-        chunk_size: >= 1; the transform then has the chunks of `compressors.chunk_top_k`, as in the authors' code.
+        oracle: the function that gives stacked stochastic gradients, see `base.Oracle`.
+        num_workers: the number of workers n >= 1.
+        step_size: the distance α > 0 by which every parameter moves in a step, in
+            parameter units. A float, or an optax schedule over the steps of the run.
+            Default 0.1. Models need a much smaller value, such as 1e-3.
+        optimizer: an optax optimiser to use instead of plain SGD. It is applied to the
+            signs.
+        compressor: the compressor C for the frequencies, from `compressors`. Default
+            `top_k(1 / 128, scope="chunk")`, which keeps 32 of 64 × 64 numbers.
+        momentum: the decay β in [0, 1) of each worker's momentum.
+        mean_over: with "senders", a frequency is averaged over the workers that sent
+            it. With "workers", it is averaged over all n workers.
+        chunk_size: a chunk size, >= 1. If it is given, the transform uses the same
+            chunks as `compressors.chunk_top_k`, as in the authors' code.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: an argument is invalid. The message names the argument,
+            its value and its range.
 
     Example:
         >>> import jax, jax.numpy as jnp

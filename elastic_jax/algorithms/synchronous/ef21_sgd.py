@@ -7,20 +7,27 @@
     u_t^i     = -α ĝ_{t+1}^i                            `updates`
     x_{t+1}   = x_t + (1/n) Σ_i u_t^i                   the global step
 
-The error feedback of `synchronous_sgd` stores what was not sent; EF21 stores estimates of gradients. If workers have
-different data and exact gradients, EF21 reaches the optimum, while the error feedback of `synchronous_sgd` stops at a
-distance proportional to α. With noisy gradients, choose β near 1.
+The error feedback of `synchronous_sgd` stores what was not sent, whereas EF21 stores
+estimates of the gradients. With heterogeneous data and exact gradients, EF21 reaches
+the optimum, but the error feedback of `synchronous_sgd` stops at a distance
+proportional to α. With noisy gradients, choose β near 1.
 
 View: x_t, without staleness.
-Global parameters: x_t, stored at the server.
-Optimiser: one, at the server, acting on the mean of the ĝ^i.
-Limit: with β = 0 and a lossless compressor this is synchronous SGD.
 
-Source: Richtárik, Sokolov, Fatkhullin, EF21, NeurIPS 2021, arXiv 2106.05203 (second hand); Fatkhullin, Tyurin,
-Richtárik, Momentum Provably Improves Error Feedback!, NeurIPS 2023, arXiv 2305.15155 (second hand).
-Departures: starts with ĝ_0 = m_0 = 0. For β = 0 this is EF21 from a compressed first estimate, ĝ_1 = C(g_0). The
-authors' experiments start from the uncompressed gradient. EF21-SGDM initialises m with a gradient; here the
-first m is (1 - β) times a gradient.
+Global parameters: x_t, stored at the server.
+
+Optimiser: a single optimiser at the server, acting on the mean of the estimates ĝ^i.
+
+Limit: with β = 0 and a lossless compressor, the method is synchronous SGD.
+
+Source: Richtárik, Sokolov, Fatkhullin, EF21, NeurIPS 2021,
+arXiv 2106.05203 (second hand); Fatkhullin, Tyurin, Richtárik, Momentum Provably
+Improves Error Feedback!, NeurIPS 2023, arXiv 2305.15155 (second hand).
+
+Departures: this variant starts from ĝ_0 = m_0 = 0. For β = 0, that is EF21 with a
+compressed first estimate, ĝ_1 = C(g_0). The authors' experiments start from the
+uncompressed gradient. EF21-SGDM initialises m with a gradient, whereas here the first m
+is (1 - β) times a gradient.
 """
 
 from __future__ import annotations
@@ -46,28 +53,28 @@ EXACT: tuple[Mapping[str, Any], ...] = (
     {"compressor": compressors.top_k(0.5)},
     {"compressor": compressors.top_k(0.5), "momentum": 0.9},
 )
-"""Arguments with which workers with different data converge to the optimum, if gradients are exact."""
+"""Arguments with which exact gradients lead to the optimum on heterogeneous data."""
 
 
 class State(NamedTuple):
     """State of EF21. Bytes: 4 + P + O + n * P + n * P * (momentum > 0)."""
 
     num_steps: Array
-    """int32[]. Steps taken."""
+    """int32[]. Number of steps taken."""
     params: Params
     """[...], parameter units. x_t, stored at the server."""
     opt_state: PyTree
     """The state of the server's optimiser."""
     grad_estimates: NotInViews[Stacked[Params]]
-    """[n, ...], gradient units. ĝ_t^i: the server's estimate of each worker's gradient."""
+    """[n, ...], gradient units. The server's estimate ĝ_t^i of each gradient."""
     mean_grads: Stacked[PyTree]
-    """[n, ...], gradient units. m_t^i; () if β = 0."""
+    """[n, ...], gradient units. Each worker's momentum m_t^i; () if β = 0."""
 
 
 def init(
     key: Array, params: Params, *, optimizer: optax.GradientTransformation, momentum: float, num_workers: int
 ) -> State:
-    """Initial state: the server stores `params` [...], and all estimates are 0."""
+    """Return the initial state: the server has `params` [...]; all estimates are 0."""
     params = arguments.float_params("params", params)
     zeros = stacked.broadcast(stacked.zeros(params, is_wide=False), num_workers)
     return State(
@@ -90,7 +97,7 @@ def step(
     momentum: float,
     num_workers: int,
 ) -> tuple[State, Info]:
-    """One round of all n workers: the equations of the module, in order."""
+    """Run one round of all n workers, following the module's equations in order."""
     _, key_samples, key_messages = base.split_key(key)
     workers = jnp.arange(num_workers, dtype=jnp.int32)
 
@@ -133,12 +140,12 @@ def step(
 
 
 def global_params(state: State) -> Params:
-    """x_t: the parameters of the server."""
+    """Return x_t, the server's parameters."""
     return state.params
 
 
 def consistency_bound(constants: Constants, params: Params, *, step_size: StepSize | None) -> float:
-    """0 for every step size, because all gradients are computed at x_t."""
+    """Return 0 for every step size, because all gradients are computed at x_t."""
     del constants, params, step_size
     return 0.0
 
@@ -152,21 +159,24 @@ def build(
     compressor: compressors.Compressor | None = None,
     momentum: float = 0.0,
 ) -> Algorithm:
-    """EF21 with n workers.
+    """Build EF21 with n workers.
 
     Args:
-        oracle: stacked stochastic gradients, see `base.Oracle`.
-        num_workers: n >= 1.
-        step_size: α > 0 of plain SGD, a float or an optax schedule over the steps of the run, in parameter / gradient
-            units; default 0.1.
-        optimizer: an optax optimiser instead of plain SGD, at the server, applied to the mean of the ĝ^i.
-        compressor: C, a contraction from `compressors`, e.g. `compressors.top_k(0.01)`; default none. Wrap an unbiased
+        oracle: the function that gives stacked stochastic gradients, see `base.Oracle`.
+        num_workers: the number of workers n >= 1.
+        step_size: the step size α > 0 of plain SGD, in parameter / gradient units. A
+            float, or an optax schedule over the steps of the run. Default 0.1.
+        optimizer: an optax optimiser to use instead of plain SGD. The server applies it
+            to the mean of the estimates ĝ^i.
+        compressor: the compressor C, a contraction from `compressors` such as
+            `compressors.top_k(0.01)`. Default no compression. Wrap an unbiased
             compressor in `compressors.contracted`, or the method diverges.
-        momentum: β in [0, 1), the momentum of each worker's gradients before compression; use 0.9 or more for noisy
-            gradients.
+        momentum: the momentum β in [0, 1) that is applied to each worker's gradients
+            before compression. Use 0.9 or more for noisy gradients.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: an argument is invalid. The message names the argument,
+            its value and its range.
 
     Example:
         >>> import jax, jax.numpy as jnp

@@ -9,16 +9,23 @@
     y_{t+1}^i = x_{t+1} - P_t^i (1/n) Σ_j u_t^j                                over layers, P_t^i: those not received
     with `substitute`, the worker's own update replaces each late one: u_t^j - u_t^i instead of u_t^j
 
-View: the global parameters without the late updates (the norm-bounded scheduler), or with the worker's own updates in
-their place (the variance-bounded scheduler). No update is more than one step late.
-Global parameters: x_t, which every machine stores once the round is complete.
-Optimiser: one per worker, acting on its own gradients.
-Limit: with a barrier that waits for everything this is synchronous SGD.
+View: the global parameters without the late updates, in the norm-bounded scheduler. In
+the variance-bounded scheduler, the worker's own updates replace the late updates. No
+update is more than one step late.
 
-Source: Nadiradze, Markov, Chatterjee, Kungurtsev, Alistarh, Elastic Consistency, AAAI 2021, arXiv 2001.05918
-(recalled), the elastic scheduler; the rule over layers is that of the authors' public code.
-Departures: rules are evaluated when all norms of a round are known (the public code compares with a running sum). The
-order in which pieces arrive is part of the barrier. The step size is folded into the messages.
+Global parameters: x_t, which every machine stores once the round is complete.
+
+Optimiser: one per worker, acting on the worker's own gradients.
+
+Limit: with a barrier that waits for everything, the method is synchronous SGD.
+
+Source: Nadiradze, Markov, Chatterjee, Kungurtsev, Alistarh, Elastic Consistency, AAAI
+2021, arXiv 2001.05918 (recalled), the elastic scheduler; the rule over layers comes
+from the authors' public code.
+
+Departures: a barrier's rule is evaluated when all norms of a round are known, whereas
+the public code compares with a running sum. The order in which pieces arrive is part of
+the barrier. The step size is folded into the messages.
 """
 
 from __future__ import annotations
@@ -44,7 +51,7 @@ ROUTE = _routes.barrier.on("num_late")
 INVARIANTS = ()
 
 CORRECTED: Mapping[str, Any] = {"leaf_order": "names"}
-"""Runs that were stored without this argument took the order of the layers from their names."""
+"""Runs that were stored without `leaf_order` ordered the layers by their names."""
 
 _EXTRA_COST = "each worker adds up its own selection of the n updates, those that are late for it"
 
@@ -53,19 +60,25 @@ class State(NamedTuple):
     """State of elastic scheduling SGD. Bytes: 4 + P + n * P + n * O + 4 * n."""
 
     num_steps: Array
-    """int32[]. Steps taken."""
+    """int32[]. Number of steps taken."""
     params: Pooled[Params]
-    """[...], parameter units. x_t, with all complete rounds."""
+    """[...], parameter units. x_t, which contains all complete rounds."""
     received_params: Undelivered[Pooled[Stacked[Params]]]
-    """[n, ...], parameter units. y_t^i: everything that was received when the barrier opened."""
+    """[n, ...], parameter units. Each worker's view y_t^i.
+
+    The view contains everything that worker i had received when its barrier opened.
+    """
     opt_states: Stacked[PyTree]
     """[n, ...]. The state of each worker's optimiser."""
     num_late: Stacked[Array]
-    """int32[n]. Number of pieces of the last round that had not arrived when each worker continued."""
+    """int32[n]. Number of pieces of the last round that were late for each worker.
+
+    A piece is late if it had not arrived when the worker continued.
+    """
 
 
 def init(key: Array, params: Params, *, optimizer: optax.GradientTransformation, num_workers: int) -> State:
-    """Initial state: every machine starts from `params` [...], and nothing is late."""
+    """Return the initial state: all machines have `params` [...]; nothing is late."""
     params = arguments.float_params("params", params)
     received = stacked.broadcast(params, num_workers)
     return State(
@@ -89,7 +102,7 @@ def step(
     num_workers: int,
     leaf_order: str = "forward",
 ) -> tuple[State, Info]:
-    """One round of all n workers: the equations of the module, in order."""
+    """Run one round of all n workers, following the module's equations in order."""
     key_schedule, key_samples, _ = base.split_key(key)
     workers = jnp.arange(num_workers, dtype=jnp.int32)
 
@@ -129,7 +142,7 @@ def step(
 
 
 def global_params(state: State) -> Params:
-    """x_t: the parameters after all complete rounds."""
+    """Return x_t, the parameters after all complete rounds."""
     return state.params
 
 
@@ -142,18 +155,27 @@ def consistency_bound(
     substitute: bool,
     num_workers: int,
 ) -> float | None:
-    """E‖x_t - v_t^i‖² <= α² B²: at most one round is late, and of it only the part that the barrier does not wait for.
+    """Return the bound E‖x_t - v_t^i‖² <= α² B².
 
-    arXiv 2001.05918 (recalled), Table 1. B is the smallest of the following values that are known, with q = (n - 1)/n,
-    and over layers s = √(σ²(1 - 1/n) + (2 L α q M)²) >= ‖ḡ - g^i‖ if all f_i are the same:
+    At most one round is late, and only the part of that round that the barrier does not
+    wait for. See arXiv 2001.05918 (recalled), Table 1.
+
+    Let q = (n - 1)/n. For barriers over layers, let s = √(σ²(1 - 1/n) + (2 L α q M)²).
+    If all f_i are the same, then s >= ‖ḡ - g^i‖.
+
+    B is the smallest known value in this table. The rows say whether late updates are
+    absent from the view or substituted:
 
         absent, over workers   q M; β M if the barrier keeps the missing norm below a β-fraction
         absent, over layers    M; β M as above; c M + s if the late layers hold a c-fraction of the own norm
-        stand-ins              2 q M; if all f_i are the same and α <= 1/(6 L q), also 1.5 q σ, half of the recalled
+        substituted            2 q M; if all f_i are the same and α <= 1/(6 L q), also 1.5 q σ, half of the recalled
                                3 σ; over layers 1.061 √(1 - 1/n) σ
 
-    Which updates are late may depend on the gradients, so the bounds count all that could be late. None if the
-    optimiser is not SGD with a constant step size, or if the constants are unknown.
+    Which updates are late may depend on the gradients, so the bounds count every update
+    that could be late.
+
+    The result is None if the optimiser is not SGD with a constant step size, or if the
+    constants are unknown.
     """
     q = (num_workers - 1) / num_workers
     if barrier.missing_of_all == 0 or (num_workers == 1 and (substitute or barrier.over == "workers")):
@@ -193,24 +215,30 @@ def build(
     leaf_order: str = "forward",
     own_optimizers: bool = False,
 ) -> Algorithm:
-    """Elastic scheduling SGD with n workers.
+    """Build elastic scheduling SGD with n workers.
 
     Args:
-        oracle: stacked stochastic gradients, see `base.Oracle`.
-        num_workers: n >= 1.
-        step_size: α > 0 of plain SGD, a float or an optax schedule over the steps of the run, in parameter / gradient
-            units; default 0.1.
-        optimizer: an optax optimiser instead of plain SGD, one copy per worker.
-        barrier: what a worker waits for, from `barriers`; default half of the messages, in any order and with any
-            norms. The rules of the paper as recalled and of its code are `own_norm_squared` and `own_norm_sum`.
-        substitute: whether a worker uses its own updates instead of late ones.
-        leaf_order: "forward" or "names", as in `layerwise_straggler_sgd`: the order of the layers, for a barrier at
-            which they arrive from the last to the first.
-        own_optimizers: True says that one optimiser for each worker is meant. Otherwise one that is not linear in the
-            gradients, such as Adam, gives a warning, because this is then not `data_parallel_sgd`.
+        oracle: the function that gives stacked stochastic gradients, see `base.Oracle`.
+        num_workers: the number of workers n >= 1.
+        step_size: the step size α > 0 of plain SGD, in parameter / gradient units. A
+            float, or an optax schedule over the steps of the run. Default 0.1.
+        optimizer: an optax optimiser to use instead of plain SGD. Each worker has its
+            own copy.
+        barrier: a barrier from `barriers`, which says what a worker waits for. By
+            default a worker waits for half of the messages, in any order and with any
+            norms. `own_norm_squared` is the paper's rule, as recalled, and
+            `own_norm_sum` is the rule in the paper's code.
+        substitute: whether a worker uses its own updates instead of the late updates.
+        leaf_order: the order of the layers, "forward" or "names", as in
+            `layerwise_straggler_sgd`. The order matters for a barrier at which layers
+            arrive from the last to the first.
+        own_optimizers: pass True to confirm that you want one optimiser per worker.
+            Otherwise an optimiser that is not linear in the gradients, such as Adam,
+            gives a warning, because the method then differs from `data_parallel_sgd`.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: an argument is invalid. The message names the argument,
+            its value and its range.
 
     Example:
         >>> import jax, jax.numpy as jnp
@@ -248,7 +276,11 @@ def build(
 
 
 def _late_workers(is_late: Array, updates: PyTree, *, substitute: bool) -> PyTree:
-    """Return (1/n) Σ_{j late} u^j, or of u^j - u^i, for every worker i: bool[n, n] and [n, ...] -> [n, ...]."""
+    """Return (1/n) Σ_{j late} u^j for every worker i.
+
+    With `substitute`, the sum is over u^j - u^i instead. The shapes are bool[n, n] and
+    [n, ...] -> [n, ...].
+    """
     n = is_late.shape[0]
     late = jnp.where(is_late, 1.0 / n, 0.0)
     if substitute:
@@ -257,7 +289,11 @@ def _late_workers(is_late: Array, updates: PyTree, *, substitute: bool) -> PyTre
 
 
 def _late_layers(is_late: Array, updates: PyTree, *, substitute: bool) -> PyTree:
-    """Return P^i (1/n) Σ_j u^j, or P^i ((1/n) Σ_j u^j - u^i), for each worker i: bool[n, m], [n, ...] -> [n, ...]."""
+    """Return the late layers of the mean, P^i (1/n) Σ_j u^j, for every worker i.
+
+    With `substitute`, the result is P^i ((1/n) Σ_j u^j - u^i). The shapes are
+    bool[n, m] and [n, ...] -> [n, ...].
+    """
     leaves, treedef = jax.tree.flatten(updates)
     means = jax.tree.leaves(stacked.worker_mean(updates))
     parts = []
@@ -269,7 +305,7 @@ def _late_layers(is_late: Array, updates: PyTree, *, substitute: bool) -> PyTree
 
 
 def _waits(moment: Any, *, barrier: barrier_models.Barrier) -> Array:
-    """Return 0 for the workers whose messages open the barrier, and 1 for late ones.
+    """Return 0 for workers whose messages open the barrier, and 1 for late workers.
 
     A worker that has received any layer of the mean has waited for all workers.
     """

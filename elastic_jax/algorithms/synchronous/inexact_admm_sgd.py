@@ -9,23 +9,35 @@
     m_t^i     = σ' w_{t+1}^i + π_{t+1}^i                the message, σ' being the penalty of the next round
     x_{t+1}   = Σ_i a_i m_t^i/(σ' + λ)                  the global step
 
-    σ = 1/α: the penalty is the inverse of the step size. `updates` are u_t^i = -α g_t^i with weights a_i. `shift` is
-    the rest of the change of x, caused by the duals, ρ and λ.
+The penalty is the inverse of the step size, σ = 1/α. `updates` are u_t^i = -α g_t^i,
+with weights a_i. `shift` is the rest of the change of x, which the duals, ρ and λ
+cause.
 
-View: x_t. No gradient is computed at the w^i, and they are not stored.
+View: x_t. The workers' own parameters w^i are not stored, and no gradient is computed
+at them.
+
 Global parameters: x_t, stored at the server.
-Optimiser: one per worker. If you pass one, -σ times its update replaces g_t^i. For NSISA, whose momentum is
-orthogonalised by Newton-Schulz iterations, pass `optimizer=optax.contrib.muon(1/σ), penalty=σ`.
-Limit: none. With ρ = λ = 0 and constant σ, the duals are π_{t+1}^i = -g_t^i, and the step is the optimistic gradient
-step x_{t+1} = x_t - α (2 ḡ_t - ḡ_{t-1}), with ḡ_t = Σ_i a_i g_t^i and ḡ_{-1} = 0.
 
-At a fixed point, w^i = x and π^i = -∇f_i(x), so Σ_i a_i ∇f_i(x) + λ x = 0, even if the f_i differ.
+Optimiser: one per worker. If you pass an optimiser, -σ times its update replaces g_t^i.
+NSISA orthogonalises its momentum by Newton-Schulz iterations. For NSISA, pass
+`optimizer=optax.contrib.muon(1/σ), penalty=σ`.
 
-Source: Zhou, Wang, Luo, Zhu, Li, Preconditioned Inexact Stochastic ADMM for Deep Models, 2025, arXiv 2502.10784
-(second hand): PISA; with second moments, ρ > 0, it is SISA.
-Departures: the first round starts from the given parameters, with duals 0. ρ stays constant while σ grows; to make σ
-grow, pass a decreasing step size, e.g. `optax.exponential_decay(α, 1, μ)`. The authors' code for language models
-multiplies the dual by a_i in every round, so it converges to -a_i g_t^i; this code does not.
+Limit: none. With ρ = λ = 0 and constant σ, the duals are π_{t+1}^i = -g_t^i. The step
+is then the optimistic gradient step x_{t+1} = x_t - α (2 ḡ_t - ḡ_{t-1}), with ḡ_t = Σ_i
+a_i g_t^i and ḡ_{-1} = 0.
+
+At a fixed point, w^i = x and π^i = -∇f_i(x), so Σ_i a_i ∇f_i(x) + λ x = 0, even if the
+f_i differ.
+
+Source: Zhou, Wang, Luo, Zhu, Li, Preconditioned Inexact Stochastic ADMM for Deep
+Models, 2025, arXiv 2502.10784 (second hand): PISA; with second moments, ρ > 0, it is
+SISA.
+
+Departures: the first round starts from the given parameters, with all duals 0. ρ stays
+constant while σ grows. To make σ grow, pass a decreasing step size, e.g.
+`optax.exponential_decay(α, 1, μ)`. The authors' code for language models multiplies the
+dual by a_i in every round, so their dual converges to -a_i g_t^i. This variant omits
+that factor.
 """
 
 from __future__ import annotations
@@ -54,19 +66,22 @@ class State(NamedTuple):
     """State of inexact ADMM SGD. Bytes: 4 + P + n * (O + P) + (rho > 0) * n * P."""
 
     num_steps: Array
-    """int32[]. Steps taken."""
+    """int32[]. Number of steps taken."""
     params: Params
     """[...], parameter units. x_t, stored at the server."""
     opt_states: Stacked[PyTree]
     """[n, ...]. The state of each worker's optimiser."""
     duals: NotInViews[Stacked[Params]]
-    """[n, ...], gradient units. π_t^i."""
+    """[n, ...], gradient units. The dual variables π_t^i."""
     second_moments: Stacked[PyTree]
-    """[n, ...], gradient units squared. q_t^i: a mean over past rounds; () if ρ = 0."""
+    """[n, ...], gradient units squared. The second moments q_t^i; () if ρ = 0.
+
+    Each second moment is a mean over past rounds.
+    """
 
 
 def init(key: Array, params: Params, *, optimizer: optax.GradientTransformation, rho: float, num_workers: int) -> State:
-    """Initial state: the server stores `params` [...], and all duals are 0."""
+    """Return the initial state: the server has `params` [...], and all duals are 0."""
     params = arguments.float_params("params", params)
     return State(
         num_steps=jnp.zeros((), jnp.int32),
@@ -94,7 +109,7 @@ def step(
     worker_weights: tuple[float, ...],
     num_workers: int,
 ) -> tuple[State, Info]:
-    """One round of all n workers: the equations of the module, in order."""
+    """Run one round of all n workers, following the module's equations in order."""
     key_samples = base.split_key(key).samples
     workers = jnp.arange(num_workers, dtype=jnp.int32)
     weights = arrays.of_numbers(worker_weights)
@@ -149,17 +164,20 @@ def step(
 
 
 def global_params(state: State) -> Params:
-    """x_t: the parameters of the server."""
+    """Return x_t, the server's parameters."""
     return state.params
 
 
 def objective_weights(*, worker_weights: Sequence[float]) -> Sequence[float]:
-    """The a_i of the objective Σ_i a_i f_i, see `metrics.weighted_objective`."""
+    """Return the weights a_i of the objective Σ_i a_i f_i.
+
+    See `metrics.weighted_objective`.
+    """
     return worker_weights
 
 
 def consistency_bound(constants: Constants, params: Params, *, step_size: StepSize | None) -> float:
-    """0 for every step size, because all gradients are computed at x_t."""
+    """Return 0 for every step size, because all gradients are computed at x_t."""
     del constants, params, step_size
     return 0.0
 
@@ -177,25 +195,31 @@ def build(
     epsilon: float = 1e-8,
     worker_weights: Sequence[float] | None = None,
 ) -> Algorithm:
-    """Inexact ADMM SGD with n workers.
+    """Build inexact ADMM SGD with n workers.
 
     Args:
-        oracle: stacked stochastic gradients, see `base.Oracle`.
-        num_workers: n >= 1.
-        step_size: α = 1/σ > 0, a float or an optax schedule over the steps of the run, in parameter / gradient units;
-            default 0.1.
-        optimizer: an optax optimiser, one copy per worker. Its updates times -σ replace the gradients.
-            A nonlinear one, such as Adam, moves the fixed point and gives a warning.
-        penalty: σ > 0, in gradient / parameter units, instead of the step size; with an optimiser, default 10.
-        rho: ρ >= 0, in 1 / parameter units, the weight of the second moments; 0 turns them off. The paper's code uses
-            σ/10.
-        weight_decay: λ >= 0, in gradient / parameter units; adds λ‖x‖²/2 to the objective.
-        decay: β in [0, 1), the decay of the second moments.
-        epsilon: ε >= 0, gradient units.
-        worker_weights: n numbers > 0, a_i up to a common factor; default equal.
+        oracle: the function that gives stacked stochastic gradients, see `base.Oracle`.
+        num_workers: the number of workers n >= 1.
+        step_size: the step size α = 1/σ > 0, in parameter / gradient units. A float, or
+            an optax schedule over the steps of the run. Default 0.1.
+        optimizer: an optax optimiser, of which each worker has its own copy. The
+            optimiser's updates times -σ replace the gradients. A nonlinear optimiser,
+            such as Adam, moves the fixed point and gives a warning.
+        penalty: the penalty σ > 0, in gradient / parameter units, as an alternative to
+            `step_size`. With an optimiser, the default is 10.
+        rho: the weight ρ >= 0 of the second moments, in 1 / parameter units. A weight
+            of 0 turns them off. The paper's code uses σ/10.
+        weight_decay: the coefficient λ >= 0, in gradient / parameter units, of a term
+            λ‖x‖²/2 that is added to the objective.
+        decay: the decay β in [0, 1) of the second moments.
+        epsilon: the constant ε >= 0 that is added to the root of the second moments, in
+            gradient units.
+        worker_weights: the weights a_i up to a common factor, as n numbers > 0. Default
+            equal weights.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: an argument is invalid. The message names the argument,
+            its value and its range.
 
     Example:
         >>> import jax, jax.numpy as jnp
@@ -248,7 +272,7 @@ def _penalty(num_steps: Array, step_size: StepSize | None, penalty: float | None
 def _adaptive_step_sizes(
     second_moments: PyTree, num_steps: Array, sigma: float | Array, *, rho: float, decay: float, epsilon: float
 ) -> PyTree:
-    """Return 1/(σ + ρ (√q̂ + ε)), q̂ = q/(1 - β^{t+1}): the step size of each parameter."""
+    """Return each parameter's step size 1/(σ + ρ (√q̂ + ε)), q̂ = q/(1 - β^{t+1})."""
     log_decay = math.log(decay) if decay > 0 else -math.inf
 
     def leaf_step_sizes(leaf: Array) -> Array:

@@ -10,25 +10,35 @@
     uncorrected, workers that did not reach a layer contribute the old one:
     x_{t+1}^l = (1/n) Σ_i (w_t^{i,l} if i in U_l, else x_t^l) = x_t^l + (1/n) Σ_{i in U_l} (w_t^{i,l} - x_t^l)
 
-    so with weights 1/n, `updates` are u_t^{i,l} = -α g_t^{i,l} n/(|U_l| (1 - p_l)), or -α g_t^{i,l} uncorrected, and 0
-    for workers that are not in U_l.
+With weights 1/n, `updates` are therefore u_t^{i,l} = -α g_t^{i,l} n/(|U_l| (1 - p_l)).
+Without the correction they are -α g_t^{i,l}. Workers that are not in U_l have the
+update 0.
 
 View: x_t. Layers are the leaves of the parameters, in the order of the forward pass.
+
 Global parameters: x_t, stored at the server.
-Optimiser: one per worker, acting on its own gradients, in which the layers that it has not reached are 0.
-Limit: without a deadline this is synchronous SGD.
 
-If all workers are equally fast, each is equally likely to be in a non-empty U_l. The expectation over depths of the
-corrected x_{t+1}^l is then the mean of the w_t^{i,l} over all n. If some workers are faster, x is biased towards them,
-most strongly in the first layers. The uncorrected expectation is x_t^l + P(i in U_l) (that mean - x_t^l), a smaller
-step. The correction has a cost: the closer p_l is to 1, the larger are the steps of the few workers that reach the
-layer.
+Optimiser: one per worker, acting on the worker's own gradients. The gradient is 0 in
+the layers that the worker has not reached.
 
-Source: Lang, Cohen, Shlezinger, Stragglers-Aware Low-Latency Synchronous Federated Learning via Layer-Wise Model
-Updates, 2024, arXiv 2403.18375 (recalled), in its form for one local step; uncorrected, the rule of the authors'
-released code.
-Departures: every leaf is a layer, so a bias is a separate layer. A round ends as soon as all workers have finished. Any
-deadline with known P(i in U_l) can be used, not only uniform depths.
+Limit: without a deadline, the method is synchronous SGD.
+
+If all workers are equally fast, each worker is equally likely to be in a non-empty U_l.
+In expectation over the depths, the corrected x_{t+1}^l is then the mean of the
+w_t^{i,l} over all n workers. If some workers are faster, x is biased towards the faster
+workers, most strongly in the first layers.
+
+Without the correction, the expected step is smaller. It is P(i in U_l) times the step
+from x_t^l to that mean. The correction has a cost, though. The closer p_l is to 1, the
+larger are the steps of the few workers that reach layer l.
+
+Source: Lang, Cohen, Shlezinger, Stragglers-Aware Low-Latency Synchronous Federated
+Learning via Layer-Wise Model Updates, 2024, arXiv 2403.18375 (recalled), in its form
+for one local step; uncorrected, the rule of the authors' released code.
+
+Departures: every leaf is a layer, so a bias is a separate layer. A round ends as soon
+as all workers have finished. Any deadline with a known P(i in U_l) can be used, not
+only uniform depths.
 """
 
 from __future__ import annotations
@@ -53,17 +63,20 @@ ROUTE = routes.fresh
 INVARIANTS = ()
 
 BY_LAYERS = "is_corrected"
-"""Updates are -α g times a factor for each layer. With this argument of `build`, they are -α g on average."""
+"""Declares that the updates are -α g times a factor for each layer.
+
+The value names the argument of `build` that makes the updates -α g on average.
+"""
 
 CORRECTED: Mapping[str, Any] = {"leaf_order": "names"}
-"""Runs that were stored without this argument took the order of the layers from their names."""
+"""Runs that were stored without `leaf_order` ordered the layers by their names."""
 
 
 class State(NamedTuple):
     """State of layer-wise straggler SGD. Bytes: 4 + P + n * O."""
 
     num_steps: Array
-    """int32[]. Steps taken."""
+    """int32[]. Number of steps taken."""
     params: Params
     """[...], parameter units. x_t, stored at the server."""
     opt_states: Stacked[PyTree]
@@ -79,7 +92,10 @@ def init(
     is_corrected: bool,
     num_workers: int,
 ) -> State:
-    """Initial state: the server stores `params` [...]. Some worker must have a chance to reach each of their layers."""
+    """Return the initial state: the server stores `params` [...].
+
+    With the correction, each layer must have a chance of being reached by some worker.
+    """
     params = arguments.float_params("params", params)
     if is_corrected:
         deadline_models.prob_any_reaches(deadline, num_workers, len(jax.tree.leaves(params)))
@@ -102,7 +118,7 @@ def step(
     num_workers: int,
     leaf_order: str = "forward",
 ) -> tuple[State, Info]:
-    """One round of all n workers: the equations of the module, in order."""
+    """Run one round of all n workers, following the module's equations in order."""
     key_schedule, key_samples, _ = base.split_key(key)
     workers = jnp.arange(num_workers, dtype=jnp.int32)
     order = layers.order(oracle, state.params, data, leaf_order)
@@ -142,12 +158,12 @@ def step(
 
 
 def global_params(state: State) -> Params:
-    """x_t: the parameters of the server."""
+    """Return x_t, the server's parameters."""
     return state.params
 
 
 def consistency_bound(constants: Constants, params: Params, *, step_size: StepSize | None) -> float:
-    """0 for every step size, because all gradients are computed at x_t."""
+    """Return 0 for every step size, because all gradients are computed at x_t."""
     del constants, params, step_size
     return 0.0
 
@@ -163,27 +179,34 @@ def build(
     leaf_order: str = "forward",
     own_optimizers: bool = False,
 ) -> Algorithm:
-    """Layer-wise straggler SGD with n workers.
+    """Build layer-wise straggler SGD with n workers.
 
     Args:
-        oracle: stacked stochastic gradients, see `base.Oracle`.
-        num_workers: n >= 1.
-        step_size: α > 0 of plain SGD, a float or an optax schedule over the steps of the run, in parameter / gradient
-            units; default 0.1.
-        optimizer: an optax optimiser instead of plain SGD, one copy per worker.
-        deadline: when back-propagation stops, from `deadlines`; default depths that are uniform on 1, ..., L.
-        is_corrected: True for 1/(1 - p_l) times the mean over the workers that reached layer l, as in the paper. False
-            for the mean over all workers, where those that did not reach it contribute the old layer, as in the paper's
-            code.
-        leaf_order: "forward": layers are ordered as the loss of `oracles.from_loss` uses them. With other oracles
-            the order is that of "names", and a warning shows it if there are several modules. "names": as in
-            `jax.tree.leaves`, which sorts dicts by key. Lists of arrays keep their order either way.
-        own_optimizers: True says that one optimiser for each worker is meant. Otherwise one that is not linear in the
-            gradients, such as Adam, gives a warning, because this is then not `data_parallel_sgd`.
+        oracle: the function that gives stacked stochastic gradients, see `base.Oracle`.
+        num_workers: the number of workers n >= 1.
+        step_size: the step size α > 0 of plain SGD, in parameter / gradient units. A
+            float, or an optax schedule over the steps of the run. Default 0.1.
+        optimizer: an optax optimiser to use instead of plain SGD. Each worker has its
+            own copy.
+        deadline: a model from `deadlines` that says when back-propagation stops. By
+            default, depths are uniform on 1, ..., L.
+        is_corrected: True takes 1/(1 - p_l) times the mean over the workers that
+            reached layer l, as in the paper. False takes the mean over all workers, as
+            in the paper's code. Workers that did not reach the layer then contribute
+            its old value.
+        leaf_order: the order of the layers. "names" is the order of `jax.tree.leaves`,
+            which sorts dicts by key. "forward" is the order in which the loss of
+            `oracles.from_loss` uses the layers. With other oracles, "forward" falls
+            back to "names", and a warning shows the order if there are several modules.
+            Lists of arrays keep their order either way.
+        own_optimizers: pass True to confirm that you want one optimiser per worker.
+            Otherwise an optimiser that is not linear in the gradients, such as Adam,
+            gives a warning, because the method then differs from `data_parallel_sgd`.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range; by `init` if there is a layer that no
-            worker can reach.
+        TypeError, ValueError: an argument is invalid. The message names the argument,
+            its value and its range. With `is_corrected`, `init` raises an error if
+            there is a layer that no worker can reach.
 
     Example:
         >>> import jax, jax.numpy as jnp

@@ -8,25 +8,34 @@
     P_{t+1}^ij  = 0 if j in R, else P̂^ij        `pendings`
     x_t         = y_t^i + (1/n) Σ_j P_t^ij      the same for every i
 
-View: the worker's own copy of the parameters, without the dropped messages. With substitution, the worker's own updates
-of the same steps replace them, until they arrive or permanently. Staleness is the age of the oldest missing message
-that will still arrive; lost messages do not count.
-Global parameters: x_t, virtual, the sum of all updates. With piggyback, a worker would have x_t if all pending messages
-were delivered; otherwise x_t is stored in the state.
-Optimiser: one per worker, acting on its own gradients.
-Limit: without drops this is synchronous SGD.
+View: the worker's own copy of the parameters, which misses the dropped messages. With
+substitution, the worker's own updates from the same steps replace the dropped messages,
+until those messages arrive or permanently. Staleness is the age of the oldest missing
+message that will still arrive. Lost messages do not count.
 
-Source: Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled), synchronous message passing with
-message drops, in its norm-bounded and its variance-bounded (substitution) form.
-Departures: a dropped message is sent again with the next one, unless `piggyback=False`. Senders know which messages
-were delivered. Bits: one message for all receivers without pending updates, and one for each other receiver.
+Global parameters: x_t, a virtual iterate that contains all updates. With `piggyback`,
+x_t is what a worker would have if all pending messages were delivered. Without
+`piggyback`, the state stores x_t.
 
-Options: with `substitute`, a worker's own updates stand in for those that are pending.
+Optimiser: one per worker, acting on the worker's own gradients.
+
+Limit: without drops, the method is synchronous SGD.
+
+Source: Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled),
+synchronous message passing with message drops, in its norm-bounded and its
+variance-bounded (substitution) form.
+
+Departures: a dropped message is sent again with the next message, unless
+`piggyback=False`. Senders know which messages were delivered. For the count of bits, a
+worker sends one message to all receivers that have no pending updates, and a separate
+message to each other receiver.
+
+Options: with `substitute`, a worker's own updates replace the updates that are pending:
 
     v_t^i       = y_t^i + (1/n) Σ_j S_t^ij
     S_{t+1}^ij  = 0 if j in R, else S_t^ij + u_t^i              `stand_ins`
 
-Without `piggyback`, undelivered updates are lost.
+Without `piggyback`, undelivered updates are lost:
 
     y_{t+1}^i   = y_t^i + (1/n) Σ_{j in R} u_t^j + (1 - |R|/n) u_t^i        the last term with `substitute`
     x_{t+1}     = x_t + (1/n) Σ_j u_t^j
@@ -69,21 +78,33 @@ INVARIANTS = (invariants.budget("num_missing", "max_missing"),)
 class State(NamedTuple):
     """State of lossy SGD.
 
-    Bytes: 4 + n * (P + O + 4 * n) + (piggyback == 0) * P + piggyback * (1 + substitute) * n * n * P.
+    Bytes: 4 + n * (P + O + 4 * n) + (piggyback == 0) * P +
+    piggyback * (1 + substitute) * n * n * P.
     """
 
     num_steps: Array
-    """int32[]. Steps taken."""
+    """int32[]. Number of steps taken."""
     params: Pooled[Params]
-    """[...], parameter units. x_t, a virtual iterate; () with piggyback."""
+    """[...], parameter units. The virtual iterate x_t; () with `piggyback`."""
     received_params: Undelivered[Pooled[Stacked[Params]]]
-    """[n, ...], parameter units. y_t^i: the parameters with everything that worker i has received."""
+    """[n, ...], parameter units. Each worker's own copy y_t^i of the parameters.
+
+    The copy contains every update that worker i has received.
+    """
     pendings: Pooled[Stacked[PyTree]]
-    """[n receiver, n sender, ...], parameter units. P_t^ij: what j still has to send to i; () without piggyback."""
+    """[n receiver, n sender, ...], parameter units. The pending updates P_t^ij.
+
+    P_t^ij is what worker j still has to send to worker i. The field is () without
+    `piggyback`.
+    """
     stand_ins: Substituted[Pooled[Stacked[PyTree]]]
-    """[n receiver, n sender, ...], parameter units. S_t^ij: what i uses instead; () unless piggyback and substitute."""
+    """[n receiver, n sender, ...], parameter units. The substituted updates S_t^ij.
+
+    Worker i uses S_t^ij instead of the pending updates of worker j. The field is ()
+    unless both `piggyback` and `substitute` are set.
+    """
     num_missing: Stacked[Array]
-    """int32[n receiver, n sender]. Number of messages from j that are missing from the parameters of i."""
+    """int32[n receiver, n sender]. Number of messages from j that worker i is missing."""
     opt_states: Stacked[PyTree]
     """[n, ...]. The state of each worker's optimiser."""
 
@@ -97,7 +118,7 @@ def init(
     substitute: bool,
     num_workers: int,
 ) -> State:
-    """Initial state: every worker starts from `params` [...], and no message is missing."""
+    """Return the initial state: all workers have `params` [...]; nothing is missing."""
     params = arguments.float_params("params", params)
     received_params = stacked.broadcast(params, num_workers)
     zeros = stacked.broadcast(stacked.zeros(received_params, is_wide=False), num_workers)
@@ -125,7 +146,7 @@ def step(
     max_missing: int | None,
     num_workers: int,
 ) -> tuple[State, Info]:
-    """One round of all n workers: the equations of the module, in order."""
+    """Run one round of all n workers, following the module's equations in order."""
     keys = base.split_key(key)
     workers = jnp.arange(num_workers, dtype=jnp.int32)
 
@@ -160,7 +181,11 @@ def step(
 
 
 def _deliver_or_queue(state: State, updates: PyTree, is_delivered: Array, *, substitute: bool) -> State:
-    """y^i = y^i + (1/n) Σ_R (P^ij + u^j); for j outside R, P^ij = P^ij + u^j and S^ij = S^ij + u^i."""
+    """Deliver the updates whose channels work, and queue the other updates.
+
+    Delivery sets y^i = y^i + (1/n) Σ_R (P^ij + u^j). For j outside R, P^ij = P^ij + u^j
+    and S^ij = S^ij + u^i.
+    """
     shares = jnp.where(is_delivered, 1.0 / len(is_delivered), 0.0)
     # two sums, so that P^ij + u^j is computed only once, to be stored
     resent = jax.vmap(stacked.weighted_sum)(shares, state.pendings)
@@ -188,7 +213,11 @@ def _deliver_or_lose(state: State, updates: PyTree, is_delivered: Array, *, subs
 
 
 def global_params(state: State, *, piggyback: bool) -> Params:
-    """x_t = y_t^0 + (1/n) Σ_j P_t^0j: all updates, as worker 0 would have them if every message were delivered."""
+    """Return x_t, which contains all updates.
+
+    With `piggyback`, x_t = y_t^0 + (1/n) Σ_j P_t^0j. Worker 0 would have these
+    parameters if every message were delivered.
+    """
     if not piggyback:
         return state.params
     return stacked.add(stacked.first(state.received_params), stacked.worker_mean(stacked.first(state.pendings)))
@@ -205,18 +234,27 @@ def consistency_bound(
     max_missing: int | None,
     num_workers: int,
 ) -> float | None:
-    """E‖x_t - v_t^i‖² <= α² E[K²] M² / n², where K is the number of messages missing from a view, if it is bounded.
+    """Return the bound E‖x_t - v_t^i‖² <= α² E[K²] M² / n².
 
-    K <= f with `max_missing` = f. K <= (n - 1) h with piggyback and at most h consecutive drops. E[K²] = ((n - 1) q +
-    (n - 1)² q²) / (1 - q)² with piggyback and independent drops of rate q: the number of consecutive drops is
-    geometric, and the bound holds on average over schedules.
+    K is the number of messages that are missing from a view. E[K²] is bounded in three
+    cases:
 
-    With substitution, K differences of two gradients are missing, which gives 4 E[K²] M². For identical workers (ζ =
-    0), K <= k, a schedule that does not depend on the samples, and α <= n / (6 L k), it gives 1.5² k² σ², with 1.5
-    instead of the 3 in arXiv 2001.05918 (recalled), Table 1.
+    - With `max_missing` = f, K <= f.
+    - With `piggyback` and at most h consecutive drops, K <= (n - 1) h.
+    - With `piggyback` and independent drops of rate q, the number of consecutive drops
+      is geometric. Then E[K²] = ((n - 1) q + (n - 1)² q²) / (1 - q)², and the bound
+      holds on average over the schedules.
 
-    The smallest known bound is returned. None if the optimiser is not SGD with a constant step size, if the constants
-    are unknown, or if messages are lost without `max_missing`, so that ‖x_t - v_t‖ grows without limit.
+    With substitution, K differences of two gradients are missing instead. So 4 E[K²] M²
+    replaces E[K²] M².
+
+    Now also assume identical workers (ζ = 0), K <= k, a schedule that does not depend
+    on the samples, and α <= n / (6 L k). Then 1.5² k² σ² replaces E[K²] M². The
+    constant is 1.5 instead of the 3 in arXiv 2001.05918 (recalled), Table 1.
+
+    The result is the smallest known bound. It is None if the optimiser is not SGD with
+    a constant step size, or if the constants are unknown. It is also None if messages
+    are lost and `max_missing` is not set, because ‖x_t - v_t‖ then grows without limit.
     """
     del params
     others = num_workers - 1
@@ -257,25 +295,31 @@ def build(
     max_missing: int | None = None,
     own_optimizers: bool = False,
 ) -> Algorithm:
-    """Synchronous SGD with n workers and channels that drop messages.
+    """Build synchronous SGD with n workers, over channels that drop messages.
 
     Args:
-        oracle: stacked stochastic gradients, see `base.Oracle`.
-        num_workers: n >= 1.
-        step_size: α > 0 of plain SGD, a float or an optax schedule over the steps of the run, in parameter / gradient
-            units; default 0.1.
-        optimizer: an optax optimiser instead of plain SGD, one copy per worker.
-        drops: a model from `drops`; default: each message is dropped with probability 0.1.
-        piggyback: whether undelivered updates are sent with the next message; otherwise they are lost.
-        substitute: whether a worker uses its own updates instead of missing ones.
-        max_missing: f >= 0, the maximum number of messages that can be missing from a view; further drops do not
-            happen. Without piggyback, this is the number of messages that a receiver can lose in the whole run. Default
-            no limit.
-        own_optimizers: True says that one optimiser for each worker is meant. Otherwise one that is not linear in the
-            gradients, such as Adam, gives a warning, because this is then not `data_parallel_sgd`.
+        oracle: the function that gives stacked stochastic gradients, see `base.Oracle`.
+        num_workers: the number of workers n >= 1.
+        step_size: the step size α > 0 of plain SGD, in parameter / gradient units. A
+            float, or an optax schedule over the steps of the run. Default 0.1.
+        optimizer: an optax optimiser to use instead of plain SGD. Each worker has its
+            own copy.
+        drops: a model from `drops`. By default, each message is dropped with
+            probability 0.1.
+        piggyback: whether undelivered updates are sent with the next message. Otherwise
+            they are lost.
+        substitute: whether a worker uses its own updates instead of the missing
+            updates.
+        max_missing: the largest number f >= 0 of messages that can be missing from a
+            view. Further drops do not happen. Without `piggyback`, f is the number of
+            messages that a receiver can lose in the whole run. Default no limit.
+        own_optimizers: pass True to confirm that you want one optimiser per worker.
+            Otherwise an optimiser that is not linear in the gradients, such as Adam,
+            gives a warning, because the method then differs from `data_parallel_sgd`.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: an argument is invalid. The message names the argument,
+            its value and its range.
 
     Example:
         >>> import jax, jax.numpy as jnp
@@ -315,7 +359,10 @@ def build(
 
 
 def _limit_drops(is_delivered: Array, num_missing: Array, *, piggyback: bool, max_missing: int | None) -> Array:
-    """Return which messages are delivered, bool[n, n]: a receiver's drops beyond `max_missing` do not happen."""
+    """Return which messages are delivered, bool[n, n].
+
+    A drop does not happen if it would take its receiver beyond `max_missing`.
+    """
     if max_missing is None:
         return is_delivered
     if piggyback:
@@ -326,7 +373,11 @@ def _limit_drops(is_delivered: Array, num_missing: Array, *, piggyback: bool, ma
 
 
 def _num_messages(num_missing: Array) -> Array:
-    """Return int32[n], messages sent per worker: one to all receivers with nothing pending, and one to each other."""
+    """Return the number of messages that each worker sends, int32[n].
+
+    One message goes to all receivers with nothing pending, and a separate message goes
+    to each other receiver.
+    """
     is_other = ~jnp.eye(num_missing.shape[0], dtype=bool)
     num_pending = jnp.sum((num_missing > 0) & is_other, axis=0, dtype=jnp.int32)
     return num_pending + jnp.any((num_missing == 0) & is_other, axis=0).astype(jnp.int32)

@@ -11,19 +11,32 @@ For each leaf that is an a × b matrix, where b is the last axis:
     x̂_{t+1}   = x̂_t + P_t Q_{t+1}ᵀ              the stored parameters
 Vectors, and matrices with fewer numbers than their factors, are averaged uncompressed.
 
-View: the stored parameters, which differ from the global ones by what has not been sent.
-Global parameters: x_t = x̂_t + (1/n) Σ_i e_t^i, a virtual iterate: x_{t+1} = x_t + (1/n) Σ_i u_t^i.
-Optimiser: one per worker, acting on its own gradients, because workers send and store updates.
-Limit: if r is so large that nothing is compressed, this is synchronous SGD.
+View: the stored parameters, which differ from the global parameters by what has not
+been sent.
 
-Source: Vogels, Karimireddy, Jaggi, PowerSGD, NeurIPS 2019, arXiv 1905.13727 (second hand).
-Departures: each worker stores the part of its own update that was not sent. The authors' code subtracts P Q_{t+1}ᵀ, the
-mean over workers, from each update. x̂ is the same, but those memories grow without limit if workers have different
-data. Momentum acts on each worker's gradients before compression; in the authors' code it acts on the mean of the
-compressed updates. For that order, which is PyTorch's too, use `data_parallel_sgd` with `compressors.power_sgd`.
+Global parameters: x_t = x̂_t + (1/n) Σ_i e_t^i, a virtual iterate. It follows
+x_{t+1} = x_t + (1/n) Σ_i u_t^i.
 
-Use it for models with large matrices. Unlike the largest entries of each worker, factors can be summed by ordinary
-all-reduces. `compressors.power` compresses single messages of other variants in the same way.
+Optimiser: one per worker, acting on the worker's own gradients, because workers send
+and store updates.
+
+Limit: if r is so large that nothing is compressed, the method is synchronous SGD.
+
+Source: Vogels, Karimireddy, Jaggi, PowerSGD, NeurIPS 2019,
+arXiv 1905.13727 (second hand).
+
+Departures: each worker stores the part of its own update that was not sent. The
+authors' code instead subtracts the mean over workers, P Q_{t+1}ᵀ, from each update.
+Both forms give the same x̂, but the authors' memories grow without limit on
+heterogeneous data.
+
+Also, momentum here acts on each worker's gradients before compression. In the authors'
+code and in PyTorch, momentum acts on the mean of the compressed updates. For that
+order, use `data_parallel_sgd` with `compressors.power_sgd`.
+
+Use this variant for models with large matrices. Ordinary all-reduces can sum the
+factors, which is not possible for the largest entries of each worker. In other
+variants, `compressors.power` compresses single messages in the same way.
 """
 
 from __future__ import annotations
@@ -51,22 +64,28 @@ INVARIANTS = ()
 
 
 class State(NamedTuple):
-    """State of PowerSGD. Bytes: 4 + P + n * (P + O). Plus r b numbers per compressed matrix."""
+    """State of PowerSGD.
+
+    Bytes: 4 + P + n * (P + O). Each compressed matrix adds r b numbers.
+    """
 
     num_steps: Array
-    """int32[]. Steps taken."""
+    """int32[]. Number of steps taken."""
     params: Params
     """[...], parameter units. x̂_t, stored on every machine."""
     factors: tuple[Array, ...]
-    """[b, r] for each compressed matrix, parameter units. Q_t."""
+    """[b, r] for each compressed matrix, parameter units. The shared factors Q_t."""
     opt_states: Stacked[PyTree]
     """[n, ...]. The state of each worker's optimiser."""
     memories: Unsent[Stacked[Params]]
-    """[n, ...], parameter units. e_t^i: what has not been sent yet."""
+    """[n, ...], parameter units. The memories e_t^i of what has not been sent yet."""
 
 
 def init(key: Array, params: Params, *, optimizer: optax.GradientTransformation, rank: int, num_workers: int) -> State:
-    """Initial state: every machine starts from `params` [...], with empty memories and Gaussian factors."""
+    """Return the initial state: every machine starts from `params` [...].
+
+    The memories are empty, and the factors are Gaussian.
+    """
     params = arguments.float_params("params", params)
     return State(
         num_steps=jnp.zeros((), jnp.int32),
@@ -87,7 +106,7 @@ def step(
     rank: int,
     num_workers: int,
 ) -> tuple[State, Info]:
-    """One round of all n workers: the equations of the module, in order."""
+    """Run one round of all n workers, following the module's equations in order."""
     key_samples = base.split_key(key).samples
     workers = jnp.arange(num_workers, dtype=jnp.int32)
 
@@ -122,12 +141,19 @@ def step(
 
 
 def global_params(state: State) -> Params:
-    """x_t = x̂_t + (1/n) Σ_i e_t^i: the virtual iterate, as if nothing were left to send."""
+    """Return the virtual iterate x_t = x̂_t + (1/n) Σ_i e_t^i.
+
+    The machines would store x_t if nothing were left to send.
+    """
     return stacked.add(state.params, stacked.worker_mean(state.memories))
 
 
 def consistency_bound(constants: Constants, params: Params, *, step_size: StepSize | None, rank: int) -> float | None:
-    """0 if nothing is compressed; else None, because a matrix M with M Q = 0 is not sent at all in that step."""
+    """Return 0 if nothing is compressed, and None otherwise.
+
+    There is no bound with compression, because a matrix M with M Q = 0 is not sent at
+    all in that step.
+    """
     del constants, step_size
     return None if any(low_rank.sides(leaf, rank) for leaf in jax.tree.leaves(params)) else 0.0
 
@@ -141,20 +167,23 @@ def build(
     rank: int = 2,
     own_optimizers: bool = False,
 ) -> Algorithm:
-    """PowerSGD with n workers.
+    """Build PowerSGD with n workers.
 
     Args:
-        oracle: stacked stochastic gradients, see `base.Oracle`.
-        num_workers: n >= 1.
-        step_size: α > 0 of plain SGD, a float or an optax schedule over the steps of the run, in parameter / gradient
-            units; default 0.1.
-        optimizer: an optax optimiser instead of plain SGD, one copy per worker.
-        rank: r >= 1, columns of the factors; 1 to 4 are usual.
-        own_optimizers: True says that one optimiser for each worker is meant. Otherwise one that is not linear in the
-            gradients, such as Adam, gives a warning, because this is then not `data_parallel_sgd`.
+        oracle: the function that gives stacked stochastic gradients, see `base.Oracle`.
+        num_workers: the number of workers n >= 1.
+        step_size: the step size α > 0 of plain SGD, in parameter / gradient units. A
+            float, or an optax schedule over the steps of the run. Default 0.1.
+        optimizer: an optax optimiser to use instead of plain SGD. Each worker has its
+            own copy.
+        rank: the number of columns r >= 1 of the factors. Values from 1 to 4 are usual.
+        own_optimizers: pass True to confirm that you want one optimiser per worker.
+            Otherwise an optimiser that is not linear in the gradients, such as Adam,
+            gives a warning, because the method then differs from `data_parallel_sgd`.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: an argument is invalid. The message names the argument,
+            its value and its range.
 
     Example:
         >>> import jax, jax.numpy as jnp

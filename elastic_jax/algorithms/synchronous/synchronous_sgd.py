@@ -8,18 +8,28 @@
     e_{t+1}^i = w_t^i - m_t^i                   `memories` with error feedback; otherwise lost
     x̂_{t+1}   = x̂_t + (1/n) Σ_i m_t^i           the stored parameters
 
-View: the stored parameters, which differ from the global ones by what compression held back.
-Global parameters: with error feedback x_t = x̂_t + (1/n) Σ_i e_t^i, the virtual iterate of the analysis, which no
-machine stores; then x_{t+1} = x_t + (1/n) Σ_i u_t^i. Without compression or without error feedback, x_t = x̂_t.
-Optimiser: one per worker, acting on its own gradients, because workers send and store updates. With Adam or
-clipping, this is not data-parallel training, which is `data_parallel_sgd`.
-Limit: with the identity compressor this is SGD with n times the batch.
+View: the stored parameters, which differ from the global parameters by what compression
+has held back.
 
-Source: Seide et al., Interspeech 2014 (recalled); Stich, Cordonnier, Jaggi, Sparsified SGD with Memory, NeurIPS 2018,
-arXiv 1809.07599 (recalled), Algorithm 1, with n workers as in Nadiradze et al., Elastic Consistency, AAAI 2021,
-arXiv 2001.05918 (recalled).
-Departures: the step size is folded into the memory (parameter units). The memory has the sign of an update, so x - v is
-plus its mean; with the paper's ε it is minus the mean.
+Global parameters: with error feedback, x_t = x̂_t + (1/n) Σ_i e_t^i. This is the
+virtual iterate of the analysis, which no machine stores. It follows
+x_{t+1} = x_t + (1/n) Σ_i u_t^i. Without compression or without error feedback,
+x_t = x̂_t.
+
+Optimiser: one per worker, acting on the worker's own gradients, because workers send
+and store updates. With Adam or clipping, the method therefore differs from
+data-parallel training. Use `data_parallel_sgd` for data-parallel training.
+
+Limit: with the identity compressor, the method is SGD with a batch that is n times as
+large.
+
+Source: Seide et al., Interspeech 2014 (recalled); Stich, Cordonnier, Jaggi, Sparsified
+SGD with Memory, NeurIPS 2018, arXiv 1809.07599 (recalled), Algorithm 1, with n workers
+as in Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled).
+
+Departures: the step size is folded into the memory, so the memory is in parameter
+units. The memory has the sign of an update, so x - v is the mean of the memories. With
+the paper's ε, x - v is minus the mean.
 """
 
 from __future__ import annotations
@@ -49,13 +59,17 @@ class State(NamedTuple):
     """State of synchronous SGD. Bytes: 4 + P + n * O + n * P * error_feedback."""
 
     num_steps: Array
-    """int32[]. Steps taken."""
+    """int32[]. Number of steps taken."""
     params: Params
     """[...], parameter units. x̂_t, stored on every machine."""
     opt_states: Stacked[PyTree]
     """[n, ...]. The state of each worker's optimiser."""
     memories: Unsent[Stacked[PyTree]]
-    """[n, ...], parameter units. e_t^i: what the compressor has dropped so far; () without error feedback."""
+    """[n, ...], parameter units. The error-feedback memories e_t^i.
+
+    They hold what the compressor has dropped so far. The field is () without error
+    feedback.
+    """
 
 
 def init(
@@ -66,7 +80,7 @@ def init(
     error_feedback: bool,
     num_workers: int,
 ) -> State:
-    """Initial state: every machine starts from `params` [...], with empty memories."""
+    """Return the initial state: parameters `params` [...], and empty memories."""
     params = arguments.float_params("params", params)
     return State(
         num_steps=jnp.zeros((), jnp.int32),
@@ -88,7 +102,7 @@ def step(
     error_feedback: bool,
     num_workers: int,
 ) -> tuple[State, Info]:
-    """One round of all n workers: the equations of the module, in order."""
+    """Run one round of all n workers, following the module's equations in order."""
     _, key_samples, key_messages = base.split_key(key)
     workers = jnp.arange(num_workers, dtype=jnp.int32)
 
@@ -123,7 +137,10 @@ def step(
 
 
 def global_params(state: State, *, error_feedback: bool) -> Params:
-    """x_t = x̂_t + (1/n) Σ_i e_t^i: the virtual iterate, as if nothing were compressed."""
+    """Return the virtual iterate x_t = x̂_t + (1/n) Σ_i e_t^i.
+
+    This iterate moves as if nothing were compressed.
+    """
     return stacked.add(state.params, stacked.worker_mean(state.memories)) if error_feedback else state.params
 
 
@@ -135,12 +152,20 @@ def consistency_bound(
     compressor: compressors.Compressor,
     error_feedback: bool,
 ) -> float | None:
-    """E‖x_t - v_t^i‖² <= α² b(γ)² M², b(γ) = √γ / (1 - √γ), where the compressor loses γ.
+    """Return the bound E‖x_t - v_t^i‖² <= α² b(γ)² M², with b(γ) = √γ / (1 - √γ).
 
-    By Minkowski's inequality, ‖e_{t+1}‖ <= √γ (‖e_t‖ + α M) in L². The result is at most the constant √((2 - γ) γ / (1
-    - γ)³) M of arXiv 2001.05918 (recalled), Table 1. Without error feedback, the stored parameters are the global ones,
-    so the distance is 0. None if the optimiser is not SGD with a constant step size, the compressor is not a
-    contraction, or M is unknown.
+    Here γ is the fraction of the squared norm that the compressor loses.
+
+    By Minkowski's inequality, ‖e_{t+1}‖ <= √γ (‖e_t‖ + α M) in L².
+
+    The resulting constant b(γ) M is at most √((2 - γ) γ / (1 - γ)³) M, the constant of
+    arXiv 2001.05918 (recalled), Table 1.
+
+    Without error feedback, the stored parameters are the global parameters, so the
+    distance is 0.
+
+    The result is None if the optimiser is not SGD with a constant step size, if the
+    compressor is not a contraction, or if M is unknown.
     """
     if not error_feedback:
         return 0.0
@@ -161,21 +186,26 @@ def build(
     error_feedback: bool = False,
     own_optimizers: bool = False,
 ) -> Algorithm:
-    """Synchronous SGD with n workers.
+    """Build synchronous SGD with n workers.
 
     Args:
-        oracle: stacked stochastic gradients, see `base.Oracle`.
-        num_workers: n >= 1.
-        step_size: α > 0 of plain SGD, a float or an optax schedule over the steps of the run, in parameter / gradient
-            units; default 0.1.
-        optimizer: an optax optimiser instead of plain SGD, one copy per worker.
-        compressor: C, from `compressors`; default none.
-        error_feedback: whether workers store what the compressor drops and send it later; otherwise it is lost.
-        own_optimizers: True says that one optimiser for each worker is meant. Otherwise one that is not linear in the
-            gradients, such as Adam, gives a warning, because this is then not `data_parallel_sgd`.
+        oracle: the function that gives stacked stochastic gradients, see `base.Oracle`.
+        num_workers: the number of workers n >= 1.
+        step_size: the step size α > 0 of plain SGD, in parameter / gradient units. A
+            float, or an optax schedule over the steps of the run. Default 0.1.
+        optimizer: an optax optimiser to use instead of plain SGD. Each worker has its
+            own copy.
+        compressor: the compressor C for the updates, from `compressors`. Default no
+            compression.
+        error_feedback: whether workers store what the compressor drops and send it
+            later. Otherwise the dropped part is lost.
+        own_optimizers: pass True to confirm that you want one optimiser per worker.
+            Otherwise an optimiser that is not linear in the gradients, such as Adam,
+            gives a warning, because the method then differs from `data_parallel_sgd`.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: an argument is invalid. The message names the argument,
+            its value and its range.
 
     Example:
         >>> import jax, jax.numpy as jnp
