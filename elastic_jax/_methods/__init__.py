@@ -1,1 +1,4 @@
-"""Building blocks shared by several methods: bounds, dual variables, exchanges between workers, meetings."""
+"""Building blocks that several methods share.
+
+They include bounds, dual variables, exchanges between workers, and meetings.
+"""

@@ -1,7 +1,8 @@
-"""Servers at which each step is the arrival of one gradient: who arrives, the step of x, and who reads again.
+"""Helpers for servers at which each step is the arrival of one gradient.
 
-The functions read the fields `num_steps`, `params`, `opt_state` and `jobs` of a state, and `snapshots` and `read_steps`
-if views are late.
+The helpers decide which worker arrives, how x steps, and which workers read x again.
+They read the fields `num_steps`, `params`, `opt_state` and `jobs` of a state. If views
+are stale, they also read `snapshots` and `read_steps`.
 """
 
 from __future__ import annotations
@@ -19,44 +20,54 @@ from elastic_jax.clocks import Clock
 
 
 class Step(NamedTuple):
-    """A step of x, split into the part of the gradient that has just arrived and the rest."""
+    """A step of x, split into the newly arrived gradient's contribution and the rest."""
 
     params: Params
     """[...], parameter units. The new x."""
     opt_state: PyTree
     """The new state of the optimiser."""
     update: PyTree
-    """[...], parameter units. The update from the new gradient alone: -α g for plain SGD."""
+    """[...], parameter units. The new gradient's own update, -α g for plain SGD."""
     weight: Array
-    """float[]. Its weight in the step."""
+    """float[]. The weight of `update` in the step."""
     shift: PyTree = None
-    """[...], parameter units. Movement of x in addition to `weight` times `update`; None if there is none."""
+    """[...], parameter units. The move of x beyond `weight` times `update`.
+
+    The field is None if there is no such move.
+    """
 
 
 class Arrival(NamedTuple):
     """The worker that finishes next."""
 
     worker: Array
-    """int32[]. i = argmin r."""
+    """int32[]. The worker i = argmin r, which has the least time remaining."""
     elapsed: Array
-    """float32[], simulated seconds until then."""
+    """float32[]. Simulated seconds until the worker finishes."""
     staleness: Array | None
-    """int32[1], steps. The age of its view; None if that is x_t."""
+    """int32[1], steps. The age of the worker's view; None if the view is x_t."""
 
     @property
     def workers(self) -> Array:
-        """int32[1]."""
+        """int32[1]. The worker, with a leading axis."""
         return self.worker[None]
 
     def restart(self, key: Array, jobs: schedules.Jobs, clock: Clock, seconds: Any, is_begun: Any = None) -> Any:
-        """Return the jobs after the worker, or all in `is_begun` bool[n], have begun one; messages take `seconds`."""
+        """Return the jobs after this worker has begun a new job.
+
+        If `is_begun` bool[n] is given, all workers that it marks begin a job instead.
+        Messages take `seconds`.
+        """
         jobs = schedules.wait(jobs, self.elapsed)
         if is_begun is None:
             return schedules.begin_one(key, jobs, clock, self.worker, message_seconds=seconds)
         return schedules.begin(key, jobs, clock, is_begun, message_seconds=seconds)
 
     def read_again(self, key: Array, state: Any, clock: Clock, link: links.Link, is_begun: Any = None) -> Any:
-        """End the step: the worker, or all in `is_begun` bool[n], read x_{t+1} of `state` and begin a gradient."""
+        """End the step: the worker reads x_{t+1} from `state` and begins a gradient.
+
+        If `is_begun` bool[n] is given, all workers that it marks do so instead.
+        """
         num_steps = state.num_steps + 1
         if is_begun is None:
             snapshots, read_steps = stacked.put_row(
@@ -69,7 +80,7 @@ class Arrival(NamedTuple):
         return state._replace(num_steps=num_steps, snapshots=snapshots, read_steps=read_steps, jobs=jobs)
 
     def info(self, views: PyTree, losses: Array, grads: PyTree, taken: Step) -> Info:
-        """Return the record of the step, whose message has all parameters."""
+        """Return the `Info` of the step, in which one full-size message is sent."""
         return base.info(
             workers=self.workers,
             views=views,
@@ -101,16 +112,16 @@ def take_step(
     weight: Array | float,
     loss: Array,
 ) -> Step:
-    """Let the server's optimiser take a step along `mean_grad`, or none.
+    """Let the server's optimiser take a step along `mean_grad`, if `is_taken`.
 
     Args:
-        optimizer: of the server.
-        state: before the step.
-        is_taken: bool[]. If False, x and the state of the optimiser stay as they are.
+        optimizer: the server's optimiser.
+        state: the state before the step.
+        is_taken: bool[]. If False, x and the optimiser's state do not change.
         mean_grad: [...], gradient units. The gradient of the step.
         grad: [...], gradient units. The gradient that has just arrived.
-        weight: float[]. Its weight in `mean_grad`.
-        loss: float[], passed to the optimiser.
+        weight: float[]. The weight of `grad` in `mean_grad`.
+        loss: float[]. The loss that is passed to the optimiser.
     """
     apply_optimizer = partial(
         stacked.update_optimizer, optimizer, opt_state=state.opt_state, params=state.params, loss=loss

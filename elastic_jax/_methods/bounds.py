@@ -1,6 +1,7 @@
-"""Bounds on E‖x - v‖² for views v in which some updates of x are missing.
+"""Bounds on E‖x - v‖² for views v that miss some updates of x.
 
-Each update is -α g with E‖g‖² ≤ M², so m missing updates are at most α m M long: B = m M.
+Each update is -α g with E‖g‖² ≤ M². So m missing updates have length at most α m M,
+which gives B = m M.
 """
 
 from __future__ import annotations
@@ -9,23 +10,25 @@ from elastic_jax.base import Constants, StepSize
 
 
 def of_missing_updates(missing: float | None, step_size: StepSize | None, constants: Constants) -> float | None:
-    """Return (α m M)², parameter units squared; None if one of these is unknown.
+    """Return (α m M)², in parameter units squared; None if a factor is unknown.
 
     Args:
-        missing: m >= 0, the largest number of updates missing in a view; None if unlimited.
-        step_size: α; a schedule or None counts as unknown.
-        constants: of the problem, with M².
+        missing: the largest number m >= 0 of updates that a view misses, or None if
+            there is no limit.
+        step_size: the step size α. A schedule or None counts as unknown.
+        constants: the problem's constants, which include M².
     """
     return of_staleness(None if missing is None else missing**2, step_size, constants)
 
 
 def of_staleness(second_moment: float | None, step_size: StepSize | None, constants: Constants) -> float | None:
-    """Return α² E[τ²] M², parameter units squared; None if one of these is unknown.
+    """Return α² E[τ²] M², in parameter units squared; None if a factor is unknown.
 
     Args:
-        second_moment: E[τ²] >= 0, τ being the number of updates missing in a view; None if unlimited.
-        step_size: as in `of_missing_updates`.
-        constants: as in `of_missing_updates`.
+        second_moment: E[τ²] >= 0, where τ is the number of updates that a view misses.
+            None if there is no limit.
+        step_size: the step size α, as in `of_missing_updates`.
+        constants: the problem's constants, as in `of_missing_updates`.
     """
     if second_moment == 0:
         return 0.0

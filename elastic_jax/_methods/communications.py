@@ -1,4 +1,4 @@
-"""Communication of workers that compress their messages, or average with their neighbours in a graph."""
+"""`Communication` patterns for compressed messages and for gossip on a graph."""
 
 from __future__ import annotations
 
@@ -18,17 +18,24 @@ from elastic_jax.topologies import Topology
 
 
 def of_compressor(compressor: Compressor, *, max_wait: int = 0) -> Communication:
-    """All workers wait for all messages; compressed ones cannot be added up on their way."""
+    """Return the pattern in which all workers wait for all messages.
+
+    Compressed messages cannot be added up in transit, so they need an all-gather.
+    """
     return Communication("all_reduce" if is_identity(compressor) else "all_gather", max_wait=max_wait)
 
 
 def of_topology(topology: Topology, *, is_sent_first: bool = False) -> Communication:
-    """Each worker waits for its neighbours in a fixed graph."""
+    """Return the pattern in which each worker waits for its neighbours in a fixed graph."""
     return Communication(waits=partial(_for_neighbours, topology=topology), is_sent_first=is_sent_first)
 
 
 def of_shares(shares: Shares, *, delay: int) -> Communication:
-    """Each worker waits for those that push to it, j with P_t,ij != 0; their messages are used `delay` steps later."""
+    """Return the pattern in which each worker waits for the workers that push to it.
+
+    Worker j pushes to worker i if P_t,ij != 0. The messages are used `delay` steps
+    later.
+    """
     waits = None if shares.is_all_reduce else partial(_until_pushed, shares=shares, delay=delay)
     return Communication(waits=waits, max_wait=delay)
 

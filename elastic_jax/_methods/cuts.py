@@ -1,6 +1,7 @@
-"""Cut the parameters into F fragments, numbered from 0: by size, or as the user chooses.
+"""Cut the parameters into F fragments, by size or as the user chooses.
 
-A fragment is a list of pieces: whole leaves, or some rows along the first axis of a leaf, such as stacked layers.
+Fragments are numbered from 0. A fragment is a list of pieces. A piece is a whole leaf,
+or some rows along the first axis of a leaf, such as stacked layers.
 """
 
 from __future__ import annotations
@@ -21,19 +22,25 @@ Pieces: TypeAlias = dict[int, np.ndarray | None]
 
 
 class Listed(NamedTuple):
-    """A tree or mapping of the user as plain data, which run folders record in full and in order."""
+    """The user's tree or mapping of fragments, as plain data.
+
+    Run folders record this form in full and in order.
+    """
 
     entries: tuple[tuple[str, int | tuple[int, ...]], ...]
-    """(path, its fragment or those of its rows)."""
+    """Pairs (path, fragment of the leaf), or (path, fragments of the leaf's rows)."""
     is_mapping: bool
-    """True if the paths may also be read as parts of paths, of which the first that is found counts."""
+    """True if the paths may also match as substrings. The first match then counts."""
 
 
 Choice: TypeAlias = Listed | Callable[[str], Any] | None
 
 
 def check(fragments: Any, num_fragments: int) -> tuple[Choice, int]:
-    """Return these arguments of a `build` after checking them; numbers that the user has listed determine F."""
+    """Check and return the arguments `fragments` and `num_fragments` of a `build`.
+
+    If the user has listed the fragment numbers, these numbers determine F.
+    """
     num_fragments = arguments.positive_integer("num_fragments", num_fragments)
     if fragments is None:
         return None, num_fragments
@@ -63,7 +70,7 @@ def check(fragments: Any, num_fragments: int) -> tuple[Choice, int]:
 
 
 def _check_fragment_numbers(path: str, number: Any, high: int | None = None) -> int | tuple[int, ...]:
-    """Return the fragment of a leaf, or those of its rows, as integers in [0, high]."""
+    """Return the fragment of a leaf, or of each of its rows, as ints in [0, high]."""
     name = f"fragments({path!r})"
     if np.ndim(number) == 1:
         return tuple(arguments.integer(name, fragment, low=0, high=high) for fragment in np.asarray(number).tolist())
@@ -71,7 +78,7 @@ def _check_fragment_numbers(path: str, number: Any, high: int | None = None) -> 
 
 
 def pieces(params: Params, fragments: Choice, num_fragments: int) -> list[Pieces]:
-    """Return the pieces of each fragment, at least one."""
+    """Return the pieces of each fragment. Every fragment has at least one piece."""
     paths = stages.leaf_paths(params)[0]
     leaves = jax.tree.leaves(params)
     numbers = assign_by_size(leaves, num_fragments) if fragments is None else _assign_by_path(fragments, paths)
@@ -100,7 +107,8 @@ def pieces(params: Params, fragments: Choice, num_fragments: int) -> list[Pieces
 def _assign_by_path(fragments: Listed | Callable[[str], Any], paths: list[str]) -> list[Any]:
     """Return the user's value for each path.
 
-    A mapping is read as a prefix tree if it fits as one, so that "layer1" does not match "layer10".
+    A mapping is read as a prefix tree whenever it is a valid prefix tree, so that
+    "layer1" does not match "layer10".
     """
     if not isinstance(fragments, Listed):
         return stages.values("fragments", fragments, paths)
@@ -117,7 +125,10 @@ def _assign_by_path(fragments: Listed | Callable[[str], Any], paths: list[str]) 
 
 
 def assign_by_size(leaves: list[Any], num_fragments: int) -> list[int]:
-    """Return the fragment of each leaf: consecutive leaves, with about equal numbers of elements in each fragment."""
+    """Return the fragment of each leaf, for fragments of about equal size.
+
+    Each fragment consists of consecutive leaves. Size is the number of elements.
+    """
     if num_fragments > len(leaves):
         raise ValueError(
             f"num_fragments = {num_fragments} is out of range; it must be an integer in [1, {len(leaves)}], the "

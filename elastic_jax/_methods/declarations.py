@@ -1,4 +1,4 @@
-"""The invariants that the module of an algorithm declares, for the laws and the live checks."""
+"""Read the invariants that a variant declares, for the laws and the live checks."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ from elastic_jax.routes import Route
 
 
 class Declarations:
-    """The `INVARIANTS` of a variant, with the values of the arguments that they name."""
+    """A variant's `INVARIANTS`, with the values of the arguments that they name."""
 
     def __init__(self, algorithm: Algorithm, state: Any, reasons: frozenset[str], arguments: Mapping[str, Any]) -> None:
         """Read the declarations of an algorithm's module.
 
         Args:
-            algorithm: of the variant.
-            state: the shapes of its state.
-            reasons: why its views differ from x_t, from `view_gaps`.
-            arguments: {name: value} of its arguments.
+            algorithm: an algorithm that the variant has built.
+            state: the shapes of the algorithm's state.
+            reasons: the reasons why the views differ from x_t, from `view_gaps`.
+            arguments: the algorithm's arguments, as {name: value}.
 
         Raises:
-            TypeError: `INVARIANTS` holds something that is neither an invariant nor equations.
+            TypeError: an entry of `INVARIANTS` is neither an invariant nor equations.
         """
         module = base.module_of(algorithm)
         declared: Any = getattr(module, "INVARIANTS", None)
@@ -57,17 +57,26 @@ class Declarations:
 
     @property
     def warmup_steps(self) -> int:
-        """The first steps, in which gradients are averaged uncompressed, if an invariant names their number; else 0."""
+        """Number of initial steps in which gradients are averaged uncompressed.
+
+        The number is 0 if no invariant names a warm-up.
+        """
         return max((self.argument(invariant, "warmup") or 0 for invariant in self.invariants), default=0)
 
     def lossy_compressor(self) -> Any:
-        """Return C if updates are declared to be C(-α g) without error feedback; otherwise None."""
+        """Return C if the updates are declared to be C(-α g), without error feedback.
+
+        Otherwise return None.
+        """
         invariant = self.first("compressed_updates")
         return None if self.argument(invariant, "error_feedback") else self.argument(invariant, "compressor")
 
 
 def describe_guess(invariant: Invariant) -> str:
-    """Return that a check was chosen by a name, and how to end that; "" if it was declared."""
+    """Return a note that a check was inferred from a name, and how to prevent that.
+
+    The note is "" if the invariant was declared.
+    """
     if not invariant.inferred_from:
         return ""
     return (

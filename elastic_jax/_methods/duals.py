@@ -1,14 +1,18 @@
-"""Dual variables, with which each worker corrects the difference between its gradient and the mean of all.
+"""Dual variables, which correct for the gap between a worker's gradient and the mean.
 
     y^i = x^i + u^i - α π^i                     `corrected`: the local step
     x^i = y^i - r^i,  π^i = π^i + r^i/(α H)     `exchanged`: averaging removes r^i after H such steps
 
-Exact diffusion has r = (I - W) y, SCAFFOLD and Scaffnew r = (I - J) y, and LEAD r = (γ/2) (I - W) ŷ, where ŷ is what
-the neighbours know of y. In all of them Σ_i r^i = 0. So Σ_i π^i stays 0, and the mean of the workers moves only by the
-mean of the u^i. At the fixed point x^i = x* and π^i = -∇f_i(x*), however much the f_i differ.
+The methods differ in r. Exact diffusion has r = (I - W) y. SCAFFOLD and Scaffnew have
+r = (I - J) y. LEAD has r = (γ/2) (I - W) ŷ, where ŷ is what the neighbours know of y.
 
-π is in gradient units, so that a change of the step size does not move the fixed point. Optimisers other than plain SGD
-have no α; then α = 1, and π is in parameter units.
+In all these methods, Σ_i r^i = 0. So Σ_i π^i stays 0, and the workers' mean moves only
+by the mean of the u^i. At the fixed point, x^i = x* and π^i = -∇f_i(x*), however much
+the f_i differ.
+
+π is in gradient units, so that a change of the step size does not move the fixed point.
+Optimisers other than plain SGD do not have an α. With such an optimiser, α = 1 and π is
+in parameter units.
 """
 
 from __future__ import annotations
@@ -35,10 +39,10 @@ def step_size_of_round(step_size: Any, num_steps: Array, period: int, first_exch
     """Return α H; with a schedule, the sum of α_t over the last H steps.
 
     Args:
-        step_size: as in `step_size_now`.
-        num_steps: t, the last step of the round.
-        period: H >= 1.
-        first_exchange: T >= 1, which takes the place of H in the first round.
+        step_size: the step size, as in `step_size_now`.
+        num_steps: the last step t of the round.
+        period: the period H >= 1.
+        first_exchange: the length T >= 1 of the first round, which replaces H there.
     """
     if first_exchange is not None:
         first, later = (step_size_of_round(step_size, num_steps, length) for length in (first_exchange, period))
@@ -57,9 +61,9 @@ def exchanged(rows: PyTree, removed: PyTree, duals: PyTree, step_size: Any) -> t
     """Return y^i - r^i and π^i + r^i/(α H).
 
     Args:
-        rows: y, [n, ...].
-        removed: r, [n, ...].
-        duals: π, [n, ...].
-        step_size: α H.
+        rows: the parameters y after the local step, [n, ...].
+        removed: the part r that the averaging removes, [n, ...].
+        duals: the duals π, [n, ...].
+        step_size: the step size of a round, α H.
     """
     return stacked.subtract(rows, removed), stacked.add(duals, stacked.scale(1.0 / step_size, removed))

@@ -1,7 +1,9 @@
-"""Leaves of the parameters that the workers' optimiser freezes stay as they are, bit for bit.
+"""Keep the leaves that the workers' optimiser freezes unchanged, bit for bit.
 
-Updates of 0 are not enough for that. A mean of equal numbers is rounded, an outer optimiser may decay weights, and some
-compressors cannot send 0. If the optimiser does not freeze any leaf, the compiled program is the same as without this.
+Zero updates are not enough to keep a leaf unchanged. A mean of equal numbers is
+rounded, an outer optimiser may decay weights, and some compressors cannot send 0.
+
+If the optimiser freezes no leaf, this module does not change the compiled program.
 """
 
 from __future__ import annotations
@@ -24,12 +26,19 @@ from elastic_jax.base import Info, Params, PyTree
 
 
 def kept_in(*fields: str) -> Callable[[Step], Step]:
-    """Decorate a `step`: frozen leaves do not change in these fields of the state, which are trees like x, or ()."""
+    """Decorate a `step` so that frozen leaves do not change in these state fields.
+
+    Each field must be a tree like x, or ().
+    """
     return options.around(partial(_step_keeping_frozen, fields))
 
 
 def read_from(field: str) -> Callable[[Callable[..., Params]], Callable[..., Params]]:
-    """Decorate a `global_params`: given `optimizer`, it takes frozen leaves from the first row of this field."""
+    """Decorate a `global_params` so that it returns frozen leaves exactly.
+
+    If the decorated function is given `optimizer`, it takes the frozen leaves from the
+    first row of `field`.
+    """
 
     def decorate(global_params: Callable[..., Params]) -> Callable[..., Params]:
         @functools.wraps(global_params)
@@ -50,7 +59,7 @@ def read_from(field: str) -> Callable[[Callable[..., Params]], Callable[..., Par
 
 
 def zero_frozen_leaves(optimizer: optax.GradientTransformation, params: Params, tree: PyTree) -> PyTree:
-    """Return a tree like the parameters, with 0 in the leaves that the optimiser freezes."""
+    """Return `tree`, which is like the parameters, with 0 in the frozen leaves."""
     are_frozen = _frozen_mask(optimizer, params)
     return _select_leaves(are_frozen, stacked.zeros(tree, is_wide=False), tree) if are_frozen else tree
 
@@ -77,16 +86,20 @@ def _step_keeping_frozen(
 
 
 def _frozen_mask(optimizer: optax.GradientTransformation, params: Params) -> tuple[bool, ...]:
-    """Return for each leaf whether it is frozen; () if none is, or if all are.
+    """Return whether each leaf is frozen; () if no leaf or every leaf is frozen.
 
-    A step size of 0 freezes all leaves, but such a run should still show how workers mix.
+    A step size of 0 freezes all leaves, but such a run should still show how workers
+    mix.
     """
     are_frozen = opt_states.find_fixed_leaves(optimizer, params).updates
     return are_frozen if any(are_frozen) and not all(are_frozen) else ()
 
 
 def _select_leaves(are_frozen: tuple[bool, ...], frozen: PyTree, others: PyTree) -> PyTree:
-    """Return the frozen leaves of one tree with the other leaves of another; an empty tree stays empty."""
+    """Take the frozen leaves from `frozen`, and all other leaves from `others`.
+
+    An empty tree stays empty.
+    """
     leaves, treedef = jax.tree.flatten(others)
     choices = zip(are_frozen, jax.tree.leaves(frozen), leaves, strict=bool(leaves))
     return jax.tree.unflatten(

@@ -1,7 +1,8 @@
-"""Steps on gradients that are computed elsewhere.
+"""Run a variant's step on gradients that are computed elsewhere.
 
-A step reads its views before it needs its gradients. So a step on zeros gives the next views, and the compiler drops
-the rest of it. `trace_needs` refuses the steps for which that is not so.
+A step reads its views before it needs its gradients. So a step on zero gradients
+reveals the next views, and the compiler drops the rest of that step. `trace_needs`
+refuses steps that do not work this way.
 """
 
 from __future__ import annotations
@@ -20,21 +21,24 @@ from elastic_jax.base import Algorithm, Oracle, Params, PyTree
 
 
 class Gradients(NamedTuple):
-    """The `data` of a step with `oracle`: losses float[k] and gradients [k, ...], in the order of its views."""
+    """The `data` of a step that uses this module's `oracle`.
+
+    The losses float[k] and the gradients [k, ...] are in the order of the step's views.
+    """
 
     losses: Array
     grads: PyTree
 
 
 class Needs(NamedTuple):
-    """The number k of gradients in a step, and whether the next state depends on their losses."""
+    """The number k of gradients per step, and whether the next state needs losses."""
 
     num_rows: int
     uses_losses: bool
 
 
 class RefusedError(ValueError):
-    """A method cannot take its gradients from elsewhere."""
+    """The error for a method that cannot use gradients that are computed elsewhere."""
 
     def __init__(self, algorithm: Algorithm, reason: str) -> None:
         """Name the method and the reason."""
@@ -59,10 +63,13 @@ def read(algorithm: Algorithm, key: Array, state: PyTree, num_rows: int) -> tupl
 
 
 def trace_needs(build: Callable[[Oracle], Algorithm], params: Params) -> Needs:
-    """Return what a step needs, from its traced program; of `params` [...], only the shapes matter.
+    """Trace a step, and return what the step needs.
+
+    Only the shapes of `params` [...] matter.
 
     Raises:
-        RefusedError: the step reads its data, calls its oracle more than once, or computes views from its gradients.
+        RefusedError: the step reads its data, calls its oracle more than once, or
+            computes views from its gradients.
     """
     key = jax.random.key(0)
     calls: list[int] = []

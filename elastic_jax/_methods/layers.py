@@ -1,7 +1,9 @@
-"""The order of the leaves of the parameters as layers of a network, for variants with the argument `leaf_order`.
+"""Order the leaves of the parameters as the layers of a network.
 
-"forward" is the order in which the loss uses them, where an oracle of `oracles.from_loss` shows it. "names" is the
-order of the tree, in which dicts are sorted by key. Lists and tuples of arrays are in the user's order either way.
+Variants with the argument `leaf_order` use this module. "forward" is the order in which
+the loss uses the leaves, if an oracle from `oracles.from_loss` reveals that order.
+"names" is the order of the tree, in which dicts are sorted by key. Lists and tuples of
+arrays keep the user's order either way.
 """
 
 from __future__ import annotations
@@ -25,16 +27,19 @@ from elastic_jax.base import Oracle, Params, PyTree
 ORDERS = ("forward", "names")
 GUESSED = "the order of the layers is guessed from their names"
 MAX_NAMES_SHOWN = 8
-"""Number of modules in a list of a warning."""
+"""The largest number of module names that a warning lists."""
 
 
 def ranks(oracle: Oracle | None, params: Params, data: PyTree = None) -> Sequence[int] | None:
-    """Return a number for each leaf that grows along the forward pass, equal for those used at once; None if unknown.
+    """Return a rank for each leaf that grows along the forward pass; None if unknown.
+
+    Leaves that are used at the same time have the same rank.
 
     Args:
-        oracle: any.
-        params: [...]; only shapes and dtypes matter.
-        data: of a step; without them, only an oracle of `supervised.build` knows the shapes of a batch.
+        oracle: any oracle.
+        params: the parameters [...]. Only their shapes and dtypes matter.
+        data: the data of a step. Without `data`, only an oracle from `supervised.build`
+            knows the shapes of a batch.
     """
     if all(isinstance(key, SequenceKey) for path in paths(params) for key in path):
         return None
@@ -43,7 +48,10 @@ def ranks(oracle: Oracle | None, params: Params, data: PyTree = None) -> Sequenc
 
 
 def order(oracle: Oracle | None, params: Params, data: PyTree, leaf_order: str) -> list[int]:
-    """Return the numbers of the leaves from the first layer to the last; warn if the order of modules is a guess."""
+    """Return the indices of the leaves, from the first layer to the last.
+
+    The function warns if it has to guess the order of the modules.
+    """
     keys = paths(params)
     leaf_ranks = None if leaf_order == "names" else ranks(oracle, params, data)
     if leaf_ranks is not None:
@@ -65,7 +73,11 @@ def order(oracle: Oracle | None, params: Params, data: PyTree, leaf_order: str) 
 
 
 def received(barrier: Barrier, key: Array, step: Array, updates: PyTree, numbers: Callable[[], list[int]]) -> Array:
-    """Return `barrier.received`, bool[n, m]; if layers arrive from the last to the first, in the order `numbers()`."""
+    """Return `barrier.received`, bool[n, m].
+
+    If layers arrive from the last to the first, `numbers()` gives the order of the
+    layers.
+    """
     if barrier.over != "layers" or getattr(barrier.received, "keywords", {}).get("order") != "reverse":
         return barrier.received(key, step, updates)
     layer_order = numbers()
@@ -73,24 +85,24 @@ def received(barrier: Barrier, key: Array, step: Array, updates: PyTree, numbers
 
 
 def arranged(tree: PyTree, numbers: Sequence[int]) -> list[Any]:
-    """Return the leaves of a tree in this order."""
+    """Return the leaves of a tree in the order `numbers`."""
     leaves = jax.tree.leaves(tree)
     return [leaves[number] for number in numbers]
 
 
 def by_leaf(columns: Array, numbers: Sequence[int]) -> Array:
-    """Return [n, L], with a column for each layer, with the columns in the order of the tree."""
+    """Reorder the columns of an array [n, L] from layer order to tree order."""
     return columns if list(numbers) == sorted(numbers) else columns[:, np.argsort(numbers)]
 
 
 def paths(params: Params) -> list[tuple[Any, ...]]:
-    """Return the keys that lead to each leaf, without the `.value` of nnx's variables."""
+    """Return the keys that lead to each leaf, without the `.value` of nnx variables."""
     full_paths = [path for path, _ in jax.tree_util.tree_leaves_with_path(params)]
     return [path[:-1] if path[1:] and getattr(path[-1], "name", "") == "value" else path for path in full_paths]
 
 
 def format_path(path: Sequence[Any]) -> str:
-    """Return keys as in "block_0/dense/kernel"."""
+    """Format the keys of a path as in "block_0/dense/kernel"."""
     return jax.tree_util.keystr(tuple(path), simple=True, separator="/")
 
 
@@ -100,20 +112,23 @@ def module(path: Sequence[Any]) -> str:
 
 
 def is_ordered_by_name(path: Sequence[Any], other: Sequence[Any]) -> bool:
-    """Return whether only names, and not places in a list, tell which of two leaves is the first."""
+    """Return whether two leaves are ordered only by name, not by position in a list."""
     first_difference = next((key for key, other_key in zip(path, other, strict=False) if key != other_key), None)
     return not isinstance(first_difference, SequenceKey)
 
 
 def format_names(names: Sequence[str]) -> str:
-    """Return the names without repetitions; of many, the first and the last ones."""
+    """Join the distinct names. A long list shows only its first and last names."""
     names = list(dict.fromkeys(names))
     half = MAX_NAMES_SHOWN // 2
     return ", ".join(names if len(names) <= MAX_NAMES_SHOWN else [*names[:half], "...", *names[-half:]])
 
 
 def sum_if_sent(is_reached: Array, weights: Array, updates: Params) -> Params:
-    """Return Σ_i weights[i] updates[i]. If no layer was reached it is 0, and devices of a mesh exchange nothing."""
+    """Return Σ_i weights[i] updates[i].
+
+    If no layer was reached, the sum is 0 and the devices of a mesh exchange nothing.
+    """
     if layouts.mesh_of(updates) is None:
         return stacked.weighted_sum(weights, updates)
     zeros = jax.tree.map(lambda leaf: jnp.zeros(leaf.shape[1:], leaf.dtype), updates)

@@ -1,6 +1,8 @@
-"""Checks and routes read fields and parts by their roles, whatever a variant calls them.
+"""Find a variant's fields and parts by their roles, whatever the variant calls them.
 
-A role has the name that the library's own variants use, such as `local_params` for the field annotated `Unmixed`.
+Checks and routes read fields and parts this way. A role has the name that the library's
+own variants use. For example, the field that is annotated `Unmixed` has the role
+`local_params`.
 """
 
 from __future__ import annotations
@@ -39,7 +41,11 @@ PARTS: Mapping[str, type] = {
 
 
 class ByRole:
-    """A state whose fields are read by their roles. A role without a field reads as (), any other name as itself."""
+    """A wrapper of a state whose fields are read by their roles.
+
+    A role that has no field reads as (). A name that is not a role reads the field of
+    that name.
+    """
 
     def __init__(self, state: Any, fields: Mapping[str, str | None]) -> None:
         """`fields` is {role: name of the field, or None}."""
@@ -58,14 +64,17 @@ def field_name(state: Any, role: str) -> str:
 
 
 def marked(state: Any, *marks: Any) -> list[str]:
-    """Return the names of the fields of a state, or of its class, that have any of these annotations."""
+    """Return the names of the fields that have any of these annotations.
+
+    `state` may be a state or its class.
+    """
     kind = state if isinstance(state, type) else type(state)
     texts = set(map(base.mark, marks))
     return [name for name in getattr(kind, "_fields", ()) if base.marks(kind, name) & texts]
 
 
 def by_mark(state: Any, role: str) -> str | None:
-    """Return the only field whose annotation gives it this role; None if there is none, or several."""
+    """Return the field whose annotation gives it this role; None unless it is unique."""
     names = marked(state, *MARKS.get(role, ()))
     if len(names) > 1 and not isinstance(state, type):
         names = [name for name in names if has_arrays(state, name)]
@@ -73,7 +82,7 @@ def by_mark(state: Any, role: str) -> str | None:
 
 
 def has_arrays(state: Any, name: str | None) -> bool:
-    """Return whether a state has this field, and it is not empty."""
+    """Return whether a state has this field, and the field is not empty."""
     return name is not None and bool(jax.tree.leaves(getattr(state, name, ())))
 
 
@@ -83,6 +92,6 @@ def parts(arguments: Mapping[str, Any], kind: type | tuple[type, ...]) -> list[A
 
 
 def part(arguments: Mapping[str, Any], kind: type | tuple[type, ...]) -> Any:
-    """Return the only argument that is a part of this type; None if there is none, or several."""
+    """Return the argument that is a part of this type; None unless it is unique."""
     found = parts(arguments, kind)
     return found[0] if len(found) == 1 else None

@@ -1,10 +1,11 @@
-"""The mean of sparse messages: over all workers, or for each entry over the workers that sent it.
+"""The mean of sparse messages, over all workers or over the senders of each entry.
 
     "workers"   m̄_j = Σ_i p_i m_j^i
     "senders"   m̄_j = Σ_i p_i m_j^i / Σ_{i sent j} p_i          0 if no worker sent entry j
 
-An entry that one of n workers sends is n times as large in the second mean, which is that of the authors' code of DeMo
-(github.com/bloc97/DeMo) and SparseLoCo. A selected entry that is exactly 0 counts as not sent.
+If one of n workers sends an entry, that entry is n times as large in the mean over
+senders. The authors' code of DeMo (github.com/bloc97/DeMo) and of SparseLoCo uses the
+mean over senders. A selected entry that is exactly 0 counts as not sent.
 """
 
 from __future__ import annotations
@@ -23,7 +24,10 @@ MEANS = ("workers", "senders")
 
 
 def mean(shares: Array, messages: PyTree, *, compressor: Compressor, mean_over: str) -> PyTree:
-    """Return the mean of `messages` [n, ...] with the weights `shares` float[n], which add up to 1: [...]."""
+    """Return the weighted mean [...] of `messages` [n, ...].
+
+    The weights `shares`, float[n], must sum to 1.
+    """
     if mean_over == "workers" or not compressor.is_sparse:  # a quantiser sends its zeros, too
         return stacked.weighted_sum(shares, messages)
     if split.has_groups(messages):
@@ -40,7 +44,10 @@ def _safe_divide(total: Array, share: Array) -> Array:
 
 
 def _sharded_mean(shares: Array, local_rows: Array) -> Array:
-    """Return a device's part of the mean. Two all-reduces would cost twice as much as the mean of dense messages."""
+    """Return one device's part of the mean.
+
+    Two all-reduces instead would cost twice as much as the mean of dense messages.
+    """
     if len(local_rows) == 1:
         return _safe_divide(*_total_and_sender_share(shares, split.parts(local_rows)))
     sums = jnp.stack(

@@ -1,7 +1,11 @@
-"""The delay of each leaf of the parameters: a constant, one for its path, or that of its stage in a pipeline.
+"""The delay of each leaf of the parameters.
 
-Stages are numbered from 0, and the last of S is not late: τ = S - 1 - stage. Paths have slashes, such as
-"block_0/dense/kernel"; the path of a bare array is "".
+A delay is a constant, depends on the leaf's path, or follows from the leaf's stage in a
+pipeline. The S stages are numbered from 0, and the last stage is not late, so
+τ = S - 1 - stage.
+
+Paths are separated by slashes, as in "block_0/dense/kernel". The path of a bare array
+is "".
 """
 
 from __future__ import annotations
@@ -22,13 +26,19 @@ from elastic_jax._methods import layers
 from elastic_jax.base import Oracle, Params, PyTree
 
 LeafDelays: TypeAlias = Callable[[Params], PyTree]
-"""Maps parameters [...] to a tree of ints with the same structure: τ of each leaf, in steps."""
+"""A function from parameters [...] to the delay τ of each leaf, in steps.
+
+The result is a tree of ints with the structure of the parameters.
+"""
 
 NUM_STAGES = 4
 
 
 def leaf_delays(delays: Any, num_stages: Any, leaf_stages: Any, leaf_order: Any, oracle: Oracle) -> LeafDelays:
-    """Check the arguments of a variant with these names, of which `delays` excludes the next two."""
+    """Check a variant's arguments of these names, and return the delays they describe.
+
+    `delays` cannot be combined with `num_stages` or `leaf_stages`.
+    """
     arguments.one_of("leaf_order", leaf_order, layers.ORDERS)
     if delays is None:
         num_stages = NUM_STAGES if num_stages is None else arguments.positive_integer("num_stages", num_stages)
@@ -44,14 +54,14 @@ def leaf_delays(delays: Any, num_stages: Any, leaf_stages: Any, leaf_order: Any,
 
 
 def as_path_function(name: str, value: Any) -> Callable[[str], int]:
-    """Return a function of paths, which may be given as a mapping from parts of paths."""
+    """Return `value` as a function of paths; it may be a mapping from substrings."""
     if isinstance(value, Mapping):
         return partial(_number_of_part, name=name, parts=dict(value))
     return arguments.function(name, value, "of a leaf's path, or a mapping from parts of it")
 
 
 def _number_of_part(path: str, *, name: str, parts: Mapping[str, int]) -> int:
-    """Return the number of the first part that is in the path."""
+    """Return the number of the first key of `parts` that occurs in the path."""
     for part, number in parts.items():
         if part in path:
             return number
@@ -59,9 +69,10 @@ def _number_of_part(path: str, *, name: str, parts: Mapping[str, int]) -> int:
 
 
 def values(name: str, function: Callable[[str], Any], paths: list[str]) -> list[Any]:
-    """Return the value of each path; an error if a part of a mapping is in none of them.
+    """Return the value of `function` for each path.
 
-    A bare array has the path "", in which there is nothing to find.
+    If `function` comes from a mapping, a key that occurs in no path raises an error. A
+    bare array is exempt, because its path is "".
     """
     if paths != [""] and isinstance(function, partial) and function.func is _number_of_part:
         parts = function.keywords["parts"]
@@ -93,7 +104,10 @@ def _integer_values(
 
 
 def constant_delay(delays: LeafDelays) -> int:
-    """Return τ if it is the same for all trees and leaves, else 0, the delay of the last stage."""
+    """Return τ if it is the same for all trees and leaves.
+
+    Otherwise return 0, the delay of the last stage.
+    """
     return getattr(delays, "keywords", {}).get("delay", 0)
 
 
@@ -118,7 +132,7 @@ def _of_stages(params: Params, *, num_stages: int, stage_of: Callable[[str], int
 
 
 def _of_layers(params: Params, *, num_stages: int, leaf_order: str, oracle: Oracle) -> PyTree:
-    """Return the delays of stages of about equal size, along the forward pass or by names."""
+    """Return the delays for stages of about equal size, in forward or name order."""
     paths, treedef = leaf_paths(params)
     keys = layers.paths(params)
     shapes = [np.shape(leaf) for leaf in jax.tree.leaves(params)]
@@ -132,7 +146,10 @@ def _of_layers(params: Params, *, num_stages: int, leaf_order: str, oracle: Orac
 
 
 def _cut_by_ranks(keys: list[Any], shapes: list[tuple[int, ...]], num_stages: int, ranks: Sequence[int]) -> list[int]:
-    """Cut the leaves in the order of their ranks. A bias is in the stage of the kernel or scale before it."""
+    """Cut the leaves into stages, in the order of their ranks.
+
+    A bias goes into the stage of the kernel or scale before it.
+    """
     order = sorted(range(len(keys)), key=lambda leaf: (ranks[leaf], _first_number(layers.format_path(keys[leaf]))))
     owners = {order[0]: order[0]}
     for previous, leaf in itertools.pairwise(order):
@@ -173,7 +190,10 @@ def _first_number(path: str) -> int:
 
 
 def equal_stages(order: Any, shapes: list[tuple[int, ...]], num_stages: int) -> np.ndarray:
-    """Return the stage of each leaf, if the leaves are cut in this order into stages of about equal size."""
+    """Cut the leaves, in `order`, into stages of about equal size.
+
+    The result is the stage of each leaf.
+    """
     sizes = np.array([math.prod(shape) for shape in shapes])
     ends = np.cumsum(sizes[order])
     middles = ends - sizes[order] / 2
@@ -183,9 +203,10 @@ def equal_stages(order: Any, shapes: list[tuple[int, ...]], num_stages: int) -> 
 
 
 def _cut_by_names(paths: list[str], shapes: list[tuple[int, ...]], num_stages: int) -> list[int]:
-    """Sort leaves by the first number in their paths, and cut them into stages with about equal numbers of entries.
+    """Sort the leaves by the first number in their paths, and cut them into stages.
 
-    A bias, which comes before its kernel in the tree, is then moved to the stage of the kernel.
+    The stages have about equal numbers of entries. A bias comes before its kernel in
+    the tree, and is then moved to the stage of that kernel.
     """
     numbers = [_first_number(path) for path in paths]
     stages = equal_stages(np.argsort(numbers, kind="stable"), shapes, num_stages)

@@ -1,4 +1,7 @@
-"""The parameters that a machine stores, found by the marks of a state; x_t may be a virtual iterate."""
+"""Find the parameters that a machine really stores, from the annotations of a state.
+
+They can differ from x_t, which may be a virtual iterate.
+"""
 
 from __future__ import annotations
 
@@ -15,10 +18,14 @@ _LOCAL_PARAMS_MARKS = frozenset(map(base.mark, (base.Unmixed, base.Undelivered, 
 
 
 class Swept(NamedTuple):
-    """The state of one run of a sweep. Metrics can read the fields of the algorithm's state from it, as in any run."""
+    """The state of one run of a sweep.
+
+    Metrics can read the fields of the algorithm's state from this wrapper, as in any
+    other run.
+    """
 
     point: dict[str, Array]
-    """{name: its value in this run}."""
+    """{name of a swept argument: its value in this run}."""
     state: Any
     """The state of the algorithm."""
 
@@ -34,7 +41,10 @@ def unwrap_sweep_state(state: Any) -> Any:
 
 
 def model(state: Any, global_params: Params) -> Params:
-    """Return the field that is marked `Served`, or named `server_params`; without one, `global_params` themselves."""
+    """Return the field that is marked `Served` or named `server_params`.
+
+    If the state has no such field, return `global_params`.
+    """
     state = unwrap_sweep_state(state)
     for name in getattr(state, "_fields", ()):
         # other annotations are not evaluated, since a user's may have names that exist only inside a function
@@ -49,17 +59,25 @@ def model(state: Any, global_params: Params) -> Params:
 
 
 def is_present(state: Any) -> Array | None:
-    """Return which workers have neither left nor crashed, bool[n]; None if the variant's workers never do."""
+    """Return which workers have neither left nor crashed, bool[n].
+
+    The result is None if the variant's workers never leave or crash.
+    """
     return getattr(getattr(state, "membership", None), "is_present", getattr(state, "is_alive", None))
 
 
 def params(state: Any, global_params: Params, *, axis: int) -> Params:
-    """Return the parameters [...] of the server; else those of the first worker that is present, or the shared ones.
+    """Return the stored parameters [...].
+
+    These are the server's parameters if there is a server. Otherwise they are the
+    parameters of the first worker that is present, or the parameters that all workers
+    share.
 
     Args:
-        state: of any variant.
-        global_params: [...], its x_t.
-        axis: that of the workers; 1 if all leaves have a seed axis first, which the result then has too.
+        state: the state of any variant.
+        global_params: the state's x_t, [...].
+        axis: the worker axis. It is 1 if all leaves have a leading seed axis, which the
+            result then has too.
     """
     if (served := model(state, global_params)) is not global_params:
         return served

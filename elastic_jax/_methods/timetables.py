@@ -1,6 +1,7 @@
 """The steps after which workers exchange: T, T + H, T + 2 H, ..., counted from 1.
 
-T is `first_exchange`. None stands for T = H, and adds nothing to the compiled program.
+T is `first_exchange`. The value None stands for T = H, and adds nothing to the compiled
+program.
 """
 
 from __future__ import annotations
@@ -16,12 +17,15 @@ from elastic_jax.base import Communication, PyTree
 
 
 def check(first_exchange: int | None, name: str = "first_exchange") -> int | None:
-    """Return this argument of a `build` after checking it."""
+    """Check and return the argument `first_exchange` of a `build`."""
     return None if first_exchange is None else arguments.positive_integer(name, first_exchange)
 
 
 def is_due(num_steps: Any, period: int | Array, first_exchange: int | None) -> Any:
-    """Return whether there is an exchange after `num_steps` >= 1 steps; bool[n] for periods int32[n]."""
+    """Return whether workers exchange after `num_steps` >= 1 steps.
+
+    For periods int32[n], the result is bool[n].
+    """
     if isinstance(period, int):
         period = min(period, limits.LARGEST)  # a product of periods may be larger; no run reaches either
     if first_exchange is None:
@@ -30,7 +34,10 @@ def is_due(num_steps: Any, period: int | Array, first_exchange: int | None) -> A
 
 
 def skip(*trees: PyTree) -> PyTree:
-    """Return the tree, or the tuple of several, unchanged: the branch of `stacked.if_due` between two exchanges."""
+    """Return the tree unchanged, or a tuple if there are several trees.
+
+    Use this function as the branch of `stacked.if_due` between two exchanges.
+    """
     return trees[0] if len(trees) == 1 else trees
 
 
@@ -42,12 +49,15 @@ def num_exchanges(num_steps: Array, period: int, first_exchange: int | None) -> 
 
 
 def longest(period: int, first_exchange: int | None) -> int:
-    """Return the steps of the longest round, max(H, T). A bound for rounds of this length holds for shorter ones."""
+    """Return the length of the longest round, max(H, T).
+
+    A bound for rounds of this length also holds for shorter rounds.
+    """
     return max(period, first_exchange or period)
 
 
 def moved(communication: Communication, period: int, first_exchange: int | None) -> Communication:
-    """Return the waits for exchanges after T, T + H, ..., given those for exchanges after H, 2 H, ...."""
+    """Shift the waits for exchanges after steps H, 2 H, ... to steps T, T + H, ...."""
     if first_exchange is None or communication.waits is None:
         return communication
     return communication._replace(waits=partial(_later, waits=communication.waits, steps=first_exchange - period))

@@ -1,7 +1,11 @@
-"""Reasons why the views of a variant differ from the global parameters. They determine which statements apply to it.
+"""Find the reasons why a variant's views differ from the global parameters.
 
-Views are computed from the state of the algorithm. So anything that makes them differ from x_t is a field of the state,
-and the field's type names the reason, see `elastic_jax.base`. A statement applies to variants with exactly its reasons.
+The reasons determine which statements apply: a statement applies to the variants that
+have exactly the statement's reasons.
+
+Views are computed from the algorithm's state. So anything that makes views differ from
+x_t is a field of the state, and the field's type names the reason. See
+`elastic_jax.base`.
 """
 
 from __future__ import annotations
@@ -23,23 +27,29 @@ UNMIXED, BEGUN, ANCHORED = map(base.mark, (base.Unmixed, base.Begun, base.Anchor
 DOWNLOADED, PUSHED = map(base.mark, (base.Downloaded, base.Pushed))
 
 OF_OWN_PARAMS = frozenset({UNMIXED, ANCHORED, UNSENT, BEGUN})
-"""The reasons that can go together if a view is a worker's own parameters."""
+"""The reasons that can occur together if a view is a worker's own parameters."""
 
 USUAL = ("params", "opt_state", "opt_states")
-"""Fields that never need a mark: the parameters that all workers read, and optimiser states."""
+"""Fields that never need a mark: the parameters that all workers read, and
+optimiser states.
+"""
 
 
 @functools.cache
 def find_reasons(algorithm: Algorithm) -> frozenset[str]:
-    """Return the reasons why views differ from x_t, empty if they never do. Uses shapes alone and computes nothing."""
+    """Return the reasons why views differ from x_t; empty if they never differ.
+
+    The function looks only at shapes, and computes nothing.
+    """
     return with_params(algorithm, jnp.zeros(7))
 
 
 def with_params(algorithm: Algorithm, params: Params) -> frozenset[str]:
     """Return the same as `find_reasons`, for parameters of any structure.
 
-    If no field of a `State` is marked, every field outside `USUAL` that grows with the parameters may be a reason. The
-    result then contains the names of these fields, which do not match any statement.
+    If no field of a `State` is marked, any field outside `USUAL` that grows with the
+    parameters may be a reason. The result then contains the names of these fields,
+    which match no statement.
     """
     state = _state_shapes(algorithm, params)
     names = getattr(state, "_fields", ())
@@ -54,7 +64,7 @@ def with_params(algorithm: Algorithm, params: Params) -> frozenset[str]:
 
 
 def missing_marks_hint(reasons: frozenset[str]) -> str | None:
-    """Return an instruction to mark fields if some reasons are names of fields, else None."""
+    """Return advice to mark fields if some reasons are field names, else None."""
     if not (names := reasons - base.REASONS):
         return None
     return (

@@ -1,4 +1,4 @@
-"""Warnings of variants in which a nonlinear optimiser on each worker changes the method."""
+"""Warnings for variants in which nonlinear worker optimisers change the method."""
 
 from __future__ import annotations
 
@@ -22,7 +22,10 @@ STALE = "data_parallel_sgd, or, with stale gradients, parameter_server_sgd or k_
 def checked(
     algorithm: Algorithm, optimizer: optax.GradientTransformation, is_meant: bool, instead: str = "data_parallel_sgd"
 ) -> Algorithm:
-    """Warn if the workers' optimisers do not act like one, unless that `is_meant`."""
+    """Warn if the workers' optimisers do not act like a single optimiser.
+
+    `is_meant` turns the warning off.
+    """
     if arguments.flag("own_optimizers", is_meant):
         return algorithm
     text = (
@@ -37,8 +40,8 @@ def checked(
 def check_fixed_point(algorithm: Algorithm, optimizer: optax.GradientTransformation) -> Algorithm:
     """Warn if the optimiser moves the fixed point of a method that corrects updates.
 
-    Such a method rests where the workers' updates cancel. With a linear optimiser, their
-    gradients cancel there, too.
+    Such a method comes to rest where the workers' updates cancel. With a linear
+    optimiser, the workers' gradients cancel at that point too.
     """
     text = (
         f"the correction of {algorithm.name} is derived for plain SGD. This optimiser is not linear in the gradients "
@@ -51,8 +54,8 @@ def check_fixed_point(algorithm: Algorithm, optimizer: optax.GradientTransformat
 def _warn_if_nonlinear(algorithm: Algorithm, optimizer: optax.GradientTransformation, text: str) -> Algorithm:
     """Warn once if the optimiser is not linear in the gradients; return the algorithm.
 
-    The optimiser is tried on a matrix. One that treats leaves by their names or shapes may show its nature only on the
-    real parameters, so `init` tries again.
+    The optimiser is first tried on a single matrix. An optimiser that treats leaves by
+    name or shape may be nonlinear only on the real parameters, so `init` tries again.
     """
     is_plain_sgd = base.hyper_parameters(algorithm).get("step_size") is not None
     if is_plain_sgd or algorithm.num_workers == 1:
@@ -67,7 +70,7 @@ def _warn_if_nonlinear(algorithm: Algorithm, optimizer: optax.GradientTransforma
 
 
 class _Init(partial[Any]):
-    """The `init` of an algorithm, which warns if it has not done so yet."""
+    """An algorithm's `init` that gives the warning, unless it was given already."""
 
     optimizer: optax.GradientTransformation
     text: str
