@@ -1,12 +1,15 @@
-"""Namespaces: packages that import their modules on first use, and a `dir()` without what a module imports.
+"""Import a package's modules on first use, and hide imported names from `dir()`.
+
+A package registers its modules in its `__init__`:
 
     if TYPE_CHECKING:
         from experiments import how_b_scales as how_b_scales
 
     registry.import_on_demand(__name__)
 
-To type checkers and editors these are ordinary imports. At run time the names are read from the same lines, and
-`experiments.how_b_scales` or `from experiments import how_b_scales` imports only that module of the list.
+To type checkers and editors, these are ordinary imports. At run time, the names are
+read from the same lines. `experiments.how_b_scales` or
+`from experiments import how_b_scales` then imports only that one module.
 """
 
 from __future__ import annotations
@@ -21,13 +24,13 @@ from typing import Any
 
 
 def names(package: str) -> tuple[str, ...]:
-    """Return the modules that `package` registers, in the order of their lines, without importing them."""
+    """Return the modules that `package` registers, in order, without importing them."""
     return tuple(name for name, home in _registered(package).items() if home == package)
 
 
 @cache
 def _registered(package: str) -> dict[str, str]:
-    """Return {name: the module that has it} of what only type checkers import from the package or its modules."""
+    """Return {name: its module} for the package's own imports under `TYPE_CHECKING`."""
     tree = ast.parse(pkgutil.get_data(package, "__init__.py") or b"")
     blocks = [node.body for node in tree.body if isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"]
     lines = [line for block in blocks for line in block if isinstance(line, ast.ImportFrom)]
@@ -36,11 +39,14 @@ def _registered(package: str) -> dict[str, str]:
 
 
 def import_on_demand(package: str, *others: str) -> None:
-    """Make the modules and functions that `package` registers its attributes, each imported on first access.
+    """Make the registered modules and functions lazy attributes of `package`.
+
+    Each attribute is imported on first access.
 
     Args:
-        package: name of a package, which calls this in its `__init__`.
-        others: names of further packages whose modules also become attributes of `package`.
+        package: the name of the package whose `__init__` calls this function.
+        others: the names of further packages whose modules also become attributes of
+            `package`.
     """
     parent = sys.modules[package]
     homes = {name: home for each in (package, *others) for name, home in _registered(each).items()}
@@ -63,7 +69,11 @@ def import_on_demand(package: str, *others: str) -> None:
 
 
 def hide_imports(module: ModuleType) -> None:
-    """Make `dir()` show only what a module offers; of a package, also what its public modules offer, now and later."""
+    """Make `dir()` show only the names that a module offers.
+
+    For a package, this also applies to its public modules, even if they are imported
+    later.
+    """
     vars(module).setdefault("__dir__", partial(_offered, module))
     if "__path__" in vars(module):
         if not isinstance(module, Package):
@@ -74,7 +84,10 @@ def hide_imports(module: ModuleType) -> None:
 
 
 class Package(ModuleType):
-    """A package of `hide_imports`. Python sets each of its modules as an attribute, once that is imported."""
+    """A package that applies `hide_imports` to its public modules.
+
+    Python sets each module as an attribute of the package when it is imported.
+    """
 
     def __setattr__(self, name: str, value: Any) -> None:
         if _is_public_child(self, name, value):
@@ -91,7 +104,10 @@ def _is_public_child(package: ModuleType, name: str, value: Any) -> bool:
 
 
 def _offered(module: ModuleType) -> list[str]:
-    """Return the names that are not private or imported; `import x as x` offers x, as it does to type checkers."""
+    """Return the names of a module that are neither private nor imported.
+
+    `import x as x` offers x, as it does to type checkers.
+    """
     source = getattr(module.__loader__, "get_source", lambda _: "")(module.__name__) or ""
     lines = [node for node in ast.parse(source).body if isinstance(node, ast.Import | ast.ImportFrom)]
     aliases = [alias for line in lines for alias in line.names if alias.asname != alias.name]

@@ -1,1 +1,1 @@
-"""Shims for earlier versions: former names of modules, and former records, checkpoints and rules of runs."""
+"""Support the module names, records, checkpoints and rules of earlier versions."""

@@ -1,4 +1,7 @@
-"""The record of an algorithm in run folders of format 1: the names of its functions, and what is bound to them."""
+"""Describe an algorithm as run folders of format 1 did.
+
+That record has the names of the algorithm's functions, and the values bound to them.
+"""
 
 from collections.abc import Collection
 from typing import Any
@@ -8,7 +11,7 @@ from elastic_jax.base import Algorithm
 
 
 def format_1_record(algorithm: Algorithm) -> dict[str, Any]:
-    """Return the record of an algorithm in run folders of format 1, without fields that they do not have."""
+    """Return an algorithm's record in format 1, without the fields added since."""
     data: dict[str, Any] = strip_entries(descriptions.as_data(algorithm), _NOT_IN_FORMAT_1)
     bound = data["global_params"]
     if isinstance(bound, dict) and bound.pop("optimizer", None):  # `step` has it, too

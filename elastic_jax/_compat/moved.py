@@ -1,4 +1,4 @@
-"""Modules that have moved: imports from their former place still work, with a warning."""
+"""Keep imports of moved modules working under their former names, with a warning."""
 
 import importlib
 import itertools
@@ -104,7 +104,10 @@ PRIVATE = {
     "run._history": "run._storage.measurements",
     "run._old_rules": "_compat.old_rules",
 }
-"""{former name: present name} of private modules, which the variants that users have copied may import."""
+"""{former name: present name} of private modules.
+
+A user's copy of a variant may import these modules.
+"""
 _FORMER = {former: home.replace("*", former) for home, all_former in HOMES.items() for former in all_former.split()}
 MOVED = {former: PRIVATE.get(home, home) for former, home in _FORMER.items()} | PRIVATE
 BESIDE = {
@@ -118,7 +121,10 @@ BESIDE = {
     "proofs_check.tightness.ledger": "proofs_check.worst_cases.ledger",
     "proofs_check.tightness": "proofs_check.worst_cases.bounds",
 }
-"""{former name: present name} of modules and packages outside the library; the first that fits a name counts."""
+"""{former name: present name} of modules and packages outside the library.
+
+The first entry that fits a name counts.
+"""
 ELSEWHERE = {
     "_engine.jax_internals": "_engine.jaxprs _engine.xla",
     "cli.train": "cli.flags cli.sweep",
@@ -152,18 +158,21 @@ RENAMED = {
 
 
 def present(module: str) -> str:
-    """Return the full name that a module of the library has today, by its former or present short name."""
+    """Return a library module's present full name, given its former or present name.
+
+    The given name is without the package.
+    """
     return f"{PACKAGE}.{MOVED.get(module, module)}"
 
 
 def _present_name_outside_library(module: str) -> str | None:
-    """Return the present name of a module that is in `BESIDE`, or in one of its packages; None for any other."""
+    """Return the present name of a module or submodule listed in `BESIDE`, or None."""
     homes = (home + module.removeprefix(old) for old, home in BESIDE.items() if f"{module}.".startswith(f"{old}."))
     return next(homes, None)
 
 
 def former_names(module: str) -> Callable[[str], object]:
-    """Return a `__getattr__` for a module, which finds names that became private or moved to another module."""
+    """Return a module `__getattr__` that finds names that became private or moved."""
 
     def get(name: str) -> object:
         homes = [] if name.startswith("_") else ELSEWHERE.get(module.removeprefix(f"{PACKAGE}."), "").split()
@@ -182,7 +191,7 @@ class Finder(MetaPathFinder):
     def find_spec(
         self, fullname: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        """Return the spec of a module that has moved, or of one that contained such a module; None for any other."""
+        """Return the spec of a moved module or of its former parent, or else None."""
         if _present_name_outside_library(fullname):
             return ModuleSpec(fullname, Former())
         package, _, name = fullname.partition(".")
@@ -219,6 +228,9 @@ class Package(_namespaces.Package):
         return former_names(self.__name__)(name)
 
     def __setattr__(self, name: str, value: object) -> None:
-        """Ignore a former submodule with the name of a function, which Python would replace by the module."""
+        """Set an attribute, unless a former submodule would replace a function.
+
+        Python does that on import if the submodule has the function's name.
+        """
         if not (isinstance(value, ModuleType) and callable(vars(self).get(name))):
             super().__setattr__(name, value)

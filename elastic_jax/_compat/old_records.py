@@ -1,4 +1,4 @@
-"""Records of runs without "asked", which earlier versions wrote: what can be compared with today's."""
+"""Compare a current run record with an earlier one that has no entry "asked"."""
 
 import inspect
 from collections.abc import Mapping
@@ -16,10 +16,12 @@ from elastic_jax.run._storage.run_records import SHOWN, Records, drop_entries, n
 def comparable_records(
     old: Mapping[str, Any], new: Mapping[str, Any], number: int, records: Records
 ) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return what can be compared of a record without "asked", in format `number`, and of today's.
+    """Return the comparable parts of an old record and of a current record.
 
-    Format 1 knows the variant and its parts only by their functions, see `RENAMED`, and metrics by name and interval.
-    Format 2 has the calls of parts and metrics, and in between what was bound in closures.
+    The old record has the format `number`, and no entry "asked". Format 1 identifies
+    the variant and its parts only by their functions (see `RENAMED`), and metrics by
+    name and interval. Format 2 has the calls of parts and metrics, mixed with values
+    that were bound in closures.
     """
     old_run, new_run = (drop_entries(run, (*SHOWN, "asked")) for run in (old, new))
     if number == 1:
@@ -45,13 +47,16 @@ def comparable_records(
 
 
 def _hide_library_function(value: Any, *, params: Params) -> Any:
-    """Describe a function of the library as nothing: only the values that are bound to it are compared."""
+    """Describe a library function as {}, so that only its bound values are compared."""
     is_ours = inspect.isfunction(value) and value.__module__.partition(".")[0] == descriptions.LIBRARY
     return {} if is_ours else probe_optimizer(value, params=params)
 
 
 def _common_entries(old: Any, new: Any) -> tuple[Any, Any]:
-    """Return two records without the entries that only one has, except in calls of parts and of users' functions."""
+    """Return two records without the entries that only one of them has.
+
+    Calls of parts and of users' functions keep all their entries.
+    """
     if not (isinstance(old, dict) and isinstance(new, dict)):
         return old, new
     is_call = "part" in old or "part" in new or "function" in new

@@ -1,7 +1,8 @@
-"""Stored runs of a variant whose rule has been corrected since: they continue by the rule that they began with.
+"""Let a stored run continue with its old update rule after a variant is corrected.
 
-The variant declares `CORRECTED = {argument: value that gives the old rule}`. A record without the argument was
-computed by that rule. When it is written again, it lists the argument under "old_rules".
+The variant declares `CORRECTED = {argument: value that gives the old rule}`. A run
+whose record lacks the argument was computed with the old rule. When the record is
+written again, it lists the argument under "old_rules".
 """
 
 import warnings
@@ -20,7 +21,10 @@ from elastic_jax.run._storage import changes, run_folder, run_records
 
 
 def load_legacy_arguments(folder: Path | None, algorithm: Algorithm) -> dict[str, Any]:
-    """Return the arguments with which the run in `folder` must continue; {} if it is new, or has today's rules."""
+    """Return the arguments with which the run in `folder` must continue.
+
+    The result is {} for a new run, and for a run with the current rules.
+    """
     if folder is None:  # such a run may have a step without a module
         return {}
     corrected = getattr(base.module_of(algorithm), "CORRECTED", {})
@@ -48,10 +52,11 @@ def legacy_algorithm(algorithm: Algorithm, rules: Mapping[str, Any]) -> Algorith
 
 
 def _rebind(function: Any, rules: Mapping[str, Any], memo: dict[int, Any]) -> Any:
-    """Return a `partial` with these arguments, also in the functions bound to it; any other value as it is.
+    """Rebind the arguments in `rules` in a `partial`, and in the functions bound to it.
 
-    `memo` has the results by the id of `function`. What the functions share stays one object, since
-    `base.hyper_parameters` takes another object for a change by the user.
+    Any other value is returned unchanged. `memo` has the results by the id of
+    `function`. An object that several functions share stays one object, because
+    `base.hyper_parameters` would take a different object for a change by the user.
     """
     if not isinstance(function, partial):
         return function
@@ -65,7 +70,10 @@ def _rebind(function: Any, rules: Mapping[str, Any], memo: dict[int, Any]) -> An
 def warn_if_rules_differ(
     folder: Path | None, algorithm: Algorithm, rules: Mapping[str, Any], params: Params, data: Any
 ) -> None:
-    """Warn if the rules of the stored run are not those of `algorithm`, unless both give the same program."""
+    """Warn if the stored run and `algorithm` have different rules.
+
+    There is no warning if both rules give the same program.
+    """
     bound = base.hyper_parameters(algorithm) | dict(algorithm.asked)
     for name, value in rules.items():
         if bound[name] != value and not _have_same_program(

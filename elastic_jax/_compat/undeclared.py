@@ -1,4 +1,8 @@
-"""Variants without `INVARIANTS` keep the checks that version 0.4 chose by the names of their fields and arguments."""
+"""Infer the invariants of a variant that does not declare `INVARIANTS`.
+
+Such a variant keeps the checks that version 0.4 chose by the names of its fields and
+arguments.
+"""
 
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
@@ -11,7 +15,7 @@ from elastic_jax.compressors import Compressor
 from elastic_jax.invariants import Invariant, Views
 
 Guesses = Iterator[tuple[str, Invariant]]
-"""The name that decides, and the invariant."""
+"""Pairs of a name and the invariant that is inferred from it."""
 
 _OF_ROUNDS = {
     "first": "first_exchange",
@@ -22,13 +26,13 @@ _OF_ROUNDS = {
 
 
 def infer_invariants(state: Any, reasons: frozenset[str], arguments: Mapping[str, Any], route: Any) -> list[Invariant]:
-    """Return the invariants that the names suggest, each with the name that it was inferred from.
+    """Return the invariants that the names suggest, each marked with its source name.
 
     Args:
         state: the shapes of the variant's state.
-        reasons: why its views differ from x_t, from `view_gaps`.
-        arguments: {name: value} of its arguments.
-        route: its `ROUTE`, or None.
+        reasons: why the variant's views differ from x_t, from `view_gaps`.
+        arguments: {name: value} of the variant's arguments.
+        route: the variant's `ROUTE`, or None.
     """
     fields = {name for name in getattr(state, "_fields", ()) if roles.has_arrays(state, name)}
     guesses = [*_of_state(state, reasons, fields, arguments), *_of_arguments(state, reasons, arguments, route)]
@@ -41,7 +45,7 @@ def infer_invariants(state: Any, reasons: frozenset[str], arguments: Mapping[str
 
 
 def _of_views(state: Any, reasons: frozenset[str], fields: set[str], arguments: Mapping[str, Any]) -> Guesses:
-    """Yield the checks of the views that the annotations alone do not determine; the first one counts."""
+    """Yield the view checks that annotations alone do not determine; the first counts."""
 
     def views(kind: str, *names: str) -> Views:
         return Views(kind, {name: name if hasattr(state, name) else None for name in names})

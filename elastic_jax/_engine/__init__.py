@@ -1,11 +1,16 @@
-"""The engine: all that reads or rewrites traced programs, sets options of XLA, or touches the internals of JAX.
+"""The engine, which makes runs faster than the plain loop in `run/_reference.py`.
 
-Its tricks only make a run faster than `run/_reference.py`, and each asks `is_on`. `constant_propagation`,
-`forward_pass` and `oracle_calls` decide results: they are always on, and raise an error if they do not work. Write
-`_engine.kernels`, so that a module is imported when it is first needed.
+This package holds all code that reads or rewrites traced programs, sets XLA options, or
+touches the internals of JAX. Write `_engine.kernels`, and so on, so that a module is
+imported only when it is first needed.
 
-A trick must gain a factor of 2 on some job, which its docstring gives. The figures are those of two CPU cores with JAX
-0.10.2, and the jobs are those of `elastic-jax bench --cliffs` unless they are described.
+The engine's tricks only affect speed, and each trick asks `is_on`. Three modules are
+exceptions: `constant_propagation`, `forward_pass` and `oracle_calls` decide results.
+They are always on, and raise an error if they do not work.
+
+A trick must gain a factor of 2 on some job, and its docstring states that gain. The
+figures were measured on two CPU cores with JAX 0.10.2. Unless a job is described, it
+comes from `elastic-jax bench --cliffs`.
 """
 
 from typing import TYPE_CHECKING

@@ -1,9 +1,12 @@
-"""Runs under `vmap`, one for each seed: which of their values are equal, and a `vmap` that computes these once.
+"""Find the values that all seeds share under `vmap`, and compute them only once.
 
-`vmap` replaces a condition on a batched value by both branches and a selection. So a step counter must stay unbatched,
-or what is due once in a period is computed in every step. Equal values are found from the traced program alone.
+Each lane of the `vmap` is the run of one seed. `vmap` replaces a condition on a batched
+value by both branches and a selection. So a step counter must stay unbatched, or else
+the work that is due once per period is done in every step. Shared values are found from
+the traced program alone.
 
-Gain: 4 times, for a step of DiLoCo with top 5 %, a period of 25 and four seeds under `vmap`.
+Gain: 4 times, for a step of DiLoCo with top 5 %, a period of 25 and four seeds under
+`vmap`.
 """
 
 from collections.abc import Callable, Sequence
@@ -17,16 +20,16 @@ from elastic_jax._engine.jaxprs import bind, called_program, jaxprs_in_params, p
 
 
 class Flow(NamedTuple):
-    """The effects of the arguments of a program that differ between lanes."""
+    """Which parts of a program are affected by arguments that differ between lanes."""
 
     differs: list[bool]
     """For each result, whether it may differ."""
     choices: list[JaxprEqn]
-    """The conditions and loops, at any depth, in which lanes may take different ways."""
+    """The conditions and loops, at any depth, in which lanes may take different paths."""
 
 
 def follow(program: Jaxpr, differs: Sequence[bool]) -> Flow:
-    """Return what may differ between lanes, given for each argument whether it does."""
+    """Return what may differ between lanes, given which arguments differ."""
     choices: list[JaxprEqn] = []
 
     def rule(equation: JaxprEqn, operands: list[bool]) -> list[bool]:
@@ -45,9 +48,11 @@ def operands_and_branches(choice: JaxprEqn) -> tuple[list[Any], list[ClosedJaxpr
 
 
 def follow_loop(body: Jaxpr, differs: Sequence[bool], carry: slice) -> Flow:
-    """Like `follow`, for all passes of a loop whose first results are the arguments `carry` of the next pass.
+    """Like `follow`, but for all iterations of a loop.
 
-    A carried value counts as different if it is in any pass, or before the first.
+    The first results of `body` are the arguments `carry` of the next iteration. A
+    carried value counts as different if it differs in any iteration, or before the
+    first.
     """
     differs = list(differs)
     while True:
@@ -84,9 +89,10 @@ def _follow_equation(equation: JaxprEqn, differs: list[bool]) -> Flow:
 
 
 def vmap(function: Callable[..., Any], is_shared: Sequence[bool]) -> Callable[..., Any]:
-    """Return `jax.vmap(function)`, which gets the first lane's value of each leaf that `is_shared`, without a batch.
+    """Return `jax.vmap(function)`, with the shared leaves left unbatched.
 
-    Arguments and results are [S, ...]. `is_shared` has an entry for each leaf of the arguments.
+    Arguments and results are [S, ...]. `is_shared` has an entry for each leaf of the
+    arguments. For a shared leaf, `function` gets the first lane's value.
     """
 
     def call(*args: Any) -> Any:
@@ -100,9 +106,11 @@ def vmap(function: Callable[..., Any], is_shared: Sequence[bool]) -> Callable[..
 
 
 def with_separate_schedule_key(step: Callable[..., Any]) -> Callable[..., Any]:
-    """Return `step(keys, ...)` as `step(schedule, keys, ...)`, which reads `schedule[0]` instead of `keys[0]`.
+    """Turn `step(keys, ...)` into `step(schedule, keys, ...)`.
 
-    Both are key[2]. `vmap` batches an array as a whole, so a shared key of the schedule needs an array of its own.
+    The new step reads `schedule[0]` instead of `keys[0]`. Both arrays are key[2].
+    `vmap` batches an array as a whole, so a schedule key that the lanes share needs an
+    array of its own.
     """
 
     def call(schedule: Array, keys: Array, *others: Any) -> Any:
@@ -114,7 +122,7 @@ def with_separate_schedule_key(step: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _evaluate_with_schedule_key(program: Any, arguments: Sequence[Any], keys: Array, schedule: Array) -> list[Any]:
-    """Evaluate a closed jaxpr, but take the first of the two `keys` from `schedule`, also in nested calls."""
+    """Evaluate a closed jaxpr with `schedule[0]` for `keys[0]`, also in nested calls."""
 
     def rule(equation: JaxprEqn, operands: list[Any]) -> list[Any]:
         name = equation.primitive.name

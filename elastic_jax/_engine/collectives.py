@@ -1,12 +1,13 @@
-"""The bytes that devices receive in a compiled program, read from its text.
+"""Count the bytes that devices receive, from the text of a compiled program.
 
-In a group of g devices, each receives from each of the g - 1 others:
+In a group of g devices, each device receives these bytes from each of the g - 1 others:
 
     all-reduce of S bytes                       2 S / g, as in a ring
     all-gather, all-to-all with a result of S   S / g
     reduce-scatter with a result of S           S
 
-In a collective-permute, a device receives S from its source. An asynchronous operation counts where it starts.
+In a collective-permute, a device receives S from its source. An asynchronous operation
+counts where it starts.
 """
 
 import functools
@@ -28,7 +29,10 @@ _SHARE_PER_PEER = {
     "collective-broadcast": lambda size: 1 / np.maximum(size - 1, 1),
     "collective-permute": lambda _: 1,
 }
-"""{operation: the share of its result that a device receives from each peer, by the size of their group}."""
+"""{operation: the share of its result that a device receives from each peer}.
+
+The share is a function of the size of the group.
+"""
 
 _IOTA = r"\[([\d,]+)\](?:T\(([\d,]+)\))?"
 
@@ -50,18 +54,20 @@ class Traffic(NamedTuple):
 
 
 def traffic(text: str, num_devices: int, devices_per_worker: int = 1) -> Traffic:
-    """Return what a device receives in a program.
+    """Return the bytes that a device receives in a program.
 
-    A loop counts as often as it runs, or once if the compiler does not know how often: so the loop of a run counts as
-    one step. A loop whose condition only reads a flag counts as a conditional.
+    A loop counts as often as it runs, or once if the compiler does not know its trip
+    count. So the loop of a run counts as one step. A loop whose condition only reads a
+    flag counts as a conditional.
 
     Args:
-        text: the optimised program, of `Compiled.as_text()`.
-        num_devices: that run it.
-        devices_per_worker: so many consecutive devices of the mesh share a worker.
+        text: the optimised program, from `Compiled.as_text()`.
+        num_devices: the number of devices that run the program.
+        devices_per_worker: the number of consecutive devices of the mesh that share a
+            worker.
 
     Raises:
-        NotImplementedError: the text has a form that is not known.
+        NotImplementedError: the text has an unknown form.
     """
     entry, bodies = hlo_text.computations(text)
     workers = np.arange(num_devices) // devices_per_worker
@@ -69,7 +75,7 @@ def traffic(text: str, num_devices: int, devices_per_worker: int = 1) -> Traffic
 
     @functools.cache
     def bytes_received(name: str) -> np.ndarray:
-        """Return float[2, 2, num_devices]: (least, most) of (between, within) for each device."""
+        """Return float[2, 2, num_devices], by (least, most) and (between, within)."""
         total = np.zeros((2, 2, num_devices))
         for instruction in bodies[name]:
             _, shape, operation, rest = instruction
@@ -92,7 +98,10 @@ def traffic(text: str, num_devices: int, devices_per_worker: int = 1) -> Traffic
 
 
 def _result_bytes(shape: str, operation: str) -> float:
-    """Return the bytes of a collective's result; the shape of a start is (operands, result, ...)."""
+    """Return the bytes of a collective's result.
+
+    The shape of an asynchronous start is (operands, result, ...).
+    """
     shape = re.sub(r"\{.*?\}|/\*.*?\*/", "", shape)  # layouts and comments
     if operation.endswith("-start") and (operation != "all-reduce-start" or shape.startswith("((")):
         shape = re.findall(r"\([^()]*\)|\w+\[.*?\]", shape[1:-1])[1]
@@ -100,7 +109,10 @@ def _result_bytes(shape: str, operation: str) -> float:
 
 
 def _peer_matrix(attributes: str, num_devices: int) -> np.ndarray:
-    """Return bool[num_devices, num_devices]: whether device i receives from device j, by their places in the mesh."""
+    """Return whether device i receives from device j: bool[num_devices, num_devices].
+
+    Devices are numbered by their positions in the mesh.
+    """
     peers = np.zeros((num_devices, num_devices), bool)
     if pairs := re.search(r"source_target_pairs=\{([\d,{} ]*)\}", attributes):
         sources, targets = np.array(numbers(pairs[1]), int).reshape(-1, 2).T
@@ -113,7 +125,7 @@ def _peer_matrix(attributes: str, num_devices: int) -> np.ndarray:
 
 
 def _parse_groups(text: str, num_devices: int) -> list[list[int]]:
-    """Return the groups of devices with which `text` begins, in any of XLA's three notations."""
+    """Parse the device groups at the start of `text`, in any of XLA's 3 notations."""
     if not text or text.startswith(("{}", "{{0}}")):  # the one replica, with all its partitions
         return [list(range(num_devices))]
     if listed := re.match(r"\{(\{[\d,{} ]*\})\}", text):
@@ -128,9 +140,11 @@ def _parse_groups(text: str, num_devices: int) -> list[list[int]]:
 
 
 def _groups_along_axes(mesh: str, axes: str) -> np.ndarray:
-    """Return int[groups, size]: the places in a mesh, `'a'=4,'b'=2`, that differ only along some axes, `'b','a':(2)2`.
+    """Return the groups of mesh positions that differ only along `axes`.
 
-    `'a':(p)s` is the middle axis if 'a' is reshaped to [p, s, -1].
+    The result is int[groups, size]. `mesh` is a text such as `'a'=4,'b'=2`, and `axes`
+    a text such as `'b','a':(2)2`. Here `'a':(p)s` is the middle axis if 'a' is reshaped
+    to [p, s, -1].
     """
     sizes = {name: int(size) for name, size in re.findall(r"([^,=\s]+)=(\d+)", mesh)}
     positions = first = np.arange(math.prod(sizes.values()))
@@ -142,6 +156,6 @@ def _groups_along_axes(mesh: str, axes: str) -> np.ndarray:
 
 
 def _iota(shape: str, order: str | None) -> np.ndarray:
-    """Return the numbers 0, 1, ... of an array of this shape, in their order after it is transposed."""
+    """Return 0, 1, ... after reshaping to `shape`, transposing and flattening."""
     sizes = numbers(shape)
     return np.arange(math.prod(sizes)).reshape(sizes).transpose(numbers(order) if order else range(len(sizes))).ravel()

@@ -1,7 +1,9 @@
-"""Results of a traced program that are the same whatever its unknown inputs are, found without running it.
+"""Find the results of a traced program that are constant, without running it.
 
-Trying a program on some inputs would not show this: an optimiser with a warm-up, or one that unfreezes a layer in step
-1000, also begins with updates of 0. An operation that is not listed here has an unknown result.
+A result is constant if it is the same for all values of the unknown inputs. Trying the
+program on some inputs would not show this: an optimiser with a warm-up, or one that
+unfreezes a layer in step 1000, also begins with updates of 0. An operation that is not
+listed in this module has an unknown result.
 """
 
 import functools
@@ -27,10 +29,13 @@ _SCALAR_FUNCTIONS: dict[str, Any] = {"max": max, "min": min, "neg": float.__neg_
 
 
 def propagate(program: Any, inputs: Sequence[Value]) -> list[Value]:
-    """Return what is known of the results of `program`, from `jax.make_jaxpr`, given what is known of its inputs.
+    """Return the known results of `program`, given its known inputs.
+
+    `program` comes from `jax.make_jaxpr`. Unknown inputs and results are None.
 
     Raises:
-        NotImplementedError: the installed JAX writes its programs in a way that this file does not know.
+        NotImplementedError: the installed JAX writes its programs in a way that this
+            module does not know.
     """
     _self_test()
     return _fold_program(program, inputs)
@@ -38,7 +43,10 @@ def propagate(program: Any, inputs: Sequence[Value]) -> list[Value]:
 
 @functools.cache
 def _self_test() -> None:
-    """Try the ways in which optax freezes a leaf: an unknown operation would unfreeze it without an error."""
+    """Test that the ways in which optax freezes a leaf are recognised.
+
+    An unknown operation would unfreeze the leaf without an error.
+    """
 
     def frozen(x: jax.Array) -> tuple[jax.Array, ...]:
         zeros = jax.jit(jnp.zeros_like)(x)
@@ -55,7 +63,7 @@ def _self_test() -> None:
 
 
 def common_value(*values: Value) -> Value:
-    """Return what is known of an array that is one of these."""
+    """Return what is known about an array that has one of these values."""
     return values[0] if len(set(values)) == 1 else None
 
 

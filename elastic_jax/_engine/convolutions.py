@@ -1,31 +1,43 @@
-"""Convolutions that stay fast in loops on the CPU: the same results, in the one memory order that XLA:CPU is fast at.
+"""Keep convolutions fast inside loops on the CPU.
+
+The rewrite gives the same results, in the one memory order at which XLA:CPU is fast:
 
     fast = canonicalize(jax.value_and_grad(loss))  # differentiate first, and vmap; canonicalise last
 
-XLA:CPU has a fast kernel for convolutions whose arrays are ordered [batch, *space, channels] and whose kernel
-is ordered [*space, input channels, output channels]. JAX writes the two gradients of a convolution as
-convolutions with *permuted* dimensions. XLA's canonicalisation pass converts these to the fast order, but
-only in the entry computation, not in the bodies of loops (`lax.scan`, `fori_loop`, `while_loop`, `lax.map`). There they
-run element by element, about 20 times (input gradient) to 60 times (kernel gradient) slower. This cause is inferred
-from XLA's published source, and from the fact that the fast order, written explicitly as in this file, removes the
-effect. JAX's tracker has the symptom: jax-ml/jax issue 12868, "Convolution is significantly slower inside a loop body
+XLA:CPU has a fast kernel for convolutions whose arrays are ordered [batch, *space,
+channels] and whose kernel is ordered [*space, input channels, output channels]. But JAX
+writes the two gradients of a convolution as convolutions with *permuted* dimensions.
+
+XLA's canonicalisation pass converts these gradients to the fast order only in the entry
+computation, not in the bodies of loops (`lax.scan`, `fori_loop`, `while_loop`,
+`lax.map`). In a loop they run element by element, about 20 times (input gradient) to 60
+times (kernel gradient) slower.
+
+This cause is inferred from XLA's published source, and from the fact that writing the
+fast order explicitly, as this module does, removes the effect. JAX's tracker has the
+symptom: jax-ml/jax issue 12868, "Convolution is significantly slower inside a loop body
 (CPU)", where channels first is slow and channels last is not.
 
-Grouped convolutions are slow in and out of loops; `jax.vmap` makes one if the kernel is mapped. They are split into one
-convolution for each group.
+Grouped convolutions are slow both inside and outside loops. `jax.vmap` creates a
+grouped convolution if the kernel is mapped. This module splits it into one convolution
+for each group.
 
-The first convolution of a small network on images is slow, too: with few input channels and up to 16 output channels,
-most of the time goes into gathering patches. It becomes a matrix product, whose patches are slices of the inputs. This
-was 1.9 to 4.8 times as fast on an AMD EPYC. `narrow_convolutions` has faster forms of the layers that follow it.
+The first convolution of a small image network is slow too. With few input channels and
+up to 16 output channels, most of the time goes into gathering patches. This convolution
+becomes a matrix product, whose patches are slices of the inputs. That was 1.9 to 4.8
+times as fast on an AMD EPYC. `narrow_convolutions` has faster forms for the following
+layers.
 
-The jaxpr is rewritten: each `conv_general_dilated` becomes transpose, convolution(s), transpose, with the same strides,
-padding, dilations, precision and result type. All other equations are unchanged (in `jit`, `scan`, `while`, `cond`,
-`checkpoint`, `custom_jvp`, `custom_vjp`, `shard_map`, ...), and with them control flow, rematerialisation, effects and
-custom derivative rules.
+The rewrite works on the jaxpr. Each `conv_general_dilated` becomes a transpose, one or
+more convolutions, and a transpose, with the same strides, padding, dilations, precision
+and result type. All other equations are unchanged (in `jit`, `scan`, `while`, `cond`,
+`checkpoint`, `custom_jvp`, `custom_vjp`, `shard_map`, ...). So control flow,
+rematerialisation, effects and custom derivative rules are unchanged too.
 
-The order of transformations matters: differentiate and vmap first, then canonicalise. Differentiating a canonicalised
-function is correct, but gives permuted convolutions again, and `jax.vmap` of one gives grouped ones. `lax.map`,
-`lax.scan` and `jax.shard_map` may follow.
+The order of transformations matters: differentiate and vmap first, then canonicalise.
+Differentiating a canonicalised function is correct, but gives permuted convolutions
+again, and `jax.vmap` gives grouped convolutions again. `lax.map`, `lax.scan` and
+`jax.shard_map` may follow.
 
 Gain: 21 times, for the gradient of a small CNN in a loop.
 """
@@ -46,33 +58,40 @@ from elastic_jax._engine.jaxprs import count, equations, jaxprs_in_params
 
 CONVOLUTION = "conv_general_dilated"
 MAX_PARTS = 64
-"""Convolutions with more groups are not split, since each part adds about 0.04 s of compile time."""
+"""Most groups that a convolution is split into. Each adds about 0.04 s to compile."""
 
 MAX_CHANNELS = (4, 16)
-"""Maximum numbers of input and output channels of a convolution that becomes a matrix product."""
+"""Most input and output channels of a convolution that becomes a matrix product."""
 MAX_PATCH = 27
-"""Maximum size of its patches: 3x3 pixels of three colours. Larger ones take much memory and compile slowly."""
+"""Largest patch of a convolution that becomes a product: 3x3 pixels of three colours.
+
+Larger patches take much memory and compile slowly.
+"""
 MIN_PIXELS = 512
-"""Minimum number of pixels of its result, over the batch; for fewer, the time does not matter."""
+"""Fewest result pixels, over the batch, of a convolution that becomes a product.
+
+With fewer pixels, the time does not matter.
+"""
 
 
 def canonicalize(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Rewrite the convolutions of a function so that they stay fast inside loops on the CPU.
+    """Rewrite a function's convolutions so that they stay fast in loops on the CPU.
 
-    On backends other than the CPU, and if there is no convolution, the function itself is called. Both are decided
-    whenever the result is traced, by `platforms.is_cpu()` and the function's jaxpr. For this the function is traced
-    one more time, so it must be pure, as under `jax.jit`. Call the result inside `jax.jit`; otherwise it is traced and
-    rewritten in each call.
+    On other backends, and if there is no convolution, the function itself is called.
+    `platforms.is_cpu()` and the function's jaxpr decide this whenever the result is
+    traced. The function is traced one more time for that purpose, so it must be pure,
+    as under `jax.jit`.
 
+    Call the result inside `jax.jit`, or else it is traced and rewritten in each call.
     Results are equal up to rounding, since sums may be computed in another order.
 
     Args:
-        function: already differentiated, and already mapped if by `jax.vmap`: `jax.value_and_grad(loss)`,
-            `jax.vmap(jax.grad(loss))`. Its arguments are pytrees of arrays and scalars, as `jax.jit` takes
-            them.
+        function: a function to which differentiation and `jax.vmap` have already been
+            applied, such as `jax.value_and_grad(loss)` or `jax.vmap(jax.grad(loss))`.
+            Its arguments are pytrees of arrays and scalars, as for `jax.jit`.
 
     Returns:
-        a function of the same arguments with the same results.
+        A function with the same arguments and the same results.
     """
     return partial(_call_canonical, function)
 
@@ -81,24 +100,27 @@ def has_convolution(function: Callable[..., Any], *args: Any) -> bool:
     """Return whether a function convolves, at any depth of its control flow.
 
     Args:
-        function: any function that `jax.jit` takes.
-        *args: its arguments, arrays or `jax.ShapeDtypeStruct`s; only shapes and dtypes matter.
+        function: any function that `jax.jit` accepts.
+        *args: the function's arguments, as arrays or `jax.ShapeDtypeStruct`s. Only
+            their shapes and dtypes matter.
 
     Returns:
-        whether its jaxpr has a `conv_general_dilated`.
+        True if the function's jaxpr has a `conv_general_dilated`.
     """
     return _convolves(jax.make_jaxpr(function)(*args).jaxpr)
 
 
 def count_equations(function: Callable[..., Any], *args: Any) -> int:
-    """Count the equations in a function's jaxpr, which its compile time grows with.
+    """Count the equations in a function's jaxpr. Compile time grows with this number.
 
     Args:
-        function: any function that `jax.jit` takes.
-        *args: its arguments, arrays or `jax.ShapeDtypeStruct`s; only shapes and dtypes matter.
+        function: any function that `jax.jit` accepts.
+        *args: the function's arguments, as arrays or `jax.ShapeDtypeStruct`s. Only
+            their shapes and dtypes matter.
 
     Returns:
-        the number of equations; those in the bodies of loops, branches and calls are counted once each.
+        The number of equations. Each equation in the body of a loop, a branch or a call
+        counts once.
     """
     return sum(1 for _ in equations(jax.make_jaxpr(function)(*args).jaxpr))
 
@@ -120,7 +142,10 @@ def _convolves(jaxpr: Jaxpr) -> bool:
 
 
 def _rewrite(value: Any) -> Any:
-    """Rewrite the convolutions in a jaxpr or in a parameter of an equation; return other values unchanged."""
+    """Rewrite the convolutions in a jaxpr, or in a parameter of an equation.
+
+    Other values are returned unchanged.
+    """
     if isinstance(value, Jaxpr):  # must come first: JAX 0.11 and later have one class for both kinds
         return value.replace(eqns=[_rewrite_equation(equation) for equation in value.eqns])
     if isinstance(value, ClosedJaxpr):
@@ -151,7 +176,10 @@ def _rewrite_equation(equation: JaxprEqn) -> JaxprEqn:
 
 
 def _as_call(equation: JaxprEqn, function: Callable[..., Any]) -> JaxprEqn:
-    """Replace an equation by the call of a jitted function, which is again one equation, and which XLA inlines."""
+    """Replace an equation by a call of the jitted `function`.
+
+    The call is again a single equation, and XLA inlines it.
+    """
     avals = [atom.aval for atom in equation.invars]
     (call,) = jax.make_jaxpr(jax.jit(function))(*avals).eqns
     return equation.replace(primitive=call.primitive, params=call.params)
@@ -180,14 +208,21 @@ def _rewrite_shard_map(
 
 
 def _channels_last(num_dims: int) -> lax.ConvDimensionNumbers:
-    """Return the fast order: [batch, *space, channels], kernel [*space, input channels, output channels]."""
+    """Return the fast order.
+
+    Arrays are [batch, *space, channels], and kernels are [*space, input channels,
+    output channels].
+    """
     last = num_dims - 1
     batch_channels_space = (0, last, *range(1, last))
     return lax.ConvDimensionNumbers(batch_channels_space, (last, last - 1, *range(last - 1)), batch_channels_space)
 
 
 def _num_parts(num_groups: int, num_channels: int) -> int:
-    """Return how many convolutions to split one of `num_groups` groups into; each group has `num_channels` inputs."""
+    """Return the number of parts into which a grouped convolution is split.
+
+    It has `num_groups` groups with `num_channels` input channels each.
+    """
     return num_groups if num_channels > 1 and num_groups <= MAX_PARTS else 1
 
 
@@ -219,16 +254,20 @@ def _convolve(
     """Convolve in the fast order, with one convolution for each group.
 
     Args:
-        inputs: with batch, channels and *space at the axes in `dimension_numbers.lhs_spec`.
-        kernel: with output channels, input channels of one group and *space at the axes in `rhs_spec`.
-        dimension_numbers: as the primitive has them.
-        feature_group_count: groups of channels, each convolved into its part of the output channels. They are not split
-            if a group is one channel (depthwise).
-        batch_group_count: groups of examples, each convolved into its part of the output channels.
+        inputs: an array with batch, channels and *space at the axes in
+            `dimension_numbers.lhs_spec`.
+        kernel: an array with output channels, the input channels of one group and
+            *space at the axes in `rhs_spec`.
+        dimension_numbers: the dimension numbers of the primitive.
+        feature_group_count: the number of groups of channels. Each group is convolved
+            into its part of the output channels. Groups of a single channel (depthwise)
+            are not split.
+        batch_group_count: the number of groups of examples. Each group is convolved
+            into its part of the output channels.
         **settings: strides, padding, dilations, precision and result type.
 
     Returns:
-        an array with batch, output channels and *space at the axes in `out_spec`.
+        An array with batch, output channels and *space at the axes in `out_spec`.
     """
     batch, channels, *space = dimension_numbers.lhs_spec
     inputs = lax.transpose(inputs, (batch, *space, channels))
@@ -262,7 +301,10 @@ def _convolve_channels_last(inputs: Array, kernel: Array, **settings: Any) -> Ar
 
 
 def _choose_form(*arrays: Any, **settings: Any) -> Callable[..., Array] | None:
-    """Return a faster form of the convolution with these inputs, kernel and result, in the fast order; or None."""
+    """Return a faster form of a convolution, or None.
+
+    `arrays` are its inputs, kernel and result, in the fast order.
+    """
     if _is_faster_as_product(*arrays, **settings):
         return _multiply_patches
     return narrow_convolutions.choose_form(*arrays, **settings)
@@ -279,7 +321,7 @@ def _is_faster_as_product(
     batch_group_count: int = 1,
     **_: Any,
 ) -> bool:
-    """Return whether a convolution is faster as a matrix product; the arrays may be abstract."""
+    """Return whether a convolution is faster as a product; arrays may be abstract."""
     out_channels, in_channels = (kernel.shape[axis] for axis in dimension_numbers.rhs_spec[:2])
     return (
         inputs.dtype == kernel.dtype == result.dtype

@@ -1,6 +1,7 @@
-"""Follow the arguments of a traced function through its program: which operation depends on which of them.
+"""Find out which operations of a traced function depend on which of its arguments.
 
-A set of arguments is an integer, with one bit for each.
+A set of arguments is represented by an integer, with one bit for each argument. The set
+on which a value depends is called its sources.
 """
 
 import operator
@@ -18,17 +19,17 @@ class Operation(NamedTuple):
     equation: JaxprEqn
     sources: int
     is_call: bool
-    """True if the operations that it consists of follow."""
+    """True if the operation is a call, whose own operations follow it in the list."""
     operands: list[int]
     """The sources of each operand."""
 
 
 def operations(program: Jaxpr, arguments: Sequence[int], draws: int = 0) -> list[Operation]:
-    """Return the operations in the order in which they were traced, also nested ones.
+    """Return all operations, including nested operations, in the order of tracing.
 
     Args:
-        program: traced.
-        arguments: the sources of each of its arguments.
+        program: the traced program.
+        arguments: the sources of each of the program's arguments.
         draws: a further source, which all random numbers have.
     """
     visited: list[Operation] = []
@@ -49,7 +50,10 @@ def operations(program: Jaxpr, arguments: Sequence[int], draws: int = 0) -> list
 
 
 def _called_programs(equation: JaxprEqn) -> list[Jaxpr]:
-    """Return the programs that an equation calls with its operands: one, or the branches that the first one chooses."""
+    """Return the programs that an equation calls with its operands.
+
+    This is either one program, or the branches among which the first operand chooses.
+    """
     signature = len(equation.invars) - (equation.primitive.name == "cond"), len(equation.outvars)
     parts = list(jaxprs_in_params(equation.params))
     return parts if all((len(part.invars), len(part.outvars)) == signature for part in parts) else []

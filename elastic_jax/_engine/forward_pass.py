@@ -1,7 +1,7 @@
-"""Read the traced program of a loss: the order of its layers, and the state of layers that it handles wrongly.
+"""Read the traced program of a loss, to order its layers and find misused layer state.
 
-Nothing is computed or compiled. The leaves of a tree are sorted by name, which says nothing about the network; the
-program has the order of the forward pass.
+Nothing is computed or compiled. The leaves of a tree are sorted by name, which says
+nothing about the network. The program, however, has the order of the forward pass.
 """
 
 import functools
@@ -36,19 +36,22 @@ RECIPES = {
     "ScopeCollectionNotFound": STATISTICS,
     "TraceContextError": f"Merge the model in the loss, with nnx.merge(..., copy=True). {DROPOUT}",
 }
-"""{error of flax about the state of a layer: what to do here}."""
+"""{flax error about the state of a layer: the remedy in this library}."""
 
 
 class Pass(NamedTuple):
-    """The program of `loss(params, batch)` or `loss(params, batch, key)`, without unused results."""
+    """The program of `loss(params, batch)` or `loss(params, batch, key)`.
+
+    Unused results have been removed.
+    """
 
     program: Jaxpr
     num_leaves: int
-    """Leaves of the parameters, which are its first arguments."""
+    """Number of leaves of the parameters, which are the program's first arguments."""
     num_data: int
-    """Leaves of the batch, which follow."""
+    """Number of leaves of the batch, which are the next arguments."""
     result: Any
-    """The shapes of what it returns."""
+    """The shapes of the loss's result."""
 
     @property
     def data(self) -> int:
@@ -63,9 +66,11 @@ class Pass(NamedTuple):
 def trace(
     loss: Callable[..., Any], params: Params, batch: PyTree, *, takes_key: bool = False, is_needed: bool = False
 ) -> Pass | None:
-    """Trace a loss on shapes; None if that fails, which the first step then reports with its real arguments.
+    """Trace a loss on shapes, or return None if that fails.
 
-    If the installed JAX cannot remove unused results, it is None, too; but a `NotImplementedError` if it `is_needed`.
+    The first step then reports the failure, with its real arguments. The result is also
+    None if the installed JAX cannot remove unused results. With `is_needed`, that
+    raises a `NotImplementedError` instead.
     """
     if not is_needed and not switch.is_available("checks of the loss"):
         return None
@@ -82,7 +87,10 @@ def trace(
 
 @functools.cache
 def check_ranks() -> None:
-    """Raise a `NotImplementedError` unless `ranks` looks into a call; else layers would change their order silently."""
+    """Raise a `NotImplementedError` unless `ranks` can look inside a nested call.
+
+    Without this test, layers would silently change their order.
+    """
     matrix = jax.ShapeDtypeStruct((2, 2), "float32")
     traced = trace(
         jax.jit(lambda weights, x: (x @ weights[1] @ weights[0]).sum()), [matrix] * 2, matrix, is_needed=True
@@ -94,9 +102,10 @@ def check_ranks() -> None:
 
 
 def ranks(traced: Pass) -> tuple[int, ...]:
-    """Return for each leaf of the parameters the number of the first operation that combines it with the batch.
+    """Return for each parameter leaf the index of its first operation with the batch.
 
-    A cast or a penalty of the parameters alone is not a use. Leaves that never meet the batch are the last.
+    A cast or a penalty that involves only the parameters does not count. Leaves that
+    never meet the batch come last.
     """
     operations = traced.operations()
     unused = (1 << traced.num_leaves) - 1
@@ -110,7 +119,10 @@ def ranks(traced: Pass) -> tuple[int, ...]:
 
 
 def divides_by_data(traced: Pass, shape: tuple[int, ...]) -> bool:
-    """Return whether there is a quotient of this shape, of something learnt over a number of the batch alone."""
+    """Return whether the loss has a quotient of this shape with a data-only divisor.
+
+    The dividend must depend on the parameters, and the divisor on the batch alone.
+    """
     return any(
         operation.equation.primitive.name == "div"
         and _result_shape(operation.equation) == shape
@@ -122,7 +134,10 @@ def divides_by_data(traced: Pass, shape: tuple[int, ...]) -> bool:
 
 
 def resolution(traced: Pass) -> float:
-    """Return the relative rounding error of the coarsest scalar that the loss computes, such as a sum over examples."""
+    """Return the relative rounding error of the loss's least precise scalar.
+
+    An example of such a scalar is a sum over examples.
+    """
     dtypes = [
         getattr(result.aval, "dtype", bool)
         for equation, sources, *_ in traced.operations()
@@ -143,10 +158,13 @@ def normalises_by_batch(traced: Pass) -> bool:
 
 
 def check_state(traced: Pass, params: Params, batch: PyTree, *, stacklevel: int) -> None:
-    """Check that the loss does not rely on a state which changes from call to call: it is a pure function.
+    """Check that the loss does not rely on state that changes from call to call.
+
+    Such state does not work, because the loss is a pure function.
 
     Raises:
-        ValueError: dropout has a fixed key, or the parameters hold running statistics that the loss ignores.
+        ValueError: dropout has a fixed key, or the parameters hold running statistics
+            that the loss ignores.
     """
     operations = traced.operations()
     variables = _paths_and_variable_classes(params)
@@ -229,7 +247,7 @@ def _is_dropout(equation: JaxprEqn) -> bool:
 
 
 def _paths_and_variable_classes(params: Params) -> list[tuple[str, set[str]]]:
-    """Return for each leaf its path, and the classes of the `nnx.Variable` that holds it, if any."""
+    """Return each leaf's path, and the classes of its `nnx.Variable` if it has one."""
 
     def kinds(node: Any) -> set[str]:  # by name, because importing nnx takes long
         class_names = {kind.__name__ for kind in type(node).__mro__ if kind.__module__.startswith("flax.")}

@@ -1,4 +1,7 @@
-"""Compile programs with XLA's GPU compiler, without a GPU. It comes with the extra `gpu-compiler`."""
+"""Compile programs with XLA's GPU compiler, on a machine without a GPU.
+
+The compiler comes with the extra `gpu-compiler`.
+"""
 
 import math
 from collections.abc import Callable, Mapping, Sequence
@@ -17,12 +20,18 @@ CHIPS = {
     "H100": (9, 132, 128, 228, 50, 1.98, 80, 3350),
     "H200": (9, 132, 128, 228, 50, 1.98, 141, 4800),
 }
-"""From NVIDIA's data sheets: compute capability, multiprocessors, and the float32 units and KiB of shared memory of
-each; MiB of L2, GHz, GB of memory, and GB/s."""
+"""{chip: figures from NVIDIA's data sheets}.
+
+In order: compute capability, multiprocessors, float32 units per multiprocessor, KiB of
+shared memory per multiprocessor, MiB of L2, GHz, GB of memory, and GB/s.
+"""
 
 
 def _target_config(chip: str) -> str:
-    """Describe a GPU to XLA. Without the versions of CUDA, it would keep conditions and cuBLAS out of CUDA graphs."""
+    """Describe a GPU to XLA.
+
+    Without the CUDA versions, XLA would keep conditions and cuBLAS out of CUDA graphs.
+    """
     capability, cores, float_units, shared, cache, ghz, memory, bandwidth = CHIPS[chip]
     return f"""
         platform_name: "CUDA" device_description_str: "NVIDIA {chip}" dnn_version_info {{ major: 9 minor: 12 }}
@@ -38,7 +47,10 @@ def _target_config(chip: str) -> str:
 
 
 def devices(chip: str, number: int = 1) -> list[Any]:
-    """Return GPUs of `CHIPS` to compile for, in machines of eight; [] if JAX has not loaded the compiler."""
+    """Return `number` GPUs of a kind in `CHIPS` to compile for, in machines of eight.
+
+    The result is [] if JAX has not loaded the compiler.
+    """
     jax.devices()  # this loads the plugins
     try:
         shape = f"{math.ceil(number / 8)}x1x{min(number, 8)}"
@@ -57,9 +69,10 @@ def compile_for(
     mesh: Mesh | None,
     options: Mapping[str, Any],
 ) -> Compiled:
-    """Compile `function(*donated, *others)` from shapes, for GPUs in place of the devices of `mesh`.
+    """Compile `function(*donated, *others)` from shapes, with GPUs in place of `mesh`.
 
-    An oracle holds its mesh, so the program is exported, which frees it from these devices.
+    An oracle holds on to its mesh. So the program is exported first, which frees it
+    from the devices of that mesh.
     """
     leaves, treedef = jax.tree.flatten((*donated, *others))
     flat = jax.jit(lambda *args: jax.tree.leaves(function(*jax.tree.unflatten(treedef, args))))

@@ -1,8 +1,9 @@
-"""The bytes that one step of a compiled loop moves, and its operations, read from the text of the program.
+"""Count the bytes and operations of one step of a compiled loop, from the program text.
 
-XLA's `cost_analysis()` gives one figure for the whole program: it adds what is done before the loop, takes the most
-expensive branch of each conditional, counts every loop once, and may charge a whole table for writing one of its rows.
-Here
+XLA's `cost_analysis()` does not suffice, because it gives one figure for the whole
+program. It adds the work before the loop, takes the most expensive branch of each
+conditional, counts every loop once, and may charge a whole table for writing one row.
+This module counts as follows:
 
     a kernel, fused or not                  reads the entries that its result needs, and writes its result
     a slice or gather                       needs as many entries as it returns
@@ -10,7 +11,8 @@ Here
     a copy                                  reads and writes its whole array, without operations
     a conditional, a loop                   count as in `hlo_text.passes`
 
-The figures tell how work grows with the sizes of a run. They do not predict seconds: an addition counts like a cosine.
+The figures show how work grows with the sizes of a run. They do not predict seconds: an
+addition counts as much as a cosine.
 """
 
 import functools
@@ -65,13 +67,15 @@ def total(kernels: Sequence[Kernel]) -> Cost:
 
 
 def loop_work(text: str) -> Work:
-    """Return the work of one device in a program, whose steps are the passes of its outermost loop of unknown length.
+    """Return the work of one device in a program.
+
+    The steps of the program are the iterations of its outermost loop of unknown length.
 
     Args:
-        text: the optimised program, of `Compiled.as_text()`.
+        text: the optimised program, from `Compiled.as_text()`.
 
     Raises:
-        NotImplementedError: the text has a form that is not known.
+        NotImplementedError: the text has an unknown form.
     """
     entry, bodies = hlo_text.computations(text)
 
@@ -125,7 +129,10 @@ def loop_work(text: str) -> Work:
 
 
 def _kernel_cost(body: Sequence[Instruction]) -> Cost:
-    """Return the cost of a kernel: go back from its result, the last instruction, to the entries that it needs."""
+    """Return the cost of a kernel.
+
+    Go backwards from its result, the last instruction, to the entries that it needs.
+    """
     by_name = {instruction.name: instruction for instruction in body}
 
     def skip_bitcasts(name: str) -> Instruction:

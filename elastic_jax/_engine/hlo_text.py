@@ -1,4 +1,7 @@
-"""The computations and instructions in the text of a compiled program, `Compiled.as_text()`."""
+"""Parse the text of a compiled program into computations and instructions.
+
+The text comes from `Compiled.as_text()`.
+"""
 
 import math
 import re
@@ -32,10 +35,12 @@ class Instruction(NamedTuple):
 
 
 def computations(text: str) -> tuple[str, dict[str, list[Instruction]]]:
-    """Return the name of the entry, and {computation: its instructions, each after those that it reads}.
+    """Return the name of the entry computation, and {computation: its instructions}.
+
+    Each instruction comes after the instructions that it reads.
 
     Raises:
-        NotImplementedError: the text has a form that is not known.
+        NotImplementedError: the text has an unknown form.
     """
     matches = _COMPUTATION.findall(text)
     entries = [name for is_entry, name, _ in matches if is_entry]
@@ -53,8 +58,9 @@ def trip_count(loop: Instruction) -> int | None:
 def passes(loop: Instruction, bodies: Mapping[str, Sequence[Instruction]]) -> tuple[int, int]:
     """Return how often a loop counts, at least and at most.
 
-    It counts as often as it runs, or once if the compiler does not know how often: so the loop of a run counts as one
-    step. A loop whose condition only reads a flag counts as a conditional.
+    A loop counts as often as it runs, or once if the compiler does not know its trip
+    count. So the loop of a run counts as one step. A loop whose condition only reads a
+    flag counts as a conditional.
     """
     if (known := trip_count(loop)) is not None:
         return known, known

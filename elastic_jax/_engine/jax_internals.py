@@ -1,8 +1,9 @@
-"""Everything that this library uses of JAX beyond its stable API.
+"""Collect everything that this library uses from JAX beyond its stable API.
 
-JAX does not guarantee `jax.extend`, `jax.experimental`, `jax.interpreters`, or most of `jax.core`. No other file uses
-them. If a release takes a name away, this file can still be imported: a function is looked up when it is called, and a
-class is taken from a traced example.
+JAX does not guarantee `jax.extend`, `jax.experimental`, `jax.interpreters`, or most of
+`jax.core`. No other file uses these modules. If a release removes a name, this file can
+still be imported: a function is looked up when it is called, and a class is taken from
+a traced example.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ HOMES = {
 
 
 def find(name: str) -> Any:
-    """Return one of `HOMES`; raise a `NotImplementedError` if the installed JAX does not have it."""
+    """Look up a name in `HOMES`, or raise a `NotImplementedError` if JAX lacks it."""
     try:
         return getattr(importlib.import_module(HOMES[name]), name)
     except (ImportError, AttributeError) as error:
@@ -88,11 +89,13 @@ COLLECTIVE = re.compile(r" (all-reduce|all-gather|all-to-all|collective-permute|
 
 @functools.cache
 def compile_collectives_again() -> None:
-    """From now on, ignore entries of JAX's persistent cache in which CPU devices communicate in several operations.
+    """From now on, recompile cached CPU programs that have several collectives.
 
-    XLA runs these operations in the same order on all devices, but a program from the cache has lost a part of that
-    order (JAX 0.10.2). Devices can then wait for each other in different operations, until XLA aborts the process. JAX
-    does not have an option that excludes a program from its cache.
+    XLA runs the collectives in the same order on all devices, but a program from JAX's
+    persistent cache has lost a part of that order (JAX 0.10.2). Devices can then wait
+    for each other in different operations, until XLA aborts the process. JAX does not
+    have an option that excludes a program from its cache, so this function makes it
+    ignore such entries.
     """
     try:
         from jax._src import compilation_cache
@@ -132,14 +135,18 @@ def spare_cpu_devices(number: int) -> list[Any]:
 
 @contextmanager
 def intercept_calls(answer: Callable[..., Sequence[Any] | None]) -> Iterator[None]:
-    """Within this context, call `answer(name, program, flat arguments, run)` instead of running a program.
+    """Within this context, call `answer` instead of running a program.
 
-    It returns the flat results, which may be those of `run()`; or None, which runs the program, now and in all further
-    calls with arguments of the same types. Programs called inside another one are part of it. The caches of compiled
-    programs are cleared before and after.
+    `answer(name, program, flat arguments, run)` returns the flat results, which it may
+    get by calling `run()`. If it returns None, the program runs, now and in all further
+    calls with arguments of the same types.
+
+    A program that is called inside another program counts as part of the outer one. The
+    caches of compiled programs are cleared before and after the context.
 
     Raises:
-        NotImplementedError: the installed JAX does not allow programs to be intercepted.
+        NotImplementedError: the installed JAX does not allow programs to be
+            intercepted.
     """
     from jax._src import pjit  # imported here, so that a release without it breaks only this function
 
@@ -179,7 +186,10 @@ def not_intercepted() -> Iterator[None]:
 
 
 def sparse_product(rows: tuple[jax.Array, jax.Array, jax.Array], dense: jax.Array) -> jax.Array:
-    """Return A @ dense, [r, k], for dense [c, k] and A as compressed sparse rows: (data, indices, indptr) of SciPy."""
+    """Return A @ dense, [r, k], for `dense` [c, k].
+
+    `rows` is A in compressed sparse row form: SciPy's (data, indices, indptr).
+    """
     from jax.experimental.sparse import BCSR  # slow to import and rarely needed
 
     return BCSR(rows, shape=(len(rows[2]) - 1, len(dense))) @ dense

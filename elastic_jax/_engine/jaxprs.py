@@ -1,4 +1,4 @@
-"""Reading traced programs: their equations, and the one walker by which all analyses evaluate them."""
+"""Read the equations of traced programs. All analyses evaluate programs by `walk`."""
 
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -21,14 +21,18 @@ def walk(
     constant: Callable[[Any], Value] = lambda array: array,
     known: dict[Any, Value] | None = None,
 ) -> list[Value]:
-    """Evaluate a program in values of any kind, such as "differs between seeds"; return those of its results.
+    """Evaluate a program on abstract values, and return the values of its results.
+
+    The values can be of any kind, such as "differs between seeds".
 
     Args:
         program: a jaxpr, closed or not.
-        inputs: the values of its arguments.
-        rule: `rule(equation, operands)` returns the values of an equation's results. It walks nested programs itself.
-        constant: returns the value of an array in the program; it gets None if the program does not hold the array.
-        known: gets the values of all variables.
+        inputs: the values of the program's arguments.
+        rule: `rule(equation, operands)` returns the values of an equation's results.
+            The rule must walk nested programs itself.
+        constant: a function that returns the value of a constant array in the program.
+            It gets None if the program does not hold the array.
+        known: a dict that is filled with the values of all variables.
     """
     jaxpr = getattr(program, "jaxpr", program)
     known = {} if known is None else known
@@ -52,7 +56,7 @@ def jaxprs_in_params(params: Mapping[str, Any]) -> Iterator[Jaxpr]:
 
 
 def count(program: Jaxpr, name: str) -> int:
-    """Return how many equations of a program, also nested ones, have the primitive of this name."""
+    """Count the equations with the primitive `name`, including nested equations."""
     return sum(equation.primitive.name == name for equation in equations(program))
 
 
@@ -78,7 +82,10 @@ def equations(jaxpr: Jaxpr) -> Iterator[JaxprEqn]:
 
 
 def selects_between_key_types(program: Jaxpr) -> bool:
-    """Return whether `lax.select` gets keys of two generators, which JAX notices only when it lowers the program."""
+    """Return whether a `lax.select` gets keys of two different generators.
+
+    JAX notices this only when it lowers the program.
+    """
     choices: list[Any] = [
         equation.invars[1:] for equation in equations(program) if equation.primitive.name == "select_n"
     ]
@@ -86,7 +93,7 @@ def selects_between_key_types(program: Jaxpr) -> bool:
 
 
 def called_program(equation: JaxprEqn) -> Any:
-    """Return the closed jaxpr that an equation merely calls with its operands; None for any other equation."""
+    """Return the closed jaxpr that an equation merely calls with its operands, or None."""
     is_call = equation.primitive.name in ("jit", "pjit", "closed_call", "custom_jvp_call", "custom_vjp_call")
     return equation.params.get("jaxpr", equation.params.get("call_jaxpr")) if is_call else None
 
@@ -103,7 +110,7 @@ def parts_of_scan(equation: JaxprEqn) -> tuple[slice, slice, slice]:
 
 
 def random_function(equation: JaxprEqn) -> str | None:
-    """Return the name of the jitted function in `jax.random` that an equation calls; None for any other equation."""
+    """Return the name of the jitted `jax.random` function an equation calls, or None."""
     inner = called_program(equation)
     is_from_jax = inner is not None and re.search(
         r"jax[/\\]_src[/\\]random", inner.jaxpr.debug_info.func_src_info or ""
@@ -112,26 +119,27 @@ def random_function(equation: JaxprEqn) -> str | None:
 
 
 def callers(equation: JaxprEqn, package: str) -> set[str]:
-    """Return the names of a package's functions that were running when an equation was traced."""
+    """Return the functions of `package` on the stack when an equation was traced."""
     frames = getattr(equation.source_info.traceback, "frames", ())
     return {frame.function_name for frame in frames if re.search(rf"[/\\]{package}[/\\]", frame.file_name)}
 
 
 def eliminate_dead_code(closed: ClosedJaxpr) -> ClosedJaxpr:
-    """Return a program with the same arguments, and only the equations that its results need."""
+    """Remove the equations that a program's results do not need; keep its arguments."""
     program, _ = dce_jaxpr(closed.jaxpr, [True] * len(closed.out_avals), instantiate=True)
     return ClosedJaxpr(program, closed.consts)
 
 
 def needed_arguments(closed: ClosedJaxpr, are_wanted: Sequence[bool]) -> list[bool]:
-    """Return for each argument of a program whether one of the wanted results may depend on it."""
+    """Return for each argument of a program whether a wanted result may depend on it."""
     return dce_jaxpr(closed.jaxpr, are_wanted)[1]
 
 
 def prune_function(function: Callable[[Any], Any]) -> Callable[[Any], Any]:
     """Return `function` without the operations that its result does not need.
 
-    JAX does not remove them from the body of a `while_loop`, and XLA does not remove all from a conditional in it.
+    JAX does not remove unused operations from the body of a `while_loop`, and XLA does
+    not remove all of them from a conditional in such a body.
     """
 
     def call(carry: Any) -> Any:
@@ -144,10 +152,14 @@ def prune_function(function: Callable[[Any], Any]) -> Callable[[Any], Any]:
 
 
 def prune_loop_body(closed: ClosedJaxpr, num_wanted: int) -> tuple[ClosedJaxpr, list[bool], list[bool]]:
-    """Reduce the body of a loop, (carry, others) -> carry, to what the first entries of the carry need in any pass.
+    """Reduce a loop body to what the first `num_wanted` entries of the carry need.
+
+    The body maps (carry, others) -> carry. What these entries need in any iteration is
+    kept.
 
     Returns:
-        The program, and which entries of the carry and of the other arguments it still has.
+        The reduced program, which entries of the carry it still has, and which of the
+        other arguments it still has.
     """
     size = len(closed.out_avals)
     is_needed = [index < num_wanted for index in range(size)]
@@ -167,11 +179,17 @@ def bind(equation: JaxprEqn, operands: Sequence[Any]) -> list[Any]:
 
 
 IGNORED = re.compile("mesh|sharding|layout|^name$")
-"""Parameters of operations that do not affect the values: where something is computed, or how a function is called."""
+"""Parameters of operations that do not affect the values.
+
+They say where something is computed, or what a function is called.
+"""
 
 
 def lines(program: Any) -> Iterator[str]:
-    """Yield the operations of a program in order, nested ones included; variables are numbered by first use."""
+    """Yield the operations of a program in order as text, including nested operations.
+
+    Variables are numbered in the order of their first use.
+    """
     jaxpr, constants = (program.jaxpr, program.consts) if isinstance(program, ClosedJaxpr) else (program, ())
     numbers: dict[Any, int] = {}
 

@@ -1,13 +1,18 @@
-"""Apply one function to many leaves, so that it is traced and compiled once for each shape, not once for each leaf.
+"""Apply a function to many leaves, tracing and compiling it only once for each shape.
 
-Many small leaves of one shape are stacked, and share the body of a loop. Others stay where they are, since a stack
-takes memory and time; they share kernels, because XLA compiles equal kernels once. But it copies constants and cheap
-operations into the kernels that use them. A leaf's place in the tree would make each kernel different, and each would
-derive its key again. So kernels read places and keys from memory.
+Many small leaves of the same shape are stacked, and share the body of a loop.
 
-A GPU does without all this, since each pass of a loop would launch its own kernels.
+Other leaves stay where they are, since a stack takes memory and time. They share
+kernels instead, because XLA compiles equal kernels only once. But XLA copies constants
+and cheap operations into the kernels that use them. A leaf's index in the tree would
+thus make each kernel different, and each kernel would derive its key again. So kernels
+read indices and keys from memory.
 
-Gain: the first step of `sparta_sgd` with 100 leaves, which compiles, takes half as long as without the engine.
+None of this is done on a GPU, where each iteration of a loop would launch its own
+kernels.
+
+Gain: the first step of `sparta_sgd` with 100 leaves, which compiles, takes half as long
+as without the engine.
 """
 
 from collections.abc import Callable, Sequence
@@ -27,17 +32,25 @@ from elastic_jax._engine.jaxprs import equations
 LARGEST_STACKED = 2**14
 """Number of entries up to which a leaf may be stacked with others."""
 FEWEST_STACKED = 12
-"""Number of leaves of one shape from which a stack saves more time to compile than its own kernels take."""
+"""Fewest leaves of one shape that are stacked.
+
+From this number on, a stack saves more compile time than its own kernels take.
+"""
 EXPENSIVE = frozenset(("random_bits", "top_k", "sort", "scatter", "scatter-add", "dot_general"))
-"""Operations that take long to compile even if they are repeated, and much longer to run than the copies of a stack."""
+"""Operations for which a stack pays off.
+
+They take long to compile even if they are repeated, and much longer to run than the
+copying into a stack.
+"""
 
 
 def map_leaves(function: Callable[..., Any], *lists: Sequence[Array]) -> list[Any]:
     """Return `function(index, *leaves)` for each index of equally long lists of leaves.
 
     Args:
-        function: returns arrays. `index` is an integer or int32[], with which it may index an array.
-        *lists: its other arguments.
+        function: a function that returns arrays. Its `index` is an integer or int32[],
+            which it may use to index an array.
+        *lists: the lists of the function's other arguments.
     """
     operands = list(zip(*lists, strict=True))
     groups: dict[Any, list[int]] = {}
@@ -70,12 +83,15 @@ def map_tree(function: Callable[[Array], Array], tree: Any) -> Any:
 
 
 def traced_by_shape(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Return a function of arrays that is traced once for all calls with equal shapes in the current program."""
+    """Return `function`, traced only once per shape within the current program."""
     return jax.jit(partial(function)) if _should_share_kernels() else function
 
 
 def leaf_keys(key: Array, number: int) -> Callable[[Any], Array]:
-    """Return `partial(jax.random.fold_in, key)` for places below `number`; all keys are derived in one loop."""
+    """Return `partial(jax.random.fold_in, key)` for indices below `number`.
+
+    All keys are derived in one loop.
+    """
     is_plain = number < 2 or not switch.is_on() or platforms.is_gpu()
     return partial(jax.random.fold_in, key) if is_plain else partial(_take_row, rows=_fold_in_range(key, number))
 
@@ -86,7 +102,10 @@ def _fold_in_range(key: Array, number: int) -> Array:
 
 
 def _take_row(index: Any, rows: Array) -> Array:
-    """Return `rows[index]`. Under `vmap`, a dynamic slice would need a kernel for its vector of indices."""
+    """Return `rows[index]`.
+
+    Under `vmap`, a dynamic slice would need a kernel for its vector of indices.
+    """
     if isinstance(index, int):
         return rows[index]
     numbers = lax.GatherDimensionNumbers(tuple(range(rows.ndim - 1)), (0,), (0,))
@@ -100,7 +119,7 @@ def _is_expensive(function: Callable[..., Any], *arguments: Any) -> bool:
 
 
 def _opaque_indices(numbers: Sequence[int]) -> Any:
-    """Return the numbers as int32[] whose values XLA does not know, unless there is only one."""
+    """Return the numbers as int32[] with values hidden from XLA, if there are several."""
     known = list(np.array(numbers, np.int32))
     if len(known) == 1:
         return numbers
@@ -109,5 +128,8 @@ def _opaque_indices(numbers: Sequence[int]) -> Any:
 
 
 def _should_share_kernels() -> bool:
-    """Return whether the engine applies, and a program is traced; outside one, each `jit` would compile its own."""
+    """Return whether the engine applies and a program is being traced.
+
+    Outside a program, each `jit` would compile a program of its own.
+    """
     return switch.is_on() and not platforms.is_gpu() and isinstance(lax.optimization_barrier(np.True_), Tracer)

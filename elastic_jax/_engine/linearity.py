@@ -1,8 +1,11 @@
-"""A test of whether an optimiser is linear in the gradients, which reads its traced program and runs nothing.
+"""Test whether an optimiser is linear in the gradients, by reading its traced program.
 
-If it is, the mean of the updates of n copies, each with its own gradients, is the update of one copy that gets the mean
-gradient. Terms without gradients, such as weight decay, are allowed. So are tests for NaN and infinity, which have the
-same result on all workers of a healthy run.
+Nothing is run. Take n instances of a linear optimiser, each with its own gradients. The
+mean of their updates equals the update of a single instance that gets the mean
+gradient.
+
+Terms without gradients, such as weight decay, are allowed. So are tests for NaN and
+infinity, which have the same result on all workers of a healthy run.
 """
 
 from collections.abc import Sequence
@@ -40,9 +43,10 @@ _CONSTANT_OPERANDS = {
 
 
 def is_linear(optimizer: optax.GradientTransformation, params: Any) -> bool:
-    """Return whether all updates are linear in the gradients; only the shapes of `params` [...] matter.
+    """Return whether all updates are linear in the gradients.
 
-    False also if the program has an operation that is not known to be linear.
+    Only the shapes of `params` [...] matter. The result is also False if the program
+    has an operation that is not known to be linear.
     """
     state = jax.eval_shape(optimizer.init, params)
     loss = jax.ShapeDtypeStruct((), jnp.float32)

@@ -1,10 +1,12 @@
-"""Faster forms of convolutions with many pixels and few channels on the CPU, such as those of ResNet-20.
+"""Speed up CPU convolutions with many pixels and few channels, as in ResNet-20.
 
-Arrays are in the order that `convolutions` gives them: [batch, height, width, channels], and kernels [height, width,
-input channels, output channels]. Both forms multiply by added zeros, so an infinite input may give NaN next to it.
+Arrays have the order that the module `convolutions` gives them: [batch, height, width,
+channels], with kernels [height, width, input channels, output channels]. There are two
+faster forms. Both multiply by added zeros, so an infinite input may give NaN in
+neighbouring pixels.
 
-Gain: about 2 times for the convolutions with 16 channels in a gradient of ResNet-20, and 1.5 times for the whole
-gradient, by profiles on one core of an Intel Xeon.
+Gain: about 2 times for the convolutions with 16 channels in a gradient of ResNet-20,
+and 1.5 times for the whole gradient, by profiles on one core of an Intel Xeon.
 """
 
 from collections.abc import Callable, Sequence
@@ -16,11 +18,11 @@ from jax import Array, lax
 NARROW = 16
 """XLA uses a slower library for convolutions with at most so many channels (JAX 0.10.2)."""
 MAX_CHANNELS = 32
-"""Input channels of a layer up to which the gradient of its kernel is faster as a matrix product."""
+"""Most input channels for which the kernel's gradient is faster as a matrix product."""
 MIN_ENTRIES = 2**18
-"""Entries of a layer's inputs from which the forms are used; smaller inputs stay in the cache anyway."""
+"""Fewest input entries for which the forms are used. Smaller inputs stay in the cache."""
 BLOCK_ENTRIES = 2**15
-"""Entries of the images that are multiplied at a time, so that their shifted copies stay in the cache."""
+"""Image entries multiplied at a time, so that their shifted copies stay in the cache."""
 
 
 def choose_form(
@@ -34,7 +36,10 @@ def choose_form(
     feature_group_count: int,
     **_: Any,
 ) -> Callable[..., Array] | None:
-    """Return a faster `form(inputs, kernel, shape of the result, **settings)`, or None; arrays may be abstract."""
+    """Return a faster `form(inputs, kernel, shape of the result, **settings)`, or None.
+
+    The arrays may be abstract.
+    """
     is_plain = window_strides == lhs_dilation == (1, 1) and feature_group_count == 1
     if not (is_plain and inputs.dtype == kernel.dtype == result.dtype == jnp.float32 and inputs.size >= MIN_ENTRIES):
         return None
@@ -46,7 +51,10 @@ def choose_form(
 
 
 def _convolve_pairs(inputs: Array, kernel: Array, shape: Sequence[int], **settings: Any) -> Array:
-    """Compute two neighbouring pixels as one with twice the channels, by a kernel that is one pixel wider."""
+    """Compute two neighbouring pixels as one pixel with twice the channels.
+
+    This takes a kernel that is one pixel wider.
+    """
     halves = [jnp.pad(kernel, [(0, 0), sides, (0, 0), (0, 0)]) for sides in ((0, 1), (1, 0))]
     settings["window_strides"] = 1, 2
     return lax.conv_general_dilated(inputs, lax.concatenate(halves, 3), **settings).reshape(shape)
@@ -62,11 +70,14 @@ def _multiply_shifted(
     precision: Any,
     **_: Any,
 ) -> Array:
-    """Compute the gradient of a 3x3 kernel from images x and cotangents d, which JAX passes as inputs and kernel.
+    """Compute the gradient of a 3x3 kernel from images x and cotangents d.
+
+    JAX passes x as `inputs` and d as `kernel`. The gradient is
 
         G[i, j] = Σ x[h + i, w + j]ᵀ d[h, w] = Σ x[h + i, w]ᵀ d[h, w - j]        over images and pixels (h, w)
 
-    So three shifts of x and three of d give all nine blocks in one matrix product, and neither is transposed.
+    So three shifts of x and three shifts of d give all nine blocks in one matrix
+    product, and neither x nor d is transposed.
     """
     images = inputs.transpose(3, 1, 2, 0)  # XLA cancels these against the transposes of `convolutions`
     cotangents = kernel.transpose(2, 0, 1, 3)

@@ -1,7 +1,8 @@
-"""Count the gradients that a step gets from its oracle, also in branches, in loops and under `vmap`.
+"""Count the gradients that a step gets from its oracle.
 
-The step is traced once more, with a marker on the gradients of each call. A call of which only the losses are used does
-not count. The program of the run itself does not have the markers.
+The count includes calls in branches, in loops and under `vmap`. The step is traced once
+more, with a marker on the gradients of each call. A call does not count if only its
+losses are used. The program of the run itself does not have the markers.
 """
 
 from collections.abc import Callable
@@ -18,7 +19,10 @@ from elastic_jax._engine.jax_internals import JaxprEqn
 
 
 def marker(grads: Any) -> Array:
-    """Return True for each of the gradients [k, ...], by an operation that can be found in a traced program."""
+    """Return True for each of the gradients [k, ...].
+
+    The operation that computes this can be found again in a traced program.
+    """
     leaf = jax.tree.leaves(grads)[0]
     return _counted_gradients(jnp.any(leaf != 0, axis=range(1, leaf.ndim)))
 
@@ -29,9 +33,11 @@ def _counted_gradients(rows: Array) -> Array:
 
 
 def count(step: Callable[..., Any], *args: Any, at_least: bool = False) -> Any:
-    """Return the number of gradients in `step(*args)`; None if it does not call an oracle of `base.bind`.
+    """Return the number of gradients that `step(*args)` computes.
 
-    With `at_least`, shapes are enough, and the result is the integer that the cheapest branches give.
+    The result is None if the step does not call an oracle from `base.bind`. With
+    `at_least`, `args` may be shapes, and the result is the integer for the cheapest
+    branches.
     """
     with counting(True), jax.disable_jit(False):
         program = jaxprs.eliminate_dead_code(jax.make_jaxpr(step)(*args))
@@ -61,7 +67,7 @@ def _min_count(program: Any) -> int:
 
 
 def _evaluate_and_count(program: Any, *inputs: Any) -> tuple[list[Any], Array]:
-    """Return the results of a program, and the number of gradients on the path that it takes, int32[]."""
+    """Return a program's results, and the number of gradients on its path, int32[]."""
     counts = []
 
     def rule(equation: JaxprEqn, operands: list[Any]) -> list[Any]:

@@ -1,17 +1,23 @@
-"""Shards of very different sizes, stored without padding on request.
+"""Store shards of very different sizes without padding, on request.
+
+Normally, `Shards.examples` has the shape `[n, longest, ...]`, so every shard is padded
+to the longest one. For a Dirichlet split over hundreds of workers, that is 3 to 13
+times the real examples, and `problem.objective` is slower by the same factor.
+
+Within `with data.without_padding():`, `data.shard` and the problems store the examples
+one after the other, if padding would add more than a third. `train` and `sweep` do this
+for the library's own problems and variants. Shards of up to 16 workers stay padded as
+long as the padding takes at most 64 MiB. Batches and run folders are the same in both
+forms.
+
+The result is a `Packed`: a `base.Shards` that stores only the pool of all examples.
+Oracles and objectives read the pool directly. The padded `examples` are computed on
+demand:
 
     examples[i, j] = pool[first_i + j mod size_i]
 
-`Packed` is a `base.Shards` that stores only the pool, which oracles and objectives read directly. Its `examples` are
-padded on demand. Its leaves are the stored arrays, so `jax.tree.map` can convert examples, but cannot select workers.
-
-Gain: 5 times, for the objective of 60,000 examples in 1,000 Dirichlet(0.1) shards.
-
-`Shards.examples` has the shape `[n, longest, ...]`. For a Dirichlet split over hundreds of workers, that is 3 to 13
-times the examples, and `problem.objective` takes as much longer. Within `with data.without_padding():`, `data.shard`
-and the problems store the examples one after the other if padding would add more than a third. `train` and `sweep` do
-so for the library's own problems and variants. Shards of up to 16 workers stay padded as long as the padding takes at
-most 64 MiB. Batches and run folders are the same in both forms.
+The leaves of a `Packed` are the stored arrays. So `jax.tree.map` can convert examples,
+but cannot select workers.
 
 ----------------------------------------------------  ------------------------------------------------------------------
 with shards that are stored without padding
@@ -27,15 +33,20 @@ the library's oracles, `problem.objective` and its    read only the real example
 a mesh                                                has them padded, so that each device holds its own workers'
                                                       examples; the objective evaluates the padding
 
-A batch of `data.batches` has a row for each of the n workers. With more than 8 workers, of which a step and its metrics
-read at most half, `run.run` works out who is active in the next steps, and sends only their rows, for up to 64 steps at
-once. The results are those of whole batches.
+Gain: 5 times, for the objective of 60,000 examples in 1,000 Dirichlet(0.1) shards.
 
-- The host still generates 4 random bytes for each example of a whole batch, since a worker's draws follow those of the
-  workers before it. That takes about a tenth of a millisecond for 1,000 workers with batches of 32.
+A related saving applies to data that are fed from the host; `run._reading` implements
+it. A batch from `data.batches` has a row for each of the n workers. Suppose that there
+are more than 8 workers, and that a step and its metrics read at most half of the rows.
+Then `run.run` works out which workers are active in the next steps, and sends only
+their rows, for up to 64 steps at once. The results are the same as with whole batches.
+
+- The host still generates 4 random bytes for each example of a whole batch, since a
+  worker's draws follow the draws of the workers before it. That takes about a tenth of
+  a millisecond for 1,000 workers with batches of 32.
 - If the active workers depend on the data, rows are sent step by step.
-- Whole batches are sent if any step may read all rows, as AdaSync does to measure the loss; in runs of several
-  processes; and from all other iterators.
+- Whole batches are sent if any step may read all rows, as AdaSync does to measure the
+  loss. They are also sent in runs with several processes, and from all other iterators.
 """
 
 from __future__ import annotations
@@ -126,7 +137,7 @@ class Packed(Shards):
         return Shards(jax.tree.map(lambda leaf: as_array(leaf)[indices], pool), sizes)
 
     def checksums(self) -> Shards:
-        """Return `descriptions.checksum` of each padded leaf; only one shard at a time is padded."""
+        """Return `descriptions.checksum` of each padded leaf, padding shard by shard."""
         n, _, longest = self.shape
         spans = list(zip(np.asarray(self.firsts).tolist(), np.asarray(self.sizes).tolist(), strict=True))
 
@@ -140,7 +151,10 @@ class Packed(Shards):
         return Shards(jax.tree.map(padded_checksum, self.pool), descriptions.checksum(self.sizes))  # type: ignore[arg-type]
 
     def _as_recorded(self) -> dict[str, Any]:
-        """Return the fields for `descriptions`, which reads only the dtype and the shape of a large array."""
+        """Return the fields for `descriptions`.
+
+        For a large array, `descriptions` reads only the dtype and the shape.
+        """
 
         def pad_or_stand_in(leaf: Array, whole: jax.ShapeDtypeStruct) -> Any:
             if whole.size > descriptions.LARGEST:
@@ -174,7 +188,10 @@ jax.tree_util.register_pytree_with_keys(Packed, _flatten, Packed)
 
 
 def pad_shards(data: PyTree) -> PyTree:
-    """Return any data with leaves [n, ...]: `Packed` shards in them are padded, on the host unless they are traced."""
+    """Return `data` with all `Packed` shards padded, so that their leaves are [n, ...].
+
+    The padding is done on the host, unless the shards are traced.
+    """
 
     def pad(shards: Packed) -> Shards:
         if isinstance(shards.sizes, jax.ShapeDtypeStruct):
@@ -185,7 +202,7 @@ def pad_shards(data: PyTree) -> PyTree:
 
 
 def shapes(data: PyTree) -> PyTree:
-    """Return any data, with the shapes of their padded leaves in place of `Packed` shards."""
+    """Return `data` with all `Packed` shards replaced by their padded shapes."""
 
     def padded_shapes(shards: Packed) -> Shards:
         n, _, longest = shards.shape
@@ -196,7 +213,7 @@ def shapes(data: PyTree) -> PyTree:
 
 
 def map_packed(function: Callable[[Packed], Shards], data: PyTree) -> PyTree:
-    """Return any data, with `function(shards)` in place of `Packed` shards."""
+    """Return `data` with all `Packed` shards replaced by `function(shards)`."""
     if not has_packed_shards(data):
         return data
     return jax.tree.map(lambda part: function(part) if is_packed(part) else part, data, is_leaf=is_packed)
@@ -207,7 +224,10 @@ def _is_traced(tree: PyTree) -> bool:
 
 
 def pads_all_shards(program: Jaxpr, data: PyTree) -> bool:
-    """Return whether a traced program pads the shards of all workers, which it would do in every step."""
+    """Return whether a traced program pads the shards of all workers.
+
+    Such a program would repeat the padding in every step.
+    """
     index_shapes = {(shards.shape[0], shards.shape[2], 1) for shards in _find_packed(data)}
     gathers = (equation for equation in equations(program) if equation.primitive.name == "gather")
     return any(getattr(equation.invars[1].aval, "shape", None) in index_shapes for equation in gathers)

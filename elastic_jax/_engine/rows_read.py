@@ -1,6 +1,7 @@
-"""Find which rows of some arrays a traced program reads, without having these arrays.
+"""Find which rows of some arrays a traced program reads, without having the arrays.
 
-Gain: a round of FedAvg with 10 of 1,000 clients on `data.batches` is 6 times as fast as without the engine.
+Gain: a round of FedAvg with 10 of 1,000 clients on `data.batches` is 6 times as fast as
+without the engine.
 """
 
 from collections.abc import Sequence
@@ -14,23 +15,29 @@ from elastic_jax._engine.jax_internals import ClosedJaxpr, JaxprEqn
 
 
 class UnknownRowsError(Exception):
-    """An array is read as a whole, or at rows that depend on its entries or on the pass of a loop."""
+    """The rows that a program reads cannot be predicted.
+
+    An array is read as a whole, or at rows that depend on its entries or on the
+    iteration of a loop.
+    """
 
 
 class Table(NamedTuple):
-    """Stands for an array [n, ...]."""
+    """A placeholder for an array [n, ...]."""
 
     rows: list[Array]
     """int32[...] each: the rows that are read, in [0, n)."""
 
 
 def follow(closed: ClosedJaxpr, operands: Sequence[Any]) -> list[Any]:
-    """Evaluate a program as far as it does not depend on the entries of `Table`s, and add the rows read to these.
+    """Evaluate a program as far as it does not depend on the entries of `Table`s.
 
-    Operands and results are arrays, `Table`s, or None if they are unknown. All branches of a condition count.
+    The rows that the program reads are appended to each `Table`. Operands and results
+    are arrays, `Table`s, or None if they are unknown. All branches of a condition
+    count.
 
     Raises:
-        UnknownRowsError: see there.
+        UnknownRowsError: the rows that are read cannot be predicted.
     """
     return jaxprs.walk(
         closed, operands, lambda equation, inputs: _follow_equation(equation, inputs) or [None] * len(equation.outvars)
@@ -64,7 +71,7 @@ def _follow_equation(equation: JaxprEqn, operands: list[Any]) -> list[Any] | Non
 
 
 def _row_indices(equation: JaxprEqn, operands: list[Any]) -> Any:
-    """Return the indices along the first axis if an equation reads single rows at known places; else None."""
+    """Return the row indices if an equation reads single known rows, or else None."""
     name = equation.primitive.name
     params = equation.params
     if name not in ("dynamic_slice", "gather") or params["slice_sizes"][0] != 1 or not isinstance(operands[0], Table):

@@ -1,8 +1,10 @@
-"""The first entries of `jax.random.permutation`, without sorting all of them.
+"""Compute the first entries of `jax.random.permutation` without sorting all entries.
 
-JAX shuffles n entries by ⌈3 ln n / ln(2³² - 1)⌉ stable sorts, each by n new random numbers of 32 bits. So entry j of
-the result is s_1[s_2[... s_R[j]]], where s_r is the `argsort` of the numbers of round r, and k entries need only k
-places of each `argsort`. On a CPU, finding them takes a small part of the time of a sort.
+JAX shuffles n entries by R = ⌈3 ln n / ln(2³² - 1)⌉ stable sorts, each by n new random
+numbers of 32 bits. So entry j of the result is s_1[s_2[... s_R[j]]], where s_r is the
+`argsort` of the numbers of round r. The first k entries thus need only k positions of
+each `argsort`. On a CPU, finding these positions takes a small fraction of the time of
+a sort.
 
 Gain: 6 times, for a round of FedAvg with 10 of 10,000 clients.
 """
@@ -23,7 +25,10 @@ MAX_SORTED = 256
 
 @partial(jax.jit, static_argnums=(1, 2), inline=True)  # outside of a program, it compiles one instead of dozens
 def permutation_prefix(key: Array, size: int, number: int) -> Array:
-    """Return `jax.random.permutation(key, size)[:number]` as int32[number], for every key and generator."""
+    """Return `jax.random.permutation(key, size)[:number]` as int32[number].
+
+    The equality holds for every key and generator.
+    """
     if size <= MAX_SORTED or not switch.is_on():
         return jax.random.permutation(key, jnp.arange(size, dtype=jnp.int32))[:number]
     round_keys = []
@@ -38,12 +43,18 @@ def permutation_prefix(key: Array, size: int, number: int) -> Array:
 
 
 def argsort_at(numbers: Array, places: Array) -> Array:
-    """Return `jnp.argsort(numbers, stable=True)[places]`: uint32[n] with n >= 2, and int32[k] -> int32[k].
+    """Return `jnp.argsort(numbers, stable=True)[places]`, int32[k].
 
-    The first L = ⌈log₂ n⌉ bits of a number are its bucket. Its code is its other bits, followed by the L bits of its
-    index. Codes in a bucket are distinct, and (bucket, code) has the order of (number, index), like a stable sort.
-    The sizes of the buckets tell in which one a place is, and after how many of its codes. Each pass over the numbers
-    finds the next code of every bucket. Any numbers give the right result; uniform ones need few passes.
+    `numbers` is uint32[n] with n >= 2, and `places` is int32[k].
+
+    The first L = ⌈log₂ n⌉ bits of a number are its bucket. Its code consists of its
+    other bits, followed by the L bits of its index. The codes in a bucket are distinct,
+    and (bucket, code) sorts like (number, index), which is the order of a stable sort.
+
+    The sizes of the buckets determine in which bucket a place lies, and how many codes
+    of that bucket precede it. Each pass over the numbers then finds the next code of
+    every bucket. The result is right for any numbers, and uniform numbers need few
+    passes.
     """
     width = (len(numbers) - 1).bit_length()
     buckets = (numbers >> np.uint32(32 - width)).astype(jnp.int32)

@@ -1,6 +1,7 @@
-"""The switch of the engine, and the tricks that switch themselves off.
+"""Switch the engine on or off, and disable tricks that the installed JAX cannot do.
 
-Each trick asks `is_on` while it is traced. JAX keeps the programs of the two settings apart.
+Each trick asks `is_on` while it is traced. JAX caches the programs of the two settings
+separately.
 """
 
 import functools
@@ -39,12 +40,18 @@ def is_available(trick: str) -> bool:
 
 
 def is_on() -> bool:
-    """Return whether tricks are used: as the innermost `switched` says, or else the environment variable."""
+    """Return whether the engine's tricks are used.
+
+    The innermost `switched` decides, or else the environment variable.
+    """
     return _is_on_by_default() if _chosen.value is None else bool(_chosen.value)
 
 
 def switched(is_wanted: bool | None) -> AbstractContextManager[None]:
-    """Return a context in which the engine is on or off in this thread; None leaves it as it is."""
+    """Return a context in which the engine is on or off in this thread.
+
+    None keeps the current setting.
+    """
     is_wanted = is_on() if is_wanted is None else is_wanted
     return _chosen(None if is_wanted and _is_on_by_default() else is_wanted)
 

@@ -1,11 +1,14 @@
-"""Random keys from which a CPU draws the same numbers as from JAX's, bit for bit, but several times as fast.
+"""Provide random keys that are several times as fast on a CPU as JAX's own keys.
 
-JAX's generator is Threefry-2x32 (Salmon, Moraes, Dror, Shaw, Parallel Random Numbers: As Easy as 1, 2, 3, SC 2011).
-On a CPU JAX runs its twenty rounds as a loop, which the compiler neither fuses nor vectorises. So small draws cost tens
-of microseconds, and so does folding data into many keys. Here the rounds are unrolled, as JAX itself does on
-accelerators, so that a draw is one fused kernel.
+They give the same numbers, bit for bit. JAX's generator is Threefry-2x32 (Salmon,
+Moraes, Dror, Shaw, Parallel Random Numbers: As Easy as 1, 2, 3, SC 2011). On a CPU, JAX
+runs its twenty rounds as a loop, which the compiler neither fuses nor vectorises. So a
+small draw costs tens of microseconds, and so does folding data into many keys. Here the
+rounds are unrolled, as JAX itself does on accelerators, so that a draw is one fused
+kernel.
 
-Gain: 3 times, for a step of `parameter_server_sgd` with 170 parameters and batches of 4.
+Gain: 3 times, for a step of `parameter_server_sgd` with 170 parameters and batches of
+4.
 """
 
 import math
@@ -26,7 +29,10 @@ DTYPES = {8: jnp.uint8, 16: jnp.uint16, 32: jnp.uint32, 64: jnp.uint64}
 
 @jax.jit  # so that the rounds are traced and lowered once for all draws of one shape
 def _threefry(key: Array, high: Array, low: Array) -> tuple[Array, Array]:
-    """Threefry-2x32, 20 rounds: key uint32[2] and counters uint32[...] to two times uint32[...]."""
+    """Apply the 20 rounds of Threefry-2x32.
+
+    A key uint32[2] and the counters uint32[...] give two arrays uint32[...].
+    """
     schedule = (key[0], key[1], key[0] ^ key[1] ^ KEY_PARITY)
     first = high + schedule[0]
     second = low + schedule[1]

@@ -1,4 +1,7 @@
-"""The options of XLA's compiler that the library sets. JAX does not guarantee them, so unknown ones are left out."""
+"""Choose the options of XLA's compiler that the library sets.
+
+JAX does not guarantee these options, so an option that XLA does not know is left out.
+"""
 
 import functools
 import os
@@ -21,31 +24,40 @@ QUICK = {
     "xla_cpu_use_fusion_emitters": False,
     "xla_cpu_parallel_codegen_split_count": 1,
 }
-"""Options with which XLA compiles small programs in a third of the time, but to slower code."""
+"""Options that compile small programs in a third of the time, but to slower code."""
 AS_USUAL = {**QUICK, "xla_cpu_use_fusion_emitters": True}
-"""The options of `QUICK` that leave the text of a program, with its fusions and copies, as XLA's defaults make it."""
+"""Like `QUICK`, but the text of a program stays as with XLA's defaults.
+
+That includes the program's fusions and copies.
+"""
 WITHOUT_A_GPU = {
     "xla_backend_optimization_level": 0,
     "xla_gpu_disable_gpuasm_optimizations": True,
     "xla_gpu_enable_triton_gemm": False,
 }
-"""For a program that is only analysed: its machine code does not matter, and Triton's tiles cannot be tuned."""
+"""Options for a GPU program that is only analysed.
+
+Its machine code does not matter, and Triton's tiles cannot be tuned.
+"""
 
 DISABLED = "xla_disable_hlo_passes"
 SMALL_LOOPS = "small-while-loop-hoisting"
 TESTED = ("0.10.0", "0.10.2", "0.12.1")
-"""Versions of jaxlib with which hundreds of random loops were right with the options of `in_place_options`."""
+"""Versions of jaxlib in which `in_place_options` passed on hundreds of random loops."""
 
 
 def jit_fast_compile(
     function: Callable[..., Any], *, options: Mapping[str, Any] = QUICK, **jit_options: Any
 ) -> Callable[..., Any]:
-    """Like `jax.jit`, for a program that runs once on few numbers, so that compiling takes longer than running.
+    """Like `jax.jit`, for a program that takes longer to compile than to run.
+
+    Use it for a program that runs once, on few numbers.
 
     Args:
-        function: as `jax.jit` takes it.
-        options: of XLA's compiler; those that the installed version does not know, or the user has set, are left out.
-        **jit_options: of `jax.jit`.
+        function: the function to compile, as for `jax.jit`.
+        options: options of XLA's compiler. An option is left out if the installed
+            version does not know it, or if the user has set it.
+        **jit_options: arguments of `jax.jit`.
     """
 
     @functools.cache
@@ -61,28 +73,34 @@ def jit_fast_compile(
 
 
 def quick_flags() -> str:
-    """Return `QUICK` in the format of the environment variable XLA_FLAGS, for all programs of a process."""
+    """Return `QUICK` in the format of XLA_FLAGS, which applies to a whole process."""
     return " ".join(f"--{name}={str(value).lower()}" for name, value in known_options(QUICK).items())
 
 
 def large_array_options(num_entries: int) -> dict[str, Any]:
-    """Return the options that XLA needs for a program in which a device has an array with so many entries.
+    """Return the options that XLA needs if a device has an array with `num_entries`.
 
-    One of its passes counts the entries of a matrix-vector product in 32 bits, and aborts the process (JAX 0.10.2).
+    One pass of XLA counts the entries of a matrix-vector product in 32 bits, and aborts
+    the process if there are too many (JAX 0.10.2).
     """
     return with_users_flags({DISABLED: "gemv-rewriter"}) if num_entries >= 2**31 else {}
 
 
 def in_place_options() -> dict[str, Any]:
-    """Return the options with which XLA writes a row of a table in place, even if a step also reads the old table.
+    """Return the options with which XLA writes a row of a table in place.
 
-    By default, XLA copies the whole table unless the new row depends on everything that reads the old one, which a loss
-    or a metric is enough to break. With these options it orders the write after the reads. The library's variants avoid
-    the copy by `stacked`; a server that reads its table of 256 × 100,000 numbers without that gains 200 times.
+    They work even if a step also reads the old table. By default, XLA copies the whole
+    table unless the new row depends on everything that reads the old table. A loss or a
+    metric is enough to break that condition. With these options, XLA orders the write
+    after the reads.
 
-    A later pass that forgets this order gives wrong results without an error, as that for small loops does; it is
-    turned off. So the options are not used on accelerators, whose passes have not been tested with them, and with
-    another version of jaxlib than `TESTED` only if the loop that shows this fault is right.
+    The library's variants avoid the copy by using `stacked`. A server that reads its
+    table of 256 × 100,000 numbers without `stacked` gains a factor of 200.
+
+    A later pass that forgets this order gives wrong results without an error. The pass
+    for small loops does so, and is turned off. For the same reason, the options are not
+    used on accelerators, whose passes have not been tested with them. With a version of
+    jaxlib that is not in `TESTED`, they are used only if `keeps_order` passes.
     """
     ordered = known_options({"xla_cpu_copy_insertion_use_region_analysis": True})
     if not ordered or not platforms.is_cpu():
@@ -94,7 +112,10 @@ def in_place_options() -> dict[str, Any]:
 
 @functools.cache
 def keeps_order(options: tuple[tuple[str, Any], ...]) -> bool:
-    """Return whether a small loop still reads the old value of what a step overwrites; if not, warn."""
+    """Return whether a small loop still reads the old value that a step overwrites.
+
+    If it does not, issue a warning.
+    """
 
     def step(t: Any, carry: Any) -> Any:
         old, total = carry
@@ -115,7 +136,11 @@ def keeps_order(options: tuple[tuple[str, Any], ...]) -> bool:
 
 
 def with_users_flags(options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options so that they override nothing in XLA_FLAGS: disabled passes are joined, others left out."""
+    """Adjust the options so that they override nothing in XLA_FLAGS.
+
+    The lists of disabled passes are joined. Any other option that the user has set is
+    left out.
+    """
     text = os.environ.get("XLA_FLAGS", "").strip()
     if text and not text.startswith("-") and os.path.isfile(text):  # XLA reads the flags from this file
         text = Path(text).read_text(encoding="utf-8")
@@ -130,7 +155,7 @@ def with_users_flags(options: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def known_options(options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return those of XLA's compiler options that the installed version supports; this starts the backend."""
+    """Return the options that the installed XLA supports. This starts the backend."""
     return {name: value for name, value in options.items() if _is_known(name, value)}
 
 
