@@ -1,11 +1,22 @@
 '''The contract for algorithms.
 
-An algorithm is a module that defines these names, in this order: `SGD_LIMIT`, `State`, `init`, `step`,
-`global_params`, `consistency_bound`, `build`. `build` binds the others into an `Algorithm`. All algorithms have the
-same signature, `step(key, state, data) -> (state, info)`: randomness enters only through `key`, data only through
-`data`, and everything else is bound when the algorithm is built.
+A variant is a module that defines these names, in this order: `SGD_LIMIT`, `State`,
+`init`, `step`, `global_params`, `consistency_bound`, `build`. `build` binds the
+hyper-parameters to the four functions and returns an `Algorithm`.
 
-A complete small variant, SGD on one worker whose gradient is one step old:
+Every algorithm has the same step signature, `step(key, state, data) -> (state, info)`.
+Randomness enters only through `key`, and data only through `data`. Everything else is
+bound when the algorithm is built.
+
+The global parameters x_t are the iterate that the theory is about. The view v_t^i is
+the point at which worker i computes its gradient in step t. In shapes, [...] is one set
+of parameters, n is the number of workers, and k is the number active in one step.
+
+Annotations on the fields of `State` do not change their values. `Stacked`,
+`StackedSlots` and `Pooled` say how a field is split over devices. Most others, such as
+`Late` below, say why views differ from x_t, which selects the checks for the variant.
+
+Here is a complete small variant, SGD on one worker whose gradient is one step old:
 
     """Stale SGD: the gradient is taken at the parameters of one step ago.
 
@@ -81,13 +92,13 @@ from elastic_jax._core import arguments, descriptions
 from elastic_jax._core.tracing import counting, or_usual_keys, replaced_oracle, traced_once
 
 PyTree: TypeAlias = Any
-"""A tree of arrays in JAX's sense: a bare array, or nested tuples, lists and dicts of them."""
+"""A JAX pytree of arrays: a bare array, or nested tuples, lists and dicts of arrays."""
 
 Params: TypeAlias = Any
-"""One set of parameters: a tree of floating-point arrays, shape written [...]."""
+"""One set of parameters: a pytree of floating-point arrays, with shape written [...]."""
 
 StepSize: TypeAlias = float | Callable[[Any], Any]
-"""α: a float > 0, or an optax schedule (a function of the number of steps taken)."""
+"""The step size α: a float > 0, or an optax schedule of the number of steps taken."""
 
 DEFAULT_STEP_SIZE = 0.1
 
@@ -98,159 +109,290 @@ Leaf = TypeVar("Leaf")
 # ignored. docs/variants.md says which checks use them, and lists the declarations of a module.
 
 Stacked = Annotated[Leaf, "workers"]
-"""All leaves have a leading worker axis, along which `devices.place` splits them."""
+"""Marks a field with one row per worker, [n, ...].
+
+Every leaf has a leading worker axis, along which `devices.place` splits it.
+"""
 StackedSlots = Annotated[Leaf, "slots, workers"]
-"""All leaves are ring buffers of stacked arrays: the second axis is that of the workers, and is split."""
+"""Marks a ring buffer with one row per slot and worker, [slots, n, ...].
+
+The worker axis is the second axis of every leaf, and is split over devices.
+"""
 Pooled = Annotated[Leaf, "pooled"]
-"""Rows that any device reads: large leaves are resharded by an all-to-all, along an axis of the parameters."""
+"""Marks rows that any device may read, such as messages in flight or a server's table.
+
+On a mesh, an all-to-all reshards large leaves along an axis of the parameters, so that
+each device holds a slice of every row. See `stacked.pool`.
+"""
 
 Late = Annotated[Leaf, "late"]
-"""A view is the complete global parameters of `Info.staleness` steps ago."""
+"""Marks past global parameters from which workers read stale views.
+
+Each view equals the complete global parameters of `Info.staleness` steps ago. Example:
+the snapshots of `parameter_server_sgd`.
+"""
 LateLeaves = Annotated[Leaf, "late leaves"]
-"""Each leaf of a view is that of earlier global parameters, the oldest one that of `Info.staleness` steps ago."""
+"""Marks past global parameters when each leaf has its own delay, as in `pipeline_sgd`.
+
+Each leaf of a view comes from earlier global parameters. The oldest leaf is
+`Info.staleness` steps old.
+"""
 Predicted = Annotated[Leaf, "predicted"]
-"""[...]: global parameters from before those, with which views are extrapolated."""
+"""Marks the extra past parameters, [...], that are needed to extrapolate stale views.
+
+They are one step older than the oldest entries of the `LateLeaves` field. Example:
+weight prediction in `pipeline_sgd`.
+"""
 Corrected = Annotated[Leaf, "corrected"]
-"""Past gradients, stored here, by which x_t moves in addition to the new one."""
+"""Marks stored past gradients that move x_t in addition to the new gradient.
+
+Example: the SAGA gradient tables of `adsaga_sgd`.
+"""
 Unsent = Annotated[Leaf, "unsent"]
-"""[n, ...], or [...] at a server: the residual of error feedback, which a compressor held back and views miss."""
+"""Marks an error-feedback residual: what a compressor has held back so far.
+
+x_t includes the residual, but views miss it. The shape is [n, ...] at the workers, or
+[...] at a server. Example: the memories of `synchronous_sgd`.
+"""
 Unseen = Annotated[Leaf, "unseen"]
-"""The last writes to a shared memory; a view misses some of their coordinates."""
+"""Marks the latest writes to a shared memory, as in `shared_memory_sgd` (Hogwild).
+
+A view misses some coordinates of these writes.
+"""
 Undelivered = Annotated[Leaf, "undelivered"]
-"""[n, ...]: what each worker has received; messages are missing in it."""
+"""Marks per-worker parameters, [n, ...], that lack late or lost messages.
+
+Row i holds only what worker i has received so far. Example: `lossy_sgd`.
+"""
 Substituted = Annotated[Leaf, "substituted"]
-"""A worker's own updates, used instead of missing ones."""
+"""Marks a worker's own updates that it uses instead of missing messages.
+
+Use it together with `Undelivered`. Example: `lossy_sgd` with `substitute`.
+"""
 Unmixed = Annotated[Leaf, "unmixed"]
-"""[n, ...]: the parameters of each worker; x_t is their mean."""
+"""Marks each worker's own parameters, [n, ...], whose mean over workers is x_t.
+
+Workers drift apart until they average or mix their rows. Example: `local_sgd`.
+"""
 Begun = Annotated[Leaf, "begun"]
-"""[n, ...]: the parameters at which each worker began its gradient."""
+"""Marks the parameters, [n, ...], at which each worker began its current gradient.
+
+Use it together with `Unmixed` if a worker's parameters can change while it computes.
+Example: `asynchronous_gossip_sgd`, where a neighbour may average with a busy worker.
+"""
 Anchored = Annotated[Leaf, "anchored"]
-"""Rows for which no gradients are computed, but which count in the mean that is x_t."""
+"""Marks extra rows of parameters that belong to no worker, but count towards x_t.
+
+No gradients are computed at these rows. x_t is a mean, possibly weighted, over these
+rows and the `Unmixed` rows. Example: the anchor of `elastic_averaging_sgd`.
+"""
 Downloaded = Annotated[Leaf, "downloaded"]
-"""[n, ...]: the last parameters each worker has read; a view is these and the worker's own steps since."""
+"""Marks the parameters, [n, ...], that each worker last read before its local steps.
+
+A view is these parameters plus the worker's own steps since. Example: `fedbuff_sgd`.
+"""
 Pushed = Annotated[Leaf, "pushed"]
-"""[n, ...]: numerators; a view is a numerator over its weight, and x_t is the mean of the numerators."""
+"""Marks the numerators of push-sum, [n, ...], as in `push_sum_sgd`.
+
+A view is a worker's numerator divided by its push-sum weight. x_t is the mean of the
+numerators.
+"""
 Learnt = Annotated[Leaf, "learnt"]
-"""Control variates: what workers have learnt about each other, and add to their steps until the next exchange."""
+"""Marks control variates or duals, which correct the workers' local steps.
+
+They hold what workers learnt about each other at an exchange. A worker adds them to
+each of its steps until the next exchange, so the law *period* allows this constant
+drift. Example: the control variates of `scaffold_sgd`.
+"""
 Served = Annotated[Leaf, "served"]
-"""[...]: the model of a server or an outer optimiser, if it is not x_t. Final objectives and test values are of it."""
+"""Marks the model, [...], of a server or an outer optimiser, if it differs from x_t.
+
+Final objectives and test values are computed on this model. Example: the outer
+parameters of `outer_optimizer_sgd` (DiLoCo).
+"""
 NotInViews = Annotated[Leaf, "nothing"]
-"""As large as the parameters, but without effect on views. Needed only if no other field has a mark."""
+"""Marks a field that is as large as the parameters, but does not affect the views.
+
+Without it, the checks must assume that such a field might make views differ from x_t.
+It is needed only if no other field has a mark that gives such a reason. Example: the
+gradient estimates of `ef21_sgd`.
+"""
 
 
 class Oracle(Protocol):
-    """A stacked stochastic gradient oracle: gradients of k workers, each at its own view.
+    """A stochastic gradient oracle for a stack of k workers, each at its own view.
 
-    `k` is static: the number of workers active in one step. If all workers are active, `workers` is 0, 1, ..., n-1 in
-    this order. How the stack is evaluated is up to the oracle.
+    `k` is the number of workers that are active in one step, and is static. If all
+    workers are active, `workers` is 0, 1, ..., n-1 in this order. The oracle decides
+    how to evaluate the stack.
     """
 
     def __call__(self, keys: Array, views: PyTree, data: PyTree, workers: Array, /) -> tuple[Array, PyTree]:
-        """Return losses and gradients of k workers.
+        """Return the losses and gradients of k workers.
 
         Args:
-            keys: key[k], one for each active worker.
+            keys: key[k], one random key for each active worker.
             views: [k, ...], the parameters at which each worker computes its gradient.
-            data: the data that `step` got: a data set to sample from, one batch, or ().
-            workers: int32[k], the numbers of the workers.
+            data: the `data` argument of `step`: a data set to sample from, one batch,
+                or ().
+            workers: int32[k], the indices of the active workers.
 
         Returns:
-            losses float[k] (0 if the oracle does not compute them, NaN if the gradient is not finite) and
-            grads [k, ...], with the structure, shapes and dtypes of the views.
+            A pair (losses, grads). The losses are float[k]: 0 if the oracle does not
+            compute them, and NaN if the gradient is not finite. The gradients are
+            [k, ...], with the structure, shapes and dtypes of the views.
         """
 
 
 class Info(NamedTuple):
-    """A record of one step, of the same type for all algorithms. Unused fields cost nothing under `jit`.
+    """A record of what happened in one step. All algorithms return this same type.
 
-    `x_{t+1} = x_t + Σ_k weights[k] · updates[k] + shift` holds for every algorithm, x being `global_params`.
+    With x = `global_params`, every algorithm satisfies
+    `x_{t+1} = x_t + Σ_k weights[k] · updates[k] + shift`.
+
+    Unused fields cost nothing under `jit`.
     """
 
     workers: Array
-    """int32[k]. The active workers; -1 for a slot that is empty in this step, e.g. after a crash. The weight, staleness
-    and bits of an empty slot are 0 and its view is x_t; ignore its gradient, update and loss, which are 0 in the
-    library's variants."""
+    """int32[k]. The indices of the active workers, or -1 for an empty slot.
+
+    A slot can be empty in a step, for example after a crash. Its weight, staleness and
+    bits are then 0, and its view is x_t. Ignore its gradient, update and loss, which
+    the library's variants set to 0.
+    """
     views: PyTree
-    """[k, ...], parameter units. v_t: the parameters at which each worker computed its gradient."""
+    """[k, ...], parameter units. v_t: where each worker computed its gradient."""
     grads: PyTree
     """[k, ...], gradient units. The stochastic gradients."""
     updates: PyTree
-    """[k, ...], parameter units. The update from each gradient, as added to x: -α g for plain SGD, C(-α g) with a
-    compressor that permanently loses the rest."""
+    """[k, ...], parameter units. The update from each gradient, as it is added to x.
+
+    This is -α g for plain SGD. It is C(-α g) if a compressor C permanently discards the
+    rest.
+    """
     weights: Array
-    """float[k]. Factor with which each update is added to x: 1/n in parallel steps, 1 in single steps, 0 if lost."""
+    """float[k]. The factor with which each update is added to x.
+
+    It is 1/n in parallel steps, 1 in steps with a single gradient, and 0 for an update
+    that is lost.
+    """
     staleness: Array
-    """int32[k], steps. Age of each view; 0 is a gradient at the current parameters."""
+    """int32[k], steps. The age of each view; 0 means the current parameters."""
     bits_sent: Array
-    """float32[k], bits. Sent by each active worker in this step (exact below 2^24, then to 6e-8)."""
+    """float32[k], bits. How much each active worker sent in this step.
+
+    The count is exact below 2^24, and has a relative error of up to 6e-8 above.
+    """
     elapsed: Array
-    """float32[], simulated seconds that the step took by the variant's own clock; 0 without one. If
-    `Communication.is_parallel_time`, it is the mean number of meetings of a worker instead."""
+    """float32[], simulated seconds. The step's duration on the variant's own clock.
+
+    It is 0 if the variant does not have a clock. If `Communication.is_parallel_time` is
+    set, it is the mean number of meetings per worker instead.
+    """
     losses: Array
-    """float[k]. Loss of each worker at its view, on its sample."""
+    """float[k]. The loss of each worker at its view, on its sample."""
     shift: PyTree
-    """[...], parameter units. Movement of x in addition to the updates of this step, 0 for most algorithms: the
-    momentum of an outer optimiser, or overwritten values."""
+    """[...], parameter units. How far x moves in addition to this step's updates.
+
+    It is 0 for most algorithms. Examples are the momentum of an outer optimiser, and
+    values that are overwritten.
+    """
     num_failures: Array
-    """int32[k]. Messages that each active worker received in this step and decoded wrongly, because sender and receiver
-    were farther apart than the code allows; 0 if decoding does not need a reference."""
+    """int32[k]. The number of messages that each active worker decoded wrongly.
+
+    It counts messages received in this step. Decoding fails if sender and receiver are
+    farther apart than the code allows. The count is 0 if decoding does not need a
+    reference.
+    """
 
 
 class Communication(NamedTuple):
-    """The way in which workers exchange messages after a step, which decides who waits for whom.
+    """How workers exchange messages after a step, and so which workers must wait.
 
-    It does not change the iterates. The simulated seconds of a run follow from it, see `metrics.total_seconds`. The
-    default is right where all workers that send wait for the mean of their messages.
+    This description does not change the iterates. It determines the simulated seconds
+    of a run; see `metrics.total_seconds`. The default fits a method in which all
+    sending workers wait for the mean of their messages.
     """
 
     collective: str = "all_reduce"
-    """The operation in which all workers that send in a step wait for each other: an "all_reduce", which adds up their
-    messages on the way; an "all_gather", for compressed messages that cannot be added up; or a "server" whose link they
-    share, and from which all workers get the result. "none": no worker ever waits."""
+    """The operation in which all workers that send in a step wait for each other.
+
+    - "all_reduce" adds up the messages on the way.
+    - "all_gather" is for compressed messages that cannot be added up.
+    - "server" means that the senders share the link of a server, from which all workers
+      get the result.
+    - "none" means that no worker ever waits.
+    """
     waits: Callable[[Any], Array] | None = None
-    """`waits(moment) -> int32[n, n]`, of a `metrics.Moment`. Entry [i, j] is the number of further steps that worker i
-    can take before it needs what worker j sends in this step: 0 if i waits before its next step, -1 if i never waits
-    for it. Messages then go directly from j to i. None: they travel as `collective` says."""
+    """`waits(moment) -> int32[n, n]`: when each point-to-point message is needed.
+
+    `moment` is a `metrics.Moment`. Entry [i, j] is the number of further steps that
+    worker i can take before it needs what worker j sends in this step. 0 means that i
+    waits before its next step, and -1 that i never waits for this message.
+
+    With this function, messages go directly from j to i. With None, they travel as
+    `collective` says.
+    """
     max_wait: int = 0
-    """The largest entry of `waits`; without `waits`, the number of further steps that all can take before they need the
-    result."""
+    """The largest entry that `waits` returns.
+
+    Without `waits`, it is the number of further steps that all workers can take before
+    they need the result of the collective operation.
+    """
     num_rounds: int = 1
-    """Number of collective operations, one after the other, that the bits of a step are sent in."""
+    """The number of consecutive collective operations that carry the bits of a step."""
     is_sent_first: bool = False
     """True if messages are sent before the gradient of their step is computed."""
     reads_old: bool = False
-    """True if a worker begins a step as soon as the parameters of `Info.staleness` steps ago exist."""
+    """True if workers do not wait for the newest parameters.
+
+    A worker begins a step as soon as the parameters of `Info.staleness` steps ago
+    exist.
+    """
     is_parallel_time: bool = False
-    """True if `Info.elapsed` is parallel time, the mean number of meetings of a worker, and not seconds."""
+    """True if `Info.elapsed` is parallel time instead of seconds.
+
+    Parallel time is the mean number of meetings per worker.
+    """
     levels: Callable[[Any], Sequence[tuple[int, Array]]] | None = None
-    """`levels(moment) -> [(size, bits float[n]), ...]`, if a step has several collective operations, one after the
-    other. Each runs separately in every group of `size` consecutive workers. A worker with 0 bits only waits for the
-    result, and one with -1 does not take part."""
+    """`levels(moment) -> [(size, bits float[n]), ...]`: collectives within groups.
+
+    Use it if a step has several consecutive collective operations. Each operation runs
+    separately in every group of `size` consecutive workers. A worker with 0 bits only
+    waits for the result, and a worker with -1 does not take part.
+    """
     cycle: int = 1
-    """Number of steps after which the pattern of messages repeats, if it is not the variant's `period`."""
+    """The number of steps after which the pattern of messages repeats.
+
+    Set it only if it differs from the variant's `period`.
+    """
 
 
 class Keys(NamedTuple):
-    """The keys of one step, one for each kind of randomness."""
+    """The random keys of one step, one for each kind of randomness."""
 
     schedule: Array
-    """For which workers are active, when, and how late. Never used for samples, so the schedule is oblivious."""
+    """The key that decides which workers are active, when, and how late they are.
+
+    It is never used for samples, so the schedule is oblivious.
+    """
     samples: Array
-    """For the samples ξ; `stacked.worker_keys` derives one for each worker."""
+    """The key for the samples ξ. `stacked.worker_keys` derives one key per worker."""
     messages: Array
-    """For the random numbers of compressors."""
+    """The key for the random numbers of compressors."""
 
 
 def split_key(key: Array) -> Keys:
-    """Return the keys of one step.
+    """Split the key of a step into keys for the schedule, samples and messages.
 
-    `samples` is `key` itself, so that the key that every step needs costs nothing. No numbers are drawn from it
-    directly: keys of workers are derived by folding in numbers below 2^30, and the other two keys by folding in larger
-    ones.
+    Every step needs `samples`, so that key is `key` itself and costs nothing. No
+    numbers are drawn from it directly. The workers' keys are derived by folding in
+    numbers below 2^30, and the other two keys by folding in larger numbers.
 
     Args:
-        key: one key; or two stacked, key[2], the first for the schedule and the second for the rest, so that many runs
-            can share one schedule and differ in their samples.
+        key: a single key, or a stack of two, key[2]. The first of the two is for the
+            schedule and the second for everything else, so that many runs can share one
+            schedule and differ in their samples.
     """
     schedule, samples = key if key.ndim else (jax.random.fold_in(key, SCHEDULE), key)
     return Keys(schedule, samples, jax.random.fold_in(samples, MESSAGES))
@@ -261,50 +403,76 @@ MESSAGES = (1 << 30) + 1
 
 
 def step_key(key: Array, step: Array | int) -> Array:
-    """Return the key of step number `step`, which depends only on `key` and `step`, not on how a run is chunked."""
+    """Return the key of step number `step`.
+
+    The result depends only on `key` and `step`, not on how a run is split into chunks.
+    """
     if key.ndim:
         return jax.vmap(jax.random.fold_in, (0, None))(key, step)
     return jax.random.fold_in(key, step)
 
 
 class Algorithm(NamedTuple):
-    """An algorithm with every hyper-parameter bound. Printing it shows them."""
+    """An algorithm with all its hyper-parameters bound. Print it to see them."""
 
     init: Callable[..., Any]
-    """`init(key, params) -> State`."""
+    """`init(key, params) -> State`: the initial state of all workers and servers."""
     step: Callable[..., tuple[Any, Info]]
-    """`step(key, state, data) -> (State, Info)`; pure."""
+    """`step(key, state, data) -> (State, Info)`: one step, as a pure function."""
     global_params: Callable[[Any], Params]
-    """`global_params(state) -> [...]`: x_t."""
+    """`global_params(state) -> [...]`: the global parameters x_t."""
     consistency_bound: Callable[[Constants, Params], float | None]
-    """`consistency_bound(constants, params)`: the guaranteed bound on E‖x_t - v_t^i‖², parameter units squared. Only
-    the shapes of `params` matter."""
+    """`consistency_bound(constants, params)`: a guaranteed bound on E‖x_t - v_t^i‖².
+
+    The bound is in parameter units squared, or None if no bound is known. Only the
+    shapes of `params` matter.
+    """
     num_workers: int
-    """n."""
+    """The number of workers, n."""
     update_rule: str | None = None
-    """Describes the updates, e.g. "signs of the gradients", if they are neither -α g nor C(-α g) with a compressor.
-    Laws and checks about -α g are then skipped."""
+    """A description of unusual updates, such as "signs of the gradients".
+
+    Set it if the updates are neither -α g nor, with a compressor, C(-α g). Laws and
+    checks about -α g are then skipped.
+    """
     message_bits: Callable[[Params], int] | None = None
-    """`message_bits(params)`: bits of one message, if they differ from those of the compressor or the parameters."""
+    """`message_bits(params)`: the size of one message in bits.
+
+    Set it if the size differs from what the compressor or the parameters imply.
+    """
     communication: Communication = Communication()
-    """The messages that workers wait for."""
+    """Which messages the workers wait for."""
     extra_traffic: str | None = None
-    """Why the devices of a mesh exchange more than the method sends, and more than one dense average, if they must. The
-    law of traffic then asks that they do; see docs/variants.md."""
+    """The reason why the algorithm needs extra traffic on a mesh, if it does.
+
+    Set it if devices must exchange more than the method sends, and more than one dense
+    average. The law of traffic then checks that they really do; see docs/variants.md.
+    """
     extra_cost: str | None = None
-    """Why the work of a step grows with the number of workers, or with the longest delay, times the size of the model,
-    if it must. The law of cost then asks that it does; see docs/variants.md."""
+    """The reason why a step needs extra work, if it does.
+
+    Set it if the work of a step must grow with the model size times the number of
+    workers, or times the longest delay. The law of cost then checks that it really
+    does; see docs/variants.md.
+    """
     variant: str | None = None
-    """The full name of the module that defines it. `bind` sets this field and the next two, so that an algorithm stays
-    known if you wrap its functions, as in `algorithm._replace(step=jax.jit(algorithm.step))`."""
+    """The full name of the module that defines the algorithm.
+
+    `bind` sets `variant`, `arguments` and `asked`. The library can therefore still
+    identify an algorithm after you wrap its functions, as in
+    `algorithm._replace(step=jax.jit(algorithm.step))`.
+    """
     arguments: Mapping[str, Any] = descriptions.Arguments()
-    """{name: value} of the oracle and the hyper-parameters that are bound to the functions."""
+    """{name: value} for the oracle and the hyper-parameters bound to the functions."""
     asked: Mapping[str, Any] = descriptions.Arguments()
-    """Arguments of `build` that the functions only get in another form."""
+    """Arguments of `build` that reach the functions only in another form."""
 
     @property
     def name(self) -> str:
-        """The name of the variant, such as "local_sgd"; without `variant`, that of the module of `step`."""
+        """The short name of the variant, such as "local_sgd".
+
+        If `variant` is not set, this is the name of the module that defines `step`.
+        """
         return _module_name(self).rpartition(".")[2]
 
     def __repr__(self) -> str:
@@ -312,7 +480,7 @@ class Algorithm(NamedTuple):
         return f"{self.name}.build(\n{''.join(lines)})"
 
     def _as_recorded(self) -> dict[str, Any]:
-        """Return the fields for `descriptions`, without those that repeat what the functions show."""
+        """Return the fields for `descriptions`, except those the functions show."""
         return {name: value for name, value in self._asdict().items() if name not in ("variant", "arguments", "asked")}
 
 
@@ -320,12 +488,18 @@ jax.tree_util.register_static(Algorithm)  # a `metrics.Moment` has one, and can 
 
 
 class Constants(NamedTuple):
-    """Constants of a problem, exact or certified bounds; None if unknown. f is the mean of the f_i."""
+    """The constants of a problem that the theory uses. f is the mean of the f_i.
+
+    Each constant is exact, a certified bound, or None if it is unknown.
+    """
 
     smoothness: float | None = None
     """L: ‖∇f_i(x) - ∇f_i(y)‖ <= L ‖x - y‖ for every worker i."""
     strong_convexity: float | None = None
-    """c >= 0: the largest known c with f - c‖·‖²/2 convex; 0 for convex, None for non-convex."""
+    """c >= 0: the largest known c for which f - c‖·‖²/2 is convex.
+
+    It is 0 if f is only convex, and None if f is not convex.
+    """
     grad_variance: float | None = None
     """σ²: E‖g - ∇f_i(v)‖² <= σ² at every v, gradient units squared."""
     grad_second_moment: float | None = None
@@ -337,9 +511,15 @@ class Constants(NamedTuple):
     optimal_value: float | None = None
     """f* = f(x*), or a lower bound of f where the optimum is unknown."""
     hessian_heterogeneity: float | None = None
-    """δ: ‖∇(f_i - f)(x) - ∇(f_i - f)(y)‖ <= δ ‖x - y‖ for every worker i, gradient / parameter units."""
+    """δ: ‖∇(f_i - f)(x) - ∇(f_i - f)(y)‖ <= δ ‖x - y‖ for every worker i.
+
+    δ is in gradient / parameter units.
+    """
     heterogeneity_at_optimum: float | None = None
-    """(1/n) Σ_i ‖∇f_i(x*)‖², gradient units squared: at most `heterogeneity` where that is known."""
+    """(1/n) Σ_i ‖∇f_i(x*)‖², gradient units squared.
+
+    It is at most `heterogeneity`, if that is known.
+    """
 
 
 class Shards(NamedTuple):
@@ -352,7 +532,7 @@ class Shards(NamedTuple):
 
 
 class Problem(NamedTuple):
-    """An objective f = (1/n) Σ_i f_i, with its stochastic gradient oracle, data and known constants."""
+    """An objective f = (1/n) Σ_i f_i with its gradient oracle, data and constants."""
 
     oracle: Oracle
     init: Callable[[Array], Params]
@@ -360,9 +540,12 @@ class Problem(NamedTuple):
     data: PyTree
     """The `data` argument of `step`; leaves have a leading worker axis."""
     objective: Callable[[Params, PyTree], Array]
-    """`objective(params, data) -> float[]`: the exact value of f on all training data."""
+    """`objective(params, data) -> float[]`: the exact f on all training data."""
     evaluate: Callable[[Params], dict[str, Array]]
-    """`evaluate(params) -> {name: float[]}`: the usual scores on held-out data; {} for analytic problems."""
+    """`evaluate(params) -> {name: float[]}`: the usual scores on held-out data.
+
+    Analytic problems return {}.
+    """
     constants: Constants
     num_workers: int
 
@@ -381,7 +564,10 @@ def info(
     shift: PyTree | None = None,
     num_failures: Array | None = None,
 ) -> Info:
-    """Make an `Info`, with updates and shift in the dtypes of the views. Omitted fields are 0."""
+    """Make the `Info` of a step. Omitted fields are 0.
+
+    `updates` and `shift` are cast to the dtypes of the views.
+    """
     k = workers.shape[0]
     if shift is None:
         shift = jax.tree.map(lambda leaf: jnp.zeros(leaf.shape[1:], leaf.dtype), views)
@@ -413,23 +599,28 @@ def bind(
     asked: Mapping[str, Any] | None = None,
     **given: Any,
 ) -> Algorithm:
-    """Make an algorithm: bind to each function those of `oracle`, `num_workers` and `given` that it takes.
+    """Make an `Algorithm` by binding hyper-parameters to the functions of a variant.
+
+    Each function receives only the arguments that its signature names, out of `oracle`,
+    `num_workers` and `given`.
 
     Args:
-        functions: `init`, `step`, `global_params` and `consistency_bound`.
-        oracle: the user's; it is wrapped by `check_oracle`.
-        num_workers: n.
-        update_rule: as in `Algorithm`.
-        message_bits: as in `Algorithm`.
-        communication: as in `Algorithm`; default `Communication()`.
-        extra_traffic: as in `Algorithm`; default that of a part in `given` with an attribute of this name.
-        extra_cost: as in `Algorithm`; its default is found in the same way.
-        asked: checked arguments of `build` that the functions only get in another form, such as a clock inside a
-            schedule. Run folders record them.
-        given: hyper-parameters by name.
+        functions: the variant's `init`, `step`, `global_params` and
+            `consistency_bound`.
+        oracle: the user's oracle, which `bind` wraps with `check_oracle`.
+        num_workers: the number of workers, n.
+        update_rule: see `Algorithm.update_rule`.
+        message_bits: see `Algorithm.message_bits`.
+        communication: see `Algorithm.communication`; default `Communication()`.
+        extra_traffic: see `Algorithm.extra_traffic`. By default it is taken from a part
+            in `given` that has an attribute of this name.
+        extra_cost: see `Algorithm.extra_cost`. Its default is found in the same way.
+        asked: validated arguments of `build` that reach the functions only in another
+            form, such as a clock inside a schedule. Run folders record them.
+        given: the hyper-parameters, by name.
 
     Raises:
-        TypeError: none of the functions takes an argument of that name.
+        TypeError: none of the functions takes one of the hyper-parameters in `given`.
     """
     available = {"oracle": check_oracle(oracle), "num_workers": num_workers, **given}
     accepted_names = [
@@ -466,17 +657,24 @@ def _first_declaration(parts: Mapping[str, Any], name: str) -> str | None:
 
 
 def check_oracle(oracle: Any) -> Oracle:
-    """Return `oracle` with a check of its results, which is made while tracing and costs nothing in a step.
+    """Wrap `oracle` so that the shapes and dtypes of its results are checked.
+
+    The check runs during tracing, so it costs nothing in a step.
 
     Raises:
-        TypeError: at once if it is not a function; when traced, if its result is not (float[k], like the views).
+        TypeError: immediately, if `oracle` is not a function. During tracing, if it
+            does not return float[k] losses and gradients shaped like the views.
     """
     function = arguments.function("oracle", oracle, "(keys, views, data, workers) -> (losses, grads)")
     return partial(_checked, oracle=function)
 
 
 def hyper_parameters(algorithm: Algorithm) -> dict[str, Any]:
-    """Return the `arguments` of an algorithm, updated by those that `functools.partial` has bound to its functions."""
+    """Return the oracle and the hyper-parameters of an algorithm, by name.
+
+    The result is `algorithm.arguments`, updated with any keywords that
+    `functools.partial` has bound to the algorithm's functions.
+    """
     parameters = dict(algorithm.arguments)
     for function in (algorithm.init, algorithm.step, algorithm.consistency_bound):
         for name, value in getattr(function, "keywords", {}).items():
@@ -488,7 +686,7 @@ def hyper_parameters(algorithm: Algorithm) -> dict[str, Any]:
 
 
 def module_of(algorithm: Algorithm) -> ModuleType:
-    """Return the module of an algorithm's `variant`; if it has none, that of its `step`."""
+    """Return the module named by `algorithm.variant`, or else the module of `step`."""
     return sys.modules[_module_name(algorithm)]
 
 
@@ -497,12 +695,15 @@ def _module_name(algorithm: Algorithm) -> str:
 
 
 def oracle_of(algorithm: Algorithm) -> Oracle | None:
-    """Return the oracle that is bound to the step; None for a wrapped step, which may change the data."""
+    """Return the oracle that is bound to the algorithm's step.
+
+    Return None if the step is wrapped, because a wrapper may change the data.
+    """
     return unchecked(getattr(algorithm.step, "keywords", {}).get("oracle"))
 
 
 def unchecked(oracle: Oracle | None) -> Oracle | None:
-    """Return the oracle that `check_oracle` was given; any other is returned as it is."""
+    """Undo `check_oracle`. An oracle that it has not wrapped is returned unchanged."""
     return oracle.keywords["oracle"] if isinstance(oracle, partial) and oracle.func is _checked else oracle
 
 
@@ -520,11 +721,16 @@ def _checked(keys: Array, views: PyTree, data: PyTree, workers: Array, /, *, ora
 def make_optimizer(
     step_size: StepSize | None, optimizer: optax.GradientTransformation | None
 ) -> tuple[StepSize | None, optax.GradientTransformation]:
-    """Return the optimiser that turns gradients into updates, and its step size if it is plain SGD (else None).
+    """Return (step size, optimiser) from the `step_size` and `optimizer` of a `build`.
+
+    The optimiser turns gradients into updates. The step size is None unless the
+    optimiser is the plain SGD that this function makes.
 
     Args:
-        step_size: α > 0 of `optax.sgd`, a float or an optax schedule; None means 0.1.
-        optimizer: used instead of `optax.sgd(step_size)`. Give at most one of the two.
+        step_size: the step size α > 0 for `optax.sgd`, a float or an optax schedule.
+            None means 0.1.
+        optimizer: an optax optimiser to use instead of `optax.sgd(step_size)`. Give at
+            most one of the two arguments.
     """
     if optimizer is None:
         size = arguments.step_size("step_size", DEFAULT_STEP_SIZE if step_size is None else step_size)
@@ -539,7 +745,10 @@ def make_optimizer(
 
 @or_usual_keys
 def num_active(algorithm: Algorithm, params: Params, data: PyTree) -> int:
-    """Return k, the number of workers active in a step, from shapes alone, without computing a step."""
+    """Return k, the number of workers that are active in a step.
+
+    Only shapes are evaluated, so no step is computed.
+    """
     key = keys.unrolled(jax.random.key(0))  # the kind of key that runs use, so that they need not trace the step again
     step = traced_once(algorithm)
     _, info = jax.eval_shape(lambda key: step(key, algorithm.init(key, params), data), key)
@@ -564,16 +773,19 @@ _REASONS = (
 
 
 def mark(alias: Any) -> str:
-    """Return the text that an alias of this module adds to a type."""
+    """Return the string that an annotation adds to a type, such as "late" for `Late`."""
     return str(get_args(alias)[1])
 
 
 REASONS = frozenset(map(mark, _REASONS))
-"""The texts of all marks that say why views differ from x_t."""
+"""The strings of all annotations that say why views differ from x_t."""
 
 
 def marks(kind: type, field: str) -> frozenset[str]:
-    """Return the texts of all marks of a field of a named tuple, whose annotation is evaluated separately."""
+    """Return the strings of all annotations on one field of a named tuple.
+
+    The field's type hint is evaluated separately from the other fields' hints.
+    """
     annotation = getattr(kind, "__annotations__", {}).get(field)
     single_field = types.SimpleNamespace(__annotations__={field: annotation})
     module_globals = vars(sys.modules[kind.__module__])
@@ -588,6 +800,6 @@ def marks(kind: type, field: str) -> frozenset[str]:
 
 
 def _collect_marks(hint: Any) -> set[str]:
-    """Return the texts in `Stacked[...]`, also inside `Stacked[...] | None` and the like."""
+    """Return the annotation strings in a hint, also in `Stacked[...] | None`."""
     words = {word for word in getattr(hint, "__metadata__", ()) if isinstance(word, str)}
     return words.union(*map(_collect_marks, get_args(hint)))

@@ -1,4 +1,7 @@
-"""Random keys from which a CPU draws the same numbers as from JAX's, bit for bit, but several times as fast."""
+"""Random keys that are several times as fast as JAX's own keys on a CPU.
+
+They give the same random numbers, bit for bit.
+"""
 
 from __future__ import annotations
 
@@ -12,17 +15,21 @@ from elastic_jax._core import platforms, tracing
 
 
 def unrolled(key: Array, *, for_init: bool = False) -> Array:
-    """Return the same key or keys in the form that is fast on a CPU.
+    """Convert one or more keys to the form that is fast on a CPU.
 
-    Keys split or folded from them have the same form, and they give the same numbers as the original. They work with
-    every function of `jax.random` but `poisson`; `run.run` keeps the original if a step or a metric refuses them. Keys
-    on an accelerator, keys of other generators, and all keys if `jax_threefry_partitionable` or the engine is off
-    are returned unchanged.
+    The converted keys give the same numbers as the originals. Keys that are split or
+    folded from them are fast, too. They work with every function of `jax.random` except
+    `poisson`. `run.run` keeps the original keys if a step or a metric rejects the
+    converted keys.
+
+    Keys are returned unchanged on an accelerator, if they belong to another generator,
+    or if `jax_threefry_partitionable` or the engine is off.
 
     Args:
-        key: key[...].
-        for_init: whether the program draws each array only once, as the initialisation of a model does. Then it
-            compiles in about half the time, but `jax.random.randint` takes two to three times as long.
+        key: key[...], the keys to convert.
+        for_init: whether the program draws each array only once, as the initialisation
+            of a model does. The program then compiles in about half the time, but
+            `jax.random.randint` takes two to three times as long.
     """
     is_partitionable = jax.config.jax_threefry_partitionable  # type: ignore[attr-defined]  # defined at run time
     is_wanted = _engine.is_on() and platforms.is_cpu() and not tracing.usual_keys.value

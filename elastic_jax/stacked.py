@@ -1,15 +1,24 @@
-"""Arithmetic on trees of parameters, with and without the worker axis.
+"""Arithmetic on pytrees of parameters, with and without a worker axis.
 
-One set of parameters has shape [...]; stacked ones have shape [n, ...], with a leading worker axis. Convert between
-them only by `broadcast` (one to many), `weighted_sum` and `worker_mean` (many to one), `take_rows` and `put_rows` (some
-of many). Each is written in a form that XLA executes in place and at memory speed: a sum over workers is a
-matrix-vector product instead of a reduction over the leading axis. Rows are read by one gather, for which each device
-sends only its own rows, and written in a loop. On a mesh, several sums or rows at once do not make a device receive all
-rows: devices then exchange parts of their rows, so that each combines some entries of all workers.
+One set of parameters has shape [...]. Stacked parameters have shape [n, ...], with one
+row per worker. Convert between the two only with these functions:
 
-Half precision is used to store parameters, not to add: everything is computed in float32 or wider, and rounded once, to
-the dtype of the first tree. Values that accumulate over steps, such as a dual or a memory, start as `zeros` and stay in
-float32.
+- one to many: `broadcast`
+- many to one: `weighted_sum` and `worker_mean`
+- some of many: `take_rows` and `put_rows`
+
+Each function is written so that XLA executes it in place and at memory speed. A sum
+over workers is a matrix-vector product instead of a reduction over the leading axis.
+Rows are read by one gather, for which each device sends only its own rows. Rows are
+written in a loop.
+
+On a mesh, no device receives all rows when several sums or rows are needed at once.
+Instead, devices exchange slices of their rows, and each device combines some entries of
+all workers.
+
+Half precision is used only for storage. Everything is computed in float32 or wider, and
+rounded once to the dtype of the first tree. Values that accumulate over steps, such as
+duals or error memories, start from `zeros` and stay in float32.
 """
 
 from __future__ import annotations
@@ -39,9 +48,12 @@ from elastic_jax._engine.jax_internals import Tracer
 PyTree = Any
 
 _LARGE_TABLE_BYTES = 2**15
-"""Size from which a copy of all rows costs more than a branch on a CPU."""
+"""The table size from which copying all rows costs more than a branch on a CPU."""
 _OF_ACCELERATORS = 2**10
-"""So many times as much is assumed on accelerators, where the host waits for each pass of a loop."""
+"""The assumed factor on that size for accelerators.
+
+There, the host waits for each iteration of a loop.
+"""
 
 
 def add(first: PyTree, second: PyTree) -> PyTree:
@@ -51,7 +63,7 @@ def add(first: PyTree, second: PyTree) -> PyTree:
 
 
 def subtract(first: PyTree, second: PyTree) -> PyTree:
-    """Subtract `second` from `first` leaf by leaf; the leaves keep the dtype of `first`."""
+    """Subtract `second` from `first` leaf by leaf, in the dtypes of `first`."""
     arguments.like("second", second, first, "first", has_dtypes=False)
     return jax.tree.map(partial(_rounded_once, jnp.subtract), first, second)
 
@@ -67,7 +79,10 @@ def wide(tree: PyTree) -> PyTree:
 
 
 def zeros(tree: PyTree, *, is_wide: bool = True) -> PyTree:
-    """Return zeros like `tree`; by default in float32 or wider, for values that accumulate over steps."""
+    """Return zeros shaped like `tree`.
+
+    By default they are float32 or wider, which suits values that accumulate over steps.
+    """
 
     def dtype_of(leaf: Array) -> Any:
         return products.wide_dtype(leaf.dtype) if is_wide else leaf.dtype
@@ -87,9 +102,10 @@ def scale_rows(factors: Array, rows: PyTree) -> PyTree:
 
 
 def scale_layers(factors: Array, rows: PyTree) -> PyTree:
-    """Multiply row k of layer l by factors[k, l], where 0 also replaces inf and NaN: float[k, L], [k, ...].
+    """Multiply row k of layer l by factors[k, l]: float[k, L] and [k, ...].
 
-    Layers are the leaves in their order.
+    The layers are the leaves, in their order. A factor of 0 gives 0 even for entries
+    that are inf or NaN.
     """
 
     def of_layer(layer: int, leaf: Array) -> Array:
@@ -115,10 +131,11 @@ def _broadcast(tree: PyTree, num_workers: int) -> PyTree:
 
 
 def weighted_sum(weights: Array, rows: PyTree, *, num_axes: int = 1) -> PyTree:
-    """Return Σ_k weights[..., k] · rows[k]: [k, ...] -> [...], at the full precision of the leaves.
+    """Return Σ_k weights[..., k] · rows[k]: [k, ...] -> [...].
 
-    Further leading axes of `weights` give several sums at once, and become the leading axes of the leaves. With
-    `num_axes` = 2, rows are [s, k, ...] and the sum is over both.
+    The sum has the full precision of the leaves. Further leading axes of `weights` give
+    several sums at once, and become the leading axes of the result. With
+    `num_axes` = 2, the rows are [s, k, ...] and the sum runs over both axes.
     """
     return _weighted_sum(weights, rows, num_axes, False)
 
@@ -137,14 +154,16 @@ def _weighted_sum(weights: Array, rows: PyTree, num_axes: int, is_pooled: bool) 
 
 
 def pooled_sum(weights: Array, rows: PyTree, *, num_axes: int = 1) -> PyTree:
-    """Return `weighted_sum` of pooled rows, which are summed where they are; see `pool`."""
+    """Return the `weighted_sum` of pooled rows without moving them; see `pool`."""
     return _weighted_sum(weights, rows, num_axes, True)
 
 
 def weighted_sums(weights: Array, rows: PyTree) -> PyTree:
-    """Return Σ_s weights[s, k] · rows[s, k], a sum over slots for each worker: [s, k] and [s, k, ...] -> [k, ...].
+    """Sum over slots, separately for each worker: [s, k] and [s, k, ...] -> [k, ...].
 
-    Slots are added one by one in a single pass, so s should be a small number of slots, not the number of workers.
+    Row k of the result is Σ_s weights[s, k] · rows[s, k]. The slots are added one by
+    one in a single pass, so s should be a small number of slots, not the number of
+    workers.
     """
 
     def of_leaf(leaf: Array) -> Array:
@@ -168,7 +187,10 @@ def _worker_mean(rows: PyTree) -> PyTree:
 
 
 def centered(rows: PyTree) -> PyTree:
-    """Subtract the mean over workers, and then its rounding error, so that rows sum to 0: [n, ...] -> [n, ...]."""
+    """Subtract the mean over workers, so that the rows sum to 0: [n, ...] -> [n, ...].
+
+    A second pass removes the rounding error of the first.
+    """
 
     def twice(rows: PyTree) -> PyTree:
         for _ in range(2):
@@ -179,7 +201,10 @@ def centered(rows: PyTree) -> PyTree:
 
 
 def take_rows(rows: PyTree, indices: Array | None) -> PyTree:
-    """Return rows[indices]: [r, ...] and int32[k] -> [k, ...]; all rows for None. Rows out of range are NaN."""
+    """Return rows[indices]: [r, ...] and int32[k] -> [k, ...].
+
+    `indices=None` selects all rows. An index out of range gives a row of NaN.
+    """
     if indices is None:
         return rows
     # a pair costs little either way, and may be read from a pooled field
@@ -193,32 +218,48 @@ def take_rows(rows: PyTree, indices: Array | None) -> PyTree:
 
 
 def take_slots(ring: PyTree, slots: Array) -> PyTree:
-    """Return ring[slots] like `take_rows`, for rows that do not belong to workers, so that every device has them."""
+    """Return ring[slots], like `take_rows`, from a buffer that every device holds.
+
+    Use it for rows that do not belong to workers.
+    """
     return _read(ring, slots)
 
 
 def take_row(rows: PyTree, index: Array) -> PyTree:
-    """Return rows[index]: [r, ...] and int32[] -> [...]. A row out of range is NaN (0 for integers)."""
+    """Return rows[index]: [r, ...] and int32[] -> [...].
+
+    An index out of range gives NaN, or 0 for integer leaves.
+    """
     return _read(rows, index)
 
 
 def pool(rows: PyTree) -> PyTree:
-    """Return `rows` [n, ...] as they are, for use with fields marked `base.Pooled`; a mesh lays them out like those."""
+    """Lay out `rows` [n, ...] like the fields that are marked `base.Pooled`.
+
+    The values do not change. Only their placement on a mesh does.
+    """
     return pooling.convert(rows, to_pooled=True)
 
 
 def unpool(rows: PyTree) -> PyTree:
-    """Return `rows` [n, ...] as they are, computed from pooled ones; a mesh brings each row to its worker."""
+    """Move each of the pooled `rows` [n, ...] back to its worker's device.
+
+    The values do not change. Only their placement on a mesh does.
+    """
     return pooling.convert(rows, to_pooled=False)
 
 
 def take_column(rows: PyTree, index: int) -> PyTree:
-    """Return rows[:, index], one worker's part of every slot: [s, k, ...] -> [s, ...]."""
+    """Return rows[:, index], one worker's row in each slot: [s, k, ...] -> [s, ...]."""
     return jax.tree.map(lambda leaf: leaf[:, index], rows)
 
 
 def put_rows(rows: PyTree, indices: Array | None, new_rows: PyTree) -> PyTree:
-    """Replace the rows at `indices` int32[k] (distinct, in range; None: all) by `new_rows`, in place if donated."""
+    """Replace the rows at `indices` int32[k] by `new_rows`.
+
+    The indices must be distinct and in range. None replaces all rows. The write is in
+    place if `rows` is donated.
+    """
     if indices is None:
         return new_rows
 
@@ -243,26 +284,33 @@ def put_row(rows: PyTree, index: Array, row: PyTree) -> PyTree:
 
 
 def swap_row(rows: PyTree, index: Array, row: PyTree) -> tuple[PyTree, PyTree]:
-    """Return the row at `index` int32[], and the rows [r, ...] with `row` [...] in its place.
+    """Replace the row at `index` int32[] by `row` [...]; return (old row, new rows).
 
-    With `take_row` and `put_row`, XLA would copy the table unless the new row depends on the old one.
+    `rows` is [r, ...]. With separate calls of `take_row` and `put_row`, XLA would copy
+    the whole table unless the new row depends on the old row.
     """
     old, row = _once((jax.tree.map(lambda leaf: _take(leaf, index), rows), row), rows)
     return old, put_row(rows, index, row)
 
 
 def fill_rows(rows: PyTree, is_filled: Array, row: PyTree) -> PyTree:
-    """Replace each of the rows [n, ...] where `is_filled` bool[n] is True by `row` [...]; the others cost nothing."""
+    """Write `row` [...] into `rows` [n, ...] wherever `is_filled` bool[n] is True.
+
+    The other rows cost nothing.
+    """
     return (_fill_one_by_one if _is_large(rows) else _fill_all)(rows, is_filled, row)
 
 
 def if_due(
     is_due: Array, due: Callable[..., PyTree], idle: Callable[..., PyTree], *operands: PyTree, is_buffered: bool = False
 ) -> PyTree:
-    """Return `lax.cond(is_due, due, idle, *operands)` for bool[], where `idle` returns large arrays unchanged.
+    """Return `lax.cond(is_due, due, idle, *operands)` without copying when idle.
 
-    XLA's GPU compiler copies these arrays in every idle step, unless `idle` is the branch for True (JAX 0.10.2), and
-    `due` can overwrite them. If it cannot, pass `is_buffered=True`: its results then go through a temporary array.
+    `is_due` is bool[]. Use this function if `idle` returns large arrays unchanged.
+
+    XLA's GPU compiler copies such arrays in every idle step, unless `idle` is the
+    branch for True (JAX 0.10.2) and `due` can overwrite the arrays. If `due` cannot,
+    pass `is_buffered=True`. Its results then go through a temporary array.
     """
 
     def overwrite(*operands: PyTree) -> PyTree:
@@ -275,22 +323,31 @@ def if_due(
 
 
 def where(is_first: Array, first: PyTree, second: PyTree) -> PyTree:
-    """Choose the tree `first` if `is_first` bool[] is True, otherwise `second`; both are computed."""
+    """Return the tree `first` if `is_first` bool[] is True, and `second` otherwise.
+
+    Both trees are computed.
+    """
     return jax.tree.map(partial(jnp.where, is_first), first, second)
 
 
 def where_rows(is_first: Array, first: PyTree, second: PyTree) -> PyTree:
-    """Choose each row from `first` [k, ...] if `is_first` bool[k] is True, otherwise from `second` [k, ...]."""
+    """Take each row from `first` where `is_first` is True, and from `second` elsewhere.
+
+    `is_first` is bool[k], and both trees are [k, ...].
+    """
     return jax.tree.map(lambda a, b: jnp.where(is_first.reshape(-1, *[1] * (a.ndim - 1)), a, b), first, second)
 
 
 def only_rows(is_kept: Array, rows: PyTree) -> PyTree:
-    """Replace the rows [k, ...] where `is_kept` bool[k] is False by 0; a weight of 0 would not remove NaN and inf."""
+    """Set `rows` [k, ...] to 0 wherever `is_kept` bool[k] is False.
+
+    Unlike a weight of 0, this also removes NaN and inf.
+    """
     return where_rows(is_kept, rows, zeros(rows, is_wide=False))
 
 
 def concatenate(first: PyTree, second: PyTree) -> PyTree:
-    """Concatenate the rows of `first` [k, ...] and `second` [l, ...]: -> [k + l, ...]."""
+    """Concatenate two stacks of rows: [k, ...] and [l, ...] -> [k + l, ...]."""
     return jax.tree.map(lambda a, b: jnp.concatenate([a, b]), first, second)
 
 
@@ -313,7 +370,10 @@ def num_rows(rows: PyTree) -> int:
 
 
 def worker_keys(key: Array, workers: Array) -> Array:
-    """Derive one key for each worker, which depends only on (key, worker): key[] and int32[k] -> key[k]."""
+    """Derive one key for each worker: key[] and int32[k] -> key[k].
+
+    A worker's key depends only on `key` and the worker's index.
+    """
     return jax.vmap(jax.random.fold_in, (None, 0))(key, workers)
 
 
@@ -342,7 +402,7 @@ def norms_sq(rows: PyTree) -> Array:
 
 
 def gram(rows: PyTree) -> Array:
-    """Return ⟨row, row'⟩ of every two rows: [k, ...] -> [k, k]."""
+    """Return the inner products of all pairs of rows: [k, ...] -> [k, k]."""
 
     def of_leaf(leaf: Array) -> Array:
         if layouts.mesh_of(leaf) is not None:  # flattening would gather a split leaf
@@ -367,9 +427,10 @@ def update_optimizers(
     losses: Array | None = None,
     missing: PyTree | None = None,
 ) -> tuple[PyTree, PyTree]:
-    """Convert each worker's gradient to an update of its parameters (-α g for plain SGD): [n, ...] -> [n, ...].
+    """Turn each worker's gradient into an update with the worker's own optimiser.
 
-    `missing` [n, ...] is x_t - v_t, for `compensations`.
+    Gradients and updates are [n, ...]. For plain SGD, an update is -α g. `missing`
+    [n, ...] is x_t - v_t, which `compensations` use.
     """
     return jax.vmap(partial(update_optimizer, optimizer))(grads, opt_states, params, losses, missing)
 
@@ -382,11 +443,16 @@ def update_one_optimizer(
     params: PyTree,
     losses: Array | None = None,
 ) -> tuple[PyTree, PyTree, PyTree, PyTree]:
-    """Apply one optimiser to a weighted sum of gradients: [k, ...], float[k], with its state and parameters [...].
+    """Apply one shared optimiser to a weighted sum of gradients.
+
+    `grads` is [k, ...] and `weights` is float[k]. `opt_state` and `params` [...] do not
+    have a worker axis.
 
     Returns:
-        update [...], computed from Σ w g; the new state; updates [k, ...], computed from each g^i alone; and shift
-        [...], update - Σ w updates, which is 0 for SGD if weights sum to 1, with or without momentum.
+        A tuple (update, new state, updates, shift). The update [...] is computed from Σ
+        w g. The updates [k, ...] are computed from each g^i alone. The shift [...] is
+        update - Σ w updates. It is 0 for SGD, with or without momentum, if the weights
+        sum to 1.
     """
     loss = None if losses is None else jnp.average(losses, weights=weights.astype(losses.dtype))
     update, new_state = update_optimizer(optimizer, weighted_sum(weights, grads), opt_state, params, loss)
@@ -396,10 +462,13 @@ def update_one_optimizer(
 
 
 def map_rows(function: Callable[..., PyTree], *rows: PyTree, in_turn: bool, is_split: bool = False) -> PyTree:
-    """Apply `function` to every row: one after the other, or all at once by `vmap`.
+    """Apply `function` to every row, sequentially if `in_turn`, otherwise by `vmap`.
 
-    On a mesh each device does so for its own rows. XLA would send all rows to all devices for a loop or a top-k.
-    Devices that share a worker each get its whole row, unless `is_split` says that `function` can work on split leaves.
+    On a mesh, each device maps over its own rows. Without this, XLA would send all rows
+    to all devices for a loop or a top-k.
+
+    If several devices share a worker, each of them gets the worker's whole row. Pass
+    `is_split=True` if `function` can work on split leaves.
     """
 
     def mapped(*rows: PyTree) -> PyTree:
@@ -421,7 +490,7 @@ def num_elements(params: PyTree) -> int:
 
 
 def num_bytes(tree: PyTree) -> int:
-    """Return the number of bytes in the leaves (of typed keys, in their key data)."""
+    """Return the number of bytes in the leaves. Typed keys count as their key data."""
 
     def of_leaf(leaf: Any) -> int:
         if arrays.has_key_dtype(leaf):
@@ -432,7 +501,7 @@ def num_bytes(tree: PyTree) -> int:
 
 
 def _rounded_once(operation: Callable[[Array, Array], Array], first: Array, second: Any) -> Array:
-    """Apply `operation` in the dtype of `first`, or in float32 if that is narrower; then round to that dtype."""
+    """Apply `operation` in at least float32, then round to the dtype of `first`."""
     numbers = products.wide(jnp.asarray(first))
     return operation(numbers, jnp.asarray(second).astype(numbers.dtype)).astype(first.dtype)
 
@@ -446,11 +515,14 @@ def _read(rows: PyTree, indices: Array) -> PyTree:
 
 
 def _once(taken: PyTree, rows: PyTree) -> PyTree:
-    """Return `taken`. If it is small compared with a large table `rows`, it is computed once, before anything uses it.
+    """Return `taken`, and make XLA compute it once, before anything uses it.
 
-    XLA would read the table again in each kernel that uses a row. If one of these runs after the table is written, the
-    old table must survive, and is copied in every step. A barrier prevents this on a GPU. A CPU drops barriers too
-    early, and needs a branch that is never taken.
+    This applies only if `taken` is small compared with a large table `rows`.
+
+    Otherwise XLA would read the table again in each kernel that uses a row. If such a
+    kernel runs after the table is written, the old table must survive, and is copied in
+    every step. A barrier prevents this on a GPU. A CPU drops barriers too early, and
+    needs a branch that is never taken.
     """
     is_traced = any(isinstance(leaf, Tracer) for leaf in jax.tree.leaves(taken))
     if not is_traced or not _is_large(rows) or num_bytes(rows) < 2 * num_bytes(taken):
@@ -477,7 +549,10 @@ def _fill_one_by_one(rows: PyTree, is_filled: Array, row: PyTree) -> PyTree:
 
 @_fill_one_by_one.defjvp
 def _fill_tangents(primals: tuple[Any, ...], tangents: tuple[Any, ...]) -> tuple[PyTree, PyTree]:
-    """Select the tangents, since JAX cannot differentiate a loop of unknown length in reverse mode."""
+    """Select the tangents without a loop.
+
+    JAX cannot differentiate a loop of unknown length in reverse mode.
+    """
     return _fill_one_by_one(*primals), _fill_all(tangents[0], primals[1], tangents[2])
 
 
@@ -488,7 +563,7 @@ def _take(leaf: Array, indices: Array) -> Array:
 
 
 def _unflattened_vdot(first: Array, second: Array) -> Array:
-    """Return ⟨first, second⟩ on a mesh, where flattening would gather an array that is split."""
+    """Return ⟨first, second⟩ on a mesh, where flattening would gather a split array."""
     return products.tensordot(first, second, first.ndim)
 
 

@@ -1,7 +1,9 @@
-"""All variants, one file each, in four families. `variants()` returns the registry that tests, tables and tools use.
+"""All variants, one file each, in four families.
 
-A variant is registered by one line in its family's `__init__`, and imported when it is first used. The first variant of
-each family represents it where one per family is shown.
+`variants()` returns the registry that tests, tables and tools use. One line in a
+family's `__init__` registers a variant, which is imported when it is first used.
+
+Where only one variant per family is shown, it is the family's first variant.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ if TYPE_CHECKING:  # every variant can be imported from here, whatever its famil
 FAMILIES = (synchronous, asynchronous, local, decentralized)
 
 GROUP = "elastic_jax.algorithms"
-"""The entry points by which installed packages register variants."""
+"""The entry-point group in which installed packages register variants."""
 
 registry.import_on_demand(__name__, *(family.__name__ for family in FAMILIES))
 
@@ -39,15 +41,19 @@ def variants() -> dict[str, ModuleType]:
 
 
 def variant(name: str) -> ModuleType:
-    """Return the module of a variant, or, for a preset, a module whose `build` is the preset.
+    """Return the module of a variant by its name.
+
+    For a preset, return a module whose `build` is the preset.
 
     Args:
-        name: the name of a variant or a preset of this library, in any letter case; of a variant that an installed
-            package registers as an entry point in the group "elastic_jax.algorithms"; or your own module, "./my_sgd.py"
-            or "my_package.my_sgd".
+        name: a variant or preset of this library, in any letter case. It can also be a
+            variant that an installed package registers in the entry-point group
+            "elastic_jax.algorithms", or your own module, such as "./my_sgd.py" or
+            "my_package.my_sgd".
 
     Raises:
-        ValueError: if the name is unknown (the message suggests the closest one), or the module does not have `build`.
+        ValueError: if the name is unknown (the message suggests the closest name), or
+            if the module does not have `build`.
         FileNotFoundError: if the file does not exist.
     """
     from elastic_jax._core import arguments  # imports JAX, and names can be listed without it
@@ -80,14 +86,17 @@ def variant(name: str) -> ModuleType:
 
 
 def spelled(name: str) -> str:
-    """Return a name as the library spells it: "diloco" for "DiLoCo", "fedbuff_sgd" for "FedBuff"; others unchanged."""
+    """Return the library's spelling of a name, or the name itself if it is unknown.
+
+    For example, "DiLoCo" becomes "diloco", and "FedBuff" becomes "fedbuff_sgd".
+    """
     if name in _variant_packages() or name in registry.installed(GROUP):
         return name
     return usual_names.resolved(name, _variant_packages()) or name
 
 
 def underlying(name: str) -> str:
-    """Return the name of the variant that a preset calls; for any other name, `spelled(name)`."""
+    """Return the name of the variant that a preset calls, or else `spelled(name)`."""
     name = spelled(name)
     preset = (
         None if name in _variant_packages() or name in registry.installed(GROUP) else usual_names.presets().get(name)
