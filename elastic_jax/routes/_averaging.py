@@ -1,4 +1,7 @@
-"""Routes on which a view is a worker's own parameters x^i. Its account is x - x^i, to which a step adds ū - u^i."""
+"""Routes on which a view is the worker's own parameters x^i.
+
+The account of worker i is x - x^i, and a step adds ū - u^i to it.
+"""
 
 from __future__ import annotations
 
@@ -34,19 +37,28 @@ def pull(share: Array | float, rows: PyTree, target: Params) -> PyTree:
 
 
 def measure_mixing(step: Step, views: PyTree, next_views: PyTree) -> Accounts:
-    """Return the accounts of the active workers, which go from `views` to `next_views` [k, ...] in this step."""
+    """Return the accounts of the active workers, with a measured ρ.
+
+    In this step, the workers move from `views` to `next_views`, both [k, ...].
+    """
     new_params = stacked.add(step.move, step.params)
     before = distances(stacked.add(views, step.updates), new_params)
     return measure_contraction(distances(step.updates, step.move), before, distances(next_views, new_params))
 
 
 def mix_to(step: Step, rows: PyTree, **others: PyTree) -> Flow:
-    """Return the flow of a step after which workers have the parameters `rows` [n, ...], with a measured ρ."""
+    """Return the flow of a step that leaves the workers at `rows` [n, ...].
+
+    ρ is measured.
+    """
     return Flow([measure_mixing(step, step.state.local_params, rows)], params={"local_params": rows, **others})
 
 
 def average(step: Step, is_due: Array, weights: Array, *, has_shift: bool = False, merge: float = 0.0) -> Flow:
-    """Return the flow of a step after which, if it is due, x^i = b y^i + (1 - b) Σ_j p_j y^j + shift; so ρ = b."""
+    """Return the flow of a step that ends with an averaging if `is_due`.
+
+    The averaging sets x^i = b y^i + (1 - b) Σ_j p_j y^j + shift, so ρ = b.
+    """
     stepped = local_steps(step)
     merged = stacked.add(stepped, pull(1 - merge, stepped, stacked.weighted_sum(weights, stepped)))
     rows = stacked.where(is_due, add_to_all(merged, step.shift) if has_shift else merged, stepped)
@@ -56,13 +68,16 @@ def average(step: Step, is_due: Array, weights: Array, *, has_shift: bool = Fals
 
 
 def shares_among(is_included: Array, weights: Array) -> Array:
-    """Return `weights` float[n] with the sum 1 over the included workers, and 0 for the others."""
+    """Normalise `weights` float[n] over the included workers; the others get 0."""
     included = jnp.where(is_included, weights, 0)
     return included / jnp.where(jnp.any(is_included), jnp.sum(included), 1)
 
 
 def uncovered_options(members: Any = membership.ALWAYS, warmup_steps: int = 0, group_size: int = 1) -> dict[str, Any]:
-    """Return the options with which a worker's parameters do not move by the update that `Info` reports."""
+    """Return the options that these routes do not cover.
+
+    With these options, a worker does not move by the update that `Info` reports.
+    """
     return {
         "members": getattr(members, "is_changing", members),
         "warmup_steps": warmup_steps,
@@ -80,9 +95,12 @@ def local(
     worker_weights: tuple[float, ...] | None = None,
     num_sampled: int | None = None,
 ) -> Flow:
-    """Workers add their updates to their `local_params`, and average these every `period` steps.
+    """The route of local SGD: workers average their parameters every `period` steps.
 
-    ρ is 0 at an averaging and otherwise 1. It is measured if only some take part: a sample, or by their own periods.
+    In every step, workers add their updates to their `local_params`.
+
+    ρ is 0 in a step with an averaging, and 1 otherwise. ρ is measured if only some
+    workers take part, because they are sampled or have their own periods.
     """
     weights = jnp.asarray(worker_weights or (1 / num_workers,) * num_workers)
     is_due, counters = ends_round(step.num_steps, period, first_exchange, step.state)
@@ -98,9 +116,13 @@ def local(
 
 @route("local_params", uncovered=uncovered_options, views=OWN_PARAMS, optional=("next_averaging",))
 def outer(step: Step, *, period: Any, num_workers: int, first_exchange: int | None = None, merge: float = 0.0) -> Flow:
-    """As `local`, but every `period` steps x^i = b y^i + (1 - b) s, with b = `merge` and the same s for all workers.
+    """The route of local SGD with an outer optimiser.
 
-    s cancels in x - x^i, so ρ = b for any outer optimiser. `routes.outer_step` checks how s is computed.
+    It is like `local`, but every `period` steps x^i = b y^i + (1 - b) s. Here b is
+    `merge`, and s is the same for all workers.
+
+    s cancels in x - x^i, so ρ = b for any outer optimiser. `routes.outer_step` checks
+    how s is computed.
     """
     is_due, counters = ends_round(step.num_steps, period, first_exchange, step.state)
     flow = average(step, is_due, jnp.full(num_workers, 1 / num_workers), has_shift=True, merge=merge)
@@ -117,9 +139,12 @@ def gossip(
     first_exchange: int | None = None,
     combine_first: bool = False,
 ) -> Flow:
-    """Every `period` steps, `local_params` become W (x + u), or W x + u with `combine_first`. ρ is measured.
+    """The route of gossip: workers mix their parameters every `period` steps.
 
-    W is `mixing.matrix`. If it has more rows than there are workers, the others are `auxiliary_params`.
+    `local_params` become W (x + u), or W x + u with `combine_first`. ρ is measured.
+
+    W is `mixing.matrix`. If W has more rows than there are workers, the extra rows are
+    `auxiliary_params`.
     """
     rows = step.state.local_params if combine_first else local_steps(step)
     has_auxiliary = mixing.num_rows > num_workers

@@ -1,4 +1,4 @@
-"""Routes on which a view is x_t or an earlier x, so that it misses the last moves of x."""
+"""Routes on which a view is x_t or an earlier x, and so misses the latest moves of x."""
 
 from __future__ import annotations
 
@@ -13,24 +13,25 @@ from elastic_jax.delays import DelayModel
 from elastic_jax.routes._route import Accounts, Flow, Step, length, lengths, route
 
 OF_SERVERS = "snapshots", "read_steps", "jobs"
-"""The fields of all servers at which gradients arrive one by one."""
+"""The state fields of every server at which gradients arrive one by one."""
 SNAPSHOTS = invariants.snapshots("read_steps")
 
 
 @route(shapes=list, views=invariants.at_x())
 def fresh(step: Step) -> Flow:
-    """Views miss nothing: v_t^i = x_t."""
+    """The route on which views miss nothing: v_t^i = x_t."""
     return Flow(views=stacked.broadcast(step.params, stacked.num_rows(step.updates)))
 
 
 def recent_moves(step: Step, size: int, newest: Array, missed: Callable[[Array], Array]) -> Accounts:
-    """Return a ring of accounts, one for each of the last moves.
+    """Return a ring buffer of accounts, one for each of the latest moves of x.
 
     Args:
-        step: the step.
+        step: the inputs of the route in this step.
         size: the number of accounts.
-        newest: float[], the length of this step's move.
-        missed: `missed(ages int32[1, size]) -> [k, size]`, the factor with which a view misses a move of age >= 1.
+        newest: float[], the norm of this step's move.
+        missed: a function `missed(ages int32[1, size]) -> [k, size]` that gives the
+            factor with which a view misses a move of age >= 1.
     """
     ages = (step.num_steps - 1 - jnp.arange(size)) % size + 1
     is_oldest = ages == size
@@ -39,7 +40,11 @@ def recent_moves(step: Step, size: int, newest: Array, missed: Callable[[Array],
 
 @route("history", shapes=lambda delays: [delays.max_delay + 1], views=invariants.ring())
 def delayed(step: Step, *, delays: DelayModel, num_workers: int) -> Flow:
-    """All workers read an earlier x from the ring `history`: v_t^i = x_{t - τ}, with τ drawn from `delays`."""
+    """The route on which all workers read an earlier x: v_t^i = x_{t - τ}.
+
+    The delay τ is drawn from `delays`, and the view is read from the ring buffer
+    `history`.
+    """
     worker_delays = delays.draw(step.keys.schedule, step.num_steps, jnp.arange(num_workers, dtype=jnp.int32))
     if delays.mean == delays.max_delay:  # the model declares a constant delay, so its draws need not be trusted
         worker_delays = jnp.full_like(worker_delays, delays.max_delay)
@@ -53,7 +58,10 @@ def is_arriving(step: Step) -> Array:
 
 
 def serve(step: Step, is_reading: Array, **counters: Array) -> Flow:
-    """Return the flow of an arrival, after which the workers in `is_reading`, bool[n], read x_{t+1}."""
+    """Return the flow of one arrival at a server.
+
+    After the arrival, the workers selected by `is_reading`, bool[n], read x_{t+1}.
+    """
     workers = jnp.argmax(is_arriving(step), keepdims=True)
     unread = Accounts(~is_reading, ~is_reading * length(step.move), lambda accounts: accounts[workers])
     read_steps = jnp.where(is_reading, step.num_steps + 1, step.state.read_steps)
@@ -62,7 +70,11 @@ def serve(step: Step, is_reading: Array, **counters: Array) -> Flow:
 
 @route(*OF_SERVERS, views=SNAPSHOTS)
 def server(step: Step) -> Flow:
-    """The worker whose job ends first arrives, and reads x_{t+1}. Its view misses all moves since its last arrival."""
+    """The route of a parameter server at which gradients arrive one by one.
+
+    The worker whose job ends first arrives, and reads x_{t+1}. Its view misses all
+    moves of x since its previous arrival.
+    """
     return serve(step, is_arriving(step))
 
 
@@ -74,7 +86,11 @@ def server(step: Step) -> Flow:
 def scheduled(
     step: Step, *, schedule: schedules.Schedule, link: links.Link, local_steps: int | tuple[int, ...] = 1
 ) -> Flow:
-    """`schedule` says who reads when. A view misses all moves since, and x misses the worker's `local_steps`."""
+    """The route on which `schedule` decides which worker reads x, and when.
+
+    A view misses all moves of x since it was read. In turn, x misses the worker's
+    `local_steps`.
+    """
     t = step.num_steps
     seconds = links.round_trip_seconds(link, step.params)
     schedule_state, arrivals = schedule.next_round(step.keys.schedule, step.state.schedule_state, t, seconds)

@@ -1,4 +1,7 @@
-"""Mixing by the matrix that a part declares. Steps call its `mix` or `push`, which must give the same."""
+"""Mixing by the matrix that a part declares.
+
+Steps call the part's `mix` or `push` instead, which must give the same result.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,10 @@ Matrix = Callable[[Array, Array], Array]
 
 
 def keep_and_receive(matrix: Matrix, key: Array, number: Array, rows: PyTree) -> tuple[PyTree, PyTree]:
-    """Return W_ii x^i and Σ_{j != i} W_ij x^j for `rows` [r, ...]; a sparse W is never made whole."""
+    """Return W_ii x^i and Σ_{j != i} W_ij x^j for `rows` [r, ...].
+
+    A sparse W is never converted to a dense matrix.
+    """
     num_rows = stacked.num_rows(rows)
     entries = sparse_matrices.list_entries(matrix, key, number)
     if entries is None or not sparse_matrices.is_sparse(len(entries.values), num_rows**2):

@@ -1,7 +1,10 @@
-"""Equations of an optimiser that gets a mean over workers: the outer step of DiLoCo, or the step of a server.
+"""Equations of an optimiser whose input is a mean over workers.
 
-Adam and signs turn the last bit of a small mean into a full step. So the optimiser is also applied to the mean plus and
-minus its rounding error, and each entry of the result may be off by twice what that changes.
+Examples are the outer step of DiLoCo and the step of a server.
+
+Adam and sign updates can turn the last bit of a small mean into a full step. The
+optimiser is therefore also applied to the mean plus and minus its rounding error. Each
+entry of the result may be off by twice the change that this causes.
 """
 
 from __future__ import annotations
@@ -22,13 +25,16 @@ from elastic_jax.routes._timetable import ends_round
 
 
 def rounding_of_mean(weights: Array, rows: PyTree) -> Params:
-    """Return the rounding error of Σ_i w_i rows_i, and of the rows themselves, by entry: [k], [k, ...] -> [...]."""
+    """Return the rounding error in each entry of Σ_i w_i rows_i: [k], [k, ...] -> [...].
+
+    It includes the rounding error of the rows themselves.
+    """
     sizes = stacked.weighted_sum(jnp.abs(weights), jax.tree.map(jnp.abs, rows))
     return jax.tree.map(lambda size: (4 + len(weights) ** 0.5) * float(jnp.finfo(size.dtype).eps) * size, sizes)
 
 
 def with_slack(function: Callable[[PyTree], PyTree], mean: PyTree, error: PyTree) -> tuple[PyTree, PyTree]:
-    """Return `function(mean)`, and by how much each entry may differ if `mean` is off by `error`."""
+    """Return `function(mean)`, and its tolerance if `mean` is off by `error`."""
 
     def spread(middle: Array, low: Array, high: Array) -> Array:
         if not arrays.has_float_dtype(middle):
@@ -40,7 +46,7 @@ def with_slack(function: Callable[[PyTree], PyTree], mean: PyTree, error: PyTree
 
 
 def no_slack(tree: PyTree) -> tuple[PyTree, PyTree]:
-    """Return what `with_slack` does for a result that is exact."""
+    """Return an exact result with a tolerance of 0, in the format of `with_slack`."""
     return tree, jax.tree.map(
         lambda leaf: jnp.zeros(leaf.shape, leaf.dtype if arrays.has_float_dtype(leaf) else float), tree
     )
@@ -49,7 +55,7 @@ def no_slack(tree: PyTree) -> tuple[PyTree, PyTree]:
 def optimize(
     optimizer: optax.GradientTransformation, opt_state: PyTree, params: Params, loss: Array | None = None
 ) -> Callable[[Params], tuple[Params, PyTree]]:
-    """Return the function from a gradient to the new parameters and the new state of the optimiser."""
+    """Return a function that maps a gradient to new parameters and optimiser state."""
 
     def apply(grad: Params) -> tuple[Params, PyTree]:
         update, new_state = stacked.update_optimizer(optimizer, grad, opt_state, params, loss)
@@ -59,7 +65,10 @@ def optimize(
 
 
 def serve_mean(step: Step, is_due: Array, optimizer: optax.GradientTransformation) -> Flow:
-    """Return the flow of z' = z + outer(Σ_i w_i (z - y^i)) if it `is_due`; x then moves from the mean of y to z'."""
+    """Return the flow of the outer step z' = z + outer(Σ_i w_i (z - y^i)), if `is_due`.
+
+    x then moves from the mean of y to z'.
+    """
     z = step.state.server_params
     opt_state = step.state.server_opt_state
     weights = step.info.weights
@@ -84,10 +93,13 @@ def serve_mean(step: Step, is_due: Array, optimizer: optax.GradientTransformatio
 def outer_step(
     step: Step, *, outer_optimizer: optax.GradientTransformation, period: Any, first_exchange: int | None = None
 ) -> Flow:
-    """Every `period` steps, z = z + outer(z - the mean of the workers), and x becomes z.
+    """The equations of an outer step, which is taken every `period` steps.
 
-    These are equations for `INVARIANTS`, next to `ROUTE = routes.outer`. Name the fields with z and with the state of
-    `outer_optimizer`: `routes.outer_step.on("server_params", "server_opt_state")`.
+    The step sets z = z + outer(z - the mean of the workers), and x becomes z.
+
+    Put these equations in `INVARIANTS`, next to `ROUTE = routes.outer`. Name the fields
+    that hold z and the state of `outer_optimizer`:
+    `routes.outer_step.on("server_params", "server_opt_state")`.
     """
     is_due, _ = ends_round(step.num_steps, period, first_exchange, step.state)
     return serve_mean(step, is_due, outer_optimizer)

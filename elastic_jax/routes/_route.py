@@ -26,77 +26,103 @@ class Step:
     """The inputs of a route in step t."""
 
     num_steps: Array
-    """int32[]. t."""
+    """int32[]. The step number t."""
     keys: base.Keys
-    """The keys of the step, with which its schedule can be drawn again."""
+    """The keys of the step, with which the route can draw the same schedule."""
     state: Any
     """The state before the step."""
     data: PyTree
     """The data of the step."""
     params: Params
-    """[...], parameter units. x_t."""
+    """[...], parameter units. The global parameters x_t."""
     updates: PyTree
-    """[k, ...], parameter units. u_t^i, as in `Info`."""
+    """[k, ...], parameter units. The updates u_t^i, as in `Info`."""
     shift: Params
-    """[...], parameter units. What an outer optimiser or the like adds to x, as in `Info`."""
+    """[...], parameter units. `Info.shift`, such as what an outer optimiser adds to x."""
     move: Params
-    """[...], parameter units. Σ_i w_i u_t^i + shift, in at least float32."""
+    """[...], parameter units. The move of x, Σ_i w_i u_t^i + shift, in at least float32."""
     info: Any = None
-    """All that the step reports, a `base.Info`: its views, gradients, weights and so on."""
+    """The step's whole `base.Info`, with its views, gradients, weights and so on."""
 
 
 @dataclass(frozen=True)
 class Accounts:
-    """How a step changes an array D of accounts, D' = kept · D + added, and which of them its views miss."""
+    """How one step changes an array D of accounts: D' = kept · D + added.
+
+    An account bounds the norm of something that views miss. `read` says which accounts
+    each view misses.
+    """
 
     kept: ArrayLike
-    """ρ in [0, 1], a scalar or of the shape of D."""
+    """The fraction ρ in [0, 1] that is kept: a scalar, or an array shaped like D."""
     added: ArrayLike
-    """a >= 0, parameter units, a scalar or of the shape of D."""
+    """The amount a >= 0 that is added, in parameter units: a scalar, or shaped like D."""
     read: Callable[[Array], Array] = lambda accounts: accounts
-    """`read(D) -> float[k]`, of D before the step: the most that each view misses. By default, its own account."""
+    """`read(D) -> float[k]`: an upper bound on what each view misses.
+
+    The function receives D as it was before the step. By default, view i misses account
+    i.
+    """
     is_measured: bool = False
-    """True if ρ is measured in the run."""
+    """True if ρ is measured during the run instead of known in advance."""
 
 
 @dataclass(frozen=True)
 class Flow:
-    """What a step must do according to its route. What is left out is not compared."""
+    """The results that a route expects from one step.
+
+    Anything that the flow leaves out is not compared.
+    """
 
     accounts: Sequence[Accounts] = ()
-    """One for each of `Route.shapes`. Their bounds add up."""
+    """One `Accounts` for each entry of `Route.shapes`. Their bounds add up."""
     views: PyTree = None
-    """[k, ...], parameter units. v_t^i."""
+    """[k, ...], parameter units. The expected views v_t^i."""
     params: Mapping[str, PyTree] = field(default_factory=dict)
-    """{field of the state: its new value}, for trees like the parameters, with any leading axes."""
+    """{state field: its new value}, for parameter trees with any leading axes."""
     rows: Mapping[str, tuple[Array, PyTree]] = field(default_factory=dict)
-    """{field: (indices int32[m], their new rows [m, ...])}, for such trees if all other rows stay as they are."""
+    """{state field: (indices int32[m], new rows [m, ...])}.
+
+    Use it instead of `params` if all other rows of the field stay unchanged.
+    """
     schedule: Mapping[str, PyTree] = field(default_factory=dict)
-    """{field: its new value}, for counters and other small arrays of the state."""
+    """{state field: its new value}, for counters and other small arrays."""
     info: Mapping[str, ArrayLike] = field(default_factory=dict)
-    """{field of `Info`: its value}, for `workers`, `weights`, `staleness` and `shift`."""
+    """{`Info` field: its value}, for `workers`, `weights`, `staleness` and `shift`."""
     slack: Mapping[str, PyTree] = field(default_factory=dict)
-    """{a key of `params`, `schedule` or `info`: by how much each entry may differ, beyond the usual rounding}."""
+    """{key of `params`, `schedule` or `info`: extra tolerance for each entry}.
+
+    The tolerance is added to the usual allowance for rounding.
+    """
 
 
 @dataclass(repr=False, eq=False)
 class Route:
-    """A route, made by `route`. Its functions get those arguments of the variant that they name."""
+    """A description of how updates reach the views. The `route` decorator makes one.
+
+    Each function of a route receives the variant's arguments that its signature names.
+    """
 
     flow: Callable[..., Flow]
-    """`flow(step, **arguments)`."""
+    """`flow(step, **arguments)`: the `Flow` that the route expects from a step."""
     fields: tuple[str, ...]
     """The fields that the state must have."""
     shapes: Callable[..., Sequence[Any]]
-    """`shapes(**arguments)`: the shape of each array of accounts. It can also take `params`."""
+    """`shapes(**arguments)`: the shape of each array of accounts.
+
+    The function can also take `params`.
+    """
     uncovered: Callable[..., Mapping[str, Any]]
-    """`uncovered(**arguments)`: {an option that the route does not cover: whether it is used}."""
+    """`uncovered(**arguments)`: {option that the route does not cover: is it used}."""
     views: Views | None = None
-    """The check of the views that goes with it; None if that follows from the annotations of the state."""
+    """The check of the views that belongs to this route.
+
+    With None, the annotations of the state determine the check.
+    """
     optional: tuple[str, ...] = ()
-    """Further fields that it reads, but only with some arguments."""
+    """Further fields that the route reads only for some values of the arguments."""
     names: Mapping[str, str] = field(default_factory=dict)
-    """{one of `fields` or `optional`: the variant's name for it}."""
+    """{entry of `fields` or `optional`: the variant's name for that field}."""
 
     def __post_init__(self) -> None:
         self.__doc__ = self.flow.__doc__
@@ -105,7 +131,9 @@ class Route:
         return self.flow.__name__
 
     def on(self, *names: str) -> Route:
-        """Return the route for a state that has these names for its `fields`, and then for its `optional` ones.
+        """Return this route for a state whose fields have the given names.
+
+        Give the names for `fields` first, and then any names for `optional`.
 
         Raises:
             ValueError: there are too few or too many names.
@@ -124,14 +152,16 @@ def route(
     views: Views | None = None,
     optional: Sequence[str] = (),
 ) -> Callable[[Callable[..., Flow]], Route]:
-    """Return a decorator that makes a `Route` of `flow(step, *, arguments of the variant) -> Flow`.
+    """Return a decorator that turns a flow function into a `Route`.
+
+    The function has the form `flow(step, *, arguments of the variant) -> Flow`.
 
     Args:
-        *fields: those that the state must have.
-        shapes: as in `Route`; by default there is one account for each worker.
-        uncovered: as in `Route`.
-        views: as in `Route`, from `elastic_jax.invariants`.
-        optional: as in `Route`.
+        *fields: the names of the fields that the state must have.
+        shapes: see `Route.shapes`. By default there is one account for each worker.
+        uncovered: see `Route.uncovered`.
+        views: a check of the views from `elastic_jax.invariants`; see `Route.views`.
+        optional: see `Route.optional`.
     """
     return lambda flow: Route(flow, fields, shapes, uncovered, views, tuple(optional))
 
@@ -152,36 +182,50 @@ def distances(rows: PyTree, params: Params) -> Array:
 
 
 def measure_contraction(new: Array, before: Array, after: Array) -> Accounts:
-    """Return accounts that gain `new`, and whose length an exchange then changes from `before` to `after`: float[k].
+    """Return accounts whose ρ is measured from the effect of an exchange.
 
-    What an exchange adds to a length counts as new, since a factor above 1 would also multiply the slack of the bound.
+    The accounts first gain `new`. The exchange then changes their norms from `before`
+    to `after`. All three arguments are float[k].
+
+    If the exchange increases a norm, the increase counts as new. A factor above 1 would
+    also multiply the slack of the bound.
     """
     rho = jnp.where(after < before, after / before, 1.0)
     return Accounts(rho, rho * new + jnp.maximum(after - before, 0), is_measured=True)
 
 
 def include_idle(active: Accounts, workers: Array, num_workers: int, idle_added: ArrayLike) -> Accounts:
-    """Return the accounts of all workers, from those of `workers` int32[k]. The others only gain `idle_added`."""
+    """Extend the accounts of the active `workers`, int32[k], to all workers.
+
+    The accounts of idle workers only gain `idle_added`.
+    """
     rho = jnp.ones(num_workers).at[workers].set(active.kept)
     added = jnp.full(num_workers, idle_added, float).at[workers].set(active.added)
     return Accounts(rho, added, lambda accounts: accounts[workers], active.is_measured)
 
 
 def call_with(function: Callable[..., Any], arguments: Mapping[str, Any], *positional: Any) -> Any:
-    """Call a function with those of the arguments that it names."""
+    """Call a function with the entries of `arguments` that its signature names."""
     names = list(inspect.signature(function).parameters)[len(positional) :]
     return function(*positional, **{name: arguments[name] for name in names if name in arguments})
 
 
 def arguments_of(algorithm: Algorithm) -> dict[str, Any]:
-    """Return the arguments that a route can name. The only part of a type also has the library's name for it."""
+    """Return the arguments that the functions of a route can name.
+
+    If the algorithm has exactly one part of a type, that part is also available under
+    the library's name for it.
+    """
     arguments = {"num_workers": algorithm.num_workers, **base.hyper_parameters(algorithm)}
     by_type = {role: roles.part(arguments, kind) for role, kind in roles.PARTS.items()}
     return {role: part for role, part in by_type.items() if part is not None} | arguments
 
 
 def find(algorithm: Algorithm, state: Any = None) -> Route | str:
-    """Return the route that covers an algorithm, or why there is none. `state` defaults to its module's `State`."""
+    """Return the route that covers an algorithm, or the reason why there is none.
+
+    `state` defaults to the `State` class of the algorithm's module.
+    """
     module = base.module_of(algorithm)
     declared = getattr(module, "ROUTE", None)
     if not isinstance(declared, Route):
@@ -190,7 +234,10 @@ def find(algorithm: Algorithm, state: Any = None) -> Route | str:
 
 
 def fit(declared: Route, algorithm: Algorithm, state: Any) -> Route | str:
-    """Return a route with the names that its fields have in a state or its class, or why it does not apply."""
+    """Return the route with its field names resolved, or why it does not apply.
+
+    `state` is a state or its class.
+    """
     arguments = arguments_of(algorithm)
     for name, parameter in list(inspect.signature(declared.flow).parameters.items())[1:]:
         if parameter.default is parameter.empty and name not in arguments:
@@ -205,7 +252,10 @@ def fit(declared: Route, algorithm: Algorithm, state: Any) -> Route | str:
 
 
 def locate_fields(declared: Route, state: Any) -> Route | str:
-    """Return a route with the names that its fields have in a state or its class, or which one is missing."""
+    """Return the route with its field names resolved, or which field is missing.
+
+    `state` is a state or its class.
+    """
     names = {}
     for role in declared.fields + declared.optional:
         name = declared.names.get(role, role)
@@ -220,7 +270,7 @@ def locate_fields(declared: Route, state: Any) -> Route | str:
 
 
 def open_accounts(declared: Route, algorithm: Algorithm, params: Params) -> list[Array]:
-    """Return D_0 = 0."""
+    """Return the initial accounts, D_0 = 0."""
     return [jnp.zeros(shape) for shape in call_with(declared.shapes, arguments_of(algorithm) | {"params": params})]
 
 
@@ -231,7 +281,7 @@ def move_of(info: base.Info) -> Params:
 
 
 def follow(declared: Route, arguments: Mapping[str, Any], moment: Any) -> Flow:
-    """Return what the step of a `metrics.Moment` must do."""
+    """Return the `Flow` that a route expects from the step of a `metrics.Moment`."""
     info = moment.info
     keys = base.split_key(moment.key)
     state = stored.unwrap_sweep_state(moment.state)
@@ -252,7 +302,7 @@ def follow(declared: Route, arguments: Mapping[str, Any], moment: Any) -> Flow:
 
 
 def use_slack(flow: Flow, new_state: Any, info: base.Info) -> Flow:
-    """Return the flow with each value moved towards that of the step, as far as its `slack` allows."""
+    """Move each expected value towards the actual value, as far as `slack` allows."""
 
     def nearest(value: Array, slack: Array, actual: Array) -> Array:
         if not arrays.has_float_dtype(actual):
@@ -271,7 +321,10 @@ def use_slack(flow: Flow, new_state: Any, info: base.Info) -> Flow:
 
 
 def settle(flow: Flow, accounts: Sequence[Array], rounding: ArrayLike = 0.0) -> tuple[Array, list[Array]]:
-    """Return the bound on ‖x_t - v_t^i‖, float[k] or float[], and D_{t+1}. An account that changes gains `rounding`."""
+    """Return the bound on ‖x_t - v_t^i‖, float[k] or float[], and the accounts D_{t+1}.
+
+    Each account that changes also gains `rounding`.
+    """
     _check_shapes(flow, accounts)
     bounds = jnp.zeros(())
     new_accounts: list[Any] = []
@@ -284,7 +337,7 @@ def settle(flow: Flow, accounts: Sequence[Array], rounding: ArrayLike = 0.0) -> 
 
 
 def _check_shapes(flow: Flow, accounts: Sequence[Array]) -> None:
-    """Raise a `ValueError` unless a flow has `Accounts` for the arrays that its route declares."""
+    """Raise a `ValueError` unless the flow's `Accounts` fit the declared shapes."""
     declared = [balance.shape for balance in accounts]
     given = [jnp.broadcast_shapes(jnp.shape(change.kept), jnp.shape(change.added)) for change in flow.accounts]
     if len(given) != len(declared) or any(

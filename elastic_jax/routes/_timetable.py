@@ -1,4 +1,8 @@
-"""When exchanges are due. Steps ask `_methods.timetables`; routes count again, so that a fault there is noticed."""
+"""When exchanges are due, as computed by routes.
+
+Steps use `_methods.timetables`. Routes count independently, so that they notice a bug
+in that module.
+"""
 
 from __future__ import annotations
 
@@ -12,9 +16,10 @@ from elastic_jax.periods import Period
 
 
 def count_exchanges(num_steps: Array, period: Any, first: int | None = None) -> Array:
-    """Return how many of the steps T, T + H, ... are at most `num_steps`, int32[]; int32[n] for periods H_i.
+    """Return how many of the steps T, T + H, ... are at most `num_steps`.
 
-    T is `first`, by default H.
+    T is `first`, by default H. The result is int32[], or int32[n] if each worker has
+    its own period H_i.
     """
     lengths = jnp.asarray(min(period, limits.LARGEST) if isinstance(period, int) else period, jnp.int32)
     start = lengths if first is None else jnp.int32(min(first, limits.LARGEST))
@@ -22,12 +27,19 @@ def count_exchanges(num_steps: Array, period: Any, first: int | None = None) -> 
 
 
 def is_exchange(t: Array, period: Any, first: int | None = None) -> Array:
-    """Return whether step t, counted from 0, ends with an exchange: bool[], or bool[n] for periods H_i."""
+    """Return whether step t, counted from 0, ends with an exchange.
+
+    The result is bool[], or bool[n] if each worker has its own period H_i.
+    """
     return count_exchanges(t + 1, period, first) > count_exchanges(t, period, first)
 
 
 def ends_round(t: Array, period: Any, first: int | None, state: Any) -> tuple[Array, dict[str, Array]]:
-    """Return `is_exchange`, also for a period that changes; and then the new `next_averaging` of the state."""
+    """Return whether step t ends a round, and the new values of the state's counters.
+
+    Unlike `is_exchange`, this also handles a period that changes. Only such a period
+    has a counter, `next_averaging`.
+    """
     if not isinstance(period, Period):
         return is_exchange(t, period, first), {}
 
