@@ -1,7 +1,10 @@
-"""Channels between all pairs of workers: messages in flight, stored once for all receivers, and messages that are lost.
+"""Channels between all pairs of workers, with messages that are in flight or lost.
 
-The functions read `messages` [slot, sender, ...] and `due_steps` int32[slot, receiver, sender] of a state. A message of
-step s is at slot s mod (τ + 1), and a lost one is due in step -1. All rows of parameters are pooled.
+A message in flight is stored once for all receivers. The functions read two fields of a
+state: `messages` [slot, sender, ...] and `due_steps` int32[slot, receiver, sender].
+
+A message of step s is stored at slot s mod (τ + 1). A lost message is due in step -1.
+All rows of parameters are pooled.
 """
 
 from __future__ import annotations
@@ -19,14 +22,15 @@ from elastic_jax.base import PyTree
 from elastic_jax.drops import DropModel
 
 FEW_SLOTS, FEW_ENTRIES = 6, 512
-"""Up to so many slots, or entries of a message, a product with all slots costs less than a loop."""
+"""Up to this many slots or message entries, a product over all slots beats a loop."""
 
 
 def due(state: Any) -> PyTree:
     """Return (1/n) Σ_{(s,j) due} m_s^j for every receiver: [n, ...].
 
-    About n² messages are due, however many slots there are. With many slots, a CPU therefore adds these one by one. An
-    accelerator would wait for the host after each, and a mesh might send each to all devices.
+    About n² messages are due, however many slots there are. With many slots, a CPU
+    therefore adds the due messages one by one. An accelerator would wait for the host
+    after each message, and a mesh might send each message to all devices.
     """
     is_due = state.due_steps == state.num_steps
     messages = state.messages
@@ -42,7 +46,10 @@ def missing(state: Any) -> PyTree:
 
 
 def stand_ins(state: Any) -> PyTree:
-    """Return (1/n) Σ_{(s,j) missing} m_s^i, the receiver's own messages in place of those in flight: [n, ...]."""
+    """Return the substituted messages (1/n) Σ_{(s,j) missing} m_s^i: [n, ...].
+
+    Each receiver uses its own messages instead of the messages that are in flight.
+    """
     num_missing = jnp.sum(state.due_steps > state.num_steps, axis=2)
     return stacked.weighted_sums(num_missing.astype(float) / num_missing.shape[1], state.messages)
 
@@ -61,9 +68,12 @@ def can_drop(drops: DropModel) -> bool:
 
 
 def lose(key: Array, state: Any, messages: PyTree, *, drops: DropModel, max_lost: int | None, substitute: bool) -> Any:
-    """Return the state after a step, without some of its `messages` [n, ...]; a substitute then stays for good.
+    """Return the state after a step, with some of its `messages` [n, ...] lost.
 
-    The messages are an argument because the state has them rounded to the dtype of the parameters.
+    The substitute for a lost message stays permanently.
+
+    The messages are an argument because the state holds them rounded to the dtype of
+    the parameters.
     """
     if not can_drop(drops):
         return state
@@ -114,7 +124,10 @@ _one_by_one.defjvp(lambda primals, tangents: (_one_by_one(*primals), _sum_due_by
 
 @jax.custom_batching.custom_vmap
 def _of_all_seeds(number: Array) -> Array:
-    """Return `number`, or its maximum under `vmap`, where a loop whose length varies copies its carry in each pass."""
+    """Return `number`, or its maximum over the batch under `vmap`.
+
+    Under `vmap`, a loop whose length varies would copy its carry in each iteration.
+    """
     return number
 
 

@@ -1,4 +1,7 @@
-"""Routes of single asynchronous variants. They stand apart from the steps, so that a mistake is not made in both."""
+"""Routes that belong to a single asynchronous variant.
+
+They are written separately from the steps, so that one mistake does not end up in both.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +41,11 @@ def messages(
     compressor: Compressor,
     substitute: bool,
 ) -> Flow:
-    """A view misses the messages that are not yet due, those that were lost, and the mean of the memories."""
+    """The route of message passing.
+
+    A view misses the messages that are not yet due, the lost messages, and the mean of
+    the memories.
+    """
     state = step.state
     t = step.num_steps
     num_slots, n, _ = state.due_steps.shape
@@ -89,7 +96,11 @@ def messages(
     shapes=lambda max_delay, num_workers: [max_delay + 1, num_workers],
 )
 def shared_memory(step: Step, *, reads: Any, max_delay: int, compressor: Compressor, num_workers: int) -> Flow:
-    """A view misses the sum of the memories, and some coordinates of recent writes, which are at most as long."""
+    """The route of shared memory.
+
+    A view misses the sum of the memories, and some coordinates of recent writes. The
+    missed part of a write is at most as long as the whole write.
+    """
     state = step.state
     workers = jax.random.randint(jax.random.fold_in(step.keys.schedule, 1 << 30), (1,), 0, num_workers, jnp.int32)
     sent, memories, held = send(step, compressor, stacked.take_rows(state.memories, workers), workers)
@@ -110,7 +121,11 @@ def shared_memory(step: Step, *, reads: Any, max_delay: int, compressor: Compres
     "history", views=Views("late_leaves"), shapes=lambda leaf_delays, params: [stages.longest(leaf_delays, params) + 1]
 )
 def pipeline(step: Step, *, leaf_delays: stages.LeafDelays, prediction: float, num_workers: int) -> Flow:
-    """A leaf misses its part of the last τ moves, and has p τ times that of the move before them too much."""
+    """The route of a pipeline.
+
+    Each leaf of a view misses its part of the last τ moves. Prediction adds p τ times
+    the leaf's part of the move before those τ moves.
+    """
     delays = jax.tree.leaves(leaf_delays(step.params))
 
     def largest_factor(ages: Array) -> Array:
@@ -123,7 +138,7 @@ def pipeline(step: Step, *, leaf_delays: stages.LeafDelays, prediction: float, n
 
 @route(*OF_SERVERS, "num_come", "num_awaited", views=SNAPSHOTS)
 def buffered_server(step: Step, *, waiting: str) -> Flow:
-    """As `routes.server`, but workers that wait read only when K gradients have come."""
+    """Like `routes.server`, but waiting workers read only after K gradients arrive."""
     state = step.state
     is_full = state.num_come + 1 >= state.num_awaited
     is_reading = is_arriving(step)
@@ -134,7 +149,10 @@ def buffered_server(step: Step, *, waiting: str) -> Flow:
 
 @route(*OF_SERVERS, "read_updates", "num_updates", views=SNAPSHOTS)
 def server_with_threshold(step: Step, *, largest_delay: int, stops: bool) -> Flow:
-    """As `routes.server`, but a gradient that is too old is discarded; with `stops`, its worker reads again before."""
+    """Like `routes.server`, but a gradient that is too old is discarded.
+
+    With `stops`, its worker reads again before that happens.
+    """
     state = step.state
     is_used = jnp.any(is_arriving(step) & (state.num_updates - state.read_updates <= largest_delay))
     num_updates = state.num_updates + is_used
@@ -147,7 +165,10 @@ def server_with_threshold(step: Step, *, largest_delay: int, stops: bool) -> Flo
 
 @route(*OF_SERVERS, "has_read", "num_grads", views=SNAPSHOTS)
 def server_with_rounds(step: Step) -> Flow:
-    """As `routes.server`, but a worker reads once in a round, and only when all have sent a gradient."""
+    """Like `routes.server`, but each worker reads only once in a round.
+
+    No worker reads until all workers have sent a gradient.
+    """
     num_grads = step.state.num_grads + is_arriving(step)
     is_reading = is_arriving(step) & ~step.state.has_read & jnp.all(step.state.has_read | (num_grads > 0))
     has_read = step.state.has_read | is_reading
@@ -156,7 +177,10 @@ def server_with_rounds(step: Step) -> Flow:
 
 @route("params", "outer_opt_state")
 def server_step(step: Step, *, outer_optimizer: Any) -> Flow:
-    """The server takes the step x = x + outer(-Σ_k w_k u_k), over all local steps of the jobs that have arrived."""
+    """The equations of the server's step, x = x + outer(-Σ_k w_k u_k).
+
+    The sum runs over all local steps of the jobs that have arrived.
+    """
     weights = step.info.weights
     updates = stacked.only_rows(step.info.workers >= 0, step.updates)
     outer = optimize(outer_optimizer, step.state.outer_opt_state, step.params)

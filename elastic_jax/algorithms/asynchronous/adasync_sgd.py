@@ -8,19 +8,27 @@
     x_{t+1} = x_t - (α/K) b, b = m = 0          if m = K: an update; else x_{t+1} = x_t
     K       = max(K, K(F(x_0)/F(x_{t+1})))      at the first update after each window, see `schedules.growing`
 
-View: x_t for `k_sync` and `k_batch_sync`; otherwise the parameters that the worker read when it started, some arrivals
-ago. F is the mean loss of all workers at x on fixed batches, which are drawn from the run's data with fixed keys. If a
-step receives a batch instead of a data set, F is the loss on that batch.
+View: x_t for `k_sync` and `k_batch_sync`. Otherwise the view is the parameters that the
+worker read when it started, some arrivals ago. F is the mean loss of all workers at x
+on fixed batches, which are drawn from the run's data with fixed keys. If a step
+receives a batch instead of a data set, F is the loss on that batch.
+
 Global parameters: x_t is stored at the server.
-Optimiser: one, at the server, acting on the mean of the K gradients.
+
+Optimiser: the server has the only optimiser, and applies it to the mean of the K
+gradients.
+
 Limit: with one worker this is SGD.
 
-Source: Dutta, Wang, Joshi, Slow and Stale Gradients Can Win the Race, 2020, arXiv 2003.10579 (second hand), AdaSync.
-Departures: K changes at the first update after the end of a window, when the buffer is empty. K is part of the state,
-so nothing is recompiled. Only gradients that are used are computed. F costs n losses per window, but under `vmap` it is
-computed in every step, because `vmap` evaluates both branches of a condition.
+Source: Dutta, Wang, Joshi, Slow and Stale Gradients Can Win the Race, 2020,
+arXiv 2003.10579 (second hand), AdaSync.
 
-Options: `waiting` says who reads x and starts again.
+Departures: K changes at the first update after the end of a window, when the buffer is
+empty. K is part of the state, so nothing is recompiled. Only gradients that are used
+are computed. F costs n losses per window. Under `vmap`, F is computed in every step,
+because `vmap` evaluates both branches of a condition.
+
+Options: `waiting` decides which workers read x and start again.
 
                       a worker that arrives         after an update
     `k_sync`          waits                         all workers stop, read x_{t+1} and start again
@@ -52,7 +60,7 @@ ROUTE = _routes.buffered_server.on("snapshots", "read_steps", "jobs", "num_come"
 INVARIANTS = ()
 
 LIGHTER_BY = ("growth",)
-"""Gradients that wait in the buffer have weight 0, and the last one of an update has 1/K."""
+"""Buffered gradients have weight 0, and the last gradient of an update has weight 1/K."""
 
 
 class State(NamedTuple):
@@ -62,11 +70,11 @@ class State(NamedTuple):
     """
 
     num_steps: Array
-    """int32[]. Arrivals."""
+    """int32[]. Steps taken, one per arrival."""
     num_awaited: Array
-    """int32[]. K."""
+    """int32[]. K: the number of gradients that an update waits for."""
     num_come: Array
-    """int32[]. m: gradients in the buffer."""
+    """int32[]. m: the number of gradients in the buffer."""
     first_loss: Array
     """float32[]. F(x_0); NaN until it is known."""
     window_seconds: Array
@@ -78,9 +86,12 @@ class State(NamedTuple):
     opt_state: PyTree
     """The state of the server's optimiser."""
     snapshots: Late[Stacked[PyTree]]
-    """[n, ...], parameter units. s^i: what each worker has read; () if all compute at x_t."""
+    """[n, ...], parameter units. s^i: the parameters that each worker has read.
+
+    The field is () if all workers compute at x_t.
+    """
     read_steps: Stacked[Array]
-    """int32[n], steps. The step at which each worker read it."""
+    """int32[n], steps. The step at which each worker read its snapshot."""
     jobs: Stacked[schedules.Jobs]
     """The current job of each worker; a resting worker has a remaining time of ∞."""
 
@@ -96,7 +107,7 @@ def init(
     waiting: str,
     num_workers: int,
 ) -> State:
-    """Initial state: every worker starts from `params` [...]."""
+    """Return the initial state, in which every worker starts from `params` [...]."""
     params = arguments.float_params("params", params)
     return State(
         num_steps=jnp.zeros((), jnp.int32),
@@ -127,7 +138,7 @@ def step(
     window: float,
     num_workers: int,
 ) -> tuple[State, Info]:
-    """One arrival: the equations of the module, in order."""
+    """Process one arrival, following the module's equations in order."""
     keys = base.split_key(key)
     x = state.params
     is_late = waiting.endswith("_async")
@@ -181,7 +192,10 @@ def _read_again(
     link: links.Link,
     waiting: str,
 ) -> State:
-    """End the step: the workers that the table of the module names read x_{t+1} and start a new gradient."""
+    """End the step: some workers read x_{t+1} and start a new gradient.
+
+    The table in the module's docstring says which workers do.
+    """
     n = len(state.read_steps)
     seconds = links.round_trip_seconds(link, state.params)
     jobs = stopped = schedules.wait(state.jobs, arrival.elapsed)
@@ -213,7 +227,7 @@ def _loss(oracle: Oracle, params: Params, data: PyTree, num_workers: int) -> Arr
 
 
 def global_params(state: State) -> Params:
-    """x_t: the parameters of the server."""
+    """Return x_t, the server's parameters."""
     return state.params
 
 
@@ -228,11 +242,14 @@ def consistency_bound(
     waiting: str,
     num_workers: int,
 ) -> float | None:
-    """E‖x_t - v_t‖² <= α² E[s²] M², where s updates are missing from a view for K = K_0; a larger K has fewer.
+    """Return the bound E‖x_t - v_t‖² <= α² E[s²] M².
 
-    0 if all workers compute at x_t. None if E[s²] is unknown for the clock, if messages take time, if workers take
-    turns under k_async (their groups change with K), if the optimiser is not SGD with a constant step size, or if M is
-    unknown.
+    s is the number of updates that a view misses for K = K_0. With a larger K, views
+    miss fewer updates. The bound is 0 if all workers compute at x_t.
+
+    The result is None if E[s²] is unknown for the clock, if messages take time, if
+    workers take turns under k_async (their groups change with K), if the optimiser is
+    not SGD with a constant step size, or if M is unknown.
     """
     del params
     moment = clock.staleness_second_moment(num_workers, num_awaited=growth.num_awaited, rule=waiting)
@@ -258,21 +275,27 @@ def build(
     """AdaSync SGD with n workers; each arrival is a step.
 
     Args:
-        oracle: stacked stochastic gradients, see `base.Oracle`; called with k = 1, and with k = n for F.
-        num_workers: n >= 1.
-        step_size: α > 0 of plain SGD, a float or an optax schedule over the number of updates, in parameter / gradient
-            units; default 0.1.
-        optimizer: an optax optimiser instead of plain SGD, at the server, applied to the mean of the K gradients.
-        num_awaited: K_0 in [1, n], the initial K; K = n never changes.
-        waiting: what workers do after an arrival and an update: "k_sync", "k_batch_sync", "k_async" or "k_batch_async".
-        window: > 0, simulated seconds after which F is computed again.
-        clock: compute times, from `clocks`; default exponential with mean 1 second. k_sync and k_async need a clock
-            with known E X_{K:P}, so recorded times do not work.
-        link: time per message, from `links`. Each gradient costs two messages with all parameters, one in each
-            direction. By default, messages take no time.
+        oracle: the stochastic gradient oracle, see `base.Oracle`. It is called with
+            k = 1, and with k = n for F.
+        num_workers: the number of workers, n >= 1.
+        step_size: the step size α > 0 of plain SGD, a float or an optax schedule over
+            the number of updates, in parameter / gradient units; default 0.1.
+        optimizer: an optax optimiser to use instead of plain SGD. The server applies it
+            to the mean of the K gradients.
+        num_awaited: the initial K, K_0 in [1, n]. Once K = n, it never changes.
+        waiting: what workers do after an arrival and an update: "k_sync",
+            "k_batch_sync", "k_async" or "k_batch_async".
+        window: the number of simulated seconds, > 0, after which F is computed again.
+        clock: a model of compute times from `clocks`; default exponential with mean 1
+            second. k_sync and k_async need a clock with known E X_{K:P}, so recorded
+            times do not work.
+        link: a model of the time per message from `links`. Each gradient costs two
+            messages with all parameters, one in each direction. By default, messages
+            take no time.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: an argument is invalid. The message names the argument,
+            its value and its range.
 
     Example:
         >>> import jax, jax.numpy as jnp

@@ -13,20 +13,29 @@
     ū_{t+1}   = ū_t + h_t/(n q)                 `mean_grad`, at the server: the mean of all tables
     s_{t+1}^{i_t} = x_{t+1}                     the machine reads again; the others do not change
 
-View: the parameters at the machine's previous arrival. The other machines have moved x since.
+View: the parameters at the machine's previous arrival. The other machines have moved x
+since.
+
 Global parameters: x_t is stored at the server.
-Optimiser: one, at the server, which uses h + ū as the gradient; `updates` are computed from g alone.
-Limit: with one machine this is SAGA. With one function, it is SGD: ū is then the table, and h + ū the gradient.
 
-h uses the table entry at the time of sending. A machine has one job at a time, so no other message about the same
-function can be in flight. The entry is therefore still the same when h arrives, and ū is the mean of the tables at all
-t.
+Optimiser: the server has the only optimiser, which uses h + ū as the gradient.
+`updates` are computed from g alone.
 
-Source: Glasgow, Wootters, Asynchronous Distributed Optimization with Stochastic Delays, AISTATS 2022, arXiv 2009.10717
-(recalled); for one machine Defazio, Bach, Lacoste-Julien, SAGA, NeurIPS 2014, arXiv 1407.0202 (recalled).
-Departures: any clock can be used. In the source, all machines are equally likely to arrive next, which corresponds to
-the exponential clock. Tables start at 0, so nothing is computed before the first step. j is drawn from the samples' key
-when the gradient arrives, because it is not needed earlier.
+Limit: with one machine this is SAGA. If that machine has one function, it is SGD,
+because ū then equals the table and h + ū equals the gradient.
+
+h uses the table entry at the time of sending. A machine has one job at a time, so no
+other message about the same function can be in flight. The entry is therefore still the
+same when h arrives, and ū is the mean of the tables at all t.
+
+Source: Glasgow, Wootters, Asynchronous Distributed Optimization with Stochastic Delays,
+AISTATS 2022, arXiv 2009.10717 (recalled); for one machine Defazio, Bach,
+Lacoste-Julien, SAGA, NeurIPS 2014, arXiv 1407.0202 (recalled).
+
+Departures: any clock can be used. In the source, all machines are equally likely to
+arrive next, which corresponds to the exponential clock. Tables start at 0, so nothing
+is computed before the first step. j is drawn from the samples' key when the gradient
+arrives, because it is not needed earlier.
 """
 
 from __future__ import annotations
@@ -66,14 +75,17 @@ ROUTE = routes.server.on("snapshots", "read_steps", "jobs")
 INVARIANTS = (invariants.mean_of_tables("mean_grad", "tables"),)
 
 _FUNCTION = (1 << 30) + 2
-"""Folded into the samples' key to draw j_t. Workers fold in their own index, which is smaller."""
+"""The number that is folded into the samples' key to draw j_t.
+
+Workers fold in their own index, which is smaller.
+"""
 
 
 class State(NamedTuple):
     """State of ADSAGA. Bytes: 4 + 2 * P + O + n * (num_functions * P + P + 12)."""
 
     num_steps: Array
-    """int32[]. Steps taken: arrivals."""
+    """int32[]. Steps taken, one per arrival."""
     params: Pooled[Params]
     """[...], parameter units. x_t, stored at the server."""
     opt_state: Pooled[PyTree]
@@ -81,9 +93,12 @@ class State(NamedTuple):
     mean_grad: Pooled[Params]
     """[...], gradient units. ū_t: the mean of all tables."""
     tables: Corrected[Pooled[Stacked[Params]]]
-    """[n, q, ...], gradient units. a_t^{i,j}: the last gradient of each function, initially 0."""
+    """[n, q, ...], gradient units. a_t^{i,j}: the last gradient of each function.
+
+    All entries start at 0.
+    """
     snapshots: Late[Pooled[Stacked[Params]]]
-    """[n, ...], parameter units. s_t^i: the parameters that each machine read at its last arrival."""
+    """[n, ...], parameter units. s_t^i: the x each machine read at its last arrival."""
     read_steps: Stacked[Array]
     """int32[n], steps. The step at which each machine last read x."""
     jobs: Stacked[schedules.Jobs]
@@ -100,7 +115,7 @@ def init(
     num_functions: int,
     num_workers: int,
 ) -> State:
-    """Initial state: every machine starts from `params` [...], and all tables are 0."""
+    """Return the initial state: machines start from `params` [...], and tables at 0."""
     params = arguments.float_params("params", params)
     seconds = links.round_trip_seconds(link, params)
     return State(
@@ -127,7 +142,7 @@ def step(
     num_functions: int,
     num_workers: int,
 ) -> tuple[State, Info]:
-    """One arrival: the equations of the module, in order."""
+    """Process one arrival, following the module's equations in order."""
     keys = base.split_key(key)
 
     # read: i = argmin r, v = s^i, j
@@ -163,7 +178,7 @@ def step(
 
 
 def global_params(state: State) -> Params:
-    """x_t: the parameters of the server."""
+    """Return x_t, the server's parameters."""
     return state.params
 
 
@@ -177,14 +192,19 @@ def consistency_bound(
     num_functions: int,
     num_workers: int,
 ) -> float | None:
-    """E‖x_t - v_t‖² <= α² c(s)² M², where s² is the second moment of the staleness and N = n q.
+    """Return the bound E‖x_t - v_t‖² <= α² c(s)² M².
+
+    s² is the second moment of the staleness, N = n q, and
 
         c(s) = 3 s - s (s + 1)/N            for s <= N - 1/2: two gradients and a mean per step, minus what cancels;
              = s + N - 1 + 1/(4 N)          for larger s: the table of each function can be subtracted only once.
 
-    The bound is attained for constant staleness. c(√·)² is concave, so the second moment given by the clock is enough.
-    None if the clock does not have a closed form, if messages take time (which changes the order of arrival), if the
-    optimiser is not SGD with a constant step size, or if M is unknown.
+    The bound is attained for constant staleness. c(√·)² is concave, so the second
+    moment that the clock provides is enough.
+
+    The result is None if the clock does not have a closed form, if messages take time
+    (which changes the order of arrival), if the optimiser is not SGD with a constant
+    step size, or if M is unknown.
     """
     del params
     moment = clock.staleness_second_moment(num_workers)
@@ -211,23 +231,31 @@ def build(
     """ADSAGA with n machines; each arrival is a step.
 
     Args:
-        oracle: stacked gradients, see `base.Oracle`; called with k = 1. For q > 1, it receives a `base.Shards` in which
-            each machine has only the example of the function, so `batch_size` must be 1.
-        num_workers: n >= 1, number of machines.
-        step_size: α > 0 of plain SGD, a float or an optax schedule over the steps of the run, in parameter / gradient
-            units; default 0.1. A step applies one whole gradient: compare with a synchronous method at α / n, or at
-            equal numbers of gradients.
-        optimizer: an optax optimiser instead of plain SGD, at the server.
-        num_functions: q >= 1, functions per machine. For q = 1, the function is f_i as given by the oracle, for any
-            data. If the oracle draws samples, g is a noisy ∇f_i, and the noise stays in the tables. For q > 1, `data`
-            must be a `base.Shards` with q examples per machine, and f_{i,j} is the loss of example j.
-        clock: compute times, from `clocks`; default exponential with mean 1 second.
-        link: time per message, from `links`. Each gradient costs two messages with all parameters, one in each
-            direction. By default, messages take no time.
+        oracle: the gradient oracle, see `base.Oracle`. It is called with k = 1. For
+            q > 1, it receives a `base.Shards` in which each machine has only the
+            example of the chosen function, so `batch_size` must be 1.
+        num_workers: the number of machines, n >= 1.
+        step_size: the step size α > 0 of plain SGD, a float or an optax schedule over
+            the steps of the run, in parameter / gradient units; default 0.1. A step
+            applies one whole gradient, so compare with a synchronous method at α / n,
+            or at equal numbers of gradients.
+        optimizer: an optax optimiser that the server uses instead of plain SGD.
+        num_functions: the number of functions per machine, q >= 1. For q = 1, the
+            function is f_i as given by the oracle, for any data. If the oracle draws
+            samples, g is a noisy ∇f_i, and the noise stays in the tables. For q > 1,
+            `data` must be a `base.Shards` with q examples per machine, and f_{i,j} is
+            the loss of example j.
+        clock: a model of compute times from `clocks`; default exponential with mean 1
+            second.
+        link: a model of the time per message from `links`. Each gradient costs two
+            messages with all parameters, one in each direction. By default, messages
+            take no time.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range. Errors in the data are raised when a step
-            is traced. If the sizes are not known by then, the gradients of machines with a size other than q are NaN.
+        TypeError, ValueError: an argument is invalid. The message names the argument,
+            its value and its range. Errors in the data are raised when a step is
+            traced. If the shard sizes are not known by then, a machine whose size is
+            not q gets NaN gradients.
 
     Example:
         >>> import jax, jax.numpy as jnp
@@ -262,7 +290,10 @@ def build(
 
 
 def _replace_entry(tables: PyTree, index: Array, grad: PyTree, is_valid: Array) -> tuple[PyTree, PyTree, PyTree]:
-    """Return g, g - a^ij and the tables with a^ij = g, for `index` = i q + j; g is NaN unless `is_valid`."""
+    """Return g, g - a^ij, and the tables with a^ij = g, for `index` = i q + j.
+
+    g is NaN unless `is_valid`.
+    """
     entries = jax.tree.map(lambda leaf: jax.lax.collapse(leaf, 0, 2), tables)
     grad = stacked.where(is_valid, grad, stacked.scale(jnp.nan, grad))
     old, entries = stacked.swap_row(entries, index, grad)
@@ -271,7 +302,10 @@ def _replace_entry(tables: PyTree, index: Array, grad: PyTree, is_valid: Array) 
 
 
 def _select_example(data: PyTree, worker: Array, function: Array, num_functions: int) -> tuple[Shards, Array]:
-    """Return shards with only example `function`, int32[], of each machine, and whether this machine has q, bool[]."""
+    """Return shards that hold only example `function`, int32[], of each machine.
+
+    Also return whether the active machine has exactly q examples, bool[].
+    """
     if not isinstance(data, Shards):  # the message omits the values, which may be gigabytes
         raise TypeError(
             f"num_functions = {num_functions} needs a base.Shards with one example per function, but data is a "

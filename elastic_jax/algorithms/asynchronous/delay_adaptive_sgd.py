@@ -8,17 +8,24 @@
     u_t^k   = -α g_t^k                          `updates`, with the weights ρ_k/K
     x_{t+1} = x_t + (1/K) Σ_k ρ_k u_t^k         the global step
 
-View: the parameters when the job was assigned.
+View: the parameters at the time when the job was assigned.
+
 Global parameters: x_t is stored at the server.
-Optimiser: one, at the server, acting on the weighted gradients.
+
+Optimiser: the server has the only optimiser, and applies it to the weighted gradients.
+
 Limit: with one worker this is SGD.
 
-Source: Mishchenko, Bach, Even, Woodworth, Asynchronous SGD Beats Minibatch SGD Under Arbitrary Delays, NeurIPS 2022,
-arXiv 2206.07638 (second hand), whose code has the proportional rule with M = n; Koloskova, Stich, Jaggi, NeurIPS 2022,
-arXiv 2206.08307 (read), where M is the number of concurrent jobs, which is also the mean delay. Beyond M, their
-rule allows any step size up to 1/(4 L τ_k); "drop" is the smallest, 0. The proportional rule meets their Theorem 8 only
-if α <= 1/(4 L M). They warn that with non-i.i.d. data, such rules favour fast workers (section 5.3).
-Departures: K > 1; each gradient then has its own ρ.
+Source: Mishchenko, Bach, Even, Woodworth, Asynchronous SGD Beats Minibatch SGD Under
+Arbitrary Delays, NeurIPS 2022, arXiv 2206.07638 (second hand), whose code has the
+proportional rule with M = n; Koloskova, Stich, Jaggi, NeurIPS 2022,
+arXiv 2206.08307 (read), where M is the number of concurrent jobs, which is also the
+mean delay. Beyond M, their rule allows any step size up to 1/(4 L τ_k). "drop" takes
+the smallest of these step sizes, 0. The proportional rule meets their Theorem 8 only if
+α <= 1/(4 L M). They warn that with non-IID data, such rules favour fast workers
+(section 5.3).
+
+Departures: K > 1 is allowed. Each gradient then has its own ρ.
 """
 
 from __future__ import annotations
@@ -53,11 +60,14 @@ def _drop(delays: Array, threshold: int) -> Array:
 
 
 RULES: Mapping[str, Callable[[Array, int], Array]] = {"proportional": _proportional, "drop": _drop}
-"""{name: ρ, a function of delays int32[K] and M}."""
+"""{name of a rule: function that computes ρ from the delays, int32[K], and M}."""
 
 
 class State(NamedTuple):
-    """State of delay-adaptive SGD. Bytes: 4 + P + O + schedule.num_slots * P + schedule.state_bytes."""
+    """State of delay-adaptive SGD.
+
+    Bytes: 4 + P + O + schedule.num_slots * P + schedule.state_bytes.
+    """
 
     num_steps: Array
     """int32[]. Number of updates."""
@@ -66,7 +76,10 @@ class State(NamedTuple):
     opt_state: PyTree
     """The state of the server's optimiser."""
     snapshots: Late[Stacked[PyTree]]
-    """[c, ...], parameter units. The parameters read for the current jobs; () if all jobs start at x_t."""
+    """[c, ...], parameter units. The parameters that were read for the current jobs.
+
+    The field is () if all jobs start at x_t.
+    """
     schedule_state: PyTree
     """The current jobs and their workers."""
 
@@ -79,7 +92,7 @@ def init(
     schedule: schedules.Schedule,
     link: links.Link,
 ) -> State:
-    """Initial state: the first jobs start at `params` [...]."""
+    """Return the initial state, in which the first jobs start at `params` [...]."""
     params = arguments.float_params("params", params)
     return State(
         num_steps=jnp.zeros((), jnp.int32),
@@ -102,7 +115,7 @@ def step(
     threshold: int,
     rule: str,
 ) -> tuple[State, Info]:
-    """One update: the equations of the module, in order."""
+    """Make one update, following the module's equations in order."""
     key_schedule, key_samples, _ = base.split_key(key)
     t = state.num_steps
     params = state.params
@@ -144,17 +157,19 @@ def step(
 
 
 def global_params(state: State) -> Params:
-    """x_t: the parameters of the server."""
+    """Return x_t, the server's parameters."""
     return state.params
 
 
 def consistency_bound(
     constants: Constants, params: Params, *, step_size: StepSize | None, schedule: schedules.Schedule
 ) -> float | None:
-    """E‖x_t - v_t^k‖² <= α² E[s²] M², with staleness s: the view is missing s updates, each a mean of K gradients.
+    """Return the bound E‖x_t - v_t^k‖² <= α² E[s²] M², where s is the staleness.
 
-    None if E[s²] is unknown for the schedule, if messages take time, if the optimiser is not SGD with a constant step
-    size, or if M is unknown.
+    A view misses s updates, and each update is a mean of K gradients.
+
+    The result is None if E[s²] is unknown for the schedule, if messages take time, if
+    the optimiser is not SGD with a constant step size, or if M is unknown.
     """
     del params
     return bounds.of_staleness(schedule.staleness_second_moment, step_size, constants)
@@ -174,20 +189,26 @@ def build(
     """Delay-adaptive SGD with n workers.
 
     Args:
-        oracle: stacked stochastic gradients, see `base.Oracle`; called with k = K; if K = n > 1 and a worker can appear
-            twice, it is called twice, with half of the gradients each.
-        num_workers: n >= 1.
-        step_size: α > 0 of plain SGD, a float or an optax schedule over the steps of the run, in parameter / gradient
-            units; default 0.1.
-        optimizer: an optax optimiser instead of plain SGD, at the server, applied to the mean of the K gradients.
-        schedule: from `schedules`, for n workers, or a function that builds it from n; default `schedules.pure`.
-        threshold: M >= 1, in steps; default n.
-        rule: "proportional" or "drop".
-        link: time per message, from `links`. Each gradient costs two messages with all parameters, one in each
-            direction. By default, messages take no time.
+        oracle: the stochastic gradient oracle, see `base.Oracle`. It is called with
+            k = K. If K = n > 1 and a worker can appear twice, it is called twice, with
+            half of the gradients each time.
+        num_workers: the number of workers, n >= 1.
+        step_size: the step size α > 0 of plain SGD, a float or an optax schedule over
+            the steps of the run, in parameter / gradient units; default 0.1.
+        optimizer: an optax optimiser to use instead of plain SGD. The server applies it
+            to the mean of the K gradients.
+        schedule: a schedule for n workers from `schedules`, or a function that builds
+            the schedule from n; default `schedules.pure`.
+        threshold: the longest delay that keeps its full weight, M >= 1 steps; default
+            n.
+        rule: how later gradients are weighted, "proportional" or "drop".
+        link: a model of the time per message from `links`. Each gradient costs two
+            messages with all parameters, one in each direction. By default, messages
+            take no time.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: an argument is invalid. The message names the argument,
+            its value and its range.
 
     Example:
         >>> import jax, jax.numpy as jnp

@@ -5,15 +5,20 @@
     u_t^i   = -α g_t^i                          `updates`
     x_{t+1} = x_t + (1/n) Σ_i u_t^i             the global step
 
-View: the parameters of τ_t^i steps ago, or the initial ones in the first steps.
+View: the parameters of τ_t^i steps ago, or the initial parameters in the first steps.
+
 Global parameters: x_t is stored, as the newest entry of the ring buffer.
-Optimiser: one per worker, acting on its own gradients.
+
+Optimiser: each worker applies its own optimiser to its own gradients.
+
 Limit: with a constant delay of 0 this is synchronous SGD.
 
-Source: Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled), the parallel-step model;
-Koloskova, Stich, Jaggi, arXiv 2206.08307 (read), for the notions of delay.
-Departures: delays are integers, drawn independently in each step. A worker receives its own gradients as late as those
-of others.
+Source: Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled),
+the parallel-step model; Koloskova, Stich, Jaggi, arXiv 2206.08307 (read), for the
+notions of delay.
+
+Departures: delays are integers, drawn independently in each step. A worker receives its
+own gradients as late as the other workers' gradients.
 """
 
 from __future__ import annotations
@@ -42,7 +47,10 @@ class State(NamedTuple):
     num_steps: Array
     """int32[]. Steps taken."""
     history: Late[Params]
-    """[max_delay + 1, ...], parameter units. Past global parameters: x_s is at slot s mod (max_delay + 1)."""
+    """[max_delay + 1, ...], parameter units. Past global parameters.
+
+    x_s is at slot s mod (max_delay + 1).
+    """
     opt_states: Stacked[PyTree]
     """[n, ...]. The state of each worker's optimiser."""
 
@@ -50,7 +58,7 @@ class State(NamedTuple):
 def init(
     key: Array, params: Params, *, optimizer: optax.GradientTransformation, max_delay: int, num_workers: int
 ) -> State:
-    """Initial state: all past parameters are `params` [...]."""
+    """Return the initial state, in which all past parameters are `params` [...]."""
     params = arguments.float_params("params", params)
     return State(
         num_steps=jnp.zeros((), jnp.int32),
@@ -70,7 +78,7 @@ def step(
     max_delay: int,
     num_workers: int,
 ) -> tuple[State, Info]:
-    """One step of all n workers: the equations of the module, in order."""
+    """Take one step with all n workers, following the module's equations in order."""
     key_schedule, key_samples, _ = base.split_key(key)
     workers = jnp.arange(num_workers, dtype=jnp.int32)
 
@@ -107,7 +115,7 @@ def step(
 
 
 def global_params(state: State) -> Params:
-    """x_t: the newest entry of the ring buffer."""
+    """Return x_t, the newest entry of the ring buffer."""
     num_slots = stacked.num_rows(state.history)
     return stacked.take_row(state.history, state.num_steps % num_slots)
 
@@ -120,11 +128,16 @@ def consistency_bound(
     delays: delay_models.DelayModel,
     compensation: compensations.Compensation | None = None,
 ) -> float | None:
-    """E‖x_t - v_t^i‖² <= α² τ² M²: at most τ steps are missing, each a mean of gradients.
+    """Return the bound E‖x_t - v_t^i‖² <= α² τ² M².
 
-    arXiv 2001.05918 (recalled), Table 1 (asynchronous message passing), with τ M instead of (n - 1) τ M / n, because a
-    worker's own gradients are missing, too. None if the optimiser is not SGD with a constant step size, if gradients
-    are compensated, or if M is unknown.
+    A view misses at most τ steps, and each step is a mean of gradients.
+
+    The bound follows arXiv 2001.05918 (recalled), Table 1 (asynchronous message
+    passing). It has τ M instead of (n - 1) τ M / n, because a worker also misses its
+    own gradients.
+
+    The result is None if the optimiser is not SGD with a constant step size, if
+    gradients are compensated, or if M is unknown.
     """
     del params
     return bounds.of_missing_updates(delays.max_delay, None if compensation else step_size, constants)
@@ -144,20 +157,26 @@ def build(
     """Delayed SGD with n workers.
 
     Args:
-        oracle: stacked stochastic gradients, see `base.Oracle`.
-        num_workers: n >= 1.
-        step_size: α > 0 of plain SGD, a float or an optax schedule over the steps of the run, in parameter / gradient
-            units; default 0.1.
-        optimizer: an optax optimiser instead of plain SGD, one copy per worker.
-        delays: a model from `delays`, in steps; default uniform on {0, ..., 4}.
-        max_delay: >= 0, number of past steps whose parameters are stored; default the maximum of `delays`. A model that
-            can draw longer delays is an error. If a model exceeds its declared maximum, views become NaN.
-        compensation: correction of late gradients before the optimiser, from `compensations`; default none.
-        own_optimizers: True says that one optimiser for each worker is meant. Otherwise one that is not linear in the
-            gradients, such as Adam, gives a warning, because this is then not `data_parallel_sgd`.
+        oracle: the stochastic gradient oracle, see `base.Oracle`.
+        num_workers: the number of workers, n >= 1.
+        step_size: the step size α > 0 of plain SGD, a float or an optax schedule over
+            the steps of the run, in parameter / gradient units; default 0.1.
+        optimizer: an optax optimiser to use instead of plain SGD. Each worker has its
+            own copy.
+        delays: a delay model from `delays`, in steps; default uniform on {0, ..., 4}.
+        max_delay: the number of past steps whose parameters are stored, >= 0; default
+            the maximum of `delays`. A model that can draw longer delays is an error. If
+            a model exceeds its declared maximum, views become NaN.
+        compensation: a correction from `compensations`, applied to late gradients
+            before the optimiser; default none.
+        own_optimizers: pass True to confirm that each worker should have its own
+            optimiser. Otherwise an optimiser that is not linear in the gradients, such
+            as Adam, gives a warning, because the method then differs from
+            `data_parallel_sgd`.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: an argument is invalid. The message names the argument,
+            its value and its range.
 
     Example:
         >>> import jax, jax.numpy as jnp

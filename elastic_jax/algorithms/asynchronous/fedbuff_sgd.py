@@ -11,21 +11,31 @@
     x_{t+1}   = x_t + outer(Δ)                      x_t - Δ for plain SGD of step size 1
     then i_k reads again: the last one to arrive reads x_{t+1}, the others x_t, immediately
 
-View: the parameters that the worker has read, plus its own steps since. Staleness is the age of the former.
+View: the parameters that the worker has read, plus its own steps since. Staleness is
+the age of the parameters that were read.
+
 Global parameters: x_t is stored at the server.
-Optimiser: one inner optimiser per worker, reset at the start of every job, and one outer optimiser at the server.
-Limit: with one worker, H = 1 and an outer SGD of step size 1, this is SGD; with H = 1 and a = 0, K-batch-async SGD.
 
-Source: Nguyen et al., Federated Learning with Buffered Asynchronous Aggregation, AISTATS 2022, arXiv 2106.06639
-(recalled), with the scaling 1/√(1 + staleness) of their experiments; Xie, Koyejo, Gupta, 2019, arXiv 1903.03934
-(recalled), for other exponents; Liu et al., Asynchronous Local-SGD Training for Language Modeling, 2024,
-arXiv 2401.09135 (second hand), for asynchronous DiLoCo: K = 1, a = 0, `optimizers.delayed_nesterov` as the outer
-optimiser, and fewer steps for slower workers, `clocks.steps_by_speed`.
-Departures: a worker that has pushed its update starts again, so all workers that are present are busy. Gradients are
-computed when the job is done, from the parameters that the worker had read.
+Optimiser: each worker has an inner optimiser, which is reset at the start of every job.
+The server has the outer optimiser.
 
-Options: each worker may have its own H. With `members`, the job of a worker that leaves is lost, and a worker that
-returns reads x_t; K does not change.
+Limit: with one worker, H = 1 and an outer SGD of step size 1, this is SGD. With H = 1
+and a = 0, it is K-batch-async SGD.
+
+Source: Nguyen et al., Federated Learning with Buffered Asynchronous Aggregation,
+AISTATS 2022, arXiv 2106.06639 (recalled), with the scaling 1/√(1 + staleness) of their
+experiments; Xie, Koyejo, Gupta, 2019, arXiv 1903.03934 (recalled), for other exponents;
+Liu et al., Asynchronous Local-SGD Training for Language Modeling, 2024,
+arXiv 2401.09135 (second hand), for asynchronous DiLoCo: K = 1, a = 0,
+`optimizers.delayed_nesterov` as the outer optimiser, and fewer steps for slower
+workers, `clocks.steps_by_speed`.
+
+Departures: a worker that has pushed its update starts again, so all workers that are
+present are busy. Gradients are computed when the job is done, from the parameters that
+the worker had read.
+
+Options: each worker may have its own H. With `members`, the job of a worker that leaves
+is lost, and a worker that returns reads x_t. K does not change.
 """
 
 from __future__ import annotations
@@ -58,12 +68,17 @@ IN_A_ROW = "local_steps"
 
 
 MOST_UNROLLED = 4
-"""Maximum number of local steps that are unrolled. Unrolled steps run faster, but more would take minutes to
-compile."""
+"""The maximum number of local steps that are unrolled.
+
+Unrolled steps run faster, but a larger number would take minutes to compile.
+"""
 
 
 class State(NamedTuple):
-    """State of FedBuff. Bytes: 4 + P + outer_O + schedule.num_slots * P + schedule.state_bytes."""
+    """State of FedBuff.
+
+    Bytes: 4 + P + outer_O + schedule.num_slots * P + schedule.state_bytes.
+    """
 
     num_steps: Array
     """int32[]. Number of updates."""
@@ -85,7 +100,7 @@ def init(
     schedule: schedules.Schedule,
     link: links.Link,
 ) -> State:
-    """Initial state: every worker starts from `params` [...]."""
+    """Return the initial state, in which every worker starts from `params` [...]."""
     params = arguments.float_params("params", params)
     return State(
         num_steps=jnp.zeros((), jnp.int32),
@@ -110,7 +125,7 @@ def step(
     local_steps: int | tuple[int, ...],
     staleness_exponent: float,
 ) -> tuple[State, Info]:
-    """One update: the equations of the module, in order."""
+    """Make one update, following the module's equations in order."""
     keys = base.split_key(key)
     t = state.num_steps
     params = state.params
@@ -152,7 +167,10 @@ class _Jobs(NamedTuple):
     """int32[K]. H of each job; None if all are the same."""
 
     def info(self, done: Any, params: Params, weights: Array, staleness: Array, *, shift: Params) -> Info:
-        """Return the record, with the steps of each job one after the other; the last one sends."""
+        """Return the `Info`, which lists the steps of each job consecutively.
+
+        Only the last step of a job sends a message.
+        """
         views, losses, grads, updates = jax.tree.map(
             lambda rows: jnp.swapaxes(rows, 0, 1).reshape(-1, *rows.shape[2:]), self.steps
         )
@@ -177,7 +195,11 @@ class _Jobs(NamedTuple):
 def _take_steps(
     local_step: Callable[..., Any], local_steps: int | tuple[int, ...], done: Any, starts: PyTree, opt_states: PyTree
 ) -> _Jobs:
-    """Repeat `local_step(slots, views, opt_states) -> (losses, grads, updates, opt_states)` H times for K workers."""
+    """Take H local steps for each of K workers.
+
+    Each step calls `local_step(slots, views, opt_states)`, which returns
+    `(losses, grads, updates, opt_states)`.
+    """
     lengths = None if isinstance(local_steps, int) else arrays.of_numbers(local_steps, jnp.int32)[done.workers]
     max_steps = local_steps if isinstance(local_steps, int) else max(local_steps)
 
@@ -195,7 +217,7 @@ def _take_steps(
 
 
 def global_params(state: State) -> Params:
-    """x_t: the parameters of the server."""
+    """Return x_t, the server's parameters."""
     return state.params
 
 
@@ -208,10 +230,14 @@ def consistency_bound(
     schedule: schedules.Schedule,
     local_steps: int | tuple[int, ...],
 ) -> float | None:
-    """E‖x_t - v_k^q‖² <= α² (H √E[s²] + H - 1)² M²: s updates of at most H steps each, and H - 1 own steps.
+    """Return the bound E‖x_t - v_k^q‖² <= α² (H √E[s²] + H - 1)² M².
 
-    None if E[s²] is unknown for the clock, if messages take time, if the optimisers are not SGD with a constant step
-    size (1 for the outer one), or if M is unknown.
+    A view misses s updates of at most H steps each. It also differs from x_t by up to
+    H - 1 of the worker's own steps.
+
+    The result is None if E[s²] is unknown for the clock, if messages take time, if the
+    optimisers are not SGD with a constant step size (1 for the outer optimiser), or if
+    M is unknown.
     """
     del params
     moment = schedule.staleness_second_moment
@@ -240,26 +266,36 @@ def build(
     """FedBuff with n workers; each update of the server is a step.
 
     Args:
-        oracle: stacked stochastic gradients, see `base.Oracle`; called H times with k = K; if K = n > 1 and a worker
-            can appear twice, each call is split into two halves.
-        num_workers: n >= 1; all workers that are present compute all the time.
-        step_size: α > 0 of the workers' plain SGD, a float or an optax schedule over the steps of a job, in parameter /
-            gradient units; default 0.1.
-        optimizer: an optax optimiser for the workers instead of plain SGD.
-        outer_optimizer: an optax optimiser at the server, applied to Δ; default plain SGD with step size 1. With K = 1,
-            n updates then move x n times as far as their mean would; the public code of Liu et al. uses 1/√n. With
-            momentum and small K, `optimizers.delayed_nesterov` allows larger steps.
-        num_awaited: K >= 1, number of workers' updates in an update of the server.
-        local_steps: H >= 1, steps per job, or one number per worker, see `clocks.steps_by_speed`; default 1.
-        staleness_exponent: a >= 0; with 0, all workers' updates have the same weight.
-        clock: compute times of one gradient, from `clocks`; default exponential with mean 1 second.
-        link: time per message, from `links`. Each job costs two messages with all parameters, one in each direction. By
-            default, messages take no time.
-        members: which workers are present in each step, from `members`; default all, always. The job of a worker that
+        oracle: the stochastic gradient oracle, see `base.Oracle`. It is called H times
+            with k = K. If K = n > 1 and a worker can appear twice, each call is split
+            into two halves.
+        num_workers: the number of workers, n >= 1. All workers that are present compute
+            all the time.
+        step_size: the step size α > 0 of the workers' plain SGD, a float or an optax
+            schedule over the steps of a job, in parameter / gradient units; default
+            0.1.
+        optimizer: an optax optimiser that the workers use instead of plain SGD.
+        outer_optimizer: an optax optimiser that the server applies to Δ; default plain
+            SGD with step size 1. With K = 1, n updates then move x n times as far as
+            their mean would. The public code of Liu et al. uses 1/√n. With momentum and
+            small K, `optimizers.delayed_nesterov` allows larger steps.
+        num_awaited: the number of workers' updates in one update of the server, K >= 1.
+        local_steps: the number of steps per job, H >= 1; default 1. It can also be one
+            number per worker, see `clocks.steps_by_speed`.
+        staleness_exponent: the exponent a >= 0 that reduces the weight of stale
+            updates. With 0, all workers' updates have the same weight.
+        clock: a model from `clocks` for the compute time of one gradient; default
+            exponential with mean 1 second.
+        link: a model of the time per message from `links`. Each job costs two messages
+            with all parameters, one in each direction. By default, messages take no
+            time.
+        members: a model from `members` that says which workers are present in each
+            step. By default, all workers are always present. The job of a worker that
             leaves is lost.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: an argument is invalid. The message names the argument,
+            its value and its range.
 
     Example:
         >>> import jax, jax.numpy as jnp

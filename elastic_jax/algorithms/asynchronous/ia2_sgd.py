@@ -9,15 +9,23 @@
             = x_t                               before
     s_{t+1}^{i_t} = x_{t+1}                     the worker reads again; the others do not change
 
-View: the parameters at the worker's previous arrival. The other workers have moved x since.
+View: the parameters at the worker's previous arrival. The other workers have moved x
+since.
+
 Global parameters: x_t is stored at the server.
-Optimiser: one, at the server, which uses ḡ as the gradient; `updates` are computed from g alone.
+
+Optimiser: the server has the only optimiser, which uses ḡ as the gradient. `updates`
+are computed from g alone.
+
 Limit: with one worker this is SGD.
 
-Gradients of a slow worker are used in every step until its next arrival, so its speed limits the step size: if the
-curvature of its loss is large, `ringleader_sgd` allows far larger steps.
+The gradient of a slow worker is reused in every step until that worker arrives again,
+so its speed limits the step size. If the loss of the slow worker has a large curvature,
+`ringleader_sgd` allows far larger steps.
 
-Source: Wang, Sun, Wai, Zhang, 2024, arXiv 2405.16966 (recalled), DuDe-ASGD, where the first step waits for all workers.
+Source: Wang, Sun, Wai, Zhang, 2024, arXiv 2405.16966 (recalled), DuDe-ASGD, where the
+first step waits for all workers.
+
 Departures: a gradient is computed when it arrives, from the worker's view and sample.
 """
 
@@ -55,7 +63,7 @@ INVARIANTS = ()
 EXACT: tuple[Mapping[str, Any], ...] = ({},)
 
 LIGHTER_BY = ("num_workers",)
-"""A gradient is one of several in a mean over workers."""
+"""Each gradient is only one term of a mean over workers, so it has a smaller weight."""
 
 
 class State(NamedTuple):
@@ -70,9 +78,9 @@ class State(NamedTuple):
     mean_grad: Pooled[Params]
     """[...], gradient units. ḡ: the mean of `old_grads`."""
     old_grads: Corrected[Pooled[Stacked[Params]]]
-    """[n, ...], gradient units. g^i: the last gradient of each worker, initially 0."""
+    """[n, ...], gradient units. g^i: each worker's last gradient, initially 0."""
     snapshots: Late[Pooled[Stacked[Params]]]
-    """[n, ...], parameter units. s_t^i: the parameters that each worker read at its last arrival."""
+    """[n, ...], parameter units. s_t^i: the x that each worker read at its last arrival."""
     read_steps: Stacked[Array]
     """int32[n], steps. The step at which each worker last read x."""
     jobs: Stacked[schedules.Jobs]
@@ -88,7 +96,7 @@ def init(
     link: links.Link,
     num_workers: int,
 ) -> State:
-    """Initial state: every worker starts from `params` [...]."""
+    """Return the initial state, in which every worker starts from `params` [...]."""
     params = arguments.float_params("params", params)
     seconds = links.round_trip_seconds(link, params)
     return State(
@@ -114,7 +122,7 @@ def step(
     link: links.Link,
     num_workers: int,
 ) -> tuple[State, Info]:
-    """One arrival: the equations of the module, in order."""
+    """Process one arrival, following the module's equations in order."""
     keys = base.split_key(key)
 
     # read: i = argmin r, v = s^i
@@ -143,7 +151,7 @@ def step(
 
 
 def global_params(state: State) -> Params:
-    """x_t: the parameters of the server."""
+    """Return x_t, the server's parameters."""
     return state.params
 
 
@@ -156,10 +164,12 @@ def consistency_bound(
     link: links.Link,
     num_workers: int,
 ) -> float | None:
-    """E‖x_t - v_t‖² <= α² E[s²] M², with staleness s: the view is missing s steps, each at most α M long.
+    """Return the bound E‖x_t - v_t‖² <= α² E[s²] M², where s is the staleness.
 
-    None if the clock does not have a closed form, if messages take time, if the optimiser is not SGD with a constant
-    step size, or if M is unknown.
+    A view misses s steps, and each step has a length of at most α M.
+
+    The result is None if the clock does not have a closed form, if messages take time,
+    if the optimiser is not SGD with a constant step size, or if M is unknown.
     """
     del params
     second_moment = clock.staleness_second_moment(num_workers)
@@ -180,18 +190,24 @@ def build(
     """IA²SGD with n workers; each arrival is a step.
 
     Args:
-        oracle: stacked stochastic gradients, see `base.Oracle`; called with k = 1.
-        num_workers: n >= 1.
-        step_size: α > 0 of plain SGD, a float or an optax schedule over the updates of x, in parameter / gradient
-            units; default 0.1. An update uses the mean over all workers, as in a synchronous method, and there is one
+        oracle: the stochastic gradient oracle, see `base.Oracle`. It is called with
+            k = 1.
+        num_workers: the number of workers, n >= 1.
+        step_size: the step size α > 0 of plain SGD, a float or an optax schedule over
+            the updates of x, in parameter / gradient units; default 0.1. An update uses
+            the mean over all workers, as in a synchronous method. There is one update
             for each gradient.
-        optimizer: an optax optimiser instead of plain SGD, at the server, applied to ḡ.
-        clock: compute times, from `clocks`; default exponential with mean 1 second.
-        link: time per message, from `links`. Each gradient costs two messages with all parameters, one in each
-            direction. By default, messages take no time.
+        optimizer: an optax optimiser to use instead of plain SGD. The server applies it
+            to ḡ.
+        clock: a model of compute times from `clocks`; default exponential with mean 1
+            second.
+        link: a model of the time per message from `links`. Each gradient costs two
+            messages with all parameters, one in each direction. By default, messages
+            take no time.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: an argument is invalid. The message names the argument,
+            its value and its range.
 
     Example:
         >>> import jax, jax.numpy as jnp

@@ -8,15 +8,21 @@
     x_{t+1} = x_t - (1/K) Σ_{i ∈ I_t} α_t^i g_t^i           the global step
     s_{t+1}^i = x_{t+1}, i ∈ I_t                these workers read again; the others do not change
 
-View: the parameters at the worker's last arrival. The others have moved x since.
+View: the parameters at the worker's last arrival. The other workers have moved x since.
+
 Global parameters: x_t is stored at the server.
-Optimiser: one, at the server, acting on the mean of the K gradients.
+
+Optimiser: the server has the only optimiser, and applies it to the mean of the K
+gradients.
+
 Limit: with K = n this is synchronous SGD.
 
-Source: Dutta, Joshi, Ghosh, Dube, Nagpurkar, Slow and Stale Gradients, AISTATS 2018, arXiv 1803.01113 (read), K-async
-SGD, and its variable step size (11)-(13).
-Departures: the source defines the variable step size for K = 1; here each of the K gradients has its own. A gradient is
-computed when it arrives, from the worker's view and sample. The result is the same, and no unused gradient is computed.
+Source: Dutta, Joshi, Ghosh, Dube, Nagpurkar, Slow and Stale Gradients, AISTATS 2018,
+arXiv 1803.01113 (read), K-async SGD, and its variable step size (11)-(13).
+
+Departures: the source defines the variable step size for K = 1. Here each of the K
+gradients has its own step size. A gradient is computed when it arrives, from the
+worker's view and sample. The result is the same, and no unused gradient is computed.
 """
 
 from __future__ import annotations
@@ -39,11 +45,14 @@ ROUTE = routes.scheduled.on("schedule_state")
 INVARIANTS = ()
 
 LIGHTER_BY = ("compensation",)
-"""With compensation, gradients that were computed far away from x have a smaller weight."""
+"""With compensation, gradients computed far from x have a smaller weight."""
 
 
 class State(NamedTuple):
-    """State of K-async SGD. Bytes: 4 + P + O + n * P * (schedule.num_slots > 0) + schedule.state_bytes."""
+    """State of K-async SGD.
+
+    Bytes: 4 + P + O + n * P * (schedule.num_slots > 0) + schedule.state_bytes.
+    """
 
     num_steps: Array
     """int32[]. Number of updates."""
@@ -65,7 +74,7 @@ def init(
     schedule: schedules.Schedule,
     link: links.Link,
 ) -> State:
-    """Initial state: every worker starts from `params` [...]."""
+    """Return the initial state, in which every worker starts from `params` [...]."""
     params = arguments.float_params("params", params)
     return State(
         num_steps=jnp.zeros((), jnp.int32),
@@ -87,7 +96,7 @@ def step(
     link: links.Link,
     compensation: schedules.Compensation | None,
 ) -> tuple[State, Info]:
-    """One update: the equations of the module, in order."""
+    """Make one update, following the module's equations in order."""
     key_schedule, key_samples, _ = base.split_key(key)
     t = state.num_steps
     params = state.params
@@ -130,17 +139,21 @@ def step(
 
 
 def global_params(state: State) -> Params:
-    """x_t: the parameters of the server."""
+    """Return x_t, the server's parameters."""
     return state.params
 
 
 def consistency_bound(
     constants: Constants, params: Params, *, step_size: StepSize | None, schedule: schedules.Schedule
 ) -> float | None:
-    """E‖x_t - v_t^k‖² <= α² E[s²] M², with staleness s: the view is missing s updates, each a mean of K gradients.
+    """Return the bound E‖x_t - v_t^k‖² <= α² E[s²] M², where s is the staleness.
 
-    `staleness_compensation` can only make steps shorter. None if E[s²] is unknown for the clock, if messages take time,
-    if the optimiser is not SGD with a constant step size, or if M is unknown.
+    A view misses s updates, and each update is a mean of K gradients.
+
+    `staleness_compensation` can only make steps shorter.
+
+    The result is None if E[s²] is unknown for the clock, if messages take time, if the
+    optimiser is not SGD with a constant step size, or if M is unknown.
     """
     del params
     return bounds.of_staleness(schedule.staleness_second_moment, step_size, constants)
@@ -160,20 +173,28 @@ def build(
     """K-async SGD with n workers.
 
     Args:
-        oracle: stacked stochastic gradients, see `base.Oracle`; called with k = K.
-        num_workers: n >= 1.
-        step_size: α > 0 of plain SGD, a float or an optax schedule over the steps of the run, in parameter / gradient
-            units; default 0.1.
-        optimizer: an optax optimiser instead of plain SGD, at the server, applied to the mean of the K gradients.
-        num_awaited: K in [1, n]; K = n is synchronous SGD.
-        staleness_compensation: C > 0, in parameter units squared times those of α. Gradient k then has the step size
-            min(C/‖x_t - v_t^k‖², α) instead of α, which must be a number. None: always α.
-        clock: compute times, from `clocks`; default exponential with mean 1 second.
-        link: time per message, from `links`. Each gradient costs two messages with all parameters, one in each
-            direction. By default, messages take no time.
+        oracle: the stochastic gradient oracle, see `base.Oracle`. It is called with
+            k = K.
+        num_workers: the number of workers, n >= 1.
+        step_size: the step size α > 0 of plain SGD, a float or an optax schedule over
+            the steps of the run, in parameter / gradient units; default 0.1.
+        optimizer: an optax optimiser to use instead of plain SGD. The server applies it
+            to the mean of the K gradients.
+        num_awaited: the number of workers that an update waits for, K in [1, n]. K = n
+            is synchronous SGD.
+        staleness_compensation: the constant C > 0 of the variable step size, in
+            parameter units squared times the units of α. Gradient k then has the step
+            size min(C/‖x_t - v_t^k‖², α), and α must be a number. With None, the step
+            size is always α.
+        clock: a model of compute times from `clocks`; default exponential with mean 1
+            second.
+        link: a model of the time per message from `links`. Each gradient costs two
+            messages with all parameters, one in each direction. By default, messages
+            take no time.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: an argument is invalid. The message names the argument,
+            its value and its range.
 
     Example:
         >>> import jax, jax.numpy as jnp

@@ -9,16 +9,23 @@
     x_{t+1} = x_t - (1/K) Σ_k α_t^k g_t^k       the global step
     s^{i_K} = x_{t+1}                           the last worker to arrive reads the new parameters
 
-View: the parameters at the worker's last arrival. x has moved since, except during the current update.
+View: the parameters at the worker's last arrival. x has moved since, unless that
+arrival was during the current update.
+
 Global parameters: x_t is stored at the server.
-Optimiser: one, at the server, acting on the mean of the K gradients.
+
+Optimiser: the server has the only optimiser, and applies it to the mean of the K
+gradients.
+
 Limit: with one worker and K = 1 this is SGD.
 
-Source: Dutta, Joshi, Ghosh, Dube, Nagpurkar, Slow and Stale Gradients, AISTATS 2018, arXiv 1803.01113 (read),
-K-batch-async SGD, and its variable step size (11)-(13).
-Departures: the source defines the variable step size for K = 1; here each of the K gradients has its own. The source
-does not state what the K-th worker reads. A gradient is computed together with its update, from the worker's view and
-sample. `Info` lists the gradients by worker.
+Source: Dutta, Joshi, Ghosh, Dube, Nagpurkar, Slow and Stale Gradients, AISTATS 2018,
+arXiv 1803.01113 (read), K-batch-async SGD, and its variable step size (11)-(13).
+
+Departures: the source defines the variable step size for K = 1. Here each of the K
+gradients has its own step size. The source does not state what the K-th worker reads. A
+gradient is computed together with its update, from the worker's view and sample. `Info`
+lists the gradients by worker.
 """
 
 from __future__ import annotations
@@ -41,7 +48,7 @@ ROUTE = routes.scheduled.on("schedule_state")
 INVARIANTS = ()
 
 LIGHTER_BY = ("compensation",)
-"""With compensation, gradients that were computed far away from x have a smaller weight."""
+"""With compensation, gradients computed far from x have a smaller weight."""
 
 
 class State(NamedTuple):
@@ -67,7 +74,7 @@ def init(
     schedule: schedules.Schedule,
     link: links.Link,
 ) -> State:
-    """Initial state: every worker starts from `params` [...]."""
+    """Return the initial state, in which every worker starts from `params` [...]."""
     params = arguments.float_params("params", params)
     return State(
         num_steps=jnp.zeros((), jnp.int32),
@@ -89,7 +96,7 @@ def step(
     link: links.Link,
     compensation: schedules.Compensation | None,
 ) -> tuple[State, Info]:
-    """One update: the equations of the module, in order."""
+    """Make one update, following the module's equations in order."""
     key_schedule, key_samples, _ = base.split_key(key)
     t = state.num_steps
     params = state.params
@@ -132,17 +139,21 @@ def step(
 
 
 def global_params(state: State) -> Params:
-    """x_t: the parameters of the server."""
+    """Return x_t, the server's parameters."""
     return state.params
 
 
 def consistency_bound(
     constants: Constants, params: Params, *, step_size: StepSize | None, schedule: schedules.Schedule
 ) -> float | None:
-    """E‖x_t - v_t^k‖² <= α² E[s²] M², with staleness s: the view is missing s updates, each a mean of K gradients.
+    """Return the bound E‖x_t - v_t^k‖² <= α² E[s²] M², where s is the staleness.
 
-    `staleness_compensation` can only make steps shorter. None if E[s²] is unknown for the clock, if messages take time,
-    if the optimiser is not SGD with a constant step size, or if M is unknown.
+    A view misses s updates, and each update is a mean of K gradients.
+
+    `staleness_compensation` can only make steps shorter.
+
+    The result is None if E[s²] is unknown for the clock, if messages take time, if the
+    optimiser is not SGD with a constant step size, or if M is unknown.
     """
     del params
     return bounds.of_staleness(schedule.staleness_second_moment, step_size, constants)
@@ -162,21 +173,28 @@ def build(
     """K-batch-async SGD with n workers.
 
     Args:
-        oracle: stacked stochastic gradients, see `base.Oracle`; called with k = K, or twice with half of the gradients
-            each if K = n > 1.
-        num_workers: n >= 1.
-        step_size: α > 0 of plain SGD, a float or an optax schedule over the steps of the run, in parameter / gradient
-            units; default 0.1.
-        optimizer: an optax optimiser instead of plain SGD, at the server, applied to the mean of the K gradients.
-        num_awaited: K >= 1.
-        staleness_compensation: C > 0, in parameter units squared times those of α. Gradient k then has the step size
-            min(C/‖x_t - v_t^k‖², α) instead of α, which must be a number. None: always α.
-        clock: compute times, from `clocks`; default exponential with mean 1 second.
-        link: time per message, from `links`. Each gradient costs two messages with all parameters, one in each
-            direction. By default, messages take no time.
+        oracle: the stochastic gradient oracle, see `base.Oracle`. It is called with
+            k = K. If K = n > 1, it is called twice, with half of the gradients each
+            time.
+        num_workers: the number of workers, n >= 1.
+        step_size: the step size α > 0 of plain SGD, a float or an optax schedule over
+            the steps of the run, in parameter / gradient units; default 0.1.
+        optimizer: an optax optimiser to use instead of plain SGD. The server applies it
+            to the mean of the K gradients.
+        num_awaited: the number of gradients per update, K >= 1.
+        staleness_compensation: the constant C > 0 of the variable step size, in
+            parameter units squared times the units of α. Gradient k then has the step
+            size min(C/‖x_t - v_t^k‖², α), and α must be a number. With None, the step
+            size is always α.
+        clock: a model of compute times from `clocks`; default exponential with mean 1
+            second.
+        link: a model of the time per message from `links`. Each gradient costs two
+            messages with all parameters, one in each direction. By default, messages
+            take no time.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: an argument is invalid. The message names the argument,
+            its value and its range.
 
     Example:
         >>> import jax, jax.numpy as jnp

@@ -6,13 +6,19 @@
     u_t^i   = -α g_t^i                          `updates`
     x_{t+1} = x_t + (1/K) Σ_{i ∈ I_t} u_t^i     the global step; it takes X_{K:n}, the K-th smallest of n compute times
 
-View: x_t, without staleness. The work of stopped workers is lost, so only K gradients are evaluated here.
+View: x_t, without staleness. The work of stopped workers is lost, so only K gradients
+are evaluated here.
+
 Global parameters: x_t is stored at the server.
-Optimiser: one, at the server, acting on the mean of the K gradients.
+
+Optimiser: the server has the only optimiser, and applies it to the mean of the K
+gradients.
+
 Limit: with K = n this is synchronous SGD.
 
-Source: Dutta, Joshi, Ghosh, Dube, Nagpurkar, Slow and Stale Gradients, AISTATS 2018, arXiv 1803.01113 (read), K-sync
-SGD.
+Source: Dutta, Joshi, Ghosh, Dube, Nagpurkar, Slow and Stale Gradients, AISTATS 2018,
+arXiv 1803.01113 (read), K-sync SGD.
+
 Departures: none.
 """
 
@@ -56,7 +62,7 @@ def init(
     schedule: schedules.Schedule,
     link: links.Link,
 ) -> State:
-    """Initial state: every worker starts from `params` [...]."""
+    """Return the initial state, in which every worker starts from `params` [...]."""
     params = arguments.float_params("params", params)
     return State(
         num_steps=jnp.zeros((), jnp.int32),
@@ -76,7 +82,7 @@ def step(
     schedule: schedules.Schedule,
     link: links.Link,
 ) -> tuple[State, Info]:
-    """One update: the equations of the module, in order."""
+    """Make one update, following the module's equations in order."""
     key_schedule, key_samples, _ = base.split_key(key)
 
     # read: I, v^i = x
@@ -112,12 +118,12 @@ def step(
 
 
 def global_params(state: State) -> Params:
-    """x_t: the parameters of the server."""
+    """Return x_t, the server's parameters."""
     return state.params
 
 
 def consistency_bound(constants: Constants, params: Params, *, step_size: StepSize | None) -> float:
-    """0 for every step size, because all gradients of an update are computed at x_t."""
+    """Return 0 for any step size: all gradients of an update are computed at x_t."""
     del constants, params, step_size
     return 0.0
 
@@ -135,18 +141,24 @@ def build(
     """K-sync SGD with n workers.
 
     Args:
-        oracle: stacked stochastic gradients, see `base.Oracle`; called with k = K.
-        num_workers: n >= 1.
-        step_size: α > 0 of plain SGD, a float or an optax schedule over the steps of the run, in parameter / gradient
-            units; default 0.1.
-        optimizer: an optax optimiser instead of plain SGD, at the server, applied to the mean of the K gradients.
-        num_awaited: K in [1, n]; K = n is synchronous SGD.
-        clock: compute times, from `clocks`; default exponential with mean 1 second.
-        link: time per message, from `links`. Each gradient costs two messages with all parameters, one in each
-            direction. By default, messages take no time.
+        oracle: the stochastic gradient oracle, see `base.Oracle`. It is called with
+            k = K.
+        num_workers: the number of workers, n >= 1.
+        step_size: the step size α > 0 of plain SGD, a float or an optax schedule over
+            the steps of the run, in parameter / gradient units; default 0.1.
+        optimizer: an optax optimiser to use instead of plain SGD. The server applies it
+            to the mean of the K gradients.
+        num_awaited: the number of workers that an update waits for, K in [1, n]. K = n
+            is synchronous SGD.
+        clock: a model of compute times from `clocks`; default exponential with mean 1
+            second.
+        link: a model of the time per message from `links`. Each gradient costs two
+            messages with all parameters, one in each direction. By default, messages
+            take no time.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: an argument is invalid. The message names the argument,
+            its value and its range.
 
     Example:
         >>> import jax, jax.numpy as jnp

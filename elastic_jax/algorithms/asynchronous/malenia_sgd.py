@@ -9,16 +9,23 @@
         all b^j = 0                             all workers start again at x_{t+1}
     otherwise x_{t+1} = x_t, and i_t starts another gradient at x_t
 
-The variance of the mean of the m^j is at most σ²/S, however much the speeds differ.
+The variance of the mean of the m^j is at most σ²/S, however much the workers' speeds
+differ.
 
 View: x_t, without staleness.
-Global parameters: x_t is stored at the server.
-Optimiser: one, at the server, which uses the mean of the m^j as the gradient; `updates` are computed from g alone.
-Limit: with one worker and S = 1 this is SGD; with S = n and equal times, n steps are one of synchronous SGD.
 
-Source: Tyurin, Richtárik, Optimal Time Complexities of Parallel Stochastic Optimization Methods Under a Fixed
-Computation Model, NeurIPS 2023, arXiv 2305.12387 (second hand), for different data; for equal data it has
-`rennala_sgd`.
+Global parameters: x_t is stored at the server.
+
+Optimiser: the server has the only optimiser, which uses the mean of the m^j as the
+gradient. `updates` are computed from g alone.
+
+Limit: with one worker and S = 1 this is SGD. With S = n and equal compute times, n
+steps equal one step of synchronous SGD.
+
+Source: Tyurin, Richtárik, Optimal Time Complexities of Parallel Stochastic Optimization
+Methods Under a Fixed Computation Model, NeurIPS 2023, arXiv 2305.12387 (second hand),
+for heterogeneous data. For homogeneous data, the paper proposes `rennala_sgd`.
+
 Departures: workers that are still computing when x moves are stopped.
 """
 
@@ -44,10 +51,13 @@ INVARIANTS = ()
 EXACT: tuple[Mapping[str, Any], ...] = ({},)
 
 LIGHTER_BY = ("num_workers",)
-"""A gradient is one of several in a mean over workers."""
+"""Each gradient is only one term of a mean over workers, so it has a smaller weight."""
 
 ROUNDING = 1e-5
-"""Relative tolerance for the sum of 1/b^j, so that rounding does not make a step wait for one more gradient."""
+"""The relative tolerance for the sum of 1/b^j.
+
+Without it, rounding could make a step wait for one more gradient.
+"""
 
 
 class State(NamedTuple):
@@ -64,7 +74,7 @@ class State(NamedTuple):
     grad_means: Corrected[Stacked[Params]]
     """[n, ...], gradient units. m^i: the mean gradient of each worker at x_t."""
     num_grads: Stacked[Array]
-    """int32[n]. b^i, the number of gradients in this mean; if it is 0, the mean does not count."""
+    """int32[n]. b^i, the number of gradients in m^i. If it is 0, m^i does not count."""
     jobs: Stacked[schedules.Jobs]
     """The current job of each worker; `remaining_times` holds r_t^i."""
 
@@ -78,7 +88,7 @@ def init(
     link: links.Link,
     num_workers: int,
 ) -> State:
-    """Initial state: every worker starts from `params` [...]."""
+    """Return the initial state, in which every worker starts from `params` [...]."""
     params = arguments.float_params("params", params)
     seconds = links.round_trip_seconds(link, params)
     return State(
@@ -104,7 +114,7 @@ def step(
     batch_size: int,
     num_workers: int,
 ) -> tuple[State, Info]:
-    """One arrival: the equations of the module, in order."""
+    """Process one arrival, following the module's equations in order."""
     keys = base.split_key(key)
 
     # read: i = argmin r, v = x
@@ -144,12 +154,12 @@ def step(
 
 
 def global_params(state: State) -> Params:
-    """x_t: the parameters of the server."""
+    """Return x_t, the server's parameters."""
     return state.params
 
 
 def consistency_bound(constants: Constants, params: Params, *, step_size: StepSize | None) -> float:
-    """0 for every step size, because all gradients are computed at x_t."""
+    """Return 0 for any step size, because all gradients are computed at x_t."""
     del constants, params, step_size
     return 0.0
 
@@ -167,19 +177,25 @@ def build(
     """Malenia SGD with n workers; each arrival is a step.
 
     Args:
-        oracle: stacked stochastic gradients, see `base.Oracle`; called with k = 1.
-        num_workers: n >= 1.
-        step_size: α > 0 of plain SGD, a float or an optax schedule over the updates of x, in parameter / gradient
-            units; default 0.1.
-        optimizer: an optax optimiser instead of plain SGD, at the server, applied to the mean over all workers.
-        batch_size: S >= 1: an update has at most the variance of S gradients in a mean; default n, for which an update
-            waits until every worker has a gradient. Smaller values do the same.
-        clock: compute times, from `clocks`; default exponential with mean 1 second.
-        link: time per message, from `links`. Each gradient is a message with all parameters, and so are the new
-            parameters that a worker reads. By default, messages take no time.
+        oracle: the stochastic gradient oracle, see `base.Oracle`. It is called with
+            k = 1.
+        num_workers: the number of workers, n >= 1.
+        step_size: the step size α > 0 of plain SGD, a float or an optax schedule over
+            the updates of x, in parameter / gradient units; default 0.1.
+        optimizer: an optax optimiser to use instead of plain SGD. The server applies it
+            to the mean over all workers.
+        batch_size: the effective batch size, S >= 1. An update has at most the variance
+            of a mean of S gradients. With the default n, an update waits until every
+            worker has a gradient. Smaller values behave like n.
+        clock: a model of compute times from `clocks`; default exponential with mean 1
+            second.
+        link: a model of the time per message from `links`. Each gradient, and each read
+            of new parameters, costs one message with all parameters. By default,
+            messages take no time.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: an argument is invalid. The message names the argument,
+            its value and its range.
 
     Example:
         >>> import jax, jax.numpy as jnp

@@ -8,15 +8,22 @@
     s_{t+1}^{i_t} = x_{t+1}                     the worker reads again; the others do not change
     r_{t+1}^i = r_t^i - r_t^{i_t}, and for i_t a new compute time plus that of its messages
 
-View: the parameters at the worker's previous arrival. The other workers have moved x since.
+View: the parameters at the worker's previous arrival. The other workers have moved x
+since.
+
 Global parameters: x_t is stored at the server.
-Optimiser: one, at the server, acting on gradients in their order of arrival.
+
+Optimiser: the server has the only optimiser, and applies it to gradients in their order
+of arrival.
+
 Limit: with one worker this is SGD.
 
-Source: Dutta, Joshi, Ghosh, Dube, Nagpurkar, Slow and Stale Gradients, AISTATS 2018, arXiv 1803.01113 (read),
-asynchronous SGD (K-async with K = 1); the single-step model of Nadiradze et al., arXiv 2001.05918 (recalled).
-Departures: a gradient is computed when it arrives, from the worker's view and sample. The result is the same, and no
-unused gradient is computed.
+Source: Dutta, Joshi, Ghosh, Dube, Nagpurkar, Slow and Stale Gradients, AISTATS 2018,
+arXiv 1803.01113 (read), asynchronous SGD (K-async with K = 1); the single-step model of
+Nadiradze et al., arXiv 2001.05918 (recalled).
+
+Departures: a gradient is computed when it arrives, from the worker's view and sample.
+The result is the same, and no unused gradient is computed.
 """
 
 from __future__ import annotations
@@ -49,7 +56,7 @@ class State(NamedTuple):
     opt_state: PyTree
     """The state of the server's optimiser."""
     snapshots: Late[Stacked[Params]]
-    """[n, ...], parameter units. s_t^i: the parameters that each worker read at its last arrival."""
+    """[n, ...], parameter units. s_t^i: the x that each worker read at its last arrival."""
     read_steps: Stacked[Array]
     """int32[n], steps. The step at which each worker last read x."""
     jobs: Stacked[schedules.Jobs]
@@ -65,7 +72,7 @@ def init(
     link: links.Link,
     num_workers: int,
 ) -> State:
-    """Initial state: every worker starts from `params` [...]."""
+    """Return the initial state, in which every worker starts from `params` [...]."""
     params = arguments.float_params("params", params)
     return State(
         num_steps=jnp.zeros((), jnp.int32),
@@ -87,7 +94,7 @@ def step(
     clock: clocks.Clock,
     link: links.Link,
 ) -> tuple[State, Info]:
-    """One arrival: the equations of the module, in order."""
+    """Process one arrival, following the module's equations in order."""
     key_schedule, key_samples, _ = base.split_key(key)
 
     # read: i = argmin r, v = s^i
@@ -128,7 +135,7 @@ def step(
 
 
 def global_params(state: State) -> Params:
-    """x_t: the parameters of the server."""
+    """Return x_t, the server's parameters."""
     return state.params
 
 
@@ -142,11 +149,15 @@ def consistency_bound(
     num_workers: int,
     compensation: compensations.Compensation | None = None,
 ) -> float | None:
-    """E‖x_t - v_t‖² <= α² E[s²] M², with staleness s: the view is missing s gradients.
+    """Return the bound E‖x_t - v_t‖² <= α² E[s²] M², where s is the staleness.
 
-    arXiv 2001.05918 (recalled), Table 1 (single steps), with the second moment of the staleness, computed from the
-    clock, instead of the maximum τ. None if the clock does not have a closed form, if messages take time, if the
-    optimiser is not SGD with a constant step size, if gradients are compensated, or if M is unknown.
+    A view misses s gradients. The bound follows arXiv 2001.05918 (recalled), Table 1
+    (single steps). Instead of the maximum delay τ, it uses the second moment of the
+    staleness, which is computed from the clock.
+
+    The result is None if the clock does not have a closed form, if messages take time,
+    if the optimiser is not SGD with a constant step size, if gradients are compensated,
+    or if M is unknown.
     """
     del params
     second_moment = clock.staleness_second_moment(num_workers)
@@ -168,19 +179,25 @@ def build(
     """Parameter-server SGD with n workers; each gradient is a step.
 
     Args:
-        oracle: stacked stochastic gradients, see `base.Oracle`; called with k = 1.
-        num_workers: n >= 1.
-        step_size: α > 0 of plain SGD, a float or an optax schedule over the steps of the run, in parameter / gradient
-            units; default 0.1. A step applies one whole gradient: compare with a synchronous method at α / n, or at
-            equal numbers of gradients.
-        optimizer: an optax optimiser instead of plain SGD, at the server.
-        clock: compute times, from `clocks`; default exponential with mean 1 second.
-        link: time per message, from `links`. Each gradient costs two messages with all parameters, one in each
-            direction. By default, messages take no time.
-        compensation: correction of late gradients before the optimiser, from `compensations`; default none.
+        oracle: the stochastic gradient oracle, see `base.Oracle`. It is called with
+            k = 1.
+        num_workers: the number of workers, n >= 1.
+        step_size: the step size α > 0 of plain SGD, a float or an optax schedule over
+            the steps of the run, in parameter / gradient units; default 0.1. A step
+            applies one whole gradient, so compare with a synchronous method at α / n,
+            or at equal numbers of gradients.
+        optimizer: an optax optimiser that the server uses instead of plain SGD.
+        clock: a model of compute times from `clocks`; default exponential with mean 1
+            second.
+        link: a model of the time per message from `links`. Each gradient costs two
+            messages with all parameters, one in each direction. By default, messages
+            take no time.
+        compensation: a correction from `compensations`, applied to late gradients
+            before the optimiser; default none.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: an argument is invalid. The message names the argument,
+            its value and its range.
 
     Example:
         >>> import jax, jax.numpy as jnp

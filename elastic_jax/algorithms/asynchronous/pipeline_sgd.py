@@ -7,16 +7,24 @@
     x_{t+1} = x_t + (1/n) Σ_i u_t^i                                 the global step
 
 View: a mixture of past parameters, the same for all workers. x_s is x_0 for s < 0.
-Global parameters: x_t is stored, as the newest entries of the ring buffers.
-Optimiser: one per worker, acting on its own gradients. Its parameters are x_t: weight decay is not late.
-Limit: with all delays 0 this is synchronous SGD; with one delay τ for all leaves, `delayed_sgd` with a constant delay.
 
-Source: the delays of a pipeline and the weight prediction, for any optimiser, as in public experiments on delayed
-gradients at github.com/marin-community/marin, issue 6431 (read); Guan et al., PipeOptim, arXiv 2312.00839
-(second hand), for a prediction by the rule of the optimiser.
-Departures: those experiments compute gradients at x_t, and apply them to leaf ℓ after τ_ℓ steps. Their parameters are
-the views here, if the optimiser treats each leaf separately. Forward and backward passes have the same view. The time
-that a pipeline saves is not simulated.
+Global parameters: x_t is stored, as the newest entries of the ring buffers.
+
+Optimiser: each worker applies its own optimiser to its own gradients. The optimiser
+receives x_t as its parameters, so weight decay is not delayed.
+
+Limit: with all delays 0 this is synchronous SGD. With the same delay τ for all leaves,
+it is `delayed_sgd` with a constant delay.
+
+Source: the delays of a pipeline and the weight prediction, for any optimiser, as in
+public experiments on delayed gradients at github.com/marin-community/marin, issue 6431
+(read); Guan et al., PipeOptim, arXiv 2312.00839 (second hand), for a prediction by the
+rule of the optimiser.
+
+Departures: the cited experiments compute gradients at x_t, and apply them to leaf ℓ
+after τ_ℓ steps. Their parameters correspond to the views here, if the optimiser treats
+each leaf separately. Forward and backward passes have the same view. The time that a
+pipeline saves is not simulated.
 """
 
 from __future__ import annotations
@@ -52,7 +60,7 @@ ROUTE = _routes.pipeline
 INVARIANTS = ()
 
 CORRECTED: Mapping[str, Any] = {"leaf_order": "names"}
-"""Runs that were stored without this argument took the order of the layers from their names."""
+"""Runs that were stored without this argument ordered the layers by their names."""
 
 
 class State(NamedTuple):
@@ -61,9 +69,15 @@ class State(NamedTuple):
     num_steps: Array
     """int32[]. Steps taken."""
     history: LateLeaves[Params]
-    """Leaves [τ_ℓ + 1, ...], parameter units. Past global parameters: x_{s,ℓ} is at slot s mod (τ_ℓ + 1)."""
+    """Leaves [τ_ℓ + 1, ...], parameter units. Past global parameters.
+
+    x_{s,ℓ} is at slot s mod (τ_ℓ + 1).
+    """
     older_params: Predicted[Params]
-    """[...], parameter units. x_{s-1,ℓ}, the entries before the oldest ones in `history`; () without prediction."""
+    """[...], parameter units. x_{s-1,ℓ}: one step before the oldest entries of `history`.
+
+    The field is () without prediction.
+    """
     opt_states: Stacked[PyTree]
     """[n, ...]. The state of each worker's optimiser."""
 
@@ -77,7 +91,7 @@ def init(
     prediction: float,
     num_workers: int,
 ) -> State:
-    """Initial state: all past parameters are `params` [...]."""
+    """Return the initial state, in which all past parameters are `params` [...]."""
     params = arguments.float_params("params", params)
     return State(
         num_steps=jnp.zeros((), jnp.int32),
@@ -97,7 +111,7 @@ def step(
     prediction: float,
     num_workers: int,
 ) -> tuple[State, Info]:
-    """One step of all n workers: the equations of the module, in order."""
+    """Take one step with all n workers, following the module's equations in order."""
     _, key_samples, _ = base.split_key(key)
     workers = jnp.arange(num_workers, dtype=jnp.int32)
     t = state.num_steps
@@ -139,7 +153,7 @@ def step(
 
 
 def global_params(state: State) -> Params:
-    """x_t: the newest entries of the ring buffers."""
+    """Return x_t, the newest entries of the ring buffers."""
     return _read_history(state.history, state.num_steps)
 
 
@@ -152,10 +166,13 @@ def consistency_bound(
     prediction: float,
     compensation: compensations.Compensation | None,
 ) -> float | None:
-    """E‖x_t - v_t‖² <= α² (1 + p)² τ² M² for the largest delay τ: τ steps are missing, and one is predicted p τ times.
+    """Return the bound E‖x_t - v_t‖² <= α² (1 + p)² τ² M² for the largest delay τ.
 
-    With a bound M_ℓ² for the gradients of each leaf, it is α² (1 + p)² Σ_ℓ τ_ℓ² M_ℓ². None if the optimiser
-    is not SGD with a constant step size, if gradients are compensated, or if M is unknown.
+    A view misses τ steps, and prediction adds one earlier step p τ times. If M_ℓ²
+    bounds the gradients of each leaf, the bound is α² (1 + p)² Σ_ℓ τ_ℓ² M_ℓ².
+
+    The result is None if the optimiser is not SGD with a constant step size, if
+    gradients are compensated, or if M is unknown.
     """
     missing = (1 + prediction) * stages.longest(leaf_delays, params)
     return bounds.of_missing_updates(missing, None if compensation else step_size, constants)
@@ -177,33 +194,49 @@ def build(
 ) -> Algorithm:
     """Pipeline SGD with n workers, each of which is a whole pipeline.
 
-    Give either `leaf_delays`, or `num_stages` and, if the default does not fit your model, `leaf_stages`. Both can be
-    functions of a leaf's path, such as "block_0/dense/kernel", or mappings from parts of paths, the first of which
-    counts: {"embedding": 5, "block_0/": 3, "": 0}. `jax.tree.map(len, algorithm.init(key, params).history)` shows the
-    resulting τ_ℓ + 1.
+    Give either `leaf_delays` or `num_stages`. With `num_stages`, also give
+    `leaf_stages` if the default split does not fit your model.
+
+    `leaf_delays` and `leaf_stages` can be functions of a leaf's path, such as
+    "block_0/dense/kernel". They can also be mappings from parts of paths, in which the
+    first match counts: {"embedding": 5, "block_0/": 3, "": 0}.
+
+    `jax.tree.map(len, algorithm.init(key, params).history)` shows the resulting
+    τ_ℓ + 1.
 
     Args:
-        oracle: stacked stochastic gradients, see `base.Oracle`.
-        num_workers: n >= 1.
-        step_size: α > 0 of plain SGD, a float or an optax schedule over the steps of the run, in parameter / gradient
-            units; default 0.1.
-        optimizer: an optax optimiser instead of plain SGD, one copy per worker.
-        leaf_delays: τ_ℓ >= 0, steps: a number for all leaves, or a function or mapping of paths.
-        num_stages: S >= 1, default 4; a leaf of stage 0, ..., S - 1 is S - 1 - stage steps late.
-        leaf_stages: a function or mapping of paths to stages. By default, the leaves are cut in `leaf_order` into
-            stages of about equal size. A bias stays with its kernel.
-        leaf_order: "forward": as the loss uses the leaves, which is known for the library's models and for all of
-            `supervised.build`. With other oracles it is guessed as for "names", and a warning shows the guess.
-            "names": by the first number in their paths, those without a number first.
-        prediction: p >= 0. Views are extrapolated by p τ_ℓ of their last steps: 0 is off, 1 predicts x_t. This helps
-            optimisers with momentum, and makes plain SGD less stable.
-        compensation: correction of late gradients before the optimiser, from `compensations`; default none.
-        own_optimizers: True says that one optimiser for each worker is meant. Otherwise one that is not linear in the
-            gradients, such as Adam, gives a warning, because this is then not `data_parallel_sgd`.
+        oracle: the stochastic gradient oracle, see `base.Oracle`.
+        num_workers: the number of workers, n >= 1.
+        step_size: the step size α > 0 of plain SGD, a float or an optax schedule over
+            the steps of the run, in parameter / gradient units; default 0.1.
+        optimizer: an optax optimiser to use instead of plain SGD. Each worker has its
+            own copy.
+        leaf_delays: the delays τ_ℓ >= 0 in steps: one number for all leaves, or a
+            function or mapping of paths.
+        num_stages: the number of stages, S >= 1; default 4. Stages are numbered 0, ...,
+            S - 1, and a leaf is S - 1 - stage steps late.
+        leaf_stages: a function or mapping of paths to stages. By default, the leaves
+            are cut in `leaf_order` into stages of about equal size. A bias stays with
+            its kernel.
+        leaf_order: the order of the leaves, "forward" or "names". "forward" is the
+            order in which the loss uses them. It is known for the library's models and
+            for all models of `supervised.build`. With other oracles it is guessed as
+            for "names", and a warning shows the guess. "names" sorts leaves by the
+            first number in their paths, and puts leaves without a number first.
+        prediction: the strength of weight prediction, p >= 0. Views are extrapolated by
+            p τ_ℓ times their last step, so 0 turns prediction off and 1 predicts x_t.
+            Prediction helps optimisers with momentum, and makes plain SGD less stable.
+        compensation: a correction from `compensations`, applied to late gradients
+            before the optimiser; default none.
+        own_optimizers: pass True to confirm that each worker should have its own
+            optimiser. Otherwise an optimiser that is not linear in the gradients, such
+            as Adam, gives a warning, because the method then differs from
+            `data_parallel_sgd`.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range; by `init` if a function returns a wrong
-            delay or stage.
+        TypeError, ValueError: an argument is invalid. The message names the argument,
+            its value and its range. `init` raises the error if a function returns a
+            wrong delay or stage.
 
     Example:
         >>> import jax, jax.numpy as jnp

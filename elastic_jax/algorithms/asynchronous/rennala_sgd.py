@@ -6,16 +6,23 @@
     u_t^k   = -α g_t^k                          `updates`
     x_{t+1} = x_t + (1/B) Σ_k u_t^k             the global step
 
-With `stops`, all workers start again at x_{t+1}. Otherwise, a worker finishes its older gradient, which is then
-discarded.
+With `stops`, all workers start again at x_{t+1}. Otherwise, a worker finishes its older
+gradient, which is then discarded.
 
-View: x_t, without staleness. Fast workers contribute more. `Info` lists the gradients by worker.
+View: x_t, without staleness. Fast workers contribute more. `Info` lists the gradients
+by worker.
+
 Global parameters: x_t is stored at the server.
-Optimiser: one, at the server, acting on the mean of the B gradients.
+
+Optimiser: the server has the only optimiser, and applies it to the mean of the B
+gradients.
+
 Limit: with one worker and B = 1 this is SGD.
 
-Source: Tyurin, Richtárik, Optimal Time Complexities of Parallel Stochastic Optimization Methods Under a Fixed
-Computation Model, NeurIPS 2023, arXiv 2305.12387 (second hand). With `stops` it is `k_batch_sync_sgd` with K = B.
+Source: Tyurin, Richtárik, Optimal Time Complexities of Parallel Stochastic Optimization
+Methods Under a Fixed Computation Model, NeurIPS 2023, arXiv 2305.12387 (second hand).
+With `stops` it is `k_batch_sync_sgd` with K = B.
+
 Departures: the source never stops a worker. Discarded gradients are not evaluated here.
 """
 
@@ -59,7 +66,7 @@ def init(
     schedule: schedules.Schedule,
     link: links.Link,
 ) -> State:
-    """Initial state: every worker starts from `params` [...]."""
+    """Return the initial state, in which every worker starts from `params` [...]."""
     params = arguments.float_params("params", params)
     return State(
         num_steps=jnp.zeros((), jnp.int32),
@@ -79,7 +86,7 @@ def step(
     schedule: schedules.Schedule,
     link: links.Link,
 ) -> tuple[State, Info]:
-    """One update: the equations of the module, in order."""
+    """Make one update, following the module's equations in order."""
     key_schedule, key_samples, _ = base.split_key(key)
 
     # read: i_k, v^k = x
@@ -115,12 +122,12 @@ def step(
 
 
 def global_params(state: State) -> Params:
-    """x_t: the parameters of the server."""
+    """Return x_t, the server's parameters."""
     return state.params
 
 
 def consistency_bound(constants: Constants, params: Params, *, step_size: StepSize | None) -> float:
-    """0 for every step size, because all gradients of an update are computed at x_t."""
+    """Return 0 for any step size: all gradients of an update are computed at x_t."""
     del constants, params, step_size
     return 0.0
 
@@ -139,20 +146,25 @@ def build(
     """Rennala SGD with n workers.
 
     Args:
-        oracle: stacked stochastic gradients, see `base.Oracle`; called with k = B, or twice with half of the gradients
-            each if B = n > 1.
-        num_workers: n >= 1.
-        step_size: α > 0 of plain SGD, a float or an optax schedule over the steps of the run, in parameter / gradient
-            units; default 0.1.
-        optimizer: an optax optimiser instead of plain SGD, at the server, applied to the mean of the B gradients.
-        batch_size: B >= 1, gradients per update.
+        oracle: the stochastic gradient oracle, see `base.Oracle`. It is called with
+            k = B. If B = n > 1, it is called twice, with half of the gradients each
+            time.
+        num_workers: the number of workers, n >= 1.
+        step_size: the step size α > 0 of plain SGD, a float or an optax schedule over
+            the steps of the run, in parameter / gradient units; default 0.1.
+        optimizer: an optax optimiser to use instead of plain SGD. The server applies it
+            to the mean of the B gradients.
+        batch_size: the number of gradients per update, B >= 1.
         stops: whether workers that are still computing older gradients are stopped.
-        clock: compute times, from `clocks`; default exponential with mean 1 second.
-        link: time per message, from `links`. Each gradient costs two messages with all parameters, one in each
-            direction. By default, messages take no time.
+        clock: a model of compute times from `clocks`; default exponential with mean 1
+            second.
+        link: a model of the time per message from `links`. Each gradient costs two
+            messages with all parameters, one in each direction. By default, messages
+            take no time.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: an argument is invalid. The message names the argument,
+            its value and its range.
 
     Example:
         >>> import jax, jax.numpy as jnp

@@ -1,4 +1,4 @@
-"""Ringleader ASGD: asynchronous SGD for different data, with one step of x for each worker in a round.
+"""Ringleader ASGD: asynchronous SGD for non-IID data, with one step of x for each worker in a round.
 
     i_t     = argmin_i r_t^i                    the worker that finishes next
     v_t     = s_t^{i_t}                         the view: what that worker holds
@@ -11,18 +11,24 @@
         s_{t+1}^{i_t} = x_{t+1}, b^{i_t} = 0    the worker reads; when all have read, the next round begins
     otherwise x_{t+1} = x_t, and i_t continues at s^{i_t}
 
-So a round first waits until every worker has a gradient, and then takes n steps, one for each worker as it arrives. All
-gradients in m^i are computed at the same parameters.
+A round first waits until every worker has a gradient. It then takes n steps, one for
+each worker as it arrives. All gradients in m^i are computed at the same parameters.
 
-View: the parameters that the worker has read in the last round, or in this one.
+View: the parameters that the worker has read in the previous or the current round.
+
 Global parameters: x_t is stored at the server.
-Optimiser: one, at the server, which uses m̄ as the gradient; `updates` are computed from g alone.
+
+Optimiser: the server has the only optimiser, which uses m̄ as the gradient. `updates`
+are computed from g alone.
+
 Limit: with one worker this is SGD.
 
 Source: Maranjyan, Richtárik, Ringleader ASGD, 2025, arXiv 2509.22860 (second hand).
-Departures: the source stores two tables, with the gradients of this round and of the next one. A worker only has
-gradients for the next one after it has read, when those of this round no longer change. So one table is enough here,
-with the mean m̄ of each round.
+
+Departures: the source stores two tables, with the gradients of this round and of the
+next round. A worker has gradients for the next round only after it has read, and by
+then its gradients for this round no longer change. So one table is enough here,
+together with the mean m̄ of each round.
 """
 
 from __future__ import annotations
@@ -60,7 +66,7 @@ INVARIANTS = ()
 EXACT: tuple[Mapping[str, Any], ...] = ({},)
 
 LIGHTER_BY = ("num_workers",)
-"""A gradient is one of several in a mean over workers."""
+"""Each gradient is only one term of a mean over workers, so it has a smaller weight."""
 
 
 class State(NamedTuple):
@@ -77,9 +83,9 @@ class State(NamedTuple):
     next_mean_grad: Pooled[Params]
     """[...], gradient units. The part of the next round's m̄ that has already arrived."""
     grad_means: Corrected[Pooled[Stacked[Params]]]
-    """[n, ...], gradient units. m^i: the mean gradient of each worker at the parameters that it holds."""
+    """[n, ...], gradient units. m^i: the mean gradient of each worker at its snapshot."""
     num_grads: Stacked[Array]
-    """int32[n]. b^i, the number of gradients in this mean; if it is 0, the mean does not count."""
+    """int32[n]. b^i, the number of gradients in m^i. If it is 0, m^i does not count."""
     has_read: Stacked[Array]
     """bool[n]. Whether each worker has read x in this round."""
     snapshots: Late[Pooled[Stacked[Params]]]
@@ -99,7 +105,7 @@ def init(
     link: links.Link,
     num_workers: int,
 ) -> State:
-    """Initial state: every worker starts from `params` [...]."""
+    """Return the initial state, in which every worker starts from `params` [...]."""
     params = arguments.float_params("params", params)
     seconds = links.round_trip_seconds(link, params)
     return State(
@@ -128,7 +134,7 @@ def step(
     link: links.Link,
     num_workers: int,
 ) -> tuple[State, Info]:
-    """One arrival: the equations of the module, in order."""
+    """Process one arrival, following the module's equations in order."""
     keys = base.split_key(key)
 
     # read: i = argmin r, v = s^i
@@ -175,18 +181,22 @@ def step(
 
 
 def global_params(state: State) -> Params:
-    """x_t: the parameters of the server."""
+    """Return x_t, the server's parameters."""
     return state.params
 
 
 def consistency_bound(
     constants: Constants, params: Params, *, step_size: StepSize | None, num_workers: int
 ) -> float | None:
-    """E‖x_t - v_t‖² <= α² (2 n - 2)² M², for any clock and link.
+    """Return the bound E‖x_t - v_t‖² <= α² (2 n - 2)² M², for any clock and link.
 
-    A worker reads once in a round of n steps. When it reads again, at most the other n - 1 steps of each of the two
-    rounds lie in between. A step is a mean of means of gradients, so that it is at most α M long. None if the optimiser
-    is not SGD with a constant step size, or if M is unknown.
+    A worker reads once in each round of n steps. Between two of its reads lie at most
+    the other n - 1 steps of each of the two rounds.
+
+    A step is a mean of means of gradients, so its length is at most α M.
+
+    The result is None if the optimiser is not SGD with a constant step size, or if M is
+    unknown.
     """
     del params
     return bounds.of_missing_updates(2 * num_workers - 2, step_size, constants)
@@ -204,18 +214,24 @@ def build(
     """Ringleader ASGD with n workers; each arrival is a step.
 
     Args:
-        oracle: stacked stochastic gradients, see `base.Oracle`; called with k = 1.
-        num_workers: n >= 1.
-        step_size: α > 0 of plain SGD, a float or an optax schedule over the updates of x, in parameter / gradient
-            units; default 0.1. An update uses the mean over all workers, as in a synchronous method, and there are n in
-            a round.
-        optimizer: an optax optimiser instead of plain SGD, at the server, applied to the mean over all workers.
-        clock: compute times, from `clocks`; default exponential with mean 1 second.
-        link: time per message, from `links`. Each gradient is a message with all parameters, and so are the new
-            parameters that a worker reads. By default, messages take no time.
+        oracle: the stochastic gradient oracle, see `base.Oracle`. It is called with
+            k = 1.
+        num_workers: the number of workers, n >= 1.
+        step_size: the step size α > 0 of plain SGD, a float or an optax schedule over
+            the updates of x, in parameter / gradient units; default 0.1. An update uses
+            the mean over all workers, as in a synchronous method. A round has n
+            updates.
+        optimizer: an optax optimiser to use instead of plain SGD. The server applies it
+            to the mean over all workers.
+        clock: a model of compute times from `clocks`; default exponential with mean 1
+            second.
+        link: a model of the time per message from `links`. Each gradient, and each read
+            of new parameters, costs one message with all parameters. By default,
+            messages take no time.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: an argument is invalid. The message names the argument,
+            its value and its range.
 
     Example:
         >>> import jax, jax.numpy as jnp

@@ -8,18 +8,26 @@
             = x_t,       k_{t+1} = k_t          otherwise: the gradient is discarded, with weight 0
     s_{t+1}^{i_t} = x_{t+1}, k(i_t) = k_{t+1}   the worker reads again, in either case
 
-View: the parameters at the worker's previous arrival, or when it was stopped. Staleness counts all steps; δ counts only
-those that changed x, without discarded gradients.
+View: the parameters at the worker's previous arrival, or when it was stopped. Staleness
+counts all steps. δ counts only the steps that changed x, so it leaves out discarded
+gradients.
+
 Global parameters: x_t is stored at the server.
-Optimiser: one, at the server; it does not see discarded gradients.
-Limit: with one worker this is SGD. With R = 1, only gradients at the current x_t are applied.
 
-Source: Maranjyan, Tyurin, Richtárik, Ringmaster ASGD, ICML 2025, arXiv 2501.16168 (second hand), with stops and
-without.
-Departures: sources differ on whether a gradient with δ = R is applied; `is_strict` chooses. Discarded gradients are
-computed, too, because all steps run the same program.
+Optimiser: the server has the only optimiser, which does not see discarded gradients.
 
-Options: with `stops`, all workers that would arrive too late also read x_{t+1}, and start again.
+Limit: with one worker this is SGD. With R = 1, only gradients at the current x_t are
+applied.
+
+Source: Maranjyan, Tyurin, Richtárik, Ringmaster ASGD, ICML 2025,
+arXiv 2501.16168 (second hand), with stops and without.
+
+Departures: sources differ on whether a gradient with δ = R is applied, so `is_strict`
+lets you choose. Discarded gradients are computed, too, because all steps run the same
+program.
+
+Options: with `stops`, all workers that would arrive too late also read x_{t+1}, and
+start again.
 """
 
 from __future__ import annotations
@@ -43,7 +51,7 @@ ROUTE = _routes.server_with_threshold.on("snapshots", "read_steps", "jobs", "rea
 INVARIANTS = ()
 
 LIGHTER_BY = ("largest_delay",)
-"""Older gradients have weight 0."""
+"""Gradients that are too old have weight 0."""
 
 
 class State(NamedTuple):
@@ -76,7 +84,7 @@ def init(
     link: links.Link,
     num_workers: int,
 ) -> State:
-    """Initial state: every worker starts from `params` [...]."""
+    """Return the initial state, in which every worker starts from `params` [...]."""
     params = arguments.float_params("params", params)
     seconds = links.round_trip_seconds(link, params)
     return State(
@@ -103,7 +111,7 @@ def step(
     largest_delay: int,
     stops: bool,
 ) -> tuple[State, Info]:
-    """One arrival: the equations of the module, in order."""
+    """Process one arrival, following the module's equations in order."""
     keys = base.split_key(key)
 
     # read: i = argmin r, v = s^i, δ
@@ -131,17 +139,21 @@ def step(
 
 
 def global_params(state: State) -> Params:
-    """x_t: the parameters of the server."""
+    """Return x_t, the server's parameters."""
     return state.params
 
 
 def consistency_bound(
     constants: Constants, params: Params, *, step_size: StepSize | None, largest_delay: int, stops: bool
 ) -> float | None:
-    """E‖x_t - v_t‖² <= α² δ² M² for applied gradients, which have δ < R; with `stops`, all are applied.
+    """Return the bound E‖x_t - v_t‖² <= α² δ² M², for the largest δ that is applied.
 
-    None without `stops`, because the views of discarded gradients can be older; if the optimiser is not SGD with a
-    constant step size; or if M is unknown.
+    Applied gradients have δ < R, or δ <= R with `is_strict=False`. With `stops`, all
+    gradients are applied.
+
+    The result is None without `stops`, because the views of discarded gradients can be
+    older. It is also None if the optimiser is not SGD with a constant step size, or if
+    M is unknown.
     """
     del params
     return bounds.of_missing_updates(largest_delay if stops else None, step_size, constants)
@@ -162,20 +174,26 @@ def build(
     """Ringmaster ASGD with n workers; each arrival is a step.
 
     Args:
-        oracle: stacked stochastic gradients, see `base.Oracle`; called with k = 1.
-        num_workers: n >= 1.
-        step_size: α > 0 of plain SGD, a float or an optax schedule over the steps of the run, in parameter / gradient
-            units; default 0.1.
-        optimizer: an optax optimiser instead of plain SGD, at the server.
-        threshold: R >= 1, in updates; default n.
-        is_strict: True applies gradients with δ < R, False those with δ <= R.
-        stops: whether workers whose gradients would be discarded are stopped and start again.
-        clock: compute times, from `clocks`; default exponential with mean 1 second.
-        link: time per message, from `links`. Each gradient costs two messages with all parameters, one in each
-            direction. By default, messages take no time.
+        oracle: the stochastic gradient oracle, see `base.Oracle`. It is called with
+            k = 1.
+        num_workers: the number of workers, n >= 1.
+        step_size: the step size α > 0 of plain SGD, a float or an optax schedule over
+            the steps of the run, in parameter / gradient units; default 0.1.
+        optimizer: an optax optimiser that the server uses instead of plain SGD.
+        threshold: the limit on the delay of a gradient, R >= 1 updates; default n.
+        is_strict: whether a gradient needs δ < R to be applied. With False, δ <= R is
+            enough.
+        stops: whether workers whose gradients would be discarded are stopped and start
+            again.
+        clock: a model of compute times from `clocks`; default exponential with mean 1
+            second.
+        link: a model of the time per message from `links`. Each gradient costs two
+            messages with all parameters, one in each direction. By default, messages
+            take no time.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: an argument is invalid. The message names the argument,
+            its value and its range.
 
     Example:
         >>> import jax, jax.numpy as jnp

@@ -6,18 +6,26 @@
     u_t^k   = -α g_t^k                          `updates`
     x_{t+1} = x_t + (1/K) Σ_k u_t^k             the global step
 
-View: the parameters when the job was assigned; they are stored for every current job.
-Global parameters: x_t is stored at the server.
-Optimiser: one, at the server, acting on the mean of the K gradients.
-Limit: with one worker this is SGD. With `schedules.k_sync(n, n)`, it is synchronous SGD. With the other schedules for a
-server that waits, it is the variant of the same name. `pure` with K = 1 is parameter-server SGD, with different random
-draws. `shuffled` and `shuffled_once` with one job at a time are random reshuffling and shuffle-once of the workers'
-data.
+View: the parameters at the time when the job was assigned. They are stored for every
+current job.
 
-Source: Islamov, Safaryan, Alistarh, AsGrad, AISTATS 2024, arXiv 2310.20452 (read), where α is the step size per
-job; here it is that of an update, the mean of K gradients.
-Departures: the gradient of a job is computed together with its update, on the data of its worker. `Info` lists the
-gradients by worker.
+Global parameters: x_t is stored at the server.
+
+Optimiser: the server has the only optimiser, and applies it to the mean of the K
+gradients.
+
+Limit: with one worker this is SGD. With `schedules.k_sync(n, n)`, it is synchronous
+SGD. With the other schedules for a server that waits, it is the variant of the same
+name. `pure` with K = 1 is parameter-server SGD, with different random draws. `shuffled`
+and `shuffled_once` with one job at a time are random reshuffling and shuffle-once of
+the workers' data.
+
+Source: Islamov, Safaryan, Alistarh, AsGrad, AISTATS 2024, arXiv 2310.20452 (read),
+where α is the step size per job. Here α is the step size of an update, which is the
+mean of K gradients.
+
+Departures: the gradient of a job is computed together with its update, on the data of
+its worker. `Info` lists the gradients by worker.
 """
 
 from __future__ import annotations
@@ -41,7 +49,10 @@ INVARIANTS = ()
 
 
 class State(NamedTuple):
-    """State of SGD on a schedule. Bytes: 4 + P + O + schedule.num_slots * P + schedule.state_bytes."""
+    """State of SGD on a schedule.
+
+    Bytes: 4 + P + O + schedule.num_slots * P + schedule.state_bytes.
+    """
 
     num_steps: Array
     """int32[]. Number of updates."""
@@ -50,7 +61,10 @@ class State(NamedTuple):
     opt_state: PyTree
     """The state of the server's optimiser."""
     snapshots: Late[Stacked[PyTree]]
-    """[c, ...], parameter units. The parameters read for the current jobs; () if all jobs start at x_t."""
+    """[c, ...], parameter units. The parameters that were read for the current jobs.
+
+    The field is () if all jobs start at x_t.
+    """
     schedule_state: PyTree
     """The current jobs and their workers."""
 
@@ -63,7 +77,7 @@ def init(
     schedule: schedules.Schedule,
     link: links.Link,
 ) -> State:
-    """Initial state: the first jobs start at `params` [...]."""
+    """Return the initial state, in which the first jobs start at `params` [...]."""
     params = arguments.float_params("params", params)
     return State(
         num_steps=jnp.zeros((), jnp.int32),
@@ -84,7 +98,7 @@ def step(
     schedule: schedules.Schedule,
     link: links.Link,
 ) -> tuple[State, Info]:
-    """One update: the equations of the module, in order."""
+    """Make one update, following the module's equations in order."""
     key_schedule, key_samples, _ = base.split_key(key)
     t = state.num_steps
     params = state.params
@@ -125,17 +139,19 @@ def step(
 
 
 def global_params(state: State) -> Params:
-    """x_t: the parameters of the server."""
+    """Return x_t, the server's parameters."""
     return state.params
 
 
 def consistency_bound(
     constants: Constants, params: Params, *, step_size: StepSize | None, schedule: schedules.Schedule
 ) -> float | None:
-    """E‖x_t - v_t^k‖² <= α² E[s²] M², with staleness s: the view is missing s updates, each a mean of K gradients.
+    """Return the bound E‖x_t - v_t^k‖² <= α² E[s²] M², where s is the staleness.
 
-    None if E[s²] is unknown for the schedule, if messages take time, if the optimiser is not SGD with a constant step
-    size, or if M is unknown.
+    A view misses s updates, and each update is a mean of K gradients.
+
+    The result is None if E[s²] is unknown for the schedule, if messages take time, if
+    the optimiser is not SGD with a constant step size, or if M is unknown.
     """
     del params
     return bounds.of_staleness(schedule.staleness_second_moment, step_size, constants)
@@ -153,18 +169,23 @@ def build(
     """SGD with n workers on a schedule.
 
     Args:
-        oracle: stacked stochastic gradients, see `base.Oracle`; called with k = K; if K = n > 1 and a worker can appear
-            twice, it is called twice, with half of the gradients each.
-        num_workers: n >= 1.
-        step_size: α > 0 of plain SGD, a float or an optax schedule over the steps of the run, in parameter / gradient
-            units; default 0.1.
-        optimizer: an optax optimiser instead of plain SGD, at the server, applied to the mean of the K gradients.
-        schedule: from `schedules`, for n workers, or a function that builds it from n; default `schedules.shuffled`.
-        link: time per message, from `links`. Each gradient costs two messages with all parameters, one in each
-            direction. By default, messages take no time.
+        oracle: the stochastic gradient oracle, see `base.Oracle`. It is called with
+            k = K. If K = n > 1 and a worker can appear twice, it is called twice, with
+            half of the gradients each time.
+        num_workers: the number of workers, n >= 1.
+        step_size: the step size α > 0 of plain SGD, a float or an optax schedule over
+            the steps of the run, in parameter / gradient units; default 0.1.
+        optimizer: an optax optimiser to use instead of plain SGD. The server applies it
+            to the mean of the K gradients.
+        schedule: a schedule for n workers from `schedules`, or a function that builds
+            the schedule from n; default `schedules.shuffled`.
+        link: a model of the time per message from `links`. Each gradient costs two
+            messages with all parameters, one in each direction. By default, messages
+            take no time.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: an argument is invalid. The message names the argument,
+            its value and its range.
 
     Example:
         >>> import jax, jax.numpy as jnp

@@ -8,20 +8,26 @@
     e_{t+1}^{i_t} = e_t^{i_t} + u_t - w_t       `memories` with error feedback; otherwise lost
     m_{t+1}   = m_t + w_t                       the shared memory, with one gradient and without 1/n
 
-View: the shared memory without the parts of the last τ writes that the read model hides; D_{t,s} is a diagonal matrix
-of 0 and 1.
-Global parameters: with error feedback x_t = m_t + Σ_i e_t^i, the virtual iterate of the analysis. The error memories
-are summed, because each will be written completely; then x_{t+1} = x_t + u_t. Without error feedback, x_t = m_t, which
-is stored.
-Optimiser: one per process, acting on its own gradients, because processes write and store updates.
+View: the shared memory without the parts of the last τ writes that the read model
+hides. D_{t,s} is a diagonal matrix with entries 0 and 1.
+
+Global parameters: with error feedback x_t = m_t + Σ_i e_t^i, the virtual iterate of the
+analysis. The error memories are summed, because each memory will be written completely.
+Then x_{t+1} = x_t + u_t. Without error feedback, x_t = m_t, which is stored.
+
+Optimiser: each process applies its own optimiser to its own gradients, because
+processes write and store updates.
+
 Limit: with one process and reads that miss nothing this is SGD.
 
-Source: Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled), the single-step model and Table
-1, row of shared memory; Niu, Recht, Ré, Wright, Hogwild!, NeurIPS 2011, arXiv 1106.5730 (recalled), for writes without
-locks.
-Departures: steps are numbered by their first write. The process of each step and its view are drawn at random, not
-simulated in time. Memories have the step size folded in and the sign of an update, so x - v is plus both sums; in the
-paper it is minus.
+Source: Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled),
+the single-step model and Table 1, row of shared memory; Niu, Recht, Ré, Wright,
+Hogwild!, NeurIPS 2011, arXiv 1106.5730 (recalled), for writes without locks.
+
+Departures: steps are numbered by their first write. The process of each step and its
+view are drawn at random, not simulated in time. Memories include the step size and have
+the sign of an update. Both sums therefore enter x - v with a plus sign, where the paper
+has a minus sign.
 """
 
 from __future__ import annotations
@@ -49,22 +55,34 @@ INVARIANTS = (
 )
 
 _WORKER = 1 << 30
-"""Folded into the schedule's key to draw i_t. Read models fold in the index of a leaf, which is smaller."""
+"""The number that is folded into the schedule's key to draw i_t.
+
+Read models fold in the index of a leaf, which is smaller.
+"""
 
 
 class State(NamedTuple):
-    """State of shared-memory SGD. Bytes: 4 + (max_delay + 1) * P + n * O + n * P * error_feedback."""
+    """State of shared-memory SGD.
+
+    Bytes: 4 + (max_delay + 1) * P + n * O + n * P * error_feedback.
+    """
 
     num_steps: Array
     """int32[]. Steps taken, one per write."""
     params: Params
     """[...], parameter units. m_t: the shared memory."""
     writes: Unseen[PyTree]
-    """[max_delay, ...], parameter units. The latest writes; w_s is at slot s mod max_delay. () if max_delay is 0."""
+    """[max_delay, ...], parameter units. The latest writes.
+
+    w_s is at slot s mod max_delay. The field is () if max_delay is 0.
+    """
     opt_states: Stacked[PyTree]
     """[n, ...]. The state of each process's optimiser."""
     memories: Unsent[Stacked[PyTree]]
-    """[n, ...], parameter units. e_t^i: what the compressor has dropped so far; () without error feedback."""
+    """[n, ...], parameter units. e_t^i: what the compressor has dropped so far.
+
+    The field is () without error feedback.
+    """
 
 
 def init(
@@ -77,7 +95,10 @@ def init(
     error_feedback: bool,
     num_workers: int,
 ) -> State:
-    """Initial state: the memory is `params` [...], and nothing has been written or held back."""
+    """Return the initial state, in which the shared memory holds `params` [...].
+
+    Nothing has been written or held back yet.
+    """
     params = arguments.float_params("params", params)
     read_models.check_fits(reads, params)
     return State(
@@ -103,7 +124,7 @@ def step(
     error_feedback: bool,
     num_workers: int,
 ) -> tuple[State, Info]:
-    """One write: the equations of the module, in order."""
+    """Make one write, following the module's equations in order."""
     key_schedule, key_samples, key_messages = base.split_key(key)
     workers = jax.random.randint(jax.random.fold_in(key_schedule, _WORKER), (1,), 0, num_workers, jnp.int32)
 
@@ -144,7 +165,7 @@ def step(
 
 
 def global_params(state: State, *, error_feedback: bool, num_workers: int) -> Params:
-    """x_t = m_t + Σ_i e_t^i: the virtual iterate, as if nothing were compressed."""
+    """Return the virtual iterate x_t = m_t + Σ_i e_t^i, as if nothing were compressed."""
     if not error_feedback:
         return state.params
     return stacked.add(state.params, stacked.weighted_sum(jnp.ones(num_workers), state.memories))
@@ -160,14 +181,24 @@ def consistency_bound(
     error_feedback: bool,
     num_workers: int,
 ) -> float | None:
-    """E‖x_t - v_t‖² <= α² (n b + τ κ (1 + b))² M², with b = √γ / (1 - √γ) for error feedback and b = 0 without.
+    """Return the bound E‖x_t - v_t‖² <= α² (n b + τ κ (1 + b))² M².
 
-    γ is the fraction that the compressor loses, and κ its norm factor, E‖C(w)‖² <= κ² ‖w‖². An error memory is at most
-    α b M, and a write at most κ α (1 + b) M. At most n memories and τ writes are missing, for any read model
-    (Minkowski). Without compression, α² τ² M² is left, which is tight; arXiv 2001.05918 (recalled), Table 1, has √d τ M
-    instead of τ M. Without error feedback, x is the stored memory, and the bound α² κ² τ² M² does not include what the
-    compressor loses. None if the optimiser is not SGD with a constant step size, if the compressor does not declare
-    these factors, or if M is unknown.
+    Here b = √γ / (1 - √γ) with error feedback, and b = 0 without. γ is the fraction
+    that the compressor loses, and κ is its norm factor, E‖C(w)‖² <= κ² ‖w‖².
+
+    An error memory is at most α b M, and a write is at most κ α (1 + b) M.
+
+    For any read model, a view misses at most n memories and τ writes. Minkowski's
+    inequality adds them up to the bound.
+
+    Without compression, the bound is α² τ² M², which is tight. Table 1 of
+    arXiv 2001.05918 (recalled) has √d τ M instead of τ M.
+
+    Without error feedback, x is the stored memory. The bound α² κ² τ² M² then does not
+    include what the compressor loses.
+
+    The result is None if the optimiser is not SGD with a constant step size, if the
+    compressor does not declare these factors, or if M is unknown.
     """
     lost = compressors.residual_fraction(compressor, params) if error_feedback else 0.0
     norm = compressors.norm_factor(compressor, params)
@@ -193,18 +224,24 @@ def build(
     """Shared-memory SGD with n processes; each gradient is a step.
 
     Args:
-        oracle: stacked stochastic gradients, see `base.Oracle`; called with k = 1.
-        num_workers: n >= 1, number of processes.
-        step_size: α > 0 of plain SGD, a float or an optax schedule over the process's own steps, in parameter /
-            gradient units; default 0.1. A step applies one whole gradient: compare with a synchronous method at α / n,
+        oracle: the stochastic gradient oracle, see `base.Oracle`. It is called with
+            k = 1.
+        num_workers: the number of processes, n >= 1.
+        step_size: the step size α > 0 of plain SGD, a float or an optax schedule over
+            the process's own steps, in parameter / gradient units; default 0.1. A step
+            applies one whole gradient, so compare with a synchronous method at α / n,
             or at equal numbers of gradients.
-        optimizer: an optax optimiser instead of plain SGD, one copy per process, which counts its own steps.
-        reads: a model from `reads`; default `reads.ages(4)`: each coordinate misses its last 0 to 4 writes.
-        compressor: C, from `compressors`; default none.
-        error_feedback: whether processes store what the compressor drops and write it later; otherwise it is lost.
+        optimizer: an optax optimiser to use instead of plain SGD. Each process has its
+            own copy, which counts its own steps.
+        reads: a read model from `reads`. With the default, `reads.ages(4)`, each
+            coordinate misses its last 0 to 4 writes.
+        compressor: the compressor C, from `compressors`; default none.
+        error_feedback: whether processes store what the compressor drops and write it
+            later. Otherwise the dropped part is lost.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: an argument is invalid. The message names the argument,
+            its value and its range.
 
     Example:
         >>> import jax, jax.numpy as jnp
