@@ -1,7 +1,11 @@
-"""Schedules, the order of arrivals: which gradients make up each update, how stale they are, and how long it takes.
+"""Schedules: the order in which gradients arrive at a server.
 
-A schedule is a pure function with its own state, made from a clock and a rule, or from a recorded table. Each round is
-one update: K gradients of some workers, computed at x_s for some s <= t. It does not depend on the samples.
+A schedule decides which gradients make up each update, how stale they are, and how long
+the update takes. It is a pure function with its own state, and does not depend on the
+samples. Make one from a clock and a rule, or from a recorded table.
+
+Each round of a schedule is one update. A round consists of K gradients from some
+workers, each computed at x_s for some s <= t.
 """
 
 from __future__ import annotations

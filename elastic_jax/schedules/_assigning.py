@@ -11,13 +11,15 @@
                     again after n jobs; its jobs queue
     shuffled once   the next one in a fixed permutation                     the same
 
-c jobs are in progress at any time; the first ones are all at x_0. `shuffled` with c = 1 is random reshuffling, and
-`shuffled once` with c = 1 is shuffle-once, in which one worker follows the other without staleness. b = c = n is
-mini-batch SGD.
+c jobs are in progress at any time. The first c jobs are all computed at x_0. `shuffled`
+with c = 1 is random reshuffling, and `shuffled once` with c = 1 is shuffle-once, in
+which one worker follows the other without staleness. b = c = n is mini-batch SGD.
 
-Source: Islamov, Safaryan, Alistarh, AsGrad, AISTATS 2024, arXiv 2310.20452 (read); Koloskova, Stich, Jaggi,
-NeurIPS 2022, arXiv 2206.08307 (read), for random assignment.
-Departures: the jobs at the start are assigned by the same rule; for `pure`, to workers 0, ..., c - 1.
+Source: Islamov, Safaryan, Alistarh, AsGrad, AISTATS 2024, arXiv 2310.20452 (read);
+Koloskova, Stich, Jaggi, NeurIPS 2022, arXiv 2206.08307 (read), for random assignment.
+
+Departures: the jobs at the start are assigned by the same rule. For `pure`, they go to
+workers 0, ..., c - 1.
 """
 
 from __future__ import annotations
@@ -41,14 +43,20 @@ RULES = ("pure", "random", "shuffled", "shuffled_once")
 
 
 class Assigned(NamedTuple):
-    """State of these schedules. Bytes: 12 * c + 8 * n, and 4 * n + 4 if workers are shuffled."""
+    """State of the assignment schedules.
+
+    Bytes: 12 * c + 8 * n, and 4 * n + 4 if workers are shuffled.
+    """
 
     workers: Stacked[Array]
     """int32[c]. The worker of the job in each slot."""
     read_steps: Stacked[Array]
-    """int32[c], steps. The s of the x_s at which each job is computed."""
+    """int32[c], steps. The step s of the x_s at which each job is computed."""
     remaining_times: Stacked[Array]
-    """float32[c], simulated seconds until each job is finished; a worker does its jobs one after the other."""
+    """float32[c], simulated seconds until each job is finished.
+
+    A worker does its jobs one after the other.
+    """
     busy_times: Stacked[Array]
     """float32[n], simulated seconds until each worker has finished all its jobs."""
     numbers: Stacked[Array]
@@ -63,13 +71,16 @@ class Assigned(NamedTuple):
 def pure(
     num_workers: int, *, num_awaited: int = 1, num_jobs: int | None = None, clock: Clock | None = None
 ) -> Schedule:
-    """Give the next job to the worker that finished: asynchronous SGD; with b > 1 as in FedBuff with one local step.
+    """Give the next job to the worker that has just finished.
+
+    This is asynchronous SGD. With b > 1, it works like FedBuff with one local step.
 
     Args:
-        num_workers: n >= 1.
-        num_awaited: b, in [1, c].
-        num_jobs: c, in [1, n]; default n.
-        clock: of `clocks`; default exponential with mean 1 second.
+        num_workers: the number of workers, n >= 1.
+        num_awaited: the number of jobs per update, b in [1, c].
+        num_jobs: the number of jobs in progress at any time, c in [1, n]; default n.
+        clock: a model of compute times from `clocks`; default exponential with mean 1
+            second.
     """
     return _assignment_schedule("pure", num_workers, num_awaited, num_jobs, clock)
 
@@ -81,10 +92,11 @@ def random(
     """Give the next job to a worker drawn uniformly.
 
     Args:
-        num_workers: n >= 1.
-        num_awaited: b, in [1, c].
-        num_jobs: c >= 1; default n.
-        clock: of `clocks`; default exponential with mean 1 second.
+        num_workers: the number of workers, n >= 1.
+        num_awaited: the number of jobs per update, b in [1, c].
+        num_jobs: the number of jobs in progress at any time, c >= 1; default n.
+        clock: a model of compute times from `clocks`; default exponential with mean 1
+            second.
     """
     return _assignment_schedule("random", num_workers, num_awaited, num_jobs, clock)
 
@@ -96,10 +108,11 @@ def shuffled(
     """Give jobs to the workers in a random order, which is drawn again after each pass.
 
     Args:
-        num_workers: n >= 1.
-        num_awaited: b, in [1, c].
-        num_jobs: c >= 1; default n.
-        clock: of `clocks`; default exponential with mean 1 second.
+        num_workers: the number of workers, n >= 1.
+        num_awaited: the number of jobs per update, b in [1, c].
+        num_jobs: the number of jobs in progress at any time, c >= 1; default n.
+        clock: a model of compute times from `clocks`; default exponential with mean 1
+            second.
     """
     return _assignment_schedule("shuffled", num_workers, num_awaited, num_jobs, clock)
 
@@ -111,10 +124,11 @@ def shuffled_once(
     """Give jobs to the workers in a random order, which is drawn once.
 
     Args:
-        num_workers: n >= 1.
-        num_awaited: b, in [1, c].
-        num_jobs: c >= 1; default n.
-        clock: of `clocks`; default exponential with mean 1 second.
+        num_workers: the number of workers, n >= 1.
+        num_awaited: the number of jobs per update, b in [1, c].
+        num_jobs: the number of jobs in progress at any time, c >= 1; default n.
+        clock: a model of compute times from `clocks`; default exponential with mean 1
+            second.
     """
     return _assignment_schedule("shuffled_once", num_workers, num_awaited, num_jobs, clock)
 
@@ -190,7 +204,7 @@ def _next_round(
 def _assign_jobs(
     key: Array, state: Assigned, slots: Array, version: Array, message_seconds: float, *, rule: str, clock: Clock
 ) -> Assigned:
-    """Assign new jobs at x of `version` to these slots, one after the other."""
+    """Assign a new job to each of `slots` in turn, at the x of step `version`."""
 
     def assign_one(state: Assigned, new_job: tuple[Array, Array]) -> tuple[Assigned, None]:
         index, slot = new_job

@@ -1,15 +1,18 @@
-"""Schedule of a server that applies each gradient as it arrives, but lets workers start again in groups.
+"""A schedule in which workers restart in groups.
+
+The server still applies each gradient as soon as it arrives.
 
     i = the next worker to finish, after r^i seconds
     if a group is open and i would finish more than g seconds after its first worker, or if all workers rest:
     the group is closed: all workers that rest read x_t and start again, and the next one to finish is found again
     otherwise the gradient of i makes the update; i rests, and opens a group if none is open
 
-The server closes a group at its last update, as if it knew when the next worker would finish; a real server would
-wait for up to g seconds.
+The server closes a group at the group's last update, as if it knew when the next worker
+would finish. A real server would wait for up to g seconds.
 
-Source: the notebook of google-deepmind/asyncdiloco (read), with `max_wait_time` for g; Liu et al., Asynchronous
-Local-SGD Training for Language Modeling, 2024, arXiv 2401.09135 (second hand), for grace periods.
+Source: the notebook of google-deepmind/asyncdiloco (read), with `max_wait_time` for g;
+Liu et al., Asynchronous Local-SGD Training for Language Modeling, 2024,
+arXiv 2401.09135 (second hand), for grace periods.
 """
 
 from __future__ import annotations
@@ -29,25 +32,31 @@ from elastic_jax.schedules._schedule import Round, Schedule
 
 
 class Pausing(NamedTuple):
-    """State of this schedule. Bytes: 13 * n + 4."""
+    """State of `in_groups`. Bytes: 13 * n + 4."""
 
     jobs: Jobs
     read_steps: Stacked[Array]
-    """int32[n], steps. The step of the x at which each worker computes."""
+    """int32[n], steps. The step s of the x_s at which each worker computes."""
     is_resting: Stacked[Array]
-    """bool[n]. Workers whose gradients have been applied, in the open group."""
+    """bool[n]. The workers in the open group, whose gradients have been applied."""
     open_seconds: Array
-    """float32[], simulated seconds since the first update of the open group; -∞ if no group is open."""
+    """float32[], simulated seconds since the first update of the open group.
+
+    It is -∞ if no group is open.
+    """
 
 
 @descriptions.part(name="schedules.in_groups")
 def in_groups(num_workers: int, max_wait: float = 0.0, *, clock: Clock | None = None) -> Schedule:
-    """Apply each gradient as it arrives; workers that finish within `max_wait` seconds start again together.
+    """Apply each gradient as it arrives, and restart workers in groups.
+
+    Workers that finish within `max_wait` seconds start again together.
 
     Args:
-        num_workers: n >= 1.
-        max_wait: g >= 0, simulated seconds.
-        clock: of `clocks`; default exponential with mean 1 second.
+        num_workers: the number of workers, n >= 1.
+        max_wait: the grace period of a group, g >= 0 simulated seconds.
+        clock: a model of compute times from `clocks`; default exponential with mean 1
+            second.
     """
     n = arguments.worker_count(num_workers)
     max_wait = arguments.non_negative_real("max_wait", max_wait)

@@ -1,4 +1,7 @@
-"""Schedules as tables: recorded from another schedule or read from a log, and replayed bit for bit."""
+"""Schedules that replay a table of arrivals bit for bit.
+
+The table is recorded from another schedule, or read from a log.
+"""
 
 from __future__ import annotations
 
@@ -26,13 +29,16 @@ READ = "read"
 
 @or_usual_keys
 def record(schedule: Schedule, key: Array, num_rounds: int, *, message_seconds: float = 0.0) -> Round:
-    """Record the rounds of a schedule as a table: leaves [T, ...], NumPy arrays. This needs no parameters.
+    """Record the rounds of a schedule as a table.
+
+    The table is a `Round` whose leaves are NumPy arrays [T, ...]. Recording does not
+    need model parameters.
 
     Args:
-        schedule: any schedule.
-        key: of the schedule.
-        num_rounds: T >= 1.
-        message_seconds: time that each gradient takes in addition to computing it.
+        schedule: the schedule to record.
+        key: the random key of the schedule.
+        num_rounds: the number of rounds to record, T >= 1.
+        message_seconds: the time that each gradient takes in addition to computing it.
     """
     arguments.instance("schedule", schedule, Schedule, "e.g. schedules.k_async(8, 2)")
     num_rounds = arguments.positive_integer("num_rounds", num_rounds)
@@ -53,14 +59,18 @@ def record(schedule: Schedule, key: Array, num_rounds: int, *, message_seconds: 
 
 @descriptions.part(name="schedules.replay")
 def replay(table: Round, *, num_workers: int) -> Schedule:
-    """Replay a table as a schedule. `run.run` refuses more steps than it has; in your own loop they give NaN.
+    """Replay a table as a schedule.
+
+    `run.run` refuses to take more steps than the table has rounds. In your own loop,
+    steps beyond the end give NaN.
 
     Args:
-        table: of `record`, or of `from_csv`: leaves [T, ...].
-        num_workers: n.
+        table: a `Round` with leaves [T, ...], such as the result of `record`.
+        num_workers: the number of workers, n.
 
     Raises:
-        TypeError, ValueError: an unknown worker, a gradient at future parameters, or seconds < 0.
+        TypeError, ValueError: the table has an unknown worker, a gradient at future
+            parameters, or seconds < 0.
     """
     arguments.instance("table", table, Round, "e.g. schedules.record(schedule, key, 100)")
     n = arguments.worker_count(num_workers)
@@ -83,22 +93,28 @@ def replay(table: Round, *, num_workers: int) -> Schedule:
 
 
 def from_csv(path: str | os.PathLike[str], *, num_workers: int, num_awaited: int = 1) -> Schedule:
-    """Read a schedule from a log file that has a line for each gradient, in order of arrival.
+    """Read a schedule from a log with one line per gradient, in order of arrival.
 
-    Columns: `seconds` since the start; `worker` (0, 1, ...); and optionally `read`, the number of updates that had been
-    applied to the parameters at which the gradient was computed. Without `read`, a worker is assumed to read the
-    parameters when its previous gradient arrives, and after the update if that gradient completes one. Other columns
-    are ignored, and so are lines at the end that do not complete an update.
+    The file has the columns `seconds`, counted from the start, and `worker` (0, 1,
+    ...). An optional column `read` gives the number of updates that had been applied to
+    the parameters at which the gradient was computed.
+
+    Without `read`, a worker is assumed to read the parameters when its previous
+    gradient arrives. If that gradient completes an update, the worker reads after the
+    update.
+
+    Other columns are ignored, and so are lines at the end that do not complete an
+    update.
 
     Args:
-        path: the file, with a line of headings.
-        num_workers: n.
+        path: the CSV file, which must have a header line.
+        num_workers: the number of workers, n.
         num_awaited: K, the number of gradients in an update.
 
     Raises:
         FileNotFoundError: the file does not exist.
-        ValueError: a line is wrong (its number is given), e.g. a time is smaller than the one before, or a worker
-            unknown.
+        ValueError: a line is wrong, for example because its time is earlier than the
+            previous time, or its worker is unknown. The message gives the line number.
     """
     n = arguments.worker_count(num_workers)
     k = arguments.positive_integer("num_awaited", num_awaited)
@@ -154,7 +170,10 @@ def _read(path: str | os.PathLike[str], num_workers: int, num_awaited: int) -> t
 
 
 def _infer_read_steps(workers: np.ndarray, num_awaited: int) -> np.ndarray:
-    """Return the number of updates that each worker has read, if it reads when its previous gradient arrives."""
+    """Return the number of updates that the worker of each line has read.
+
+    A worker is assumed to read when its previous gradient arrives.
+    """
     order = np.argsort(workers, kind="stable").astype(np.int32)
     is_same = np.diff(workers[order]) == 0
     reads = np.zeros(len(workers), np.int32)

@@ -16,7 +16,10 @@ from elastic_jax.schedules._schedule import Round, Schedule
 
 
 def read(schedule: Schedule, found: Round, t: Array, params: PyTree, snapshots: PyTree) -> PyTree:
-    """Return the views v^i: x_t, or the stored parameters if a worker read earlier: [...] and [C, ...] -> [K, ...]."""
+    """Return the views v^i of a round: [...] and [C, ...] -> [K, ...].
+
+    A view is x_t, or the stored snapshot if the worker read earlier.
+    """
     now = stacked.broadcast(params, schedule.num_awaited)
     if not schedule.num_slots:
         return now
@@ -24,7 +27,10 @@ def read(schedule: Schedule, found: Round, t: Array, params: PyTree, snapshots: 
 
 
 def keep(schedule: Schedule, found: Round, t: Array, params: PyTree, new_params: PyTree, snapshots: PyTree) -> PyTree:
-    """Store x_t or x_{t+1} for workers that read after this round: [C, ...] -> [C, ...]."""
+    """Return the snapshots after a round: [C, ...] -> [C, ...].
+
+    x_t or x_{t+1} is stored for each worker that reads after this round.
+    """
     if not schedule.num_slots:
         return snapshots
 
@@ -48,10 +54,14 @@ def keep(schedule: Schedule, found: Round, t: Array, params: PyTree, new_params:
 def gradients(
     oracle: Any, key: Array, schedule: Schedule, found: Round, views: PyTree, data: PyTree
 ) -> tuple[Array, PyTree]:
-    """Return losses [K] and gradients [K, ...] of a round; several gradients of one worker use different samples.
+    """Return the losses [K] and gradients [K, ...] of a round.
 
-    An oracle takes n gradients to be those of workers 0, ..., n - 1. If they may not be, it is called twice, with half
-    of them each; or, if halves do not divide over a mesh, once with each of them twice.
+    Several gradients of one worker use different samples.
+
+    An oracle assumes that a call with n gradients is for workers 0, ..., n - 1. If a
+    round may break this assumption, the oracle is called twice, with half of the
+    gradients each time. If the halves do not divide evenly over a mesh, the oracle is
+    called once, with every gradient duplicated.
     """
     n = schedule.num_workers
     k = schedule.num_awaited
@@ -74,15 +84,18 @@ class Compensation(NamedTuple):
     """Smaller steps for gradients computed far from x: α_k = min(C/‖x - v^k‖², α)."""
 
     limit: float
-    """C > 0."""
+    """The constant C > 0."""
     step_size: float
-    """α > 0."""
+    """The step size α > 0."""
     is_adaptive: bool = True
     """Always True: the step size of a gradient depends on computed values."""
 
     @classmethod
     def of(cls, limit: float | None, size: Any, step_size: Any, optimizer: Any) -> Compensation | None:
-        """Check a variant's `staleness_compensation`; `size` is the step size from `base.make_optimizer`."""
+        """Make a `Compensation` from a variant's `staleness_compensation`, after checks.
+
+        `size` is the step size from `base.make_optimizer`.
+        """
         if limit is None:
             return None
         limit = arguments.positive_real("staleness_compensation", limit)

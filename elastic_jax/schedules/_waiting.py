@@ -7,13 +7,16 @@
     k_async         K workers                   continue               rest                      the K read x_{t+1}
     k_batch_async   K gradients of any worker   continue               start again at once       x_t; the K-th x_{t+1}
 
-`k_async` and `k_sync` are the same for K = n, and `k_async` and `k_batch_async` for K = 1. In `k_batch_fresh` workers
-cannot be stopped: they finish gradients at an older x, which are then discarded.
+`k_async` and `k_sync` are the same for K = n, and `k_async` and `k_batch_async` are the
+same for K = 1. In `k_batch_fresh`, workers cannot be stopped. They finish their
+gradients at an older x, and those gradients are then discarded.
 
-Source: Dutta, Joshi, Ghosh, Dube, Nagpurkar, Slow and Stale Gradients, AISTATS 2018, arXiv 1803.01113 (read), section
-2; Tyurin, Richtárik, 2023, arXiv 2305.12387 (second hand), for `k_batch_fresh`, Rennala SGD.
-Departures: the source does not say which x the K-th worker of k_batch_async reads; here it is x_{t+1}, since its
-gradient completes the update.
+Source: Dutta, Joshi, Ghosh, Dube, Nagpurkar, Slow and Stale Gradients, AISTATS 2018,
+arXiv 1803.01113 (read), section 2; Tyurin, Richtárik, 2023,
+arXiv 2305.12387 (second hand), for `k_batch_fresh`, Rennala SGD.
+
+Departures: the source does not say which x the K-th worker of k_batch_async reads. Here
+it is x_{t+1}, since its gradient completes the update.
 """
 
 from __future__ import annotations
@@ -35,57 +38,69 @@ from elastic_jax.schedules._schedule import Round, Schedule
 
 
 class Waiting(NamedTuple):
-    """State of these schedules. Bytes: 12 * n."""
+    """State of the schedules that wait for K gradients. Bytes: 12 * n."""
 
     jobs: Jobs
     read_steps: Stacked[Array]
-    """int32[n], steps. The step of the x at which each worker computes."""
+    """int32[n], steps. The step s of the x_s at which each worker computes."""
 
 
 @descriptions.part(name="schedules.k_sync")
 def k_sync(num_workers: int, num_awaited: int = 1, *, clock: Clock | None = None) -> Schedule:
-    """All workers start together; the first K to finish make the update, and the others are stopped.
+    """Start all workers together, and update with the first K workers to finish.
+
+    The other workers are stopped.
 
     Args:
-        num_workers: n >= 1.
-        num_awaited: K, in [1, n].
-        clock: of `clocks`; default exponential with mean 1 second.
+        num_workers: the number of workers, n >= 1.
+        num_awaited: the number of workers that an update waits for, K in [1, n].
+        clock: a model of compute times from `clocks`; default exponential with mean 1
+            second.
     """
     return _waiting_schedule(num_workers, num_awaited, clock, rule="k_sync")
 
 
 @descriptions.part(name="schedules.k_batch_sync")
 def k_batch_sync(num_workers: int, num_awaited: int = 1, *, clock: Clock | None = None) -> Schedule:
-    """All workers start together and keep computing at x_t until K gradients have arrived.
+    """Start all workers together, and update when K gradients have arrived.
+
+    Until then, all workers keep computing at x_t.
 
     Args:
-        num_workers: n >= 1.
-        num_awaited: K >= 1.
-        clock: of `clocks`; default exponential with mean 1 second.
+        num_workers: the number of workers, n >= 1.
+        num_awaited: the number of gradients per update, K >= 1.
+        clock: a model of compute times from `clocks`; default exponential with mean 1
+            second.
     """
     return _waiting_schedule(num_workers, num_awaited, clock, rule="k_batch_sync")
 
 
 @descriptions.part(name="schedules.k_batch_fresh")
 def k_batch_fresh(num_workers: int, num_awaited: int = 1, *, clock: Clock | None = None) -> Schedule:
-    """The first K gradients taken at x_t; older ones are discarded on arrival, and their workers read x_t.
+    """Update with the first K gradients that were computed at x_t.
+
+    Older gradients are discarded on arrival, and their workers read x_t.
 
     Args:
-        num_workers: n >= 1.
-        num_awaited: K >= 1.
-        clock: of `clocks`; default exponential with mean 1 second.
+        num_workers: the number of workers, n >= 1.
+        num_awaited: the number of gradients per update, K >= 1.
+        clock: a model of compute times from `clocks`; default exponential with mean 1
+            second.
     """
     return _waiting_schedule(num_workers, num_awaited, clock, rule="k_batch_fresh")
 
 
 @descriptions.part(name="schedules.k_async")
 def k_async(num_workers: int, num_awaited: int = 1, *, clock: Clock | None = None) -> Schedule:
-    """The first K workers to finish, which wait for each other; the others keep computing.
+    """Update with the first K workers to finish, while the others keep computing.
+
+    The K workers wait for each other.
 
     Args:
-        num_workers: n >= 1.
-        num_awaited: K, in [1, n].
-        clock: of `clocks`; default exponential with mean 1 second.
+        num_workers: the number of workers, n >= 1.
+        num_awaited: the number of workers that an update waits for, K in [1, n].
+        clock: a model of compute times from `clocks`; default exponential with mean 1
+            second.
     """
     return _waiting_schedule(num_workers, num_awaited, clock, rule="k_async")
 
@@ -94,14 +109,16 @@ def k_async(num_workers: int, num_awaited: int = 1, *, clock: Clock | None = Non
 def k_batch_async(
     num_workers: int, num_awaited: int = 1, *, clock: Clock | None = None, members: MemberModel | None = None
 ) -> Schedule:
-    """The first K gradients to arrive, from any workers; no worker waits.
+    """Update with the first K gradients to arrive from any workers. No worker waits.
 
     Args:
-        num_workers: n >= 1.
-        num_awaited: K >= 1.
-        clock: of `clocks`; default exponential with mean 1 second.
-        members: which workers are present in each step, from `members`; default all, always. What a worker was
-            computing when it left is lost, and when it returns, it reads x_t.
+        num_workers: the number of workers, n >= 1.
+        num_awaited: the number of gradients per update, K >= 1.
+        clock: a model of compute times from `clocks`; default exponential with mean 1
+            second.
+        members: a model from `members` that says which workers are present in each
+            step. By default, all workers are always present. A worker that leaves loses
+            the gradient that it was computing. A worker that returns reads x_t.
     """
     schedule = _waiting_schedule(num_workers, num_awaited, clock, rule="k_batch_async")
     n = schedule.num_workers
@@ -155,7 +172,10 @@ def _start(key: Array, message_seconds: float, *, clock: Clock, num_workers: int
 def _resting(
     key: Array, state: Waiting, t: Array, message_seconds: float, *, clock: Clock, num_awaited: int, goes_on: bool
 ) -> tuple[Waiting, Round]:
-    """Take the K workers that finish first. They start again, and so do the others if they are stopped."""
+    """Take the K workers that finish first, and start them again.
+
+    If the other workers are stopped, they start again, too.
+    """
     first, elapsed = first_done(state.jobs.remaining_times, num_awaited)
     workers = jnp.sort(first) if num_awaited > 1 else first
     read_steps = state.read_steps[workers]
@@ -176,7 +196,10 @@ def _resting(
 def _repeating(
     key: Array, state: Waiting, t: Array, message_seconds: float, *, clock: Clock, num_awaited: int, goes_on: bool
 ) -> tuple[Waiting, Round]:
-    """Take the next gradient K times; its worker starts again at once. If others are stopped, all restart after it."""
+    """Take the next gradient K times, and restart its worker immediately each time.
+
+    If the other workers are stopped, all workers restart after the K-th gradient.
+    """
     last = num_awaited - 1
 
     def arrive(carry: tuple[Waiting, Array], index: Array) -> tuple[tuple[Waiting, Array], tuple[Array, Array]]:
@@ -205,7 +228,7 @@ def _repeating(
 def _fresh(
     key: Array, state: Waiting, t: Array, message_seconds: float, *, clock: Clock, num_awaited: int
 ) -> tuple[Waiting, Round]:
-    """Take the next gradient until K have arrived that were begun at x_t; older ones are discarded."""
+    """Take gradients until K that were begun at x_t have arrived; discard older ones."""
 
     def arrive(carry: tuple[Waiting, Array, Array, Array, Array]) -> tuple[Waiting, Array, Array, Array, Array]:
         (jobs, reads), elapsed, arrived, num_fresh, num_arrivals = carry
@@ -231,7 +254,7 @@ class Present(NamedTuple):
     waiting: Waiting
     """The jobs; absent workers never finish theirs."""
     is_present: Stacked[Array]
-    """bool[n]."""
+    """bool[n]. Whether each worker is present."""
 
 
 def _start_present(key: Array, message_seconds: float, *, init: Any, num_workers: int) -> Present:
@@ -241,7 +264,10 @@ def _start_present(key: Array, message_seconds: float, *, init: Any, num_workers
 def _next_of_present(
     key: Array, state: Present, t: Array, message_seconds: float, *, next_round: Any, clock: Clock, members: MemberModel
 ) -> tuple[Present, Round]:
-    """Draw the present workers; discard the jobs of those that left, and start a job at x_t for those that return."""
+    """Draw which workers are present, and then take the next round.
+
+    Workers that left lose their jobs. Workers that return start a job at x_t.
+    """
     (jobs, read_steps), was_present = state
     is_present = members.draw(key, t, was_present)
     is_returning = is_present & ~was_present

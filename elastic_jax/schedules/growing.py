@@ -10,13 +10,19 @@
                             Pareto of shape a                   (P - K)^{-(1 + 1/a)}
                             any other                           differences of the exact means
 
-K is rounded to an integer in [K_0, P] and never falls. Rounding comes first: K is the number of integers k with
-g(k - 1/2) <= g(K_0) F_0/F, g(K) = K² T'(K), so that the whole rule is a table of P numbers.
+K is rounded to an integer in [K_0, P], and never falls.
 
-Source: Dutta, Wang, Joshi, 2020, arXiv 2003.10579 (second hand), AdaSync; the rules are derived above.
-Departures: T' does not include the time of messages. T(K) = K E X/P is exact for k_batch_async, and for k_batch_sync
-with exponential times. E X_{K:P} is exact for k_sync, and for k_async with exponential times; otherwise it is the mean
-for workers that begin together, as in the source.
+The rounding is done in advance. With g(K) = K² T'(K), K is the number of integers k
+that satisfy g(k - 1/2) <= g(K_0) F_0/F. The whole rule is therefore a table of P
+numbers.
+
+Source: Dutta, Wang, Joshi, 2020, arXiv 2003.10579 (second hand), AdaSync; the rules are
+derived above.
+
+Departures: T' does not include the time of messages. T(K) = K E X/P is exact for
+k_batch_async, and for k_batch_sync with exponential times. E X_{K:P} is exact for
+k_sync, and for k_async with exponential times. Otherwise it is the mean for workers
+that begin together, as in the source.
 """
 
 from __future__ import annotations
@@ -39,9 +45,12 @@ class Growth(NamedTuple):
     """A rule by which K grows, made by `schedules.growth`."""
 
     num_awaited: int
-    """K_0."""
+    """K_0: the initial number of gradients that an update waits for."""
     thresholds: tuple[float, ...]
-    """float[P]. The values of F_0/F from which K is at least 1, ..., P, in ascending order."""
+    """float[P]. The values of F_0/F from which K is at least 1, ..., P.
+
+    They are in ascending order.
+    """
     is_adaptive: bool = True
     """Always True: the order of arrivals depends on computed values."""
 
@@ -50,7 +59,8 @@ class Growth(NamedTuple):
 
         Args:
             first_loss: float32[]. F_0, the loss for which K_0 is right.
-            loss: float32[]. F, the current loss. If it is NaN, K stays; if it is <= 0 and F_0 is not, K becomes P.
+            loss: float32[]. F, the current loss. If it is NaN, K does not change. If it
+                is <= 0 and F_0 is not, K becomes P.
             num_awaited: int32[]. The current K.
         """
         ratio = jnp.where(loss > 0, first_loss / loss, jnp.where(first_loss > 0, jnp.inf, 0.0))
@@ -61,16 +71,19 @@ class Growth(NamedTuple):
 
 @descriptions.part(name="schedules.growth")
 def growth(clock: Clock, num_workers: int, num_awaited: int = 1, *, rule: str = "k_async") -> Growth:
-    """Make the rule for a clock and a way of waiting.
+    """Make the rule by which K grows, for a given clock and waiting rule.
 
     Args:
-        clock: of `clocks`.
-        num_workers: P >= 1.
-        num_awaited: K_0, in [1, P].
-        rule: "k_sync", "k_batch_sync", "k_async" or "k_batch_async".
+        clock: a model of compute times from `clocks`.
+        num_workers: the number of workers, P >= 1.
+        num_awaited: the initial K, K_0 in [1, P].
+        rule: how the server waits: "k_sync", "k_batch_sync", "k_async" or
+            "k_batch_async".
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range; or E X_{K:P} is unknown or infinite at K_0.
+        TypeError, ValueError: an argument is invalid, or E X_{K:P} is unknown or
+            infinite at K_0. For an invalid argument, the message gives its name, value
+            and range.
     """
     arguments.instance("clock", clock, Clock, "e.g. clocks.exponential()")
     p = arguments.worker_count(num_workers)
