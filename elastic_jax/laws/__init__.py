@@ -1,4 +1,6 @@
-"""Conformance tests: the laws that every variant must obey, also to check your own.
+"""Conformance tests: the laws that every variant must obey.
+
+Use them to check your own variant:
 
     import my_sgd
     from elastic_jax import laws
@@ -6,8 +8,11 @@
     for finding in laws.check(my_sgd):
         print(finding.law, finding.case, finding.verdict, finding.reason)
 
-Each law is a function that raises `AssertionError` if a case breaks it, and `DoesNotApply` if the variant does not
-promise what the law asks for. All laws read the same run on small quadratics, which is compiled once per case.
+Each law is a function that raises `AssertionError` if a case breaks the law. It raises
+`DoesNotApply` if the variant does not promise what the law asks for. A case is a
+variant with one choice of arguments.
+
+All laws read the same run on small quadratics, which is compiled once per case.
 
 docs/variants.md lists the laws.
 """
@@ -79,9 +84,15 @@ HOLDS = "holds"
 BROKEN = "broken"
 UNMET = "does not apply"
 RUNS = "runs"
-"""The `law` of the only finding of a case that raises an error as soon as it is built or takes a step."""
+"""The `Finding.law` for a case that raises an error when it is built or takes a step.
+
+Such a case has only this one finding.
+"""
 OF_MESSAGES = frozenset({"compressor", "quantizer", "mixing", "topology", "shares"})
-"""The rows of `cases.PARTS` whose values `check` tries for the law of traffic, besides the defaults."""
+"""The keys of `cases.PARTS` whose values `check` tries for the law of traffic.
+
+The variant's defaults are tried as well.
+"""
 
 
 class Finding(NamedTuple):
@@ -94,23 +105,33 @@ class Finding(NamedTuple):
     case: str
     """The variant with its arguments, e.g. "my_sgd(compressor=top_k)"."""
     verdict: str
-    """ "holds", "broken" or "does not apply"."""
+    """"holds", "broken" or "does not apply"."""
     reason: str
-    """What is wrong, with the first step and the numbers, or why the law does not apply; or a warning."""
+    """The explanation of the verdict.
+
+    For a broken law, it says what is wrong, with the first step and the numbers.
+    Otherwise it says why the law does not apply, or gives a warning.
+    """
 
 
 def check(
     module: ModuleType, *, name: str | None = None, on_mesh: bool = False, at_scale: bool = False
 ) -> list[Finding]:
-    """Check all laws on a variant: with its defaults, with each of its parts, and in its synchronous SGD limit.
+    """Check all laws on a variant, and return the findings.
+
+    The variant is checked with its defaults, with each of its parts, and in its
+    synchronous SGD limit.
 
     This takes half a minute to a minute on two cores, mostly for compilation.
 
     Args:
-        module: a module with a function `build(oracle, *, num_workers, ...)` that returns a `base.Algorithm`.
-        name: the name of the variant; default that of the module.
-        on_mesh: whether to check `law_traffic`, too. Breaking only this law makes a variant slow, not wrong.
-        at_scale: whether to check `law_cost`, too, of which the same is true.
+        module: a module with a function `build(oracle, *, num_workers, ...)` that
+            returns a `base.Algorithm`.
+        name: the name of the variant; default the module's name.
+        on_mesh: whether to check `law_traffic`, too. Breaking only this law makes a
+            variant slow, not wrong.
+        at_scale: whether to check `law_cost`, too. Breaking only this law also makes a
+            variant slow, not wrong.
     """
     return list(findings(module, name=name, on_mesh=on_mesh, at_scale=at_scale))
 
@@ -139,7 +160,10 @@ def findings(
 
 
 def _first_error(case: Case) -> str:
-    """Return the error that a case raises before any law can be tried, and that each law would repeat; or ""."""
+    """Return the error that a case raises before any law can be tried, or "".
+
+    Every law would only repeat this error.
+    """
     try:
         with usual_keys(True):
             data = settings.quadratics(case.num_workers)
@@ -154,7 +178,10 @@ _NEED_USUAL_KEYS: WeakSet[Case] = WeakSet()
 
 
 def _apply_with_key_fallback(law: Callable[[Case], Any], case: Case) -> None:
-    """Apply a law. Once a case has refused quick keys, all its laws get JAX's own, since they share its run."""
+    """Apply a law, and fall back to JAX's own keys if the case rejects quick keys.
+
+    All later laws of that case then get JAX's keys, because they share one run.
+    """
     if case not in _NEED_USUAL_KEYS:
         try:
             law(case)
@@ -200,7 +227,7 @@ ON_DEFAULTS = (
     law_half_precision,
     law_own_loop,
 )
-"""Laws that compile their own programs. They are only checked on a variant's defaults."""
+"""Laws that compile their own programs, and are checked only on a variant's defaults."""
 IN_ALL_CASES = (
     law_types,
     law_global_step,

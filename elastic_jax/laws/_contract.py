@@ -1,4 +1,8 @@
-"""Laws of the contract: types, a single trace, no hidden state, any oracle strategy, and the promised state size."""
+"""Laws of the contract in `base`.
+
+They cover types, tracing only once, the absence of hidden state, independence of the
+oracle's strategy, and the promised size of the state.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,7 @@ from elastic_jax.laws.cases import SCHEDULED, Case
 from elastic_jax.laws.runs import DoesNotApply
 
 TOLERANCES = {"float32": 1e-6, "float64": 1e-12}
-"""Tolerances relative to the largest entry, for the same computation in a different order."""
+"""Tolerances for a reordered computation, relative to the largest entry."""
 
 
 def law_types(case: Case, dtype: Any = jnp.float64, *, bare: bool = False) -> None:
@@ -123,7 +127,8 @@ def law_nothing_hidden(case: Case) -> None:
 def law_oblivious_schedule(case: Case) -> None:
     """With the same schedule key and other samples, workers, staleness and times are the same, and gradients differ.
 
-    Modules list the fields of `Info` that depend on the gradients in `ADAPTIVE`.
+    If some fields of `Info` do depend on the gradients, list them in the module's
+    `ADAPTIVE`.
     """
     if case.is_adaptive:
         raise DoesNotApply("a part declares that its schedule depends on the samples")
@@ -163,7 +168,8 @@ def law_strategies(case: Case, dtype: Any = jnp.float64) -> None:
 def law_strategies_at_views(case: Case, dtype: Any = jnp.float64) -> None:
     """At the views of the run, the oracle's results do not depend on how it evaluates the workers.
 
-    This tests the oracle, not the variant, which only provides the views and the number of active workers.
+    This tests the oracle, not the variant, which only provides the views and the number
+    of active workers.
     """
     info = runs.run(case).batch(runs.FIRST_SAMPLES).info
     views = info.views.astype(dtype)
@@ -180,7 +186,10 @@ def law_strategies_at_views(case: Case, dtype: Any = jnp.float64) -> None:
 
 @jit_fast_compile
 def _gradients_at(views: jax.Array, workers: jax.Array, data: settings.Sampling) -> tuple[jax.Array, jax.Array]:
-    """Return losses [T, k] and gradients [T, k, d] for views [T, k, d] and workers int32[T, k]."""
+    """Return the losses [T, k] and gradients [T, k, d] at `views` [T, k, d].
+
+    `workers` is int32[T, k].
+    """
     keys = jax.random.split(quick_keys.quick_key(8), len(views))
     unravel = jax.vmap(ravel_pytree(settings.params(views.dtype))[1])
 

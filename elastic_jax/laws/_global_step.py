@@ -1,4 +1,8 @@
-"""Laws about the global parameters: the limit, the global step, mass, and the distance of views."""
+"""Laws about the global parameters.
+
+They cover the SGD limit, the global step, conservation of mass, and the distance of the
+views from x_t.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +35,10 @@ def law_sgd_limit(case: Case) -> None:
 
 @functools.cache
 def _synchronous_sgd(num_workers: int, _kind_of_keys: bool) -> np.ndarray:
-    """Return x_1, ..., x_T of an independent synchronous SGD: [b, T, d] for the batch of `run`."""
+    """Return x_1, ..., x_T of an independent synchronous SGD.
+
+    The result is [b, T, d], for the batch of `run`.
+    """
     keys, data = runs.batch_of(num_workers)
     workers = jnp.arange(num_workers, dtype=jnp.int32)
     unravel = jax.vmap(ravel_pytree(settings.params())[1])
@@ -70,7 +77,10 @@ def law_cooperative(case: Case) -> None:
 
 
 def _simulate_rows(algorithm: base.Algorithm, keys: jax.Array, data: Any) -> list[np.ndarray]:
-    """Return all rows [T, r, d], with anchors and auxiliary rows last, x_t [T, d] and the weights [T, n]."""
+    """Return all rows [T, r, d], x_t [T, d] and the weights [T, n] of a run.
+
+    Anchors and auxiliary rows come last among the rows.
+    """
 
     def body(state: Any, t: jax.Array) -> tuple[Any, Any]:
         state, info = algorithm.step(base.step_key(keys, t), state, data)
@@ -176,7 +186,11 @@ def _require_plain_sgd(case: Case) -> None:
 
 
 def _check_layerwise_updates(case: Case, updates: np.ndarray, full_updates: np.ndarray) -> None:
-    """Each layer is -α g times a factor: 0 up to some layer, then 1, or a common factor with mean 1."""
+    """Check that each layer of an update is -α g times a factor.
+
+    The factor is 0 up to some layer. After that it is 1, or a common factor with mean
+    1.
+    """
     factors = split_layers(updates * full_updates).sum(-1) / split_layers(full_updates**2).sum(-1)
     sizes = [leaf.size for leaf in jax.tree.leaves(settings.params())]
     runs.agree(
@@ -206,7 +220,7 @@ def split_layers(flat: np.ndarray) -> np.ndarray:
 
 
 def _check_mean(values: np.ndarray, expected: Any, law: str) -> None:
-    """Raise an error unless the mean over the first axis is within runs.Z standard errors of the expected value."""
+    """Assert that the mean over axis 0 is within runs.Z standard errors of `expected`."""
     errors = values.std(axis=0) / math.sqrt(len(values))
     deviation = np.abs(values.mean(axis=0) - expected)
     assert np.all(deviation <= runs.Z * errors + runs.ROUNDING), (
@@ -217,8 +231,8 @@ def _check_mean(values: np.ndarray, expected: Any, law: str) -> None:
 def law_mass(case: Case) -> None:
     """The weighted updates of all workers and the shifts add up to x: nothing is lost or counted twice.
 
-    Each worker moves its own coordinate. If gradients enter by layers, the law holds on average: for constant gradients
-    g, x_T is x_0 - α T g.
+    In the test, each worker moves only its own coordinate. If gradients enter by
+    layers, the law holds on average: for constant gradients g, x_T is x_0 - α T g.
     """
     _require_plain_sgd(case)
     if case.loses_mass:
@@ -245,15 +259,15 @@ def law_mass(case: Case) -> None:
 
 
 class LooseBoundWarning(UserWarning):
-    """A `consistency_bound` holds, but so loosely that the law could hardly have been broken."""
+    """Warns that a `consistency_bound` holds, but is too loose for a meaningful test."""
 
 
 def law_consistency(case: Case) -> dict[str, float]:
     """E‖x_t - v_t^i‖² <= `consistency_bound` in three settings, and where some gradients are 0 or tiny.
 
     Returns:
-        The ratio of measured value and bound in each of the three settings. If all are below 0.001, a
-        `LooseBoundWarning` says so.
+        The ratio of the measured value to the bound in each of the three settings. If
+        all ratios are below 0.001, a `LooseBoundWarning` is issued.
     """
     algorithm = case.build()
     ratios = {}
@@ -278,7 +292,10 @@ def law_consistency(case: Case) -> dict[str, float]:
 
 
 def _check_bound(name: str, run: runs.Run, bound: float) -> float:
-    """Assert that the mean of ‖x_t - v_t^i‖² over a batch keeps the bound; return their largest ratio."""
+    """Assert that the batch mean of ‖x_t - v_t^i‖² is within the bound.
+
+    Return the largest ratio of that mean to the bound.
+    """
     distances = np.sum((run.params[:, :-1, None] - run.info.views) ** 2, -1)
     mean = distances.mean(0)
     error = distances.std(0) / math.sqrt(len(distances))

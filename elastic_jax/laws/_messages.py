@@ -21,9 +21,14 @@ from elastic_jax.reads import ReadModel
 def law_ages(case: Case) -> None:
     """If a view is a past x_s, its `staleness` is t - s.
 
-    Gradients are noisy and differ between workers, so a view does not equal a past x_s by chance. There are two
-    exceptions. A view that misses a coordinate of an old write looks younger if that write did not change it. And a
-    view looks older if workers have sent nothing since x_s, because x has moved only by what they keep.
+    Gradients are noisy and differ between workers, so a view does not equal a past x_s
+    by chance. The law allows for two exceptions.
+
+    A view that misses a coordinate of an old write looks younger if the write did not
+    change that coordinate.
+
+    A view looks older if workers have sent nothing since x_s, because x has moved only
+    by updates that the workers have kept.
     """
     params, info = runs.run(case).batch(runs.FIRST_SAMPLES)
     num_checked = 0
@@ -48,7 +53,8 @@ def law_ages(case: Case) -> None:
 def law_marks(case: Case) -> None:
     """If views differ from x_t, a field of `State` is marked with the reason, and the views are what the mark says.
 
-    This is checked for views that are earlier x, as a whole or leaf by leaf, and for those whose mean is x.
+    The law compares the views with the marks in two cases: views that are an earlier x,
+    as a whole or leaf by leaf, and views whose mean is x.
     """
     params, info = runs.run(case).batch(runs.FIRST_SAMPLES)
     is_used = info.workers >= 0
@@ -71,7 +77,10 @@ def law_marks(case: Case) -> None:
 
 
 def _check_late_leaves(params: np.ndarray, info: base.Info) -> None:
-    """Raise an error unless each leaf of a view is that of an earlier x, the oldest one of `staleness` steps ago."""
+    """Assert that each leaf of a view comes from an earlier x.
+
+    The oldest leaf must be `staleness` steps old.
+    """
     for t, (views, staleness) in enumerate(zip(info.views, info.staleness, strict=True)):
         distances = np.abs(split_layers(params[t::-1, None] - views)).max(-1)  # by age, worker and leaf
         is_past = distances <= runs.ROUNDING * (1 + t)
@@ -114,11 +123,15 @@ def law_delays(case: Case) -> None:
 def law_period(case: Case) -> None:
     """A worker sees the updates of others after its own steps H, 2H, ... and never in between.
 
-    The variant declares this by `invariants.rounds`. If it marks a field of its `State` as `Learnt`, it keeps adding
-    what it learnt then, by the same amount in each step. Fragments and overlap move these steps by ⌊f H / F⌋ + D, and
-    with a first exchange they begin at that step. Gradients that are averaged, in a warm-up or in a group, are seen at
-    once. A worker's own updates may have traces of others at any time, for example from moments that are averaged with
-    other periods.
+    The variant declares this with `invariants.rounds`. The law allows for these cases:
+
+    - If a field of `State` is marked `Learnt`, a worker keeps adding what it learnt at
+      the last exchange, by the same amount in each step.
+    - Fragments and overlap shift the exchanges by ⌊f H / F⌋ + D. If a first exchange is
+      given, the exchanges begin at that step.
+    - Gradients that are averaged, in a warm-up or in a group, are seen immediately.
+    - A worker's own updates may depend on other workers at any time, for example
+      through optimiser moments that are averaged with other periods.
     """
     rounds = case.declarations.first("rounds")
     argument = partial(case.declarations.argument, rounds)
@@ -185,7 +198,10 @@ def law_period(case: Case) -> None:
 
 
 def _steps_with_change(moves: np.ndarray, *, allow_drift: bool) -> list[int]:
-    """Return the steps whose moves [t, d] are not 0, or, with `allow_drift`, differ from those of the step before."""
+    """Return the steps whose `moves` [t, d] are not 0.
+
+    With `allow_drift`, return the steps whose move differs from the previous move.
+    """
     if allow_drift:
         moves = np.diff(moves, axis=0, prepend=0 * moves[:1])
     return [int(step) + 1 for step in np.flatnonzero(np.any(~(np.abs(moves) <= runs.ROUNDING), axis=1))]
@@ -194,11 +210,18 @@ def _steps_with_change(moves: np.ndarray, *, allow_drift: bool) -> list[int]:
 def law_bits(case: Case) -> None:
     """In each step, a worker sends a whole number of messages with exactly the declared number of bits.
 
-    If messages are sent in fragments, one after the other, `num_fragments` of them form a message. Variants declare the
-    bits that they send in addition to the parameters as `BITS_BESIDE`. If gradients enter by layers, a message consists
-    of exactly these layers. If the module declares that `bits_sent` depends on the gradients, and does not declare
-    `message_bits`, messages may have any size. A compressor acts after a declared warm-up. Some messages may be sent
-    uncompressed, as in MARINA, if others are compressed.
+    The law allows for these cases:
+
+    - If a message is sent in consecutive fragments, `num_fragments` fragments count as
+      one message.
+    - A variant declares any bits that it sends in addition to the parameters as
+      `BITS_BESIDE`.
+    - If gradients enter by layers, a message consists of exactly the layers that enter.
+    - Messages may have any size if the module declares that `bits_sent` depends on the
+      gradients, and does not declare `message_bits`.
+    - A compressor acts only after a declared warm-up.
+    - Some messages may be sent uncompressed, as in MARINA, if other messages are
+      compressed.
     """
     message_bits = case.build().message_bits
     if "bits_sent" in case.adaptive_fields and message_bits is None:
@@ -259,9 +282,15 @@ def law_bits(case: Case) -> None:
 def law_dependence(case: Case) -> None:
     """A step in which the state of a worker begins to depend on another worker has sent bits, and enough of them.
 
-    One worker's gradients are changed, and the views of the others and their rows of all `Stacked` fields are watched.
-    These stay the same until bits are sent, and then change in no more independent ways than the bits have room for
-    numbers. So a field that is averaged without being counted is found even if others are sent in the same step.
+    The law perturbs one worker's gradients. It then watches the other workers' views,
+    and their rows of all `Stacked` fields.
+
+    The watched values must stay the same until bits are sent. After that, the number of
+    independent ways in which they change must not exceed the count of numbers that fit
+    in those bits.
+
+    The law therefore finds a field that is averaged without being counted, even if
+    other fields are sent in the same step.
     """
     if case.build().num_workers == 1:
         raise DoesNotApply("there is only one worker")
@@ -272,8 +301,10 @@ def law_dependence(case: Case) -> None:
 def law_traffic(case: Case) -> None:
     """On a mesh, devices exchange what the method sends, or one dense average, however many workers there are.
 
-    In a step in which the method sends nothing, nothing large moves between workers. An algorithm for which this is
-    impossible gives the reason as `extra_traffic`; if it does so without need, the law is broken, too.
+    In a step in which the method sends nothing, nothing large may move between workers.
+
+    An algorithm that cannot meet these limits gives the reason as `extra_traffic`.
+    Declaring `extra_traffic` without need also breaks the law.
     """
     faults = list(traffic.faults(case))
     for fault, reason in faults:
@@ -290,9 +321,11 @@ def law_traffic(case: Case) -> None:
 def law_cost(case: Case) -> None:
     """A step costs what its gradients and messages need, however many workers wait and however long delays may be.
 
-    Its bytes and operations do not grow like n, or like the longest delay, times the size of the model; also with
-    metrics and seeds. An algorithm that needs such work gives the reason as `extra_cost`; if it does so without need,
-    the law is broken, too.
+    The bytes and operations of a step must not grow like the model size times n, or
+    times the longest delay. This also applies with metrics and with several seeds.
+
+    An algorithm that needs such work gives the reason as `extra_cost`. Declaring
+    `extra_cost` without need also breaks the law.
     """
     reason = None
     for fault, reason in cost.faults(case):

@@ -1,4 +1,4 @@
-"""The law that a variant takes the same steps in a loop of the user's own."""
+"""The law that a variant takes the same steps in a user's own training loop."""
 
 from __future__ import annotations
 
@@ -23,7 +23,8 @@ TOLERANCE = 1e-9
 def law_own_loop(case: Case) -> None:
     """As an optax transformation, it has the views, workers and x of its own `step`, with AdamW and a schedule.
 
-    It does not apply if `as_optax` refuses the variant. One that takes no optimiser keeps its step size.
+    The law does not apply if `as_optax` rejects the variant. A variant that does not
+    take an optimiser keeps its step size.
     """
     optimizer = optax.adamw(optax.cosine_decay_schedule(0.1, 100))
     with_adamw = Case(case.name, case.module, {**case.arguments, "optimizer": optimizer})
@@ -60,5 +61,8 @@ def law_own_loop(case: Case) -> None:
 
 
 def _noiseless(_keys: Any, views: Any, _data: Any, workers: Array, *, data: Any) -> tuple[Array, Any]:
-    """Return gradients that only depend on the views and workers, since a user's loop has keys of its own."""
+    """Return gradients that depend only on the views and workers.
+
+    They cannot depend on the keys, because a user's loop has its own keys.
+    """
     return settings.oracle(jax.vmap(jax.random.key)(workers), views, data, workers)

@@ -1,4 +1,4 @@
-"""Half precision: rounding errors do not accumulate."""
+"""The law that rounding errors do not accumulate in half precision."""
 
 from __future__ import annotations
 
@@ -12,10 +12,16 @@ from elastic_jax.laws import quick_keys
 from elastic_jax.laws.cases import Case
 
 START = 1.5
-"""Initial value of all parameters, in the middle of a range in which bfloat16 numbers are equally spaced."""
+"""The initial value of all parameters.
+
+It lies in the middle of a range in which bfloat16 numbers are equally spaced.
+"""
 MANY_STEPS = 400
 MEAN_TOLERANCE = 0.02
-"""Tolerance for a mean over 500 parameters: three times the error from rounding to bfloat16 in each step."""
+"""The tolerance for a mean over 500 parameters.
+
+It is three times the error from rounding to bfloat16 in each step.
+"""
 
 
 def law_half_precision(case: Case) -> None:

@@ -1,4 +1,4 @@
-"""The law that a step does what the route of its variant says, and the equations among its invariants."""
+"""The law that a step follows its variant's route and the equations in `INVARIANTS`."""
 
 from __future__ import annotations
 
@@ -20,14 +20,19 @@ from elastic_jax.routes import Flow, Route
 from elastic_jax.routes._route import arguments_of, distances, find, fit, follow, open_accounts, settle, use_slack
 
 TOLERANCE = 1e-9
-"""Relative to the largest entry of a step, or 1. Fields in float32, such as times, have 100 eps instead."""
+"""The tolerance, relative to the largest entry of a step, or to 1.
+
+Fields in float32, such as times, have a tolerance of 100 eps instead.
+"""
 
 
 def law_route(case: Case) -> None:
     """Every step does what the variant's `ROUTE` says, and the equations in its `INVARIANTS`.
 
-    The views also keep the bound of the route's accounts. The run is long enough for two of the longest period that an
-    integer argument could be.
+    The views must also stay within the bound from the route's accounts.
+
+    Any integer argument could be a period. The run is long enough to cover the longest
+    such period twice.
     """
     algorithm = case.build()
     route = find(algorithm, case.state_shapes)
@@ -65,7 +70,10 @@ def law_route(case: Case) -> None:
 def _compare_step(
     algorithm: base.Algorithm, declared: list[Route], keys: Array, data: Any, carry: tuple[Any, Any], t: Array
 ) -> tuple[tuple[Any, Any], tuple[Array, dict[str, Any]]]:
-    """Take a step; return the state and accounts, whether x is finite, and {what: (actual, expected)}."""
+    """Take a step, and pair its results with what the routes expect.
+
+    Return the state and accounts, whether x is finite, and {what: (actual, expected)}.
+    """
     state, accounts = carry
     key = base.step_key(keys, t)
     new_state, info = algorithm.step(key, state, data)
@@ -85,7 +93,10 @@ def _compare_step(
 
 
 def _pair_with_step(flow: Flow, moment: metrics.Moment) -> dict[str, tuple[Any, Any]]:
-    """Return {name: (what the step made, what the flow says)}, as lists of arrays of equal shapes, without keys."""
+    """Return {name: (the step's result, the flow's expectation)}.
+
+    Both sides are lists of arrays of equal shapes. Random keys are left out.
+    """
     info = moment.info
     written = {name: stacked.put_rows(getattr(moment.state, name), *rows) for name, rows in flow.rows.items()}
     fields = {**flow.params, **written, **flow.schedule}
@@ -105,7 +116,10 @@ def _pair_with_step(flow: Flow, moment: metrics.Moment) -> dict[str, tuple[Any, 
 def _first_difference(
     actual: np.ndarray, expected: np.ndarray, is_finite: np.ndarray
 ) -> tuple[int, float, float] | None:
-    """Return the first step at which two arrays [T, ...] differ while x `is_finite`, bool[T], and both values."""
+    """Return the first step at which two arrays [T, ...] differ, and both values.
+
+    Steps count only as long as x is finite, according to `is_finite`, bool[T].
+    """
     tolerance = max(TOLERANCE, 100 * float(np.finfo(actual.dtype).eps)) if actual.dtype.kind == "f" else 0.0
     got, wanted = (values.reshape(len(values), -1).astype(float) for values in (actual, expected))
     scale = np.max(np.abs(wanted), axis=1, keepdims=True, initial=1.0, where=np.isfinite(wanted))

@@ -1,6 +1,8 @@
-"""The cases that the laws are checked on: a variant with its defaults, with its parts, and at its limit.
+"""The cases on which the laws are checked.
 
-The values to try are found by the names of the parameters of `build`. Which laws apply does not depend on names.
+A case is a variant with its defaults, with one of its parts, or at its SGD limit. The
+names of the parameters of `build` select the values to try. Which laws apply does not
+depend on names.
 """
 
 from __future__ import annotations
@@ -43,7 +45,7 @@ from elastic_jax.laws.settings import NUM_WORKERS
 
 
 def _lenient(optimizer: optax.GradientTransformation) -> optax.GradientTransformation:
-    """Return `optimizer` with dtype promotion allowed, because its arithmetic mixes integers and floats."""
+    """Allow dtype promotion in `optimizer`, whose arithmetic mixes ints and floats."""
 
     def update(*arguments: Any) -> Any:
         with jax.numpy_dtype_promotion("standard"):
@@ -138,7 +140,7 @@ PARTS: Mapping[str, Mapping[str, Any]] = {
     "optimizer": {"momentum": optax.sgd(0.1, momentum=0.9), "adam": _lenient(optax.adam(0.1))},
     "step_size": {"schedule": _shrinking},
 }
-"""{parameter of `build`: {label: value}}."""
+"""The values to try, as {parameter of `build`: {label: value}}."""
 
 
 SCHEDULED = ("workers", "staleness", "elapsed", "weights", "bits_sent")
@@ -147,11 +149,17 @@ SCHEDULED = ("workers", "staleness", "elapsed", "weights", "bits_sent")
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class Case:
-    """A `build` with arguments; equal only to itself, so that its run can be cached."""
+    """A variant with one choice of arguments for its `build`.
+
+    A case is equal only to itself, so that its run can be cached.
+    """
 
     name: str
     module: Any
-    """The module with `build`, `State` and `SGD_LIMIT`: one from the registry, or one with a planted bug."""
+    """The module with `build`, `State` and `SGD_LIMIT`.
+
+    It can be a module from the registry, or a module with a planted bug.
+    """
     arguments: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     is_default: bool = False
 
@@ -172,9 +180,11 @@ class Case:
 
     @property
     def loses_mass(self) -> bool:
-        """True if updates are partly lost, by a compressor without error feedback or by uncorrected missing layers.
+        """True if updates are partly lost.
 
-        The variant declares the former by `invariants.compressed_updates`, and the latter by `BY_LAYERS`.
+        The cause is either a compressor without error feedback, declared by
+        `invariants.compressed_updates`, or uncorrected missing layers, declared by
+        `BY_LAYERS`.
         """
         if self.is_by_layers:
             return not base.hyper_parameters(self.build())[self.module.BY_LAYERS]
@@ -188,7 +198,11 @@ class Case:
 
     @functools.cached_property
     def declarations(self) -> Declarations:
-        """The variant's invariants, with the arguments of this case, what `build` binds, and its other defaults."""
+        """The variant's invariants, with the values of their arguments.
+
+        The values come from this case, from what `build` binds, and from the other
+        defaults of `build`.
+        """
         algorithm = self.build()
         parameters = inspect.signature(self.module.build).parameters.values()
         defaults = {each.name: each.default for each in parameters if each.default is not each.empty}
@@ -197,7 +211,10 @@ class Case:
 
     @property
     def message_compressors(self) -> list[compressors.Compressor]:
-        """The compressors among the arguments, those of this case first; the identity if there is none."""
+        """The compressors among the arguments, or the identity if there are none.
+
+        The compressors that this case sets come first.
+        """
         given, bound = (
             roles.parts(each, compressors.Compressor) for each in (self.arguments, self.declarations.arguments)
         )
@@ -233,10 +250,11 @@ class Case:
             return self.module.build(oracle, **build_arguments)
 
     def refusal(self) -> str | None:
-        """Return why `build` rejects the optional arguments of this case, or None if it accepts them.
+        """Return why `build` rejects this case's optional arguments, or else None.
 
         Raises:
-            TypeError: if `build` does not take `num_workers` or `step_size`, or does not return an algorithm.
+            TypeError: if `build` does not take `num_workers` or `step_size`, or does
+                not return an algorithm.
         """
         accepted = inspect.signature(self.module.build).parameters
         takes_kwargs = any(parameter.kind is parameter.VAR_KEYWORD for parameter in accepted.values())
@@ -257,7 +275,11 @@ class Case:
 
 
 def of_module(name: str, module: Any) -> Iterator[Case]:
-    """Yield the variant with its defaults, with each value in `PARTS` for its arguments, and with flags inverted."""
+    """Yield the cases of a variant.
+
+    The cases are its defaults, each value in `PARTS` for one of its arguments, and each
+    of its flags inverted.
+    """
     accepted = inspect.signature(module.build).parameters
     yield Case(name, module, is_default=True)
     for parameter, values in PARTS.items():
@@ -289,6 +311,6 @@ def of_module(name: str, module: Any) -> Iterator[Case]:
 
 
 def at_its_limit(name: str, module: Any) -> list[Case]:
-    """Return the module at its synchronous SGD limit, or an empty list if it does not have one."""
+    """Return a list with the case at the synchronous SGD limit; empty if there is none."""
     limit = getattr(module, "SGD_LIMIT", None)
     return [] if limit is None else [Case(f"{name} at its limit", module, dict(limit))]

@@ -1,14 +1,21 @@
-"""The bytes and operations of a step in the loop of `run.run`, compared with what the method needs.
+"""The law of cost: the work of a step, compared with what the method needs.
 
-The loop is compiled for one CPU device, with the fusions that users get, and never run. Work is counted in *passes*: a
-pass moves the bytes of one set of parameters, or takes one operation for each of them. Beside this model a few scalars
-do not count, so the passes that a further worker adds are the term of n times the size of the model.
+The work is the bytes and operations of a step in the loop of `run.run`. The loop is
+compiled for one CPU device, with the fusions that users get, and is never run.
+
+Work is counted in *passes*. A pass moves the bytes of one set of parameters, or takes
+one operation per parameter. The test model is so large that a few scalars do not count.
+The passes that each further worker adds therefore measure the term of n times the model
+size.
 
 docs/variants.md has the limits, and what to do if a variant exceeds them.
 
-A loop whose length is only known when it runs counts as one pass through its body. Compilers for accelerators may fuse
-and copy differently. The law does not cover `build`. That of `adasync_sgd` integrates n order statistics if workers
-have different speeds, which takes minutes or more for 1,000 workers.
+A loop whose length is known only at run time counts as one pass through its body.
+Compilers for accelerators may fuse and copy differently.
+
+The law does not cover `build`. For example, `adasync_sgd.build` integrates n order
+statistics if workers have different speeds, which takes minutes or more for 1,000
+workers.
 """
 
 from __future__ import annotations
@@ -36,7 +43,10 @@ from elastic_jax.run import _seeds
 from elastic_jax.run._footprint import compile_loop
 
 PARAMS = {"bias": jax.ShapeDtypeStruct((2**15,), np.float32), "weight": jax.ShapeDtypeStruct((2, 128, 128), np.float32)}
-"""The tree of the other laws, with leaves of equal size, so that a fault in either shows."""
+"""The test model, with the same tree structure as in the other laws.
+
+Its two leaves have equal size, so that a fault in either leaf shows.
+"""
 TINY = {"bias": jax.ShapeDtypeStruct((2,), np.float32), "weight": jax.ShapeDtypeStruct((2, 2), np.float32)}
 """A model so small that only the scalars of the workers count."""
 WORKERS = 64, 1024
@@ -44,23 +54,32 @@ WORKERS = 64, 1024
 DELAYS = 8, 256
 """The longest delays that are compared."""
 GLANCE = 8, 64
-"""Numbers of workers at which even a step with a Python loop over them compiles in seconds."""
+"""Worker counts at which even a Python loop over workers compiles in seconds."""
 SMALL = 0.1
-"""Passes that a further worker, or a further step of delay, may add for each gradient; copying its row adds 2."""
+"""The passes per gradient that each further worker, or step of delay, may add.
+
+For comparison, copying its row adds 2.
+"""
 SCALARS = 512
-"""Operations that an idle worker may cost in every step; a random number takes about 120."""
+"""The operations that an idle worker may cost in every step.
+
+For comparison, a random number takes about 120.
+"""
 NUM_SEEDS = 4
 OF_SEEDS = 1.5
-"""Largest allowed ratio of the cost of `NUM_SEEDS` vmapped seeds to that of separate runs."""
+"""The most that `NUM_SEEDS` vmapped seeds may cost, relative to separate runs."""
 LATE: Mapping[str, Callable[[int], Any]] = {
     "delays": delays.uniform,
     "reads": reads.whole,
     "leaf_delays": int,
     "delay": int,
 }
-"""{parameter of `build`: its value for a longest delay}."""
+"""{parameter of `build`: function from the longest delay to the parameter's value}."""
 SUMMED = {view_gaps.UNMIXED, view_gaps.UNDELIVERED, view_gaps.PUSHED}
-"""Marks which declare that x_t is a sum over all workers or messages in flight. A metric may cost that sum, no more."""
+"""Marks which declare that x_t is a sum over all workers or messages in flight.
+
+A metric may cost as much as that sum, but no more.
+"""
 WHEN = {"always": "every step", "dearest": "the most expensive step", "once": "every chunk of steps"}
 ADVICE = (
     "Read and write only the rows of the active workers, with `stacked.take_rows` and `put_rows`; pass these rows "
@@ -109,23 +128,24 @@ class Measured(NamedTuple):
     algorithm: base.Algorithm
     work: hlo_cost.Work
     num_active: int
-    """k."""
+    """k, the number of gradients in a step."""
 
     def passes(self, when: str) -> np.ndarray:
-        """Return float[2]: the passes in bytes and in operations; `when` is a key of `WHEN`."""
+        """Return float[2]: passes in bytes and operations. `when` is a key of `WHEN`."""
         per_pass = stacked.num_bytes(PARAMS), stacked.num_elements(PARAMS)
         return np.array(hlo_cost.total(self.work[[*WHEN].index(when)])) / per_pass
 
     def kernel(self, when: str, kind: int) -> str:
-        """Return the kernel with the most bytes, kind 0, or operations, kind 1."""
+        """Return the kernel with the most bytes (kind 0) or operations (kind 1)."""
         return str(max(self.work[[*WHEN].index(when)], key=lambda kernel: kernel.cost[kind]).what)
 
 
 def faults(case: Case) -> Iterator[Fault]:
     """Yield each way in which the steps of a case cost too much.
 
-    Metrics are added to a variant's defaults, and wherever few workers are active, since any reader of a table may
-    cause a copy of it.
+    The cost is also measured with metrics, for a variant's defaults and wherever few
+    workers are active. The reason is that any reader of a table may cause XLA to copy
+    the table.
 
     Raises:
         DoesNotApply: the case is for another number of workers.
@@ -143,14 +163,17 @@ def faults(case: Case) -> Iterator[Fault]:
 
 
 def at_a_glance(case: Case) -> Fault | None:
-    """Return a fault if every step of a few workers passes over the rows of all, at sizes that compile quickly."""
+    """Return a fault if steps with few active workers pass over all workers' rows.
+
+    This check uses sizes that compile quickly.
+    """
     if num_active(case, GLANCE[0]) != num_active(case, GLANCE[1]):
         return None
     return next(_growth_faults(functools.partial(measure, case), GLANCE, "{} workers", ("always",)), None)
 
 
 def of_workers(case: Case, measured: Metrics | None = None, whens: tuple[str, ...] = (*WHEN,)) -> list[Fault]:
-    """Return the faults in which the work for each gradient, or for each message, grows with the number of workers."""
+    """Return the faults in which the work per gradient or message grows with n."""
     growth = functools.partial(_growth_faults, lambda n: measure(case, n, measured), WORKERS, "{} workers", whens)
     worker_faults = list(growth())
     if worker_faults and not worker_faults[0].reason and all(num_active(case, n) == n for n in WORKERS):
@@ -179,13 +202,19 @@ def of_delays(case: Case, measured: Metrics | None = None, whens: tuple[str, ...
 
 
 def of_metrics(case: Case, measured: Metrics) -> list[Fault]:
-    """Return the faults of a run with metrics; a step in which a rare one is due may cost what that metric needs."""
+    """Return the faults of a run with metrics.
+
+    A step in which a rare metric is due may cost what that metric needs.
+    """
     whens = "always", "once"
     return of_workers(case, measured, whens) + of_delays(case, measured, whens)
 
 
 def of_scalars(case: Case) -> list[Fault]:
-    """Return a fault if idle workers cost more than a few scalars each, or are sorted, in every step."""
+    """Return a fault if idle workers cost too much in every step.
+
+    They cost too much if each takes more than a few scalars, or if they are sorted.
+    """
     n = WORKERS[1]
     tiny = measure(case, n, is_tiny=True)
     workers = f"{n} workers, of which {tiny.num_active} compute"
@@ -204,7 +233,10 @@ def of_scalars(case: Case) -> list[Fault]:
 
 
 def of_seeds(case: Case, strategy: str = "auto") -> list[Fault]:
-    """Return a fault if a step of several seeds, with this `seed_strategy`, costs more than a step of each."""
+    """Return a fault if a step of several seeds costs more than separate steps.
+
+    `strategy` is the `seed_strategy` of the run.
+    """
     n = WORKERS[1]
     single = measure(case, n)
     if strategy == "auto":
@@ -229,7 +261,10 @@ def _growth_faults(
     whens: tuple[str, ...],
     shares: Sequence[float] = (),
 ) -> Iterator[Fault]:
-    """Yield the faults in which the passes grow from the first size to the second, divided by `shares` or by k."""
+    """Yield the faults in which the passes grow from the first size to the second.
+
+    The passes are first divided by `shares`, or by k.
+    """
     measure_at = functools.cache(measure_at)
     allowed = SMALL * (sizes[1] - sizes[0])
 
@@ -257,7 +292,9 @@ def _growth_faults(
 def measure(
     case: Case, num_workers: int, measured: Metrics | None = None, *, is_tiny: bool = False, seeds: int | None = None
 ) -> Measured:
-    """Return the work of the loop of a run with `PARAMS`, or with `TINY`; `seeds` are computed under `vmap`.
+    """Return the work of a run's loop for the model `PARAMS`, or `TINY` if `is_tiny`.
+
+    `seeds` are computed under `vmap`.
 
     Raises:
         DoesNotApply: the case is for another number of workers.
@@ -285,7 +322,10 @@ def _measure(case: Case, num_workers: int, measured: Metrics | None, is_tiny: bo
 
 
 def _zero_global_params(algorithm: base.Algorithm, state: base.PyTree) -> base.Params:
-    """Return zeros instead of x, so that the sum over workers, which a metric may cost, is not counted."""
+    """Return zeros instead of x, to leave out the sum over workers.
+
+    A metric is allowed to cost that sum.
+    """
     return stacked.zeros(jax.eval_shape(algorithm.global_params, state))
 
 
@@ -317,5 +357,5 @@ def _data_shape(num_workers: int) -> jax.ShapeDtypeStruct:
 
 
 def _loss(params: base.Params, batch: Array) -> Array:
-    """Return a loss that works entry by entry, so that XLA can fuse the reading of a view into all that uses it."""
+    """Return an elementwise loss, so that XLA can fuse a view's read into its uses."""
     return sum((jnp.sum(jnp.square(leaf - jnp.mean(batch))) for leaf in jax.tree.leaves(params)), jnp.float32(0))

@@ -1,15 +1,23 @@
-"""Compare what workers learn of each other with the bits that they say they have sent.
+"""Compare what workers learn about each other with the bits that they report.
 
-All that is private to a worker comes from its gradients. So copies of a run are made in which one worker has other
-gradients, and the others are watched: their views, and their rows of the state. Fields without rows are not watched,
-since they may be virtual, like a stored x, or hold messages in flight; what workers read there shows in their views.
-The state itself is never changed, since a row may be a copy that others hold, too.
+Everything that is private to a worker comes from its gradients. The check therefore
+makes copies of a run in which one worker's gradients are perturbed. It then watches the
+other workers' views and their rows of the state.
 
-* Large changes show any dependence, also through signs and thresholds. There must be none until bits are sent.
-* Small changes show how many real numbers have arrived: the rank of the derivative of all that the others have had, by
-  the worker's gradients. It is a function of the worker's messages, so its rank is at most their number of entries.
+Fields without a worker axis are not watched. They may be virtual, like a stored x, or
+hold messages in flight. Whatever workers read from such fields shows in their views.
+The state itself is never perturbed, because a row may be a copy that other workers
+hold, too.
 
-The copies take the places of the settings and seeds of `runs.run`, so nothing is compiled for them.
+* Large perturbations reveal any dependence, even through signs and thresholds. There
+  must be no dependence until bits are sent.
+* Small perturbations reveal how many real numbers have arrived. Everything that the
+  other workers have held is a function of the perturbed worker's messages. The rank of
+  its derivative with respect to that worker's gradients is therefore at most the number
+  of entries in those messages.
+
+The copies take the places of the settings and seeds in the batch of `runs.run`, so they
+do not need a new compilation.
 """
 
 from __future__ import annotations
@@ -29,19 +37,29 @@ from elastic_jax.laws import runs, settings
 from elastic_jax.laws.cases import Case
 
 WINDOW = 12
-"""Number of steps for which copies are followed; in longer runs, small changes do not stay small."""
+"""The number of steps for which the copies of a run are followed.
+
+In longer runs, small perturbations do not stay small.
+"""
 STARTS = (0, 9, 18)
-"""The first steps of windows. They overlap, since it takes several gradients to change several fields independently."""
+"""The first step of each window.
+
+The windows overlap, because it takes several gradients to change several fields
+independently.
+"""
 LONGEST_PERIOD = 2048
-"""Integer arguments up to this may be periods, and get a window around their step."""
+"""The largest integer argument that is treated as a possible period.
+
+Each possible period gets a window around its step.
+"""
 SMALL = 1e-7
-"""Size of small changes: both rounding and their squares are far below it."""
+"""The size of small perturbations. Rounding errors and its square are far smaller."""
 NUM_FREE = 2
-"""Numbers that may go with a message uncounted, such as a norm or a loss."""
+"""How many uncounted numbers, such as a norm or a loss, a message may carry."""
 
 
 def faults(case: Case) -> Iterator[str]:
-    """Yield the steps in which workers learn more of another one than it has sent, in words."""
+    """Describe each step in which workers learn more from a worker than it has sent."""
     info = runs.run(case).info
     if np.all(_numbers_per_bit(case) * info.bits_sent[info.workers >= 0] >= settings.DIMENSION):
         return  # every gradient comes with enough bits to send it whole
@@ -73,7 +91,10 @@ def _window_starts(case: Case) -> list[int]:
 
 
 def _window_faults(case: Case, states: Any, start: int, keys: jax.Array, data: settings.Setting) -> Iterator[str]:
-    """Follow copies of a run from a step on; `states`, `keys` and `data` are the same for the whole batch."""
+    """Follow copies of a run from step `start` on.
+
+    `states`, `keys` and `data` are the same for the whole batch.
+    """
     n = case.num_workers
     num_copies = len(keys)
     # copy 0 is unchanged; each worker has one copy with large changes, and pairs with opposite small ones
@@ -131,7 +152,7 @@ def _window_faults(case: Case, states: Any, start: int, keys: jax.Array, data: s
 
 
 class _InformationBudget:
-    """The numbers that the others have received from one worker, and those that its bits explain."""
+    """Counts the numbers received from one worker, and how many its bits explain."""
 
     def __init__(self, num_pairs: int) -> None:
         self.rank = 0
@@ -148,12 +169,15 @@ class _InformationBudget:
             self._num_free = NUM_FREE
 
     def find_unexplained(self, middle: np.ndarray, plus: np.ndarray, minus: np.ndarray) -> np.ndarray | None:
-        """Add what the others hold after a step; if the bits do not explain it, return which entries are new, bool[m].
+        """Record what the other workers hold after a step.
+
+        If the bits sent do not explain these values, return which entries are new,
+        bool[m].
 
         Args:
-            middle: [m], in the unchanged run.
-            plus: [pairs, m], with small changes.
-            minus: [pairs, m], with the opposite ones.
+            middle: [m], the values in the unperturbed run.
+            plus: [pairs, m], the values with small perturbations.
+            minus: [pairs, m], the values with the opposite perturbations.
         """
         # The second difference has the rounding, the curvature and any jump, so it bounds the error of the first one.
         # In its units, errors are at most about 1 in each entry, and cannot make a singular value above `floor`.
@@ -179,9 +203,10 @@ class _InformationBudget:
 
 
 def _numbers_per_bit(case: Case) -> float:
-    """Return the most real numbers per bit: 1/64 for entries of float64 parameters, and 1/32 for other numbers.
+    """Return the largest count of real numbers that one bit can carry.
 
-    Shorter numbers are rounded so coarsely that small changes do not show in them.
+    It is 1/64 for entries of float64 parameters, and 1/32 for other numbers. Shorter
+    numbers are rounded so coarsely that small changes do not show in them.
     """
     message_bits = case.build().message_bits
     if message_bits is None:
@@ -194,7 +219,10 @@ def _numbers_per_bit(case: Case) -> float:
 def _gather_worker_values(
     states: Any, views: np.ndarray, workers: np.ndarray, n: int
 ) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Return all numbers that belong to a worker [b, m], and for each its worker int[m] and its field's name [m]."""
+    """Return all numbers that belong to some worker, [b, m].
+
+    Also return the worker, int[m], and the field name, [m], of each number.
+    """
     parts = [("the view", views, workers)]
     # if workers change places, rows may belong to the places
     if len(workers) != n or np.all((workers == np.arange(n)) | (workers < 0)):
@@ -208,7 +236,7 @@ def _gather_worker_values(
 
 
 def _stacked_leaves(states: Any) -> Iterator[tuple[str, np.ndarray]]:
-    """Yield the leaves [b, rows, ...] of the fields that are marked as stacked, with the names of the fields."""
+    """Yield (field name, leaf [b, rows, ...]) for the fields marked as stacked."""
     for name in getattr(states, "_fields", ()):
         marks = _marks(type(states), name)
         if base.mark(base.StackedSlots) in marks:
@@ -230,5 +258,5 @@ def _join_names(names: np.ndarray) -> str:
 
 
 def _take_on_host(batch: Any, indices: np.ndarray) -> Any:
-    """Return these elements of a batch; with NumPy, for which nothing is compiled."""
+    """Index a batch with NumPy, so that nothing is compiled."""
     return jax.tree.map(lambda leaf: (leaf if arrays.has_key_dtype(leaf) else np.asarray(leaf))[indices], batch)

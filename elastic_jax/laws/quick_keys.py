@@ -1,6 +1,7 @@
-"""A random number generator that compiles in half the time of JAX's own, for small programs that run once.
+"""A random number generator that compiles in half the time of JAX's own.
 
-The laws and the proofs use it. Keys have 32 bits, which is enough for one check. For training, use JAX's own generator.
+It is meant for small programs that run once, such as the laws and the proofs. Keys have
+32 bits, which is enough for one check. For training, use JAX's own generator.
 """
 
 from __future__ import annotations
@@ -18,14 +19,20 @@ from elastic_jax._engine.jax_internals import define_prng_impl
 
 
 def quick_key(seed: Any) -> jax.Array:
-    """Return `jax.random.key(seed)` for this generator; for JAX's own if the code that is checked needs that."""
+    """Return `jax.random.key(seed)` for the quick generator.
+
+    The key is for JAX's own generator if the code under test needs that generator.
+    """
     is_usual = usual_keys.value or not _engine.is_available("fast keys")
     return jax.random.key(seed, impl="threefry2x32" if is_usual else quick_keys())
 
 
 @functools.cache
 def quick_keys() -> Any:
-    """Return a generator that hashes counters, which is random enough here and compiles in half the time."""
+    """Return the quick generator, which hashes counters.
+
+    This is random enough for checks, and compiles in half the time.
+    """
     return define_prng_impl(
         key_shape=(1,),
         seed=_seed,

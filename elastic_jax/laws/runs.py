@@ -22,22 +22,27 @@ from elastic_jax.laws.quick_keys import quick_key
 NUM_STEPS = 14
 NUM_SEEDS = 96
 Z = 5.0
-"""Number of standard errors by which a mean may exceed its bound. False alarms have a probability of about 3e-7 for one
-comparison, and 1e-4 for a run."""
+"""The number of standard errors by which a mean may exceed its bound.
+
+False alarms have a probability of about 3e-7 for one comparison, and 1e-4 for a run.
+"""
 ROUNDING = 1e-12
 
 
 class DoesNotApply(Exception):  # noqa: N818  # not an error, but the reason why a law does not apply
-    """Raised by a law that asks for more than the variant promises with these arguments."""
+    """Raised if a law asks for more than the variant promises with its arguments."""
 
 
 class Run(NamedTuple):
-    """Results as numpy arrays [batch, step, ...]; parameters are flat vectors of length d."""
+    """The results of a batch of runs, as NumPy arrays [batch, step, ...].
+
+    Parameters are flat vectors of length d.
+    """
 
     params: np.ndarray
     """[b, T + 1, d]: x_0, ..., x_T."""
     info: base.Info
-    """[b, T, k, d] or [b, T, k]; elapsed [b, T]."""
+    """The steps' records. Fields are [b, T, k, d] or [b, T, k]; `elapsed` is [b, T]."""
 
     def batch(self, index: int | slice) -> Run:
         """Return one element or a slice of the batch."""
@@ -45,7 +50,10 @@ class Run(NamedTuple):
 
 
 ROLL_CALL, FIRST_SAMPLES, OTHER_SAMPLES, BOUNDED = range(4)
-"""Positions in the batch; from BOUNDED on, NUM_SEEDS seeds of each bounded setting."""
+"""Positions in the batch.
+
+From BOUNDED on, the batch holds NUM_SEEDS seeds of each bounded setting.
+"""
 
 
 def simulate(algorithm: base.Algorithm, params: Any, keys: jax.Array, data: Any) -> tuple[Any, base.Info]:
@@ -87,9 +95,13 @@ def _batch_of(num_workers: int, _kind_of_keys: bool) -> tuple[jax.Array, setting
 
 @functools.lru_cache(maxsize=16)
 def programs(case: Case) -> tuple[Callable[..., Any], Callable[..., Any]]:
-    """Return `init(keys) -> (states, x_0)` and `step(states, t, keys, data) -> (states, (x, info))` for a batch.
+    """Return the compiled `init` and `step` for a batch of runs.
 
-    The loop over steps is in Python, so that laws can run other batches of the same size without compiling again.
+    They have the forms `init(keys) -> (states, x_0)` and
+    `step(states, t, keys, data) -> (states, (x, info))`.
+
+    The loop over steps is in Python, so that laws can run other batches of the same
+    size without compiling again.
     """
     algorithm = case.build()
 
@@ -103,12 +115,18 @@ def programs(case: Case) -> tuple[Callable[..., Any], Callable[..., Any]]:
 
 @functools.lru_cache(maxsize=16)
 def run(case: Case) -> Run:
-    """Return the run that all laws read; only the last few are cached, because tests proceed case by case."""
+    """Return the run that all laws read.
+
+    Only the last few runs are cached, because tests proceed case by case.
+    """
     return _run_batch(case, *batch_of(case.num_workers))
 
 
 def run_settings(case: Case, chosen: Sequence[settings.Setting]) -> Iterator[Run]:
-    """Yield at least `NUM_SEEDS` runs of each setting, from batches of the usual size, which is compiled already."""
+    """Yield at least `NUM_SEEDS` runs of each setting.
+
+    They come from batches of the usual size, for which the step is already compiled.
+    """
     keys, _ = batch_of(case.num_workers)
     per_batch = len(keys) // NUM_SEEDS
     for first in range(0, len(chosen), per_batch):
@@ -130,15 +148,18 @@ def _run_batch(case: Case, keys: jax.Array, data: settings.Setting) -> Run:
 
 
 def agree(actual: Any, desired: Any, law: str, tolerance: float = ROUNDING, *, axes: str = "", hint: str = "") -> None:
-    """Raise an error if numbers differ by more than rounding, relative to the largest entry or 1.
+    """Raise an error if numbers differ by more than rounding.
+
+    Differences are relative to the largest expected entry, or to 1 if that is larger.
 
     Args:
-        actual: the numbers.
+        actual: the numbers to check.
         desired: the expected numbers, in the same shape or a scalar.
         law: the beginning of the error message.
         tolerance: maximum relative difference.
-        axes: names of the first axes, e.g. "batch step worker", for the position in the error message.
-        hint: what to do about it, the end of the error message.
+        axes: names of the first axes, e.g. "batch step worker", for the position in the
+            error message.
+        hint: advice on what to do, which ends the error message.
     """
     assert np.shape(desired) in ((), np.shape(actual)), f"{law}: {np.shape(actual)} numbers, not {np.shape(desired)}"
     got, expected = np.broadcast_arrays(actual, desired)

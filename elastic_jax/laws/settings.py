@@ -1,7 +1,10 @@
-"""One stacked oracle whose data select the setting: a roll call, noisy quadratics, or bounded gradients.
+"""The test problems of the laws, called settings.
 
-Because the setting is data, an algorithm is compiled once for all settings. For worker i at view v, with z uniform on
-[-2, 2]^d:
+There is one stacked oracle. Its data select the setting: a roll call, noisy quadratics,
+or bounded gradients.
+
+Because the setting is data, an algorithm is compiled once for all settings. For worker
+i at view v, with z uniform on [-2, 2]^d:
 
     g = pull_i (v - target_i) + push_i + noise_i z + unit_i z / ‖z‖ + bounded_i tanh(v - target_i) / √d
 """
@@ -23,11 +26,15 @@ from elastic_jax._core import pytrees
 NUM_WORKERS = 4
 DIMENSION = 6
 STEP_SIZE = 0.5
-"""α, a power of two, so that integer laws are exact, and not 1, so that a missing α is noticed."""
+"""The step size α of the laws.
+
+It is a power of two, so that integer laws are exact. It is not 1, so that a missing α
+is noticed.
+"""
 
 
 class Setting(NamedTuple):
-    """Data of the oracle; the leaves have the worker axis first, and d entries per worker."""
+    """The oracle's data. Leaves have the worker axis first, and d entries per worker."""
 
     pull: Any
     target: Any
@@ -89,18 +96,24 @@ def _setting(num_workers: int, **fields: Any) -> Setting:
 
 
 def roll_call(num_workers: int) -> Setting:
-    """Worker i moves only coordinate i, by -1, so the parameters count the contributions of each worker."""
+    """Return the setting in which worker i moves only coordinate i, by -1.
+
+    The parameters then count the contributions of each worker.
+    """
     return _setting(num_workers, push=np.eye(num_workers, DIMENSION) / STEP_SIZE)
 
 
 def quadratics(num_workers: int) -> Setting:
-    """Return different noisy quadratics, so that every key affects the results."""
+    """Return a different noisy quadratic for each worker, so that every key matters."""
     target = np.random.default_rng(0).normal(size=(num_workers, DIMENSION))
     return _setting(num_workers, pull=np.linspace(0.1, 0.4, num_workers), target=target, noise=0.3)
 
 
 def bounded(num_workers: int) -> list[tuple[str, Setting, base.Constants]]:
-    """Return three settings with bounded gradients and their constants: noise, one direction, different workers."""
+    """Return three settings with bounded gradients and their constants.
+
+    The settings are pure noise, a drift in one direction, and heterogeneous workers.
+    """
     draws = np.random.default_rng(1).normal(size=(num_workers, DIMENSION))
     directions = draws / np.linalg.norm(draws, axis=1, keepdims=True)
     different = _setting(num_workers, push=directions, target=draws, bounded=1.0, unit=1.0)
@@ -125,9 +138,12 @@ def bounded(num_workers: int) -> list[tuple[str, Setting, base.Constants]]:
 
 
 def uneven_gradients(num_workers: int, dimension: int) -> dict[str, np.ndarray]:
-    """Return {description: gradients [n, d]} of norms at most 1, in which some workers or entries are 0 or tiny.
+    """Return {description: gradients [n, d]} with some workers or entries 0 or tiny.
 
-    Random gradients are all of a similar size, which hides the worst case of a method that divides by their size.
+    All norms are at most 1.
+
+    Random gradients are all of a similar size, which hides the worst case of a method
+    that divides by their size.
     """
     worker, entry = np.indices((num_workers, dimension))
     parts = {
@@ -156,7 +172,10 @@ STRATEGIES: dict[str, dict[str, Any]] = {
     "map": {"strategy": "map"},
     "groups of 3": {"strategy": "vmap", "chunk": 3},
 }
-"""Strategies to evaluate a stack on one device; with groups of 3, one of the 4 workers is left over."""
+"""Strategies for evaluating a stack on one device.
+
+With groups of 3, one of the 4 workers is left over.
+"""
 
 
 class Sampling(NamedTuple):
@@ -175,7 +194,10 @@ def noisy_loss(params: dict[str, Array], batch: tuple[Array, Array], key: Array)
 
 
 def sampling_oracle(keys: Array, views: Any, data: Sampling, workers: Array) -> tuple[Array, Any]:
-    """Evaluate mini-batches with the strategy that the data select, so that one program contains all strategies."""
+    """Evaluate mini-batches with the strategy that the data select.
+
+    One program therefore contains all strategies.
+    """
     branches = [
         oracles.from_loss(noisy_loss, batch_size=2, takes_key=True, **options) for options in STRATEGIES.values()
     ]
@@ -183,7 +205,10 @@ def sampling_oracle(keys: Array, views: Any, data: Sampling, workers: Array) -> 
 
 
 def sampling(num_workers: int, strategy: str, dtype: Any) -> Sampling:
-    """Return shards of 3 to 5 different examples, padded with NaN to detect reads of the padding."""
+    """Return shards of 3 to 5 different examples.
+
+    The padding is NaN, so that any read of it is detected.
+    """
     draws = np.random.default_rng(2).normal(size=(2, num_workers, 5, 2))
     sizes = 3 + np.arange(num_workers, dtype=np.int32) % 3
     draws[:, np.arange(5) >= sizes[:, None]] = np.nan

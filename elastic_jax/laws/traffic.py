@@ -1,7 +1,8 @@
 """The traffic in the loop of `run.run`, compared with the messages of the method.
 
-The loop is compiled for virtual CPU devices, however many devices JAX has, and never run. Traffic is what a device
-receives from those of other workers, in units of its share of one set of parameters.
+The loop is compiled for virtual CPU devices, however many devices JAX has, and never
+run. Traffic is what a device receives from the devices of other workers. Its unit is
+the device's share of one set of parameters.
 
 docs/variants.md has the limits.
 """
@@ -31,13 +32,16 @@ from elastic_jax.members import MemberModel
 from elastic_jax.run._footprint import compile_loop
 
 PARAMS = {"bias": jax.ShapeDtypeStruct((256,), np.float32), "weight": jax.ShapeDtypeStruct((2, 128, 256), np.float32)}
-"""The tree of the other laws, with so many entries that compressors work in a loop and leaves are split."""
+"""The test model, with the same tree structure as in the other laws.
+
+It has so many entries that compressors work in a loop and leaves are split.
+"""
 METRICS = {"losses": metrics.metric(lambda moment: moment.info.losses, 1)}
-"""One value for each worker, whose buffer must not travel."""
+"""A metric with one value per worker, whose buffer must not move between devices."""
 FEW, MANY = 4, 16
 """The numbers of workers, each on its own device, whose traffic is compared."""
 SMALL = 0.05
-"""Traffic that does not count: losses, indices, norms."""
+"""The amount of traffic that is ignored, to allow for losses, indices and norms."""
 NUM_STEPS = 64
 """Number of steps in which the messages of a method are counted."""
 
@@ -46,11 +50,14 @@ class Sent(NamedTuple):
     """The messages of a method, according to `Info`."""
 
     messages: float
-    """Largest number of messages of one worker in one step, at least 1; a compressed one counts like a dense one."""
+    """The largest number of messages from one worker in one step, at least 1.
+
+    A compressed message counts like a dense message.
+    """
     pauses: bool
-    """True if it has steps in which no worker sends, and after which the same workers continue."""
+    """True if no worker sends in some steps, after which the same workers continue."""
     num_active: int
-    """k."""
+    """k, the number of workers that are active in a step."""
     are_all_active: bool
     """True if every worker takes every step, unless it has left."""
     total: float
@@ -70,10 +77,13 @@ class Measured(NamedTuple):
 
 
 def faults(case: Case) -> Iterator[tuple[str, str | None]]:
-    """Yield each way in which a case exchanges too much, with the reason that its algorithm declares, if any.
+    """Yield each way in which a case exchanges too much.
+
+    Each fault comes with the reason that the algorithm declares, if any.
 
     Raises:
-        DoesNotApply: the case cannot be split over devices, or this JAX cannot make further devices.
+        DoesNotApply: the case cannot be split over devices, or this JAX cannot make
+            further devices.
     """
     few = measure(case, FEW, FEW)
     many = measure(case, MANY, MANY)
@@ -105,7 +115,10 @@ def faults(case: Case) -> Iterator[tuple[str, str | None]]:
 
 
 def declared(name: str, module: Any) -> Iterator[tuple[Case, str]]:
-    """Yield the simplest cases in which a variant declares extra traffic, also with momentum, and their reasons."""
+    """Yield the simplest cases in which a variant declares extra traffic, with the reasons.
+
+    Each case is also tried with momentum.
+    """
     for case in of_module(name, module):
         momentum = {"optimizer": PARTS["optimizer"]["momentum"], **case.arguments}
         label = f"{case.name[:-1]}, " if case.arguments else f"{name}("
@@ -118,7 +131,10 @@ def declared(name: str, module: Any) -> Iterator[tuple[Case, str]]:
 
 
 def _num_averages(case: Case, measured: Measured) -> float:
-    """Return the number of dense averages that a step may cost, each less than 2 P: one for each message."""
+    """Return the number of dense averages that a step may cost: one per message.
+
+    Each average is less than 2 P.
+    """
     sent = measured.sent
     if sent.are_all_active:
         # Controls have an average of their own. So do a warm-up and absent workers: a program does not show whether
@@ -134,7 +150,9 @@ def _num_averages(case: Case, measured: Measured) -> float:
 
 
 def measure(case: Case, num_workers: int, num_groups: int, devices_per_worker: int = 1) -> Measured | None:
-    """Return the traffic on `num_groups` groups of devices, or on fewer if the state has fewer rows.
+    """Return the traffic on `num_groups` groups of devices.
+
+    Fewer groups are used if the state has fewer rows.
 
     Returns:
         None if the case is for another number of workers, or its state cannot be split.
@@ -164,7 +182,7 @@ def _mesh(num_groups: int, devices_per_worker: int) -> Mesh:
 
 
 def _loss(params: base.Params, batch: Array) -> Array:
-    """Return a loss whose gradient needs no traffic, however parameters and examples are split."""
+    """Return a loss whose gradient needs no traffic, however its inputs are split."""
     return jnp.mean(batch) * sum(jnp.sum(jnp.cos(leaf)) for leaf in jax.tree.leaves(params))
 
 

@@ -1,1 +1,1 @@
-"""Short variants to start from, which `elastic-jax new` copies: one for each kind of method."""
+"""Templates that `elastic-jax new` copies: one short variant per kind of method."""

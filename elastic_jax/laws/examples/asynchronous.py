@@ -23,10 +23,16 @@ SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
 """With these arguments of `build`, the variant equals synchronous SGD."""
 
 ROUTE = routes.server.on("snapshots", "read_steps", "jobs")
-"""How updates reach the views, which `train --prove` checks. If yours travel otherwise, change or delete this line."""
+"""How updates reach the views. `train --prove` checks every step against this route.
+
+If your updates travel differently, change or delete this line.
+"""
 
 INVARIANTS = ()
-"""Further facts about every step, from `elastic_jax.invariants`; for example, that corrections add up to 0."""
+"""Further facts about every step, from `elastic_jax.invariants`.
+
+For example, you can declare that corrections add up to 0.
+"""
 
 
 class State(NamedTuple):
@@ -36,13 +42,20 @@ class State(NamedTuple):
     params: base.Params
     """[...]: x_t."""
     snapshots: Late[Stacked[base.Params]]
-    """[n, ...]: s^i_t. `Late`: views differ from x_t because they are the parameters of an earlier step."""
+    """[n, ...]: s^i_t, the parameters that each worker last read.
+
+    `Late` says that views differ from x_t because they are the parameters of an earlier
+    step.
+    """
     read_steps: Stacked[Array]
-    """int32[n]: the step at which each worker read them."""
+    """int32[n]: the step at which each worker read its snapshot."""
     jobs: Stacked[schedules.Jobs]
     """When each worker will finish."""
     opt_state: base.PyTree = ()
-    """The state of the optimiser, which turns g into u: -α g for plain SGD."""
+    """The state of the optimiser, which turns g into u.
+
+    For plain SGD, u = -α g.
+    """
 
 
 def init(
@@ -122,7 +135,7 @@ def consistency_bound(
 ) -> float | None:
     """Return the bound on E‖x_t - v_t‖² from your theory, or None.
 
-    Here it is α² E[s²] M²: a view that is s steps old misses s gradients.
+    Here it is α² E[s²] M², because a view that is s steps old misses s gradients.
     """
     del params
     staleness_sq = clock.staleness_second_moment(num_workers)

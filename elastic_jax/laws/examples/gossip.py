@@ -5,7 +5,8 @@ g^i_t     = g(v^i_t, ξ^i_t)                 compute: one stochastic gradient pe
 u^i_t     = -α g^i_t                        compute: a local step
 x^i_{t+1} = Σ_j W_ij (x^j_t + u^j_t)        communicate: average with the neighbours
 
-The global parameters are x_t = (1/n) Σ_i x^i_t. Mixing does not move them, since all rows and columns of W sum to 1.
+The global parameters are x_t = (1/n) Σ_i x^i_t. Mixing does not move them, since all
+rows and columns of W sum to 1.
 """
 
 from collections.abc import Callable, Mapping
@@ -22,10 +23,16 @@ SGD_LIMIT: Mapping[str, Any] = {"mixing": mixings.average}
 """With these arguments of `build`, the variant equals synchronous SGD."""
 
 ROUTE = routes.gossip
-"""How updates reach the views, which `train --prove` checks. If yours travel otherwise, change or delete this line."""
+"""How updates reach the views. `train --prove` checks every step against this route.
+
+If your updates travel differently, change or delete this line.
+"""
 
 INVARIANTS = ()
-"""Further facts about every step, from `elastic_jax.invariants`; for example, that corrections add up to 0."""
+"""Further facts about every step, from `elastic_jax.invariants`.
+
+For example, you can declare that corrections add up to 0.
+"""
 
 
 class State(NamedTuple):
@@ -33,9 +40,16 @@ class State(NamedTuple):
 
     num_steps: Array
     local_params: Unmixed[Stacked[base.Params]]
-    """[n, ...]: x^i_t. `Unmixed`: views differ from x_t because workers average only with their neighbours."""
+    """[n, ...]: x^i_t, the parameters of each worker.
+
+    `Unmixed` says that views differ from x_t because workers average only with their
+    neighbours.
+    """
     opt_states: Stacked[base.PyTree] = ()
-    """[n, ...]: the state of each worker's optimiser, which turns g into u: -α g for plain SGD."""
+    """[n, ...]: the state of each worker's optimiser, which turns g into u.
+
+    For plain SGD, u = -α g.
+    """
 
 
 def init(key: Array, params: base.Params, *, num_workers: int, optimizer: optax.GradientTransformation) -> State:
@@ -95,7 +109,7 @@ def consistency_bound(
 ) -> float | None:
     """Return the bound on E‖x_t - v^i_t‖² from your theory, or None.
 
-    Here it is (c α M)², with c from how fast W mixes.
+    Here it is (c α M)², where c depends on how fast W mixes.
     """
     del params
     spread = mixings.spread(mixing, period=1, num_workers=num_workers)

@@ -24,10 +24,16 @@ SGD_LIMIT: Mapping[str, Any] = {"period": 1}
 """With these arguments of `build`, the variant equals synchronous SGD."""
 
 ROUTE = routes.local
-"""How updates reach the views, which `train --prove` checks. If yours travel otherwise, change or delete this line."""
+"""How updates reach the views. `train --prove` checks every step against this route.
+
+If your updates travel differently, change or delete this line.
+"""
 
 INVARIANTS = (invariants.rounds("period"),)
-"""Further checks: workers see each other only every H steps. If yours also do in between, leave this empty."""
+"""Further checks: workers see each other only every H steps.
+
+If your workers also communicate in between, leave this tuple empty.
+"""
 
 
 class State(NamedTuple):
@@ -35,9 +41,15 @@ class State(NamedTuple):
 
     num_steps: Array
     local_params: Unmixed[Stacked[base.Params]]
-    """[n, ...]: x^i_t. `Unmixed`: views differ from x_t because workers have not averaged yet."""
+    """[n, ...]: x^i_t, the parameters of each worker.
+
+    `Unmixed` says that views differ from x_t because workers have not averaged yet.
+    """
     opt_states: Stacked[base.PyTree] = ()
-    """[n, ...]: the state of each worker's optimiser, which turns g into u: -α g for plain SGD."""
+    """[n, ...]: the state of each worker's optimiser, which turns g into u.
+
+    For plain SGD, u = -α g.
+    """
 
 
 def init(key: Array, params: base.Params, *, num_workers: int, optimizer: optax.GradientTransformation) -> State:
@@ -98,7 +110,8 @@ def consistency_bound(
 ) -> float | None:
     """Return the bound on E‖x_t - v^i_t‖² from your theory, or None.
 
-    Here workers are apart by at most H - 1 own steps: (2 (1 - 1/n) (H - 1) α M)².
+    Here each worker takes at most H - 1 steps of its own after an averaging, which
+    gives (2 (1 - 1/n) (H - 1) α M)².
     """
     del params
     if constants.grad_second_moment is None or not isinstance(step_size, float):

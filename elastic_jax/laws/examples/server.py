@@ -11,8 +11,9 @@ z_{t+1}   = z_t + outer(-(1/n) Σ_i d^i_t)   apply: the server's optimiser takes
 x^i_{t+1} = z_{t+1}                         all workers continue from the server's parameters
 Otherwise x^i_{t+1} = y^i_t and z_{t+1} = z_t.
 
-The global parameters are x_t = (1/n) Σ_i x^i_t. They move by the mean of the u^i_t, and by a shift of
-outer(-(1/n) Σ_i d^i_t) - (1/n) Σ_i d^i_t when the server takes its step, for example because of its momentum.
+The global parameters are x_t = (1/n) Σ_i x^i_t. In every step they move by the mean of
+the u^i_t. When the server takes its step, they also move by the shift
+outer(-(1/n) Σ_i d^i_t) - (1/n) Σ_i d^i_t, for example because of the server's momentum.
 """
 
 from collections.abc import Mapping
@@ -31,11 +32,16 @@ SGD_LIMIT: Mapping[str, Any] = {"period": 1, "outer_optimizer": optax.sgd(1.0)}
 """With these arguments of `build`, the variant equals synchronous SGD."""
 
 ROUTE = routes.outer
-"""How updates reach the views, which `train --prove` checks. If yours travel otherwise, change or delete this line."""
+"""How updates reach the views. `train --prove` checks every step against this route.
+
+If your updates travel differently, change or delete this line.
+"""
 
 INVARIANTS = (invariants.rounds("period"), routes.outer_step.on("server_params", "server_opt_state"))
-"""Further checks: workers see each other only every H steps, and z takes the step above. If you change one of
-these, change or delete its entry."""
+"""Further checks: workers see each other only every H steps, and z moves as above.
+
+If you change either property, change or delete its entry.
+"""
 
 
 class State(NamedTuple):
@@ -43,13 +49,22 @@ class State(NamedTuple):
 
     num_steps: Array
     server_params: Served[base.Params]
-    """[...]: z_t. `Served`: final objectives and test values are of this model."""
+    """[...]: z_t, the server's parameters.
+
+    `Served` says that final objectives and test values are computed on this model.
+    """
     server_opt_state: base.PyTree
     """The state of the server's optimiser."""
     local_params: Unmixed[Stacked[base.Params]]
-    """[n, ...]: x^i_t. `Unmixed`: views differ from x_t because workers have not averaged yet."""
+    """[n, ...]: x^i_t, the parameters of each worker.
+
+    `Unmixed` says that views differ from x_t because workers have not averaged yet.
+    """
     opt_states: Stacked[base.PyTree] = ()
-    """[n, ...]: the state of each worker's optimiser, which turns g into u: -α g for plain SGD."""
+    """[n, ...]: the state of each worker's optimiser, which turns g into u.
+
+    For plain SGD, u = -α g.
+    """
 
 
 def init(
@@ -109,7 +124,10 @@ def step(
 
 
 def meet(state: State, *, outer_optimizer: optax.GradientTransformation) -> tuple[State, base.Params]:
-    """Let the server take its step, from which all workers continue; return the shift of x, too."""
+    """Take the server's step, and restart all workers from the result.
+
+    Return the new state and the shift of x.
+    """
     # communicate: d^i_t = y^i_t - z_t
     num_workers = stacked.num_rows(state.local_params)
     changes = stacked.subtract(state.local_params, stacked.broadcast(state.server_params, num_workers))
@@ -140,7 +158,8 @@ def consistency_bound(
 ) -> float | None:
     """Return the bound on E‖x_t - v^i_t‖² from your theory, or None.
 
-    Here workers are apart by at most H - 1 own steps: (2 (1 - 1/n) (H - 1) α M)².
+    Here each worker takes at most H - 1 steps of its own after an averaging, which
+    gives (2 (1 - 1/n) (H - 1) α M)².
     """
     del params
     if constants.grad_second_moment is None or not isinstance(step_size, float):

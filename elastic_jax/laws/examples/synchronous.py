@@ -16,22 +16,31 @@ from jax import Array
 from elastic_jax import base, routes, stacked
 
 ROUTE = routes.fresh
-"""How updates reach the views, which `train --prove` checks. If yours travel otherwise, change or delete this line."""
+"""How updates reach the views. `train --prove` checks every step against this route.
+
+If your updates travel differently, change or delete this line.
+"""
 
 INVARIANTS = ()
-"""Further facts about every step, from `elastic_jax.invariants`; for example, that corrections add up to 0."""
+"""Further facts about every step, from `elastic_jax.invariants`.
+
+For example, you can declare that corrections add up to 0.
+"""
 
 
 class State(NamedTuple):
     """The state between steps. Bytes: P + O.
 
-    If views are not x_t, annotate the field that they are read from with the reason, for example `snapshots:
-    Late[Stacked[Params]]`; docs/variants.md lists the reasons.
+    If views are not x_t, annotate the field that they are read from with the reason,
+    for example `snapshots: Late[Stacked[Params]]`. docs/variants.md lists the reasons.
     """
 
     params: base.Params
     opt_state: base.PyTree = ()
-    """The state of the optimiser, which turns g into u: -α g for plain SGD."""
+    """The state of the optimiser, which turns g into u.
+
+    For plain SGD, u = -α g.
+    """
 
 
 def init(key: Array, params: base.Params, *, optimizer: optax.GradientTransformation) -> State:
