@@ -1,12 +1,17 @@
-"""Stacked oracles: compute k stochastic gradients, one per worker, each at the worker's own view.
+"""Oracles: functions that compute the stochastic gradients of many workers at once.
 
-An oracle is built from a function of *one* worker, a loss or a gradient:
+An algorithm calls its oracle with k active workers, stacked along the first axis. The
+oracle returns k stochastic gradients, each computed at the worker's own view.
+
+You write a loss or a gradient for *one* worker, and `from_loss`, `from_value_and_grad`
+or `from_grad` turns it into an oracle. For each worker, the oracle computes:
 
     batch = draw(key, data, worker)             a mini-batch from the worker's shard, or the worker's row of the data
     loss, grad = value_and_grad(view, batch)    one worker, no worker axis
 
-Algorithms do not depend on how the stack is evaluated (`strategy`, `chunk`, `mesh`; see `strategies`). It changes
-results only by rounding.
+The arguments `strategy`, `chunk` and `mesh` choose how the k workers are evaluated (see
+`strategies`). Algorithms do not depend on this choice, and it changes results only by
+rounding.
 """
 
 from __future__ import annotations
@@ -41,38 +46,58 @@ def from_loss(
     num_microbatches: int = 1,
     mesh: Mesh | None = None,
 ) -> Oracle:
-    """Build an oracle from the loss of one worker, which is differentiated with respect to its first argument.
+    """Build an oracle from the loss function of one worker.
+
+    The oracle gets a batch for each active worker, and differentiates the loss with
+    respect to its first argument, at that worker's view. Pass the oracle to the `build`
+    of any variant. Below, n is the number of workers, and k is the number of workers
+    that are active in a step.
 
     Args:
-        loss: `loss(params, batch) -> float[]`, or `loss(params, batch, key)` with `takes_key`, for one worker: params
-            are [...], without a worker axis. It may return a `Weighted`.
-        batch_size: examples in a worker's mini-batch, drawn uniformly with replacement from its shard. The `data` of a
-            step is then a `base.Shards`, and `batch` has examples [batch_size, ...]. None: `batch` is the worker's row
-            of `data`, whose leaves are [n, ...].
-        takes_key: whether the function draws random numbers (noise, dropout). It receives the worker's key or, with a
-            `batch_size`, a key independent of the one that drew the batch.
-        strategy: how the k workers are evaluated: "vmap", "unrolled" (one after the other, in one program), "map" (one
-            after the other, in a loop), "pmap" (spread over the local devices; only under `jax.jit`), or "auto", which
-            lets `strategies.resolve` decide from k, the backend and the function.
-        chunk: >= 1, evaluate the workers in groups of this size, one group after the other, to save memory. The last
-            group is smaller if k is not a multiple. Cannot be combined with strategy "map", which evaluates one worker
-            at a time.
-        num_microbatches: m >= 1, a divisor of the b examples of a worker's batch, whose leaves must all be [b, ...].
-            The batch is evaluated in m parts, one after the other and each with its own key, so activations take 1/m of
-            the memory. Gradients are summed in float32 or wider, which takes the memory of one more gradient. The
-            result is that of the whole batch if the loss is a mean over examples, or a `Weighted`; a sum would be
-            divided by m. Flax's batch normalisation is refused. If devices share a worker, b/m should be a multiple of
+        loss: a function `loss(params, batch) -> float[]`, or `loss(params, batch, key)`
+            with `takes_key`. It sees a single worker, so the parameters are [...],
+            without a worker axis. It may return a `Weighted` instead of a scalar.
+        batch_size: the number of examples in a worker's mini-batch, drawn uniformly
+            with replacement from the worker's shard. The `data` of a step must then be
+            a `base.Shards`, and the leaves of `batch` are [batch_size, ...]. With None,
+            the leaves of `data` are [n, ...], and `batch` is the worker's row of
+            `data`.
+        takes_key: whether the loss draws random numbers, e.g. for noise or dropout. The
+            loss then receives the worker's key. With a `batch_size`, it receives a key
+            that is independent of the key that drew the batch.
+        strategy: how the k workers are evaluated. "vmap" evaluates them all at once.
+            "unrolled" evaluates them one after the other in one program, and "map" does
+            so in a loop. "pmap" spreads them over the local devices, and works only
+            under `jax.jit`. "auto" lets `strategies.resolve` decide from k, the backend
+            and the loss.
+        chunk: the number of workers evaluated at a time, >= 1. Set it to save memory.
+            The groups run one after the other, and the last group is smaller if `chunk`
+            does not divide k. Cannot be combined with the strategy "map", which
+            evaluates one worker at a time.
+        num_microbatches: the number m >= 1 of micro-batches into which a worker's batch
+            is cut, so that activations take 1/m of the memory. All leaves of the batch
+            must be [b, ...], and m must divide b. The micro-batches run one after the
+            other, each with its own key. Their gradients are summed in float32 or
+            wider, which takes the memory of one more gradient. The result is the same
+            as for the whole batch if the loss is a mean over examples or a `Weighted`.
+            A loss that is a sum would be divided by m. Flax's batch normalisation is
+            refused. If several devices share a worker, b/m should be a multiple of
             their number.
-        mesh: from `devices.make_mesh`. If all n workers are active, each device draws batches and evaluates gradients
-            for its own workers, with `strategy`. If k < n are active, the batches are sent to the devices, which
-            evaluate k / devices workers each. If k is not divisible, all devices compute each gradient together, as do
-            the devices that share a worker: they split the first axis of its batch, if they divide it. Cannot be
-            combined with strategy "pmap".
+        mesh: a mesh from `devices.make_mesh` to spread the workers over. If all n
+            workers are active, each device draws the batches of its own workers and
+            evaluates them with `strategy`. If k < n workers are active, their batches
+            are sent to the devices, and each device evaluates an equal share of the
+            workers. If the number of devices does not divide k, all devices compute
+            each gradient together, as devices that share a worker always do. They then
+            split the first axis of the worker's batch, provided that their number
+            divides its length. Cannot be combined with the strategy "pmap".
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range. Errors in the data (a batch larger than the
-            smallest shard, n not a multiple of the devices) or in the result of the function are raised when the oracle
-            is called, while tracing and before anything is compiled.
+        TypeError, ValueError: if an argument is invalid. The message names the
+            argument, its value and its range. Errors in the data or in the result of
+            the loss are raised when the oracle is called, during tracing and before
+            anything is compiled. Examples are a batch that is larger than the smallest
+            shard, or an n that is not a multiple of the number of devices.
 
     Example:
         >>> import jax, jax.numpy as jnp
@@ -97,19 +122,23 @@ def from_value_and_grad(
     num_microbatches: int = 1,
     mesh: Mesh | None = None,
 ) -> Oracle:
-    """Build an oracle from the loss and the gradient of one worker.
+    """Build an oracle from a function that returns one worker's loss and gradient.
+
+    All arguments after the first work as in `from_loss`.
 
     Args:
-        value_and_grad: `value_and_grad(params, batch) -> (float[], [...])`, or `(params, batch, key)`.
-        batch_size: as in `from_loss`, like all that follow.
-        takes_key: the function takes a key.
+        value_and_grad: a function `value_and_grad(params, batch) -> (float[], [...])`.
+            With `takes_key`, its arguments are `(params, batch, key)`.
+        batch_size: the number of examples in a worker's mini-batch, or None.
+        takes_key: whether the function takes a key.
         strategy: how the workers are evaluated.
-        chunk: workers evaluated at a time.
-        num_microbatches: parts of a worker's batch; the result is the mean of theirs.
-        mesh: devices over which the workers are split.
+        chunk: the number of workers evaluated at a time.
+        num_microbatches: the number of micro-batches per batch. Their results are
+            averaged.
+        mesh: the devices to spread the workers over.
 
     Raises:
-        TypeError, ValueError: as `from_loss`.
+        TypeError, ValueError: in the same cases as `from_loss`.
     """
     arguments.function("value_and_grad", value_and_grad, "(params, batch) -> (loss, grad)")
     worker_fn = partial(
@@ -131,19 +160,24 @@ def from_grad(
     num_microbatches: int = 1,
     mesh: Mesh | None = None,
 ) -> Oracle:
-    """Build an oracle from the gradient of one worker; its losses are 0, or NaN if the gradient is not finite.
+    """Build an oracle from the gradient function of one worker.
+
+    The oracle reports a loss of 0, or NaN if the gradient is not finite. All arguments
+    after the first work as in `from_loss`.
 
     Args:
-        grad: `grad(params, batch) -> [...]`, or `grad(params, batch, key)`.
-        batch_size: as in `from_loss`, like all that follow.
-        takes_key: the function takes a key.
+        grad: a function `grad(params, batch) -> [...]`, or `grad(params, batch, key)`
+            with `takes_key`.
+        batch_size: the number of examples in a worker's mini-batch, or None.
+        takes_key: whether the function takes a key.
         strategy: how the workers are evaluated.
-        chunk: workers evaluated at a time.
-        num_microbatches: parts of a worker's batch; the result is the mean of theirs.
-        mesh: devices over which the workers are split.
+        chunk: the number of workers evaluated at a time.
+        num_microbatches: the number of micro-batches per batch. Their results are
+            averaged.
+        mesh: the devices to spread the workers over.
 
     Raises:
-        TypeError, ValueError: as `from_loss`.
+        TypeError, ValueError: in the same cases as `from_loss`.
     """
     arguments.function("grad", grad, "(params, batch) -> gradient")
     worker_fn = partial(one_worker.from_grad, grad=grad, **_microbatch_keywords(num_microbatches, batch_size))
@@ -151,16 +185,17 @@ def from_grad(
 
 
 def check_data(oracle: Any, data: PyTree, num_workers: int) -> None:
-    """Raise an error if an oracle from this module cannot draw from `data`; other oracles are not checked.
+    """Raise an error if the oracle cannot draw its batches from `data`.
 
     Args:
-        oracle: any oracle.
+        oracle: any oracle. Only oracles from this module are checked.
         data: the data of the step, on the device.
-        num_workers: n >= 1, the total number of workers, including inactive ones.
+        num_workers: the total number of workers n >= 1, including inactive workers.
 
     Raises:
-        TypeError, ValueError: if leaves are not [n, ...], if data should be a `base.Shards`, or if a batch is larger
-            than the smallest shard.
+        TypeError, ValueError: if the leaves of `data` are not [n, ...], if the oracle
+            needs a `base.Shards` and gets something else, or if a batch is larger than
+            the smallest shard.
     """
     if _is_library_oracle(oracle):
         num_workers = arguments.worker_count(num_workers)
@@ -168,15 +203,19 @@ def check_data(oracle: Any, data: PyTree, num_workers: int) -> None:
 
 
 def check_loss(oracle: Any, params: Params, data: PyTree) -> None:
-    """Check how the loss of an oracle from `from_loss` treats dropout and running statistics; it is only traced.
+    """Check how an oracle's loss treats dropout and running statistics.
+
+    The loss is traced, but not run.
 
     Args:
-        oracle: any; others are not checked, nor are those of `supervised.build`, which has checked them.
-        params: [...]; only shapes and dtypes matter.
-        data: the data of the step; again, only shapes and dtypes matter.
+        oracle: any oracle. Only oracles from `from_loss` are checked. Oracles from
+            `supervised.build` are skipped, because that function has checked them.
+        params: the parameters [...]. Only shapes and dtypes matter.
+        data: the data of the step. Only shapes and dtypes matter.
 
     Raises:
-        ValueError: flax's dropout has a fixed key, or the parameters hold running statistics that the loss ignores.
+        ValueError: if flax's dropout has a fixed key, or if the parameters hold running
+            statistics that the loss ignores.
     """
     wrapper = _find_loss_wrapper(oracle)
     if wrapper is None or wrapper.batch is not None or descriptions.is_ours(wrapper.keywords["loss"]):
@@ -186,14 +225,16 @@ def check_loss(oracle: Any, params: Params, data: PyTree) -> None:
 
 
 def leaf_ranks(oracle: Any, params: Params, data: PyTree = None) -> tuple[int, ...] | None:
-    """Return a number for each leaf of the parameters that grows along the forward pass; None if it is unknown.
+    """Rank the leaves of the parameters by their position in the forward pass.
 
-    A leaf has the number of the first operation of the loss that combines it with the batch. The loss is only traced.
+    The rank of a leaf is the number of the first operation of the loss that combines
+    the leaf with the batch. The result is None if the order is unknown. The loss is
+    traced, but not run.
 
     Args:
-        oracle: any; only one from `from_loss` shows its forward pass.
-        params: [...]; only shapes and dtypes matter.
-        data: the data of the step; an oracle of `supervised.build` does not need them.
+        oracle: any oracle. The forward pass is known only for oracles from `from_loss`.
+        params: the parameters [...]. Only shapes and dtypes matter.
+        data: the data of the step. Not needed for an oracle from `supervised.build`.
     """
     wrapper = _find_loss_wrapper(oracle)
     if wrapper is None or (data is None and wrapper.batch is None):
@@ -237,7 +278,10 @@ def _trace_forward_pass(
 
 
 def _user_loss_jaxpr(oracle: Any, params: Params, data: PyTree) -> Any:
-    """Return the jaxpr of the user's loss in an oracle from `from_loss`; None if there is none, or it fails."""
+    """Return the jaxpr of the user's loss in an oracle from `from_loss`.
+
+    The result is None if the oracle does not have such a loss, or if tracing fails.
+    """
     wrapper = _find_loss_wrapper(oracle)
     if wrapper is None or descriptions.is_ours(wrapper.keywords["loss"]):
         return None
@@ -250,17 +294,17 @@ def _user_loss_jaxpr(oracle: Any, params: Params, data: PyTree) -> Any:
 
 
 def batch_size(oracle: Oracle) -> int | None:
-    """Return the number of examples in a worker's mini-batch; None if the oracle does not draw any."""
+    """Return the size of a worker's mini-batch, or None if the oracle draws none."""
     return oracle.keywords["batch_size"] if _is_library_oracle(oracle) else None
 
 
 class Choice(NamedTuple):
-    """How an oracle evaluates k workers, as plain data for the record of a run."""
+    """A description of how an oracle evaluates k workers, for the record of a run."""
 
     strategy: str
-    """"vmap", "unrolled" or "map", on each device."""
+    """The strategy on each device: "vmap", "unrolled" or "map"."""
     num_groups: int
-    """Groups of workers evaluated one after the other, on each device."""
+    """Number of groups of workers that each device evaluates one after the other."""
     spread: str | None
     """"shard_map" or "pmap" if the workers are spread over devices, else None."""
     num_devices: int
@@ -269,12 +313,15 @@ class Choice(NamedTuple):
 
 
 def chosen_strategy(oracle: Oracle, views: PyTree, data: PyTree) -> Choice | None:
-    """Return how an oracle evaluates the stack, with "auto" resolved; None for an oracle from another source.
+    """Return how an oracle evaluates the workers, with "auto" resolved.
+
+    The result is None for an oracle that is not from this module.
 
     Args:
-        oracle: from `from_loss`, `from_value_and_grad` or `from_grad`.
-        views: [k, ...]; only shapes and dtypes matter, so you can pass the `Info.views` of `jax.eval_shape(step, ...)`.
-        data: the data of the step; again, only shapes and dtypes matter.
+        oracle: an oracle from `from_loss`, `from_value_and_grad` or `from_grad`.
+        views: the workers' views [k, ...]. Only shapes and dtypes matter, so you can
+            pass the `Info.views` of `jax.eval_shape(step, ...)`.
+        data: the data of the step. Only shapes and dtypes matter.
     """
     if not _is_library_oracle(oracle):
         return None
@@ -312,16 +359,20 @@ class Timing(NamedTuple):
 
 
 def time_strategies(oracle: Oracle, params: Params, data: PyTree, *, num_workers: int) -> list[Timing]:
-    """Time all strategies on this machine, fastest first; on an accelerator, "auto" does not know the fastest.
+    """Time all strategies on this machine, and return the timings, fastest first.
+
+    Use this on an accelerator, where "auto" does not know which strategy is fastest.
 
     Args:
-        oracle: from `from_loss`, `from_value_and_grad` or `from_grad`; its own strategy is ignored.
-        params: [...], the parameters of one worker.
+        oracle: an oracle from `from_loss`, `from_value_and_grad` or `from_grad`. Its
+            own strategy is ignored.
+        params: the parameters of one worker, [...].
         data: the data of the step.
-        num_workers: n >= 1; all workers are evaluated.
+        num_workers: the number of workers, n >= 1. All workers are evaluated.
 
     Raises:
-        TypeError, ValueError: if the oracle is not from this module, or the data do not fit it.
+        TypeError, ValueError: if the oracle is not from this module, or if the data do
+            not fit the oracle.
     """
     if not _is_library_oracle(oracle):
         raise TypeError(f"oracle = {oracle!r} has no strategies; it must be made by elastic_jax.oracles")
@@ -347,7 +398,10 @@ def _median_seconds(evaluate: Callable[[], Any]) -> float:
 
 
 def _microbatch_keywords(num_microbatches: int, batch_size: int | None) -> dict[str, Any]:
-    """Return the checked argument for `one_worker`; none if it is 1, since old records list all that is bound."""
+    """Check `num_microbatches`, and return it as a keyword for `one_worker`.
+
+    The value 1 is left out, because old run records list every bound argument.
+    """
     num_microbatches = arguments.positive_integer("num_microbatches", num_microbatches)
     if batch_size is not None:
         microbatches.check_size(num_microbatches, arguments.positive_integer("batch_size", batch_size))
@@ -417,7 +471,10 @@ def _evaluate(
 
 
 def _num_devices(k: int, data: PyTree, strategy: str, mesh: Mesh | None) -> int:
-    """Return the number of devices, or groups of devices, over which k workers are spread, or 1."""
+    """Return over how many devices, or groups of devices, k workers are spread.
+
+    The result is 1 if the workers are not spread.
+    """
     if strategy == "pmap":
         return strategies.num_pmap_devices(k)
     if mesh is None:

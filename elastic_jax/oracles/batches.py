@@ -1,7 +1,7 @@
-"""Draw the data for each worker's gradient: a mini-batch from its shard, or its row of the data.
+"""Draw each worker's batch: a mini-batch from its shard, or its row of the data.
 
-Only the rows of the batch are read, never a whole shard. If the data are split over devices and all workers are active,
-no data are moved.
+Only the examples in the batch are read, never a whole shard. If the data are split over
+devices and all workers are active, no data move between devices.
 """
 
 from __future__ import annotations
@@ -22,17 +22,19 @@ from elastic_jax.base import PyTree, Shards
 def draw(
     keys: Array, data: PyTree, workers: Array | None, *, batch_size: int | None, takes_key: bool
 ) -> tuple[PyTree, ...]:
-    """Return the arguments of the one-worker function after the parameters, stacked over k workers.
+    """Draw the arguments that a worker's function takes after the parameters.
 
     Args:
-        keys: key[k], one per worker.
-        data: leaves [n, ...]; a `base.Shards` if there is a batch size.
-        workers: int32[k], the indices of the workers. If it is None or k = n: all workers, in order.
-        batch_size: examples per mini-batch, or None for the worker's row.
+        keys: key[k], one key per worker.
+        data: a pytree with leaves [n, ...]. Must be a `base.Shards` if there is a batch
+            size.
+        workers: int32[k], the indices of the workers. None, or k = n, selects all
+            workers in order.
+        batch_size: the number of examples per mini-batch, or None for the worker's row.
         takes_key: whether the function takes a key.
 
     Returns:
-        (batches,) or (batches, keys), all with leading axis k.
+        (batches,) or (batches, keys), stacked over the k workers along the first axis.
     """
     if workers is not None and workers.shape[0] == count_workers(data):
         workers = None
@@ -60,7 +62,10 @@ def draw(
 
 
 def check(data: PyTree, *, batch_size: int | None, num_workers: int) -> None:
-    """Raise an error if `data` does not have rows or shards for `num_workers` workers; empty data are accepted."""
+    """Raise an error unless `data` has a row or a shard for each worker.
+
+    Empty data are accepted.
+    """
     num_rows = count_workers(data)
     if num_rows not in (None, num_workers):
         is_whole_batch = batch_size is None and num_rows is not None and num_rows % num_workers == 0

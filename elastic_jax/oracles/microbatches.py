@@ -1,8 +1,12 @@
-"""Evaluate one worker's batch in m parts, one after the other, so that only the activations of one part take memory.
+"""Evaluate one worker's batch in m micro-batches, to save memory.
+
+The micro-batches run one after the other, so only one of them holds activations at a
+time. Their results are averaged:
 
     loss = Σ_j w_j loss_j / Σ_j w_j,    grad = Σ_j w_j grad_j / Σ_j w_j
 
-Part j has the examples j, j + m, j + 2 m, ... Its weight w_j is 1, or that of a `Weighted` loss.
+Micro-batch j has the examples j, j + m, j + 2 m, ... Its weight w_j is 1, unless the
+loss returns a `Weighted`, which gives the weight.
 """
 
 from __future__ import annotations
@@ -20,11 +24,14 @@ from elastic_jax._core import arguments, products
 from elastic_jax.base import Params, PyTree
 
 OfBatch = Callable[..., tuple[Array, Params, Array | None]]
-"""`of_batch(params, batch[, key]) -> (loss, grad, weight)`; the weight is None unless the loss is `Weighted`."""
+"""A function `of_batch(params, batch[, key]) -> (loss, grad, weight)`.
+
+The weight is None unless the loss is a `Weighted`.
+"""
 
 
 def mean(of_batch: OfBatch, num_microbatches: int, params: Params, batch: PyTree, *key: Array) -> tuple[Array, Params]:
-    """Return the loss and the gradient of the whole batch: the equations of the module."""
+    """Return the loss and gradient of a batch, as the mean over its micro-batches."""
     if num_microbatches == 1:
         return of_batch(params, batch, *key)[:2]
 
@@ -48,7 +55,7 @@ def mean(of_batch: OfBatch, num_microbatches: int, params: Params, batch: PyTree
 
 
 def check_size(num_microbatches: int, batch_size: int) -> None:
-    """Raise a `ValueError` unless a batch of this many examples has that many equal parts."""
+    """Raise a `ValueError` unless the batch can be cut into equal micro-batches."""
     if batch_size % num_microbatches or not batch_size:
         raise ValueError(
             f"num_microbatches = {num_microbatches} is out of range; it must divide the {batch_size} examples of a "
@@ -72,7 +79,10 @@ def _part_size(batch: PyTree, num_microbatches: int) -> int:
 def _check_independent(
     of_batch: OfBatch, num_microbatches: int, params: Params, part: PyTree, *, takes_key: bool
 ) -> None:
-    """Refuse flax's batch normalisation, and warn of a masked mean: the parts would train another model."""
+    """Refuse flax's batch normalisation, and warn about a masked mean.
+
+    In both cases, micro-batches would train a different model than the whole batch.
+    """
     traced = _engine.forward_pass.trace(of_batch, params, part, takes_key=takes_key)
     if traced is None:
         return

@@ -1,8 +1,10 @@
-"""Share the gradients of k workers among the devices of a mesh.
+"""Spread the gradient computations of k workers over the devices of a mesh.
 
-Each group of devices evaluates its own workers. Within a group, the examples of a batch are split, and views and
-gradients keep the layout of the state. Only the places of the numbers are given, and XLA adds what devices must
-exchange. So a loss may be any function of its batch.
+Each group of devices evaluates its own workers. The devices of a group split the
+examples of a batch, while views and gradients keep the sharding of the state.
+
+This module only specifies shardings, and XLA inserts the communication between the
+devices. A loss may therefore be any function of its batch.
 """
 
 from __future__ import annotations
@@ -23,7 +25,10 @@ from elastic_jax.base import PyTree
 from elastic_jax.oracles import batches
 
 Evaluate: TypeAlias = Callable[[tuple[PyTree, ...]], tuple[Array, PyTree]]
-"""(views, batches) or (views, batches, keys), all [k, ...] -> losses [k] and gradients [k, ...]."""
+"""A function from stacked arguments to losses [k] and gradients [k, ...].
+
+The arguments are (views, batches) or (views, batches, keys), all [k, ...].
+"""
 
 
 def spread(
@@ -35,7 +40,10 @@ def spread(
     data: PyTree,
     workers: Array,
 ) -> tuple[Array, PyTree]:
-    """Draw the batches of k workers and evaluate them; if they do not divide over the groups, all devices do each."""
+    """Draw the batches of k workers, and evaluate the workers on the mesh.
+
+    If the number of device groups does not divide k, all devices evaluate each worker.
+    """
     k = keys.shape[0]
     num_groups = layouts.num_groups(mesh)
     evaluate = partial(_evaluate_unconstrained, evaluate)
@@ -68,14 +76,20 @@ def spread(
 
 
 def _evaluate_unconstrained(evaluate: Evaluate, rows: tuple[PyTree, ...]) -> tuple[Array, PyTree]:
-    """Evaluate without the sharding constraints of flax's boxes; the gradients get the boxes of the views."""
+    """Evaluate the workers without the sharding constraints of flax's boxes.
+
+    The gradients get the same boxes as the views.
+    """
     views, *rest = rows
     losses, grads = evaluate((layouts.drop_box_constraints(views), *rest))
     return losses, jax.tree.unflatten(jax.tree.structure(views), jax.tree.leaves(grads))
 
 
 def measured(measure: Callable[[Any, PyTree], Any], mesh: AbstractMesh | None, params: Any, batch: PyTree) -> Any:
-    """Return `measure(params, batch)`; if devices share a worker, they split the examples [b, ...], as in training."""
+    """Return `measure(params, batch)`, sharded as in training.
+
+    Devices that share a worker split the examples [b, ...] between them.
+    """
     if mesh is None or layouts.devices_per_worker(mesh) == 1:
         return measure(params, batch)
     with jax.sharding.use_abstract_mesh(mesh):
@@ -83,9 +97,11 @@ def measured(measure: Callable[[Any, PyTree], Any], mesh: AbstractMesh | None, p
 
 
 def by_example(rows: Array) -> Array:
-    """Keep an array [b, ...] inside a loss split by example, as its batch is; without a second mesh axis, do nothing.
+    """Keep an array [b, ...] inside a loss sharded by example, like the batch.
 
-    Devices then exchange parameters, layer by layer. Left alone, XLA may exchange activations instead.
+    Devices then exchange parameters, layer by layer. Without this constraint, XLA may
+    exchange activations instead. The function does nothing unless the mesh has a second
+    axis.
     """
     mesh = jax.sharding.get_abstract_mesh()
     if layouts.MODEL_AXIS not in mesh.auto_axes:
@@ -95,7 +111,11 @@ def by_example(rows: Array) -> Array:
 
 
 def _dividing_axes(size: int, mesh: Mesh | AbstractMesh, axes: tuple[str, ...]) -> tuple[str, ...]:
-    """Return all of these axes if their devices divide `size`, else the last if its devices do, else none."""
+    """Return the mesh axes over which an array axis of length `size` can be split.
+
+    The result is all of `axes` if their number of devices divides `size`. Otherwise it
+    is the last axis if its number of devices divides `size`, or else empty.
+    """
     for candidate in (axes, axes[-1:]):
         if size % math.prod(mesh.shape[axis] for axis in candidate) == 0:
             return candidate
@@ -105,7 +125,10 @@ def _dividing_axes(size: int, mesh: Mesh | AbstractMesh, axes: tuple[str, ...]) 
 def _evaluate_data_parallel(
     evaluate: Evaluate, mesh: Mesh, axes: tuple[str, ...], rows: tuple[PyTree, ...]
 ) -> tuple[Array, PyTree]:
-    """Return `evaluate(rows)`, with the examples of each batch split over as many of these mesh axes as divide them."""
+    """Return `evaluate(rows)`, with the examples of each batch split over devices.
+
+    The split uses as many of the mesh axes `axes` as divide the batch size.
+    """
     views, batch, *rest = rows
     context_mesh = jax.sharding.get_abstract_mesh()  # in `shard_map`, the mesh whose first axis is manual
 

@@ -1,6 +1,7 @@
-"""Turn the user's function of one worker into the gradient function that the strategies evaluate.
+"""Wrap the user's function of one worker into a function that returns a gradient.
 
-The function's arguments and results are checked during tracing, so the checks cost nothing in the compiled program.
+The strategies evaluate this wrapper. It checks the arguments and results of the user's
+function during tracing, so the checks cost nothing in the compiled program.
 """
 
 from __future__ import annotations
@@ -20,30 +21,52 @@ from elastic_jax.oracles import microbatches
 
 
 class Weighted(NamedTuple):
-    """A weighted mean, with the sum of its weights: the result of a loss over unmasked tokens, or with class weights.
+    """A weighted mean, together with the sum of its weights.
 
-    The weight says how much a batch counts when the loss on all data is measured. It does not scale the
-    gradient, except that a batch of weight 0 has the loss 0 and the gradient 0, even if its value is 0/0. Micro-batches
-    count by their weights, which therefore must not depend on the parameters.
+    Return a `Weighted` from a loss that averages over unmasked tokens, or that has
+    class weights. The weight says how much the batch counts when the loss on all data
+    is measured.
+
+    The weight does not scale the gradient, with one exception: a batch of weight 0 has
+    the loss 0 and the gradient 0, even if its value is 0/0. Micro-batches are averaged
+    by their weights, so the weights must not depend on the parameters.
     """
 
     value: Array
-    """float[]: Σ_j w_j loss_j / Σ_j w_j. In a `supervised.Measure`, [b]: that of each example."""
+    """float[]. The weighted mean, Σ_j w_j loss_j / Σ_j w_j.
+
+    In a `supervised.Measure`, the shape is [b], with one mean for each example.
+    """
     weight: Array
-    """The same shape, >= 0: Σ_j w_j, such as the number of unmasked tokens."""
+    """The sum of the weights, Σ_j w_j >= 0, with the same shape as `value`.
+
+    A typical weight is the number of unmasked tokens.
+    """
 
 
 class OfLoss(partial[tuple[Array, Params]]):
-    """`from_loss` with its loss, and what is known about that. Records of runs show only the loss."""
+    """`from_loss` bound to a loss, with what is known about that loss.
+
+    The record of a run shows only the loss.
+    """
 
     batch: PyTree = None
-    """The shapes of a batch, if the problem has told them; it has then checked the loss, too."""
+    """The shapes of a batch, if the problem has supplied them.
+
+    In that case, the problem has also checked the loss.
+    """
     ranks: tuple[Any, tuple[int, ...] | None] = (None, None)
-    """The paths and shapes of the last parameters that were asked about, and their `forward_pass.ranks`."""
+    """A cache of the last call of `forward_pass.ranks`.
+
+    It holds the paths and shapes of the parameters, and the ranks of their leaves.
+    """
 
 
 def from_loss(params: Params, *batch: Any, loss: Callable[..., Any], num_microbatches: int = 1) -> tuple[Array, Params]:
-    """Return the loss and gradient of `loss(params, *batch) -> float[]`; `batch` may be followed by a key."""
+    """Return the value and gradient of `loss(params, *batch) -> float[]`.
+
+    `batch` may end with a key.
+    """
 
     def evaluate_batch(params: Params, *batch: Any) -> tuple[Array, Params, Array | None]:
         (value, weight), grad = jax.value_and_grad(partial(_loss, loss), has_aux=True)(params, *batch)
@@ -58,7 +81,7 @@ def from_loss(params: Params, *batch: Any, loss: Callable[..., Any], num_microba
 def from_value_and_grad(
     params: Params, *batch: Any, value_and_grad: Callable[..., Any], num_microbatches: int = 1
 ) -> tuple[Array, Params]:
-    """Return the checked result of `value_and_grad(params, *batch) -> (float[], [...])`."""
+    """Call `value_and_grad(params, *batch)`, and check its result (float[], [...])."""
 
     def evaluate_batch(params: Params, *batch: Any) -> tuple[Array, Params, None]:
         result = _call_user_function("value_and_grad", value_and_grad, params, *batch)
@@ -71,7 +94,10 @@ def from_value_and_grad(
 def from_grad(
     params: Params, *batch: Any, grad: Callable[..., Params], num_microbatches: int = 1
 ) -> tuple[Array, Params]:
-    """Return 0 as the loss, or NaN if the gradient is not finite, and the gradient `grad(params, *batch)`."""
+    """Return a placeholder loss and the gradient `grad(params, *batch)`.
+
+    The loss is 0, or NaN if the gradient is not finite.
+    """
 
     def evaluate_batch(params: Params, *batch: Any) -> tuple[Array, Params, None]:
         gradient = arguments.like(
@@ -102,7 +128,10 @@ def _loss(loss: Callable[..., Any], params: Params, *batch: Any) -> tuple[Array,
 
 
 def _call_user_function(name: str, function: Callable[..., Any], params: Params, *batch: Any) -> Any:
-    """Return `function(params, *batch)`; if it fails, raise an error with its arguments and the cause."""
+    """Call `function(params, *batch)`, and add its arguments to any error.
+
+    The new error also names the cause.
+    """
     try:
         return function(params, *batch)
     except (TypeError, ValueError, LookupError, AttributeError) as error:

@@ -6,8 +6,9 @@
     map         one after the other, in a loop; constant compile time, and the memory of one worker
     pmap        spread over the local devices by `jax.pmap` if their number divides k, with "auto" on each
 
-On the CPU, convolutions are rewritten after the mapping (see `convolutions`), which removes grouped convolutions and
-layouts that are slow inside loops.
+On the CPU, convolutions are rewritten after the function is mapped over the workers
+(see `convolutions`). The rewrite removes grouped convolutions, and layouts that are
+slow inside loops.
 """
 
 from __future__ import annotations
@@ -31,20 +32,34 @@ STRATEGIES = ("auto", "vmap", "unrolled", "map", "pmap")
 GROUPS = (4, 2)
 """Group sizes that `time_strategies` tries."""
 GROUP_SIZE = 2
-"""Workers per unrolled group that "auto" uses for heavy models on a single CPU device. The loop over groups keeps
-temporaries in the cache, and within a group all cores are busy. On two cores a step takes about as long with groups of
-four or one worker at a time (CNNs, ResNet-20 and a transformer: 0.8 to 1.1 of the time with pairs), but groups of four
-take up to 1.2 times as long to compile."""
+"""Workers per unrolled group when "auto" runs a heavy model on one CPU device.
+
+The loop over groups keeps temporaries in the cache, and all cores are busy within a
+group. On two cores, a step takes about as long with groups of four, or with one worker
+at a time: 0.8 to 1.1 times as long as with pairs, for CNNs, ResNet-20 and a
+transformer. However, groups of four take up to 1.2 times as long to compile.
+"""
 UNROLLED_EQUATIONS = 2000
-"""Maximum number of equations of a whole group that "auto" unrolls, which take about four seconds to compile."""
+"""Maximum number of jaxpr equations in a group of workers that "auto" unrolls.
+
+This many equations take about four seconds to compile.
+"""
 CACHE_BYTES = 32 * 2**20
-"""If an intermediate array of all workers is larger than this, "auto" evaluates them one after the other. This is a
-typical size of the last-level cache, and the size above which the C library allocates new pages for every temporary."""
+"""Size of an intermediate array above which "auto" evaluates workers one by one.
+
+The size is counted over all workers. The value is a typical size of the last-level
+cache. It is also the size above which the C library allocates new pages for every
+temporary.
+"""
 
 DEEP_MATRIX_PRODUCTS = 32
-"""Number of matrix products from which a model counts as heavy. The products of a single worker of a transformer keep a
-core busy: on one of several devices, a step took 0.8 to 1 times the ideal, and 1.2 with vmap. A perceptron with its
-gradient has about 8 products, and is faster with vmap."""
+"""Number of matrix products from which a model counts as heavy.
+
+In a transformer, the products of a single worker keep a core busy. On one of several
+devices, a step took 0.8 to 1 times as long as the ideal loop, and 1.2 times as long
+with vmap. A perceptron has about 8 products, including its gradient, and is faster with
+vmap.
+"""
 
 
 class Resolved(NamedTuple):
@@ -54,7 +69,7 @@ class Resolved(NamedTuple):
     """"vmap", "unrolled" or "map"."""
     rewrites_convolutions: bool
     chunk: int | None
-    """Workers per group; None: all at once, or one at a time with "map"."""
+    """Workers per group. None means all at once, or one at a time with "map"."""
 
 
 def resolve(
@@ -65,22 +80,27 @@ def resolve(
     chunk: int | None,
     is_spread: bool,
 ) -> Resolved:
-    """Choose the strategy, while tracing, because only shapes matter.
+    """Choose how to evaluate the workers.
 
-    A single worker needs no mapping. On accelerators, and without the engine, "auto" is vmap. On a CPU:
+    Only shapes matter, so the choice is made during tracing. A single worker does not
+    need to be mapped. On accelerators, and without the engine, "auto" means vmap. On a
+    CPU, "auto" depends on the model:
 
-    - Heavy models, with convolutions or many matrix products, are evaluated in small unrolled groups of workers. If
-      this is one of several devices, or unrolling would take long to compile, workers are evaluated one by one.
-    - Models with matrix products whose activations (intermediates larger than the parameters) do not fit into the cache
-      are evaluated one by one.
-    - All others use vmap. For elementwise operations of any size, it was 1.6 to 1.9 times faster than a loop.
+    - Heavy models, which have convolutions or many matrix products, are evaluated in
+      small unrolled groups of workers. If this device is one of several, or if
+      unrolling would take long to compile, the workers are evaluated one by one.
+    - Models with matrix products are evaluated one worker at a time if their
+      activations do not fit into the cache. An activation is an intermediate array that
+      is larger than the parameters.
+    - All other models use vmap. For elementwise operations of any size, vmap was 1.6 to
+      1.9 times faster than a loop.
 
     Args:
         function: the function of one worker, already differentiated.
-        rows: its arguments for k workers, leaves [k, ...].
+        rows: the arguments of the function for k workers, with leaves [k, ...].
         strategy: one of `STRATEGIES`.
-        chunk: workers per group, or None.
-        is_spread: whether this is one of several devices that evaluate workers.
+        chunk: the number of workers per group, or None.
+        is_spread: whether this device is one of several that evaluate workers.
     """
     function = jax.jit(function, inline=True)  # so that the checks below trace it only once
     k = stacked.num_rows(rows)
@@ -114,7 +134,10 @@ def resolve(
 
 
 def _unrolled_group_size(k: int, max_size: int, num_equations: int) -> int | None:
-    """Return how many of k workers to unroll at a time (at least two groups if k >= 4), or None if it is too much."""
+    """Return how many of k workers to unroll at a time, or None if a group is too big.
+
+    There are at least two groups if k >= 4.
+    """
     size = GROUP_SIZE if k >= 2 * GROUP_SIZE else k
     return size if size <= max_size and size * num_equations <= UNROLLED_EQUATIONS else None
 
@@ -127,7 +150,10 @@ def evaluate(
     chunk: int | None,
     is_spread: bool,
 ) -> Any:
-    """Return `function(*row)` for every row, leaves [k, ...] -> leaves [k, ...]; for the arguments see `resolve`."""
+    """Return `function(*row)` for every row: leaves [k, ...] -> leaves [k, ...].
+
+    See `resolve` for the arguments.
+    """
     resolved = resolve(function, rows, strategy=strategy, chunk=chunk, is_spread=is_spread)
     # traced once for all workers, because JAX caches the trace of a jitted function
     function = jax.jit(function, inline=True)
@@ -143,7 +169,10 @@ def evaluate(
 
 
 def pmap(evaluate: Callable[..., Any], rows: tuple[PyTree, ...], num_devices: int) -> Any:
-    """Return `evaluate(rows)`, with the rows split over devices: leaves [k, ...] -> leaves [k, ...]."""
+    """Return `evaluate(rows)`, with the rows split over the local devices.
+
+    The leaves of both the rows and the result are [k, ...].
+    """
     compile_collectives_again()
     parts = jax.tree.map(lambda leaf: leaf.reshape(num_devices, -1, *leaf.shape[1:]), rows)
     return _merge_groups(jax.pmap(evaluate)(parts))
@@ -180,7 +209,10 @@ _MAPPINGS = {"vmap": _vmap, "unrolled": _unroll, "map": _map}
 def _evaluate_in_groups(
     mapped: Callable[..., Any], loop: Callable[[int, tuple[PyTree, ...]], Any], chunk: int, /, *rows: PyTree
 ) -> Any:
-    """Return `mapped(*rows)`, evaluated on `chunk` rows at a time by `loop`, and then on the rest."""
+    """Return `mapped(*rows)`, evaluated on `chunk` rows at a time.
+
+    `loop` evaluates the full groups. The remaining rows are evaluated afterwards.
+    """
     k = stacked.num_rows(rows)
     if k <= chunk:
         return mapped(*rows)
@@ -199,9 +231,11 @@ def _loop_over_groups(mapped: Callable[..., Any], chunk: int, rows: tuple[PyTree
 def _loop_over_unrolled_groups(function: Callable[..., Any], chunk: int, rows: tuple[PyTree, ...]) -> Any:
     """Return `_unroll(function, *rows)`, in groups whose members share compiled kernels.
 
-    XLA compiles equal kernels once, and those of two members are equal if only the arguments differ. Therefore each
-    member reads the numbers of its rows from an array. These are in falling order, because XLA replaces an array of
-    rising numbers by arithmetic with constants, which would be part of the kernels.
+    XLA compiles equal kernels only once. The kernels of two members are equal if only
+    their arguments differ, so each member reads its row indices from an array.
+
+    The indices are in descending order. XLA would replace an array of ascending numbers
+    by arithmetic with constants, and these constants would be part of the kernels.
     """
     k = stacked.num_rows(rows)
     indices = np.arange(k, dtype=np.uint32).reshape(-1, chunk)[::-1]
