@@ -1,8 +1,11 @@
-"""Problems to train on, one file each. `names()` and `problem(name)` are the registry that tests and tools use.
+"""Problems to train on, from quadratics to language models.
 
-A problem is registered by one line in this file, and imported when it is first used. In its `build(*, num_workers, ...)
--> base.Problem`, all arguments except `num_workers` have defaults. To build a problem from your own loss and data, use
-`supervised.build`.
+Each problem is a module with a function `build(*, num_workers, ...) -> base.Problem`,
+in which all arguments except `num_workers` have defaults. To build a problem from your
+own loss and data, use `supervised.build`.
+
+Tests and tools find the problems through `names()` and `problem(name)`. A problem is
+registered by one line in this file, and is imported when it is first used.
 """
 
 from __future__ import annotations
@@ -45,11 +48,13 @@ def problem(name: str) -> ModuleType:
     """Return the module of a problem.
 
     Args:
-        name: the name of a problem of this library; or your own module with a function `build(*, num_workers, ...)`,
-            "./my_problem.py" or "my_package.my_problem".
+        name: the name of a problem of this library, or your own module, given as
+            "./my_problem.py" or "my_package.my_problem". Your module must have a
+            function `build(*, num_workers, ...)`.
 
     Raises:
-        ValueError: if the name is unknown (the message suggests the closest one), or the module does not have `build`.
+        ValueError: if the name is unknown, or if the module does not have `build`. For
+            an unknown name, the message suggests the closest match.
         FileNotFoundError: if the file does not exist.
     """
     from elastic_jax._core import arguments  # imports JAX, and names can be listed without it

@@ -1,8 +1,9 @@
-"""A problem to start from: a network with one hidden layer, and the cross-entropy loss.
+"""A problem to start from: a one-hidden-layer network with the cross-entropy loss.
 
 logits = W_2 tanh(W_1 input + b_1) + b_2
 
-`--data` becomes the argument `dataset` of `build`, and `--problem-set width=128 batch_size=16` sets the others.
+`--data` becomes the argument `dataset` of `build`. Set the other arguments with
+`--problem-set`, for example `--problem-set width=128 batch_size=16`.
 """
 
 from typing import Any
@@ -27,11 +28,12 @@ def build(
     """Build the problem.
 
     Args:
-        num_workers: n >= 1.
-        dataset: with integer targets; default the embedded digits.
-        width: units of the hidden layer.
-        mesh: the devices of `--num-devices`.
-        options: those of `supervised.build`, such as `batch_size`, `split` and `alpha`.
+        num_workers: the number of workers, n >= 1.
+        dataset: a data set with integer targets. Defaults to the embedded digits.
+        width: the number of units in the hidden layer.
+        mesh: the devices that `--num-devices` selects.
+        options: further arguments of `supervised.build`, such as `batch_size`, `split`
+            and `alpha`.
     """
     dataset = data.load("digits") if dataset is None else dataset
     if dataset.num_classes < 2:
@@ -46,7 +48,10 @@ def build(
         return network.init(key, features(example))
 
     def measure(params: base.Params, batch: tuple[Array, Array]) -> dict[str, Array]:
-        """Return the values of each example; their means over held-out examples are reported after training."""
+        """Return the loss and accuracy of each example.
+
+        Their means over the held-out examples are reported after training.
+        """
         inputs, labels = batch
         logits: Any = network.apply(params, features(inputs))
         losses = optax.softmax_cross_entropy_with_integer_labels(logits, labels)

@@ -1,4 +1,4 @@
-"""Faults of a user's loss and measures that would silently give wrong numbers."""
+"""Find faults in a user's loss and measures that would silently give wrong numbers."""
 
 from __future__ import annotations
 
@@ -28,7 +28,8 @@ def find(
 ) -> Iterator[str]:
     """Yield a warning for each faulty measure in {name: measure or None}.
 
-    A loss that cannot be traced yields nothing, because the first training step reports its error.
+    A loss that cannot be traced yields nothing, because the first training step reports
+    its error.
     """
     shapes = _try_eval_shape(init, jax.random.key(0))
     if shapes is None or not all(arrays.has_float_dtype(leaf) for leaf in jax.tree.leaves(shapes)):

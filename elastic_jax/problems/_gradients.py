@@ -1,4 +1,4 @@
-"""The oracle of a finite sum: gradients of mini-batches, or of all examples of a worker."""
+"""The oracle of a finite sum, which computes mini-batch gradients or full gradients."""
 
 from __future__ import annotations
 
@@ -33,12 +33,14 @@ def check_batch_size(batch_size: Any, num_examples: int, num_workers: int) -> in
 def shards_and_oracle(
     loss: Loss, examples: tuple[Any, Any], labels: Any, given: Mapping[str, Any]
 ) -> tuple[Shards, Oracle, int | None]:
-    """Split features and targets so that each worker has a batch, and make the oracle that draws from them.
+    """Split the examples over the workers, and build the oracle that draws from them.
+
+    Every worker gets at least one batch of examples.
 
     Args:
-        loss: of a batch.
+        loss: the loss of a batch.
         examples: features [m, d] and targets [m].
-        labels: [m], for splits that need them; or None.
+        labels: the labels [m] for splits that need them, or None.
         given: the `locals()` of a problem's `build`.
 
     Returns:
@@ -53,21 +55,22 @@ def shards_and_oracle(
 
 
 def shared(given: Mapping[str, Any]) -> dict[str, Any]:
-    """Select the arguments for `supervised.build` from the `locals()` of a network's `build`."""
+    """Select the arguments of `supervised.build` from a network builder's `locals()`."""
     return {name: given[name] for name in ("dataset", "batch_size", *_SPLIT_ARGUMENTS, *_ORACLE_ARGUMENTS)}
 
 
 def oracle(loss: Loss, *, batch_size: int | None, num_microbatches: int = 1, **options: Any) -> Oracle:
-    """Return the oracle of `loss` on `base.Shards`: gradients of mini-batches, or ∇f_i if `batch_size` is None.
+    """Return the oracle of `loss` on `base.Shards`.
 
     Args:
-        loss: of a batch.
-        batch_size: >= 1, or None.
-        num_microbatches: see `oracles.from_loss`; 1 for full gradients.
+        loss: the loss of a batch.
+        batch_size: the size of a mini-batch, >= 1, or None for the full gradient ∇f_i.
+        num_microbatches: see `oracles.from_loss`. Must be 1 for full gradients.
         options: other arguments of `oracles.from_loss`.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: if an argument is invalid. The message names the
+            argument, its value and its range.
     """
     if batch_size is not None:
         return oracles.from_loss(loss, batch_size=batch_size, num_microbatches=num_microbatches, **options)

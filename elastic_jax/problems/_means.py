@@ -1,8 +1,9 @@
-"""Means of a loss over examples: with the weights that it gives, and a test of whether it is such a mean.
+"""Weighted means of a loss over examples, and a test of whether a loss is such a mean.
 
     loss(x, B) = Σ_j w_j loss(x, ξ_j) / Σ_j w_j        over the examples ξ_j of a batch B
 
-w_j is 1, unless the loss returns an `oracles.Weighted`. Only then can the loss on all data be measured in parts.
+The weight w_j is 1, unless the loss returns an `oracles.Weighted`. The loss on all data
+can be measured block by block only if the loss has this form.
 """
 
 from __future__ import annotations
@@ -26,9 +27,9 @@ from elastic_jax.oracles import Weighted
 
 NUM_RANDOM_PAIRS = 6
 TOLERANCE = 1e-4
-"""Relative, for results of one program on the same examples in other places of a batch."""
+"""Relative tolerance for one program that sees the same examples in another order."""
 LOOSE = 0.05
-"""Relative, for results of two programs, whose layers may round differently."""
+"""Relative tolerance between two programs, whose layers may round differently."""
 
 WEIGHTS = (
     "If it is a mean over unmasked tokens or has class weights, return oracles.Weighted(mean, sum of the weights) "
@@ -37,7 +38,10 @@ WEIGHTS = (
 
 
 def weighted_means(values: Array | Weighted, is_real: Array | bool = True) -> Weighted:
-    """Return the means along the last axis and their weights; values of weight 0 are not read, and no values give 0."""
+    """Return the means along the last axis, and their weights.
+
+    Values of weight 0 are ignored. The mean of no values is 0.
+    """
     value, weight = values if isinstance(values, Weighted) else (values, jnp.ones_like(values, bool))
     dtype = jnp.float64 if value.dtype == jnp.float64 else jnp.float32  # half precision cannot count tokens
     weight = jnp.where(is_real, weight.astype(dtype), 0)
@@ -52,12 +56,15 @@ def example_losses(loss: Callable[..., Any], params: Params, examples: PyTree) -
 
 
 def real_examples(values: PyTree, shards: Shards) -> Array:
-    """Return bool[n, m]: which of the values [n, m, ...] belong to examples, and not to the padding of a shard."""
+    """Return bool[n, m]: which `values` [n, m, ...] come from examples, not padding."""
     return jnp.arange(jax.tree.leaves(values)[0].shape[1], dtype=jnp.int32)[None] < shards.sizes[:, None]
 
 
 def mean_over_workers(values: Array | Weighted, shards: Packed) -> Array:
-    """Return the mean over workers of the mean of their values, float[m]; workers of weight 0 are left out."""
+    """Average the `values` float[m] within each worker, and then over the workers.
+
+    Workers of weight 0 are left out.
+    """
     n = shards.shape[0]
     if not isinstance(values, Weighted):
         losses = stacked.wide(values)
@@ -69,9 +76,10 @@ def mean_over_workers(values: Array | Weighted, shards: Packed) -> Array:
 
 
 def weighted_over_workers(values: Array | Weighted, shards: Shards, worker_weights: Array) -> Array:
-    """Return Σ_i p_i f_i from the losses [n, m] of the examples, or from those of a pool.
+    """Return Σ_i p_i f_i from the losses of the examples.
 
-    Workers whose examples all have the weight 0 are left out.
+    The losses are [n, m], or belong to the pool of packed shards. Workers whose
+    examples all have the weight 0 are left out.
     """
     if isinstance(shards, Packed):
         value, weight = weighted_means(jax.tree.map(lambda leaf: leaf.reshape(-1, 1), values))
@@ -93,17 +101,22 @@ def fault(
     measure: Callable[..., Any] | None,
     is_sum_meant: bool,
 ) -> str | None:
-    """Return why the mean of the loss over single examples is not the loss of their batch; None if nothing is seen.
+    """Test whether the loss of a batch is the mean of the losses of its examples.
 
-    For a mean, loss(a, b) + loss(b, a) = loss(a, a) + loss(b, b), and loss(a, a) = loss(a). This is tried on a few
-    pairs of examples at random parameters, since at the initial ones all examples may have the same loss.
+    Return a description of the fault, or None if the test does not find one.
+
+    A mean satisfies loss(a, b) + loss(b, a) = loss(a, a) + loss(b, b), and loss(a,
+    a) = loss(a). Both identities are tested on a few pairs of examples. The test uses
+    random parameters, because all examples may have the same loss at the initial
+    parameters.
 
     Args:
-        loss: `loss(params, batch)`.
-        traced: its program.
-        shapes: of the parameters.
-        examples: [m, ...], on the host.
-        measure: the user's, if any. It is at fault only if it gives the loss of each example alone, without a weight.
+        loss: the function `loss(params, batch)`.
+        traced: the traced program of the loss.
+        shapes: the shapes of the parameters.
+        examples: the examples [m, ...], on the host.
+        measure: the user's measure, if any. It is at fault only if it returns the loss
+            of each example alone, without a weight.
         is_sum_meant: True if a sum is as good as a mean, as for batches of one example.
     """
     pairs = pytrees.take(examples, _choose_probe_pairs(examples))
@@ -140,7 +153,11 @@ def fault(
 
 
 def _probe_pair(loss: Callable[..., Any], measure: Any, params: Params, pair: PyTree) -> tuple[Any, ...]:
-    """Return the loss of (a, b); of (a, a) and (b, b); the mean of these; the loss of a and of b; what is measured."""
+    """Return the five results that `fault` compares for a pair of examples (a, b).
+
+    They are the loss of (a, b), the losses of (a, a) and (b, b), the mean of these two,
+    the losses of a and b alone, and the losses that `measure` reports.
+    """
 
     def batch_losses(*rows: list[int]) -> Any:
         return lax.map(partial(loss, params), pytrees.take(pair, np.array(rows)))
@@ -161,9 +178,11 @@ def _probe_pair(loss: Callable[..., Any], measure: Any, params: Params, pair: Py
 
 
 def _choose_probe_pairs(examples: PyTree) -> np.ndarray:
-    """Return int[p, 2]: random examples, and for each leaf those with the least and the greatest sum.
+    """Return the indices int[p, 2] of the pairs of examples that `fault` tests.
 
-    The latter find the one example that is padded, or that has a rare class.
+    Besides random pairs, each leaf contributes the examples with the smallest and the
+    largest sum. These extremes catch a single example that is padded, or that has a
+    rare class.
     """
     leaves = jax.tree.leaves(examples)
     with np.errstate(all="ignore"):
@@ -173,7 +192,10 @@ def _choose_probe_pairs(examples: PyTree) -> np.ndarray:
 
 
 def _random_params(shapes: Params) -> Params:
-    """Return parameters at which layers keep the size of their inputs; vectors are positive, as scales must be."""
+    """Return random parameters at which layers preserve the scale of their inputs.
+
+    Vectors are positive, because they may be scale factors.
+    """
     random = np.random.default_rng(0)
 
     def random_leaf(leaf: Any) -> np.ndarray:

@@ -1,6 +1,7 @@
 """Data augmentation: random crops and flips of training images, drawn on the device.
 
-Source: He, Zhang, Ren, Sun, Deep Residual Learning, CVPR 2016, arXiv 1512.03385 (recalled), section 4.2.
+Source: He, Zhang, Ren, Sun, Deep Residual Learning, CVPR 2016,
+arXiv 1512.03385 (recalled), section 4.2.
 """
 
 from __future__ import annotations
@@ -13,18 +14,21 @@ from elastic_jax._core import arguments
 
 
 def crop_and_flip(key: Array, images: Array, *, padding: int = 4) -> Array:
-    """Shift each image by up to `padding` pixels, fill the border with zeros, and mirror it with probability 1/2.
+    """Shift each image at random, and mirror it with probability 1/2.
+
+    An image is shifted by up to `padding` pixels, and its border is filled with zeros.
 
     Args:
-        key: determines the crops and flips.
-        images: [b, height, width, c], of any dtype.
-        padding: >= 0, pixels on each side.
+        key: the random key of the crops and flips.
+        images: the images [b, height, width, c], of any dtype.
+        padding: the number of pixels added on each side before cropping, >= 0.
 
     Returns:
         The new images, with the same shape and dtype.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: if an argument is invalid. The message names the
+            argument, its value and its range.
     """
     arguments.keys("key", key)
     if images.ndim != 4:

@@ -1,7 +1,10 @@
-"""BLEU of translations, computed by `sacrebleu` on plain text, with its default tokenisation, smoothing and case.
+"""The BLEU score of translations.
 
-Source: Papineni et al., BLEU, ACL 2002 (recalled); Post, A Call for Clarity in Reporting BLEU Scores, WMT 2018,
-arXiv 1804.08771 (recalled).
+`sacrebleu` computes the score on plain text, with its default tokenisation, smoothing
+and treatment of case.
+
+Source: Papineni et al., BLEU, ACL 2002 (recalled); Post, A Call for Clarity in
+Reporting BLEU Scores, WMT 2018, arXiv 1804.08771 (recalled).
 """
 
 from __future__ import annotations
@@ -21,8 +24,9 @@ def corpus_bleu(outputs: Sequence[str], references: Sequence[str]) -> float:
         references: the reference translations, one per output.
 
     Raises:
-        ImportError: if sacrebleu is missing; the message says how to install it.
-        TypeError, ValueError: if the arguments are not texts, or their numbers differ.
+        ImportError: if sacrebleu is missing. The message says how to install it.
+        TypeError, ValueError: if the arguments are not lists of texts, or differ in
+            length.
     """
     _check_texts("outputs", outputs)
     _check_texts("references", references)
@@ -34,7 +38,7 @@ def corpus_bleu(outputs: Sequence[str], references: Sequence[str]) -> float:
 
 
 def signature() -> str:
-    """Return the settings and version of `sacrebleu`, which should be reported with a score."""
+    """Return the settings and version of `sacrebleu`, to report with a score."""
     metric = _load_bleu_metric()
     metric.corpus_score(["a b c d"], [["a b c d"]])  # the signature is only available after scoring
     return str(metric.get_signature())

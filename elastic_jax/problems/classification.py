@@ -1,8 +1,14 @@
-"""Classification with a flax module: cross-entropy on normalised inputs, and accuracy on the test set.
+"""Train a flax module as a classifier.
 
-Inputs are stored unchanged on the device, since images in uint8 need a quarter of the memory. The loss normalises them
-with the mean and standard deviation of each channel over the training set. A module with batch normalisation trains
-with the statistics of the mini-batch. Evaluation and `objective` use the statistics described in `normalization`.
+`from_module` builds the problem. Workers minimise the cross-entropy on normalised
+inputs, and evaluation reports the loss and accuracy on the test set.
+
+Inputs are stored on the device unchanged, because images in uint8 need only a quarter
+of the memory. The loss normalises each channel with its mean and standard deviation
+over the training set.
+
+A module with batch normalisation trains with the statistics of the mini-batch.
+Evaluation and `objective` use the statistics described in `normalization`.
 """
 
 from __future__ import annotations
@@ -37,7 +43,10 @@ def loss(
     is_bfloat16: bool = False,
     weight_decay: float = 0.0,
 ) -> Array:
-    """Return the training loss of (inputs [b, ...], targets int[b]), float[]: mean cross-entropy + λ/2 ‖x‖²."""
+    """Return the training loss, float[]: the mean cross-entropy + λ/2 ‖x‖².
+
+    The batch is a pair (inputs [b, ...], targets int[b]), and λ is `weight_decay`.
+    """
     inputs, targets = batch
     inputs = _normalize(inputs, mean, std, flax_modules.dtype(params))
     variables = {"params": params}
@@ -65,7 +74,10 @@ def _l2_penalty(params: Params, weight_decay: float) -> Array:
 def measure(
     variables: PyTree, batch: PyTree, *, module: nn.Module, mean: np.ndarray, std: np.ndarray
 ) -> dict[str, Array]:
-    """Return the cross-entropy and accuracy of each example at evaluation: {"loss", "accuracy": float[b]}."""
+    """Return the cross-entropy and accuracy of each example at evaluation.
+
+    The result is {"loss": float[b], "accuracy": float[b]}.
+    """
     inputs, targets = batch
     inputs = _normalize(inputs, mean, std, flax_modules.dtype(variables["params"]))
     logits = flax_modules.apply(module, variables, inputs)
@@ -78,7 +90,11 @@ def measure(
 def prepare(
     params: Params, calibration: PyTree, *, module: nn.Module, mean: np.ndarray, std: np.ndarray
 ) -> dict[str, PyTree]:
-    """Return the variables for evaluation: parameters, and batch statistics over `calibration` [r, b, ...]."""
+    """Return the flax variables for evaluation.
+
+    They hold the parameters, and the batch statistics over the r batches in
+    `calibration` [r, b, ...].
+    """
     if not jax.tree.leaves(calibration):
         return {"params": params}
     inputs = _normalize(calibration, mean, std, flax_modules.dtype(params))
@@ -104,31 +120,43 @@ def from_module(
     weight_decay: float = 0.0,
     is_augmented: bool = False,
 ) -> base.Problem:
-    """Build a problem from a flax module.
+    """Build a classification problem from a flax module.
+
+    The examples are split over the workers, and each worker minimises the cross-entropy
+    on its own shard. The loss normalises the inputs by channel, so pass the data set as
+    it was loaded.
 
     Args:
-        module: `module(inputs float[b, ...]) -> logits [b, num_classes]`, with parameters. For batch normalisation it
-            must use `normalization.Norm`; a flax `BatchNorm` that uses running averages during training is an error.
-        num_workers: n >= 1.
-        dataset: from `data`, with integer targets; default the embedded digits.
-        batch_size: >= 1, examples per mini-batch of one worker; None: see `supervised.build`.
-        num_calibration: >= 1, number of training examples for the batch statistics at evaluation, in batches of up to
-            256 (a remainder is left out). `seed` determines the examples, which are the same in every evaluation.
-            Without batch normalisation it has no effect.
-        split: of the examples over the workers, see `data.partition`.
-        alpha: > 0, concentration of the Dirichlet split.
-        seed: of the split and of the choice of calibration examples.
-        strategy: see `oracles.from_loss`.
-        chunk: see `oracles.from_loss`.
-        num_microbatches: see `oracles.from_loss`.
-        mesh: see `oracles.from_loss`.
-        is_bfloat16: whether layers compute in bfloat16 during training. Parameters, gradients, the loss and evaluation
-            keep the dtype of the parameters.
-        weight_decay: λ >= 0, the weight of λ/2 ‖x‖² over all parameters, in the workers' loss and the objective. The
-            loss on held-out examples does not include it.
-        is_augmented: whether workers train on randomly cropped and flipped images, see `augmentation.crop_and_flip`.
-            The calibration examples are then augmented once, too; the objective is a mean over the original images.
-            Use this for photographs, but not for digits, whose mirror images have another meaning.
+        module: a flax module with parameters that maps inputs float[b, ...] to logits
+            [b, num_classes]. For batch normalisation, it must use `normalization.Norm`.
+            A flax `BatchNorm` that uses running averages during training is an error.
+        num_workers: the number of workers, n >= 1.
+        dataset: a data set from `data` with integer targets. Defaults to the embedded
+            digits.
+        batch_size: the number of examples in one worker's mini-batch, >= 1. None means
+            that batches come from the host, see `supervised.build`.
+        num_calibration: the number of training examples that give the batch statistics
+            at evaluation, >= 1. They are processed in batches of up to 256, and a
+            remainder is left out. Every evaluation uses the same examples. Has no
+            effect without batch normalisation.
+        split: how the examples are split over the workers, see `data.partition`.
+        alpha: the concentration of the Dirichlet split, > 0.
+        seed: the random seed of the split and of the choice of calibration examples.
+        strategy: how the oracle evaluates the workers, see `oracles.from_loss`.
+        chunk: the number of workers evaluated at a time, see `oracles.from_loss`.
+        num_microbatches: the number of micro-batches per mini-batch, see
+            `oracles.from_loss`.
+        mesh: the devices to spread the workers over, see `oracles.from_loss`.
+        is_bfloat16: whether layers compute in bfloat16 during training. Parameters,
+            gradients, the loss and evaluation keep the dtype of the parameters.
+        weight_decay: the coefficient λ >= 0 of the penalty λ/2 ‖x‖² on all parameters.
+            The workers' loss and the objective include the penalty, but the loss on
+            held-out examples does not.
+        is_augmented: whether workers train on randomly cropped and flipped images, see
+            `augmentation.crop_and_flip`. The calibration examples are then also
+            augmented, once. The objective remains a mean over the original images. Use
+            this for photographs, but not for digits, whose mirror images have another
+            meaning.
     """
     dataset = check(dataset)
     arguments.instance("module", module, nn.Module, "a flax.linen module that maps inputs [b, ...] to logits")
@@ -174,16 +202,19 @@ def from_module(
 
 
 def from_network(module: nn.Module, given: Mapping[str, Any]) -> base.Problem:
-    """Build a problem as `from_module` does, with those of the `given` arguments that it takes.
+    """Call `from_module` with every argument in `given` that it accepts.
 
-    The image models pass `locals()`, which contains their own arguments, too.
+    The image models pass their `locals()`, which also contain their own arguments.
     """
     accepted_names = inspect.signature(from_module).parameters.keys() & given.keys()
     return from_module(module, **{name: given[name] for name in accepted_names})
 
 
 def check(dataset: data.Dataset | None) -> data.Dataset:
-    """Return `dataset`, or the embedded digits for None; raise an error if it is not a data set with classes."""
+    """Return `dataset`, or the embedded digits if it is None.
+
+    Raise an error if `dataset` is not a data set with classes.
+    """
     dataset = data.load("digits") if dataset is None else dataset
     data.check(dataset)
     if dataset.num_classes < 2 or not np.issubdtype(dataset.train_targets.dtype, np.integer):
@@ -196,7 +227,10 @@ def check(dataset: data.Dataset | None) -> data.Dataset:
 
 
 def channel_moments(inputs: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """Return the mean and standard deviation (1 instead of 0) over all axes but the last: float32[c] each."""
+    """Return the mean and standard deviation of each channel, float32[c] each.
+
+    Channels are the last axis. A standard deviation of 0 is replaced by 1.
+    """
     axes = tuple(range(inputs.ndim - 1))
     count = inputs.size / inputs.shape[-1]
     mean = inputs.mean(axes, dtype=np.float64)

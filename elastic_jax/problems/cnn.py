@@ -2,8 +2,9 @@
 
     h_l = relu(norm(conv 3x3(h_{l-1}))),    logits = W flattened(h_L) + b
 
-with strides of 1, 2, 2, ... Strided convolutions replace pooling, whose gradient is slow on CPUs. Use channels (8, 16)
-for images of 8x8 pixels, and (16, 32, 64) for 32x32.
+The convolutions have the strides 1, 2, 2, ... Strided convolutions replace pooling,
+whose gradient is slow on CPUs. Use the channels (8, 16) for images of 8x8 pixels, and
+(16, 32, 64) for 32x32.
 """
 
 from __future__ import annotations
@@ -20,10 +21,10 @@ from elastic_jax.problems import classification, normalization
 
 
 class CNN(nn.Module):
-    """[b, height, width, c] -> logits [b, num_classes]."""
+    """A small CNN that maps images [b, height, width, c] to logits [b, num_classes]."""
 
     channels: tuple[int, ...]
-    """Channels of each convolution."""
+    """Number of output channels of each convolution."""
     num_classes: int
     norm: str
 
@@ -58,29 +59,37 @@ def build(
     weight_decay: float = 0.0,
     is_augmented: bool = False,
 ) -> base.Problem:
-    """A small convolutional network with the cross-entropy loss.
+    """Build a small convolutional network with the cross-entropy loss.
 
     Args:
-        num_workers: n >= 1.
-        dataset: of `data`, with integer targets; default the embedded digits.
-        batch_size: >= 1, examples of a mini-batch of one worker; None: see `supervised.build`.
-        split: of the examples over the workers, see `data.partition`.
-        alpha: > 0, concentration of the Dirichlet split.
-        seed: of the split.
+        num_workers: the number of workers, n >= 1.
+        dataset: a data set from `data` with integer targets. Defaults to the embedded
+            digits.
+        batch_size: the number of examples in one worker's mini-batch, >= 1. None means
+            that batches come from the host, see `supervised.build`.
+        split: how the examples are split over the workers, see `data.partition`.
+        alpha: the concentration of the Dirichlet split, > 0.
+        seed: the random seed of the split.
         strategy: how the oracle evaluates the workers, see `oracles.from_loss`.
-        chunk: see `oracles.from_loss`.
-        num_microbatches: see `oracles.from_loss`.
-        mesh: see `oracles.from_loss`.
-        channels: each >= 1, channels of each convolution.
-        norm: "group", "batch" or "none", see `normalization`.
-        num_calibration: >= 1, training examples from which batch statistics are taken at evaluation, see
-            `classification.from_module`; without batch normalisation it has no effect.
-        is_bfloat16: layers compute in bfloat16, see `classification.from_module`.
-        weight_decay: λ >= 0 of λ/2 ‖x‖², see `classification.from_module`.
-        is_augmented: workers see random crops and flips of their images, see `classification.from_module`.
+        chunk: the number of workers evaluated at a time, see `oracles.from_loss`.
+        num_microbatches: the number of micro-batches per mini-batch, see
+            `oracles.from_loss`.
+        mesh: the devices to spread the workers over, see `oracles.from_loss`.
+        channels: the number of output channels of each convolution, each >= 1.
+        norm: the normalisation: "group", "batch" or "none", see `normalization`.
+        num_calibration: the number of training examples that give the batch statistics
+            at evaluation, >= 1, see `classification.from_module`. Has no effect without
+            batch normalisation.
+        is_bfloat16: whether layers compute in bfloat16, see
+            `classification.from_module`.
+        weight_decay: the coefficient λ >= 0 of the penalty λ/2 ‖x‖², see
+            `classification.from_module`.
+        is_augmented: whether workers train on random crops and flips of their images,
+            see `classification.from_module`.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: if an argument is invalid. The message names the
+            argument, its value and its range.
 
     Example:
         >>> import jax

@@ -2,16 +2,19 @@
 
     token_t = argmax_w logits_t[w],    logits_t = decode(memory, START token_1 ... token_{t-1})[t]
 
-word by word until `END`, as in `transformer.translate`. That function recomputes all earlier positions for each token.
-Here, every layer caches the keys and values of the past, so a token costs only one position of the decoder:
+Tokens are generated one by one until `END`, as in `transformer.translate`. That
+function recomputes all earlier positions for each token. Here, every layer caches the
+keys and values of the earlier positions, so a token costs only one position of the
+decoder:
 
     q_t, k_t, v_t  = projections of the normalised hidden_t,    K_t = K_{t-1} k_t,    V_t = V_{t-1} v_t
     hidden_t      += softmax(q_t K_t^T / √d) V_t                d the features of a head
 
-The keys and values of the source are computed once. Sentences are decoded in groups of similar length, each until all
-its sentences have ended.
+The keys and values of the source sentence are computed once. Sentences are decoded in
+groups of similar length. A group stops when all its sentences have ended.
 
-Source: Vaswani et al., Attention Is All You Need, NeurIPS 2017, arXiv 1706.03762 (recalled), section 3.1.
+Source: Vaswani et al., Attention Is All You Need, NeurIPS 2017,
+arXiv 1706.03762 (recalled), section 3.1.
 Departures: no beam search.
 """
 
@@ -38,20 +41,23 @@ TO_ITSELF, TO_SOURCE = "MultiHeadDotProductAttention_0", "MultiHeadDotProductAtt
 
 
 def greedy(params: Params, sources: Any, *, module: Transformer, max_length: int, batch_size: int = 64) -> np.ndarray:
-    """Return the translation of each source; each token is the most likely one after the previous ones.
+    """Translate each source sentence, always choosing the most likely next token.
 
     Args:
         params: the parameters of `module`, [...].
-        sources: int[m, s], words and `PADDING`.
-        module: the transformer, with the sizes used in training; `transformer.build` binds it in `problem.init`.
-        max_length: >= 1, maximum number of tokens to write.
-        batch_size: >= 1, sentences decoded at once.
+        sources: the source sentences int[m, s], made of words and `PADDING`.
+        module: the transformer, with the sizes used in training. `transformer.build`
+            binds it in `problem.init`.
+        max_length: the maximum number of tokens to generate, >= 1.
+        batch_size: the number of sentences decoded at once, >= 1.
 
     Returns:
-        int32[m, max_length]: tokens, `END`, then `PADDING`; without `END` if the sentence is cut off.
+        The translations, int32[m, max_length]. A row holds the tokens, then `END`, then
+        `PADDING`. A sentence that is cut off does not have `END`.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: if an argument is invalid. The message names the
+            argument, its value and its range.
     """
     arguments.instance("module", module, Transformer, 'e.g. problem.init.keywords["module"]')
     max_length = arguments.positive_integer("max_length", max_length)
@@ -71,16 +77,19 @@ def greedy(params: Params, sources: Any, *, module: Transformer, max_length: int
 
 
 class Writing(NamedTuple):
-    """Sentences that are being written."""
+    """The state of a batch of sentences during decoding."""
 
     place: Array
-    """int32[]. t: tokens written."""
+    """int32[]. The number t of tokens generated so far."""
     last: Array
     """int32[b]. The last token of each sentence, initially `START`."""
     written: Array
-    """int32[b, max_length]."""
+    """int32[b, max_length]. The tokens generated so far."""
     past: PyTree
-    """Keys and values of each layer, [b, max_length, heads, features]; zero from position t."""
+    """Cached keys and values of each layer, [b, max_length, heads, features].
+
+    The entries from position t on are zero.
+    """
 
 
 @partial(jax.jit, static_argnames=("module", "max_length"))
@@ -135,12 +144,16 @@ def _set_position(rows: Array, update: Array, *, position: Array) -> Array:
 
 
 def _keys_and_values(attention: Params, hidden: Array) -> tuple[Array, Array]:
-    """[b, ..., width] -> two of [b, ..., heads, features]."""
+    """Project [b, ..., width] to keys and values, each [b, ..., heads, features]."""
     return _project(attention["key"], hidden), _project(attention["value"], hidden)
 
 
 def _attend(attention: Params, queries: Array, cache: tuple[Array, Array], mask: Array) -> Array:
-    """Attend from queries [b, width] to keys and values [b, s, heads, features] where bool[b, s] -> [b, width]."""
+    """Attend from queries [b, width] to a cache, and return [b, width].
+
+    The cached keys and values are [b, s, heads, features]. `mask`, bool[b, s], selects
+    the positions to attend to.
+    """
     query = _project(attention["query"], queries)
     keys, values = cache
     scores = jnp.einsum("bhf,bshf->bhs", query, keys) / query.shape[-1] ** 0.5

@@ -1,10 +1,15 @@
-"""Finite sums over examples, with exact expectations, certified constants and minimisers to machine precision.
+"""Tools for objectives that are finite sums over examples.
+
+They give exact expectations, certified constants, and minimisers to machine precision,
+for objectives of the form
 
     f = (1/n) Σ_i f_i,    f_i(x) = (1/m_i) Σ_j loss(x, ξ_ij)
 
-A stochastic gradient is computed on a mini-batch of b examples, drawn with replacement from those of the worker. Its
-mean is therefore ∇f_i, and its variance 1/b of that of one example. Both are sums over the examples, which are computed
-here exactly, without sampling. Without a batch size, the oracle returns the full gradient ∇f_i.
+A worker computes its stochastic gradient on a mini-batch of b examples, drawn with
+replacement from its shard. The mean of this gradient is therefore ∇f_i, and its
+variance is 1/b times the variance for a single example. Mean and variance are sums over
+the examples, which this module computes exactly, without sampling. Without a batch
+size, the oracle returns the full gradient ∇f_i.
 """
 
 from __future__ import annotations
@@ -28,12 +33,16 @@ from elastic_jax.keys import unrolled
 from elastic_jax.problems import _means
 
 Loss = Callable[[Params, PyTree], Array]
-"""`loss(params, batch) -> float[]`: the mean over the batch, leaves [b, ...], plus terms that do not depend on the
-batch."""
+"""A function `loss(params, batch) -> float[]`, for a batch with leaves [b, ...].
+
+The loss is a mean over the batch, plus terms that do not depend on the batch.
+"""
 
 LARGEST_SOLVED = 20_000_000
-"""`build` computes x* up to this number of examples times parameters, which takes some seconds. `minimise` has no
-limit."""
+"""Largest number of examples times parameters for which a `build` computes x*.
+
+At this size, the computation takes some seconds. `minimise` itself has no limit.
+"""
 
 
 RESIDUAL = 1e-12
@@ -46,15 +55,18 @@ class Moments(NamedTuple):
     """Exact moments of the stochastic gradients of every worker at one view."""
 
     mean: Params
-    """[n, ...], gradient units. ∇f_i."""
+    """[n, ...], gradient units. The mean gradient ∇f_i of each worker."""
     variance: Array
-    """float[n], gradient units squared. E‖g_i - ∇f_i‖²."""
+    """float[n], gradient units squared. The variance E‖g_i - ∇f_i‖²."""
     second_moment: Array
-    """float[n], gradient units squared. E‖g_i‖²."""
+    """float[n], gradient units squared. The second moment E‖g_i‖²."""
 
 
 def enumerate_grads(problem: Problem, params: Params) -> Params:
-    """Return the gradient of every example of every worker at `params` [...]: [n, m, ...]; padding repeats examples."""
+    """Return the gradient of every example of every worker at `params` [...].
+
+    The result is [n, m, ...]. The padding of a shard repeats its examples.
+    """
     return jax.vmap(partial(_per_example_grads, problem, params))(problem.data.examples)
 
 
@@ -72,7 +84,7 @@ def _per_example_grads(problem: Problem, params: Params, examples: PyTree) -> Pa
 
 
 def moments(problem: Problem, params: Params) -> Moments:
-    """Return the exact mean, variance and second moment of the stochastic gradients at `params`."""
+    """Return the exact mean, variance and second moment of the gradients at `params`."""
     batch_size = oracles.batch_size(problem.oracle) or math.inf  # full gradients have no variance
     if isinstance(problem.data, Packed):
         grads = stacked.wide(_per_example_grads(problem, params, problem.data.pool))
@@ -107,9 +119,10 @@ def _packed_moments(grads: Params, shards: Packed, batch_size: float) -> Moments
 
 
 def objective(params: Params, shards: Shards, *, loss: Loss, worker_weights: Array | None = None) -> Array:
-    """Return the exact f(params), float[]: the mean over workers of the mean loss over their examples.
+    """Return the exact objective f(params), float[].
 
-    `worker_weights`, float[n], make the mean over workers a weighted one.
+    The objective is the mean over workers of each worker's mean loss. Pass
+    `worker_weights`, float[n], for a weighted mean over workers.
     """
     shard_losses = partial(_means.example_losses, loss, params)
     losses = shard_losses(shards.pool) if isinstance(shards, Packed) else jax.vmap(shard_losses)(shards.examples)
@@ -123,9 +136,11 @@ def objective(params: Params, shards: Shards, *, loss: Loss, worker_weights: Arr
 
 
 def minimise(loss: Loss, shards: Shards, shape: tuple[int, ...]) -> tuple[np.ndarray, float]:
-    """Return x*, float64[shape], and f(x*) for a convex f with a minimum, such that ‖∇f(x*)‖ <= 1e-12.
+    """Minimise a convex objective f that has a minimum.
 
-    Runs L-BFGS, then Newton's method with conjugate gradients, which does not need the Hessian matrix.
+    Return the minimiser x*, float64[shape], and f(x*), such that ‖∇f(x*)‖ <= 1e-12. The
+    search runs L-BFGS, and then Newton's method with conjugate gradients, which does
+    not need the Hessian matrix.
 
     Raises:
         ArithmeticError: if the gradient cannot be made that small.
@@ -206,33 +221,37 @@ def held_out(
 
 
 Source = data.Dataset | tuple[Any, Any]
-"""Source of examples: a data set from `data`, or a pair of raw arrays (inputs [m, ...], targets [m])."""
+"""A data set from `data`, or a pair of raw arrays (inputs [m, ...], targets [m])."""
 
 
 class Examples(NamedTuple):
     """Real or synthetic examples as floats, for the analytic losses."""
 
     features: np.ndarray
-    """float[m, d]."""
+    """float[m, d]. The features of the training examples."""
     targets: np.ndarray
-    """int32[m] or float[m]."""
+    """int32[m] or float[m]. The targets of the training examples."""
     held_out: tuple[Array, Array] | None
     """Features [k, d] and targets [k] for evaluation, or None."""
     num_classes: int
 
 
 def examples(dataset: Source | None, *, num_examples: int, dim: int, num_classes: int, seed: int) -> Examples:
-    """Return the examples of `dataset`, flattened, and scaled to [0, 1] if they are bytes; synthetic ones for None.
+    """Return the examples of `dataset` as floats, or synthetic examples for None.
 
-    Synthetic examples have Gaussian features of norm about 1, and labels from a random linear rule. A tenth of the
-    labels is replaced at random, so no hyperplane separates the classes.
+    Inputs are flattened, and bytes are scaled to [0, 1].
+
+    Synthetic examples have Gaussian features of norm about 1, and labels from a random
+    linear rule. A tenth of the labels is replaced at random, so no hyperplane separates
+    the classes.
 
     Args:
-        dataset: from `data`, or a pair of raw arrays (inputs [m, ...], targets [m]).
-        num_examples: m >= 1, number of synthetic examples.
-        dim: d >= 1, number of synthetic features.
-        num_classes: number of synthetic classes; 0 for real-valued targets.
-        seed: of the synthetic examples.
+        dataset: a data set from `data`, or a pair of raw arrays (inputs [m, ...],
+            targets [m]).
+        num_examples: the number of synthetic examples, m >= 1.
+        dim: the number of synthetic features, d >= 1.
+        num_classes: the number of synthetic classes, or 0 for real-valued targets.
+        seed: the random seed of the synthetic examples.
     """
     dtype = np.dtype(jnp.result_type(float))
     if dataset is not None:
@@ -266,7 +285,10 @@ def with_ones(found: Examples) -> Examples:
 
 
 def shard_features(shards: Shards) -> list[np.ndarray]:
-    """Return the features of every worker without padding, float64[m_i, d]; they are the first leaf of the examples."""
+    """Return the features of every worker without padding, float64[m_i, d].
+
+    The features are the first leaf of the examples.
+    """
     if isinstance(shards, Packed):
         pool = np.asarray(jax.tree.leaves(shards.pool)[0], np.float64)
         return np.split(pool, np.asarray(shards.firsts)[1:])

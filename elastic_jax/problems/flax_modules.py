@@ -1,6 +1,7 @@
 """Flax modules as pure functions of their parameters.
 
-Parameters are float32 unless the caller converts them. Modules compute in the dtype of their parameters.
+Parameters are float32 unless the caller converts them. Modules compute in the dtype of
+their parameters.
 """
 
 from __future__ import annotations
@@ -39,9 +40,11 @@ def _init(key: Array, *, module: nn.Module, inputs: tuple[jax.ShapeDtypeStruct, 
 
 
 def apply(module: nn.Module, variables: PyTree, *inputs: Array, is_bfloat16: bool = False, **options: Any) -> Any:
-    """Call `module.apply`, even if JAX forbids mixed dtypes, because flax promotes float32 and float64.
+    """Call `module.apply`, even if JAX is set to forbid mixed dtypes.
 
-    With `is_bfloat16`, the layers compute in bfloat16, but the results have the dtype of the parameters.
+    Mixed dtypes must be allowed because flax promotes float32 and float64. With
+    `is_bfloat16`, the layers compute in bfloat16, but the results have the dtype of the
+    parameters.
     """
     with jax.numpy_dtype_promotion("standard"):
         if not is_bfloat16:

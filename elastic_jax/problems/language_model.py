@@ -2,16 +2,18 @@
 
     logits_t = model(token_1 ... token_t),    target_t = token_{t+1}
 
-Examples are windows of a text: rows of equal length, and as targets the same rows one token later. With V tokens, and c
-the mean number of tokens per target,
+An example is a window of the text. All windows have the same length, and the target is
+the same window shifted by one token. The vocabulary has V tokens. With c the mean
+number of tokens per target, the loss of a batch of b windows is
 
     loss = (1/(b c)) Σ over the b targets' tokens of  -log softmax(logits)_token
 
-so exp(loss) is the perplexity. Padding does not contribute to the loss.
+The perplexity is therefore exp(loss). Padding does not contribute to the loss.
 
-Source: Radford et al., Language Models are Unsupervised Multitask Learners, 2019 (recalled), for the architecture; Su
-et al., RoFormer, 2021, arXiv 2104.09864 (recalled), for rotary positions; Zhang, Sennrich, Root Mean Square Layer
-Normalization, NeurIPS 2019, arXiv 1910.07467 (recalled).
+Source: Radford et al., Language Models are Unsupervised Multitask Learners, 2019
+(recalled), for the architecture; Su et al., RoFormer, 2021,
+arXiv 2104.09864 (recalled), for rotary positions; Zhang, Sennrich, Root Mean Square
+Layer Normalization, NeurIPS 2019, arXiv 1910.07467 (recalled).
 Departures: no biases and no dropout; the embedding is also the last layer.
 """
 
@@ -37,7 +39,10 @@ from elastic_jax.problems import _gradients, flax_modules, sequences, supervised
 
 POSITIONS = ("rotary", "learnt")
 NUM_SECTIONS = 100
-"""Number of sections of the text, which are the labels for the splits "by_label" and "dirichlet"."""
+"""Number of sections into which the text is cut.
+
+The splits "by_label" and "dirichlet" use the section of a window as its label.
+"""
 SIZES: dict[str, dict[str, int]] = {
     "small": {"width": 96, "num_heads": 4, "num_layers": 3, "hidden_width": 384},
     "medium": {"width": 384, "num_heads": 6, "num_layers": 6, "hidden_width": 1536},
@@ -45,15 +50,22 @@ SIZES: dict[str, dict[str, int]] = {
     "1b": {"width": 2048, "num_heads": 16, "num_layers": 20, "hidden_width": 8192},
     "10b": {"width": 4096, "num_heads": 32, "num_layers": 50, "hidden_width": 16384},
 }
-"""Arguments of `build` for about 0.7, 14 and 150 million parameters with a vocabulary of 4,000, 8,000 and 24,000, and
-for 1.07 and 10.2 billion with one of 32,000."""
+"""Arguments of `build` for models of five sizes.
+
+"small", "medium" and "large" have about 0.7, 14 and 150 million parameters, with
+vocabularies of 4,000, 8,000 and 24,000 tokens. "1b" and "10b" have 1.07 and 10.2
+billion parameters, with a vocabulary of 32,000 tokens.
+"""
 
 
 class LanguageModel(nn.Module):
-    """Map tokens int[b, t] to logits [b, t, V] of the next token, from the tokens up to each position."""
+    """A decoder that maps tokens int[b, t] to logits [b, t, V] of the next token.
+
+    The logits at a position depend only on the tokens up to that position.
+    """
 
     num_tokens: int
-    """V."""
+    """The size V of the vocabulary."""
     width: int = 32
     num_heads: int = 2
     num_layers: int = 1
@@ -61,17 +73,23 @@ class LanguageModel(nn.Module):
     """Units between the two dense layers of a feed-forward sublayer."""
     positions: str = "rotary"
     max_length: int = 0
-    """Tokens per row, for learnt positions."""
+    """Number of tokens per row, which learnt positions need to know."""
     is_bfloat16: bool = False
-    """If True, layers compute in bfloat16; parameters, norms and logits keep the dtype of the parameters."""
+    """If True, layers compute in bfloat16.
+
+    Parameters, norms and logits keep the dtype of the parameters.
+    """
     is_rematerialized: bool = dataclasses.field(default=False, kw_only=True)
     """If True, the backward pass computes each layer again from its input."""
     is_scanned: bool = dataclasses.field(default=False, kw_only=True)
-    """If True, the layers are a loop over the parameters "layers", whose leaves are [num_layers, ...]."""
+    """If True, the layers run as one loop.
+
+    The loop reads the parameters "layers", whose leaves are [num_layers, ...].
+    """
 
     @nn.compact
     def __call__(self, tokens: Array) -> Array:
-        """See the class."""
+        """Return the logits [b, t, V] of the next token at each position."""
         embedding = nn.Embed(
             self.num_tokens, self.width, embedding_init=nn.initializers.normal(self.width**-0.5), name="embedding"
         )
@@ -107,7 +125,7 @@ class Layer(nn.Module):
     is_rotary: bool
     dtype: Any = None
     suffix: str = ""
-    """Ends the names of the parameters."""
+    """Suffix of the parameter names."""
 
     @nn.compact
     def __call__(self, hidden: Array) -> tuple[Array, None]:
@@ -145,9 +163,11 @@ class Attention(nn.Module):
 
 
 def rotated(rows: Array) -> Array:
-    """Rotate pairs of features of token t by the angle t · 10000^(-2i/d) (rotary positions): [b, t, heads, d].
+    """Apply rotary positions to `rows` [b, t, heads, d].
 
-    The two features of a pair are d/2 apart. Products of two tokens then depend only on their distance.
+    Feature pair i of token t is rotated by the angle t · 10000^(-2i/d). The two
+    features of a pair are d/2 apart. The product of two tokens then depends on their
+    positions only through their distance.
     """
     half = rows.shape[-1] // 2
     angles = np.arange(rows.shape[1])[:, None] * 10000.0 ** (-np.arange(half) / half)[None]
@@ -158,7 +178,10 @@ def rotated(rows: Array) -> Array:
 
 
 def measure(params: Params, batch: PyTree, *, module: LanguageModel, tokens_per_target: float) -> dict[str, Array]:
-    """Return the loss and accuracy of each row of (inputs, targets): sums over tokens, divided by c."""
+    """Return the loss and accuracy of each row of a batch (inputs, targets).
+
+    Both are sums over the row's tokens, divided by c = `tokens_per_target`.
+    """
     inputs, targets = batch
     logits = flax_modules.apply(module, {"params": params}, inputs)
     return transformer.of_tokens(logits, targets, label_smoothing=0.0, tokens_per_target=tokens_per_target)
@@ -172,13 +195,16 @@ def loss(params: Params, batch: PyTree, **bound: Any) -> Array:
 def load(
     name: str | None, root: str | os.PathLike[str] | None = None, *, num_subwords: int = 4000, length: int = 64
 ) -> data.Dataset:
-    """Load the data set named by `--data`; `--problem-set` gives the two sizes.
+    """Load the data set that `--data` names.
+
+    On the command line, `--problem-set` gives `num_subwords` and `length`.
 
     Args:
-        name: "gcide" or your own text file, see `data.load_text`; None: a `sequences.chain` of 5 of the tokens.
+        name: "gcide" or your own text file, see `data.load_text`. None gives a
+            synthetic `sequences.chain` that uses 5 of the tokens.
         root: the folder with the data sets.
-        num_subwords: V, number of tokens, in [8, 65536].
-        length: >= 1, tokens per window.
+        num_subwords: the size V of the vocabulary, in [8, 65536].
+        length: the number of tokens per window, >= 1.
     """
     if name is not None:
         return data.load_text(name, root, num_subwords=num_subwords, length=length).dataset
@@ -187,9 +213,10 @@ def load(
 
 
 def _evaluation_block_size(batch_size: int | None, num_microbatches: int, mesh: Mesh | None, *, is_large: bool) -> int:
-    """Return the rows that are evaluated at once: no more for each device than in training, if memory is short.
+    """Return the number of rows that are evaluated at once.
 
-    The logits of 256 rows of 1,024 tokens take 34 GB with a vocabulary of 32,000.
+    If memory is short, a device gets no more rows than in training. The logits of 256
+    rows of 1,024 tokens take 34 GB with a vocabulary of 32,000.
     """
     num_microbatches = arguments.positive_integer("num_microbatches", num_microbatches)
     devices_per_worker = layouts.devices_per_worker(None if mesh is None else devices.check_mesh("mesh", mesh))
@@ -222,43 +249,61 @@ def build(
     is_rematerialized: bool = False,
     is_scanned: bool = False,
 ) -> base.Problem:
-    """Build a language model; `evaluate` gives values per token of the test set, and exp(loss) is its perplexity.
+    """Build a language modelling problem.
 
-    With micro-batches, rematerialised or scanned layers, or devices that share a worker, `evaluate` takes no more rows
-    at a time on a device than a step does. The model is not allocated until `init` is called, and
-    `jax.eval_shape(problem.init, key)` gives its shapes at any size.
+    The problem's `evaluate` returns values per token of the test set, so exp(loss) is
+    the test perplexity. With micro-batches, rematerialised or scanned layers, or
+    devices that share a worker, `evaluate` gives a device no more rows at a time than a
+    training step does.
+
+    The model is not allocated until `init` is called.
+    `jax.eval_shape(problem.init, key)` gives the shapes of a model of any size.
 
     Args:
-        num_workers: n >= 1.
-        dataset: windows of a text, `data.load_text(...).dataset`: int rows [m, t] as inputs, the same rows one token
-            later as targets, and the number of tokens V as `num_classes`; default `sequences.chain()`.
-        batch_size: >= 1, windows per mini-batch of one worker; None: see `supervised.build`.
-        split: "iid", "in_order", or "by_label" or "dirichlet" by position in the text, where each hundredth of the text
-            counts as a label; see `data.shard`.
-        alpha: > 0, concentration of the Dirichlet split.
-        seed: of the split.
+        num_workers: the number of workers, n >= 1.
+        dataset: windows of a text, such as `data.load_text(...).dataset`. The inputs
+            are integer rows [m, t], the targets are the same rows shifted by one token,
+            and `num_classes` is the size V of the vocabulary. Defaults to
+            `sequences.chain()`.
+        batch_size: the number of windows in one worker's mini-batch, >= 1. None means
+            that batches come from the host, see `supervised.build`.
+        split: "iid", "in_order", "by_label" or "dirichlet", see `data.shard`. The last
+            two split by position in the text: each hundredth of the text counts as a
+            label.
+        alpha: the concentration of the Dirichlet split, > 0.
+        seed: the random seed of the split.
         strategy: how the oracle evaluates the workers, see `oracles.from_loss`.
-        chunk: see `oracles.from_loss`.
-        num_microbatches: see `oracles.from_loss`.
-        mesh: see `oracles.from_loss`.
-        width: features per token, a multiple of `num_heads`, or of 2 `num_heads` for rotary positions.
-        num_heads: >= 1, heads of each attention.
-        num_layers: >= 1.
-        hidden_width: >= 1, units of the feed-forward sublayers; see `SIZES` for usual values of these four.
-        positions: "rotary" or "learnt".
-        is_bfloat16: whether layers compute in bfloat16; parameters keep their dtype.
-        is_rematerialized: whether the backward pass computes each layer again (`jax.checkpoint`), so that only the
-            inputs of the layers are kept. Parameters and gradients are the same, for a third more operations.
-        is_scanned: whether the layers are one loop (`lax.scan`), which takes as long to compile for any `num_layers`.
-            The function is the same, but a key draws other initial values, and "dense_in_0", "dense_in_1", ... become
-            one leaf [num_layers, ...] of `params["layers"]["dense_in"]`. What acts per leaf then acts on all layers at
-            once: a compressor by leaves has one scale or one top k for them, and an optimiser or compressor for
-            matrices sees one more axis. Layers that are sent separately and the stages of a pipeline are whole leaves,
-            so they cannot divide the model by depth: leave it False for those. Streamed fragments are whole leaves,
-            too, unless `fragments` gives a number for each row of a leaf.
+        chunk: the number of workers evaluated at a time, see `oracles.from_loss`.
+        num_microbatches: the number of micro-batches per mini-batch, see
+            `oracles.from_loss`.
+        mesh: the devices to spread the workers over, see `oracles.from_loss`.
+        width: the number of features per token. Must be a multiple of `num_heads`, or
+            of twice `num_heads` for rotary positions.
+        num_heads: the number of heads in each attention layer, >= 1.
+        num_layers: the number of layers, >= 1.
+        hidden_width: the number of units in the feed-forward sublayers, >= 1. `SIZES`
+            has usual values of this argument and the three before it.
+        positions: the position encoding, "rotary" or "learnt".
+        is_bfloat16: whether layers compute in bfloat16. Parameters keep their dtype.
+        is_rematerialized: whether the backward pass recomputes each layer
+            (`jax.checkpoint`), so that only the inputs of the layers are stored.
+            Parameters and gradients stay the same, at the cost of a third more
+            operations.
+        is_scanned: whether the layers run as one loop (`lax.scan`), so that compile
+            time does not depend on `num_layers`. The model computes the same function,
+            but a given key draws different initial values. The parameters "dense_in_0",
+            "dense_in_1", ... become one leaf [num_layers, ...] of
+            `params["layers"]["dense_in"]`. Anything that acts per leaf then acts on all
+            layers at once. A per-leaf compressor has one scale or one top k for all
+            layers, and an optimiser or compressor for matrices sees one more axis.
+            Layers that are sent separately and the stages of a pipeline consist of
+            whole leaves, so they cannot divide a scanned model by depth. Leave
+            `is_scanned` False for these methods. Streamed fragments are also whole
+            leaves, unless `fragments` gives a number for each row of a leaf.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: if an argument is invalid. The message names the
+            argument, its value and its range.
 
     Example:
         >>> import jax

@@ -1,8 +1,12 @@
-"""Linear regression with the log-cosh loss: convex and smooth, with gradients bounded everywhere.
+"""Linear regression with the log-cosh loss.
+
+The loss is convex and smooth, and its gradient is bounded everywhere:
 
     loss(x, (a, y)) = log cosh(aᵀx - y),    ∇ = tanh(aᵀx - y) a
 
-Certified constants, where worker i has m_i examples with features A_i:
+Let worker i have m_i examples with features A_i, and let b be the batch size. The
+problem certifies these constants:
+
     L = max_i λ_max(A_iᵀA_i) / m_i,    M² <= max_i mean_j ‖a_ij‖²,    σ² <= max_i mean_j ‖a_ij‖² / b,
     ζ² <= mean_i mean_j ‖a_ij‖²,    c = 0 (convex; strictly convex if the features span the space).
 """
@@ -40,27 +44,33 @@ def build(
     """Build a linear regression with the log-cosh loss.
 
     Args:
-        num_workers: n >= 1.
-        dataset: from `data`, or a pair of arrays (inputs [m, ...], targets [m]); labels are used as numeric targets.
-            Default: synthetic examples.
-        batch_size: in [1, m/n], examples per mini-batch of one worker; every shard has at least this many. None:
-            full gradients, on all examples of the worker, so σ² = 0.
-        num_examples: >= n, number of synthetic examples.
-        dim: >= 1, number of synthetic features.
-        split: how `data.shard` splits the examples: "iid", "in_order", "by_label" or "dirichlet" (by integer targets).
-        alpha: > 0, concentration of the Dirichlet split.
-        seed: of the synthetic data and of the split.
+        num_workers: the number of workers, n >= 1.
+        dataset: a data set from `data`, or a pair of arrays (inputs [m, ...], targets
+            [m]). Class labels are used as numeric targets. Defaults to synthetic
+            examples.
+        batch_size: the number of examples in one worker's mini-batch, in [1, m/n].
+            Every shard has at least this many examples. With None, each worker computes
+            the full gradient on all its examples, so σ² = 0.
+        num_examples: the number of synthetic examples, >= n.
+        dim: the number of synthetic features, >= 1.
+        split: how `data.shard` splits the examples: "iid", "in_order", "by_label" or
+            "dirichlet". The last two use integer targets as labels.
+        alpha: the concentration of the Dirichlet split, > 0.
+        seed: the random seed of the synthetic data and of the split.
         strategy: how the oracle evaluates the workers, see `oracles.from_loss`.
-        chunk: see `oracles.from_loss`.
-        num_microbatches: see `oracles.from_loss`.
-        mesh: see `oracles.from_loss`.
+        chunk: the number of workers evaluated at a time, see `oracles.from_loss`.
+        num_microbatches: the number of micro-batches per mini-batch, see
+            `oracles.from_loss`.
+        mesh: the devices to spread the workers over, see `oracles.from_loss`.
 
     Returns:
-        A problem with params [d]. x* and f* are computed if the features span the space and the data are not larger
-        than `finite_sum.LARGEST_SOLVED`; otherwise f* is the lower bound 0.
+        A problem with parameters [d]. The minimiser x* and the minimum f* are computed
+        if the features span the space and the data are not larger than
+        `finite_sum.LARGEST_SOLVED`. Otherwise, f* is the lower bound 0.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: if an argument is invalid. The message names the
+            argument, its value and its range.
 
     Example:
         >>> from elastic_jax.problems import log_cosh
@@ -93,7 +103,7 @@ def build(
 
 
 def loss(params: Array, batch: PyTree) -> Array:
-    """Return the mean loss of a batch (features [b, d], targets float[b]) at params [d]."""
+    """Return the mean loss of (features [b, d], targets float[b]) at params [d]."""
     features, targets = batch
     errors = products.matmul(features.astype(params.dtype), params) - targets.astype(params.dtype)
     return jnp.mean(jnp.logaddexp(errors, -errors) - jnp.log(jnp.asarray(2.0, params.dtype)))

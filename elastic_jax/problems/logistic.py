@@ -1,11 +1,16 @@
-"""Logistic regression with an l2 term: convex, smooth, with bounded data gradients.
+"""Logistic regression with an l2 penalty.
+
+The loss is convex and smooth, and the gradient of its data term is bounded:
 
     binary:       loss(x, (a, y)) = log(1 + exp(-s aᵀx)) + (reg/2) ‖x‖²,    s = 2y - 1, x in R^d
     multinomial:  loss(X, (a, y)) = -log softmax(aᵀX)_y + (reg/2) ‖X‖²,     X in R^{d x C}
 
-With an intercept, the last entry of every a is 1, and the l2 term does not include the corresponding row of X.
+With an intercept, the last entry of every feature vector a is 1, and the l2 penalty
+does not include the corresponding row of X.
 
-Certified constants, where worker i has m_i examples with features A_i:
+Let worker i have m_i examples with features A_i, and let b be the batch size. The
+problem certifies these constants:
+
     L = max_i λ_max(A_iᵀA_i) / (4 m_i) + reg (binary: σ' <= 1/4), / (2 m_i) (multinomial: diag(p) - ppᵀ ⪯ ½ I),
     c >= reg (0 with an intercept),    σ² <= max_i mean_j h ‖a_ij‖² / b,    ζ² <= mean_i mean_j h ‖a_ij‖²,
     M² <= max_i ((mean_j h ‖a_ij‖²)^½ + reg R)² for ‖x‖ <= R, with h = 1 (binary) and 2 (multinomial: ‖p - e_y‖² <= 2).
@@ -50,33 +55,40 @@ def build(
     """Build a logistic regression, binary for two classes and multinomial for more.
 
     Args:
-        num_workers: n >= 1.
-        dataset: from `data`, with integer targets, or a pair of arrays (inputs [m, ...], labels int[m]); default
-            synthetic examples.
-        reg: >= 0, the coefficient of ½ ‖x‖².
-        radius: R > 0; M² is certified for ‖x‖ <= R. Without it, M² is known only if reg is 0.
-        batch_size: in [1, m/n], examples per mini-batch of one worker; every shard has at least this many. None:
-            full gradients, on all examples of the worker, so σ² = 0.
-        num_examples: >= n, number of synthetic examples.
-        dim: >= 1, number of synthetic features.
-        num_classes: >= 2, number of synthetic classes.
-        split: of the examples over the workers, see `data.partition`.
-        alpha: > 0, concentration of the Dirichlet split.
-        seed: of the synthetic data and of the split.
+        num_workers: the number of workers, n >= 1.
+        dataset: a data set from `data` with integer targets, or a pair of arrays
+            (inputs [m, ...], labels int[m]). Defaults to synthetic examples.
+        reg: the coefficient of the penalty ½ ‖x‖², >= 0.
+        radius: the radius R > 0 of the ball ‖x‖ <= R on which M² is certified. Without
+            a radius, M² is known only if `reg` is 0.
+        batch_size: the number of examples in one worker's mini-batch, in [1, m/n].
+            Every shard has at least this many examples. With None, each worker computes
+            the full gradient on all its examples, so σ² = 0.
+        num_examples: the number of synthetic examples, >= n.
+        dim: the number of synthetic features, >= 1.
+        num_classes: the number of synthetic classes, >= 2.
+        split: how the examples are split over the workers, see `data.partition`.
+        alpha: the concentration of the Dirichlet split, > 0.
+        seed: the random seed of the synthetic data and of the split.
         strategy: how the oracle evaluates the workers, see `oracles.from_loss`.
-        chunk: see `oracles.from_loss`.
-        num_microbatches: see `oracles.from_loss`.
-        mesh: see `oracles.from_loss`.
-        intercept: whether the last row of the parameters is an intercept b.
-        init_scale: >= 0, standard deviation of the normally distributed starting point; with 0, training starts at 0.
+        chunk: the number of workers evaluated at a time, see `oracles.from_loss`.
+        num_microbatches: the number of micro-batches per mini-batch, see
+            `oracles.from_loss`.
+        mesh: the devices to spread the workers over, see `oracles.from_loss`.
+        intercept: whether the model has an intercept, which is the last row of the
+            parameters.
+        init_scale: the standard deviation of the Gaussian starting point, >= 0. With 0,
+            training starts at 0.
 
     Returns:
-        A problem with params [d] or [d, C], plus one row with an intercept. x* and f* are computed if there is a
-        minimum (reg > 0) and the data are not larger than `finite_sum.LARGEST_SOLVED`; otherwise f* is the lower bound
-        0.
+        A problem with parameters [d] or [d, C], plus one row if there is an intercept.
+        The minimiser x* and the minimum f* are computed if there is a minimum (reg > 0)
+        and the data are not larger than `finite_sum.LARGEST_SOLVED`. Otherwise, f* is
+        the lower bound 0.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: if an argument is invalid. The message names the
+            argument, its value and its range.
 
     Example:
         >>> import jax.numpy as jnp
@@ -139,7 +151,11 @@ def build(
 
 
 def binary_loss(params: Array, batch: PyTree, *, reg: float, intercept: bool = False) -> Array:
-    """Return the mean loss of (features [b, d], labels int32[b] in {0, 1}) at params [d]; `intercept`: b is last."""
+    """Return the mean binary logistic loss of a batch at params [d].
+
+    The batch is (features [b, d], labels int32[b] in {0, 1}). With `intercept`, the
+    last parameter is the intercept.
+    """
     features, labels = batch
     signs = (2 * labels - 1).astype(params.dtype)
     margins = signs * products.matmul(features.astype(params.dtype), params)
@@ -147,7 +163,11 @@ def binary_loss(params: Array, batch: PyTree, *, reg: float, intercept: bool = F
 
 
 def multinomial_loss(params: Array, batch: PyTree, *, reg: float, intercept: bool = False) -> Array:
-    """Return the mean loss of (features [b, d], labels int32[b]) at params [d, C]; `intercept`: b is last."""
+    """Return the mean multinomial logistic loss of a batch at params [d, C].
+
+    The batch is (features [b, d], labels int32[b]). With `intercept`, the last row of
+    the parameters is the intercept.
+    """
     features, labels = batch
     log_probs = jax.nn.log_softmax(products.matmul(features.astype(params.dtype), params))
     # not a sum over a mask: jaxlib 0.10.2 computes that sum wrongly on a CPU if it is batched over many parameters
@@ -156,7 +176,10 @@ def multinomial_loss(params: Array, batch: PyTree, *, reg: float, intercept: boo
 
 
 def _centred_loss(params: Array, batch: PyTree, *, loss: finite_sum.Loss) -> Array:
-    """Return the loss with a unique minimiser; without the extra term, all intercepts can shift by the same number."""
+    """Return the loss plus a term that makes its minimiser unique.
+
+    Without this term, all intercepts could shift by the same number.
+    """
     return loss(params, batch) + 0.5 * jnp.sum(params[-1]) ** 2
 
 
@@ -186,15 +209,19 @@ def certified(
     radius: float | None = None,
     batch_size: int | None,
 ) -> Constants:
-    """Return the certified constants of a loss of aᵀx plus (reg/2) ‖x‖², without x* and f*.
+    """Return the certified constants of a loss of aᵀx plus (reg/2) ‖x‖².
+
+    The result does not include x* and f*.
 
     Args:
-        shards: the examples, with the features as first leaf.
-        slope_sq: h, the maximum of ‖loss'‖², where loss' is the derivative with respect to aᵀx.
+        shards: the examples, with the features as their first leaf.
+        slope_sq: h, the maximum of ‖loss'‖², where loss' is the derivative with respect
+            to aᵀx.
         curvature: the largest eigenvalue of loss''.
-        reg: >= 0.
-        radius: of the ball in which M² is certified; None for the whole space, which needs reg = 0.
-        batch_size: >= 1, or None for full gradients.
+        reg: the coefficient of the penalty, >= 0.
+        radius: the radius of the ball on which M² is certified. None means the whole
+            space, which needs reg = 0.
+        batch_size: the size of a mini-batch, >= 1, or None for full gradients.
     """
     features = finite_sum.shard_features(shards)
     means = np.array([slope_sq * finite_sum.row_norms_sq(rows).mean() for rows in features])

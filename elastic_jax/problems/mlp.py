@@ -2,14 +2,15 @@
 
     h_0 = flattened input,    h_l = max(0, W_l h_{l-1} + b_l),    logits = W h_L + b
 
-For regression it has one output, which predicts the standardised target:
+For regression, the network has one output, which predicts the standardised target:
 
     loss = ½ (output - (y - mean) / std)²
 
-So step sizes do not depend on the target's unit, and predicting the mean gives ½.
-`test_squared_error` is in the target's own unit, squared.
+Step sizes therefore do not depend on the unit of the target, and predicting the mean
+gives a loss of ½. `test_squared_error` is in the target's own unit, squared.
 
-This is the smallest non-convex neural network here. A step takes microseconds, so use it for sweeps.
+This is the smallest non-convex neural network in the library. A step takes
+microseconds, so use it for sweeps.
 """
 
 from __future__ import annotations
@@ -26,10 +27,10 @@ from elastic_jax.problems import _regression, classification
 
 
 class MLP(nn.Module):
-    """[b, ...] -> logits [b, num_classes]."""
+    """A perceptron that maps inputs [b, ...] to logits [b, num_classes]."""
 
     widths: tuple[int, ...]
-    """Units of each hidden layer."""
+    """Number of units in each hidden layer."""
     num_classes: int
 
     @nn.compact
@@ -57,24 +58,30 @@ def build(
     widths: Sequence[int] = (128, 128),
     is_bfloat16: bool = False,
 ) -> base.Problem:
-    """A multi-layer perceptron with the cross-entropy loss, or the squared error.
+    """Build a multi-layer perceptron with the cross-entropy loss or the squared error.
 
     Args:
-        num_workers: n >= 1.
-        dataset: of `data`, with classes, or with one quantity to predict; default the embedded digits.
-        batch_size: >= 1, examples of a mini-batch of one worker; None: see `supervised.build`.
-        split: of the examples over the workers, see `data.partition`.
-        alpha: > 0, concentration of the Dirichlet split.
-        seed: of the split.
+        num_workers: the number of workers, n >= 1.
+        dataset: a data set from `data`, with classes or with one quantity to predict.
+            Defaults to the embedded digits.
+        batch_size: the number of examples in one worker's mini-batch, >= 1. None means
+            that batches come from the host, see `supervised.build`.
+        split: how the examples are split over the workers, see `data.partition`.
+        alpha: the concentration of the Dirichlet split, > 0.
+        seed: the random seed of the split.
         strategy: how the oracle evaluates the workers, see `oracles.from_loss`.
-        chunk: see `oracles.from_loss`.
-        num_microbatches: see `oracles.from_loss`.
-        mesh: see `oracles.from_loss`.
-        widths: each >= 1, units of each hidden layer; () is logistic regression.
-        is_bfloat16: layers compute in bfloat16, see `classification.from_module`.
+        chunk: the number of workers evaluated at a time, see `oracles.from_loss`.
+        num_microbatches: the number of micro-batches per mini-batch, see
+            `oracles.from_loss`.
+        mesh: the devices to spread the workers over, see `oracles.from_loss`.
+        widths: the number of units in each hidden layer, each >= 1. The empty tuple
+            gives logistic regression.
+        is_bfloat16: whether layers compute in bfloat16, see
+            `classification.from_module`.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: if an argument is invalid. The message names the
+            argument, its value and its range.
 
     Example:
         >>> import jax

@@ -1,14 +1,21 @@
-"""Binary logistic regression with a non-convex term: smooth, bounded below, with bounded gradients.
+"""Binary logistic regression with a non-convex penalty.
+
+The loss is smooth and bounded below, and its gradient is bounded:
 
     loss(x, (a, y)) = log(1 + exp(-s aᵀx)) + reg Σ_k x_k² / (1 + x_k²),    s = 2y - 1
 
-The gradient of x²/(1 + x²) is 2x / (1 + x²)², at most 3√3/8 in absolute value (at x = 1/√3). The curvature of the
-non-convex term is in [-reg/2, 2 reg]. Certified constants, where worker i has m_i examples with features A_i:
+The derivative of x²/(1 + x²) is 2x / (1 + x²)². Its absolute value is at most 3√3/8,
+which is reached at x = 1/√3. The curvature of the non-convex penalty is in
+[-reg/2, 2 reg].
+
+Let worker i have m_i examples with features A_i, and let b be the batch size. The
+problem certifies these constants:
+
     L = max_i λ_max(A_iᵀA_i) / (4 m_i) + 2 reg,    σ² <= max_i mean_j ‖a_ij‖² / b,    ζ² <= mean_i mean_j ‖a_ij‖²,
     M² <= max_i ((mean_j ‖a_ij‖²)^½ + reg (3√3/8) √d)²,    f >= 0.
 
-Source: the objective of Islamov, Safaryan, Alistarh, AsGrad, AISTATS 2024, arXiv 2310.20452 (read) (as in its
-public code, with reg = 0.1).
+Source: the objective of Islamov, Safaryan, Alistarh, AsGrad, AISTATS 2024,
+arXiv 2310.20452 (read) (as in its public code, with reg = 0.1).
 """
 
 from __future__ import annotations
@@ -25,7 +32,7 @@ from elastic_jax.base import Problem, PyTree
 from elastic_jax.problems import _gradients, finite_sum, logistic
 
 STEEPEST = 3 * math.sqrt(3) / 8
-"""max |2x / (1 + x²)²|."""
+"""The steepest slope of x²/(1 + x²), which is max |2x / (1 + x²)²|."""
 
 
 @descriptions.problem
@@ -45,30 +52,34 @@ def build(
     num_microbatches: int = 1,
     mesh: jax.sharding.Mesh | None = None,
 ) -> Problem:
-    """Build a binary logistic regression with the term reg Σ x²/(1 + x²).
+    """Build a binary logistic regression with the penalty reg Σ x²/(1 + x²).
 
     Args:
-        num_workers: n >= 1.
-        dataset: from `data`, with two classes, or a pair of arrays (inputs [m, ...], labels int[m] of 0 and 1); default
-            synthetic examples.
-        reg: >= 0, the coefficient of the non-convex term.
-        batch_size: in [1, m/n], examples per mini-batch of one worker; every shard has at least this many. None:
-            full gradients, on all examples of the worker, so σ² = 0.
-        num_examples: >= n, number of synthetic examples.
-        dim: >= 1, number of synthetic features.
-        split: of the examples over the workers, see `data.partition`.
-        alpha: > 0, concentration of the Dirichlet split.
-        seed: of the synthetic data and of the split.
+        num_workers: the number of workers, n >= 1.
+        dataset: a data set from `data` with two classes, or a pair of arrays (inputs
+            [m, ...], labels int[m] that are 0 or 1). Defaults to synthetic examples.
+        reg: the coefficient of the non-convex penalty, >= 0.
+        batch_size: the number of examples in one worker's mini-batch, in [1, m/n].
+            Every shard has at least this many examples. With None, each worker computes
+            the full gradient on all its examples, so σ² = 0.
+        num_examples: the number of synthetic examples, >= n.
+        dim: the number of synthetic features, >= 1.
+        split: how the examples are split over the workers, see `data.partition`.
+        alpha: the concentration of the Dirichlet split, > 0.
+        seed: the random seed of the synthetic data and of the split.
         strategy: how the oracle evaluates the workers, see `oracles.from_loss`.
-        chunk: see `oracles.from_loss`.
-        num_microbatches: see `oracles.from_loss`.
-        mesh: see `oracles.from_loss`.
+        chunk: the number of workers evaluated at a time, see `oracles.from_loss`.
+        num_microbatches: the number of micro-batches per mini-batch, see
+            `oracles.from_loss`.
+        mesh: the devices to spread the workers over, see `oracles.from_loss`.
 
     Returns:
-        A problem with params [d], which start at 1; `optimal_value` is the lower bound 0.
+        A problem with parameters [d], which all start at 1. Its `optimal_value` is the
+        lower bound 0.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: if an argument is invalid. The message names the
+            argument, its value and its range.
 
     Example:
         >>> from elastic_jax.problems import nonconvex_logistic
@@ -109,7 +120,10 @@ def build(
 
 
 def nonconvex_loss(params: Array, batch: PyTree, *, reg: float) -> Array:
-    """Return the mean loss of a batch (features [b, d], labels int32[b] in {0, 1}) at params [d]."""
+    """Return the mean loss of a batch at params [d].
+
+    The batch is (features [b, d], labels int32[b] in {0, 1}).
+    """
     squares = params**2
     return logistic.binary_loss(params, batch, reg=0.0) + reg * jnp.sum(squares / (1 + squares))
 

@@ -1,16 +1,21 @@
-"""Normalisation layers for the image models, and the statistics that batch normalisation needs at evaluation.
+"""Normalisation layers for the image models, and batch statistics for evaluation.
 
-Workers share only parameters. Batch normalisation therefore trains with the statistics of each worker's own mini-batch,
-without running averages: these would be a hidden state of every worker that no algorithm communicates. For evaluation,
-the statistics are computed from a fixed part of the training data:
+Workers share only parameters. Running averages would be a hidden state on every worker
+that no algorithm communicates. Batch normalisation therefore trains with the statistics
+of each worker's own mini-batch, and does not keep running averages.
+
+For evaluation, the statistics are computed from a fixed part of the training data:
 
     μ = mean_B μ_B,    σ² = mean_B (σ_B² + (μ_B - μ)²)        over mini-batches B
 
-in one pass, in which the inputs of every layer are normalised as in training. Group normalisation does not need any of
-this and is the default.
+This takes one pass, in which the inputs of every layer are normalised as in training.
 
-Source: Ioffe, Szegedy, ICML 2015, arXiv 1502.03167 (recalled), Algorithms 1 and 2; Wu, He, ECCV 2018, arXiv 1803.08494
-(recalled), for groups; Wu, Johnson, arXiv 2105.07576 (recalled), section 3, for the statistics ("precise" batch
+Group normalisation does not need batch statistics. It is the default of `resnet`, `vgg`
+and `wide_resnet`.
+
+Source: Ioffe, Szegedy, ICML 2015, arXiv 1502.03167 (recalled), Algorithms 1 and 2; Wu,
+He, ECCV 2018, arXiv 1803.08494 (recalled), for groups; Wu, Johnson,
+arXiv 2105.07576 (recalled), section 3, for the statistics ("precise" batch
 normalisation).
 """
 
@@ -37,10 +42,11 @@ NUM_GROUPS = 8
 
 
 class Norm(nn.Module):
-    """Normalise [b, ..., channels] over groups of channels, over the batch, or not at all.
+    """A layer that applies group normalisation, batch normalisation, or none.
 
-    If the collection "batch_stats" is mutable, batch normalisation uses the statistics of the batch and stores them
-    there. Otherwise it uses the stored statistics.
+    Its inputs are [b, ..., channels]. If the collection "batch_stats" is mutable, batch
+    normalisation uses the statistics of the batch and stores them in that collection.
+    Otherwise it uses the stored statistics.
     """
 
     kind: str
@@ -59,7 +65,9 @@ class Norm(nn.Module):
 
 
 def batch_statistics(module: nn.Module, params: Params, batches: Array) -> PyTree:
-    """Return the statistics of all batch normalisation layers over `batches` float[r, b, ...], for evaluation.
+    """Compute the statistics that all batch normalisation layers use at evaluation.
+
+    The statistics are taken over the r mini-batches in `batches`, float[r, b, ...].
 
     Returns:
         The collection "batch_stats" of `module`: means [c] and variances [c].
@@ -80,13 +88,17 @@ def batch_statistics(module: nn.Module, params: Params, batches: Array) -> PyTre
 
 
 def of_batch(update: Callable[[PyTree], PyTree], statistics: PyTree) -> PyTree:
-    """Return the statistics of one batch, from layers that keep running averages with any momentum m < 1.
+    """Recover the statistics of one batch from layers that keep running averages.
 
-    An update gives m s + (1 - m) s_B, which is solved for s_B from the updates of s = 0 and of a large s.
+    Let the layers have any momentum m < 1, and let s_B be the statistics of the batch.
+    An update turns the running average s into m s + (1 - m) s_B. This function updates
+    s = 0 and a large s, and solves the two results for s_B.
 
     Args:
-        update: `update(statistics) -> statistics`, one pass over the batch in training mode.
-        statistics: any values of them, such as the collection "batch_stats" or the `nnx.BatchStat`s of a new model.
+        update: a function `update(statistics) -> statistics` that makes one pass over
+            the batch in training mode.
+        statistics: the running averages, with any values. Pass, for example, the
+            collection "batch_stats" or the `nnx.BatchStat`s of a new model.
 
     Example:
         >>> import jax.numpy as jnp
@@ -99,9 +111,10 @@ def of_batch(update: Callable[[PyTree], PyTree], statistics: PyTree) -> PyTree:
 
 
 def check(module: nn.Module, inputs: jax.ShapeDtypeStruct) -> None:
-    """Raise `ValueError` if a `BatchNorm` of `module` does not normalise by the mini-batch during training.
+    """Raise a `ValueError` unless every `BatchNorm` trains with mini-batch statistics.
 
-    It also raises if the module needs random numbers. This only traces the module.
+    A module that needs random numbers is also refused. The module is traced, but not
+    run.
     """
     try:
         _, wrong_settings = _inspect_batch_norms(module, inputs)
@@ -123,7 +136,10 @@ def has_batch_statistics(module: nn.Module, inputs: jax.ShapeDtypeStruct) -> boo
 
 
 def _inspect_batch_norms(module: nn.Module, inputs: jax.ShapeDtypeStruct) -> tuple[bool, list[str]]:
-    """Return whether `module` has batch statistics, and the wrong settings of its `BatchNorm`s during training."""
+    """Return whether `module` has batch statistics, and any wrong training settings.
+
+    The settings belong to the `BatchNorm` layers of the module.
+    """
     try:
         hash(module)
     except TypeError:  # a module with arrays among its attributes is not hashable

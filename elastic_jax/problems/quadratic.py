@@ -1,11 +1,18 @@
-"""A heterogeneous quadratic with Gaussian gradient noise, exact constants and very fast steps.
+"""A heterogeneous quadratic with Gaussian gradient noise.
+
+Its constants are known exactly, and its steps are very fast.
 
     f_i(x) = ½ (x - b_i)ᵀ A_i (x - b_i),    A_i diagonal,    f = (1/n) Σ_i f_i
     g_i(v) = A_i (v - b_i) + noise · z / √d,    z standard gaussian in R^d
 
-Exact constants, with Ā = (1/n) Σ_i A_i and h the mean of the h_i = A_i b_i:
+Let Ā = (1/n) Σ_i A_i, and let h be the mean of the vectors h_i = A_i b_i. The exact
+constants are:
+
     L = max A_i,    c = min Ā,    σ² = noise²,    x* = Ā⁻¹ h,    ζ² = (1/n) Σ_i ‖h_i - h‖² if all A_i are the same.
-M² is finite only on a ball, and so is ζ² if the A_i differ. For ‖x‖ <= R, by Minkowski's inequality,
+
+M² is finite only on a ball. The same holds for ζ² if the A_i differ. For ‖x‖ <= R,
+Minkowski's inequality gives:
+
     M² <= max_i (max(A_i) R + ‖h_i‖)² + σ²,    ζ² <= ((max (1/n) Σ_i (A_i - Ā)²)^½ R + ((1/n) Σ_i ‖h_i - h‖²)^½)².
 """
 
@@ -40,23 +47,29 @@ def build(
     """Build a heterogeneous diagonal quadratic.
 
     Args:
-        num_workers: n >= 1.
-        dim: d >= 1.
-        noise: σ >= 0, standard deviation of the gradient noise over all entries, in gradient units; with 0, no random
-            numbers are drawn.
-        low_curvature: > 0, the smallest entry of the mean of the A_i before `curvature_spread`.
-        high_curvature: >= low_curvature, the largest entry.
-        curvature_spread: in [0, 1): each entry of A_i is multiplied by a factor uniform on
-            [1 - curvature_spread, 1 + curvature_spread]; 0: all workers have the same curvature.
-        centre_spread: >= 0, standard deviation of each entry of the b_i; 0: all centres are 0.
-        radius: R > 0; M² and ζ² are certified for ‖x‖ <= R. None: for all x, if they are finite.
-        seed: of the A_i and b_i.
+        num_workers: the number of workers, n >= 1.
+        dim: the dimension, d >= 1.
+        noise: the standard deviation σ >= 0 of the gradient noise over all entries, in
+            gradient units. With 0, no random numbers are drawn.
+        low_curvature: the smallest entry of the mean of the A_i before
+            `curvature_spread` is applied, > 0.
+        high_curvature: the largest such entry, >= `low_curvature`.
+        curvature_spread: how much the workers' curvatures differ, in [0, 1). Each entry
+            of A_i is multiplied by a factor that is uniform on [1 - curvature_spread,
+            1 + curvature_spread]. With 0, all workers have the same curvature.
+        centre_spread: the standard deviation of each entry of the centres b_i, >= 0.
+            With 0, all centres are 0.
+        radius: the radius R > 0 of the ball ‖x‖ <= R on which M² and ζ² are certified.
+            With None, they are certified for all x if they are finite.
+        seed: the random seed of the A_i and b_i.
 
     Returns:
-        A problem with params [d] (JAX's default float type) and data {"curvatures": [n, d], "centres": [n, d]}.
+        A problem with parameters [d] in JAX's default float type. Its data are
+        {"curvatures": [n, d], "centres": [n, d]}.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: if an argument is invalid. The message names the
+            argument, its value and its range.
 
     Example:
         >>> from elastic_jax.problems import quadratic
@@ -95,7 +108,10 @@ def build(
 def oracle(
     keys: Array, views: Array, data: dict[str, Array], workers: Array, /, *, noise: float
 ) -> tuple[Array, Array]:
-    """Return the losses f_i(v_i), without noise, and the gradients [k, d], by a few elementwise operations."""
+    """Return the noise-free losses f_i(v_i) and the gradients [k, d] of k workers.
+
+    This takes only a few elementwise operations.
+    """
     k = keys.shape[0]
     dim = data["centres"].shape[1]
     arguments.floats("views", views, (k, dim))

@@ -4,15 +4,18 @@
     h_{l+1} = relu(shortcut(h_l) + norm(conv(relu(norm(conv(h_l))))))
     logits  = W mean over pixels(h_L) + b
 
-in three stages of (depth - 2)/6 blocks with 16, 32 and 64 channels. The second and the third stage start with stride 2,
-where the shortcut takes every other pixel and pads the new channels with zeros, without parameters.
+The network has three stages of (depth - 2)/6 blocks, with 16, 32 and 64 channels. The
+second and the third stage start with stride 2. There, the shortcut takes every other
+pixel and pads the new channels with zeros, so it does not need parameters.
 
-Source: He, Zhang, Ren, Sun, Deep Residual Learning, CVPR 2016, arXiv 1512.03385 (recalled), section 4.2, shortcuts of
-option A.
-Departures: group normalisation by default, see `normalization`; with stride 2, images with even sides are padded by one
-pixel on the right and bottom only, not on all sides. The source trains with `norm="batch"`, `is_augmented=True`,
-`weight_decay=1e-4`, 128 examples per step, SGD with momentum 0.9, and a step size of 0.1 that is divided by 10 after
-32,000 and 48,000 of 64,000 steps.
+Source: He, Zhang, Ren, Sun, Deep Residual Learning, CVPR 2016,
+arXiv 1512.03385 (recalled), section 4.2, shortcuts of option A.
+
+Departures: the default is group normalisation, see `normalization`. With stride 2,
+images with even sides are padded by one pixel on the right and bottom only, not on all
+sides. The source trains with `norm="batch"`, `is_augmented=True`, `weight_decay=1e-4`,
+128 examples per step, and SGD with momentum 0.9. Its step size of 0.1 is divided by 10
+after 32,000 and 48,000 of 64,000 steps.
 """
 
 from __future__ import annotations
@@ -28,7 +31,10 @@ from elastic_jax.problems import classification, normalization
 
 
 class Block(nn.Module):
-    """Two 3x3 convolutions and a shortcut: [b, h, w, c] -> [b, h / stride, w / stride, channels]."""
+    """A residual block of two 3x3 convolutions and a shortcut.
+
+    It maps [b, h, w, c] to [b, h / stride, w / stride, channels].
+    """
 
     channels: int
     stride: int
@@ -47,7 +53,7 @@ class Block(nn.Module):
 
 
 class ResNet(nn.Module):
-    """[b, height, width, c] -> logits [b, num_classes]."""
+    """A ResNet that maps images [b, height, width, c] to logits [b, num_classes]."""
 
     depth: int
     num_classes: int
@@ -87,30 +93,40 @@ def build(
     weight_decay: float = 0.0,
     is_augmented: bool = False,
 ) -> base.Problem:
-    """A residual network for small images with the cross-entropy loss.
+    """Build a residual network for small images, with the cross-entropy loss.
 
     Args:
-        num_workers: n >= 1.
-        dataset: of `data`, with integer targets; default the embedded digits.
-        batch_size: >= 1, examples of a mini-batch of one worker; None: see `supervised.build`.
-        split: of the examples over the workers, see `data.partition`.
-        alpha: > 0, concentration of the Dirichlet split.
-        seed: of the split.
+        num_workers: the number of workers, n >= 1.
+        dataset: a data set from `data` with integer targets. Defaults to the embedded
+            digits.
+        batch_size: the number of examples in one worker's mini-batch, >= 1. None means
+            that batches come from the host, see `supervised.build`.
+        split: how the examples are split over the workers, see `data.partition`.
+        alpha: the concentration of the Dirichlet split, > 0.
+        seed: the random seed of the split.
         strategy: how the oracle evaluates the workers, see `oracles.from_loss`.
-        chunk: see `oracles.from_loss`.
-        num_microbatches: see `oracles.from_loss`.
-        mesh: see `oracles.from_loss`.
-        depth: 6 k + 2 >= 8, layers with weights: 20, 32, 44, 56 or 110 in the source.
-        width: >= 1, channels of the first stage; 16 in the source.
-        norm: "group", "batch" (as in the source) or "none", see `normalization`.
-        num_calibration: >= 1, training examples from which batch statistics are taken at evaluation, see
-            `classification.from_module`; without batch normalisation it has no effect.
-        is_bfloat16: layers compute in bfloat16, see `classification.from_module`.
-        weight_decay: λ >= 0 of λ/2 ‖x‖², see `classification.from_module`.
-        is_augmented: workers see random crops and flips of their images, see `classification.from_module`.
+        chunk: the number of workers evaluated at a time, see `oracles.from_loss`.
+        num_microbatches: the number of micro-batches per mini-batch, see
+            `oracles.from_loss`.
+        mesh: the devices to spread the workers over, see `oracles.from_loss`.
+        depth: the number of layers with weights, of the form 6 k + 2 >= 8. The source
+            uses 20, 32, 44, 56 and 110.
+        width: the number of channels in the first stage, >= 1. The source uses 16.
+        norm: the normalisation: "group", "batch" (as in the source) or "none", see
+            `normalization`.
+        num_calibration: the number of training examples that give the batch statistics
+            at evaluation, >= 1, see `classification.from_module`. Has no effect without
+            batch normalisation.
+        is_bfloat16: whether layers compute in bfloat16, see
+            `classification.from_module`.
+        weight_decay: the coefficient λ >= 0 of the penalty λ/2 ‖x‖², see
+            `classification.from_module`.
+        is_augmented: whether workers train on random crops and flips of their images,
+            see `classification.from_module`.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: if an argument is invalid. The message names the
+            argument, its value and its range.
 
     Example:
         >>> import jax

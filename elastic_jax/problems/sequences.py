@@ -1,8 +1,12 @@
-"""Pairs of token sequences for the transformer, and two synthetic tasks: copying and reversing.
+"""The format of token sequences for the transformers, and synthetic tasks.
 
-A row is int32: words (numbers >= `FIRST_WORD`), then `END` in targets, then `PADDING` up to the common length. Real
-pairs have the same format: a `data.Dataset` with such rows as inputs and targets, and the number of tokens, including
-these three, as `num_classes`.
+A sequence is a row of int32 tokens. It starts with words, which are
+numbers >= `FIRST_WORD`. In targets, `END` follows. `PADDING` fills the row up to the
+common length.
+
+Real pairs of sequences have the same format. They are a `data.Dataset` with such rows
+as inputs and targets. Its `num_classes` is the number of tokens, including `PADDING`,
+`START` and `END`.
 """
 
 from __future__ import annotations
@@ -22,14 +26,17 @@ FIRST_WORD = 3
 def copying(
     *, num_words: int = 13, max_length: int = 8, num_train: int = 2048, num_test: int = 256, seed: int = 0
 ) -> data.Dataset:
-    """Return a task whose target is the source: uniform words, and lengths uniform on {1, ..., max_length}.
+    """Return a synthetic task in which the target is a copy of the source.
+
+    Words are uniformly random, and lengths are uniform on {1, ..., max_length}.
 
     Args:
-        num_words: >= 1; there are 3 more tokens than words.
-        max_length: >= 1, words.
-        num_train: >= 1, pairs.
-        num_test: >= 1, pairs.
-        seed: >= 0, of the words and lengths.
+        num_words: the number of different words, >= 1. There are 3 more tokens than
+            words.
+        max_length: the maximum number of words in a sequence, >= 1.
+        num_train: the number of training pairs, >= 1.
+        num_test: the number of test pairs, >= 1.
+        seed: the random seed of the words and lengths, >= 0.
     """
     return _copy_or_reverse_task("copying", 1, num_words, max_length, num_train, num_test, seed)
 
@@ -37,24 +44,29 @@ def copying(
 def reversal(
     *, num_words: int = 13, max_length: int = 8, num_train: int = 2048, num_test: int = 256, seed: int = 0
 ) -> data.Dataset:
-    """Return a task whose target is the reversed source; the arguments are those of `copying`."""
+    """Return a synthetic task in which the target is the reversed source.
+
+    The arguments are the same as for `copying`.
+    """
     return _copy_or_reverse_task("reversal", -1, num_words, max_length, num_train, num_test, seed)
 
 
 def chain(
     *, num_words: int = 13, length: int = 16, num_train: int = 2048, num_test: int = 256, seed: int = 0
 ) -> data.Dataset:
-    """Return rows of a language in which each word has three successors, with probabilities 0.7, 0.2 and 0.1.
+    """Return a synthetic language modelling task, drawn from a Markov chain.
 
-    Inputs are all words but the last, targets all words but the first. The lowest possible loss is the entropy of a
-    successor, 0.802 nats.
+    Each word has three successors, with the probabilities 0.7, 0.2 and 0.1. The input
+    is a row without its last word, and the target is the row without its first word.
+    The lowest possible loss is the entropy of a successor, 0.802 nats.
 
     Args:
-        num_words: >= 3; there are 3 more tokens than words.
-        length: >= 1, words per input.
-        num_train: >= 1, rows.
-        num_test: >= 1, rows.
-        seed: >= 0, of the language and its rows.
+        num_words: the number of different words, >= 3. There are 3 more tokens than
+            words.
+        length: the number of words per input, >= 1.
+        num_train: the number of training rows, >= 1.
+        num_test: the number of test rows, >= 1.
+        seed: the random seed of the language and its rows, >= 0.
     """
     num_words = arguments.integer("num_words", num_words, low=len(SUCCESSORS), high=limits.MOST_IN_CHAIN)
     length = arguments.positive_integer("length", length)
@@ -79,7 +91,10 @@ SUCCESSORS = (0.7, 0.2, 0.1)
 
 
 def check(dataset: data.Dataset) -> data.Dataset:
-    """Return `dataset` with int32 rows; raise an error if these are not rows of tokens below `num_classes`."""
+    """Return `dataset` with int32 rows.
+
+    Raise an error unless its inputs and targets are rows of tokens below `num_classes`.
+    """
     data.check(dataset)
     return dataset._replace(
         train_inputs=_check_token_rows(dataset, "train_inputs"),
@@ -133,7 +148,7 @@ def _copy_or_reverse_task(
 def _split_train_test(
     name: str, inputs: np.ndarray, targets: np.ndarray, num_train: int, num_words: int
 ) -> data.Dataset:
-    """Return a data set whose first `num_train` rows are for training, and the others for testing."""
+    """Return a data set that trains on the first `num_train` rows, and tests on the rest."""
     train = slice(num_train)
     test = slice(num_train, None)
     return data.Dataset(name, inputs[train], targets[train], inputs[test], targets[test], FIRST_WORD + num_words)

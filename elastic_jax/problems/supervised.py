@@ -1,13 +1,18 @@
-"""Build a `base.Problem` for supervised learning from a loss, a starting point and examples.
+"""Train your own model: build a `base.Problem` from a loss and examples.
+
+Write `init` and `loss`, and pass them to `build` together with your data. The model
+need not be a flax module. The objective is
 
     f(x) = (1/n) Σ_i f_i(x),    f_i(x) = Σ_j w_ij loss(x, ξ_ij) / Σ_j w_ij
 
-over the examples ξ_ij of worker i. Their weights w_ij are 1, unless the loss returns a `Weighted`, such as a mean over
-tokens with their number. The stochastic gradient of worker i is that of the mean loss over a mini-batch, drawn with
-replacement from its examples. It is an unbiased estimate of ∇f_i if the weights are equal, and the loss of an example
-does not depend on the others in its batch. `objective` sums over all examples in blocks, which bounds its memory.
+where the ξ_ij are the examples of worker i. Their weights w_ij are 1, unless the loss
+returns a `Weighted`, such as a mean over tokens together with the number of tokens.
+`objective` sums over all examples block by block, which bounds its memory.
 
-Use it to train your own model: write `init` and `loss`, and pass them to `build`. The model need not be a flax module.
+Worker i draws a mini-batch with replacement from its examples, and computes the
+gradient of the mean loss over that mini-batch. This stochastic gradient is an unbiased
+estimate of ∇f_i if the weights are equal, and if the loss of an example does not depend
+on the other examples in its batch.
 """
 
 from __future__ import annotations
@@ -39,9 +44,10 @@ BLOCK_SIZE = 256
 """Default number of examples that are measured at once."""
 
 Measure = Callable[[Any, PyTree], Mapping[str, Array | Weighted]]
-"""`measure(params, batch) -> {name: float[b]}`: values of each example of a batch, including "loss".
+"""A function `measure(params, batch) -> {name: float[b]}` that scores each example.
 
-A value that is a mean over the tokens of each example is a `Weighted` of float[b] and their numbers [b].
+The result must include "loss". If a value is a mean over the tokens of each example,
+return a `Weighted` of the means float[b] and the numbers of tokens [b].
 """
 
 
@@ -55,10 +61,10 @@ def objective(
     block_size: int = BLOCK_SIZE,
     worker_weights: Array | None = None,
 ) -> Array:
-    """Return f(params), float[]: the mean over workers of the mean loss over each worker's examples.
+    """Return f(params), float[]: the mean over workers of each worker's mean loss.
 
-    Workers whose examples all have the weight 0 are left out. `worker_weights`, float[n],
-    make the mean over workers a weighted one.
+    Workers whose examples all have the weight 0 are left out. Pass `worker_weights`,
+    float[n], for a weighted mean over workers.
     """
     return _objective(
         params, shards, calibration, worker_weights, measure=measure, prepare=prepare, block_size=block_size
@@ -74,7 +80,10 @@ def evaluate(
     calibration: PyTree = (),
     block_size: int = BLOCK_SIZE,
 ) -> dict[str, Array]:
-    """Return the mean of each measured value over held-out `examples` [m, ...]: {"test_" + name: float[]}."""
+    """Return the mean of each measured value over the held-out `examples` [m, ...].
+
+    The result is {"test_" + name: float[]}.
+    """
     return _evaluate(params, examples, calibration, measure=measure, prepare=prepare, block_size=block_size)
 
 
@@ -82,8 +91,8 @@ def compile_evaluation(problem: base.Problem, params: Params) -> None:
     """Compile what `problem.evaluate(params)` will run, without running it.
 
     Args:
-        problem: any; unless `build` made it, nothing happens.
-        params: [...], of which only the shapes and dtypes matter.
+        problem: any problem. Nothing happens unless it comes from `build`.
+        params: the parameters [...]. Only shapes and dtypes matter.
     """
     if isinstance(problem.evaluate, partial) and problem.evaluate.func is evaluate:
         given = descriptions.bind_arguments(inspect.signature(evaluate), (params,), problem.evaluate.keywords)
@@ -117,53 +126,79 @@ def build(
     num_microbatches: int = 1,
     mesh: Mesh | None = None,
 ) -> base.Problem:
-    """Build a problem from the loss of one worker and a data set.
+    """Build a problem from your own model, loss and data.
+
+    The m examples are split over the n workers and put on the device. The result is a
+    `base.Problem`. Its `oracle` computes the workers' mini-batch gradients, its
+    `objective` measures the loss on all training examples, and its `evaluate` scores
+    the held-out examples.
+
+    You must pass `init`, `loss`, `num_workers`, and exactly one of `dataset` and
+    `examples`.
 
     Args:
-        init: `init(key) -> params`, the starting point.
-        loss: `loss(params, batch) -> float[]`, the mean loss over a batch (leaves [b, ...]); with
-            `takes_key`, `loss(params, batch, key)`. Pure and differentiable. If it is a mean over unmasked tokens,
-            or has class weights, it returns `Weighted(mean, sum of the weights)`.
-        num_workers: n >= 1.
-        dataset: a data set whose training pairs (inputs, targets) are the examples, whose test pairs are the held-out
-            examples, and whose training targets are the labels.
-        examples: instead of `dataset`, any pytree of arrays [m, ...] with m examples along the first axis.
-        test_examples: held-out examples of the same kind; without them, `evaluate` returns {}.
-        labels: int[m], classes or workers for the split, see `data.partition`; default those of `dataset`.
-        takes_key: whether the loss draws random numbers (dropout, augmentation). `measure` is then required, because a
-            random loss does not have an exact value.
-        measure: values of each example, see `Measure`; the objective is the mean of its "loss". Default: the loss of
-            each example as a separate batch.
-        test_measure: used by `evaluate` instead of `measure`.
-        prepare: `prepare(params, calibration)` is called once for each pass over the data, and its result is passed to
-            `measure` instead of `params`. Use it for statistics of the data that a model needs at evaluation.
-        calibration: the examples for `prepare`.
-        constants: the known constants of f; default none.
-        batch_size: in [1, m/n], examples per mini-batch of one worker; every shard has at least this many. None: steps
-            receive batches [n, b, ...] from the host, such as those of `data.batches`, instead of `Problem.data`.
-        block_size: >= 1, number of examples that `objective` and `evaluate` process at once, which bounds their memory.
-        split: of the examples over the workers, see `data.partition`.
-        alpha: > 0, concentration of the Dirichlet split.
-        seed: of the split.
+        init: a function `init(key) -> params` that returns the starting point.
+        loss: a pure, differentiable function `loss(params, batch) -> float[]` that
+            returns the mean loss over a batch with leaves [b, ...]. With `takes_key`,
+            it is called as `loss(params, batch, key)`. If the loss is a mean over
+            unmasked tokens, or has class weights, return
+            `Weighted(mean, sum of the weights)`.
+        num_workers: the number of workers, n >= 1.
+        dataset: a `data.Dataset`. Its training pairs (inputs, targets) become the
+            examples, its test pairs become the held-out examples, and its training
+            targets become the labels.
+        examples: the training examples, instead of `dataset`. Any pytree of arrays
+            [m, ...] works, with the examples along the first axis.
+        test_examples: held-out examples with the same structure. Without held-out
+            examples, `evaluate` returns {}.
+        labels: int[m], the class or the worker of each example, for splits that need
+            labels, see `data.partition`. Defaults to the labels of `dataset`.
+        takes_key: whether the loss draws random numbers, e.g. for dropout or
+            augmentation. `measure` is then required, because a random loss does not
+            have an exact value.
+        measure: a function that scores each example of a batch, see `Measure`. The
+            objective is the mean of its "loss". By default, `loss` is applied to each
+            example as a separate batch.
+        test_measure: a function that `evaluate` uses instead of `measure`.
+        prepare: a function `prepare(params, calibration)` that is called once for each
+            pass over the data. `measure` receives its result instead of `params`. Use
+            it to compute statistics of the data that a model needs at evaluation.
+        calibration: the examples that are passed to `prepare`.
+        constants: the known constants of the objective f. By default, none are known.
+        batch_size: the number of examples in one worker's mini-batch, in [1, m/n].
+            Every shard has at least this many examples. With None, each step takes a
+            batch [n, b, ...] from the host, for example from `data.batches`, instead of
+            `Problem.data`.
+        block_size: the number of examples that `objective` and `evaluate` process at
+            once, >= 1. It bounds their memory.
+        split: how the examples are split over the workers, see `data.partition`.
+        alpha: the concentration of the Dirichlet split, > 0.
+        seed: the random seed of the split.
         strategy: how the oracle evaluates the workers, see `oracles.from_loss`.
-        chunk: see `oracles.from_loss`.
-        num_microbatches: see `oracles.from_loss`.
-        mesh: devices to spread the workers over, see `oracles.from_loss`. If devices share a worker, `Problem.init`
-            creates the parameters already split over them, unless `init` holds or reads large arrays or cannot be
-            traced; and `objective` and `evaluate` split each block over the devices. From 64 MiB on, `init` is
-            compiled for this, which can change last bits: to resume such a run with one device per worker, pass
-            `jax.jit(init)` from its start.
+        chunk: the number of workers evaluated at a time, see `oracles.from_loss`.
+        num_microbatches: the number of micro-batches per mini-batch, see
+            `oracles.from_loss`.
+        mesh: the devices to spread the workers over, see `oracles.from_loss`. If
+            several devices share a worker, `objective` and `evaluate` split each block
+            over the devices, and `Problem.init` creates the parameters already sharded.
+            The parameters are not sharded at creation if `init` holds or reads large
+            arrays, or cannot be traced. For parameters of 64 MiB or more, `init` is
+            compiled in order to shard them, which can change their last bits. To be
+            able to resume such a run with one device per worker, pass `jax.jit(init)`
+            from the start of the run.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range; dropout has a fixed key; or the
-            parameters hold running statistics that the loss ignores.
+        TypeError, ValueError: if an argument is invalid. The message names the
+            argument, its value and its range. Also raised if dropout has a fixed key,
+            or if the parameters hold running statistics that the loss ignores.
 
     Warns:
-        UserWarning: the objective would not be what the loss gives on all data, or a measure runs in training mode.
-            To find out, they are traced, and computed on a few pairs of examples.
+        UserWarning: if the objective would differ from the loss on all data, or if a
+            measure runs in training mode. To detect these faults, `build` traces the
+            loss and the measures, and computes them on a few pairs of examples.
 
     Example:
-        A line through eight points, by two workers, in three lines:
+        Two workers fit a line through eight points:
 
         >>> import jax, jax.numpy as jnp
         >>> from elastic_jax.algorithms import synchronous_sgd
@@ -174,7 +209,7 @@ def build(
         >>> problem = supervised.build(init=lambda key: jnp.zeros(()), loss=loss, num_workers=2,
         ...     batch_size=4, examples={"input": inputs, "target": 3 * inputs})
 
-        and it trains with any algorithm:
+        The problem can be trained with any algorithm:
 
         >>> algorithm = synchronous_sgd.build(problem.oracle, num_workers=2, step_size=0.01)
         >>> state = algorithm.init(jax.random.key(0), problem.init(jax.random.key(0)))
@@ -280,7 +315,10 @@ def build(
 
 
 class _InitOnMesh(partial[Params]):
-    """`init`, with each device drawing only its share of the parameters; the keywords of `init` stay visible."""
+    """An `init` in which each device draws only its share of the parameters.
+
+    The keywords of the wrapped `init` stay visible.
+    """
 
     mesh: Mesh
 
@@ -306,7 +344,10 @@ class _InitOnMesh(partial[Params]):
 
 
 def on_host(name: str, examples: PyTree) -> PyTree:
-    """Return `examples`, called `name` in errors, as numpy arrays; 64-bit integers (classes, tokens) become int32."""
+    """Return `examples` as NumPy arrays. Errors refer to them as `name`.
+
+    64-bit integers, such as classes and tokens, become int32.
+    """
 
     def to_numpy(leaf: Any) -> np.ndarray:
         array = np.asarray(leaf)
@@ -368,7 +409,10 @@ def _evaluate(
 
 
 def _mean_of_weighted(values: Weighted, is_real: Array | bool = True) -> Array:
-    """Return the mean of the rows' weighted means, without the rows that have no weight; NaN if none has."""
+    """Average the weighted means of the rows, leaving out rows of weight 0.
+
+    The result is NaN if all rows have the weight 0.
+    """
     mean = _means.weighted_means(values, is_real)
     return jnp.mean(mean.value, where=mean.weight != 0)
 
@@ -376,7 +420,10 @@ def _mean_of_weighted(values: Weighted, is_real: Array | bool = True) -> Array:
 def _measure_in_blocks(
     prepared: Any, rows: PyTree, mesh: AbstractMesh | None, *, measure: Measure, block_size: int
 ) -> dict[str, Any]:
-    """Return the values of `measure` for all examples in `rows` [n, m, ...], block by block: {name: float[n, m]}."""
+    """Apply `measure` block by block to all examples in `rows` [n, m, ...].
+
+    The result is {name: float[n, m]}.
+    """
     n, m = jax.tree.leaves(rows)[0].shape[:2]
     # devices can only split a block that has the same number of examples for each
     unit = 1 if mesh is None or layouts.devices_per_worker(mesh) == 1 else mesh.size // math.gcd(n, mesh.size)
@@ -408,7 +455,10 @@ def _check_weighted_shapes(values: Mapping[str, Any], size: int) -> dict[str, An
 
 
 def _nan_safe_loss(prepared: Any, block: PyTree, *, measure: Measure) -> dict[str, Any]:
-    """Return {"loss": ...} of a block, such that the 0/0 of an example of weight 0 does not reach gradients of f."""
+    """Return {"loss": ...} of a block, in a form that is safe to differentiate.
+
+    An example of weight 0 may have the loss 0/0, which must not reach the gradient.
+    """
     size = len(jax.tree.leaves(block)[0])
     loss = _check_weighted_shapes(measure(prepared, block), size)["loss"]
     if not isinstance(loss, Weighted):

@@ -1,21 +1,28 @@
-"""An encoder-decoder transformer that learns to write a target sequence for each source sequence.
+"""An encoder-decoder transformer that maps source sequences to target sequences.
 
     memory = encode(source),    logits_t = decode(memory, START target_1 ... target_{t-1})
 
-The decoder is trained with the true past (teacher forcing). Sequences are int32 rows of equal length: tokens, then
-`END` (targets only), then `PADDING`, which is masked in attention and in the loss. With V words and smoothing ε,
+The decoder is trained on the true previous tokens (teacher forcing). Sequences are
+int32 rows of equal length. A row holds tokens, then `END` (in targets only), then
+`PADDING`. Padding is masked in attention and in the loss.
 
-    loss = (1/(b c)) Σ over the b targets' tokens of  -Σ_w q_w log softmax(logits)_w,    q = (1 - ε) 1_token +
-    ε/V
+With a vocabulary of V tokens and label smoothing ε, the loss of a batch of b pairs is
 
-where c is the mean number of tokens per target in the training set. For shards of equal size, f is thus the loss per
-token of the whole training set, and the gradient of a mini-batch is unbiased. Dividing by the number of tokens in the
-mini-batch would make it biased.
+    loss = (1/(b c)) Σ over the b targets' tokens of  -Σ_w q_w log softmax(logits)_w,    q = (1 - ε) 1_token + ε/V
 
-Source: Vaswani et al., Attention Is All You Need, NeurIPS 2017, arXiv 1706.03762 (recalled), Figure 1; positions of
-section 3.5, tied embeddings of section 3.4, label smoothing of section 5.4.
-Departures: normalises before each sublayer instead of after it, and once more at the end of each stack (Xiong et
-al., ICML 2020, arXiv 2002.04745 (recalled), Figure 1b); no dropout; the constant c above; small default sizes.
+where c is the mean number of tokens per target in the training set. For shards of equal
+size, f is thus the loss per token of the whole training set, and the gradient of a
+mini-batch is unbiased. Dividing by the number of tokens in the mini-batch would bias
+the gradient.
+
+Source: Vaswani et al., Attention Is All You Need, NeurIPS 2017,
+arXiv 1706.03762 (recalled), Figure 1; positions of section 3.5, tied embeddings of
+section 3.4, label smoothing of section 5.4.
+
+Departures: the model normalises before each sublayer instead of after it, and once more
+at the end of each stack (Xiong et al., ICML 2020, arXiv 2002.04745 (recalled), Figure
+1b). It does not use dropout. The loss is divided by the constant c above. The default
+sizes are small.
 """
 
 from __future__ import annotations
@@ -43,11 +50,11 @@ class Transformer(nn.Module):
     """
 
     num_tokens: int
-    """V: the number of words, plus `PADDING`, `START` and `END`."""
+    """The size V of the vocabulary: the words, plus `PADDING`, `START` and `END`."""
     width: int = 32
     num_heads: int = 2
     num_layers: int = 1
-    """Layers of the encoder, and of the decoder."""
+    """Number of layers in the encoder, and also in the decoder."""
     hidden_width: int = 64
     """Units between the two dense layers of a feed-forward sublayer."""
     is_tied: bool = True
@@ -64,7 +71,7 @@ class Transformer(nn.Module):
             self.last = nn.Dense(self.num_tokens, use_bias=False)
 
     def __call__(self, sources: Array, targets: Array) -> Array:
-        """Return the logits of each target token, given the source and the tokens before it."""
+        """Return the logits of each target token, given the source and earlier tokens."""
         decoder_inputs = jnp.pad(targets[:, :-1], [(0, 0), (1, 0)], constant_values=START)
         return self.decode(self.encode(sources), sources, decoder_inputs)
 
@@ -77,7 +84,10 @@ class Transformer(nn.Module):
         return self.encoder_norm(hidden)
 
     def decode(self, memory: Array, sources: Array, before: Array) -> Array:
-        """Return the logits [b, t, num_tokens] of the token that follows each position of `before` int[b, t]."""
+        """Return the logits [b, t, num_tokens] of the next token at each position.
+
+        `before`, int[b, t], holds the decoder's input tokens.
+        """
         mask = nn.make_causal_mask(before, dtype=bool)
         source_mask = _padding_mask(before, sources)
         hidden = self._embed(before)
@@ -93,12 +103,19 @@ class Transformer(nn.Module):
 
 
 def _padding_mask(queries: Array, sources: Array) -> Array:
-    """Return the mask bool[b, 1, t, s] that lets each query [b, t] see the sources [b, s] without padding."""
+    """Return the mask bool[b, 1, t, s] that hides padded sources from the queries.
+
+    The queries are [b, t], and the sources are [b, s].
+    """
     return nn.make_attention_mask(jnp.ones_like(queries, bool), sources != PADDING, jnp.logical_and, dtype=bool)
 
 
 class Layer(nn.Module):
-    """Self-attention, attention to the memory if given, and a feed-forward network, each with a residual connection."""
+    """A transformer layer of the encoder or the decoder.
+
+    It applies self-attention, attention to the memory if there is one, and a
+    feed-forward network, each with a residual connection.
+    """
 
     num_heads: int
     hidden_width: int
@@ -118,7 +135,10 @@ class Layer(nn.Module):
 
 
 def positions(length: int, width: int) -> np.ndarray:
-    """Return sin(t / 10000^(2i/width)) in even columns, and cosines in odd ones: float64[length, width]."""
+    """Return the sinusoidal position encodings, float64[length, width].
+
+    Even columns hold sin(t / 10000^(2i/width)), and odd columns hold the cosines.
+    """
     angles = np.arange(length)[:, None] / 10000.0 ** (np.arange(0, width, 2) / width)[None]
     return np.stack([np.sin(angles), np.cos(angles)], axis=-1).reshape(length, -1)[:, :width]
 
@@ -132,14 +152,20 @@ def measure(
     tokens_per_target: float,
     is_bfloat16: bool = False,
 ) -> dict[str, Array]:
-    """Return the loss and accuracy of each pair (sources, targets): sums over the target's tokens, divided by c."""
+    """Return the loss and accuracy of each pair in a batch (sources, targets).
+
+    Both are sums over the target's tokens, divided by c = `tokens_per_target`.
+    """
     sources, targets = batch
     logits = flax_modules.apply(module, {"params": params}, sources, targets, is_bfloat16=is_bfloat16)
     return of_tokens(logits, targets, label_smoothing=label_smoothing, tokens_per_target=tokens_per_target)
 
 
 def of_tokens(logits: Array, targets: Array, *, label_smoothing: float, tokens_per_target: float) -> dict[str, Array]:
-    """Return the loss and accuracy [b] for logits [b, t, V] and targets int[b, t]: sums over tokens, divided by c."""
+    """Return the loss and accuracy [b] for logits [b, t, V] and targets int[b, t].
+
+    Both are sums over the target's tokens, divided by c = `tokens_per_target`.
+    """
     log_probabilities = jax.nn.log_softmax(logits)
     target_log_probs = jnp.take_along_axis(log_probabilities, targets[..., None], axis=-1)[..., 0]
     losses = -(1 - label_smoothing) * target_log_probs - label_smoothing * jnp.mean(log_probabilities, axis=-1)
@@ -158,16 +184,20 @@ def loss(params: Params, batch: PyTree, **bound: Any) -> Array:
 
 @partial(jax.jit, static_argnames=("module", "max_length"))
 def translate(params: Params, sources: Array, *, module: Transformer, max_length: int) -> Array:
-    """Decode greedily: append the most likely token until the end, recomputing the past for each token.
+    """Decode greedily, appending the most likely token until the sentence ends.
+
+    All earlier positions are recomputed for each token.
 
     Args:
         params: the parameters of `module`.
-        sources: int[b, s].
-        module: the transformer, with the sizes used in training; `build` binds it in `problem.init`.
-        max_length: >= 1, maximum number of tokens to write.
+        sources: the source sentences, int[b, s].
+        module: the transformer, with the sizes used in training. `build` binds it in
+            `problem.init`.
+        max_length: the maximum number of tokens to generate, >= 1.
 
     Returns:
-        int32[b, max_length]: tokens, `END`, then `PADDING`.
+        The translations, int32[b, max_length]. A row holds the tokens, then `END`, then
+        `PADDING`.
     """
 
     def apply_method(method: str, *inputs: Array) -> Array:
@@ -208,31 +238,41 @@ def build(
     label_smoothing: float = 0.1,
     is_bfloat16: bool = False,
 ) -> base.Problem:
-    """Build a transformer that maps sources to targets; `evaluate` gives values per token of the test set.
+    """Build a sequence-to-sequence problem with a transformer.
+
+    The problem's `evaluate` returns values per token of the test set.
 
     Args:
-        num_workers: n >= 1.
-        dataset: int rows as inputs (sources [m, s]) and targets [m, t], in the format above, and the number of tokens V
-            as `num_classes`; default `sequences.reversal()`.
-        batch_size: >= 1, pairs per mini-batch of one worker; None: see `supervised.build`.
-        split: "iid", "in_order", or "by_label" or "dirichlet" by the number of tokens in the target, see `data.shard`.
-        alpha: > 0, concentration of the Dirichlet split.
-        seed: of the split.
+        num_workers: the number of workers, n >= 1.
+        dataset: pairs of integer rows in the format of the module docstring. The inputs
+            are the sources [m, s], the targets are [m, t], and `num_classes` is the
+            size V of the vocabulary. Defaults to `sequences.reversal()`.
+        batch_size: the number of pairs in one worker's mini-batch, >= 1. None means
+            that batches come from the host, see `supervised.build`.
+        split: "iid", "in_order", "by_label" or "dirichlet", see `data.shard`. The last
+            two use the number of tokens in the target as the label.
+        alpha: the concentration of the Dirichlet split, > 0.
+        seed: the random seed of the split.
         strategy: how the oracle evaluates the workers, see `oracles.from_loss`.
-        chunk: see `oracles.from_loss`.
-        num_microbatches: see `oracles.from_loss`.
-        mesh: see `oracles.from_loss`.
-        width: features per token, a multiple of `num_heads`; 512 in the source.
-        num_heads: >= 1, heads of each attention; 8 in the source.
-        num_layers: >= 1, layers of the encoder, and of the decoder; 6 in the source.
-        hidden_width: >= 1, units of the feed-forward sublayers; 2048 in the source.
+        chunk: the number of workers evaluated at a time, see `oracles.from_loss`.
+        num_microbatches: the number of micro-batches per mini-batch, see
+            `oracles.from_loss`.
+        mesh: the devices to spread the workers over, see `oracles.from_loss`.
+        width: the number of features per token, a multiple of `num_heads`. The paper
+            uses 512.
+        num_heads: the number of heads in each attention layer, >= 1. The paper uses 8.
+        num_layers: the number of layers in the encoder, and also in the decoder, >= 1.
+            The paper uses 6.
+        hidden_width: the number of units in the feed-forward sublayers, >= 1. The paper
+            uses 2048.
         is_tied: whether the embedding of tokens is also the last layer.
-        label_smoothing: ε in [0, 1]; 0.1 in the source.
-        is_bfloat16: whether layers compute in bfloat16 during training. Parameters, gradients, the loss and evaluation
-            keep the dtype of the parameters.
+        label_smoothing: the label smoothing ε, in [0, 1]. The paper uses 0.1.
+        is_bfloat16: whether layers compute in bfloat16 during training. Parameters,
+            gradients, the loss and evaluation keep the dtype of the parameters.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: if an argument is invalid. The message names the
+            argument, its value and its range.
 
     Example:
         >>> import jax

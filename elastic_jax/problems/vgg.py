@@ -2,13 +2,16 @@
 
     h_{l+1} = relu(norm(conv 3x3(h_l))),    logits = W flattened(h_L) + b
 
-in five stages of 64, 128, 256, 512 and 512 channels. Each stage ends with the maximum over squares of 2x2 pixels, so
-that one pixel is left of an image of 32x32.
+The network has five stages of 64, 128, 256, 512 and 512 channels. Each stage ends with
+2x2 max pooling, so an image of 32x32 pixels shrinks to one pixel.
 
-Source: Simonyan, Zisserman, Very Deep Convolutional Networks, ICLR 2015, arXiv 1409.1556 (recalled), Table 1, columns
-A, B, D and E.
-Departures: one dense layer instead of three, so VGG-16 has 14 layers with weights; normalisation instead of biases, by
-default over groups, see `normalization`; no dropout. Odd sides are rounded up in pooling, so images can have any size.
+Source: Simonyan, Zisserman, Very Deep Convolutional Networks, ICLR 2015,
+arXiv 1409.1556 (recalled), Table 1, columns A, B, D and E.
+
+Departures: there is one dense layer instead of three, so VGG-16 has 14 layers with
+weights. Normalisation replaces the biases, and the default is group normalisation, see
+`normalization`. There is no dropout. Pooling rounds odd sides up, so images can have
+any size.
 """
 
 from __future__ import annotations
@@ -25,15 +28,15 @@ from elastic_jax.problems import classification, normalization
 
 CHANNELS = (64, 128, 256, 512, 512)
 STAGES = {11: (1, 1, 2, 2, 2), 13: (2, 2, 2, 2, 2), 16: (2, 2, 3, 3, 3), 19: (2, 2, 4, 4, 4)}
-"""{depth: convolutions in each stage}."""
+"""Number of convolutions in each stage, for each depth."""
 
 
 class VGG(nn.Module):
-    """[b, height, width, c] -> logits [b, num_classes]."""
+    """A VGG network that maps images [b, height, width, c] to logits [b, num_classes]."""
 
     depth: int
     channels: tuple[int, ...]
-    """Channels of each stage."""
+    """Number of channels in each stage."""
     num_classes: int
     norm: str
 
@@ -70,30 +73,40 @@ def build(
     weight_decay: float = 0.0,
     is_augmented: bool = False,
 ) -> base.Problem:
-    """A VGG network for small images with the cross-entropy loss.
+    """Build a VGG network for small images, with the cross-entropy loss.
 
     Args:
-        num_workers: n >= 1.
-        dataset: of `data`, with integer targets; default the embedded digits.
-        batch_size: >= 1, examples of a mini-batch of one worker; None: see `supervised.build`.
-        split: of the examples over the workers, see `data.partition`.
-        alpha: > 0, concentration of the Dirichlet split.
-        seed: of the split.
+        num_workers: the number of workers, n >= 1.
+        dataset: a data set from `data` with integer targets. Defaults to the embedded
+            digits.
+        batch_size: the number of examples in one worker's mini-batch, >= 1. None means
+            that batches come from the host, see `supervised.build`.
+        split: how the examples are split over the workers, see `data.partition`.
+        alpha: the concentration of the Dirichlet split, > 0.
+        seed: the random seed of the split.
         strategy: how the oracle evaluates the workers, see `oracles.from_loss`.
-        chunk: see `oracles.from_loss`.
-        num_microbatches: see `oracles.from_loss`.
-        mesh: see `oracles.from_loss`.
-        depth: 11, 13, 16 or 19, the name of the network in the source.
-        channels: each >= 1, channels of each of the five stages; with fewer numbers, the last stages are left out.
-        norm: "group", "batch" or "none", see `normalization`.
-        num_calibration: >= 1, training examples from which batch statistics are taken at evaluation, see
-            `classification.from_module`; without batch normalisation it has no effect.
-        is_bfloat16: layers compute in bfloat16, see `classification.from_module`.
-        weight_decay: λ >= 0 of λ/2 ‖x‖², see `classification.from_module`.
-        is_augmented: workers see random crops and flips of their images, see `classification.from_module`.
+        chunk: the number of workers evaluated at a time, see `oracles.from_loss`.
+        num_microbatches: the number of micro-batches per mini-batch, see
+            `oracles.from_loss`.
+        mesh: the devices to spread the workers over, see `oracles.from_loss`.
+        depth: 11, 13, 16 or 19, the number in the name that the source gives the
+            network.
+        channels: the number of channels in each of the five stages, each >= 1. If you
+            pass fewer numbers, the last stages are left out.
+        norm: the normalisation: "group", "batch" or "none", see `normalization`.
+        num_calibration: the number of training examples that give the batch statistics
+            at evaluation, >= 1, see `classification.from_module`. Has no effect without
+            batch normalisation.
+        is_bfloat16: whether layers compute in bfloat16, see
+            `classification.from_module`.
+        weight_decay: the coefficient λ >= 0 of the penalty λ/2 ‖x‖², see
+            `classification.from_module`.
+        is_augmented: whether workers train on random crops and flips of their images,
+            see `classification.from_module`.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: if an argument is invalid. The message names the
+            argument, its value and its range.
 
     Example:
         >>> import jax

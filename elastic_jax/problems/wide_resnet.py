@@ -4,12 +4,15 @@
     h_{l+1} = shortcut + conv(relu(norm(conv(relu(norm(h_l))))))    normalised before each convolution
     logits  = W mean over pixels(relu(norm(h_L))) + b
 
-in three stages of (d - 4)/6 blocks with 16k, 32k and 64k channels. The second and the third stage start with stride 2.
-The shortcut is h_l, or a 1x1 convolution of relu(norm(h_l)) if the shape changes.
+The network has three stages of (d - 4)/6 blocks, with 16k, 32k and 64k channels. The
+second and the third stage start with stride 2. The shortcut is h_l, or a 1x1
+convolution of relu(norm(h_l)) if the shape changes.
 
-Source: Zagoruyko, Komodakis, Wide Residual Networks, BMVC 2016, arXiv 1605.07146 (recalled), Table 1, blocks B(3, 3).
-Departures: group normalisation by default, see `normalization`; no dropout. Augmentation and weight decay are
-arguments.
+Source: Zagoruyko, Komodakis, Wide Residual Networks, BMVC 2016,
+arXiv 1605.07146 (recalled), Table 1, blocks B(3, 3).
+
+Departures: the default is group normalisation, see `normalization`. There is no
+dropout. Augmentation and weight decay are arguments of `build`.
 """
 
 from __future__ import annotations
@@ -24,7 +27,10 @@ from elastic_jax.problems import classification, normalization
 
 
 class Block(nn.Module):
-    """Two pre-activated 3x3 convolutions and a shortcut: [b, h, w, c] -> [b, h/stride, w/stride, c']."""
+    """A residual block of two pre-activated 3x3 convolutions and a shortcut.
+
+    It maps [b, h, w, c] to [b, h / stride, w / stride, channels].
+    """
 
     channels: int
     stride: int
@@ -43,7 +49,7 @@ class Block(nn.Module):
 
 
 class WideResNet(nn.Module):
-    """[b, height, width, c] -> logits [b, num_classes]."""
+    """A wide ResNet that maps images [b, height, width, c] to logits [b, num_classes]."""
 
     depth: int
     widen_factor: int
@@ -83,30 +89,41 @@ def build(
     weight_decay: float = 0.0,
     is_augmented: bool = False,
 ) -> base.Problem:
-    """A wide residual network with the cross-entropy loss.
+    """Build a wide residual network with the cross-entropy loss.
 
     Args:
-        num_workers: n >= 1.
-        dataset: of `data`, with integer targets; default the embedded digits.
-        batch_size: >= 1, examples of a mini-batch of one worker; None: see `supervised.build`.
-        split: of the examples over the workers, see `data.partition`.
-        alpha: > 0, concentration of the Dirichlet split.
-        seed: of the split.
+        num_workers: the number of workers, n >= 1.
+        dataset: a data set from `data` with integer targets. Defaults to the embedded
+            digits.
+        batch_size: the number of examples in one worker's mini-batch, >= 1. None means
+            that batches come from the host, see `supervised.build`.
+        split: how the examples are split over the workers, see `data.partition`.
+        alpha: the concentration of the Dirichlet split, > 0.
+        seed: the random seed of the split.
         strategy: how the oracle evaluates the workers, see `oracles.from_loss`.
-        chunk: see `oracles.from_loss`.
-        num_microbatches: see `oracles.from_loss`.
-        mesh: see `oracles.from_loss`.
-        depth: 6 j + 4 >= 10, layers with weights; 28 for WRN-28-k.
-        widen_factor: k >= 1; 10 for WRN-28-10.
-        norm: "group", "batch" (as in the source) or "none", see `normalization`.
-        num_calibration: >= 1, training examples from which batch statistics are taken at evaluation, see
-            `classification.from_module`; without batch normalisation it has no effect.
-        is_bfloat16: layers compute in bfloat16, see `classification.from_module`.
-        weight_decay: λ >= 0 of λ/2 ‖x‖², see `classification.from_module`.
-        is_augmented: workers see random crops and flips of their images, see `classification.from_module`.
+        chunk: the number of workers evaluated at a time, see `oracles.from_loss`.
+        num_microbatches: the number of micro-batches per mini-batch, see
+            `oracles.from_loss`.
+        mesh: the devices to spread the workers over, see `oracles.from_loss`.
+        depth: the number of layers with weights, of the form 6 j + 4 >= 10. WRN-28-k
+            has 28.
+        widen_factor: the factor k >= 1 by which the network is widened. WRN-28-10 has
+            10.
+        norm: the normalisation: "group", "batch" (as in the source) or "none", see
+            `normalization`.
+        num_calibration: the number of training examples that give the batch statistics
+            at evaluation, >= 1, see `classification.from_module`. Has no effect without
+            batch normalisation.
+        is_bfloat16: whether layers compute in bfloat16, see
+            `classification.from_module`.
+        weight_decay: the coefficient λ >= 0 of the penalty λ/2 ‖x‖², see
+            `classification.from_module`.
+        is_augmented: whether workers train on random crops and flips of their images,
+            see `classification.from_module`.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: if an argument is invalid. The message names the
+            argument, its value and its range.
 
     Example:
         >>> import jax
