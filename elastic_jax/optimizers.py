@@ -1,8 +1,12 @@
-"""Optimisers for asynchronous and federated servers, and the parameters to evaluate with schedule-free optimisers.
+"""Server optimisers for asynchronous and federated training.
 
-from elastic_jax import optimizers
+This module also has `evaluation_params`, which returns the parameters to evaluate with
+schedule-free optimisers. Pass a server optimiser to a variant like any optax optimiser:
 
-algorithm = fedbuff_sgd.build(oracle, num_workers=8, outer_optimizer=optimizers.delayed_nesterov(0.7, num_pushes=8))
+    from elastic_jax import optimizers
+
+    outer_optimizer = optimizers.delayed_nesterov(0.7, num_pushes=8)
+    algorithm = fedbuff_sgd.build(oracle, num_workers=8, outer_optimizer=outer_optimizer)
 """
 
 from __future__ import annotations
@@ -24,36 +28,44 @@ class DelayedNesterov(NamedTuple):
     """State of `delayed_nesterov`."""
 
     num_pushes: Array
-    """int32[]. Pushes since the last momentum step."""
+    """int32[]. Number of pushes since the last momentum step."""
     buffer: PyTree
-    """[...], gradient units. b: the sum of these pushes, divided by N."""
+    """[...], gradient units. The sum b of the pushes since then, divided by N."""
     momentum: PyTree
-    """[...], gradient units. m."""
+    """[...], gradient units. The momentum m."""
 
 
 def delayed_nesterov(
     step_size: StepSize, *, num_pushes: int, momentum: float = 0.9, spread: float = 0.0
 ) -> optax.GradientTransformation:
-    """Nesterov momentum that is updated only after N pushes, while every push moves the parameters at once.
+    """Return Nesterov momentum for an asynchronous server.
+
+    Every push Δ of a worker moves the parameters at once, but the momentum is updated
+    only after N pushes:
 
         b = b + Δ/N
         x = x - ε (Δ/N + c β m)                             at all pushes but every N-th
         m = β m + b,  x = x - ε (Δ/N + (1 - c (N - 1)) β m),  b = 0         at every N-th push
 
-    N pushes are equivalent to one step of Nesterov momentum on their mean. With an update of the momentum at every
-    push, ε would have to be about N times smaller, since pushes computed at the same old parameters would be counted
-    again and again.
+    N pushes are equivalent to one step of Nesterov momentum on their mean. If the
+    momentum were updated at every push, pushes computed at the same old parameters
+    would be counted again and again. The step size ε would then have to be about N
+    times smaller.
 
     Args:
-        step_size: ε > 0, a float or an optax schedule of the pushes.
-        num_pushes: N >= 1, about the number of workers; 1 is `optax.sgd` with Nesterov momentum.
-        momentum: β in [0, 1).
-        spread: c in [0, 1/N], the part of the momentum that is applied at each push in between.
+        step_size: the step size ε > 0, a float or an optax schedule that counts pushes.
+        num_pushes: the number N >= 1 of pushes per momentum step. Choose about the
+            number of workers. N = 1 gives `optax.sgd` with Nesterov momentum.
+        momentum: the momentum factor β, in [0, 1).
+        spread: the fraction c of the momentum that is applied at each push between two
+            momentum steps, in [0, 1/N].
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: if an argument is invalid. The message names the
+            argument, its value and its range.
 
-    Source: Liu et al., Asynchronous Local-SGD Training for Language Modeling, 2024, arXiv 2401.09135 (second hand).
+    Source: Liu et al., Asynchronous Local-SGD Training for Language Modeling, 2024,
+    arXiv 2401.09135 (second hand).
 
     Example:
         >>> import jax.numpy as jnp
@@ -95,17 +107,20 @@ class Federated(NamedTuple):
     """State of `federated`."""
 
     num_rounds: Array
-    """int32[]. Updates so far."""
+    """int32[]. Number of updates so far."""
     first_moment: PyTree
-    """[...], gradient units. m."""
+    """[...], gradient units. The first moment m."""
     second_moment: PyTree
-    """[...], gradient units squared. v."""
+    """[...], gradient units squared. The second moment v."""
 
 
 def federated(
     kind: str, step_size: StepSize, *, b1: float = 0.9, b2: float = 0.99, tau: float = 1e-3
 ) -> optax.GradientTransformation:
-    """The server optimisers of FedAdam, FedYogi and FedAdagrad as Flower computes them, which is not as optax does.
+    """Return the server optimiser of FedAdam, FedYogi or FedAdagrad.
+
+    The optimisers follow Flower, which computes them differently from optax. With Δ the
+    update that the server receives in a round:
 
         m = β₁ m + (1 - β₁) Δ
         v = β₂ v + (1 - β₂) Δ²                      "adam"
@@ -113,21 +128,23 @@ def federated(
           = v + Δ²                                  "adagrad"
         x = x - η c m / (√v + τ)
 
-    m and v start at 0. c = 1, except for "adam": in round r = 1, 2, ..., c = √(1 - β₂^(r+1)) / (1 - β₁^(r+1)), the bias
+    The moments m and v start at 0. The factor c is 1, except for "adam". There, round
+    r = 1, 2, ... uses c = √(1 - β₂^(r+1)) / (1 - β₁^(r+1)), which is the bias
     correction of one round later.
 
     Args:
         kind: "adam", "yogi" or "adagrad".
-        step_size: η > 0, a float or an optax schedule of the rounds.
-        b1: β₁ in [0, 1).
-        b2: β₂ in [0, 1).
-        tau: τ > 0, gradient units.
+        step_size: the step size η > 0, a float or an optax schedule that counts rounds.
+        b1: the decay β₁ of the first moment, in [0, 1).
+        b2: the decay β₂ of the second moment, in [0, 1).
+        tau: the constant τ > 0 in the denominator, in gradient units.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: if an argument is invalid. The message names the
+            argument, its value and its range.
 
-    Source: Reddi et al., Adaptive Federated Optimization, ICLR 2021, arXiv 2003.00295 (second hand); Flower 1.42
-    (read), `server.strategy`.
+    Source: Reddi et al., Adaptive Federated Optimization, ICLR 2021,
+    arXiv 2003.00295 (second hand); Flower 1.42 (read), `server.strategy`.
     """
     b1, b2 = (arguments.decay_factor(name, value) for name, value in (("b1", b1), ("b2", b2)))
     tau = arguments.positive_real("tau", tau)
@@ -156,21 +173,25 @@ def federated(
 
 
 def evaluation_params(params: PyTree, state: PyTree) -> PyTree:
-    """Return the parameters to evaluate and to keep after training: x_t, except with schedule-free optimisers.
+    """Return the parameters to evaluate, and to keep after training.
 
-    These compute gradients at y_t = (1 - β) z_t + β x_t, which is what `global_params` returns. Their rates are proved
-    for
+    For most optimisers, the result is `params` unchanged. Schedule-free optimisers are
+    the exception. They compute gradients at y_t = (1 - β) z_t + β x_t, and
+    `global_params` returns y_t. Their rates are proved for x_t, so this function
+    returns
 
         x_t = (y_t - (1 - β) z_t)/β,    z_t: the mean over the optimisers of the workers that are present
 
-    Averaging and outer optimisers move y_t but not z_t, unless optimiser states are averaged, too, as by `local_sgd`
-    with `opt_states_at_averaging="averaged"`.
+    Averaging and outer optimisers move y_t but not z_t, unless the optimiser states are
+    also averaged. `local_sgd` averages them with `opt_states_at_averaging="averaged"`.
 
     Args:
-        params: [...], from `global_params` or the result of a run.
-        state: the algorithm's state after the same step; the optimiser states are found in it.
+        params: the parameters [...], from `global_params` or from the result of a run.
+        state: the algorithm's state after the same step. The function finds the
+            optimiser states in it.
 
-    Source: `optax.contrib.schedule_free_eval_params`, which takes the state of one optimiser.
+    Source: `optax.contrib.schedule_free_eval_params`, which takes the state of one
+    optimiser.
 
     Example:
         >>> import jax, jax.numpy as jnp, optax

@@ -1,9 +1,14 @@
 """Download and load data sets, split them over workers, and feed them in batches.
 
-`load(name)` returns a `Dataset` of host arrays. `shard` splits it over the workers and puts it on the device, for
-oracles that draw their own mini-batches. `batches` feeds it from the host instead, with one batch per worker in each
-step. `grain_batches` does the same for data that do not fit into memory, and `torch_batches` for a PyTorch
-`DataLoader`.
+`load(name)` returns a `Dataset` of host arrays. There are several ways to get its
+examples to the workers:
+
+- `shard` splits the examples over the workers and puts them on the device. Use it with
+  oracles that draw their own mini-batches.
+- `batches` feeds the examples from the host instead, with one batch per worker in each
+  step.
+- `grain_batches` does the same for data that do not fit into memory.
+- `torch_batches` does the same for a PyTorch `DataLoader`.
 """
 
 from elastic_jax.data import libsvm

@@ -1,4 +1,4 @@
-"""What the columns of a table hold: numbers, text and gaps."""
+"""Survey the columns of a table for numbers, text and missing values (gaps)."""
 
 import itertools
 from collections import Counter
@@ -13,7 +13,10 @@ TRUTH = {"false": 0.0, "true": 1.0}
 MISSING = ("", "na", "n/a", "#n/a", "nan", "<na>", "null", "?")
 """Cells, in lower case, that stand for a missing value in any column."""
 GAPS = (*MISSING, ".", "-", "none", "unknown", "missing")
-"""Cells that stand for a missing number. Among names, a cell such as "-" can be a class."""
+"""Cells that stand for a missing number.
+
+In a column of names, a cell such as "-" can be a class.
+"""
 
 
 @dataclass
@@ -22,10 +25,10 @@ class Survey:
 
     index: int
     heading: str
-    """As it is written in the file."""
+    """The heading as it is written in the file."""
     counts: Counter[str] = field(default_factory=Counter)
     firsts: dict[str, tuple[int, str]] = field(default_factory=dict)
-    """{kind: the line and the content of its first cell}."""
+    """The line number and the content of the first cell of each kind."""
     has_heading_as_cell: bool = False
 
 
@@ -47,8 +50,8 @@ def survey(table: Table, num_rows: int | None = None) -> list[Survey]:
 def refuse_slipped_line(table: Table, columns: list[Survey]) -> None:
     """Raise a `ValueError` for a line with several cells that do not fit their columns.
 
-    A cell does not fit if its column has at most three of its kind, and many others.
-    Gaps alone are no sign of a slip.
+    A cell does not fit if its column has at most three cells of the same kind, and many
+    cells of other kinds. Gaps alone do not indicate that a line has slipped.
     """
     misfits: dict[int, dict[str, str]] = {}
     for column in columns:
@@ -64,7 +67,10 @@ def refuse_slipped_line(table: Table, columns: list[Survey]) -> None:
 
 
 def lacks_headings(columns: list[Survey]) -> bool:
-    """Return whether most headings look like cells; pandas' 0, 1, 2, ... do not."""
+    """Return whether most headings look like data cells.
+
+    The headings 0, 1, 2, ... that pandas writes do not count as data.
+    """
     named = [column for column in columns if column.heading]
     numbers = [column.heading for column in named if numerals.is_number(column.heading)]
     if numbers and numbers == list(map(str, range(len(numbers)))):

@@ -8,9 +8,12 @@ from elastic_jax._io import files, units
 from elastic_jax.data._columns import Survey, counts_lines
 
 MAX_CATEGORIES = 50
-"""Largest number of features for one column; its rarest categories share the last."""
+"""Maximum number of features per column. The rarest categories share the last one."""
 MAX_TEXT = 0.05
-"""Cells of text for each number, up to which they count as gaps in a column of numbers."""
+"""Ratio of text cells to numbers below which a column counts as numeric.
+
+The text cells of such a column are treated as gaps.
+"""
 _IDENTIFIER = re.compile(r"(\b|_)(?i:id)(\b|_)|[a-z]I[dD]$|^(?i:index|rownames|unnamed: 0|)$")
 
 
@@ -20,12 +23,14 @@ def has_quantities(column: Survey) -> bool:
 
 
 def to_features(column: Survey, cells: np.ndarray, train_rows: np.ndarray) -> tuple[np.ndarray | None, str]:
-    """Return the features [m, k] of a column, or None to leave it out, and what was done.
+    """Turn a column into features [m, k], and describe what was done.
+
+    The features are None if the column is to be left out.
 
     Args:
-        column: what the column holds.
-        cells: [m], numbers with -inf for a gap; or the indices of categories, with -1
-            for an empty cell.
+        column: the survey of the column.
+        cells: the cells [m]. They are numbers with -inf for a gap, or indices of
+            categories with -1 for an empty cell.
         train_rows: the examples on which the transformers are fitted.
     """
     from sklearn import impute, pipeline, preprocessing  # slow to import

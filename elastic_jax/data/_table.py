@@ -1,4 +1,7 @@
-"""Examples in a table: a line each, with its features, its target, and optionally its worker."""
+"""Load a data set from a table with one example per line.
+
+A line holds the features of the example, its target, and optionally its worker.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ TARGET = Column(("target", "label", "labels", "class", "y"))
 WORKER = Column(("worker", "client", "worker_id", "client_id"), np.int64, -(2**53), 2**53, is_optional=True)
 ROW_NUMBERS = ("", "unnamed: 0", "index", "id")
 SURVEYED_ROWS = 1000
-"""Without `prepare`, a column is a feature if it has a number in so many rows."""
+"""Without `prepare`, a column is a feature if a number occurs in this many first rows."""
 PREPARE = "--prepare (prepare=True in Python)"
 REMEDY = f"{PREPARE} fills gaps, encodes categories and leaves out identifiers; --drop (drop=) leaves out any column"
 ADD_HEADINGS = "If the table has no headings, add a first line such as a,b,c,target"
@@ -113,7 +116,10 @@ def load_path(
 def _assign_roles(
     table: Table, target: str | None, drop: Sequence[str], num_rows: int | None
 ) -> tuple[Survey, list[Survey], list[Survey]]:
-    """Return the column to predict, the owners' column if any, and the others, without `drop`."""
+    """Return the target column, the worker column if any, and the other columns.
+
+    The columns in `drop` are left out.
+    """
     dropped = {name.strip().casefold() for name in drop}
     names = TARGET.names if target is None else (target.strip().casefold(),)
     target_column = Column(tuple(name for name in names if name not in dropped))
@@ -171,11 +177,12 @@ def _read(
 ) -> list[np.ndarray]:
     """Return the cells [m] of these columns: numbers, or indices into `table.words`.
 
-    With `prepare`, a gap is -inf among numbers, and an empty cell -1 among words.
+    With `prepare`, a gap in a numeric column is -inf, and an empty cell in a text
+    column is -1.
     """
 
     def describe(column: Survey, is_numeric: object, gaps: Sequence[str] | None) -> Column:
-        """Return how to read a column in which these cells are gaps; None: all text."""
+        """Return how to read a column. The cells in `gaps`, or all text if None, are gaps."""
 
         def convert(cell: str) -> float:
             gap = -math.inf if is_numeric else -1
@@ -215,7 +222,11 @@ def _read(
 def _stack_features(
     table: Table, features: list[Survey], cells: list[np.ndarray], train_rows: np.ndarray | None
 ) -> np.ndarray:
-    """Return float32[m, d]; with `train_rows`, prepare each column on them, and print how."""
+    """Stack the columns into features float32[m, d].
+
+    With `train_rows`, each column is first prepared by transformers fitted on these
+    rows, and the function prints what was done.
+    """
     path = table.path
     blocks = []
     for column, values in zip(features, cells, strict=True):

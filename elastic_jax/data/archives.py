@@ -22,7 +22,7 @@ EXPECTED = "x_train and y_train, with x_test and y_test where there is a test pa
 
 
 def is_archive(path: Path) -> bool:
-    """Return True if the content of the file `path` starts like a `numpy.savez` file."""
+    """Return True if the file `path` starts like a `numpy.savez` file."""
     with path.open("rb") as file:
         return file.read(4) == b"PK\x03\x04"
 
@@ -31,20 +31,24 @@ def load_path(path: Path, *, regression: bool | None = None, test_every: int | N
     """Load a data set from a file written by `numpy.savez` or `numpy.savez_compressed`.
 
     Args:
-        path: a file with the arrays `x_train`, `y_train`, `x_test` and `y_test`, or `x` and `y`. In the latter case,
-            the last of every five examples of each label is used for testing. Names may contain inputs, images,
-            features or data instead of x, and targets or labels instead of y, in any order and case, such as
-            `train_images`. Other arrays are left out, with a warning.
-        regression: as in `libsvm.load_path`.
-        test_every: as in `libsvm.load_path`.
+        path: a file with the arrays `x_train`, `y_train`, `x_test` and `y_test`, or
+            with only `x` and `y`. In the second case, every fifth example of each label
+            is held out for testing. The names may have inputs, images, features or data
+            instead of x, and targets or labels instead of y. Word order and case do not
+            matter, so `train_images` works. Other arrays are left out, with a warning.
+        regression: whether the targets are quantities, see `libsvm.load_path`.
+        test_every: how many examples there are per held-out example, see
+            `libsvm.load_path`.
 
     Returns:
-        The data set. Inputs in uint8 keep their dtype, others are converted to float32. Images are [m, height, width,
-        channels]; a missing channel axis is added, and one before the height is moved. One-hot targets are converted to
-        labels.
+        The data set. Inputs in uint8 keep their dtype, and other inputs are converted
+        to float32. Images are [m, height, width, channels]. A missing channel axis is
+        added, and a channel axis before the height is moved to the end. One-hot targets
+        are converted to labels.
 
     Raises:
-        ValueError: if an array is missing, ambiguous, not finite or of the wrong shape; names the file and the array.
+        ValueError: if an array is missing, ambiguous, not finite or of the wrong shape.
+            The message names the file and the array.
     """
     files.check_local("path", path)
     try:
@@ -83,7 +87,10 @@ def load_path(path: Path, *, regression: bool | None = None, test_every: int | N
 
 
 def _match_array_names(path: Path, available: list[str]) -> dict[tuple[str, str], str]:
-    """Return {("train", "x"): "train_images", ...}, the training part first; ("", "x") for names without a part."""
+    """Return the name of each array, as in {("train", "x"): "train_images", ...}.
+
+    The training part comes first. A name without a part has a key such as ("", "x").
+    """
     names: dict[tuple[str, str], str] = {}
     for name in available:
         part = next((part for part in ("train", "test") if part in name.lower()), "")

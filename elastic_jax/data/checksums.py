@@ -1,9 +1,12 @@
 """Addresses of all data sets, and the hashes of their files.
 
-Hashes of content (of files after decompression) were computed from copies in the packages below. Those of MNIST and
-Fashion-MNIST agree with the compressed files that their authors publish. Those of CIFAR-10 were computed from images
-and labels whose binary form has the known MD5s of the official `data_batch_*.bin`. Hashes of archives are those printed
-next to the download links.
+Content hashes are hashes of files after decompression. They were computed from the
+copies in the packages listed below. The content hashes of MNIST and Fashion-MNIST agree
+with the compressed files that their authors publish. The content hashes of CIFAR-10
+were computed from images and labels whose binary form has the known MD5s of the
+official `data_batch_*.bin`.
+
+The hash of an archive is the hash printed next to its download link.
 """
 
 from __future__ import annotations
@@ -73,14 +76,20 @@ LIBSVM_SITE = "https://www.csie.ntu.edu.tw/~cjlin/libsvmtools/datasets/binary/"
 
 
 class LibsvmSet(NamedTuple):
-    """A data set from the LIBSVM site. The site does not publish hashes, so all files are checked by their shape."""
+    """A data set from the LIBSVM site.
+
+    The site does not publish hashes, so all files are checked by their shape.
+    """
 
     files: tuple[str, ...]
     """The training file, then the test file, if there is one."""
     num_examples: tuple[int, ...]
     num_features: int
     sha256: str | None = None
-    """SHA-256 of the training file, from the copy in the repository konstmish/opt_methods; None if unknown."""
+    """SHA-256 of the training file, or None if it is unknown.
+
+    The hash was computed from the copy in the repository konstmish/opt_methods.
+    """
 
 
 LIBSVM = {
@@ -109,7 +118,10 @@ class Package(NamedTuple):
     spec: str
     """The name of the package for the client, or several names separated by blanks."""
     sha512: str | None = None
-    """Hash of the package file, in base64 as npm prints it; None if the client checks a signed index itself."""
+    """Hash of the package file, in base64 as npm prints it.
+
+    None if the client itself checks the package against a signed index.
+    """
 
 
 PACKAGES = {

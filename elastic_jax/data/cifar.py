@@ -1,10 +1,15 @@
-"""CIFAR-10 and CIFAR-100: the official binary version, or the official pickles.
+"""Load CIFAR-10 and CIFAR-100 from the official binary version or the official pickles.
 
-In the binary version, an example is its label (CIFAR-10: 1 byte; CIFAR-100: coarse label, then fine label) and 3,072
-bytes of image: the red, the green and the blue plane, each 32 × 32 by rows. The pickles contain the same bytes in a
-dict, whose keys are bytes or str, depending on the Python version. For CIFAR-100, the targets are the fine labels.
+In the binary version, an example consists of its label and 3,072 bytes of image.
+CIFAR-10 has one label byte. CIFAR-100 has the coarse label and then the fine label,
+which is used as the target. The image consists of the red, the green and the blue
+plane, each 32 × 32 and stored by rows.
 
-Source: A. Krizhevsky, "Learning multiple layers of features from tiny images", 2009 (recalled).
+The pickles contain the same bytes in a dict. Its keys are bytes or str, depending on
+the Python version.
+
+Source: A. Krizhevsky, "Learning multiple layers of features from tiny images", 2009
+(recalled).
 """
 
 from __future__ import annotations
@@ -23,7 +28,10 @@ IMAGE_BYTES = 3 * 32 * 32
 
 
 class Variant(NamedTuple):
-    """File layout of one of the two data sets; pickles have the same names without `.bin`."""
+    """File layout of CIFAR-10 or CIFAR-100.
+
+    The pickles have the same names as the binary files, without `.bin`.
+    """
 
     folders: tuple[str, ...]
     train_files: tuple[str, ...]
@@ -31,7 +39,7 @@ class Variant(NamedTuple):
     label_key: str
     """Key of the labels in the pickled dict."""
     label_limits: tuple[int, ...]
-    """Number of values of each label byte; the last one is the target."""
+    """Number of possible values of each label byte. The last byte is the target."""
     num_examples: tuple[int, int]
 
 
@@ -56,7 +64,10 @@ VARIANTS = {
 
 
 def load(name: str, root: Path) -> Dataset:
-    """Load CIFAR-10 ("cifar10") or CIFAR-100 ("cifar100"): 50,000 and 10,000 images uint8[32, 32, 3]."""
+    """Load CIFAR-10 ("cifar10") or CIFAR-100 ("cifar100").
+
+    Each has 50,000 training images and 10,000 test images, uint8[32, 32, 3].
+    """
     variant = VARIANTS[name]
     folder = find_folder(name, root, variant.folders, partial(_contains_files, variant=variant))
     hint = fetch_hint(name, root)
@@ -75,16 +86,18 @@ def load(name: str, root: Path) -> Dataset:
 
 
 def read(path: Path, variant: Variant, how: str = "replace the file") -> tuple[np.ndarray, np.ndarray]:
-    """Read images uint8[m, 32, 32, 3] and targets int32[m] from one file: binary if it ends in .bin, else a pickle.
+    """Read images uint8[m, 32, 32, 3] and targets int32[m] from one file.
 
     Args:
-        path: the file.
+        path: the file. It is read as binary if its name ends in .bin, and otherwise as
+            a pickle.
         variant: one of `VARIANTS`.
-        how: the end of error messages, which tells the user how to fix the problem.
+        how: advice on how to fix the problem, which is appended to error messages.
 
     Raises:
         FileNotFoundError: if the file does not exist.
-        ValueError: if it is truncated, corrupt, or a pickle with anything but byte arrays, lists, dicts and text.
+        ValueError: if the file is truncated or corrupt, or is a pickle with anything
+            but byte arrays, lists, dicts and text.
     """
     files.check_local("path", path)
     if not path.is_file():

@@ -1,6 +1,7 @@
-"""Data sets in memory, their folders on disk, and how they are built from the user's files.
+"""The `Dataset` type, and helpers that find data sets on disk and build them.
 
-Those files do not mark classes and test examples.
+A user's own file does not say whether its targets are classes, or which examples are
+for testing. `from_parts` decides both.
 """
 
 from __future__ import annotations
@@ -23,7 +24,10 @@ ROOT_VARIABLE = "ELASTIC_JAX_DATA"
 """Environment variable with the folder of data sets."""
 
 MAX_CLASSES = 1000
-"""With more different integers, targets are treated as quantities, unless `regression=False`."""
+"""Largest number of different integer targets that are treated as classes.
+
+With more values, the targets are treated as quantities, unless `regression=False`.
+"""
 
 
 class Dataset(NamedTuple):
@@ -31,21 +35,31 @@ class Dataset(NamedTuple):
 
     name: str
     train_inputs: np.ndarray
-    """Images: [m, height, width, channels], uint8 as stored or float32 in [0, 1]. Features: float32[m, d]."""
+    """The inputs of the m training examples.
+
+    Images are [m, height, width, channels], either uint8 as stored or float32 in
+    [0, 1]. Features are float32[m, d].
+    """
     train_targets: np.ndarray
-    """int32[m] in [0, num_classes); float32[m] if num_classes is 0."""
+    """Labels int32[m] in [0, num_classes), or float32[m] if `num_classes` is 0."""
     test_inputs: np.ndarray
-    """As `train_inputs`, first axis k."""
+    """The inputs of the k test examples, in the same format as `train_inputs`."""
     test_targets: np.ndarray
-    """As `train_targets`, first axis k."""
+    """The targets of the k test examples, in the same format as `train_targets`."""
     num_classes: int
-    """Number of labels; 0 for regression."""
+    """Number of classes, or 0 for regression."""
     classes: np.ndarray | None = None
-    """[num_classes], ascending: the original labels in the file for 0, 1, ...; None if they are the same."""
+    """[num_classes], ascending. The original label in the file for each of 0, 1, ...
+
+    None if the file uses the same labels.
+    """
 
     @property
     def workers(self) -> np.ndarray | None:
-        """int[m]: who owns each training example, if the file says so; `_replace` drops them."""
+        """int[m]. The worker that owns each training example, if the file says so.
+
+        `_replace` drops this information.
+        """
         return getattr(self, "_workers", None)
 
     @property
@@ -55,7 +69,10 @@ class Dataset(NamedTuple):
 
 
 class _Owned(Dataset):
-    """A data set with its owners and its target's name; unlike a named tuple, its subclass takes attributes."""
+    """A data set that also stores its owners and the name of its target.
+
+    A named tuple cannot take new attributes, but its subclass can.
+    """
 
     _workers: np.ndarray | None
     _target_name: str | None
@@ -73,11 +90,15 @@ def with_workers(
 
 
 def for_validation(dataset: Dataset, num_validation: int | None = None) -> Dataset:
-    """Return a data set for tuning, whose test part is held out from the training examples, always the same ones.
+    """Return a data set for tuning, whose test part is taken from the training part.
+
+    Every call holds out the same examples.
 
     Args:
-        dataset: its test part is not used.
-        num_validation: >= 0, examples to hold out; by default, and at most, a fifth. 0 returns `dataset`.
+        dataset: the original data set. Its test part is not used.
+        num_validation: the number of examples to hold out, >= 0. The default and the
+            maximum is a fifth of the training examples. With 0, `dataset` is returned
+            unchanged.
     """
     arguments.instance("dataset", dataset, Dataset, 'e.g. data.load("digits")')
     inputs = dataset.train_inputs
@@ -95,9 +116,9 @@ def for_validation(dataset: Dataset, num_validation: int | None = None) -> Datas
 
 
 def check(dataset: Any) -> Dataset:
-    """Return `dataset`; raise an error unless its parts are arrays of numbers with one target per input.
+    """Validate `dataset`, and return it in the byte order of this machine.
 
-    The arrays are converted to the byte order of this machine.
+    Raise an error unless its parts are arrays of numbers with one target per input.
     """
     arguments.instance("dataset", dataset, Dataset, 'e.g. data.load("digits")')
     arguments.integer("dataset.num_classes", dataset.num_classes, low=0)
@@ -132,7 +153,11 @@ def _check_classes(name: str, targets: np.ndarray, num_classes: int) -> None:
 
 
 def default_root(root: str | os.PathLike[str] | None = None) -> Path:
-    """Return the folder of data sets: `root`, else $ELASTIC_JAX_DATA, else ~/.cache/elastic_jax."""
+    """Return the folder that holds the data sets.
+
+    This is `root` if it is given, or else $ELASTIC_JAX_DATA, or else
+    ~/.cache/elastic_jax.
+    """
     if root is not None and not isinstance(root, (str, os.PathLike)):
         raise arguments.wrong_type("root", root, "the path of a folder, or None")
     name = "root" if root else f"${ROOT_VARIABLE}"
@@ -140,21 +165,26 @@ def default_root(root: str | os.PathLike[str] | None = None) -> Path:
 
 
 def fetch_hint(name: str, root: Path) -> str:
-    """Return the hint for a missing or damaged file of the data set `name`: the command that downloads it."""
+    """Return a hint with the command that downloads the data set `name`.
+
+    Errors about missing or damaged files include this hint.
+    """
     return f"get it with: elastic-jax data fetch {name} --root {shlex.quote(str(root))}"
 
 
 remedy = fetch_hint
-"""Alias for programs of earlier versions."""
+"""An alias of `fetch_hint`, for programs written for earlier versions."""
 
 
 def find_folder(name: str, root: Path, folders: Iterable[str], is_here: Callable[[Path], bool]) -> Path:
-    """Return the first folder that contains the data set: root/folder for each of `folders`, or `root` itself.
+    """Return the first folder that contains the data set.
 
-    If none of them does, their subfolders are searched, too.
+    The search tries root/folder for each of `folders`, then `root` itself, and then the
+    subfolders of all these folders.
 
     Raises:
-        FileNotFoundError: if the data set is not found; lists the searched folders, their content, and a hint.
+        FileNotFoundError: if the data set is not found. The message lists the searched
+            folders and their content, and gives a hint.
     """
     files.check_local("root", root)
     folders = list(folders)
@@ -182,10 +212,14 @@ def find_folder(name: str, root: Path, folders: Iterable[str], is_here: Callable
 def find_file(
     name: Any, root: Path, own: str, file: str, kinds: str, *, is_found: Callable[[Path], bool] = Path.is_file
 ) -> Path:
-    """Return the file of the data set `own` if that is the name, otherwise the user's file `name`, here or in `root`.
+    """Return the path of the library's data set `own`, or of the user's file `name`.
+
+    If `name` equals `own`, the result is the file of that data set. Otherwise, `name`
+    is looked up in the working directory and then in `root`.
 
     Raises:
-        TypeError, FileNotFoundError: the message says that the user can pass `kinds`, or fetch `own`.
+        TypeError, FileNotFoundError: if `name` is not a path, or is not found. The
+            message says that the user can pass `kinds`, or fetch `own`.
     """
     if not isinstance(name, (str, os.PathLike)):
         raise arguments.wrong_type("name", name, f"{own!r}, or the path of {kinds}")
@@ -205,10 +239,11 @@ def check_limit(name: str, limit: Any) -> int | None:
 
 
 def stratified_test(targets: np.ndarray, *, every: int = 5) -> np.ndarray:
-    """Return bool[m], True for the last of every `every` examples of each label, in the order of the data.
+    """Return a mask bool[m] that selects a stratified test set.
 
-    This split does not use random numbers, so it never changes with a library. Each label has its share of the test
-    part, to within one example.
+    The mask is True for the last of every `every` examples of each label, in the order
+    of the data. Each label gets its share of the test set, to within one example. The
+    split does not use random numbers, so it cannot change with a library's version.
     """
     is_test = np.zeros(len(targets), bool)
     for label in np.unique(targets):
@@ -229,17 +264,23 @@ def from_parts(
 
     Args:
         name: the name of the data set.
-        inputs: [m, ...] for the training part, or for the training and the test part.
-        targets: [m] for each part, finite numbers.
-        test_every: if there is only one part, the last of every `test_every` examples of each label is a test example,
-            or for regression the last of every `test_every` examples. None: no test examples.
-        regression: True if targets are quantities, False if they are classes, None: classes if they have at most 1,000
-            different integer values.
-        workers: int[m], the owners of the first part's examples; each keeps its first one for training.
+        inputs: one array [m, ...] for the training part, and optionally a second array
+            for the test part.
+        targets: an array [m] of finite numbers for each part.
+        test_every: how test examples are held out if there is only one part. The last
+            of every `test_every` examples of each label becomes a test example. For
+            regression, the examples are counted regardless of their targets. With None,
+            there are no test examples.
+        regression: True if the targets are quantities, and False if they are classes.
+            With None, they are classes if they have at most 1,000 different integer
+            values.
+        workers: int[m], the owner of each example of the first part. Each worker keeps
+            its first example for training.
 
     Returns:
-        The data set. Labels are numbered 0, 1, ... in ascending order, and `classes` contains the original ones. For
-        regression, `num_classes` is 0 and targets are float32.
+        The data set. Labels are numbered 0, 1, ... in ascending order, and `classes`
+        contains the original ones. For regression, `num_classes` is 0 and targets are
+        float32.
     """
     all_targets = np.concatenate(list(targets))
     look_like_labels = bool((all_targets == np.round(all_targets)).all()) and len(np.unique(all_targets)) <= MAX_CLASSES
@@ -268,7 +309,11 @@ def from_parts(
 
 
 def as_float32(what: str, values: np.ndarray) -> np.ndarray:
-    """Convert values [m, ...]; refuse those that overflow, and warn if rounding hides how a feature varies."""
+    """Convert values [m, ...] to float32.
+
+    Raise an error if a value overflows, and warn if rounding hides how a feature
+    varies.
+    """
     if len(values) and not np.can_cast(values.dtype, np.float32):
         _check_float32_range(what, values.min(axis=0).astype(float), values.max(axis=0).astype(float))
     return values.astype(np.float32)
@@ -290,7 +335,11 @@ def _check_float32_range(description: str, low: np.ndarray, high: np.ndarray) ->
 
 
 def tell_classes(path: Path, dataset: Dataset, *, is_integer: bool = False) -> None:
-    """Warn of how whole targets were read, unless they are two, or are integers that count from 0 without a gap."""
+    """Warn the user whether whole-number targets were read as classes or quantities.
+
+    There is no warning if the targets have two values, or if they are integers that
+    count from 0 without a gap.
+    """
     num_classes = dataset.num_classes
     targets = dataset.train_targets
     are_numbered = is_integer and np.array_equal(np.asarray(dataset.classes), np.arange(num_classes))

@@ -1,8 +1,10 @@
-"""Extract the text of the English dictionary GCIDE from the Debian package `dict-gcide`.
+"""Extract the English dictionary GCIDE from the Debian package `dict-gcide`.
 
-GCIDE is Webster's Revised Unabridged Dictionary of 1913 with later additions, 40 MB, under the GNU General Public
-License. The output has one paragraph per line. Source marks such as "[1913 Webster]" are removed, because a model would
-learn these first.
+GCIDE is Webster's Revised Unabridged Dictionary of 1913 with later additions. It has 40
+MB, and is under the GNU General Public License.
+
+The output has one paragraph per line. Source marks such as "[1913 Webster]" are
+removed, because a model would learn them first.
 """
 
 from __future__ import annotations
@@ -16,7 +18,10 @@ from pathlib import Path
 TEXT = "gcide.txt"
 """Name of the output file."""
 MIN_BYTES = 25_000_000
-"""Minimum size of the output, to detect a change of the package. Version 0.48 gives 31 MB."""
+"""Minimum size of the output, which detects a change in the package.
+
+Version 0.48 gives 31 MB.
+"""
 
 _SOURCE = re.compile(r"\[(?:[^][]*\b(?:Webster|WordNet|PJC)\b[^][]*|[A-Z]{2,4}|Century Dict[^][]*)\]")
 _HEADING = re.compile(r"^\S[^\n]*\\[^\n\\]+\\")
@@ -39,7 +44,7 @@ def write(content: Path, folder: Path) -> None:
 
 
 def paragraphs(text: str) -> Iterator[str]:
-    """Yield the paragraphs of all entries as single lines, starting with the first entry."""
+    """Yield each paragraph as a single line, starting with the first entry."""
     for block in itertools.dropwhile(lambda block: not _HEADING.match(block), re.split(r"\n\s*\n", text)):
         line = " ".join(_SOURCE.sub("", block).split())
         if line and not _FRAME.search(block):

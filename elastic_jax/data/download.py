@@ -1,4 +1,8 @@
-"""Download a file over HTTP: resume after an interruption, verify the file, and only then move it to its place."""
+"""Download a file over HTTP.
+
+An interrupted download is resumed. The file is moved to its destination only after it
+has been verified.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,10 @@ _CHUNK = 1 << 18
 
 
 def progress_bar(*, is_shown: bool) -> Progress:
-    """Return the progress bar of a download; if the output is not a terminal, rich prints only its last state."""
+    """Return the progress bar of a download.
+
+    If the output is not a terminal, rich prints only the last state of the bar.
+    """
     return Progress(*Progress.get_default_columns(), DownloadColumn(), TransferSpeedColumn(), disable=not is_shown)
 
 
@@ -35,20 +42,23 @@ def download(
     num_tries: int = 4,
     wait: float = 1.0,
 ) -> None:
-    """Download `url` to `path`; the temporary file `path`.part is kept after a failure.
+    """Download `url` to `path`, through the temporary file `path`.part.
 
     Args:
-        url: http or https.
+        url: an http or https address.
         path: the destination, to which the verified file is moved atomically.
-        verify: `verify(part)` returns None, or a description of what is wrong with the file.
+        verify: a function `verify(part)` that returns None, or a description of what is
+            wrong with the file.
         progress: the progress display.
-        num_tries: >= 1, number of connections in a row that may fail without new bytes; each resumes the last one.
-        wait: seconds before the next connection, doubled after each one without new bytes.
+        num_tries: the number of connections in a row that may fail without delivering
+            new bytes, >= 1. Each connection resumes where the last one stopped.
+        wait: the seconds to wait before the next connection. The wait doubles after
+            each connection without new bytes.
 
     Raises:
-        ConnectionError: if the server is not reached, refuses, or sends nothing new. The partial file is kept
-            for the next call.
-        ValueError: if the complete file is wrong. It is removed.
+        ConnectionError: if the server cannot be reached, refuses, or sends nothing new.
+            The temporary file is kept for the next call.
+        ValueError: if the complete file is wrong. The file is removed.
     """
     files.check_local("path", path)
     part = path.with_name(path.name + ".part")
@@ -96,7 +106,10 @@ def digest(path: Path, algorithm: str) -> str:
 
 
 def _download_remaining(url: str, part: Path, report: Callable[[int, int | None], None]) -> None:
-    """Append the missing bytes to `part`; raise a `ConnectionError` if the connection ends before the file does."""
+    """Append the missing bytes to `part`.
+
+    Raise a `ConnectionError` if the connection ends before the file is complete.
+    """
     done = _size_or_zero(part)
     request = urllib.request.Request(url, headers={"User-Agent": "elastic-jax", "Accept-Encoding": "identity"})
     if done:
@@ -144,7 +157,10 @@ def _parse_total_size(content_range: str | None) -> int | None:
 
 
 def _is_transient(error: Exception) -> bool:
-    """Return True if a retry within seconds can succeed; a missing host or file, or a full disk, is permanent."""
+    """Return True if a retry within seconds can succeed.
+
+    A missing host, a missing file and a full disk are permanent errors.
+    """
     if isinstance(error, urllib.error.HTTPError):
         return error.code >= 500 or error.code == 429
     if isinstance(error, urllib.error.URLError) and isinstance(error.reason, Exception):

@@ -1,6 +1,7 @@
 """Feed batches from the host, for data sets that stay in host memory or on disk.
 
-Pass each batch to `step` as `data`. Oracles built with `batch_size=None` give row i to worker i.
+Pass each batch to `step` as `data`. An oracle built with `batch_size=None` gives row i
+of the batch to worker i.
 """
 
 from __future__ import annotations
@@ -32,26 +33,33 @@ def batches(
     seed: int = 0,
     start: int = 0,
 ) -> Iterator[PyTree]:
-    """Return an endless iterator of batches, in which each worker draws uniformly with replacement from its shard.
+    """Return an endless iterator of batches on the host, with one row per worker.
+
+    Each worker draws its examples uniformly with replacement from its own shard.
 
     Args:
-        examples: a `Dataset`, of which (train_inputs, train_targets) are used, or a pytree of arrays [m, ...]. Of a
-            `numpy.memmap`, only the drawn rows are read.
-        num_workers: n, in [1, m].
-        batch_size: b >= 1, examples per worker.
-        split: see `partition`.
-        labels: see `partition`; default the training targets of a `Dataset`.
-        alpha: see `partition`.
-        seed: >= 0, of the split and of the draws.
-        start: >= 0, index of the first batch. Batch t depends only on the arguments and t.
+        examples: a `Dataset`, whose (train_inputs, train_targets) are used, or a pytree
+            of arrays [m, ...]. From a `numpy.memmap`, only the drawn rows are read.
+        num_workers: the number of workers n, in [1, m].
+        batch_size: the number of examples per worker, b >= 1.
+        split: how the examples are split over the workers, see `partition`.
+        labels: the label of each example, see `partition`. Defaults to the training
+            targets of a `Dataset`.
+        alpha: the concentration of the Dirichlet split, see `partition`.
+        seed: the random seed of the split and of the draws, >= 0.
+        start: the index of the first batch, >= 0. Batch t depends only on the arguments
+            and on t.
 
     Returns:
-        An iterator over pytrees of NumPy arrays [n, b, ...], with the dtypes of `examples`. It has `get_state` and
-        `set_state`, with which `run.run` gives a resumed run the same batches as an uninterrupted one, for any `start`.
-        If few workers are active in a step, `run.run` reads and transfers only their rows of each batch.
+        An iterator over pytrees of NumPy arrays [n, b, ...], with the dtypes of
+        `examples`. The iterator has `get_state` and `set_state`. `run.run` uses them to
+        give a resumed run the same batches as an uninterrupted run, for any `start`. If
+        few workers are active in a step, `run.run` reads and transfers only their rows
+        of each batch.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range, before the first batch.
+        TypeError, ValueError: if an argument is invalid, before the first batch is
+            drawn. The message names the argument, its value and its range.
 
     Example:
         >>> from elastic_jax import data
@@ -80,29 +88,34 @@ def grain_batches(
     seed: int = 0,
     num_threads: int = 16,
 ) -> Any:
-    """Return an endless iterator of batches from `grain`, for sources that do not fit into memory or are slow to read.
+    """Return an endless iterator of batches that are read with the package `grain`.
 
-    In every epoch, each worker goes through its shard in a new random order, without replacement. `num_threads` threads
-    read ahead. Needs the package grain.
+    Use it for sources that do not fit into memory or are slow to read. In every epoch,
+    each worker goes through its shard in a new random order, without replacement.
 
     Args:
-        source: any object with `len(source)` and `source[i]`, which returns a pytree of arrays with the same shapes for
-            every i, e.g. a decoded `grain.sources.ArrayRecordDataSource` or a folder of images.
-        num_workers: n, in [1, len(source)].
-        batch_size: b >= 1, examples per worker.
-        split: see `partition`.
-        labels: see `partition`.
-        alpha: see `partition`.
-        seed: in [0, 2^32 - num_workers), of the split and of the orders.
-        num_threads: >= 0, number of threads that read ahead; 0 reads on demand.
+        source: any object that supports `len(source)` and `source[i]`, such as a
+            decoded `grain.sources.ArrayRecordDataSource` or a folder of images.
+            `source[i]` must return a pytree of arrays with the same shapes for every i.
+        num_workers: the number of workers n, in [1, len(source)].
+        batch_size: the number of examples per worker, b >= 1.
+        split: how the examples are split over the workers, see `partition`.
+        labels: the label of each example, see `partition`.
+        alpha: the concentration of the Dirichlet split, see `partition`.
+        seed: the random seed of the split and of the orders, in [0,
+            2^32 - num_workers).
+        num_threads: the number of threads that read ahead, >= 0. With 0, examples are
+            read on demand.
 
     Returns:
-        A `grain.IterDataset` over pytrees of NumPy arrays [n, b, ...]. Its iterator has `get_state` and `set_state`,
-        with which `run.run` gives a resumed run the same batches as an uninterrupted one.
+        A `grain.IterDataset` over pytrees of NumPy arrays [n, b, ...]. Its iterator has
+        `get_state` and `set_state`. `run.run` uses them to give a resumed run the same
+        batches as an uninterrupted run.
 
     Raises:
-        ImportError: if grain is missing; the message says how to install it.
-        TypeError, ValueError: naming the argument, its value and its range.
+        ImportError: if grain is missing. The message says how to install it.
+        TypeError, ValueError: if an argument is invalid. The message names the
+            argument, its value and its range.
 
     Example:
         >>> import numpy as np
@@ -137,21 +150,27 @@ def grain_batches(
 
 
 def torch_batches(loader: Any, *, num_workers: int) -> Iterator[PyTree]:
-    """Return an endless iterator over the batches of a PyTorch `DataLoader`, with a row for each worker.
+    """Turn a PyTorch `DataLoader` into endless batches with one row per worker.
 
-    Each epoch iterates the loader again, after `set_epoch` of its samplers and data set. Batches that are smaller
-    than the first, as at the end of an epoch, are left out. Any other iterable of batches works, too.
+    Each epoch calls `set_epoch` on the loader's samplers and data set, and then
+    iterates over the loader again. A batch that is smaller than the first batch, as at
+    the end of an epoch, is left out. Any other iterable of batches also works.
 
     Args:
-        loader: a loader whose batches have n b examples, trees of CPU tensors or arrays [n b, ...]: the first b are for
-            worker 0. Or a list of n loaders, one for each worker, whose batches have b examples.
-        num_workers: n >= 1, simulated workers. The `num_workers` of a `DataLoader` are processes that read data.
+        loader: a loader whose batches have n b examples, as pytrees of CPU tensors or
+            arrays [n b, ...]. The first b examples go to worker 0. You can also pass a
+            list of n loaders, one for each worker, whose batches have b examples.
+        num_workers: the number of simulated workers, n >= 1. This is not the
+            `num_workers` of a `DataLoader`, which counts the processes that read data.
 
     Returns:
-        An iterator over trees of NumPy arrays [n, b, ...], for problems that are built with `batch_size=None`.
+        An iterator over pytrees of NumPy arrays [n, b, ...], for problems that are
+        built with `batch_size=None`.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range; those of a batch when it is read.
+        TypeError, ValueError: if an argument is invalid. The message names the
+            argument, its value and its range. An error in a batch is raised when that
+            batch is read.
 
     Example:
         >>> import numpy as np
@@ -182,7 +201,10 @@ def torch_batches(loader: Any, *, num_workers: int) -> Iterator[PyTree]:
 
 
 def _cycle_full_batches(name: str, loader: Any) -> Iterator[PyTree]:
-    """Yield all full batches of a loader as NumPy arrays, epoch by epoch; errors call it `name`."""
+    """Yield all full batches of a loader as NumPy arrays, epoch by epoch.
+
+    Errors refer to the loader as `name`.
+    """
     full_size = 0
     for epoch in itertools.count():
         # A sampler can be reached twice, directly and through the batch sampler.
@@ -242,10 +264,14 @@ class _Shard:
 
 
 class Batches(Iterator[PyTree]):
-    """The iterator of `batches`."""
+    """The iterator that `batches` returns."""
 
     def __init__(self, examples: PyTree, parts: list[np.ndarray], batch_size: int, seed: int, start: int) -> None:
-        """Take NumPy arrays [m, ...], the indices of each worker's examples, and the checked arguments of `batches`."""
+        """Create the iterator from the checked arguments of `batches`.
+
+        `examples` holds NumPy arrays [m, ...], and `parts` holds the indices of each
+        worker's examples.
+        """
         self._examples = examples
         self._batch_size = batch_size
         self._seed = seed
@@ -260,7 +286,10 @@ class Batches(Iterator[PyTree]):
         return pytrees.take(self._examples, self._order[self._firsts + drawn])
 
     def source(self) -> tuple[Any, ...]:
-        """Return all that decides the batches: the examples, their split, the batch size and the seed."""
+        """Return everything that determines the batches.
+
+        This is the examples, their split, the batch size and the seed.
+        """
         return (
             self._examples,
             self._order,
@@ -269,12 +298,16 @@ class Batches(Iterator[PyTree]):
         )
 
     def rows(self, first: int, workers: list[np.ndarray], out: list[np.ndarray]) -> None:
-        """Read some rows of the batches `first`, ..., `first` + s - 1; the position of the iterator stays.
+        """Read some workers' rows of the batches `first`, ..., `first` + s - 1.
+
+        The position of the iterator does not change.
 
         Args:
-            first: >= 0, index of the first batch.
-            workers: for each leaf of the examples, int[s, k]: the rows of each batch.
-            out: for each leaf [at least s, k, b, ...], into whose first s entries the rows are written.
+            first: the index of the first batch, >= 0.
+            workers: an array int[s, k] for each leaf of the examples, with the rows to
+                read from each batch.
+            out: an array [at least s, k, b, ...] for each leaf. The rows are written
+                into its first s entries.
         """
         all_workers = np.concatenate(workers, axis=1)
         all_indices = self._order[self._firsts[all_workers] + self._draw(first, all_workers)]
@@ -299,10 +332,14 @@ class Batches(Iterator[PyTree]):
         return random.integers(0, self._sizes, (len(self._sizes), self._batch_size))
 
     def _draw(self, first: int, workers: np.ndarray) -> np.ndarray:
-        """Return `_draw_all(first + j)[workers[j]]` for all j, several times as fast: int[s, k] -> int64[s, k, b].
+        """Return `_draw_all(first + j)[workers[j]]` for all j, several times as fast.
 
-        NumPy turns 32 random bits r into ⌊r · size / 2³²⌋, unless r · size mod 2³² < 2³² mod size: then it draws again,
-        which moves all later draws. So the bits of earlier workers are needed only to see that this does not happen.
+        `workers` is int[s, k], and the result is int64[s, k, b].
+
+        NumPy turns 32 random bits r into the index ⌊r · size / 2³²⌋. If r · size mod
+        2³² < 2³² mod size, NumPy draws again instead, which shifts all later draws. The
+        bits of earlier workers are therefore needed only to check that no such redraw
+        happens.
         """
         worker_rows, sizes, rejection_limits = self._draw_tables
         rows = worker_rows[workers]
@@ -324,7 +361,11 @@ class Batches(Iterator[PyTree]):
 
     @cached_property
     def _draw_tables(self) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-        """The row of each worker among the random bits, and for each draw the shard's size and 2³² mod size."""
+        """The tables that `_draw` looks up.
+
+        They hold the row of each worker among the random bits and, for each draw, the
+        size of the shard and 2³² mod size.
+        """
         uses_bits = self._sizes[:, 0] > 1  # a shard of one example needs no random bits: its index is always 0
         sizes = np.repeat([*self._sizes[uses_bits, 0], 1], self._batch_size)
         return np.cumsum(uses_bits) - uses_bits, sizes.astype(np.uint32), (2**32 % sizes).astype(np.uint32)

@@ -1,12 +1,15 @@
 """Extract English–German sentence pairs from the help pages of LibreOffice.
 
-Both languages have the same pages, generated from one source. A paragraph or heading is `<p id=...>` or `<h1 id=...>`
-with the same id in both languages; a few do not have an id. If all tags and ids of a page are in the same order,
-elements in the same position form a pair. If a language sorts its sections differently, elements whose id occurs once
-on each side form a pair.
+Both languages have the same pages, generated from one source. A paragraph or heading is
+an element `<p id=...>` or `<h1 id=...>`, with the same id in both languages. A few
+elements do not have an id.
 
-The sentences come from software manuals, with a small vocabulary and many repetitions. The format is like that of WMT,
-but the task is much easier.
+If all tags and ids of a page are in the same order in both languages, the elements in
+the same position form a pair. If one language sorts its sections differently, the
+elements whose id occurs once on each side form a pair.
+
+The sentences come from software manuals, with a small vocabulary and many repetitions.
+The format resembles WMT, but the task is much easier.
 """
 
 from __future__ import annotations
@@ -22,13 +25,19 @@ from typing import NamedTuple
 ENGLISH = "en-US"
 GERMAN = "de"
 PAIRS = "pairs.tsv"
-"""Name of the output file: page, English and German, separated by tabs, one pair per line."""
+"""Name of the output file.
+
+Each line holds the page, the English text and the German text, separated by tabs.
+"""
 MIN_PAGES, MIN_PAIRS = 2000, 25_000
-"""Minimum numbers, to detect a change of the pages: LibreOffice 7.4 gives 2,559 and 32,737, 25.2 gives 2,724 and
-35,677."""
+"""Minimum numbers of pages and pairs, which detect a change in the help pages.
+
+LibreOffice 7.4 gives 2,559 pages and 32,737 pairs. Version 25.2 gives 2,724 pages and
+35,677 pairs.
+"""
 MAX_WORDS = 40
 MAX_RATIO = 3.0
-"""Maximum ratio of the number of characters of the longer and the shorter side."""
+"""Maximum length ratio between the two sides of a pair, in characters."""
 
 _BLOCK = re.compile(r"<(p|h[1-6])\b([^>]*)>(.*?)</\1>", re.DOTALL)
 _END = re.compile(r'<div id="(?:SearchFrame|DonationFrame)"|<footer\b')  # depends on the version of LibreOffice
@@ -56,7 +65,10 @@ class Block(NamedTuple):
 
 
 def write(content: Path, folder: Path) -> None:
-    """Write `PAIRS` into `folder`, from the folder `help` of the packages, which has one subfolder per language.
+    """Write the file `PAIRS` into `folder`.
+
+    `content` is the folder `help` of the packages, which has one subfolder per
+    language.
 
     Raises:
         FileNotFoundError: if a language is missing.
@@ -75,7 +87,7 @@ def write(content: Path, folder: Path) -> None:
 
 
 def raw_pairs(content: Path) -> Iterator[Pair]:
-    """Yield all pairs from pages that exist in both languages, sorted by the name of the page."""
+    """Yield all pairs from pages that exist in both languages, sorted by page name."""
     for language in (ENGLISH, GERMAN):
         if not (content / language).is_dir():
             raise FileNotFoundError(2, "no such folder", str(content / language))
@@ -104,7 +116,11 @@ def blocks(page: str) -> list[Block]:
 
 
 def clean(markup: str) -> str:
-    """Return the text of some HTML, without tags, entities and invisible characters, and with single blanks."""
+    """Return the plain text of some HTML.
+
+    Tags and invisible characters are removed, entities are decoded, and words are
+    separated by single blanks.
+    """
     text = html.unescape(_TAG.sub("", markup))
     return " ".join(unicodedata.normalize("NFC", _INVISIBLE.sub("", text)).split())
 
@@ -128,11 +144,14 @@ def _index_by_unique_id(page_blocks: list[Block]) -> dict[str, Block]:
 
 
 def cleaned(pairs: list[Pair]) -> list[Pair]:
-    """Return the pairs that are sentences, one per English text, with the first page that contains it.
+    """Return the pairs that are sentences, with one pair per English text.
 
-    A sentence pair has letters on both sides, at most `MAX_WORDS` words per side, and lengths within `MAX_RATIO`. The
-    sides must differ, because identical ones are names or formulas. If there are several translations, the most
-    frequent one is kept, or the first of equally frequent ones.
+    A sentence pair has letters on both sides, at most `MAX_WORDS` words per side, and a
+    length ratio of at most `MAX_RATIO`. The two sides must differ, because identical
+    sides are names or formulas.
+
+    If an English text has several translations, the most frequent translation is kept.
+    Ties go to the first. Each pair gets the first page that contains its English text.
     """
     counts: dict[str, Counter[str]] = {}
     pages: dict[str, str] = {}

@@ -1,10 +1,12 @@
-"""MNIST and Fashion-MNIST: four files in the IDX format, uncompressed or compressed with gzip.
+"""Load MNIST and Fashion-MNIST from their four IDX files, plain or gzipped.
 
-An IDX file has two zero bytes, a byte for the type (8: unsigned bytes), a byte for the number of axes, the length of
-each axis as a big-endian 32-bit integer, and then the data, where the last axis varies fastest.
+An IDX file starts with two zero bytes, a byte for the type (8 means unsigned bytes),
+and a byte for the number of axes. The length of each axis follows as a big-endian
+32-bit integer. Then come the data, in which the last axis varies fastest.
 
-Source: Y. LeCun, C. Cortes, C. J. C. Burges, "The MNIST database of handwritten digits" (recalled); H. Xiao, K. Rasul,
-R. Vollgraf, "Fashion-MNIST", 2017, arXiv:1708.07747 (recalled), which keeps the format and the file names.
+Source: Y. LeCun, C. Cortes, C. J. C. Burges, "The MNIST database of handwritten digits"
+(recalled); H. Xiao, K. Rasul, R. Vollgraf, "Fashion-MNIST", 2017, arXiv:1708.07747
+(recalled), which keeps the format and the file names.
 """
 
 from __future__ import annotations
@@ -41,7 +43,11 @@ _CHUNK = 1 << 20
 
 
 def load(name: str, root: Path) -> Dataset:
-    """Load MNIST or Fashion-MNIST: 60,000 and 10,000 images uint8[28, 28, 1] with 10 labels."""
+    """Load MNIST or Fashion-MNIST.
+
+    Each has 60,000 training images and 10,000 test images, uint8[28, 28, 1], with 10
+    labels.
+    """
     other_folders = {root / folder for other, folders in FOLDERS.items() if other != name for folder in folders}
     folder = find_folder(
         name, root, FOLDERS[name], lambda path: _contains_idx_files(path, name if path in other_folders else None)
@@ -81,15 +87,15 @@ def read(path: str | Path, how: str = "replace the file") -> np.ndarray:
 
     Args:
         path: the file.
-        how: the end of error messages, which tells the user how to fix the problem.
+        how: advice on how to fix the problem, which is appended to error messages.
 
     Returns:
         A uint8 array with the shape given in the file.
 
     Raises:
         FileNotFoundError: if the file does not exist.
-        ValueError: if it is not an IDX file, does not contain unsigned bytes, or does not have the length given in its
-            header.
+        ValueError: if the file is not an IDX file, does not contain unsigned bytes, or
+            does not have the length given in its header.
     """
     path = files.expand_path(path)
     try:
@@ -134,9 +140,10 @@ def _parse_idx(file: BinaryIO, path: Path, hint: str) -> np.ndarray:
 
 
 def _find_file(folder: Path, stem: str) -> Path:
-    """Return the path of the uncompressed file, or else of the compressed one, possibly in a folder of the same name.
+    """Return the path of the uncompressed file, or else of the compressed file.
 
-    Names contain -idx3- or .idx3-, in any case.
+    The file may be inside a folder of the same name. Its name may contain -idx3- or
+    .idx3-, in upper or lower case.
     """
     candidates = _entries_with_stem(folder, stem)
     inside = [path for entry in candidates if entry.is_dir() for path in _entries_with_stem(entry, stem)]
@@ -150,7 +157,10 @@ def _entries_with_stem(folder: Path, stem: str) -> list[Path]:
 
 
 def _contains_idx_files(folder: Path, name: str | None) -> bool:
-    """Return True if a folder has files with these names; with `name`, they must belong to this data set."""
+    """Return True if a folder has files with the names of the IDX files.
+
+    If `name` is given, the files must belong to that data set.
+    """
     if not any(_find_file(folder, stem).exists() for stem in FILES):
         return False
     try:
@@ -162,7 +172,10 @@ def _contains_idx_files(folder: Path, name: str | None) -> bool:
 
 
 def _check_dataset_identity(name: str, folder: Path, hint: str) -> None:
-    """Distinguish MNIST from Fashion-MNIST, which share names and shapes, by the hash of the 60 kB of labels."""
+    """Distinguish MNIST from Fashion-MNIST by the hash of the 60 kB of labels.
+
+    The two data sets have the same file names and shapes.
+    """
     path = _find_file(folder, FILES[1])
     labels = read(path, hint)
     header = struct.pack(">HBBI", 0, 8, 1, len(labels))

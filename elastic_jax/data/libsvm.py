@@ -1,7 +1,9 @@
-"""Read text files in the format of LIBSVM and SVMlight: `label index:value index:value ...`, one example per line.
+"""Read text files in the format of LIBSVM and SVMlight.
 
-Source: C.-C. Chang, C.-J. Lin, "LIBSVM: a library for support vector machines", ACM TIST 2011 (recalled), and the
-library's page of data sets. Values are not scaled.
+Each line is one example: `label index:value index:value ...`.
+
+Source: C.-C. Chang, C.-J. Lin, "LIBSVM: a library for support vector machines", ACM
+TIST 2011 (recalled), and the library's page of data sets. Values are not scaled.
 """
 
 from __future__ import annotations
@@ -25,9 +27,10 @@ PACKED = (".bz2", ".gz", ".xz")
 
 
 def load(name: str, root: Path, how: str | None = None, *, with_test: bool = True) -> Dataset:
-    """Load the data set `name` of the LIBSVM site from root/libsvm or root; it must have the published shape.
+    """Load the data set `name` of the LIBSVM site from root/libsvm or from root.
 
-    `with_test` is that of `data.load`. If only the test file is missing, there is a warning and no test part.
+    The data set must have the published shape. `with_test` works as in `data.load`. If
+    only the test file is missing, the function warns and returns an empty test part.
     """
     published = checksums.LIBSVM[name]
     how = how or fetch_hint(name, root)
@@ -56,28 +59,35 @@ def load_path(
     how: str = "replace the file",
     regression: bool | None = None,
 ) -> Dataset:
-    """Load a LIBSVM text file as a dense data set; it may be compressed with gzip, bzip2 or xz.
+    """Load a LIBSVM text file as a dense data set.
 
     Args:
-        path: the file with the training examples.
-        test_path: the file with the test examples. By default, `.t` is added to the name of the training file, if such
-            a file exists: `x.t` or `x.t.bz2` for `x.bz2`.
-        num_features: d; default the largest index. Indices start at 1, or at 0 if a 0 occurs.
-        test_every: without a test file, the last of every `test_every` examples of each label is a test example, or for
-            regression the last of every `test_every` examples. None: no test examples.
-        name: the name of the data set; default that of the file.
-        how: the end of error messages, which tells the user how to fix the problem.
-        regression: True if targets are quantities, False if they are classes. None: targets are classes if they have at
-            most 1,000 different integer values, with a warning if there are more than two.
+        path: the file with the training examples. It may be compressed with gzip, bzip2
+            or xz.
+        test_path: the file with the test examples. The default is the name of the
+            training file with `.t` added, if such a file exists. For `x.bz2`, this is
+            `x.t` or `x.t.bz2`.
+        num_features: the number of features d. Defaults to the largest index. Indices
+            start at 1, or at 0 if the index 0 occurs.
+        test_every: how test examples are held out if there is no test file. The last of
+            every `test_every` examples of each label becomes a test example. For
+            regression, the examples are counted regardless of their targets. With None,
+            there are no test examples.
+        name: the name of the data set. Defaults to the name of the file.
+        how: advice on how to fix the problem, which is appended to error messages.
+        regression: True if the targets are quantities, and False if they are classes.
+            With None, they are classes if they have at most 1,000 different integer
+            values, and there is a warning if they have more than two.
 
     Returns:
-        A data set with inputs float32[m, d]. Labels are numbered 0, 1, ... in ascending order (-1 becomes 0, +1 becomes
-        1), and `classes` contains the original ones. For regression, `num_classes` is 0 and targets are float32.
+        A data set with inputs float32[m, d]. Labels are numbered 0, 1, ... in ascending
+        order (-1 becomes 0, +1 becomes 1), and `classes` contains the original ones.
+        For regression, `num_classes` is 0 and targets are float32.
 
     Raises:
         FileNotFoundError: if the file does not exist.
-        ValueError: if the file is not in this format (names the line), has features that are not finite, or is too
-            large as a dense array (over 8 GiB).
+        ValueError: if the file is not in this format, has features that are not finite,
+            or takes over 8 GiB as a dense array. A format error names the line.
     """
     path = files.expand_path(path)
     test = _find_test_file(path) if test_path is None else files.expand_path(test_path, "test_path")
@@ -95,9 +105,9 @@ def load_path(
 
 
 def _build_dataset(paths: list[Path], name: str, hint: str, num_features: int | None, **options: Any) -> Dataset:
-    """Build the data set from the training examples of the first file and the test examples of the second, if any.
+    """Build a data set from a training file and an optional test file.
 
-    `options` are those of `from_parts`.
+    `options` are passed to `from_parts`.
     """
     inputs, targets = _read_files(paths, num_features, hint)
     if len(paths) == 2 and not targets[1].any() and 0 not in targets[0]:
@@ -149,7 +159,7 @@ def _format_error(paths: list[Path], error: Exception, hint: str) -> ValueError:
 
 
 def _to_strict_format(path: Path) -> bytes:
-    """Return the text of a file with sorted indices in each line, and without blanks around colons."""
+    """Return a file's text with sorted indices, and without blanks around colons."""
     lines = []
     for number, line in enumerate(texts.lines(texts.read(path)), 1):
         cells = re.sub(r"\s*:\s*", ":", line.partition("#")[0]).split()

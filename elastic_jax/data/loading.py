@@ -17,7 +17,10 @@ from elastic_jax.data.dataset import Dataset, default_root
 
 
 def names() -> tuple[str, ...]:
-    """Return the sorted names that `load` accepts. Download all except "digits" with `fetch` first."""
+    """Return the sorted names that `load` accepts.
+
+    Every data set except "digits" must first be downloaded with `fetch`.
+    """
     return tuple(sorted(["digits", text.GCIDE, translation.HELP, *idx.FOLDERS, *cifar.VARIANTS, *checksums.LIBSVM]))
 
 
@@ -32,33 +35,45 @@ def load(
     prepare: bool = False,
     drop: str | Sequence[str] = (),
 ) -> Dataset:
-    """Load a data set from files in its published format.
+    """Load a published data set by name, or your own data from a file.
+
+    The result is a `Dataset` of host arrays. This function does not download anything,
+    so call `fetch` first for every published data set except "digits".
+
+    Two of the data sets are texts. "help_en_de" contains sentences as rows of tokens,
+    for `problems.transformer`. `load_translation` loads it together with the texts and
+    the vocabulary. "gcide" contains windows of a dictionary, for
+    `problems.language_model`. To read your own text files, use `load_text`.
 
     Args:
-        name: one of `names()`, or the path of your own file, absolute, relative, or relative to the root: a
-            `numpy.savez` file with the arrays x_train, y_train, x_test and y_test, a CSV table, or LIBSVM text.
-        root: the folder with all data sets, or with the files of this one; default $ELASTIC_JAX_DATA, or
-            ~/.cache/elastic_jax. "digits" does not need one.
-        regression: for your own file, whether integer targets are quantities instead of classes, see
-            `libsvm.load_path`.
-        with_test: False gives a data set without test examples. Your own files and the sets of LIBSVM then keep all
-            training examples, in the order of the file; otherwise one in five is held out if there is no test part.
-        target: the heading of a table's column to predict; default "target", "label", "class" or "y". A column
-            "worker" or "client" becomes `Dataset.workers`, and the other columns of numbers are the features.
-        prepare: for a table, fill gaps with the median, standardise numbers, one-hot
-            encode categories, and leave out identifiers and lines without a target.
-            The transformers are fitted on the training part. Prints what was done with
-            each column; docs/input.md has the rules.
-        drop: the headings of a table's columns to leave out, in upper or lower case.
-
-    "help_en_de" contains sentences as rows of tokens, for `problems.transformer`; `load_translation` also returns the
-    texts and the vocabulary. "gcide" contains windows of a dictionary, for `problems.language_model`; to read your own
-    text files, use `load_text`.
+        name: one of `names()`, or the path of your own file. The path can be absolute,
+            or relative to the working directory or to `root`. The file can be a CSV
+            table, LIBSVM text, or a `numpy.savez` file with the arrays x_train,
+            y_train, x_test and y_test.
+        root: the folder with all data sets, or with the files of this data set.
+            Defaults to $ELASTIC_JAX_DATA, or else ~/.cache/elastic_jax. "digits" does
+            not need a folder.
+        regression: whether the integer targets in your own file are quantities instead
+            of classes, see `libsvm.load_path`.
+        with_test: whether the data set has test examples. If True, and your own file or
+            a LIBSVM data set does not have a test part, one in five examples is held
+            out. If False, the test part is empty, and these data sets keep all their
+            training examples in the order of the file.
+        target: the heading of the column to predict in a table. Defaults to "target",
+            "label", "class" or "y". A column "worker" or "client" becomes
+            `Dataset.workers`. The other numeric columns are the features.
+        prepare: whether to preprocess a table. Preprocessing fills gaps with the
+            median, standardises numbers, one-hot encodes categories, and leaves out
+            identifiers and lines without a target. The transformers are fitted on the
+            training part. The function prints what it did with each column. See
+            docs/input.md for the rules.
+        drop: the headings of the columns to leave out of a table, in upper or lower
+            case.
 
     Raises:
         ValueError: if the name is unknown, or a file is truncated or corrupt.
-        FileNotFoundError: if the folder does not exist or does not contain the data set. All errors name the file and
-            say how to fix the problem.
+        FileNotFoundError: if the folder does not exist or does not contain the data
+            set. All errors name the file and say how to fix the problem.
 
     Example:
         >>> from elastic_jax import data

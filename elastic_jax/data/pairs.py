@@ -1,11 +1,15 @@
 """Read sentence pairs from a text file, and split them into training and test pairs.
 
-A line has page, source and target, separated by tabs. Whole pages are held out, chosen by a hash of their names. The
-sentences of a page are similar, so with a random split, a model would be tested on sentences that it has seen. Test
-sentences that also occur in the training set, ignoring case, digits and punctuation, are removed.
+A line holds the page, the source and the target, separated by tabs.
 
-A line of headings is optional; with it, the columns may be in any order and among others. Empty lines are skipped, and
-so are titles above the headings and lines that begin with #, unless they are pairs.
+Whole pages are held out, chosen by a hash of their names. The sentences of a page are
+similar, so a random split would test a model on sentences that it has seen. A test
+sentence is removed if it also occurs in the training set, ignoring case, digits and
+punctuation.
+
+A line of headings is optional. With headings, the columns may be in any order, and
+there may be further columns. Empty lines are skipped. Titles above the headings and
+lines that begin with # are also skipped, unless they are pairs.
 """
 
 from __future__ import annotations
@@ -18,11 +22,15 @@ from elastic_jax._io import files, texts
 from elastic_jax.data.help_pages import Pair
 
 HELD_OUT = 16
-"""One of this many pages is held out."""
+"""One page in this many is held out."""
 
 
 class Split(NamedTuple):
-    """Training and test pairs. Their order is independent of their pages, so you can use the first k as a subset."""
+    """Training and test pairs.
+
+    The order of the pairs is independent of their pages, so you can use the first k
+    pairs as a subset.
+    """
 
     train: list[Pair]
     test: list[Pair]
@@ -33,11 +41,12 @@ def load(path: Path, how: str = "replace the file") -> Split:
 
     Args:
         path: the file, in any common encoding, compressed or not.
-        how: the end of error messages, which tells the user how to fix the problem.
+        how: advice on how to fix the problem, which is appended to error messages.
 
     Raises:
         FileNotFoundError: if the file does not exist.
-        ValueError: if a line is not a pair (names the line), or there are no training or test pairs.
+        ValueError: if a line is not a pair, or if there are no training or no test
+            pairs. The message names a wrong line.
     """
     path = files.expand_path(path)
     if not path.exists():
@@ -72,13 +81,20 @@ def load(path: Path, how: str = "replace the file") -> Split:
 
 
 def _parse_headings(line: str) -> list[int]:
-    """Return the columns of page, source and target if this is a line of headings; otherwise an empty list."""
+    """Return the columns of page, source and target in a line of headings.
+
+    The result is empty for any other line.
+    """
     names = [name.strip(' "#') for name in line.lower().split("\t")]
     return [names.index(name) for name in Pair._fields] if set(Pair._fields) <= set(names) else []
 
 
 def split(pairs: list[Pair]) -> Split:
-    """Split the pairs; the result does not depend on their order, the machine or Python's hashes."""
+    """Split pairs into training and test pairs.
+
+    The result does not depend on the order of the pairs, on the machine, or on Python's
+    hashes.
+    """
     ordered = sorted(pairs, key=lambda pair: (_stable_hash(pair.source), pair))
     train = [pair for pair in ordered if not is_held_out(pair.page)]
     train_sources = {letters(pair.source) for pair in train}

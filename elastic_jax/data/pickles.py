@@ -1,7 +1,8 @@
-"""Safely read pickles of byte arrays, lists, dicts, numbers and text, without running code that they name.
+"""Safely read pickles of byte arrays, lists, dicts, numbers and text.
 
-A pickle is a program that can call anything it names. This reader accepts only the nine names that arrays and numbers
-need. It replaces each by its own stand-in, so the file cannot call NumPy or any other code.
+A pickle is a program that can call anything it names. This reader accepts only the nine
+names that arrays and numbers need. It replaces each name by a placeholder of its own,
+so the file cannot call NumPy or any other code.
 """
 
 from __future__ import annotations
@@ -17,15 +18,18 @@ from elastic_jax._io import files
 
 
 def load(path: Path, how: str = "replace the file") -> Any:
-    """Return the content of a pickle; arrays must have unsigned bytes. Text from Python 2 is returned as bytes.
+    """Return the content of a pickle whose arrays hold unsigned bytes.
+
+    Text from Python 2 is returned as bytes.
 
     Args:
         path: the file.
-        how: the end of error messages, which tells the user how to fix the problem.
+        how: advice on how to fix the problem, which is appended to error messages.
 
     Raises:
         FileNotFoundError: if the file does not exist.
-        ValueError: if the file uses any other name, or is truncated or corrupt.
+        ValueError: if the file uses a name that is not accepted, or is truncated or
+            corrupt.
     """
     files.check_local("path", path)
     try:
@@ -44,10 +48,10 @@ def load(path: Path, how: str = "replace the file") -> Any:
 
 
 class _StandIn:
-    """The object that a pickle gets for a name.
+    """Base class of the placeholders that a pickle gets for a name.
 
-    This is always a class, because a pickle can set attributes of functions, but not of classes whose instances define
-    `__setstate__`.
+    A placeholder is always a class. A pickle can set attributes of functions, but not
+    of classes whose instances define `__setstate__`.
     """
 
     def __setstate__(self, state: Any) -> None:
@@ -64,7 +68,10 @@ class _Array(_StandIn):
         self.state = state
 
     def array(self) -> np.ndarray:
-        """Return the array, after checking its state: (version, shape, dtype, is_fortran, content)."""
+        """Check the state, and return the array.
+
+        The state is (version, shape, dtype, is_fortran, content).
+        """
         if not isinstance(self.state, tuple) or len(self.state) != 5:
             raise pickle.UnpicklingError("an array without its content")
         _, shape, dtype, is_fortran, content = self.state
@@ -72,7 +79,7 @@ class _Array(_StandIn):
 
 
 class _Dtype(_StandIn):
-    """Placeholder for a dtype; only its name is used, which must be that of unsigned bytes."""
+    """Placeholder for a dtype. Only its name is used, which must mean unsigned bytes."""
 
     def __init__(self, name: Any = None, *_: Any) -> None:
         self.name = name
@@ -82,7 +89,7 @@ class _Dtype(_StandIn):
 
 
 class _ArrayType(_StandIn):
-    """Placeholder for the array class, which a pickle passes to the function that creates an array."""
+    """Placeholder for the array class, an argument of the function that creates arrays."""
 
 
 class _FromBuffer(_StandIn):
@@ -127,7 +134,10 @@ _KNOWN = {
 
 class _Reader(pickle.Unpickler):
     def find_class(self, module: str, name: str) -> Any:
-        """Return the placeholder for module.name; raise an error for names that byte arrays do not need."""
+        """Return the placeholder for module.name.
+
+        Raise an error for a name that byte arrays do not need.
+        """
         if (module, name) not in _KNOWN:
             raise pickle.UnpicklingError(f"it asks for {module}.{name}, which is not run")
         return _KNOWN[module, name]

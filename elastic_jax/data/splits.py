@@ -21,7 +21,7 @@ MOST_PADDING = 1 / 3
 """Padding, as a fraction of the examples, above which `without_padding` applies."""
 FEW_WORKERS = 16
 SMALL_PADDING_BYTES = 2**26
-"""The shards of up to `FEW_WORKERS` workers are also padded if that takes at most so many bytes."""
+"""Bytes of padding that are always accepted for up to `FEW_WORKERS` workers."""
 
 
 def shard(
@@ -34,23 +34,27 @@ def shard(
     seed: int = 0,
     min_size: int = 1,
 ) -> Shards:
-    """Return an on-device data set, split over the workers; every example belongs to exactly one worker.
+    """Split examples over the workers, and put the shards on the device.
+
+    Every example belongs to exactly one worker.
 
     Args:
-        examples: pytree of arrays [m, ...] with m examples along the first axis; dtypes are kept (images stay uint8).
-        num_workers: n, in [1, m].
-        split: see `partition`.
-        labels: see `partition`.
-        alpha: see `partition`.
-        seed: see `partition`.
-        min_size: see `partition`.
+        examples: a pytree of arrays [m, ...], with the m examples along the first axis.
+            The dtypes are kept, so images stay uint8.
+        num_workers: the number of workers n, in [1, m].
+        split: how the examples are split over the workers, see `partition`.
+        labels: the label of each example, see `partition`.
+        alpha: the concentration of the Dirichlet split, see `partition`.
+        seed: the random seed of the split, see `partition`.
+        min_size: the minimum number of examples per worker, see `partition`.
 
     Returns:
-        A `Shards` whose `examples` are [n, longest, ...], padded by repeating each shard from its start. For very
-        unequal shards, see `without_padding`.
+        A `Shards` whose `examples` are [n, longest, ...]. A shorter shard is padded by
+        repeating it from its start. For very unequal shards, see `without_padding`.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: if an argument is invalid. The message names the
+            argument, its value and its range.
 
     Example:
         >>> import numpy as np
@@ -93,13 +97,19 @@ def shard(
 
 
 def without_padding() -> AbstractContextManager[None]:
-    """Within this context, `shard` and the problems store very unequal shards one after the other.
+    """Return a context in which very unequal shards are stored without padding.
 
-    Padding makes a Dirichlet split over hundreds of workers 3 to 13 times as large. Without it, oracles and objectives
-    read the m examples alone, and give the same results. `shards.examples` pads them on demand. The leaves of such
-    shards are [m, ...], so map over `base.Shards(*shards)` to select or change the examples of single workers.
+    Padding makes a Dirichlet split over hundreds of workers 3 to 13 times as large.
+    Within this context, `shard` and the problems store such shards one after the other
+    instead. Oracles and objectives then read only the m real examples, and give the
+    same results.
 
-    Padding is kept if it adds at most a third, or if n <= 16 and it takes at most 64 MiB.
+    `shards.examples` pads the shards on demand. The pytree leaves of unpadded shards
+    are [m, ...]. To select or change the examples of single workers, map over
+    `base.Shards(*shards)`.
+
+    Padding is kept if it adds at most a third, or if n <= 16 and the padding takes at
+    most 64 MiB.
 
     Example:
         >>> import jax, numpy as np
@@ -123,35 +133,52 @@ def partition(
     seed: int = 0,
     min_size: int = 1,
 ) -> list[np.ndarray]:
-    """Return the indices of the examples of each worker: n disjoint int64 arrays that together contain 0, ..., m-1.
+    """Assign m examples to n workers, and return the indices of each worker's examples.
+
+    The result is a list of n disjoint int64 arrays that together contain 0, ..., m-1.
+    The argument `split` chooses how heterogeneous the workers' data are:
+
+    - "iid" gives random shards whose sizes differ by at most 1.
+    - "by_label" sorts the examples by label, in random order within a label. It cuts
+      them into n parts whose sizes differ by at most 1, so each worker has few labels.
+    - "dirichlet" gives worker i the fraction p_i of each label, with
+      p ~ Dirichlet(alpha · 1_n). Shards then differ in both size and labels.
+    - "in_order" cuts the examples into n consecutive parts as they are given, e.g. in
+      the order of their file. The first m mod n parts have one example more. This split
+      does not depend on the seed.
+    - "by_worker" reads `labels` as worker ids, of which there must be n different ones.
+      Worker i gets the examples with the i-th smallest id.
+    - "two_classes" is the split of the FedAvg paper. It sorts the examples by label,
+      cuts them into 2n parts, and gives each worker two parts at random. Most workers
+      then have two classes, provided that each class fills many parts.
 
     Args:
-        num_examples: m.
-        num_workers: n, in [1, m].
-        split: "iid": random shards whose sizes differ by at most 1. "by_label": the examples, sorted by label and in
-            random order within a label, are cut into n parts whose sizes differ by at most 1, so each worker has few
-            labels. "dirichlet": worker i gets the fraction p_i of each label, with p ~ Dirichlet(alpha · 1_n), so both
-            sizes and labels differ. "in_order": the examples are cut into n consecutive parts as they are given, e.g.
-            in the order of their file; the first m mod n parts have one example more. It does not depend on the seed.
-            "by_worker": `labels` has n different ids, and worker i gets the examples with the i-th smallest.
-            "two_classes": the split of the FedAvg paper. The examples, sorted by label,
-            are cut into 2n parts, and each worker gets two at random. So most workers
-            have two classes, if there are many parts for each class.
-        labels: int[m]; ignored by "iid" and "in_order".
-        alpha: concentration of the Dirichlet split, in [1e-3, 1e6]. With a small alpha, each label is on one worker;
-            with a large alpha, the split is nearly i.i.d. None for the other splits.
-        seed: >= 0. The partition depends only on the arguments.
-        min_size: the minimum number of examples per worker, 1 <= n · min_size <= m. With "dirichlet" and
-            "two_classes", shards that are too small are filled up with random examples from the largest shard.
+        num_examples: the number of examples m.
+        num_workers: the number of workers n, in [1, m].
+        split: the name of one of the splits above.
+        labels: int[m], the label of each example. Ignored by "iid" and "in_order".
+        alpha: the concentration of the Dirichlet split, in [1e-3, 1e6]. With a small
+            alpha, each label ends up on one worker. With a large alpha, the split is
+            nearly IID. Must be None for the other splits.
+        seed: the random seed, >= 0. The partition depends only on the arguments.
+        min_size: the minimum number of examples per worker, with
+            1 <= n · min_size <= m. With "dirichlet" and "two_classes", shards that are
+            too small are topped up with random examples from the largest shard.
+            "by_worker" does not enforce the minimum.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: if an argument is invalid. The message names the
+            argument, its value and its range.
 
-    Source: M. Yurochkin et al., "Bayesian nonparametric federated learning of neural networks", ICML 2019,
-    arXiv:1905.12022 (recalled), section 4: one Dirichlet draw for each label. Departure: shards that are too small are
-    filled up. Drawing again until all are large enough would never end for small alpha and many workers.
+    Source: M. Yurochkin et al., "Bayesian nonparametric federated learning of neural
+    networks", ICML 2019, arXiv:1905.12022 (recalled), section 4: one Dirichlet draw for
+    each label.
 
-    Source of "two_classes": McMahan et al., AISTATS 2017, arXiv:1602.05629 (second hand).
+    Departure: shards that are too small are topped up. Drawing again until all shards
+    are large enough would never end for a small alpha and many workers.
+
+    Source of "two_classes": McMahan et al., AISTATS 2017,
+    arXiv:1602.05629 (second hand).
     """
     num_examples = arguments.positive_integer("num_examples", num_examples)
     num_workers = arguments.integer("num_workers", num_workers, low=1, high=num_examples)
@@ -195,7 +222,7 @@ def partition(
 
 
 def labels_of(dataset: Dataset, split: str) -> np.ndarray:
-    """Return the `labels` [m] by which `partition` splits the training examples of a data set."""
+    """Return the `labels` [m] by which `partition` splits a data set's training part."""
     if split == "by_worker":
         if dataset.workers is None:
             raise ValueError(f"split = 'by_worker' needs labels, or a column 'worker' in {dataset.name}")
@@ -206,7 +233,10 @@ def labels_of(dataset: Dataset, split: str) -> np.ndarray:
 
 
 def count(examples: PyTree, name: str = "examples") -> int:
-    """Return m, the common length of the first axis of all `examples`; raise an error if the lengths differ."""
+    """Return the number of examples m, the length of the first axis of all leaves.
+
+    Raise an error if the lengths differ.
+    """
     arguments.numeric(name, examples)  # do not read the values, which may be on disk
     shapes = {name + jax.tree_util.keystr(path): np.shape(leaf) for path, leaf in jax.tree.leaves_with_path(examples)}
     lengths = {shape[0] if shape else 0 for shape in shapes.values()}
@@ -217,7 +247,10 @@ def count(examples: PyTree, name: str = "examples") -> int:
 
 
 def check_batch_size(batch_size: Any, num_examples: int, num_workers: int) -> int:
-    """Return `batch_size`, which is also the minimum size of shards and must be in [1, m/n]."""
+    """Return `batch_size` after checking that it is in [1, m/n].
+
+    The batch size is also the minimum size of a shard.
+    """
     return arguments.integer("batch_size", batch_size, low=1, high=max(1, num_examples // num_workers))
 
 
@@ -234,7 +267,10 @@ def _check_labels(labels: Any, num_examples: int, split: str) -> np.ndarray:
 
 
 def _top_up_small_shards(parts: list[np.ndarray], min_size: int) -> list[np.ndarray]:
-    """Return `parts` with at least `min_size` examples each: fill small ones with the last examples of the largest."""
+    """Return `parts` with at least `min_size` examples each.
+
+    A small part is topped up with the last examples of the largest part.
+    """
     max_heap = [(-len(part), worker) for worker, part in enumerate(parts)]
     heapq.heapify(max_heap)
     for worker in range(len(parts)):

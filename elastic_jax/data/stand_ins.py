@@ -1,4 +1,7 @@
-"""Random data with the shapes of a published data set, so that a dry run does not need a download."""
+"""Random data with the shapes of a published data set.
+
+A dry run uses these data, so that it does not need a download.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,10 @@ IMAGES = {
     "cifar10": (50_000, (32, 32, 3), 10),
     "cifar100": (50_000, (32, 32, 3), 100),
 }
-"""{name: training examples, shape of an image, classes}; each has 10,000 test examples."""
+"""The number of training examples, image shape and number of classes, by name.
+
+Each data set has 10,000 test examples.
+"""
 
 
 _allowed: list[set[str]] = []
@@ -31,7 +37,10 @@ _allowed: list[set[str]] = []
 
 @contextmanager
 def allowed() -> Iterator[set[str]]:
-    """Replace missing data sets within this context; yield the names of those that were replaced."""
+    """Replace missing data sets by random data within this context.
+
+    Yield the set of the names that were replaced.
+    """
     _allowed.append(set())
     try:
         yield _allowed[-1]
@@ -40,7 +49,11 @@ def allowed() -> Iterator[set[str]]:
 
 
 def in_dry_runs(make: Callable[..., Any]) -> Callable[[Load], Load]:
-    """Let a loader return `make(**its arguments)` if a file is missing in a dry run, unless that is None."""
+    """Return a decorator that lets a loader substitute data in a dry run.
+
+    If a file is missing, the loader returns `make(**its arguments)`, unless that result
+    is None.
+    """
 
     def decorate(load: Load) -> Load:
         @functools.wraps(load)
@@ -61,7 +74,7 @@ def in_dry_runs(make: Callable[..., Any]) -> Callable[[Load], Load]:
 
 
 def dataset(name: Any, **_: Any) -> Dataset | None:
-    """Return random examples for a set of images or of the LIBSVM site; None for other names."""
+    """Return random examples for an image data set or a LIBSVM data set, else None."""
     random = np.random.default_rng(0)
     if name in IMAGES:
         num_train, shape, num_classes = IMAGES[name]
@@ -78,7 +91,7 @@ def dataset(name: Any, **_: Any) -> Dataset | None:
 
 
 def tokens(shape: tuple[int, ...], num_subwords: int) -> np.ndarray:
-    """Return int32[shape], without the four special tokens."""
+    """Return random tokens int32[shape] that exclude the four special tokens."""
     return np.random.default_rng(0).integers(4, num_subwords, size=shape, dtype=np.int32)
 
 

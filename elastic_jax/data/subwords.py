@@ -1,9 +1,14 @@
-"""Subword tokens from byte-pair encoding with `sentencepiece`, with one vocabulary for both languages.
+"""Subword tokens from byte-pair encoding with `sentencepiece`.
 
-Source: Sennrich, Haddow, Birch, Neural Machine Translation of Rare Words with Subword Units, ACL 2016, arXiv
-1508.07909 (recalled); Kudo, Richardson, SentencePiece, EMNLP 2018, arXiv 1808.06226 (recalled).
-Departures: none. Text is not normalised, so decoding returns the encoded text, except for blanks at the ends, repeated
-blanks, and characters that do not occur in the training text.
+Source and target language share one vocabulary.
+
+Source: Sennrich, Haddow, Birch, Neural Machine Translation of Rare Words with Subword
+Units, ACL 2016, arXiv 1508.07909 (recalled); Kudo, Richardson, SentencePiece, EMNLP
+2018, arXiv 1808.06226 (recalled).
+
+Departures: none. Text is not normalised, so decoding returns the text that was encoded.
+The exceptions are blanks at the ends, repeated blanks, and characters that do not occur
+in the training text.
 """
 
 from __future__ import annotations
@@ -22,20 +27,28 @@ import numpy as np
 from elastic_jax._io import files
 
 PADDING, START, END, UNKNOWN = range(4)
-"""The first four tokens, as in `problems.sequences`; the last one is for unknown characters."""
+"""The four special tokens.
+
+The first three are as in `problems.sequences`. `UNKNOWN` stands for unknown characters.
+"""
 
 
 _LONGEST = 4192
-"""Maximum length of a text in bytes of UTF-8; SentencePiece ignores longer ones in training."""
+"""Maximum length of a text in UTF-8 bytes. SentencePiece does not train on longer texts."""
 _PIECE = re.compile(r"\S.{0,1045}\S(?!\S)|\S{1,1047}", re.DOTALL)
-"""Pieces of whole words, if possible, with at most a quarter of `_LONGEST` characters, which have up to four bytes
-each."""
+"""Matches a piece of a long text, made of whole words if possible.
+
+A piece has at most `_LONGEST` / 4 characters, since a character has up to four bytes.
+"""
 _NEGLIGIBLE = 0.01
-"""If long texts contain less than this fraction of all characters, they are left out of the training."""
+"""Fraction of all characters below which long texts are left out of the training."""
 _WORDS = 500
 """Words per piece when long texts are encoded."""
 STREAMED = 10_000
-"""Number of texts encoded at a time, because Python lists of tokens need ten times the memory of arrays."""
+"""Number of texts encoded at a time.
+
+Python lists of tokens need ten times the memory of arrays.
+"""
 
 
 class Subwords:
@@ -45,7 +58,8 @@ class Subwords:
         """Create the vocabulary from the result of `train`.
 
         Raises:
-            ValueError: if this is not a model, or its first tokens are not the four above.
+            ValueError: if `model` is not a sentencepiece model, or does not start with
+                the four special tokens.
         """
         try:
             self._processor = _import_sentencepiece().SentencePieceProcessor(model_proto=model)
@@ -58,7 +72,7 @@ class Subwords:
             )
 
     def __len__(self) -> int:
-        """Return the number of tokens, including the four above."""
+        """Return the number of tokens, including the four special tokens."""
         return int(self._processor.get_piece_size())
 
     def encode(self, texts: Sequence[str], *, has_end: bool) -> list[list[int]]:
@@ -66,7 +80,7 @@ class Subwords:
         return self._processor.encode(list(texts), add_eos=has_end)
 
     def stream(self, texts: Sequence[str]) -> np.ndarray:
-        """Return the concatenated tokens of all texts, each followed by `END`: uint16[...]."""
+        """Return the tokens of all texts in one uint16 array, with `END` after each text."""
         pieces = [piece for text in texts for piece in _split_for_encoding(text)]
         parts = [pieces[start : start + STREAMED] for start in range(0, len(pieces), STREAMED)]
         rows = (row for part in parts for row in self.encode([text for text, _ in part], has_end=True))
@@ -93,9 +107,11 @@ def rows(tokens: Sequence[Sequence[int]], length: int) -> np.ndarray:
 
 
 def cached(texts: Sequence[str], num_subwords: int, folder: Path, **options: Any) -> Subwords:
-    """Return the vocabulary of these texts from `folder`; if it is not there, learn it and save it if possible.
+    """Return the vocabulary of `texts`, using `folder` as a cache.
 
-    The file's name has a hash of the texts: other texts have another vocabulary. `options` are those of `train`.
+    If the folder does not have the vocabulary, it is learnt, and saved if possible. The
+    file name contains a hash of the texts, so other texts get another vocabulary.
+    `options` are passed to `train`.
     """
     files.check_local("folder", folder)
     text_hash = hashlib.sha256("\n".join(texts).encode()).hexdigest()
@@ -111,17 +127,22 @@ def cached(texts: Sequence[str], num_subwords: int, folder: Path, **options: Any
 def train(
     texts: Sequence[str], num_subwords: int, *, may_be_fewer: bool = False, most_characters: int | None = None
 ) -> bytes:
-    """Learn a model with `num_subwords` tokens; it depends only on the arguments.
+    """Learn a model with `num_subwords` tokens.
+
+    The model depends only on the arguments.
 
     Args:
-        texts: texts of any length.
-        num_subwords: V.
-        may_be_fewer: whether texts with too few pairs of symbols give a smaller model instead of an error.
-        most_characters: about this many characters of long texts are read, evenly spread; None: all.
+        texts: the training texts, of any length.
+        num_subwords: the size V of the vocabulary.
+        may_be_fewer: whether texts with too few pairs of symbols give a smaller model
+            instead of an error.
+        most_characters: about how many characters of long texts are read, spread
+            evenly. None reads all characters.
 
     Raises:
-        ImportError: if sentencepiece is missing; the message says how to install it.
-        ValueError: if the texts have more different characters than tokens, or too few pairs of symbols.
+        ImportError: if sentencepiece is missing. The message says how to install it.
+        ValueError: if the texts have more different characters than tokens, or too few
+            pairs of symbols.
     """
     model = io.BytesIO()
     try:
@@ -148,7 +169,10 @@ def train(
 
 
 def _split_for_encoding(text: str) -> list[tuple[str, bool]]:
-    """Split a text into pieces of some words, with a flag for the last; they are encoded faster, to the same tokens."""
+    """Split a long text into pieces, each with a flag that marks the last piece.
+
+    The pieces are encoded faster than the whole text, and give the same tokens.
+    """
     if len(text) <= _LONGEST:
         return [(text, True)]
     words = text.split(" ")
@@ -157,7 +181,7 @@ def _split_for_encoding(text: str) -> list[tuple[str, bool]]:
 
 
 def _split_for_training(texts: Sequence[str], most_characters: int | None) -> Sequence[str]:
-    """Return the texts, split into pieces if a relevant part of them is too long for SentencePiece."""
+    """Return the texts, split into pieces if too much of them exceeds `_LONGEST`."""
     is_long = [4 * len(text) > _LONGEST and len(text.encode(errors="replace")) > _LONGEST for text in texts]
     num_characters = sum(map(len, texts))
     if sum(map(len, itertools.compress(texts, is_long))) <= _NEGLIGIBLE * num_characters:

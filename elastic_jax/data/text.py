@@ -17,22 +17,34 @@ from elastic_jax.data.subwords import Subwords
 
 GCIDE = "gcide"
 BLOCK, EVERY = 16, 20
-"""The last of every 20 blocks of 16 windows is held out, so test windows are spread over the whole text."""
+"""The last of every 20 blocks of 16 windows is held out.
+
+The test windows are therefore spread over the whole text.
+"""
 MOST_LEARNT = 4_000_000
-"""Number of characters from which the tokens are learnt, in lines spread evenly over the text."""
+"""Number of characters from which the vocabulary is learnt.
+
+They are taken from lines that are spread evenly over the text.
+"""
 
 
 class Text(NamedTuple):
     """A text in windows, with its vocabulary."""
 
     dataset: Dataset
-    """Inputs int32[m, length], and the same windows one token later as targets; `num_classes` is the number of
-    tokens."""
+    """The windows, int32[m, length].
+
+    The targets are the inputs shifted by one token. `num_classes` is the size of the
+    vocabulary.
+    """
     subwords: Subwords
     """The vocabulary, which converts between text and tokens."""
     characters_per_token: float
-    """Mean over the whole text. Divide a loss per token by this to get the loss per character, which can be compared
-    between vocabularies."""
+    """Mean number of characters per token, over the whole text.
+
+    Divide a loss per token by this number to get the loss per character, which can be
+    compared between vocabularies.
+    """
 
 
 def _random_text(name: Any, num_subwords: int, root: Any, **sizes: Any) -> Text | None:
@@ -54,21 +66,28 @@ def load_text(
     num_train: int | None = None,
     num_test: int | None = None,
 ) -> Text:
-    """Load a text with a vocabulary learnt from it. Vocabulary and encoded text are saved in the folder of the file.
+    """Load a text as windows of tokens, with a vocabulary learnt from the text.
+
+    The vocabulary and the encoded text are saved in the folder of the file.
 
     Args:
-        name: "gcide", an English dictionary with 31 million characters, which `fetch` downloads; or the path of any
-            text file, in any common encoding, compressed or not.
-        root: the folder with the data sets; default $ELASTIC_JAX_DATA, or ~/.cache/elastic_jax.
-        num_subwords: V, number of tokens, in [8, 65536]; fewer if the text is too short.
-        length: >= 1, tokens per window.
-        num_train: >= 1, maximum number of training windows, spread over the text; None: all.
-        num_test: >= 1, maximum number of test windows; None: all.
+        name: "gcide", or the path of any text file, in any common encoding, compressed
+            or not. "gcide" is an English dictionary with 31 million characters, which
+            `fetch` downloads.
+        root: the folder with the data sets. Defaults to $ELASTIC_JAX_DATA, or else
+            ~/.cache/elastic_jax.
+        num_subwords: the size V of the vocabulary, in [8, 65536]. The vocabulary is
+            smaller if the text is too short.
+        length: the number of tokens per window, >= 1.
+        num_train: the maximum number of training windows, >= 1, or None for all. The
+            windows are spread over the text.
+        num_test: the maximum number of test windows, >= 1, or None for all.
 
     Raises:
-        ImportError: if sentencepiece is missing; the message says how to install it.
+        ImportError: if sentencepiece is missing. The message says how to install it.
         FileNotFoundError: if the file does not exist.
-        TypeError, ValueError: naming the argument, its value and its range; or if the text is too short.
+        TypeError, ValueError: if the text is too short, or if an argument is invalid.
+            The message names the argument, its value and its range.
     """
     num_subwords = arguments.integer("num_subwords", num_subwords, low=8, high=1 << 16)
     length = arguments.positive_integer("length", length)
@@ -95,21 +114,26 @@ def load_text(
 def from_tokens(
     tokens: Any, *, num_tokens: int, length: int = 64, num_train: int | None = None, num_test: int | None = None
 ) -> Dataset:
-    """Cut a text that another tokenizer encoded into windows, of which the last 16 of every 320 are held out.
+    """Cut a text that you encoded with another tokenizer into windows.
+
+    The last 16 of every 320 windows are held out for testing.
 
     Args:
-        tokens: int[m], the whole text. Of a `numpy.memmap`, only the chosen windows are read.
-        num_tokens: V, size of the vocabulary; tokens are in [0, V).
-        length: >= 1, tokens per window.
-        num_train: >= 1, maximum number of training windows, spread over the text; None: all.
-        num_test: >= 1, maximum number of test windows; None: all.
+        tokens: the whole text, int[m]. From a `numpy.memmap`, only the chosen windows
+            are read.
+        num_tokens: the size V of the vocabulary. Tokens must be in [0, V).
+        length: the number of tokens per window, >= 1.
+        num_train: the maximum number of training windows, >= 1, or None for all. The
+            windows are spread over the text.
+        num_test: the maximum number of test windows, >= 1, or None for all.
 
     Returns:
-        A data set for `problems.language_model` or `problems.supervised`, with inputs int32[m, length], and the same
-        windows one token later as targets.
+        A data set for `problems.language_model` or `problems.supervised`. The inputs
+        are int32[m, length], and the targets are the same windows shifted by one token.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range; or if the text is too short.
+        TypeError, ValueError: if the text is too short, or if an argument is invalid.
+            The message names the argument, its value and its range.
 
     Example:
         >>> import numpy as np
@@ -144,7 +168,10 @@ def _cut_into_windows(
     num_tokens: int,
     length: int,
 ) -> Dataset:
-    """Return the training and test windows, at most `limits` of them; errors call the text `source`."""
+    """Return the training and test windows, at most `limits` of each.
+
+    Errors refer to the text as `source`.
+    """
     num_rows = (len(tokens) - 1) // length
     if num_rows <= BLOCK * (EVERY - 1):
         raise ValueError(
@@ -162,7 +189,10 @@ def _cut_into_windows(
 
 
 def _encode_cached(lines: list[str], vocabulary: Subwords, num_subwords: int, folder: Path) -> np.ndarray:
-    """Return the tokens of all lines, each followed by `END`, uint16[...]; read them from `folder` if saved there."""
+    """Return the tokens of all lines in one uint16 array, with `END` after each line.
+
+    The tokens are read from `folder` if they were saved there.
+    """
     text_hash = hashlib.sha256("\n".join(lines).encode()).hexdigest()
     path = folder / f"tokens_{num_subwords}_{text_hash[:12]}.npy"
     if path.is_file():

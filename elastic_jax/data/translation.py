@@ -18,22 +18,31 @@ from elastic_jax.data.subwords import Subwords
 
 HELP = "help_en_de"
 MOST_LEARNT = 500_000
-"""Maximum number of pairs from which the tokens are learnt, spread evenly over the training part."""
+"""Maximum number of pairs from which the vocabulary is learnt.
+
+The pairs are spread evenly over the training part.
+"""
 AT_ONCE = 10_000
-"""Number of pairs encoded at a time, because Python lists of tokens need ten times the memory of rows."""
+"""Number of pairs encoded at a time.
+
+Python lists of tokens need ten times the memory of rows.
+"""
 
 
 class Translation(NamedTuple):
     """Pairs of sentences, as tokens and as text."""
 
     dataset: Dataset
-    """Rows int32[m, s] and int32[m, t], targets with `END`; `num_classes` is the number of tokens."""
+    """The sources int32[m, s] and the targets int32[m, t], which end with `END`.
+
+    `num_classes` is the size of the vocabulary.
+    """
     subwords: Subwords
     """The vocabulary, which converts between text and tokens."""
     train: list[Pair]
-    """The pair of each training row."""
+    """The sentence pair of each training row, as text."""
     test: list[Pair]
-    """The pair of each test row."""
+    """The sentence pair of each test row, as text."""
 
 
 def _random_translation(
@@ -61,27 +70,35 @@ def load_translation(
     languages: tuple[str, str] = ("en", "de"),
     test_set: str | None = None,
 ) -> Translation:
-    """Load sentence pairs with a vocabulary learnt from the training part, which is saved in the folder of the file.
+    """Load sentence pairs as tokens, with a vocabulary learnt from the training part.
+
+    The vocabulary is saved in the folder of the file.
 
     Args:
-        name: "help_en_de", LibreOffice's help from English to German, which `fetch` downloads; or the path of a file in
-            the format of `pairs`; or a folder with published files of WMT's news translation tasks, see `wmt`.
-        root: the folder with the data sets, or with the files of this one; default $ELASTIC_JAX_DATA, or
-            ~/.cache/elastic_jax.
-        num_subwords: V, number of tokens, in [8, 65536]. They are learnt from all training pairs, regardless of
-            `num_train`, or from 500,000 evenly spread ones if there are more.
-        max_length: >= 2, in tokens. Pairs with a longer source, or a longer target including `END`, are left out, also
-            from the test set.
-        num_train: >= 1, maximum number of training pairs; None: all.
-        num_test: >= 1, maximum number of test pairs; None: all.
-        languages: of source and target, as in the file names of WMT; only for such a folder.
-        test_set: the start of the name of a WMT test set, e.g. "newstest2014"; None: the newest. Only for such a
-            folder.
+        name: "help_en_de", the path of a file in the format of `pairs`, or a folder
+            with published files of WMT's news translation tasks (see `wmt`).
+            "help_en_de" is LibreOffice's help from English to German, which `fetch`
+            downloads.
+        root: the folder with the data sets, or with the files of this data set.
+            Defaults to $ELASTIC_JAX_DATA, or else ~/.cache/elastic_jax.
+        num_subwords: the size V of the vocabulary, in [8, 65536]. The vocabulary is
+            learnt from all training pairs, regardless of `num_train`. If there are more
+            than 500,000 pairs, it is learnt from that many, spread evenly.
+        max_length: the maximum length of a sentence in tokens, >= 2. A pair is left out
+            if its source is longer, or if its target is longer including `END`. This
+            also applies to the test set.
+        num_train: the maximum number of training pairs, >= 1, or None for all.
+        num_test: the maximum number of test pairs, >= 1, or None for all.
+        languages: the source and the target language, as in the file names of WMT. Only
+            for a WMT folder.
+        test_set: the start of the name of a WMT test set, e.g. "newstest2014", or None
+            for the newest. Only for a WMT folder.
 
     Raises:
-        ImportError: if sentencepiece is missing; the message says how to install it.
+        ImportError: if sentencepiece is missing. The message says how to install it.
         FileNotFoundError: if the file, or the texts in the folder, do not exist.
-        TypeError, ValueError: naming the argument, its value and its range, or the line that is not a pair.
+        TypeError, ValueError: if an argument is invalid, or a line is not a pair. The
+            message names the argument, its value and its range, or the line.
     """
     num_subwords = arguments.integer("num_subwords", num_subwords, low=8, high=1 << 16)
     max_length = arguments.integer("max_length", max_length, low=2)
@@ -133,12 +150,12 @@ class _Encoded(NamedTuple):
 
     pairs: list[Pair]
     sources: list[np.ndarray]
-    """int32[k, t] for each part of the pairs, as long as the longest row of the part."""
+    """int32[k, t] for each block of pairs, padded to the longest row of the block."""
     targets: list[np.ndarray]
 
 
 def _encode_short_pairs(side: Sequence[Pair], vocabulary: Subwords, max_length: int, limit: int | None) -> _Encoded:
-    """Return the first `limit` pairs that are not longer than `max_length`, see `load_translation`."""
+    """Encode the first `limit` pairs that fit `max_length`, see `load_translation`."""
     encoded = _Encoded([], [], [])
     for start in range(0, len(side), AT_ONCE):
         part = side[start : start + AT_ONCE]

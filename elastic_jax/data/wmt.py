@@ -1,10 +1,18 @@
 """Read sentence pairs from the published files of WMT's news translation tasks.
 
-Training texts are two files with one sentence per line, whose names differ only in the language at the end:
-europarl-v7.de-en.en and europarl-v7.de-en.de. Test sets since 2021 are a single XML file, such as
-newstest2021.en-de.xml or wmttest2022.en-de.all.xml. Earlier ones are two SGM files, newstest2014-ende-src.en.sgm and
-newstest2014-ende-ref.de.sgm, or two files with one sentence per line, newstest2014.en and newstest2014.de. All files
-may be in subfolders, as in the unpacked archives.
+A training text consists of two files with one sentence per line. Their names differ
+only in the language at the end, as in europarl-v7.de-en.en and europarl-v7.de-en.de.
+
+A test set has one of three forms:
+
+- Since 2021, it is a single XML file, such as newstest2021.en-de.xml or
+  wmttest2022.en-de.all.xml.
+- An earlier test set can be two SGM files, such as newstest2014-ende-src.en.sgm and
+  newstest2014-ende-ref.de.sgm.
+- It can also be two files with one sentence per line, such as newstest2014.en and
+  newstest2014.de.
+
+All files may be in subfolders, as in the unpacked archives.
 """
 
 from __future__ import annotations
@@ -38,23 +46,28 @@ class Files(NamedTuple):
     name: str
     source: Path
     target: Path
-    """The same as `source` if one file contains both."""
+    """The file of the target language. Equals `source` if one file has both languages."""
 
 
 def load(folder: Path, languages: tuple[str, str], test_set: str | None = None) -> Split:
-    """Load all training texts of a folder, and one complete test set in its original order.
+    """Load all training texts of a folder, and one complete test set.
 
-    The order of training pairs is independent of their files, so you can use the first k as a subset. Pairs with an
-    empty side are left out.
+    The test set keeps its original order. The order of the training pairs is
+    independent of their files, so you can use the first k pairs as a subset. Pairs with
+    an empty side are left out.
 
     Args:
         folder: the folder with the files, which may be in subfolders.
-        languages: of source and target, as in the file names: ("en", "de").
-        test_set: the start of its name, e.g. "newstest2014"; None: the newest.
+        languages: the source and the target language as in the file names, e.g. ("en",
+            "de").
+        test_set: the start of the test set's name, e.g. "newstest2014", or None for the
+            newest.
 
     Raises:
-        FileNotFoundError: if there are no training texts, or the test set does not exist; names the expected files.
-        ValueError: if two files have different numbers of lines, or all training pairs have an empty side.
+        FileNotFoundError: if there are no training texts, or the test set does not
+            exist. The message names the expected files.
+        ValueError: if two files have different numbers of lines, or all training pairs
+            have an empty side.
 
     Example:
         >>> import tempfile
@@ -131,7 +144,11 @@ def _is_test(files: Files) -> bool:
 
 
 def _read_pairs(files: Files) -> list[Pair]:
-    """Return the sentences in the same position of two files, or the sentences of one file with their references."""
+    """Return the sentence pairs of a text.
+
+    With two files, sentences in the same position form a pair. With one file, each
+    sentence is paired with its reference translation.
+    """
     if files.source == files.target:
         return [Pair(files.name, *sides) for sides in _read_xml_pairs(as_input(files.source)) if all(sides)]
     sources, targets = (_read_sentences(as_input(path)) for path in (files.source, files.target))
@@ -144,9 +161,10 @@ def _read_pairs(files: Files) -> list[Pair]:
 
 
 def _read_xml_pairs(path: Path) -> Iterator[tuple[str, str]]:
-    """Yield each sentence of an XML file with its first translation, in the order of the translators' names.
+    """Yield each sentence of an XML file with its first translation.
 
-    Some files also contain test suites for single phenomena, which are skipped.
+    Translations are ordered by the translators' names. Some files also contain test
+    suites for single phenomena, which are skipped.
     """
     try:
         try:
@@ -173,7 +191,10 @@ def _segment_text(segment: ElementTree.Element) -> str:
 
 
 def _read_sentences(path: Path) -> list[str]:
-    """Return the sentences with single blanks. If there are line feeds, other separators are part of sentences."""
+    """Return the sentences of a file, with single blanks between words.
+
+    If the file has line feeds, other line separators count as part of a sentence.
+    """
     text = texts.read(path)
     end = "\n" if "\n" in text.rstrip() else "\r"
     sentences = _SEGMENT.findall(text) if path.suffix == ".sgm" else text.removesuffix(end).split(end)
