@@ -1,4 +1,7 @@
-"""Read the NAME=VALUE of all commands. The annotation or the default of NAME says what VALUE means."""
+"""Parse the NAME=VALUE arguments of all commands.
+
+The annotation or the default of NAME determines what VALUE means.
+"""
 
 import contextlib
 import inspect
@@ -15,13 +18,20 @@ LISTS = (tuple, list, Sequence)
 
 
 def split(text: str) -> tuple[str, str | None]:
-    """Return the name, which may be written with hyphens as flags are, and the value; None if there is no "="."""
+    """Split NAME=VALUE into the name and the value, which is None without "=".
+
+    The name may be written with hyphens, like a flag.
+    """
     name, equals, value = text.partition("=")
     return name.replace("-", "_"), value if equals else None
 
 
 def argument_types(function: Callable[..., Any], name: str) -> tuple[Any, ...]:
-    """Return the types that an argument may have, by its annotation, else by its default; () if neither says."""
+    """Return the types that an argument may have.
+
+    They come from the annotation, or else from the default. The result is () if neither
+    gives a type.
+    """
     parameter = inspect.signature(function).parameters.get(name)
     if parameter is None:
         return ()

@@ -1,7 +1,7 @@
-"""The reader of users' tables. Callers declare their columns.
+"""Read users' tables. Callers declare the columns that they need.
 
-A file is read in blocks, so that only its numbers take memory. An error names the file and the line, and so does a
-table that can be read in two ways.
+A file is read in blocks, so that only its numbers take memory. Every error names the
+file and the line. An ambiguous table is reported in the same way.
 
 docs/input.md has the rules that all tables follow.
 """
@@ -38,28 +38,47 @@ class Column(NamedTuple):
     """The headings that a column may have, and its valid cells."""
 
     names: tuple[str, ...]
-    """Headings in lower case. If a table has several of them, the first is read, with a warning."""
+    """The accepted headings, in lower case.
+
+    If a table has several of these headings, the first is read, with a warning.
+    """
     kind: type = np.float64
-    """Type of the result. Any but float64 needs whole numbers; `str` gives indices into `Table.words`."""
+    """Type of the result.
+
+    Any numeric type but float64 needs whole numbers. `str` gives indices into
+    `Table.words`.
+    """
     low: float = -LARGEST
     high: float = LARGEST
     valid: str = ""
     """Description of a valid cell, for errors; default: a number in [low, high]."""
     aliases: str = "(?!)"
-    """Pattern of the headings that are read if none of `names` is there; one of `units` must follow."""
+    """Pattern of the headings that are read if the table has none of `names`.
+
+    Such a heading must end with one of `units`.
+    """
     units: Mapping[str, float] = {}
     """{end of a heading: factor of its numbers}."""
     word: Callable[[str], float] = lambda _: math.nan
     """Converts a cell that is not a number; NaN if it is wrong."""
     is_count: bool = False
-    """True if the numbers are usually whole, though `kind` allows others: 1,000 is then a thousand, if plausible."""
+    """True if the numbers are usually whole, although `kind` allows fractions.
+
+    The cell 1,000 is then read as a thousand, if that is plausible.
+    """
     is_optional: bool = False
     places: Sequence[int] = ()
-    """Indices of its cells in a line. `Table.find` sets them, and the `factor` of the unit."""
+    """Indices of the column's cells in a line.
+
+    `Table.find` sets the indices, and also the `factor` of the unit.
+    """
     factor: float = 1.0
 
     def matching_headings(self, headings: Sequence[str]) -> list[str]:
-        """Return the headings that name this column, best first, or failing that, those that would with a unit."""
+        """Return the headings that name this column, best first.
+
+        If none does, return the headings that would name the column if they had a unit.
+        """
         unit = rf"([_ (\[]+|(?!s$))({'|'.join(self.units)})[)\]]?"  # the s of 'times' is not a unit
         with_unit = [name for name in headings if self.units and re.fullmatch(f"({self.aliases}){unit}", name)]
         named = [name for name in dict.fromkeys([*self.names, *with_unit]) if name in headings]
@@ -89,10 +108,17 @@ def positive_column(*names: str, **more: Any) -> Column:
 
 
 class Table:
-    """A table in a file or a pipe, which can be read several times: `table.read(table.find(*columns))`."""
+    """A table in a file or a pipe, which can be read several times.
+
+    Read it with `table.read(table.find(*columns))`.
+    """
 
     def __init__(self, path: str | os.PathLike[str], content: str = "a table") -> None:
-        """Read the first lines; `content` is what the file must have, for the error if it does not exist."""
+        """Read the first lines of the table.
+
+        `content` describes what the file should hold, for the error if the file does
+        not exist.
+        """
         self.path = files.expand_path(path)
         if not self.path.exists():
             raise FileNotFoundError(f"{self.path} does not exist; it must be a file with {content}")
@@ -106,7 +132,10 @@ class Table:
         self.min_cells = 0  # of a line; 0: up to the last column that cannot be empty
 
     def locate(self, *columns: Column) -> tuple[int, str] | None:
-        """Return the number of the line with the headings of these columns, and its separator; None without one."""
+        """Find the line that has the headings of these columns.
+
+        Return its line number and its separator, or None if there is no such line.
+        """
         header: tuple[int, str] | None = None
         hint = re.compile("|".join((*map(re.escape, columns[0].names), columns[0].aliases)))
         for number, line in enumerate(self.head, 1):
@@ -122,7 +151,10 @@ class Table:
         return header
 
     def find(self, *columns: Column, warn: bool = True) -> list[Column]:
-        """Return the columns with their places and units, without optional ones that are missing."""
+        """Return the columns with their places and units filled in.
+
+        Optional columns that are missing are left out.
+        """
         needed = [column for column in columns if not column.is_optional]
         partial_matches = (self.locate(column) for column in needed)
         self.top, self.separator = self.locate(*needed) or next(filter(None, partial_matches), (1, self.separator))
@@ -186,7 +218,10 @@ class Table:
         signs.warn()
 
     def lines(self) -> Iterator[tuple[Sequence[int], list[str]]]:
-        """Yield blocks of (numbers, lines) below the headings, without comments, empty lines and repeated headings."""
+        """Yield blocks of (line numbers, lines) from below the headings.
+
+        Comments, empty lines and repeated headings are skipped.
+        """
         end = 1
         is_empty = True
         unclosed = dict[int, str]()
@@ -221,7 +256,7 @@ class Table:
             )
 
     def rows(self) -> Iterator[tuple[int, list[str]]]:
-        """Yield the number and the cells of each of these lines."""
+        """Yield the line number and the cells of each line that `lines` yields."""
         return ((number, self.cells(line)) for block in self.lines() for number, line in zip(*block, strict=True))
 
     def error(self, row: int | np.integer[Any], problem: str) -> ValueError:
@@ -243,14 +278,20 @@ class Table:
             raise ValueError(f"{self.path}: {files.brief(lines[0])} is not a line of a table ({error})") from None
 
     def _num_numbers(self, separator: str, lines: list[str] | None = None) -> int:
-        """Return how many numbers and truth values this separator gives, by default in the first lines."""
+        """Count the numbers and truth values that this separator gives.
+
+        By default, the count covers the first lines of the table.
+        """
         data = (line[:1000] for line in lines or self.head if not line.startswith("#") or '"' in line)
         split = (line.split(separator) for line in itertools.islice(data, 100) if separator in line)
         cells = (cell.strip(' "').lower() for row in split for cell in row)
         return sum(1 + cell.count(" ") for cell in cells if numerals.is_number(cell) or cell in ("true", "false"))
 
     def _is_data(self, line: str) -> bool:
-        """Return whether a line is neither empty nor a comment; a spreadsheet's error value is not a comment."""
+        """Return whether a line is neither empty nor a comment.
+
+        A spreadsheet's error value does not count as a comment.
+        """
         if not line.lstrip(' "').startswith("#"):
             return bool(line.strip(_EMPTY))
         first, _, rest = line.strip().partition(self.separator)
@@ -259,7 +300,10 @@ class Table:
     def _join_quoted_lines(
         self, numbers: Sequence[int], lines: list[str], unclosed: dict[int, str]
     ) -> tuple[list[int], list[str]]:
-        """Join the lines over which a quoted cell extends; `unclosed` keeps a beginning for the next block."""
+        """Join the lines over which a quoted cell extends.
+
+        `unclosed` carries an unfinished cell over to the next block.
+        """
         joined: dict[int, str] = {}
         for number, line in zip(numbers, lines, strict=True):
             if unclosed and number - min(unclosed) > MOST_LINES_OF_A_CELL:
@@ -273,7 +317,10 @@ class Table:
     def _parse_cells(
         self, numbers: Sequence[int], lines: list[str], columns: Sequence[Column], signs: numerals.Signs
     ) -> list[np.ndarray]:
-        """Return the numbers of each column. This defines what is read, and gives all errors of cells."""
+        """Return the numbers of each column.
+
+        This method defines what is read, and raises all errors about cells.
+        """
         rows = [self.cells(line) for line in lines]
         width = len(self.headings)
         min_cells = self.min_cells or 1 + max(
@@ -315,7 +362,10 @@ class Table:
     def _parse_fast(
         self, numbers: Sequence[int], lines: list[str], columns: Sequence[Column], signs: numerals.Signs
     ) -> list[np.ndarray] | None:
-        """Parse regular, valid lines with NumPy, ten times as fast as `_parse_cells`; return None for other lines."""
+        """Parse regular, valid lines with NumPy, or return None for other lines.
+
+        This is ten times as fast as `_parse_cells`.
+        """
         text = "\n".join(lines)
         read = {index for column in columns for index in column.places}
         if ' "' in text or any(column.kind is str for column in columns):
@@ -459,7 +509,10 @@ def rows(path: str | os.PathLike[str]) -> list[tuple[int, list[str]]]:
 def read_lines(
     path: str | os.PathLike[str], columns: tuple[str, ...], *, optional: str | None = None
 ) -> list[tuple[int, tuple[str, ...]]]:
-    """Return (line number, cells in these columns, and in `optional` if it exists), with decimal points."""
+    """Return (line number, cells) for each line, with decimal points in numbers.
+
+    The cells come from `columns`, and from the column `optional` if it exists.
+    """
     table = Table(path, f"the columns {columns}")
     located = table.find(*(Column((name,), is_optional=name == optional) for name in (*columns, optional) if name))
     cells = (

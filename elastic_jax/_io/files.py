@@ -1,4 +1,4 @@
-"""Paths as users write them, shared storage, checksums, and recognition of files that are not text."""
+"""Handle users' paths, shared storage and checksums, and recognise non-text files."""
 
 import codecs
 import errno
@@ -15,7 +15,10 @@ from contextvars import ContextVar
 from pathlib import Path
 
 SHARING_SECONDS = 65.0
-"""Longest wait for a file of another machine. By default, NFS remembers for up to 60 s that a name was missing."""
+"""Longest wait for a file that another machine has written.
+
+By default, NFS remembers for up to 60 s that a name was missing.
+"""
 MOUNTS = Path("/proc/mounts")
 _LOCAL_LOCKS = r"localflock|nolock|local_lock=(all|flock)|^(gcs)?fuse\b(?!\.fuse-overlayfs)\S*"
 """Matches the type and options of a mount whose locks other machines may not see.
@@ -38,17 +41,26 @@ _SIGNATURES = {
 } | {b"\x80" + bytes([protocol]): "a pickle; pickle.load reads it, and runs what is in it" for protocol in range(2, 6)}
 """{first bytes of a file: description}."""
 _CONTROLS = re.compile(r"[\x01-\x08\x0e-\x1a\x1c-\x1f]")
-"""Characters that occur in UTF-16 bytes but not in text; colours of a terminal begin with \\x1b, which is allowed."""
+"""Characters that occur in UTF-16 bytes but not in text.
+
+\\x1b is allowed, because terminal colours begin with it.
+"""
 _LONGEST = 60
 """Largest number of characters that an error shows of a cell."""
 _ADDRESS = re.compile(r"(?:\w+::)*([a-z][a-z0-9+.-]+)://", re.IGNORECASE)
-"""The beginning of an address, also of a chain such as simplecache::s3://. A single letter is a drive of Windows."""
+"""Matches the beginning of an address, or of a chain such as simplecache::s3://.
+
+A single letter is a Windows drive, not a scheme.
+"""
 _SCHEME = re.compile(
     r"(?:\w+::)*(gs|gcs|s3[an]?|r2|oss|cos|obs|oci|az|azure|azureml|abfss?|adl|wasbs?|swift|(?:web|view)?hdfs|viewfs|dbfs"
     r"|lakefs|hf|wandb|https?|s?ftps?|ssh|scp|rsync|smb|nfs|davs?|file):",
     re.IGNORECASE,
 )
-"""The folder name that `pathlib` makes of it. Only known schemes count, since a name may end in a colon."""
+"""Matches the folder name into which `pathlib` turns the beginning of an address.
+
+Only known schemes count, since an ordinary name may end in a colon.
+"""
 _MOUNT = (
     "mount the storage as a folder (e.g. gcsfuse --rename-dir-limit=200000 BUCKET /mnt/bucket; checkpoints need a "
     "mount that can rename folders) and give a path in it, or work in a local folder and copy the files"
@@ -57,10 +69,13 @@ _REMEDIES = {"file": "leave out file://"} | dict.fromkeys(("http", "https"), f"d
 
 
 def check_local(name: str, path: str | os.PathLike[str]) -> None:
-    """Raise a `ValueError` if the argument `name` is an address such as gs://bucket, which would become a folder gs:.
+    """Raise a `ValueError` if the argument `name` is an address such as gs://bucket.
 
-    An address is also recognised after it was made a `Path`, made absolute, or appended to a folder. A folder gs: that
-    exists, such as one with runs of an earlier version, is reached by its absolute path.
+    The address would otherwise become a folder called gs:. An address is also
+    recognised after it was made a `Path`, made absolute, or appended to a folder.
+
+    A folder gs: that already exists, for example with runs of an earlier version, can
+    be reached by its absolute path.
     """
     text = os.fspath(path)
     parts = Path(path).parts
@@ -78,10 +93,12 @@ def check_local(name: str, path: str | os.PathLike[str]) -> None:
 
 
 def expand_path(path: str | os.PathLike[str], name: str = "path") -> Path:
-    """Return a user's path; a leading ~ is the home folder, unless a file or folder has that name literally.
+    """Return a user's path, with a leading ~ expanded to the home folder.
+
+    The ~ is kept if a file or folder literally has that name.
 
     Raises:
-        ValueError: it is an address; `name` is that of the argument.
+        ValueError: if the path is an address. The message calls the argument `name`.
     """
     check_local(name, path)
     # the methods of Path raise errors for names that are too long, and for ~old if there is no such user
@@ -89,10 +106,11 @@ def expand_path(path: str | os.PathLike[str], name: str = "path") -> Path:
 
 
 def is_visible(path: Path, *, wait: bool = False) -> bool:
-    """Return whether a path exists, even if another machine has just created or replaced it.
+    """Return whether a path exists, even if another machine has just written it.
 
-    Its parents are listed first, which makes an NFS client forget its earlier look-ups. Pass `wait` if another process
-    is known to have created the path; it is then looked up again for `SHARING_SECONDS`.
+    The parents of the path are listed first, which makes an NFS client forget its
+    earlier look-ups. Pass `wait` if another process is known to have created the path.
+    The look-up is then repeated for up to `SHARING_SECONDS`.
     """
     deadline = time.monotonic() + (SHARING_SECONDS if wait else 0)
     while True:
@@ -106,7 +124,10 @@ def is_visible(path: Path, *, wait: bool = False) -> bool:
 
 
 def has_flock(folder: Path) -> bool:
-    """Return whether the storage releases locks when their process ends; on Lustre this depends on a mount option."""
+    """Return whether the storage releases locks when their process ends.
+
+    On Lustre, this depends on a mount option.
+    """
     try:
         import fcntl
     except ImportError:  # Windows has locks of its own
@@ -133,7 +154,10 @@ def warn_of_local_locks(folder: Path) -> None:
 
 
 def write_shared(path: Path, write: Callable[[Path], object]) -> None:
-    """Replace a file at once by what `write` puts at the path that it gets; other processes may be doing the same."""
+    """Replace a file atomically, while other processes may be doing the same.
+
+    `write` is called with the path to which it should write the new content.
+    """
     draft = path.with_suffix(f".{os.urandom(8).hex()}.part{path.suffix}")  # process ids repeat on other machines
     write(draft)
     with draft.open("ab") as file:  # or a machine that crashes could leave an empty file under the final name
@@ -142,11 +166,14 @@ def write_shared(path: Path, write: Callable[[Path], object]) -> None:
 
 
 on_input: ContextVar[Callable[[Path], None] | None] = ContextVar("on_input", default=None)
-"""Is called with each file of the user that is about to be read."""
+"""A callback that receives each of the user's files before it is read."""
 
 
 def as_input(path: Path) -> Path:
-    """Return the path of what is about to be read; report it to `on_input` if it is a file, and not a pipe."""
+    """Return `path`, which is about to be read, and report it to `on_input`.
+
+    Only files are reported, not pipes.
+    """
     if (report := on_input.get()) is not None and path.is_file():
         report(path)
     return path
@@ -162,7 +189,10 @@ def checksum(path: Path) -> str:
 
 
 def kind(content: bytes) -> str | None:
-    """Return what a file with these first bytes is, and what reads it; None if it may be text."""
+    """Describe the format of a file with these first bytes, and what can read it.
+
+    The result is None if the file may be text.
+    """
     if content[:2] == b"\0\0" and content[2:3] in (b"\x08", b"\x09", b"\x0b", b"\x0c", b"\x0d", b"\x0e"):
         num_axes = int.from_bytes(content[3:4], "big")
         if 1 <= num_axes <= 4 and len(content) >= 4 + 4 * num_axes:
@@ -172,7 +202,10 @@ def kind(content: bytes) -> str | None:
 
 
 def is_utf_16(head: bytes) -> bool:
-    """Return whether text without a byte-order mark is UTF-16: many bytes are zero, or it is not valid UTF-8 text."""
+    """Return whether text without a byte-order mark is UTF-16.
+
+    It is if many bytes are zero, or if it has a zero byte and is not valid UTF-8 text.
+    """
     if 4 * head.count(0) >= max(1, len(head)) or 0 not in head:
         return 0 in head
     try:

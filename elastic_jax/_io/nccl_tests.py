@@ -1,12 +1,13 @@
-"""The output of `all_reduce_perf` from nccl-tests, or from its ports such as rccl-tests.
+"""Read the output of `all_reduce_perf` from nccl-tests, or from ports like rccl-tests.
 
     #  Rank  0 Group  0 Pid   1887 on   worker-1 device  0 [0x8d] NVIDIA H100
     #       size         count      type   redop    root     time   algbw   busbw #wrong     time   algbw   busbw #wrong
     #        (B)    (elements)                               (us)  (GB/s)  (GB/s)            (us)  (GB/s)  (GB/s)
          1048576        262144     float     sum      -1   1558.3    0.67    1.01      0   1560.1    0.67    1.01      0
 
-Versions differ in their columns, so these are found by their headings. Launchers put labels before the lines, and the
-log of NCCL appears between and inside them. Of the two times in a line, the first is read: that out of place.
+Versions differ in their columns, so columns are found by their headings. Launchers put
+labels before the lines, and NCCL's log appears between and inside the lines. Each line
+has two times. The reader takes the first, which is the out-of-place time.
 """
 
 import math
@@ -33,16 +34,16 @@ _LOG = re.compile(r"\S*:\d+:\d+ \[\d+\] .*NCCL (INFO|WARN|TRACE).*")
 _SECONDS = {"us": 1e-6, "ms": 1e-3, "s": 1.0}
 _MOST_RANKS = 2**17
 _SLACK = 0.03
-"""Relative difference up to which the ratio of busbw to algbw is taken for that of an all-reduce."""
+"""Relative tolerance within which a ratio of busbw to algbw indicates an all-reduce."""
 
 
 class Timings(NamedTuple):
     """Measured all-reduces."""
 
     num_bytes: np.ndarray
-    """float64[m], of one worker's message."""
+    """float64[m]. The size of one worker's message."""
     seconds: np.ndarray
-    """float64[m]."""
+    """float64[m]. The duration of each all-reduce."""
     num_ranks: int
     num_hosts: int | None
     """Number of machines; None if the file does not list the ranks."""
@@ -52,7 +53,7 @@ class _Row(NamedTuple):
     num_bytes: float
     time: float
     bus_bandwidth: str
-    """In GB/s, as it is printed, which tells how it was rounded."""
+    """The bandwidth in GB/s as printed, which shows how it was rounded."""
 
 
 @dataclass
@@ -66,10 +67,13 @@ class _Table:
     unit: float = 1e-6
     rows: list[_Row] = field(default_factory=list)
     is_reduction: bool = True
-    """False if a row does not have an operation, as in an all-gather, or has a root, as in a broadcast."""
+    """False if a row lacks an operation (all-gather) or has a root (broadcast)."""
 
     def ratio(self) -> tuple[float, float]:
-        """Return the range of busbw/algbw that rounding allows; it is 2 (n - 1)/n for an all-reduce of n ranks."""
+        """Return the range of busbw/algbw that rounding allows.
+
+        The ratio is 2 (n - 1)/n for an all-reduce of n ranks.
+        """
         row = max(self.rows, key=lambda row: row.num_bytes / row.time)
         algorithm_bandwidth = row.num_bytes / (row.time * self.unit) / 1e9
         printed = Decimal(row.bus_bandwidth)
@@ -77,7 +81,10 @@ class _Table:
         return (float(printed) - error) / algorithm_bandwidth, (float(printed) + error) / algorithm_bandwidth
 
     def num_listed(self) -> int | None:
-        """Return the number of ranks that reduce together, by the list of devices, whose middle may be cut out."""
+        """Return the number of ranks that reduce together, from the list of devices.
+
+        The middle of that list may have been cut out.
+        """
         groups = Counter(group for _, group in self.ranks)
         return max(groups.values()) if len(groups) > 1 else max((rank + 1 for rank, _ in self.ranks), default=None)
 
@@ -94,15 +101,17 @@ def is_output(text: str) -> bool:
 
 
 def read(path: Path, text: str, num_workers: int | None) -> Timings:
-    """Return the all-reduces in the output of nccl-tests, without those of size 0.
+    """Return the all-reduces in the output of nccl-tests, skipping size 0.
 
     Args:
-        path: of the file, for errors.
-        text: its content, which may be that of several runs.
-        num_workers: chooses between runs with different numbers of ranks; None if it is unknown.
+        path: the path of the file, for error messages.
+        text: the content of the file, which may cover several runs.
+        num_workers: the number of workers, or None if it is unknown. It chooses between
+            runs with different numbers of ranks.
 
     Raises:
-        ValueError: a line is damaged, or the file does not have an all-reduce between several ranks.
+        ValueError: if a line is damaged, or the file does not have an all-reduce
+            between several ranks.
     """
     tables = [table for table in _parse_tables(path, text) if table.rows]
     if not tables:
@@ -133,7 +142,10 @@ def read(path: Path, text: str, num_workers: int | None) -> Timings:
 
 
 def _num_ranks(path: Path, table: _Table, num_workers: int | None) -> int:
-    """Return the number of listed ranks; without a list, the number that the column busbw was computed with."""
+    """Return the number of listed ranks.
+
+    Without a list, return the number of ranks with which busbw was computed.
+    """
     low, high = table.ratio()
     if (listed := table.num_listed()) is not None:
         if not low - _SLACK <= 2 - 2 / listed <= high + _SLACK:

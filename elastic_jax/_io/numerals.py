@@ -1,7 +1,8 @@
-"""Numbers in a table, with a decimal point or comma, and with or without separators of thousands.
+"""Read numbers with a decimal point or comma, and with optional thousands separators.
 
-Only cells such as 1,250 and 1.250 can be read in two ways. The other cells of the columns that are read decide; where
-they do not, such a cell next to a whole number is an error.
+Only cells such as 1,250 and 1.250 are ambiguous. The other cells of the columns that
+are read decide their meaning. If the other cells do not decide, an ambiguous cell next
+to a whole number is an error.
 """
 
 import math
@@ -25,7 +26,10 @@ def is_number(cell: str) -> bool:
 
 
 def representative_rows(columns: Sequence[np.ndarray]) -> list[int]:
-    """Return some lines that show how these numbers, each float64[m, k], are written: extreme, whole and other ones."""
+    """Return the indices of some lines that show how the numbers are written.
+
+    Each column is float64[m, k]. The lines cover extreme, whole and other numbers.
+    """
     rows: set[int] = set()
     for values in columns:
         is_whole = values == np.round(values)
@@ -37,10 +41,16 @@ def representative_rows(columns: Sequence[np.ndarray]) -> list[int]:
 
 
 class Signs:
-    """The evidence of the cells so far on points and commas. An example of a cell is (line, cell)."""
+    """What the cells read so far reveal about the meaning of points and commas.
+
+    An example cell is stored as (line, cell).
+    """
 
     def __init__(self, path: object, separator: str, are_counts: Sequence[bool]) -> None:
-        """Begin a table with this separator of columns; `are_counts` says which columns have whole numbers."""
+        """Start a table with this column separator.
+
+        `are_counts` says which columns have whole numbers.
+        """
         self._path = path
         self._are_counts = are_counts
         self._usual = "," if separator == ";" else "."
@@ -52,7 +62,10 @@ class Signs:
         self._as_decimal: set[str] = set()  # signs of such cells that were converted
 
     def read(self, columns: Sequence[list[str]], lines: Sequence[int]) -> None:
-        """Take note of the cells of each column in these lines; raise a `ValueError` if they leave two readings."""
+        """Record the cells of each column in these lines.
+
+        Raise a `ValueError` if the cells remain ambiguous.
+        """
         for column, cells in enumerate(columns):
             cell_lines = np.repeat(lines, len(cells) // len(lines)).tolist()
             for cell, line in reversed(dict(zip(cells[::-1], cell_lines[::-1], strict=True)).items()):
@@ -95,7 +108,10 @@ class Signs:
         self._as_decimal.update(sign for _, sign in undecided)
 
     def numbers(self, cells: list[str], word: Callable[[str], float]) -> np.ndarray:
-        """Return cells that were read as float64; `word` converts those that are not numbers."""
+        """Convert cells that `read` has seen to float64.
+
+        `word` converts the cells that are not numbers.
+        """
         by_cell = {}
         for cell in set(cells):
             number = math.nan if self.thousands else texts.number(cell.replace(",", "."))
@@ -109,7 +125,11 @@ class Signs:
         return np.array([by_cell[cell] for cell in cells], np.float64)
 
     def warn(self) -> None:
-        """Warn if a sign that is unusual with this separator could separate thousands in all cells that have it."""
+        """Warn if an unusual decimal sign could be a thousands separator.
+
+        Which sign is unusual depends on the column separator. The warning requires that
+        the sign could separate thousands in all cells that have it.
+        """
         sign = _OTHER[self._usual]
         small, line, cell = min(
             (example for key, example in self._ambiguous.items() if key[1] == sign), default=(100, 0, "")

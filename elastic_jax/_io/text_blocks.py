@@ -1,4 +1,7 @@
-"""Text of a large file, some lines at a time, in the encodings and compressions of `texts`."""
+"""Read a large text file a block of lines at a time.
+
+All encodings and compressions of `texts` are supported.
+"""
 
 import io
 import warnings
@@ -17,7 +20,10 @@ LONGEST_LINE = 2**22
 
 
 class Blocks:
-    """Iterates over blocks of whole lines, each ended by a line feed; also several times over a pipe."""
+    """An iterable over blocks of whole lines, each ended by a line feed.
+
+    It can be iterated several times, even if the file is a pipe.
+    """
 
     def __init__(self, path: Path) -> None:
         """Raise a `ValueError` if the file is not text, damaged, or too large."""

@@ -1,4 +1,7 @@
-r"""Text files as saved by editors, Windows and spreadsheets, in any common encoding and compression; and JSON."""
+r"""Read text files as editors, Windows and spreadsheets save them, and write JSON.
+
+Any common encoding and compression is supported.
+"""
 
 import bz2
 import codecs
@@ -34,11 +37,14 @@ _UNUSUAL = re.compile(r"[^ -~\n\t\xa0\u2000-\u200a\u200c\u200d\u202f\u3000]")
 
 
 def read(path: Path) -> str:
-    """Return the text of a file with its original line ends. If a character is damaged, a warning names the line.
+    """Return the text of a file, with its original line ends.
+
+    If a character is damaged, a warning names the line.
 
     Raises:
-        FileNotFoundError: the file does not exist.
-        ValueError: it is compressed and damaged, or in a known format other than text.
+        FileNotFoundError: if the file does not exist.
+        ValueError: if the file is compressed and damaged, or is in a known format other
+            than text.
     """
     content = unpacked(path)
     if (kind := files.kind(content)) is not None:
@@ -55,7 +61,10 @@ def read(path: Path) -> str:
 
 
 def lines(text: str) -> list[str]:
-    """Split a text at the line ends of any system; `str.splitlines` also splits at characters within sentences."""
+    """Split a text at the line ends of any operating system.
+
+    `str.splitlines` would also split at characters that occur within sentences.
+    """
     return re.split("\r\n?|\n", text)
 
 
@@ -75,7 +84,10 @@ def read_if_pipe(path: Path, most_bytes: int = -1) -> bytes | None:
 
 @contextlib.contextmanager
 def open_decompressed(path: Path, content: bytes | None) -> Iterator[BinaryIO]:
-    """Yield a stream of the decompressed bytes of a file, or of the `content` that `read_if_pipe` has returned."""
+    """Yield a stream of the decompressed bytes of a file.
+
+    For a pipe, pass the `content` that `read_if_pipe` has returned.
+    """
     with path.open("rb") if content is None else io.BytesIO(content) as file:
         head = file.read(10)
         file.seek(0)
@@ -90,21 +102,27 @@ def open_decompressed(path: Path, content: bytes | None) -> Iterator[BinaryIO]:
 
 
 def decoded(found: bytes) -> str:
-    """Decode UTF-8, UTF-16 or UTF-32, with or without a byte-order mark, or else Windows' Western encoding.
+    """Decode UTF-8, UTF-16 or UTF-32, or else Windows' Western encoding.
 
-    Damaged characters become U+FFFD.
+    A byte-order mark is optional. Damaged characters become U+FFFD.
     """
     return decode_with_details(found)[0]
 
 
 def detect_encoding(head: bytes) -> str | None:
-    """Return the encoding that the first 100 bytes of a text show; None if it is UTF-8 or Windows-1252, unmarked."""
+    """Return the encoding that the first 100 bytes of a text show.
+
+    The result is None for UTF-8 or Windows-1252 without a byte-order mark.
+    """
     wide = "utf-16-le" if head[1::2].count(0) >= head[::2].count(0) else "utf-16-be"
     return next((MARKS[mark] for mark in MARKS if head.startswith(mark)), wide if files.is_utf_16(head) else None)
 
 
 def decode_with_details(content: bytes) -> tuple[str, str, str | None]:
-    """Return the text, its encoding, and the text before the first damaged character, if there is one."""
+    """Return the text, its encoding, and the text before the first damaged character.
+
+    The third result is None if no character is damaged.
+    """
     mark = next((mark for mark in MARKS if content.startswith(mark)), b"")
     encoding = detect_encoding(content[:100])
     content = content.removeprefix(mark)
@@ -127,16 +145,22 @@ def number(text: str) -> float:
 
 
 def visible(text: object) -> str:
-    """Return `text` for a terminal: control characters are escaped, so they cannot move the cursor or set a colour."""
+    """Return `text` with its control characters escaped, for a terminal.
+
+    Escaped characters cannot move the cursor or set a colour.
+    """
     return _UNUSUAL.sub(lambda match: match[0] if match[0].isprintable() else ascii(match[0])[1:-1], str(text))
 
 
 def escape_formula(text: str) -> str:
-    """Return `text` for a cell of a CSV file; if a spreadsheet would run it as a formula, with an apostrophe first."""
+    """Return `text` for a cell of a CSV file.
+
+    An apostrophe is put in front if a spreadsheet would run the text as a formula.
+    """
     return f"'{text}" if text.startswith(("=", "+", "-", "@", "\t", "\r")) and not NUMBER.fullmatch(text) else text
 
 
 def as_json(data: Any) -> str:
-    """Return plain data as JSON that every program can read: non-finite numbers become null."""
+    """Return plain data as portable JSON, in which non-finite numbers become null."""
     plain = json.loads(json.dumps(data, default=str), parse_constant=lambda _: None)
     return json.dumps(plain, indent=2, allow_nan=False) + "\n"

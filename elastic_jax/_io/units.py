@@ -1,8 +1,11 @@
 """Quantities with units, as people write them: '10Gbit', '1.5 GB/s', '5us', '7B', '90%'.
 
-Each reader returns a value that is not a string unchanged, so that the caller checks the range of both alike. What can
-be read in two ways is refused: '10G' and '10gb' may be bits or bytes, '5m' minutes or milliseconds, and '1,250' a
-thousand times more or less.
+Each parser returns a value that is not a string unchanged, so that the caller can check
+the range of numbers and parsed strings in the same way.
+
+Ambiguous strings are refused. '10G' and '10gb' may be bits or bytes, '5m' may be
+minutes or milliseconds, and the two readings of '1,250' differ by a factor of a
+thousand.
 """
 
 import math
@@ -35,30 +38,30 @@ _COUNTS = {
 
 
 def bandwidth(name: str, value: Any) -> Any:
-    """Return bits per second, of a text such as '10Gbit', '10Gbps' or '1.5GB/s'."""
+    """Parse a text such as '10Gbit', '10Gbps' or '1.5GB/s' into bits per second."""
     expected = "bits per second, or have a unit that tells bits from bytes, as in 10Gbit, 10Gbps or 1.25GB/s"
     return _parse_quantity(name, value, lambda unit: _bits_per_unit(_PER_SECOND.sub("", unit)), expected)
 
 
 def seconds(name: str, value: Any) -> Any:
-    """Return seconds, of a text such as '5us', '250ms' or '2min'."""
+    """Parse a text such as '5us', '250ms' or '2min' into seconds."""
     expected = "seconds, or have one of the units ns, us, ms, s, min and h, as in 250ms"
     return _parse_quantity(name, value, lambda unit: _SECONDS.get(unit.casefold()), expected)
 
 
 def share(name: str, value: Any) -> Any:
-    """Return a fraction, of a text such as '90%'."""
+    """Parse a text such as '90%' into a fraction."""
     return _parse_quantity(name, value, {"%": "0.01"}.get, "a fraction or a percentage, as in 0.9 or 90%")
 
 
 def count(name: str, value: Any) -> Any:
-    """Return an integer, of a text such as '7e9', '7B' or '124M'."""
+    """Parse a text such as '7e9', '7B' or '124M' into an integer."""
     expected = "a whole number, as in 124000000, 1.24e8, 124M or 7B"
     return _parse_quantity(name, value, lambda unit: _COUNTS.get(unit.casefold()), expected, is_whole=True)
 
 
 def num_bytes(name: str, value: Any) -> Any:
-    """Return a whole number of bytes, of a text such as '4MB', which is 4·10⁶, or '4MiB', which is 4·2²⁰."""
+    """Parse a text such as '4MB' (4·10⁶) or '4MiB' (4·2²⁰) into whole bytes."""
     expected = "a whole number of bytes, or have a unit that tells bits from bytes, as in 4MB or 4MiB"
     return _parse_quantity(
         name, value, lambda unit: (bits := _bits_per_unit(unit)) and bits / 8, expected, is_whole=True
@@ -72,12 +75,16 @@ def has_unit(value: Any) -> bool:
 
 
 def quote_quantities(call: str) -> str:
-    """Put the quantities in a call in quotation marks, so that 'link(5us, 10Gbit)' can be parsed as Python."""
+    """Quote the quantities in a call such as 'link(5us, 10Gbit)', to make it Python."""
     return _UNQUOTED.sub(r"'\1'", call)
 
 
 def _bits_per_unit(unit: str) -> Decimal | None:
-    """Return the bits in a unit of size; None if it is unknown, or if its case may be careless, as in 'gb'."""
+    """Return the number of bits in a unit of size.
+
+    The result is None if the unit is unknown, or if its letter case may be careless, as
+    in 'gb'.
+    """
     match = _SIZE.fullmatch(unit)
     if match is None or (match["of"] in "bB" and match["prefix"] in ("m", "g", "t")):
         return None
@@ -89,7 +96,10 @@ def _bits_per_unit(unit: str) -> Decimal | None:
 def _parse_quantity(
     name: str, value: Any, factor_of: Callable[[str], Decimal | str | None], expected: str, *, is_whole: bool = False
 ) -> Any:
-    """Return the number in a text times the factor of its unit, without the rounding errors of a product of floats."""
+    """Return the number in a text times the factor of its unit.
+
+    The product does not have the rounding errors of floats.
+    """
     if not isinstance(value, str):
         return value
     match = _QUANTITY.fullmatch(value)
@@ -131,7 +141,10 @@ def _format_with_unit(number: float, scales: Sequence[tuple[float, str]]) -> str
 
 
 def format_rounded(number: float, error: float = 0.0, *, most: int = 4) -> str:
-    """Return a number up to the first digit of its standard `error`, and with at most `most` significant digits."""
+    """Format a number up to the first digit of its standard `error`.
+
+    The result has at most `most` significant digits.
+    """
     if number == 0 or not math.isfinite(number):
         return f"{number:g}"
     num_digits = (

@@ -23,6 +23,9 @@ def short(whole: str) -> str:
 
 
 def shorten_schedules(texts: Sequence[str]) -> list[str]:
-    """Return the texts with schedules as "0.01, cosine", unless different ones would then look the same."""
+    """Abbreviate the schedules in the texts, as in "0.01, cosine".
+
+    Schedules are not abbreviated if different texts would then look the same.
+    """
     shortened = [_SCHEDULE.sub(r"\2, \1", whole) for whole in texts]
     return shortened if len(set(shortened)) == len(set(texts)) else list(texts)

@@ -30,21 +30,29 @@ PAGE = 160
 
 
 class Console(rich.console.Console):
-    """A console that shows every string as it is, also in the cells, headings and captions of tables.
+    """A console that shows every string literally, including strings in tables.
 
-    Strings may have users' labels and paths in them, so [b] and :b: are not markup and emoji, control characters are
-    escaped, and a word that is too long for its cell continues in the next line. Styles come from `style=` or a `Text`.
+    Strings may contain users' labels and paths. Therefore [b] and :b: are not read as
+    markup and emoji, control characters are escaped, and a word that is too long for
+    its cell continues on the next line. Styles come from `style=` or a `Text`.
     """
 
     def render_str(self, text: str, **options: Any) -> Text:
-        """Return a string as literal text; rich calls this for each one that it measures or shows."""
+        """Return a string as literal text.
+
+        rich calls this method for each string that it measures or shows.
+        """
         rendered = super().render_str(texts.visible(text), **{**options, "markup": False, "emoji": False})
         rendered.overflow = rendered.overflow or "fold"
         return rendered
 
 
 def page() -> Console:
-    """Return the console for tables: as wide as the terminal; in a file or a log, wide enough for their rows."""
+    """Return the console for tables.
+
+    It is as wide as the terminal. In a file or a log, it is wide enough for the rows of
+    the tables.
+    """
     return Console(width=None if Console().is_terminal else PAGE)
 
 
@@ -60,7 +68,10 @@ def report(text: str) -> None:
 
 @contextmanager
 def counting_seconds(text: str, *, is_shown: bool = True) -> Iterator[None]:
-    """On a terminal, show `text` and the elapsed seconds, from `SHOW_AFTER` seconds on until the context ends."""
+    """Show `text` and the elapsed seconds on a terminal, until the context ends.
+
+    The display appears after `SHOW_AFTER` seconds.
+    """
     console = Console(stderr=True)
     if not (is_shown and console.is_terminal):
         yield
@@ -84,7 +95,10 @@ def counting_seconds(text: str, *, is_shown: bool = True) -> Iterator[None]:
 
 @contextmanager
 def counting_jobs(console: Console, total: int) -> Iterator[Callable[[str], None]]:
-    """Show a bar for `total` jobs; yield a function to call before each, with the text to show."""
+    """Show a progress bar for `total` jobs.
+
+    Yield a function to call before each job, with the text to show.
+    """
     columns = TextColumn("{task.description:<12}", markup=False), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn()
     with Progress(*columns, console=console, transient=True) as progress:
         task = progress.add_task("", total=total)
@@ -93,7 +107,10 @@ def counting_jobs(console: Console, total: int) -> Iterator[Callable[[str], None
 
 
 class Bar:
-    """A progress bar with steps, steps per second and the remaining time; a context manager. Only on a terminal."""
+    """A progress bar that shows steps, steps per second and the remaining time.
+
+    Use it as a context manager. The bar appears only on a terminal.
+    """
 
     def __init__(self, num_steps: int, done: int, *, is_shown: bool) -> None:
         """Prepare the bar of a run of `num_steps`, `done` of which are already taken."""
@@ -130,14 +147,16 @@ class Bar:
 
 
 def pace(first_time: float, first_steps: int, now: float, num_steps: int, total: int) -> str:
-    """Return the steps per second since the first report, the elapsed time and the remaining time, as text.
+    """Format the steps per second, the elapsed time and the remaining time.
+
+    The steps per second are counted since the first report.
 
     Args:
-        first_time: time of the first report, seconds.
-        first_steps: steps taken at that time.
-        now: current time, seconds.
-        num_steps: steps taken so far.
-        total: steps of the whole run.
+        first_time: the time of the first report, in seconds.
+        first_steps: the number of steps taken at that time.
+        now: the current time, in seconds.
+        num_steps: the number of steps taken so far.
+        total: the number of steps in the whole run.
     """
     if num_steps == first_steps:
         return ""
@@ -159,9 +178,10 @@ _main_thread_requests = [Interrupts()]
 
 @contextmanager
 def interrupts() -> Iterator[Interrupts]:
-    """Note the first Ctrl-C or SIGTERM instead of raising it; a second one is raised as usual.
+    """Record the first Ctrl-C or SIGTERM instead of raising it.
 
-    Only the main thread receives signals. Contexts in other threads share what the main thread notes.
+    A second signal is raised as usual. Only the main thread receives signals, so
+    contexts in other threads share what the main thread records.
     """
     if threading.current_thread() is not threading.main_thread():
         yield _main_thread_requests[-1]

@@ -11,7 +11,10 @@ from typing import Any
 
 @functools.cache
 def read_docstrings(owner: type) -> dict[str, str]:
-    """Return the docstrings of the fields of a dataclass and of its bases, which Python keeps only in the source."""
+    """Return the docstrings of the fields of a dataclass and of its bases.
+
+    Python keeps these docstrings only in the source code.
+    """
     docs = {}
     for cls in filter(dataclasses.is_dataclass, reversed(owner.__mro__)):
         source: Any = ast.parse(textwrap.dedent(inspect.getsource(cls))).body[0]

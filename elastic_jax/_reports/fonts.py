@@ -9,15 +9,22 @@ from matplotlib.figure import Figure
 from matplotlib.text import Text
 
 NOT_IN_CMR10 = re.compile(r"[^A-Za-z0-9 \n\"!#%&'()*+,\-./:;=?@\[\]]")
-"""Characters that Computer Modern does not have, or in whose place it has another one, such as ¡ for <."""
+"""Characters that Computer Modern lacks or draws differently, such as ¡ for <."""
 _SERIF = "STIXGeneral"
 _BUNDLED = ("DejaVu Sans", _SERIF)
 _NOT_UNICODE = re.compile(r"cm[a-z]+10|Last ?Resort|STIX(NonUni|Size)|.*Emoji", re.IGNORECASE)
-"""Fonts whose glyphs are not the characters that they stand for, or are pictures that Matplotlib cannot draw."""
+"""Fonts that are useless as fallbacks.
+
+Their glyphs are not the characters that they stand for, or are pictures that Matplotlib
+cannot draw.
+"""
 
 
 def add_fallback_fonts(figure: Figure) -> None:
-    """Give each text the fonts that it needs; a character that no font has is shown by its number, with a warning."""
+    """Give each text of a figure the fonts that it needs.
+
+    A character that is not in any font is shown by its number, with a warning.
+    """
     missing: dict[str, None] = {}
     for text in figure.findobj(Text):
         content = text.get_text()
@@ -44,7 +51,10 @@ def add_fallback_fonts(figure: Figure) -> None:
 
 
 def _find_font_for(letter: str) -> str | None:
-    """Return a font that has a character; Matplotlib's own come first, so that figures are alike on all machines."""
+    """Return a font that has a character.
+
+    Matplotlib's own fonts come first, so that figures look the same on all machines.
+    """
     regular = {font.name for font in font_manager.fontManager.ttflist if font.weight == 400}
     installed = sorted(name for name in regular if not _NOT_UNICODE.match(name))
     return next((family for family in (*_BUNDLED, *installed) if ord(letter) in _characters(family)), None)

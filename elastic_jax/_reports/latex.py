@@ -57,11 +57,18 @@ _FALLBACK_MACRO = r"""\providecommand{\unicodeletter}[2]{% the character U+#1, #
   \ifdefined\Umathchar \iffontchar\font"#1 \symbol{"#1}\else[U+#1]\fi
   \else\ifcsname u8:\pdfunescapehex{#2}\endcsname \csname u8:\pdfunescapehex{#2}\endcsname\else[U+#1]\fi\fi}%
 """
-"""XeLaTeX and LuaLaTeX have a character if their font has it, and pdfLaTeX if a package has declared it."""
+"""A macro that shows a character if the TeX engine has it.
+
+XeLaTeX and LuaLaTeX have a character if their font has it. pdfLaTeX has it if a package
+has declared it.
+"""
 
 
 def escape(text: str) -> str:
-    """Return the code that shows `text` in one line; pass the finished code through `with_definitions`."""
+    """Return the LaTeX code that shows `text` in one line.
+
+    Pass the finished code through `with_definitions`.
+    """
     letters = unicodedata.normalize("NFC", texts.visible(" ".join(text.split())))
     code = ""
     for script, run in itertools.groupby(re.findall(".[\u0300-\u036f]*", letters), _script_command):
@@ -77,7 +84,10 @@ def escape(text: str) -> str:
 
 
 def with_definitions(code: str) -> str:
-    """Return `code` after the definitions that it needs; warn of characters that the standard fonts may not have."""
+    """Return `code`, preceded by the definitions that it needs.
+
+    Warn about characters that the standard fonts may not have.
+    """
     numbers = dict.fromkeys(re.findall(r"\\unicodeletter\{(\w+)\}", code))
     if not numbers:
         return code
@@ -91,7 +101,7 @@ def with_definitions(code: str) -> str:
 
 
 def _script_command(letter: str) -> str | None:
-    """Return the command for a superscript such as ³ or a subscript such as ₂; None for other characters."""
+    """Return the command for a superscript (³) or a subscript (₂), or else None."""
     return None if letter in "™ªº" else _SCRIPTS.get(unicodedata.decomposition(letter[0]).partition(" ")[0])
 
 

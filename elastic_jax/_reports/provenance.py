@@ -21,13 +21,19 @@ def machine() -> str:
 
 
 def cores() -> str:
-    """Return the number and family of the cores, which a processor's name may not include: "2 cores of family 25"."""
+    """Return the number and family of the cores, as in "2 cores of family 25".
+
+    The name of a processor may not include these.
+    """
     family = _read_cpuinfo("cpu family")
     return f"{os.cpu_count()} cores" + (f" of family {family}" if family else "")
 
 
 def commit() -> str:
-    """Return the commit of the source tree, with '+' if there are changes; 'unknown' outside a checkout."""
+    """Return the commit of the source tree, or 'unknown' outside a checkout.
+
+    A '+' marks uncommitted changes.
+    """
     folder = Path(__file__).resolve().parent
     try:
         command = ["git", "describe", "--always", "--exclude=*", "--dirty=+"]  # no tags

@@ -1,4 +1,7 @@
-"""The field's terms for labels that JSON values, CSV files and run folders spell otherwise, and must keep."""
+"""Translate the library's stored labels into the field's terms for display.
+
+JSON values, CSV files and run folders must keep the stored spelling.
+"""
 
 import re
 
@@ -20,7 +23,10 @@ TERMS = {
 
 
 def display_text(text: str) -> str:
-    """Return one of the library's own labels as people see it; parts of paths, such as coins.npz, stay."""
+    """Return one of the library's own labels as it is shown to people.
+
+    Parts of paths, such as coins.npz, are not changed.
+    """
     for old, new in TERMS.items():
         text = re.sub(rf"(?<![\w/\\.-]){old}(?![\w/\\-]|\.\w)", new, text)
     return text

@@ -1,7 +1,8 @@
-"""Performance cliffs: what people run, against a job that needs as much.
+"""Find performance cliffs by comparing common jobs with jobs that need as much work.
 
-Many clients, several seeds or a metric should cost what they need. Each case measures two jobs alternately, through the
-public functions and commands, and bounds the ratio of their medians.
+Many clients, several seeds or a metric should not cost more than they need. Each case
+measures two jobs alternately, through the public functions and commands, and bounds the
+ratio of their medians.
 """
 
 import multiprocessing
@@ -29,11 +30,11 @@ from proofs_check import live
 SMALL = (64, 128, 10)
 """Widths of a perceptron with 9,610 parameters."""
 DEEP = (64, 280, 280, 10)
-"""99,690 parameters."""
+"""Widths of a perceptron with 99,690 parameters."""
 WIDE = (784, 128, 10)
-"""101,770 parameters."""
+"""Widths of a perceptron with 101,770 parameters."""
 MANY_LEAVES = (64, *[44] * 49, 10)
-"""100 leaves, with 98,350 parameters."""
+"""Widths of a perceptron with 100 leaves and 98,350 parameters."""
 ENTRY_WISE = (100_000,)
 """No layers, but one vector, whose loss is a sum over its entries."""
 PLAN = "plan --algorithm local_sgd,gossip_sgd --num-parameters 31M --bandwidth 1Gbit --step-seconds 25ms"
@@ -99,10 +100,13 @@ class Row(NamedTuple):
 
 
 def choose(name: str, words: Sequence[str]) -> list[Case]:
-    """Return the cases whose names contain one of the words, in any letter case; without words, all cases.
+    """Return the cases whose names contain one of the words, ignoring letter case.
+
+    Without words, return all cases.
 
     Raises:
-        ValueError: a word is in no name; the message calls the words `name`.
+        ValueError: if a word does not occur in any name. The message calls the argument
+            `name`.
     """
     for word in words:
         if not any(word.lower() in case.name.lower() for case in CASES):
@@ -112,7 +116,10 @@ def choose(name: str, words: Sequence[str]) -> list[Case]:
 
 
 def measure(case: Case, num_rounds: int) -> Row:
-    """Measure both jobs of a case alternately, `num_rounds` >= 1 times each, or as often as its meter allows."""
+    """Measure both jobs of a case alternately.
+
+    Each job is measured `num_rounds` >= 1 times, or as often as its meter allows.
+    """
     sides = [case.meter.prepare(job) for job in (case.job, case.job._replace(**case.changes))]
     value, baseline = timing.medians_in_turn(sides, min(num_rounds, case.meter.most_rounds))
     ratio = value / baseline
@@ -181,7 +188,10 @@ def _runner(job: Job) -> Callable[..., run.Result]:
 
 
 def _step_timer(job: Job) -> Callable[[], float]:
-    """Measure a step of one seed in the second chunk of a run: the first one compiles, and touches new memory."""
+    """Measure a step of one seed in the second chunk of a run.
+
+    The first chunk compiles, and touches new memory.
+    """
     start = _runner(job)
 
     def milliseconds() -> float:
@@ -210,7 +220,7 @@ def _objective_memory(job: Job) -> Callable[[], float]:
 
 
 def _time_first_step(job: Job) -> float:
-    """Return the seconds of a run of one step, which are those of tracing and compiling."""
+    """Return the seconds of a one-step run, which are spent tracing and compiling."""
     start = _runner(job)
     begin = time.perf_counter()
     start(num_steps=1)
@@ -218,7 +228,7 @@ def _time_first_step(job: Job) -> float:
 
 
 def _peak_memory(job: Job) -> float:
-    """Return the largest resident size, in MB, that this process has had at the end of a run."""
+    """Return the peak resident size of this process after a run, in MB."""
     _runner(job)(num_steps=job.chunk)
     status = Path("/proc/self/status")
     if status.exists():  # on Linux, `getrusage` counts the peak of the parent process, too
@@ -229,7 +239,10 @@ def _peak_memory(job: Job) -> float:
 
 
 def _start_cold() -> None:
-    """Use no compiled programs of other processes, and leave the accelerator to the process that holds it."""
+    """Make this process ignore the compiled programs of other processes.
+
+    Also leave the accelerator to the process that holds it.
+    """
     jax.config.update("jax_enable_compilation_cache", False)
     jax.config.update("jax_platforms", "cpu")
 
@@ -265,7 +278,10 @@ def _own_loop_timer(job: Job) -> Callable[[], float]:
 
 
 def _own_loop_memory(job: Job) -> Callable[[], float]:
-    """Measure all buffers of the step; by hand, with one more copy of the views."""
+    """Measure all buffers of the step.
+
+    The hand-written step is allowed one more copy of the views.
+    """
     step, ((params, _), _) = _own_loop.compile_step(job.variant or None, job.num_workers)
     buffers = step.memory_analysis()
     size = buffers.argument_size_in_bytes + buffers.temp_size_in_bytes

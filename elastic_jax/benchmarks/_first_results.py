@@ -12,7 +12,10 @@ from typing import Any, NamedTuple
 import numpy as np
 
 IMPORTS = "import jax, flax, optax, orbax.checkpoint"
-"""Imports of every run that is saved. Machines differ by a factor of two, so all times are compared with this one."""
+"""The imports of every run that is saved.
+
+Machines differ by a factor of two, so all times are compared with the import time.
+"""
 TRAIN = "train --algorithm local_sgd --problem cnn --data digits --num-steps 200 --set period=8"
 DEMO = "reproduce families_on_digits"
 COMMANDS = (
@@ -20,7 +23,10 @@ COMMANDS = (
     ("the same again, in a new run folder", TRAIN),
     (f"`elastic-jax {DEMO}`, nothing compiled before", DEMO),
 )
-"""(description, arguments) in order; a repeated command finds its programs already compiled."""
+"""The commands as (description, arguments), in the order in which they run.
+
+A repeated command finds its programs already compiled.
+"""
 
 
 class Wait(NamedTuple):
@@ -67,10 +73,13 @@ def measure(
 
 
 def time_python(home: Path, *arguments: str, **variables: str) -> float:
-    """Return the seconds that Python takes, with `home` as the user's cache folder and more environment `variables`.
+    """Return the seconds that a Python process with these arguments takes.
+
+    `home` is the user's cache folder, and `variables` are further environment
+    variables.
 
     Raises:
-        RuntimeError: it fails; the message has its last line.
+        RuntimeError: if the process fails. The message has its last line.
     """
     removed = ("JAX_COMPILATION_CACHE_DIR", "JAX_ENABLE_COMPILATION_CACHE", "XLA_FLAGS")
     environment = {name: value for name, value in os.environ.items() if name not in removed}

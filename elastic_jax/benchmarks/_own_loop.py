@@ -1,4 +1,7 @@
-"""A user's jitted, donated step with AdamW on the CNN: through `as_optax`, or local SGD written by hand."""
+"""A user's own jitted, donated step with AdamW on the CNN.
+
+The step either uses `as_optax`, or is local SGD written by hand.
+"""
 
 from functools import partial
 from typing import Any
@@ -15,7 +18,10 @@ PERIOD = 4
 
 
 def compile_step(variant: str | None, num_workers: int) -> tuple[Any, Any]:
-    """Return the compiled `step(carry) -> carry` of a variant, or by hand for None, and the first carry."""
+    """Return the compiled `step(carry) -> carry` of a variant, and the first carry.
+
+    The variant None gives the hand-written step.
+    """
     problem, value_and_grad, batch_size, _ = WORKLOADS["cnn 16-32-64"](num_workers, None)
     start = problem.init(jax.random.key(0))
     optimizer = optax.adamw(1e-3)

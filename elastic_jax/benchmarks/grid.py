@@ -1,6 +1,7 @@
-"""One row of the table: the step of an algorithm on a workload, compared with the ideal loop.
+"""Time the step of an algorithm on a workload against the ideal loop.
 
-That loop consists of n hand-written, jitted, donated optax steps, called from one or two threads.
+Each measurement is one row of the benchmark table. The ideal loop consists of n
+hand-written, jitted, donated optax steps, called from one or two threads.
 """
 
 import operator
@@ -21,14 +22,22 @@ from elastic_jax.benchmarks import timing
 from elastic_jax.benchmarks.workloads import WORKLOADS, Workload
 
 ROUND_SECONDS = 0.3
-"""Target duration of a timed round: long enough for the clock, short enough to compare both sides under equal load."""
+"""Target duration of a timed round.
+
+It is long enough for the clock, and short enough to compare both sides under equal
+load.
+"""
 BUSY = 1.3
 """Factor by which the ideal loop may be slower than before on an idle machine."""
 
 
 @dataclass(frozen=True)
 class Row:
-    """Times are medians over rounds, for one step of all workers; `limit` is the promised ratio, if there is one."""
+    """One row of the benchmark table.
+
+    Times are medians over rounds, for one step of all workers. `limit` is the promised
+    ratio, if there is one.
+    """
 
     algorithm: str
     problem: str
@@ -59,13 +68,14 @@ def measure(
     """Time `num_rounds` rounds of the step and of the ideal loop, alternately.
 
     Args:
-        algorithm: name of a variant.
+        algorithm: the name of a variant.
         workload: a name in `WORKLOADS`.
-        num_workers: n.
-        num_devices: number of devices to spread the workers over.
-        num_rounds: rounds, >= 1.
-        parts: further arguments of the variant's `build`; None: its defaults.
-        devices_per_worker: see `devices.make_mesh`; no ratio is promised for more than one.
+        num_workers: the number of workers n.
+        num_devices: the number of devices to spread the workers over.
+        num_rounds: the number of rounds, >= 1.
+        parts: further arguments of the variant's `build`, or None for its defaults.
+        devices_per_worker: the number of devices that share a worker, see
+            `devices.make_mesh`. No ratio is promised for more than one.
     """
     mesh = devices.make_mesh(num_devices, devices_per_worker=devices_per_worker) if num_devices > 1 else None
     work = WORKLOADS[workload](num_workers, mesh)
@@ -117,9 +127,10 @@ def measure(
 
 
 def is_disturbed(row: Row, others: Iterable[Row]) -> bool:
-    """Return whether the ideal loop was much slower than in another row with the same work.
+    """Return whether the ideal loop was much slower than in a row with the same work.
 
-    Then the machine was busy, and the ratio is too high as well: a program on one device waits for its threads.
+    If so, the machine was busy. The ratio is then too high as well, because a program
+    on one device waits for its threads.
     """
     work = operator.attrgetter("problem", "num_workers", "num_active")
     return any(row.ideal_ms > BUSY * other.ideal_ms for other in others if work(other) == work(row))
@@ -156,7 +167,10 @@ class HandLoop:
         self._data = [pytrees.take(workload.problem.data, worker) for worker in range(num_workers)]
 
     def seconds(self, num_steps: int, num_threads: int) -> float:
-        """Return the wall-clock seconds of `num_steps` steps of all workers, split over `num_threads` threads."""
+        """Return the wall-clock seconds of `num_steps` steps of all workers.
+
+        The workers are split over `num_threads` threads.
+        """
         threads = [
             threading.Thread(target=self._run, args=(range(first, len(self._workers), num_threads), num_steps))
             for first in range(num_threads)

@@ -1,6 +1,8 @@
-"""The cost of single mechanisms: the loop, random numbers, ring buffers, worker means, convolutions in loops, events.
+"""Measure the cost of single mechanisms.
 
-An event is a gradient that arrives; schedules are simulated with and without training.
+The mechanisms are the loop, random numbers, ring buffers, worker means, convolutions in
+loops, and events. An event is the arrival of a gradient. Schedules of events are
+simulated with and without training.
 """
 
 from collections.abc import Callable, Mapping
@@ -136,7 +138,10 @@ def _steps_per_second(noise: float, seeds: int | None, num_steps: int, num_round
 
 
 def _meetings_per_second(num_rounds: int) -> float:
-    """Return the meetings per second of whole runs, with one step of each worker before it meets."""
+    """Return the meetings per second of whole runs.
+
+    Each worker takes one step before it meets.
+    """
     problem = quadratic.build(num_workers=64, dim=100, noise=1.0)
     algorithm = swarm_sgd.build(problem.oracle, num_workers=64, local_steps=1)
     return 50_000 / _run_seconds(algorithm, problem, 50_000, num_rounds)
@@ -145,7 +150,10 @@ def _meetings_per_second(num_rounds: int) -> float:
 def _run_seconds(
     algorithm: base.Algorithm, problem: base.Problem, num_steps: int, num_rounds: int, **options: Any
 ) -> float:
-    """Return the median seconds of whole runs, without compilation; `options` are those of `run.run`."""
+    """Return the median seconds of whole runs, without compilation.
+
+    `options` are passed to `run.run`.
+    """
     params = problem.init(jax.random.key(0))
 
     def seconds(seed: int) -> float:
@@ -156,7 +164,10 @@ def _run_seconds(
 
 
 def _meeting_ratio(num_rounds: int) -> float:
-    """Compare meetings among many and few workers; the ratio should be 1, since a meeting accesses only two rows."""
+    """Compare meetings among many workers with meetings among few.
+
+    The ratio should be 1, since a meeting accesses only two rows.
+    """
 
     def meetings(num_workers: int) -> Callable[[], Any]:
         algorithm = swarm_sgd.build(_PULL, num_workers=num_workers, local_steps=1)
@@ -166,7 +177,10 @@ def _meeting_ratio(num_rounds: int) -> float:
 
 
 def _step_runner(algorithm: base.Algorithm, params: Any, data: Any, num_steps: int) -> Callable[[], Any]:
-    """Return a function that takes `num_steps` steps; each call continues in the memory of the one before."""
+    """Return a function that takes `num_steps` steps.
+
+    Each call continues in the memory of the previous call.
+    """
     (state, data, key), _ = timing.begin(algorithm, params, data, None)
     steps = jax.jit(partial(timing.take_steps, algorithm), donate_argnums=0)
 
@@ -179,11 +193,13 @@ def _step_runner(algorithm: base.Algorithm, params: Any, data: Any, num_steps: i
 
 
 def _lattice_ratio(num_rounds: int, *, is_split: bool = False) -> float:
-    """Compare encoding and decoding with a program that reads and writes the same amount of numbers.
+    """Compare encoding and decoding with a program that only moves as many numbers.
 
     Args:
-        num_rounds: rounds, >= 1.
-        is_split: use two programs, with the code in memory between them; otherwise one, as in a step of a method.
+        num_rounds: the number of rounds, >= 1.
+        is_split: whether encoding and decoding are two programs, with the code in
+            memory between them. Otherwise they are one program, as in a step of a
+            method.
     """
     lattice = compressors.lattice(256, distance=1.0)
     message = jax.random.uniform(jax.random.key(0), (1_000_000,))
@@ -228,7 +244,10 @@ def _mean_ratio(num_rounds: int) -> float:
 
 
 def _ring_buffer_ratio(num_rounds: int) -> float:
-    """Compare a long with a short ring, both larger than caches; the ratio should be 1, as only one row is written."""
+    """Compare a long ring buffer with a short one, both larger than the caches.
+
+    The ratio should be 1, since only one row is written.
+    """
 
     def steps(max_delay: int) -> Callable[[], Any]:
         algorithm = delayed_sgd.build(_PULL, num_workers=1, delays=delays.constant(max_delay))
@@ -238,7 +257,10 @@ def _ring_buffer_ratio(num_rounds: int) -> float:
 
 
 def _gossip_scaling_ratio(num_rounds: int) -> float:
-    """Return the time per worker of a gossip step with many workers over that with few; 1 if it is linear in n."""
+    """Compare the time per worker of a gossip step for many and for few workers.
+
+    The ratio is 1 if the time is linear in n.
+    """
 
     def step(num_workers: int) -> Callable[[], Any]:
         problem = workloads.WORKLOADS["logistic 784x10"](num_workers, None).problem
@@ -249,13 +271,16 @@ def _gossip_scaling_ratio(num_rounds: int) -> float:
 
 
 def _time_ratio(first: Callable[[], Any], second: Callable[[], Any], num_rounds: int, calls: int = 3) -> float:
-    """Return the median seconds of `first` over those of `second`, called alternately."""
+    """Call `first` and `second` alternately, and return their ratio of median times."""
     ours, other = timing.medians([first, second], num_rounds, calls=calls)
     return ours / other
 
 
 def _seconds_of_checks(num_rounds: int) -> float:
-    """Return the seconds of 1,000 steps of 200 runs of asynchronous SGD checked at every step; d = 50, n = 8."""
+    """Return the seconds of 200 runs of asynchronous SGD, checked at every step.
+
+    Each run has 1,000 steps, with d = 50 and n = 8.
+    """
     problem = quadratic.build(num_workers=8, dim=50, noise=1.0)
     algorithm = asynchronous_sgd.build(problem.oracle, num_workers=8, step_size=0.05, delays=delays.uniform(4))
     checks = live.checks(algorithm, problem.init(jax.random.key(0)), problem)
@@ -263,7 +288,10 @@ def _seconds_of_checks(num_rounds: int) -> float:
 
 
 def _checks_ratio(num_rounds: int) -> float:
-    """Return the time of a checked run over that of a bare one; below 2, checks cost less than one more gradient."""
+    """Return the time of a checked run divided by the time of an unchecked run.
+
+    Below 2, the checks cost less than one more gradient.
+    """
     problem = workloads.WORKLOADS["cnn 16-32-64"](8, None).problem
     key = jax.random.key(0)
     params = problem.init(key)
@@ -274,13 +302,16 @@ def _checks_ratio(num_rounds: int) -> float:
 
 
 def per_second(name: str, num_rounds: int, *, seeds: int | None = None, num_steps: int = 8000) -> float:
-    """Return the events per second for one of `TRAINED`, on a quadratic with noise, summed over seeds.
+    """Return the events per second while training on a quadratic with noise.
+
+    Events are summed over seeds.
 
     Args:
         name: a key of `TRAINED`.
-        num_rounds: rounds, >= 1, whose median is used.
-        seeds: number of seeds under `vmap`; None: a single run without a seed axis.
-        num_steps: steps in a round, in one loop.
+        num_rounds: the number of rounds, >= 1. The median round counts.
+        seeds: the number of seeds under `vmap`, or None for a single run without a seed
+            axis.
+        num_steps: the number of steps in a round, which run in one loop.
     """
     variant, parts, events_per_step = TRAINED[name]
     problem = quadratic.build(num_workers=NUM_WORKERS, dim=DIM, noise=1.0)
@@ -299,13 +330,14 @@ def per_second(name: str, num_rounds: int, *, seeds: int | None = None, num_step
 
 
 def per_second_alone(name: str, num_rounds: int, *, num_workers: int = 10_000, num_events: int = 2000) -> float:
-    """Return the events per second for one of `ALONE`, without parameters and gradients.
+    """Return the events per second of a schedule, without parameters and gradients.
 
     Args:
         name: a key of `ALONE`.
-        num_rounds: rounds, >= 1, whose median is used.
-        num_workers: n.
-        num_events: events in a round, a multiple of the gradients in an update.
+        num_rounds: the number of rounds, >= 1. The median round counts.
+        num_workers: the number of workers n.
+        num_events: the number of events in a round, a multiple of the number of
+            gradients in an update.
     """
     schedule = ALONE[name](num_workers)
     num_updates = num_events // schedule.num_awaited

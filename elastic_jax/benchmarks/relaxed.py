@@ -1,7 +1,8 @@
-"""The cost of relaxations: each variant with its parts on one model, compared with the same ideal loop.
+"""Measure the cost of relaxations.
 
-Delays, drops, crashes, barriers and reads may make a step up to a fifth slower. A compressor may also add the time of
-its own selection, which is measured separately.
+Each variant runs with its parts on the same model, and is compared with the same ideal
+loop. Delays, drops, crashes, barriers and reads may make a step up to a fifth slower. A
+compressor may also add the time of its own selection, which is measured separately.
 """
 
 import dataclasses
@@ -78,7 +79,10 @@ SCHEDULED: Mapping[str, tuple[str, Mapping[str, Any]]] = {
     "jobs are given out": ("scheduled_sgd", {}),
     "late ones left out": ("ringmaster_sgd", {}),
 }
-"""{way of waiting: (variant, its arguments)}; the ideal loop computes as many gradients as are used."""
+"""{way of waiting: (variant, its arguments)}.
+
+The ideal loop computes as many gradients as the variant uses.
+"""
 
 CASES = {**RELAXED, **MIXED, **PAIRED, **SCHEDULED}
 """All cases that are timed, by name."""
@@ -88,10 +92,11 @@ def measure(label: str, num_devices: int, *, num_rounds: int, devices_per_worker
     """Measure one of `CASES`.
 
     Args:
-        label: its name.
-        num_devices: number of devices to spread the workers over.
-        num_rounds: rounds, >= 1.
-        devices_per_worker: see `grid.measure`.
+        label: the name of the case.
+        num_devices: the number of devices to spread the workers over.
+        num_rounds: the number of rounds, >= 1.
+        devices_per_worker: the number of devices that share a worker, see
+            `grid.measure`.
     """
     variant, parts = CASES[label]
     base_limit = LIMIT_MIXED if label in MIXED else LIMIT
@@ -122,7 +127,10 @@ def selection_seconds(compressor: Compressor, num_messages: int, num_rounds: int
 
 
 def selection_ratio(fraction: float, num_rounds: int, *, num_messages: int = 8, dim: int = 1_000_000) -> float:
-    """Compare top-k of stacked messages with the faster of two exact selections applied to one message at a time."""
+    """Compare top-k of stacked messages with selecting from one message at a time.
+
+    The baseline is the faster of two exact selections.
+    """
     messages = jax.random.normal(jax.random.key(0), (num_messages, dim))
     keys = jax.random.split(jax.random.key(1), num_messages)
     k = round(fraction * dim)

@@ -1,6 +1,6 @@
-"""The loop over steps that is timed, and the times of functions that are called alternately.
+"""The loop of steps that is timed, and helpers that time functions alternately.
 
-Other load on the machine then slows all of them equally.
+When functions are called alternately, other load on the machine slows them all equally.
 """
 
 import time
@@ -17,12 +17,15 @@ from elastic_jax import base, devices, keys
 
 
 def take_steps(algorithm: base.Algorithm, state: Any, data: Any, key: Array, num_steps: Any) -> Any:
-    """Return the state after `num_steps` steps, in a loop like that of `run.run`."""
+    """Return the state after `num_steps` steps, in a loop like `run.run` uses."""
     return lax.fori_loop(0, num_steps, lambda t, state: algorithm.step(base.step_key(key, t), state, data)[0], state)
 
 
 def begin(algorithm: base.Algorithm, params: Any, data: Any, mesh: Mesh | None) -> tuple[tuple[Any, Any, Array], Any]:
-    """Return the first arguments of `take_steps`, placed as by `run.run`, and the shardings that the state keeps."""
+    """Return the first arguments of `take_steps`, and the shardings of the state.
+
+    The arguments are placed on the devices as `run.run` places them.
+    """
     state = algorithm.init(jax.random.key(1), params)
     key = keys.unrolled(jax.random.key(2))
     if mesh is None:
@@ -32,12 +35,15 @@ def begin(algorithm: base.Algorithm, params: Any, data: Any, mesh: Mesh | None) 
 
 
 def medians(functions: Sequence[Callable[[], Any]], num_rounds: int, *, calls: int = 3) -> list[float]:
-    """Return the median seconds of one call of each function; each is called once before, to compile it.
+    """Return the median seconds of one call of each function.
+
+    Each function is called once beforehand, to compile it.
 
     Args:
-        functions: each returns arrays, which are waited for.
-        num_rounds: rounds, >= 1.
-        calls: number of calls in a round, >= 1, over which the mean is taken.
+        functions: the functions to time. The timing waits for the arrays that they
+            return.
+        num_rounds: the number of rounds, >= 1.
+        calls: the number of calls in a round, >= 1, over which the mean is taken.
     """
 
     def seconds(function: Callable[[], Any]) -> float:

@@ -1,6 +1,8 @@
-"""The models that are timed, each with the gradient of one worker for the hand-written loop.
+"""The models that are timed.
 
-Inputs are random numbers in the shape of the data sets, since the cost of a step does not depend on their values.
+Each model comes with the gradient function of one worker, for the hand-written loop.
+Inputs are random numbers in the shape of the data sets, since the cost of a step does
+not depend on their values.
 """
 
 from collections.abc import Callable, Mapping
@@ -30,14 +32,17 @@ class Workload(NamedTuple):
 
 
 def quadratics(dim: int, noise: float, num_workers: int, mesh: Mesh | None) -> Workload:
-    """A diagonal quadratic with gaussian noise."""
+    """Return the workload of a diagonal quadratic with Gaussian noise."""
     del mesh  # not needed: the oracle is elementwise over workers, so it is enough to place the data
     problem = quadratic.build(num_workers=num_workers, dim=dim, noise=noise)
     return Workload(problem, partial(_quadratic_value_and_grad, noise=noise), None, True)
 
 
 def supervised(build: Callable[..., base.Problem], num_workers: int, mesh: Mesh | None) -> Workload:
-    """A problem built from a loss; the hand-written loop uses the same differentiated loss."""
+    """Return the workload of a problem that is built from a loss.
+
+    The hand-written loop differentiates the same loss.
+    """
     problem = build(num_workers=num_workers, mesh=mesh)
     bound = getattr(problem.oracle, "keywords", {})
     return Workload(problem, bound["value_and_grad"], bound["batch_size"], bound["takes_key"])

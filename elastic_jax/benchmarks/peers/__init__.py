@@ -1,4 +1,7 @@
-"""The same work by this library and by its peers, each in its own environment, timed alternately."""
+"""Time the same work in this library and in other libraries, its peers.
+
+Each library runs in its own environment, and the two sides are timed alternately.
+"""
 
 import os
 import shutil
@@ -81,7 +84,7 @@ COMPARISONS = (
 
 
 class Row(NamedTuple):
-    """Median milliseconds of a round or step; `ratio` is theirs over ours."""
+    """Median milliseconds of a round or step. `ratio` is the peer's time over ours."""
 
     work: str
     peer: str
@@ -95,11 +98,12 @@ def compare(comparison: Comparison, folder: Path, *, num_rounds: int) -> Row:
 
     Args:
         comparison: one of `COMPARISONS`.
-        folder: with the environments; they are created if they do not exist.
-        num_rounds: of each side, >= 1.
+        folder: the folder with the environments. Missing environments are created.
+        num_rounds: the number of rounds of each side, >= 1.
 
     Raises:
-        RuntimeError: an environment cannot be created, or a program ends early; the message has its error.
+        RuntimeError: if an environment cannot be created, or a program ends early. The
+            message includes the underlying error.
     """
     return compare_in(environment(comparison.peer, folder), comparison, num_rounds=num_rounds)
 
@@ -150,7 +154,10 @@ def _run(*command: str | Path) -> None:
 
 
 def _error_line(errors: str) -> str:
-    """Return the line with the reason: the last one of a traceback, otherwise the first that is not a warning."""
+    """Return the line of `errors` that gives the reason for a failure.
+
+    This is the last line of a traceback, or else the first line that is not a warning.
+    """
     lines = [line for line in errors.strip().splitlines() if not line.startswith("WARNING")]
     if any(line.startswith("Traceback") for line in lines):
         return lines[-1]

@@ -1,4 +1,8 @@
-"""The work in this library: `python ours.py federated WORK`, `sampled`, `gossip NUM_WORKERS`, or a key of `WORK`."""
+"""This library's side of the comparisons with its peers.
+
+Run it as `python ours.py federated WORK`. The arguments can also be `sampled`,
+`gossip NUM_WORKERS`, or a key of `WORK`.
+"""
 
 from __future__ import annotations
 
@@ -80,7 +84,7 @@ def network() -> Callable[[int], Any]:
 
 
 def residual_network() -> Callable[[int], Any]:
-    """Return a function that trains ResNet-20 with the usual recipe by DDP, on two devices."""
+    """Return a function that trains ResNet-20 by DDP on two devices (usual recipe)."""
     n = work.RESNET_WORKERS
     problem, mesh = _build_on_two_devices(
         resnet.build, n, batch_size=work.BATCH_SIZE, norm="batch", is_augmented=True, weight_decay=work.WEIGHT_DECAY
@@ -90,7 +94,10 @@ def residual_network() -> Callable[[int], Any]:
 
 
 def diloco() -> Callable[[int], Any]:
-    """Return a function that trains the language model by DiLoCo with AdamW, on two devices."""
+    """Return a function that trains the language model by DiLoCo on two devices.
+
+    The workers use AdamW.
+    """
     n = work.DILOCO_WORKERS
     windows = work.random_windows()
     examples = windows[:, :-1], windows[:, 1:]
@@ -110,7 +117,7 @@ def _build_on_two_devices(build: Callable[..., base.Problem], n: int, **options:
 
 
 def _steps(algorithm: base.Algorithm, params: Any, examples: Any, mesh: Any = None) -> Callable[[int], Any]:
-    """Return a function that takes any number of steps, with the loop and the keys of `run.run`."""
+    """Return a function that takes steps with the loop and the keys of `run.run`."""
     params, examples = jax.tree.map(jnp.asarray, (params, examples))
     start, shardings = timing.begin(algorithm, params, examples, mesh)
     loop = jax.jit(partial(timing.take_steps, algorithm), out_shardings=shardings)

@@ -1,4 +1,7 @@
-"""Decentralised gradient descent on a ring in decent-bench: `python with_decent_bench.py NUM_WORKERS`."""
+"""Decentralised gradient descent on a ring in decent-bench.
+
+Run it as `python with_decent_bench.py NUM_WORKERS`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Rounds of federated averaging in FedJAX, with a few of many clients; the faster of its two backends counts."""
+"""Rounds of federated averaging in FedJAX, in which a few of many clients take part.
+
+The faster of FedJAX's two backends counts.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,10 @@ def grad(params: Any, batch: Any, key: Any) -> Any:
 
 
 def rounds(backend: str, shards: list[work.Shard]) -> Callable[[int], tuple[Any, Any]]:
-    """Return a function that trains from the first parameters, and returns each round's clients and the result."""
+    """Return a function that trains from the initial parameters.
+
+    That function returns the clients of each round, and the result.
+    """
     batches = fedjax.ShuffleRepeatBatchHParams(work.BATCH_SIZE, num_epochs=None, num_steps=work.LOCAL_STEPS, seed=0)
     with fedjax.for_each_client_backend(backend):
         algorithm = fedjax.algorithms.fed_avg.federated_averaging(

@@ -1,4 +1,7 @@
-"""A step of each worker's own network in PyTorch, one after the other, channels last, on two threads."""
+"""A step of each worker's own network in PyTorch.
+
+The workers run one after the other, with channels last, on two threads.
+"""
 
 from __future__ import annotations
 

@@ -53,7 +53,10 @@ optimizers = [torch.optim.AdamW(model.parameters(), 4e-4, weight_decay=0.1, fuse
 
 
 def train(windows: torch.Tensor, length: int) -> None:
-    """Take `length` steps on windows int64[n m, t + 1], with an outer step after each period."""
+    """Take `length` steps on windows int64[n m, t + 1].
+
+    An outer step follows each period.
+    """
     for step in range(1, length + 1):
         for model, optimizer, shard in zip(models, optimizers, windows.chunk(len(models)), strict=True):
             batch = shard[torch.randint(len(shard), (work.BATCH_SIZE,))]

@@ -1,4 +1,7 @@
-"""A step of ResNet-20 with the usual recipe in PyTorch: all workers' images in one batch, on two threads."""
+"""A step of ResNet-20 with the usual recipe in PyTorch.
+
+The images of all workers form one batch, which runs on two threads.
+"""
 
 from functools import partial
 

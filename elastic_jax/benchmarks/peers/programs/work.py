@@ -1,7 +1,11 @@
-"""The work that both sides do: sizes, numbers, and the model in plain JAX; and how it is timed.
+"""The work that both sides of a comparison do, and how it is timed.
 
-A program times it whenever it is asked to, so that programs in different environments can alternate. This file and the
-`with_*.py` run in the Python of a peer, which does not have elastic_jax.
+This file defines the sizes, the numbers, and the model in plain JAX. A program times
+the work whenever it is asked to, so that programs in different environments can
+alternate.
+
+This file and the `with_*.py` scripts run in the Python of a peer, which does not have
+elastic_jax.
 """
 
 from __future__ import annotations
@@ -69,9 +73,10 @@ Shard = tuple[np.ndarray, np.ndarray]
 
 
 def unequal_shards() -> list[Shard]:
-    """Return pixels uint8[m_i, d] and labels int32[m_i] of each worker, 60 on average.
+    """Return the pixels uint8[m_i, d] and labels int32[m_i] of each worker.
 
-    A worker has one batch with random labels, and a Dirichlet(0.1) share of the other examples of each class.
+    A worker has 60 examples on average. They are one batch with random labels, and a
+    Dirichlet(0.1) share of the other examples of each class.
     """
     random = np.random.default_rng(0)
     n = SAMPLED.num_workers
@@ -93,16 +98,18 @@ def loss_of_pixels(params: Any, batch: Any) -> Any:
 
 
 def check_rounds(two_rounds: Callable[[list[Shard]], tuple[Any, Any]]) -> None:
-    """Check that a library does the work of `SAMPLED`: two of its rounds must equal those of a plain loop.
+    """Check that a library does the work of `SAMPLED`.
 
-    Libraries draw different clients and batches. So the loop takes the library's clients, and each shard is filled with
-    copies of its first example.
+    Two rounds of the library must equal two rounds of a plain loop. Libraries draw
+    different clients and batches. The loop therefore takes the library's clients, and
+    each shard is filled with copies of its first example.
 
     Args:
-        two_rounds: returns, for the given shards, the workers of both rounds, int[2, NUM_SAMPLED], and the parameters.
+        two_rounds: a function that takes the shards, and returns the workers of both
+            rounds, int[2, NUM_SAMPLED], and the parameters.
 
     Raises:
-        ValueError: it does other work.
+        ValueError: if the library does other work.
     """
     import jax
     from jax.flatten_util import ravel_pytree
@@ -132,7 +139,10 @@ DIMENSION = 10
 
 
 def quadratics(num_workers: int) -> tuple[np.ndarray, np.ndarray]:
-    """Return A [n, d, d], positive definite, and b [n, d] of f_i(x) = xᵀ A_i x / 2 + b_iᵀ x."""
+    """Return the coefficients of f_i(x) = xᵀ A_i x / 2 + b_iᵀ x.
+
+    A is [n, d, d] and positive definite, and b is [n, d].
+    """
     random = np.random.default_rng(0)
     roots = random.standard_normal((num_workers, DIMENSION, DIMENSION)) / DIMENSION**0.5
     return roots @ np.swapaxes(roots, 1, 2) + np.eye(DIMENSION), random.standard_normal((num_workers, DIMENSION))
@@ -170,14 +180,15 @@ def random_windows() -> np.ndarray:
 ROUND_SECONDS = 0.3
 """Target duration of the computation for one answer."""
 FEWEST_UNITS = 5
-"""Units of work in one answer at least, so that the start of a call counts little."""
+"""Minimum units of work per answer, so that the overhead of a call counts little."""
 
 
 def serve(*ways: Callable[[int], object]) -> None:
-    """Answer each line on stdin with the seconds for one unit of work, by the fastest of the ways to do it.
+    """Answer each line on stdin with the seconds that one unit of work takes.
 
     Args:
-        *ways: `compute(length)` does `length` units.
+        *ways: functions `compute(length)` that each do `length` units of the work. The
+            fastest function counts.
     """
 
     def seconds(compute: Callable[[int], object], length: int) -> float:
