@@ -1,21 +1,30 @@
-"""Exchanges: two workers send each other their parameters, full or quantised, and track the distance between them.
+"""Exchanges: two workers send each other their parameters, in full or quantised.
+
+The workers also track the distance between their parameters.
 
     r^i = Q(m^j; y^i)       what i receives: the message m^j of j, decoded near i's own parameters y^i
 
-Without a quantiser r^i = m^j. A quantiser that decodes with the receiver's parameters needs an upper bound on the
-distance between the two. If it is not given, each worker keeps a running distance d^i, and two workers that meet use
-c max(d^i, d^j):
+Without a quantiser, r^i = m^j. A quantiser that decodes with the receiver's parameters
+needs an upper bound on the distance between the message and those parameters. If the
+bound is not given, each worker keeps a running distance d^i, and two workers that meet
+use c max(d^i, d^j):
 
     d^i <- d^i + 2 ‖u^i‖                        in a local step: the other worker may have moved as far
     d^i <- max(‖r^i - y^i‖, d^i / 2)            after a meeting
 
-in the norm of the quantiser, with its margin c. A wrong r^i is near y^i too, so d^i cannot see that it is too small.
-With `resend`, a message therefore has a checksum of the sender's lattice point. If the receiver's differs, it asks for
-m^j in full. The simulated checksum is ideal; a real one would miss one wrong message in 2³¹.
+The norm is the quantiser's norm, and c is the quantiser's margin.
 
-Source: Davies, Gurunathan, Moshrefi, Ashkboos, Alistarh, New Bounds for Distributed Mean Estimation and Variance
-Reduction, ICLR 2021, arXiv 2002.09268 (recalled), §9, which uses c times the largest distance in the previous round.
-Departures: each worker has its own distance, which grows with its local steps; and the second message is not quantised.
+A wrongly decoded r^i is near y^i too, so the update of d^i cannot reveal that d^i is
+too small. With `resend`, a message therefore carries a checksum of the sender's lattice
+point. If the receiver's checksum differs, the receiver asks for m^j in full. The
+simulated checksum is ideal. A real checksum would miss one wrong message in 2³¹.
+
+Source: Davies, Gurunathan, Moshrefi, Ashkboos, Alistarh, New Bounds for Distributed
+Mean Estimation and Variance Reduction, ICLR 2021, arXiv 2002.09268 (recalled), §9,
+which uses c times the largest distance in the previous round.
+
+Departures: each worker has its own distance, which grows with its local steps. The
+second message is not quantised.
 """
 
 from __future__ import annotations
@@ -34,16 +43,16 @@ from elastic_jax.base import Params, PyTree
 from elastic_jax.compressors import Compressor
 
 CHECK_BITS = 32
-"""A checksum of 31 bits, and one bit that answers the partner's."""
+"""A checksum of 31 bits, and one bit that answers the partner's checksum."""
 
 
 class Received(NamedTuple):
     """The result of an exchange between k workers."""
 
     rows: PyTree
-    """[k, ...]. r^i; y^i for workers without a partner."""
+    """[k, ...]. The received parameters r^i; y^i for workers without a partner."""
     distances: PyTree
-    """float32[k]. d^i, the running distances after the exchange; () if they are not tracked."""
+    """float32[k]. The running distances d^i after the exchange; () if not tracked."""
     num_failures: Array
     """int32[k]. 1 if the message was decoded wrongly, at the first attempt."""
 
@@ -65,15 +74,15 @@ def exchange(
     quantizer: Compressor | None,
     resend: bool = False,
 ) -> Received:
-    """Send messages [k, ...] to the partners, which decode them near their `references` [k, ...].
+    """Send messages [k, ...] to the partners, which decode them near `references`.
 
     Args:
-        keys: key[k], of the senders; a receiver decodes with the sender's key.
-        messages: m^i.
-        references: y^i.
-        distances: d^i, float32[k]; () if they are not tracked.
-        partners: int32[k], positions.
-        quantizer: Q; None sends full parameters.
+        keys: the senders' keys, key[k]. A receiver decodes with the sender's key.
+        messages: the messages m^i.
+        references: the workers' own parameters y^i, [k, ...].
+        distances: the running distances d^i, float32[k]; () if they are not tracked.
+        partners: the position of each worker's partner, int32[k].
+        quantizer: the quantiser Q. None sends full parameters.
         resend: whether a message that was decoded wrongly is sent again in full.
     """
     sent = swap(messages, partners)
@@ -97,7 +106,10 @@ def exchange(
 
 
 def moved(distances: PyTree, updates: PyTree, *, quantizer: Compressor | None) -> PyTree:
-    """Return d^i + 2 ‖u^i‖, float32[k], after a step with `updates` [k, ...]; () if distances are not tracked."""
+    """Return the distances d^i + 2 ‖u^i‖ after a step with `updates` [k, ...].
+
+    The result is float32[k], or () if distances are not tracked.
+    """
     return distances + 2 * _norms(quantizer, updates) if has_distances(quantizer) else ()
 
 
@@ -112,7 +124,10 @@ def message_bits(quantizer: Compressor | None, params: Params) -> float:
 
 
 def bits_sent(quantizer: Compressor | None, params: Params, num_resent: Array | None) -> float | Array:
-    """Return the bits of each worker in a meeting; `num_resent` is int32[k], or None if messages are not checked."""
+    """Return the bits that each worker sends in a meeting.
+
+    `num_resent` is int32[k], or None if messages are not checked.
+    """
     bits = message_bits(quantizer, params)
     return bits if num_resent is None else bits + CHECK_BITS + jnp.where(num_resent, message_bits(None, params), 0.0)
 

@@ -1,10 +1,11 @@
 """Meetings: which two workers average next, and how many steps each takes before.
 
-The workers of a graph meet in pairs. `edges` draws one edge at a time, `matchings` many edges without a common worker.
-Draws depend only on the key of the schedule.
+The workers of a graph meet in pairs. `edges` draws one edge at a time. `matchings`
+draws many edges that do not share a worker. Draws depend only on the schedule's key.
 
-Source: Nadiradze, Sabour, Davies, Li, Alistarh, Asynchronous Decentralized SGD with Quantized and Local Updates,
-NeurIPS 2021, arXiv 1910.12308 (recalled), the model of computation.
+Source: Nadiradze, Sabour, Davies, Li, Alistarh, Asynchronous Decentralized SGD with
+Quantized and Local Updates, NeurIPS 2021, arXiv 1910.12308 (recalled), the model of
+computation.
 """
 
 from __future__ import annotations
@@ -27,28 +28,46 @@ DISTRIBUTIONS = ("fixed", "geometric")
 
 
 class Meetings(NamedTuple):
-    """A distribution of meetings; `meetings.edges` and `meetings.matchings` make one from a topology."""
+    """A distribution of meetings.
+
+    `meetings.edges` and `meetings.matchings` make such a distribution from a topology.
+    """
 
     draw: Callable[[Array], tuple[Array, Array]]
-    """`draw(key) -> (workers int32[k], partners int32[k])`: the next workers, and for each the position of its partner
-    in `workers`; a worker that rests has its own position."""
+    """`draw(key) -> (workers int32[k], partners int32[k])`: the next meeting.
+
+    `partners` has the position of each worker's partner in `workers`. A worker that
+    rests has its own position.
+    """
     num_workers: int
-    """n."""
+    """The number of workers n."""
     num_active: int
-    """k."""
+    """The number of workers k in one draw."""
     num_draws: int
     """Number of different draws, which are all equally likely."""
     contraction: float
-    """p: without gradients, one draw gives E Γ' <= (1 - p) Γ for Γ = Σ_i ‖x^i - x‖²."""
+    """The rate p at which meetings shrink Γ = Σ_i ‖x^i - x‖².
+
+    Without gradients, one draw gives E Γ' <= (1 - p) Γ.
+    """
     apart: Callable[[int], float]
-    """`apart(local_steps) -> c`: E Γ <= (α c M)² after each meeting, with M and H as in `spread`."""
+    """`apart(local_steps) -> c`, such that E Γ <= (α c M)² after each meeting.
+
+    M and H are as in `spread`.
+    """
     spread: Callable[[int], float]
-    """`spread(local_steps) -> c`: E‖x_t - x_t^i‖² <= (α c M)² for each active worker i, gradients of E‖g‖² <= M² and
-    H steps of each worker before it meets another."""
+    """`spread(local_steps) -> c`, such that E‖x_t - x_t^i‖² <= (α c M)².
+
+    The bound holds for each active worker i. It assumes that E‖g‖² <= M² for all
+    gradients, and that each worker takes H steps before it meets another.
+    """
 
     @property
     def all_active(self) -> bool:
-        """Whether all workers are active in every step; they are then 0, 1, ..., n - 1, in this order."""
+        """Return whether all workers are active in every step.
+
+        The active workers are then 0, 1, ..., n - 1, in this order.
+        """
         return self.num_active == self.num_workers
 
     @property
@@ -57,26 +76,37 @@ class Meetings(NamedTuple):
         return self.all_active
 
     def covers(self, num_workers: int, staleness: int) -> bool:
-        """Return whether `spread` holds for every single schedule, not only on average over all draws."""
+        """Return whether `spread` holds for every schedule, not only on average."""
         del num_workers, staleness
         return self.num_draws == 1
 
 
 @descriptions.part(name="meetings.edges")
 def edges(topology: topologies.Topology) -> Meetings:
-    """Draw one of the m edges uniformly, with its ends in either order: k = 2.
+    """Draw one of the m edges uniformly, with its ends in either order, so k = 2.
 
-    p = λ₂ / (2 m), with λ₂ of the Laplacian D - A; on a graph in which all degrees are r, this is λ₂ / (r n).
+    The contraction is p = λ₂ / (2 m), where λ₂ belongs to the Laplacian D - A. On a
+    graph in which all degrees are r, this is λ₂ / (r n).
 
-    Spread: let D_i = x^i - x, and let U_i be the sum of worker i's H steps, E‖U_i‖² <= (α H M)². After i and j meet,
+    To bound the spread, let D_i = x^i - x. Let U_i be the sum of worker i's H steps, so
+    E‖U_i‖² <= (α H M)². After i and j meet,
 
         Γ' = Γ - ½ ‖D_i - D_j‖² + ⟨D_i + D_j, U_i + U_j⟩ + (½ - 1/n) ‖U_i + U_j‖²       exactly.
 
-    On average over the edges the second term is at most -p Γ, and E‖D_i + D_j‖² <= (2 r/m) Γ, with r the largest
-    degree. So G = (E Γ)^½ satisfies G'² <= (1 - p) G² + b G + c with b = 2 α H M (2 r/m)^½ and c = (2 - 4/n) (α H M)².
-    The right side grows with G, so G stays below its larger fixed point, (b + (b² + 4 p c)^½) / (2 p). Worker i meets
-    another with a probability of at most r/(2 m), and has taken at most H - 1 steps since. Two workers alone are equal
-    after each meeting: c = H - 1.
+    On average over the edges, the second term is at most -p Γ, and E‖D_i + D_j‖² <= (2
+    r/m) Γ, where r is the largest degree.
+
+    So G = (E Γ)^½ satisfies G'² <= (1 - p) G² + b G + c, with b = 2 α H M (2 r/m)^½ and
+    c = (2 - 4/n) (α H M)².
+
+    The right side grows with G, so G stays below the larger fixed point, (b + (b² + 4 p
+    c)^½) / (2 p).
+
+    Finally, worker i is in a meeting with a probability of at most r/(2 m), and has
+    taken at most H - 1 steps since its last meeting.
+
+    If there are only two workers, they are equal after each meeting, and the spread is
+    H - 1.
     """
     topology = topologies.check(topology)
     n = topologies.num_workers(topology)
@@ -102,10 +132,13 @@ def edges(topology: topologies.Topology) -> Meetings:
 
 @descriptions.part(name="meetings.matchings")
 def matchings(topology: topologies.Topology) -> Meetings:
-    """Draw one matching uniformly from those that the edges are split into; workers outside its pairs rest: k = n.
+    """Draw a matching uniformly from the matchings that the edges are split into.
 
-    The matchings, p and the spread are those of `mixings.matchings`. With an odd number of workers at least one rests.
-    Apart: G' <= ρ (G + √n α H M) with ρ = √(1 - p), so G <= √n α H M ρ/(1 - ρ).
+    All workers are drawn, so k = n. Workers outside the matching's pairs rest. With an
+    odd number of workers, at least one rests. The matchings, p and the spread are the
+    same as for `mixings.matchings`.
+
+    For `apart`, G' <= ρ (G + √n α H M) with ρ = √(1 - p), so G <= √n α H M ρ/(1 - ρ).
     """
     mixing = mixings.matchings(topology)
     _require_two_workers(topology)
@@ -123,7 +156,10 @@ def matchings(topology: topologies.Topology) -> Meetings:
 
 
 def balancing(topology: topologies.Topology, *, balanced: bool) -> tuple[float, ...] | None:
-    """Return w_i = min degree / degree(i), with which `edges` gives all workers the same weight; None for all 1."""
+    """Return the step weights w_i = min degree / degree(i), or None for all 1.
+
+    With these weights, `edges` gives all workers the same weight in the objective.
+    """
     degrees = topologies.degrees(topology)
     if degrees.min() == degrees.max():
         return None
@@ -140,21 +176,25 @@ def balancing(topology: topologies.Topology, *, balanced: bool) -> tuple[float, 
 
 
 def steps_per_worker(num_steps: Array, num_workers: int, local_steps: int, distribution: str) -> Array:
-    """Return int32[]: how many local steps a worker takes on average in `num_steps` steps with `edges`."""
+    """Return a worker's mean number of local steps in `num_steps` steps: int32[].
+
+    This assumes that meetings are drawn by `edges`.
+    """
     # A meeting waits for the larger of two geometric numbers, whose mean is H (3H - 2)/(2H - 1).
     busy = 1 if distribution == "fixed" else (2 * local_steps - 1) / (3 * local_steps - 2)
     return (num_steps.astype(jnp.float32) * (2 * busy / num_workers)).astype(jnp.int32)
 
 
 def draw_steps(key: Array, num_active: int, *, local_steps: int, distribution: str) -> Array:
-    """Return int32[k]: the number of steps that each worker takes before it meets another.
+    """Return how many steps each worker takes before it meets another: int32[k].
 
     Args:
-        key: of the schedule.
-        num_active: k.
-        local_steps: H >= 1, their mean.
-        distribution: "fixed": H; "geometric": P(h) = (1/H)(1 - 1/H)^(h - 1), as between the ticks of independent
-            Poisson clocks.
+        key: the schedule's key.
+        num_active: the number of active workers k.
+        local_steps: the mean number of steps H >= 1.
+        distribution: "fixed" always gives H steps. "geometric" gives
+            P(h) = (1/H)(1 - 1/H)^(h - 1), as between the ticks of independent Poisson
+            clocks.
     """
     if distribution == "fixed" or local_steps == 1:
         return jnp.full(num_active, local_steps, jnp.int32)
@@ -162,7 +202,10 @@ def draw_steps(key: Array, num_active: int, *, local_steps: int, distribution: s
 
 
 def draw_turn(key: Array, meeting: Meetings, local_steps: int, distribution: str) -> tuple[Array, Array, Array]:
-    """Draw the workers that meet next, their partners, and their numbers of steps before the meeting: int32[k] each."""
+    """Draw the next workers, their partners, and their numbers of local steps.
+
+    Each result is int32[k].
+    """
     workers, partners = meeting.draw(key)
     key_steps = jax.random.fold_in(key, 1) if distribution != "fixed" else key
     steps = draw_steps(key_steps, meeting.num_active, local_steps=local_steps, distribution=distribution)
@@ -172,9 +215,13 @@ def draw_turn(key: Array, meeting: Meetings, local_steps: int, distribution: str
 def advance(
     key: Array, state: Any, meeting: Meetings, local_steps: int, distribution: str
 ) -> tuple[Array | None, Array, dict[str, Array]]:
-    """Return who steps now, whether they meet afterwards, and the fields of the state that say who is next.
+    """Advance the schedule of meetings by one step.
 
-    The workers with the most steps left take one, bool[k]; None if these are always all.
+    Return which workers step now, whether they meet afterwards, and the fields of the
+    state that describe the next meeting.
+
+    The workers with the most steps left take a step. They are returned as bool[k], or
+    as None if these are always all workers.
     """
     is_active = state.remaining_steps == jnp.max(state.remaining_steps)
     remaining = state.remaining_steps - is_active.astype(jnp.int32)
@@ -186,7 +233,7 @@ def advance(
 
 
 def pick_one_per_pair(key: Array, partners: Array) -> Array:
-    """Return bool[k]: True for one worker of each pair, chosen at random; False for workers that rest."""
+    """Choose one worker of each pair at random: bool[k], False for workers that rest."""
     coins = jax.random.bits(key, partners.shape, jnp.uint32)
     positions = jnp.arange(partners.shape[0], dtype=jnp.int32)
     is_tie = coins == coins[partners]

@@ -1,4 +1,8 @@
-"""Routes of single decentralised variants. They stand apart from the steps, so that a mistake is not made in both."""
+"""Routes that belong to individual decentralised variants.
+
+The routes are written separately from the steps, so that the same mistake is not made
+in both.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +46,10 @@ def swarm(
     step_weights: tuple[float, ...] | None,
     num_workers: int,
 ) -> Flow:
-    """After their local steps, partners average what `mode` says, as `quantizer` decodes it. Idle rows are not read."""
+    """After their local steps, partners average the parameters that `mode` selects.
+
+    The partner's parameters are as `quantizer` decodes them. Idle rows are not read.
+    """
     state = step.state
     workers = state.next_workers
     partners = state.next_partners
@@ -91,7 +98,10 @@ def swarm(
 
 @route("read_params", "local_params", "read_steps", "jobs", views=OWN_PARAMS)
 def gossip_in_turn(step: Step, *, topology: topologies.Topology, num_workers: int) -> Flow:
-    """The worker whose job ends first averages with a random neighbour, adds its update, and reads the result."""
+    """The worker whose job ends first averages with a random neighbour.
+
+    That worker then adds its update, and reads the result.
+    """
     worker = schedules.next_done(step.state.jobs)[0]
     degrees = jnp.asarray(topologies.degrees(topology), jnp.int32)
     choice = jax.random.randint(jax.random.fold_in(step.keys.schedule, 1), (), 0, degrees[worker], jnp.int32)
@@ -112,7 +122,10 @@ _OF_PUSHES = "push_weights", "messages", "message_weights"
 
 @route("pushed_params", *_OF_PUSHES, views=Views("pushed", {name: name for name in _OF_PUSHES}))
 def push_sum(step: Step, *, shares: Any, delay: int) -> Flow:
-    """Numerators and weights are pushed alike, and arrive `delay` steps later. A view is their quotient."""
+    """Numerators and weights are pushed alike, and arrive `delay` steps later.
+
+    A view is the quotient of a numerator and its weight.
+    """
     state = step.state
     stepped = stacked.add(state.pushed_params, step.updates), state.push_weights
     retained, sent = keep_and_receive(shares.matrix, step.keys.schedule, step.num_steps, stepped)
@@ -132,7 +145,10 @@ def push_sum(step: Step, *, shares: Any, delay: int) -> Flow:
 def pairs_with_momentum(
     step: Step, *, pairs: Any, period: int, first_exchange: int | None, outer_step_size: float, momentum: float
 ) -> Flow:
-    """Every H steps, a worker moves from the start of its round towards the mean with its partner, with momentum."""
+    """Every H steps, a worker moves towards the mean with its partner, with momentum.
+
+    The move starts from the worker's parameters at the start of the round.
+    """
     state = step.state
     stepped = take_local_steps(step)
     means = multiply(pairs.matrix, step.keys.schedule, count_exchanges(step.num_steps, period, first_exchange), stepped)

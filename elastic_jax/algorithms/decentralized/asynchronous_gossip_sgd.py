@@ -10,16 +10,22 @@
     r_{t+1}^i = r_t^i - r_t^{i_t}, and for i_t a new compute time plus that of its messages;
                 it starts its next gradient at x_{t+1}^{i_t}
 
-View: a copy of the worker's own parameters, which neighbours may have changed by averaging since. Staleness is the age
-of the copy.
-Global parameters: x_t = (1/n) Σ_i x_t^i, a virtual iterate. Averaging a pair does not change x.
-Optimiser: one per worker; its state stays with the worker.
+View: a copy of the worker's own parameters. Neighbours may have changed the parameters
+by averaging since the copy was made. Staleness is the age of the copy.
+
+Global parameters: x_t = (1/n) Σ_i x_t^i, a virtual iterate. Averaging a pair does not
+change x.
+
+Optimiser: one per worker. Its state stays with the worker.
+
 Limit: none; see `SGD_LIMIT`.
 
-Source: Lian, Zhang, Zhang, Liu, Asynchronous Decentralized Parallel Stochastic Gradient Descent, ICML 2018, arXiv
-1710.06952 (recalled), Algorithm 1 (AD-PSGD).
-Departures: any connected graph can be used. The source needs a bipartite one, in which one half asks and the other
-answers, so that no two workers wait for each other. Simulated meetings cannot deadlock.
+Source: Lian, Zhang, Zhang, Liu, Asynchronous Decentralized Parallel Stochastic Gradient
+Descent, ICML 2018, arXiv 1710.06952 (recalled), Algorithm 1 (AD-PSGD).
+
+Departures: any connected graph can be used, because simulated meetings cannot deadlock.
+The source needs a bipartite graph, in which one half asks and the other half answers,
+so that no two workers wait for each other.
 """
 
 from __future__ import annotations
@@ -52,7 +58,11 @@ from elastic_jax.base import (
 )
 
 SGD_LIMIT = None
-"""A step is one gradient, which enters x with weight 1/n. With one worker, there is no partner to average with."""
+"""No arguments reduce this variant to synchronous SGD.
+
+A step is one gradient, which enters x with weight 1/n. With one worker, there is no
+partner to average with.
+"""
 
 ROUTE = _routes.gossip_in_turn.on("read_params", "local_params", "read_steps", "jobs")
 INVARIANTS = ()
@@ -64,11 +74,11 @@ class State(NamedTuple):
     num_steps: Array
     """int32[]. Steps taken, one for each gradient of any worker."""
     local_params: Unmixed[Pooled[Stacked[Params]]]
-    """[n, ...], parameter units. x_t^i."""
+    """[n, ...], parameter units. Each worker's parameters x_t^i."""
     read_params: Begun[Pooled[Stacked[Params]]]
-    """[n, ...], parameter units. Parameters at which each worker computes its current gradient."""
+    """[n, ...], parameter units. Where each worker computes its current gradient."""
     read_steps: Stacked[Array]
-    """int32[n], steps. The value of `num_steps` when each worker started its gradient; 0 at the start."""
+    """int32[n], steps. `num_steps` when each worker started its gradient; at first 0."""
     jobs: Stacked[schedules.Jobs]
     """The current job of each worker; `remaining_times` holds r_t^i."""
     opt_states: Pooled[Stacked[PyTree]]
@@ -110,7 +120,10 @@ def step(
     link: links.Link,
     num_workers: int,
 ) -> tuple[State, Info]:
-    """One gradient of the worker that finishes next, and its meeting: the equations of the module, in order."""
+    """Apply the gradient of the worker that finishes next, and hold its meeting.
+
+    The code follows the module's equations, in order.
+    """
     key_schedule, key_samples, _ = base.split_key(key)
 
     # read: i = argmin r, v = the parameters that i started with
@@ -157,12 +170,15 @@ def step(
 
 @frozen.read_from("local_params")
 def global_params(state: State) -> Params:
-    """x_t = (1/n) Σ_i x_t^i."""
+    """Return the mean of the workers' parameters, x_t = (1/n) Σ_i x_t^i."""
     return stacked.worker_mean(state.local_params)
 
 
 def consistency_bound(constants: Constants, params: Params, *, step_size: StepSize | None) -> float | None:
-    """None: how often two workers meet depends on all drawn times; no closed form is known."""
+    """Return None, because no bound is known in closed form.
+
+    How often two workers meet depends on all the times that are drawn.
+    """
     del constants, params, step_size
     return None
 
@@ -177,21 +193,28 @@ def build(
     clock: clocks.Clock | None = None,
     link: links.Link | None = None,
 ) -> Algorithm:
-    """Asynchronous gossip SGD with n workers; each gradient is a step.
+    """Build asynchronous gossip SGD with n workers. Each gradient is one step.
 
     Args:
-        oracle: stacked stochastic gradients, see `base.Oracle`; called with k = 1.
-        num_workers: n >= 2.
-        step_size: α > 0 of plain SGD, a float or an optax schedule over the worker's own steps, in parameter / gradient
-            units; default 0.1. A step moves x by α/n times one gradient.
-        optimizer: an optax optimiser instead of plain SGD, one copy per worker.
-        topology: a connected graph from `topologies`, or a function that builds it from n.
-        clock: compute times, from `clocks`; default exponential with mean 1 second.
-        link: time per message, from `links`. Each meeting costs two messages with all parameters, one in each
-            direction, during which the neighbour keeps computing. Default: no time.
+        oracle: the oracle for stacked stochastic gradients; see `base.Oracle`. It is
+            called with k = 1.
+        num_workers: the number of workers n >= 2.
+        step_size: the step size α > 0 of plain SGD, in parameter / gradient units;
+            default 0.1. It is a float, or an optax schedule over the worker's own
+            steps. A step moves x by α/n times one gradient.
+        optimizer: an optax optimiser to use instead of plain SGD, with one copy per
+            worker.
+        topology: a connected graph from `topologies`, or a function that builds the
+            graph from n.
+        clock: the compute times, a clock from `clocks`. The default is exponential with
+            a mean of 1 second.
+        link: the time per message, a link from `links`. Each meeting costs two messages
+            with all parameters, one in each direction. The neighbour keeps computing
+            meanwhile. By default, messages take no time.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: if an argument is invalid. The message names the
+            argument, its value and its range.
 
     Example:
         >>> import jax, jax.numpy as jnp

@@ -11,22 +11,31 @@
     x_{t+1}^i = h_t^i + γ Σ_j W_ij (x̂_t^j - x̂_t^i)
     x̂_{t+1}^i = x̂_t^i + C(x_{t+1}^i - x̂_t^i)
 
-Each worker sends C(...) to each neighbour. The two orders are the same iteration, shifted by half a step: x_{t+1} when
-mixing first corresponds to h_t when quantising first, except that gradients are computed at different points.
+Each worker sends C(...) to each neighbour. The two orders are the same iteration,
+shifted by half a step: x_{t+1} when mixing first corresponds to h_t when quantising
+first. The only difference is that gradients are computed at different points.
 
 View: the local parameters, which never become equal unless γ W + (1 - γ) I = J.
-Global parameters: x_t = (1/n) Σ_i x_t^i, a virtual iterate. W is symmetric and all workers store the same estimate of
-i, so mixing does not change x, even with a lossy compressor.
-Optimiser: one per worker; its state stays with the worker and is not mixed.
-Limit: with the complete graph, γ = 1, a lossless compressor and `quantize_first`, this is synchronous SGD. On any other
-graph it is then `gossip_sgd`, which adapts first, or combines first if mixing comes first.
 
-Source: Koloskova, Stich, Jaggi, Decentralized Stochastic Optimization and Gossip Algorithms with Compressed
-Communication, ICML 2019, arXiv 1902.00340 (recalled), Algorithm 2, which quantises first; the authors' scripts mix
-first.
-Departures: x̂_0 = x_0, which all workers know, instead of 0. This is the same algorithm with parameters relative to
-x_0. By default, γ is the δ of the compressor. This is a rule of thumb: the γ for which the source proves a rate is far
-smaller (see the statement CH:P1). Tune it; with a γ that is too large, the method diverges.
+Global parameters: x_t = (1/n) Σ_i x_t^i, a virtual iterate. Mixing does not change x,
+even with a lossy compressor, because W is symmetric and all workers store the same
+estimate of worker i.
+
+Optimiser: one per worker. Its state stays with the worker and is not mixed.
+
+Limit: with the complete graph, γ = 1, a lossless compressor and `quantize_first`, this
+is synchronous SGD. On any other graph, the same settings give `gossip_sgd` that adapts
+first. If mixing comes first, they give `gossip_sgd` that combines first.
+
+Source: Koloskova, Stich, Jaggi, Decentralized Stochastic Optimization and Gossip
+Algorithms with Compressed Communication, ICML 2019, arXiv 1902.00340 (recalled),
+Algorithm 2, which quantises first; the authors' scripts mix first.
+
+Departures: the estimates start at x̂_0 = x_0, which all workers know, instead of 0.
+This is the same algorithm with parameters relative to x_0. By default, γ is the
+compressor's δ. That default is a rule of thumb: the γ for which the source proves a
+rate is far smaller (see the statement CH:P1). Tune γ, since the method diverges if γ is
+too large.
 """
 
 from __future__ import annotations
@@ -63,18 +72,25 @@ COOPERATIVE: tuple[tuple[Mapping[str, Any], Callable[[int], Mapping[str, Any]]],
         lambda n: {"period": 1, "mixing": mixings.constant(topologies.lazy(topologies.star(n), 0.5))},
     ),
 )
-"""Arguments of this variant, and those with which `cooperative_sgd` on n workers is the same, row by row."""
+"""Settings in which this variant equals `cooperative_sgd`, row by row.
+
+Each pair has arguments of this variant, and a function that returns the matching
+arguments of `cooperative_sgd` on n workers.
+"""
 
 
 class State(NamedTuple):
     """State of CHOCO-SGD. Bytes: 4 + n * (2 * P + O)."""
 
     num_steps: Array
-    """int32[]. Steps taken, by each worker."""
+    """int32[]. Number of steps that each worker has taken."""
     local_params: Unmixed[Stacked[Params]]
-    """[n, ...], parameter units. x_t^i."""
+    """[n, ...], parameter units. Each worker's parameters x_t^i."""
     estimates: Stacked[Params]
-    """[n, ...], parameter units. x̂_t^i: the estimate of x_t^i that worker i and its neighbours share."""
+    """[n, ...], parameter units. The estimates x̂_t^i of the parameters x_t^i.
+
+    Worker i and its neighbours share the estimate of worker i.
+    """
     opt_states: Stacked[PyTree]
     """[n, ...]. The state of each worker's optimiser."""
 
@@ -88,7 +104,7 @@ def init(
     consensus_step_size: float | None,
     num_workers: int,
 ) -> State:
-    """Initial state: every worker starts from `params` [...], and all estimates are exact."""
+    """Initial state: all workers start from `params` [...], with exact estimates."""
     params = arguments.float_params("params", params)
     _resolve_step_size(consensus_step_size, compressor, params)
     local_params = stacked.broadcast(params, num_workers)
@@ -114,7 +130,10 @@ def step(
     quantize_first: bool,
     num_workers: int,
 ) -> tuple[State, Info]:
-    """One local step of all n workers, one message from each, and the mixing: the equations of the module."""
+    """Take a local step on all n workers, send one message from each, and mix.
+
+    The code follows the module's equations.
+    """
     _, key_samples, key_messages = base.split_key(key)
     workers = jnp.arange(num_workers, dtype=jnp.int32)
     estimates = state.estimates
@@ -155,7 +174,7 @@ def step(
 
 @frozen.read_from("local_params")
 def global_params(state: State) -> Params:
-    """x_t = (1/n) Σ_i x_t^i."""
+    """Return the mean of the workers' parameters, x_t = (1/n) Σ_i x_t^i."""
     return stacked.worker_mean(state.local_params)
 
 
@@ -170,11 +189,16 @@ def consistency_bound(
     quantize_first: bool,
     num_workers: int,
 ) -> float | None:
-    """E‖x_t - v_t^i‖² <= (α c M)² if C is lossless, with c from `mixings.spread` for the matrix (1 - γ) I + γ W.
+    """Return the bound in E‖x_t - v_t^i‖² <= (α c M)², for a lossless compressor C.
 
-    None with a lossy compressor. The proof of consensus needs a particular γ, with a contraction of 1 - ρ² δ/82 per
-    step, and gives a constant that is too large to be useful; for any other γ there is no proof. None if the optimiser
-    is not SGD with a constant step size, or if M is unknown.
+    The constant c comes from `mixings.spread` for the matrix (1 - γ) I + γ W.
+
+    The result is None with a lossy compressor. The proof of consensus needs a
+    particular γ, which gives a contraction of 1 - ρ² δ/82 per step and a constant that
+    is too large to be useful. For any other γ, there is no proof.
+
+    The result is also None if the optimiser is not SGD with a constant step size, or if
+    M is unknown.
     """
     if num_workers == 1:
         return 0.0
@@ -197,21 +221,27 @@ def build(
     consensus_step_size: float | None = None,
     quantize_first: bool = True,
 ) -> Algorithm:
-    """CHOCO-SGD with n workers.
+    """Build CHOCO-SGD with n workers.
 
     Args:
-        oracle: stacked stochastic gradients, see `base.Oracle`.
-        num_workers: n >= 1.
-        step_size: α > 0 of plain SGD, a float or an optax schedule over the steps of the run, in parameter / gradient
-            units; default 0.1.
-        optimizer: an optax optimiser instead of plain SGD, one copy per worker.
-        topology: W on n workers, from `topologies`, or a function that builds it from n; default a ring.
-        compressor: C, a contraction from `compressors`; default none.
-        consensus_step_size: γ in (0, 1], the step size towards the neighbours; default the δ of the compressor.
-        quantize_first: whether the estimates are updated before the mixing, as in the source, or after it.
+        oracle: the oracle for stacked stochastic gradients; see `base.Oracle`.
+        num_workers: the number of workers n >= 1.
+        step_size: the step size α > 0 of plain SGD, in parameter / gradient units;
+            default 0.1. It is a float, or an optax schedule over the steps of the run.
+        optimizer: an optax optimiser to use instead of plain SGD, with one copy per
+            worker.
+        topology: a graph on n workers from `topologies`, with the mixing matrix W, or a
+            function that builds the graph from n. The default is a ring.
+        compressor: the compressor C, a contraction from `compressors`. By default,
+            messages are not compressed.
+        consensus_step_size: the step size γ towards the neighbours, in (0, 1]. The
+            default is the compressor's δ.
+        quantize_first: whether the estimates are updated before the mixing, as in the
+            source, instead of after it.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: if an argument is invalid. The message names the
+            argument, its value and its range.
 
     Example:
         >>> import jax, jax.numpy as jnp

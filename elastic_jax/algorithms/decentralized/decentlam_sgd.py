@@ -1,4 +1,4 @@
-"""DecentLaM: decentralised momentum SGD without the bias that momentum adds if workers have different data.
+"""DecentLaM: decentralised momentum SGD without the bias that momentum adds if workers have non-IID data.
 
     v_t^i     = x_t^i                           the view: the worker's own parameters
     g_t^i     = g_i(v_t^i, ξ_t^i)               `grads`
@@ -9,20 +9,27 @@
     p_{t+1}^i = β p_t^i + u_t^i
     x_{t+1}^i = Σ_j W_ij (x_t^j + p_{t+1}^j)
 
-DecentLaM applies momentum to the complete step of gossip SGD, including the mixing. It therefore has the same fixed
-points as gossip SGD with α, while DmSGD has those of gossip SGD with α/(1 - β).
+DecentLaM applies momentum to the complete step of gossip SGD, including the mixing. It
+therefore has the same fixed points as gossip SGD with the step size α. DmSGD has the
+fixed points of gossip SGD with the step size α/(1 - β).
 
 View: the local parameters, which never become equal unless W = J.
-Global parameters: x_t = (1/n) Σ_i x_t^i, a virtual iterate that follows heavy-ball momentum: x_{t+1} = x_t + β p̄_t +
-ū_t. `shift` is β p̄_t.
-Optimiser: one per worker, whose updates are u^i; momentum comes from β.
-Limit: with W = J and β = 0 this is synchronous SGD.
+
+Global parameters: x_t = (1/n) Σ_i x_t^i, a virtual iterate that follows heavy-ball
+momentum: x_{t+1} = x_t + β p̄_t + ū_t. `shift` is β p̄_t.
+
+Optimiser: one per worker, which computes the updates u^i. The momentum comes from β.
+
+Limit: with W = J and β = 0, this is synchronous SGD.
 
 Source: Yuan et al., DecentLaM, ICCV 2021, arXiv 2104.11981 (second hand).
-Departures: velocities are in parameter units. The source divides them by α, so when α changes, its old velocity
-corresponds to this one times α_t/α_{t-1}.
 
-Use it for momentum with large batches and different data, where the bias is larger than the noise.
+Departures: velocities are in parameter units, whereas the source divides them by α.
+When α changes, the source's old velocity therefore corresponds to the velocity here
+times α_t/α_{t-1}.
+
+Use DecentLaM for momentum with large batches and non-IID data, where the bias is larger
+than the noise.
 """
 
 from __future__ import annotations
@@ -48,11 +55,11 @@ class State(NamedTuple):
     """State of DecentLaM. Bytes: 4 + n * (2 * P + O)."""
 
     num_steps: Array
-    """int32[]. Steps taken, by each worker."""
+    """int32[]. Number of steps that each worker has taken."""
     local_params: Unmixed[Stacked[Params]]
-    """[n, ...], parameter units. x_t^i."""
+    """[n, ...], parameter units. Each worker's parameters x_t^i."""
     velocities: Stacked[Params]
-    """[n, ...], parameter units. p_t^i."""
+    """[n, ...], parameter units. Each worker's velocity p_t^i."""
     opt_states: Stacked[PyTree]
     """[n, ...]. The state of each worker's optimiser."""
 
@@ -81,7 +88,7 @@ def step(
     is_corrected: bool,
     num_workers: int,
 ) -> tuple[State, Info]:
-    """One step of all n workers: the equations of the module, in order."""
+    """Take one step on all n workers, following the module's equations in order."""
     key_samples = base.split_key(key).samples
     workers = jnp.arange(num_workers, dtype=jnp.int32)
 
@@ -120,7 +127,7 @@ def step(
 
 @frozen.read_from("local_params")
 def global_params(state: State) -> Params:
-    """x_t = (1/n) Σ_i x_t^i."""
+    """Return the mean of the workers' parameters, x_t = (1/n) Σ_i x_t^i."""
     return stacked.worker_mean(state.local_params)
 
 
@@ -133,11 +140,19 @@ def consistency_bound(
     momentum: float,
     is_corrected: bool,
 ) -> float | None:
-    """E‖x_t - v_t^i‖² <= (α c M)²: c sums the differences that a gradient causes over time.
+    """Return the bound in E‖x_t - v_t^i‖² <= (α c M)².
 
-    After k + 1 steps, a gradient has moved the rows by R_k W, with R_0 = I, R_1 = W + β I and R_{k+1} = (W + β I) R_k -
-    β R_{k-1}, so c = max_i Σ_k Σ_j |(R_k W (I - J))_ij|. For DmSGD, c is that of gossip SGD divided by 1 - β. None if
-    the optimiser is not SGD with a constant step size, if M is unknown, or if β is too large for W.
+    The constant c sums the differences between workers that one gradient causes over
+    time.
+
+    After k + 1 steps, a gradient has moved the rows by R_k W, where R_0 = I,
+    R_1 = W + β I and R_{k+1} = (W + β I) R_k - β R_{k-1}. So c = max_i Σ_k Σ_j |(R_k W
+    (I - J))_ij|.
+
+    For DmSGD, c is the constant of gossip SGD divided by 1 - β.
+
+    The result is None if the optimiser is not SGD with a constant step size, if M is
+    unknown, or if β is too large for W.
     """
     del params
     matrix = topology.mixing_matrix
@@ -160,21 +175,26 @@ def build(
     momentum: float = 0.9,
     is_corrected: bool = True,
 ) -> Algorithm:
-    """DecentLaM with n workers.
+    """Build DecentLaM with n workers.
 
     Args:
-        oracle: stacked stochastic gradients, see `base.Oracle`.
-        num_workers: n >= 1.
-        step_size: α > 0 of plain SGD, a float or an optax schedule over the steps of the run, in parameter / gradient
-            units; default 0.1. Constant gradients move x by α/(1 - β) times their mean in each step.
-        optimizer: an optax optimiser instead of plain SGD, one copy per worker; use one without momentum.
-            A nonlinear one, such as Adam, moves the fixed point and gives a warning.
-        topology: W on n workers, from `topologies`, or a function that builds it from n; default a ring.
-        momentum: β in [0, 1).
-        is_corrected: True for DecentLaM, False for DmSGD, in which each worker has ordinary momentum.
+        oracle: the oracle for stacked stochastic gradients; see `base.Oracle`.
+        num_workers: the number of workers n >= 1.
+        step_size: the step size α > 0 of plain SGD, in parameter / gradient units;
+            default 0.1. It is a float, or an optax schedule over the steps of the run.
+            Constant gradients move x by α/(1 - β) times their mean in each step.
+        optimizer: an optax optimiser to use instead of plain SGD, with one copy per
+            worker. Use an optimiser without momentum. A nonlinear optimiser, such as
+            Adam, moves the fixed point and gives a warning.
+        topology: a graph on n workers from `topologies`, with the mixing matrix W, or a
+            function that builds the graph from n. The default is a ring.
+        momentum: the momentum β, in [0, 1).
+        is_corrected: True for DecentLaM. False for DmSGD, in which each worker has
+            ordinary momentum.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: if an argument is invalid. The message names the
+            argument, its value and its range.
 
     Example:
         >>> import jax, jax.numpy as jnp

@@ -12,24 +12,35 @@
     π_{t+1}^i = π_t^i + (x_t^i - z_t^i)/(α H)
     x_{t+1}^i = z_t^i + u_t^i - α π_{t+1}^i
 
-W is (I + A)/2 with A the mixing matrix of the graph, or A itself (`is_lazy=False`: D²), whose eigenvalues must then be
-above -1/3.
+Let A be the mixing matrix of the graph. By default, W is (I + A)/2. With
+`is_lazy=False`, which gives D², W is A itself. The eigenvalues of A must then be above
+-1/3.
 
-View: the local parameters. They differ while gradients are noisy, and become equal if gradients are exact.
-Global parameters: x_t = (1/n) Σ_i x_t^i, a virtual iterate. Neither mixing nor the duals, whose sum is 0, change x.
-Optimiser: one per worker; its state stays with the worker and is not mixed.
+View: the local parameters. They differ while gradients are noisy, and become equal if
+gradients are exact.
+
+Global parameters: x_t = (1/n) Σ_i x_t^i, a virtual iterate. Mixing does not change x.
+The duals sum to 0, so they do not change x either.
+
+Optimiser: one per worker. Its state stays with the worker and is not mixed.
+
 Limit: with W = J and H = 1, adapting first, this is synchronous SGD.
 
-Source: Yuan, Ying, Zhao, Sayed, Exact Diffusion for Distributed Optimization and Learning, 2017, arXiv 1702.05122
-(second hand); Tang, Lian, Yan, Zhang, Liu, D², ICML 2018, arXiv 1803.07068 (recalled); Li, Shi, Yan, NIDS, 2017,
-arXiv 1704.07807 (second hand); Shi, Ling, Wu, Yin, EXTRA, SIAM Journal on Optimization 2015,
-arXiv 1404.6264 (recalled).
-Departures: this form uses duals, see `duals`; the sources' equations with two past iterates give the same x. NIDS
-differs only in its first step, which is not mixed: x_1 = x_0 + u_0. H > 1 is an extension of this library.
+Source: Yuan, Ying, Zhao, Sayed, Exact Diffusion for Distributed Optimization and
+Learning, 2017, arXiv 1702.05122 (second hand); Tang, Lian, Yan, Zhang, Liu, D², ICML
+2018, arXiv 1803.07068 (recalled); Li, Shi, Yan, NIDS, 2017,
+arXiv 1704.07807 (second hand); Shi, Ling, Wu, Yin, EXTRA, SIAM Journal on Optimization
+2015, arXiv 1404.6264 (recalled).
 
-Options: with T = `first_exchange`, exchanges are after steps T, T + H, ..., and the first divides by α T, not α H.
+Departures: this form uses duals (see `duals`). The sources' equations use two past
+iterates, and give the same x. NIDS differs only in its first step, which is not mixed:
+x_1 = x_0 + u_0. H > 1 is an extension of this library.
 
-Use it if workers have different data: `gossip_sgd` then stops at a distance from the optimum that is proportional to α.
+Options: with T = `first_exchange`, exchanges happen after steps T, T + H, ..., and the
+first exchange divides by α T instead of α H.
+
+Use exact diffusion if workers have non-IID data. On such data, `gossip_sgd` stops at a
+distance from the optimum that is proportional to α.
 """
 
 from __future__ import annotations
@@ -57,18 +68,18 @@ INVARIANTS = (
 )
 
 EXACT: tuple[Mapping[str, Any], ...] = ({}, {"combine_first": True}, {"period": 3})
-"""Arguments with which workers with different data converge to the optimum, if gradients are exact."""
+"""Arguments with which exact gradients lead to the optimum, even on non-IID data."""
 
 
 class State(NamedTuple):
     """State of exact diffusion. Bytes: 4 + n * (2 * P + O)."""
 
     num_steps: Array
-    """int32[]. Steps taken, by each worker."""
+    """int32[]. Number of steps that each worker has taken."""
     local_params: Unmixed[Stacked[Params]]
-    """[n, ...], parameter units. x_t^i."""
+    """[n, ...], parameter units. Each worker's parameters x_t^i."""
     duals: Learnt[Stacked[Params]]
-    """[n, ...], gradient units. π_t^i; their sum is 0."""
+    """[n, ...], gradient units. The dual variables π_t^i, which sum to 0."""
     opt_states: Stacked[PyTree]
     """[n, ...]. The state of each worker's optimiser."""
 
@@ -99,7 +110,10 @@ def step(
     first_exchange: int | None = None,
     num_workers: int,
 ) -> tuple[State, Info]:
-    """One local step of all n workers, and the mixing when it is due: the equations of the module."""
+    """Take a local step on all n workers, and mix if a mixing is due.
+
+    The code follows the module's equations.
+    """
     key_samples = base.split_key(key).samples
     workers = jnp.arange(num_workers, dtype=jnp.int32)
     size = duals.step_size_now(step_size, state.num_steps)
@@ -136,7 +150,7 @@ def step(
 
 @frozen.read_from("local_params")
 def global_params(state: State) -> Params:
-    """x_t = (1/n) Σ_i x_t^i."""
+    """Return the mean of the workers' parameters, x_t = (1/n) Σ_i x_t^i."""
     return stacked.worker_mean(state.local_params)
 
 
@@ -150,10 +164,14 @@ def consistency_bound(
     period: int,
     first_exchange: int | None = None,
 ) -> float | None:
-    """E‖x_t - v_t^i‖² <= (α c M)² with c from `mixings.corrected_spread`, for H = 1.
+    """Return the bound in E‖x_t - v_t^i‖² <= (α c M)², for H = 1.
 
-    The bound is larger than that of `gossip_sgd`, because the duals add past differences. Constant gradients, however,
-    cancel. None if H > 1 or T > 1, if the optimiser is not SGD with a constant step size, or if M is unknown.
+    The constant c comes from `mixings.corrected_spread`. The bound is larger than for
+    `gossip_sgd`, because the duals add past differences. Constant gradients, however,
+    cancel.
+
+    The result is None if H > 1 or T > 1, if the optimiser is not SGD with a constant
+    step size, or if M is unknown.
     """
     del params
     if timetables.longest(period, first_exchange) > 1:
@@ -175,24 +193,30 @@ def build(
     period: int = 1,
     first_exchange: int | None = None,
 ) -> Algorithm:
-    """Exact diffusion with n workers.
+    """Build exact diffusion with n workers.
 
     Args:
-        oracle: stacked stochastic gradients, see `base.Oracle`.
-        num_workers: n >= 1.
-        step_size: α > 0 of plain SGD, a float or an optax schedule over the steps of the run, in parameter / gradient
-            units; default 0.1.
-        optimizer: an optax optimiser instead of plain SGD, one copy per worker.
-            A nonlinear one, such as Adam, moves the fixed point and gives a warning.
-        topology: A on n workers, from `topologies`, or a function that builds it from n; default a ring.
-        is_lazy: True for W = (I + A)/2, which is stable on every graph; False for W = A.
-        combine_first: whether x^i is mixed before the update is added, as in EXTRA, or after it. Mixing first needs
-            smaller steps.
-        period: H >= 1, steps between mixings. For larger H, the correction also takes smaller steps.
-        first_exchange: T >= 1, the step after which the first exchange is; the others follow every H steps. Default H.
+        oracle: the oracle for stacked stochastic gradients; see `base.Oracle`.
+        num_workers: the number of workers n >= 1.
+        step_size: the step size α > 0 of plain SGD, in parameter / gradient units;
+            default 0.1. It is a float, or an optax schedule over the steps of the run.
+        optimizer: an optax optimiser to use instead of plain SGD, with one copy per
+            worker. A nonlinear optimiser, such as Adam, moves the fixed point and gives
+            a warning.
+        topology: a graph on n workers from `topologies`, with the mixing matrix A, or a
+            function that builds the graph from n. The default is a ring.
+        is_lazy: True for W = (I + A)/2, which is stable on every graph. False for
+            W = A.
+        combine_first: whether x^i is mixed before the update is added, as in EXTRA,
+            instead of afterwards. Mixing first needs smaller steps.
+        period: the number of steps H >= 1 between mixings. For a larger H, the
+            correction also takes smaller steps.
+        first_exchange: the step T >= 1 after which the first exchange happens; default
+            H. The other exchanges follow every H steps.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: if an argument is invalid. The message names the
+            argument, its value and its range.
 
     Example:
         >>> import jax, jax.numpy as jnp
@@ -228,6 +252,9 @@ def build(
 
 
 def _mix(rows: PyTree, old_duals: PyTree, *, topology: Any, step_size: Callable[[], Any]) -> tuple[PyTree, PyTree]:
-    """Return W y, and the duals updated by what the mixing removes; `step_size()` is α H."""
+    """Return W y, and the duals updated by the part of y that the mixing removes.
+
+    `step_size()` returns α H.
+    """
     removed = topologies.differences(topology, rows)
     return duals.exchanged(rows, removed, old_duals, step_size())

@@ -10,18 +10,26 @@
     x_{t+1}^i = x_t^i + u_t^i
 
 View: the local parameters, which never become equal unless W = J.
-Global parameters: x_t = (1/n) Σ_i x_t^i, a virtual iterate. W is doubly stochastic, so mixing does not change x.
-Optimiser: one per worker; its state stays with the worker and is not mixed.
+
+Global parameters: x_t = (1/n) Σ_i x_t^i, a virtual iterate. W is doubly stochastic, so
+mixing does not change x.
+
+Optimiser: one per worker. Its state stays with the worker and is not mixed.
+
 Limit: with W = J and H = 1, adapting first, this is synchronous SGD.
 
-Source: Lian, Zhang, Zhang, Hsieh, Zhang, Liu, Can Decentralized Algorithms Outperform Centralized Algorithms?, NeurIPS
-2017, arXiv 1705.09056 (recalled), Algorithm 1 (D-PSGD), which combines first; Koloskova, Loizou, Boreiri, Jaggi, Stich,
-A Unified Theory of Decentralized SGD, ICML 2020, arXiv 2003.10422 (recalled), for matrices that change; Wang, Joshi,
-Cooperative SGD, JMLR 2021, arXiv 1808.07576 (read), A(τ, W, 0) with τ = H, for the period.
-Departures: adapts first by default, like Cooperative SGD. If it combines first, gradients are still computed at x^i
-before the mixing.
+Source: Lian, Zhang, Zhang, Hsieh, Zhang, Liu, Can Decentralized Algorithms Outperform
+Centralized Algorithms?, NeurIPS 2017, arXiv 1705.09056 (recalled), Algorithm 1
+(D-PSGD), which combines first; Koloskova, Loizou, Boreiri, Jaggi, Stich, A Unified
+Theory of Decentralized SGD, ICML 2020, arXiv 2003.10422 (recalled), for matrices that
+change; Wang, Joshi, Cooperative SGD, JMLR 2021, arXiv 1808.07576 (read), A(τ, W, 0)
+with τ = H, for the period.
 
-Options: with T = `first_exchange`, exchanges are after steps T, T + H, ... instead of H, 2 H, ....
+Departures: workers adapt first by default, as in Cooperative SGD. If they combine
+first, gradients are still computed at x^i before the mixing.
+
+Options: with T = `first_exchange`, exchanges happen after steps T, T + H, ... instead
+of H, 2 H, ....
 """
 
 from __future__ import annotations
@@ -49,16 +57,20 @@ COOPERATIVE: tuple[tuple[Mapping[str, Any], Callable[[int], Mapping[str, Any]]],
     ({"mixing": mixings.one_peer_exponential}, lambda n: {"period": 1, "mixing": mixings.one_peer_exponential(n)}),
     ({"mixing": lambda n: mixings.sampled(n, 2)}, lambda n: {"period": 1, "mixing": mixings.sampled(n, 2)}),
 )
-"""Arguments of this variant, and those with which `cooperative_sgd` on n workers is the same, row by row."""
+"""Settings in which this variant equals `cooperative_sgd`, row by row.
+
+Each pair has arguments of this variant, and a function that returns the matching
+arguments of `cooperative_sgd` on n workers.
+"""
 
 
 class State(NamedTuple):
     """State of gossip SGD. Bytes: 4 + n * (P + O)."""
 
     num_steps: Array
-    """int32[]. Steps taken, by each worker."""
+    """int32[]. Number of steps that each worker has taken."""
     local_params: Unmixed[Stacked[Params]]
-    """[n, ...], parameter units. x_t^i."""
+    """[n, ...], parameter units. Each worker's parameters x_t^i."""
     opt_states: Stacked[PyTree]
     """[n, ...]. The state of each worker's optimiser."""
 
@@ -87,7 +99,10 @@ def step(
     first_exchange: int | None = None,
     num_workers: int,
 ) -> tuple[State, Info]:
-    """One local step of all n workers, and the mixing when it is due: the equations of the module."""
+    """Take a local step on all n workers, and mix if a mixing is due.
+
+    The code follows the module's equations.
+    """
     key_schedule, key_samples, _ = base.split_key(key)
     workers = jnp.arange(num_workers, dtype=jnp.int32)
 
@@ -121,7 +136,7 @@ def step(
 
 @frozen.read_from("local_params")
 def global_params(state: State) -> Params:
-    """x_t = (1/n) Σ_i x_t^i."""
+    """Return the mean of the workers' parameters, x_t = (1/n) Σ_i x_t^i."""
     return stacked.worker_mean(state.local_params)
 
 
@@ -136,10 +151,13 @@ def consistency_bound(
     first_exchange: int | None = None,
     num_workers: int,
 ) -> float | None:
-    """E‖x_t - v_t^i‖² <= (α c M)² with c from `mixings.spread`, the time to mix in the gradients of others.
+    """Return the bound in E‖x_t - v_t^i‖² <= (α c M)².
 
-    None if the optimiser is not SGD with a constant step size, if M is unknown, or if the mixing does not make all
-    workers converge to their mean.
+    The constant c comes from `mixings.spread`. It measures the time that it takes to
+    mix in the other workers' gradients.
+
+    The result is None if the optimiser is not SGD with a constant step size, if M is
+    unknown, or if the mixing does not make all workers converge to their mean.
     """
     del params
     longest = timetables.longest(period, first_exchange)
@@ -158,22 +176,27 @@ def build(
     period: int = 1,
     first_exchange: int | None = None,
 ) -> Algorithm:
-    """Gossip SGD with n workers.
+    """Build gossip SGD with n workers.
 
     Args:
-        oracle: stacked stochastic gradients, see `base.Oracle`.
-        num_workers: n >= 1.
-        step_size: α > 0 of plain SGD, a float or an optax schedule over the steps of the run, in parameter / gradient
-            units; default 0.1.
-        optimizer: an optax optimiser instead of plain SGD, one copy per worker.
-        mixing: W_k on n rows, from `mixings`, or a function that builds it from n; default a ring, where the two
+        oracle: the oracle for stacked stochastic gradients; see `base.Oracle`.
+        num_workers: the number of workers n >= 1.
+        step_size: the step size α > 0 of plain SGD, in parameter / gradient units;
+            default 0.1. It is a float, or an optax schedule over the steps of the run.
+        optimizer: an optax optimiser to use instead of plain SGD, with one copy per
+            worker.
+        mixing: the matrices W_k on n rows, as a mixing from `mixings` or a function
+            that builds the mixing from n. The default is a ring, where the two
             neighbours have weight 1/3 each.
-        combine_first: whether x^i is mixed before the update is added, as in D-PSGD, or after it.
-        period: H >= 1, steps between mixings.
-        first_exchange: T >= 1, the step after which the first exchange is; the others follow every H steps. Default H.
+        combine_first: whether x^i is mixed before the update is added, as in D-PSGD,
+            instead of afterwards.
+        period: the number of steps H >= 1 between mixings.
+        first_exchange: the step T >= 1 after which the first exchange happens; default
+            H. The other exchanges follow every H steps.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: if an argument is invalid. The message names the
+            argument, its value and its range.
 
     Example:
         >>> import jax, jax.numpy as jnp

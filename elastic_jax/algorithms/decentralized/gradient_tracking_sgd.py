@@ -10,20 +10,31 @@
     x_{t+1}^i = Σ_j W_ij x_t^j - α y_t^i
     half: y as in "combine first", x as in "adapt first"
 
-Σ_i y_t^i = Σ_i g_t^i at every step, so x_{t+1} = x_t - α (1/n) Σ_i g_t^i.
+The trackers satisfy Σ_i y_t^i = Σ_i g_t^i at every step, so x_{t+1} = x_t - α (1/n) Σ_i
+g_t^i.
 
-View: the local parameters. They differ while gradients are noisy, and become equal if gradients are exact.
-Global parameters: x_t = (1/n) Σ_i x_t^i, a virtual iterate. W is doubly stochastic, so mixing does not change x.
-Optimiser: one per worker, which uses the tracker as the gradient. `updates` are computed from g^i alone; `shift` is the
-difference, 0 for plain SGD.
+View: the local parameters. They differ while gradients are noisy, and become equal if
+gradients are exact.
+
+Global parameters: x_t = (1/n) Σ_i x_t^i, a virtual iterate. W is doubly stochastic, so
+mixing does not change x.
+
+Optimiser: one per worker, which uses the tracker as its gradient. The reported
+`updates` are computed from g^i alone. `shift` is the mean difference between the
+trackers' updates and the reported updates, which is 0 for plain SGD.
+
 Limit: with W = J, adapting first, this is synchronous SGD.
 
-Source: Pu, Nedić, Distributed Stochastic Gradient Tracking Methods, 2018, arXiv 1805.11454 (recalled), whose order is
-`order="half"`: x_{t+1} = W (x_t - α y_t), y_{t+1} = W y_t + g_{t+1} - g_t, with y_0 = g_0.
-Departures: adapts first by default, which allows the largest steps on every graph. The first tracker is then W g_0.
+Source: Pu, Nedić, Distributed Stochastic Gradient Tracking Methods, 2018,
+arXiv 1805.11454 (recalled), whose order is `order="half"`: x_{t+1} = W (x_t - α y_t),
+y_{t+1} = W y_t + g_{t+1} - g_t, with y_0 = g_0.
 
-Use it if workers have different data: `gossip_sgd` then stops at a distance from the optimum that is proportional to α.
-It sends twice as many bits as `exact_diffusion_sgd`.
+Departures: workers adapt first by default, which allows the largest steps on every
+graph. The first tracker is then W g_0.
+
+Use gradient tracking if workers have non-IID data. On such data, `gossip_sgd` stops at
+a distance from the optimum that is proportional to α. Gradient tracking sends twice as
+many bits as `exact_diffusion_sgd`.
 """
 
 from __future__ import annotations
@@ -47,7 +58,7 @@ SGD_LIMIT: Mapping[str, Any] = {"topology": topologies.complete, "order": "adapt
 INVARIANTS = (invariants.own_params(), invariants.same_mean("trackers", "old_grads", text="Σ_i y^i = Σ_i g^i"))
 
 EXACT: tuple[Mapping[str, Any], ...] = ({}, {"order": "half"}, {"order": "combine_first"})
-"""Arguments with which workers with different data converge to the optimum, if gradients are exact."""
+"""Arguments with which exact gradients lead to the optimum, even on non-IID data."""
 
 ORDERS = ("adapt_first", "half", "combine_first")
 
@@ -56,13 +67,13 @@ class State(NamedTuple):
     """State of gradient tracking. Bytes: 4 + n * (3 * P + O)."""
 
     num_steps: Array
-    """int32[]. Steps taken, by each worker."""
+    """int32[]. Number of steps that each worker has taken."""
     local_params: Unmixed[Stacked[Params]]
-    """[n, ...], parameter units. x_t^i."""
+    """[n, ...], parameter units. Each worker's parameters x_t^i."""
     trackers: Stacked[Params]
-    """[n, ...], gradient units. y_{t-1}^i: each worker's estimate of the mean gradient."""
+    """[n, ...], gradient units. Each worker's estimate y_{t-1}^i of the mean gradient."""
     old_grads: Stacked[Params]
-    """[n, ...], gradient units. g_{t-1}^i."""
+    """[n, ...], gradient units. Each worker's previous gradient g_{t-1}^i."""
     opt_states: Stacked[PyTree]
     """[n, ...]. The state of each worker's optimiser."""
 
@@ -91,7 +102,7 @@ def step(
     order: str,
     num_workers: int,
 ) -> tuple[State, Info]:
-    """One step of all n workers: the equations of the module, in order."""
+    """Take one step on all n workers, following the module's equations in order."""
     key_samples = base.split_key(key).samples
     workers = jnp.arange(num_workers, dtype=jnp.int32)
 
@@ -138,16 +149,17 @@ def step(
 
 @frozen.read_from("local_params")
 def global_params(state: State) -> Params:
-    """x_t = (1/n) Σ_i x_t^i."""
+    """Return the mean of the workers' parameters, x_t = (1/n) Σ_i x_t^i."""
     return stacked.worker_mean(state.local_params)
 
 
 def consistency_bound(
     constants: Constants, params: Params, *, step_size: StepSize | None, topology: topologies.Topology, order: str
 ) -> float | None:
-    """E‖x_t - v_t^i‖² <= (α c M)² with c from `mixings.corrected_spread`.
+    """Return the bound in E‖x_t - v_t^i‖² <= (α c M)².
 
-    None if the optimiser is not SGD with a constant step size, or if M is unknown.
+    The constant c comes from `mixings.corrected_spread`. The result is None if the
+    optimiser is not SGD with a constant step size, or if M is unknown.
     """
     del params
     matrix = topology.mixing_matrix
@@ -164,19 +176,23 @@ def build(
     topology: topologies.Topology | Callable[[int], topologies.Topology] = topologies.ring,
     order: str = "adapt_first",
 ) -> Algorithm:
-    """Gradient tracking with n workers.
+    """Build gradient tracking with n workers.
 
     Args:
-        oracle: stacked stochastic gradients, see `base.Oracle`.
-        num_workers: n >= 1.
-        step_size: α > 0 of plain SGD, a float or an optax schedule over the steps of the run, in parameter / gradient
-            units; default 0.1.
-        optimizer: an optax optimiser instead of plain SGD, one copy per worker, applied to the trackers.
-        topology: W on n workers, from `topologies`, or a function that builds it from n; default a ring.
-        order: "adapt_first", "half" or "combine_first"; each needs smaller steps than the one before.
+        oracle: the oracle for stacked stochastic gradients; see `base.Oracle`.
+        num_workers: the number of workers n >= 1.
+        step_size: the step size α > 0 of plain SGD, in parameter / gradient units;
+            default 0.1. It is a float, or an optax schedule over the steps of the run.
+        optimizer: an optax optimiser to use instead of plain SGD, with one copy per
+            worker. It is applied to the trackers.
+        topology: a graph on n workers from `topologies`, with the mixing matrix W, or a
+            function that builds the graph from n. The default is a ring.
+        order: the order of updating and mixing: "adapt_first", "half" or
+            "combine_first". Each order needs smaller steps than the order before it.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: if an argument is invalid. The message names the
+            argument, its value and its range.
 
     Example:
         >>> import jax, jax.numpy as jnp

@@ -10,21 +10,28 @@
     π_{t+1}^i = π_t^i + r_t^i/α                 `duals`
     h_{t+1}^i = h_t^i + η (ŷ_t^i - h_t^i)       `references`, the same on all workers that store one
 
-At a fixed point, messages are 0. The error of C is relative to the message, so it is 0, too. `compressors.qsgd(1)` and
-`terngrad()` need two bits per number, plus one norm per leaf.
+At a fixed point, the messages are 0. The error of C is relative to the message, so the
+error is 0, too. `compressors.qsgd(1)` and `terngrad()` need two bits per number, plus
+one norm per leaf.
 
-View: the local parameters. They differ while gradients are noisy, and become equal if gradients are exact.
-Global parameters: x_t = (1/n) Σ_i x_t^i, a virtual iterate. Σ_i r^i = 0 even if C is lossy, so messages do not change
-x.
-Optimiser: one per worker; its state stays with the worker and is not mixed.
-Limit: with W = J, γ = 2 and a lossless compressor this is synchronous SGD.
+View: the local parameters. They differ while gradients are noisy, and become equal if
+gradients are exact.
 
-Source: Liu, Li, Wang, Tang, Yan, Linear Convergent Decentralized Optimization with Compression, ICLR 2021, arXiv
-2007.00232 (recalled).
-Departures: starts with π_0 = 0 and h_0 = x_0, which all workers know. The source's theory needs an unbiased C.
-Contractions such as `compressors.top_k` are also allowed, but were only tested on quadratics.
+Global parameters: x_t = (1/n) Σ_i x_t^i, a virtual iterate. Σ_i r^i = 0 even if C is
+lossy, so messages do not change x.
 
-Use it if workers have different data and messages must be small.
+Optimiser: one per worker. Its state stays with the worker and is not mixed.
+
+Limit: with W = J, γ = 2 and a lossless compressor, this is synchronous SGD.
+
+Source: Liu, Li, Wang, Tang, Yan, Linear Convergent Decentralized Optimization with
+Compression, ICLR 2021, arXiv 2007.00232 (recalled).
+
+Departures: the method starts with π_0 = 0 and h_0 = x_0, which all workers know. The
+source's theory needs an unbiased C. Contractions such as `compressors.top_k` are also
+allowed here, but were only tested on quadratics.
+
+Use LEAD if workers have non-IID data and messages must be small.
 """
 
 from __future__ import annotations
@@ -50,20 +57,20 @@ SGD_LIMIT: Mapping[str, Any] = {
 INVARIANTS = (invariants.own_params(), invariants.same_mean("duals", text="Σ_i π^i = 0"))
 
 EXACT: tuple[Mapping[str, Any], ...] = ({}, {"compressor": compressors.qsgd(2)}, {"compressor": compressors.top_k(0.5)})
-"""Arguments with which workers with different data converge to the optimum, if gradients are exact."""
+"""Arguments with which exact gradients lead to the optimum, even on non-IID data."""
 
 
 class State(NamedTuple):
     """State of LEAD. Bytes: 4 + n * (3 * P + O)."""
 
     num_steps: Array
-    """int32[]. Steps taken, by each worker."""
+    """int32[]. Number of steps that each worker has taken."""
     local_params: Unmixed[Stacked[Params]]
-    """[n, ...], parameter units. x_t^i."""
+    """[n, ...], parameter units. Each worker's parameters x_t^i."""
     duals: Learnt[Stacked[Params]]
-    """[n, ...], gradient units. π_t^i; their sum is 0."""
+    """[n, ...], gradient units. The dual variables π_t^i, which sum to 0."""
     references: Stacked[Params]
-    """[n, ...], parameter units. h_t^i: the reference that worker i and its neighbours share."""
+    """[n, ...], parameter units. The reference h_t^i, shared by i and its neighbours."""
     opt_states: Stacked[PyTree]
     """[n, ...]. The state of each worker's optimiser."""
 
@@ -78,7 +85,7 @@ def init(
     reference_step_size: float | None,
     num_workers: int,
 ) -> State:
-    """Initial state: every worker starts from `params` [...], which is also its reference."""
+    """Initial state: every worker starts from `params` [...], also as its reference."""
     params = arguments.float_params("params", params)
     _step_sizes(consensus_step_size, reference_step_size, compressor, params)
     local_params = stacked.broadcast(params, num_workers)
@@ -106,7 +113,7 @@ def step(
     reference_step_size: float | None,
     num_workers: int,
 ) -> tuple[State, Info]:
-    """One step of all n workers: the equations of the module, in order."""
+    """Take one step on all n workers, following the module's equations in order."""
     _, key_samples, key_messages = base.split_key(key)
     workers = jnp.arange(num_workers, dtype=jnp.int32)
     size = duals.step_size_now(step_size, state.num_steps)
@@ -150,7 +157,7 @@ def step(
 
 @frozen.read_from("local_params")
 def global_params(state: State) -> Params:
-    """x_t = (1/n) Σ_i x_t^i."""
+    """Return the mean of the workers' parameters, x_t = (1/n) Σ_i x_t^i."""
     return stacked.worker_mean(state.local_params)
 
 
@@ -164,10 +171,12 @@ def consistency_bound(
     consensus_step_size: float | None,
     reference_step_size: float | None,
 ) -> float | None:
-    """E‖x_t - v_t^i‖² <= (α c M)² if C is lossless, as for exact diffusion with the matrix I - (γ/2) (I - W).
+    """Return the bound in E‖x_t - v_t^i‖² <= (α c M)², for a lossless compressor C.
 
-    None with a lossy compressor, for which no bound is known; if the optimiser is not SGD with a constant step size; or
-    if M is unknown.
+    The constant c is the same as for exact diffusion with the matrix I - (γ/2) (I - W).
+
+    The result is None with a lossy compressor, for which no bound is known. It is also
+    None if the optimiser is not SGD with a constant step size, or if M is unknown.
     """
     if compressor.contraction_factor(params) != 1:
         return None
@@ -187,24 +196,31 @@ def build(
     consensus_step_size: float | None = None,
     reference_step_size: float | None = None,
 ) -> Algorithm:
-    """LEAD with n workers.
+    """Build LEAD with n workers.
 
     Args:
-        oracle: stacked stochastic gradients, see `base.Oracle`.
-        num_workers: n >= 1.
-        step_size: α > 0 of plain SGD, a float or an optax schedule over the steps of the run, in parameter / gradient
-            units; default 0.1.
-        optimizer: an optax optimiser instead of plain SGD, one copy per worker.
-            A nonlinear one, such as Adam, moves the fixed point and gives a warning.
-        topology: W on n workers, from `topologies`, or a function that builds it from n; default a ring.
-        compressor: C, unbiased or a contraction, from `compressors`, e.g. `compressors.qsgd(2)`; default none.
-        consensus_step_size: γ in (0, 2], the step size towards the neighbours; default 1/(1 + 3 ω) for an unbiased C
-            with variance factor ω, and δ/4 for a contraction. These defaults were stable on quadratics up to ω = 10; ω
-            = 45 needed a smaller value.
-        reference_step_size: η in (0, 1]; default 1/(1 + ω), and 1 for a contraction.
+        oracle: the oracle for stacked stochastic gradients; see `base.Oracle`.
+        num_workers: the number of workers n >= 1.
+        step_size: the step size α > 0 of plain SGD, in parameter / gradient units;
+            default 0.1. It is a float, or an optax schedule over the steps of the run.
+        optimizer: an optax optimiser to use instead of plain SGD, with one copy per
+            worker. A nonlinear optimiser, such as Adam, moves the fixed point and gives
+            a warning.
+        topology: a graph on n workers from `topologies`, with the mixing matrix W, or a
+            function that builds the graph from n. The default is a ring.
+        compressor: the compressor C from `compressors`, e.g. `compressors.qsgd(2)`. It
+            should be unbiased or a contraction. By default, messages are not
+            compressed.
+        consensus_step_size: the step size γ towards the neighbours, in (0, 2]. The
+            default is 1/(1 + 3 ω) for an unbiased C with variance factor ω, and δ/4 for
+            a contraction. These defaults were stable on quadratics up to ω = 10, but
+            ω = 45 needed a smaller value.
+        reference_step_size: the step size η of the references, in (0, 1]. The default
+            is 1/(1 + ω) for an unbiased C, and 1 for a contraction.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: if an argument is invalid. The message names the
+            argument, its value and its range.
 
     Example:
         >>> import jax, jax.numpy as jnp

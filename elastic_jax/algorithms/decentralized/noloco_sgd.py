@@ -11,19 +11,27 @@
     otherwise x_{t+1}^i = y_t^i
 
 View: the local parameters, which drift apart during a round and never become equal.
-Global parameters: x_t = (1/n) Σ_i x_t^i, a virtual iterate. Averaging pairs does not change x; `shift` is the change by
-momentum and ε != 1.
-Optimiser: one inner optimiser per worker, whose state stays with the worker. The momentum of the outer step is β.
-Limit: none for more than two workers, because pairs never average all of them.
 
-Source: Kolehmainen, Blagoev, Donaghy, Ersoy, Nies, NoLoCo, 2025, arXiv 2506.10911 (second hand), and its authors' code,
-with ε = 0.7, β = 0.5 and H = 50.
-Departures: differences of the z^i have weight ε, as in that code, instead of a separate weight, so a worker only sends
-y^i. The momentum is heavy ball, as in the code; the paper calls it a variant of Nesterov's.
+Global parameters: x_t = (1/n) Σ_i x_t^i, a virtual iterate. Averaging pairs does not
+change x. `shift` is the change that comes from momentum and from ε != 1.
 
-Options: with T = `first_exchange`, exchanges are after steps T, T + H, ... instead of H, 2 H, ....
+Optimiser: one inner optimiser per worker, whose state stays with the worker. The
+momentum of the outer step is β.
 
-Use it instead of `outer_optimizer_sgd` if there are so many workers that waiting for all of them takes long.
+Limit: none for more than two workers, because pairs never average all workers.
+
+Source: Kolehmainen, Blagoev, Donaghy, Ersoy, Nies, NoLoCo, 2025,
+arXiv 2506.10911 (second hand), and its authors' code, with ε = 0.7, β = 0.5 and H = 50.
+
+Departures: differences of the z^i have the weight ε, as in the authors' code, instead
+of a separate weight. A worker therefore sends only y^i. The momentum is heavy-ball
+momentum, as in the code. The paper calls it a variant of Nesterov's.
+
+Options: with T = `first_exchange`, exchanges happen after steps T, T + H, ... instead
+of H, 2 H, ....
+
+Use NoLoCo instead of `outer_optimizer_sgd` if there are so many workers that waiting
+for all of them takes long.
 """
 
 from __future__ import annotations
@@ -52,20 +60,24 @@ COOPERATIVE: tuple[tuple[Mapping[str, Any], Callable[[int], Mapping[str, Any]]],
         lambda n: {"period": 2, "mixing": mixings.matchings(topologies.complete(n))},
     ),
 )
-"""Arguments of this variant, and those with which `cooperative_sgd` on n workers is the same, row by row."""
+"""Settings in which this variant equals `cooperative_sgd`, row by row.
+
+Each pair has arguments of this variant, and a function that returns the matching
+arguments of `cooperative_sgd` on n workers.
+"""
 
 
 class State(NamedTuple):
     """State of NoLoCo. Bytes: 4 + n * (3 * P + O)."""
 
     num_steps: Array
-    """int32[]. Steps taken, by each worker."""
+    """int32[]. Number of steps that each worker has taken."""
     local_params: Unmixed[Stacked[Params]]
-    """[n, ...], parameter units. x_t^i."""
+    """[n, ...], parameter units. Each worker's parameters x_t^i."""
     outer_params: Stacked[Params]
-    """[n, ...], parameter units. z_r^i: each worker's parameters at the start of this round."""
+    """[n, ...], parameter units. Each worker's parameters z_r^i at the round's start."""
     velocities: Stacked[Params]
-    """[n, ...], parameter units. p_r^i."""
+    """[n, ...], parameter units. Each worker's outer velocity p_r^i."""
     opt_states: Stacked[PyTree]
     """[n, ...]. The state of each worker's inner optimiser."""
 
@@ -98,7 +110,10 @@ def step(
     momentum: float,
     num_workers: int,
 ) -> tuple[State, Info]:
-    """One local step of all n workers, and the outer step at the end of a round: the equations of the module."""
+    """Take a local step on all n workers, and the outer step at the end of a round.
+
+    The code follows the module's equations.
+    """
     keys = base.split_key(key)
     workers = jnp.arange(num_workers, dtype=jnp.int32)
     num_rounds = timetables.num_exchanges(state.num_steps, period, first_exchange)
@@ -137,7 +152,7 @@ def step(
 
 @frozen.read_from("local_params")
 def global_params(state: State) -> Params:
-    """x_t = (1/n) Σ_i x_t^i."""
+    """Return the mean of the workers' parameters, x_t = (1/n) Σ_i x_t^i."""
     return stacked.worker_mean(state.local_params)
 
 
@@ -153,13 +168,18 @@ def consistency_bound(
     momentum: float,
     num_workers: int,
 ) -> float | None:
-    """E‖x_t - v_t^i‖² <= (α (ε H c + 2 (1 - 1/n) (H - 1)) M)² with c from `mixings.pairwise_momentum_spread`.
+    """Return the bound in E‖x_t - v_t^i‖² <= (α (ε H c + 2 (1 - 1/n) (H - 1)) M)².
 
-    The second term is the drift during a round, as in `local_sgd`. None if some pairs never meet, if momentum and ε are
-    so large that workers do not converge to their mean, if the optimiser is not SGD with a constant step size, or if M
-    is unknown.
+    The constant c comes from `mixings.pairwise_momentum_spread`. The second term is the
+    drift during a round, as in `local_sgd`. H is the length of the longest round, which
+    may be the first round.
 
-    H is that of the longest round, which may be the first.
+    The result is None in any of these cases:
+
+    - Some pairs never meet.
+    - The momentum and ε are so large that workers do not converge to their mean.
+    - The optimiser is not SGD with a constant step size.
+    - M is unknown.
     """
     del params
     if topologies.degrees(topology).min() != num_workers - 1:
@@ -184,25 +204,30 @@ def build(
     outer_step_size: float = 0.7,
     momentum: float = 0.5,
 ) -> Algorithm:
-    """NoLoCo with n workers.
+    """Build NoLoCo with n workers.
 
     Args:
-        oracle: stacked stochastic gradients, see `base.Oracle`.
-        num_workers: n >= 1. If n is odd, one worker in each round takes its outer step without a partner.
-        step_size: α > 0 of plain SGD as the inner optimiser, a float or an optax schedule over the steps of the run, in
-            parameter / gradient units; default 0.1.
-        optimizer: an optax optimiser as the inner optimiser instead of plain SGD, one copy per worker, whose state is
-            kept.
-        topology: the graph of workers that can meet, from `topologies`, or a function that builds it from n; default
-            the complete graph.
-        period: H >= 1, local steps per round.
-        first_exchange: T >= 1, the step after which the first exchange is; the others follow every H steps. Default H.
-        outer_step_size: ε > 0. Large numbers of workers converge to their mean if ε < 2 (1 - β²), which is 1.5 for β =
-            0.5 and 0.38 for β = 0.9.
-        momentum: β in [0, 1), the momentum of the outer steps.
+        oracle: the oracle for stacked stochastic gradients; see `base.Oracle`.
+        num_workers: the number of workers n >= 1. If n is odd, one worker in each round
+            takes its outer step without a partner.
+        step_size: the step size α > 0 of plain SGD as the inner optimiser, in
+            parameter / gradient units; default 0.1. It is a float, or an optax schedule
+            over the steps of the run.
+        optimizer: an optax optimiser to use as the inner optimiser instead of plain
+            SGD. Each worker has one copy, whose state is kept between rounds.
+        topology: the graph of workers that can meet, from `topologies`, or a function
+            that builds the graph from n. The default is the complete graph.
+        period: the number of local steps per round, H >= 1.
+        first_exchange: the step T >= 1 after which the first exchange happens; default
+            H. The other exchanges follow every H steps.
+        outer_step_size: the outer step size ε > 0. Large numbers of workers converge to
+            their mean if ε < 2 (1 - β²). This limit is 1.5 for β = 0.5, and 0.38 for
+            β = 0.9.
+        momentum: the momentum β of the outer steps, in [0, 1).
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: if an argument is invalid. The message names the
+            argument, its value and its range.
 
     Example:
         >>> import jax, jax.numpy as jnp

@@ -7,21 +7,30 @@
     x_{t+1}^i = P_{t,ii} y_t^i + Σ_{j != i} P_{t-d,ij} y_{t-d}^j
     w_{t+1}^i = P_{t,ii} w_t^i + Σ_{j != i} P_{t-d,ij} w_{t-d}^j        nothing arrives before step d
 
-P_t is column-stochastic: the shares that a worker keeps and pushes sum to 1. It need not be row-stochastic: a worker
-that receives from many others has a large x^i, and a w^i that is larger by the same factor. Pushed messages arrive d
-steps late (`delay`).
+P_t is column-stochastic: the shares that a worker keeps and pushes sum to 1. P_t need
+not be row-stochastic. A worker that receives from many others has a large x^i, but its
+w^i is larger by the same factor. Pushed messages arrive d steps late (`delay`).
 
-View: v_t^i, which differs from x_t until the shares of the other workers have been mixed in.
-Global parameters: x_t = (1/n) (Σ_i x_t^i + messages in flight), a virtual iterate. Pushing does not change x.
-Optimiser: one per worker, whose state stays with the worker. It receives v^i and the gradient at v^i, and its update is
-added to x^i. Weight decay therefore decays v^i, as if (λ/2) ‖v‖² were in the loss.
+View: v_t^i, which differs from x_t until the shares of the other workers have been
+mixed in.
+
+Global parameters: x_t = (1/n) (Σ_i x_t^i + messages in flight), a virtual iterate.
+Pushing does not change x.
+
+Optimiser: one per worker, whose state stays with the worker. The optimiser receives v^i
+and the gradient at v^i, and its update is added to x^i. Weight decay therefore decays
+v^i, as if (λ/2) ‖v‖² were in the loss.
+
 Limit: with shares of 1/n for all workers and no delay, this is synchronous SGD.
 
-Source: Assran, Loizou, Ballas, Rabbat, Stochastic Gradient Push for Distributed Deep Learning, ICML 2019, arXiv
-1811.10792 (second hand), Algorithm 1 (SGP), and its form in which communication overlaps with computation (τ-OSGP) with
-τ = d.
-Departures: with a delay, workers push in every step instead of every τ-th step as in the source, and each message is
-exactly d steps late. Bits: a message contains the numerator and its weight, which counts as 32 bits.
+Source: Assran, Loizou, Ballas, Rabbat, Stochastic Gradient Push for Distributed Deep
+Learning, ICML 2019, arXiv 1811.10792 (second hand), Algorithm 1 (SGP), and its form in
+which communication overlaps with computation (τ-OSGP) with τ = d.
+
+Departures: with a delay, workers push in every step, whereas the source pushes in every
+τ-th step. Each message is exactly d steps late.
+
+Bits: a message contains the numerator and its weight. The weight counts as 32 bits.
 """
 
 from __future__ import annotations
@@ -46,21 +55,23 @@ ROUTE = _routes.push_sum.on("pushed_params", "push_weights", "messages", "messag
 INVARIANTS = ()
 
 BITS_BESIDE = 32
-"""Bits of each message in addition to the parameters: the weight."""
+"""Bits that each message needs for its weight, in addition to the parameters."""
 
 
 class State(NamedTuple):
     """State of push-sum SGD. Bytes: 4 + n * (P + O + 8) + delay * n * (P + 8)."""
 
     num_steps: Array
-    """int32[]. Steps taken, by each worker."""
+    """int32[]. Number of steps that each worker has taken."""
     pushed_params: Pushed[Stacked[Params]]
-    """[n, ...], parameter units. x_t^i: the numerators."""
+    """[n, ...], parameter units. The numerators x_t^i."""
     push_weights: Stacked[Array]
-    """float[n]. w_t^i > 0; together with the weights in flight, they sum to n."""
+    """float[n]. The weights w_t^i > 0. With the weights in flight, they sum to n."""
     messages: StackedSlots[PyTree]
-    """[d, n, ...], parameter units. Messages that arrive at each worker: slot s in steps with t mod d = s; () if d =
-    0."""
+    """[d, n, ...], parameter units. The messages in flight to each worker; () if d = 0.
+
+    Slot s arrives in the steps with t mod d = s.
+    """
     message_weights: StackedSlots[PyTree]
     """float[d, n]. The weights of these messages; () if d = 0."""
     opt_states: Stacked[PyTree]
@@ -68,7 +79,10 @@ class State(NamedTuple):
 
 
 def init(key: Array, params: Params, *, optimizer: optax.GradientTransformation, delay: int, num_workers: int) -> State:
-    """Initial state: every worker starts from `params` [...] with weight 1, and nothing is in flight."""
+    """Initial state: every worker starts from `params` [...] with weight 1.
+
+    No messages are in flight.
+    """
     pushed_params = stacked.broadcast(arguments.float_params("params", params), num_workers)
     return State(
         num_steps=jnp.zeros((), jnp.int32),
@@ -91,7 +105,7 @@ def step(
     delay: int,
     num_workers: int,
 ) -> tuple[State, Info]:
-    """One local step of all n workers, and a push: the equations of the module."""
+    """Take a local step on all n workers and push, following the module's equations."""
     key_schedule, key_samples, _ = base.split_key(key)
     workers = jnp.arange(num_workers, dtype=jnp.int32)
 
@@ -136,7 +150,7 @@ def step(
 
 
 def global_params(state: State) -> Params:
-    """x_t = (1/n) (Σ_i x_t^i + Σ of the messages in flight)."""
+    """Return x_t = (1/n) (Σ_i x_t^i + Σ of the messages in flight)."""
     mean = stacked.worker_mean(state.pushed_params)
     if not jax.tree.leaves(state.messages):
         return mean
@@ -153,11 +167,17 @@ def consistency_bound(
     delay: int,
     num_workers: int,
 ) -> float | None:
-    """E‖x_t - v_t^i‖² <= (α c M)² with c from `shares.spread`, the time to mix in the gradients of others.
+    """Return the bound in E‖x_t - v_t^i‖² <= (α c M)².
 
-    None if the optimiser is not SGD with a constant step size, if M is unknown, or if the shares are random: the weight
-    of a worker that has not received anything for long is close to 0, and its view moves by its gradient divided by
-    this weight.
+    The constant c comes from `shares.spread`. It measures the time that it takes to mix
+    in the other workers' gradients.
+
+    The result is None if the optimiser is not SGD with a constant step size, or if M is
+    unknown.
+
+    The result is also None if the shares are random. A worker that has not received
+    anything for a long time then has a weight close to 0, and its view moves by its
+    gradient divided by this weight.
     """
     del params
     missing = share_models.spread(shares, delay=delay) if num_workers > 1 else 0.0
@@ -173,20 +193,24 @@ def build(
     shares: share_models.Shares | Callable[[int], share_models.Shares] = share_models.one_peer_exponential,
     delay: int = 0,
 ) -> Algorithm:
-    """Push-sum SGD with n workers.
+    """Build push-sum SGD with n workers.
 
     Args:
-        oracle: stacked stochastic gradients, see `base.Oracle`.
-        num_workers: n >= 1.
-        step_size: α > 0 of plain SGD, a float or an optax schedule over the steps of the run, in parameter / gradient
-            units; default 0.1.
-        optimizer: an optax optimiser instead of plain SGD, one copy per worker; it receives v^i as its parameters.
-        shares: P_t on n workers, from `shares`, or a function that builds them from n; by default, worker i pushes half
-            to one of the workers i + 1, i + 2, i + 4, ... in turn.
-        delay: d >= 0, steps that a message takes in addition to the step in which it is sent.
+        oracle: the oracle for stacked stochastic gradients; see `base.Oracle`.
+        num_workers: the number of workers n >= 1.
+        step_size: the step size α > 0 of plain SGD, in parameter / gradient units;
+            default 0.1. It is a float, or an optax schedule over the steps of the run.
+        optimizer: an optax optimiser to use instead of plain SGD, with one copy per
+            worker. It receives v^i as its parameters.
+        shares: the matrices P_t on n workers, as shares from `shares` or a function
+            that builds them from n. By default, worker i pushes half to one of the
+            workers i + 1, i + 2, i + 4, ... in turn.
+        delay: the number of steps d >= 0 that a message takes, in addition to the step
+            in which it is sent.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: if an argument is invalid. The message names the
+            argument, its value and its range.
 
     Example:
         >>> import jax, jax.numpy as jnp

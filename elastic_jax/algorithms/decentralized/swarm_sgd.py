@@ -9,35 +9,56 @@
     after the last one they meet, and the next edge is drawn:
     x^i       = (x^i + x^j)/2                   j does the same at the same time
 
-View: the local parameters. Staleness is the number of steps since the worker's last meeting.
-Global parameters: x_t = (1/n) Σ_i x_t^i, a virtual iterate, which meetings do not change.
-Optimiser: one per worker; its state stays with the worker.
-Time: `elapsed` is parallel time, 2/n per meeting, so on average each worker has one meeting per unit of time.
-Limit: with two workers and H = 1 this is synchronous SGD.
+View: the local parameters. Staleness is the number of steps since the worker's last
+meeting.
 
-Source: Nadiradze, Sabour, Davies, Li, Alistarh, Asynchronous Decentralized SGD with Quantized and Local Updates,
-NeurIPS 2021, arXiv 1910.12308 (recalled), Algorithm 1 and its non-blocking and quantised versions.
-Departures: the local steps are taken just before the meeting instead of being spread over the time since the last one;
-in the blocking form, this makes no difference to any worker. In the non-blocking form only one of the two workers
-commits, so that the mean is conserved. The quantiser is the cubic lattice, as in an author's code,
-github.com/amsabour/lattice-quantization (read). That code has a fixed lattice; here it is shifted at random, and its
-side follows a running estimate of the distance between workers.
+Global parameters: x_t = (1/n) Σ_i x_t^i, a virtual iterate, which meetings do not
+change.
 
-Options: with `parallel`, all pairs of a random matching meet at once. With a geometric distribution, each worker draws
-its number of steps, with mean H; a worker with fewer steps starts later. Q is the identity or a quantiser, which
-decodes relative to the receiver's own x^i or s^i (see `exchanges`). U^i is the sum of the updates of i since s^i.
+Optimiser: one per worker. Its state stays with the worker.
+
+Time: `elapsed` is parallel time, 2/n per meeting. On average, each worker therefore has
+one meeting per unit of time.
+
+Limit: with two workers and H = 1, this is synchronous SGD.
+
+Source: Nadiradze, Sabour, Davies, Li, Alistarh, Asynchronous Decentralized SGD with
+Quantized and Local Updates, NeurIPS 2021, arXiv 1910.12308 (recalled), Algorithm 1 and
+its non-blocking and quantised versions.
+
+Departures: the local steps are taken just before the meeting, instead of being spread
+over the time since the last meeting. In the blocking form, this makes no difference to
+any worker. In the non-blocking form, only one of the two workers commits, so that the
+mean is conserved. The quantiser is the cubic lattice, as in an author's code,
+github.com/amsabour/lattice-quantization (read). That code has a fixed lattice. Here the
+lattice is shifted at random, and its side follows a running estimate of the distance
+between workers.
+
+Options: with `parallel`, all pairs of a random matching meet at once. With a geometric
+distribution, each worker draws its number of steps, with mean H. A worker with fewer
+steps starts later.
+
+`mode` selects one of three forms of a meeting. Q is the identity or a quantiser, which
+decodes relative to the receiver's own x^i or s^i (see `exchanges`). U^i is the sum of
+worker i's updates since s^i.
 
     blocking        x^i <- (x^i + Q(x^j))/2
     non-blocking    b^i = (s^i + Q(s^j))/2,     x^i <- b^i + U^i,     s^i <- x^i for one of the two, b^i for the other
     lagged          x^i <- (s^i + Q(s^j - U_last^j))/2 + U^i,     s^i <- x^i,     U_last^i <- U^i
 
-In the non-blocking form, workers exchange the parameters that they last committed. The worker that commits ends its
-batch, the other continues, and no step is counted twice. In the lagged form, the exchanged parameters also permanently
-miss the last batch. `shift` has half of each such batch, and the errors of a quantiser, whose mean is zero.
+In the non-blocking form, workers exchange the parameters s^i that they last committed.
+The worker that commits ends its batch, and the other worker continues its batch, so no
+step is counted twice.
 
-Worker i is in a drawn edge in proportion to its degree, so the method minimises Σ degree(i) f_i. With `balanced`,
-x_{t+1}^i = x_t^i + w_i u_t^i with w_i = min degree / degree(i), and it minimises Σ f_i. If degrees differ, all
-schedules then count the steps of an average worker: with its own count, a hub's would decay first.
+In the lagged form, the exchanged parameters also permanently miss the last batch.
+`shift` contains half of each such batch. It also contains the errors of a quantiser,
+whose mean is zero.
+
+Worker i is in a drawn edge in proportion to its degree, so the method minimises Σ
+degree(i) f_i. With `balanced`, the local step is x_{t+1}^i = x_t^i + w_i u_t^i with
+w_i = min degree / degree(i), and the method minimises Σ f_i. If degrees differ, all
+schedules then count the steps of an average worker. If each worker counted its own
+steps, a hub's schedule would decay first.
 """
 
 from __future__ import annotations
@@ -64,12 +85,15 @@ ROUTE = _routes.swarm.on(
 INVARIANTS = (invariants.rounds("local_steps"),)
 
 ADAPTIVE: Mapping[str, str] = {"bits_sent": "quantizer"}
-"""A message that was decoded wrongly is sent again."""
+"""With a quantiser, `bits_sent` depends on the run: wrong messages are sent again."""
 
 LIGHTER_BY = ("step_weights",)
 
 CORRECTED: Mapping[str, Any] = {"resend": False}
-"""Runs that were stored without this argument averaged with wrongly decoded messages."""
+"""The value of `resend` in runs that were stored without this argument.
+
+Those runs averaged with wrongly decoded messages.
+"""
 
 MODES = ("blocking", "non_blocking", "lagged")
 
@@ -86,19 +110,25 @@ class State(NamedTuple):
     next_workers: Array
     """int32[k]. The workers that meet next."""
     next_partners: Array
-    """int32[k]. The partner of each, as a position in `next_workers`; a worker without a partner has its own."""
+    """int32[k]. The position of each worker's partner in `next_workers`.
+
+    A worker without a partner has its own position.
+    """
     remaining_steps: Array
-    """int32[k], steps. Local steps that each still takes before the meeting."""
+    """int32[k], steps. Local steps that each worker has left before the meeting."""
     local_params: Unmixed[Stacked[Params]]
-    """[n, ...], parameter units. x_t^i."""
+    """[n, ...], parameter units. Each worker's parameters x_t^i."""
     base_params: Stacked[PyTree]
-    """[n, ...], parameter units. s_t^i; () in the blocking form."""
+    """[n, ...], parameter units. Committed parameters s_t^i; () in the blocking form."""
     last_batches: Stacked[PyTree]
-    """[n, ...], parameter units. U_last^i; () except in the lagged form."""
+    """[n, ...], parameter units. Last batches U_last^i; () except in the lagged form."""
     distances: Stacked[PyTree]
-    """float32[n], parameter units. d^i, for a quantiser that estimates its distance during the run; otherwise ()."""
+    """float32[n], parameter units. The running distances d^i.
+
+    The field is () unless the quantiser estimates its distance during the run.
+    """
     meeting_steps: Stacked[Array]
-    """int32[n], steps. The value of `num_steps` at each worker's last meeting; 0 at the start."""
+    """int32[n], steps. `num_steps` at each worker's last meeting; 0 at the start."""
     opt_states: Stacked[PyTree]
     """[n, ...]. The state of each worker's optimiser."""
 
@@ -115,7 +145,7 @@ def init(
     has_distances: bool,
     num_workers: int,
 ) -> State:
-    """Initial state: every worker starts from `params` [...]; the first pair is drawn."""
+    """Initial state: all workers start from `params` [...]; the first pair is drawn."""
     local_params = stacked.broadcast(arguments.float_params("params", params), num_workers)
     workers, partners, remaining = _meetings.draw_turn(key, meeting, local_steps, distribution)
     return State(
@@ -149,7 +179,10 @@ def step(
     resend: bool = True,
     step_weights: tuple[float, ...] | None = None,
 ) -> tuple[State, Info]:
-    """One local step of each worker that meets next, and the meeting when all are done: the equations of the module."""
+    """Take a local step on the workers that meet next; they meet once all are done.
+
+    The code follows the module's equations.
+    """
     keys = base.split_key(key)
     workers = state.next_workers
     partners = state.next_partners
@@ -209,7 +242,7 @@ def step(
 
 @frozen.read_from("local_params")
 def global_params(state: State) -> Params:
-    """x_t = (1/n) Σ_i x_t^i."""
+    """Return the mean of the workers' parameters, x_t = (1/n) Σ_i x_t^i."""
     return stacked.worker_mean(state.local_params)
 
 
@@ -224,11 +257,15 @@ def consistency_bound(
     mode: str,
     quantizer: compressors.Compressor | None,
 ) -> float | None:
-    """E‖x_t - v_t^i‖² <= (α c M)² with c from `meetings.edges` or `meetings.matchings`, averaged over meetings.
+    """Return the bound in E‖x_t - v_t^i‖² <= (α c M)², on average over the meetings.
 
-    None if the optimiser is not SGD with a constant step size, if M is unknown, if the numbers of steps are geometric
-    (they are unbounded), or if the mode is not "blocking" or there is a quantiser, because workers then do not exchange
-    their current parameters.
+    The constant c comes from `meetings.edges` or `meetings.matchings`. The result is
+    None in any of these cases:
+
+    - The optimiser is not SGD with a constant step size, or M is unknown.
+    - The numbers of steps are geometric, and hence unbounded.
+    - The mode is not "blocking", or there is a quantiser. Workers then do not exchange
+      their current parameters.
     """
     del params
     is_plain = distribution == "fixed" and mode == "blocking" and quantizer is None
@@ -250,30 +287,41 @@ def build(
     balanced: bool = False,
     resend: bool = True,
 ) -> Algorithm:
-    """SwarmSGD with n workers.
+    """Build SwarmSGD with n workers.
 
     Args:
-        oracle: stacked stochastic gradients, see `base.Oracle`; called with k = 2, or n if `parallel`.
-        num_workers: n >= 2.
-        step_size: α > 0 of plain SGD, a float or an optax schedule over the worker's own steps, in parameter / gradient
-            units; default 0.1. A gradient moves x by α/n.
-        optimizer: an optax optimiser instead of plain SGD, one copy per worker.
-        topology: the graph of workers that can meet, connected, from `topologies`, or a function that builds it from n.
-        local_steps: H >= 1, number of local steps before each meeting, or their mean.
-        distribution: of the number of local steps: "fixed", or "geometric", as for workers with independent Poisson
-            clocks.
-        mode: "blocking", "non_blocking" or "lagged".
-        quantizer: Q, from `compressors`, e.g. `compressors.lattice(256)`; default none.
-        parallel: whether all workers meet at once, in a random matching, instead of one pair at a time. This is faster
-            on accelerators. If n is odd, or the graph does not have perfect matchings, some workers have no partner in
-            a round.
-        balanced: whether steps are scaled by min degree / degree, so that all workers' data count equally. Without it
-            or `parallel`, a graph with unequal degrees gives a warning.
-        resend: whether messages of a quantiser with a running distance have a checksum, and are sent again in full if
-            they are decoded wrongly. `bits_sent` counts both. Without it, a run on a sparse graph can fail.
+        oracle: the oracle for stacked stochastic gradients; see `base.Oracle`. It is
+            called with k = 2, or with k = n if `parallel`.
+        num_workers: the number of workers n >= 2.
+        step_size: the step size α > 0 of plain SGD, in parameter / gradient units;
+            default 0.1. It is a float, or an optax schedule over the worker's own
+            steps. A step moves x by α/n times each gradient.
+        optimizer: an optax optimiser to use instead of plain SGD, with one copy per
+            worker.
+        topology: the connected graph of workers that can meet, from `topologies`, or a
+            function that builds the graph from n.
+        local_steps: the number of local steps H >= 1 before each meeting, or the mean
+            of that number.
+        distribution: the distribution of the number of local steps: "fixed", or
+            "geometric", as for workers with independent Poisson clocks.
+        mode: the form of a meeting: "blocking", "non_blocking" or "lagged".
+        quantizer: the quantiser Q from `compressors`, e.g. `compressors.lattice(256)`.
+            By default, messages are not quantised.
+        parallel: whether all workers meet at once, in a random matching, instead of one
+            pair at a time. This is faster on accelerators. If n is odd, or the graph
+            does not have perfect matchings, some workers do not have a partner in a
+            round.
+        balanced: whether steps are scaled by min degree / degree, so that all workers'
+            data count equally. Without `balanced` or `parallel`, a graph with unequal
+            degrees gives a warning.
+        resend: whether messages carry a checksum, and are sent again in full if they
+            are decoded wrongly. This applies to a quantiser with a running distance.
+            `bits_sent` counts both the checksums and the resent messages. Without
+            `resend`, a run on a sparse graph can fail.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: if an argument is invalid. The message names the
+            argument, its value and its range.
 
     Example:
         >>> import jax, jax.numpy as jnp
@@ -348,7 +396,10 @@ def _scale_updates(updates: PyTree, workers: Array, table: tuple[float, ...] | N
 def _apply_updates(
     selected: State, updates: PyTree, opt_states: PyTree, is_active: Array | None, quantizer: Any
 ) -> State:
-    """Return the rows after x^i = x^i + u^i; workers that have not begun their steps yet stay where they are."""
+    """Return the rows after x^i = x^i + u^i.
+
+    Workers that have not begun their steps yet stay where they are.
+    """
     if is_active is not None:
         updates = stacked.only_rows(is_active, updates)
         opt_states = stacked.where_rows(is_active, opt_states, selected.opt_states)
@@ -359,7 +410,10 @@ def _apply_updates(
 
 
 def _prepare_exchange(selected: State, mode: str) -> tuple[PyTree, PyTree]:
-    """Return what workers average and what they send: x^i twice, s^i twice, or s^i and s^i - U_last^i."""
+    """Return the parameters that workers average, and the parameters that they send.
+
+    Depending on the mode, these are x^i twice, s^i twice, or s^i and s^i - U_last^i.
+    """
     params = selected.local_params if mode == "blocking" else selected.base_params
     return params, stacked.subtract(params, selected.last_batches) if mode == "lagged" else params
 
