@@ -1,9 +1,15 @@
 """Barriers: how much of a round a worker waits for before it continues.
 
-A round consists of pieces that arrive one after the other. A piece is the message of one worker, or one layer (one leaf
-of the parameters) of the mean over all workers. A barrier opens when its rule holds for the pieces received so far. The
-others are late, and arrive before the next barrier. In the own-norm rules, the fraction β is what must have been
-*received*: 1 waits for everything, 0 for nothing. In `missing_norm` it is what may be *missing*.
+A round consists of pieces that arrive one after the other. A piece is either the
+message of one worker, or one layer (one leaf of the parameters) of the mean over all
+workers.
+
+A barrier opens when its rule holds for the pieces received so far. The other pieces are
+late, and arrive before the next barrier.
+
+In the own-norm rules, β is the fraction that must have been *received*: 1 waits for
+everything, and 0 for nothing. In `missing_norm`, β is the fraction that may be
+*missing*.
 """
 
 from __future__ import annotations
@@ -27,19 +33,28 @@ ORDERS = ("random", "reverse", "largest_last")
 
 
 class Barrier(NamedTuple):
-    """A barrier, made by `barriers.own_norm_squared(0.5)` and the like."""
+    """A barrier, made by a call like `barriers.own_norm_squared(0.5)`."""
 
     received: Callable[[Array, Array, PyTree], Array]
-    """`received(key, step int32[], updates [n, ...]) -> bool[n, num_pieces]`: what workers have when they continue."""
+    """`received(key, step int32[], updates [n, ...]) -> bool[n, num_pieces]`.
+
+    It returns the pieces that each worker has when it continues.
+    """
     over: str
-    """What a piece is: "workers" or "layers"."""
+    """The kind of pieces: "workers" or "layers"."""
     missing_of_own: Callable[[int], float] | None
-    """m -> c, for m layers: the late layers hold at most c of the norm of a worker's *own* update; None if the rule
-    does not guarantee such a bound."""
+    """A function m -> c that bounds the late layers, for a model with m layers.
+
+    The late layers hold at most the fraction c of the norm of a worker's *own* update.
+    The field is None if the rule does not guarantee such a bound.
+    """
     missing_of_all: float
-    """c: the late pieces together hold at most c of the norm of *all* pieces."""
+    """The largest fraction c of the norm of *all* pieces that the late pieces hold."""
     is_adaptive: bool
-    """True if the rule or the order depends on the messages; the schedule is then not oblivious."""
+    """True if the rule or the order depends on the messages.
+
+    The schedule is then not oblivious.
+    """
 
 
 @descriptions.part(name="barriers.everything")
@@ -54,28 +69,35 @@ def number(fraction: float, *, over: str = "workers", order: str = "random") -> 
     """Wait for ⌈fraction · m⌉ of the m pieces, whatever they contain.
 
     Args:
-        fraction: in [0, 1].
-        over: "workers": messages of workers, of which a worker always has its own; or "layers".
-        order: in which pieces arrive. "random": drawn for each worker and step. "reverse": from the last to the first,
-            as back-propagation computes the layers of a gradient. "largest_last": an adversary's order, by norm.
+        fraction: the fraction of pieces to wait for, in [0, 1].
+        over: the kind of pieces: "workers" for the workers' messages, or "layers". A
+            worker always has its own message.
+        order: the order in which pieces arrive. "random" is drawn for each worker and
+            step. "reverse" goes from the last piece to the first, as back-propagation
+            computes the layers of a gradient. "largest_last" is an adversary's order,
+            by norm.
     """
     return _barrier_from_rule(_enough_pieces, fraction, over, order, reads_updates=False)
 
 
 @descriptions.part(name="barriers.own_norm_sum")
 def own_norm_sum(fraction: float, *, over: str = "layers", order: str = "reverse") -> Barrier:
-    """Wait until the norms received add up to `fraction` of what the worker expects from the norm of its own update.
+    """Wait until the received norms add up to `fraction` of the expected total.
 
-    Layers: Σ_{l received} a_l >= β Σ_l a_l with a_l the norm of layer l of the worker's own update. Workers:
-    Σ_{j received} ‖u^j‖ >= β n ‖u^i‖.
+    Each worker derives the expected total from the norm of its own update.
+
+    Over layers, the rule is Σ_{l received} a_l >= β Σ_l a_l, where a_l is the norm of
+    layer l of the worker's own update.
+
+    Over workers, the rule is Σ_{j received} ‖u^j‖ >= β n ‖u^i‖.
 
     Args:
-        fraction: β in [0, 1].
-        over: "workers" or "layers", as in `number`.
-        order: as in `number`.
+        fraction: the fraction β to wait for, in [0, 1].
+        over: the kind of pieces, "workers" or "layers", as in `number`.
+        order: the order in which pieces arrive, as in `number`.
 
-    Source: the rule for layers is from the public code of an author of Elastic Consistency,
-    github.com/IST-DASLab/horovod (read).
+    Source: the rule for layers is from the public code of an author of Elastic
+    Consistency, github.com/IST-DASLab/horovod (read).
     """
     barrier = _barrier_from_rule(
         _enough_norm, fraction, over, order, missing_of_own=partial(_of_sum, fraction=fraction)
@@ -85,12 +107,14 @@ def own_norm_sum(fraction: float, *, over: str = "layers", order: str = "reverse
 
 @descriptions.part(name="barriers.own_norm_squared")
 def own_norm_squared(fraction: float, *, over: str = "layers", order: str = "reverse") -> Barrier:
-    """Like `own_norm_sum` with squared norms, which add up to the squared norm of the whole: Σ a_l² >= β Σ_l a_l².
+    """Wait as in `own_norm_sum`, but with squared norms: Σ a_l² >= β Σ_l a_l².
+
+    The squared norms of the layers add up to the squared norm of the whole update.
 
     Args:
-        fraction: β in [0, 1].
-        over: "workers" or "layers", as in `number`.
-        order: as in `number`.
+        fraction: the fraction β to wait for, in [0, 1].
+        over: the kind of pieces, "workers" or "layers", as in `number`.
+        order: the order in which pieces arrive, as in `number`.
     """
     barrier = _barrier_from_rule(
         _enough_square, fraction, over, order, missing_of_own=partial(_of_squares, fraction=fraction)
@@ -100,14 +124,15 @@ def own_norm_squared(fraction: float, *, over: str = "layers", order: str = "rev
 
 @descriptions.part(name="barriers.missing_norm")
 def missing_norm(fraction: float, *, over: str = "workers", order: str = "random") -> Barrier:
-    """Wait until the sum of the late pieces has at most `fraction` of the norm of the whole sum.
+    """Wait until the late pieces' sum has at most `fraction` of the whole sum's norm.
 
-    Only a simulation can apply this rule, since a real worker does not know what it has not received.
+    Only a simulation can apply this rule, since a real worker does not know what it has
+    not received.
 
     Args:
-        fraction: β in [0, 1]; 0 waits for everything.
-        over: "workers" or "layers", as in `number`.
-        order: as in `number`.
+        fraction: the fraction β that may be missing, in [0, 1]. 0 waits for everything.
+        over: the kind of pieces, "workers" or "layers", as in `number`.
+        order: the order in which pieces arrive, as in `number`.
     """
     barrier = _barrier_from_rule(_little_missing, fraction, over, order)
     return everything(over=over) if fraction == 0 else barrier._replace(missing_of_all=float(fraction))
@@ -118,8 +143,9 @@ def trace(recorded: Any, *, over: str = "workers") -> Barrier:
     """Replay recorded receptions, starting again from the first row after the last.
 
     Args:
-        recorded: bool[num_steps, num_workers, num_pieces].
-        over: "workers" or "layers": what the last axis counts.
+        recorded: the pieces that were received, bool[num_steps, num_workers,
+            num_pieces].
+        over: the kind of pieces on the last axis, "workers" or "layers".
     """
     arguments.one_of("over", over, PIECES)
     table = np.asarray(recorded)
@@ -144,8 +170,11 @@ def check_fits(barrier: Barrier, *, num_workers: int) -> Barrier:
 
 
 Rule = Callable[..., Array]
-"""`rule(coming int32[n, m], updates, over=, fraction=) -> bool[n, m + 1]`: whether the rule holds after 0, ..., m
-pieces. `coming` lists each worker's pieces in order of arrival."""
+"""`rule(coming int32[n, m], updates, over=, fraction=) -> bool[n, m + 1]`.
+
+It returns whether the rule holds after 0, ..., m pieces. `coming` lists each worker's
+pieces in order of arrival.
+"""
 
 
 def _barrier_from_rule(
@@ -178,7 +207,10 @@ def _received(key: Array, step: Array, updates: PyTree, *, rule: Rule, fraction:
 
 
 def _arrival_order(key: Array, updates: PyTree, *, over: str, order: str) -> Array:
-    """Return int32[n, m]: the pieces of each worker in the order in which they arrive; of workers, its own first."""
+    """Return each worker's pieces in order of arrival: int32[n, m].
+
+    If the pieces are workers' messages, a worker's own message comes first.
+    """
     norms = jnp.sqrt(_piece_norms_sq(updates, over=over))
     n, m = norms.shape
     if order == "random":
@@ -194,7 +226,10 @@ def _arrival_order(key: Array, updates: PyTree, *, over: str, order: str) -> Arr
 
 
 def _piece_norms_sq(updates: PyTree, *, over: str) -> Array:
-    """Return ‖·‖² of each piece, [n, m]: the message of sender j, or layer l of the worker's own update."""
+    """Return the squared norm of each piece: [n, m].
+
+    A piece is the message of sender j, or layer l of the worker's own update.
+    """
     if over == "workers":
         squares = stacked.norms_sq(updates)
         return jnp.broadcast_to(squares, (squares.shape[0], squares.shape[0]))
@@ -208,7 +243,7 @@ def _cumsum_by_arrival(values: Array, coming: Array) -> Array:
 
 
 def _expected_total(values: Array, *, over: str) -> Array:
-    """Return the sum over all pieces that a worker expects from its own update: [n, m] -> [n]."""
+    """Return the total that each worker expects from its own update: [n, m] -> [n]."""
     return values.shape[1] * jnp.diagonal(values) if over == "workers" else jnp.sum(values, axis=1)
 
 

@@ -34,7 +34,7 @@ from elastic_jax._io import csv_tables
 
 
 class Clock(NamedTuple):
-    """A model of compute times, made by a function like `clocks.exponential()`."""
+    """A model of compute times, made by a call like `clocks.exponential()`."""
 
     draw: Callable[[Array, Array, Array], Array]
     """`draw(key, workers int32[k], numbers int32[k]) -> float32[k]`: compute times.
@@ -894,9 +894,12 @@ _TIME = r"((step|iter|iteration|batch)[_ ]?)?(time|duration)"
 MIN_STEPS = 5
 """Fewest steps per worker at which `from_csv` checks a log for wrong measurements."""
 SAME = 0.02
-"""Relative difference of step times up to which workers probably wait for each other."""
+"""Workers whose step times differ by at most this fraction probably wait for each other."""
 FAR_LONGER = 5.0
-"""Ratio to the later steps' median above which a first step probably compiles."""
+"""Threshold for a first step that probably includes compilation.
+
+It is the ratio of the first step's time to the median of the later steps.
+"""
 NUM_JUDGED = 2**20
 """Approximate number of a worker's steps that suffice to detect wrong measurements."""
 LARGEST_MULTIPLE = 2**20

@@ -1,14 +1,17 @@
-"""Delay compensation: a first-order correction of late gradients, before the optimiser uses them (DC-ASGD).
+"""Delay compensation (DC-ASGD): a first-order correction of late gradients.
+
+The correction is applied before the optimiser uses a gradient:
 
     g + λ g ⊙ g ⊙ (x_t - v_t)                   instead of a gradient g at the view v_t
 
-With the Hessian instead of λ g ⊙ g, this would be the gradient at x_t, up to second order. λ is one of these:
+With the Hessian instead of λ g ⊙ g, the corrected gradient would be the gradient at
+x_t, up to second order. There are two rules for λ:
 
     fixed       a constant, in units of 1/loss: a loss that is 10 times as large needs λ/10
     adaptive    strength/√(q + 1e-7) for each entry, with q = decay q + (1 - decay) g ⊙ g; without units
 
-Source: Zheng et al., Asynchronous Stochastic Gradient Descent with Delay Compensation, ICML 2017, arXiv 1609.08326
-(second hand).
+Source: Zheng et al., Asynchronous Stochastic Gradient Descent with Delay Compensation,
+ICML 2017, arXiv 1609.08326 (second hand).
 """
 
 from __future__ import annotations
@@ -29,27 +32,32 @@ class Compensation(NamedTuple):
     """A rule for λ, made by `compensations.fixed(0.04)` or `compensations.adaptive()`."""
 
     strength: float
-    """λ, or its factor in front of 1/√q."""
+    """The constant λ, or the factor in front of 1/√q for the adaptive rule."""
     decay: float | None = None
-    """Decay of the mean q; None if λ is constant."""
+    """The decay of the running mean q; None if λ is constant."""
 
 
 @descriptions.part(name="compensations.fixed")
 def fixed(strength: float = 0.04) -> Compensation:
-    """A constant λ = `strength` > 0, in units of 1/loss."""
+    """Compensate with a constant λ = `strength` > 0, in units of 1/loss."""
     return Compensation(arguments.positive_real("strength", strength))
 
 
 @descriptions.part(name="compensations.adaptive")
 def adaptive(strength: float = 2.0, *, decay: float = 0.95) -> Compensation:
-    """λ = strength/√(q + 1e-7), where q is a mean of g ⊙ g; `strength` > 0, and `decay` is in [0, 1)."""
+    """Compensate with λ = strength/√(q + 1e-7), where q is a running mean of g ⊙ g.
+
+    `strength` must be > 0, and the mean's `decay` must be in [0, 1).
+    """
     return Compensation(arguments.positive_real("strength", strength), arguments.decay_factor("decay", decay))
 
 
 def before(optimizer: optax.GradientTransformation, compensation: Compensation | None) -> optax.GradientTransformation:
-    """Return an optimiser that corrects gradients before it does the same as `optimizer`, or `optimizer` for None.
+    """Return an optimiser that corrects gradients and then applies `optimizer`.
 
-    Its `update` takes x_t - v_t as `missing`, which `stacked.update_optimizer` passes on.
+    If `compensation` is None, the result is `optimizer` itself. Otherwise its `update`
+    takes x_t - v_t as the argument `missing`, which `stacked.update_optimizer` passes
+    on.
     """
     if compensation is None:
         return optimizer

@@ -1,8 +1,11 @@
-"""Crash models: which workers die in a step, and which others still receive their last message.
+"""Crash models: which workers die in a step, and who still gets their last message.
 
-A worker that has died never acts again. Crashes are drawn from the key of the schedule, never from that of the
-samples: the schedule is oblivious. Every model declares its budget f, the largest number of workers that die in a run.
-Bounds depend on f, since a worker withholds its gradient from others only in the step in which it dies.
+A worker that has died never acts again. Crashes are drawn from the schedule's key,
+never from the samples' key, so the schedule is oblivious.
+
+Every model declares its budget f, the largest number of workers that die in a run.
+Bounds depend on f, since a worker withholds its gradient from others only in the step
+in which it dies.
 """
 
 from __future__ import annotations
@@ -21,14 +24,20 @@ from elastic_jax._core import arguments, descriptions, limits
 
 
 class CrashModel(NamedTuple):
-    """A crash model, made by `crashes.random(2, rate=0.01)` and the like."""
+    """A crash model, made by a call like `crashes.random(2, rate=0.01)`."""
 
     draw: Callable[[Array, Array, Array], tuple[Array, Array]]
-    """`draw(key, step int32[], is_alive bool[n]) -> (is_dying bool[n], reaches bool[n receiver, n sender])`: which live
-    workers die in this step, never the last one, and which workers their last messages reach. The columns of other
-    senders are ignored, since their messages reach all workers."""
+    """`draw(key, step int32[], is_alive bool[n]) -> (is_dying, reaches)`.
+
+    `is_dying` is bool[n], and marks the live workers that die in this step. The last
+    live worker never dies.
+
+    `reaches` is bool[n receiver, n sender], and marks the workers that each dying
+    worker's last message reaches. The columns of other senders are ignored, since their
+    messages reach all workers.
+    """
     max_crashes: int
-    """f: the largest number of workers that die in a run."""
+    """The budget f: the largest number of workers that die in a run."""
     is_adaptive: bool = False
     """True if crashes depend on the messages; the schedule is then not oblivious."""
 
@@ -41,13 +50,15 @@ def none() -> CrashModel:
 
 @descriptions.part(name="crashes.random")
 def random(max_crashes: int, *, rate: float, reach: float = 0.5) -> CrashModel:
-    """Each worker dies in each step with the same probability, until the budget is used up.
+    """Each worker dies in each step with probability `rate`, until f workers have died.
 
     Args:
-        max_crashes: f >= 0.
-        rate: in [0, 1], the probability that a worker dies in a step; if more would die than the budget allows, those
-            that do are chosen at random.
-        reach: in [0, 1], the probability that the last message of a dying worker reaches a given other worker.
+        max_crashes: the budget f >= 0.
+        rate: the probability that a worker dies in a step, in [0, 1]. If more workers
+            would die than the budget allows, the workers that do die are chosen at
+            random.
+        reach: the probability that the last message of a dying worker reaches a given
+            other worker, in [0, 1].
     """
     max_crashes = arguments.integer("max_crashes", max_crashes, low=0)
     rate = arguments.zero_to_one("rate", rate)
@@ -57,13 +68,14 @@ def random(max_crashes: int, *, rate: float, reach: float = 0.5) -> CrashModel:
 
 @descriptions.part(name="crashes.worst")
 def worst(max_crashes: int, *, at: int = 0) -> CrashModel:
-    """The last f workers die together, and only worker 0 gets their messages; other survivors never get them.
+    """The last f workers die together, and only worker 0 gets their messages.
 
-    With this, all survivors but one attain the bound f M / n. It requires two survivors, f <= n - 2.
+    The other survivors never get these messages, so all survivors but one attain the
+    bound f M / n. Attaining the bound requires two survivors, f <= n - 2.
 
     Args:
-        max_crashes: f >= 0.
-        at: >= 0, the step in which they die; the first step is 0.
+        max_crashes: the budget f >= 0.
+        at: the step >= 0 in which the workers die. The first step is 0.
     """
     max_crashes = arguments.integer("max_crashes", max_crashes, low=0)
     at = arguments.integer("at", at, low=0)
@@ -75,9 +87,10 @@ def trace(recorded: Any) -> CrashModel:
     """Replay recorded crashes.
 
     Args:
-        recorded: bool[num_steps, n receiver, n sender], True where a message arrives. A worker whose diagonal entry is
-            False dies in that step, and the rest of its column says which workers its last message reaches; columns of
-            other senders are ignored. No worker dies after the last row.
+        recorded: the deliveries, bool[num_steps, n receiver, n sender], True where a
+            message arrives. A worker whose diagonal entry is False dies in that step.
+            The rest of its column says which workers its last message reaches. The
+            columns of other senders are ignored. No worker dies after the last row.
     """
     table = arguments.flags_of_pairs("recorded", recorded)
     max_crashes = int(np.any(~np.diagonal(table, axis1=1, axis2=2), axis=0).sum())
@@ -90,14 +103,15 @@ def record(model: CrashModel, key: Array, *, num_steps: int, num_workers: int) -
     """Record the crashes of a run with this key, for `trace` to replay.
 
     Args:
-        model: any oblivious model.
-        key: of the run, as `run.run` and `base.step_key` take it.
-        num_steps: T >= 1.
-        num_workers: n >= 1.
+        model: any oblivious crash model.
+        key: the run's key, as passed to `run.run` and `base.step_key`.
+        num_steps: the number of steps T >= 1.
+        num_workers: the number of workers n >= 1.
 
     Returns:
-        bool[T, n receiver, n sender]: False on the diagonal for a worker that dies in that step, and in its column for
-        those workers that its message does not reach; True elsewhere.
+        bool[T, n receiver, n sender]. For a worker that dies in a step, the diagonal
+        entry is False, and so are the entries of its column for the workers that its
+        message does not reach. All other entries are True.
     """
     arguments.keys("key", key)
     num_workers = check_fits(model, num_workers=arguments.worker_count(num_workers))
@@ -117,7 +131,10 @@ def record(model: CrashModel, key: Array, *, num_steps: int, num_workers: int) -
 
 
 def check_fits(crashes: CrashModel, *, num_workers: int) -> int:
-    """Return `num_workers`; raise an error unless `crashes` fits this number and leaves at least one worker alive."""
+    """Check that `crashes` fits `num_workers`, and return that number.
+
+    An error is also raised unless the model leaves at least one worker alive.
+    """
     arguments.instance("crashes", crashes, CrashModel, "e.g. crashes.random(1, rate=0.01)")
     arguments.check_trace_fits("crashes", crashes.draw, num_workers)
     arguments.integer("max_crashes", crashes.max_crashes, low=0, high=num_workers - 1)
@@ -132,7 +149,10 @@ def _none(key: Array, step: Array, is_alive: Array) -> tuple[Array, Array]:
 def _random(
     key: Array, step: Array, is_alive: Array, *, max_crashes: int, rate: float, reach: float
 ) -> tuple[Array, Array]:
-    """Each worker is hit with probability `rate`; if too many are, random ones of them survive."""
+    """Hit each worker with probability `rate`; if too many are hit, some survive.
+
+    The survivors are chosen at random.
+    """
     del step
     n = is_alive.shape[0]
     coins, priorities = jax.random.uniform(jax.random.fold_in(key, 0), (2, n), jnp.float32)

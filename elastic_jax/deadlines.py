@@ -1,8 +1,11 @@
-"""Deadlines: how many layers each worker's back-propagation has reached when a round ends.
+"""Deadlines: how many layers each worker has back-propagated when a round ends.
 
-Back-propagation computes a gradient layer by layer, beginning with the last layer. Layers are the leaves of the
-parameters, in `leaf_order`. A worker that has not reached the first layer at the deadline has only the gradient of the
-last ones. Workers are independent of each other and of the samples: depths are drawn from the key of the schedule.
+Back-propagation computes a gradient layer by layer, beginning with the last layer.
+Layers are the leaves of the parameters, in `leaf_order`. A worker that has not reached
+the first layer at the deadline has only the gradients of the last layers.
+
+A worker's depth is the number of layers that it has reached. Depths are drawn from the
+schedule's key, and are independent of each other and of the samples.
 """
 
 from __future__ import annotations
@@ -21,15 +24,21 @@ from elastic_jax._core import arguments, descriptions
 
 
 class Deadline(NamedTuple):
-    """A deadline, made by `deadlines.uniform()` and the like."""
+    """A deadline, made by a call like `deadlines.uniform()`."""
 
     draw: Callable[[Array, Array, int, int], tuple[Array, Array]]
-    """`draw(key, step int32[], num_workers, num_layers) -> (depths int32[n], seconds float32[])`: the number of layers
-    that each worker has reached, counted from the last one, in [0, L]; and the duration of the round, simulated
-    seconds."""
+    """`draw(key, step int32[], num_workers, num_layers) -> (depths, seconds)`.
+
+    `depths` is int32[n], in [0, L]: the number of layers that each worker has reached,
+    counted from the last layer. `seconds` is float32[]: the duration of the round in
+    simulated seconds.
+    """
     chances: Callable[[int, int], np.ndarray] | None
-    """`chances(num_workers, num_layers) -> float64[n, L]`: the probability that a worker reaches a layer, which grows
-    from the first layer to the last; None if it is unknown."""
+    """`chances(num_workers, num_layers) -> float64[n, L]`; None if it is unknown.
+
+    It returns the probability that a worker reaches a layer, which grows from the first
+    layer to the last.
+    """
     num_workers: int | None = None
     """The required number of workers; None if any number works."""
     has_clock: bool = False
@@ -44,12 +53,14 @@ def none() -> Deadline:
 
 @descriptions.part(name="deadlines.uniform")
 def uniform(rate: float = 1.0) -> Deadline:
-    """Draw depths uniformly from 1, ..., L: a straggler reaches layer l with probability l/L. Rounds take no time.
+    """Draw each straggler's depth uniformly from 1, ..., L. Rounds take no time.
 
-    The probability that no worker reaches layer l is (rate (1 - l/L))^n.
+    A straggler reaches layer l with probability l/L. The probability that no worker
+    reaches layer l is (rate (1 - l/L))^n.
 
     Args:
-        rate: in [0, 1], the probability that a worker is a straggler in a round; the others reach all layers.
+        rate: the probability that a worker is a straggler in a round, in [0, 1]. The
+            other workers reach all layers.
     """
     rate = arguments.zero_to_one("rate", rate)
     return Deadline(partial(_uniform, rate=rate), partial(_uniform_chances, rate=rate))
@@ -57,14 +68,16 @@ def uniform(rate: float = 1.0) -> Deadline:
 
 @descriptions.part(name="deadlines.after")
 def after(seconds: float, clock: clocks.Clock | None = None) -> Deadline:
-    """End a round after `seconds` of a clock, which gives the time X of a whole gradient; each of L layers takes X/L.
+    """End each round after a fixed number of simulated seconds.
 
-    Layer l is reached if X (L - l + 1)/L <= seconds. A round lasts until the deadline, or until all workers have
-    finished.
+    The clock gives the time X of a whole gradient, and each of the L layers takes X/L.
+    Layer l is therefore reached if X (L - l + 1)/L <= seconds. A round lasts until the
+    deadline, or until all workers have finished.
 
     Args:
-        seconds: simulated seconds, > 0.
-        clock: distribution of X, from `clocks`; default exponential with mean 1 second.
+        seconds: the deadline in simulated seconds, > 0.
+        clock: the distribution of X, a clock from `clocks`. The default is exponential
+            with a mean of 1 second.
     """
     seconds = arguments.positive_real("seconds", seconds)
     if clock is None:
@@ -79,11 +92,14 @@ def after(seconds: float, clock: clocks.Clock | None = None) -> Deadline:
 
 
 def check(deadline: Deadline | None, *, num_workers: int, is_corrected: bool) -> Deadline:
-    """Return `deadline`, or `uniform()` for None, after checking that it can be used with these arguments.
+    """Check that `deadline` fits the other arguments, and return it.
+
+    For None, return `uniform()`.
 
     Raises:
-        TypeError, ValueError: it is not a deadline, is for another number of workers, or is to be corrected although
-            its chances are unknown, as with recorded times.
+        TypeError, ValueError: if `deadline` is not a deadline, or is for another number
+            of workers. Also if a correction is requested although the deadline's
+            chances are unknown, as with recorded times.
     """
     checked = uniform() if deadline is None else deadline
     arguments.instance("deadline", checked, Deadline, "e.g. deadlines.uniform()")
@@ -97,15 +113,17 @@ def check(deadline: Deadline | None, *, num_workers: int, is_corrected: bool) ->
 
 
 def prob_any_reaches(deadline: Deadline, num_workers: int, num_layers: int) -> np.ndarray:
-    """Return 1 - p_l, float64[L]: the probability that any worker reaches layer l, accurate even where it is tiny.
+    """Return the probability 1 - p_l that any worker reaches layer l: float64[L].
+
+    The result is accurate even where it is tiny.
 
     Args:
-        deadline: one with known chances.
-        num_workers: n >= 1.
-        num_layers: L >= 1.
+        deadline: a deadline with known chances.
+        num_workers: the number of workers n >= 1.
+        num_layers: the number of layers L >= 1.
 
     Raises:
-        ValueError: there is a layer that no worker can ever reach.
+        ValueError: if there is a layer that no worker can ever reach.
     """
     assert deadline.chances is not None
     with np.errstate(divide="ignore"):  # log(0) for workers that are sure to reach a layer
@@ -121,24 +139,31 @@ def prob_any_reaches(deadline: Deadline, num_workers: int, num_layers: int) -> n
 
 
 somebody = prob_any_reaches
-"""Alias for programs of earlier versions."""
+"""Alias of `prob_any_reaches`, for programs of earlier versions."""
 
 
 def reached(depths: Array, num_layers: int) -> Array:
-    """Return bool[n, L]: whether a layer, from the first to the last, is among the last `depths` int32[n] ones."""
+    """Return which layers each worker has reached: bool[n, L], first layer first.
+
+    `depths` is int32[n], and counts the reached layers from the last layer.
+    """
     return jnp.arange(num_layers, dtype=jnp.int32)[None] >= num_layers - depths[:, None]
 
 
 def factors(deadline: Deadline, is_reached: Array, *, is_corrected: bool) -> Array:
-    """Return float[n, L], the factors for workers' gradients of each layer before the mean over all n workers.
+    """Return the factor for each worker's gradient of each layer: float[n, L].
 
-    The factor is 0 for a layer that was not reached, and otherwise 1, or with correction n/(|U_l| (1 - p_l)). U_l are
-    the workers that reached layer l, and p_l is the probability that none does. The correction takes the mean over U_l,
-    whose expectation is then the mean over all workers, if they are alike.
+    The factors are applied before the mean over all n workers. A layer that was not
+    reached has the factor 0. A reached layer has the factor 1 without correction, and
+    n/(|U_l| (1 - p_l)) with correction. Here U_l is the set of workers that reached
+    layer l, and p_l is the probability that no worker reaches it.
+
+    The correction takes the mean over U_l. If all workers are alike, the expectation of
+    the corrected mean is the mean over all workers.
 
     Args:
-        deadline: the one that `is_reached` was drawn from.
-        is_reached: bool[n, L].
+        deadline: the deadline from which `is_reached` was drawn.
+        is_reached: the layers that each worker has reached, bool[n, L].
         is_corrected: whether to apply the correction.
     """
     n, num_layers = is_reached.shape
@@ -172,7 +197,10 @@ def _uniform_chances(num_workers: int, num_layers: int, *, rate: float) -> np.nd
 
 
 def _layer_time_limits(seconds: float, num_layers: int) -> np.ndarray:
-    """Return float64[L]: the longest time of a whole gradient with which the last 1, 2, ..., L layers are reached."""
+    """Return the longest gradient times that reach the last 1, 2, ..., L layers.
+
+    The result is float64[L]. The times are for a whole gradient.
+    """
     return seconds * num_layers / np.arange(1, num_layers + 1)
 
 

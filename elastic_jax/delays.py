@@ -36,7 +36,7 @@ LONGEST = limits.LARGEST - 1
 
 
 class DelayModel(NamedTuple):
-    """A delay model, made by a function like `delays.uniform(4)`."""
+    """A delay model, made by a call like `delays.uniform(4)`."""
 
     draw: Callable[[Array, Array, Array], Array]
     """`draw(key, step int32[], workers int32[k]) -> int32[k]`: the workers' delays.

@@ -1,8 +1,11 @@
 """Drop models: which messages between workers are not delivered in a step.
 
-Drops are drawn from the key of the schedule, never from that of the samples: the schedule is oblivious. A worker's
-message to itself always arrives. Every model declares what bounds need: the rate of independent drops, or the largest
-number of consecutive messages from one sender that a receiver can miss.
+Drops are drawn from the schedule's key, never from the samples' key, so the schedule is
+oblivious. A worker's message to itself always arrives.
+
+Every model declares the quantity that bounds need. This is either the rate of
+independent drops, or the largest number of consecutive messages from one sender that a
+receiver can miss.
 """
 
 from __future__ import annotations
@@ -21,23 +24,32 @@ from elastic_jax._core import arguments, descriptions, limits
 
 
 class DropModel(NamedTuple):
-    """A drop model, made by `drops.random(0.1)` and the like."""
+    """A drop model, made by a call like `drops.random(0.1)`."""
 
     draw: Callable[[Array, Array, int], Array]
-    """`draw(key, step int32[], num_workers) -> bool[n receiver, n sender]`: what is delivered; True on the diagonal."""
+    """`draw(key, step int32[], num_workers) -> bool[n receiver, n sender]`.
+
+    An entry is True if the message is delivered. The diagonal is always True.
+    """
     rate: float | None
-    """q in [0, 1): the probability of a drop, independent over pairs and steps; None if drops depend on each other."""
+    """The probability q in [0, 1) of a drop, independent over pairs and steps.
+
+    It is None if drops depend on each other.
+    """
     max_consecutive: int | None
-    """Largest number of consecutive drops between one sender and one receiver, steps; None if unlimited."""
+    """Most consecutive steps with a drop between two workers; None if unlimited.
+
+    Drops are counted for one sender and one receiver.
+    """
     is_adaptive: bool = False
     """True if drops depend on the messages; the schedule is then not oblivious."""
 
     def covers(self, num_workers: int, staleness: int) -> bool:
-        """Return whether bounds computed from this model hold for every single schedule, not only on average.
+        """Return whether this model's bounds hold for a schedule, not only on average.
 
         Args:
-            num_workers: n.
-            staleness: the largest staleness in the schedule, steps.
+            num_workers: the number of workers n.
+            staleness: the largest staleness in the schedule, in steps.
         """
         del num_workers
         return staleness == 0 or self.max_consecutive is not None
@@ -60,7 +72,10 @@ def random(rate: float) -> DropModel:
 
 @descriptions.part(name="drops.alternating")
 def alternating() -> DropModel:
-    """Drop all messages in steps 0, 2, 4, ..., and none in the others: the worst case of one consecutive drop."""
+    """Drop all messages in steps 0, 2, 4, ..., and none in the other steps.
+
+    This is the worst case with at most one consecutive drop.
+    """
     return DropModel(_alternating, None, 1)
 
 
@@ -69,7 +84,8 @@ def trace(recorded: Any) -> DropModel:
     """Replay recorded deliveries, starting again from the first row after the last.
 
     Args:
-        recorded: bool[num_steps, n receiver, n sender], what is delivered; True on the diagonal.
+        recorded: the deliveries, bool[num_steps, n receiver, n sender], True where a
+            message is delivered. The diagonal must be True.
     """
     table = arguments.flags_of_pairs("recorded", recorded)
     if not np.diagonal(table, axis1=1, axis2=2).all():
@@ -80,16 +96,16 @@ def trace(recorded: Any) -> DropModel:
 
 
 def record(model: DropModel, key: Array, *, num_steps: int, num_workers: int) -> np.ndarray:
-    """Return what is delivered in a run with this key, for `trace` to replay.
+    """Return the deliveries of a run with this key, for `trace` to replay.
 
     Args:
-        model: any oblivious model.
-        key: of the run, as `run.run` and `base.step_key` take it.
-        num_steps: T >= 1.
-        num_workers: n >= 1.
+        model: any oblivious drop model.
+        key: the run's key, as passed to `run.run` and `base.step_key`.
+        num_steps: the number of steps T >= 1.
+        num_workers: the number of workers n >= 1.
 
     Returns:
-        bool[T, n receiver, n sender].
+        bool[T, n receiver, n sender], True where a message is delivered.
     """
     arguments.keys("key", key)
     num_workers = check_fits(model, num_workers=arguments.worker_count(num_workers))
@@ -105,14 +121,17 @@ def record(model: DropModel, key: Array, *, num_steps: int, num_workers: int) ->
 
 
 def check_fits(drops: DropModel, *, num_workers: int) -> int:
-    """Return `num_workers`; raise an error if `drops` is a trace of another number of workers."""
+    """Check that a trace in `drops` fits `num_workers`, and return that number."""
     arguments.instance("drops", drops, DropModel, "e.g. drops.random(0.1)")
     arguments.check_trace_fits("drops", drops.draw, num_workers)
     return num_workers
 
 
 def _longest_run(is_dropped: np.ndarray) -> int | None:
-    """Return the most consecutive drops of a pair when the trace [T, n, n] repeats; None if one is always dropped."""
+    """Return the most consecutive drops of a pair when the trace [T, n, n] repeats.
+
+    The result is None if some pair's messages are always dropped.
+    """
     if is_dropped.all(axis=0).any():
         return None
     streaks = np.zeros(is_dropped.shape[1:], int)

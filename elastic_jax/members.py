@@ -1,21 +1,26 @@
-"""Member models: which workers are present in each step, if machines leave a run and return.
+"""Member models: which workers are present in each step, if machines leave and return.
 
-Who is present is drawn from the key of the schedule, never from that of the samples: the schedule is oblivious. At
-least one worker is always present. What a worker misses, and how it joins again, is up to the algorithm.
+Presence is drawn from the schedule's key, never from the samples' key, so the schedule
+is oblivious. At least one worker is always present. The algorithm decides what an
+absent worker misses, and how that worker joins again.
 
-A log of sessions looks like this. Times such as `2025-01-31 12:00:00` work, too, also as spreadsheets write them
-(`1/31/2025 12:00`), and an empty `end` means that the worker was still there when the log was written:
+`from_csv` reads a log of sessions like the following. Times such as
+`2025-01-31 12:00:00` work, too, also in the form that spreadsheets write
+(`1/31/2025 12:00`). An empty `end` means that the worker was still present when the log
+was written:
 
     worker,start,end
     0,0,3600
     1,600,1500
     1,2400,
 
-Records are repeated after their last step. At least one worker must be present in every step.
+A record is repeated after its last step. It must have at least one worker present in
+every step.
 
-A step of `fedbuff_sgd` is an update of the server, whose duration depends on the clock. To replay a log in seconds,
-first measure `metrics.total_seconds` in a run with all workers, and pass the mean seconds per step as `step_seconds`.
-This is approximate: updates take longer while workers are absent.
+A step of `fedbuff_sgd` is an update of the server, and its duration depends on the
+clock. To replay a log in seconds, first measure `metrics.total_seconds` in a run with
+all workers. Then pass the mean seconds per step as `step_seconds`. The result is
+approximate, because updates take longer while workers are absent.
 """
 
 from __future__ import annotations
@@ -41,13 +46,16 @@ from elastic_jax._io import csv_tables
 
 
 class MemberModel(NamedTuple):
-    """A member model, made by `members.random(100, 20)` and the like."""
+    """A member model, made by a call like `members.random(100, 20)`."""
 
     draw: Callable[[Array, Array, Array], Array]
-    """`draw(key, step int32[], was_present bool[n]) -> bool[n]`: which workers are present in this step, at least one.
-    `was_present` is the result for the step before, and True for all workers at the start."""
+    """`draw(key, step int32[], was_present bool[n]) -> bool[n]`: the present workers.
+
+    At least one worker is present. `was_present` is the result for the previous step,
+    and is True for all workers at the start.
+    """
     is_changing: bool = True
-    """False if all workers are always present; algorithms then do not keep track of them."""
+    """False if all workers are always present; algorithms then do not track them."""
 
 
 @descriptions.part(name="members.always")
@@ -60,13 +68,14 @@ def always() -> MemberModel:
 def random(mean_present: float, mean_absent: float) -> MemberModel:
     """Workers leave and return at random, independently of each other.
 
-    A worker that is present leaves before each step with probability 1/mean_present, and an absent one returns with
-    probability 1/mean_absent. So a fraction mean_present/(mean_present + mean_absent) is present on average. If all
-    workers would be absent, one of them stays.
+    Before each step, a present worker leaves with probability 1/mean_present, and an
+    absent worker returns with probability 1/mean_absent. On average, a fraction
+    mean_present/(mean_present + mean_absent) of the workers is therefore present. If
+    all workers would be absent, one of them stays.
 
     Args:
-        mean_present: >= 1, steps: the mean time until a worker leaves.
-        mean_absent: >= 1, steps: the mean time until it returns.
+        mean_present: the mean number of steps until a worker leaves, >= 1.
+        mean_absent: the mean number of steps until a worker returns, >= 1.
     """
     mean_present = arguments.real("mean_present", mean_present, low=1.0)
     mean_absent = arguments.real("mean_absent", mean_absent, low=1.0)
@@ -75,11 +84,12 @@ def random(mean_present: float, mean_absent: float) -> MemberModel:
 
 @descriptions.part(name="members.trace")
 def trace(recorded: Any) -> MemberModel:
-    """Replay who was present, starting again from the first row after the last.
+    """Replay recorded presence, starting again from the first row after the last.
 
     Args:
-        recorded: bool[num_steps, num_workers], or zeros and ones; at least one worker is present in each step. Or the
-            path of a text file with such a table: a line for each step, with or without headings.
+        recorded: the present workers, as bool[num_steps, num_workers] or as zeros and
+            ones. At least one worker must be present in each step. A path names a text
+            file with such a table: one line for each step, with or without headings.
     """
     if isinstance(recorded, str | os.PathLike):
         file = csv_tables.Table(recorded, "a line for each step")
@@ -110,31 +120,38 @@ def trace(recorded: Any) -> MemberModel:
 
 COLUMNS = ("worker", "start", "end")
 LONGEST = 2**30
-"""Largest number of entries in the table of a record, which takes a byte for each."""
+"""Largest number of entries in a record's table. Each entry takes a byte."""
 DATES = ("%Y/%m/%d", "%m/%d/%Y", "%d/%m/%Y", "%m/%d/%y", "%d/%m/%y", "%d.%m.%Y", "%d.%m.%y")
-"""Dates as spreadsheets write them in different countries."""
+"""Formats in which spreadsheets write dates in different countries."""
 TIMES_OF_DAY = ("", " %H:%M", " %H:%M:%S", " %I:%M %p", " %I:%M:%S %p")
 DAYS = (36_526, 73_050)
-"""The years 2000 to 2099 in days, as a spreadsheet writes dates in cells without a format."""
+"""The years 2000 to 2099 as day numbers, which spreadsheets write for dates.
+
+Spreadsheets use day numbers in cells without a format.
+"""
 
 
 def from_csv(path: str | os.PathLike[str], *, num_workers: int, step_seconds: float = 1.0) -> MemberModel:
-    """Read the sessions of workers from a file: a line for each, with columns `worker` (0, 1, ...), `start` and `end`.
+    """Read the workers' sessions from a CSV file, and replay them.
 
-    `start` and `end` are numbers, or times such as 2025-01-31 12:00:00 or 1/31/2025 12:00. A worker is present in a
-    step if one of its sessions covers the beginning of the step. Sessions may overlap, be in any order, and have an
-    empty `end` if they had not ended. Other columns are ignored. The record begins with the first session, and is
-    repeated after its last step.
+    The file has one line for each session, with the columns `worker` (0, 1, ...),
+    `start` and `end`. Other columns are ignored. `start` and `end` are numbers, or
+    times such as 2025-01-31 12:00:00 or 1/31/2025 12:00. Sessions may overlap and be in
+    any order. A session that had not ended has an empty `end`.
+
+    A worker is present in a step if one of its sessions covers the beginning of the
+    step. The record begins with the first session, and is repeated after its last step.
 
     Args:
-        path: the file, with a line of headings.
-        num_workers: n >= 1.
-        step_seconds: > 0, the duration of a step; 1 if `start` and `end` are steps.
+        path: the file, which has a line of headings.
+        num_workers: the number of workers n >= 1.
+        step_seconds: the duration of a step, > 0. Use 1 if `start` and `end` count
+            steps.
 
     Raises:
-        FileNotFoundError: the file does not exist.
-        ValueError: a line is wrong (its number is given), all dates could have the day or the month first, or there is
-            a step without any worker.
+        FileNotFoundError: if the file does not exist.
+        ValueError: if a line is wrong (its number is given), all dates could have
+            either the day or the month first, or there is a step without any worker.
     """
     n = arguments.worker_count(num_workers)
     seconds = arguments.positive_real("step_seconds", step_seconds)
@@ -171,16 +188,16 @@ def from_csv(path: str | os.PathLike[str], *, num_workers: int, step_seconds: fl
 
 
 def record(model: MemberModel, key: Array, *, num_steps: int, num_workers: int) -> np.ndarray:
-    """Return who is present in a run with this key, for `trace` to replay.
+    """Return the workers present in a run with this key, for `trace` to replay.
 
     Args:
-        model: any model.
-        key: of the run, as `run.run` and `base.step_key` take it.
-        num_steps: T >= 1.
-        num_workers: n >= 1.
+        model: any member model.
+        key: the run's key, as passed to `run.run` and `base.step_key`.
+        num_steps: the number of steps T >= 1.
+        num_workers: the number of workers n >= 1.
 
     Returns:
-        bool[T, n].
+        bool[T, n], True where a worker is present.
     """
     arguments.keys("key", key)
     num_workers = check_fits(model, num_workers=arguments.worker_count(num_workers))
@@ -196,14 +213,14 @@ def record(model: MemberModel, key: Array, *, num_steps: int, num_workers: int) 
 
 
 def check_fits(members: MemberModel, *, num_workers: int) -> int:
-    """Return `num_workers`; raise an error if `members` is a trace of another number of workers."""
+    """Check that a trace in `members` fits `num_workers`, and return that number."""
     arguments.instance("members", members, MemberModel, "e.g. members.random(100, 20)")
     arguments.check_trace_fits("members", members.draw, num_workers)
     return num_workers
 
 
 def _first_empty_step(table: np.ndarray) -> int | None:
-    """Return the first step of bool[T, n] in which all workers are absent; None if there is none."""
+    """Return the first step of bool[T, n] in which all workers are absent, or None."""
     has_workers = table.any(axis=1)
     return None if has_workers.all() else int(has_workers.argmin())
 
@@ -213,7 +230,7 @@ def _parse_flag(cell: str) -> float:
 
 
 def _read_sessions(path: str | os.PathLike[str], num_workers: int) -> list[np.ndarray]:
-    """Return the worker, start and end of each session; the end is infinite if the cell is empty."""
+    """Return each session's worker, start and end. An empty end becomes infinite."""
     table = csv_tables.Table(path, f"the columns {COLUMNS}")
     valid = "a number, or a time such as 2025-01-31 12:00:00"
     start, end = (csv_tables.Column((name,), valid=valid, aliases=f"{name}[_ ]?time") for name in COLUMNS[1:])
@@ -247,9 +264,10 @@ def _read_sessions(path: str | os.PathLike[str], num_workers: int) -> list[np.nd
 
 
 def _parse_timestamp(cell: str, *, dates: list[str], slashed: set[str]) -> float:
-    """Return the seconds since 1970 of a time in ISO 8601 or with one of these dates, by default in UTC; else NaN.
+    """Return a time as seconds since 1970, or NaN if it cannot be parsed.
 
-    `slashed` gets an entry if the order of day and month may matter.
+    The time is in ISO 8601, or has one of the formats in `dates`. The default time zone
+    is UTC. `slashed` gets an entry if the order of day and month may matter.
     """
     if "/" in cell:
         slashed.add("/")
@@ -272,7 +290,10 @@ _KEY = 0x6D656D
 
 
 def _random(key: Array, step: Array, was_present: Array, *, leaving: float, returning: float) -> Array:
-    """Draw one uniform number per worker; if all workers are leaving, the one with the largest stays."""
+    """Draw one uniform number per worker to decide which workers are present.
+
+    If all workers would leave, the worker with the largest number stays.
+    """
     del step
     coins = jax.random.uniform(jax.random.fold_in(key, _KEY), was_present.shape, jnp.float32)
     is_present = jnp.where(was_present, coins >= leaving, coins < returning)

@@ -1,13 +1,19 @@
-"""Mixings: which workers average with each other in each round; fixed, or drawn at random.
+"""Mixings: which workers average with each other in each round.
+
+A mixing is a sequence of matrices W_k, which are fixed or drawn at random:
 
     X <- W_k X          row i becomes Σ_j W_k,ij x^j; every W_k is doubly stochastic, so the mean does not change
 
-Rows are the workers, followed by auxiliary rows if there are any (the anchor of elastic averaging). W_k depends on k,
-the number of earlier mixings, and on random numbers from the key of the schedule, never on that of the samples. Every
-mixing declares how fast it contracts: E‖W_{k+b-1} ... W_k X - X̄‖² <= (1 - p) ‖X - X̄‖² for b = `block`.
+The rows are the workers, followed by any auxiliary rows, such as the anchor of elastic
+averaging. W_k depends on the number k of earlier mixings, and on random numbers from
+the schedule's key. It never depends on the samples' key.
 
-Source: Wang, Joshi, Cooperative SGD, JMLR 2021, arXiv 1808.07576 (read); Koloskova, Loizou, Boreiri, Jaggi, Stich, A
-Unified Theory of Decentralized SGD, ICML 2020, arXiv 2003.10422 (recalled), for p.
+Every mixing declares how fast it contracts: E‖W_{k+b-1} ... W_k X - X̄‖² <= (1 - p)
+‖X - X̄‖² for b = `block`.
+
+Source: Wang, Joshi, Cooperative SGD, JMLR 2021, arXiv 1808.07576 (read); Koloskova,
+Loizou, Boreiri, Jaggi, Stich, A Unified Theory of Decentralized SGD, ICML 2020,
+arXiv 2003.10422 (recalled), for p.
 
 With n workers and d parameters, one mixing costs:
 
@@ -22,8 +28,9 @@ random pairs, matchings and peers; groups of consecutive workers that      each 
   average                                                                  the mean of its group
 dense graphs, and those of up to 32 workers                                a matrix product                    n² × d
 
-The results agree up to rounding. A NaN reaches all workers in one product, but otherwise travels along the edges. On
-sparse graphs, simulated seconds also look only at the edges.
+The methods agree up to rounding. In a matrix product, a NaN reaches all workers at
+once. With the other methods, it travels along the edges. On sparse graphs, the
+computation of simulated seconds also looks only at the edges.
 """
 
 from __future__ import annotations
@@ -50,38 +57,45 @@ ROUNDING = 1e-9
 
 
 class Mixing(NamedTuple):
-    """A mixing, made by `mixings.constant(topologies.ring(8))` and the like."""
+    """A mixing, made by a call like `mixings.constant(topologies.ring(8))`."""
 
     mix: Callable[[Array, Array, PyTree], PyTree]
-    """`mix(key, num_mixings int32[], rows [r, ...]) -> [r, ...]`: W_k X."""
+    """`mix(key, num_mixings int32[], rows [r, ...]) -> [r, ...]`: the product W_k X."""
     matrix: Callable[[Array, Array], Array]
-    """`matrix(key, num_mixings int32[]) -> float[r, r]`: W_k, doubly stochastic."""
+    """`matrix(key, num_mixings int32[]) -> float[r, r]`: the doubly stochastic W_k."""
     num_messages: Callable[[Array, Array], Array]
-    """`num_messages(key, num_mixings int32[]) -> int32[r]`: number of other rows that get each row; 1 if all rows are
-    averaged at once."""
+    """`num_messages(key, num_mixings int32[]) -> int32[r]`: messages sent per row.
+
+    This is the number of other rows that receive the row, or 1 if all rows are averaged
+    at once.
+    """
     num_rows: int
-    """r: number of workers and auxiliary rows."""
+    """The number r of workers and auxiliary rows."""
     contraction: float
-    """p in [0, 1], for `block` consecutive mixings."""
+    """The contraction p in [0, 1] of `block` consecutive mixings."""
     block: int = 1
-    """b: number of consecutive mixings that contract by p."""
+    """The number b of consecutive mixings that contract by p."""
     constant_matrix: np.ndarray | None = None
-    """W: float64[r, r], if it is the same in every mixing."""
+    """float64[r, r]. The matrix W if it is the same in every mixing, else None."""
     is_all_reduce: bool = False
-    """True if rows are not sent to each of the others, but averaged on their way, as in an all-reduce."""
+    """True if rows are averaged in transit, as in an all-reduce.
+
+    Otherwise each row is sent separately to each of its receivers.
+    """
     is_drawn: bool = False
     """True if W_k is random, so that `contraction` is an average over draws."""
 
     def covers(self, num_workers: int, staleness: int) -> bool:
-        """Return whether `contraction` holds for every single schedule, not only on average over all draws."""
+        """Return whether `contraction` holds for every schedule, not only on average."""
         del num_workers, staleness
         return not self.is_drawn
 
 
 def check(mixing: Mixing | Callable[[int], Mixing], *, num_rows: int) -> Mixing:
-    """Return `mixing` after checking that it has `num_rows` rows; call it first if it is a function of that number.
+    """Check that `mixing` has `num_rows` rows, and return it.
 
-    A topology or a networkx graph is converted to the constant mixing with its matrix.
+    If `mixing` is a function, it is first called with `num_rows`. A topology or a
+    networkx graph is converted to the constant mixing with its matrix.
     """
     resolved: Any = mixing(num_rows) if callable(mixing) and not isinstance(mixing, Mixing) else mixing
     if topologies.is_graph(resolved):
@@ -96,12 +110,16 @@ def check(mixing: Mixing | Callable[[int], Mixing], *, num_rows: int) -> Mixing:
 
 
 def communication(mixing: Mixing, *, period: int = 1, is_sent_first: bool = False) -> base.Communication:
-    """Declare, for simulated time, that each worker waits for those with which it averages: pass it to `base.bind`.
+    """Declare that each worker waits for the workers with which it averages.
+
+    Pass the result to `base.bind`. It determines the simulated time.
 
     Args:
-        mixing: its rows are the workers, without auxiliary ones.
-        period: H >= 1, steps between mixings; the first is in step H.
-        is_sent_first: True if parameters are sent before the gradient of their step is computed.
+        mixing: a mixing whose rows are the workers, without auxiliary rows.
+        period: the number of steps H >= 1 between mixings. The first mixing is in step
+            H.
+        is_sent_first: True if parameters are sent before the gradient of their step is
+            computed.
     """
     arguments.instance("mixing", mixing, Mixing, "e.g. mixings.constant(topologies.ring(8))")
     period = arguments.positive_integer("period", period)
@@ -119,13 +137,16 @@ def _messages_until_mixed(moment: Any, *, mixing: Mixing, period: int) -> sparse
 
 @sparse_matrices.listed_by(_messages_until_mixed)
 def _until_mixed(moment: Any, *, mixing: Mixing, period: int) -> Array:
-    """Return `Communication.waits`: each worker waits for the workers that it averages with."""
+    """Return `Communication.waits`: workers wait for the workers they average with."""
     matrix = mixing.matrix(base.split_key(moment.key).schedule, moment.num_steps // period)
     return jnp.where(matrix != 0, 0, -1)
 
 
 def _doubly_stochastic(name: str, matrix: Any) -> np.ndarray:
-    """Return `matrix` as float64[r, r]; rows and columns must sum to 1, but it need not be positive or symmetric."""
+    """Return `matrix` as float64[r, r], after checking that rows and columns sum to 1.
+
+    The matrix need not be positive or symmetric.
+    """
     checked = arguments.balanced(arguments.square_matrix(name, matrix), matrix)
     for line, axis in (("row", 1), ("column", 0)):
         sums = checked.sum(axis=axis)
@@ -151,27 +172,38 @@ def _lost_energy(mean_square: np.ndarray) -> float:
 NEGLIGIBLE = 1e-12
 MOST_TERMS = 100_000
 _MOST_ROWS = 2048
-"""Largest matrix W whose powers are summed, each of which takes time cubic in the number of rows."""
+"""Most rows of a W whose powers are summed; each power takes cubic time."""
 
 
 def spread(mixing: Mixing, *, period: int, num_workers: int, is_late: bool = False) -> float | None:
-    """Return the least c known with E‖x_t - x_t^i‖² <= (α c M)², for all i, t and gradients of E‖g‖² <= M².
+    """Return the least known c with E‖x_t - x_t^i‖² <= (α c M)².
 
-    In each step all rows but the auxiliary ones take a gradient step, and then W_k is applied if t + 1 is a multiple of
-    the period H; x is the mean of all rows. So at most H - 1 gradients of each worker have not been mixed yet, and for
-    each m >= 1 at most H have been mixed m times.
+    The bound holds for all i and t, and for all gradients with E‖g‖² <= M². Here x is
+    the mean of all rows.
 
-    With a constant W, x_t - x_t^i = α Σ_s Σ_j (W^m(s) - J)_ij g_s^j. By Minkowski c = max_i [(H - 1) Σ_j |(I - J)_ij| +
-    H Σ_{m>=1} Σ_j |(W^m - J)_ij|]; gradients of equal norms with the worst signs attain it.
+    In each step, all rows but the auxiliary rows take a gradient step. W_k is then
+    applied if t + 1 is a multiple of the period H. So at most H - 1 gradients of each
+    worker have not been mixed yet. For each m >= 1, at most H of its gradients have
+    been mixed m times.
 
-    With any mixing, ‖X - X̄‖ shrinks in expectation by ρ = √(1 - p) in every block of b mixings, and Σ_j ‖g^j‖² <= n
-    M². So c = √n (b H / (1 - ρ) - 1). This value is also used for more than 2,048 rows. The result is None if p = 0.
+    With a constant W, x_t - x_t^i = α Σ_s Σ_j (W^m(s) - J)_ij g_s^j.
+
+    Minkowski's inequality then gives c = max_i [(H - 1) Σ_j |(I - J)_ij| + H Σ_{m>=1}
+    Σ_j |(W^m - J)_ij|]. Gradients of equal norms with the worst signs attain this
+    bound.
+
+    With any mixing, ‖X - X̄‖ shrinks in expectation by ρ = √(1 - p) in every block of b
+    mixings, and Σ_j ‖g^j‖² <= n M². So c = √n (b H / (1 - ρ) - 1). This value is also
+    used for a constant W with more than 2,048 rows.
+
+    The result is None if p = 0.
 
     Args:
-        mixing: its rows are the workers, followed by auxiliary rows.
-        period: H >= 1, steps between mixings.
-        num_workers: n >= 1.
-        is_late: steps are mixed one mixing later, which replaces H - 1 by H, and b H - 1 by b H.
+        mixing: a mixing whose rows are the workers, followed by auxiliary rows.
+        period: the number of steps H >= 1 between mixings.
+        num_workers: the number of workers n >= 1.
+        is_late: whether steps are mixed one mixing later. This replaces H - 1 by H, and
+            b H - 1 by b H.
     """
     rho = math.sqrt(max(0.0, 1.0 - mixing.contraction))
     if rho > 1 - NEGLIGIBLE:
@@ -201,34 +233,44 @@ def spread(mixing: Mixing, *, period: int, num_workers: int, is_late: bool = Fal
 
 
 def corrected_spread(matrix: np.ndarray, squared: np.ndarray, first: np.ndarray) -> float | None:
-    """Return the least c with ‖x_t - x_t^i‖ <= α c M for gradients with E‖g‖² <= M² and all methods of a certain form.
+    """Return the least c with ‖x_t - x_t^i‖ <= α c M for gossip with corrections.
+
+    The bound holds for gradients with E‖g‖² <= M², and for all methods of this form,
+    where the rows of X_0 are equal:
 
         X_1 = X_0 + F U_0,    X_{t+2} = 2 W X_{t+1} - S X_t + F (U_{t+1} - U_t)
 
-    The rows of X_0 are equal. After k + 1 steps a gradient has moved the rows by R_k, where R_0 = F, R_1 = 2 W F - F
-    and R_{k+1} = 2 W R_k - S R_{k-1}. So c = max_i Σ_k Σ_j |(R_k (I - J))_ij|, which gradients with the worst signs
-    attain. Constant gradients, however different, do not keep workers apart, since Σ_k R_k (I - J) = 0.
+    After k + 1 steps, a gradient has moved the rows by R_k, where R_0 = F, R_1 = 2 W
+    F - F and R_{k+1} = 2 W R_k - S R_{k-1}.
+
+    So c = max_i Σ_k Σ_j |(R_k (I - J))_ij|. Gradients with the worst signs attain this
+    bound.
+
+    Constant gradients, however different, do not keep workers apart, since Σ_k R_k
+    (I - J) = 0.
 
     Args:
-        matrix: W: float64[n, n], symmetric and doubly stochastic.
-        squared: S, W or W².
-        first: F: I, W or W².
+        matrix: the symmetric and doubly stochastic matrix W, float64[n, n].
+        squared: the matrix S, which is W or W².
+        first: the matrix F, which is I, W or W².
 
     Returns:
-        None if the rows do not converge to their mean.
+        The constant c, or None if the rows do not converge to their mean.
     """
     return _sum_impulse_response(first, 2 * matrix @ first - first, 2 * matrix, squared)
 
 
 def heavy_ball_spread(matrix: np.ndarray, momentum: float) -> float | None:
-    """Return the same constant for gossip SGD whose velocity includes the whole step: x' = x + β p + W (x + u) - x.
+    """Return the constant of `corrected_spread` for gossip SGD with momentum.
 
-    After k + 1 steps a gradient has moved the rows by R_k W, where R_0 = I, R_1 = W + β I and
-    R_{k+1} = (W + β I) R_k - β R_{k-1}.
+    The velocity includes the whole step: x' = x + β p + W (x + u) - x.
+
+    After k + 1 steps, a gradient has moved the rows by R_k W, where R_0 = I,
+    R_1 = W + β I and R_{k+1} = (W + β I) R_k - β R_{k-1}.
 
     Args:
-        matrix: W: float64[n, n], symmetric and doubly stochastic.
-        momentum: β in [0, 1).
+        matrix: the symmetric and doubly stochastic matrix W, float64[n, n].
+        momentum: the momentum β, in [0, 1).
     """
     identity = np.eye(len(matrix))
     transition = matrix + momentum * identity
@@ -238,7 +280,10 @@ def heavy_ball_spread(matrix: np.ndarray, momentum: float) -> float | None:
 def _sum_impulse_response(
     first: np.ndarray, second: np.ndarray, one_back: np.ndarray, two_back: np.ndarray
 ) -> float | None:
-    """Return max_i Σ_k Σ_j |(R_k (I - J))_ij| for R_{k+1} = A R_k - B R_{k-1}; None if the sum does not converge."""
+    """Return max_i Σ_k Σ_j |(R_k (I - J))_ij| for R_{k+1} = A R_k - B R_{k-1}.
+
+    The result is None if the sum does not converge.
+    """
     centering = np.eye(len(first)) - 1.0 / len(first)
     previous = first @ centering
     current = second @ centering
@@ -254,23 +299,28 @@ def _sum_impulse_response(
 
 
 def pairwise_momentum_spread(num_workers: int, step_size: float, momentum: float) -> float | None:
-    """Return √n Σ_k √Z_k, the total effect of one unit of disagreement if random pairs average with momentum.
+    """Return the total effect of a unit of disagreement if pairs mix with momentum.
+
+    The effect is √n Σ_k √Z_k. Random pairs average by this rule:
 
         p' = β p + ε (W z - z),    z' = z + p'          W a random perfect matching, all partners equally likely
 
-    Let Z = E‖z‖², C = E⟨z, p⟩ and V = E‖p‖² for differences from the mean, and q = n/(2 (n - 1)). Without gradients,
+    Let Z = E‖z‖², C = E⟨z, p⟩ and V = E‖p‖², all for differences from the mean, and let
+    q = n/(2 (n - 1)). Without gradients, these moments evolve as
 
         V' = ε² q Z - 2 β ε q C + β² V,    C' = β C - ε q Z + V',    Z' = Z + 2 (β C - ε q Z) + V'
 
-    starting from (1, 1, 1). If n is odd, one worker has no partner, and q = 1/2.
+    starting from (1, 1, 1). If n is odd, one worker does not have a partner, and
+    q = 1/2.
 
     Args:
-        num_workers: n >= 1.
-        step_size: ε > 0.
-        momentum: β in [0, 1).
+        num_workers: the number of workers n >= 1.
+        step_size: the outer step size ε > 0.
+        momentum: the momentum β, in [0, 1).
 
     Returns:
-        None if workers do not converge to their mean. They do if ε < 2 (1 - β²)/(1 + β - 2 β q).
+        The effect, or None if workers do not converge to their mean. They converge if
+        ε < 2 (1 - β²)/(1 + β - 2 β q).
     """
     if num_workers == 1:
         return 0.0
@@ -296,7 +346,7 @@ def pairwise_momentum_spread(num_workers: int, step_size: float, momentum: float
 
 @descriptions.part(name="mixings.constant")
 def constant(topology: topologies.Topology) -> Mixing:
-    """Use the mixing matrix of a topology every time; p = 1 - ζ²."""
+    """Use the mixing matrix of a topology in every mixing, so p = 1 - ζ²."""
     topology = topologies.check(topology)
     matrix = topology.mixing_matrix
     mix = partial(_mix_constant, matrix=matrix, grid=topology.grid)
@@ -305,13 +355,19 @@ def constant(topology: topologies.Topology) -> Mixing:
 
 @descriptions.part(name="mixings.around_ring")
 def around_ring(num_workers: int) -> Mixing:
-    """Average each worker with its two neighbours on a ring, 1/3 each: `constant(topologies.ring(n))`."""
+    """Average each worker with its two neighbours on a ring, with weights of 1/3.
+
+    This is `constant(topologies.ring(n))`.
+    """
     return constant(topologies.ring(num_workers))
 
 
 @descriptions.part(name="mixings.average")
 def average(num_workers: int) -> Mixing:
-    """Give every worker the mean of all, as an all-reduce does: W = J, p = 1. Each worker sends one message."""
+    """Give every worker the mean of all workers, as an all-reduce does.
+
+    W = J and p = 1. Each worker sends one message.
+    """
     n = arguments.worker_count(num_workers)
     limits.check_matrices(1, n, {"num_workers": n})
     matrix = np.full((n, n), 1.0 / n)
@@ -321,18 +377,23 @@ def average(num_workers: int) -> Mixing:
 
 @descriptions.part(name="mixings.elastic")
 def elastic(num_workers: int, elasticity: float | None = None) -> Mixing:
-    """Pull every worker towards an anchor, the last row, and the anchor towards all workers.
+    """Pull every worker towards an anchor, and the anchor towards all workers.
+
+    The anchor z is the last row.
 
         x^i = (1 - a) x^i + a z,    z = (1 - n a) z + a Σ_i x^i          with the old x and z on the right
 
-    ζ = max(|1 - a|, |1 - (n + 1) a|), which is smallest at a = 2 / (n + 2): n / (n + 2).
+    ζ = max(|1 - a|, |1 - (n + 1) a|). It is smallest at a = 2 / (n + 2), where it is
+    n / (n + 2).
 
     Args:
-        num_workers: n >= 1; the mixing has n + 1 rows.
-        elasticity: a, 0 < a < 2 / (n + 1); default 2 / (n + 2).
+        num_workers: the number of workers n >= 1. The mixing has n + 1 rows.
+        elasticity: the strength a of the pull, 0 < a < 2 / (n + 1). The default is
+            2 / (n + 2).
 
-    Source: Zhang, Choromanska, LeCun, Deep Learning with Elastic Averaging SGD, NeurIPS 2015, arXiv 1412.6651
-    (second hand); the spectrum and the best a are from Cooperative SGD, arXiv 1808.07576 (read).
+    Source: Zhang, Choromanska, LeCun, Deep Learning with Elastic Averaging SGD, NeurIPS
+    2015, arXiv 1412.6651 (second hand); the spectrum and the best a are from
+    Cooperative SGD, arXiv 1808.07576 (read).
     """
     n = arguments.worker_count(num_workers)
     limits.check_matrices(1, n + 1, {"num_workers": n})
@@ -347,7 +408,10 @@ def elastic(num_workers: int, elasticity: float | None = None) -> Mixing:
 
 
 def stable_elasticity(elasticity: float | None, *, num_workers: int) -> float:
-    """Return a pull that makes workers and anchor converge: 0 < a < 2 / (n + 1), or 2 / (n + 2) for None."""
+    """Return an elasticity a with which the workers and the anchor converge.
+
+    A given value must satisfy 0 < a < 2 / (n + 1). None gives 2 / (n + 2).
+    """
     if elasticity is None:
         return 2.0 / (num_workers + 2)
     return arguments.real("elasticity", elasticity, above=0.0, below=2.0 / (num_workers + 1))
@@ -355,10 +419,12 @@ def stable_elasticity(elasticity: float | None, *, num_workers: int) -> float:
 
 @descriptions.part(name="mixings.cycle")
 def cycle(matrices: Sequence[Any]) -> Mixing:
-    """Use several matrices in turn, starting again after the last; p is the contraction of a whole cycle.
+    """Use several matrices in turn, starting again after the last.
+
+    p is the contraction of a whole cycle.
 
     Args:
-        matrices: [c, r, r], each doubly stochastic; they need not be symmetric.
+        matrices: doubly stochastic matrices [c, r, r]. They need not be symmetric.
     """
     table = arguments.matrices("matrices", matrices, _doubly_stochastic)
     # a block may begin at any position in the cycle
@@ -380,10 +446,12 @@ def cycle(matrices: Sequence[Any]) -> Mixing:
 
 @descriptions.part(name="mixings.exponential")
 def exponential(num_workers: int) -> Mixing:
-    """Use the directed exponential graph: worker i averages itself and i + 1, i + 2, i + 4, ... modulo n.
+    """Mix over the directed exponential graph.
 
-    Source: Ying, Yuan, Chen, Hu, Pan, Yin, Exponential Graph is Provably Efficient for Decentralized Deep Training,
-    NeurIPS 2021, arXiv 2110.13363 (recalled).
+    Worker i averages itself and the workers i + 1, i + 2, i + 4, ... modulo n.
+
+    Source: Ying, Yuan, Chen, Hu, Pan, Yin, Exponential Graph is Provably Efficient for
+    Decentralized Deep Training, NeurIPS 2021, arXiv 2110.13363 (recalled).
     """
     n = arguments.worker_count(num_workers)
     limits.check_matrices(3, n, {"num_workers": n})
@@ -393,7 +461,9 @@ def exponential(num_workers: int) -> Mixing:
 
 @descriptions.part(name="mixings.one_peer_exponential")
 def one_peer_exponential(num_workers: int) -> Mixing:
-    """Average with i + 1, i + 2, i + 4, ... modulo n in turn; J after log₂ n mixings if n is a power of two.
+    """Average worker i with one of i + 1, i + 2, i + 4, ... modulo n, in turn.
+
+    If n is a power of two, the product of log₂ n mixings is J.
 
     Source: the same as for `exponential`.
     """
@@ -404,14 +474,16 @@ def one_peer_exponential(num_workers: int) -> Mixing:
 
 @descriptions.part(name="mixings.hierarchical")
 def hierarchical(num_groups: int, group_size: int, *, every: int) -> Mixing:
-    """Average within groups, and in every `every`-th mixing over all workers.
+    """Average within groups, and over all workers in every `every`-th mixing.
 
     Args:
-        num_groups: >= 1; the workers of a group have consecutive numbers.
-        group_size: >= 1.
-        every: >= 1, mixings.
+        num_groups: the number of groups, >= 1. The workers of a group have consecutive
+            numbers.
+        group_size: the number of workers in a group, >= 1.
+        every: the number of mixings, >= 1, from one global average to the next.
 
-    Source: the hierarchical averaging of Cooperative SGD, arXiv 1808.07576 (read), without auxiliary rows.
+    Source: the hierarchical averaging of Cooperative SGD, arXiv 1808.07576 (read),
+    without auxiliary rows.
     """
     groups = arguments.positive_integer("num_groups", num_groups)
     size = arguments.positive_integer("group_size", group_size)
@@ -423,7 +495,10 @@ def hierarchical(num_groups: int, group_size: int, *, every: int) -> Mixing:
 
 
 def _constant_mixing(mix: Callable[..., PyTree], matrix: np.ndarray, counts: np.ndarray, contraction: float) -> Mixing:
-    """Return the mixing that always applies `matrix`, by way of `mix`, and in which row i sends counts[i] messages."""
+    """Return the mixing that always applies `matrix`, using the function `mix`.
+
+    Row i sends counts[i] messages.
+    """
     return Mixing(
         mix,
         partial(_constant_matrix, matrix=matrix),
@@ -503,10 +578,12 @@ def _cycle_messages(key: Array, num_mixings: Array, *, counts: np.ndarray) -> Ar
 
 @descriptions.part(name="mixings.pairs")
 def pairs(topology: topologies.Topology) -> Mixing:
-    """Average the two workers of one random edge: p = λ₂ / (2 m), with λ₂ of the Laplacian and m edges.
+    """Average the two workers of one random edge.
 
-    Source: Boyd, Ghosh, Prabhakar, Shah, Randomized Gossip Algorithms, IEEE Transactions on Information Theory 2006
-    (recalled).
+    p = λ₂ / (2 m), where λ₂ belongs to the Laplacian and m is the number of edges.
+
+    Source: Boyd, Ghosh, Prabhakar, Shah, Randomized Gossip Algorithms, IEEE
+    Transactions on Information Theory 2006 (recalled).
     """
     topology = topologies.check(topology)
     n = topologies.num_workers(topology)
@@ -515,29 +592,38 @@ def pairs(topology: topologies.Topology) -> Mixing:
 
 @descriptions.part(name="mixings.matchings")
 def matchings(topology: topologies.Topology) -> Mixing:
-    """Average the pairs of one random matching, drawn uniformly from those that the edges are split into.
+    """Average the pairs of one random matching.
 
-    The edges are split into matchings by edge colouring: as many as the largest degree, or one more. For a complete
-    graph with even n these are n - 1 perfect matchings, so that all partners of a worker are equally likely.
+    Edge colouring splits the edges into matchings, and each mixing draws one of them
+    uniformly. The best colouring has as many matchings as the largest degree, or one
+    more. The greedy colourings used here are not guaranteed to be the best.
+
+    A complete graph with an even n is split into n - 1 perfect matchings, so all
+    partners of a worker are equally likely.
     """
     return _random_matching_mixing(partners(topology))
 
 
 def partners(topology: topologies.Topology) -> np.ndarray:
-    """Return int32[c, n]: the partner of each worker in each of c matchings; a worker without a partner has itself."""
+    """Return each worker's partner in each of the graph's c matchings: int32[c, n].
+
+    A worker without a partner is its own partner.
+    """
     topology = topologies.check(topology)
     return _partners(_edge_colours(topology.adjacency), topologies.num_workers(topology))
 
 
 @descriptions.part(name="mixings.sampled")
 def sampled(num_workers: int, num_sampled: int) -> Mixing:
-    """Replace a uniformly random sample of c workers by its mean; the others do not change.
+    """Replace a uniformly random sample of c workers by the sample's mean.
 
-    p = (c - 1) / (n - 1), exactly: E‖W X - X̄‖² = ((n - c) / (n - 1)) ‖X - X̄‖². The mean of all workers is preserved.
+    The other workers do not change, and the mean of all workers is preserved.
+
+    p = (c - 1) / (n - 1) exactly: E‖W X - X̄‖² = ((n - c) / (n - 1)) ‖X - X̄‖².
 
     Args:
-        num_workers: n >= 1.
-        num_sampled: c in [1, n].
+        num_workers: the number of workers n >= 1.
+        num_sampled: the size c of the sample, in [1, n].
     """
     n = arguments.worker_count(num_workers)
     c = arguments.integer("num_sampled", num_sampled, low=1, high=n)
@@ -554,7 +640,10 @@ def sampled(num_workers: int, num_sampled: int) -> Mixing:
 
 
 def _partners(matchings_as_pairs: list[list[tuple[int, int]]], num_workers: int) -> np.ndarray:
-    """Return int32[c, n] for matchings given as lists of pairs; without any, one matching without pairs."""
+    """Return the partners int32[c, n] for matchings that are given as lists of pairs.
+
+    An empty list gives one matching without pairs.
+    """
     table = np.tile(np.arange(num_workers, dtype=np.int32), (max(1, len(matchings_as_pairs)), 1))
     for row, matching in zip(table, matchings_as_pairs, strict=False):
         for i, j in matching:
@@ -610,15 +699,16 @@ def _pairs_messages(key: Array, num_mixings: Array, *, partners: np.ndarray) -> 
 
 
 def draw_sample(key: Array, *, num_workers: int, num_sampled: int) -> Array:
-    """Return bool[n] with c entries True, uniform over all such vectors."""
+    """Return a mask bool[n] with c True entries, uniform over all such masks."""
     return jax.random.permutation(key, jnp.arange(num_workers, dtype=jnp.int32)) < num_sampled
 
 
 def draw_participants(key: Array, *, num_workers: int, num_sampled: int) -> Array:
-    """Return int32[c]: the numbers of a uniformly random sample of the workers, ascending.
+    """Return a uniformly random sample of c workers, in ascending order: int32[c].
 
-    They are the first c of `jax.random.permutation(key, n)`. Finding them takes a few passes over n integers, so draw
-    inside the `lax.cond` that ends a round.
+    The workers are the first c entries of `jax.random.permutation(key, n)`. Finding
+    them takes a few passes over n integers, so call this function inside the `lax.cond`
+    that ends a round.
     """
     if num_sampled == num_workers:  # so that the traced program shows that nothing is random
         return jnp.arange(num_workers, dtype=jnp.int32)
@@ -652,8 +742,9 @@ def _sample_messages(key: Array, num_mixings: Array, *, draw: Any) -> Array:
 def _edge_colours(adjacency: np.ndarray) -> list[list[tuple[int, int]]]:
     """Split the edges into few matchings, each a list of pairs (i, j), i < j.
 
-    A complete graph gets a round-robin tournament, n - 1 rounds for an even n and n for an odd one. For other graphs it
-    is the best of several greedy colourings of the line graph; it has at least as many colours as the largest degree.
+    A complete graph gets a round-robin tournament, with n - 1 rounds for an even n and
+    n rounds for an odd n. Other graphs get the best of several greedy colourings of the
+    line graph. A colouring has at least as many colours as the largest degree.
     """
     n = len(adjacency)
     if adjacency.sum() == n * (n - 1):
@@ -674,10 +765,10 @@ def _edge_colours(adjacency: np.ndarray) -> list[list[tuple[int, int]]]:
 
 
 def _dsatur_order(graph: Any, colours: dict[Any, int]) -> Iterator[Any]:
-    """Order nodes like the strategy "DSATUR" of networkx, but without visiting all edges for each node.
+    """Order nodes like networkx's "DSATUR", without visiting all edges for each node.
 
-    The next node is the one with the most colours among its neighbours; ties are broken by the number of neighbours,
-    and then by the order of the nodes.
+    The next node is the one with the most colours among its neighbours; ties are broken
+    by the number of neighbours, and then by the order of the nodes.
     """
     neighbour_colours: dict[Any, set[int]] = {node: set() for node in graph}
     indices = {node: index for index, node in enumerate(graph)}
@@ -698,7 +789,7 @@ def _dsatur_order(graph: Any, colours: dict[Any, int]) -> Iterator[Any]:
 
 
 def _round_robin(num_players: int) -> list[list[tuple[int, int]]]:
-    """Pair all players by the circle method; with an odd number, one player rests in each round."""
+    """Pair all players by the circle method; if their number is odd, one rests."""
     players = list(range(num_players + num_players % 2))
     rounds = []
     for _ in range(len(players) - 1):
@@ -714,21 +805,27 @@ def _round_robin(num_players: int) -> list[list[tuple[int, int]]]:
 
 @descriptions.part(name="mixings.matcha")
 def matcha(topology: topologies.Topology, budget: float, *, optimal: bool = True) -> Mixing:
-    """Activate matchings of a graph independently: W_k = I - a Σ_l B_l L_l, P(B_l = 1) = p_l, P(B_l = 0) = 1 - p_l.
+    """MATCHA: activate each matching of a graph independently at random.
 
-    L_l is the Laplacian of matching l. The probabilities maximise λ₂(Σ_l p_l L_l) under Σ_l p_l <= budget · (number of
-    matchings), and a minimises E‖W X - X̄‖².
+    W_k = I - a Σ_l B_l L_l, where L_l is the Laplacian of matching l, P(B_l = 1) = p_l
+    and P(B_l = 0) = 1 - p_l.
+
+    The probabilities maximise λ₂(Σ_l p_l L_l) under Σ_l p_l <= budget · (number of
+    matchings). The weight a minimises E‖W X - X̄‖².
 
     Args:
-        topology: its edges are split into matchings.
-        budget: in (0, 1], the mean fraction of matchings that are active.
-        optimal: compute the best probabilities, which needs cvxpy; otherwise all matchings have probability `budget`.
+        topology: the graph whose edges are split into matchings.
+        budget: the mean fraction of matchings that are active, in (0, 1].
+        optimal: whether to compute the best probabilities, which needs cvxpy. Otherwise
+            all matchings have the probability `budget`.
 
     Raises:
-        ImportError: cvxpy is not installed; the message says how to install it.
+        ImportError: if cvxpy is not installed. The message says how to install it.
 
-    Source: Wang, Sahu, Yang, Joshi, Kar, MATCHA, 2019, arXiv 1905.09435 (second hand). Departure: a minimises E[WᵀW] -
-    J itself, by a search over one number, whereas the paper solves a relaxed semidefinite program.
+    Source: Wang, Sahu, Yang, Joshi, Kar, MATCHA, 2019, arXiv 1905.09435 (second hand).
+
+    Departure: the weight a minimises E[WᵀW] - J itself, by a search over one number.
+    The paper solves a relaxed semidefinite program.
     """
     from scipy import optimize  # slow to import and rarely needed
 
@@ -756,7 +853,10 @@ def matcha(topology: topologies.Topology, budget: float, *, optimal: bool = True
 
 
 def _best_rates(laplacians: np.ndarray, budget: float) -> np.ndarray:
-    """Return float[l]: probabilities in [0, 1] that maximise λ₂(Σ_l p_l L_l), with Σ_l p_l <= budget · l."""
+    """Return the probabilities float[l] that maximise λ₂(Σ_l p_l L_l).
+
+    They are in [0, 1], and satisfy Σ_l p_l <= budget · l.
+    """
     try:
         import cvxpy
     except ImportError as error:
@@ -830,15 +930,21 @@ def _num_messages(key: Array, num_mixings: Array, *, laplacians: np.ndarray, rat
 
 
 def measured_contraction(mixing: Mixing, *, key: Array, num_draws: int = 4096) -> float:
-    """Estimate p in E‖Π X - X̄‖² <= (1 - p) ‖X - X̄‖², Π = W_{k+b-1} ... W_k: the least over k = 0, ..., b - 1.
+    """Estimate a mixing's contraction p from random draws.
 
-    1 - p is the largest eigenvalue of the mean of ΠᵀΠ - J over draws. For a fixed mixing the result is exact. Otherwise
-    the largest eigenvalue of a sample mean is biased upwards by O(1/√num_draws), so p is not overestimated on average.
+    Use this for a mixing of your own whose p is not known. p is defined by
+    E‖Π X - X̄‖² <= (1 - p) ‖X - X̄‖² with Π = W_{k+b-1} ... W_k. The result is the
+    least p over k = 0, ..., b - 1.
+
+    1 - p is the largest eigenvalue of the mean of ΠᵀΠ - J over the draws. For a fixed
+    mixing, the result is exact. For a random mixing, the largest eigenvalue of a sample
+    mean is biased upwards by O(1/√num_draws), so p is not overestimated on average.
 
     Args:
-        mixing: its `block` is b; its `contraction` is ignored.
-        key: of the draws.
-        num_draws: >= 1, number of drawn blocks.
+        mixing: the mixing to measure. Its `block` is b, and its `contraction` is
+            ignored.
+        key: the key for the draws.
+        num_draws: the number of blocks to draw, >= 1.
 
     Example:
         >>> import jax

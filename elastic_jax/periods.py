@@ -1,11 +1,14 @@
-"""Periods that change during a run: how many steps workers take until the next averaging.
+"""Periods that change during a run: how many steps workers take until they average.
 
     H = `length(t)`, asked at t = 0 and right after each averaging; the next one is after step t + H
 
-With `first_exchange=T` of a `build`, the first averaging is after step T, and `length(0)` is not asked.
+If a `build` gets `first_exchange=T`, the first averaging is after step T, and
+`length(0)` is not called.
 
-Where `build` takes these periods, it also takes a plain function of the step, such as `lambda t: 0.5 / step_size(t)`
-for rounds that get longer as the step size falls. `post_local` also declares its longest period, which bounds need.
+A `build` that accepts these periods also accepts a plain function of the step. For
+example, `lambda t: 0.5 / step_size(t)` gives rounds that get longer as the step size
+falls. Unlike a plain function, `post_local` also declares its longest period, which
+bounds need.
 """
 
 from __future__ import annotations
@@ -23,34 +26,41 @@ from elastic_jax._methods import timetables
 
 
 class Period(NamedTuple):
-    """A period that changes, made by `periods.post_local(8, start=1000)` and the like."""
+    """A changing period, made by a call like `periods.post_local(8, start=1000)`."""
 
     length: Callable[[Array], Any]
-    """`length(num_steps int32[]) -> int[]`, steps: H after this number of steps of the run. Fractions are rounded down,
-    and values below 1 count as 1."""
+    """`length(num_steps int32[]) -> int[]`: the period H at this step of the run.
+
+    H is in steps. Fractions are rounded down, and values below 1 count as 1.
+    """
     longest: int | None = None
-    """The largest H of a run, steps; None if unknown."""
+    """The largest H of a run, in steps; None if unknown."""
 
     def after(self, num_steps: Array) -> Array:
-        """Return the step of the next averaging, int32[], right after one in step `num_steps` int32[], or at 0."""
+        """Return the step of the next averaging: int32[].
+
+        `num_steps` is the int32[] step of the averaging that just happened, or 0 at the
+        start.
+        """
         length = jnp.floor(jnp.asarray(self.length(num_steps))).astype(jnp.int32)
         return num_steps + jnp.clip(length, 1, limits.LARGEST - num_steps)  # the sum must not overflow
 
 
 Periods: TypeAlias = int | tuple[int, ...] | Period
-"""H, the H_i of each worker, or a period that changes."""
+"""A period H, one period H_i for each worker, or a period that changes."""
 
 
 @descriptions.part(name="periods.post_local")
 def post_local(period: int, *, start: int) -> Period:
-    """Average after every step until step `start`, and then after every H steps: post-local SGD.
+    """Post-local SGD: average after every step until `start`, then every H steps.
 
     Args:
-        period: H >= 1, steps.
-        start: >= 0, steps; in the source the first decay of the step size.
+        period: the later period H >= 1, in steps.
+        start: the step >= 0 at which the period changes. In the source, this is the
+            first decay of the step size.
 
-    Source: Lin, Stich, Patel, Jaggi, Don't Use Large Mini-Batches, Use Local SGD, ICLR 2020, arXiv 1808.07217
-    (second hand).
+    Source: Lin, Stich, Patel, Jaggi, Don't Use Large Mini-Batches, Use Local SGD, ICLR
+    2020, arXiv 1808.07217 (second hand).
     """
     period = arguments.positive_integer("period", period)
     start = arguments.integer("start", start, low=0)
@@ -62,12 +72,13 @@ def _post_local(num_steps: Array, *, period: int, start: int) -> Array:
 
 
 def averagings(period: int | Period, num_steps: int, *, first_exchange: int | None = None) -> list[int]:
-    """Return the numbers of steps, up to `num_steps`, after which workers average.
+    """Return the steps, up to `num_steps`, after which workers average.
 
     Args:
-        period: H, steps, or one that changes.
-        num_steps: >= 0.
-        first_exchange: >= 1, the step after which they first average, as in `build`; default after one period.
+        period: a period H in steps, or a period that changes.
+        num_steps: the length of the run, >= 0.
+        first_exchange: the step >= 1 after which workers first average, as in `build`.
+            The default is after one period.
 
     Example:
         >>> from elastic_jax import periods
@@ -94,15 +105,18 @@ def averagings(period: int | Period, num_steps: int, *, first_exchange: int | No
 def check(
     period: int | Sequence[int] | Callable[[Array], Any] | Period, *, num_workers: int, has_own: bool = False
 ) -> Periods:
-    """Return `period` after checking it; a function of the step becomes a `Period` whose longest H is unknown.
+    """Validate a period and return it.
+
+    A function of the step becomes a `Period` whose longest H is unknown.
 
     Args:
-        period: as `build` got it.
-        num_workers: n.
+        period: the value that was passed to `build`.
+        num_workers: the number of workers n.
         has_own: whether each worker may have its own period.
 
     Raises:
-        TypeError, ValueError: it is none of these, or the function does not return a number for a traced step.
+        TypeError, ValueError: if `period` is not an accepted kind of period, or is a
+            function that does not return a number for a traced step.
     """
     if callable(period):
         period = Period(period)

@@ -1,10 +1,16 @@
-"""Read models: which recent writes to a shared memory a read misses, coordinate by coordinate.
+"""Read models: which recent writes to shared memory a read misses, per coordinate.
 
-A process reads the memory entry by entry while others write to it. So it misses some coordinates of each of the last τ
-writes: any coordinates if reads are inconsistent, all or none if they are consistent. Reads are drawn from the key of
-the schedule, never from that of the samples: the schedule is oblivious. The exception is `largest`, an adversary, which
-declares it. Of all models with the same τ, `oldest(τ)` allows the largest ‖x - v‖: it never sees any of the last τ
-writes. Other reads can be worse for the loss, as for `delays`.
+A process reads the memory entry by entry while other processes write to it. The read
+therefore misses some coordinates of each of the last τ writes. An inconsistent read can
+miss any coordinates of a write. A consistent read misses all of them or none.
+
+Reads are drawn from the schedule's key, never from the samples' key, so the schedule is
+oblivious. The exception is the adversary `largest`, which declares that it is not
+oblivious.
+
+Among all models with the same τ, `oldest(τ)` allows the largest ‖x - v‖, because it
+never sees any of the last τ writes. As with `delays`, other models can be worse for the
+loss.
 """
 
 from __future__ import annotations
@@ -29,22 +35,27 @@ PyTree = Any
 
 
 class ReadModel(NamedTuple):
-    """A read model, made by `reads.ages(4)` and the like."""
+    """A read model, made by a call like `reads.ages(4)`."""
 
     draw: Callable[[Array, Array, PyTree], PyTree]
-    """`draw(key, step int32[], writes [τ, ...]) -> bool[τ, ...]`: True for unseen coordinates. Row a - 1 is the write
-    of age a; the last write has age 1. An oblivious model uses only the shapes of the writes."""
+    """`draw(key, step int32[], writes [τ, ...]) -> bool[τ, ...]`: unseen coordinates.
+
+    An entry is True if the read misses it. Row a - 1 is the write of age a, and the
+    last write has age 1. An oblivious model uses only the shapes of the writes.
+    """
     max_delay: int
-    """τ: the age of the oldest write that may be unseen, steps."""
+    """The age τ, in steps, of the oldest write that may be unseen."""
     is_adaptive: bool = False
     """True if reads depend on what is written; the schedule is then not oblivious."""
 
 
 @descriptions.part(name="reads.ages")
 def ages(max_delay: int) -> ReadModel:
-    """Each coordinate misses its last a writes; its age a is drawn uniformly from {0, ..., max_delay}.
+    """Each coordinate misses a random number of its most recent writes.
 
-    Ages are drawn from 16 random bits: their probabilities are equal to within 2^-16.
+    That number is the coordinate's age a, which is drawn uniformly from
+    {0, ..., max_delay}. Ages are drawn from 16 random bits, so their probabilities are
+    equal to within 2^-16.
     """
     max_delay = arguments.integer("max_delay", max_delay, low=0, high=MOST_AGES)
     return ReadModel(partial(_ages, max_delay=max_delay), max_delay)
@@ -52,13 +63,14 @@ def ages(max_delay: int) -> ReadModel:
 
 @descriptions.part(name="reads.masks")
 def masks(max_delay: int, rate: float) -> ReadModel:
-    """Each of the last `max_delay` >= 0 writes is unseen in each coordinate with probability `rate`, independently.
+    """Each coordinate of each recent write is unseen with probability `rate`.
 
-    Drawn from 32 random bits: the probability is `rate` to within 2^-32.
+    The draws are independent. They use 32 random bits, so the probability is `rate` to
+    within 2^-32.
 
     Args:
-        max_delay: >= 0, steps.
-        rate: in [0, 1].
+        max_delay: the number of recent writes that may be unseen, in steps, >= 0.
+        rate: the probability that a coordinate of a write is unseen, in [0, 1].
     """
     max_delay = _check_max_delay(max_delay)
     rate = arguments.zero_to_one("rate", rate)
@@ -67,35 +79,48 @@ def masks(max_delay: int, rate: float) -> ReadModel:
 
 @descriptions.part(name="reads.whole")
 def whole(max_delay: int) -> ReadModel:
-    """A consistent read, which misses the last a writes in all coordinates, with a uniform on {0, ..., max_delay}."""
+    """A consistent read, which misses the same recent writes in all coordinates.
+
+    The number of missed writes is uniform on {0, ..., max_delay}.
+    """
     max_delay = _check_max_delay(max_delay)
     return ReadModel(partial(_whole, max_delay=max_delay), max_delay)
 
 
 @descriptions.part(name="reads.oldest")
 def oldest(max_delay: int) -> ReadModel:
-    """A read never sees any of the last `max_delay` >= 0 writes, so that ‖x - v‖ can be as large as with any reads."""
+    """A read never sees any of the last `max_delay` >= 0 writes.
+
+    With this model, ‖x - v‖ can be as large as with any other reads.
+    """
     max_delay = _check_max_delay(max_delay)
     return ReadModel(_oldest, max_delay)
 
 
 @descriptions.part(name="reads.alternating")
 def alternating(max_delay: int) -> ReadModel:
-    """In odd steps a read misses all of the last `max_delay` >= 0 writes, in even steps none."""
+    """A read misses all of the last `max_delay` >= 0 writes in odd steps.
+
+    In even steps, it misses none.
+    """
     max_delay = _check_max_delay(max_delay)
     return ReadModel(_alternating, max_delay)
 
 
 @descriptions.part(name="reads.largest")
 def largest(max_delay: int, fraction: float) -> ReadModel:
-    """An adversary: in each of the last `max_delay` >= 0 writes, the coordinates of largest magnitude are unseen.
+    """An adversary that hides the largest coordinates of recent writes.
 
-    Reads depend on what is written, so the schedule is not oblivious: bounds that hold for every run still hold, but
-    those that require independent noise do not.
+    In each of the last `max_delay` writes, the coordinates of largest magnitude are
+    unseen.
+
+    Reads depend on what is written, so the schedule is not oblivious. Bounds that hold
+    for every run still hold, but bounds that require independent noise do not.
 
     Args:
-        max_delay: >= 0, steps.
-        fraction: in (0, 1], of all coordinates of the model, rounded up.
+        max_delay: the number of recent writes that are affected, in steps, >= 0.
+        fraction: the fraction of all the model's coordinates that are unseen, in (0,
+            1]. Their number is rounded up.
     """
     max_delay = _check_max_delay(max_delay)
     fraction = arguments.fraction("fraction", fraction)
@@ -107,8 +132,9 @@ def trace(recorded: Any) -> ReadModel:
     """Replay recorded reads, starting again from the first row after the last.
 
     Args:
-        recorded: bool[num_steps, max_delay, d], True for unseen; rows are ages from 1, and columns the entries of all
-            leaves of the parameters in the order of the tree.
+        recorded: the unseen coordinates, bool[num_steps, max_delay, d], True for
+            unseen. In each step, the rows are the ages from 1. The columns are the
+            entries of all leaves of the parameters, in the order of the tree.
     """
     table = np.asarray(recorded)
     if table.ndim != 3 or not len(table) or not table.shape[2] or table.dtype != np.bool_:
@@ -123,13 +149,13 @@ def record(model: ReadModel, key: Array, *, num_steps: int, params: PyTree) -> n
     """Return the reads that a run with this key makes, for `trace` to replay.
 
     Args:
-        model: any oblivious model.
-        key: of the run, as `run.run` and `base.step_key` take it.
-        num_steps: T >= 1.
-        params: [...]; only shapes matter.
+        model: any oblivious read model.
+        key: the run's key, as passed to `run.run` and `base.step_key`.
+        num_steps: the number of steps T >= 1.
+        params: the parameters [...]. Only their shapes matter.
 
     Returns:
-        bool[T, τ, d].
+        bool[T, τ, d], True for unseen coordinates.
     """
     check_fits(arguments.instance("model", model, ReadModel, "e.g. reads.ages(4)"), params)
     if model.is_adaptive:
@@ -153,7 +179,7 @@ def check(reads: ReadModel | None) -> ReadModel:
 
 
 def check_fits(reads: ReadModel, params: PyTree) -> None:
-    """Raise a `ValueError` if a recorded model has another number of coordinates than `params`."""
+    """Raise a `ValueError` if a trace's number of coordinates does not fit `params`."""
     recorded = getattr(reads.draw, "keywords", {}).get("recorded")
     num_elements = stacked.num_elements(params)
     if recorded is not None and recorded.shape[2] != num_elements:
@@ -164,16 +190,23 @@ def check_fits(reads: ReadModel, params: PyTree) -> None:
 
 
 def newest_first(writes: PyTree, num_steps: Array, *, max_delay: int) -> PyTree:
-    """Sort the writes of a ring buffer [τ, ...] by age: write s is in slot s mod τ, row a - 1 gets num_steps - a."""
+    """Sort the writes of a ring buffer [τ, ...] by age, newest first.
+
+    Write s is in slot s mod τ of the buffer. Row a - 1 of the result is write
+    num_steps - a.
+    """
     write_ages = jnp.arange(1, max_delay + 1, dtype=jnp.int32)
     return stacked.take_slots(writes, (num_steps - write_ages) % max(max_delay, 1))
 
 
 def view(params: PyTree, writes: PyTree, unseen: PyTree, *, max_delay: int) -> PyTree:
-    """Return `params` [...] - Σ_a D_a w_a, where D_a selects the unseen coordinates of the write of age a.
+    """Return the view `params` [...] - Σ_a D_a w_a, which lacks the unseen writes.
 
-    The writes are subtracted one by one in a loop, which is fifty times as fast as a sum over the axis of the ring. It
-    also makes XLA draw the unseen coordinates once before the loop, instead of again wherever the view is used.
+    D_a selects the unseen coordinates of the write w_a of age a.
+
+    The writes are subtracted one by one in a loop, which is fifty times as fast as a
+    sum over the axis of the ring buffer. The loop also makes XLA draw the unseen
+    coordinates once beforehand, instead of again wherever the view is used.
     """
 
     def undo_write(row: Array, params: PyTree) -> PyTree:
@@ -186,7 +219,10 @@ def view(params: PyTree, writes: PyTree, unseen: PyTree, *, max_delay: int) -> P
 
 
 def staleness(unseen: PyTree, num_steps: Array, *, max_delay: int) -> Array:
-    """Return int32[], steps: the age of the oldest write with an unseen coordinate, 0 if there is none."""
+    """Return the age, in steps, of the oldest write with an unseen coordinate: int32[].
+
+    The result is 0 if there is no such write.
+    """
     write_ages = jnp.arange(1, max_delay + 1, dtype=jnp.int32)
     rows = [jnp.any(leaf.reshape(max_delay, -1), axis=1) for leaf in jax.tree.leaves(unseen)]
     is_unseen = reduce(jnp.logical_or, rows, write_ages <= 0)

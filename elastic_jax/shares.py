@@ -1,16 +1,22 @@
-"""Shares, or column-stochastic matrices: how much of its parameters each worker pushes to which others in a round.
+"""Shares: how much of its parameters each worker pushes to which others in a round.
+
+The shares of round k form a matrix P_k:
 
     x^i <- Σ_j P_k,ij x^j          worker j sends the share P_k,ij to i and keeps P_k,jj
 
-Every P_k is column-stochastic: the shares of one sender sum to 1. So pushing preserves the sum over workers, and
-workers need not know who sends to them. Rows need not sum to 1, which would bias x^i. A weight w^i is pushed with it
-and gets the same bias, so that x^i/w^i approaches the mean. Every worker keeps a share, so that no weight becomes 0.
-P_k depends on k, the number of earlier rounds, and on random numbers from the key of the schedule, never on that of the
-samples.
+Every P_k is column-stochastic: the shares of one sender sum to 1. Pushing therefore
+preserves the sum over workers, and workers need not know who sends to them.
 
-Source: Kempe, Dobra, Gehrke, Gossip-Based Computation of Aggregate Information, FOCS 2003 (recalled), for push-sum;
-Assran, Loizou, Ballas, Rabbat, Stochastic Gradient Push for Distributed Deep Learning, ICML 2019, arXiv 1811.10792
-(second hand), for graphs.
+Rows need not sum to 1, so x^i alone would be biased. A weight w^i is pushed along with
+x^i and gets the same bias, so that x^i/w^i approaches the mean. Every worker keeps a
+share, so that no weight becomes 0.
+
+P_k depends on the number k of earlier rounds, and on random numbers from the schedule's
+key. It never depends on the samples' key.
+
+Source: Kempe, Dobra, Gehrke, Gossip-Based Computation of Aggregate Information, FOCS
+2003 (recalled), for push-sum; Assran, Loizou, Ballas, Rabbat, Stochastic Gradient Push
+for Distributed Deep Learning, ICML 2019, arXiv 1811.10792 (second hand), for graphs.
 """
 
 from __future__ import annotations
@@ -35,25 +41,37 @@ ROUNDING = 1e-9
 
 
 class Shares(NamedTuple):
-    """A pattern of pushes, made by `shares.directed_ring(8)` and the like."""
+    """A pattern of pushes, made by a call like `shares.directed_ring(8)`."""
 
     push: Callable[[Array, Array, PyTree], tuple[PyTree, PyTree]]
-    """`push(key, num_rounds int32[], rows [n, ...]) -> (kept, sent)`, both [n, ...]: row i of `kept` is P_k,ii x^i, of
-    `sent` what the others push to i, Σ_{j != i} P_k,ij x^j."""
+    """`push(key, num_rounds int32[], rows [n, ...]) -> (kept, sent)`, both [n, ...].
+
+    Row i of `kept` is P_k,ii x^i. Row i of `sent` is the sum that the other workers
+    push to worker i, Σ_{j != i} P_k,ij x^j.
+    """
     matrix: Callable[[Array, Array], Array]
-    """`matrix(key, num_rounds int32[]) -> float[n, n]`: P_k, columns sum to 1."""
+    """`matrix(key, num_rounds int32[]) -> float[n, n]`: P_k, whose columns sum to 1."""
     num_messages: Callable[[Array, Array], Array]
-    """`num_messages(key, num_rounds int32[]) -> int32[n]`: messages each worker sends; 1 if all are averaged."""
+    """`num_messages(key, num_rounds int32[]) -> int32[n]`: messages sent per worker.
+
+    The number is 1 if all rows are averaged at once.
+    """
     num_workers: int
-    """n."""
+    """The number of workers n."""
     matrices: np.ndarray | None = None
-    """float64[c, n, n]: P_0, ..., P_{c-1}, which are used in turn; None if they are drawn at random."""
+    """float64[c, n, n]. P_0, ..., P_{c-1}, used in turn; None for random shares."""
     is_all_reduce: bool = False
-    """True if rows are not sent to each of the others, but averaged on their way, as in an all-reduce."""
+    """True if rows are averaged in transit, as in an all-reduce.
+
+    Otherwise each row is sent separately to each of its receivers.
+    """
 
 
 def check(shares: Shares | Callable[[int], Shares], *, num_workers: int) -> Shares:
-    """Return `shares` after checking that it is for `num_workers`; call it first if it is a function of that number."""
+    """Check that `shares` is for `num_workers` workers, and return it.
+
+    If `shares` is a function, it is first called with `num_workers`.
+    """
     resolved: Any = shares(num_workers) if callable(shares) and not isinstance(shares, Shares) else shares
     if isinstance(resolved, topologies.Topology):
         resolved = of_topology(resolved)
@@ -63,7 +81,11 @@ def check(shares: Shares | Callable[[int], Shares], *, num_workers: int) -> Shar
 
 
 def _column_stochastic(name: str, matrix: Any) -> np.ndarray:
-    """Return `matrix` as float64[n, n] >= 0; its columns must sum to 1 and its diagonal must be positive."""
+    """Return `matrix` as float64[n, n], after checking that it holds shares.
+
+    Its entries must be >= 0, its columns must sum to 1, and its diagonal must be
+    positive.
+    """
     checked = arguments.square_matrix(name, matrix)
     if checked.min() < 0:
         i, j = np.unravel_index(checked.argmin(), checked.shape)
@@ -84,7 +106,7 @@ def _column_stochastic(name: str, matrix: Any) -> np.ndarray:
 
 
 def _strongly_connected(name: str, matrices: np.ndarray) -> None:
-    """Raise a `ValueError` unless pushes over all matrices lead from every worker to every other."""
+    """Raise a `ValueError` unless the pushes lead from every worker to every other."""
     import networkx  # slow to import and rarely needed
 
     edges = np.any(matrices > 0, axis=0).T
@@ -103,34 +125,45 @@ def _strongly_connected(name: str, matrices: np.ndarray) -> None:
 NEGLIGIBLE = 1e-12
 MOST_ROUNDS = 100_000
 MOST_EXACT = 256
-"""Number of steps whose sum is computed exactly, beginning with those whose upper bound is largest."""
+"""Number of steps whose sum is computed exactly, largest upper bounds first."""
 PRECISION = 1e-6
-"""Relative excess that the returned constant may have."""
+"""Relative amount by which the returned constant may be too large."""
 
 
 def spread(shares: Shares, *, delay: int = 0) -> float | None:
-    """Return the least c known with E‖x_t - x_t^i/w_t^i‖² <= (α c M)², for all i, t and gradients of E‖g‖² <= M².
+    """Return the least known c with E‖x_t - x_t^i/w_t^i‖² <= (α c M)².
 
-    The state has a row for each worker, and with a delay one for each worker and round in flight. Let A_s be the matrix
-    that round s applies to it, also column-stochastic, and R_m = A_{t-1} ... A_{t-m}. All weights start at 1, so
-    w_t^i = Σ_j (R_t)_ij and
+    The bound holds for all i and t, and for all gradients with E‖g‖² <= M².
+
+    The state has a row for each worker. With a delay, it also has a row for each worker
+    and round in flight. Let A_s be the column-stochastic matrix that round s applies to
+    the state, and let R_m = A_{t-1} ... A_{t-m}.
+
+    All weights start at 1, so w_t^i = Σ_j (R_t)_ij and
 
         x_t - x_t^i/w_t^i = α Σ_{m <= t} Σ_j ((R_m)_ij/w_t^i - 1/n) g_{t-m}^j
 
-    By Minkowski c = max_t max_i (1/w_t^i) Σ_{m <= t} Σ_j |w_t^i/n - (R_m)_ij|; gradients of equal norms with the worst
-    signs attain it. The maximum over t is found in three steps, for each position of t in the cycle of matrices:
+    Minkowski's inequality gives c = max_t max_i (1/w_t^i) Σ_{m <= t} Σ_j
+    |w_t^i/n - (R_m)_ij|. Gradients of equal norms with the worst signs attain this
+    bound.
+
+    The maximum over t is found in three steps, for each position of t in the cycle of
+    matrices:
 
     1. Find the limit π of the columns of R_m.
-    2. Bound the sum of each t by (1/w) [Σ_m Σ_j |π_i - (R_m)_ij| + t |w - n π_i|], until its terms are negligible.
-       Where the weight w has reached its limit, the bound is exact.
-    3. Compute the sums exactly in the order of their bounds, until no remaining bound exceeds the largest sum.
+    2. Bound the sum for each t by (1/w) [Σ_m Σ_j |π_i - (R_m)_ij| + t |w - n π_i|],
+       until the terms are negligible. Once the weight w has reached its limit, the
+       bound is exact.
+    3. Compute the sums exactly in the order of their bounds, until no remaining bound
+       exceeds the largest sum.
 
-    The result is None for random shares, whose weights can be arbitrarily close to 0, and if workers do not converge to
-    the mean, or need more than 100000 rounds.
+    The result is None for random shares, whose weights can be arbitrarily close to 0.
+    It is also None if workers do not converge to the mean, or need more than 100000
+    rounds to converge.
 
     Args:
-        shares: of n workers.
-        delay: d >= 0, the number of rounds that messages are in flight.
+        shares: the shares of n workers.
+        delay: the number of rounds d >= 0 that messages are in flight.
     """
     if shares.matrices is None:
         return None
@@ -151,7 +184,11 @@ def spread(shares: Shares, *, delay: int = 0) -> float | None:
 
 
 def _augment_with_delay(matrix: np.ndarray, delay: int) -> np.ndarray:
-    """Return A, which acts on the n workers and then on n rows for each of the d rounds in which messages arrive."""
+    """Return the matrix A of one round, for a state that includes messages in flight.
+
+    The state has n rows for the workers, and then n rows for each of the d rounds in
+    which messages arrive.
+    """
     if not delay:
         return matrix
     n = len(matrix)
@@ -165,7 +202,10 @@ def _augment_with_delay(matrix: np.ndarray, delay: int) -> np.ndarray:
 
 
 def _limit_distribution(past_rounds: np.ndarray) -> np.ndarray | None:
-    """Return π, float64[N], the limit of all columns of A_{t-1} ... A_{t-m}; None if they have no common limit."""
+    """Return the limit π of all columns of A_{t-1} ... A_{t-m}: float64[N].
+
+    The result is None if the columns do not have a common limit.
+    """
     power = np.linalg.multi_dot([np.eye(past_rounds.shape[1]), *past_rounds, np.eye(past_rounds.shape[1])])
     for _ in range(64):
         power = power @ power
@@ -176,7 +216,10 @@ def _limit_distribution(past_rounds: np.ndarray) -> np.ndarray | None:
 
 
 def _max_spread_in_phase(past_rounds: np.ndarray, limit: np.ndarray, n: int, phase: int) -> float | None:
-    """Return the largest sum over all t of one phase; None if they do not converge within `MOST_ROUNDS`."""
+    """Return the largest sum over all t of one phase.
+
+    The result is None if the sums do not converge within `MOST_ROUNDS`.
+    """
     limit = limit[:n, None]
 
     # step 2: upper bounds of the sums
@@ -229,8 +272,8 @@ def cycle(matrices: Sequence[Any]) -> Shares:
     """Use several matrices in turn, starting again after the last.
 
     Args:
-        matrices: [c, n, n], each column-stochastic with a diagonal above 0; taken together they must connect every
-            worker to every other.
+        matrices: column-stochastic matrices [c, n, n] with positive diagonals.
+            Together, they must connect every worker to every other worker.
     """
     table = arguments.matrices("matrices", matrices, _column_stochastic)
     _strongly_connected(f"matrices = {len(table)} of shape {table[0].shape}", table)
@@ -242,7 +285,8 @@ def from_matrix(matrix: Any) -> Shares:
     """Use the same matrix of shares in every round.
 
     Args:
-        matrix: P: float[n, n] >= 0; column j, which sums to 1, holds what worker j sends to the others and keeps.
+        matrix: the matrix P, float[n, n] >= 0. Column j holds the shares that worker j
+            sends to the others and keeps, and must sum to 1.
     """
     checked = _column_stochastic("matrix", matrix)
     _strongly_connected(f"matrix = float64{list(checked.shape)}", checked[None])
@@ -250,12 +294,14 @@ def from_matrix(matrix: Any) -> Shares:
 
 
 def from_networkx(graph: Any) -> Shares:
-    """Push equal shares along the edges of a directed networkx graph; each worker also keeps one.
+    """Push equal shares along the edges of a directed networkx graph.
+
+    Each worker also keeps one such share.
 
     Args:
-        graph: a networkx.DiGraph, strongly connected; its nodes, in their order, are workers 0, 1, ..., and an edge
-            from one to another means that the first pushes to the second. Edge attributes are ignored, and an edge from
-            a node to itself changes nothing.
+        graph: a strongly connected networkx.DiGraph. Its nodes, in their order, become
+            workers 0, 1, ..., and a worker pushes along its outgoing edges. Edge
+            attributes are ignored, and self-loops do not change anything.
     """
     import networkx  # slow to import and rarely needed
 
@@ -275,7 +321,7 @@ def from_networkx(graph: Any) -> Shares:
 
 @descriptions.part(name="shares.of_topology")
 def of_topology(topology: topologies.Topology) -> Shares:
-    """Use the mixing matrix of an undirected graph as shares; all push weights then stay 1."""
+    """Use an undirected graph's mixing matrix as shares; all weights then stay 1."""
     topology = topologies.check(topology)
     return _cyclic_shares(_column_stochastic("topology", topology.mixing_matrix)[None])
 
@@ -290,10 +336,12 @@ def directed_ring(num_workers: int) -> Shares:
 
 @descriptions.part(name="shares.one_peer_exponential")
 def one_peer_exponential(num_workers: int) -> Shares:
-    """Push half to i + 1, i + 2, i + 4, ... modulo n in turn; exact mean after log₂ n rounds if n is a power of two.
+    """Worker i pushes half to one of i + 1, i + 2, i + 4, ... modulo n, in turn.
 
-    Source: Assran, Loizou, Ballas, Rabbat, 2019, arXiv 1811.10792 (second hand), the directed exponential graph with
-    one peer.
+    If n is a power of two, all workers have the exact mean after log₂ n rounds.
+
+    Source: Assran, Loizou, Ballas, Rabbat, 2019, arXiv 1811.10792 (second hand), the
+    directed exponential graph with one peer.
     """
     n = arguments.worker_count(num_workers)
     limits.check_matrices(2 * (n - 1).bit_length(), n, {"num_workers": n})
@@ -305,7 +353,10 @@ def one_peer_exponential(num_workers: int) -> Shares:
 
 @descriptions.part(name="shares.all_to_all")
 def all_to_all(num_workers: int) -> Shares:
-    """Push 1/n to every worker, as an all-reduce does: P = J. Each worker sends one message."""
+    """Push 1/n to every worker, as an all-reduce does, so P = J.
+
+    Each worker sends one message.
+    """
     n = arguments.worker_count(num_workers)
     limits.check_matrices(1, n, {"num_workers": n})
     matrices = np.full((1, n, n), 1.0 / n)
@@ -315,7 +366,7 @@ def all_to_all(num_workers: int) -> Shares:
 
 
 everybody = all_to_all
-"""Alias for programs of earlier versions."""
+"""Alias of `all_to_all`, for programs of earlier versions."""
 
 
 def _cyclic_shares(matrices: np.ndarray) -> Shares:
@@ -377,10 +428,12 @@ def _messages_in_turn(key: Array, num_rounds: Array, *, counts: np.ndarray) -> A
 
 @descriptions.part(name="shares.random_peers")
 def random_peers(num_workers: int) -> Shares:
-    """Each worker pushes half to another one drawn at random; a worker may receive from several, or from none.
+    """Each worker pushes half to another worker, drawn at random.
 
-    Source: Kempe, Dobra, Gehrke, Gossip-Based Computation of Aggregate Information, FOCS 2003 (recalled), uniform
-    gossip, where a worker may also draw itself.
+    A worker may receive from several workers, or from none.
+
+    Source: Kempe, Dobra, Gehrke, Gossip-Based Computation of Aggregate Information,
+    FOCS 2003 (recalled), uniform gossip, where a worker may also draw itself.
     """
     n = arguments.worker_count(num_workers)
     return Shares(
@@ -398,7 +451,7 @@ def _draw_receivers(key: Array, num_workers: int) -> Array:
 
 
 def _draw_sent_shares(key: Array, num_workers: int) -> Array:
-    """Return float[n receiver, n sender]: 0.5 where a sender has drawn the receiver; 0 if n = 1."""
+    """Return float[n receiver, n sender]: 0.5 for each drawn receiver; 0 if n = 1."""
     if num_workers == 1:
         return jnp.zeros((1, 1))
     workers = jnp.arange(num_workers, dtype=jnp.int32)

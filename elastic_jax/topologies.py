@@ -1,4 +1,4 @@
-"""Topologies: undirected graphs of workers, with mixing matrices and spectral constants.
+"""Topologies: undirected graphs of workers, their mixing matrices and their spectra.
 
 In one mixing, each worker takes a weighted mean of its own and its neighbours' values:
 
@@ -32,7 +32,7 @@ ROUNDING = 1e-9
 
 
 class Topology(NamedTuple):
-    """A connected graph on n workers, made by a function like `topologies.ring(8)`."""
+    """A connected graph on n workers, made by a call like `topologies.ring(8)`."""
 
     name: str
     """The call that made the topology, for use in messages."""
