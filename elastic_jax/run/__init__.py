@@ -1,12 +1,22 @@
-"""Runs an algorithm for any number of steps and seeds: measures, saves checkpoints, and resumes bit for bit.
+"""Run an algorithm over many steps and seeds, with metrics and checkpoints.
 
-    result = run.run(algorithm, params, problem.data, num_steps=10_000, key=jax.random.key(0), seeds=8,
-                     metrics={"objective": metrics.objective(problem, 100)}, run_dir="runs/first")
+`run` is the compiled training loop, and `sweep` runs it over a grid of
+hyper-parameters. An interrupted run resumes bit for bit.
+
+    result = run.run(
+        algorithm, params, problem.data, num_steps=10_000, key=jax.random.key(0),
+        seeds=8, metrics={"objective": metrics.objective(problem, 100)},
+        run_dir="runs/first",
+    )
     steps, values = result.history["objective"]         # int64[m] and [8, m]
 
-Step t draws all its random numbers from `base.step_key(key, t)`, and `init` from `base.step_key(key, INIT)`. So the
-result depends only on the arguments: neither the lengths of the chunks in which it is computed nor interruptions change
-a bit of it, nor does `keys.unrolled`, which makes keys faster. One program is compiled, whatever the number of steps.
+The result depends only on the arguments. Step t draws all its random numbers from
+`base.step_key(key, t)`, and `init` draws from `base.step_key(key, INIT)`. The faster
+keys of `keys.unrolled` give the same numbers.
+
+A run is computed in *chunks* of steps, between which the host has control. Neither the
+lengths of the chunks nor interruptions change a single bit of the result. One program
+is compiled, whatever the number of steps.
 """
 
 from __future__ import annotations
@@ -80,64 +90,97 @@ def run(
     donate_params: bool = False,
     engine: bool | None = None,
 ) -> Result:
-    """Run an algorithm for `num_steps` steps.
+    """Run an algorithm for `num_steps` steps, and return its state and measurements.
 
     Args:
-        algorithm: of a variant's `build`.
-        params: [...], the starting point x_0; by default neither it nor `data` is donated. It may be on the host, on a
-            device, or split over the devices of the mesh. Or a function `init(key)`, such as `problem.init`, which
-            gives each seed its own start.
-        data: the data that every step gets, on the device; or an iterator of host batches (or an iterable, such as a
-            loader), one for each step and all of the same shapes; the next batch is transferred while a step runs. When
-            a run is resumed, iterators of `data.batches` and grain are set to the next batch. Other iterators must
-            begin at batch 0 again: batches already used are skipped. With several processes, each provides the rows of
-            its own workers, see `devices.own_workers`. A function `loader(seed)` gives each seed its own batches.
-        num_steps: T, in [1, 2^31 - 2].
-        key: one key; or two, key[2], the first for the schedule and the second for the samples.
-        seeds: S in [1, 2^31 - 1] runs; seed s has the key `seed_key(key, s, share_schedule)`. None:
-            one run, with `key` itself and no seed axis.
-        share_schedule: give all seeds the same schedule (which workers, when, how late), but their own samples.
-        seed_strategy: "vmap" computes all seeds in one step; "loop" runs them separately with one program, and on the
-            CPU small ones in parallel, up to one per core. "auto" is "loop" with a mesh, with keys of `rbg` (from which
-            JAX draws other numbers under "vmap"), if a condition that depends on the seed guards much work (under
-            "vmap" both branches run), if the batch would not fit into memory, and on the CPU if the step has
-            convolutions or a large state; otherwise "vmap". A stored run keeps the strategy with which it began.
-        metrics: {name: metric}, of `metrics`.
-        chunk: number of steps before the host gets control again, >= 1; None: as many as take about 0.3 s, which
-            grows to 3 s within five minutes; or 0.01 s for each seed of a "loop" if that is longer.
-        check: when losses are checked. "every_step" stops at the first non-finite one. "chunks" costs nothing, as no
-            losses are computed: a diverged run stays diverged, so the end of a chunk shows it, and bisection finds the
-            step. It keeps a copy of the state, and misses a non-finite loss that is followed by finite ones. "auto"
-            is "chunks" if the state of one run has at most 64 KiB and the data are on the device, otherwise
-            "every_step".
-        on_divergence: "raise" `Diverged`, "stop" and return, or "continue" without checking losses. With "loop" and
-            "every_step", seeds before the one that diverged may be up to one chunk ahead of it.
-        mesh: of `devices.make_mesh`; state and data are split over it by worker. It may span processes, see
-            `elastic_jax.processes`; then all must call this with the same arguments and a shared folder `run_dir`.
-        run_dir: folder for configuration, metrics and checkpoints; a run started again with the same folder resumes.
-        checkpoint_every: steps between two checkpoints, >= 1; None: only at the end or when interrupted.
-        config: further plain data to record, and to compare when the run is resumed.
-        config_defaults: values of keys in `config` that an older record may not have.
-        progress: show a progress bar if this is a terminal and the run takes longer than a moment.
-        watch: `watch(num_steps, seen)`, called after every chunk with the number of steps taken and {metric:
-            (steps, values)} of what was measured in it, as in `Result.history`; for a `Running` metric it gets the
-            current value instead. An exception it raises ends the run.
-        donate_params: delete the JAX arrays in `params` before the first step, to make room on their devices.
-        engine: False turns off everything that only makes a run faster, see docs/concepts.md; the results are the same
-            to rounding, and a folder resumes either way. None: on, unless the environment has ELASTIC_JAX_ENGINE=0.
+        algorithm: the algorithm that a variant's `build` returns.
+        params: [...], the starting point x_0. The arrays may be on the host, on a
+            device, or split over the devices of the mesh. To give each seed its own
+            start, pass a function `init(key)` instead, such as `problem.init`. By
+            default, neither `params` nor `data` is donated.
+        data: either a tree of arrays that stays on the device and is passed to every
+            step, or an iterator or iterable (such as a loader) of host batches. A
+            loader must yield one batch per step, all of the same shapes. The next batch
+            is transferred while a step runs. To give each seed its own batches, pass a
+            function `loader(seed)`. When a run resumes, iterators of `data.batches` and
+            grain are moved to the next batch. Other iterators must start at batch 0
+            again, and the run skips the batches that it has already used. With several
+            processes, each process provides the rows of its own workers, see
+            `devices.own_workers`.
+        num_steps: the number of steps T, in [1, 2^31 - 2].
+        key: one random key, or two as key[2]. The first of two keys draws the schedule,
+            and the second draws the samples.
+        seeds: the number S of runs, in [1, 2^31 - 1]. Seed s uses the key
+            `seed_key(key, s, share_schedule)`. None gives a single run that uses `key`
+            itself and does not have a seed axis.
+        share_schedule: whether all seeds get the same schedule (which workers compute,
+            when, and how late). Each seed still draws its own samples.
+        seed_strategy: how the seeds are computed. "vmap" computes all seeds in one
+            batched step. "loop" runs them separately with one program; on the CPU,
+            small runs go in parallel, up to one per core. "auto" means "vmap", but
+            "loop" in these cases: (1) with a mesh or a loader for each seed; (2) with
+            `rbg` keys, from which JAX draws different numbers under "vmap"; (3) if a
+            condition that depends on the seed guards much work, since "vmap" runs both
+            branches; (4) if the batch would not fit into memory; (5) on the CPU, if the
+            step has convolutions or a large state; (6) if the engine is off. A stored
+            run keeps the strategy with which it began.
+        metrics: {name: metric}, with metrics from the module `metrics`.
+        chunk: the number of steps before the host gets control again, >= 1. With None,
+            a chunk takes about 0.3 s at first, and grows to 3 s within five minutes.
+            Under "loop", it takes 0.01 s per seed if that is longer.
+        check: when the losses are checked for divergence. "every_step" stops at the
+            first non-finite loss. "chunks" adds no cost to a step, which does not
+            compute its losses: a diverged run stays diverged, so the end of a chunk
+            reveals the divergence, and bisection finds the step. "chunks" keeps a copy
+            of the state, and misses a non-finite loss that is followed by finite ones.
+            "auto" means "chunks" if the state of one run has at most 64 KiB and the
+            data are on the device, and "every_step" otherwise.
+        on_divergence: what to do at a non-finite loss. "raise" raises `Diverged`,
+            "stop" returns the run so far, and "continue" does not check the losses.
+            With "loop" and "every_step", the seeds before the diverged seed may be up
+            to one chunk ahead of it.
+        mesh: a mesh from `devices.make_mesh`, over which state and data are split by
+            worker. The mesh may span processes, see `elastic_jax.processes`. All
+            processes must then call `run` with the same arguments, and `run_dir` must
+            be a shared folder.
+        run_dir: the folder for configuration, metrics and checkpoints. A run that is
+            started again with the same folder resumes.
+        checkpoint_every: the number of steps between two checkpoints, >= 1. With None,
+            the run is saved only at its end or when it is interrupted.
+        config: further plain data to record, and to compare when the run resumes.
+        config_defaults: the values to assume for keys of `config` that an older record
+            does not have.
+        progress: whether to show a progress bar. The bar appears only in a terminal,
+            and only if the run takes longer than a moment.
+        watch: a callback `watch(num_steps, seen)` that is called after every chunk.
+            `num_steps` is the number of steps taken. `seen` holds the measurements of
+            the chunk as {metric: (steps, values)}, like `Result.history`; for a
+            `Running` metric, it holds the current value instead. An exception in the
+            callback ends the run.
+        donate_params: whether to delete the JAX arrays in `params` before the first
+            step, to make room on their devices.
+        engine: False turns off everything that only makes a run faster, see
+            docs/concepts.md. The results agree to rounding, and a folder resumes with
+            either setting. With None, the engine is on unless the environment has
+            ELASTIC_JAX_ENGINE=0.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
-        ConfigMismatch: `run_dir` holds a run with another configuration; each difference is named.
-        InUse: another process writes to `run_dir`.
+        TypeError, ValueError: an argument is invalid. The message names the argument,
+            its value and its range.
+        ConfigMismatch: `run_dir` holds a run with a different configuration. The
+            message names each difference.
+        InUse: another process is writing to `run_dir`.
         Diverged: a loss is not finite.
-        Interrupted: by Ctrl-C or SIGTERM, after finishing the current chunk and saving.
-        PeerLostError: another process of the run has ended; see `processes.PeerLostError`.
+        Interrupted: the run received Ctrl-C or SIGTERM. It first finishes the current
+            chunk and saves.
+        PeerLostError: another process of the run has ended, see
+            `processes.PeerLostError`.
 
     Warns:
-        UserWarning: the last parameters are not finite, unless `on_divergence` is "continue"; or the run never does
-            what its method is for, for example because it is shorter than a period; a schedule restarts, or ends
-            before the run; or seeds share a loader.
+        UserWarning: in four cases. (1) The last parameters are not finite, and
+            `on_divergence` is not "continue". (2) The run never does what its method
+            is for, for example because it is shorter than a period. (3) A step size
+            schedule restarts, or ends before the run does. (4) Seeds share a loader.
     """
     with (
         _engine.switched(None if engine is None else arguments.flag("engine", engine)),

@@ -1,4 +1,8 @@
-"""Reasons to doubt the last measurement of a stored run: a divergence, an early end, another problem."""
+"""Find reasons to doubt the last measurement of a stored run.
+
+The run may have diverged, ended early, or solved a different problem than the runs that
+it is compared with.
+"""
 
 from __future__ import annotations
 
@@ -13,12 +17,21 @@ from elastic_jax._metrics import crossings
 from elastic_jax.run._results import Result, StoredRun
 
 DISTANCE_BETWEEN = "consistency_distance_sq_between"
-"""Name under which commands measure the distance at further steps, since the usual ones may all follow averagings."""
+"""Name under which commands measure the consistency distance at additional steps.
+
+The regular measurements may all fall just after an averaging.
+"""
 START_TOLERANCE = 0.01
-"""Largest relative difference between the objectives of one problem at the same parameters. It is not 0, since the
-examples that are left over when data are split depend on the number of workers."""
+"""Largest relative difference between two runs' objectives at the same parameters.
+
+Within this tolerance, the runs may have the same problem. It is not 0, because the
+examples that are left over when data are split depend on the number of workers.
+"""
 FAR_ABOVE = 2.0
-"""An objective ends far above its start if it has risen by more than so many times the magnitude of that start."""
+"""Factor that decides whether an objective ends far above its start.
+
+The rise has to exceed this factor times the magnitude of the starting value.
+"""
 
 
 def num_steps(run: StoredRun) -> int:
@@ -27,7 +40,10 @@ def num_steps(run: StoredRun) -> int:
 
 
 def curve(run: StoredRun, name: str) -> tuple[np.ndarray, np.ndarray]:
-    """Return the steps taken int64[m] and a metric's values after them float64[S, m, e], with the final one."""
+    """Return the steps taken int64[m] and a metric's values float64[S, m, e].
+
+    Each value is measured after that many steps. The final value is included.
+    """
     steps, values = run.history[name]
     if name in run.final:
         return np.append(steps, num_steps(run)), np.concatenate([values, run.final[name][:, None]], axis=1)
@@ -35,7 +51,7 @@ def curve(run: StoredRun, name: str) -> tuple[np.ndarray, np.ndarray]:
 
 
 def curve_for_plot(run: StoredRun, name: str) -> tuple[np.ndarray, np.ndarray]:
-    """Return `curve`; that of the distance also has the measurements of `DISTANCE_BETWEEN`."""
+    """Return `curve`, with `DISTANCE_BETWEEN` merged into the consistency distance."""
     steps, values = curve(run, name)
     if name != "consistency_distance_sq" or DISTANCE_BETWEEN not in run.history:
         return steps, values
@@ -45,7 +61,7 @@ def curve_for_plot(run: StoredRun, name: str) -> tuple[np.ndarray, np.ndarray]:
 
 
 def lacks_final(run: StoredRun, metric: str) -> bool:
-    """Return whether a finished run does not have a metric's value after its last step, although there is one."""
+    """Return whether a finished run is missing a final value that the metric has."""
     name = run.name_of(metric) or metric
     part = run.config.get("measures", {}).get(name.partition(".")[0], {}).get("part", f"metrics.{metric}")
     measures_model = part.removeprefix("metrics.") in ("objective", "evaluate", "grad_norm_sq", "curvature")
@@ -53,7 +69,10 @@ def lacks_final(run: StoredRun, metric: str) -> bool:
 
 
 def mean_curve(run: StoredRun, metric: str) -> tuple[np.ndarray, np.ndarray]:
-    """Return steps int64[m] and a metric's mean over seeds and entries float64[m]; m = 0 if it was not measured."""
+    """Return steps int64[m] and a metric's mean over seeds and entries float64[m].
+
+    If the metric was not measured, m = 0.
+    """
     name = run.name_of(metric)
     if name is None:
         return np.empty(0, np.int64), np.empty(0)
@@ -63,7 +82,7 @@ def mean_curve(run: StoredRun, metric: str) -> tuple[np.ndarray, np.ndarray]:
 
 
 def diverged_at(run: StoredRun) -> int | None:
-    """Return the step at which a seed of the run is known to have diverged; None if none is."""
+    """Return the step at which a seed is known to have diverged, or None."""
     if (divergence := run.divergence) is not None:
         return divergence.step
     objective = mean_curve(run, "objective")
@@ -76,7 +95,11 @@ def diverged_at(run: StoredRun) -> int | None:
 
 
 def objective_rise(result: Result) -> tuple[float, float] | None:
-    """Return the first and the last `objective`, averaged over seeds, if a run has it and ends far above its start."""
+    """Return the first and the last `objective` if the run ends far above its start.
+
+    Both values are averaged over seeds. The result is None for other runs, and if the
+    objective was not measured.
+    """
     if "objective" not in result.history:
         return None
     steps, values = result.history["objective"]
@@ -88,7 +111,10 @@ def objective_rise(result: Result) -> tuple[float, float] | None:
 
 
 def early_end(run: StoredRun) -> str | None:
-    """Return why a run does not have a final result, e.g. "diverged at step 12"; None if it has one."""
+    """Return why a run does not have a final result, such as "diverged at step 12".
+
+    The result is None if the run has finished normally.
+    """
     if (step := diverged_at(run)) is not None:
         return f"diverged {'at' if run.divergence else 'by'} step {step}{_describe_diverged_seeds(run)}"
     taken = num_steps(run)
@@ -105,7 +131,10 @@ def _describe_diverged_seeds(run: StoredRun) -> str:
 
 
 def shared_by_seeds(config: Mapping[str, Any]) -> str:
-    """Return what the seeds of a run with this record have in common, and so their intervals leave out."""
+    """Describe what the seeds of the run with this record have in common.
+
+    Intervals over the seeds do not include the variation from these sources.
+    """
     is_shared = {
         "the start": not config.get("own_starts"),
         "the split": not (config.get("own_loaders") or config.get("own_splits")),
@@ -117,7 +146,7 @@ def shared_by_seeds(config: Mapping[str, Any]) -> str:
 
 
 def measure_more_often_hint(run: StoredRun) -> str:
-    """Return how this run could be measured more often."""
+    """Return advice on how to measure this run more often."""
     every = (run.config.get("config") or {}).get("measure_every")
     if every in (None, 1):  # `train` cannot measure the objective more often than every 10 steps
         return "to measure more often, give run.run a metric with a smaller `every`"
@@ -125,7 +154,10 @@ def measure_more_often_hint(run: StoredRun) -> str:
 
 
 def problem_mismatch_warnings(runs: Sequence[StoredRun]) -> list[str | None]:
-    """Return for each run a warning, to follow its name, if its problem is not that of most runs; otherwise None."""
+    """Return a warning for each run whose problem differs from the majority's.
+
+    A warning is worded to follow the run's name. The other runs get None.
+    """
     reference = max(runs, key=lambda run: sum(_problem_difference(run, other) is None for other in runs), default=None)
     differences = [reference and _problem_difference(run, reference) for run in runs]
     return [
@@ -137,7 +169,7 @@ def problem_mismatch_warnings(runs: Sequence[StoredRun]) -> list[str | None]:
 
 
 def _problem_difference(run: StoredRun, other: StoredRun) -> str | None:
-    """Return a sign that two runs minimise different functions; None if their folders show none."""
+    """Return evidence that two runs minimise different functions, or None."""
     problem = _recorded_problem(run)
     other_problem = _recorded_problem(other)
     for name in problem:
@@ -159,7 +191,7 @@ def _problem_difference(run: StoredRun, other: StoredRun) -> str | None:
 
 
 def _recorded_problem(run: StoredRun) -> dict[str, Any]:
-    """Return what a folder records of its problem; None or [] for what it does not."""
+    """Return what a folder records about its problem; missing entries are empty."""
     flags = run.config.get("config") or {}
     train_flags = flags if {"algorithm", "problem"} <= flags.keys() else {}
     data = train_flags.get("data")

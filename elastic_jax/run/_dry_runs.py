@@ -1,4 +1,4 @@
-"""Dry runs: the cost of a run is recorded instead of taking its steps, see `elastic_jax.dry_run`."""
+"""Record the cost of a run instead of taking its steps, see `elastic_jax.dry_run`."""
 
 from __future__ import annotations
 
@@ -45,21 +45,21 @@ def plan(
     point: PyTree = None,
     keeps_params: bool = True,
 ) -> Result:
-    """Record the cost of a run of all lanes, and return a result in which every measurement is 1.
+    """Record the cost of all lanes, and return a result whose measurements are all 1.
 
     Args:
-        recorder: gets the record.
-        program: of one lane.
-        given: shapes of the results of one of its steps.
-        keys: of one lane.
-        state: shapes of the state of one lane.
+        recorder: the recorder that receives the cost.
+        program: the program of one lane.
+        given: the shapes of the results of one step.
+        keys: the keys of one lane.
+        state: the shapes of the state of one lane.
         params: the starting point.
         data: the data that every step gets.
-        num_steps: T.
-        num_lanes: S, or None for a run without seeds.
+        num_steps: the number of steps T.
+        num_lanes: the number of lanes S, or None for a run without seeds.
         strategy: "vmap" or "loop", or None for a run without seeds.
-        described: the algorithm whose name is recorded, if it is not that of the program.
-        point: of the first lane of a sweep; None for a run.
+        described: the algorithm whose name is recorded; by default the program's own.
+        point: the point of a sweep's first lane, or None for a run.
         keeps_params: False if `params` are donated.
     """
     measured_steps = {
@@ -137,7 +137,7 @@ def plan(
 def _step_and_metric_costs(
     program: Program, treedef: Any, leaves: tuple[Any, ...], recorder: dry_run.Recorder
 ) -> tuple[Cost, dict[str, Cost]]:
-    """Return the cost of a step, and of each metric; also have the whole program lowered."""
+    """Return the cost of a step and of each metric, and lower the whole program."""
     step_shapes, (keys, state, data) = jax.tree.unflatten(treedef, leaves)
 
     def cost_with(metrics: tuple[Any, ...]) -> Cost:

@@ -1,4 +1,7 @@
-"""Executing a run from its start or newest checkpoint: when it is saved, and how it ends early."""
+"""Execute a run from its start or from its newest checkpoint.
+
+This module decides when the run is saved, and how it ends early.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,10 @@ from elastic_jax.run._scratch import Finished, Scratch
 from elastic_jax.run._storage.checkpointing import Checkpoints, Deferred
 
 GATHERED_BYTES = 2**20
-"""Size up to which every process gets the final parameters whole, although the devices of a worker share them."""
+"""Size up to which every process gets a whole copy of the final parameters.
+
+The limit applies only if several devices share a worker.
+"""
 
 
 def execute(
@@ -116,7 +122,10 @@ def _save_checkpoint(loop: Loop, checkpoints: Checkpoints) -> None:
 
 
 def _save_partial(loop: Loop, checkpoints: Checkpoints | None) -> None:
-    """Save before an error ends the run; if this fails, too, only the first error is reported."""
+    """Save before an error ends the run.
+
+    If saving fails too, only the original error is reported.
+    """
     if checkpoints is None or not loop.done or loop.divergence is not None:
         return
     with contextlib.suppress(Exception):
@@ -132,8 +141,8 @@ def resume(loop: Loop, checkpoints: Checkpoints, *, progress: bool = False) -> N
     """Restore the newest checkpoint, if there is one, and drop later measurements.
 
     Args:
-        loop: before its first step.
-        checkpoints: of its folder.
+        loop: the loop, before its first step.
+        checkpoints: the checkpoints in the run's folder.
         progress: whether to report slow operations on the terminal.
     """
 
@@ -167,7 +176,10 @@ def resume(loop: Loop, checkpoints: Checkpoints, *, progress: bool = False) -> N
 
 
 def _stack_states(*states: PyTree) -> PyTree:
-    """Return the states of the seeds as one, [S, ...]; large ones are deleted leaf by leaf, to make room for it."""
+    """Stack the states of the seeds into one state [S, ...].
+
+    Large states are deleted leaf by leaf, to make room for the result.
+    """
     if stacked.num_bytes(states) > arrays.SMALL_BYTES:
         return jax.tree.map(_stack_and_delete, *states)
     if (host_states := arrays.as_numpy_if_small(states)) is None:

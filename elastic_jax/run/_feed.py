@@ -1,8 +1,10 @@
-"""The data of a run, which stay on the device or come as one batch for each step.
+"""The data of a run, which stay on the device or arrive as one batch per step.
 
-If the iterator of the batches has `get_state` and `set_state`, as those of `data.batches` and grain do, a resumed run
-restores its position from the checkpoint. For other iterators it skips the batches that were already used. Of
-`data.batches`, only some rows may be needed: see `_reading`.
+Iterators of `data.batches` and grain have `get_state` and `set_state`. A resumed run
+restores the position of any such iterator from the checkpoint. With other iterators, it
+skips the batches that were already used.
+
+A run may need only some rows of each batch of `data.batches`, see `_reading`.
 """
 
 from __future__ import annotations
@@ -26,13 +28,16 @@ from elastic_jax.run._start import is_function
 
 
 class Feed:
-    """Source of the data for the next step, which are in `data`."""
+    """Source of a run's data. The attribute `data` holds the next step's data."""
 
     def __init__(self, data: Any, mesh: Mesh | None, *, is_saved: bool = False, num_seeds: int = 1) -> None:
-        """Accept a tree of arrays, or an iterator or other iterable (such as a data loader) that yields such trees.
+        """Accept a tree of arrays, or an iterable of such trees, such as a loader.
 
-        A function of the seed gives one loader for each of `num_seeds`.
-        If the run `is_saved`, an iterator without a state is read again when it resumes, so its batches get a checksum.
+        `data` may also be a function of the seed, which is called to make one loader
+        for each of the `num_seeds` seeds.
+
+        If the run `is_saved`, an iterator without a state is read again when the run
+        resumes. Its batches therefore get a checksum.
 
         Raises:
             TypeError, ValueError: a leaf is not an array of numbers, or an iterator is empty.
@@ -58,7 +63,7 @@ class Feed:
         """State of the iterator before it returned the batch in `data`."""
         self._is_summed = is_saved and not has_state and processes.num_in(mesh) == 1
         self._sums = dict.fromkeys(("first", "before", "all"), 0)
-        """CRC-32 of the first batch, of those before that in `data`, and of all."""
+        """CRC-32 of the first batch, of the batches before `data`, and of all."""
 
         self.data: PyTree = None
         self._shapes: PyTree = None
@@ -72,7 +77,7 @@ class Feed:
             self.data = jax.tree.map(jnp.asarray, data) if mesh is None else devices.place_data(data, mesh)
 
     def per_gradient(self, oracle: Any) -> dict[str, float]:
-        """Return the examples and the epochs in one gradient, as far as they are known.
+        """Return the number of examples and of epochs per gradient, where known.
 
         A full gradient counts as many examples as a worker has on average.
         """
@@ -89,10 +94,10 @@ class Feed:
         return {"total_examples": batch_size, "total_epochs": batch_size / sizes.sum()}
 
     def proceed(self, num_batches: int = 1) -> None:
-        """Skip `num_batches` - 1 batches, and start the transfer of the next one to the device.
+        """Skip `num_batches` - 1 batches, and start moving the next to the device.
 
         Raises:
-            TypeError: that batch differs from the first one in structure, shapes or dtypes.
+            TypeError: the batch differs from the first in structure, shapes or dtypes.
             ValueError: there are no more batches.
         """
         for _ in range(num_batches):
@@ -132,26 +137,31 @@ class Feed:
         self._sums = {"first": total if self._num_fetched == 1 else self._sums["first"], "before": before, "all": total}
 
     def checksums_at(self, num_steps: int) -> list[int] | None:
-        """Return the checksums of the first batch, and of the first `num_steps`, which are as for `state_at`."""
+        """Return checksums of the first batch and of the first `num_steps` batches.
+
+        `num_steps` is restricted as in `state_at`.
+        """
         taken = self._sums["before" if self._num_fetched > num_steps else "all"]
         return [self._sums["first"], taken] if self._is_summed else None
 
     def rows(self, step: int, workers: list[np.ndarray], out: list[np.ndarray]) -> None:
-        """Read `Batches.rows` of the batches from that of step `step` on; only if the feed `has_rows`."""
+        """Read `Batches.rows`, starting at the batch of `step`; needs `has_rows`."""
         batches: Batches = self._stateful
         batches.rows(batches.get_state()["next_index"] - self._num_fetched + step, workers, out)
 
     def skip_to(self, step: int) -> None:
-        """Move the iterator as if it had given the batches up to that of `step`; only if the feed `has_rows`."""
+        """Move the iterator to just after the batch of `step`; needs `has_rows`."""
         index = self._stateful.get_state()["next_index"] - self._num_fetched + step
         self._state_before = {"next_index": index}
         self._num_fetched = step + 1
         self._stateful.set_state({"next_index": index + 1})
 
     def state_at(self, num_steps: int) -> Any:
-        """Return the iterator state before the batch of step `num_steps`, which must be that in `data` or the next one.
+        """Return the state of the iterator before the batch of step `num_steps`.
 
-        The state is plain data for a checkpoint; None if the iterator has no state, or one that cannot be recorded.
+        That batch must be the one in `data`, or the next one. The state is plain data
+        for a checkpoint. It is None if the iterator does not have a state that can be
+        recorded.
         """
         if self._stateful is None or processes.num_in(self._mesh) > 1:  # each process has its own, but only one writes
             return None
@@ -163,11 +173,13 @@ class Feed:
             return None
 
     def go_to(self, num_steps: int, state: Any = None) -> None:
-        """Put the batch of step `num_steps` into `data`; call this before any batch but the first was requested.
+        """Put the batch of step `num_steps` into `data`.
+
+        Call this method while only the first batch has been requested.
 
         Args:
-            num_steps: number of steps already taken.
-            state: from `state_at`; None if the checkpoint has none.
+            num_steps: the number of steps already taken.
+            state: the result of `state_at`, or None if the checkpoint does not have it.
         """
         is_restored = False
         if self._stateful is not None and state is not None:
@@ -184,7 +196,7 @@ class Feed:
 
 
 def _check_shared_rows(name: str, batch: PyTree) -> None:
-    """Raise a `ValueError` if processes that share a worker have passed different rows for it."""
+    """Raise a `ValueError` if processes passed different rows for a shared worker."""
     for path, leaf in jax.tree_util.tree_leaves_with_path(batch):
         if leaf.is_fully_addressable:
             continue
@@ -198,7 +210,7 @@ def _check_shared_rows(name: str, batch: PyTree) -> None:
 
 
 def is_host_fed(data: Any) -> bool:
-    """Return whether `data` come batch by batch: they are iterable, and neither an array nor a tree."""
+    """Return whether `data` is an iterable of batches, not an array or a tree."""
     if isinstance(data, Iterator):
         return True
     return hasattr(data, "__iter__") and not hasattr(data, "shape") and jax.tree_util.all_leaves([data])

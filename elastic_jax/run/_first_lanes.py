@@ -1,4 +1,4 @@
-"""The lanes of a run before its first step, created where they belong."""
+"""Create the lanes of a run before its first step, directly on their devices."""
 
 from __future__ import annotations
 
@@ -33,17 +33,20 @@ def start_lane(
 ) -> Lane:
     """Return a lane before its first step.
 
-    One program creates it, once and where it belongs, since no device need have room for all of it.
+    One compiled program creates the lane once, directly on its devices, because the
+    whole state may not fit on any single device.
 
     Args:
-        program: of the lane.
-        given: shapes of the results of one of its steps.
-        keys: of its steps.
-        init_keys: of `init`.
-        params: what `init` gets; it is only read.
-        axes: the seed axes of `params`; None if all seeds start the same.
-        is_small: whether copying the state takes less time than compiling that program; it counts without a mesh.
-        is_resumed: if so, the core has only shapes and shardings, until `resume` reads it.
+        program: the program of the lane.
+        given: the shapes of the results of one step.
+        keys: the keys for the steps.
+        init_keys: the keys for `init`.
+        params: the argument of `init`, which is only read.
+        axes: the seed axes of `params`, or None if all seeds have the same start.
+        is_small: whether copying the state is faster than compiling the program that
+            creates it. Ignored with a mesh.
+        is_resumed: whether the run resumes. The core then has only shapes and
+            shardings, until `resume` reads it from the checkpoint.
     """
     mesh = program.mesh
     if mesh is None and is_small and not is_resumed:
@@ -83,7 +86,10 @@ def _init_lane_state(program: Program, axes: Any, keys: Array, init_keys: Array,
 def _core_initializer(
     program: Program, axes: Any, treedef: Any, shape_leaves: tuple[Any, ...]
 ) -> Callable[..., LoopCarry]:
-    """Return `first_core(keys, init_keys, params)`: the same object for all lanes, so that it is compiled once."""
+    """Return the function `first_core(keys, init_keys, params)`.
+
+    All lanes get the same function object, so that it is compiled once.
+    """
 
     def first_core(keys: Array, init_keys: Array, params: Params) -> LoopCarry:
         state = _init_lane_state(program, axes, keys, init_keys, params)
@@ -93,6 +99,9 @@ def _core_initializer(
 
 
 def _place_params(params: Params, mesh: Mesh | None) -> Params:
-    """Return the parameters on the mesh; without a copy if they are there already, however they are split."""
+    """Return the parameters on the mesh.
+
+    Parameters that are already on the mesh are not copied, however they are split.
+    """
     meshes = (getattr(getattr(leaf, "sharding", None), "mesh", None) for leaf in jax.tree.leaves(params))
     return params if mesh is None or all(leaf_mesh == mesh for leaf_mesh in meshes) else devices.place(params, mesh)

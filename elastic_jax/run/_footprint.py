@@ -1,12 +1,19 @@
-"""The memory and traffic of a run, read from its loop, which is compiled from shapes alone.
+"""Predict the memory and traffic of a run by compiling its loop from shapes alone.
 
-docs/devices.md says how bytes are counted. P is a device's share of one set of parameters.
+docs/devices.md says how bytes are counted. Below, P is a device's share of one set of
+parameters.
 
-For random partners, dense mixing matrices and lost messages, devices exchange parts of their rows, so that each
-combines some entries of all workers: less than 2 P for each worker of a device. `stacked.weighted_sum`, `take_rows`,
-`put_rows` and the mixings do so in your own variant, too. Fields annotated `Pooled` stay in that layout, if an axis of
-the leaf is a multiple of the number of devices. Other leaves cost more: among 8 devices up to 5.3 P, and `lossy_sgd`
-gathers them. With `members`, every step in which a worker is absent costs one average, which becomes that worker's row.
+Random partners, dense mixing matrices and lost messages make the devices exchange
+slices of their rows, so that each device combines some entries of all workers. This
+costs less than 2 P for each worker on a device. `stacked.weighted_sum`, `take_rows`,
+`put_rows` and the mixings use the same exchange in your own variant.
+
+Fields annotated `Pooled` stay in the exchanged layout if an axis of the leaf is a
+multiple of the number of devices. Other leaves cost more: up to 5.3 P among 8 devices,
+and `lossy_sgd` gathers them.
+
+With `members`, every step in which a worker is absent costs one average, which becomes
+the absent worker's row.
 """
 
 from __future__ import annotations
@@ -35,21 +42,27 @@ from elastic_jax.run._program import SMALL_STATE_BYTES, check_metrics
 
 
 class Footprint(NamedTuple):
-    """The memory and traffic of a run, all in bytes of one device. Printing it shows a table."""
+    """The memory and traffic of a run, in bytes per device. It prints as a table."""
 
     state: int
-    """Its share of the algorithm's state."""
+    """The device's share of the algorithm's state."""
     memory: int
-    """All buffers of the loop: state, data, measurements, gradients, activations and other temporaries."""
+    """All buffers of the loop.
+
+    They hold state, data, measurements, gradients, activations and other temporaries.
+    """
     between_workers: int
-    """Received from the devices of other workers, in a step in which everything is due that is not due in every step:
-    averages, measurements. If these never meet in one step, it is an upper bound."""
+    """Bytes received from the devices of other workers in the busiest step.
+
+    The busiest step is one in which all occasional work, such as averages and
+    measurements, is due at once. If that never happens, the figure is an upper bound.
+    """
     between_workers_always: int
-    """The part of this that is received in every step."""
+    """The part of `between_workers` that is received in every step."""
     within_worker: int
-    """Received from the devices with which it shares a worker, in the same step as `between_workers`."""
+    """Bytes received from the other devices of the same worker in the busiest step."""
     within_worker_always: int = 0
-    """The part of this that is received in every step."""
+    """The part of `within_worker` that is received in every step."""
 
     def __str__(self) -> str:
         labels = (
@@ -72,23 +85,32 @@ def footprint(
     mesh: Mesh | None = None,
     metrics: Mapping[str, Metric] | None = None,
 ) -> Footprint:
-    """Return the memory and traffic of one device in `run` with these arguments, without allocating or taking a step.
+    """Return the memory and traffic per device that `run` needs for these arguments.
 
-    The figures are those of the loop that `run` compiles for the devices of the mesh. Virtual CPU devices can model
-    many accelerators, whose compilers may choose other temporaries and collectives; within `dry_run.recording`, the
-    GPU's compiler is asked if it is installed. An all-reduce of S bytes among g devices counts 2 S (g - 1) / g, an
-    all-gather with a result of S bytes S (g - 1) / g.
+    Nothing is allocated, and no step is taken. The figures come from the loop that
+    `run` compiles for the devices of the mesh.
+
+    Virtual CPU devices can model many accelerators, but an accelerator's compiler may
+    choose different temporaries and collectives. Within `dry_run.recording`, the GPU's
+    compiler is used if it is installed.
+
+    An all-reduce of S bytes among g devices counts as 2 S (g - 1) / g bytes. An
+    all-gather with a result of S bytes counts as S (g - 1) / g bytes.
 
     Args:
-        algorithm: of a variant's `build`.
-        params: [...], arrays or `jax.ShapeDtypeStruct`s, as from `jax.eval_shape(problem.init, key)`.
-        data: the data that every step gets, or one batch from the host, for all workers; arrays or their shapes.
-        mesh: of `devices.make_mesh`, the same as the oracle's.
-        metrics: {name: metric}, of `metrics`.
+        algorithm: the algorithm that a variant's `build` returns.
+        params: [...], the parameters as arrays or `jax.ShapeDtypeStruct`s, for example
+            from `jax.eval_shape(problem.init, key)`.
+        data: the data that every step gets, or one host batch for all workers. Their
+            shapes are enough.
+        mesh: a mesh from `devices.make_mesh`, the same as the oracle's.
+        metrics: {name: metric}, with metrics from the module `metrics`.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
-        NotImplementedError: the compiler does not report its memory, or prints collectives in an unknown form.
+        TypeError, ValueError: an argument is invalid. The message names the argument,
+            its value and its range.
+        NotImplementedError: the compiler does not report its memory, or prints
+            collectives in an unknown form.
     """
     arguments.instance("algorithm", algorithm, Algorithm, "made by a variant's build")
     params = jax.eval_shape(partial(arguments.float_params, "params"), arguments.arrays("params", params))
@@ -106,7 +128,10 @@ def footprint(
 def loop_footprint(
     algorithm: Algorithm, params: Params, data: PyTree, *, mesh: Mesh | None, **loop_options: Any
 ) -> Footprint:
-    """Return `footprint` for checked arguments of `compile_loop`; in a dry run, by the GPU's compiler if it has one."""
+    """Return `footprint` for arguments of `compile_loop` that are already checked.
+
+    A dry run uses the GPU's compiler if it has one.
+    """
     state = jax.eval_shape(algorithm.init, jax.random.key(0), params)
     recorder = dry_run.recorder()
     compile_with = partial(compile_loop, algorithm, params, data, mesh=mesh, **loop_options)
@@ -148,10 +173,13 @@ def compile_loop(
     seeds: int | None = None,
     chip: str | None = None,
 ) -> Compiled:
-    """Compile the loop of `run.run`, with `options` of XLA; only the shapes of `params` and `data` matter.
+    """Compile the loop of `run.run` with the XLA `options`.
 
-    With `seeds`, it is the loop of the strategy "vmap"; that of "loop" is the one without seeds. With a `chip` of
-    `gpu_compiler`, it is for such GPUs in place of the available devices.
+    Only the shapes of `params` and `data` matter. With `seeds`, the result is the loop
+    of the strategy "vmap". The strategy "loop" uses the loop without seeds.
+
+    With a `chip` from `gpu_compiler`, the loop is compiled for that kind of GPU instead
+    of the available devices.
     """
     key = keys.unrolled(jax.random.key(0))
     data = jax.eval_shape(lambda tree: tree, data)
@@ -185,7 +213,7 @@ def _with_sharding(leaf: jax.ShapeDtypeStruct, sharding: NamedSharding) -> jax.S
 
 
 def bytes_per_device(trees: Sequence[PyTree], mesh: Mesh | None) -> int:
-    """Return the bytes that one device holds of these trees."""
+    """Return the number of bytes of these trees that one device holds."""
     if mesh is None:
         return stacked.num_bytes(trees)
     shardings = jax.tree.leaves([devices.shardings(tree, mesh) for tree in trees])

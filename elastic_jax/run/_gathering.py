@@ -1,4 +1,4 @@
-"""The warning that a compressor gathers leaves which are split over the devices of a worker."""
+"""Warn when a compressor gathers leaves that are split over a worker's devices."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ REMEDY = (
 
 
 def warn_if_compressors_gather(algorithm: Algorithm, params: Params, mesh: Mesh | None) -> None:
-    """Warn of each compressor among the arguments of a variant for which a device gathers many entries."""
+    """Warn of each compressor of a variant that makes a device gather many entries."""
     size = layouts.devices_per_worker(mesh)
     if mesh is None or size == 1:
         return
@@ -44,7 +44,7 @@ def warn_if_compressors_gather(algorithm: Algorithm, params: Params, mesh: Mesh 
 
 
 def _describe_compressor(compressor: compressors.Compressor) -> str:
-    """Return the call that made a compressor; or its `encode`, if it was put together by hand."""
+    """Return the call that made a compressor, or `encode` if it was built by hand."""
     name, arguments = getattr(compressor, "made_by", None) or ("", {})
     if not name:
         return descriptions.as_text(compressor)

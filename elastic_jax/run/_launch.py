@@ -1,6 +1,10 @@
-"""The common part of `run.run` and `run.sweep`: check the options, lay out the run, open its folder, and begin.
+"""Start a run or a sweep: the code that `run.run` and `run.sweep` share.
 
-A *lane* is one seed of a run, or one seed at one point of a sweep.
+`launch` checks the options, lays out the run, opens its folder, and trains.
+
+A *lane* is one seed of a run, or one seed at one point of a sweep. The strategy "loop"
+keeps each lane in its own `_loop.Lane` object. The strategy "vmap" batches all lanes in
+a single such object.
 """
 
 from __future__ import annotations
@@ -63,11 +67,17 @@ SETTINGS = {
 }
 """JAX settings that affect results: {name in a record: name in `jax.config`}."""
 LANE_BYTES = 1024
-"""Bytes that are counted for the keys, measurements and Python objects of a lane, whatever its state."""
+"""Bytes counted per lane for keys, measurements and Python objects, besides state."""
 BATCH_SHARE = 0.8
-"""Share of the memory that a batch of lanes may fill, since the estimate can be too low and omits cuDNN's workspace."""
+"""Share of the memory that a batch of lanes may fill.
+
+The rest is a margin: the estimate can be too low, and it omits cuDNN's workspace.
+"""
 MAX_STACKED_KEYS = 256
-"""Largest number of seeds whose keys are made one by one; stacking thousands of arrays takes minutes to compile."""
+"""Largest number of seeds whose keys are made one by one.
+
+Stacking thousands of arrays takes minutes to compile.
+"""
 
 
 class Options(NamedTuple):
@@ -93,11 +103,14 @@ class Options(NamedTuple):
     scratch: Scratch | None = None
     """The `run_dir` as it was given, if it is a scratch folder."""
     has_point_axis: bool = True
-    """False for one point without seeds: adding the axis to its result, and removing it, would copy the state."""
+    """False for a single point without seeds.
+
+    Adding a point axis to its result, and removing it again, would copy the state.
+    """
 
 
 class Layout(NamedTuple):
-    """The way in which a run is computed."""
+    """The decisions on how a run is computed."""
 
     program: Program
     """The program of one lane."""
@@ -107,15 +120,18 @@ class Layout(NamedTuple):
     state: PyTree
     """Shapes of the state of one lane."""
     shapes: Shapes
-    """Shapes of the results of one of its steps."""
+    """Shapes of the results of one step of one lane."""
     num_lanes: int | None
-    """None for a run without seeds."""
+    """Number of lanes, or None for a run without seeds."""
     strategy: str | None
     """"vmap" or "loop"; None for a run without seeds."""
     folder: Path | None
-    """None if this process does not save the run."""
+    """The run folder, or None if this process does not save the run."""
     is_checked: bool
-    """True if the engine would compute the losses of each step; it is recorded even if the engine is off."""
+    """True if the engine would compute the losses of each step.
+
+    This value is recorded even if the engine is off.
+    """
     shared: _program.Shared | None = None
     """The values that are equal in all lanes, under "vmap"."""
 
@@ -129,10 +145,13 @@ def launch(
     described: Algorithm | None = None,
     **keywords: Any,
 ) -> Result:
-    """Start `run.run`, given all its `keywords`; with `points`, run every seed at each of them.
+    """Execute `run.run` with its `keywords`; with `points`, run each seed at each.
 
-    With points, `algorithm.init` gets (point, params) instead of `params`. Lanes are the seeds of the first point, then
-    those of the second, and so on. `described` is recorded instead of `algorithm`.
+    With points, `algorithm.init` gets (point, params) instead of `params`. The lanes
+    are ordered by point: all seeds of the first point, then all seeds of the second,
+    and so on.
+
+    If `described` is given, it is recorded instead of `algorithm`.
     """
     # 1. check
     options = _check_options(keywords, described or algorithm)
@@ -176,7 +195,7 @@ def launch(
 
 
 def _leaves_cores_idle(layout: Layout) -> bool:
-    """Return whether a single run computes a large step of several workers on one CPU device."""
+    """Return whether a single run takes large multi-worker steps on one CPU device."""
     program = layout.program
     is_alone = program.mesh is None and layout.num_lanes is None and platforms.is_default_cpu()
     if not is_alone or program.is_plain or cpus.num_useful_devices(layout.shapes.workers.size) == 1:
@@ -195,7 +214,10 @@ def _advise_more_devices(number: int) -> None:
 
 
 def _check_options(keywords: dict[str, Any], algorithm: Algorithm) -> Options:
-    """Return the options as plain integers, paths and mappings; raise an error that names one that is wrong."""
+    """Return the options as plain integers, paths and mappings.
+
+    An invalid option raises an error that names it.
+    """
     run_dir = keywords.get("run_dir")
     if isinstance(run_dir, Scratch):
         keywords |= {"run_dir": run_dir.folder, "scratch": run_dir}
@@ -241,7 +263,10 @@ def _check_options(keywords: dict[str, Any], algorithm: Algorithm) -> Options:
 
 
 def starting_points(params: Params, key: Array, seeds: int | None = None, share_schedule: bool = False) -> list[Params]:
-    """Return the one starting point [...] of all seeds; or, of a function `init(key)`, that of each seed."""
+    """Return a list with the starting point [...] that all seeds share.
+
+    If `params` is a function `init(key)`, the list has one starting point per seed.
+    """
     starts = [params]
     if is_function(params) and dry_run.recorder():
         starts = [dry_run.ones(jax.eval_shape(partial(params), jax.random.key(0)))]
@@ -252,15 +277,18 @@ def starting_points(params: Params, key: Array, seeds: int | None = None, share_
 
 
 def seed_key(key: Array, seed: int, share_schedule: bool = False) -> Array:
-    """Return the key of one seed; a run without seeds that gets this key computes the same as that seed.
+    """Return the key that one seed of a run uses.
+
+    To reproduce that seed alone, pass this key to a run without seeds.
 
     Args:
-        key: key[] or key[2], as in `run`.
-        seed: s, in [0, 2^31 - 1].
+        key: the key of the whole run, key[] or key[2], as in `run`.
+        seed: the number s of the seed, in [0, 2^31 - 1].
         share_schedule: whether all seeds share the key of the schedule.
 
     Returns:
-        `fold_in(key, s)`; with a shared schedule key[2]: the schedule's key as it is, and the samples' key folded.
+        `fold_in(key, s)`. With a shared schedule, the result is key[2]: the schedule's
+        key unchanged, and the samples' key with s folded in.
     """
     arguments.keys("key", key)
     seed = arguments.integer("seed", seed, low=0, high=INIT)
@@ -280,7 +308,10 @@ def _seed_key(key: Array, seed: int | Array, share_schedule: bool) -> Array:
 def _lay_out(
     algorithm: Algorithm, variant: Algorithm, params: Params, data: Any, points: Sequence[PyTree], options: Options
 ) -> Layout:
-    """Choose the devices, how lanes are computed, and when losses are checked; refuse a run that is too large."""
+    """Choose the devices, the strategy for the lanes, and when losses are checked.
+
+    A run that is too large for the memory is refused.
+    """
     start = (points[0], params) if points else params
     key, state = _trace_init(algorithm, options.key, start)
     is_small = stacked.num_bytes(state) <= SMALL_STATE_BYTES
@@ -392,7 +423,7 @@ def _metric_carry_shapes(algorithm: Algorithm, metrics: Mapping[str, Metric], pa
 def _check_memory(
     described: Algorithm, params: Params, seeds: int | None, num_points: int, per_device: int, what: str
 ) -> None:
-    """Raise a `ValueError` that names the sizes of a run if a device cannot have so many bytes."""
+    """Raise a `ValueError` with the run's sizes if `per_device` bytes do not fit."""
     if per_device < limits.ALWAYS_FITS or dry_run.recorder() is not None:  # a dry run plans for another machine
         return
     sizes = {"seeds": seeds, "number of points": num_points, "number of parameters": stacked.num_elements(params)}
@@ -401,7 +432,10 @@ def _check_memory(
 
 
 def _large_arguments(algorithm: Algorithm) -> dict[str, int]:
-    """Return the number of workers, and the larger integers among the arguments of `build`, its parts and problem."""
+    """Return the number of workers, and the integer arguments that exceed it.
+
+    The arguments of `build`, of its parts and of the problem are searched.
+    """
     build_arguments = {**algorithm.asked, **base.hyper_parameters(algorithm)}
     build_arguments.pop("oracle", None)
     problem_arguments: dict[str, Any] = getattr(base.oracle_of(algorithm), "made_by", ("", {}))[1]
@@ -418,7 +452,10 @@ def _large_arguments(algorithm: Algorithm) -> dict[str, int]:
 
 
 def check_state_fits(algorithm: Algorithm, init: Callable[[Array], Params], mesh: Mesh | None = None) -> None:
-    """Raise a `ValueError` if the state cannot fit into memory, before `init(key)` takes long to draw parameters."""
+    """Raise a `ValueError` if the state cannot fit into memory.
+
+    The check uses only shapes, because `init(key)` can take long to draw parameters.
+    """
     key = jax.random.key(0)
     params = jax.eval_shape(partial(init), key)
     if stacked.num_bytes(params) >= limits.ALWAYS_FITS:
@@ -427,7 +464,10 @@ def check_state_fits(algorithm: Algorithm, init: Callable[[Array], Params], mesh
 
 
 def _match_stored_metric(name: str, metric: Metric, folder: Path | None) -> Metric:
-    """Return the metric with the entries that a stored run has, if they may differ between versions, as checks do."""
+    """Return the metric with the entries that the stored run has.
+
+    This matters for metrics whose entries may differ between versions, such as checks.
+    """
     resumed = getattr(metric, "resumed", None)
     if not (resumed and folder):
         return metric
@@ -438,7 +478,10 @@ def _match_stored_metric(name: str, metric: Metric, folder: Path | None) -> Metr
 
 @or_usual_keys
 def _trace_step(program: Program, key: Array, start: PyTree, data: PyTree) -> tuple[Array, PyTree, Shapes]:
-    """Return the fastest key that `init`, the step and all metrics take, and the shapes of the state and results."""
+    """Return the key to use, the shapes of the state, and the shapes of the results.
+
+    The key has the fastest form that `init`, the step and all metrics accept.
+    """
     key = keys.unrolled(key)
     state = jax.eval_shape(program.algorithm.init, init_key(key), start)
     step_shapes = _dry_runs.shapes(program, key, state, data)
@@ -451,14 +494,17 @@ def _trace_step(program: Program, key: Array, start: PyTree, data: PyTree) -> tu
 
 
 def _stored_strategy(folder: Path | None) -> str | None:
-    """Return how the seeds of the run in a folder were computed; None without a run with seeds."""
+    """Return the seed strategy of a stored run; None if there is no run with seeds."""
     record = run_folder.read_run_record(folder) or {}
     strategy = record.get("seed_strategy")
     return strategy if strategy in ("vmap", "loop") else None
 
 
 def _batch_fits(program: Program, key: Array, state: PyTree, data: PyTree, num_lanes: int, state_bytes: int) -> bool:
-    """Return whether the device, or the accelerator of a dry run, has room for a step of all lanes at once."""
+    """Return whether the device has room for a step of all lanes at once.
+
+    In a dry run, the device is the accelerator that the run is planned for.
+    """
     step = costs.of(jax.make_jaxpr(partial(_program.measured_step, program))(key, state, data))
     recorder = dry_run.recorder()
     limit = recorder.accelerator.usable_memory if recorder else limits.device_memory().num_bytes
@@ -513,7 +559,10 @@ def _open_run_folder(
     options: Options,
     rules: Mapping[str, Any],
 ) -> Iterator[Checkpoints | None]:
-    """Lock the run folder, record the run or check that it is the stored one, and yield its checkpoints."""
+    """Lock the run folder, and yield its checkpoints.
+
+    A new run is recorded. A resumed run is checked against the stored record.
+    """
     folder = layout.folder
     program = layout.program
     feed = layout.feed
@@ -581,7 +630,10 @@ def _open_run_folder(
 def _create_loop(
     layout: Layout, seed_params: list[Params], points: Sequence[PyTree], options: Options, *, is_resumed: bool
 ) -> Loop:
-    """Return the loop before its first step, with a key and an initial state, or its shapes, for each lane."""
+    """Return the loop before its first step.
+
+    Each lane gets a key and an initial state, or only the shapes of that state.
+    """
     program = layout.program
     key = layout.key
     feed = layout.feed
@@ -639,7 +691,10 @@ def _create_loop(
 
 @partial(jax.jit, static_argnums=2)
 def _batched_seed_keys(key: Array, seeds: Array, share_schedule: bool) -> tuple[Array, Array]:
-    """Return the keys of steps and of `init` for seeds int32[S]; in a loop, since `vmap` changes some kinds of keys."""
+    """Return the keys for the steps and for `init`, given seeds int32[S].
+
+    The keys are made in a loop, because `vmap` changes some kinds of keys.
+    """
     seed_keys = jax.lax.map(lambda seed: _seed_key(key, seed, share_schedule), seeds)
     return seed_keys, jax.lax.map(init_key, seed_keys)
 
@@ -670,7 +725,7 @@ def _delete_donated(loop: Loop, donated: Sequence[Array]) -> None:
 def _train_and_save(
     loop: Loop, checkpoints: Checkpoints | None, layout: Layout, data: Any, points: Sequence[PyTree], options: Options
 ) -> Result:
-    """Take the remaining steps, then write the divergence, or the final values and the model."""
+    """Take the remaining steps; then save the divergence, or final values and model."""
     output_folder = layout.folder if processes.writes(layout.program.mesh) else None
     record_divergence(output_folder, None)  # clear that of an earlier start, which may have had more steps
     if output_folder and loop.done < loop.num_steps:
@@ -698,7 +753,10 @@ def _train_and_save(
 
 
 def _optimal_value(metrics: Mapping[str, Any], data: Any) -> float | None:
-    """Return f* if the run measures the objective of one problem, on that problem's data, and its minimum is known."""
+    """Return the optimal value f* if it is known, and None otherwise.
+
+    The run has to measure the objective of one problem, on that problem's own data.
+    """
     problems = [getattr(metric.measure, "keywords", {}).get("problem") for metric in metrics.values()]
     optimal_values = {
         problem.constants.optimal_value if problem.data is data and problem.constants.optimum is not None else None

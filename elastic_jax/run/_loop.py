@@ -1,7 +1,12 @@
-"""The chunks of a run, and the work between them.
+"""The chunks of a run, and the host's work between them.
 
-A *lane* is what one compiled loop computes; its `core` is the `LoopCarry`. It is a run without seeds, all seeds in one
-batch, or one of several seeds. All lanes share one program, and after each chunk they are at the same step.
+A *lane* is one seed of a run, or one seed at one point of a sweep. The class `Lane`
+holds what one call of the compiled loop advances. That is a single lane, except under
+the strategy "vmap", where one `Lane` holds all lanes as a batch. A run without seeds
+has one `Lane`.
+
+The `core` of a `Lane` is its `LoopCarry`. All `Lane`s share one program, and are at the
+same step after each chunk.
 """
 
 from __future__ import annotations
@@ -32,12 +37,22 @@ from elastic_jax.run._results import Divergence
 from elastic_jax.run._storage.measurements import History
 
 CHUNK_SECONDS = 0.3
-"""Target duration of a chunk: short enough to interrupt the run, long enough to make the host's overhead negligible."""
+"""Target duration of a chunk.
+
+It is short enough to interrupt the run, and long enough to make the host's overhead
+negligible.
+"""
 LONG_CHUNK_SECONDS = 3.0
-"""Chunks grow to this duration, as a hundredth of the run so far. On a CPU, each chunk gets fresh pages for its
-temporary arrays from the system, which can take a fifth of 0.3 s."""
+"""Duration up to which chunks grow, as a hundredth of the run so far.
+
+On a CPU, each chunk gets fresh pages from the system for its temporary arrays. That can
+take a fifth of a chunk of 0.3 s.
+"""
 LANE_SECONDS = 0.01
-"""Target duration of a chunk for each lane, if that is longer; the host needs about a millisecond to handle one."""
+"""Target duration of a chunk per `Lane`, used if it gives a longer chunk.
+
+The host needs about a millisecond to handle one `Lane`.
+"""
 MAX_GROWTH = 16
 """Largest ratio between the lengths of two consecutive chunks."""
 SIDE_BY_SIDE_BYTES = 2**30
@@ -46,13 +61,16 @@ SIDE_BY_SIDE_BYTES = 2**30
 
 @dataclass
 class Lane:
-    """A core with its keys and buffers. Each chunk donates core and buffers, and replaces them."""
+    """One lane, or under "vmap" the batch of all lanes: its keys, core and buffers.
+
+    Each chunk donates the core and the buffers, and replaces them.
+    """
 
     keys: Array
     core: LoopCarry
     buffers: dict[str, PyTree]
     create: Callable[[], LoopCarry] | None = None
-    """Returns the core before the first step, if `core` has only shapes."""
+    """Function that returns the first core; set if `core` has only shapes."""
 
 
 @dataclass
@@ -78,7 +96,7 @@ class Loop:
     """The compiled program, if several threads share it."""
     _num_threads: int = field(default=1, init=False)
     _windows: _reading.Memory | None = field(default=None, init=False)
-    """Memory for the rows of several steps, if only some rows of the host's batches are read."""
+    """Memory for the rows of several steps, if steps read only some rows of a batch."""
 
     def __post_init__(self) -> None:
         self.drained = self.done
@@ -97,7 +115,8 @@ class Loop:
         """Compile by running a chunk of zero steps; return the seconds it took.
 
         Args:
-            meanwhile: starts a thread. It is called when the program is lowered: until then, Python is busy.
+            meanwhile: a function that starts a thread. It is called once the program is
+                lowered, because Python is busy until then.
         """
         start = time.perf_counter()
         self._prepare_windows()
@@ -121,11 +140,17 @@ class Loop:
         return time.perf_counter() - start
 
     def cores(self) -> list[LoopCarry]:
-        """Return all that the next step needs, to be saved; call `drain` first, as measurements are not included."""
+        """Return everything that the next step needs, for a checkpoint.
+
+        Call `drain` first, because the cores do not include the measurements.
+        """
         return [lane.core for lane in self.lanes]
 
     def go_to(self, done: int, cores: list[LoopCarry], feed_state: Any = None) -> None:
-        """Continue from what was saved after `done` steps; `feed_state` is from `Feed.state_at`."""
+        """Continue from the cores that were saved after `done` steps.
+
+        `feed_state` is the result of `Feed.state_at`.
+        """
         for lane, core in zip(self.lanes, cores, strict=True):
             lane.core = core
         self.done = self.drained = done
@@ -170,7 +195,10 @@ class Loop:
         self.drained = end
 
     def carried(self) -> dict[str, PyTree]:
-        """Return {metric: what it would record now} for the `Running` metrics; with seeds [S, ...]."""
+        """Return {metric: current value} for the `Running` metrics.
+
+        With seeds, the values are [S, ...].
+        """
         values = {}
         for name, metric in self.program.metrics:
             if isinstance(metric.measure, Running):
@@ -188,12 +216,15 @@ class Loop:
         return self._stack_lanes(lanes)
 
     def _stack_lanes(self, lanes: list[PyTree], axis: int = 0) -> PyTree:
-        """Return the values of all lanes as one; if each lane is one seed, they are stacked along `axis`."""
+        """Merge the values of all `Lane`s; looped seeds are stacked along `axis`."""
         is_looped = self.history.num_seeds is not None and not self.program.is_batched
         return pytrees.stack_on_host(lanes, axis) if is_looped else lanes[0]
 
     def _next_length(self) -> int:
-        """Return the number of steps in the next chunk, from the speed of the last one; it starts at 1 and grows."""
+        """Return the number of steps in the next chunk.
+
+        The length starts at 1, and grows according to the speed of the last chunk.
+        """
         if self.chunk is not None:
             return self.chunk
         if not self.last_length:
@@ -207,7 +238,7 @@ class Loop:
         return _program.furthest(self.program.metrics, self.lanes[0].buffers, self.drained)
 
     def _start_threads_if_small(self) -> None:
-        """Run lanes in parallel threads on the CPU, since a small program leaves most cores idle."""
+        """Run lanes in parallel CPU threads, as a small program leaves cores idle."""
         # JAX has cached this compilation; sharing the object makes threads independent of their own JAX settings
         if self._run is None:
             arguments = self._arguments(self.lanes[0], self.done)
@@ -295,9 +326,11 @@ class Loop:
                 self._record_divergence(int(lane.core.num_steps) - 1, seed_and_worker, lane_index)
 
     def _advance_and_check(self, end: int) -> None:
-        """Run a chunk without computing losses, then check those of the next step, and bisect if one is not finite.
+        """Run a chunk without computing losses, then check the next step's losses.
 
-        For 8 workers and a quadratic in 100 dimensions, this is 4 times as fast as a check in every step.
+        If one of them is not finite, bisection finds the step of the divergence. For 8
+        workers and a quadratic in 100 dimensions, this is 4 times as fast as a check in
+        every step.
         """
         starts = [_copy_core(lane.core) for lane in self.lanes]
         self._advance_all(end)

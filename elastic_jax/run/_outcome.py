@@ -1,4 +1,4 @@
-"""The end of a run: its final values, and warnings if it has not done what its method is for."""
+"""The final values of a run, and warnings if it has not done what its method is for."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from elastic_jax.run._program import Program
 from elastic_jax.run._results import Result
 
 MAX_UNMOVED_FRACTION = 0.5
-"""Share of the entries in half precision above which a warning says that they have not moved."""
+"""Largest share of half-precision entries that may stay unchanged without a warning."""
 
 
 def final_metrics(program: Program) -> dict[str, Any]:
@@ -30,7 +30,7 @@ def final_metrics(program: Program) -> dict[str, Any]:
 
 @partial(jax.jit, static_argnums=0)
 def final_values(program: Program, state: PyTree, data: PyTree) -> dict[str, PyTree]:
-    """Return these metrics at the model of one lane."""
+    """Return the values of the `final_metrics` at the model of one lane."""
 
     def measure_seed(state: PyTree) -> dict[str, PyTree]:
         params = stored.model(state, program.algorithm.global_params(state))
@@ -45,7 +45,7 @@ def final_values(program: Program, state: PyTree, data: PyTree) -> dict[str, PyT
 
 
 def short_run_warnings(algorithm: Algorithm, start: Params, num_steps: int) -> Iterator[str]:
-    """Yield what the arguments of a method keep it from doing in a run of this length."""
+    """Yield warnings if the run is too short for the method's arguments."""
     arguments = base.hyper_parameters(algorithm)
     period = _integer_argument(arguments, "period")
     warmup = _integer_argument(arguments, "warmup_steps")
@@ -81,7 +81,10 @@ def short_run_warnings(algorithm: Algorithm, start: Params, num_steps: int) -> I
 
 
 def _integer_argument(arguments: Mapping[str, Any], name: str, choose: Any = min) -> int:
-    """Return an integer argument, or `choose` among those of the workers; 0 if it is anything else."""
+    """Return an integer argument, or 0 if the argument is anything else.
+
+    If each worker has its own value, `choose` picks one.
+    """
     value = arguments.get(name)
     values = value if type(value) is tuple else (value,)
     return int(choose(values)) if {type(item) for item in values} == {int} else 0
@@ -90,7 +93,10 @@ def _integer_argument(arguments: Mapping[str, Any], name: str, choose: Any = min
 def final_params_warnings(
     algorithm: Algorithm, starts: Sequence[Params], result: Result, *, may_diverge: bool
 ) -> Iterator[str]:
-    """Yield what is wrong with the last parameters; without `starts`, only that they are not finite."""
+    """Yield warnings about the last parameters.
+
+    Without `starts`, the only check is that the parameters are finite.
+    """
     if result.divergence is not None:
         return
     if not may_diverge and not _is_finite(result):
@@ -100,7 +106,10 @@ def final_params_warnings(
 
 
 def _unmoved_model_warnings(algorithm: Algorithm, starts: Sequence[Params], result: Result) -> Iterator[str]:
-    """Yield a warning if a server's model has not moved, or most of a model in half precision; frozen leaves aside."""
+    """Yield a warning if a server's model, or most of a half-precision one, is unmoved.
+
+    Frozen leaves do not count towards the half-precision entries.
+    """
     model = stored.model(result.state, result.params)
     optimizer = base.hyper_parameters(algorithm).get("optimizer")
     start = starts[0]
@@ -144,7 +153,10 @@ def _is_non_finite(xp: Any, leaf: Any) -> Any:
 
 
 def _fraction_of_entries(test: Callable[..., Any], leaves: Sequence[tuple[Any, ...]]) -> float:
-    """Return the share of entries that pass `test(numpy, *leaves)`; small arrays on a CPU do not need a program."""
+    """Return the share of entries that pass `test(numpy, *leaves)`.
+
+    Small arrays on a CPU are tested without compiling a program.
+    """
     host_leaves = arrays.as_numpy_if_small(leaves)
     if host_leaves is None:
         count = _count_on_device(test, leaves)

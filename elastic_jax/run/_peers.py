@@ -1,4 +1,7 @@
-"""Errors in runs of several processes: if one process fails, all end, with a message that says how to resume."""
+"""Handle errors in runs of several processes.
+
+If one process fails, all processes end with a message that says how to resume.
+"""
 
 from __future__ import annotations
 
@@ -18,18 +21,19 @@ NO_ANSWER = re.compile(r"gloo|nccl|barrier|coordination.service|connection (clos
 
 
 def holds_in_any_process(mesh: Mesh | None, condition: bool) -> bool:
-    """Return whether a condition holds in any process of the mesh; all of them must call this."""
+    """Return whether a condition holds in any process; all processes must call this."""
     return bool(processes.exchange(mesh, (condition,)).any())
 
 
 @contextmanager
 def together(mesh: Mesh | None, folder: Path | None) -> Iterator[None]:
-    """If an error occurs in this process, end it without waiting for the others, and make them end, too.
+    """On an error, end this process without waiting, and make the others end too.
 
-    Divergence and interruption are noticed by all processes alike, and end the run in the normal way.
+    A divergence or an interruption is noticed by all processes alike, and ends the run
+    in the normal way.
 
     Raises:
-        processes.PeerLostError: in the remaining processes.
+        processes.PeerLostError: raised in the remaining processes.
     """
     if processes.num_in(mesh) == 1:
         yield

@@ -1,4 +1,7 @@
-"""The program that a run compiles: steps of an algorithm, for one run or all its seeds, and their measurements."""
+"""The program that a run compiles: the algorithm's steps and their measurements.
+
+A program computes either one run or a batch of all its seeds.
+"""
 
 from __future__ import annotations
 
@@ -30,37 +33,40 @@ from elastic_jax.run._start import (
 SMALL_STATE_BYTES = 2**16
 """Largest state of one run, in bytes, for which `check="auto"` means "chunks"."""
 APART = 8
-"""Metrics of cheap steps that are due at most once in so many steps are evaluated separately."""
+"""Metrics of cheap steps are evaluated separately if their `every` is at least this."""
 
 
 class Shared(NamedTuple):
-    """The values that are always equal in all seeds of a batch. They are computed once, so conditions on them stay."""
+    """The values that are always equal in all seeds of a batch.
+
+    They are computed once, so a condition on them still runs only one branch.
+    """
 
     key: bool
     schedule: bool
     """True if only the first of two keys is equal."""
     state: tuple[bool, ...]
-    """For each leaf of the state."""
+    """Whether each leaf of the state is equal."""
     info: tuple[bool, ...]
-    """For each leaf of a step's `Info`."""
+    """Whether each leaf of a step's `Info` is equal."""
 
 
 class Program(NamedTuple):
-    """The static description of a compiled program; everything else is passed as an argument."""
+    """The static description of a compiled program; all else is an argument."""
 
     algorithm: Algorithm
     metrics: tuple[tuple[str, Metric], ...]
     is_batched: bool
     """True if states and keys have a leading seed axis, [S, ...]."""
     is_checked: bool
-    """True if the losses of each step are computed, so that the loop can stop at the first non-finite one."""
+    """True if each step computes its losses, to stop at the first non-finite one."""
     mesh: Mesh | None
     apart: tuple[str, ...] = ()
     """Names of the metrics that are measured separately, see `separately_evaluated`."""
     shared: Shared | None = None
     """The equal values of a batch, from `_seeds.plan`; None: nothing is known to be equal."""
     is_plain: bool = False
-    """True if the engine is off: the steps are those of `_reference`."""
+    """True if the engine is off, so that the loop takes `_reference.step`."""
 
 
 def check_metrics(metrics: Mapping[str, Metric]) -> Mapping[str, Metric]:
@@ -95,7 +101,7 @@ def step(program: Program, keys: Array, num_steps: Array, state: PyTree, data: P
 
 
 def _map_over_seeds(program: Program, measure: Callable[..., PyTree], carried: PyTree = ()) -> Callable[..., PyTree]:
-    """Return `measure([carried,] key, state, new_state, info)` for one run or for all seeds."""
+    """Return `measure([carried,] key, state, new_state, info)` for one or all seeds."""
     shared = program.shared
     if not program.is_batched or shared is None:
         return jax.vmap(measure) if program.is_batched else measure
@@ -109,29 +115,39 @@ class Shapes(NamedTuple):
     losses: Any
     workers: Any
     values: dict[str, PyTree]
-    """{metric: one measurement}; for a `Total` what one step adds, for a `Running` metric its carried value."""
+    """{metric: one measurement}.
+
+    A `Total` has what one step adds, and a `Running` metric has its carried value.
+    """
 
 
 def shapes(program: Program, keys: Array, state: PyTree, data: PyTree) -> Shapes:
-    """Return the shapes of a step's results without computing it; `state` may be shapes, too."""
+    """Return the shapes of a step's results without computing the step.
+
+    `state` may itself consist of shapes.
+    """
     return jax.eval_shape(partial(measured_step, program), keys, state, data)
 
 
 def separately_evaluated(
     program: Program, keys: Array, state: PyTree, data: PyTree, *, is_small: bool
 ) -> tuple[str, ...]:
-    """Return the metrics to measure separately: when one is due, the step is evaluated once more just for them.
+    """Return the names of the metrics to measure outside the step.
 
-    By default a metric is computed inside the step, under a condition. There are two reasons not to do so:
+    When such a metric is due, the step is evaluated once more just for these metrics.
+    By default, a metric is computed inside the step, under a condition. There are two
+    reasons not to do so:
 
-    - If steps are so cheap that even their losses are not computed, the condition costs more than the step itself.
-      Evaluating the few steps that are measured a second time is cheaper: 3.6 times, for 8 workers, a quadratic in 100
-      dimensions and a metric every 100 steps.
-    - If the state is large, a condition that reads it keeps XLA from updating the state in place.
+    - If steps are so cheap that even their losses are not computed, the condition costs
+      more than the step itself. It is cheaper to evaluate the few measured steps a
+      second time: by a factor of 3.6, for 8 workers, a quadratic in 100 dimensions and
+      a metric every 100 steps.
+    - If the state is large, a condition that reads the state keeps XLA from updating it
+      in place.
 
     Args:
-        program: of one run; its own `apart` is ignored.
-        keys: key[] or key[2].
+        program: the program of one run. Its own `apart` is ignored.
+        keys: the key of the run, key[] or key[2].
         state: the state, or its shapes.
         data: the data that each step gets.
         is_small: whether copying the state costs next to nothing.
@@ -156,14 +172,14 @@ def separately_evaluated(
 def _reads_states(
     value: Callable[..., PyTree], data_and_key: tuple[PyTree, Array], state: PyTree, new_state: PyTree, info: Info
 ) -> bool:
-    """Return whether a measurement depends on the state before or after the step, and not only on `info`."""
+    """Return whether a measurement reads the old or new state, not only `info`."""
     marked = [(data_and_key, False), ((state, new_state), True), (info, False)]
     is_marked = [is_state for tree, is_state in marked for _ in jax.tree.leaves(tree)]
     return _engine.jaxprs.depends(jax.make_jaxpr(value)(*data_and_key, state, new_state, info), is_marked)
 
 
 def is_due(metric: Metric, num_steps: Array, last: Array) -> Array:
-    """Return whether a metric is measured at step `num_steps`; `last` is the last step of the run."""
+    """Return whether a metric is due at step `num_steps` of a run ending at `last`."""
     return (_remainder(num_steps, metric.every) == 0) | (num_steps == last)
 
 
@@ -178,7 +194,10 @@ def value_if_due(
     info: Info,
     data: PyTree,
 ) -> PyTree:
-    """Return the measurement of one step, or zeros if none is due; for a `Total`, return what the step adds."""
+    """Return the measurement of one step, or zeros if none is due.
+
+    For a `Total`, the result is what the step adds.
+    """
     measure = partial(_measure, program, metric, num_steps, keys, state, new_state, info, data)
     if metric.every == 1 or isinstance(metric.measure, Total):
         return measure()
@@ -211,14 +230,14 @@ def update_running(
 
 
 def _update_total(total: Total, carried: PyTree, moment: Moment) -> tuple[PyTree, Array]:
-    """Return the new value that a `Total` with a `start` carries, and what the step adds to the sum."""
+    """Return the new carry of a `Total` with a `start`, and what the step adds."""
     call = "measure.per_step(carried, moment)"
     new, added = arguments.pair(call, total.per_step(carried, moment), "(carried, what the step adds)")
     return arguments.like(call, new, carried, "start(algorithm)"), jnp.sum(arguments.one_array(call, added))
 
 
 def read(program: Program, metric: Metric, carried: PyTree) -> PyTree:
-    """Return what a `Running` metric records of the value that it carries, of one run or of all seeds."""
+    """Return what a `Running` metric records of its carry, for one or all seeds."""
     function = cast(Running, metric.measure).read
     if function is None:
         return carried
@@ -230,7 +249,7 @@ def read(program: Program, metric: Metric, carried: PyTree) -> PyTree:
 
 
 def _shapes_of_params(program: Program, state: PyTree) -> Params:
-    """Return the shapes of x_t of one run; `state` is that of all seeds if the program is batched."""
+    """Return the shapes of x_t for one seed, even if `state` is a batch of seeds."""
     if not program.is_batched:
         return jax.eval_shape(program.algorithm.global_params, state)
     params = jax.eval_shape(jax.vmap(program.algorithm.global_params), state)
@@ -263,7 +282,7 @@ def measured_step(program: Program, keys: Array, state: PyTree, data: PyTree) ->
 
 
 def trace_metric(program: Program, metric: Metric, keys: Array, state: PyTree, data: PyTree) -> Any:
-    """Return the jaxpr of what a metric of one run measures or carries after the first step."""
+    """Return the jaxpr of a metric's value or carry after the first step of one run."""
     t = jax.ShapeDtypeStruct((), jnp.int32)
     new_state, info = jax.eval_shape(traced_once(program.algorithm), keys, state, data)
     return jax.make_jaxpr(partial(_measure_one_seed, program.algorithm, metric))(t, data, keys, state, new_state, info)
@@ -317,11 +336,14 @@ MAX_ROWS = 2**16
 
 
 def make(metrics: tuple[tuple[str, Metric], ...], values: Mapping[str, PyTree]) -> dict[str, PyTree]:
-    """Return {metric: zeros [rows + 1, ...]}; the sizes do not depend on the run, so that runs share a program.
+    """Return the buffers for measurements, {metric: zeros [rows + 1, ...]}.
+
+    Their sizes do not depend on the run, so that runs can share a program.
 
     Args:
-        metrics: names and metrics.
-        values: {metric: shapes of one measurement}; a `Total` gets a pair of them, for the sum and its compensation.
+        metrics: pairs of a name and a metric.
+        values: {metric: shapes of one measurement}. A `Total` gets two buffers of that
+            shape, for the sum and its compensation.
     """
     buffers = {}
     for name, metric in metrics:
@@ -344,12 +366,15 @@ def _num_multiples_below(every: int, end: Any) -> Any:
 
 
 def _remainder(num_steps: Array, every: int) -> Array:
-    """Return `num_steps % every`; `%` and `//` also handle negative numbers, in several more kernels."""
+    """Return `num_steps % every` for a non-negative `num_steps`.
+
+    `%` and `//` also handle negative numbers, which takes several more kernels.
+    """
     return lax.rem(num_steps, np.int32(every))
 
 
 def furthest(metrics: tuple[tuple[str, Metric], ...], made: Mapping[str, PyTree], begin: int) -> int:
-    """Return the step up to which the buffers have room if they were last emptied at step `begin`."""
+    """Return the step up to which buffers that were emptied at `begin` have room."""
     ends = [2**31 - 1]
     for name, metric in metrics:
         if not jax.tree.leaves(made[name]):  # the metric returns an empty tree
@@ -372,15 +397,21 @@ def _zero_rows(num: int, shape: Any) -> Array:
 
 
 class LoopCarry(NamedTuple):
-    """The values that the loop carries. With seeds, all leaves but the first and the last are [S, ...]."""
+    """The values that the loop carries.
+
+    With a batch of seeds, all leaves but the first and the last are [S, ...].
+    """
 
     num_steps: Array
     """int32[]. Steps taken."""
     state: PyTree
     """The algorithm's state."""
     totals: dict[str, PyTree]
-    """For each `Total`, what was added since the last measurement, as a sum and its compensation. For each `Running`
-    metric, its carried value."""
+    """The values that metrics carry.
+
+    A `Total` carries what was added since its last measurement, as a sum and its
+    compensation. A `Running` metric carries its own value.
+    """
     losses: Array
     """float[k]: the losses of the last step; zeros if they are not checked."""
     workers: Array
@@ -395,7 +426,10 @@ Carry: TypeAlias = tuple[LoopCarry, dict[str, PyTree]]
 def start(
     program: Program, given: Shapes, state: PyTree, *, is_owned: bool = False
 ) -> tuple[LoopCarry, dict[str, PyTree]]:
-    """Return the core and buffers before the first step, in newly allocated memory unless the state `is_owned`."""
+    """Return the core and the buffers before the first step.
+
+    The state is copied to newly allocated memory, unless it `is_owned`.
+    """
     seeds = given.losses.shape[:1] if program.is_batched else ()
     totals: dict[str, PyTree] = {}
     for name, metric in program.metrics:
@@ -421,7 +455,10 @@ def start(
 
 @lru_cache(maxsize=32)
 def compiled(program: Program) -> Wrapped:
-    """Return `advance` under `jit`, with core and buffers donated; runs of the same program share it."""
+    """Return `advance` under `jit`, with core and buffers donated.
+
+    Runs of the same program share the result.
+    """
     return jax.jit(
         partial(advance, program),
         donate_argnums=(0, 1),
@@ -431,7 +468,10 @@ def compiled(program: Program) -> Wrapped:
 
 @lru_cache(maxsize=32)
 def compiled_probe(program: Program) -> Callable[..., tuple[Array, Array]]:
-    """Return `probe` under `jit`; its arguments are not donated. It runs once per chunk, so compiling takes longer."""
+    """Return `probe` under `jit`, without donating its arguments.
+
+    The probe runs only once per chunk, so compiling it takes longer than running it.
+    """
     return jit_fast_compile(partial(probe, program))
 
 
@@ -460,13 +500,16 @@ def advance(
     last: Array,
     may_stop: Array,
 ) -> tuple[LoopCarry, dict[str, PyTree], Array]:
-    """Take the steps `core.num_steps`, ..., `end` - 1, or stop after the first one with a non-finite loss.
+    """Take the steps `core.num_steps`, ..., `end` - 1.
+
+    The loop may stop early, after the first step with a non-finite loss.
 
     Args:
         program: the static description.
-        core: donated.
-        rows: the buffers, donated; row 0 is for the first measurement due at or after step `begin`.
-        keys: key[] or key[2] of the run; with seeds key[S] or key[S, 2].
+        core: the values that the loop carries, donated.
+        rows: the buffers, donated. Row 0 is for the first measurement that is due at or
+            after step `begin`.
+        keys: the key of the run, key[] or key[2]; with seeds key[S] or key[S, 2].
         data: the data that each step gets.
         begin: int32[]. The step at which the buffers were last emptied.
         end: int32[]. The step to stop before.
@@ -474,7 +517,8 @@ def advance(
         may_stop: bool[]. Whether a non-finite loss stops the loop.
 
     Returns:
-        the new core and buffers, and a copy of the number of steps taken, which the host can wait for.
+        The new core and buffers, and a copy of the number of steps taken, which the
+        host can wait for.
     """
     carry = lax.while_loop(
         partial(_should_continue, program, end, may_stop),
@@ -502,7 +546,10 @@ def _measure_and_step(
     may_stop: Array,
     carry: Carry,
 ) -> Carry:
-    """Measure the separate metrics if any is due, then step until one is due again; without any, step once."""
+    """Measure the separate metrics if any is due, then step until one is due again.
+
+    A program without separate metrics takes a single step.
+    """
     core, rows = carry
     separate_metrics = [(name, metric) for name, metric in program.metrics if name in program.apart]
     one_step: Callable[..., Any] = partial(_step, program, keys, data, begin, last)
@@ -590,7 +637,7 @@ def _step_with_metrics(
     carry: _reference.Carry,
     data: PyTree,
 ) -> tuple[_reference.Carry, dict[str, PyTree], Info]:
-    """Return `_reference.step` of one run or of all seeds, with what they share computed once."""
+    """Return `_reference.step` for one or all seeds, computing shared values once."""
     state, carried = carry
     values = {}
     new_state, info = step(program, keys, t, state, data)
@@ -608,7 +655,11 @@ def _step_with_metrics(
 
 
 def _write_row(program: Program, buffer: PyTree, row: Array, value: PyTree) -> PyTree:
-    """Write a row. On a mesh, first replicate the value, or XLA splits the buffer and gathers it at every step."""
+    """Write a row of a buffer.
+
+    On a mesh, the value is replicated first. Otherwise XLA would split the buffer, and
+    gather it at every step.
+    """
     if program.mesh is None:
         return stacked.put_row(buffer, row, value)
     replicate = partial(lax.with_sharding_constraint, shardings=NamedSharding(program.mesh, PartitionSpec()))
@@ -625,7 +676,10 @@ def _repeat_for_seeds(value: Array, seeds: tuple[int, ...]) -> Array:
 
 
 def _constrain_shardings(program: Program, core: LoopCarry, rows: dict[str, PyTree]) -> Carry:
-    """Keep core and buffers sharded as `devices.place` does, so that the next chunk can use the same program."""
+    """Keep core and buffers sharded as `devices.place` shards them.
+
+    The next chunk can then use the same program.
+    """
     if program.mesh is None:
         return core, rows
     shardings = devices.shardings(core, program.mesh), NamedSharding(program.mesh, PartitionSpec())
@@ -633,7 +687,10 @@ def _constrain_shardings(program: Program, core: LoopCarry, rows: dict[str, PyTr
 
 
 def _compensated_add(total: tuple[Array, Array], value: Array) -> tuple[Array, Array]:
-    """Add to a compensated sum: Knuth's two-sum gives the rounding error, which is added to the compensation."""
+    """Add a value to a compensated sum.
+
+    Knuth's two-sum gives the rounding error, which is added to the compensation.
+    """
     old, compensation = total
     new = old + value
     virtual = new - old

@@ -1,14 +1,21 @@
-"""Give a run only the data that it reads: shards without padding, and of `data.batches` the rows of active workers.
+"""Give a run only the data that it reads.
 
-Steps and metrics always get a batch [n, b, ...] from `data.batches`. If they read few of its rows, it stays on the
-device as a table, and only these rows are renewed:
+A run gets shards without their padding, and from `data.batches` only the rows of the
+active workers.
 
-1. `_prefetch` finds the rows that the next steps read. It takes these steps without all that depends on the data.
-2. The host draws these rows for a window of several steps.
-3. `_advance` takes the steps of the window. Before each, it writes the rows into the table.
+Steps and metrics always see a whole batch [n, b, ...] from `data.batches`. If they read
+few of its rows, the batch stays on the device as a table, and only the rows that are
+read are renewed:
 
-Two programs may round differently, so that another worker arrives first than was predicted. So `_advance` finds the
-rows again, from the true state, and stops if they differ. The host then starts again from that step.
+1. `_prefetch` predicts the rows that the next steps read. It takes these steps without
+   the operations that depend on the data.
+2. The host draws the predicted rows for a window of several steps.
+3. `_advance` takes the steps of the window. Before each step, it writes the step's rows
+   into the table.
+
+The two programs may round differently, so a different worker may arrive first than was
+predicted. `_advance` therefore computes the rows again from the true state, and stops
+if they differ from the prediction. The host then starts again from that step.
 """
 
 from __future__ import annotations
@@ -33,11 +40,14 @@ from elastic_jax.run import _program
 from elastic_jax.run._program import LoopCarry, Program
 
 FEW_WORKERS = 8
-"""Up to so many workers get whole batches, since looking ahead takes time to compile."""
+"""Largest number of workers that always get whole batches.
+
+Prefetching single rows takes time to compile.
+"""
 HORIZON = 256
 """Largest number of steps that are predicted at once."""
 WINDOW_BYTES = 2**21
-"""Size of the rows of a window, unless those of one step are larger."""
+"""Size of the rows of a window, unless a single step needs more."""
 LONGEST_WINDOW = 64
 NUM_AHEAD = 2
 """Number of host-fed programs in flight: one is running, and the next one has its data."""
@@ -45,13 +55,19 @@ NUM_AHEAD = 2
 Draw = Callable[[int, list[np.ndarray], list[np.ndarray]], None]
 """`draw(first step, workers, out)`, as `rows` of `data.batches`."""
 Memory = list[list[np.ndarray]]
-"""For some windows and each leaf of the data [steps, k, b, ...]. New memory would take longer than filling it."""
+"""Reusable arrays [steps, k, b, ...], for a few windows and each leaf of the data.
+
+Allocating new memory would take longer than filling it.
+"""
 
 
 def pad_shards_if_needed(
     algorithm: Algorithm, metrics: Mapping[str, Metric], key: Array, state: PyTree, data: PyTree
 ) -> PyTree:
-    """Return the data, with all shards padded if a user's oracle, step or metric needs them so; else as they are."""
+    """Return the data, with all shards padded if the user's code needs the padding.
+
+    That code may be an oracle, a step or a metric.
+    """
     if not packing.has_packed_shards(data):
         return data
     program = Program(algorithm, tuple(metrics.items()), False, True, None)
@@ -76,7 +92,10 @@ class LoopInputs(NamedTuple):
 
 
 def allocate_windows(program: Program, inputs: LoopInputs) -> Memory | None:
-    """Return memory for the rows of the windows in flight and the next one; None if steps need whole batches."""
+    """Return memory for the rows of the windows in flight and of the next window.
+
+    The result is None if the steps need whole batches.
+    """
     n = program.algorithm.num_workers
     if n <= FEW_WORKERS or processes.num_in(program.mesh) > 1 or not _engine.is_available("prefetching of rows"):
         return None
@@ -94,7 +113,7 @@ def allocate_windows(program: Program, inputs: LoopInputs) -> Memory | None:
 
 
 def _aligned_zeros(shape: tuple[int, ...], dtype: np.dtype[Any]) -> np.ndarray:
-    """Return zeros that begin at a multiple of 64 bytes, which a CPU device reads without a copy."""
+    """Return zeros aligned to 64 bytes, which a CPU device reads without a copy."""
     size = math.prod(shape) * dtype.itemsize
     memory = np.zeros(size + 64, np.uint8)
     offset = -memory.ctypes.data % 64
@@ -102,7 +121,10 @@ def _aligned_zeros(shape: tuple[int, ...], dtype: np.dtype[Any]) -> np.ndarray:
 
 
 def advance(program: Program, inputs: LoopInputs, draw: Draw, memory: Memory) -> LoopInputs:
-    """Take the steps of `_program.advance` window by window; core, buffers and data are donated."""
+    """Take the steps of `_program.advance` window by window.
+
+    The core, the buffers and the data are donated.
+    """
     done = int(inputs.core.num_steps)
     end = int(inputs.end)
     length = len(memory[0][0])
@@ -150,7 +172,7 @@ def _next_core(program: Program, inputs: LoopInputs) -> tuple[LoopCarry, dict[st
 
 @partial(jax.jit, static_argnums=0, inline=True)
 def _rows_read_next(program: Program, inputs: LoopInputs) -> list[Array]:
-    """Return the rows that the next step and its measurements read, int32[k] for each leaf of the data."""
+    """Return the rows that the next step and its metrics read, int32[k] per leaf."""
     traced = _engine.jaxprs.eliminate_dead_code(jax.make_jaxpr(partial(_next_core, program))(inputs))
     if traced.effects:  # they would happen twice
         raise _engine.rows_read.UnknownRowsError("effects")
@@ -166,7 +188,10 @@ def _rows_read_next(program: Program, inputs: LoopInputs) -> list[Array]:
 
 @partial(jax.jit, static_argnums=0)
 def _prefetch(program: Program, inputs: LoopInputs) -> list[Array]:
-    """Return `_rows_read_next` up to step `end`, int32[`HORIZON`, k]; [1, k] if later ones depend on the data."""
+    """Return `_rows_read_next` for the steps up to `end`, as int32[`HORIZON`, k].
+
+    The shape is [1, k] if the rows of later steps depend on the data.
+    """
     first = inputs.core.num_steps
     next_workers = _rows_read_next(program, inputs)
 
@@ -198,7 +223,10 @@ def _jit_advance(program: Program) -> Callable[..., Any]:
 
 
 def _advance(program: Program, *arguments: Any) -> tuple[LoopCarry, dict[str, PyTree], PyTree, Array]:
-    """Take the steps of a window while they read the predicted rows; return core, buffers, table and steps taken."""
+    """Take the steps of a window as long as they read the predicted rows.
+
+    The result is the core, the buffers, the table and the number of steps taken.
+    """
     inputs = LoopInputs(*arguments[:-1])
     window = arguments[-1]
 

@@ -1,6 +1,7 @@
 """The definition of a run: a plain scan over `algorithm.step`, with its metrics.
 
-`run.run` gives the same states and measurements, to rounding. With `engine=False`, its loop takes this `step`.
+`run.run` gives the same states and measurements, to rounding. With `engine=False`, its
+loop takes this `step`.
 """
 
 from __future__ import annotations
@@ -26,7 +27,10 @@ Carry = tuple[PyTree, dict[str, PyTree]]
 def run(
     algorithm: Algorithm, params: Params, data: Callable[[Array], PyTree], num_steps: int, key: Array, metrics: Metrics
 ) -> tuple[PyTree, dict[str, tuple[np.ndarray, PyTree]]]:
-    """Return the last state and {metric: (steps, values)} of one seed; step t gets `data(t)`."""
+    """Return one seed's last state and {metric: (steps, values)}.
+
+    Step t gets the data `data(t)`.
+    """
 
     def advance(carry: Carry, t: Array) -> tuple[Carry, dict[str, PyTree]]:
         return step(algorithm, metrics, t, num_steps - 1, key, carry, data(t))[:2]
@@ -49,7 +53,10 @@ def run(
 def step(
     algorithm: Algorithm, metrics: Metrics, t: Array, last: Array | int, key: Array, carry: Carry, data: PyTree
 ) -> tuple[Carry, dict[str, PyTree], Info]:
-    """Take step t; return the new carry, {metric: its value, or what the step adds to it}, and the step's `Info`."""
+    """Take step t, and return the new carry, {metric: value} and the step's `Info`.
+
+    The value of a `Total` is what the step adds to the sum.
+    """
     state, carried = carry
     key = base.step_key(key, t)
     new_state, info = algorithm.step(key, state, data)

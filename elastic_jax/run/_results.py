@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 
 class Divergence(NamedTuple):
-    """Position of the first non-finite loss."""
+    """The step, worker and seed of the first non-finite loss."""
 
     step: int
     worker: int
@@ -34,53 +34,81 @@ class Divergence(NamedTuple):
 
 
 class Result(NamedTuple):
-    """The result of a run. With seeds, `state`, `params` and the values in `history` have a seed axis first."""
+    """The final state, parameters and measurements of a run.
+
+    A run has three kinds of parameters. `params` is the iterate x of the theory,
+    `model_params` is the model to evaluate, and `stored_params` is the model to export.
+
+    With S seeds, `state`, `params` and the values in `history` have a leading seed
+    axis.
+    """
 
     state: PyTree
-    """The algorithm's state after the last step; with several processes, read it with `devices.gather`."""
+    """The algorithm's state after the last step.
+
+    With several processes, read it with `devices.gather`.
+    """
     params: Params
-    """[...] or [S, ...]. The global parameters x after the last step, on the devices. With several processes, each
-    has them whole, unless they exceed 1 MiB and several devices share a worker; `devices.gather` reads them always."""
+    """[...] or [S, ...]. The global parameters x after the last step, on the devices.
+
+    With several processes, each process has a whole copy, unless the parameters exceed
+    1 MiB and several devices share a worker. `devices.gather` reads them in either
+    case.
+    """
     history: dict[str, tuple[np.ndarray, PyTree]]
-    """{metric: (steps int64[m], values [m, ...] or [S, m, ...])}."""
+    """The measurements, {metric: (steps int64[m], values [m, ...] or [S, m, ...])}."""
     num_steps: int
-    """Steps taken since the start of the run, including those before it was resumed."""
+    """Number of steps taken, including the steps before the run was resumed."""
     seconds: float
     """Wall-clock seconds of this call's steps, without compilation."""
     compile_seconds: float
-    """Wall-clock seconds of compilation; near 0 if an earlier run has compiled the same program."""
+    """Wall-clock seconds of compilation; near 0 if the program was already compiled."""
     divergence: Divergence | None
-    """The first non-finite loss, if any was noticed."""
+    """The position of the first non-finite loss, or None if none was noticed."""
     seed_strategy: str | None
-    """"vmap" or "loop"; None without seeds."""
+    """How the seeds were computed, "vmap" or "loop"; None for a run without seeds."""
     num_failures: int
-    """Number of messages that were decoded wrongly: `Info.num_failures`, summed over steps and seeds."""
+    """Number of wrongly decoded messages.
+
+    It is `Info.num_failures`, summed over steps and seeds.
+    """
     final: Mapping[str, PyTree] = descriptions.Arguments()
-    """{metric: [...] or [S, ...]} at `model_params`, of those that are `metrics.objective`, `evaluate`, `grad_norm_sq`
-    or `curvature`; empty if the run ended early. The last row of `history` is from before the last step."""
+    """The values after the last step, {metric: [...] or [S, ...]}.
+
+    Use these to report a run, because the last row of `history` is measured before the
+    last step. The metrics with a final value are `metrics.objective`,
+    `weighted_objective`, `evaluate`, `test_accuracy`, `grad_norm_sq` and `curvature`.
+    They are measured at `model_params`. The mapping is empty if the run ended early.
+    """
 
     @property
     def model_params(self) -> Params:
-        """[...] or [S, ...]. The parameters to evaluate: those of the server or the outer optimiser, else `params`.
+        """[...] or [S, ...]. The parameters to evaluate.
 
-        With a schedule-free optimiser, they are `optimizers.evaluation_params` of these.
+        They are the parameters of the server or the outer optimiser if the method has
+        one, and `params` otherwise. With a schedule-free optimiser,
+        `optimizers.evaluation_params` is applied to them.
         """
         read = optimizers.evaluation_params if self.seed_strategy is None else jax.vmap(optimizers.evaluation_params)
         return read(stored.model(self.state, self.params), self.state)
 
     @property
     def stored_params(self) -> Params:
-        """[...] or [S, ...]. The parameters of the server, else of the first present worker: those to save or export.
+        """[...] or [S, ...]. The parameters to save or export.
 
-        `params` is x, which with error feedback, local steps or late messages is a virtual iterate that no machine has.
+        They are the server's parameters or, without a server, the parameters of the
+        first worker that is present. In contrast, `params` is x. With error feedback,
+        local steps or late messages, x is a virtual iterate that no machine holds.
         """
         return stored.params(self.state, self.params, axis=int(self.seed_strategy is not None))
 
     def to_frame(self) -> pd.DataFrame:
-        """Return the history as a data frame: one number a row, with the columns step, seed, metric, entry and value.
+        """Return the history as a data frame with one number per row.
 
-        `seed` is 0 in a run without seeds. `entry` is the index of a number within its measurement, e.g. the worker. A
-        metric that returns a tree has one name for each leaf, e.g. 'evaluate.test_accuracy'.
+        The columns are step, seed, metric, entry and value. `seed` is 0 in a run
+        without seeds. `entry` is the index of a number within its measurement, for
+        example the worker. A metric that returns a tree has one name for each leaf,
+        such as 'evaluate.test_accuracy'.
 
         Raises:
             ImportError: pandas is not installed.
@@ -89,7 +117,11 @@ class Result(NamedTuple):
 
 
 class Diverged(FloatingPointError):  # noqa: N818  (it names what happened, as KeyboardInterrupt does)
-    """A loss was not finite. `divergence` says where; `result` is the run up to and including that step."""
+    """A loss was not finite.
+
+    The attribute `divergence` gives the step, worker and seed. The attribute `result`
+    holds the run up to and including that step.
+    """
 
     def __init__(self, divergence: Divergence, result: Result) -> None:
         """Name step, worker and seed in the message."""
@@ -103,7 +135,10 @@ class Diverged(FloatingPointError):  # noqa: N818  (it names what happened, as K
 
 
 class Interrupted(KeyboardInterrupt):
-    """The run was stopped by Ctrl-C or SIGTERM. `result` is the run so far; the message says where it was saved."""
+    """The run was stopped by Ctrl-C or SIGTERM.
+
+    The attribute `result` holds the run so far. The message says where it was saved.
+    """
 
     def __init__(self, message: str, result: Result) -> None:
         """Store the run so far."""
@@ -115,7 +150,10 @@ class Interrupted(KeyboardInterrupt):
 
 
 def _find_metric(metric: str, names: Collection[str]) -> str | None:
-    """Return a metric's name among these; "test_accuracy" and "test.test_accuracy" stand for each other."""
+    """Return the entry of `names` that denotes a metric, or None.
+
+    "test_accuracy" and "test.test_accuracy" stand for each other.
+    """
     if metric in names:
         return metric
     short = str(metric).removeprefix("test.")
@@ -124,7 +162,7 @@ def _find_metric(metric: str, names: Collection[str]) -> str | None:
 
 
 def _leaves_by_label(trees: Mapping[str, PyTree]) -> dict[str, Any]:
-    """Return the values of metrics by their names, and the leaves of those that are dicts by their labels."""
+    """Return the values of metrics by name, and the leaves of dict values by label."""
     leaves = {name: tree for name, tree in trees.items() if not isinstance(tree, Mapping)}
     for name, tree in trees.items():
         leaves.update(zip(measurements.labels(name, tree), jax.tree.leaves(tree), strict=True))
@@ -132,29 +170,38 @@ def _leaves_by_label(trees: Mapping[str, PyTree]) -> dict[str, Any]:
 
 
 class Best(NamedTuple):
-    """The point with the best value."""
+    """The point of a sweep with the best value, as `Sweep.best` returns it."""
 
     point: dict[str, Any]
     value: float
-    """Mean over seeds after the last step."""
+    """The metric's mean over seeds after the last step."""
     low: float
     """Lower end of the 95 % band of the mean; NaN with fewer than two seeds."""
     high: float
     """Upper end of the band."""
     edges: tuple[str, ...]
-    """Names of numbers whose best value is the smallest or largest one tried, so that a better one may lie beyond."""
+    """Names of the swept numbers whose best value is the smallest or largest tried.
+
+    A better value may lie beyond that end of the grid.
+    """
     ties: tuple[dict[str, Any], ...] = ()
-    """Other points that are not known to be worse, the better ones first: the 95 % band of their difference to this
-    one, seed by seed, reaches 0. With one seed, those with the same value."""
+    """Other points that are not known to be worse, ordered from best to worst.
+
+    A point ties if the 95 % band of its seed-by-seed difference from the best point
+    reaches 0. With one seed, a point ties if it has the same value.
+    """
 
 
 class Sweep(NamedTuple):
-    """The result of `run.sweep`: P points, each with S seeds if there are any."""
+    """The result of `run.sweep`: P points, each with S seeds if the sweep has seeds."""
 
     points: tuple[dict[str, Any], ...]
     """{name: value or label} of each point; the last name changes fastest."""
     history: dict[str, tuple[np.ndarray, PyTree]]
-    """{metric: (steps int64[m], values [P, m, ...] or [P, S, m, ...])}."""
+    """The measurements of all points.
+
+    They are {metric: (steps int64[m], values [P, m, ...] or [P, S, m, ...])}.
+    """
     params: Params
     """[P, ...] or [P, S, ...]. The global parameters x after the last step."""
     num_steps: int
@@ -168,15 +215,18 @@ class Sweep(NamedTuple):
     compile_seconds: float
     """Wall-clock seconds of compilation."""
     limits: Mapping[str, tuple[float, ...]] = MappingProxyType({})
-    """{name: smallest and largest values tried, where `build` accepts none beyond them}."""
+    """{name: the ends of the tried range beyond which `build` accepts no value}."""
     final: Mapping[str, PyTree] = descriptions.Arguments()
     """{metric: [P, ...] or [P, S, ...]} after the last step, see `Result.final`."""
 
     def curves(self, metric: str = "objective") -> tuple[np.ndarray, np.ndarray]:
-        """Return the mean of a metric over workers: (steps int64[m], values float64[P, S, m]); S = 1 without seeds.
+        """Return a metric's mean over workers, for each point and seed.
+
+        The result is (steps int64[m], values float64[P, S, m]). Without seeds, S = 1.
 
         Args:
-            metric: a name in `history`, or that of a value within a metric, such as "test_accuracy".
+            metric: a name in `history`, or the name of a value within a metric, such as
+                "test_accuracy".
         """
         curves = {
             label: (steps, leaf)
@@ -189,10 +239,13 @@ class Sweep(NamedTuple):
         return steps, values.reshape(*values.shape[:3], -1).mean(axis=3)
 
     def last(self, metric: str = "objective") -> np.ndarray:
-        """Return a metric's `final` value, or else that in the last step, float64[P, S]; inf for runs that diverged.
+        """Return the last value of a metric for each point and seed, float64[P, S].
+
+        This is the `final` value if the metric has one, and otherwise the value in the
+        last step. Runs that diverged get inf.
 
         Args:
-            metric: as in `curves`.
+            metric: the name of a metric, as in `curves`.
         """
         values = self.curves(metric)[1][:, :, -1]
         final = _leaves_by_label(self.final)
@@ -215,7 +268,7 @@ class Sweep(NamedTuple):
         return f"{metric} {when} {self.num_steps} steps"
 
     def texts(self, place: int) -> dict[str, str]:
-        """Return {name: value as text} of one point, for display."""
+        """Return {name: value as text} for the point at index `place`, for display."""
         values = self.points[place].items()
         return {name: value if isinstance(value, str) else descriptions.as_text(value) for name, value in values}
 
@@ -223,9 +276,10 @@ class Sweep(NamedTuple):
         """Return the point with the best mean over seeds after the last step.
 
         Args:
-            metric: as in `curves`; default "weighted_objective" if it was measured,
-                otherwise "objective".
-            maximize: whether the highest is the best; by default only of an accuracy, such as "test_accuracy".
+            metric: the name of a metric, as in `curves`. The default is
+                "weighted_objective" if it was measured, and "objective" otherwise.
+            maximize: whether the highest value is the best. By default, only an
+                accuracy, such as "test_accuracy", is maximised.
 
         Raises:
             ValueError: every run has diverged, or there is no such metric.
@@ -259,12 +313,15 @@ class Sweep(NamedTuple):
         )
 
     def to_frame(self) -> pd.DataFrame:
-        """Return the history as a data frame like `Result.to_frame`, with one more column for each swept name."""
+        """Return the history like `Result.to_frame`, plus a column per swept name."""
         history = {name: (steps, jax.tree.map(self._lanes, tree)) for name, (steps, tree) in self.history.items()}
         return measurements.frame(measurements.of_history(history, has_seeds=True), self.points)
 
     def _lanes(self, leaf: np.ndarray) -> np.ndarray:
-        """Merge the axes of points and seeds: [P, m, ...] or [P, S, m, ...] -> [P S, m, ...]."""
+        """Merge the axes of points and seeds.
+
+        [P, S, m, ...] becomes [P S, m, ...], and [P, m, ...] stays as it is.
+        """
         return leaf if self.num_seeds is None else leaf.reshape(-1, *leaf.shape[2:])
 
 
@@ -281,19 +338,28 @@ FUNCTIONS = {
 
 
 class StoredRun(NamedTuple):
-    """The contents of a run folder."""
+    """The contents of a run folder, as `read` returns them."""
 
     folder: Path
     config: dict[str, Any]
     """The settings that determine the results: `run` in config.json."""
     history: Curves
-    """{metric: (steps int64[m], values float64[S, m, e])}, with e numbers in a measurement; S = 1 without seeds."""
+    """The measurements, {metric: (steps int64[m], values float64[S, m, e])}.
+
+    A measurement consists of e numbers. Without seeds, S = 1.
+    """
     final: Mapping[str, np.ndarray] = descriptions.Arguments()
-    """{metric: float64[S, e]} after the last step, see `Result.final`; empty if the folder does not have them."""
+    """The values after the last step, {metric: float64[S, e]}, see `Result.final`.
+
+    The mapping is empty if the folder does not have these values.
+    """
 
     @property
     def optimal_value(self) -> float | None:
-        """f*, if the problem knows it; a run records it when it ends, or when it is started again after that."""
+        """The optimal value f* if the problem knows it, and None otherwise.
+
+        A run records f* when it ends, or when the finished run is started again.
+        """
         try:
             return float(json.loads((self.folder / FINAL).read_bytes())["optimal_value"])
         except (OSError, ValueError, TypeError, KeyError):
@@ -301,7 +367,11 @@ class StoredRun(NamedTuple):
 
     @property
     def divergence(self) -> Divergence | None:
-        """The non-finite loss that has stopped the run; None if none has, or an earlier version did not record it."""
+        """The position of the non-finite loss that stopped the run.
+
+        It is None if no loss stopped the run, or if an earlier version did not record
+        the position.
+        """
         try:
             return Divergence(**json.loads((self.folder / run_folder.DIVERGENCE).read_text(encoding="utf-8")))
         except (OSError, ValueError, TypeError):
@@ -312,7 +382,10 @@ class StoredRun(NamedTuple):
         return measurements.frame(self.history)
 
     def name_of(self, metric: str) -> str | None:
-        """Return the name under which the run has measured a metric of `elastic_jax.metrics`; None if it has not."""
+        """Return the name under which the run measured a metric, or None if it did not.
+
+        `metric` is the name of a function in `elastic_jax.metrics`.
+        """
         if match := _find_metric(metric, self.history):
             return match
         for name, measure in self.config.get("measures", {}).items():
@@ -326,15 +399,16 @@ class StoredRun(NamedTuple):
         return None
 
     def along(self, total: str, steps: np.ndarray) -> np.ndarray | None:
-        """Return the value of a total before each of these steps: [m] -> float64[S, m]; None if it was not measured.
+        """Return the value of a total before each of the given steps, float64[S, m].
 
-        Between two measurements it is interpolated linearly. After the last one of a run that is not finished, it
-        grows at its mean rate so far.
+        The result is None if the total was not measured. Between two measurements, the
+        total is interpolated linearly. After the last measurement of an unfinished run,
+        the total grows at its mean rate so far.
 
         Args:
-            total: "total_gradients", "total_bits" or "total_seconds"; or
-                "total_examples" or "total_epochs", which follow from the gradients.
-            steps: int64[m].
+            total: "total_gradients", "total_bits", "total_seconds", "total_examples" or
+                "total_epochs". The last two are derived from the gradients.
+            steps: int64[m], the steps at which to read the total.
         """
         name = self.name_of(total)
         if name is None:
@@ -348,7 +422,10 @@ class StoredRun(NamedTuple):
 
 
 def record_divergence(folder: Path | None, divergence: Divergence | None) -> None:
-    """Write what `StoredRun.divergence` returns: the measurements alone may end before the loss is infinite."""
+    """Write the file that `StoredRun.divergence` reads.
+
+    The measurements alone may end before the loss becomes infinite.
+    """
     if folder is None:
         return
     path = folder / run_folder.DIVERGENCE
@@ -389,10 +466,11 @@ def read(folder: Path | str) -> StoredRun:
     """Read a run folder, even while the run is in progress.
 
     Args:
-        folder: the `run_dir` of `run.run` or `elastic-jax train`, of any version.
+        folder: the `run_dir` of `run.run` or `elastic-jax train`, written by any
+            version of the library.
 
     Raises:
-        ValueError: it is not a run folder, or its files were changed.
+        ValueError: `folder` is not a run folder, or its files were changed.
         NewerFormat: the folder was written by a later version.
     """
     path = arguments.folder("folder", folder)

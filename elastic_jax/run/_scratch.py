@@ -1,7 +1,8 @@
 """Scratch folders, in which a run keeps only what it needs to survive an interruption.
 
-Experiments have hundreds of runs and store their results themselves. So a scratch folder has a short record, binary
-measurements and no final model, and a short run that is not interrupted saves no checkpoint.
+Experiments have hundreds of runs, and store their results themselves. A scratch folder
+therefore has a short record, binary measurements and no final model. A short run saves
+a checkpoint only if it is interrupted.
 """
 
 from __future__ import annotations
@@ -15,8 +16,14 @@ class Scratch(NamedTuple):
 
     folder: Path
     seconds: float
-    """Wall-clock time between two checkpoints. The end of a run is saved if it took more than a tenth of this."""
+    """Wall-clock seconds between two checkpoints.
+
+    The end of a run is saved if the run took more than a tenth of this time.
+    """
 
 
 class Finished(Exception):  # noqa: N818  (it is not an error)
-    """Raised by `watch` to end a run whose length is not known in advance; the run returns its result."""
+    """Raised by `watch` to end a run whose length is not known in advance.
+
+    The run then returns its result as usual.
+    """

@@ -1,9 +1,14 @@
-"""The strategy for the lanes of a run, its seeds or the points of a sweep: one batch or a loop.
+"""Choose whether the lanes of a run or sweep are computed as one batch or in a loop.
 
-In a batch, a `lax.cond` whose condition differs between seeds runs both branches. So what is equal in all seeds is
-found from the traced `init` and `step`, also of your own variant, and computed once: step counters, the counters of a
-shared optimiser, and the schedule if you pass `share_schedule=True` or sweep with one seed. DiLoCo then compresses once
-in a period, as a single run does. Whatever depends on the parameters or on a swept number counts as different.
+In a batch, a `lax.cond` whose condition differs between seeds runs both branches. To
+avoid that cost, this module finds the values that are equal in all seeds, and the run
+computes them once. The analysis reads the traced `init` and `step`, so it works for
+your own variant too.
+
+The equal values are step counters, the counters of a shared optimiser, and the schedule
+if you pass `share_schedule=True` or sweep with one seed. DiLoCo then compresses once
+per period, as a single run does. A value that depends on the parameters or on a swept
+number counts as different.
 
 docs/devices.md says when "auto" chooses the loop.
 """
@@ -26,11 +31,14 @@ from elastic_jax.run._program import SMALL_STATE_BYTES, Shared
 from elastic_jax.run._start import first_state
 
 NOT_BATCHED = ("rbg", "unsafe_rbg")
-"""Kinds of keys from which JAX draws other numbers under `vmap` than for each key separately."""
+"""Kinds of keys that give different numbers under `vmap` than one key at a time."""
 LOOP_BYTES = 2**13
-"""On the CPU, L lanes are looped only above L times so many bytes each: a loop starts and saves them one by one."""
+"""On the CPU, L lanes are looped only if each has more than L times this many bytes.
+
+A loop has to start and save the lanes one by one.
+"""
 ACCELERATOR_BYTES = 2**26
-"""Bytes that an accelerator is assumed to move in the time in which it starts the operations of a step."""
+"""Bytes that an accelerator is assumed to move while launching a step's operations."""
 
 
 class Plan(NamedTuple):
@@ -39,7 +47,7 @@ class Plan(NamedTuple):
     strategy: str
     """"vmap" or "loop": what "auto" means for a new run without a mesh."""
     shared: Shared
-    """For `Program.shared`, under "vmap"."""
+    """The value of `Program.shared` under "vmap"."""
 
 
 def plan(
@@ -52,16 +60,19 @@ def plan(
     share_schedule: bool = False,
     num_points: int = 0,
 ) -> Plan:
-    """Return the strategy for the lanes of a run, and what they have in common; nothing is compiled.
+    """Return the strategy for the lanes of a run, and the values that they share.
+
+    Nothing is compiled.
 
     Args:
-        algorithm: of one lane.
-        key: of the run, key[] or key[2], in the form that steps get.
-        start: what `algorithm.init` gets after its key, or its shapes.
+        algorithm: the algorithm of one lane.
+        key: the key of the run, key[] or key[2], in the form that steps get.
+        start: the second argument of `algorithm.init`, or its shapes.
         data: the data that each step gets, or their shapes.
-        seeds: S, at each point; None: one run without a seed axis.
+        seeds: the number S of seeds at each point, or None for one run without a seed
+            axis.
         share_schedule: as in `run.run`.
-        num_points: of a sweep; 0 for a run.
+        num_points: the number of points of a sweep, or 0 for a run.
     """
     is_batchable = jax.random.key_impl(key) not in NOT_BATCHED
     shares_key = (seeds or 1) == 1 and is_batchable
@@ -103,13 +114,19 @@ def plan(
 
 
 def _bytes_of_all_branches(choice: JaxprEqn) -> float:
-    """Return the bytes that a batched condition or loop moves for a lane: it copies its operands and runs all parts."""
+    """Return the bytes that a batched condition or loop moves per lane.
+
+    A batched condition or loop copies its operands, and runs all its branches.
+    """
     operands, parts = _engine.batching.operands_and_branches(choice)
     return stacked.num_bytes(operands) + sum(costs.of(part).num_bytes for part in parts)
 
 
 def shared_leaves_agree(shared: Shared, state: PyTree) -> bool:
-    """Return whether the shared leaves of a state [S, ...] are equal; other code may have stored it."""
+    """Return whether the shared leaves of a state [S, ...] are equal in all seeds.
+
+    They may differ if other code has stored the state.
+    """
     leaves = compress(jax.tree.leaves(state), shared.state)
     return all(len({row.tobytes() for row in _to_numpy(leaf)}) == 1 for leaf in leaves)
 

@@ -1,4 +1,4 @@
-"""Several runs at a time, each in a thread."""
+"""Execute several runs at a time, each in a thread."""
 
 from __future__ import annotations
 
@@ -20,17 +20,21 @@ NUM_THREADS = 2
 
 
 def side_by_side(function: Callable[[Item], Value], items: Iterable[Item], *, progress: bool = True) -> list[Value]:
-    """Return `[function(item) for item in items]`, with two calls at a time. The results are those of separate runs.
+    """Return `[function(item) for item in items]`, making two calls at a time.
 
-    Settings of JAX that a `with` block around `side_by_side` makes do not reach the calls.
+    One run can then compile while another computes. The results are the same as if the
+    runs were made one after the other. JAX settings from a `with` block around
+    `side_by_side` do not reach the calls.
 
     Args:
-        function: calls `run` any number of times, with `progress=False`, because a terminal shows one bar at a time.
-        items: its arguments.
+        function: a function that calls `run` any number of times. It should pass
+            `progress=False`, because a terminal shows one bar at a time.
+        items: the arguments of `function`, one for each call.
         progress: has no effect.
 
     Raises:
-        Exception: the first one of any call. If this is the main thread, the other calls end after a chunk of steps.
+        Exception: the first exception of any call. If `side_by_side` runs in the main
+            thread, the other calls end after a chunk of steps.
     """
     arguments.function("function", function, "of one item")
     arguments.flag("progress", progress)

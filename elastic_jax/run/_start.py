@@ -1,4 +1,7 @@
-"""Shared by the reference and the engine: the key of `init`, the first state, and what metrics carry and see."""
+"""Definitions that the reference and the engine share.
+
+They are the key of `init`, the first state, and the values that metrics carry and see.
+"""
 
 from __future__ import annotations
 
@@ -21,12 +24,15 @@ INIT = 2**31 - 1
 
 
 def init_key(key: Array) -> Array:
-    """Return the key of `init`; of two keys, it is derived from that of the schedule."""
+    """Return the key of `init`. With two keys, it comes from the schedule's key."""
     return base.step_key(key[0] if key.ndim else key, INIT)
 
 
 def is_function(value: object) -> bool:
-    """Return whether something is a function, and not a tree that can be called, as a model of Equinox can."""
+    """Return whether a value is a function.
+
+    A callable tree, such as an Equinox model, does not count.
+    """
     return callable(value) and jax.tree_util.all_leaves([value])
 
 
@@ -37,7 +43,10 @@ def first_state(algorithm: Algorithm, key: Array, key_of_init: Array, params: Pa
 
 
 def with_sample_keys(state: PyTree, key: Array) -> PyTree:
-    """Return the state with optimiser keys derived from the samples' key; its own keys stay the schedule's."""
+    """Return the state with its optimisers' keys derived from the samples' key.
+
+    The state's own keys still come from the schedule's key.
+    """
     parts, treedef = jax.tree.flatten(state, is_leaf=lambda part: part is not state)
     return jax.tree.unflatten(treedef, [part if hasattr(part, "dtype") else reseed_states(part, key) for part in parts])
 
@@ -45,7 +54,7 @@ def with_sample_keys(state: PyTree, key: Array) -> PyTree:
 def moment_of(
     algorithm: Algorithm, t: Array, data: PyTree, key: Array, state: PyTree, new_state: PyTree, info: Info
 ) -> Moment:
-    """Return what metrics see of step t; in a sweep, they see the algorithm of their own point."""
+    """Return the `Moment` of step t; in a sweep, with the algorithm of its point."""
     params = algorithm.global_params(state)
     new_params = algorithm.global_params(new_state)
     if isinstance(state, Swept) and algorithm.variant is not None:
@@ -64,9 +73,9 @@ def start_of(metric: Metric, algorithm: Algorithm | None = None, params: Params 
     """Return the result of a metric's `start`.
 
     Args:
-        metric: one that carries a value.
-        algorithm: of the run.
-        params: [...], of which only the shapes matter.
+        metric: a metric that carries a value.
+        algorithm: the algorithm of the run.
+        params: [...], the parameters. Only their shapes matter.
     """
     start: Callable[..., PyTree] | None = cast(Running | Total, metric.measure).start
     assert start is not None

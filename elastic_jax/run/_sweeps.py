@@ -1,7 +1,11 @@
-"""Sweeps: runs with many step sizes, or other numbers, in one compiled program, batched like seeds.
+"""Sweeps: runs over a grid of step sizes or other hyper-parameters.
 
-If `build` can be traced with a number, that number becomes data of the program. All other settings (integers, parts,
-names) are fixed in a program, so each combination of them is compiled separately.
+If `build` can be traced with a number, that number becomes an input of the compiled
+program. Runs that differ only in such numbers share one program, and are batched like
+seeds.
+
+All other settings (integers, parts, names) are fixed in a program, so each combination
+of them is compiled separately.
 """
 
 from __future__ import annotations
@@ -48,8 +52,12 @@ Kind = tuple[str, ...]
 POINTS = "points.json"
 """File of a sweep: {folder of a program: the values of each of its points, as text}."""
 METRICS_SEE_VARIANT = "metrics_see_variant"
-"""Key in the record of a program whose metrics know its arguments and its communication. A stored one without the key
-continues without them, since its checkpoints have the shapes that follow from that."""
+"""Key in a program's record that says that its metrics see the variant.
+
+The metrics then know the variant's arguments and its communication. A stored program
+without this key continues without that knowledge, because the shapes of its checkpoints
+depend on it.
+"""
 MAX_WIDENINGS = 8
 """Largest number of times that a grid is widened."""
 
@@ -77,43 +85,62 @@ def sweep(
     announce: Callable[[str], None] | None = None,
     engine: bool | None = None,
 ) -> Sweep:
-    """Run every combination of values, each with the same seeds; if one diverges, the others continue.
+    """Run an algorithm at every point of a grid of hyper-parameters.
+
+    A *point* is one combination of the values in `over`. Every point runs with the same
+    seeds. If one run diverges, the others continue.
+
+    Points that differ only in real numbers with which `build` can be traced, such as
+    step sizes, share one compiled *program*. Each combination of the other values, such
+    as integers and parts, is compiled separately.
 
     Args:
-        build: `build(**point) -> Algorithm`, where a point has one value for each name in `over`; e.g.
+        build: a function `build(**point) -> Algorithm` that takes one value for each
+            name in `over`, for example
             `partial(local_sgd.build, problem.oracle, num_workers=8)`.
-        params: [...], the starting point of all runs; or `init(key)`, for one start for each seed.
-        data: as in `run.run`, but not host-fed.
-        over: {name: values}, e.g. {"step_size": [0.01, 0.03, 0.1], "period": [1, 8]}. Label values that are hard to
-            read, {label: value}, e.g. {"optimizer": {"Adam": optax.adam(0.01), "SGD": optax.sgd(0.1)}}.
-        num_steps: T.
-        key: as in `run.run`; seed s has the same key at every point.
-        seeds: S runs at each point; None: one run at each, without a seed axis.
-        share_schedule: as in `run.run`.
-        seed_strategy: as in `run.run`, for all runs of a program.
-        metrics: {name: metric}, of `metrics`.
-        chunk: as in `run.run`.
-        mesh: as in `run.run`; it holds the states of all runs of one program.
-        run_dir: folder with one run folder for each program; a sweep started again with the same folder resumes. If
-            `over` has more values than before, only the added points are run.
-        checkpoint_every: as in `run.run`.
+        params: [...], the starting point of all runs. To give each seed its own start,
+            pass a function `init(key)` instead.
+        data: the data that every step gets, as in `run.run`. Host batches are not
+            supported.
+        over: the grid as {name: values}, for example
+            `{"step_size": [0.01, 0.03, 0.1], "period": [1, 8]}`. Give values that are
+            hard to read as {label: value}, for example
+            `{"optimizer": {"Adam": optax.adam(0.01), "SGD": optax.sgd(0.1)}}`.
+        num_steps: the number of steps T of each run.
+        key: the random key, as in `run.run`. Seed s has the same key at every point.
+        seeds: the number S of runs at each point. None gives one run per point, without
+            a seed axis.
+        share_schedule: whether all seeds get the same schedule, as in `run.run`.
+        seed_strategy: how the runs of one program are computed, as in `run.run`.
+        metrics: {name: metric}, with metrics from the module `metrics`.
+        chunk: the number of steps in a chunk, as in `run.run`.
+        mesh: the devices, as in `run.run`. They hold the states of all runs of one
+            program.
+        run_dir: the folder of the sweep, which gets one run folder for each program. A
+            sweep that is started again with the same folder resumes. If `over` has more
+            values than before, only the added points are run.
+        checkpoint_every: the number of steps between checkpoints, as in `run.run`.
         config: further plain data to record.
-        config_defaults: as in `run.run`.
-        progress: show a bar for each program.
-        widen: a metric, e.g. "objective". While its best value is at the smallest or largest real number tried, the
-            grid gets a number beyond it, at most `MAX_WIDENINGS` = 8 times. The numbers continue as they are spaced:
-            0.01, 0.03, 0.1 with 0.3, and 0.5, 0.6, 0.7 with 0.8. If all runs diverge, smaller numbers are added.
-            Only the added points are run. None: keep the grid.
-        announce: called before each program with a line of text, such as "program 2 of 3: period=8".
-        engine: as in `run.run`.
+        config_defaults: the defaults for keys of `config`, as in `run.run`.
+        progress: whether to show a progress bar for each program.
+        widen: the name of a metric by which to extend the grid, such as "objective".
+            While the metric is best at the smallest or largest real number tried, the
+            sweep adds a number beyond that end, at most `MAX_WIDENINGS` = 8 times. New
+            numbers keep the spacing: 0.01, 0.03, 0.1 is followed by 0.3, and 0.5, 0.6,
+            0.7 by 0.8. If all runs diverge, smaller numbers are added. Only the added
+            points are run. None keeps the grid as it is.
+        announce: a callback that gets a line of text before each program, such as
+            "program 2 of 3: period=8".
+        engine: whether the engine is on, as in `run.run`.
 
     Returns:
         The measurements of each point; `Sweep.best` finds the best point.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range; also errors of `build`, which is called for
-            every point before the first run starts.
-        ConfigMismatch, InUse, Interrupted: as `run.run`.
+        TypeError, ValueError: an argument is invalid. The message names the argument,
+            its value and its range. Errors of `build` are raised too, before the first
+            run starts, since `build` is first called for every point.
+        ConfigMismatch, InUse, Interrupted: as in `run.run`.
 
     Example:
         >>> from functools import partial
@@ -250,7 +277,7 @@ def sweep(
 
 
 def _warn_of_other_objectives(algorithms: Sequence[Algorithm], measured: Mapping[str, Any]) -> None:
-    """Warn if the objective cannot rank these algorithms, because of their workers' weights."""
+    """Warn if the workers' weights keep the objective from ranking these algorithms."""
     if not measured.keys() & {"objective", weighting.METRIC}:
         return
     first, *others = map(weighting.weights_of, algorithms)
@@ -301,7 +328,7 @@ def _group_by_program(points: Iterable[Point], traced: Sequence[str]) -> dict[Ki
 
 
 def _describe_points(group: Sequence[Point]) -> str:
-    """Return the values of some points as short text, such as "step_size=0.01,0.1 period=8"."""
+    """Describe some points in short, as in "step_size=0.01,0.1 period=8"."""
     assignments = []
     for name in group[0].labels:
         labels = [point.labels[name] for point in group]
@@ -319,13 +346,19 @@ class Program(NamedTuple):
     folder: str
     points: Sequence[Point]
     recorded: dict[str, Any]
-    """The part of its configuration that records the grid of that time, which may have been smaller."""
+    """The part of the configuration that records the grid when the program began.
+
+    That grid may have been smaller than the current one.
+    """
 
 
 def _assign_programs(
     run_dir: Path | None, points: Sequence[Point], traced: Sequence[str], *, is_first: bool
 ) -> list[Program]:
-    """Divide points into programs. Those that were started before, with some of these points, are resumed."""
+    """Divide points into programs.
+
+    A stored program is resumed if all its points are among `points`.
+    """
     remaining = {point.texts: point for point in points}
     stored = {} if run_dir is None else read_points(run_dir)
     programs = []
@@ -348,7 +381,10 @@ def _assign_programs(
 
 
 def read_points(run_dir: Path) -> dict[str, list[tuple[str, ...]]]:
-    """Return {folder of a program: the values of each point, as text}; empty for sweeps of earlier versions."""
+    """Return {folder of a program: the values of each point, as text}.
+
+    The result is empty for sweeps of earlier versions.
+    """
     file = run_dir / POINTS
     stored = json.loads(file.read_text(encoding="utf-8")) if files.is_visible(file) else {}
     return {folder: list(map(tuple, texts)) for folder, texts in stored.items()}
@@ -367,11 +403,11 @@ def _add_program(run_dir: Path, program: Program) -> None:
 
 
 def add_earlier_points(run_dir: Path, read: Callable[[Sequence[str]], Mapping[str, Any]]) -> None:
-    """Write the points of a sweep of an earlier version, which has recorded only its flags `--over`.
+    """Write the points of an earlier version's sweep, which recorded only `--over`.
 
     Args:
-        run_dir: of the sweep.
-        read: returns `over` of these flags.
+        run_dir: the folder of the sweep.
+        read: a function that converts the flags `--over` to the argument `over`.
     """
     first_record = run_folder.read_run_record(run_dir / "0") or {}
     recorded = first_record.get("config") or {}
@@ -388,7 +424,10 @@ def add_earlier_points(run_dir: Path, read: Callable[[Sequence[str]], Mapping[st
 
 
 class Readable(dict[str, Any]):
-    """{text: value} of parts such as "sgd(0.1)", which can be read again after a number in the text has changed."""
+    """{text: value} of parts that are given as text, such as "sgd(0.1)".
+
+    A text can be parsed again after a number in it has changed.
+    """
 
     def __init__(self, values: Mapping[str, Any], read: Callable[[str], Any]) -> None:
         """Store the values, and `read`, which returns the value of a text."""
@@ -400,9 +439,10 @@ _NUMBER = re.compile(r"(?<![\w.])-?(?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?(?![\w.])
 
 
 def find_varying_number(texts: Sequence[Any]) -> tuple[list[float], Callable[[float], str]] | None:
-    """Return the number in which texts differ, and a function that puts another one in its place.
+    """Find the one real number in which some texts differ.
 
-    It is None if they differ in more than one real number.
+    The result is that number's value in each text, and a function that returns the text
+    with another value. It is None if the texts differ in more than one real number.
     """
     if len(texts) < 2 or not all(isinstance(text, str) for text in texts):
         return None
@@ -444,9 +484,10 @@ def _has_ends(pairs: Sequence[tuple[Any, Any]]) -> bool:
 
 
 def _widen_grid(build: Build, grid: Grid, best: Point, over: Mapping[str, Any], *, has_diverged: bool) -> Grid:
-    """Add a number beyond each end at which the best point is, or at all lower ends if every run has diverged.
+    """Add a number beyond each end of the grid at which the best point lies.
 
-    Numbers that `build` refuses are not added.
+    If every run has diverged, a number is added at each lower end. Numbers that `build`
+    refuses are not added.
     """
     wider = dict(grid)
     for name, pairs in grid.items():
@@ -477,7 +518,7 @@ def _widen_grid(build: Build, grid: Grid, best: Point, over: Mapping[str, Any], 
 
 
 def _hard_limits(build: Build, name: str, tried: Sequence[float]) -> tuple[float, ...]:
-    """Return the smallest and the largest number, unless `build` accepts one a little beyond."""
+    """Return the ends of `tried` just beyond which `build` refuses a number."""
     limits = []
     for end, direction in ((min(tried), -1), (max(tried), 1)):
         try:
@@ -505,7 +546,10 @@ def _next_number(numbers: Sequence[float]) -> float:
 
 
 def labelled_values(over: Any) -> Grid:
-    """Return {name: [(label, value), ...]}; a value without a label is its own label, and scalars become Python's."""
+    """Return {name: [(label, value), ...]}.
+
+    A value without a label is its own label. Array scalars become Python scalars.
+    """
     values_by_name = arguments.mapping("over", over, "{name: values}")
     if not values_by_name:
         raise ValueError("over = {} is empty; it must be e.g. {'step_size': [0.01, 0.1]}")
@@ -544,13 +588,19 @@ def _to_python_scalar(value: Any) -> Any:
 
 
 def _are_numbers(values: Iterable[Any]) -> bool:
-    """Return whether all are numbers and one is a float. Integers are often sizes, which must be fixed in a program."""
+    """Return whether all values are numbers, and at least one is a float.
+
+    Integers are often sizes, which must be fixed in a program.
+    """
     kinds = set(map(type, values))
     return float in kinds and kinds <= {int, float}
 
 
 def _swept_algorithm(build: Build, example: Algorithm, *, is_told: bool = True) -> Algorithm:
-    """Return an algorithm that calls `build` with the point in its state when traced; see `METRICS_SEE_VARIANT`."""
+    """Return an algorithm that calls `build` with the point in its state when traced.
+
+    For `is_told`, see `METRICS_SEE_VARIANT`.
+    """
     swept = example._replace(
         init=partial(_init, build=build),
         step=partial(_step, build=build, oracle=base.oracle_of(example)),
@@ -577,7 +627,7 @@ def _global_params(state: Swept, *, build: Build) -> Params:
 def _traceable_names(
     build: Build, point: Mapping[str, Any], params: Params, data: PyTree, names: Sequence[str]
 ) -> list[str]:
-    """Return those of the names whose values can be passed to one program together as data."""
+    """Return the names whose values can be passed to one program together as data."""
     traceable: list[str] = []
     dtype = jax.tree.leaves(params)[0].dtype
     for name in names:
@@ -598,7 +648,7 @@ def _traceable_names(
 def _merge_results(
     points: Sequence[Point], groups: Sequence[Sequence[Point]], results: Sequence[Result], seeds: int | None
 ) -> Sweep:
-    """Combine the results of all programs, with a leading axis for the points in the order of `points`."""
+    """Combine the results of all programs along a leading axis, ordered as `points`."""
     indices = {point.texts: index for index, point in enumerate(points)}
     order = np.argsort([indices[point.texts] for group in groups for point in group])
 

@@ -17,10 +17,13 @@ from elastic_jax.run._sweeps import Build, Swept, _swept_algorithm
 
 
 class Tunable:
-    """An algorithm whose real hyper-parameters are inputs of its program, so that new values compile nothing."""
+    """An algorithm that can be run with new real hyper-parameters without recompiling.
+
+    The hyper-parameters are inputs of its compiled program.
+    """
 
     def __init__(self, build: Build) -> None:
-        """`build(**point)` returns the algorithm, and must accept traced numbers."""
+        """Store `build(**point) -> Algorithm`, which must accept traced numbers."""
         self._build = build
         self._algorithm: Algorithm | None = None
 
@@ -30,10 +33,11 @@ class Tunable:
         """Run one seed of `build(**point)` to its end, even if it diverges.
 
         Args:
-            point: {name: number}, with the same names in every call.
+            point: the hyper-parameters, {name: number}, with the same names in every
+                call.
             params: [...], the starting point.
-            data: as in `run.run`.
-            init_key: key[], for the algorithm's `init`.
+            data: the data, as in `run.run`.
+            init_key: key[], the key for the algorithm's `init`.
             **options: further arguments of `run.run`.
         """
         concrete = self._build(**point)

@@ -1,4 +1,4 @@
-"""The number of updates that optimisers count in a run, and warnings of schedules that do not fit it."""
+"""Count an optimiser's updates in a run, and warn of schedules that do not fit."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ from elastic_jax._methods import stored
 from elastic_jax.base import Algorithm, Params, PyTree
 
 NEGLIGIBLE = 5e-4
-"""Fraction of the largest step size below which a run stands still; three divisions by 10 stay above it."""
+"""Fraction of the largest step size below which a run counts as standing still.
+
+A step size that was divided by 10 three times stays above this fraction.
+"""
 RESTARTS = "{} resets its {}, so a schedule restarts again and again, instead of spanning the run"
 
 
@@ -31,20 +34,27 @@ class _Counter(NamedTuple):
 def num_updates(
     build: Callable[..., Algorithm], params: Params, data: PyTree = (), *, num_steps: int, name: str = "optimizer"
 ) -> int:
-    """Return how many updates a method's optimiser is expected to count in a run: the length for its schedule.
+    """Return how many updates a method's optimiser is expected to count in a run.
 
-    That is T for most methods, the mean over workers if each counts its own steps, and the number of rounds for an
-    outer optimiser. One run is simulated; gradients are computed only if the count depends on them, as in AdaSync.
+    Use the result as the length of the optimiser's schedule. It is T for most methods,
+    the mean over workers if each worker counts its own steps, and the number of rounds
+    for an outer optimiser.
+
+    The function simulates one run. It computes gradients only if the count depends on
+    them, as in AdaSync.
 
     Args:
-        build: `build(optimizer=...)`, such as `partial(swarm_sgd.build, problem.oracle, num_workers=8)`.
+        build: a function `build(optimizer=...)` that returns the algorithm, such as
+            `partial(swarm_sgd.build, problem.oracle, num_workers=8)`.
         params: [...], a starting point.
-        data: of one step.
-        num_steps: T >= 1.
-        name: the optimiser's argument in `build`, such as "outer_optimizer".
+        data: the data of one step.
+        num_steps: the number of steps T >= 1.
+        name: the name of the optimiser's argument in `build`, such as
+            "outer_optimizer".
 
     Warns:
-        UserWarning: the method restarts the schedule; the result is then the length between two restarts.
+        UserWarning: the method restarts the schedule. The result is then the number
+            of updates between two restarts.
     """
     num_steps = arguments.integer("num_steps", num_steps, low=1, high=2**31 - 2)
     counter = optax.GradientTransformation(
@@ -74,13 +84,19 @@ def _find_counts(state: PyTree, *kinds: str) -> list[Array]:
 
 
 def _typical_count(counts: list[Any], num_steps: int) -> int:
-    """Return the mean count; T if one has reached it, since absent workers catch up when they return."""
+    """Return the mean count, or T if any count has reached T.
+
+    Absent workers catch up when they return.
+    """
     numbers = np.concatenate([np.ravel(count) for count in counts])
     return num_steps if numbers.max() == num_steps else round(numbers.mean())
 
 
 def schedule_warnings(algorithm: Algorithm, state: PyTree, num_steps: int) -> Iterator[str]:
-    """Yield a warning for each schedule that has restarted, or has ended before the run with this last state."""
+    """Yield a warning for each schedule that restarted, or ended before the run did.
+
+    `state` is the last state of the run.
+    """
     build_arguments = base.hyper_parameters(algorithm)
     state = stored.unwrap_sweep_state(state)
     names = [name for name, value in build_arguments.items() if isinstance(value, optax.GradientTransformation)]

@@ -1,7 +1,11 @@
-"""Checksums that notice the changes of a run that its record cannot show: inside functions, and in a loader's data.
+"""Checksums that detect changes which a run's record cannot show.
 
-Those of a function cover the operations that JAX traces, with all constants, so a changed number is noticed wherever it
-is used. They also change if the same mathematics is written differently, or traced by another version of JAX.
+Such changes happen inside functions, and in a loader's data.
+
+The checksum of a function covers the operations that JAX traces, with all their
+constants. A changed number is therefore detected wherever it is used. The checksum also
+changes if the same mathematics is written differently, or is traced by another version
+of JAX.
 """
 
 import zlib
@@ -33,21 +37,23 @@ SOURCES = ("optimizers.py", "stacked.py", "_core/products.py")
 """Files of this library that decide which operations are traced."""
 BATCHES = "the examples, split, batch size or seed of data.batches"
 MAX_BYTES = 2**30
-"""Bytes that are read of a larger array of examples on the host, as evenly spaced rows."""
+"""Bytes to read from a larger host array of examples, as evenly spaced rows."""
 
 
 @or_usual_keys
 def function_checksums(
     program: Program, described: Algorithm, key: Array, start: PyTree, params: Params, data: PyTree
 ) -> dict[str, str]:
-    """Return {what: checksum} of the loss, the algorithm's functions, and the metrics whose record does not say all.
+    """Return {what: checksum} for the loss, the algorithm's functions and metrics.
+
+    A metric gets a checksum only if its record does not describe it completely.
 
     Args:
-        program: of one run.
+        program: the program of one run.
         described: the algorithm that has the oracle.
-        key: of the run.
-        start: what `init` gets after its key.
-        params: [...]; as of the other arrays, only their shapes matter.
+        key: the key of the run.
+        start: the second argument of `init`.
+        params: [...], the parameters. As with the other arrays, only shapes matter.
         data: the data that a step gets.
     """
     algorithm = program.algorithm
@@ -74,12 +80,12 @@ def function_checksums(
 
 
 def loader_checksums(batches: Iterator[PyTree], first: PyTree, mesh: Mesh | None) -> dict[str, str]:
-    """Return {what: checksum} of data that come batch by batch; all processes must call this.
+    """Return {what: checksum} for host-fed data; all processes must call this.
 
     Args:
-        batches: has given one batch.
-        first: that batch, on the devices.
-        mesh: of the run.
+        batches: the iterator, after it has yielded one batch.
+        first: the first batch, on the devices.
+        mesh: the mesh of the run.
     """
     get_state = getattr(batches, "get_state", None)
     position = get_state() if callable(get_state) else {"next_index": 1}
@@ -106,21 +112,25 @@ def _describe_devices(mesh: Mesh | None) -> str:
 
 
 def find_changes(old: Mapping[str, str], new: Mapping[str, str]) -> list[str]:
-    """Return what has changed between two sets of checksums, as far as they can be compared."""
+    """Return the names of the checksums that are comparable and have changed."""
     return [what for what in new if what in old and are_comparable(old[what], new[what]) and old[what] != new[what]]
 
 
 def merge_checksums(old: Mapping[str, str], new: Mapping[str, str]) -> dict[str, str]:
-    """Return the checksums to store: the first ones stay while they can be compared, as the first results do."""
+    """Return the checksums to store.
+
+    An old checksum is kept as long as it is comparable, since the old results are kept
+    too.
+    """
     return {**old, **{what: text for what, text in new.items() if not are_comparable(old.get(what, ""), text)}}
 
 
 def operations_checksum(function: Callable[..., Any], *arguments: Any) -> str:
-    """Return the CRC-32 of a function's operations, and the versions within which it can be compared.
+    """Return the CRC-32 of a function's operations, with the versions it is valid for.
 
     Args:
-        function: only traced, not run.
-        *arguments: of the function; `jax.ShapeDtypeStruct`s are enough.
+        function: the function, which is traced but not run.
+        *arguments: the function's arguments; `jax.ShapeDtypeStruct`s are enough.
     """
     with jax.disable_jit(False):  # also while the user debugs with JIT disabled
         program = jax.make_jaxpr(function)(*arguments)
@@ -140,7 +150,7 @@ def _checksum_lines(lines: Iterable[str], condition: str) -> str:
 
 @cache
 def _sources_checksum() -> str:
-    """Return the CRC-32 of `SOURCES`, which may change between two commits of the same version."""
+    """Return the CRC-32 of `SOURCES`, which may differ between commits of a version."""
     folder = Path(__file__).parents[2]
     return f"{zlib.crc32(b''.join((folder / name).read_bytes() for name in SOURCES)):08x}"
 

@@ -1,12 +1,18 @@
-"""Checkpoints of a run: trees of arrays saved by orbax, one folder for each saved step.
+"""Checkpoints of a run: trees of arrays saved by orbax, one folder per saved step.
 
-A checkpoint gets its final name only when it is complete, so a process may die at any moment; the next one removes what
-was only partly written. Each leaf is stored under its path in the tree. Reading takes a template, which determines the
-named tuples, empty subtrees, typed keys and placement on devices. The metadata have the format and checksums.
+A checkpoint gets its final name only when it is complete, so a process may die at any
+moment. The next process removes any partly written checkpoint.
 
-Format 1: no checksums, and a number before each path, as in '003.[0].state.params'.
-Format 2: one checksum for each leaf, which does not depend on the devices and processes that hold it.
-Format 3: is only read. A leaf that was split over processes has one checksum for each worker.
+Each leaf is stored under its path in the tree. Reading needs a template, which
+determines the named tuples, empty subtrees, typed keys and placement on devices. The
+metadata hold the checksums and the format:
+
+- Format 1 has no checksums, and a number before each path, as in
+  '003.[0].state.params'.
+- Format 2 has one checksum per leaf, which does not depend on the devices and processes
+  that hold the leaf.
+- Format 3 is read but not written. A leaf that was split over processes has one
+  checksum per worker.
 """
 
 from __future__ import annotations
@@ -55,29 +61,46 @@ UNFINISHED = ".orbax-checkpoint-tmp"
 _FAST_KEY_DTYPE = "key<ufry>"
 """The dtype of `keys.unrolled`."""
 _UNREADABLE = ".unreadable"
-"""Suffix for a checkpoint that could not be read; it is renamed when the run saves its next one."""
+"""Suffix that an unreadable checkpoint gets when the run saves its next checkpoint."""
 _SAVING = threading.Lock()
-"""Held while orbax begins to save, because two checkpoints that begin at once in one process can wait forever."""
+"""Lock that is held while orbax begins to save.
+
+Two checkpoints that begin at once in one process can wait forever.
+"""
 
 _NOT_LITERAL = re.compile(r"[\[*?\\\ud800-\udfff]|\.__lock$")
-"""Parts of a path that orbax misreads. It searches with the path as a pattern, so in runs/[ours] it would not find its
-own files, and leave unreadable checkpoints; TensorStore changes backslashes, and needs UTF-8."""
+"""Parts of a path that orbax misreads.
+
+Orbax searches with the path as a pattern. In runs/[ours], it would not find its own
+files, and would leave unreadable checkpoints. TensorStore changes backslashes, and
+needs UTF-8.
+"""
 
 
 class Deferred(NamedTuple):
     """A template that takes no memory."""
 
     shapes: PyTree
-    """A tree of `jax.ShapeDtypeStruct`s; those without a sharding are not bound to a device."""
+    """A tree of `jax.ShapeDtypeStruct`s.
+
+    A leaf without a sharding is not bound to a device.
+    """
     create: Callable[[], PyTree]
-    """Returns the arrays. It is called only if some are missing from a checkpoint, before the others are read."""
+    """Function that returns the template as arrays.
+
+    It is called only if the checkpoint is missing some leaves, and before the other
+    leaves are read.
+    """
 
 
 class Checkpoints:
-    """The newest `num_kept` checkpoints of a folder; as a context manager, it waits until the last one is written."""
+    """The newest `num_kept` checkpoints of a folder.
+
+    As a context manager, it waits on exit until the last checkpoint is written.
+    """
 
     def __init__(self, folder: Path, *, num_kept: int = 2, mesh: Mesh | None = None) -> None:
-        """Open `folder`, create it if it is missing, and remove checkpoints that an earlier process left incomplete.
+        """Open or create `folder`, and remove checkpoints that were left incomplete.
 
         All processes that have devices in `mesh` must open it together.
 
@@ -99,13 +122,17 @@ class Checkpoints:
         self._is_new = jax.process_count() == 1 and not any(folder.iterdir())
 
     def prepare(self) -> None:
-        """Import orbax in the background. This takes half a second, and a new run needs it only for its first save."""
+        """Import orbax in the background.
+
+        The import takes half a second, and a new run needs orbax only for its first
+        save.
+        """
         if self._is_new:
             threading.Thread(target=importlib.import_module, args=("orbax.checkpoint",)).start()
 
     @functools.cached_property
     def _orbax_path(self) -> Path:
-        """Return the folder, or a temporary link to it if orbax would not take its path literally."""
+        """Return the folder, or a temporary link if orbax would misread its path."""
         if not any(map(_NOT_LITERAL.search, self.folder.parts[1:])):
             return self.folder
         link = Path(tempfile.mkdtemp(prefix="elastic_jax-"), "checkpoints")
@@ -131,9 +158,10 @@ class Checkpoints:
         )
 
     def _handler(self, in_flight: int, *, is_raw: bool) -> Any:
-        """Return a handler that compresses or unpacks at most so many bytes at a time; no piece may be larger.
+        """Return a handler that works on at most `in_flight` bytes at a time.
 
-        With `is_raw`, keys are saved and read as their data, without the name of their generator.
+        No piece that it compresses or unpacks may be larger. With `is_raw`, keys are
+        saved and read as their data, without the name of their generator.
         """
         import orbax.checkpoint as ocp
 
@@ -175,12 +203,16 @@ class Checkpoints:
         return [] if self._is_new else sorted(self._manager.all_steps())
 
     def save(self, num_steps: int, tree: PyTree, notes: Mapping[str, Any] | None = None) -> None:
-        """Save `tree` as of `num_steps`; return as soon as its leaves may be donated, before all is on disk.
+        """Save `tree` as the checkpoint after `num_steps` steps.
 
-        That needs a copy on the host. If a large tree is on the CPU, the copy would double its memory, so this waits.
+        The method returns as soon as the leaves may be donated, before everything is on
+        disk. That needs a copy on the host. For a large tree on the CPU, the copy would
+        double the memory, so the method waits for the write instead.
 
-        `notes` are plain data to save with it. Checkpoints that `restore` could not read are renamed first, since orbax
-        does not save a step before the newest one in the folder.
+        `notes` are plain data to save with the tree.
+
+        Checkpoints that `restore` could not read are renamed first, because orbax does
+        not save a step before the newest step in the folder.
 
         Raises:
             OSError: this checkpoint, or the one before it, cannot be written.
@@ -219,7 +251,10 @@ class Checkpoints:
             self.wait()
 
     def _rename_unreadable(self) -> None:
-        """Rename unreadable checkpoints instead of deleting them: they may be intact, and only the storage failed."""
+        """Rename unreadable checkpoints instead of deleting them.
+
+        They may be intact, if only the storage has failed.
+        """
         if processes.writes(self._mesh):
             for num_steps in self._unreadable_steps:
                 new_path = self.folder / f"{num_steps}{_UNREADABLE}"
@@ -230,29 +265,31 @@ class Checkpoints:
         self._manager.reload()
 
     def notes(self, num_steps: int) -> dict[str, Any]:
-        """Return the notes saved with the checkpoint of this step; empty if an earlier version saved it."""
+        """Return the notes of this step's checkpoint; empty for earlier versions."""
         return dict((self._manager.metadata(num_steps).custom_metadata or {}).get("notes", {}))
 
     def wait(self) -> None:
-        """Wait until every checkpoint is complete; raise an `OSError` if one cannot be written."""
+        """Wait until every checkpoint is complete; a failed write raises `OSError`."""
         if self._is_new:
             return
         with self._explain_write_errors():
             self._manager.wait_until_finished()
 
     def restore(self, template: PyTree) -> tuple[int, PyTree] | None:
-        """Return the newest readable checkpoint as (num_steps, tree); None if the folder has no checkpoints.
+        """Return the newest readable checkpoint as (num_steps, tree).
 
-        If a checkpoint is damaged or cannot be read, warn and try the one before it.
+        The result is None if the folder does not have any checkpoints. If a checkpoint
+        is damaged or cannot be read, the method warns and tries the one before it.
 
         Args:
-            template: a tree of arrays like the saved one; each leaf is placed on devices like that of the template.
-                Fields that were added since the checkpoint was saved are computed, see `completed`. It may be
-                `Deferred`.
+            template: a tree of arrays like the saved tree, or a `Deferred`. Each leaf
+                is placed on the same devices as the template's leaf. Fields that were
+                added since the checkpoint was saved are computed, see `completed`.
 
         Raises:
             NewerFormat: the checkpoint was saved by a later version.
-            ValueError: there are checkpoints, but none can be read; or an added field cannot be computed.
+            ValueError: there are checkpoints, but none can be read; or an added field
+                cannot be computed.
         """
         self.wait()  # writing the newest one may not have finished
         steps = self.steps()
@@ -289,7 +326,7 @@ class Checkpoints:
         return None
 
     def _read(self, num_steps: int, template: PyTree) -> _Contents:
-        """Return the saved leaves, on the devices of those of the template."""
+        """Return the saved leaves, each on the devices of the template's leaf."""
         import orbax.checkpoint as ocp
 
         files.is_visible(self.folder / str(num_steps), wait=not processes.writes(self._mesh))
@@ -335,7 +372,10 @@ class _Contents(NamedTuple):
     template: PyTree
 
     def tree(self) -> PyTree:
-        """Return the template with the saved values; each leaf is released as soon as it is converted."""
+        """Return the template with the saved values.
+
+        Each saved leaf is released as soon as it is converted.
+        """
         wanted = leaves_by_path(self.template)
         restored = {}
         for name, path in self.paths.items():
@@ -356,12 +396,15 @@ def _shard_bytes(leaf: Any) -> int:
 
 
 def _max_bytes_in_flight(sizes: list[int]) -> int:
-    """Return how many bytes of pieces with these sizes orbax may work on at a time; by default it would copy all."""
+    """Return how many bytes orbax may work on at a time, for pieces of these sizes.
+
+    By default, orbax would copy all pieces at once.
+    """
     return max(FEW_BYTES, sum(sizes) // 8, *sizes)
 
 
 def _find_damaged_leaves(leaves: Mapping[str, Any], metadata: Mapping[str, Any]) -> list[str]:
-    """Return the names of the leaves that do not match the checksums that were saved with them."""
+    """Return the names of the leaves that do not match their saved checksums."""
     whole = {
         name: name in leaves
         and set(checksums.checksum_copies(_with_usual_keys(leaves[name])))
@@ -376,7 +419,10 @@ def _find_damaged_leaves(leaves: Mapping[str, Any], metadata: Mapping[str, Any])
 
 
 def _restore_target(saved: Any, wanted: Any) -> Any:
-    """Return the form in which to read a leaf: as `wanted`, but in its saved float dtype, which the checksum is of."""
+    """Return the form in which to read a leaf: as `wanted`, in its saved float dtype.
+
+    The checksum was computed in the saved dtype.
+    """
     if wanted is None:  # it is only checked
         return np.empty(saved.shape, saved.dtype)
     dtype = saved.dtype if arrays.has_float_dtype(wanted) else wanted.dtype
@@ -388,13 +434,19 @@ def _restore_target(saved: Any, wanted: Any) -> Any:
 
 
 def _with_usual_keys(leaf: Any) -> Any:
-    """Return the engine's fast keys as JAX's own, which draw the same numbers; orbax cannot read the former."""
+    """Convert the engine's fast keys, which orbax cannot read, to JAX's own keys.
+
+    Both kinds draw the same numbers.
+    """
     is_fast = str(leaf.dtype) == _FAST_KEY_DTYPE
     return jax.random.wrap_key_data(jax.random.key_data(leaf), impl="threefry2x32") if is_fast else leaf
 
 
 def _as_keys(leaf: Any, wanted: Any) -> Any:
-    """Return keys if they are wanted, but only their data were read: `handler` does not store their kind."""
+    """Wrap raw key data as keys, if `wanted` has a key dtype.
+
+    `handler` does not store the kind of a key, so only its data are read.
+    """
     if arrays.has_key_dtype(leaf) or not arrays.has_key_dtype(wanted):
         return leaf
     return jax.random.wrap_key_data(leaf, impl=jax.random.key_impl(jnp.zeros((), wanted.dtype)))
@@ -405,7 +457,10 @@ def _is_uncommitted(leaf: Any) -> bool:
 
 
 def _uncommit(leaf: Any) -> Array:
-    """Replace an array by one that is not bound to a device; those read from disk are, which causes recompilation."""
+    """Replace an array by a copy that is not bound to a device.
+
+    Arrays read from disk are bound to a device, which causes recompilation.
+    """
     if arrays.has_key_dtype(leaf):
         return _as_keys(_uncommit(jax.random.key_data(leaf)), leaf)
     values = np.array(leaf)
@@ -414,14 +469,15 @@ def _uncommit(leaf: Any) -> Array:
 
 
 def completed(template: PyTree, found: Mapping[str, Any]) -> PyTree:
-    """Return `template` with the saved leaves, and compute the fields that were added since they were saved.
+    """Return `template` with the saved leaves, and compute the fields added since.
 
-    The module of a named tuple defines such fields in `ADDED`: {field: function}. The function gets the named tuple, in
-    which the added field still has its value from the template, and returns the value of the field.
+    The module of a named tuple defines its added fields in `ADDED`, as
+    {field: function}. The function returns the value of the field. Its argument is the
+    named tuple, in which the added field still has the template's value.
 
     Args:
         template: a tree of arrays.
-        found: {path: leaf}.
+        found: the saved leaves, {path: leaf}.
 
     Raises:
         ValueError: a leaf is missing, and its module does not say how to compute it.
@@ -444,7 +500,10 @@ def completed(template: PyTree, found: Mapping[str, Any]) -> PyTree:
 
 
 def _compute_added_fields(tree: PyTree, is_found: PyTree) -> tuple[PyTree, PyTree]:
-    """Compute added fields, innermost first; return the tree, and a tree with True for each leaf that has its value."""
+    """Compute added fields, innermost first.
+
+    The result is the tree, and a tree with True for each leaf that has its value.
+    """
     if isinstance(tree, dict):
         pairs = {name: _compute_added_fields(tree[name], is_found[name]) for name in tree}
         return {name: pair[0] for name, pair in pairs.items()}, {name: pair[1] for name, pair in pairs.items()}
@@ -469,13 +528,16 @@ def _compute_added_fields(tree: PyTree, is_found: PyTree) -> tuple[PyTree, PyTre
 
 
 def clear_unfinished(folder: Path) -> None:
-    """Remove checkpoints that were never completed; otherwise they would stay in the folder."""
+    """Remove checkpoints that were never completed, which would otherwise stay."""
     for path in folder.glob(f"*{UNFINISHED}*"):
         shutil.rmtree(path, ignore_errors=True)
 
 
 def _check_writable(folder: Path) -> None:
-    """Check that a folder can be created in `folder`; orbax would retry for minutes, and only after the first steps."""
+    """Check that a folder can be created in `folder`.
+
+    Orbax would retry for minutes, and would do so only after the first steps.
+    """
     try:
         folder.mkdir(parents=True, exist_ok=True)
         Path(tempfile.mkdtemp(prefix=f"try{UNFINISHED}-", dir=folder)).rmdir()
@@ -487,11 +549,12 @@ def check_renaming(folder: Path, last_step: int | None) -> None:
     """Try to rename a folder with a file in it, as orbax does to complete a checkpoint.
 
     Args:
-        folder: of the checkpoints.
-        last_step: the step that the run must save; None if it may end without saving.
+        folder: the folder of the checkpoints.
+        last_step: the step that the run must save, or None if it may end unsaved.
 
     Raises:
-        OSError: renaming fails, and that step is not saved yet. Other runs only warn.
+        OSError: renaming fails, and `last_step` is not saved yet. Other runs only get a
+            warning.
     """
     trial = Path(tempfile.mkdtemp(UNFINISHED, dir=folder))
     try:
@@ -515,14 +578,17 @@ def _newest_step(folder: Path) -> int:
 
 
 def _remove_old_unreadable(folder: Path) -> None:
-    """Remove renamed unreadable checkpoints once the run has saved the same or a later step again."""
+    """Remove renamed unreadable checkpoints once their step or a later one is saved."""
     for path in folder.glob(f"*{_UNREADABLE}"):
         if path.stem.isdecimal() and int(path.stem) <= _newest_step(folder):
             shutil.rmtree(path, ignore_errors=True)
 
 
 def leaves_by_path(tree: PyTree) -> dict[str, Any]:
-    """Return the leaves by path, e.g. '0.state.local_params.kernel'; special characters are percent-encoded."""
+    """Return the leaves by path, such as '0.state.local_params.kernel'.
+
+    Special characters are percent-encoded.
+    """
     leaves = jax.tree.leaves_with_path(tree)
     return {
         ".".join(quote(jax.tree_util.keystr((key,), simple=True), safe="").replace(".", "%2E") for key in path): leaf
@@ -547,7 +613,7 @@ def alone() -> Any:
 
 
 def handler(**limits: float) -> Any:
-    """Return a handler that writes whole arrays in the process that has the run, whichever that is."""
+    """Return a handler that writes whole arrays from whichever process has the run."""
     import orbax.checkpoint as ocp
 
     arrays = ocp.type_handlers.ArrayHandler(
@@ -560,7 +626,11 @@ def handler(**limits: float) -> Any:
 
 
 def save_args(leaves: Mapping[str, jax.Array]) -> Any:
-    """Return the arguments that save {name: leaf}, each as one of several copies, of which only this is written."""
+    """Return the orbax arguments that save {name: leaf}.
+
+    Each leaf is presented as one of several copies, of which only this process's copy
+    is written.
+    """
     import orbax.checkpoint as ocp
 
     return ocp.args.PyTreeSave({name: _present_as_replicated(leaf) for name, leaf in leaves.items()})
@@ -586,7 +656,10 @@ def _present_as_replicated(leaf: jax.Array) -> jax.Array:
 
 
 def restore_args(like: Mapping[str, Any]) -> Any:
-    """Return the arguments that read {name: array}, each with the dtype and on the devices of that in `like`."""
+    """Return the orbax arguments that read {name: array}.
+
+    Each array gets the dtype and the devices of its entry in `like`.
+    """
     import orbax.checkpoint as ocp
 
     def leaf_args(leaf: Any) -> Any:
@@ -609,7 +682,10 @@ def silence_failed_futures() -> None:
 
 @contextlib.contextmanager
 def suppress_repeated_errors() -> Iterator[None]:
-    """Raise the first error of a read, and suppress messages of its other parts, which find their event loop closed."""
+    """Raise the first error of a read, and silence the read's other parts.
+
+    These concurrent parts would report that their event loop is closed.
+    """
     original_hook = sys.unraisablehook
 
     def report_unless_closed(unraisable: Any) -> None:
@@ -628,5 +704,8 @@ def suppress_repeated_errors() -> Iterator[None]:
 
 
 def should_log(record: logging.LogRecord) -> bool:
-    """Return False for log records with the traceback of an error, which orbax also raises, or about waiting for it."""
+    """Return False for log records that repeat an error which orbax also raises.
+
+    Such records have a traceback, or are about waiting for the previous save.
+    """
     return record.exc_info is None and not str(record.msg).startswith("Waiting for previous save")

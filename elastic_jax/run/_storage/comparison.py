@@ -1,4 +1,4 @@
-"""The comparison of a run's record with an earlier one, which may come from another version of the library."""
+"""Compare a run's record with an earlier one, possibly from another library version."""
 
 import importlib
 import inspect
@@ -26,24 +26,33 @@ _ROUNDED_TRIALS = {"trial", "trial_of_steps", "trial_of_sizes"}
 _NEWER_ENTRIES = {"trial_of_steps", "trial_of_sizes", "trial_of_products", "program"}
 """Entries that the first records of optimisers do not have; they have only "trial"."""
 ROUNDING = 1e-14
-"""Relative tolerance for numbers computed from the user's arguments, possibly on another machine."""
+"""Relative tolerance for numbers that are computed from the user's arguments.
+
+They may have been computed on another machine.
+"""
 _SOLVED = re.compile(r"\.((mix|matrix|num_messages)\.|mixing_matrix\[|contraction$)")
-"""Matches the path of a number of a mixing in format 1, which may come from a search, a solver or an eigenvalue."""
+"""Matches the path of a number of a mixing in format 1.
+
+Such a number may come from a search, a solver or an eigenvalue.
+"""
 SOLVED_ROUNDING = 1e-7
-"""Relative tolerance for these, the resolution of float32: on another processor, their last five digits can differ."""
+"""Relative tolerance for the numbers that `_SOLVED` matches: float32's resolution.
+
+On another processor, their last five digits can differ.
+"""
 
 
 def differences(old: Any, new: Any, path: str = "", defaults: Any = None) -> Iterator[str]:
     """Yield the differences between two pieces of plain data as 'path: old -> new'.
 
-    Of an optimiser's record, the `_ignored_entries` are not reported.
+    The `_ignored_entries` of an optimiser's record are not reported.
 
     Args:
         old: the stored record. A missing entry stands for its default, or for None.
         new: the record of the run being started.
-        path: where the two values are in the whole record.
-        defaults: structured like `new`, with the defaults of entries that `old` may not have; the defaults of the
-            arguments of parts are looked up in their constructors.
+        path: the position of the two values in the whole record.
+        defaults: the defaults of entries that `old` may not have, structured like
+            `new`. The defaults of a part's arguments are looked up in its constructor.
     """
     if isinstance(old, dict) and isinstance(new, dict):
         known_defaults = {**(defaults if isinstance(defaults, dict) else {}), **_constructor_defaults(new.get("part"))}
@@ -68,7 +77,7 @@ def differences(old: Any, new: Any, path: str = "", defaults: Any = None) -> Ite
 
 
 def _ignored_entries(old: dict[str, Any], new: dict[str, Any]) -> set[str]:
-    """Return what an optimiser's old record lacks, or what a better entry replaces."""
+    """Return the entries missing from an optimiser's old record, or superseded."""
     if "trial_of_steps" in old and old.get("program", "") == new.get("program"):
         return _ROUNDED_TRIALS | _NEWER_ENTRIES
     if "trial_of_products" in old:
@@ -95,14 +104,20 @@ def _is_same(old: Any, new: Any, path: str) -> bool:
 
 
 def _was_parsed_differently(old: Any, new: Any) -> bool:
-    """Return whether an earlier version has read the same NAME=VALUE as another type, with the same meaning."""
+    """Return whether two values are the same NAME=VALUE, parsed by different versions.
+
+    An earlier version may have read the text as another type with the same meaning.
+    """
     if new is True:  # every text was true
         return isinstance(old, str) and assignments.FLAGS.get(old.lower(), False)
     return (old, new) == ("none", None) or (type(old) in (int, float) and new in (old, str(old), [old]))
 
 
 def _constructor_defaults(part: Any) -> dict[str, Any]:
-    """Return the defaults of a constructor's arguments as recorded, given its recorded name, e.g. "delays.uniform"."""
+    """Return the defaults of a constructor's arguments, in recorded form.
+
+    `part` is the recorded name of the constructor, such as "delays.uniform".
+    """
     module, _, name = str(part).rpartition(".")
     try:
         try:

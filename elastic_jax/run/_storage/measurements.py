@@ -1,7 +1,7 @@
 """The measurements of a run, in memory and in `metrics.csv`.
 
-The file is only ever appended to, so a process that dies loses at most the last line. A resumed run drops all rows
-after its checkpoint.
+The file is only ever appended to, so a process that dies loses at most the last line. A
+resumed run drops all rows after its checkpoint.
 """
 
 from __future__ import annotations
@@ -30,11 +30,17 @@ if TYPE_CHECKING:
 
 
 BINARY = "binary_metrics.npz"
-"""File with the measurements that are not in `metrics.csv`: {metric: its steps, "metric/number of a leaf": values}."""
+"""File with the measurements that are not in `metrics.csv`.
+
+It holds {metric: its steps, "metric/number of a leaf": values}.
+"""
 
 
 class Binary(Metric):
-    """A metric with too many numbers for `metrics.csv`, such as parameters; it is saved with each checkpoint."""
+    """A metric with too many numbers for `metrics.csv`, such as the parameters.
+
+    Its measurements are saved with each checkpoint.
+    """
 
 
 class History:
@@ -50,10 +56,11 @@ class History:
         writes: bool = True,
         binary: Sequence[str] = (),
     ) -> None:
-        """Start without measurements; `values` is {metric: tree of shapes of one measurement of one seed}.
+        """Start without measurements.
 
-        With `writes=False` the file is only read, because another process writes it. The metrics named in `binary` go
-        to the file `BINARY` instead.
+        `values` is {metric: tree of shapes of one measurement of one seed}. With
+        `writes=False`, the file is only read, because another process writes it. The
+        metrics named in `binary` go to the file `BINARY` instead.
         """
         self._metrics = dict(metrics)
         total = jax.ShapeDtypeStruct((), np.dtype(np.float64))
@@ -78,7 +85,10 @@ class History:
         self._columns = Columns(path or Path(), [*chain(*self._leaves.values())])
 
     def append(self, name: str, steps: np.ndarray, rows: PyTree) -> None:
-        """Add measurements of one metric at `steps` int64[m]: a tree of [m, ...], or of [m, S, ...] with seeds."""
+        """Add the measurements of one metric at `steps` int64[m].
+
+        `rows` is a tree of [m, ...], or of [m, S, ...] with seeds.
+        """
         if not len(steps):
             return
         if isinstance(self._metrics[name].measure, Total):
@@ -144,14 +154,18 @@ class History:
                 self._values[name] = [[arrays[f"{name}/{number}"][is_kept].view(leaf.dtype) for number, leaf in leaves]]
 
     def mark(self, done: int) -> None:
-        """Note that the file ends at a checkpoint after `done` steps, so that it need not be parsed to resume."""
+        """Note that the file ends at a checkpoint after `done` steps.
+
+        A run can then resume without parsing the file.
+        """
         if self._path is not None and self._writes:
             self._columns.save(done)
 
     def load(self, done: int, last: int) -> None:
-        """Read back the measurements of steps 0 to `done` - 1, and drop the others from the file.
+        """Read back the measurements of steps 0 to `done` - 1.
 
-        A row that was measured only because its step was the last one is dropped, too, unless `last` is the same step.
+        Later measurements are dropped from the file. So is a row that was measured only
+        because its step was the last one, unless `last` is the same step.
 
         Raises:
             ValueError: another program has changed the file; it is left as it is.
@@ -182,7 +196,7 @@ class History:
             self._columns.begin(mark, self._binary_rows(), done, {})
 
     def _load_arrays(self, span: Span) -> bool:
-        """Do the same as `load` from the binary arrays; return False if these do not match the file."""
+        """Do `load` from the binary arrays; return False if they differ from the file."""
         path = cast(Path, self._path)
         index = read_index(path)
         mark = None if index is None else index.saved.get(span.done)
@@ -224,11 +238,14 @@ class History:
             first += len(leaves)
 
     def read(self) -> dict[str, tuple[np.ndarray, PyTree]]:
-        """Return {metric: (steps int64[m], tree of [m, ...])}, with seeds a tree of [S, m, ...]."""
+        """Return {metric: (steps int64[m], tree of [m, ...] or [S, m, ...])}."""
         return {name: (self._all_steps(name), self._blocks_to_tree(name, self._values[name])) for name in self._metrics}
 
     def news(self) -> dict[str, tuple[np.ndarray, PyTree]]:
-        """Return the measurements since the last `flush` in the form of `read`, only for metrics that have any."""
+        """Return the measurements since the last `flush`, in the form of `read`.
+
+        Metrics without new measurements are left out.
+        """
         news = {}
         for name in dict.fromkeys(block[0] for block in self._unwritten):
             _, steps, values = zip(*(block for block in self._unwritten if block[0] == name), strict=True)
@@ -247,7 +264,7 @@ class History:
         return np.concatenate([np.empty(0, np.int64), *self._steps[name]])
 
     def _concatenate_blocks(self, name: str, blocks: list[list[np.ndarray]]) -> list[np.ndarray]:
-        """Return each leaf of a metric over all blocks: [m, ...], or [m, S, ...] with seeds."""
+        """Return each leaf of a metric over all blocks, [m, ...] or [m, S, ...]."""
         empty = [np.empty((0, *leaf.shape), leaf.dtype) for leaf in self._all_leaves[name]]
         return [np.concatenate(parts) for parts in zip(empty, *blocks, strict=True)]
 
@@ -267,7 +284,10 @@ class History:
 COLUMNS = ["step", "seed", "metric", "entry", "value"]
 
 Curves: TypeAlias = dict[str, tuple[np.ndarray, np.ndarray]]
-"""{metric: (steps int64[m], values [S, m, e])}, with e entries in each measurement; S = 1 without seeds."""
+"""{metric: (steps int64[m], values [S, m, e])}.
+
+A measurement has e entries. Without seeds, S = 1.
+"""
 
 
 def labels(name: str, tree: PyTree) -> list[str]:
@@ -287,17 +307,22 @@ def of_history(history: Mapping[str, tuple[np.ndarray, PyTree]], *, has_seeds: b
 
 
 def stored_labels(path: Path, name: str) -> list[str]:
-    """Return the labels of the leaves of a metric in a file, without the metric's name; none if it has no rows."""
+    """Return the labels of a metric's leaves in a file, without the metric's name.
+
+    The list is empty if the metric does not have any rows.
+    """
     metric_rows = (row for row in rows(path) if row[2].startswith(f"{name}.")) if path.exists() else ()
     first_measurement = takewhile(lambda row: row[:2] == ["0", "0"], metric_rows)
     return list(dict.fromkeys(row[2].removeprefix(f"{name}.") for row in first_measurement))
 
 
 def rows(path: Path, *, start: int = 0) -> Iterator[list[str]]:
-    """Yield the rows of a file, except for an incomplete last line that a process is writing, or was when it died.
+    """Yield the rows of a file, except for an incomplete last line.
+
+    A process may still be writing that line, or may have died while writing it.
 
     Args:
-        path: of `metrics.csv`.
+        path: the path of `metrics.csv`.
         start: the byte to begin at: 0, or the beginning of a row.
 
     Raises:
@@ -320,16 +345,16 @@ def rows(path: Path, *, start: int = 0) -> Iterator[list[str]]:
 
 
 def changed(path: Path, found: str) -> ValueError:
-    """Return the error to raise if a file was changed by another program; `found` says how it differs."""
+    """Return the error for a file that another program changed as `found` describes."""
     return ValueError(f"{path} {found}: another program has changed it. Restore it, or start the run in another folder")
 
 
 def of_file(path: Path, *, start: int = 0) -> Curves:
-    """Read the curves of a file, without a last step of which only some rows are written.
+    """Read the curves of a file, leaving out a last step that is partly written.
 
     Args:
-        path: of `metrics.csv`.
-        start: as in `rows`.
+        path: the path of `metrics.csv`.
+        start: the byte to begin at, as in `rows`.
 
     Raises:
         ValueError: another program has changed the file.
@@ -412,7 +437,7 @@ class Leaf(NamedTuple):
     num_seeds: int | None
 
     def row_dtype(self) -> np.dtype[Any]:
-        """Return the dtype of a row in the binary file: a step and the bytes of its values."""
+        """Return the dtype of a binary row: a step and the bytes of its values."""
         size = np.dtype(self.dtype).itemsize * int(np.prod(self.shape))
         return np.dtype([("step", np.int64), ("bytes", np.uint8, (size,))])
 
@@ -431,14 +456,17 @@ class Leaf(NamedTuple):
 
 
 class Mark(NamedTuple):
-    """A position up to which the table (`metrics.csv`) and the binary arrays have the same measurements."""
+    """A position up to which the table `metrics.csv` and the binary arrays agree."""
 
     size: int
     """Length of the table, in bytes."""
     checksum: int
     """CRC-32 of the table."""
     tail: int
-    """Byte at which the rows of the last steps begin; all rows before it were due by the cadence of their metric."""
+    """Byte at which the rows of the last steps begin.
+
+    All earlier rows were due by the cadence of their metric.
+    """
     tail_checksum: int
     """CRC-32 of the table before `tail`."""
     step: int
@@ -476,10 +504,11 @@ class Columns:
         """Continue from a table that ends after `done` steps.
 
         Args:
-            newest: the end of the table; its counts and checksums are ignored.
+            newest: the end of the table. Its counts and checksums are ignored.
             rows: all measurements of each leaf.
-            done: steps taken.
-            saved: marks of earlier checkpoints if the files already begin with `rows`; if empty, all rows are written.
+            done: the number of steps taken.
+            saved: the marks of earlier checkpoints, if the files already begin with
+                `rows`. If `saved` is empty, all rows are written.
         """
         checksums = tuple(zlib.crc32(leaf_rows.tobytes()) for leaf_rows in rows)
         self._newest = newest._replace(counts=tuple(map(len, rows)), checksums=checksums)
@@ -496,7 +525,10 @@ class Columns:
         self.save(done)
 
     def append(self, size: int, text: bytes, blocks: Sequence[tuple[str, np.ndarray, np.ndarray]]) -> None:
-        """Add what was appended to a table of `size` bytes, given as text and as (label, steps, values)."""
+        """Add the rows that were appended to a table of `size` bytes.
+
+        The rows are given both as `text` and as `blocks` of (label, steps, values).
+        """
         mark = self._newest
         if mark is None or mark.size != size:
             self._remove_index()
@@ -525,7 +557,7 @@ class Columns:
         self._write_index()
 
     def save(self, done: int) -> None:
-        """Record the current end of the table as the mark of a checkpoint after `done` steps."""
+        """Mark the current end of the table as a checkpoint after `done` steps."""
         if self._newest is not None:
             self._saved = dict(sorted({**self._saved, done: self._newest}.items())[-NUM_KEPT:])
             self._write_index()
@@ -554,7 +586,8 @@ class Columns:
 def read_index(table: Path) -> Index | None:
     """Return the index of the binary arrays; None if it does not match the table.
 
-    The table may have further rows at its end: a process can die, or another can read, between the two writes.
+    The table may have further rows at its end. Table and index are written one after
+    the other, and in between a process can die, or another process can read.
     """
     try:
         record = json.loads((table.parent / FOLDER / INDEX).read_text(encoding="utf-8"))
@@ -571,7 +604,10 @@ def read_index(table: Path) -> Index | None:
 
 
 def curves(table: Path) -> Curves | None:
-    """Return the curves of a table from the binary arrays, as `of_file` does from text; None if the text is needed."""
+    """Return the curves of a table from the binary arrays, as `of_file` does from text.
+
+    The result is None if the text has to be parsed.
+    """
     index = read_index(table)
     stored = None if index is None else read_binary_rows(table, index, index.newest)
     if index is None or stored is None:
@@ -605,14 +641,17 @@ def read_binary_rows(table: Path, index: Index, mark: Mark) -> list[np.ndarray] 
 
 
 def end_mark(table: Path, tail: int, step: int) -> Mark:
-    """Return the mark at the end of a rewritten table, without counts; `tail` is -1 if the last step has no rows."""
+    """Return the mark at the end of a rewritten table, without counts.
+
+    `tail` is -1 if the last step does not have any rows.
+    """
     size = table.stat().st_size
     tail = size if tail < 0 else tail
     return Mark(size, _checksum(table, size) or 0, tail, _checksum(table, tail) or 0, step, (), ())
 
 
 def read_pieces(path: Path, size: int) -> Iterator[bytes]:
-    """Yield the first `size` bytes of a file in pieces, or the whole file if it is shorter."""
+    """Yield a file's first `size` bytes in pieces, or all of it if it is shorter."""
     with path.open("rb") as file:
         while size and (piece := file.read(min(size, PIECE))):
             yield piece
@@ -646,7 +685,7 @@ def _csv_line(row: Sequence[str]) -> str:
 
 
 def _csv_rows(leaves: Sequence[Leaf], steps: np.ndarray, values: Sequence[np.ndarray]) -> str:
-    """Return measurements of one metric as text, ordered by step, then seed, then leaf and entry."""
+    """Return one metric's measurements as text, by step, seed, leaf and entry."""
     num_seeds = (leaves[0].num_seeds or 1) if leaves else 1
     plain = [leaf.astype(np.int8) if leaf.dtype == bool else leaf for leaf in values]
     tables = [leaf.reshape(len(steps), num_seeds, -1) for leaf in plain]
@@ -674,12 +713,18 @@ class Span(NamedTuple):
     """The last step of the resumed run, at which every metric is measured."""
 
     def keeps(self, step: Any, every: int) -> Any:
-        """Return whether to keep a measurement: it was due by its cadence, or is at the last step of the run."""
+        """Return whether a measurement was due by its cadence or is at the last step.
+
+        Only such measurements are kept, and only if their step has been taken.
+        """
         return (step < self.done) & ((step % every == 0) | (step == self.last))
 
 
 class Column:
-    """The measurements under one name, each stored at its index, so that rows may come in any order."""
+    """The measurements under one name.
+
+    Each is stored at its index, so that rows may come in any order.
+    """
 
     def __init__(self, leaf: Leaf, every: int, span: Span) -> None:
         """Allocate room for every measurement that the table may have."""
@@ -712,7 +757,10 @@ class Column:
             self._counts[index] += 1
 
     def complete_values(self, path: Path) -> np.ndarray:
-        """Return all values, [m, ...]; raise a `ValueError` unless each was stored exactly once."""
+        """Return all values, [m, ...].
+
+        A `ValueError` is raised unless each value was stored exactly once.
+        """
         counts = self._counts.reshape(len(self.steps), -1)
         if len(self.steps) > self._num_due and not counts[-1].any():
             self.steps = self.steps[:-1]
@@ -727,7 +775,8 @@ class Column:
 def read(path: Path, columns: Mapping[str, Column], span: Span, *, writes: bool) -> tuple[list[np.ndarray], Mark]:
     """Parse the table; return the values of each column and the end of the table.
 
-    If this process `writes`, rows that do not belong to the resumed run are removed from the file.
+    If this process `writes`, rows that do not belong to the resumed run are removed
+    from the file.
 
     Raises:
         ValueError: another program has changed the file; it is left as it is.
@@ -761,7 +810,10 @@ def read(path: Path, columns: Mapping[str, Column], span: Span, *, writes: bool)
 
 
 def truncate_table(path: Path, mark: Mark, columns: Mapping[str, Column], span: Span) -> Mark:
-    """Drop the rows after a mark, and those of the last steps that are not kept; return the new end of the table."""
+    """Drop the rows after a mark, and the rows of the last steps that are not kept.
+
+    The result is the mark at the new end of the table.
+    """
     tail_rows = [row for row in rows(path, start=mark.tail) if span.keeps(int(row[0]), columns[row[2]].every)]
     draft = path.with_suffix(".tmp")
     with draft.open("wb") as file:

@@ -20,7 +20,10 @@ FILE = "params.npz"
 
 
 def save(folder: Path | None, params: Params) -> None:
-    """Write the parameters, one leaf at a time; processes that do not write call this with None."""
+    """Write the parameters, one leaf at a time.
+
+    Processes that do not write must call this function with `folder=None`.
+    """
     leaves = ((name, np.asarray(devices.gather(leaf))) for name, leaf in leaves_by_path({"params": params}).items())
     if folder is None:
         for _ in leaves:  # all processes take part in gathering
@@ -37,15 +40,19 @@ def save(folder: Path | None, params: Params) -> None:
 
 
 def load_params(folder: Path | str, like: Params = None, *, seed: int = 0) -> Params:
-    """Return `Result.model_params` of a finished run, as NumPy arrays [...], wherever it was trained.
+    """Load the trained model of a finished run, wherever it was trained.
+
+    The result is the run's `Result.model_params`, as NumPy arrays [...].
 
     Args:
         folder: a run folder.
-        like: a tree of the same structure, shapes and dtypes, or `problem.init`. None: nested dicts, as in flax linen.
-        seed: in [0, S), of a run with S seeds.
+        like: a tree with the model's structure, shapes and dtypes, or `problem.init`.
+            With None, the result consists of nested dicts, as in flax linen.
+        seed: the seed to load, in [0, S) for a run with S seeds.
 
     Raises:
-        ValueError: the folder has no trained model, or `like` does not fit it.
+        ValueError: the folder does not have a trained model, or `like` does not match
+            the model.
     """
     path = arguments.folder("folder", folder)
     record = run_folder.read_run_record(path)

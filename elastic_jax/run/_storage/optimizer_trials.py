@@ -1,13 +1,17 @@
-"""The record of an optimiser, by which a run notices that it is resumed with another one.
+"""Record an optimiser, so that a run notices if it is resumed with a different one.
 
-An optimiser consists of two functions that do not show their numbers: `optax.adam(0.001)` looks like `optax.adam(1.0)`.
-So their traced operations are compared, see `changes.operations_checksum`. Checksums made with other versions of
-JAX or optax cannot be compared; then the updates for fixed gradients are. These are computed at many step counts, since
-learning rates may follow schedules, and for small and large gradients, since gradients may be clipped.
+An optimiser consists of two functions that do not show their numbers:
+`optax.adam(0.001)` looks like `optax.adam(1.0)`. A run therefore compares their traced
+operations, see `changes.operations_checksum`.
+
+Checksums from different versions of JAX or optax cannot be compared. In that case, the
+run compares *trials*: the optimiser's updates for fixed gradients. Trials are computed
+at many step counts, since learning rates may follow schedules. They use both small and
+large gradients, since gradients may be clipped.
 
 GPUs and TPUs round the factors of matrix products. An optimiser with such products,
-like Muon, repeats its trials in full precision, so that they agree between devices.
-Those in the default precision are kept for the comparison with older records.
+like Muon, repeats its trials in full precision, so that they agree between devices. The
+trials in the default precision are kept for the comparison with older records.
 """
 
 from functools import partial
@@ -33,7 +37,10 @@ _SIZES = (1e-4, 1e-2, 1e2, 1e4)
 
 
 def probe_optimizer(value: Any, *, params: Params) -> Any:
-    """Return how an optimiser or optax schedule responds to fixed inputs; None for any other value."""
+    """Return how an optimiser or optax schedule responds to fixed inputs.
+
+    The result is None for any other value.
+    """
     with jax.numpy_dtype_promotion("standard"), jax.numpy_rank_promotion("allow"):
         if isinstance(value, optax.GradientTransformation):
             try:
@@ -60,7 +67,11 @@ def probe_optimizer(value: Any, *, params: Params) -> Any:
 
 
 def _trial_updates(optimizer: optax.GradientTransformation, params: Params) -> dict[str, Array]:
-    """Return weighted sums of the updates at each of `COUNTS`, at `_MORE_COUNTS`, and for gradients of each size."""
+    """Return weighted sums of the updates in each trial.
+
+    The trials are at the step counts `COUNTS` and `_MORE_COUNTS`, and with gradients of
+    each size in `_SIZES`.
+    """
     respond = partial(_one_update, optimizer, params)
     first, state = respond(_varied_gradients(params, 1.0), optimizer.init(params))
 

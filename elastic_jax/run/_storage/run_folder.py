@@ -1,4 +1,4 @@
-"""The folder of a run: its recorded configuration, and the check that a restart uses the same one.
+"""The folder of a run: its configuration, and the check that a restart matches it.
 
 RUN_DIR/config.json     "format"; the settings that determine the results ("run"); the versions and machine they were
                         computed with ("environment", and "earlier_environments" if the run was resumed elsewhere);
@@ -7,8 +7,9 @@ RUN_DIR/metrics.csv     the measurements, see `measurements`
 RUN_DIR/checkpoints/    see `checkpointing`
 RUN_DIR/lock            held by the process that writes to the folder
 
-A run is identified by what the user asked for: "asked" and the other settings. Folders without "asked" only have
-descriptions of the library's insides, see `_compat.old_records`. Format 1, of version 0.1, has no "format" key.
+A run is identified by what the user asked for: the entry "asked" and the other
+settings. Folders without "asked" only have descriptions of the library's internals, see
+`_compat.old_records`. Format 1, which version 0.1 wrote, does not have a "format" key.
 """
 
 import json
@@ -58,32 +59,36 @@ CHECKSUM = re.compile(r'"(.*float\d*\[.*\]) crc32 \w+" -> "\1 crc32 \w+"$')
 
 
 class ConfigMismatch(ValueError):  # noqa: N818  (it names what was found)
-    """A run folder holds a run with another configuration; the message names each difference."""
+    """A run folder holds a run with a different configuration.
+
+    The message names each difference.
+    """
 
 
 class NewerFormat(ValueError):  # noqa: N818  (it names what was found)
-    """Something was stored by a later version of the library."""
+    """A run folder or checkpoint was stored by a later version of the library."""
 
     def __init__(self, what: str, found: Any, known: int) -> None:
-        """Say that `what` has the format `found`, while this version reads formats up to `known`."""
+        """Say that `what` has format `found`, while formats up to `known` are read."""
         super().__init__(
             f"{what} has format {found}; this version of elastic_jax reads formats up to {known}. Install a newer one"
         )
 
 
 class InUse(ValueError):  # noqa: N818  (it names what was found)
-    """Another process writes to the run folder."""
+    """Another process is writing to the run folder."""
 
 
 @contextmanager
 def held(folder: Path) -> Iterator[None]:
-    """Create the folder if it is missing, and lock out other processes until the block ends or this process dies.
+    """Create the folder if it is missing, and lock out other processes.
 
-    On storage without `flock`, a file marks the folder as locked. That file stays behind if the process is killed, and
-    then has to be deleted by hand.
+    The lock lasts until the block ends or this process dies. On storage without
+    `flock`, a file marks the folder as locked. That file stays behind if the process is
+    killed, and then has to be deleted by hand.
 
     Raises:
-        InUse: another process holds the lock; the message names it.
+        InUse: another process holds the lock. The message names that process.
     """
     import filelock  # here, so that a run without a folder does not need it
 
@@ -118,10 +123,13 @@ def held(folder: Path) -> Iterator[None]:
 
 @contextmanager
 def opened(folder: Path, records: Records | Mapping[str, Any], mesh: Mesh | None) -> Iterator[None]:
-    """Lock the folder and call `open_folder` in the process that writes; the others check that they see its files.
+    """Lock the folder and call `open_folder`, in the process that writes.
+
+    The other processes check that they see the writer's files.
 
     Raises:
-        ValueError: `held` or `open_folder` failed, or this process does not see the files of the writing process.
+        ValueError: `held` or `open_folder` failed, or this process does not see the
+            files of the writing process.
     """
     if processes.writes(mesh):
         with held(folder):
@@ -138,14 +146,16 @@ def opened(folder: Path, records: Records | Mapping[str, Any], mesh: Mesh | None
 
 
 def open_folder(folder: Path, config: Records | Mapping[str, Any]) -> None:
-    """Create a run folder, or check that it holds a run with the same configuration; then write the configuration.
+    """Create a run folder or check its stored configuration; then write `config`.
 
     Args:
-        folder: created if it does not exist.
-        config: of the run, or plain data. Only the settings in `MAY_CHANGE` may differ from the earlier start.
+        folder: the run folder, which is created if it does not exist.
+        config: the records of the run, or plain data. Only the settings in `MAY_CHANGE`
+            may differ from the earlier start.
 
     Raises:
-        ConfigMismatch: naming each value that differs, as 'path: old -> new'.
+        ConfigMismatch: the configurations differ. The message names each value that
+            differs, as 'path: old -> new'.
         NewerFormat: the folder was written by a later version.
         ValueError: the stored configuration cannot be read.
     """
@@ -174,7 +184,7 @@ def open_folder(folder: Path, config: Records | Mapping[str, Any]) -> None:
 
 
 def _users_files(config: Mapping[str, Any]) -> dict[str, str]:
-    """Return {name: checksum} of the Python files that --algorithm and --problem have loaded."""
+    """Return {name: checksum} of the Python files of --algorithm and --problem."""
     names = [str(config.get(flag)) for flag in ("algorithm", "problem")]
     modules = [sys.modules.get(Path(name).stem if name.endswith(".py") else name) for name in names if "." in name]
     paths = [Path(file) for module in modules if (file := getattr(module, "__file__", None))]
@@ -182,7 +192,7 @@ def _users_files(config: Mapping[str, Any]) -> dict[str, str]:
 
 
 def _differences(stored: Mapping[str, Any], run: Mapping[str, Any], records: Records | Plain) -> list[str]:
-    """Return the differences between a stored configuration and `run`, which is the record of `records`."""
+    """Return how a stored configuration differs from `run`, the record of `records`."""
     old = stored["run"]
     new = to_plain_data(run)
     stored_format = stored.get("format", 1)
@@ -224,7 +234,10 @@ def _check_same_config(
 def _report_changed_checksums(
     folder: Path, changed: Sequence[str], old: Mapping[str, Any], new: Mapping[str, Any]
 ) -> None:
-    """Refuse other data. Warn of other functions, since they may compute the same in another way."""
+    """Refuse changed data, and warn of changed functions.
+
+    A changed function is allowed, since it may compute the same thing in another way.
+    """
     if changes.BATCHES in changed and _rounds_alike(old, new):
         raise ConfigMismatch(
             f"{folder} holds a run with other data: {changes.BATCHES} differ; use another folder, or the old data"
@@ -244,7 +257,7 @@ def _warn(message: str) -> None:
 
 
 def _drop_repeated(mismatches: Iterable[str]) -> list[str]:
-    """Return the differences without repetitions: metrics record the arguments of the problem again."""
+    """Drop repeated differences: metrics record the problem's arguments again."""
     firsts: dict[tuple[str, str], str] = {}
     for line in mismatches:
         path, _, change = line.partition(": ")
@@ -261,8 +274,9 @@ def _rounds_alike(old: Mapping[str, Any], new: Mapping[str, Any]) -> bool:
 def fingerprint(tree: PyTree) -> list[str]:
     """Return, for each leaf, its path and checksum, so that a change of values is noticed.
 
-    It does not depend on where the leaves are, nor on whether the padding of shards is stored. If leaves are split over
-    processes, all of them must call this.
+    The result does not depend on where the leaves are, nor on whether the padding of
+    shards is stored. If leaves are split over processes, all processes must call this
+    function.
     """
     leaves = jax.tree.leaves_with_path(packing.map_packed(packing.Packed.checksums, tree))
     sums = [(path, leaf if isinstance(leaf, str) else checksums.checksum_copies(leaf)[0]) for path, leaf in leaves]
@@ -270,7 +284,7 @@ def fingerprint(tree: PyTree) -> list[str]:
 
 
 def write_atomically(path: Path, text: str) -> None:
-    """Write a file so that at every moment it has either the complete old text or the complete new one."""
+    """Write a file so that it always has the complete old or the complete new text."""
     draft = path.with_suffix(path.suffix + ".tmp")
     with draft.open("w", encoding="utf-8") as file:
         file.write(text)
@@ -295,20 +309,29 @@ def read_config(path: Path) -> dict[str, Any] | None:
 
 
 def drop_newer_metrics(metrics: dict[str, Any], run_dir: Path | str | None, *newer: str) -> dict[str, Any]:
-    """Leave out the `newer` metrics that a stored run was begun without, since a resumed run keeps its metrics."""
+    """Leave out the `newer` metrics that a stored run began without.
+
+    A resumed run has to keep its metrics.
+    """
     record = None if run_dir is None else read_run_record(arguments.folder("run_dir", run_dir))
     stored = metrics if record is None else record.get("metrics", {})
     return {name: metric for name, metric in metrics.items() if name in stored or name not in newer}
 
 
 def read_run_record(folder: Path | None) -> dict[str, Any] | None:
-    """Return the entry "run" of a folder's configuration; None without a folder, or if it has no run yet."""
+    """Return the entry "run" of a folder's configuration.
+
+    The result is None without a folder, or if the folder does not hold a run yet.
+    """
     config = None if folder is None else read_config(folder / CONFIG)
     return None if config is None else config["run"]
 
 
 def _warn_environment_changed(folder: Path, old: Mapping[str, Any], new: Mapping[str, Any]) -> None:
-    """Warn if a run resumes with edited files; or with other package versions or devices, since rounding may differ."""
+    """Warn if a run resumes with edited files, other package versions or other devices.
+
+    Other versions or devices may round differently.
+    """
     old_checksums = old["environment"].get("files", {})
     for name, checksum in new["environment"].get("files", {}).items():
         if old_checksums.get(name, checksum) != checksum:

@@ -2,11 +2,16 @@
 
 docs/run_folders.md lists what is compared when a run is resumed.
 
-The hyper-parameters of an optax optimiser or schedule cannot be read back from it. Instead, `program` is a checksum of
-its operations with all their constants. It is compared if the versions of JAX, optax and this library are unchanged.
-Otherwise the optimiser's updates for fixed gradients are compared: `trial` and `trial_of_steps` for steps up to 10⁶,
-spaced by 26 %, and `trial_of_sizes` for small and large gradients.
-If it multiplies matrices, `trial_of_products` has all of these in full precision.
+The hyper-parameters of an optax optimiser or schedule cannot be read back from the
+object. The record has these entries instead:
+
+- `program` is a checksum of the operations with all their constants. It is compared if
+  the versions of JAX, optax and this library are unchanged. Otherwise the trials below
+  are compared, which are the optimiser's updates for fixed gradients.
+- `trial` and `trial_of_steps` hold the updates at steps up to 10⁶, spaced by 26 %.
+- `trial_of_sizes` holds the updates for small and large gradients.
+- `trial_of_products` holds all trials in full precision, if the optimiser multiplies
+  matrices.
 """
 
 import inspect
@@ -33,11 +38,18 @@ CPU_DEVICES = "cpu_devices"
 MAY_CHANGE = (EXTENDABLE, "num_devices", "devices_per_worker", CPU_DEVICES)
 """Settings that may differ when a run is resumed; another mesh changes only rounding."""
 OLD_RULES = "old_rules"
-"""Entry with the arguments by which a run of an earlier version continues, see `_compat.old_rules`."""
+"""Entry with the arguments with which a run of an earlier version continues.
+
+See `_compat.old_rules`.
+"""
 DERIVED = ("per_gradient", "objective_weights")
 """Entries that follow from the others, and that `comparisons` reads."""
 SHOWN = ("algorithm", "arguments", "measures", "metrics", "optimizers", *DERIVED, OLD_RULES)
-"""Entries for readers: what is bound in the algorithm and its metrics, and the settings of its optimisers."""
+"""Entries that are recorded only for readers.
+
+They show the values bound in the algorithm and its metrics, and the settings of its
+optimisers.
+"""
 _ONLY_WARN = frozenset({"own_optimizers"})
 """Arguments of `build` that do not affect the results."""
 
@@ -57,7 +69,7 @@ class Plain(NamedTuple):
         return self.compared(number)
 
     def defaults(self, number: int) -> dict[str, Any]:
-        """Return no defaults, so that a key missing from an earlier record counts as a difference."""
+        """Return no defaults, so a key missing from an old record is a difference."""
         del number
         return {}
 
@@ -68,7 +80,7 @@ def identifying_entries(run: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def drop_entries(config: Mapping[str, Any], names: tuple[str, ...]) -> dict[str, Any]:
-    """Return the record without these entries, and without the command-line flags that may change."""
+    """Return the record without `names` and the command-line flags that may change."""
     remaining = {name: value for name, value in config.items() if name not in names}
     if isinstance(remaining.get("config"), dict):
         remaining["config"] = {name: value for name, value in remaining["config"].items() if name not in MAY_CHANGE}
@@ -100,7 +112,7 @@ class Records(NamedTuple):
     """Checksums of what the settings cannot show, see `changes`."""
 
     def compared(self, number: int) -> dict[str, Any]:
-        """Return, in the given format, the settings that must not change when a run is resumed."""
+        """Return the settings that a resumed run must keep, in format `number`."""
         whole = self.whole(number)
         return (
             drop_entries(whole, ("asked", "arguments", "measures", "optimizers", *DERIVED))
@@ -127,7 +139,7 @@ class Records(NamedTuple):
         }
 
     def defaults(self, number: int) -> dict[str, Any]:
-        """Return the values that a record of this format implies for entries that it does not have."""
+        """Return the values implied for missing entries in a record of this format."""
         default = _with_default_arguments(self.algorithm)
         algorithm_defaults: dict[str, Any] = {}
         if default is not None and number == 1:
@@ -144,17 +156,20 @@ class Records(NamedTuple):
 
 
 def of_algorithm(algorithm: Algorithm, params: Params) -> dict[str, Any]:
-    """Return the name of a variant and its arguments, under their names in `build`, as plain data.
+    """Return a variant's name and its arguments, named as in `build`, as plain data.
 
     Args:
-        algorithm: of a variant's `build`.
-        params: [...], only their shapes matter.
+        algorithm: the algorithm that a variant's `build` returns.
+        params: [...], the parameters. Only their shapes matter.
     """
     return _record_build_call(algorithm, _cached_probe(params))
 
 
 def _record_build_call(algorithm: Algorithm, responses: Describe) -> dict[str, Any]:
-    """Return `of_algorithm`. A user's `build` can be edited, so all that it binds counts as an argument."""
+    """Return the record of `of_algorithm`.
+
+    A user's `build` can be edited, so every value that it binds counts as an argument.
+    """
     bound = base.hyper_parameters(algorithm)
     declared = algorithm.arguments
     rebound = {
@@ -170,7 +185,7 @@ def _record_build_call(algorithm: Algorithm, responses: Describe) -> dict[str, A
 
 
 def names_in_build(algorithm: Algorithm) -> set[str]:
-    """Return the names of the arguments of one of the library's variants; none for any other."""
+    """Return the argument names of a library variant; an empty set for any other."""
     module = base.module_of(algorithm)
     is_ours = module.__name__.startswith(f"{descriptions.LIBRARY}.algorithms.")
     return set(inspect.signature(module.build).parameters) - _ONLY_WARN if is_ours else set()
@@ -183,7 +198,7 @@ def _record_arguments(algorithm: Algorithm, values: Mapping[str, Any], describe:
 
 
 def _describe_by_call(value: Any, *, responses: Describe | None) -> Any:
-    """Describe an oracle or a problem by the call that made it, and an optimiser by its `responses`."""
+    """Describe an oracle or problem by its call, and an optimiser by `responses`."""
     call = getattr(value.oracle if isinstance(value, Problem) else value, "made_by", None)
     if call is None:
         return None if responses is None else responses(value)
@@ -206,7 +221,11 @@ def _cached_probe(params: Params) -> Describe:
 
 
 def _with_default_arguments(algorithm: Algorithm) -> Algorithm | None:
-    """Return the variant with default arguments; None if it has no `build`, or one that requires more arguments."""
+    """Return the variant built with default arguments.
+
+    The result is None if the variant does not have a `build`, or if `build` requires
+    more arguments.
+    """
     module = base.module_of(algorithm)
     build = getattr(module, "build", None)
     old_rules = getattr(module, "CORRECTED", {})
