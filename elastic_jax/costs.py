@@ -1,10 +1,13 @@
-"""Estimates the operations, memory and seconds of a program on an accelerator from its jaxpr, without running it.
+"""Estimate a program's operations, memory and seconds on an accelerator.
+
+The estimate is made from the program's jaxpr, without running it.
 
     cost = costs.of(jax.make_jaxpr(step)(*shapes), shapes)
     seconds = cost.seconds(costs.ACCELERATORS["h100"])
 
-Loops are counted with their number of iterations; XLA's own `cost_analysis` counts one. Neighbouring elementwise
-operations count as one, since XLA fuses them.
+A loop is counted with its number of iterations, whereas XLA's own `cost_analysis`
+counts one iteration. Neighbouring elementwise operations count as one operation, since
+XLA fuses them.
 """
 
 from __future__ import annotations
@@ -25,7 +28,7 @@ from elastic_jax._engine.jaxpr_cost import (
 UTILISATION = 0.3
 """Assumed fraction of the peak rate that matrix products reach."""
 SECONDS_TO_BEGIN = LAUNCH_OVERHEAD = 5e-6
-"""Assumed minimum duration of an operation."""
+"""Assumed minimum duration of an operation, in seconds."""
 
 
 class Accelerator(NamedTuple):
@@ -35,9 +38,12 @@ class Accelerator(NamedTuple):
     platform: str
     """The platform that JAX lowers for: "cuda" or "tpu"."""
     flops: float
-    """Per second, for float32 products at JAX's default precision: TF32 on GPUs, one pass of bfloat16 on TPUs."""
+    """Operations per second for float32 products at JAX's default precision.
+
+    That precision is TF32 on GPUs, and one pass of bfloat16 on TPUs.
+    """
     flops_bfloat16: float
-    """Per second, for products in bfloat16."""
+    """Operations per second for products in bfloat16."""
     bandwidth: float
     """Bytes per second between memory and processor."""
     memory: float
@@ -45,7 +51,10 @@ class Accelerator(NamedTuple):
 
     @property
     def usable_memory(self) -> float:
-        """Return the bytes that JAX takes: of a GPU 75 %, or the share in $XLA_CLIENT_MEM_FRACTION."""
+        """Return the bytes of memory that JAX takes.
+
+        On a GPU, JAX takes 75 %, or the share in $XLA_CLIENT_MEM_FRACTION.
+        """
         if self.platform != "cuda":
             return self.memory
         name = next(filter(os.environ.get, _MEMORY_FRACTION_VARIABLES), _MEMORY_FRACTION_VARIABLES[-1])
@@ -65,23 +74,29 @@ ACCELERATORS = {
     "tpu-v5e": Accelerator("TPU v5e, one chip", "tpu", 197e12, 197e12, 0.819e12, 16e9),
     "tpu-v6e": Accelerator("TPU v6e, one chip", "tpu", 918e12, 918e12, 1.638e12, 32e9),
 }
-"""Sources: docs.cloud.google.com/tpu/docs for TPUs; for GPUs, glennklockwood.com/garden/processors, which lists
-NVIDIA's figures, and openmetal.io for the memory of the H200."""
+"""The known accelerators by name.
+
+Sources: docs.cloud.google.com/tpu/docs for TPUs; for GPUs,
+glennklockwood.com/garden/processors, which lists NVIDIA's figures, and openmetal.io for
+the memory of the H200.
+"""
 
 
 _FIGURE = re.compile(r"(\d*\.?\d+) *([MGTP])(i?)(B/s|B|FLOPS?|FLOP/s)", re.IGNORECASE)
 
 
 def accelerator(text: str) -> Accelerator:
-    """Return an accelerator by its key in `ACCELERATORS`, or by its figures in any order.
+    """Return an accelerator by its key in `ACCELERATORS`, or by its figures.
 
     Args:
-        text: e.g. "a100", "24GB,80TFLOPS" or "32GiB,275TFLOPS,1.2TB/s,tpu". The rate is that of float32 products at
-            JAX's default precision, and is also taken for bfloat16. Without a bandwidth, it moves as many bytes for
-            each operation as an A100. It is a GPU unless "tpu" is among the figures.
+        text: a key such as "a100", or figures in any order, such as "24GB,80TFLOPS" or
+            "32GiB,275TFLOPS,1.2TB/s,tpu". The rate is for float32 products at JAX's
+            default precision, and is also used for bfloat16. Without a bandwidth, the
+            accelerator moves as many bytes per operation as an A100. It is a GPU unless
+            "tpu" is among the figures.
 
     Raises:
-        ValueError: naming the text and the forms that it may have.
+        ValueError: the text is not understood. The message lists the accepted forms.
 
     Example:
         >>> from elastic_jax import costs
@@ -116,18 +131,20 @@ def accelerator(text: str) -> Accelerator:
 
 
 class Cost(jaxpr_cost.Cost):
-    """The cost of a program, independent of the accelerator; on a mesh, that of all devices together.
+    """The cost of a program, independent of the accelerator.
 
-    Its fields are `flops`, `flops_bfloat16`, `num_bytes`, `num_operations`, `memory` and `is_complete`. `times` repeats
-    a program, and `then` appends another.
+    On a mesh, the cost is the total over all devices. The fields are `flops`,
+    `flops_bfloat16`, `num_bytes`, `num_operations`, `memory` and `is_complete`. The
+    method `times` repeats a program, and `then` appends another program.
     """
 
     __slots__ = ()
 
     def seconds(self, accelerator: Accelerator, num_devices: int = 1) -> float:
-        """Return the expected duration, with `UTILISATION` and `LAUNCH_OVERHEAD`.
+        """Return the expected duration, assuming `UTILISATION` and `LAUNCH_OVERHEAD`.
 
-        Several devices are taken to share the work evenly, and to need no time for their traffic.
+        Several devices are assumed to share the work evenly, and to need no time for
+        their traffic.
         """
         products = self.flops / accelerator.flops + self.flops_bfloat16 / accelerator.flops_bfloat16
         work = products / UTILISATION + self.num_bytes / accelerator.bandwidth
@@ -135,5 +152,8 @@ class Cost(jaxpr_cost.Cost):
 
 
 def of(program: ClosedJaxpr, args: Sequence[Any] = ()) -> Cost:
-    """Return the cost of a program; the values of its flat arguments `args` can determine the length of loops."""
+    """Return the cost of a program.
+
+    The values of its flat arguments `args` can determine the length of its loops.
+    """
     return Cost(*jaxpr_cost.program_cost(program, args))

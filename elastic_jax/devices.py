@@ -3,21 +3,28 @@
     mesh = devices.make_mesh()
     state = devices.place(algorithm.init(key, params), mesh)
     data = devices.place_data(data, mesh)
-    step = jax.jit(algorithm.step, donate_argnums=1, out_shardings=(devices.shardings(state, mesh), None))
+    step = jax.jit(
+        algorithm.step, donate_argnums=1,
+        out_shardings=(devices.shardings(state, mesh), None),
+    )
     state, info = step(devices.replicate(key, mesh), state, data)
 
-Workers are split evenly over the devices; arrays that are not stacked over workers are replicated. With
-`make_mesh(devices_per_worker=m)`, groups of m devices take the place of devices, and split every large array further.
+Workers are split evenly over the devices. Arrays that are not stacked over workers are
+replicated. With `make_mesh(devices_per_worker=m)`, workers are split over groups of m
+devices instead, and each group splits every large array further.
 
-Place *everything* before the first step, including the key: a leaf left on the default device causes a second
-compilation. With `out_shardings` as above the state stays where it was placed, so that the step is compiled exactly
-once. If the state does not fit on one device, create it in place:
+Place *everything* before the first step, including the key, because a leaf left on the
+default device causes a second compilation. With `out_shardings` as above, the state
+stays where it was placed, and the step is compiled exactly once. If the state does not
+fit on one device, create it in place:
 
     placed = devices.shardings(jax.eval_shape(algorithm.init, key, params), mesh)
     state = jax.jit(algorithm.init, out_shardings=placed)(key, params)
 
-With several processes, each must call all of this with the same values, after `jax.distributed.initialize`. On CPUs,
-first call `jax.config.update("jax_cpu_collectives_implementation", "gloo")`. `gather` reads the results.
+With several processes, each process must make all these calls with the same values,
+after `jax.distributed.initialize`. On CPUs, first call
+`jax.config.update("jax_cpu_collectives_implementation", "gloo")`. Use `gather` to read
+the results.
 """
 
 from __future__ import annotations
@@ -45,18 +52,23 @@ MODEL_AXIS = layouts.MODEL_AXIS
 """Name of the second mesh axis, if there is one: the devices that share a worker."""
 
 _DEVICE_BYTES = 24 * 2**20
-"""Address space for each virtual device: two threads with stacks of 8 MiB, and a margin for the rest of XLA."""
+"""Address space for each virtual device.
+
+It covers two threads with stacks of 8 MiB, and a margin for the rest of XLA.
+"""
 _WORKER_AXES = {base.mark(Stacked): 0, base.mark(StackedSlots): 1}
 
 
 def request_cpu_devices(num_devices: int) -> None:
-    """Make the CPU appear as `num_devices` >= 1 devices; call it before anything asks JAX for a device.
+    """Make the CPU appear as `num_devices` >= 1 devices.
 
-    With heavy models, two devices keep two cores busy, which one device does not.
+    Call this function before anything asks JAX for a device. With heavy models, two
+    devices keep two cores busy, while one device does not.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
-        RuntimeError: JAX has already started with another number.
+        TypeError, ValueError: `num_devices` is invalid. The message names its value and
+            its range.
+        RuntimeError: JAX has already started with a different number of devices.
     """
     num_devices = arguments.positive_integer("num_devices", num_devices)
     # XLA aborts if it cannot start a thread
@@ -74,10 +86,11 @@ def request_cpu_devices(num_devices: int) -> None:
 
 
 def use_float64_on_cpu() -> None:
-    """Make JAX use float64 and only the CPU, for checks that need more digits than float32 has.
+    """Make JAX use float64 and only the CPU, for checks that float32 is too coarse for.
 
-    GPUs are slow in float64, TPUs do not support it, and several processes would compete for the same GPU. The
-    environment variable JAX_PLATFORMS overrides the choice of the CPU.
+    GPUs are slow in float64, TPUs do not support it, and several processes would
+    compete for the same GPU. The environment variable JAX_PLATFORMS overrides the
+    choice of the CPU.
     """
     jax.config.update("jax_enable_x64", True)
     if not os.environ.get("JAX_PLATFORMS"):
@@ -85,19 +98,25 @@ def use_float64_on_cpu() -> None:
 
 
 start_exactly = use_float64_on_cpu
-"""Alias for programs of earlier versions."""
+"""Former name of `use_float64_on_cpu`."""
 
 
 def make_mesh(num_devices: int | None = None, *, devices_per_worker: int = 1) -> Mesh:
-    """Return a mesh with the axis `workers`, partitioned automatically; devices are ordered by process.
+    """Return a mesh with the axis `workers`, over which workers are split.
+
+    The mesh is partitioned automatically, and its devices are ordered by process.
 
     Args:
-        num_devices: in [1, number of devices of all processes]; None: all.
-        devices_per_worker: m >= 1, a divisor of `num_devices`. If m > 1, the mesh has a second axis, `model`: m
-            consecutive devices share the parameters, optimiser state and batch of a worker, see `shardings`.
+        num_devices: the number of devices, in [1, number of devices of all processes].
+            None takes all devices.
+        devices_per_worker: the number m >= 1 of devices that share a worker, a divisor
+            of `num_devices`. If m > 1, the mesh has a second axis, `model`. Then m
+            consecutive devices share the parameters, optimiser state and batch of a
+            worker, see `shardings`.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: an argument is invalid. The message names the argument,
+            its value and its range.
     """
     available = _sort_by_process(jax.devices())
     if num_devices is None:
@@ -123,9 +142,10 @@ def make_mesh(num_devices: int | None = None, *, devices_per_worker: int = 1) ->
 
 
 def _sort_by_process(devices: Sequence[jax.Device]) -> list[jax.Device]:
-    """Sort devices by process, so that the rows that a process provides go to its own workers.
+    """Sort devices by process, so that a process's rows go to its own workers.
 
-    `jax.make_mesh` would order TPUs by their wiring, and use only as many as form a rectangle.
+    `jax.make_mesh` would order TPUs by their wiring, and use only as many as form a
+    rectangle.
     """
     return sorted(devices, key=lambda device: (device.process_index, device.id))
 
@@ -137,7 +157,10 @@ def _describe_device_kind(device: jax.Device) -> str:
 
 
 def check_mesh(name: str, mesh: Any) -> Mesh:
-    """Return `mesh`; raise a `TypeError` or `ValueError` unless it is like those of `make_mesh`."""
+    """Return `mesh` if it has the axes and axis types that `make_mesh` gives.
+
+    Any other value raises a `TypeError` or `ValueError`.
+    """
     hint = "make one with devices.make_mesh()"
     arguments.instance(name, mesh, Mesh, hint)
     if mesh.axis_names not in ((AXIS,), (AXIS, MODEL_AXIS)):
@@ -151,7 +174,10 @@ def check_mesh(name: str, mesh: Any) -> Mesh:
 
 
 def check_divisible(name: str, num_workers: int, mesh: Mesh) -> None:
-    """Raise `ValueError` unless the workers can be split evenly over the devices of the mesh, or their groups."""
+    """Raise `ValueError` unless the workers split evenly over the mesh's devices.
+
+    If several devices share a worker, the workers must split evenly over these groups.
+    """
     num_groups = layouts.num_groups(mesh)
     common_divisor = np.gcd(num_workers, mesh.size)
     if num_workers % num_groups:
@@ -164,52 +190,64 @@ def check_divisible(name: str, num_workers: int, mesh: Mesh) -> None:
 
 
 def shardings(state: PyTree, mesh: Mesh) -> PyTree:
-    """Return the sharding that `place` gives each leaf: a tree like `state` of `NamedSharding`s.
+    """Return the `NamedSharding` that `place` gives each leaf of a state.
+
+    Over the axis `workers`, fields annotated `Stacked` are split along their first
+    axis, and fields annotated `StackedSlots` along their second. Large fields annotated
+    `Pooled` are split along the last axis of a leaf that the number of devices divides.
+    Everything else is replicated.
+
+    Over the axis `model`, a leaf is split along the axis that its flax box names
+    (`nn.with_partitioning`, `nnx.with_partitioning`). Without a box, a leaf of at least
+    4,096 entries is split along its longest axis that the number of devices divides,
+    unless it holds keys or indices.
 
     Args:
-        state: the `State` of an algorithm, or any tree; only shapes matter, so `jax.eval_shape(init, ...)` works, too.
-        mesh: of `make_mesh`.
+        state: the `State` of an algorithm, or any tree. Only shapes matter, so the
+            result of `jax.eval_shape(init, ...)` works too.
+        mesh: a mesh from `make_mesh`.
 
     Returns:
-        shardings that split fields annotated `Stacked` on their first axis and those annotated `StackedSlots` on their
-        second, and replicate everything else over `workers`. Over `model`, a leaf is split along the axis that its
-        flax box names (`nn.with_partitioning`, `nnx.with_partitioning`). Without a box, a leaf of at least 4,096
-        entries is split along its longest axis that the devices divide, unless it holds keys or indices.
-        Large fields annotated `Pooled` are split over `workers` along the last axis of a leaf that the devices divide.
+        A tree like `state` of `NamedSharding`s.
 
     Raises:
-        TypeError: a leaf is not an array of numbers; the message names it.
-        ValueError: the size of a worker axis is not a multiple of the number of devices; the message names the field.
+        TypeError: a leaf is not an array of numbers. The message names the leaf.
+        ValueError: the size of a worker axis is not a multiple of the number of
+            devices. The message names the field.
     """
     check_mesh("mesh", mesh)
     return _infer_shardings(arguments.arrays("state", state), mesh, type(state).__name__)
 
 
 def place(state: PyTree, mesh: Mesh) -> PyTree:
-    """Put a `State` on the devices of a mesh: stacked fields are split over them, the others replicated.
+    """Put a `State` on a mesh, splitting stacked fields and replicating the others.
 
     Args:
         state: the `State` of an algorithm, or any tree.
-        mesh: of `make_mesh`; if it spans several processes, all must pass the same values.
+        mesh: a mesh from `make_mesh`. If it spans several processes, all of them must
+            pass the same values.
 
     Returns:
-        the same values in newly allocated memory, so that donating them does not affect `state`.
+        The same values in newly allocated memory, so that donating them does not affect
+        `state`.
 
     Raises:
-        TypeError, ValueError: as `shardings`.
+        TypeError, ValueError: as in `shardings`.
     """
     return jax.tree.map(_place_leaf, state, shardings(state, mesh))
 
 
 def place_data(data: PyTree, mesh: Mesh) -> PyTree:
-    """Split data whose leaves are [n, ...] (as in `base.Shards`) over the devices of a mesh by worker.
+    """Split data over the devices of a mesh, by worker.
 
-    Devices that share a worker each hold all of its data. Shards are padded to the longest, so that each device has the
-    examples of its own workers.
+    The leaves must be [n, ...], as in `base.Shards`. Shards are padded to the longest
+    one, so that each device has the examples of its own workers. Devices that share a
+    worker each hold all of that worker's data.
 
     Raises:
-        TypeError, ValueError: a leaf is not an array of numbers, or the size of its first axis is not a multiple of the
-            number of devices; the message names it.
+        TypeError, ValueError: a leaf is not an array of numbers, or the size of its
+            first axis is not a multiple of the number of devices. The message names the
+            leaf.
     """
     check_mesh("mesh", mesh)
     data = packing.pad_shards(data)
@@ -218,18 +256,19 @@ def place_data(data: PyTree, mesh: Mesh) -> PyTree:
 
 
 def place_own(data: PyTree, mesh: Mesh) -> PyTree:
-    """Split data over the devices of a mesh, where each process provides the rows of its own workers.
+    """Split data over a mesh, with each process providing its own workers' rows.
 
     Args:
-        data: in each process, leaves [len(own_workers(n, mesh)), ...]. Processes that share a worker must pass the
-            same rows for it.
-        mesh: of `make_mesh`.
+        data: the rows of this process, with leaves [len(own_workers(n, mesh)), ...].
+            Processes that share a worker must pass the same rows for that worker.
+        mesh: a mesh from `make_mesh`.
 
     Returns:
-        leaves [n, ...], of which each process holds its part.
+        A tree with leaves [n, ...], of which each process holds its own part.
 
     Raises:
-        TypeError, ValueError: a leaf is not an array of numbers, or its rows cannot be split evenly over the devices.
+        TypeError, ValueError: a leaf is not an array of numbers, or its rows cannot be
+            split evenly over the devices.
     """
     num_groups = layouts.num_groups(check_mesh("mesh", mesh))
     groups = own_workers(num_groups, mesh)
@@ -255,14 +294,17 @@ def place_own(data: PyTree, mesh: Mesh) -> PyTree:
 
 
 def own_workers(num_workers: int, mesh: Mesh) -> list[int]:
-    """Return the workers that have a device in this process, in order: those whose rows it passes to `place_own`.
+    """Return the workers that have a device in this process, in order.
+
+    The process passes the rows of these workers to `place_own`.
 
     Args:
-        num_workers: n >= 1.
-        mesh: of `make_mesh`.
+        num_workers: the number of workers n >= 1.
+        mesh: a mesh from `make_mesh`.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range.
+        TypeError, ValueError: an argument is invalid. The message names the argument,
+            its value and its range.
     """
     num_workers = arguments.worker_count(num_workers)
     check_divisible("num_workers", num_workers, check_mesh("mesh", mesh))
@@ -279,9 +321,10 @@ def replicate(tree: PyTree, mesh: Mesh) -> PyTree:
 
 
 def gather(tree: PyTree) -> PyTree:
-    """Return the values of a tree, wherever they are, as NumPy arrays in every process; keys become their key data.
+    """Return the values of a tree as NumPy arrays in every process, wherever they are.
 
-    All processes must call this, since they send each other their parts.
+    Keys become their key data. All processes must call this function, since they send
+    each other their parts.
     """
     return jax.tree.map(_read, arguments.arrays("tree", tree))
 

@@ -1,18 +1,26 @@
-"""Dry runs: cheap programs are executed, all others are only lowered for an accelerator and their cost recorded.
+"""Dry runs: estimate the time and memory that code needs on an accelerator.
+
+A dry run executes only cheap programs. It lowers all other programs for the
+accelerator, and records their cost.
 
     with dry_run.recording(costs.ACCELERATORS["h100"]) as programs:
         train()
     hours = sum(each.seconds(costs.ACCELERATORS["h100"]) for each in programs) / 3600
 
-Programs that are not executed return ones, so the surrounding code must accept any result. `run.run` takes no steps,
-and needs only the shapes of the parameters, `jax.eval_shape(problem.init, key)`. With a mesh, which may consist of
-virtual devices, its loop is compiled, and its memory and traffic are those of one device, see `run.footprint`. If
-XLA's GPU compiler is installed, it compiles the loops of all runs for a GPU.
+Programs that are not executed return arrays of ones, so the surrounding code must
+accept any result. Results above 1 GiB, such as the parameters from `problem.init`, are
+not allocated.
 
-A program's `memory` is that of one device. A run with a mesh has details in `on_mesh`; add `start_bytes` if you keep
-the initial parameters on the devices, as `sweep` and `--prove` do. Results above 1 GiB, such as those of
-`problem.init`, are not allocated, and `run.run` also accepts shapes as parameters. Only runs are compiled; the memory
-of other programs on a mesh is their traced estimate, divided by the devices of a worker.
+`run.run` takes no steps, and needs only the shapes of the parameters,
+`jax.eval_shape(problem.init, key)`. With a mesh, which may consist of virtual devices,
+the loop of the run is compiled to find the memory and traffic of one device, see
+`run.footprint`. If XLA's GPU compiler is installed, it compiles the loops of all runs
+for a GPU.
+
+A program's `memory` is per device. A run with a mesh has the details in `on_mesh`. Add
+`start_bytes` if you keep the initial parameters on the devices, as `sweep` and
+`--prove` do. Only runs are compiled. The memory of any other program on a mesh is its
+traced estimate, divided by the number of devices per worker.
 """
 
 from __future__ import annotations
@@ -53,7 +61,7 @@ from elastic_jax.data import stand_ins
 CHEAP = 1e8
 """Number of floating-point operations, or of bytes, up to which a program is executed."""
 MOST_ALLOCATED = 2**30
-"""Bytes of the results of a program from which its ones are not allocated, see `ones`."""
+"""Size in bytes above which a program's results are not allocated, see `ones`."""
 TOLD_EVERY = 15.0
 """Seconds between two lines of progress in a log."""
 COMPILED = (
@@ -69,24 +77,30 @@ EXTRA = 'To ask the GPU\'s compiler, install the extra "gpu-compiler"; it does n
 
 
 class OnMesh(NamedTuple):
-    """Bytes that one device of a mesh holds and receives in a run, read from the loop as compiled for that mesh."""
+    """The bytes that one device of a mesh holds and receives in a run.
+
+    The figures are read from the loop, as compiled for that mesh.
+    """
 
     num_devices: int
     devices_per_worker: int
     state_bytes: float
-    """Its share of the states of all seeds and points."""
+    """The device's share of the states of all seeds and points."""
     loop_bytes: float
     """The rest of the loop's memory: data, gradients, activations and measurements."""
     start_bytes: float
-    """Its share of the initial parameters, unless they are donated; not in `memory`."""
+    """The device's share of the initial parameters, unless donated; not in `memory`."""
     between_workers_bytes: float
-    """Received from the devices of other workers, in a step in which averages and all measurements are due."""
+    """Bytes received from the devices of other workers in the busiest step.
+
+    In that step, averages and all measurements are due.
+    """
     between_workers_always_bytes: float
-    """The part of it that is received in every step."""
+    """The part of `between_workers_bytes` that is received in every step."""
     within_worker_bytes: float
-    """Received in the same step from the devices that share its worker."""
+    """Bytes received from the other devices of the same worker in the busiest step."""
     within_worker_always_bytes: float
-    """The part of it that is received in every step."""
+    """The part of `within_worker_bytes` that is received in every step."""
 
 
 class Planned(NamedTuple):
@@ -100,10 +114,14 @@ class Planned(NamedTuple):
     memory: float
     """Bytes on one device: the arguments, and the peak memory in addition to them."""
     on_mesh: OnMesh | None = None
-    """None unless this is a run with a mesh."""
+    """The figures of one device if this is a run with a mesh, and None otherwise."""
 
     def seconds(self, accelerator: Accelerator) -> float:
-        """Return the expected duration, if the devices share the work evenly and their traffic takes no time."""
+        """Return the expected duration on an accelerator.
+
+        The devices are assumed to share the work evenly, and their traffic to take no
+        time.
+        """
         return self.cost.seconds(accelerator, self.on_mesh.num_devices if self.on_mesh else 1)
 
 
@@ -116,18 +134,27 @@ class Recorder:
     is_computing: bool = False
     """True if all programs are executed at the moment, see `computing`."""
     known: dict[Hashable, Any] = field(default_factory=dict)
-    """Costs of steps of `run.run`, so that runs that differ only in their seed are analysed once."""
+    """Cached costs of the steps of `run.run`.
+
+    Runs that differ only in their seed are thus analysed once.
+    """
     devices_per_worker: int = field(default=1, kw_only=True)
-    """Devices per worker of the last mesh; results that were not allocated are taken to be split over so many."""
+    """Number of devices per worker in the last mesh.
+
+    Results that were not allocated are assumed to be split over this many devices.
+    """
     chip: str | None = field(default=None, kw_only=True)
     """The GPU for which the loops of runs are compiled; None without its compiler."""
     _lowered: set[Hashable] = field(default_factory=set)
 
     def lower(self, kind: Hashable, make: Callable[[], ClosedJaxpr]) -> None:
-        """Lower the program that `make` returns, unless one of the same kind, e.g. with another step size, already was.
+        """Lower the program that `make` returns, once for each `kind`.
+
+        Programs of the same kind may differ in a step size, for example.
 
         Raises:
-            Exception: any error of JAX if the program cannot be lowered for the accelerator.
+            Exception: any error of JAX if the program cannot be lowered for the
+                accelerator.
         """
         if kind in self._lowered:
             return
@@ -143,7 +170,10 @@ class Recorder:
     def answer(
         self, name: str, program: ClosedJaxpr, args: Sequence[Any], run: Callable[[], Sequence[Any]]
     ) -> Sequence[Any] | None:
-        """Execute a cheap program; record any other, and return ones. None means: execute it, now and in future."""
+        """Execute a cheap program; record any other program and return ones.
+
+        The result None tells the caller to execute the program, now and in future.
+        """
         if self.is_computing:
             return run()
         cost = costs.of(program, args)
@@ -202,7 +232,7 @@ def recording(accelerator: Accelerator) -> Iterator[list[Planned]]:
 
 
 def _choose_chip(accelerator: Accelerator) -> str | None:
-    """Return the GPU to compile for; an A100 replaces one that is only known by its figures."""
+    """Return the GPU to compile for; an A100 if only the GPU's figures are known."""
     chip = next((name for name in _engine.gpu_compiler.CHIPS if name in accelerator.name), "A100")
     return chip if accelerator.platform == "cuda" and _engine.gpu_compiler.devices(chip) else None
 
@@ -215,7 +245,10 @@ def computing() -> Iterator[None]:
 
 
 def ones(shapes: Any) -> Any:
-    """Return arrays of ones that take the memory of one number each; shapes of keys are returned unchanged."""
+    """Return arrays of ones with these shapes, each using the memory of one number.
+
+    Shapes of keys are returned unchanged.
+    """
     return jax.tree.map(
         lambda shape: (
             np.broadcast_to(np.ones((), shape.dtype), shape.shape) if isinstance(shape.dtype, np.dtype) else shape
@@ -225,39 +258,48 @@ def ones(shapes: Any) -> Any:
 
 
 def is_unallocated(array: Any) -> bool:
-    """Return whether an array is one of `ones`, which a copy would allocate."""
+    """Return whether an array came from `ones`, so that a copy would allocate it."""
     return getattr(array, "size", 0) > 1 and not any(getattr(array, "strides", (1,)))
 
 
 def for_shapes(params: Any) -> Any:
-    """Return the tree with `ones` for its `jax.ShapeDtypeStruct`s; outside of a dry run, return it unchanged."""
+    """Replace the `jax.ShapeDtypeStruct`s of a tree by `ones` during a dry run.
+
+    Outside of a dry run, the tree is returned unchanged.
+    """
     if _recorder is None:
         return params
     return jax.tree.map(lambda leaf: ones(leaf) if isinstance(leaf, jax.ShapeDtypeStruct) else leaf, params)
 
 
 class EndedError(BaseException):
-    """Ends a dry run where the next code would need real results."""
+    """Raised to end a dry run where the following code would need real results."""
 
 
 def end() -> None:
-    """End a dry run before results are examined; outside of one, do nothing."""
+    """End a dry run before results are examined; do nothing outside of a dry run."""
     if _recorder is not None:
         raise EndedError
 
 
 class Need(NamedTuple):
-    """The cost of all programs of one name."""
+    """The total cost of all programs with the same name."""
 
     name: str
     num_programs: int
     num_steps: int
     flops: float
     memory_bytes: float
-    """Peak memory of a device in the largest program; on a mesh, with the initial parameters unless donated."""
+    """Peak memory of a device in the largest program.
+
+    On a mesh, it includes the initial parameters unless they are donated.
+    """
     hours: float
     is_complete: bool
-    """False if a loop was counted once, because its number of iterations depends on computed values."""
+    """False if a loop was counted only once.
+
+    That happens if its number of iterations depends on computed values.
+    """
     on_mesh: OnMesh | None = None
     """Figures of the largest run with a mesh; None if there is none."""
 
@@ -265,19 +307,25 @@ class Need(NamedTuple):
 def plan(
     experiment: Callable[..., object], config: Any, *, size: str, name: str, accelerator: str
 ) -> tuple[dict[str, Any], int]:
-    """Print what an experiment needs; return the record, and status 1 if it exceeds the accelerator's memory."""
+    """Print what an experiment needs, and return the record and an exit status.
+
+    The status is 1 if the experiment exceeds the accelerator's memory.
+    """
     with tempfile.TemporaryDirectory() as folder:
         work = partial(experiment, config, size=size, run_dir=Path(folder))
         return report(work, name=f"{name}, size {size}", accelerator=accelerator)
 
 
 def report(work: Callable[[], object], *, name: str, accelerator: str) -> tuple[dict[str, Any], int]:
-    """Print what `work()` needs in a dry run; return the record, and status 1 if a device has too little memory.
+    """Print what `work()` needs in a dry run, and return the record and an exit status.
+
+    The status is 1 if a device has too little memory.
 
     Args:
-        work: any code; what it prints is not shown.
-        name: for the title.
-        accelerator: a name, or a memory and a rate, see `costs.accelerator`.
+        work: a function that runs any code. What it prints is not shown.
+        name: the name to show in the title.
+        accelerator: the name of an accelerator, or its memory and rate, see
+            `costs.accelerator`.
     """
     hardware = costs.accelerator(arguments.instance("accelerator", accelerator, str, 'e.g. "h100"'))
     usable = hardware.usable_memory
@@ -343,7 +391,10 @@ def report(work: Callable[[], object], *, name: str, accelerator: str) -> tuple[
 
 @contextmanager
 def _show_progress(text: str, programs: Sequence[Planned]) -> Iterator[None]:
-    """Show what has been recorded so far: in one line of a terminal, or in a new line of a log now and then."""
+    """Show what has been recorded so far.
+
+    A terminal gets one line that is updated, and a log gets a new line now and then.
+    """
     console = Console(stderr=True)
     start = time.perf_counter()
     is_over = threading.Event()

@@ -1,7 +1,9 @@
-"""Figures for papers and talks, with legible type and curves that colour-blind readers can distinguish.
+"""Figures for papers and talks.
 
-with figures.paper("column", font="times"):
-    figures.save_twice(comparisons.draw(runs), Path("loss"))
+They have legible type, and curves that colour-blind readers can distinguish.
+
+    with figures.paper("column", font="times"):
+        figures.save_twice(comparisons.draw(runs), Path("loss"))
 """
 
 from __future__ import annotations
@@ -37,9 +39,9 @@ class Layout(NamedTuple):
     """The size of a figure and of its type."""
 
     width: float
-    """Inches."""
+    """Width in inches."""
     height: float | None
-    """Inches; None if it depends on the number of panels."""
+    """Height in inches; None if it depends on the number of panels."""
     num_columns: int
     """Largest number of panels in a row."""
     scale: float = 1.0
@@ -51,7 +53,7 @@ LAYOUTS = {
     "page": Layout(PAGE, None, 2),
     "talk": Layout(40 / 3, 7.5, 2, 2.4),
 }
-"""One column of a page with two, both columns, and a slide of 16:9."""
+"""The layouts for one column of a two-column page, both columns, and a 16:9 slide."""
 _layout: ContextVar[Layout] = ContextVar("layout", default=LAYOUTS["page"])
 
 FONTS: dict[str, Any] = {
@@ -59,7 +61,7 @@ FONTS: dict[str, Any] = {
     "times": {"font.family": "STIXGeneral", "mathtext.fontset": "stix"},
     "latex": {"font.family": "cmr10", "mathtext.fontset": "cm", "axes.formatter.use_mathtext": True},
 }
-"""Type that comes with Matplotlib: sans serif, Times, and Computer Modern, which is LaTeX's default."""
+"""Fonts that come with Matplotlib: sans serif, Times, and LaTeX's Computer Modern."""
 
 COLORS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
 """The palette of Okabe and Ito, darkest colours first."""
@@ -71,12 +73,15 @@ CURVES: tuple[dict[str, Any], ...] = tuple(
     {"color": COLORS[number % len(COLORS)], "linestyle": PATTERNS[number % len(PATTERNS)]}
     for number in range(len(COLORS) * len(PATTERNS))
 )
-"""Colour and line style of each curve. Neighbours differ in both, so that they can be distinguished in grey print."""
+"""Colour and line style of each curve.
+
+Neighbouring curves differ in both, so that they can be distinguished in grey print.
+"""
 
 DIGIT_WIDTH = 0.06
 """Width of one digit of a tick label, as a fraction of the panel's width."""
 ROOM = DIGIT_WIDTH
-"""Alias for programs of earlier versions."""
+"""Former name of `DIGIT_WIDTH`."""
 
 STYLE: Any = {
     "font.size": 7.5,
@@ -104,11 +109,13 @@ def paper(style: str = "page", *, font: str = "sans") -> Iterator[None]:
     """Apply a layout and a font to all figures drawn and saved in this context.
 
     Args:
-        style: "column" (3.5 inches wide), "page" (7 inches) or "talk" (a slide of 16:9 with large type).
-        font: "sans", "times", or "latex" for Computer Modern; LaTeX need not be installed.
+        style: the layout, which is "column" (3.5 inches wide), "page" (7 inches) or
+            "talk" (a 16:9 slide with large type).
+        font: "sans", "times", or "latex" for Computer Modern. LaTeX does not have to be
+            installed.
 
     Raises:
-        ValueError: naming the argument, its value and the known ones.
+        ValueError: `style` or `font` is unknown. The message lists the known values.
     """
     layout = LAYOUTS[arguments.one_of("style", style, LAYOUTS)]
     type_face = FONTS[arguments.one_of("font", font, FONTS)]
@@ -128,7 +135,8 @@ def paper(style: str = "page", *, font: str = "sans") -> Iterator[None]:
 def panels(rows: int, columns: int, *, height: float, **options: Any) -> tuple[Figure, np.ndarray]:
     """Return a figure with its axes [rows, columns].
 
-    It has the width that `paper` chose, and is `height` inches high unless `paper` chose the height, too.
+    The figure has the width that `paper` chose. It is `height` inches high, unless
+    `paper` chose the height too.
     """
     from matplotlib import pyplot as plt  # after the backend is chosen
 
@@ -137,7 +145,10 @@ def panels(rows: int, columns: int, *, height: float, **options: Any) -> tuple[F
 
 
 def flat_panels(number: int, *, height: float) -> tuple[Figure, list[Axes]]:
-    """Return a figure with `number` panels in the columns of its layout, each about `height` inches high."""
+    """Return a figure with `number` panels, each about `height` inches high.
+
+    The panels fill the columns of the current layout.
+    """
     num_columns = min(_layout.get().num_columns, number)
     num_rows = -(-number // num_columns)
     figure, axes = panels(num_rows, num_columns, height=0.5 + height * num_rows)
@@ -165,7 +176,10 @@ def draw(
     label: str = "",
     linestyle: Any = "-",
 ) -> None:
-    """Draw a curve with its band shaded; on a logarithmic vertical axis, the band is `bands.of_logarithm`."""
+    """Draw a curve with its band shaded.
+
+    On a logarithmic vertical axis, the band is converted by `bands.of_logarithm`.
+    """
     axis.plot(positions, band.middle, color=color, marker=marker, linestyle=linestyle, label=label or None)
     _shade(axis, positions, band, color)
 
@@ -183,7 +197,7 @@ def _shade(axis: Axes, positions: np.ndarray, band: Band, color: str) -> None:
 
 
 def _fit_bands(figure: Figure | SubFigure) -> None:
-    """Redraw the bands of axes that have become logarithmic, and fit the limits of these axes again."""
+    """Redraw the bands of axes that have become logarithmic, and refit their limits."""
     for axis in figure.axes:
         linear_bands = [artist for artist in axis.collections if artist in _SHADED]
         if axis.get_yscale() != "log" or not linear_bands:
@@ -199,7 +213,10 @@ def _fit_bands(figure: Figure | SubFigure) -> None:
 
 
 def plain_ticks(axis: Axes, positions: Any) -> None:
-    """Put ticks of a logarithmic horizontal axis only at `positions`, labelled with plain numbers where they fit."""
+    """Put the ticks of a logarithmic horizontal axis only at `positions`.
+
+    The ticks are labelled with plain numbers, as far as the labels fit.
+    """
     ordered = np.sort(np.asarray(positions, float))[::-1]
     offsets = np.log(ordered / ordered[-1]) / max(np.log(ordered[0] / ordered[-1]), 1e-9)
     labelled: list[float] = []
@@ -216,7 +233,10 @@ def plain_ticks(axis: Axes, positions: Any) -> None:
 
 
 def plain_decades(axis: Axes, *, which: Literal["x", "y"] = "y") -> None:
-    """Label a logarithmic axis, "x" or "y", at powers of ten, and in between if fewer than three are visible."""
+    """Label the logarithmic axis "x" or "y" at powers of ten.
+
+    If fewer than three powers are visible, there are also labels in between.
+    """
     _fit_bands(axis.figure)
     scale = axis.xaxis if which == "x" else axis.yaxis
     low, high = sorted(scale.get_view_interval())
@@ -237,7 +257,10 @@ def plain_decades(axis: Axes, *, which: Literal["x", "y"] = "y") -> None:
 
 
 def legend(figure: Figure, axes: Any, *, columns: int) -> None:
-    """Add one legend below all panels, with each label once, in at most `columns` columns that fit on the figure."""
+    """Add one legend below all panels, in which each label appears once.
+
+    The legend has as many columns as fit on the figure, but at most `columns`.
+    """
     handles_by_label: dict[str, Any] = {}
     for axis in np.ravel(axes):
         handles, labels = axis.get_legend_handles_labels()
@@ -264,12 +287,13 @@ def save(figure: Figure, path: Path) -> None:
 
 
 def save_twice(figure: Figure, path: Path | str) -> list[Path]:
-    """Save the figure as PNG and PDF, and return both paths in this order; `path` may end in either suffix, or none.
+    """Save the figure as PNG and PDF, and return the two paths in this order.
 
-    The folder is created if it does not exist. Characters missing from the font are taken from other fonts.
+    `path` may end in either suffix, or have none. The folder is created if it does not
+    exist. Characters missing from the font are taken from other fonts.
 
     Raises:
-        ValueError: the path is an address, such as gs://bucket/loss.
+        ValueError: the path is a URL, such as gs://bucket/loss.
     """
     stem = files.expand_path(path)
     if stem.suffix.lower() in (".png", ".pdf"):
@@ -286,9 +310,11 @@ def save_twice(figure: Figure, path: Path | str) -> list[Path]:
 
 
 def plain_text(text: str) -> str:
-    """Return text that Matplotlib shows literally: no mathematics between dollars, no label hidden by an underscore.
+    """Escape text so that Matplotlib shows it literally.
 
-    Control characters are escaped, and a line that is wider than the figure is broken.
+    Dollar signs then do not start mathematics, and a leading underscore does not hide a
+    label. Control characters are escaped, and a line that is wider than the figure is
+    broken.
     """
     layout = _layout.get()
     width = int(layout.width / layout.scale * _LETTERS_PER_INCH)
@@ -304,13 +330,16 @@ def plain_text(text: str) -> str:
 
 
 _LETTERS_PER_INCH = 15
-"""In a legend of `STYLE`, with room for its line."""
+"""Letters per inch in a legend of `STYLE`, leaving room for the legend's line."""
 _SYMBOLS = (
     {letter: letter for letter in "<>|αβγδεζηθικλμνξπρστυφχψωΓΔΘΛΞΠΣΦΨΩ≤≥≈×±−→∞"}
     | {letter: f"\\{letter}" for letter in "_{}"}
     | {"\\": r"\backslash"}
 )
-"""Characters that Computer Modern has only in mathematics; text with other ones is set in a similar font."""
+"""Characters that Computer Modern has only in mathematics.
+
+Text with any other missing character is set in a similar font.
+"""
 
 
 def _format_tick(value: float, position: int | None = None) -> str:

@@ -1,17 +1,25 @@
 """Metrics, which are measured in the same way for every algorithm.
 
-A metric is a *measure*, a pure function of one `Moment` of a run, and a cadence: `loss(10)` is measured at steps 0,
-10, 20, ... and at the last one. Measures read x_t (`Moment.params`) and what happened in the step (`Moment.info`), but
-not the fields of a variant's state. So each works for every variant and any number k of active workers.
+A metric consists of a *measure* and a cadence. The measure is a pure function of one
+`Moment` of a run. The cadence says when to measure: `loss(10)` is measured at steps 0,
+10, 20, ... and at the last step.
 
-A `Total` is summed over *all* steps, so that nothing between two measurements is missed: row t of `total_bits(100)` is
-the sum over the steps 0, ..., t. A `Running` metric carries any other value over all steps, such as the largest value
-so far and its step.
+Measures read x_t (`Moment.params`) and what happened in the step (`Moment.info`), but
+not the fields of a variant's state. Each measure therefore works for every variant, and
+for any number k of active workers.
 
-Row t is of x_t, before step t. `objective`, `grad_norm_sq`, `curvature` and `evaluate` are measured once more after the
-last step, at the server's model if there is one: see `run.Result.final`.
+A `Total` is summed over *all* steps, so that nothing between two measurements is
+missed. Row t of `total_bits(100)` is the sum over the steps 0, ..., t. A `Running`
+metric carries any other value over all steps, such as the largest value so far and its
+step.
 
-docs/results.md says where the estimates of noise, heterogeneity and agreement are valid.
+Row t is measured at x_t, before step t. The metrics of the model are `objective`,
+`weighted_objective`, `grad_norm_sq`, `curvature`, `test_accuracy` and `evaluate`. They
+apply `optimizers.evaluation_params` to x_t. They are measured once more after the last
+step, at the server's model if there is one, see `run.Result.final`.
+
+docs/results.md says where the estimates of noise, heterogeneity and agreement are
+valid.
 """
 
 from __future__ import annotations
@@ -50,16 +58,16 @@ from elastic_jax.links import Link
 
 
 class Moment(NamedTuple):
-    """A step of a run, with the state before and after it."""
+    """One step of a run, with the state before and after it: the input of a measure."""
 
     num_steps: Array
-    """int32[]. t: steps taken before this one."""
+    """int32[]. The number t of steps taken before this one."""
     params: Params
-    """[...], parameter units. x_t."""
+    """[...], parameter units. The global parameters x_t before the step."""
     new_params: Params
-    """[...], parameter units. x_{t+1}."""
+    """[...], parameter units. The global parameters x_{t+1} after the step."""
     info: Info
-    """What happened in the step."""
+    """The `Info` that the step returned."""
     state: PyTree
     """The algorithm's state before the step."""
     new_state: PyTree
@@ -67,11 +75,14 @@ class Moment(NamedTuple):
     data: PyTree
     """The data that the step got."""
     key: Array | None = None
-    """key[] or key[2]. The key that the step got; with it the step's schedule can be drawn again."""
+    """key[] or key[2]. The step's key, with which its schedule can be drawn again."""
     algorithm: Algorithm | None = None
     """The algorithm that took the step."""
     is_last: Array | None = None
-    """bool[]. Whether the run ends with this step; given to `Running` metrics and to `Total`s with a `start`."""
+    """bool[]. True if the run ends with this step.
+
+    Only `Running` metrics and `Total`s with a `start` get this field.
+    """
 
 
 Measure: TypeAlias = Callable[[Moment], PyTree]
@@ -79,25 +90,46 @@ Measure: TypeAlias = Callable[[Moment], PyTree]
 
 
 class Total(NamedTuple):
-    """A measure that is summed over workers and steps, with compensation on the device and in float64 on the host."""
+    """A measure that is summed over workers and steps.
+
+    The device uses compensated summation, and the host sums in float64.
+    """
 
     per_step: Callable[..., PyTree]
-    """`per_step(moment)` returns what one step adds, an array of any shape; its elements are summed. With `start`, it
-    is `per_step(carried, moment) -> (carried, what the step adds)`."""
+    """Function `per_step(moment)` that returns what one step adds.
+
+    The result is an array of any shape, whose elements are summed. With `start`, the
+    signature is `per_step(carried, moment) -> (carried, what the step adds)`.
+    """
     start: Callable[[Algorithm], PyTree] | None = None
-    """`start(algorithm) -> tree of arrays`: what is carried into step 0; None if steps are measured independently."""
+    """Function `start(algorithm)` that returns the tree of arrays to carry into step 0.
+
+    It is None if the steps are measured independently.
+    """
 
 
 class Running(NamedTuple):
-    """A value that is carried over all steps, such as a maximum: row t holds it after steps 0, ..., t."""
+    """A value that is carried over all steps, such as a maximum.
+
+    Row t holds the value after steps 0, ..., t.
+    """
 
     start: Callable[..., PyTree]
-    """`start() -> tree of arrays`, `start(algorithm)` or `start(algorithm, params)`: the value before step 0. Of
-    `params`, [...], only the shapes and dtypes are those of x_t; the values are 0."""
+    """Function that returns the value before step 0, a tree of arrays.
+
+    Its signature is `start()`, `start(algorithm)` or `start(algorithm, params)`.
+    `params` [...] has the shapes and dtypes of x_t, but its values are 0.
+    """
     update: Callable[[PyTree, Moment], PyTree]
-    """`update(carried, moment) -> carried`, of the same shapes and dtypes; pure, traced under `jit`."""
+    """Function `update(carried, moment) -> carried` that adds one step.
+
+    It must keep the shapes and dtypes, and be pure, since it is traced under `jit`.
+    """
     read: Callable[[PyTree], PyTree] | None = None
-    """`read(carried)`: what a measurement records, an array or a tree; None: all that is carried."""
+    """Function `read(carried)` that returns the array or tree to record.
+
+    With None, the whole carried value is recorded.
+    """
 
 
 class Metric(NamedTuple):
@@ -105,11 +137,18 @@ class Metric(NamedTuple):
 
     measure: Measure | Total | Running
     every: int
-    """>= 1, steps: it is measured when t is a multiple of this and at the last step, and not computed otherwise."""
+    """Number of steps between two measurements, >= 1.
+
+    The metric is measured when t is a multiple of `every`, and at the last step. It is
+    not computed in other steps.
+    """
 
 
 class _OfModel(partial[PyTree]):
-    """A measure that reads only the parameters, state and data of a `Moment`, so that it does not need a step."""
+    """A measure of the model, which can be evaluated without taking a step.
+
+    It reads only the parameters, state and data of a `Moment`.
+    """
 
 
 @descriptions.part(name="metrics.metric")
@@ -124,7 +163,10 @@ def metric(measure: Measure | Total | Running, every: int) -> Metric:
 
 
 def check_measure(name: str, measure: Any) -> Measure | Total | Running:
-    """Return `measure`, a function of a `Moment`, a `Total` or a `Running`; raise a `TypeError` for anything else."""
+    """Return `measure` if it is a function of a `Moment`, a `Total` or a `Running`.
+
+    Anything else raises a `TypeError`.
+    """
     if isinstance(measure, Running):
         hints = ["of nothing, or of the algorithm", "of what is carried and a metrics.Moment", "of what is carried"]
     elif isinstance(measure, Total):
@@ -139,43 +181,61 @@ def check_measure(name: str, measure: Any) -> Measure | Total | Running:
 
 @descriptions.part(name="metrics.loss")
 def loss(every: int) -> Metric:
-    """float[]: mean loss of the active workers, each at its view and on its sample."""
+    """Measure the mean loss of the active workers, float[].
+
+    Each worker's loss is taken at its own view and on its own sample.
+    """
     return metric(_loss, every)
 
 
 @descriptions.part(name="metrics.consistency_distance_sq")
 def consistency_distance_sq(every: int) -> Metric:
-    """float[k], parameter units squared: ‖x_t - v_t^i‖², whose mean over runs the theory bounds by α²B²."""
+    """Measure the squared distance ‖x_t - v_t^i‖² of each active worker's view.
+
+    The value is float[k], in parameter units squared. The theory bounds its mean over
+    runs by α²B².
+    """
     return metric(_consistency_distance_sq, every)
 
 
 @descriptions.part(name="metrics.consensus_distance_sq")
 def consensus_distance_sq(every: int) -> Metric:
-    """float[], parameter units squared: (1/k) Σ_i ‖v_t^i - v̄_t‖² over the views of the active workers."""
+    """Measure the spread (1/k) Σ_i ‖v_t^i - v̄_t‖² of the active workers' views.
+
+    The value is float[], in parameter units squared.
+    """
     return metric(_consensus_distance_sq, every)
 
 
 @descriptions.part(name="metrics.curvature_distance")
 def curvature_distance(every: int) -> Metric:
-    """float[], loss units: C = ½ mean_i ⟨v_t^i - x_t, g_i(v_t^i) - g_i(x_t)⟩, squared distance times curvature.
+    """Measure the squared distance of the views from x_t, weighted by the curvature.
 
-    The mean is over the active workers. Both gradients use the step's own samples, so C needs neither L nor all the
-    data. On a quadratic with Hessians H_i it is ½ mean_i (v^i - x)ᵀ H_i (v^i - x). It can be negative where the loss is
-    not convex, and is NaN for a step that does not call an oracle of `base.bind`.
+    The value is C = ½ mean_i ⟨v_t^i - x_t, g_i(v_t^i) - g_i(x_t)⟩, a float[] in loss
+    units. The mean is over the active workers. Both gradients use the step's own
+    samples, so C needs neither L nor all the data.
 
-    A measurement costs one more gradient for each active worker, or two if the engine repeats the step to measure it.
+    On a quadratic with Hessians H_i, C is ½ mean_i (v^i - x)ᵀ H_i (v^i - x). C can be
+    negative where the loss is not convex. It is NaN for a step that does not call an
+    oracle of `base.bind`.
+
+    A measurement costs one more gradient for each active worker, or two if the engine
+    repeats the step to measure it.
 
     Args:
-        every: >= 1, steps between two measurements. If it has a common divisor with a period of the method, some
-            phases of a round are never measured; `coprime_interval` has none.
+        every: the number of steps between two measurements, >= 1. If it shares a
+            divisor with a period of the method, some phases of a round are never
+            measured. `coprime_interval` returns a value that avoids this.
     """
     return metric(_curvature_distance, every)
 
 
 def coprime_interval(algorithm: Algorithm) -> int:
-    """Return the shortest interval of 13 steps or more that shares no divisor with a period of the algorithm.
+    """Return an interval for metrics that is coprime to the algorithm's periods.
 
-    Every positive integer among its arguments, and those of its parts, counts as a period, and so do 2 to 12.
+    The result is the shortest such interval of 13 steps or more. Every positive integer
+    among the arguments of the algorithm and of its parts counts as a period, and so do
+    2 to 12.
     """
     arguments.instance("algorithm", algorithm, Algorithm, "made by a variant's build")
     periods = {*range(2, 13), algorithm.num_workers}
@@ -190,37 +250,51 @@ def coprime_interval(algorithm: Algorithm) -> int:
 
 @descriptions.part(name="metrics.staleness")
 def staleness(every: int) -> Metric:
-    """int32[k], steps: age of each view."""
+    """Measure the age of each active worker's view, int32[k], in steps."""
     return metric(_staleness, every)
 
 
 @descriptions.part(name="metrics.grad_second_moment")
 def grad_second_moment(every: int) -> Metric:
-    """float[k], gradient units squared: ‖g_t^i‖², whose mean over runs is at most M²; 0 in empty slots."""
+    """Measure the squared norm ‖g_t^i‖² of each active worker's gradient.
+
+    The value is float[k], in gradient units squared, with 0 in empty slots. Its mean
+    over runs is at most M².
+    """
     return metric(_grad_second_moment, every)
 
 
 @descriptions.part(name="metrics.grad_variance")
 def grad_variance(every: int) -> Metric:
-    """float[3], gradient units squared: σ² = (1/n) Σ_i E‖g^i - ∇f_i‖², with the ends of a band of 95 %.
+    """Estimate the gradient variance σ² = (1/n) Σ_i E‖g^i - ∇f_i‖².
 
-    It is estimated from the gradients of steps 0, ..., t alone. d^i is the deviation of a worker's gradient from the
-    mean of all n, and s the step before t in which all workers had the same view:
+    The value is float[3], in gradient units squared: the estimate and the ends of its
+    95 % band.
+
+    The estimate uses only the gradients of steps 0, ..., t. Let d^i be the deviation of
+    a worker's gradient from the mean of all n gradients. Let s be the last step before
+    t in which all workers had the same view. Then
 
         ζ² = mean over t of (1/n) Σ_i ⟨d_s^i, d_t^i⟩,    σ² = mean over t of 1/(n - 1) Σ_i ‖d_t^i‖² - ζ² n/(n - 1)
 
-    The noise of two steps is independent, so that only differences between the f_i remain in ζ². The proof is in
-    `elastic_jax._metrics.noise`. Intervals come from the means of 10 to 20 blocks of steps, and are NaN before there
-    are 10. They do not cover these biases:
+    The noise of two steps is independent, so only differences between the f_i remain in
+    ζ². The proof is in `elastic_jax._metrics.noise`.
 
-    - Both assume that ∇f_i - ∇f hardly changes from s to t. With a large step size, or long rounds of local steps, it
-      does: ζ² is then too small and σ² too large.
-    - Samples have to be independent. They are not if batches are drawn without replacement from few examples.
-    - With batch normalisation, g^i depends on the whole batch, and its mean is not a gradient of f_i.
+    The band comes from the means of 10 to 20 blocks of steps, and is NaN until there
+    are 10 blocks. It does not cover these biases:
 
-    Only steps count in which all n >= 2 workers compute at the same view. Local methods have one in every round. The
-    estimate is NaN for methods without such steps: those in which workers take turns, and gossip, in which they never
-    have the same parameters. The optimiser does not matter.
+    - Both estimates assume that ∇f_i - ∇f hardly changes from s to t. It does change
+      with a large step size, or with long rounds of local steps. ζ² is then too small,
+      and σ² too large.
+    - Samples have to be independent. They are dependent if batches are drawn without
+      replacement from few examples.
+    - With batch normalisation, g^i depends on the whole batch, and its mean is not a
+      gradient of f_i.
+
+    A step counts only if all n >= 2 workers compute at the same view. Local methods
+    have one such step in every round. The estimate is NaN for methods without such
+    steps: methods in which workers take turns, and gossip, in which workers never have
+    the same parameters. The optimiser does not matter.
 
     The metric carries one gradient of each worker from step to step.
     """
@@ -229,34 +303,42 @@ def grad_variance(every: int) -> Metric:
 
 @descriptions.part(name="metrics.heterogeneity")
 def heterogeneity(every: int) -> Metric:
-    """float[3], gradient units squared: ζ² = (1/n) Σ_i ‖∇f_i - ∇f‖², with the ends of a band of 95 %.
+    """Estimate the heterogeneity ζ² = (1/n) Σ_i ‖∇f_i - ∇f‖² of the workers' data.
 
-    The estimate, its conditions and its memory are those of `grad_variance`.
+    The value is float[3], in gradient units squared: the estimate and the ends of its
+    95 % band. See `grad_variance` for the estimator, its conditions and its memory.
     """
     return metric(Running(noise.start, _add_pair, noise.heterogeneity), every)
 
 
 @descriptions.part(name="metrics.critical_batch_size")
 def critical_batch_size(every: int, *, batch_size: int) -> Metric:
-    """float[], examples: b σ²/‖∇f‖², the batch above which more examples hardly save steps; the gradient noise scale.
+    """Estimate the batch size above which more examples hardly save steps.
 
-    A batch of this size, over all workers, has a gradient with as much noise as signal. Much smaller batches need as
-    many examples in total, much larger ones as many steps. b is the batch size of a worker, and σ² that of
-    `grad_variance`, with the same steps and conditions. Both parts are averaged over steps 0, ..., t and then divided:
+    The value is the gradient noise scale b σ²/‖∇f‖², a float[] in examples. A batch of
+    this size, counted over all workers, has a gradient with as much noise as signal.
+    Much smaller batches all need about the same number of examples in total, and much
+    larger batches about the same number of steps.
+
+    b is the batch size of a worker. σ² is estimated as in `grad_variance`, from the
+    same steps and under the same conditions. σ² and ‖∇f‖² are each averaged over steps
+    0, ..., t, and then divided:
 
         σ² = mean over t of 1/(n - 1) Σ_i ‖d_t^i‖² - ζ² n/(n - 1),    ‖∇f‖² = mean over t of ‖(1/n) Σ_i g_t^i‖² - σ²/n
 
-    Since σ² does not include ζ², workers can have different data. It is NaN without steps in which all workers have the
-    same view, and if no signal can be seen in the noise, ‖∇f‖² <= 0.
+    Since σ² does not include ζ², the workers' data may be heterogeneous. The value is
+    NaN without steps in which all workers have the same view. It is also NaN if no
+    signal can be seen in the noise, ‖∇f‖² <= 0.
 
     The metric carries one gradient of each worker from step to step.
 
     Args:
-        every: >= 1, steps between two measurements.
-        batch_size: b >= 1, examples in one gradient of a worker; with 1, the result counts gradients.
+        every: the number of steps between two measurements, >= 1.
+        batch_size: the number b >= 1 of examples in one gradient of a worker. With 1,
+            the result counts gradients.
 
-    Source: McCandlish et al., An Empirical Model of Large-Batch Training, 2018, arXiv 1812.06162 (recalled), where it
-    is B_simple.
+    Source: McCandlish et al., An Empirical Model of Large-Batch Training, 2018,
+    arXiv 1812.06162 (recalled), where it is B_simple.
     """
     size = arguments.integer("batch_size", batch_size, low=1, high=limits.LARGEST)
     return metric(Running(partial(noise.start, has_means=True), _add_pair, partial(_critical_size, size=size)), every)
@@ -264,12 +346,16 @@ def critical_batch_size(every: int, *, batch_size: int) -> Metric:
 
 @descriptions.part(name="metrics.update_cosine")
 def update_cosine(every: int) -> Metric:
-    """float[]: cosine of the angle between two workers' updates, over all pairs and the rounds in steps 0, ..., t.
+    """Measure the cosine of the angle between two workers' updates, float[].
 
-    It is the mean of ⟨Δ^i, Δ^j⟩ with i != j, divided by that of ‖Δ^i‖², where Δ^i is the sum of a worker's updates in a
-    round. A round lasts until all workers have the same view again: it is a single step in synchronous methods, and
-    ends with the averaging in local ones. The metric is NaN for methods in which workers never have the same view.
-    Noise alone lowers it to `noise_cosine`.
+    Let Δ^i be the sum of worker i's updates in a round. The value is the mean of
+    ⟨Δ^i, Δ^j⟩ with i != j, divided by the mean of ‖Δ^i‖². The means are over all pairs
+    of workers and all rounds in steps 0, ..., t. Noise alone lowers the value to
+    `noise_cosine`.
+
+    A round lasts until all workers have the same view again. It is a single step in
+    synchronous methods, and ends with the averaging in local methods. The metric is NaN
+    for methods in which workers never have the same view.
 
     The metric carries one update of each worker from step to step.
     """
@@ -278,11 +364,15 @@ def update_cosine(every: int) -> Metric:
 
 @descriptions.part(name="metrics.noise_cosine")
 def noise_cosine(every: int) -> Metric:
-    """float[]: the cosine of the angle between two workers' updates that noise alone would give: `update_cosine`.
+    """Estimate the `update_cosine` that noise alone would give, float[].
 
-    It is signal/(signal + noise), where the noise σ² and the signal ‖∇f‖² are estimated as in `critical_batch_size`,
-    from updates of whole rounds instead of gradients. If `update_cosine` is smaller, workers have different data. An
-    inner momentum carries noise from round to round, which looks like different data if rounds are short.
+    The value is signal/(signal + noise). The noise σ² and the signal ‖∇f‖² are
+    estimated as in `critical_batch_size`, but from the updates of whole rounds instead
+    of gradients.
+
+    If `update_cosine` is smaller than this value, the workers' data are heterogeneous.
+    However, an inner momentum carries noise from round to round, which looks like
+    heterogeneity if rounds are short.
 
     The metric carries two updates of each worker from step to step.
     """
@@ -291,34 +381,44 @@ def noise_cosine(every: int) -> Metric:
 
 @descriptions.part(name="metrics.update_rank")
 def update_rank(every: int) -> Metric:
-    """float[], in [1, n]: effective number of directions of the workers' updates, averaged over rounds.
+    """Measure the effective number of directions among the workers' updates.
 
-    It is (tr K)²/‖K‖² with K_ij = ⟨Δ^i, Δ^j⟩: 1 if all updates of a round are parallel, and n if they are orthogonal
-    and equally long. Rounds and memory are those of `update_cosine`.
+    The value is a float[] in [1, n]: the mean over rounds of (tr K)²/‖K‖², with
+    K_ij = ⟨Δ^i, Δ^j⟩. It is 1 if all updates of a round are parallel, and n if they are
+    orthogonal and equally long. See `update_cosine` for the rounds and the memory.
     """
     return metric(_running_ratio(rounds.effective_rank), every)
 
 
 @descriptions.part(name="metrics.matrix_rank")
 def matrix_rank(every: int) -> Metric:
-    """float[m]: effective rank of the change x_{t+1} - x_t of each matrix, in the order of `jax.tree.leaves`.
+    """Measure the effective rank of each matrix's change x_{t+1} - x_t.
 
-    It is exp(-Σ_j p_j log p_j), where p_j is the share of a singular value in the sum of all. The last axis of a leaf
-    has the columns, all others the rows. Vectors are left out. A matrix that does not move has NaN.
+    The value is float[m], with the m matrices in the order of `jax.tree.leaves`. The
+    effective rank is exp(-Σ_j p_j log p_j), where p_j is the share of singular value j
+    in the sum of all singular values.
 
-    Source: Roy, Vetterli, The Effective Rank: A Measure of Effective Dimensionality, EUSIPCO 2007 (recalled).
+    The last axis of a leaf indexes the columns, and all other axes index the rows.
+    Vectors are left out. A matrix that does not move gets NaN.
+
+    Source: Roy, Vetterli, The Effective Rank: A Measure of Effective Dimensionality,
+    EUSIPCO 2007 (recalled).
     """
     return metric(_matrix_rank, every)
 
 
 @descriptions.part(name="metrics.momentum_alignment")
 def momentum_alignment(every: int) -> Metric:
-    """float[]: cosine of the angle between the mean pseudo-gradient and the outer momentum before the outer step.
+    """Measure how well the mean pseudo-gradient agrees with the outer momentum.
 
-    It is averaged over the outer steps in steps 0, ..., t, without the first one, before which the momentum is 0.
-    Both point from new to old parameters, so that 1 means that workers continue in the direction of the momentum. The
-    pseudo-gradient is the sum of the workers' updates since the last outer step. If messages overlap with local steps,
-    it includes those that are overwritten.
+    The value is a float[]: the cosine of the angle between the mean pseudo-gradient and
+    the momentum before an outer step. It is averaged over the outer steps in steps
+    0, ..., t, except the first, before which the momentum is 0. Both vectors point from
+    new to old parameters, so 1 means that the workers continue in the direction of the
+    momentum.
+
+    The pseudo-gradient is the sum of the workers' updates since the last outer step. If
+    messages overlap with local steps, it includes the updates that are overwritten.
 
     The metric is NaN unless the method has an `outer_optimizer` with a momentum.
     """
@@ -327,32 +427,42 @@ def momentum_alignment(every: int) -> Metric:
 
 @descriptions.part(name="metrics.consistency_constant")
 def consistency_constant(every: int) -> Metric:
-    """float[], gradient units: B, the largest ‖x_s - v_s^i‖/α in steps s = 0, ..., t.
+    """Measure the constant B: the largest ‖x_s - v_s^i‖/α in steps s = 0, ..., t.
 
-    It is NaN unless updates are -α g, or what a compressor makes of that, with a constant α: with schedules, and with
-    other optimisers than plain SGD, distances cannot be divided by a single α.
+    The value is float[], in gradient units. It is NaN unless the updates are -α g, or a
+    compressed form of it, with a constant α. With a schedule, or with an optimiser
+    other than plain SGD, there is no single α to divide the distances by.
     """
     return metric(Running(_no_distance, _largest_distance), every)
 
 
 @descriptions.part(name="metrics.consistency_constant_bound")
 def consistency_constant_bound(every: int) -> Metric:
-    """float[], gradient units: the `consistency_constant` that the variant's route allows; NaN without one or an α."""
+    """Compute the bound on `consistency_constant` that the variant's route gives.
+
+    The value is float[], in gradient units. It is NaN without a route, or without a
+    constant α.
+    """
     return metric(_sum_distances(missed_updates.read_constant, of_bound=True), every)
 
 
 @descriptions.part(name="metrics.distance_in_updates")
 def distance_in_updates(every: int) -> Metric:
-    """float[], updates: √(Σ_s ‖x_s - v_s^i‖² / Σ_s ‖u_s^i‖²) over steps 0, ..., t, with means over active workers.
+    """Measure by how many typical updates a view differs from x.
 
-    It says by how many typical updates a view differs from x, for any optimiser and schedule.
+    The value is √(Σ_s ‖x_s - v_s^i‖² / Σ_s ‖u_s^i‖²), a float[] in units of updates.
+    The sums are over steps 0, ..., t, and each term is a mean over the active workers.
+    The metric works for any optimiser and schedule.
     """
     return metric(_sum_distances(missed_updates.read_in_updates, of_bound=False), every)
 
 
 @descriptions.part(name="metrics.distance_in_updates_bound")
 def distance_in_updates_bound(every: int) -> Metric:
-    """float[], updates: the `distance_in_updates` that the variant's route allows, see `routes`; NaN without one."""
+    """Compute the bound on `distance_in_updates` that the variant's route gives.
+
+    The value is float[], in units of updates. It is NaN without a route, see `routes`.
+    """
     return metric(_sum_distances(missed_updates.read_in_updates, of_bound=True), every)
 
 
@@ -364,38 +474,44 @@ def _sum_distances(read: Callable[[PyTree], Array], *, of_bound: bool) -> Runnin
 
 @descriptions.part(name="metrics.bits_sent")
 def bits_sent(every: int) -> Metric:
-    """float32[k], bits: sent by each active worker in this step alone."""
+    """Count the bits that each active worker sends in this step alone, float32[k]."""
     return metric(_bits_sent, every)
 
 
 @descriptions.part(name="metrics.total_bits")
 def total_bits(every: int) -> Metric:
-    """float64[], bits: sent by all workers in steps 0, ..., t."""
+    """Count the bits that all workers send in steps 0, ..., t, float64[]."""
     return metric(Total(_bits_sent), every)
 
 
 @descriptions.part(name="metrics.num_failures")
 def num_failures(every: int) -> Metric:
-    """int32[k]: messages that each active worker received in this step and decoded wrongly."""
+    """Count each active worker's wrongly decoded messages in this step, int32[k]."""
     return metric(_num_failures, every)
 
 
 @descriptions.part(name="metrics.total_seconds")
 def total_seconds(every: int, *, clock: Clock | None = None, link: Link | None = None) -> Metric:
-    """float64[], simulated seconds: duration of steps 0, ..., t.
+    """Measure the duration of steps 0, ..., t in simulated seconds, float64[].
 
-    Without `clock` and `link` it is the time of the algorithm's own clock, and 0 if it does not have one. With them,
-    the time is computed from who waits for whom, see `base.Communication`. It does not change the run,
-    so that one run can have several such metrics, e.g. for links of different bandwidth.
+    Without `clock` and `link`, the value is the time on the algorithm's own clock, or 0
+    if it does not have one.
+
+    With `clock` or `link`, the time is computed from which worker waits for which, see
+    `base.Communication`. This simulation does not change the run. One run can therefore
+    have several such metrics, for example for links of different bandwidths.
 
     Args:
-        every: >= 1, steps between two measurements.
-        clock: time of one gradient, from `clocks`; default exponential times with mean 1 second.
-        link: between the workers, from `links`; by default messages take no time.
+        every: the number of steps between two measurements, >= 1.
+        clock: a clock from `clocks`, which gives the time of one gradient. The default
+            is exponential times with a mean of 1 second.
+        link: a link from `links`, which connects the workers. By default, messages take
+            no time.
 
     Raises:
-        ValueError: when the run starts, if the algorithm has a clock of its own, which determines its iterates. With a
-            deadline, which ends every round, only `link` can be given.
+        ValueError: `clock` or `link` is given, but the algorithm has its own clock,
+            which determines its iterates. The error is raised when the run starts. An
+            algorithm with a deadline, which ends every round, still accepts `link`.
     """
     if clock is None and link is None:
         return metric(Total(_elapsed), every)
@@ -408,44 +524,54 @@ def total_seconds(every: int, *, clock: Clock | None = None, link: Link | None =
 
 @descriptions.part(name="metrics.total_parallel_time")
 def total_parallel_time(every: int) -> Metric:
-    """float64[]: mean number of meetings of a worker in steps 0, ..., t, where workers meet in pairs; otherwise 0."""
+    """Count the mean number of meetings per worker in steps 0, ..., t, float64[].
+
+    The value is 0 unless the method's workers meet in pairs.
+    """
     return metric(Total(_parallel_time), every)
 
 
 @descriptions.part(name="metrics.total_gradients")
 def total_gradients(every: int) -> Metric:
-    """float64[], gradients: number that active workers have got from the oracle in steps 0, ..., t.
+    """Count the gradients that active workers get in steps 0, ..., t, float64[].
 
-    All calls of the oracle that `base.bind` got are counted, also under a condition, unless only their losses are used.
+    Every call of the oracle that was passed to `base.bind` counts, including calls
+    under a condition. A call does not count if only its losses are used.
     """
     return metric(Total(_is_active), every)
 
 
 @descriptions.part(name="metrics.objective")
 def objective(problem: Problem, every: int) -> Metric:
-    """float[]: f(x_t), exact, on all training data. As in the next three, x_t is `optimizers.evaluation_params`."""
+    """Measure the exact objective f(x_t) on all training data, float[].
+
+    Like the other metrics of the model, it applies `optimizers.evaluation_params` to
+    x_t.
+    """
     return metric(_OfModel(_objective, problem=_check_problem(problem)), every)
 
 
 @descriptions.part(name="metrics.grad_norm_sq")
 def grad_norm_sq(problem: Problem, every: int) -> Metric:
-    """float[], gradient units squared: ‖∇f(x_t)‖², on all training data."""
+    """Measure ‖∇f(x_t)‖² on all training data, float[], in gradient units squared."""
     return metric(_OfModel(_grad_norm_sq, problem=_check_problem(problem)), every)
 
 
 @descriptions.part(name="metrics.curvature")
 def curvature(problem: Problem, every: int, *, num_iterations: int = 30) -> Metric:
-    """float[], gradient / parameter units: ‖∇²f(x_t)‖, the largest curvature in any direction, on all training data.
+    """Measure ‖∇²f(x_t)‖, the largest curvature in any direction, on all training data.
 
-    The smoothness L of the theorems has to be at least the largest value of the run. That at x_0 is often much smaller.
+    The value is float[], in gradient / parameter units. The smoothness L of the
+    theorems has to be at least the largest value during the run. The value at x_0 is
+    often much smaller.
 
-    Power iteration, v ← ∇²f(x_t) v / ‖∇²f(x_t) v‖, approaches ‖∇²f(x_t)‖ from below. Each iteration costs two to three
-    gradients on all training data.
+    Power iteration, v ← ∇²f(x_t) v / ‖∇²f(x_t) v‖, approaches ‖∇²f(x_t)‖ from below.
+    Each iteration costs two to three gradients on all training data.
 
     Args:
-        problem: with the objective, which has to be twice differentiable.
-        every: >= 1, steps between two measurements.
-        num_iterations: >= 1.
+        problem: the problem, whose objective has to be twice differentiable.
+        every: the number of steps between two measurements, >= 1.
+        num_iterations: the number of power iterations, >= 1.
     """
     number = arguments.integer("num_iterations", num_iterations, low=1, high=limits.MOST_IN_STEP)
     return metric(_OfModel(_curvature, problem=_check_problem(problem), num_iterations=number), every)
@@ -453,42 +579,53 @@ def curvature(problem: Problem, every: int, *, num_iterations: int = 30) -> Metr
 
 @descriptions.part(name="metrics.weighted_objective")
 def weighted_objective(problem: Problem, every: int) -> Metric:
-    """float[]: Σ_i p_i f_i(x_t), with the weights that the method gives its workers.
+    """Measure Σ_i p_i f_i(x_t), with the method's weights p_i of its workers, float[].
 
     FedAvg on clients of unequal sizes minimises this function, and not `objective`, in
     which all workers count equally. A variant declares the p_i by a function
-    `objective_weights` of its arguments. Without one, this metric is `objective`.
+    `objective_weights` of its arguments. Without that function, this metric equals
+    `objective`.
 
-    If you wrote the problem's objective yourself, f_i is its value on the data of worker
-    i alone, [1, ...].
+    If you wrote the problem's objective yourself, f_i is its value on the data [1, ...]
+    of worker i alone.
     """
     return metric(_OfModel(_weighted_objective, problem=_check_problem(problem)), every)
 
 
 @descriptions.part(name="metrics.test_accuracy")
 def test_accuracy(problem: Problem, every: int) -> Metric:
-    """float[]: the value of this name in `problem.evaluate(x_t)`."""
+    """Measure the entry "test_accuracy" of `problem.evaluate(x_t)`, float[]."""
     return metric(_OfModel(_test_accuracy, problem=_check_problem(problem)), every)
 
 
 @descriptions.part(name="metrics.evaluate")
 def evaluate(problem: Problem, every: int) -> Metric:
-    """{name: float[]}: `problem.evaluate(x_t)`, on held-out data."""
+    """Measure `problem.evaluate(x_t)` on held-out data, {name: float[]}."""
     return metric(_OfModel(_evaluate, problem=_check_problem(problem)), every)
 
 
 def promised_state_bytes(algorithm: Algorithm, params: Params) -> int:
-    """Compute the size of the state in bytes from the sentence "Bytes: FORMULA." in the variant's `State` docstring.
+    """Return the size of the state in bytes that the variant promises.
 
-    In the formula, n is the number of workers, P the bytes of one set of parameters, O those of one optimiser state,
-    group_O those of a group's optimiser state and outer_O those of an outer one, server_O of a server's. outer_C is
-    the part of outer_O that does not depend on the parameters: its counters. late_P is P with each leaf multiplied by
-    its delay, for variants with `leaf_delays`. Every other name is a hyper-parameter bound in `init` or `step`. The
-    formula may add, subtract, multiply and divide (//), call `min` and `max`, and compare numbers or strings.
+    The size is computed from the sentence "Bytes: FORMULA." in the variant's `State`
+    docstring. The formula may use these names:
+
+    - n is the number of workers.
+    - P is the size of one set of parameters.
+    - O is the size of one optimiser state. group_O, outer_O and server_O are the sizes
+      of a group's, an outer and a server's optimiser state.
+    - outer_C is the part of outer_O that does not depend on the parameters: its
+      counters.
+    - late_P is P with each leaf multiplied by its delay, for variants with
+      `leaf_delays`.
+    - Every other name is a hyper-parameter bound in `init` or `step`.
+
+    The formula may add, subtract, multiply and divide (//), call `min` and `max`, and
+    compare numbers or strings.
 
     Raises:
-        TypeError: an argument is not an algorithm, or not parameters.
-        ValueError: there is no such sentence, or the formula has anything else in it.
+        TypeError: `algorithm` is not an algorithm, or `params` are not parameters.
+        ValueError: the sentence is missing, or the formula contains anything else.
     """
     arguments.instance("algorithm", algorithm, Algorithm, "made by a variant's build")
     arguments.arrays("params", params)
@@ -610,7 +747,10 @@ def _noise_cosine(carried: tuple[rounds.Round, noise.Pairs]) -> Array:
 
 
 def _matrix_rank(moment: Moment) -> Array:
-    """Return exp(-Σ_j p_j log p_j) of the singular values of x_{t+1} - x_t, for each matrix: [m]."""
+    """Return exp(-Σ_j p_j log p_j) for each matrix of x_{t+1} - x_t, float[m].
+
+    The p_j are the normalised singular values.
+    """
     info = moment.info
     updates = stacked.only_rows(info.workers >= 0, stacked.wide(info.updates))
     change = stacked.add(stacked.weighted_sum(info.weights, updates), info.shift)
@@ -690,7 +830,10 @@ def _is_active(moment: Moment) -> Array:
 
 
 def _evaluation_params(moment: Moment) -> Params:
-    """Return the parameters at which x_t is evaluated, which some optimisers replace, e.g. by an average."""
+    """Return the parameters at which x_t is evaluated.
+
+    Some optimisers replace x_t, for example by an average.
+    """
     return optimizers.evaluation_params(moment.params, moment.state)
 
 
@@ -727,9 +870,10 @@ def _evaluate(moment: Moment, *, problem: Problem) -> dict[str, Array]:
 
 
 def _training_data(moment: Moment, problem: Problem) -> PyTree:
-    """Return all training data: those that the step got, or the problem's if the step got only a batch.
+    """Return all training data: the step's, or the problem's if the step got a batch.
 
-    An argument of the step can be sharded, and is not copied into the program as a constant would be.
+    The step's data are preferred because an argument of the step can be sharded, and is
+    not copied into the program as a constant would be.
     """
     step_shapes, problem_shapes = (
         jax.tree.map(jnp.shape, packing.shapes(data)) for data in (moment.data, problem.data)

@@ -1,11 +1,17 @@
-"""Runs in several processes, on one machine or many: how they connect, and how they agree on the next chunk.
+"""Runs in several processes, on one machine or many.
 
-    processes.start()                  # under SLURM, Open MPI or Kubernetes, or on a TPU pod
-    mesh = devices.make_mesh()         # of the devices of all processes
-    result = run.run(algorithm, params, data, num_steps=1000, key=key, mesh=mesh, run_dir="/shared/runs/first")
+This module connects the processes, and lets them agree on the next chunk of steps.
 
-Every process runs the same program with the same values. They are connected by JAX's own runtime. A process without
-devices in the mesh of a run does not take part in it.
+    processes.start()            # under SLURM, Open MPI or Kubernetes, or on a TPU pod
+    mesh = devices.make_mesh()   # of the devices of all processes
+    result = run.run(
+        algorithm, params, data, num_steps=1000, key=key, mesh=mesh,
+        run_dir="/shared/runs/first",
+    )
+
+Every process runs the same program with the same values. JAX's own runtime connects the
+processes. A process that has no devices in the mesh of a run does not take part in that
+run.
 
 docs/devices.md has the rules for loaders, results and NFS.
 """
@@ -30,7 +36,7 @@ from elastic_jax._core import arguments, layouts
 from elastic_jax._engine.jax_internals import process_allgather
 
 HEARTBEAT_SECONDS = 30
-"""A process that sends no heartbeat for this long is presumed dead, and the others end."""
+"""Seconds without a heartbeat until a process is presumed dead and the others end."""
 LOOPBACK = ("127.", "localhost:", "[::1]:")
 """Prefixes of addresses that only this machine can reach."""
 
@@ -40,26 +46,33 @@ class PeerLostError(RuntimeError):
 
 
 Lost = PeerLostError
-"""Alias for programs of earlier versions."""
+"""Former name of `PeerLostError`."""
 
 
 def start(coordinator: str | None = None, *, num_processes: int | None = None, process: int | None = None) -> None:
-    """Connect this process to the others; call it before anything asks JAX for a device.
+    """Connect this process to the others, before anything asks JAX for a device.
 
-    Under SLURM, Open MPI and Kubernetes and on TPU pods JAX finds the arguments by itself. Under SLURM and Open MPI
-    each process then sees one GPU, the one with the process's number on its machine; elsewhere each sees all GPUs. To
-    override this, set the environment variable JAX_LOCAL_DEVICE_IDS, e.g. to 0,1,2,3.
+    Under SLURM, Open MPI and Kubernetes, and on TPU pods, JAX finds the arguments by
+    itself.
+
+    Under SLURM and Open MPI, each process then sees one GPU, whose number is the
+    process's number on its machine. Elsewhere, each process sees all GPUs. To override
+    this, set the environment variable JAX_LOCAL_DEVICE_IDS, for example to 0,1,2,3.
 
     SIGTERM keeps its handler, and does not reach JAX's preemption service.
 
     Args:
-        coordinator: "HOST:PORT" at which the others reach process 0; the port must be free on its machine.
-        num_processes: >= 1.
-        process: in [0, num_processes - 1], the number of this process.
+        coordinator: the address "HOST:PORT" at which the other processes reach process
+            0. The port must be free on that machine.
+        num_processes: the number of processes, >= 1.
+        process: the number of this process, in [0, num_processes - 1].
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range; or there is no way to find the others.
-        RuntimeError: JAX has already started, or the others cannot be reached within 5 minutes.
+        TypeError, ValueError: an argument is invalid, or there is no way to find the
+            other processes. The message names an invalid argument, its value and its
+            range.
+        RuntimeError: JAX has already started, or the other processes cannot be reached
+            within 5 minutes.
     """
     if num_processes is not None:
         num_processes = arguments.positive_integer("num_processes", num_processes)
@@ -111,14 +124,17 @@ _spread_worker_counts: ContextVar[set[int]] = ContextVar("_spread_worker_counts"
 
 @contextmanager
 def spreading(mesh: Mesh | None) -> Iterator[set[int]]:
-    """Within this context, `run.run` without a mesh uses this one, if the workers can be split evenly over it.
+    """Make `mesh` the default for calls of `run.run` without a mesh in this context.
 
-    Oracles without a mesh then use it, too; otherwise XLA might compute all gradients on every device.
-    Runs with a small state stay on one device and are computed by every process, since communication would take longer
-    than their steps.
+    A run uses the default only if its workers can be split evenly over it. Oracles
+    without a mesh then use it too, since XLA might otherwise compute all gradients on
+    every device.
+
+    Runs with a small state stay on one device and are computed by every process, since
+    communication would take longer than their steps.
 
     Yields:
-        the numbers of workers of the runs that have used the mesh so far.
+        The set of the worker counts of the runs that have used the mesh so far.
     """
     mesh_token = layouts.default_mesh.set(mesh)
     counts_token = _spread_worker_counts.set(set())
@@ -130,7 +146,11 @@ def spreading(mesh: Mesh | None) -> Iterator[set[int]]:
 
 
 def get_default_mesh(num_workers: int | None = None) -> Mesh | None:
-    """Return the mesh of `spreading`; None if there is none, or if the workers cannot be split evenly over it."""
+    """Return the mesh of `spreading`.
+
+    The result is None if there is no such mesh, or if the workers cannot be split
+    evenly over it.
+    """
     mesh = layouts.default_mesh.get()
     if mesh is None or (num_workers or 0) % layouts.num_groups(mesh):
         return None
@@ -140,11 +160,14 @@ def get_default_mesh(num_workers: int | None = None) -> Mesh | None:
 
 
 usual_mesh = get_default_mesh
-"""Alias for programs of earlier versions."""
+"""Former name of `get_default_mesh`."""
 
 
 def writes(mesh: Mesh | None) -> bool:
-    """Return whether this process writes the files of a run and shows its progress: process 0, or the only one."""
+    """Return whether this process writes a run's files and shows its progress.
+
+    That is process 0, or the only process of the mesh.
+    """
     return num_in(mesh) == 1 or jax.process_index() == 0
 
 
@@ -158,7 +181,10 @@ def check_all_in(mesh: Mesh) -> None:
 
 
 def exchange(mesh: Mesh | None, numbers: Sequence[int]) -> np.ndarray:
-    """Return int32[processes, numbers]: the numbers of every process of the mesh; all of them must call this."""
+    """Return the numbers of every process of the mesh, int32[processes, numbers].
+
+    All these processes must call this function.
+    """
     local_row = np.asarray(numbers, np.int32)
     if num_in(mesh) == 1:
         return local_row[None]
@@ -177,7 +203,10 @@ _gave_up = threading.Event()
 
 
 def abort_at_exit() -> None:
-    """Make this process exit without waiting for the others, because the run cannot continue in all of them."""
+    """Make this process exit without waiting for the others.
+
+    Call this function when the run cannot continue in all processes.
+    """
     if _gave_up.is_set():
         return
     _gave_up.set()
@@ -192,7 +221,7 @@ def abort_at_exit() -> None:
 
 
 give_up = abort_at_exit
-"""Alias for programs of earlier versions."""
+"""Former name of `abort_at_exit`."""
 
 
 def has_given_up() -> bool:

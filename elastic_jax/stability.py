@@ -1,14 +1,24 @@
-"""Find the largest step size with which a method is stable, to compare methods before tuning them.
+"""Find a method's largest stable step size, to compare methods before tuning them.
 
-On f(x) = x²/2, synchronous SGD converges for α < 2. Old gradients and rare averaging lower that limit. The ratio of two
-methods' limits tells how much smaller the step size of one should be:
+On f(x) = x²/2, synchronous SGD converges for α < 2. Stale gradients and rare averaging
+lower that limit. The ratio of two methods' limits suggests how much smaller one
+method's step size should be:
 
-    limit = stability.largest_step_size(partial(delayed_sgd.build, delays=delays.constant(8)))      # 0.1845
+    build = partial(delayed_sgd.build, delays=delays.constant(8))
+    limit = stability.largest_step_size(build)      # 0.1845
     first_guess = tuned_step_size_of_synchronous_sgd * limit / stability.OF_SYNCHRONOUS
 
-With a constant delay τ, x_{t+1} = x_t - α x_{t-τ}, and the limit is 2 sin(π/(2(2τ + 1))). Why: x_t = z^t solves it if
-z^τ (1 - z) = α, and all these z have |z| < 1 for small α. At the limit, one of them is z = e^{iθ}, 0 < θ <= π. The size
-of both sides gives α = 2 sin(θ/2), and their angles τ θ + (θ - π)/2 = 2π m. The smallest θ is π/(2τ + 1), for m = 0.
+With a constant delay τ, the iteration is x_{t+1} = x_t - α x_{t-τ}, and the limit is
+2 sin(π/(2(2τ + 1))). The proof has three steps.
+
+The sequence x_t = z^t solves the iteration if z^τ (1 - z) = α. For small α, all roots z
+of this equation have |z| < 1.
+
+At the limit, one root lies on the unit circle: z = e^{iθ}, 0 < θ <= π. Comparing the
+magnitudes of both sides gives α = 2 sin(θ/2).
+
+Comparing their angles gives τ θ + (θ - π)/2 = 2π m. The smallest θ is π/(2τ + 1), for
+m = 0.
 """
 
 from __future__ import annotations
@@ -32,31 +42,35 @@ LOWEST, HIGHEST = 1e-4, 1e2
 """Step sizes between which the limit is searched."""
 NUM_STEPS = 4096
 NUM_TRIED = 64
-"""Step sizes that are tried at once, three times, which gives the limit to four digits."""
+"""Number of step sizes tried at once; three rounds give the limit to four digits."""
 UNDEFINED = "the largest stable step size is not defined"
 START = 1e-3
-"""x_0, so close to the minimum that methods which clip gradients take plain steps."""
+"""The start x_0, so close to the minimum that gradient clipping has no effect."""
 
 
 def largest_step_size(
     build: Callable[..., Algorithm], *, num_workers: int = 8, curvatures: Sequence[float] | None = None
 ) -> float:
-    """Return the step size below which a method converges on f(x) = x²/2, the same for all workers.
+    """Return the step size below which a method converges on f(x) = x²/2.
 
-    All smaller step sizes that were tried converge, too. On a function with curvature L, the limit is this over L.
+    By default, all workers have this same loss. All smaller step sizes that were tried
+    converge too. On a function with curvature L, the limit is the result divided by L.
 
     Args:
-        build: of a variant; bind its other arguments by `functools.partial`, e.g. `partial(local_sgd.build, period=8)`.
-        num_workers: n >= 1.
-        curvatures: h_i > 0 of each worker, whose loss is then h_i x²/2; default 1 for all.
+        build: the `build` of a variant. Bind its other arguments with
+            `functools.partial`, as in `partial(local_sgd.build, period=8)`.
+        num_workers: the number of workers n >= 1.
+        curvatures: the curvature h_i > 0 of each worker, whose loss is then h_i x²/2.
+            The default is 1 for all workers.
 
     Returns:
-        α > 0, to four digits.
+        The step size α > 0, to four digits.
 
     Raises:
         TypeError: `build` is not a function, or does not take `step_size`.
-        ValueError: the limit is not defined. Messages are compressed; or the schedule is random, so that the limit
-            would depend on it; or the method converges with no step size, or with any.
+        ValueError: the limit is not defined. This happens if messages are compressed,
+            if the schedule is random (the limit would depend on it), or if the method
+            converges with no step size or with every step size.
     """
     arguments.function("build", build, "of a variant, e.g. local_sgd.build")
     num_workers = arguments.worker_count(num_workers)
@@ -106,13 +120,16 @@ def _is_lossy(algorithm: Algorithm) -> bool:
 
 
 def _oracle(_: Array, views: Array, curvatures: Array, workers: Array, /) -> tuple[Array, Array]:
-    """Return losses and gradients of h_i x²/2. Step size 1 and curvature α h_i act like step size α and h_i."""
+    """Return the losses and gradients of h_i x²/2.
+
+    Step size 1 with curvature α h_i acts like step size α with curvature h_i.
+    """
     h = curvatures[workers]
     return h * views[:, 0] ** 2 / 2, h[:, None] * views
 
 
 def _trajectory(algorithm: Algorithm, key: Array, curvatures: Array) -> Array:
-    """Return the largest distance of x_t and the views from the minimum, at all steps: [T]."""
+    """Return the largest distance of x_t and the views from 0 at each step, [T]."""
 
     def step(state: base.PyTree, t: Array) -> tuple[base.PyTree, Array]:
         new_state, info = algorithm.step(base.step_key(key, t), state, curvatures)
@@ -123,6 +140,9 @@ def _trajectory(algorithm: Algorithm, key: Array, curvatures: Array) -> Array:
 
 
 def _converges(distances: np.ndarray) -> np.ndarray:
-    """Return whether distances shrink from the third to the last quarter, or are rounding errors: [m, T] -> [m]."""
+    """Return whether each trajectory converges: [m, T] -> [m].
+
+    Its distances must shrink from the third to the last quarter, or be rounding errors.
+    """
     third, last = (part.max(axis=1) for part in np.split(distances, 4, axis=1)[2:])
     return np.asarray((last < third) | (last < 1e-9 * START))

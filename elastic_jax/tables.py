@@ -1,7 +1,12 @@
-r"""Tables for papers, as LaTeX, Markdown or CSV; estimates have their 95 % bands.
+r"""Tables for papers, as LaTeX, Markdown or CSV.
 
-columns = [tables.Column("method", ["SGD", "Adam"]), tables.Column("loss", [bands.of_mean(sgd), bands.of_mean(adam)])]
-tables.save(columns, Path("results.tex"))            # \input{results} in the paper
+Estimates are shown with their 95 % bands.
+
+    columns = [
+        tables.Column("method", ["SGD", "Adam"]),
+        tables.Column("loss", [bands.of_mean(sgd), bands.of_mean(adam)]),
+    ]
+    tables.save(columns, Path("results.tex"))            # \input{results} in the paper
 """
 
 from __future__ import annotations
@@ -34,7 +39,7 @@ class Column(NamedTuple):
     heading: str
     cells: Sequence[Cell]
     unit: float = 1.0
-    """Numbers are shown as multiples of it, but not in CSV files."""
+    """The unit in whose multiples numbers are shown, except in CSV files."""
     undefined: str = "–"
     """Text for NaN."""
     infinite: str = "diverged"
@@ -42,12 +47,15 @@ class Column(NamedTuple):
     plain_heading: str = ""
     """Heading in CSV files, where numbers are not divided by `unit`; default: `heading`."""
     is_rough: Sequence[bool] = ()
-    """True for each interpolated number that is written with ≈, two digits and no band. If any is, CSV files end with
-    a column of these marks."""
+    """For each cell, True if its number is only roughly interpolated.
+
+    Such a number is written with ≈, two digits and no band. If any cell is rough, CSV
+    files end with a column of these flags.
+    """
 
 
 class _TrailingColumn(Column):
-    """A column that CSV files have last, so that those of earlier versions keep their places."""
+    """A column that comes last in CSV files, so older columns keep their places."""
 
 
 class _Note(_TrailingColumn):
@@ -85,7 +93,8 @@ def as_markdown(columns: Sequence[Column]) -> str:
 def as_latex(columns: Sequence[Column]) -> str:
     r"""Return a `tabular` of the package booktabs, to be read with `\input`.
 
-    Text is shown as it is. A character missing from the document's fonts is shown by its number, with a warning.
+    Text is shown literally. A character that is missing from the document's fonts is
+    shown by its number, with a warning.
     """
     columns, notes = _split_off_notes(columns)
     footer = "".join(f"\\multicolumn{{{len(columns)}}}{{@{{}}l}}{{{note}}} \\\\\n" for note in notes)
@@ -101,9 +110,10 @@ def as_latex(columns: Sequence[Column]) -> str:
 
 
 def save_csv(columns: Sequence[Column], path: Path) -> None:
-    """Write the table as CSV in full precision. An estimate has two more columns, for the ends of its band.
+    """Write the table as CSV in full precision.
 
-    None and NaN are empty cells. Text that a spreadsheet would run as a formula gets an apostrophe.
+    An estimate gets two more columns, for the ends of its band. None and NaN become
+    empty cells. Text that a spreadsheet would run as a formula gets an apostrophe.
     """
     main_columns: list[list[object]] = []
     trailing_columns: list[list[object]] = []
@@ -132,17 +142,22 @@ FORMS: dict[str, Callable[[Sequence[Column]], str]] = {".tex": as_latex, ".md": 
 
 
 def check_path(name: str, path: Path | str) -> Path:
-    """Return the path of a table, whose suffix must be known; `name` is that of the argument."""
+    """Return the path of a table, after checking that its suffix is known.
+
+    `name` is the name of the argument, for the error message.
+    """
     file = files.expand_path(path, name)
     arguments.one_of(f"suffix of {name} {file}", file.suffix.lower(), (".csv", *FORMS))
     return file
 
 
 def save(columns: Sequence[Column], path: Path | str) -> Path:
-    """Write the table in the form of the suffix: .tex, .md or .csv. Missing folders are created.
+    """Write the table in the format that the suffix names: .tex, .md or .csv.
+
+    Missing folders are created.
 
     Raises:
-        ValueError: the suffix is none of these, or the path is an address.
+        ValueError: the suffix is unknown, or the path is a URL.
     """
     file = check_path("path", path)
     file.parent.mkdir(parents=True, exist_ok=True)
@@ -180,7 +195,10 @@ def _format_cells(
 
 
 def _common_exponent(column: Column) -> int:
-    """Return e such that all estimates of a column are short as multiples of 10^e; 0 if they are short as they are."""
+    """Return e such that all estimates of a column are short as multiples of 10^e.
+
+    The result is 0 if the estimates are already short.
+    """
     sizes = [abs(float(cell.middle)) / column.unit for cell in column.cells if isinstance(cell, Band)]
     sizes = [size for size in sizes if 0 < size < math.inf]
     if not sizes or max(sizes) > 1000 * min(sizes) or 0.01 <= max(sizes) < 1e5:
@@ -189,7 +207,7 @@ def _common_exponent(column: Column) -> int:
 
 
 def _latex_heading(column: Column, exponent: int) -> str:
-    """Return a heading for LaTeX; a long one has several lines, so that the table fits on a page."""
+    """Return a heading for LaTeX, broken into lines so that the table fits a page."""
     width = max(8, 2 + max(map(len, column.heading.split()), default=0))
     lines = [latex.escape(line) for line in textwrap.wrap(column.heading, width)] or [""]
     if exponent:
@@ -204,9 +222,11 @@ def _format_plain(band: Band) -> str:
 
 
 def _format_latex(band: Band) -> str:
-    r"""Return e.g. $0.213 \pm 0.004$, or [low, high] after the estimate if its band is not symmetric.
+    r"""Format an estimate for LaTeX, such as $0.213 \pm 0.004$.
 
-    The last digit is the first one of the band's half width, or its second one if the first is 1 or 2.
+    If the band is not symmetric, [low, high] follows the estimate instead. Numbers are
+    rounded at the first digit of the band's half width, or at its second digit if the
+    first is 1 or 2.
     """
     middle, low, high = map(float, band)
     if math.isnan(low):

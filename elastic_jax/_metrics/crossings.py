@@ -1,16 +1,20 @@
-"""Where a measured curve reaches a value, and how well its measurements determine that place."""
+"""Find where a measured curve reaches a value, and how precisely that is known."""
 
 import numpy as np
 
 ROUGH = 0.2
-"""Distance of two measurements, as a fraction of the steps so far, above which a number between them is rough."""
+"""Gap between two measurements above which an interpolated number is rough.
+
+The gap is measured as a fraction of the steps so far.
+"""
 
 
 def first_crossing(goal: float, positions: np.ndarray, values: np.ndarray, *, rises: bool = False) -> float:
     """Return where a curve first reaches `goal`: [m], [m] -> []; inf if it never does.
 
-    Values that are not finite are left out. Between two measurements, the logarithm of a positive curve that falls is
-    interpolated, since losses fall by a factor rather than by a difference.
+    Non-finite values are left out. If the curve is positive and falls, its logarithm is
+    interpolated between two measurements, since losses fall by a factor rather than by
+    a difference.
     """
     positions, values = drop_non_finite(positions, values)
     if rises:
@@ -29,11 +33,16 @@ def first_crossing(goal: float, positions: np.ndarray, values: np.ndarray, *, ri
 def rough_bracket(
     goal: float, steps: np.ndarray, values: np.ndarray, *, rises: bool = False
 ) -> tuple[float, float] | None:
-    """Return the steps between which a curve first reaches `goal`, if they are far apart: [m], [m] -> [2] or None.
+    """Return the two steps between which a curve first reaches `goal`, if far apart.
 
-    A curve that is beyond the goal at its first measurement has reached it between step 0 and that one. A measurement
-    that equals the goal is the crossing if the curve passes through it. If it is the best one, the curve may have been
-    at this level long before.
+    `steps` and `values` are [m]. The result is None if the two steps are close.
+
+    A curve that is beyond the goal at its first measurement has reached the goal
+    between step 0 and that measurement.
+
+    A measurement that equals the goal is the exact crossing if the curve passes through
+    it. If that measurement is the curve's best, the curve may have been at this level
+    long before.
     """
     steps, excess = drop_non_finite(steps, goal - values if rises else values - goal)
     reached = np.flatnonzero(excess <= 0)
@@ -48,7 +57,7 @@ def rough_bracket(
 
 
 def are_far_apart(before: float, after: float) -> bool:
-    """Return whether so many steps lie between two measurements that an interpolation is rough: see `ROUGH`."""
+    """Return whether interpolating between two steps is rough, see `ROUGH`."""
     return after - before > max(1, ROUGH * after)
 
 
@@ -59,13 +68,19 @@ def drop_non_finite(positions: np.ndarray, values: np.ndarray) -> tuple[np.ndarr
 
 
 def divergence_step(steps: np.ndarray, values: np.ndarray) -> float | None:
-    """Return the step from which on no measurement is finite: [m], [m] -> []; None if the last one is."""
+    """Return the step from which on no measurement is finite: [m], [m] -> [].
+
+    The result is None if the last measurement is finite.
+    """
     index = 1 + np.flatnonzero(np.isfinite(values)).max(initial=-1)
     return steps[index].item() if index < len(steps) else None
 
 
 def interpolation_warning(what: str, between: tuple[float, float], remedy: str) -> str:
-    """Return the warning for a rough number, to follow a name; `what` is e.g. "reached loss 0.5"."""
+    """Return the warning for a rough number, worded to follow a name.
+
+    `what` is a phrase such as "reached loss 0.5".
+    """
     return (
         f"{what} between its measurements at steps {between[0]:.0f} and {between[1]:.0f}, so ≈ marks an interpolated "
         f"number; {remedy}"

@@ -1,8 +1,10 @@
-"""Measure curvature: between a view and x by a second gradient, and the largest one by power iteration.
+"""Measure the curvature between a view and x, and the largest curvature.
+
+The first needs a second gradient, at x. The second comes from power iteration:
 
     v_{k+1} = H v_k / ‖H v_k‖,    H = ∇²f(x),    ‖H v_k‖ -> ‖H‖, the largest |eigenvalue|, from below
 
-H v is the derivative of ∇f(x + ε v) with respect to ε, so that H itself is never formed.
+H v is the derivative of ∇f(x + ε v) with respect to ε, so H itself is never formed.
 """
 
 from collections.abc import Callable
@@ -19,9 +21,10 @@ from elastic_jax.base import Algorithm, Params, PyTree
 
 
 def grads_at(params: Params, algorithm: Algorithm, key: Array | None, state: PyTree, data: PyTree) -> PyTree:
-    """Return the gradients [k, ...] of a step at `params` [...] instead of its views; NaN without an oracle.
+    """Return a step's gradients [k, ...] at `params` [...] instead of at its views.
 
-    The step is traced once more, so that it draws the same workers and samples. The compiler drops the rest of it.
+    The step is traced once more, so that it draws the same workers and samples. The
+    compiler drops the rest of the step. The result is NaN without an oracle.
     """
     oracle = base.unchecked(base.hyper_parameters(algorithm).get("oracle"))
     is_called = False
@@ -41,7 +44,10 @@ def grads_at(params: Params, algorithm: Algorithm, key: Array | None, state: PyT
 def largest(
     objective: Callable[[Params, PyTree], Array], params: Params, data: PyTree, *, num_iterations: int
 ) -> Array:
-    """Return ‖H v‖ after `num_iterations` from a fixed random v: float[], gradient / parameter units."""
+    """Return ‖H v‖ after `num_iterations` power iterations from a fixed random v.
+
+    The result is float[], in gradient / parameter units.
+    """
     gradient = jax.grad(lambda x: objective(x, data))
 
     def iterate(_: int, carry: tuple[Params, Array]) -> tuple[Params, Array]:

@@ -1,4 +1,7 @@
-"""The distance of the views in units of updates, and the bounds of a variant's route, over the steps of a run."""
+"""Accumulate the distance of the views, and its bound from a variant's route.
+
+Both are summed over the steps of a run, and measured in units of updates.
+"""
 
 from typing import Any
 
@@ -11,13 +14,16 @@ from elastic_jax.routes._route import arguments_of, find, follow, open_accounts,
 
 
 def mean_of_active(info: base.Info, values: Any) -> Array:
-    """Return the mean of float[k] or float[] over the active workers, float[]; 0 if there are none."""
+    """Return the mean of float[k] or float[] over the active workers; 0 if none."""
     is_active = info.workers >= 0
     return jnp.sum(jnp.where(is_active, values, 0), dtype=float) / jnp.maximum(jnp.sum(is_active, dtype=float), 1)
 
 
 def start(algorithm: Algorithm, params: Params, *, of_bound: bool) -> dict[str, Any]:
-    """Return the sums before the first step: of ‖x - v‖, or of its bound, which also needs the route's accounts."""
+    """Return the sums of ‖x - v‖, or of its bound, before the first step.
+
+    The bound also needs the route's accounts.
+    """
     route = find(algorithm)
     accounts = open_accounts(route, algorithm, params) if of_bound and not isinstance(route, str) else []
     return {"accounts": accounts, "squares": jnp.zeros(2), "constant": jnp.zeros(())}

@@ -1,23 +1,32 @@
-"""Estimate the noise of a run's gradients, and the differences between workers, from the gradients themselves.
+"""Estimate gradient noise and heterogeneity from a run's own gradients.
 
-Worker i computes g_t^i = ∇f_i(v_t) + ξ_t^i. With δ_t^i = ∇f_i(v_t) - ∇f(v_t), its deviation from the mean is
+Worker i computes g_t^i = ∇f_i(v_t) + ξ_t^i. With δ_t^i = ∇f_i(v_t) - ∇f(v_t), the
+deviation of its gradient from the mean is
 
     d_t^i = g_t^i - (1/n) Σ_j g_t^j = δ_t^i + ξ_t^i - (1/n) Σ_j ξ_t^j
 
-and two steps s < t give
+Two steps s < t give the estimates
 
     ζ² ≈ z_t = (1/n) Σ_i ⟨d_s^i, d_t^i⟩,    σ² ≈ S_t - z_t n/(n - 1),    S_t = 1/(n - 1) Σ_i ‖d_t^i‖²
 
-Why: the noises of two steps are independent and have mean 0, so that E z_t = (1/n) Σ_i ⟨δ_s^i, δ_t^i⟩. This is ζ² if
-the δ^i hardly change from s to t. The noises of one step are independent, too, so that E Σ_i ‖ξ^i - ξ̄‖² = (n - 1) σ²
-with σ² = (1/n) Σ_i E‖ξ^i‖², and E S_t = n/(n - 1) ζ² + σ².
+For ζ², note that the noises of two steps are independent and have mean 0. Hence
+E z_t = (1/n) Σ_i ⟨δ_s^i, δ_t^i⟩. This equals ζ² if the δ^i hardly change from s to t.
 
-Biases: a large α changes the δ^i from s to t, and z_t is too small. In local methods, a worker's own noise also moves
-its own view, which correlates d_s^i and d_t^i. So only steps in which all workers have the same view are compared. For
-local SGD these are the first ones after each averaging. Samples drawn without replacement are not independent, and with
-batch normalisation the mean of g^i is not ∇f_i of any fixed function.
+For σ², note that the workers' noises within one step are independent too. Hence
+E Σ_i ‖ξ^i - ξ̄‖² = (n - 1) σ², with σ² = (1/n) Σ_i E‖ξ^i‖². It follows that
+E S_t = n/(n - 1) ζ² + σ².
 
-σ² also gives the part of ‖(1/n) Σ_i g^i‖² that is not noise: ‖∇f‖² ≈ ‖(1/n) Σ_i g_t^i‖² - σ²/n.
+σ² also gives the part of ‖(1/n) Σ_i g^i‖² that is not noise:
+‖∇f‖² ≈ ‖(1/n) Σ_i g_t^i‖² - σ²/n.
+
+The estimates can be biased:
+
+- A large α changes the δ^i from s to t, which makes z_t too small.
+- In local methods, a worker's own noise also moves its own view, which correlates d_s^i
+  and d_t^i. Therefore only steps in which all workers have the same view are compared.
+  For local SGD, these are the first steps after each averaging.
+- Samples that are drawn without replacement are not independent.
+- With batch normalisation, the mean of g^i is not ∇f_i of any fixed function.
 """
 
 from typing import NamedTuple
@@ -32,23 +41,31 @@ from elastic_jax.base import Algorithm, Info, Params, PyTree, Stacked
 NUM_BLOCKS = 10
 """The smallest number of blocks whose means give a band."""
 QUANTILE = 2.2622
-"""Student's t with `NUM_BLOCKS` - 1 degrees of freedom, for bands of 95 %; slightly too wide with more blocks."""
+"""Quantile of Student's t with `NUM_BLOCKS` - 1 degrees of freedom, for 95 % bands.
+
+With more blocks, the bands are slightly too wide.
+"""
 
 
 class Pairs(NamedTuple):
     """Sums over all compared pairs of steps, in blocks of equal length."""
 
     deviations: Stacked[PyTree]
-    """[n, ...], gradient units. d_s^i of the last step s in which all workers had the same view."""
+    """[n, ...], gradient units. d_s^i of the last step s with a common view."""
     has_deviations: Array
     """bool[]. Whether there has been such a step."""
     sums: Array
-    """float[2 * NUM_BLOCKS, 2], gradient units squared. Σ z_t and Σ S_t in every block. With `has_means`, there is a
-    third column, Σ ‖(1/n) Σ_i g_t^i‖²."""
+    """float[2 * NUM_BLOCKS, 2], gradient units squared. Σ z_t and Σ S_t in every block.
+
+    With `has_means`, a third column holds Σ ‖(1/n) Σ_i g_t^i‖².
+    """
     num_pairs: Array
     """int32[]. Pairs compared so far."""
     length: Array
-    """int32[]. Pairs in a full block. When all blocks are full, they are joined two by two, and it doubles."""
+    """int32[]. Number of pairs in a full block.
+
+    When all blocks are full, they are joined two by two, and the length doubles.
+    """
 
 
 def start(algorithm: Algorithm, params: Params, *, has_means: bool = False) -> Pairs:
@@ -63,7 +80,10 @@ def start(algorithm: Algorithm, params: Params, *, has_means: bool = False) -> P
 
 
 def add(pairs: Pairs, info: Info) -> Pairs:
-    """Return the sums after one more step, which changes nothing if not all workers have computed at the same view."""
+    """Return the sums after one more step.
+
+    The step is ignored unless all workers have computed at the same view.
+    """
     n = stacked.num_rows(pairs.deviations)
     if n < 2 or info.workers.shape[0] != n:
         return pairs
@@ -71,7 +91,7 @@ def add(pairs: Pairs, info: Info) -> Pairs:
 
 
 def all_share_view(info: Info) -> Array:
-    """Return whether all n workers, the slots of `info`, have computed at the same view: bool[]."""
+    """Return bool[]: whether all n workers are active, and have the same view."""
     return all_active(info) & has_common_view(info.views)
 
 
@@ -81,7 +101,10 @@ def all_active(info: Info) -> Array:
 
 
 def add_rows(pairs: Pairs, rows: Stacked[PyTree], is_common: Array) -> Pairs:
-    """Return the sums after one more g_t^i, [n, ...] with n >= 2, which is ignored if `is_common` bool[] is False."""
+    """Return the sums after one more g_t^i, given as `rows` [n, ...] with n >= 2.
+
+    The rows are ignored if `is_common` bool[] is False.
+    """
     n = stacked.num_rows(rows)
     grads = stacked.wide(rows)
     mean = stacked.worker_mean(grads)
@@ -130,9 +153,10 @@ def grad_variance(pairs: Pairs) -> Array:
 
 
 def signal_and_noise(pairs: Pairs) -> tuple[Array, Array]:
-    """Return the means of ‖∇f‖² and σ² over all pairs: float[], float[]; NaN without a pair.
+    """Return the means of ‖∇f‖² and σ² over all pairs, float[] each.
 
-    The difference of a single pair is often negative, so divide only these means.
+    Both are NaN without a pair. The estimate from a single pair is a difference that is
+    often negative, so divide only these means.
     """
     n = stacked.num_rows(pairs.deviations)
     product, spread, mean_sq = jnp.sum(pairs.sums.T, axis=1) / pairs.num_pairs.astype(pairs.sums.dtype)
@@ -141,7 +165,10 @@ def signal_and_noise(pairs: Pairs) -> tuple[Array, Array]:
 
 
 def _mean_with_band(pairs: Pairs, sums: Array) -> Array:
-    """Return the mean over all pairs, and a band from the means of full blocks; NaN before `NUM_BLOCKS` are full."""
+    """Return the mean over all pairs, and a band from the means of the full blocks.
+
+    The band is NaN until `NUM_BLOCKS` blocks are full.
+    """
     num_pairs, length, num_full = (
         number.astype(sums.dtype) for number in (pairs.num_pairs, pairs.length, pairs.num_pairs // pairs.length)
     )

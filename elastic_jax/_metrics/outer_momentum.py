@@ -1,11 +1,13 @@
 """Compare the steps of an outer optimiser with its momentum.
 
-Between two updates of the momentum m, workers move x by their updates, so that the outer optimiser gets
+Between two updates of the momentum m, the workers move x by their updates. The outer
+optimiser therefore gets
 
     Δ = -Σ_t Σ_k weights_t^k u_t^k          the pseudo-gradient: old minus new
 
-and the alignment is the cosine of the angle between Δ and m before the update. A momentum accumulates pseudo-gradients,
-so it is old minus new as well. Fragments of the parameters are compared at their own updates.
+The *alignment* is the cosine of the angle between Δ and m before the update. A momentum
+accumulates pseudo-gradients, so it is old minus new as well. Each fragment of the
+parameters is compared when its own momentum is updated.
 """
 
 from typing import NamedTuple
@@ -19,7 +21,7 @@ from elastic_jax._core import products
 from elastic_jax.base import Algorithm, Info, Params, PyTree, hyper_parameters
 
 FIELDS = ("trace", "mu", "momentum")
-"""Names of a momentum in the states of optimisers: of `optax.trace`, of Adam and its relatives, and ours."""
+"""Field names of a momentum: in `optax.trace`, Adam's family, and our optimisers."""
 
 
 class Alignment(NamedTuple):
@@ -30,7 +32,7 @@ class Alignment(NamedTuple):
     total: Array
     """float[]. The sum of the cosines."""
     num_updates: Array
-    """int32[]. Number of cosines in it."""
+    """int32[]. Number of cosines in `total`."""
 
 
 def start(algorithm: Algorithm, params: Params) -> Alignment:
@@ -69,10 +71,11 @@ def read(alignment: Alignment) -> Array:
 
 
 def find_momentum(algorithm: Algorithm, state: PyTree, params: Params) -> Params | None:
-    """Return the momentum of the outer optimiser, [...]; None if there is none for all parameters.
+    """Return the outer momentum [...]; None unless it covers all parameters.
 
-    It is recognised by its shape, since the momenta of workers have a worker axis. If each fragment of the parameters
-    has an optimiser, their momenta are put together.
+    The outer momentum is recognised by its shape, since the workers' momenta have a
+    worker axis. If each fragment of the parameters has its own optimiser, their momenta
+    are put together.
     """
     if hyper_parameters(algorithm).get("outer_optimizer") is None:
         return None

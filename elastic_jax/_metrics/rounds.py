@@ -1,7 +1,8 @@
-"""Compare the workers' updates over a round, which lasts until all workers have the same view again.
+"""Compare the workers' updates over a round.
 
-In a round, worker i moves by Δ^i, the sum of its updates. With synchronous methods, a round is one step; with local
-methods, it is the steps between two averagings.
+A round lasts until all workers have the same view again. In synchronous methods, it is
+one step. In local methods, it consists of the steps between two averagings. In a round,
+worker i moves by Δ^i, the sum of its updates.
 """
 
 from collections.abc import Callable
@@ -42,7 +43,7 @@ def start(algorithm: Algorithm, params: Params) -> Round:
 
 
 def add(current: Round, info: Info) -> tuple[Round, Array]:
-    """Add the updates of a step; also return whether `current` was finished before it, bool[]."""
+    """Add a step's updates; also return bool[]: whether `current` ended before it."""
     if info.workers.shape[0] != stacked.num_rows(current.moves):
         return current, jnp.zeros((), bool)
     is_common = noise.all_share_view(info)
@@ -57,7 +58,11 @@ def start_ratio(algorithm: Algorithm, params: Params) -> Ratio:
 
 
 def add_to_ratio(ratio: Ratio, info: Info, terms: Callable[[PyTree], tuple[Array, Array]]) -> Ratio:
-    """Add a step; if it begins a new round, add terms(Δ [n, ...]) of the last one to the two sums."""
+    """Add a step to the current round.
+
+    If the step begins a new round, terms(Δ [n, ...]) of the finished round are added to
+    the two sums.
+    """
     current, is_finished = add(ratio.round, info)
     sums = ratio.numerator, ratio.denominator
     numerator, denominator = lax.cond(
@@ -72,14 +77,21 @@ def read_ratio(ratio: Ratio) -> Array:
 
 
 def cosine(rows: Stacked[PyTree]) -> tuple[Array, Array]:
-    """Return n times the mean of ⟨row, row'⟩ over any two rows, and n times that of ‖row‖²: float[], float[]."""
+    """Return the numerator and the denominator of the cosine, float[] each.
+
+    They are n times the mean of ⟨row, row'⟩ over any two rows, and n times the mean of
+    ‖row‖².
+    """
     products = stacked.gram(rows)
     lengths_sq = jnp.trace(products)
     return (jnp.sum(products) - lengths_sq) / (len(products) - 1), lengths_sq
 
 
 def effective_rank(rows: Stacked[PyTree]) -> tuple[Array, Array]:
-    """Return (tr K)²/‖K‖² of the products K = ⟨row, row'⟩, in [1, n], and 1; or 0 and 0 if all rows are 0."""
+    """Return the effective rank of the rows and the count 1; 0 and 0 if all rows are 0.
+
+    The rank is (tr K)²/‖K‖², in [1, n], with the products K = ⟨row, row'⟩.
+    """
     products = stacked.gram(rows)
     length = jnp.linalg.norm(products)
     is_moving = length > 0

@@ -1,20 +1,26 @@
-"""Simulated time of a run, computed in addition to its steps from who waits for whom.
+"""Simulate the time of a run alongside its steps, from which worker waits for which.
 
-Worker i begins step t at b_t^i, needs X_t^i for its gradient, and ends it at a_t^i:
+Worker i begins step t at time b_t^i, needs X_t^i for its gradient, and ends the step at
+a_t^i:
 
     a_t^i     = b_t^i + X_t^i                                     if i is active, else b_t^i
     b_{t+1}^i = max(a_t^i, arrival of all that i waits for before step t + 1)
     T_{t+1}   = max(T_t, max_i b_{t+1}^i)                         all workers can begin step t + 1
 
-The message of worker j arrives at a_t^j + L + q_t^j/B, with q_t^j = `Info.bits_sent`. A collective operation begins
-when the last of its workers is ready and the one before it has ended. `base.Communication` declares which of them a
-variant uses. On `links.groups`, messages that stay inside a group take its inner link. Time does not change the
-iterates, so that one run gives the seconds of several clocks and links.
+The message of worker j arrives at a_t^j + L + q_t^j/B, with the latency L, the
+bandwidth B and q_t^j = `Info.bits_sent`. On `links.groups`, messages that stay inside a
+group take the inner link.
 
-If workers read old parameters, they begin step t when x_{t-s} exists, s = `Info.staleness`. x_{t+1} exists when the
-collective operation of step t has ended, which is also T_{t+1}.
+A collective operation begins when its last worker is ready and the previous operation
+has ended. `base.Communication` declares which messages and operations a variant uses.
 
-A run keeps all times relative to T_t, so that float32 resolves them however long it is.
+If workers read old parameters, they begin step t when x_{t-s} exists, with
+s = `Info.staleness`. x_{t+1} exists when the collective operation of step t has ended,
+which is also T_{t+1}.
+
+Time does not change the iterates, so one run gives the seconds for several clocks and
+links. A run keeps all times relative to T_t, so that float32 resolves them however long
+the run is.
 """
 
 from collections.abc import Sequence
@@ -34,7 +40,10 @@ from elastic_jax.links import Link
 
 COLLECTIVES = ("all_reduce", "all_gather", "server", "none")
 _CLOCK = 1
-"""Folded into the key of a step's schedule, so that compute times are independent of who is active."""
+"""Number that is folded into the key of a step's schedule to draw compute times.
+
+The times are then independent of which workers are active.
+"""
 
 
 class Times(NamedTuple):
@@ -45,16 +54,23 @@ class Times(NamedTuple):
     ready: Array
     """float32[n]. b_t^i."""
     arrivals: Array
-    """float32[D + 1, n]. Row t' mod D + 1: when everything has arrived that a worker waits for before step t'; a time
-    in its past if it does not wait. D is `Communication.max_wait`."""
+    """float32[D + 1, n]. The arrival times that each worker waits for.
+
+    Row t' mod D + 1 is the time by which everything has arrived that a worker waits for
+    before step t'. If the worker does not wait, the entry is a time in its past. D is
+    `Communication.max_wait`.
+    """
     free: Array
     """float32[n]. End of the last collective operation of each worker."""
     params: Array
-    """float32[D + 1]. Row t' mod D + 1: when x_t' existed, for workers that read old parameters."""
+    """float32[D + 1]. Row t' mod D + 1 holds the time from which x_t' existed.
+
+    Workers that read old parameters wait for this time.
+    """
 
 
 def find_clock_argument(algorithm: Algorithm) -> str | None:
-    """Return the name of the hyper-parameter with which an algorithm determines its own times; None without one."""
+    """Return the hyper-parameter by which an algorithm sets its own times, or None."""
     from elastic_jax import deadlines, schedules  # which import much, and not every run has simulated seconds
 
     parameters = base.hyper_parameters(algorithm)
@@ -82,20 +98,24 @@ def start(algorithm: Algorithm, dtype: Any = jnp.float32) -> Times:
 
 
 def advance(times: Times, moment: Any, *, clock: Clock | None, link: Link) -> tuple[Times, Array]:
-    """Return the times after one step, relative to T_{t+1}, and its duration T_{t+1} - T_t.
+    """Return the times after one step, relative to T_{t+1}, and T_{t+1} - T_t.
 
     Args:
-        times: before the step, relative to T_t.
-        moment: a `metrics.Moment`.
-        clock: X; None if `Info.elapsed` is the time that all workers need for their gradients.
-        link: between the workers.
+        times: the times before the step, relative to T_t.
+        moment: the step, as a `metrics.Moment`.
+        clock: the clock that draws X. With None, `Info.elapsed` is the time that all
+            workers need for their gradients.
+        link: the link between the workers.
     """
     (numbers, *timestamps), duration = step(times, 0.0, moment, compute_seconds(times.numbers, moment, clock), link)
     return Times(numbers, *(timestamp - duration for timestamp in timestamps)), duration
 
 
 def compute_seconds(numbers: Array, moment: Any, clock: Clock | None) -> Array:
-    """Return X_t^i, float32[k], of the active workers, given the gradients int32[n] that all have computed."""
+    """Return the compute times X_t^i of the active workers, float32[k].
+
+    `numbers` int32[n] counts the gradients that each worker has computed.
+    """
     if clock is None:
         return jnp.broadcast_to(moment.info.elapsed, moment.info.workers.shape)
     key = jax.random.fold_in(base.split_key(moment.key).schedule, _CLOCK)
@@ -104,12 +124,15 @@ def compute_seconds(numbers: Array, moment: Any, clock: Clock | None) -> Array:
 
 
 def active_workers(moment: Any) -> Array:
-    """Return `Info.workers` with an index out of range for each empty slot, which updates can drop."""
+    """Return `Info.workers`, with empty slots out of range so updates drop them."""
     return jnp.where(moment.info.workers >= 0, moment.info.workers, moment.algorithm.num_workers)
 
 
 def step(times: Times, now: Array | float, moment: Any, seconds: Array, link: Link) -> tuple[Times, Array]:
-    """Return the times after one step and T_{t+1}, given T_t = `now` and X_t^i = `seconds` float[k]."""
+    """Return the times after one step, and T_{t+1}.
+
+    `now` is T_t, and `seconds` float[k] holds X_t^i.
+    """
     info = moment.info
     t = moment.num_steps
     communication = moment.algorithm.communication
@@ -172,8 +195,8 @@ def _list_collectives(
 ) -> Sequence[tuple[int, Array]]:
     """Return the collective operations of a step, in the form of `Communication.levels`.
 
-    All workers get the result from a server. If workers leave and return, those that are present get it, including
-    those that do not send yet.
+    A server sends its result to all workers. If workers leave and return, all present
+    workers get the result, including the ones that do not send yet.
     """
     if communication.levels is not None:
         return communication.levels(moment)
@@ -186,7 +209,9 @@ def _list_collectives(
 def _simulate_collective(
     communication: Communication, link: Link, ready: Array, free: Array, bits: Array, size: int
 ) -> tuple[Array, Array]:
-    """Let the senders of each group of `size` workers wait for each other: C = max_i a^i + seconds of the operation.
+    """Let the senders in each group of `size` workers wait for each other.
+
+    The operation ends at C = max_i a^i + seconds of the operation.
 
     Returns:
         `free` after the operation, and which workers get its result, bool[n].
@@ -208,7 +233,11 @@ def _simulate_collective(
 
 
 def _all_reduce_seconds(link: Link, bits: Array, is_sender: Array, num_rounds: int) -> Any:
-    """Return float[G]: first within each group of the link that has senders bool[G, size], then between these."""
+    """Return the seconds float[G] of an all-reduce of the senders bool[G, size].
+
+    It runs first within each group of the link that has senders, then between these
+    groups.
+    """
     largest_group, num_groups = _group_occupancy(link, is_sender, bits.dtype)
     between_groups = link._replace(inner=None).all_reduce_seconds(bits, num_groups, num_rounds)
     if link.inner is None:
@@ -217,7 +246,10 @@ def _all_reduce_seconds(link: Link, bits: Array, is_sender: Array, num_rounds: i
 
 
 def _all_gather_seconds(link: Link, bits: Array, is_sender: Array) -> Any:
-    """Return float[G]: the messages go around a ring of the senders bool[G, size], at the pace of its slowest hop."""
+    """Return the seconds float[G] of an all-gather of the senders bool[G, size].
+
+    The messages go around a ring of the senders, at the pace of its slowest hop.
+    """
     ring_seconds = link._replace(inner=None).all_gather_seconds(bits, _count_at_least_one(is_sender, bits.dtype))
     if link.inner is None:
         return ring_seconds
@@ -226,7 +258,11 @@ def _all_gather_seconds(link: Link, bits: Array, is_sender: Array) -> Any:
 
 
 def _group_occupancy(link: Link, is_sender: Array, dtype: Any) -> tuple[Array, Array]:
-    """Return for each row of senders how many are in the link's fullest group, and in how many groups they are."""
+    """Return how each row of senders is spread over the link's groups.
+
+    The results are the number of senders in the fullest group, and the number of groups
+    that have senders.
+    """
     if link.inner is None:
         return jnp.ones(len(is_sender), dtype), _count_at_least_one(is_sender, dtype)
     groups = np.arange(is_sender.size, dtype=np.int32).reshape(is_sender.shape) // min(link.group_size, is_sender.size)
@@ -241,7 +277,11 @@ def _count_at_least_one(is_counted: Array, dtype: Any) -> Array:
 
 
 def _list_messages(waits: Any, moment: Any) -> sparse_matrices.Entries:
-    """Return receivers, senders and their entry of `waits`: a list [m] if they are few, else [n, 1], [1, n], [n, n]."""
+    """Return the receivers, the senders and their entries of `waits`.
+
+    Few messages are returned as lists [m]. Otherwise the shapes are [n, 1], [1, n] and
+    [n, n].
+    """
     workers = jnp.arange(moment.algorithm.num_workers, dtype=jnp.int32)
     # with few workers, a maximum over all pairs is faster than a scatter
     if sparse_matrices.is_sparse(2 * len(workers), len(workers) ** 2):
@@ -271,7 +311,10 @@ def _simulate_point_to_point(
 
 
 def _message_seconds(link: Link, bits: Array, messages: sparse_matrices.Entries, is_awaited: Array) -> Any:
-    """Return L + q^j/B of each message; all that leave a group of the link share its uplink."""
+    """Return L + q^j/B for each message.
+
+    All messages that leave a group of the link share that group's uplink.
+    """
     receivers, senders, _ = messages
     if link.inner is None:
         return _gather_senders(link.exchange_seconds(bits), senders)

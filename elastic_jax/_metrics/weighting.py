@@ -14,8 +14,11 @@ from elastic_jax.routes._route import call_with
 METRIC = "weighted_objective"
 NO_RANKING = "so they minimise different functions, and their objectives give no ranking; compare their test values"
 TOLERANCE = 0.01
-"""Total variation distance up to which two weightings count as the same. The shards of
-an even split differ by one example, which should not make another objective."""
+"""Total variation distance up to which two weightings count as the same.
+
+The shards of an even split differ by one example, which should not count as a different
+objective.
+"""
 
 
 def declared_weights(module: ModuleType | None, arguments: Mapping[str, Any]) -> np.ndarray | None:

@@ -1,4 +1,4 @@
-"""Compares stored runs: their settings, their results and their curves.
+"""Compare stored runs: their settings, their results and their curves.
 
     runs = comparisons.read(["runs/local", "runs/synchronous"])
     rows = comparisons.compare(runs, after=[("bits", 1e8)], reach=[("objective", 0.8)])

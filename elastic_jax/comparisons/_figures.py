@@ -1,4 +1,4 @@
-"""The curves of runs and sweeps."""
+"""Draw the curves of runs and sweeps."""
 
 from __future__ import annotations
 
@@ -40,21 +40,27 @@ def draw(
     x: str | None = None,
     log: str | None = None,
 ) -> Figure:
-    """Draw metrics against steps, and against gradients, bits and simulated seconds if these were measured.
+    """Draw the metrics of several runs against what the runs have spent.
 
-    Shaded are 95 % confidence intervals. Gradients, bits and seconds are averaged over the seeds of a run.
+    The horizontal axes are steps, and gradients, bits and simulated seconds if these
+    were measured. Gradients, bits and seconds are averaged over the seeds of a run. The
+    shaded bands are 95 % confidence intervals.
 
     Args:
-        runs: {label: run}, of `read`, or others with the same fields.
-        metric: a name that all runs have measured, or several; None: see `shared_metric`.
-        x: "steps", "gradients", "bits", "seconds", "examples" or "epochs" for one panel
-            per metric; None: the first four, if they were measured.
-        log: axes to make logarithmic: "none", "x", "y" or "xy"; one without positive values stays linear. None: a
-            horizontal axis if runs differ by more than ten times in what they spend, a vertical one if a positive
-            metric falls by more than 20 times.
+        runs: {label: run}, with runs from `read` or other objects with the same fields.
+        metric: the name of a metric that all runs have measured, or several names. For
+            the default, see `shared_metric`.
+        x: the horizontal axis, for one panel per metric: "steps", "gradients", "bits",
+            "seconds", "examples" or "epochs". None draws the first four, as far as they
+            were measured.
+        log: the axes to make logarithmic: "none", "x", "y" or "xy". An axis without
+            positive values stays linear. With None, a horizontal axis is logarithmic if
+            the runs differ more than tenfold in what they spend. A vertical axis is
+            logarithmic if a positive metric falls by a factor of more than 20.
 
     Raises:
-        ValueError: naming the argument, its value and the known ones, or the runs in which something is missing.
+        ValueError: an argument has an unknown value, or a measurement is missing. The
+            message names the value and the known ones, or the runs concerned.
     """
     metrics = _runs.shared_metrics(runs, metric)
     panels: list[tuple[str, str, dict[str, tuple[np.ndarray, np.ndarray]], dict[str, np.ndarray]]] = []
@@ -124,13 +130,14 @@ def _measured_costs(runs: Mapping[str, StoredRun], x: str | None) -> list[str]:
 def draw_run(
     run: StoredRun, metric: str | Sequence[str] | None = None, *, x: str = "steps", log: str | None = None
 ) -> Figure:
-    """Draw metrics of a run: mean, minimum and maximum over seeds and workers.
+    """Draw the metrics of one run: mean, minimum and maximum over seeds and workers.
 
     Args:
-        run: of `run.read`.
-        metric: one that it has measured, or several; None: all.
-        x: as in `draw`.
-        log: as in `draw`.
+        run: a stored run from `run.read`.
+        metric: the name of a metric that the run has measured, or several names. None
+            draws all metrics.
+        x: the horizontal axis, as in `draw`.
+        log: the axes to make logarithmic, as in `draw`.
     """
     names = [label for label, (steps, values) in run.history.items() if len(steps) and values.size]
     seconds = run.name_of("total_seconds")
@@ -166,10 +173,16 @@ def draw_run(
 
 
 def draw_sweep(sweep: Sweep, metric: str = "objective", *, optimal_value: float | None = None) -> Figure:
-    """Draw the metric after the last step against the first swept number, and its curve at the best point of each line.
+    """Draw the result of a sweep in two panels.
 
-    There is a line for each combination of the other values, with the 95 % band of the mean over seeds. A cross at the
-    upper edge marks a point at which a run has diverged. With `optimal_value`, f*, the objective is drawn as f - f*.
+    The first panel shows the metric after the last step against the first swept number.
+    It has one line for each combination of the other values, with the 95 % band of the
+    mean over seeds. A cross at the upper edge marks a point at which a run has
+    diverged.
+
+    The second panel shows the metric's curve at the best point of each line.
+
+    If you pass the `optimal_value` f*, the objective is drawn as f - f*.
     """
     steps, curves = sweep.curves(metric)
     last = sweep.last(metric)
@@ -235,7 +248,10 @@ def draw_sweep(sweep: Sweep, metric: str = "objective", *, optimal_value: float 
 
 
 def _is_log_useful(curves: Iterable[np.ndarray]) -> bool:
-    """Return whether all values are positive and span a factor of 20, except for totals, which only grow."""
+    """Return whether all values are positive and span a factor of 20.
+
+    The result is False for totals, which only grow.
+    """
     finite = [curve[np.isfinite(curve)] for curve in curves]
     heights = np.concatenate([np.empty(0), *finite])
     if not heights.size or heights.min() <= 0 or all(np.all(np.diff(curve) >= 0) for curve in finite):
@@ -245,14 +261,17 @@ def _is_log_useful(curves: Iterable[np.ndarray]) -> bool:
 
 
 def _set_scale(axis: Axes, which: str, values: Iterable[np.ndarray], is_useful: bool, log: str | None) -> None:
-    """Make an axis logarithmic if that is useful, or if `log` says so and some values are positive."""
+    """Make an axis logarithmic if `log` says so or, by default, if that is useful.
+
+    An axis without positive values stays linear.
+    """
     is_wanted = is_useful if log is None else which in arguments.one_of("log", log, LOG).removeprefix("none")
     is_possible = is_wanted and any(np.any(curve > 0) for curve in values)
     axis.set(**{f"{which}scale": "log" if is_possible else "linear"})
 
 
 def _mask_for_log_axis(axis: Axes, positions: np.ndarray) -> np.ndarray:
-    """Return horizontal positions, with NaN for those that a logarithmic axis does not have."""
+    """Return horizontal positions, with NaN where a log axis cannot show them."""
     return np.where(positions > 0, positions, np.nan) if axis.get_xscale() == "log" else positions
 
 

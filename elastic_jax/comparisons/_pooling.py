@@ -18,18 +18,19 @@ _SEED_ENTRIES = {"seed", "seeds", "num_seeds", "seed_strategy", "mesh"}
 
 
 def pool_seeds(runs: Mapping[str, StoredRun]) -> dict[str, StoredRun]:
-    """Merge runs that differ only in their seeds, as a job array leaves them.
+    """Merge runs that differ only in their seeds, such as the runs of a job array.
 
-    The key, the values of the initial parameters, the seed of the split and the devices
-    may differ. A pool has the steps that all its runs have measured. If one of them has
-    diverged or is unfinished, the pool counts as such, too.
+    The runs of a pool may differ in the key, the values of the initial parameters, the
+    seed of the split and the devices. A pool has the steps that all its runs have
+    measured. If one run has diverged or is unfinished, the whole pool counts as
+    diverged or unfinished.
 
     Args:
         runs: the result of `read`.
 
     Returns:
-        {name: run}, where a pool has the seeds of all its runs, and a name such as
-        "ddp-0 and 2 more". A run that is like no other stays as it is.
+        {name: run}. A pool has the seeds of all its runs, and a name such as "ddp-0 and
+        2 more". A run that matches no other run is returned unchanged.
 
     Raises:
         ValueError: two runs have the same seed, so their interval would be too narrow.
@@ -68,7 +69,10 @@ def _without_seeds(run: StoredRun, has_other_split: bool) -> dict[str, Any]:
 
 
 def _merge(pool: Sequence[StoredRun]) -> StoredRun:
-    """Stack the seeds. The folder is that of a diverged run, if any, since it records where."""
+    """Stack the seeds of a pool into one run.
+
+    If a run has diverged, the pool gets its folder, which records the divergence.
+    """
     first = min(pool, key=lambda run: run.divergence is None)
     if len(pool) == 1:
         return first

@@ -20,40 +20,60 @@ from elastic_jax.tables import Column, _Note, _TrailingColumn
 
 
 class Row(NamedTuple):
-    """One run in a comparison."""
+    """The settings and results of one run in a comparison."""
 
     name: str
     settings: dict[str, str]
     """The settings in which the runs differ; "" if a run does not have a setting."""
     num_steps: int
     totals: dict[str, float | None]
-    """{"total_gradients", "total_bits", "total_seconds", "total_examples", "total_epochs":
-    mean over seeds}; None if it was not measured."""
+    """The totals that the run has spent, as means over seeds; None if not measured.
+
+    The keys are "total_gradients", "total_bits", "total_seconds", "total_examples" and
+    "total_epochs".
+    """
     value: Band
-    """The metric at its last measurement: the mean over seeds with its 95 % band; not finite after a divergence."""
+    """The metric at its last measurement: the mean over seeds with its 95 % band.
+
+    It is not finite after a divergence.
+    """
     step_size: str = ""
-    """The step size, or the learning rate of the optimiser; "" if the run does not record it."""
+    """The step size or the optimiser's learning rate; "" if it was not recorded."""
     values: Mapping[str, Band] = MappingProxyType({})
-    """{metric: `value`} of all metrics that are compared."""
+    """{metric: its last value, like `value`} for all metrics that are compared."""
     after: Mapping[tuple[str, str, float], Band | None] = MappingProxyType({})
-    """{(metric, cost, amount): the metric when the run had spent this amount}; NaN if the run had ended before, ∞ if it
-    had diverged, None if the cost was not measured."""
+    """{(metric, cost, amount): the metric when the run had spent this amount}.
+
+    The value is NaN if the run had ended before, ∞ if it had diverged, and None if the
+    cost was not measured.
+    """
     reach: Mapping[tuple[str, float], Mapping[str, Band | None]] = MappingProxyType({})
-    """{(metric, goal): {cost: what the run had spent when it reached the goal}}; ∞ if it did not, None if the cost was
-    not measured."""
+    """{(metric, goal): {cost: what the run had spent when it reached the goal}}.
+
+    The value is ∞ if the run did not reach the goal, and None if the cost was not
+    measured.
+    """
     rough: Mapping[tuple[str, float], tuple[int, int]] = MappingProxyType({})
-    """{(metric, goal): steps of the measurements before and after the run reached the goal}, if they are far apart, so
-    that `reach` is only approximate."""
+    """{(metric, goal): steps of the measurements before and after reaching the goal}.
+
+    A goal is listed only if these steps are far apart, so that `reach` is approximate.
+    """
     undefined: frozenset[str] = frozenset()
-    """Metrics in `values` that are NaN although the run has not diverged, since they do not exist for its method."""
+    """The metrics in `values` that do not exist for the run's method.
+
+    They are NaN although the run has not diverged.
+    """
     num_seeds: int = 1
     """Number of seeds in the run's measurements."""
     rough_after: Mapping[tuple[str, str, float], tuple[int, int]] = MappingProxyType({})
     """Like `rough`, for the keys of `after`."""
     unfinished: str | None = None
-    """For a run that was stopped or is in progress, the steps that `values` are from, e.g. "loss of step 90"."""
+    """The steps that `values` come from, such as "loss of step 90".
+
+    It is None unless the run was stopped or is still in progress.
+    """
     remarks: tuple[str, ...] = ()
-    """Warnings, each to follow the run's name, e.g. "diverged at step 12"."""
+    """Warnings, worded to follow the run's name, such as "diverged at step 12"."""
 
 
 class _Row(Row):
@@ -68,15 +88,20 @@ def compare(
     after: Sequence[tuple[str, float]] = (),
     reach: Sequence[tuple[str, float]] = (),
 ) -> list[Row]:
-    """Return one row for each run.
+    """Compare the settings and results of runs, and return one row for each run.
 
     Args:
-        runs: of `read`.
-        metric: a name that all runs have measured, or several; None: see `shared_metric`.
-        after: (cost, amount) each, e.g. ("bits", 1e9): also compare the metrics when this was spent. A cost is "steps",
-            "gradients", "bits", "seconds", "examples" or "epochs"; an amount is > 0.
-        reach: (metric, value) each, e.g. ("loss", 0.5): also compare what was spent until the metric's mean over seeds
-            reached the value. Losses fall to it, other metrics rise to it if they rise in most runs.
+        runs: {name: run}, as `read` returns it.
+        metric: the name of a metric that all runs have measured, or several names. For
+            the default, see `shared_metric`.
+        after: budgets as pairs (cost, amount), such as ("bits", 1e9). The metrics are
+            also compared when each run has spent that amount. A cost is "steps",
+            "gradients", "bits", "seconds", "examples" or "epochs", and an amount
+            is > 0.
+        reach: goals as pairs (metric, value), such as ("loss", 0.5). The runs are also
+            compared by what they spent until the metric's mean over seeds reached that
+            value. Losses have to fall to the goal. Other metrics have to rise to it if
+            they rise in most runs.
     """
     metrics = _runs.shared_metrics(runs, metric)
     for cost, amount in after:
@@ -174,13 +199,17 @@ def _remarks(row: Row, run: StoredRun) -> Iterator[str | None]:
 def table(
     rows: Sequence[Row], *, x: str | None = None, has_settings: bool = True, only: Sequence[str] = ()
 ) -> list[Column]:
-    """Return the columns of the comparison, for `tables.save`; those without any value are left out.
+    """Return the columns of a comparison, for `tables.save`.
+
+    Columns without any value are left out.
 
     Args:
-        rows: of `compare`, at least one.
-        x: only what was spent of this cost, see `compare`; None: steps, gradients, bits and seconds.
+        rows: at least one row from `compare`.
+        x: the only cost to show, see `compare`. None shows steps, gradients, bits and
+            seconds.
         has_settings: whether to include the settings in which the runs differ.
-        only: the columns to return, in this order, by their headings in CSV files, e.g. "name"; (): all.
+        only: the columns to return, in this order, named by their headings in CSV
+            files, such as "name". With (), all columns are returned.
     """
     costs = COSTS if x is None else {x: AXES[arguments.one_of("x", x, AXES)]}
     columns = [Column("run", [row.name for row in rows], plain_heading="name")]
@@ -232,7 +261,10 @@ def table(
 
 
 def without_equal(columns: Sequence[Column]) -> list[Column]:
-    """Leave out settings and totals that are the same in all of several rows; results always stay."""
+    """Leave out the settings and totals that are equal in all rows.
+
+    Results always stay, and so does every column of a table with a single row.
+    """
     return [
         column
         for column in columns

@@ -35,7 +35,7 @@ class Cost(NamedTuple):
     short: str
     """Name of its unit in headings."""
     unit: float = 1.0
-    """Numbers are shown as multiples of it."""
+    """The unit in whose multiples numbers are shown."""
 
 
 COSTS = {
@@ -48,16 +48,21 @@ COSTS = {
 AXES = COSTS | {name: Cost(f"total_{name}", name, name) for name in ("examples", "epochs")}
 """All choices for the horizontal axis."""
 _FLAT = 0.01
-"""Relative difference of two measurements up to which a value between them is not rough, however far apart they are."""
+"""Relative difference up to which two measurements count as equal.
+
+A value between equal measurements is not rough, however many steps lie between them.
+"""
 
 
 def read(folders: Sequence[Path | str]) -> dict[str, StoredRun]:
-    """Read stored runs into {name: run}; a name is the shortest end of the path that no other run has.
+    """Read stored runs into {name: run}.
 
-    A run whose problem knows f* gets the metric "suboptimality", f - f*.
+    A run's name is the shortest end of its path that no other run has. A run whose
+    problem knows f* gets the metric "suboptimality", f - f*.
 
     Args:
-        folders: run folders, or folders that contain run folders, all of which are read.
+        folders: run folders, or folders that contain run folders. All runs in such a
+            folder are read.
 
     Raises:
         ValueError: a folder does not contain a run, or is given twice.
@@ -86,7 +91,10 @@ def read(folders: Sequence[Path | str]) -> dict[str, StoredRun]:
 
 
 def gaps(values: np.ndarray, optimal_value: float) -> np.ndarray:
-    """Return f - f*, but no less than the rounding error of f, so that a logarithmic axis can show it."""
+    """Return f - f*, but at least the rounding error of f.
+
+    A logarithmic axis can then show the result.
+    """
     if np.any(values < optimal_value - 0.01 * abs(optimal_value) - 1e-6):
         problem = f"the objective falls to {np.nanmin(values):g}, below the problem's optimal_value = {optimal_value:g}"
         warnings.warn(f"{problem}, so f − f* is wrong", stacklevel=2)
@@ -110,7 +118,7 @@ def with_gap(run: StoredRun) -> StoredRun:
 
 
 def convergence_metrics(runs: Mapping[str, StoredRun]) -> list[str]:
-    """Return those of f - f* and ‖∇f‖² that all runs have."""
+    """Return the names of the metrics f - f* and ‖∇f‖², each if all runs have it."""
     return [name for name in (GAP, "grad_norm_sq") if all(run.name_of(name) for run in runs.values())]
 
 
@@ -125,7 +133,11 @@ def objective_weights(run: StoredRun) -> np.ndarray | None:
 
 
 def _find_run_folders(folder: Path) -> list[Path]:
-    """Return the run folders in a folder that is not one itself, by name; runs without measurements are left out."""
+    """Return the run folders inside a folder, sorted by name.
+
+    The list is empty if the folder is itself a run folder. Runs without measurements
+    are left out.
+    """
     if (folder / run_folder.CONFIG).exists():
         return []
     return sorted(
@@ -134,10 +146,13 @@ def _find_run_folders(folder: Path) -> list[Path]:
 
 
 def shared_metric(runs: Mapping[str, StoredRun], metric: str | None = None) -> str:
-    """Return the metric to compare: by default the objective, or the loss if not all runs have measured that.
+    """Return the name of the metric to compare.
+
+    The default is the objective, or the loss if some run has not measured the
+    objective.
 
     Raises:
-        ValueError: not all runs have measured it.
+        ValueError: some run has not measured the metric.
     """
     for candidate in (metric,) if metric else ("objective", "loss"):
         if all(run.name_of(candidate) for run in runs.values()):
@@ -159,22 +174,26 @@ def shared_metrics(runs: Mapping[str, StoredRun], metric: str | Sequence[str] | 
 
 
 def metric_curve(run: StoredRun, metric: str, most: int | None = None) -> tuple[np.ndarray, np.ndarray]:
-    """Return steps int64[m] and the metric's mean over entries float64[S, m]; for a figure, at most `most` points."""
+    """Return steps int64[m] and the metric's mean over entries float64[S, m].
+
+    For a figure, pass `most` to get at most that many points.
+    """
     name = run.name_of(metric) or metric
     steps, values = _doubts.curve(run, name) if most is None else subsample(*_doubts.curve_for_plot(run, name), most)
     return steps, values.mean(axis=2)
 
 
 def has_curve(run: StoredRun, metric: str) -> bool:
-    """Return whether a run has more of a metric than its value after the last step."""
+    """Return whether a run has measurements of a metric besides the final value."""
     return len(run.history[run.name_of(metric) or metric][0]) > 0
 
 
 def subsample(steps: np.ndarray, values: np.ndarray, most: int) -> tuple[np.ndarray, np.ndarray]:
-    """Pick at most `most` measurements, including the last one: [m], [S, m, ...] -> [k], [S, k, ...].
+    """Pick at most `most` measurements, including the last one.
 
-    They are spread evenly but at unequal distances. At equal ones, a periodic metric such as the distance between
-    averagings could look constant.
+    The shapes are [m], [S, m, ...] -> [k], [S, k, ...]. The picks are spread evenly,
+    but at unequal distances. At equal distances, a periodic metric could look constant,
+    such as the consistency distance between averagings.
     """
     if len(steps) <= most:
         return steps, values
@@ -186,7 +205,10 @@ def subsample(steps: np.ndarray, values: np.ndarray, most: int) -> tuple[np.ndar
 
 
 def final_band(run: StoredRun, metric: str) -> Band:
-    """Return a metric's last mean over seeds with its band; NaN if the run diverged, and did not measure it then."""
+    """Return a metric's last mean over seeds, with its band.
+
+    The result is NaN if the run diverged and did not measure the metric then.
+    """
     steps, values = metric_curve(run, metric)
     diverged_at = _doubts.diverged_at(run)
     is_outdated = diverged_at is not None and (steps[-1] < diverged_at or run.divergence is not None)
@@ -194,14 +216,18 @@ def final_band(run: StoredRun, metric: str) -> Band:
 
 
 def is_finite(run: StoredRun) -> bool:
-    """Return whether the run is known not to have diverged; False if it measured neither loss nor objective."""
+    """Return whether the run is known not to have diverged.
+
+    The result is False if the run measured neither the loss nor the objective.
+    """
     return any(map(run.name_of, ("loss", "objective"))) and _doubts.diverged_at(run) is None
 
 
 def cumulative_cost(run: StoredRun, cost: str, steps: np.ndarray) -> np.ndarray | None:
-    """Return what a run had spent before each of these steps: [m] -> float64[S, m]; None if it was not measured.
+    """Return what a run had spent before each of the steps [m], as float64[S, m].
 
-    Seconds count as not measured if they are all 0, since no clock has simulated them.
+    The result is None if the cost was not measured. Seconds count as not measured if
+    they are all 0, since no clock has simulated them.
     """
     total = AXES[cost].total
     if total is None:
@@ -211,9 +237,10 @@ def cumulative_cost(run: StoredRun, cost: str, steps: np.ndarray) -> np.ndarray 
 
 
 def value_at_budget(run: StoredRun, metric: str, cost: str, amount: float) -> Band | None:
-    """Return a metric when a run had spent an amount: the mean over seeds with its band.
+    """Return a metric's mean over seeds and its band, once a run had spent an amount.
 
-    It is NaN if the run had ended before, ∞ if it had diverged, and None if the cost was not measured.
+    The result is NaN if the run had ended before, ∞ if it had diverged, and None if the
+    cost was not measured.
     """
     steps, values = metric_curve(run, metric)
     # the last measurement of a finished run is that of its last step; in other runs, nothing is known beyond it
@@ -235,7 +262,10 @@ def value_at_budget(run: StoredRun, metric: str, cost: str, amount: float) -> Ba
 
 
 def _interpolate(x: float, xs: np.ndarray, values: np.ndarray) -> float:
-    """Return the value at `x`, from the finite measurements: [m], [m] -> []; ∞ if all later ones are not finite."""
+    """Interpolate the finite measurements at `x`: [m], [m] -> [].
+
+    The result is ∞ if none of the later measurements is finite.
+    """
     finite_xs, finite_values = crossings.drop_non_finite(xs, values)
     if not finite_values.size or (x > finite_xs[-1] and not np.isfinite(values[-1])):
         return np.inf
@@ -243,7 +273,10 @@ def _interpolate(x: float, xs: np.ndarray, values: np.ndarray) -> float:
 
 
 def rough_value(run: StoredRun, metric: str, cost: str, amount: float) -> tuple[int, int] | None:
-    """Return the steps of the measurements between which an amount was spent, if they are far apart and differ."""
+    """Return the steps of the measurements between which an amount was spent.
+
+    The result is None unless these measurements are far apart and their values differ.
+    """
     steps, means = crossings.drop_non_finite(*_doubts.mean_curve(run, metric))
     amounts = cumulative_cost(run, cost, steps)
     if amounts is None or np.any(amounts.mean(axis=0) == amount):
@@ -256,11 +289,14 @@ def rough_value(run: StoredRun, metric: str, cost: str, amount: float) -> tuple[
 
 
 def cost_to_reach(run: StoredRun, metric: str, goal: float, cost: str, *, rises: bool) -> Band | None:
-    """Return what a run had spent when the metric's mean over seeds first reached a goal, with its band.
+    """Return what a run had spent when it first reached a goal, with a band.
 
-    It is ∞ if the run did not reach the goal, and None if the cost was not measured. The band is missing if the
-    goal would not be reached without one of the seeds. Between two measurements, the logarithm of a positive metric is
-    interpolated.
+    The goal applies to the metric's mean over seeds. Between two measurements, the
+    logarithm of a positive metric is interpolated.
+
+    The result is ∞ if the run did not reach the goal, and None if the cost was not
+    measured. The band is missing if leaving out one seed would keep the mean from
+    reaching the goal.
     """
     steps, values = metric_curve(run, metric)
     amounts = cumulative_cost(run, cost, steps)
@@ -271,13 +307,16 @@ def cost_to_reach(run: StoredRun, metric: str, goal: float, cost: str, *, rises:
 
 
 def rough_crossing(run: StoredRun, metric: str, goal: float, *, rises: bool) -> tuple[int, int] | None:
-    """Return the steps of the measurements between which a goal was reached, if they are far apart."""
+    """Return the steps of the measurements around reaching a goal, if far apart."""
     between = crossings.rough_bracket(goal, *_doubts.mean_curve(run, metric), rises=rises)
     return between and (int(between[0]), int(between[1]))
 
 
 def is_increasing(runs: Mapping[str, StoredRun], metric: str) -> bool:
-    """Return whether a metric gets larger in training, such as an accuracy: in most runs it does. A loss never does."""
+    """Return whether a metric grows in most runs, as an accuracy does.
+
+    A loss never counts as increasing.
+    """
     if metric in ("loss", "objective", weighting.METRIC):
         return False
     changes = [np.diff(metric_curve(run, metric)[1].mean(axis=0)[[0, -1]])[0] for run in runs.values()]

@@ -11,7 +11,7 @@ from elastic_jax._reports import abridged
 
 
 def settings(config: Mapping[str, Any]) -> dict[str, str]:
-    """Return the settings of a run: the flags of `elastic-jax train`, or the arguments of the variant."""
+    """Return a run's flags of `elastic-jax train`, or the arguments of its variant."""
     flags = dict(config.get("config") or {})
     if "algorithm" in flags:
         texts = [*flags.pop("set", []), *(f"problem {text}" for text in flags.pop("problem_set", []))]
@@ -26,7 +26,10 @@ def settings(config: Mapping[str, Any]) -> dict[str, str]:
 
 
 def step_size(config: Mapping[str, Any]) -> str:
-    """Return the step size of a run, or the learning rate inside its optimiser; "" if the run does not record it."""
+    """Return a run's step size, or the learning rate inside its optimiser.
+
+    The result is "" if the run records neither.
+    """
     arguments = config.get("arguments") or config.get("algorithm", {}).get("consistency_bound") or {}
     flags = config.get("config") or {}
     recorded = arguments.get("step_size", flags.get("step_size"))

@@ -1,11 +1,16 @@
-"""Predicts how long each method would take on a cluster, without training.
+"""Predict how long each method would take on a cluster, without training.
 
-    rows = planning.plan(["synchronous_sgd", "local_sgd"], num_workers=4, num_parameters=30_846_720, periods=(8, 32),
-                         clock=clocks.constant(0.025), link=links.over_tcp(1e9))
+    rows = planning.plan(
+        ["synchronous_sgd", "local_sgd"], num_workers=4, num_parameters=30_846_720,
+        periods=(8, 32), clock=clocks.constant(0.025), link=links.over_tcp(1e9),
+    )
 
-The steps of the variant itself are taken, but only their time is asked for. JAX removes all that the time does not
-depend on, such as gradients and parameters, before the program is compiled. So models of any size take equally long,
-and the prediction is what `metrics.total_seconds` measures in a run.
+A plan takes the variant's own steps, but asks only for their time. The prediction is
+therefore what `metrics.total_seconds` measures in a run.
+
+Before the program is compiled, JAX removes everything that the time does not depend on,
+such as gradients and parameters. Planning thus takes equally long for models of any
+size.
 """
 
 from __future__ import annotations

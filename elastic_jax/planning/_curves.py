@@ -25,7 +25,7 @@ _NOT_FINITE = ("nan", "inf", "infinity")
 
 
 def loss_curve(stored: StoredRun) -> Curve:
-    """Return the mean objective of a run over its steps; without it, the training loss.
+    """Return a run's mean objective over its steps, or else its training loss.
 
     The curve of a run that has diverged ends with a loss that is not finite.
     """
@@ -44,16 +44,17 @@ def _loss_metric(run: StoredRun) -> str | None:
 
 
 def curves_from_csv(path: str | os.PathLike[str], rows: Sequence[Row]) -> list[Curve]:
-    """Read the curve of each row from a table, e.g. of a published scaling law.
+    """Read a loss curve for each row from a table, such as a published scaling law.
 
     Args:
-        path: a file with the columns `algorithm`, `period`, `steps` and `loss`; the steps of a curve must grow. A
-            loss may be nan or inf.
-        rows: of `plan`.
+        path: a CSV file with the columns `algorithm`, `period`, `steps` and `loss`. The
+            steps of a curve must increase. A loss may be nan or inf.
+        rows: the rows from `plan`.
 
     Raises:
         FileNotFoundError: the file does not exist.
-        ValueError: a line is wrong (its number is given), or the file does not have a curve for one of the rows.
+        ValueError: a line is invalid, or the file does not have a curve for one of the
+            rows. The message gives the number of an invalid line.
     """
     file = files.expand_path(path)
     points = _read_curves(file)
@@ -69,17 +70,20 @@ def curves_from_csv(path: str | os.PathLike[str], rows: Sequence[Row]) -> list[C
 def periods_of_curves(
     path: str | os.PathLike[str], variants: Sequence[str] = (), periods: Sequence[int] = ()
 ) -> dict[str, list[int]]:
-    """Return {variant: periods}, the methods for which a table has loss curves, as `periods` of `plan`.
+    """Return {variant: periods} for the methods that have loss curves in a table.
+
+    Pass the result to `plan` as `periods`.
 
     Args:
-        path: as in `curves_from_csv`.
-        variants: only these; default: all in the table.
-        periods: only these; default: all in the table. A period that the table does not have for any variant is
-            returned for all, so that `curves_from_csv` reports it.
+        path: the CSV file, as in `curves_from_csv`.
+        variants: the variants to keep; by default all in the table.
+        periods: the periods to keep; by default all in the table. A period that the
+            table does not have for any variant is returned for all variants, so that
+            `curves_from_csv` reports it.
 
     Raises:
         FileNotFoundError: the file does not exist.
-        ValueError: a line is wrong; its number is given.
+        ValueError: a line is invalid. The message gives its number.
     """
     by_variant: dict[str, list[int]] = {}
     for algorithm, period in _read_curves(files.expand_path(path)):
@@ -127,21 +131,39 @@ class ToLoss(NamedTuple):
 
     loss: float
     steps: float | None
-    """Interpolated between two measurements, as in `comparisons.compare`; None if the curve does not reach the loss."""
+    """Number of steps to the loss; None if the curve does not reach it.
+
+    The number is interpolated between two measurements, as in `comparisons.compare`.
+    """
     seconds: float | None
     """Simulated seconds of these steps."""
     between: tuple[float, float] | None = None
-    """Steps of the measurements before and after the loss was reached, if they are far apart. Then `steps` and
-    `seconds` are rough: the true number of steps can be anywhere between these two."""
+    """Steps of the measurements before and after the loss was reached, if far apart.
+
+    `steps` and `seconds` are then rough: the true number of steps can lie anywhere in
+    this range.
+    """
     reason: str | None = None
-    """Why `steps` is None, to follow the method's name, e.g. "diverged at step 12"; None if it is not."""
+    """The reason why `steps` is None, such as "diverged at step 12"; otherwise None.
+
+    It is worded to follow the method's name.
+    """
     band: tuple[float, float] | None = None
-    """Ends of the 95 % band of `steps` over the seeds of a run; None with one seed, and for a rough number."""
+    """Ends of the 95 % band of `steps` over the seeds of a run.
+
+    It is None with one seed, and if `steps` is rough.
+    """
     remarks: tuple[str, ...] = ()
-    """Warnings, each to follow the method's name, e.g. "has measured only 100 of its 500 steps"."""
+    """Warnings, such as "has measured only 100 of its 500 steps".
+
+    Each is worded to follow the method's name.
+    """
 
     def range_of_seconds(self) -> tuple[float, float]:
-        """Return the least and the most seconds by `between` or `band`; ∞ if the loss is not reached."""
+        """Return the least and the most seconds that `between` or `band` allows.
+
+        Both are ∞ if the loss is not reached.
+        """
         if self.steps is None or self.seconds is None:
             return math.inf, math.inf
         low, high = self.between or self.band or (self.steps, self.steps)
@@ -152,16 +174,19 @@ def to_loss(rows: Sequence[Row], curves: Sequence[Curve | StoredRun], loss: floa
     """Return the seconds in which each method reaches a loss.
 
     Args:
-        rows: of `plan` or `plan_run`.
-        curves: for each row the steps and the loss after them, float[m] each, or a run of `run.read`. Runs are compared
-            by the objective, or by the training loss if only that was measured in all. Losses that are not finite are
-            left out; if the last one is not, the method has diverged.
-        loss: default: the lowest that all curves reach, except those that diverge or do not fall, and runs that are
-            not finished or have another problem than most.
+        rows: the rows from `plan` or `plan_run`.
+        curves: one loss curve for each row. A curve is a run from `run.read`, or a pair
+            of steps and the losses after them, float[m] each. Runs are compared by the
+            objective, or by the training loss if only that was measured in all runs.
+            Non-finite losses are left out. If the last loss is not finite, the method
+            has diverged.
+        loss: the loss to reach. The default is the lowest loss that all curves reach.
+            It ignores curves that diverge or do not fall, unfinished runs, and runs
+            whose problem differs from the majority's.
 
     Raises:
-        TypeError, ValueError: `loss` is not a finite number, the numbers of rows and curves differ, or no curve has a
-            finite loss from which to take the default.
+        TypeError, ValueError: `loss` is not a finite number, the numbers of rows and
+            curves differ, or no curve has a finite loss from which to take the default.
     """
     if len(rows) != len(curves):
         raise ValueError(f"curves has {len(curves)} curves; it must have one for each of the {len(rows)} rows")
@@ -195,7 +220,10 @@ class _LossHistory(NamedTuple):
         return self.losses.mean(axis=0)
 
     def falls(self) -> bool:
-        """Return whether the curve ends below its start; a single loss after some steps counts as such."""
+        """Return whether the curve ends below its start.
+
+        A single loss that was measured after some steps counts as falling.
+        """
         steps, means = crossings.drop_non_finite(self.steps, self.means())
         return bool(steps[0] > 0 if len(steps) == 1 else len(steps) and means[-1] < means[0])
 
@@ -227,7 +255,10 @@ def _history_from_run(run: StoredRun, shared_metric: str | None, other_problem: 
 
 
 def _default_goal(histories: Sequence[_LossHistory]) -> float:
-    """Return the lowest loss that all sound curves reach; without any, that all of the least doubtful ones do."""
+    """Return the lowest loss that all sound curves reach.
+
+    If no curve is sound, the least doubtful curves are used.
+    """
     flaws = {
         number: (not history.falls(), history.has_other_problem, history.early_end is not None)
         for number, history in enumerate(histories)

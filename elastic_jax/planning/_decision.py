@@ -1,4 +1,4 @@
-"""The answer of a plan: which method is the fastest, how long it takes, and what limits it."""
+"""The verdict of a plan: the fastest method, its time, and what limits it."""
 
 from __future__ import annotations
 
@@ -12,37 +12,50 @@ from elastic_jax.planning._curves import ToLoss
 from elastic_jax.planning._rows import Row
 
 STEPS_OF_WORK = 100_000
-"""Gradients of each worker for which methods are compared, unless the number or a loss is given."""
+"""Default number of gradients per worker for which methods are compared.
+
+It applies unless a number or a loss is given.
+"""
 MOST_STEPS_OF_WORK = 10**15
-"""Largest such number."""
+"""Largest number of gradients per worker for which methods can be compared."""
 TIE = 0.001
-"""Relative difference of two times up to which they count as equal, in addition to twice its standard error."""
+"""Relative difference up to which two times count as equal.
+
+Twice the standard error of the difference is allowed in addition.
+"""
 LIMITING = 0.2
-"""Fraction of the time that something must cost to be named as the limit, instead of computing."""
+"""Fraction of the time that a cause must cost to be named as the limit.
+
+If no cause costs that much, computing is named instead.
+"""
 _MOST_NAMED = 3
 """Largest number of methods that a sentence lists."""
 
 
 class Decision(NamedTuple):
-    """The fastest method; `str` gives the sentence."""
+    """The fastest method of a plan. `str` gives the verdict as a sentence."""
 
     fastest: str | None
-    """Its name; None if no method reaches the loss."""
+    """Name of the fastest method; None if no method reaches the loss."""
     ties: tuple[str, ...]
     """Names of the methods that are not known to be slower."""
     seconds: float | None
     """Simulated seconds to the loss, or for `num_steps`."""
     num_steps: int | None
-    """Gradients of each worker for which the methods were compared; None if they were compared by a loss."""
+    """Number of gradients per worker in the comparison; None if it was by a loss."""
     is_rough: bool
     """True if the loss was reached between two measurements that are far apart."""
     limit: str | None
-    """The largest cause of lost time, if it costs at least `LIMITING`: the "link" by its bandwidth, "latency", or
-    "stragglers". Otherwise "computing", or "waiting" if workers compute for less than half of the time."""
+    """The bottleneck of the fastest method.
+
+    If the largest cause of lost time costs at least `LIMITING`, the bottleneck is that
+    cause: "link" for the bandwidth, "latency" or "stragglers". Otherwise it is
+    "computing", or "waiting" if workers compute for less than half of the time.
+    """
     worker: int | None
-    """The straggler, if `limit` is "stragglers" and one worker causes most of the loss."""
+    """The straggler, if `limit` is "stragglers" and one worker is the main cause."""
     sentence: str
-    """All this in words."""
+    """The whole decision in words."""
 
     def __str__(self) -> str:
         return self.sentence
@@ -57,17 +70,21 @@ def decide(
 ) -> Decision:
     """Return the fastest method, to a loss or for the same number of gradients.
 
-    Without a loss, methods are compared by `Row.seconds_per_round`, since a step of an asynchronous method is only one
-    gradient. Whether these gradients lead to the same loss is then unknown.
+    Without a loss, methods are compared by `Row.seconds_per_round`, since a step of an
+    asynchronous method is only one gradient. Such a comparison does not show whether
+    the gradients lead to the same loss.
 
     Args:
-        rows: of `plan` or `plan_run`, at least one.
-        to_loss: of `to_loss`, one for each row.
-        num_steps: >= 1, gradients of each worker, instead of `to_loss`; default `STEPS_OF_WORK`.
-        names: one for each row, such as those of runs; default: `Row.label`.
+        rows: at least one row from `plan` or `plan_run`.
+        to_loss: the result of the function `to_loss`, with one entry for each row.
+        num_steps: the number >= 1 of gradients per worker to compare for, instead of
+            `to_loss`. The default is `STEPS_OF_WORK`.
+        names: a name for each row, such as the name of its run. The default is
+            `Row.label`.
 
     Raises:
-        TypeError, ValueError: `rows` is empty, the lengths differ, or both `to_loss` and `num_steps` are given.
+        TypeError, ValueError: `rows` is empty, the lengths differ, or both `to_loss`
+            and `num_steps` are given.
     """
     if not rows or (to_loss is not None and len(to_loss) != len(rows)):
         raise ValueError(f"rows has {len(rows)} rows; it must have at least one, and as many as to_loss")
@@ -107,7 +124,10 @@ def decide(
 
 
 def unique_names(rows: Sequence[Row], names: Sequence[str] | None = None) -> list[str]:
-    """Return a distinct name for each row: of `names`, or its label; those that are repeated get a number."""
+    """Return a distinct name for each row, from `names` or else from its label.
+
+    Repeated names get a number.
+    """
     labels = [row.label or row.algorithm for row in rows] if names is None else list(names)
     if len(labels) != len(rows):
         raise ValueError(f"names has {len(labels)} names; it must have one for each of the {len(rows)} rows")
@@ -118,7 +138,7 @@ def unique_names(rows: Sequence[Row], names: Sequence[str] | None = None) -> lis
 
 
 class _Time(NamedTuple):
-    """Seconds, with the standard error of the simulation and the range that the loss curve leaves open."""
+    """Seconds, with the simulation's standard error and the loss curve's range."""
 
     seconds: float
     error: float
@@ -161,7 +181,7 @@ def _time_with_error(row: Row, seconds: float | None, ends: tuple[float, float] 
 
 
 def _explain_no_winner(to_loss: Sequence[ToLoss], names: Sequence[str]) -> str | None:
-    """Return a sentence on why the times to a loss do not tell which method is the fastest; None if they do."""
+    """Return a sentence on why no method is the fastest to the loss; None if one is."""
     goal = f"a loss of {to_loss[0].loss:.4g}"
     if all(estimate.seconds is None for estimate in to_loss):
         reasons = [

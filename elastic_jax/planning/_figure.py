@@ -17,21 +17,23 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 SAME = 0.005
-"""Largest difference of two compute shares that are drawn as one curve: about the width of a line."""
+"""Largest difference of compute shares drawn as one curve: about a line's width."""
 _MARKER_SPACING = 8
 """Points from one marker of a curve to the next."""
 
 
 def draw(rows: Sequence[Row], link: Link, names: Sequence[str] | None = None) -> Figure:
-    """Draw the compute share of each row against the bandwidth; a dotted line marks that of `link`.
+    """Draw the compute share of each row against the bandwidth.
 
-    Rows that are equal at all bandwidths share one curve, whose label names them all. The others have their markers at
-    different bandwidths, so that each can be followed where they run together.
+    A dotted line marks the bandwidth of `link`. Rows that are equal at all bandwidths
+    share one curve, whose label names them all. Different curves have their markers at
+    different bandwidths, so that each can be followed where they overlap.
 
     Args:
-        rows: of `plan`, with `has_shares`.
-        link: the one that they were made with.
-        names: one for each row, such as those of runs; default: `Row.label`.
+        rows: the rows from `plan` with `has_shares=True`.
+        link: the link with which the rows were planned.
+        names: a name for each row, such as the name of its run. The default is
+            `Row.label`.
 
     Raises:
         ValueError: a row does not have its shares.
@@ -70,7 +72,7 @@ def draw(rows: Sequence[Row], link: Link, names: Sequence[str] | None = None) ->
 
 
 def _merge_equal_curves(rows: Sequence[Row], names: Sequence[str]) -> list[tuple[np.ndarray, list[str]]]:
-    """Return each distinct curve with its names, of which all but the first begin with '='."""
+    """Return each distinct curve with its names; later names begin with '='."""
     curves: list[tuple[np.ndarray, list[str]]] = []
     for row, name in zip(rows, names, strict=True):
         if row.shares is None:

@@ -1,4 +1,4 @@
-"""The number of steps that a simulation must take before its means are those of a long run."""
+"""The number of steps that a simulation needs for its means to match a long run."""
 
 from __future__ import annotations
 
@@ -15,15 +15,18 @@ from elastic_jax.base import Algorithm
 MOST_WORKERS = limits.MOST_PLANNED_WORKERS
 """Largest number of workers in a plan."""
 MOST_IN_GRAPH = 4096
-"""The same for methods whose workers wait for single messages, as in gossip: a step may look at all n² pairs."""
+"""Largest number of workers if they wait for single messages, as in gossip.
+
+A step of such a method may look at all n² pairs of workers.
+"""
 MOST_PERIOD = limits.MOST_PLANNED_STEPS
 """Largest number of steps of a period, a cycle of several periods, or a warm-up."""
 MOST_WORK = 10**10
-"""Largest product of these steps and the workers, or their pairs."""
+"""Largest product of such a number of steps and the workers, or pairs of workers."""
 MOST_IN_FLIGHT = 2**22
-"""Largest product of the workers and the steps for which a message can be on its way."""
+"""Largest product of the workers and the steps for which a message is in flight."""
 _STARTS = ("first_exchange", "warmup_steps", "at")
-"""Arguments of variants and parts that are a step, before which a run is different."""
+"""Arguments of variants and parts that name a step before which a run is different."""
 _CHANCES = ("leaving", "returning", "rate")
 """Names under which parts bind the probability of an event in a step."""
 
@@ -32,20 +35,20 @@ class Horizon(NamedTuple):
     """The time scales of a method, in steps."""
 
     start: int
-    """After which its steps are all of the same kind."""
+    """Number of steps after which all steps are of the same kind."""
     cycle: int
-    """After which its messages repeat."""
+    """Number of steps after which the messages repeat."""
     rare: int
-    """Mean distance of its rarest random event, such as a worker that leaves; 0 without any."""
+    """Mean interval of the rarest random event, such as a worker leaving; 0 if none."""
     work: int
-    """Not steps: the rough cost of simulating one step, to which a worker adds 1."""
+    """Rough cost of simulating one step. Its unit is not steps: each worker adds 1."""
 
 
 def compute_horizon(name: str, algorithm: Algorithm, num_active: int) -> Horizon:
     """Return the horizon of a method with `num_active` gradients in a step.
 
     Raises:
-        ValueError: it is past a limit of this module.
+        ValueError: the method exceeds a limit of this module.
     """
     n = algorithm.num_workers
     communication = algorithm.communication
@@ -98,18 +101,21 @@ def check_workers(name: str, algorithm: Algorithm, num_workers: int) -> None:
 
 
 def constructor_arguments(part: Any) -> Mapping[str, Any]:
-    """Return the arguments with which a part of the library was made; none for anything else."""
+    """Return the arguments that made a library part; empty for any other value."""
     return (getattr(part, "made_by", None) or ("", {}))[1]
 
 
 def common_cycle(first: int, second: int) -> int:
-    """Return the steps after which two cycles both repeat; if that takes too long, a multiple of `first` only."""
+    """Return the number of steps after which two cycles both repeat.
+
+    If that number is too large, the result is a multiple of `first` only.
+    """
     common = math.lcm(first, second)
     return common if common <= max(2**16, first, second) else first * -(-second // first)
 
 
 def _numeric_arguments(bound: Mapping[str, Any]) -> Iterator[tuple[str, str, Any]]:
-    """Yield (argument, name, value) for the arguments, and for what the function of each part has bound."""
+    """Yield (argument, name, value) for numbers among arguments and inside parts."""
     for label, value in bound.items():
         if hasattr(value, "_fields"):
             entries = getattr(value[0], "keywords", {}).items() if value else ()

@@ -13,29 +13,33 @@ def round_by_layers(
     layers_per_fragment: int | None = None,
     overlap: int = 0,
 ) -> float:
-    """Return the seconds of a round in which each layer is sent as soon as its gradient is known.
+    """Return the seconds of a round that sends each layer once its gradient is known.
 
-    A step of K layers consists of 3 K - 1 parts of the same length: K forward, and backward one for the gradient of
-    each layer's parameters and, except for the first layer, one for that of its inputs. A round takes
+    A step of a model with K layers consists of 3 K - 1 pieces of equal length. The
+    forward pass has K pieces. The backward pass has one piece for the gradient of each
+    layer's parameters, and one for the gradient of each layer's inputs, except in the
+    first layer. A round takes
 
         H c + Σ_f max(0, E_f - (1 + D) c)
 
-    with E_f the time from the beginning of the step in which fragment f is sent until its last layer has arrived. With
-    H = 1, this is data-parallel training that sends gradients during the backward pass.
+    where E_f is the time from the beginning of the step in which fragment f is sent
+    until the fragment's last layer has arrived. With H = 1, this is data-parallel
+    training that sends gradients during the backward pass.
 
     Args:
-        period: H >= 1, steps.
-        step_seconds: c > 0, of computing one step.
-        num_layers: K >= 1, of equal size.
-        bits: > 0, that a worker sends in a round.
-        bandwidth: bits per second, > 0.
-        layers_per_fragment: if layers are sent in F = ⌈K/p⌉ fragments, each in its own step, p; fragment f has the
-            layers f, f + F, f + 2 F, ...
-        overlap: D >= 0, further steps that a fragment may take to arrive.
+        period: the number H >= 1 of steps in a round.
+        step_seconds: the time c > 0 to compute one step.
+        num_layers: the number K >= 1 of layers, all of equal size.
+        bits: the number of bits that a worker sends in a round, > 0.
+        bandwidth: the bandwidth in bits per second, > 0.
+        layers_per_fragment: the number p of layers in a fragment, if the layers are
+            sent in F = ⌈K/p⌉ fragments, each in its own step. Fragment f has the layers
+            f, f + F, f + 2 F, ...
+        overlap: the number D >= 0 of further steps that a fragment may take to arrive.
 
-    Source: Douillard et al., Streaming DiLoCo with overlapping communication, 2025, arXiv 2501.18512 (second hand),
-    appendix; Charles et al., Communication-Efficient Language Model Training Scales Reliably and Robustly, 2025,
-    arXiv 2503.09799 (read).
+    Source: Douillard et al., Streaming DiLoCo with overlapping communication, 2025,
+    arXiv 2501.18512 (second hand), appendix; Charles et al., Communication-Efficient
+    Language Model Training Scales Reliably and Robustly, 2025, arXiv 2503.09799 (read).
     """
     part = step_seconds / (3 * num_layers - 1)
     layer_seconds = bits / num_layers / bandwidth

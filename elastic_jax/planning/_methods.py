@@ -1,4 +1,4 @@
-"""The methods of a plan: variants with their arguments, checked before anything is simulated."""
+"""The methods of a plan: variants with their arguments, checked before simulating."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from elastic_jax.planning._horizon import MOST_PERIOD, constructor_arguments
 from elastic_jax.planning._simulation import Case, oracle
 
 REPLACED = ("oracle", "num_workers", "clock", "link")
-"""Arguments of a variant that a plan gives itself."""
+"""Arguments of a variant that the plan itself supplies."""
 _MOST_VECTORS = 1024
 _MATRIX = 4096
 """Side of a typical layer of a large model."""
@@ -44,7 +44,10 @@ class Method(NamedTuple):
         return argument in inspect.signature(self.build).parameters
 
     def make(self, case: Case) -> Algorithm:
-        """Build it; if it has its own times, with the clock and the link of this cluster."""
+        """Build the algorithm.
+
+        An algorithm with its own times gets the clock and the link of this cluster.
+        """
         algorithm = self._build(case)
         holder = timing.find_clock_argument(algorithm)
         if holder is None or self.takes("clock"):
@@ -80,7 +83,10 @@ def configure_methods(
     periods: Sequence[int] | Mapping[str, Sequence[int]],
     bound: Mapping[str, Any],
 ) -> list[Method]:
-    """Return each variant with each of its periods, and with those of the arguments `bound` that it takes."""
+    """Return a method for each variant and each of its periods.
+
+    A method gets the arguments in `bound` that its variant takes.
+    """
     defaults = [Method(name, algorithms.variant(name).build, num_workers, {}) for name in dict.fromkeys(variants)]
     bound = check_bound(bound, defaults)
     configured = []
@@ -113,7 +119,10 @@ def configure_methods(
 
 
 def check_bound(bound: Mapping[str, Any], among: Sequence[Method]) -> dict[str, Any]:
-    """Return the arguments without those that a plan gives itself; one that no method takes is a `ValueError`."""
+    """Return the arguments in `bound`, except the ones that the plan supplies itself.
+
+    An argument that no method takes raises a `ValueError`.
+    """
     known = sorted({name for method in among for name in inspect.signature(method.build).parameters})
     for name in bound:
         if name in REPLACED:
@@ -129,7 +138,7 @@ def warn_unused(message: str) -> None:
 
 
 def period_of(algorithm: Algorithm) -> int:
-    """Return H; the largest one if workers have their own, and 1 without any."""
+    """Return the period H: the largest if workers have their own, and 1 if none."""
     period = base.hyper_parameters(algorithm).get("period", 1)
     if isinstance(period, Period):
         raise ValueError(f"period = {descriptions.as_text(period)} changes during the run; plan each period by itself")
@@ -137,7 +146,10 @@ def period_of(algorithm: Algorithm) -> int:
 
 
 def as_vectors(algorithm: Algorithm, vector: jax.ShapeDtypeStruct) -> tuple[Params, tuple[str, ...]]:
-    """Return the shapes of a model of which only the size is known, and remarks on what that assumes."""
+    """Return shapes for a model of which only the size is known.
+
+    The second result holds remarks on what these shapes assume.
+    """
     bound = base.hyper_parameters(algorithm)
     remarks = []
     bits = algorithm.message_bits or getattr(bound.get("compressor"), "bits", None)

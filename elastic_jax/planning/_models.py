@@ -10,11 +10,12 @@ from elastic_jax.base import Params
 
 
 def shapes_of(model: str) -> Params:
-    """Return the shapes of a model's parameters, without computing them.
+    """Return the shapes of a model's parameters, without computing the parameters.
 
     Args:
-        model: a problem of the library, such as "resnet", or your own module, "./my_model.py" or "my_package.my_model",
-            with a function `init(key) -> params`.
+        model: the name of a problem of the library, such as "resnet", or of your own
+            module, such as "./my_model.py" or "my_package.my_model". Your module needs
+            a function `init(key) -> params`.
     """
     if "." in model:
         init = arguments.function(f"init of {model}", getattr(registry.from_user(model), "init", None), "of a key")

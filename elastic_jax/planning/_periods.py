@@ -18,15 +18,16 @@ class SmallestPeriod(NamedTuple):
     """The result of `period_for`."""
 
     period: int | None
-    """H, steps; None if no period suffices."""
+    """The period H in steps; None if no period suffices."""
     reason: str | None = None
-    """Why none suffices."""
+    """The reason why no period suffices; None if one does."""
 
 
 def smallest_period(share: float, variant: str, *, most: int = 2**16, **settings: Any) -> int | None:
-    """Return the smallest H with which workers compute for at least `share` of the time; None if H <= `most` has none.
+    """Return the smallest H at which workers compute at least `share` of the time.
 
-    The arguments are those of `period_for`, which also gives the reason for None.
+    The result is None if no H <= `most` suffices. `period_for` takes the same
+    arguments, and also gives the reason for None.
     """
     return period_for(share, variant, most=most, **settings).period
 
@@ -36,18 +37,20 @@ def period_for(
 ) -> SmallestPeriod:
     """Find the smallest H with which workers compute for at least `share` of the time.
 
-    Only periods that fit the variant's other arguments are tried, e.g. those that are longer than its `overlap`. The
-    search assumes that the share grows with the period.
+    The search tries only periods that fit the variant's other arguments, for example
+    periods longer than its `overlap`. It assumes that the share grows with the period.
 
     Args:
-        share: in (0, 1).
-        variant: one that takes `period`. Any other has the period 1, and gives an `UnusedInputWarning`.
-        most: in [1, `MOST_PERIOD`], the largest H to try.
-        bound: further arguments of the variant; a period among them is replaced.
-        **settings: as in `plan`, without `periods`.
+        share: the fraction of the time to spend computing, in (0, 1).
+        variant: the name of a variant that takes `period`. Any other variant has the
+            period 1, and gives an `UnusedInputWarning`.
+        most: the largest H to try, in [1, `MOST_PERIOD`].
+        bound: further arguments of the variant. A period among them is replaced.
+        **settings: the other arguments of `plan`, except `periods`.
 
     Raises:
-        TypeError, ValueError: as `plan`; or no period fits the arguments of the variant.
+        TypeError, ValueError: as in `plan`, or no period fits the arguments of the
+            variant.
     """
     share = arguments.real("share", share, above=0.0, below=1.0)
     most = arguments.integer("most", most, low=1, high=_horizon.MOST_PERIOD)

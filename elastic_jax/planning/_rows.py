@@ -35,21 +35,26 @@ class Row(NamedTuple):
 
     algorithm: str
     period: int
-    """H: steps between two averagings; 1 for variants without such an argument."""
+    """Number H of steps between two averagings; 1 for variants without a period."""
     seconds_per_step: float
-    """Simulated seconds, in a long run."""
+    """Mean simulated seconds per step in a long run."""
     seconds_per_round: float
-    """Simulated seconds in which the n workers compute n gradients together. It equals `seconds_per_step` if all
-    workers are active in every step."""
+    """Simulated seconds in which the n workers together compute n gradients.
+
+    This equals `seconds_per_step` if all workers are active in every step.
+    """
     compute_share: float
-    """In [0, 1]: fraction of the time in which a worker computes gradients, mean over workers. Absent workers do not
-    compute. For methods with their own clock, each gradient that is used counts with its worker's mean time."""
+    """Fraction of the time in which a worker computes gradients, in [0, 1].
+
+    The value is a mean over workers, and absent workers do not compute. For methods
+    with their own clock, each gradient that is used counts with its worker's mean time.
+    """
     bits_per_step: float
-    """Bits that a worker sends in a step, mean over workers and steps; see `Info.bits_sent`."""
+    """Mean number of bits that a worker sends in a step, see `Info.bits_sent`."""
     straggler_share: float
     """Fraction of the time that would be saved if every gradient took the mean time."""
     shares: np.ndarray | None
-    """float64[49]: the compute share at each bandwidth of `BANDWIDTHS`; None if it was not asked for."""
+    """float64[49]. The compute share at each of `BANDWIDTHS`; None unless requested."""
     label: str = ""
     """The name of the method, with its period if it takes one."""
     latency_share: float = 0.0
@@ -57,11 +62,11 @@ class Row(NamedTuple):
     bandwidth_share: float = 0.0
     """Fraction of the time that would be saved with unlimited bandwidth."""
     slowest_worker: int | None = None
-    """The worker whose times cause most of `straggler_share`; None if no single one does."""
+    """The worker that causes most of `straggler_share`; None if no single one does."""
     num_steps: int = 0
     """Number of simulated steps that the means are taken over."""
     standard_error: float = 0.0
-    """Seconds: the standard error of `seconds_per_step` in the simulation; 0 if nothing is random."""
+    """Standard error of the simulated `seconds_per_step`; 0 if nothing is random."""
     remarks: tuple[str, ...] = ()
     """Sentences on what was assumed for this method."""
 
@@ -80,31 +85,40 @@ def plan(
     buffer_bytes: int = 0,
     has_shares: bool = False,
 ) -> list[Row]:
-    """Predict the seconds of each variant, with each period if it has one.
+    """Predict the seconds per step of each variant, at each period if it has one.
 
     Args:
-        variants: names as in `algorithms.variant`, e.g. ["local_sgd", "./my_sgd.py"], or a single one.
-        num_workers: n in [1, `MOST_WORKERS`].
-        num_parameters: size of the model, a whole number in [1, `MOST_PARAMETERS`]. It is then one vector, or one for
-            each fragment.
-        params: [...], instead; only the shapes matter, on which some messages depend. `shapes_of` returns those of a
-            model.
-        clock: time of one gradient, from `clocks`; its mean must be finite.
-        link: between the workers, from `links`; by default messages take no time.
-        periods: values of H <= `MOST_PERIOD` for the variants that take `period`, or {variant: values}; default: that
-            of each variant.
-        bound: further arguments, such as {"compressor": ...}; each is passed to the variants that take it.
-        bits_per_number: 16 or 32, the precision in which parameters are sent.
-        buffer_bytes: what data-parallel training broadcasts before each step in addition, as PyTorch does with the
-            buffers of a module. It counts for the synchronous variants.
-        has_shares: whether to compute the shares at other bandwidths, too.
+        variants: one name or several, as in `algorithms.variant`, for example
+            ["local_sgd", "./my_sgd.py"].
+        num_workers: the number of workers n, in [1, `MOST_WORKERS`].
+        num_parameters: the size of the model, a whole number in [1, `MOST_PARAMETERS`].
+            The model is then treated as one vector, or as one vector per fragment.
+        params: [...], the model's parameters, instead of `num_parameters`. Only their
+            shapes matter, on which some messages depend. `shapes_of` returns the shapes
+            of a model.
+        clock: a clock from `clocks`, which gives the time of one gradient. Its mean
+            must be finite.
+        link: a link from `links`, which connects the workers. By default, messages take
+            no time.
+        periods: the values of H <= `MOST_PERIOD` to try for the variants that take
+            `period`, or {variant: values}. By default, each variant uses its own
+            default period.
+        bound: further arguments, such as {"compressor": ...}. Each is passed to the
+            variants that take it.
+        bits_per_number: the precision in which parameters are sent, 16 or 32.
+        buffer_bytes: the additional bytes that data-parallel training broadcasts before
+            each step, as PyTorch does with the buffers of a module. They count only for
+            the synchronous variants.
+        has_shares: whether to compute the compute share at other bandwidths too.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range, or a variant whose time depends on its
-            gradients.
+        TypeError, ValueError: an argument is invalid, or the time of a variant depends
+            on its gradients. The message names the argument with its value and range,
+            or the variant.
 
     Warns:
-        UnusedInputWarning: `periods` has no effect on any of the variants, or `bound` has an input of the whole plan.
+        UnusedInputWarning: `periods` does not affect any of the variants, or `bound`
+            contains an input of the whole plan, such as `clock`.
     """
     num_workers = arguments.integer("num_workers", num_workers, low=1, high=_horizon.MOST_WORKERS)
     if (num_parameters is None) == (params is None):
@@ -188,7 +202,7 @@ def _prepare_method(method: Method, cluster: Case, shapes: Params, *, is_vector:
 
 
 def _predict_row(prepared: _PreparedMethod, cluster: Case, buffer_bits: int, *, has_shares: bool) -> Row:
-    """Compare the cluster with others, in each of which one cause of waiting is missing."""
+    """Compare the cluster with idealised ones, each without one cause of waiting."""
     method, algorithm, period, simulate, remarks = prepared
     n = algorithm.num_workers
     clock, link = cluster
@@ -256,12 +270,18 @@ def _predict_row(prepared: _PreparedMethod, cluster: Case, buffer_bits: int, *, 
 
 
 def _compute_share(means: Means, num_workers: int) -> float:
-    """Return the compute share; above 1 by rounding, or by gradients that were begun before the first step."""
+    """Return the compute share.
+
+    It can exceed 1 through rounding, or through gradients begun before the first step.
+    """
     return means.computing / (num_workers * means.seconds)
 
 
 def _interpolate_shares(nodes: Mapping[float, Means], num_workers: int) -> np.ndarray:
-    """Interpolate the compute share at `BANDWIDTHS`: seconds are piecewise linear in the inverse of the bandwidth."""
+    """Interpolate the compute share at `BANDWIDTHS`.
+
+    Seconds are piecewise linear in the inverse of the bandwidth.
+    """
     known = sorted((1 / bandwidth, 1 / _compute_share(means, num_workers)) for bandwidth, means in nodes.items())
     return 1 / np.interp(1 / BANDWIDTHS, *np.transpose(known))
 

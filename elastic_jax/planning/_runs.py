@@ -17,21 +17,28 @@ if TYPE_CHECKING:
     from elastic_jax.run import StoredRun
 
 _WITHOUT_EFFECT = ("step_size", "optimizer", "optimizers", "compensation", "proximal", "is_lazy", "mean_over", "stages")
-"""Ends of the names of arguments on which times do not depend, and which a record may not give in full."""
+"""Name suffixes of the arguments that do not affect times.
+
+A record may not give these arguments in full.
+"""
 
 
 def plan_run(stored: StoredRun, *, num_workers: int, bound: Mapping[str, Any] | None = None, **settings: Any) -> Row:
-    """Predict the seconds of the method that a run has used, from `run.run` or `elastic-jax train`.
+    """Predict the seconds of the method that a stored run has used.
+
+    The run may come from `run.run` or from `elastic-jax train`.
 
     Args:
-        stored: of `run.read`.
-        num_workers: n, which must be that of the run, since the steps to a loss depend on it.
-        bound: arguments that replace those of the run.
-        **settings: as in `plan`, without `periods`; `clock` and `link` replace those of the run.
+        stored: a run from `run.read`.
+        num_workers: the number of workers n. It must equal the run's, since the steps
+            to a loss depend on n.
+        bound: arguments that replace the run's own.
+        **settings: the other arguments of `plan`, except `periods`. `clock` and `link`
+            replace the run's own.
 
     Raises:
-        ValueError: the run has another number of workers, is of a variant that is not in this library, or does not
-            record one of its arguments, which `bound` must then contain.
+        ValueError: the run has a different number of workers, its variant is not in
+            this library, or one of its arguments is neither recorded nor in `bound`.
     """
     return plan_runs([stored], num_workers=num_workers, bound=bound, **settings)[0]
 
@@ -43,7 +50,10 @@ def plan_runs(
     bound: Mapping[str, Any] | None = None,
     **settings: Any,
 ) -> list[Row]:
-    """Do the same for several runs; each argument in `bound` counts for those whose variants take it."""
+    """Return `plan_run` for each of several runs.
+
+    Each argument in `bound` applies to the runs whose variants take it.
+    """
     methods = [_recover_method(stored, num_workers, bound or {}, settings) for stored in runs]
     _methods.check_bound(bound or {}, [method for method, _ in methods])
     rows = []
@@ -59,7 +69,10 @@ def plan_runs(
 def period_for_run(
     share: float, stored: StoredRun, *, num_workers: int, bound: Mapping[str, Any] | None = None, **settings: Any
 ) -> SmallestPeriod:
-    """Call `period_for` with the variant and the arguments of a run; the others are as in `plan_run`."""
+    """Call `period_for` with the variant and the arguments of a stored run.
+
+    `stored`, `num_workers`, `bound` and `settings` are as in `plan_run`.
+    """
     method, _ = _recover_method(stored, num_workers, bound or {}, settings)
     return period_for(share, method.name, num_workers=num_workers, bound=method.bound, **settings)
 
@@ -109,7 +122,10 @@ def _recover_method(
 
 
 def _adapt_to_model(arguments: dict[str, Any], params: Any) -> dict[str, Any]:
-    """Return arguments without the names of the run's layers, which another model does not have, and its clocks."""
+    """Return the arguments without the run's clocks and the names of its layers.
+
+    Another model does not have these layers.
+    """
     arguments = {name: _remove_clock(value) for name, value in arguments.items() if not name.endswith("stages")}
     if not isinstance(arguments.get("leaf_delays", 0), int):  # only a delay of all leaves hides messages
         del arguments["leaf_delays"]
@@ -125,7 +141,10 @@ def _remove_clock(part: Any) -> Any:
 def _recorded_arguments(
     method: _methods.Method, recorded: Mapping[str, Any], overrides: Mapping[str, Any]
 ) -> tuple[dict[str, Any], list[str]]:
-    """Return the recorded arguments of `build` except for `overrides`, and the names of those that cannot be read."""
+    """Return the recorded arguments of `build`, and the names of the unreadable ones.
+
+    Arguments in `overrides` are left out.
+    """
     schedule = recorded.get("schedule")
     if isinstance(schedule, dict) and "num_awaited" in schedule:  # earlier versions record only what `build` has made
         recorded = {"num_awaited": schedule["num_awaited"], **recorded}
@@ -143,7 +162,10 @@ def _recorded_arguments(
 
 
 def _parse_recorded_argument(name: str, value: Any) -> dict[str, Any]:
-    """Return arguments from the record of one: plain data, or a part such as {"part": "compressors.top_k", ...}."""
+    """Return the arguments that one recorded argument stands for.
+
+    The record is plain data, or a part such as {"part": "compressors.top_k", ...}.
+    """
     if not isinstance(value, dict):
         return {name: value}
     if name == "schedule" and "rule" in value.get("init", {}):  # with a link, only what it has bound is recorded

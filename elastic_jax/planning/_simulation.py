@@ -1,7 +1,8 @@
-"""Takes the steps of a method without their gradients, until the mean duration of a step is known.
+"""Simulate a method's steps without gradients, until their mean duration is known.
 
-The steps are cut into batches of whole cycles. Their number is doubled until the standard error of the mean over
-batches is below `TOLERANCE`, or a fixed amount of work is used up.
+The steps are cut into batches of whole cycles. The number of batches is doubled until
+the standard error of their mean is below `TOLERANCE`, or until a fixed amount of work
+is used up.
 """
 
 from __future__ import annotations
@@ -29,11 +30,11 @@ from elastic_jax.planning import _horizon
 from elastic_jax.planning._horizon import Horizon
 
 NUM_STEPS = 4096
-"""Smallest number of steps that means are taken over, unless there are very many workers."""
+"""Smallest number of steps to average over, unless there are very many workers."""
 MIN_ROUNDS = 16
-"""Smallest number of averagings that means are taken over, unless they are all alike or very far apart."""
+"""Smallest number of rounds to average over, unless they are all alike or very long."""
 TOLERANCE = 0.002
-"""Standard error of the seconds per step, as a fraction of them, at which a simulation ends."""
+"""Relative standard error of the seconds per step at which a simulation ends."""
 _WORK = 15 * 10**6
 """`Horizon.work` after which a simulation ends: a few seconds."""
 _WORK_OF_LOG = 2
@@ -52,7 +53,7 @@ class Means(NamedTuple):
 
     seconds: float
     computing: float
-    """Seconds of the gradients of a step, together."""
+    """Total seconds spent on the gradients of a step."""
     gradients: float
     bits: float
     error: float
@@ -75,7 +76,10 @@ class _Sums(NamedTuple):
 
 
 def oracle(keys: Array, views: PyTree, data: Any, workers: Array) -> tuple[Array, PyTree]:
-    """Return losses and gradients that are the two numbers in `data`, which shows what depends on them."""
+    """Return the two numbers in `data` as losses and gradients.
+
+    Tracing then shows which values depend on losses or gradients.
+    """
     del keys
     loss, gradient = data
     return jnp.full(workers.shape, loss), jax.tree.map(lambda leaf: jnp.full_like(leaf, gradient), views)
@@ -102,16 +106,20 @@ def simulate(
     steps_per_gradient: float,
     effort: float = 1.0,
 ) -> list[Means]:
-    """Return the means of each case, from the same steps; the first decides when they are exact enough.
+    """Simulate the same steps for each case, and return the means of each.
+
+    The first case decides when the means are precise enough.
 
     Args:
-        name: of the method, for errors.
-        make: builds it. If it has its own times, there is only one case.
-        cases: with links of the same structure.
-        shapes: of the parameters.
-        horizon: of the method.
-        steps_per_gradient: steps in which the slowest worker computes one gradient.
-        effort: in (0, 1], factor of the work, and divisor of `TOLERANCE`.
+        name: the name of the method, for error messages.
+        make: a function that builds the method. If the method has its own times, there
+            is only one case.
+        cases: the clusters, whose links must have the same structure.
+        shapes: the shapes of the parameters.
+        horizon: the time scales of the method.
+        steps_per_gradient: the number of steps in which the slowest worker computes one
+            gradient.
+        effort: a factor in (0, 1] that multiplies the work and divides `TOLERANCE`.
 
     Raises:
         ValueError: the time depends on the gradients.
@@ -173,9 +181,11 @@ def _has_converged(batches: list[_Sums], length: int, tolerance: float, *, is_al
 
 
 def _relative_error(batches: list[_Sums]) -> float:
-    """Return the standard error of the first case's seconds, over their mean.
+    """Return the standard error of the first case's seconds, relative to their mean.
 
-    Batches agree as long as none of them has drawn one of a clock's rare long times. Their mean time then shows it.
+    Batches agree with each other as long as none has drawn one of a clock's rare long
+    times. The error then shows in their mean gradient time, which differs from the
+    clock's mean.
     """
     seconds = np.array([batch.seconds[0] for batch in batches])
     spread = seconds.std(ddof=1) / math.sqrt(len(seconds)) / seconds.mean()
@@ -187,7 +197,10 @@ def _relative_error(batches: list[_Sums]) -> float:
 def _draw_in_stretches(
     clock: Clock, key: Array, workers: Array, numbers: Array, *, length: int, num_recorded: int
 ) -> Array:
-    """Draw recorded times in stretches whose beginnings, multiples of the golden ratio, are spread evenly."""
+    """Draw recorded times in stretches that are spread evenly over the record.
+
+    The stretches begin at multiples of the golden ratio.
+    """
     fractions = ((numbers // length).astype(jnp.float64) * (math.sqrt(5) - 1) / 2) % 1
     return clock.draw(key, workers, (fractions * num_recorded).astype(jnp.int32) + numbers % length)
 
@@ -196,7 +209,10 @@ def _draw_in_stretches(
 def _compile_simulation(
     name: str, algorithm: Algorithm, cases: Sequence[Case], shapes: Params
 ) -> tuple[Callable[[int], _Sums], bool]:
-    """Return a function that takes a number of further steps and returns their sums, and whether losses matter."""
+    """Return a function that advances the simulation, and whether losses matter.
+
+    The function takes a number of further steps, and returns their sums.
+    """
     key = keys.unrolled(jax.random.key(0))
 
     def start() -> Any:
@@ -270,7 +286,7 @@ def _step(algorithm: Algorithm, cases: Sequence[Case], key: Array, carry: Any, d
 
 
 def _flatten_link(link: Link | None) -> list[float]:
-    """Return the latency and the bandwidth of a link, and of those inside it."""
+    """Return the latency and the bandwidth of a link and of its inner links."""
     return [] if link is None else [link.latency, link.bandwidth, *_flatten_link(link.inner)]
 
 
