@@ -1,8 +1,11 @@
-"""The command line: `elastic-jax list | train | prove | tighten | reproduce | data | bench`.
+"""The command line, `elastic-jax COMMAND`, with one frozen dataclass for each command.
 
-Each command is a frozen dataclass of its flags. Its `execute()` prints the result for people and returns what
-`--json FILE` writes. JAX and the modules that do the work are imported in `execute()`, not at the top of the files, so
-that `--help` and mistyped flags are answered at once.
+`elastic-jax --help` lists the commands, such as `train`, `prove` and `reproduce`. The
+fields of a command's dataclass are its flags. Its `execute()` prints the result for the
+user, and returns the data that `--json FILE` writes.
+
+JAX and the modules that do the work are imported in `execute()`, not at the top of the
+files. So `--help` and mistyped flags are answered at once.
 """
 
 from __future__ import annotations
@@ -70,14 +73,18 @@ NAMES = ("elastic_jax", "proofs_check", "experiments")
 
 
 def start() -> None:
-    """Run the command of a process that does nothing else; other programs call `main`."""
+    """Run the command line as a whole process. Other programs should call `main`."""
     if sys.argv[1:2] in (["train"], ["sweep"], ["reproduce"]) and not {"-h", "--help", "--no-engine"} & {*sys.argv}:
         cpus.restart_with_huge_pages()
     main()
 
 
 def main(argv: Sequence[str] | None = None) -> None:
-    """Run one command and exit: 0 done, 1 a check failed, 2 bad input (one line on stderr), 130 interrupted."""
+    """Run one command and exit.
+
+    The exit status is 0 on success, 1 if a check failed, 2 for bad input (with one line
+    on stderr), and 130 after an interruption.
+    """
     argv = sys.argv[1:] if argv is None else argv
     if isinstance(sys.stdout, io.TextIOWrapper):  # a pipe on Windows cannot encode all letters
         sys.stdout.reconfigure(errors="backslashreplace")
@@ -151,7 +158,10 @@ def _parse(argv: Sequence[str]) -> CommandLine:
 
 
 def _show_help(argv: Sequence[str]) -> None:
-    """Print the help and exit; that of `data`, which has commands of its own, is left to the parser."""
+    """Print the help and exit, except for `data`.
+
+    `data` has subcommands, so its help is left to the parser.
+    """
     commands = {kind.__name__.lower(): kind for kind, _ in map(get_args, get_args(Command)) if kind is not Data}
     if argv[0] == "reproduce":
         show_fields([word for word in argv[1:] if word not in ("-h", "--help")])
@@ -165,7 +175,10 @@ _NOT_PATHS = ("label", "columns", "drop", "metric", "reach", "coordinator")
 
 
 def _refuse_addresses(command: Any, argv: Sequence[str]) -> None:
-    """Raise a `ValueError` if a flag has an address instead of a path, before the command creates anything."""
+    """Raise a `ValueError` if a flag has an address instead of a path.
+
+    This is checked before the command creates anything.
+    """
     words = [word.partition("=")[2] if word.startswith("--") else word for word in argv]
     as_typed = {Path(word): word for word in words}  # a Path has lost the second slash of gs://
     for field in fields(command):
@@ -203,7 +216,10 @@ def _warn_of_two_plugins() -> None:
 
 
 def _refuse_large(command: Any) -> None:
-    """Refuse too many workers and too long periods before JAX is imported, which can take two seconds by itself."""
+    """Refuse too many workers and too long periods, before JAX is imported.
+
+    The import alone can take two seconds.
+    """
     from elastic_jax._core import limits
 
     is_plan = isinstance(command, Plan)
@@ -239,7 +255,7 @@ _default_format_warning = warnings.formatwarning
 
 
 def _format_warning(message: Warning | str, category: type[Warning], *args: Any, **kwargs: Any) -> str:
-    """Return a warning for users without the line of code that gave it; others keep it."""
+    """Format a warning, without its line of code if it is a `UserWarning`."""
     if category is UserWarning:
         return f"warning: {texts.visible(message)}\n"
     return texts.visible(_default_format_warning(message, category, *args, **kwargs))
@@ -250,7 +266,10 @@ def _print_error(text: str) -> None:
 
 
 def _describe_user_code_error(error: Exception) -> str | None:
-    """Return an error of a user's own `build` or `load` with the user's lines that led to it; None for any other."""
+    """Describe an error in a user's own `build` or `load`, or else return None.
+
+    The description includes the user's lines of code that led to the error.
+    """
     libraries = (sys.prefix, sys.base_prefix, "<", *(f"{PACKAGES / name}{os.sep}" for name in NAMES))
     frames = [frame for frame in traceback.extract_tb(error.__traceback__) if not frame.filename.startswith(libraries)]
     if os.environ.get("ELASTIC_JAX_TRACEBACK") or not {"build", "load"} & {frame.name for frame in frames}:
@@ -261,7 +280,10 @@ def _describe_user_code_error(error: Exception) -> str | None:
 
 
 def _user_message(error: BaseException, argv: Sequence[str] = ()) -> str | None:
-    """Return the line that tells the user what is wrong; None for a bug, whose traceback should be shown."""
+    """Return the line that tells the user what is wrong.
+
+    The result is None for a bug, whose traceback should be shown.
+    """
     is_expected = isinstance(error, ValueError | TypeError | OSError | ImportError | MemoryError | RuntimeError)
     if os.environ.get("ELASTIC_JAX_TRACEBACK") or not is_expected:
         return None
@@ -276,7 +298,7 @@ def _user_message(error: BaseException, argv: Sequence[str] = ()) -> str | None:
 
 
 def _describe_out_of_memory(error: BaseException, argv: Sequence[str]) -> str:
-    """Return a line with the large numbers of the command, what could not be allocated, and the limit."""
+    """Describe the command's large numbers, the failed allocation and the limit."""
     from elastic_jax._core import limits
 
     flag = ""

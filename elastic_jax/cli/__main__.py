@@ -1,4 +1,7 @@
-"""`python -m elastic_jax.cli`: the command line where `elastic-jax` is not on the path."""
+"""Run the command line as `python -m elastic_jax.cli`.
+
+Use this form if `elastic-jax` is not on the path.
+"""
 
 import sys
 from pathlib import Path

@@ -1,4 +1,7 @@
-"""Implementation of `elastic-jax bench`: times steps, cliffs, other libraries, and the wait for a first result."""
+"""Implementation of `elastic-jax bench`.
+
+It times steps, performance cliffs, other libraries, and the wait for a first result.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +42,10 @@ _CLIFF_COLUMNS = ("what is run", "against", "measured", "ratio", "limit", "met")
 
 
 def bench(flags: Bench) -> tuple[dict[str, Any], int]:
-    """Print the tables; return the record, and status 1 if a promised limit is missed or a measurement failed."""
+    """Print the tables, and return the record and the exit status.
+
+    The status is 1 if a promised limit is missed or a measurement failed.
+    """
     rounds = arguments.positive_integer("--rounds", flags.rounds)
     if flags.cliffs is not None and (flags.peers or flags.first_result):
         raise ValueError(f"--cliffs is given with {'--peers' if flags.peers else '--first-result'}; give one of them")
@@ -125,7 +131,7 @@ def _bench_steps(flags: Bench, rounds: int, failures: list[Failure]) -> tuple[di
 
 
 def _bench_cliffs(flags: Bench, rounds: int, failures: list[Failure]) -> tuple[dict[str, Any], bool]:
-    """Measure what people run against jobs that need as much."""
+    """Time common jobs, each against a baseline job that needs as much work."""
     cases = {case.name: case for case in _cliffs.choose("--cliffs", flags.cliffs or ())}
     rows = list[_cliffs.Row]()
 
@@ -147,7 +153,7 @@ def _bench_cliffs(flags: Bench, rounds: int, failures: list[Failure]) -> tuple[d
 
 
 def _bench_peers(flags: Bench, rounds: int, failures: list[Failure]) -> tuple[dict[str, Any], bool]:
-    """Time the same work in other libraries; each side is a program in its own environment."""
+    """Time the same work in other libraries, each side in its own environment."""
     rows = list[peers.Row]()
     for comparison in track(peers.COMPARISONS, "timing", console=page()):
         try:
@@ -179,7 +185,7 @@ def _bench_first_result(flags: Bench, rounds: int, failures: list[Failure]) -> t
 
 
 def _write_section(flags: Bench, name: str, about: str, table: Sequence[str]) -> None:
-    """Write a table with its method, machine and commit to the page of `--markdown`, if there is one."""
+    """Write a table with its method, machine and commit to the `--markdown` page."""
     if flags.markdown is not None:
         title, command = _SECTIONS[name]
         about += f" Machine: {provenance.machine()}, {provenance.cores()}. Commit {provenance.commit()}."
@@ -202,7 +208,11 @@ def _measure_each(
     measure: Callable[..., None],
     failures: list[Failure],
 ) -> None:
-    """Measure each case; failed cases, and those left after an interruption, are added to `failures`."""
+    """Measure each case.
+
+    Failed cases, and cases that are left after an interruption, are added to
+    `failures`.
+    """
     for number, case in enumerate(track(cases, description, console=page())):
         if failures and failures[-1].error == INTERRUPTED:
             break
@@ -282,7 +292,10 @@ def markdown_table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> lis
 
 
 def read_parts(file: Path) -> dict[str, str]:
-    """Return {name: text with its marks} of the parts of a page, in order; {} where the file does not exist."""
+    """Return {name: text with its marks} for the parts of a page, in order.
+
+    The result is {} if the file does not exist.
+    """
     text = file.read_text(encoding="utf-8") if file.is_file() else ""  # a device such as /dev/zero never ends
     return {part[1]: part[0] for part in PART.finditer(text)}
 
@@ -296,10 +309,10 @@ def write_part(file: Path, name: str, command: str, lines: Iterable[str]) -> Non
     """Write a section of a page: replace it if it exists, otherwise append it.
 
     Args:
-        file: the page; created if it does not exist.
-        name: of the section.
-        command: that updates the section, for readers of the page's source.
-        lines: of the section.
+        file: the page, which is created if it does not exist.
+        name: the name of the section.
+        command: the command that updates the section, for readers of the page's source.
+        lines: the lines of the section.
     """
     part = "\n".join(["", f"<!-- {name}: begin (made by `{command}`) -->", *lines, f"<!-- {name}: end -->", ""])
     text = file.read_text(encoding="utf-8") if file.is_file() else "# Benchmark tables\n"

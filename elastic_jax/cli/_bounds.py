@@ -1,4 +1,4 @@
-"""`elastic-jax tighten VARIANT`: search for the worst case of the bound that a variant declares."""
+"""`elastic-jax tighten VARIANT`: find the worst case of a variant's declared bound."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ from proofs_check.worst_cases.bounds.verdicts import Judged
 
 
 def tighten(words: Sequence[str], *, folder: Path, seed: int, algorithm: str | None) -> tuple[dict[str, Any], int]:
-    """Print the ratios of the settings with all `words` in their name; return {"instances": [...]} and the status."""
+    """Print the ratios for the settings that have all `words` in their name.
+
+    Return {"instances": [...]} and the exit status.
+    """
     console = page()
     with settings.only(algorithm):
         results, left_out = _find(words, console, folder=folder, seed=seed, algorithm=algorithm)
@@ -78,7 +81,10 @@ def _notes(results: Sequence[Judged]) -> Iterator[str]:
 def _find(
     words: Sequence[str], console: Console, *, folder: Path, seed: int, algorithm: str | None
 ) -> tuple[list[Judged], dict[str, str]]:
-    """Run or search one instance for each setting and kind; return them, and why others are left out."""
+    """Rerun or search for one instance for each setting and kind.
+
+    Return the instances, and the reasons why other settings are left out.
+    """
     stored = {
         (instance.kind, instance.setting): instance for instance in map(instances.load, sorted(folder.glob("*.npz")))
     }

@@ -22,7 +22,7 @@ def request_devices(flags: Train, stored: Mapping[str, Any] | None) -> dict[str,
     """Request the devices that the run may use; return the entry for its record, or {}.
 
     Args:
-        flags: of the command.
+        flags: the flags of the command.
         stored: the record of the run, if it has begun.
     """
     if flags.num_devices or flags.dry_run or flags.is_multiprocess():

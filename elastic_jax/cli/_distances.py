@@ -1,4 +1,7 @@
-"""`elastic-jax sweep` with a distance as its metric: B or the distance in updates, with their bounds."""
+"""Support `elastic-jax sweep` with a distance as its metric.
+
+The metric is B or the distance in updates, and is shown with its bounds.
+"""
 
 from __future__ import annotations
 
@@ -56,7 +59,7 @@ def check_constant_step_size(algorithm: base.Algorithm) -> None:
 def bounds(
     sweep: run.Sweep, metric: str, algorithms: Sequence[base.Algorithm], params: base.Params, constants: base.Constants
 ) -> dict[str, np.ndarray]:
-    """Return {key of `BOUNDS`: float[points]}, the mean over seeds; NaN where there is none."""
+    """Return {key of `BOUNDS`: float[points]}, averaged over seeds; NaN for no bound."""
     from proofs_check.live.variant import declared_distance  # slow to import
 
     columns = {"bound": sweep.last(f"{metric}_bound").mean(axis=1)}
@@ -72,7 +75,7 @@ def bounds(
 
 
 def table(points: Sequence[Mapping[str, Any]], metric: str, caption: str) -> Table:
-    """Return a table of the points in the records of several variants: each measured distance and its bounds."""
+    """Return a table of the measured distances and their bounds, for several variants."""
     names = [name for name in BOUNDS if name in points[0]]
     rows = Table("variant", LABELS[metric], *(BOUNDS[name][0] for name in names), caption=caption)
     for point in points:
@@ -84,7 +87,10 @@ def table(points: Sequence[Mapping[str, Any]], metric: str, caption: str) -> Tab
 
 
 def draw(sweep: run.Sweep, metric: str, bounds: Mapping[str, np.ndarray]) -> Figure:
-    """Draw the metric and its bounds over the first swept argument, in one colour for each value of the others."""
+    """Draw the metric and its bounds against the first swept argument.
+
+    Each combination of the other arguments has its own colour.
+    """
     from elastic_jax import figures  # Matplotlib is slow to import
 
     x_name, *others = sweep.points[0]

@@ -1,4 +1,7 @@
-"""`--help`: the commands by their use, and the flags of a command in groups, which the parser cannot make."""
+"""Format `--help`, with commands grouped by their use and flags by their topic.
+
+The parser cannot make such groups.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Choose how often `train` and `sweep` measure the objective, which needs a pass over all training data."""
+"""Choose how often `train` and `sweep` measure the objective.
+
+Each measurement needs a pass over all training data.
+"""
 
 from __future__ import annotations
 
@@ -18,13 +21,19 @@ from elastic_jax.run._storage import run_folder
 MAX_SHARE = 0.1
 """Share of a run's floating-point operations that the objective may take by default."""
 FEW_FLOPS = 1e12
-"""Operations of all measurements together that are not worth saving: about half a minute on one core."""
+"""Total operations of all measurements below which saving is not worthwhile.
+
+They take about half a minute on one core.
+"""
 NUM_AT_END = 2
 """Every run measures the objective before and after its last step."""
 
 
 def choose_for_objective(flags: Flags, algorithm: Algorithm, params: Params, problem: Problem, run_dir: Path) -> int:
-    """Return the steps between two measurements of the objective: a multiple of 10 × `--measure-every`."""
+    """Return the number of steps between two measurements of the objective.
+
+    It is a multiple of 10 × `--measure-every`.
+    """
     usual = min(10 * flags.measure_every, limits.LARGEST)
     if not isinstance(flags.measure_every, DefaultInterval):
         return usual

@@ -1,4 +1,7 @@
-"""The constants that `elastic-jax plan` has assumed, and warnings of decisive, implausible and unused inputs."""
+"""List the assumptions of `elastic-jax plan`, and warn about its inputs.
+
+The warnings are about decisive assumptions, and about implausible or unused inputs.
+"""
 
 from __future__ import annotations
 
@@ -19,17 +22,30 @@ if TYPE_CHECKING:
     from elastic_jax.cli.plan import Plan
 
 DECIDING = 0.25
-"""Fraction of a method's time from which on an assumed constant decides the result."""
+"""Fraction of a method's time from which an assumed constant counts as decisive."""
 PLAUSIBLE_BANDWIDTHS = (1e6, 1e14)
-"""Bits per second. Below, the number is more likely megabits or gigabits; above, no link is known."""
+"""The plausible range of bandwidths, in bits per second.
+
+A smaller number more likely means megabits or gigabits. No known link is faster.
+"""
 PLAUSIBLE_LATENCIES = (1e-8, 0.5)
-"""Seconds, other than 0: light travels three metres in the first, and to a satellite and back within the second."""
+"""The plausible range of latencies other than 0, in seconds.
+
+Light travels three metres in the lower limit, and to a satellite and back within the
+upper limit.
+"""
 PLAUSIBLE_STEPS = (1e-5, 100.0)
-"""Seconds of a gradient; for a model with fewer than 10⁹ parameters, at most a tenth of the upper end."""
+"""The plausible range of seconds for a gradient.
+
+For a model with fewer than 10⁹ parameters, the upper limit is a tenth as large.
+"""
 FEWEST_PARAMETERS = 1000
 """A smaller number is more likely millions or billions."""
 _ONE_VECTOR_REMARK = "taken for one vector"
-"""Words of the remark that a method's messages would be far smaller or larger with layers, which is a warning."""
+"""Words that identify a remark which is shown as a warning.
+
+The remark says that a method's messages would be far smaller or larger with layers.
+"""
 
 
 class Assumption(NamedTuple):
@@ -72,7 +88,7 @@ def list_assumptions(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[
 
 
 def _group_remarks(methods: Methods) -> Iterator[tuple[str, list[str], str]]:
-    """Yield each remark of the rows once, with the names that it is about, and a line with both."""
+    """Yield each remark once, with the methods that it is about and a line with both."""
     remarks: dict[str, list[str]] = {}
     for name, row in zip(methods.names, methods.rows, strict=True):
         for remark in row.remarks:
@@ -140,7 +156,7 @@ def _tcp_levels(link: Link) -> list[Link]:
 
 
 def _throughputs(link: Link) -> list[tuple[float, float]]:
-    """Return the nominal bandwidth of each level over TCP, and the one that is assumed to be reached."""
+    """Return the nominal and the assumed effective bandwidth of each level over TCP."""
     return [(constructor_arguments(level)["bandwidth"], level.bandwidth) for level in _tcp_levels(link)]
 
 
@@ -159,7 +175,7 @@ def _is_ring_assumed(flags: Plan, link: Link) -> bool:
 
 
 def warnings(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[str]:
-    """Yield inputs without an effect, values that are probably in another unit, and decisive assumptions."""
+    """Yield warnings about unused inputs, likely wrong units and decisive assumptions."""
     yield from unused_input_warnings(flags, inputs, methods)
     yield from _implausible_value_warnings(flags, inputs)
     if inputs.num_workers > 1:
@@ -168,7 +184,10 @@ def warnings(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[str]:
 
 
 def unused_input_warnings(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[str]:
-    """Yield the inputs that have no effect. They are not errors, since a script may give all methods the same flags."""
+    """Yield a warning for each input that has no effect.
+
+    Such inputs are not errors, since a script may give all methods the same flags.
+    """
     variants = list(dict.fromkeys(row.algorithm for row in methods.rows))
     none_of = f"none of {', '.join(variants)}"
     has_period = any(map(takes_period, variants))
@@ -241,7 +260,10 @@ def _decisive_assumption_warnings(flags: Plan, inputs: Inputs, methods: Methods)
 
 
 def _implausible_value_warnings(flags: Plan, inputs: Inputs) -> Iterator[str]:
-    """Yield warnings about values far from those of real clusters, except for values typed with a unit."""
+    """Yield warnings about values that are unrealistic for a cluster.
+
+    Values that were typed with a unit are trusted.
+    """
     source = "--link" if flags.link is not None else flags.calibrate
     nominal = {reached: bandwidth for bandwidth, reached in _throughputs(inputs.link)}
     for level in _levels(inputs.link):

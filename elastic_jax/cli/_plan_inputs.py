@@ -1,4 +1,4 @@
-"""The flags of `elastic-jax plan` as numbers and parts."""
+"""Convert the flags of `elastic-jax plan` to numbers and parts."""
 
 from __future__ import annotations
 
@@ -26,7 +26,10 @@ NOT_SET = {
 }
 """{argument of variants that --set cannot change: why, or what to do instead}."""
 _MAX_MAGNITUDE = 1e12
-"""Limit of times, and of their inverses, within which a simulation in float32 neither overflows nor gives 0."""
+"""Upper limit for times and their inverses.
+
+Within it, a simulation in float32 neither overflows nor gives 0.
+"""
 
 
 class Inputs(NamedTuple):

@@ -21,7 +21,7 @@ class Methods(NamedTuple):
 
     rows: list[Row]
     names: list[str]
-    """Distinct: those of the runs, or the labels of the rows."""
+    """Distinct names: the names of the runs, or else the labels of the rows."""
     to_loss: list[ToLoss] | None
     """None without runs and curves."""
     smallest: list[SmallestPeriod | None]

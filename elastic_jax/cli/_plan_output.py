@@ -23,7 +23,7 @@ _MOST_LISTED = 16
 
 
 def describe_inputs(flags: Plan, inputs: Inputs) -> Iterator[str]:
-    """Yield lines on the workers, the model and the link, in which a wrong unit shows."""
+    """Yield lines that describe the workers, model and link, to reveal wrong units."""
     workers = units.as_count(inputs.num_workers, "worker")
     if flags.step_times is None:
         yield f"{workers}, step time {units.as_seconds(inputs.clock.means(1)[0])}"
@@ -69,7 +69,7 @@ def _describe_fit(calibration: links.Calibration) -> str:
 
 
 def table(methods: Methods, inputs: Inputs) -> Table:
-    """Return the table of predictions, with only the digits that the simulation has determined."""
+    """Return the table of predictions, rounded to the precision of the simulation."""
     has_rounds = any(row.seconds_per_round != row.seconds_per_step for row in methods.rows)
     share = inputs.compute_share
     labels = ["run", "method"] if inputs.runs else ["method"]

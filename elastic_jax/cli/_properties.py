@@ -1,4 +1,7 @@
-"""Properties by which users choose a variant, derived from the contract and the arguments of `build`."""
+"""Derive the properties by which users choose a variant.
+
+They follow from the variant's contract and the arguments of its `build`.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ COPES_WITH = {
     "crashes": {"crashes", "members"},
     "lost messages": {"drops"},
 }
-"""{difficulty: arguments of `build`}: a variant copes with a difficulty if it has one of these arguments."""
+"""{difficulty: arguments of `build`}. Any one of the arguments copes with it."""
 
 
 class Properties(NamedTuple):
@@ -45,7 +48,10 @@ def properties(name: str) -> Properties:
 
 
 def describe_route(name: str) -> str:
-    """Return the route of a registered variant in Markdown, with those of its options that it does not cover."""
+    """Describe a registered variant's route in Markdown.
+
+    The text also lists the variant's options that the route does not cover.
+    """
     module = algorithms.variant(name)
     if not hasattr(module, "ROUTE"):
         return "–"

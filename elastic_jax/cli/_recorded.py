@@ -1,4 +1,7 @@
-"""Implementation of `elastic-jax check run.npz`: a run of any framework, against the theory or against a method."""
+"""Implementation of `elastic-jax check run.npz`.
+
+It checks a recorded run of any framework against the theory, or against a method.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,10 @@ if TYPE_CHECKING:
 
 
 def check(flags: Check) -> tuple[dict[str, Any], int]:
-    """Check the statements that the arrays of a run can test; return plain data and the exit status."""
+    """Check the statements that the arrays of a run can test.
+
+    Return plain data and the exit status.
+    """
     started_at = time.perf_counter()
     run = recorded.load(flags.what)
     name = texts.visible(Path(flags.what).name)

@@ -1,4 +1,7 @@
-"""Implementation of `elastic-jax train`: any variant on any problem, and the record; `sweep` shares its first half."""
+"""Implementation of `elastic-jax train`: train any variant on any problem, and report.
+
+`sweep` shares the first half of this module.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +63,10 @@ if TYPE_CHECKING:
 
 
 def train(flags: Train) -> tuple[dict[str, Any], int]:
-    """Train; return {config, metrics, final, run_dir, layout, proofs}, and status 1 if a statement is violated."""
+    """Train, and return {config, metrics, final, run_dir, layout, proofs} and a status.
+
+    The status is 1 if a statement is violated.
+    """
     prepared = prepare(flags)
     start, proofs = _attach_proofs(flags, prepared)
     if flags.dry_run:
@@ -94,7 +100,10 @@ class Prepared(NamedTuple):
 
 
 def prepare(flags: Train, problem: Problem | None = None, tuned_in: Path | None = None) -> Prepared:
-    """Check the flags and build what they name; a sweep passes its problem, and the folder in which it has tuned."""
+    """Check the flags, and build the objects that they name.
+
+    A sweep passes its `problem`, and the folder in which it did its tuning.
+    """
     num_workers = arguments.positive_integer("--num-workers", flags.num_workers)
     num_steps = arguments.integer("--num-steps", flags.num_steps, low=1, high=run.INIT - 1)
     run_dir = arguments.folder("--run-dir", flags.run_dir or Path("runs") / name_of(flags))
@@ -147,10 +156,12 @@ def prepare(flags: Train, problem: Problem | None = None, tuned_in: Path | None 
 def parse_arguments(flags: Train | Sweep) -> tuple[dict[str, Any], dict[str, Any]]:
     """Parse `--set`, `--clock` and `--link`.
 
-    A variant gets the clock and the link if its steps depend on them. Otherwise they only affect the simulated seconds.
+    A variant gets the clock and the link if its steps depend on them. Otherwise they
+    only affect the simulated seconds.
 
     Returns:
-        The arguments of the variant's `build`, and those of `metrics.total_seconds`.
+        The arguments for the variant's `build`, and the arguments for
+        `metrics.total_seconds`.
 
     Raises:
         ValueError: the clock or the link is given twice.
@@ -178,10 +189,11 @@ def parse_arguments(flags: Train | Sweep) -> tuple[dict[str, Any], dict[str, Any
 def problem_of(
     flags: Train | Sweep, num_workers: int, mesh: Mesh | None, variants: Sequence[str] = (), *, is_tuning: bool = False
 ) -> Problem:
-    """Build the problem on its data set, with the arguments of `--problem-set`; some may be those of its `load`.
+    """Build the problem on its data set, with the arguments of `--problem-set`.
 
-    Unequal shards are stored without padding if the problem and the `variants` that read it are the library's.
-    If it `is_tuning`, its test examples are a validation split.
+    Some of these arguments may go to the problem's `load`. Unequal shards are stored
+    without padding if both the problem and the `variants` that read it belong to the
+    library. With `is_tuning`, the problem's test examples are a validation split.
     """
     module = problems.problem(flags.problem)
     parameters = inspect.signature(module.build).parameters
@@ -230,10 +242,11 @@ def problem_of(
 
 
 def _find_custom_loader(module: ModuleType, *, is_needed: bool) -> tuple[Callable[..., Any] | None, list[str]]:
-    """Return a problem's own `load(name, root, ...)` for --data, and its keyword-only arguments.
+    """Return a problem's own `load(name, root, ...)` and its keyword-only arguments.
 
-    In a user's file, a `load` may be anything else, such as NumPy's. If it is the user's and data are needed, a warning
-    says that it is not used.
+    The function is used for --data. In a user's file, `load` may be something else,
+    such as NumPy's. If such a function was written by the user and data are needed, a
+    warning says that it is not used.
     """
     load = getattr(module, "load", None)
     if not callable(load) or load is getattr(sys.modules.get("elastic_jax.data"), "load", None):
@@ -265,7 +278,10 @@ def _find_custom_loader(module: ModuleType, *, is_needed: bool) -> tuple[Callabl
 
 
 def _build_user_problem(what: str, module: ModuleType, bound: Mapping[str, Any], fixed: Mapping[str, Any]) -> Problem:
-    """Call the `build` of a user's problem and check the result, which remembers the call for the run folder."""
+    """Call the `build` of a user's problem, and check the result.
+
+    The returned problem remembers the call, for the run folder.
+    """
     parameters = inspect.signature(module.build).parameters
     if "oracle" in list(parameters)[:1]:
         raise ValueError(f"--problem {what} is a variant, since its `build` takes an oracle; give it to --algorithm")
@@ -307,7 +323,11 @@ _FEDERATED = "elastic_jax.presets._federated"
 
 
 def sizes_as_weights(flags: Train | Sweep, problem: Problem, *folders: Path) -> dict[str, Any]:
-    """Return `worker_weights` for a federated preset on unequal shards, unless a flag or a stored run has others."""
+    """Return the shard sizes as `worker_weights`, for a federated preset.
+
+    The result is {} if the shards are equal, or if a flag or a stored run has other
+    weights.
+    """
     assigned_names = [assignments.split(text)[0] for text in (*flags.set, *getattr(flags, "over", ()))]
     is_federated = getattr(algorithms.variant(flags.algorithm).build, "__module__", "") == _FEDERATED
     sizes = np.asarray(getattr(problem.data, "sizes", ())).tolist() if is_federated else []
@@ -331,12 +351,15 @@ def sizes_as_weights(flags: Train | Sweep, problem: Problem, *folders: Path) -> 
 
 
 def build_variant(variant: str, fixed: Mapping[str, Any], oracle: Any, /, **bound: Any) -> Algorithm:
-    """Call the `build` of a variant with arguments from flags; `num_updates` is as good as infinite."""
+    """Call a variant's `build` with arguments from flags, and a huge `num_updates`."""
     return by_name.call(partial(algorithms.variant(variant).build, oracle), bound, what=variant, **fixed)
 
 
 def init_params_and_key(flags: Train | Sweep, problem: Problem) -> tuple[Params, Array]:
-    """Return the initial parameters [...] and the key of the run; a dry run allocates none."""
+    """Return the initial parameters [...] and the key of the run.
+
+    A dry run does not allocate the parameters.
+    """
     seed = arguments.integer("--seed", flags.seed, low=-(2**63), high=2**63 - 1)
     key_params, key_run = jit_fast_compile(_split)(jax.random.key(seed))
     if flags.dry_run:
@@ -376,7 +399,10 @@ NEWER = ("total_gradients", DISTANCE_BETWEEN, weighting.METRIC)
 def measures(
     problem: Problem, every: int, times: Mapping[str, Any] | None = None, rarely: int | None = None
 ) -> dict[str, Metric]:
-    """Return the metrics of a run; the objective is measured every `rarely` steps, by default every 10 × `every`."""
+    """Return the default metrics of a run.
+
+    The objective is measured every `rarely` steps, by default every 10 × `every` steps.
+    """
     return {
         "loss": metrics.loss(every),
         "consistency_distance_sq": metrics.consistency_distance_sq(every),
@@ -389,7 +415,7 @@ def measures(
 
 
 def weighted_metric(methods: Sequence[Algorithm], params: Params, problem: Problem, every: int) -> dict[str, Metric]:
-    """Return the metric of the weighted objective, if a method weights its workers unequally."""
+    """Return the weighted objective's metric, if a method weights workers unequally."""
     weights = next(filter(weighting.differ, map(weighting.weights_of, methods)), None)
     if weights is None:
         return {}
@@ -420,11 +446,17 @@ OF_GRADIENTS = (
     "distance_in_updates",
 )
 OF_OBJECTIVE = ("grad_norm_sq", "curvature", "test_accuracy")
-"""Names for `--measure`; those of the objective need a pass over the data, and are part of every tenth measurement."""
+"""The names for `--measure` that need a pass over the data.
+
+These metrics are part of every tenth measurement.
+"""
 
 
 def requested_metrics(names: Sequence[str], problem: Problem, every: int) -> dict[str, Metric]:
-    """Return the metrics that `--measure` names; without batches, the critical batch size counts gradients."""
+    """Return the metrics that `--measure` names.
+
+    If the oracle does not use batches, the critical batch size counts gradients.
+    """
     for name in names:
         arguments.one_of("--measure", name, OF_GRADIENTS + OF_OBJECTIVE)
     options = {"critical_batch_size": {"batch_size": oracles.batch_size(problem.oracle) or 1}}
@@ -437,7 +469,10 @@ def requested_metrics(names: Sequence[str], problem: Problem, every: int) -> dic
 
 
 def off_period_distance_metric(algorithm: Algorithm, params: Params, every: int) -> dict[str, Metric]:
-    """Return a second metric of the distance, for runs whose regular measurements might all follow averagings."""
+    """Return a second metric of the distance, with another interval.
+
+    The regular measurements of a run might all come directly after an averaging.
+    """
     takes_turns = algorithm.communication.is_parallel_time or timing.find_clock_argument(algorithm) == "clock"
     # such workers do not all average at once, and their x is a costly mean over the idle ones too
     if every == 1 or (takes_turns and view_gaps.UNMIXED in view_gaps.with_params(algorithm, params)):
@@ -446,7 +481,7 @@ def off_period_distance_metric(algorithm: Algorithm, params: Params, every: int)
 
 
 def _coprime_interval(every: int) -> int:
-    """Return an interval without a common divisor with `every`, so that no period of averaging divides both."""
+    """Return an interval coprime to `every`, so that no averaging period divides both."""
     interval = round(1.618 * every)  # the golden ratio spreads even the first few measurements over a round
     while math.gcd(interval, every) > 1:
         interval += 1
@@ -488,9 +523,11 @@ class Proofs:
         more: Sequence[str] = (),
         has_details: bool = False,
     ) -> None:
-        """Choose the checks that apply; they are made at every step, and read every `every` steps.
+        """Choose the checks that apply.
 
-        The convergence theorem is evaluated if the problem knows L and σ², or they are among the metrics in `more`.
+        The checks are made in every step, and read every `every` steps. The convergence
+        theorem is evaluated if the problem knows L and σ², or if the metrics in `more`
+        measure them.
         """
         from proofs_check import live  # slow to import, and only needed with --prove
 
@@ -507,7 +544,10 @@ class Proofs:
             self.metrics[RATE_TERMS] = live.rate_terms(every)
 
     def watched(self, train: Callable[..., run.Result]) -> run.Result:
-        """Train, and report violations on stderr as they occur; if the run diverges, print the table first."""
+        """Train, and report violations on stderr as they occur.
+
+        If the run diverges, print the verdicts before raising the error.
+        """
         stderr = Console(stderr=True, soft_wrap=True, highlight=False)
         report_violations = self._live.Watch(self._checks, stderr.print)
 
@@ -525,7 +565,10 @@ class Proofs:
             raise
 
     def tell(self, result: run.Result) -> tuple[list[dict[str, Any]], int]:
-        """Print the verdicts and write them to the run folder; return them as plain data, and the exit status."""
+        """Print the verdicts, and write them to the run folder.
+
+        Return the verdicts as plain data, and the exit status.
+        """
         verdicts = self._live.verdicts(self._checks, result.history[PROOFS][1])
         if self._has_details:
             page().print(self._live.table(verdicts))
@@ -546,7 +589,7 @@ class Proofs:
 
 
 def _run_training(start: Callable[[], run.Result], prepared: Prepared) -> tuple[run.Result, list[str]]:
-    """Call `start`; return the result, and remarks on how the work was spread over the devices."""
+    """Call `start`; return the result, and remarks on how the devices were used."""
     problem, algorithm, params, *_ = prepared
     mesh = prepared.start.keywords["mesh"]
     announce_devices(mesh)
@@ -561,12 +604,15 @@ def _run_training(start: Callable[[], run.Result], prepared: Prepared) -> tuple[
 
 
 def announce_devices(mesh: Mesh | None) -> None:
-    """Print the devices before training, since JAX falls back to the CPU if it cannot use the GPU."""
+    """Print the devices before training, since JAX may have fallen back to the CPU."""
     print(f"Training on {1 if mesh is None else mesh.size} x {jax.devices()[0].device_kind}", flush=True)
 
 
 def _describe_layout(mesh: Mesh | None, algorithm: Algorithm, params: Params) -> str:
-    """Describe the groups of devices, and the bytes that a device holds; "" if each worker is on one device."""
+    """Describe the groups of devices, and the bytes that a device holds.
+
+    The result is "" if each worker is on one device.
+    """
     if mesh is None or (size := layouts.devices_per_worker(mesh)) == 1:
         return ""
     state = jax.eval_shape(algorithm.init, jax.random.key(0), params)
@@ -607,7 +653,10 @@ _LABELS = {
     "grad_norm_sq": "squared gradient norm",
 }
 WITH_BANDS = ("grad_variance", "heterogeneity")
-"""Metrics whose three entries are an estimate and the ends of its band, rather than the values of workers."""
+"""Metrics whose three entries are an estimate and the ends of its band.
+
+In other metrics, the entries belong to the workers.
+"""
 
 
 def _report_result(flags: Train, prepared: Prepared, result: run.Result, remarks: Sequence[str]) -> dict[str, Any]:
@@ -691,7 +740,10 @@ def _last_values(flags: Train, result: run.Result) -> dict[str, np.ndarray]:
 
 
 def evaluate(problem: Problem, result: run.Result, run_dir: Path | None) -> dict[str, np.ndarray]:
-    """Return the trained model's values on held-out examples, {name: [S]}, and store them in `run_dir`."""
+    """Evaluate the trained model on held-out examples, and store that in `run_dir`.
+
+    Return the values as {name: [S]}.
+    """
     model_params = result.model_params
     params = [model_params]
     if result.seed_strategy is not None:

@@ -1,4 +1,4 @@
-"""`elastic-jax tighten ./my_theorem.py --stalls`: search for runs that end where ∇f is not zero."""
+"""`elastic-jax tighten ./my_theorem.py --stalls`: find runs that end where ∇f is not 0."""
 
 from __future__ import annotations
 
@@ -55,7 +55,10 @@ _EMPTY_ROW: dict[str, Any] = dict.fromkeys(
 
 
 def _search(statement: Statement, method: Method, *, folder: Path, seed: int) -> dict[str, Any]:
-    """Search for a start from which a method stalls; without an objective, also for functions, and save them."""
+    """Search for a starting point from which a method stalls.
+
+    If the statement has no objective, also search for functions, and save them.
+    """
     search = class_stalls.search if statement.objective is None else stalls.of_statement
     stall: Any = search(statement, method, seed=seed)
     if isinstance(stall, stalls.NoStall):

@@ -1,4 +1,4 @@
-"""Statements of one's own at the command line: files in addition to the ids of registered statements."""
+"""Handle a user's statement files on the command line, beside ids of registered ones."""
 
 from __future__ import annotations
 
@@ -31,9 +31,10 @@ class StatementFile(NamedTuple):
 
 
 def split_files_and_ids(ids: Iterable[str]) -> tuple[list[StatementFile], list[str]]:
-    """Return the statements of the user's own among `ids`, and the ids of registered ones.
+    """Split `ids` into the user's own statements and the ids of registered statements.
 
-    An id has a colon, EC:I2; a file ends with .py, and a module has a dot, my_package.my_theorem.
+    An id has a colon, as in EC:I2. A file ends with .py, and a module has a dot, as in
+    my_package.my_theorem.
     """
     files = [id for id in ids if ":" not in Path(id).name and ("." in id or "/" in id)]
     instances = [Path(file) for file in files if file.endswith(".npz")]
@@ -57,7 +58,7 @@ def load_files(files: Sequence[str], instances: Sequence[Path] = ()) -> list[Sta
 
 
 def suggest_file(name: str) -> str:
-    """Return the end of an error that suggests the file of a statement for its name; "" if there is none."""
+    """Return a "did you mean" ending for an error if NAME.py exists, or else ""."""
     return f"; did you mean ./{name}.py?" if name.isidentifier() and Path(f"{name}.py").is_file() else ""
 
 
@@ -71,7 +72,10 @@ def outcomes(user_files: Iterable[StatementFile], *, is_quick: bool) -> Iterator
 
 
 def with_method(statement: Statement, algorithm: str | None) -> Statement:
-    """Return the same statement about the defaults of a variant instead of METHODS; unchanged for None."""
+    """Return the statement with a variant's defaults in place of its METHODS.
+
+    If `algorithm` is None, the statement is returned unchanged.
+    """
     if algorithm is None:
         return statement
 
@@ -85,10 +89,11 @@ def with_method(statement: Statement, algorithm: str | None) -> Statement:
 def sources(
     user_files: Iterable[StatementFile], results: Iterable[Outcome] = (), page: Path | None = None
 ) -> dict[str, Source]:
-    """Return what a page shows of each statement, with its worst violation among the outcomes in `results`.
+    """Return what a page shows for each statement, with its worst violation.
 
-    A random problem that violates a statement is saved next to the `page`, in a folder PAGE_counterexamples. The
-    library's objectives have their names instead.
+    The violation is taken from `results`. A random problem that violates a statement is
+    saved next to the `page`, in a folder PAGE_counterexamples. The library's objectives
+    are identified by their names instead.
     """
     by_id = {outcome.id: outcome for outcome in results}
     by_name = {}
@@ -159,7 +164,7 @@ def _table(source: StatementFile, by_method: dict[str, list[Check]]) -> Table:
 
 
 def _group_by_method(source: StatementFile, checks: Iterable[Check]) -> dict[str, list[Check]]:
-    """Return the records of a statement, as {method: records}; methods with a violation come first."""
+    """Return a statement's records as {method: records}, violated methods first."""
     by_method: dict[str, list[Check]] = {}
     for check in checks:
         if check.id == source.statement.name:
@@ -168,9 +173,10 @@ def _group_by_method(source: StatementFile, checks: Iterable[Check]) -> dict[str
 
 
 def _notes(source: StatementFile, by_method: dict[str, list[Check]]) -> Iterator[str]:
-    """Yield a sentence for each method for which a statement is violated, undecided or skipped, with the reason.
+    """Yield a sentence for each method that is violated, undecided or skipped.
 
-    The last lines say what was covered, and name the command to continue with.
+    The sentence gives the reason. The last lines say what was covered, and name the
+    command to continue with.
     """
     for method, method_checks in by_method.items():
         violated, undecided, skipped = (

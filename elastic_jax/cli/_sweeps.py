@@ -1,4 +1,4 @@
-"""Implementation of `elastic-jax sweep`: tunes variants, and compares several of them at their best."""
+"""Implementation of `elastic-jax sweep`: tune variants, and compare them at their best."""
 
 from __future__ import annotations
 
@@ -49,13 +49,13 @@ PLAIN = (bool, int, float, str, type(None))
 MAX_ROWS = 40
 """Largest number of points in the printed table; sweep.csv has all."""
 MAX_TIES = 5
-"""Largest number of points that are printed as ties of the best one; the JSON record has all."""
+"""Most points that are printed as ties with the best point. The JSON record has all."""
 FEWEST_POINTS = 40
-"""Smallest number of measurements of the objective in a comparison, of runs that are long enough."""
+"""Fewest measurements of the objective in a comparison, if the runs are long enough."""
 FEWEST_SEEDS = 5
 """Smallest default number of runs of each variant in a comparison."""
 SAME_GRADIENTS = 0.99
-"""Fraction of another variant's gradients below which a comparison warns that it is unequal."""
+"""A comparison warns if a variant used less than this fraction of another's gradients."""
 
 
 ACCURACIES = {
@@ -66,7 +66,10 @@ _RATE = re.compile(r"^(optimizer=\w+\((\w+_schedule\((0\.?0?,)?)?)[\d.e-]+")
 
 
 def sweep(flags: Sweep, *, has_table: bool = True) -> tuple[dict[str, Any], int]:
-    """Tune each variant, and compare several; return the record, and status 1 if one of them always diverges."""
+    """Tune each variant, and compare the variants if there are several.
+
+    Return the record and a status, which is 1 if some variant always diverges.
+    """
     run_dir = folder_of(flags)
     flags = replace(flags, run_dir=run_dir)
     if flags.dry_run:
@@ -111,7 +114,7 @@ def plan_only(sweeps: Sequence[Sweep]) -> tuple[dict[str, Any], int]:
 
 
 def _prepare(flags: Sweep) -> tuple[dict[str, Sweep], Problem, Problem]:
-    """Check the flags; return those of each variant, the problem, and the problem to tune on."""
+    """Check the flags; return each variant's flags, the problem and a tuning problem."""
     variants = _flags_by_variant(flags)
     arguments.one_of("--metric", flags.metric, ("objective", weighting.METRIC, "loss", *ACCURACIES, *_distances.LABELS))
     _check_comparison(flags, len(variants))
@@ -150,7 +153,10 @@ def _check_comparison(flags: Sweep, num_variants: int) -> None:
 
 
 def _dry_run_all(variants: Sequence[Sweep], problem: Problem) -> None:
-    """Start the runs of a sweep in a dry run, in which the first point stands for the best, and no grid is widened."""
+    """Start the runs of a sweep in a dry run.
+
+    The first point stands for the best point, and no grid is widened.
+    """
     for flags in variants:
         if len(variants) == 1 or flags.metric in _distances.LABELS:
             _train_grid(flags, _plan_grid(flags), problem, None)
@@ -166,7 +172,10 @@ def _dry_run_all(variants: Sequence[Sweep], problem: Problem) -> None:
 
 
 def _flags_by_variant(flags: Sweep) -> dict[str, Sweep]:
-    """Return {name: the flags of a sweep of this variant alone}; a variant of the user has the name of its module."""
+    """Return {name: the flags for a sweep of this variant alone}.
+
+    A user's variant is named after its module.
+    """
     names, sources = zip(*(_split_label(text.strip()) for text in flags.algorithm.split(",")), strict=True)
     if repeated := [name for name in names if names.count(name) > 1]:
         raise ValueError(
@@ -207,7 +216,10 @@ def _split_label(text: str) -> tuple[str, str]:
 
 
 def _split_variant_prefix(text: str, flag: str, names: Sequence[str]) -> tuple[str, str, str]:
-    """Split "local_sgd.period=8" into ("local_sgd", "period", "period=8"); "" means all variants."""
+    """Split "local_sgd.period=8" into ("local_sgd", "period", "period=8").
+
+    Without a prefix, the variant is "", which means all variants.
+    """
     left, equals, value = text.partition("=")
     owner, dot, argument = left.rpartition(".")
     argument = argument.replace("-", "_")
@@ -289,7 +301,10 @@ def _parse_grid(flags: Sweep) -> tuple[dict[str, Any], int]:
 
 
 def _parse_values(name: str, text: str, build: Callable[..., Algorithm]) -> list[Any] | dict[str, Any]:
-    """Parse the values of one argument; values that are parts, such as 'adam(0.1)', are labelled with their text."""
+    """Parse the values of one argument.
+
+    Values that are parts, such as 'adam(0.1)', are labelled with their text.
+    """
     if RANGE.fullmatch(text):
         return list(map(int, split_values(name, text)))
 
@@ -303,7 +318,7 @@ def _parse_values(name: str, text: str, build: Callable[..., Algorithm]) -> list
 
 
 def split_values(name: str, text: str) -> Iterable[str]:
-    """Split the values of an argument at commas outside brackets, or list a range such as 1:5."""
+    """Split an argument's values at commas outside brackets, or expand a range, 1:5."""
     if bounds := RANGE.fullmatch(text):
         integers = range(int(bounds[1]), int(bounds[2]))
         if integers[limits.MOST_POINTS :]:
@@ -322,7 +337,10 @@ def split_values(name: str, text: str) -> Iterable[str]:
 
 
 def _tune(flags: Sweep, problem: Problem, *, has_table: bool = True) -> dict[str, Any]:
-    """Train at every point; print the table, and return {config, metric, points, best, run_dir, figures}."""
+    """Train at every point of the grid, and print the table.
+
+    Return {config, metric, points, best, run_dir, figures}.
+    """
     run_dir = Path(str(flags.run_dir))
     plan = _plan_grid(flags)
     add_earlier_points(run_dir, lambda over: _parse_grid(replace(flags, over=tuple(over), num_seeds=1))[0])
@@ -415,9 +433,9 @@ def _report_grid(
     bounds: Mapping[str, np.ndarray] = {},
     has_table: bool = True,
 ) -> dict[str, Any]:
-    """Print the table, write sweep.csv and the figure; return the machine-readable result.
+    """Print the table, write sweep.csv and the figure, and return the record.
 
-    `optimal_value` is f*, and `bounds` are those of a distance at each point.
+    `optimal_value` is f*. `bounds` holds the bounds on a distance at each point.
     """
     from elastic_jax import comparisons, figures  # Matplotlib is slow to import, and `train` draws nothing
     from elastic_jax.comparisons._runs import GAP, gaps
@@ -531,7 +549,11 @@ def _as_assignments(point: Mapping[str, str]) -> list[str]:
 
 
 def _is_at_edge(name: str, best: Mapping[str, Any], points: Sequence[Mapping[str, Any]]) -> bool:
-    """Return whether parts such as "sgd(0.1)" differ in one number, and the best one has the smallest or largest."""
+    """Return whether the best part is at the edge of the parts that were tried.
+
+    This applies to parts such as "sgd(0.1)" that differ in one number. The edges are
+    the smallest and the largest number.
+    """
     tried = list(dict.fromkeys(point[name] for point in points))
     parts = find_varying_number(tried)
     return parts is not None and parts[0][tried.index(best[name])] in (min(parts[0]), max(parts[0]))
@@ -541,7 +563,7 @@ def _is_at_edge(name: str, best: Mapping[str, Any], points: Sequence[Mapping[str
 
 
 def _compare_distances(flags: Sweep, variants: Mapping[str, Sweep], problem: Problem, run_dir: Path) -> dict[str, Any]:
-    """Measure the distance of each variant at each of its points, and print one table with the bounds."""
+    """Measure each variant's distance at each point, and print one table with bounds."""
     records = []
     for name, variant in variants.items():
         records.append(_tune(replace(variant, run_dir=run_dir / name), problem, has_table=False))
@@ -563,7 +585,10 @@ def _compare_distances(flags: Sweep, variants: Mapping[str, Sweep], problem: Pro
 def _tune_and_compare(
     flags: Sweep, variants: Mapping[str, Sweep], problem: Problem, tuning_problem: Problem
 ) -> tuple[dict[str, Any], int]:
-    """Tune all variants with equal numbers of gradients, then train each at its best point with other seeds."""
+    """Tune all variants with equal numbers of gradients, and compare them.
+
+    For the comparison, each variant is trained at its best point with other seeds.
+    """
     run_dir = Path(str(flags.run_dir))
     params, _ = _runs.init_params_and_key(flags, problem)
     with counting_seconds("counting gradients"):  # for all variants first, so that a refused value stops none halfway
@@ -622,7 +647,10 @@ def _tune_and_compare(
 def _compare_at_best(
     tuned: Sequence[tuple[Sweep, Mapping[str, Any]]], run_dir: Path, problem: Problem
 ) -> dict[str, Any] | None:
-    """Train each variant at its best point; return what `elastic-jax compare` records, or None if all diverge."""
+    """Train each variant at its best point.
+
+    Return the record of `elastic-jax compare`, or None if all variants diverge.
+    """
     is_tuned = any(best["point"] for _, best in tuned)
     print_line("\nEach variant at its best point, with seeds that were not used for tuning:" if is_tuned else "")
     folders: list[Path] = []
@@ -668,7 +696,10 @@ def run_name(best: Mapping[str, Any]) -> str:
 
 
 def _legend_labels(tuned: Sequence[tuple[Sweep, Mapping[str, Any]]]) -> list[str]:
-    """Return the names of the variants with the arguments that differ, but for step sizes; a label replaces `--set`."""
+    """Return each variant's name, with the arguments in which the variants differ.
+
+    Step sizes are left out. If a variant has a label, its `--set` is left out too.
+    """
     all_settings = [[*_as_assignments(best["point"]), *flags.set] for flags, best in tuned]
     shared = set.intersection(*({_RATE.sub(r"\1", text) for text in settings} for settings in all_settings))
     entries = []
@@ -682,10 +713,10 @@ def _legend_labels(tuned: Sequence[tuple[Sweep, Mapping[str, Any]]]) -> list[str
 
 
 def _equalize_gradient_budget(flags: Sweep, problem: Problem, params: Params) -> Iterator[tuple[Sweep, int]]:
-    """Yield a sweep whose points use T n gradients each, and the number of gradients in each of its steps.
+    """Yield sweeps whose points use T n gradients each, with their gradients per step.
 
-    If an argument changes that number, there is a sweep for each of its values, as all runs of a sweep have the same
-    number of steps.
+    If an argument changes the number of gradients per step, there is a sweep for each
+    value of that argument, because all runs of a sweep have the same number of steps.
     """
     plan = _plan_grid(flags)
 
@@ -744,7 +775,7 @@ def _save_points(file: Path, records: Sequence[Mapping[str, Any]]) -> None:
 
 
 def _final_run_flags(flags: Sweep, point: Mapping[str, str], run_dir: Path) -> Train:
-    """Return the flags of a run at a point, with a seed whose runs are not those of the sweep."""
+    """Return the flags for a run at a point, with a seed that the sweep did not use."""
     shared = {field.name: getattr(flags, field.name) for field in (*fields(Flags), *fields(Devices), *fields(DryRun))}
     changes: dict[str, Any] = {
         "set": (*flags.set, *_as_assignments(point)),
@@ -766,9 +797,11 @@ def _with_grad_norm(flags: Train, problem: Problem) -> Train:
 
 
 def _final_run_interval(flags: Sweep, run_dir: Path) -> int:
-    """Return an interval at which a final run measures a cheap objective at least `FEWEST_POINTS` times.
+    """Return the measurement interval for a final run.
 
-    A run that has begun with that of the sweep, as in earlier versions, keeps it.
+    At this interval, a cheap objective is measured at least `FEWEST_POINTS` times. A
+    run that began with the sweep's interval, as in earlier versions, keeps that
+    interval.
     """
     stored = run_folder.read_run_record(run_dir)
     if stored is not None and (stored.get("config") or {}).get("measure_every") == flags.measure_every:
@@ -777,7 +810,7 @@ def _final_run_interval(flags: Sweep, run_dir: Path) -> int:
 
 
 def _as_interval(flags: Sweep, num_steps: int) -> int:
-    """Return a value for `--measure-every`, which is a `DefaultInterval` if that of the sweep is one."""
+    """Return a value for `--measure-every`; a `DefaultInterval` if the sweep has one."""
     return type(flags.measure_every)(max(1, num_steps))
 
 

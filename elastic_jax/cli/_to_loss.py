@@ -1,4 +1,4 @@
-"""The table of `elastic-jax plan` with the time to a loss, and warnings about numbers that the data leave open."""
+"""Format the time to a loss for `elastic-jax plan`, and warn about uncertain numbers."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def report(to_loss: Mapping[str, ToLoss]) -> Group:
-    """Return the table of {name of a method: its time to the loss}, and the warnings below it."""
+    """Return the table of {method: its time to the loss}, with warnings below it."""
     steps, seconds = zip(*map(_cells, to_loss.values()), strict=True)
     heading = f"steps to a loss of {next(iter(to_loss.values())).loss:.4g}"
     columns = [tables.Column("", list(to_loss)), tables.Column(heading, steps), tables.Column("seconds", seconds)]
@@ -37,7 +37,10 @@ def _remarks(to_loss: Mapping[str, ToLoss]) -> Iterator[tuple[str, str]]:
 
 
 def _cells(reached: ToLoss) -> tuple[str, str]:
-    """Return steps and seconds as text: ≈88 (0 to 100) if they are rough, 88 [85, 91] with the band over seeds."""
+    """Return the steps and the seconds as text.
+
+    A rough number reads ≈88 (0 to 100). With a band over seeds, it reads 88 [85, 91].
+    """
     if reached.steps is None or reached.seconds is None:
         return "not reached", "–"
     steps = math.ceil(round(reached.steps, 6))  # the loss is not reached before a step is complete

@@ -38,7 +38,10 @@ class Failure:
 
 @dataclass(frozen=True)
 class Bench:
-    """Time the step of an algorithm against a hand-written loop; exits with 1 if their ratio misses its target."""
+    """Time the step of an algorithm against a hand-written loop.
+
+    Exits with 1 if the ratio of the two times misses its target.
+    """
 
     workloads: tuple[str, ...] = ()
     """Models to time, by the beginning of their names; default: all."""
@@ -47,32 +50,54 @@ class Bench:
     num_workers: tuple[int, ...] = (4, 8, 32)
     """Numbers of workers to time."""
     num_devices: tuple[int, ...] = ()
-    """Numbers of devices to spread workers over; default 1 and 2 on a CPU (virtual ones), else 1 and all devices."""
+    """Numbers of devices to spread the workers over.
+
+    Default: 1 and 2 virtual devices on a CPU; otherwise 1 and all devices.
+    """
     devices_per_worker: int = field(default=1, kw_only=True)
-    """Split each worker over this many devices; it must divide each of --num-devices, whose default is then all."""
+    """Split each worker over this many devices.
+
+    It must divide each value of --num-devices, whose default is then all devices.
+    """
     rounds: int = 5
     """Number of timed rounds of each side; the tables show their medians."""
     relaxed: bool = True
     """Also time each relaxation on the CNN with 8 workers; --no-relaxed leaves them out."""
     rates: bool = True
-    """Also time single mechanisms, such as random numbers, and the cases of --cliffs; --no-rates leaves both out."""
+    """Also time single mechanisms, such as random numbers, and the cases of --cliffs.
+
+    --no-rates leaves both out.
+    """
     markdown: Path | None = None
     """Write the tables to this file, with machine and commit."""
     json: OptionalFile = None
-    """Write {"rows": [{algorithm, problem, num_workers, device, num_devices, step_ms, ideal_ms, ratio, num_active,
-    compile_s, state_bytes, formula_bytes, limit, devices_per_worker}], "rates": [...], "cliffs": [...], "failures":
-    [{case, error}], machine, commit, versions} to this file; with --cliffs {"cliffs": [{name, against, value, baseline,
-    unit, ratio, limit, is_met}], ...}, with --peers {"peers": [{work, peer, ours_ms, theirs_ms, ratio}], ...},
-    with --first-result {"first_result": [{what, seconds, ratio}], ...}."""
+    """Write the results to this file as JSON.
+
+    The keys are {"rows": [{algorithm, problem, num_workers, device, num_devices,
+    step_ms, ideal_ms, ratio, num_active, compile_s, state_bytes, formula_bytes, limit,
+    devices_per_worker}], "rates": [...], "cliffs": [...], "failures": [{case, error}],
+    machine, commit, versions}.
+
+    With --cliffs: {"cliffs": [{name, against, value, baseline, unit, ratio, limit,
+    is_met}], ...}. With --peers: {"peers": [{work, peer, ours_ms, theirs_ms, ratio}],
+    ...}. With --first-result: {"first_result": [{what, seconds, ratio}], ...}.
+    """
     peers: bool = False
     """Time FedJAX, DrJAX, decent-bench and PyTorch instead.
     They are installed into separate environments in .peers/."""
     first_result: bool = False
-    """Time how long a user waits for a first run, a second one and the demo instead, from start to end.
-    This takes about a minute for each of --rounds."""
+    """Instead, time how long a user waits for a first run, a second run and the demo.
+
+    Each command is timed from start to end. This takes about a minute for each of
+    --rounds.
+    """
     cliffs: Annotated[tuple[str, ...] | None, tyro.conf.arg(metavar="[WORD ...]")] = field(default=None, kw_only=True)
-    """Measure only what many clients, seeds, metrics and the like cost, each against a job that needs as much.
-    This takes about eight minutes. With words, such as seeds or scaffold, only the cases whose names contain one."""
+    """Measure only the cost of many clients, seeds, metrics and the like.
+
+    Each case is compared with a job that needs as much work. This takes about eight
+    minutes. Give words, such as seeds or scaffold, to measure only the cases whose
+    names contain one of them.
+    """
 
     def execute(self) -> tuple[dict[str, Any], int]:
         """Print the tables; return the record, and status 1 if a promised limit is missed."""

@@ -1,4 +1,8 @@
-"""`elastic-jax check`: checks a variant against the laws of the library, or a recorded run against the theory."""
+"""`elastic-jax check` and `elastic-jax new`.
+
+`check` tests a variant against the laws of the library, or a recorded run against the
+theory. `new` writes a variant, a problem or a statement to start from.
+"""
 
 from __future__ import annotations
 
@@ -26,32 +30,53 @@ _FRAMEWORKS = ("torch", "tensorflow", "keras", "mxnet", "paddle")
 
 @dataclass(frozen=True)
 class Check:
-    """Check a variant, or a recorded run of any framework; exits with 1 if a law is broken or a statement violated.
+    """Check a variant, or a recorded run of any framework.
 
-    A law is a property that every variant must have, such as "no update is lost". The last line is the verdict.
+    A law is a property that every variant must have, such as "no update is lost". The
+    last line of the output is the verdict. Exits with 1 if a law is broken or a
+    statement is violated.
 
     Examples: elastic-jax check ./my_sgd.py; elastic-jax check run.npz --html run.html;
-    elastic-jax check run.npz --algorithm DiLoCo --set period=20 'optimizer=adamw(0.003,weight_decay=0.1)'
+    elastic-jax check run.npz --algorithm DiLoCo --set period=20
+    'optimizer=adamw(0.003,weight_decay=0.1)'
     """
 
     what: tyro.conf.Positional[str]
-    """A variant: a file, ./my_sgd.py, a module, my_package.my_sgd, or a registered one. Or a run: a file, run.npz,
-    or the folder of `elastic_jax.recorder`."""
+    """The variant or the recorded run to check.
+
+    A variant is a file (./my_sgd.py), a module (my_package.my_sgd) or a registered
+    name. A run is a file (run.npz) or a folder written by `elastic_jax.recorder`.
+    """
     json: OptionalFile = None
-    """Write {findings, step_size} to this file; for a run what `prove` writes, and its constants."""
+    """Write {findings, step_size} to this file.
+
+    For a run, write the same data as `prove`, and the run's constants.
+    """
     html: OptionalFile = None
-    """Write the results for a run to this file, as a page to read."""
+    """For a run: write the results to this file as a web page."""
     _: KW_ONLY
     statement: Annotated[tuple[str, ...], tyro.conf.arg(metavar="FILE ...")] = ()
-    """For a run: compare both sides of your own statements, ./my_theorem.py, too."""
+    """For a run: also check your own statements, such as ./my_theorem.py."""
     algorithm: str | None = None
-    """For a run: give its gradients to this variant, preset or file, and name the first step whose views differ."""
+    """For a run: replay its gradients with this variant, preset or file.
+
+    The result names the first step in which the views differ.
+    """
     set: Assignments = ()
-    """Arguments of --algorithm, as in `elastic-jax train`; num_updates is the length of the recording."""
+    """Arguments of --algorithm, as in `elastic-jax train`.
+
+    num_updates is the length of the recording.
+    """
     on_mesh: bool = False
-    """For a variant: also check that the devices of a mesh exchange no more than it sends, or one dense average."""
+    """For a variant: also check the traffic between the devices of a mesh.
+
+    They may exchange no more than the variant sends, or than one dense average.
+    """
     at_scale: bool = False
-    """For a variant: also check that idle workers and long delays add no work on whole sets of parameters to a step."""
+    """For a variant: also check that a step scales to idle workers and long delays.
+
+    Neither may add work on whole sets of parameters to a step.
+    """
 
     def execute(self) -> tuple[dict[str, Any], int]:
         """Print a table; return the results as plain data, and the exit status."""
@@ -76,7 +101,7 @@ class Check:
         return self._check_variant()
 
     def _check_variant(self) -> tuple[dict[str, Any], int]:
-        """Check each law and print one row for it; return {"findings": [...]} and the exit status."""
+        """Check each law and print its row; return the record and the exit status."""
         from elastic_jax import devices
 
         devices.use_float64_on_cpu()  # before anything is compiled
@@ -153,7 +178,10 @@ def _verdict(findings: Sequence[Finding]) -> str:
 
 
 def _idle_cost_warning(module: ModuleType) -> str | None:
-    """Return a warning if every step of a variant's defaults passes over the parameters of idle workers."""
+    """Return a warning if every step passes over the parameters of idle workers.
+
+    The variant is tested with its default arguments.
+    """
     from elastic_jax.laws import Case, cost
 
     try:
@@ -166,7 +194,10 @@ def _idle_cost_warning(module: ModuleType) -> str | None:
 
 
 def _stable_step_size(module: ModuleType) -> dict[str, Any]:
-    """Return {largest, ratio, reason}: the largest stable step size of a variant's defaults, or why there is none."""
+    """Return {largest, ratio, reason} for a variant with its default arguments.
+
+    These give the largest stable step size, or the reason why there is none.
+    """
     from elastic_jax import stability
 
     try:
@@ -192,7 +223,10 @@ def _is_statement(file: Path) -> bool:
 
 
 def _detect_framework(file: Path) -> str | None:
-    """Return the framework that a file imports instead of JAX; None if there is none, or no such file."""
+    """Return the framework that a file imports instead of JAX.
+
+    The result is None if there is no such framework, or no such file.
+    """
     try:
         text = file.read_text(encoding="utf-8")
     except (OSError, ValueError):
@@ -210,25 +244,45 @@ _PROBLEM = Path(__file__).parents[1] / "problems" / "_example.py"
 
 @dataclass(frozen=True)
 class New:
-    """Write a short variant, problem or statement to start from, which works as it is, into a new file.
+    """Write a short, working variant, problem or statement to a new file, as a start.
 
-    Examples: elastic-jax new my_sgd; elastic-jax new my_sgd --like server; elastic-jax new my_problem --problem;
-    elastic-jax new my_theorem --statement
+    Examples: elastic-jax new my_sgd; elastic-jax new my_sgd --like server;
+    elastic-jax new my_problem --problem; elastic-jax new my_theorem --statement
     """
 
     name: tyro.conf.Positional[str]
-    """Name of the variant, problem or statement; the file is NAME.py in the current folder."""
+    """Name of the variant, problem or statement.
+
+    The file is NAME.py in the current folder.
+    """
     json: OptionalFile = None
     """Write {path} to this file."""
     like: Literal["synchronous", "local", "server", "gossip", "asynchronous"] = "synchronous"
-    """The kind of method. synchronous: all workers compute their gradients at the same parameters. local: workers take
-    several steps on their own before they average. server: the same, but a server applies an optimiser to the mean
-    change, as in federated learning and DiLoCo. gossip: each worker averages with its neighbours in a graph.
-    asynchronous: a server applies each gradient as it arrives, and no worker waits."""
+    """The kind of method.
+
+    synchronous: all workers compute their gradients at the same parameters.
+
+    local: workers take several steps on their own before they average.
+
+    server: like local, but a server applies an optimiser to the mean change, as in
+    federated learning and DiLoCo.
+
+    gossip: each worker averages with its neighbours in a graph.
+
+    asynchronous: a server applies each gradient as it arrives, and no worker waits.
+    """
     statement: bool = False
-    """Write a statement instead: an inequality about runs, for `elastic-jax prove` and `elastic-jax tighten`."""
+    """Write a statement instead of a variant.
+
+    A statement is an inequality about runs, for `elastic-jax prove` and
+    `elastic-jax tighten`.
+    """
     problem: bool = field(default=False, kw_only=True)
-    """Write a problem instead: a model, its loss and its data, for --problem of `elastic-jax train` and `sweep`."""
+    """Write a problem instead of a variant.
+
+    A problem is a model with its loss and its data, for --problem of
+    `elastic-jax train` and `sweep`.
+    """
 
     def execute(self) -> tuple[dict[str, Any], int]:
         """Write the file; return {path} and status 0."""

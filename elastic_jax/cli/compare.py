@@ -1,4 +1,4 @@
-"""`elastic-jax compare` and `elastic-jax plot`: stored runs as tables and curves."""
+"""`elastic-jax compare` and `elastic-jax plot`: show stored runs as tables and curves."""
 
 from __future__ import annotations
 
@@ -23,11 +23,18 @@ class Look:
 
     log: str | None = None
     """Logarithmic axes: none, x, y or xy.
-    Default: x if runs differ by more than ten times in what they spend, y if a metric falls by more than 20 times."""
+
+    By default, x is logarithmic if the costs of the runs differ by more than a factor
+    of 10, and y if a metric falls by more than a factor of 20.
+    """
     style: str = "page"
-    """Size: column (3.5 inches wide), page (7 inches), or talk (a slide of 16:9 with large type)."""
+    """Size of the figure: column, page or talk.
+
+    column is 3.5 inches wide, page is 7 inches, and talk is a 16:9 slide with large
+    type.
+    """
     font: str = "sans"
-    """Type: sans, times, or latex for Computer Modern. LaTeX need not be installed."""
+    """Font: sans, times, or latex for Computer Modern. LaTeX need not be installed."""
 
     @contextmanager
     def drawing(self) -> Iterator[None]:
@@ -41,40 +48,72 @@ class Look:
 
 @dataclass(frozen=True)
 class Compare(Look):
-    """Compare stored runs: their settings, their results, and their curves as PNG and PDF.
+    """Compare the settings, results and curves of stored runs.
 
-    Example: elastic-jax compare runs/synchronous runs/local --x bits --reach 0.8 --table results.tex
+    The curves are written as PNG and PDF.
+
+    Example: elastic-jax compare runs/synchronous runs/local --x bits --reach 0.8
+    --table results.tex
     """
 
     runs: Annotated[tuple[Path, ...], tyro.conf.Positional, tyro.conf.arg(metavar="RUN RUN ...")]
-    """Run folders of `train`, or of run.run; or a folder of such folders, for all runs in it."""
+    """Run folders from `train` or run.run.
+
+    A folder of such folders stands for all runs in it.
+    """
     metric: str | None = None
-    """Metrics to compare, e.g. loss or loss,consistency_distance_sq; default: the objective, or else the loss.
-    By default, test_accuracy, weighted_objective, suboptimality (f − f*) and grad_norm_sq (‖∇f‖²) are shown too,
-    where they are known."""
+    """Metrics to compare, e.g. loss or loss,consistency_distance_sq.
+
+    Default: the objective, or else the loss. By default, test_accuracy,
+    weighted_objective, suboptimality (f − f*) and grad_norm_sq (‖∇f‖²) are shown too,
+    where they are known.
+    """
     figure: Path = Path("comparison")
     """Path of the curves: FIGURE.png and FIGURE.pdf; missing folders are created."""
     json: OptionalFile = None
-    """Write {metric, runs: [{name, settings, step_size, num_steps, totals, value, low, high, values, after, reach,
-    num_seeds, remarks, test_accuracy, seeds_share}], figures, tables} to this file."""
+    """Write the results to this file as JSON.
+
+    The keys are {metric, runs: [{name, settings, step_size, num_steps, totals, value,
+    low, high, values, after, reach, num_seeds, remarks, test_accuracy, seeds_share}],
+    figures, tables}.
+    """
     _: KW_ONLY
     x: str | None = None
-    """Compare by steps, gradients, bits, seconds, examples or epochs; default: by the first four, if measured."""
+    """Compare by steps, gradients, bits, seconds, examples or epochs.
+
+    Default: by the first four, if they were measured.
+    """
     pool_seeds: bool = False
-    """Pool folders that differ only in their seed, as a job array leaves them, into a mean with its interval.
-    --label then names the pools."""
+    """Pool folders that differ only in their seed into a mean with its interval.
+
+    A job array leaves such folders. --label then names the pools.
+    """
     label: Annotated[tuple[str, ...], tyro.conf.arg(metavar="NAME ...")] = ()
-    """Names for the legend and the tables, in the order of the runs; those in a folder are in alphabetical order."""
+    """Names for the legend and the tables, in the order of the runs.
+
+    The runs inside a folder are in alphabetical order.
+    """
     after: Annotated[tuple[str, ...], tyro.conf.UseAppendAction, tyro.conf.arg(metavar="WHAT=AMOUNT")] = ()
-    """Also compare the metric at an equal cost, which is any of --x, e.g. bits=1e9 or epochs=5; repeatable."""
+    """Also compare the metric at an equal cost, e.g. bits=1e9 or epochs=5.
+
+    The cost can be any value of --x. This flag can be repeated.
+    """
     reach: Annotated[tuple[str, ...], tyro.conf.UseAppendAction, tyro.conf.arg(metavar="VALUE")] = ()
-    """Also compare the bits and seconds until the metric reached this value, e.g. 0.5; repeatable.
-    For another metric: METRIC=VALUE."""
+    """Also compare the bits and seconds until the metric reached this value, e.g. 0.5.
+
+    For another metric, write METRIC=VALUE. This flag can be repeated.
+    """
     table: Annotated[tuple[Path, ...], tyro.conf.UseAppendAction, tyro.conf.arg(metavar="FILE")] = ()
-    """Write the table as LaTeX (.tex), Markdown (.md) or CSV (.csv); repeatable. With --label, without the settings.
-    LaTeX tables leave out columns that are the same in all rows."""
+    """Write the table as LaTeX (.tex), Markdown (.md) or CSV (.csv).
+
+    This flag can be repeated. With --label, the table leaves out the settings. LaTeX
+    tables leave out columns that are the same in all rows.
+    """
     columns: Annotated[tuple[str, ...], tyro.conf.arg(metavar="NAME ...")] = ()
-    """Only these columns in the files of --table, by their headings in the CSV file, e.g. name total_bits objective."""
+    """Write only these columns to the files of --table.
+
+    Name them by their headings in the CSV file, e.g. name total_bits objective.
+    """
 
     def execute(self, tuned_by: str = "") -> tuple[dict[str, Any], int]:
         """Print and write the table, and draw the curves; return the record and status 0."""
@@ -152,13 +191,13 @@ class Compare(Look):
 
 
 def _legend_label(row: Row) -> str:
-    """Return the name of a run for the legend, with the settings in which it differs if they fit."""
+    """Return a run's name for the legend, with its differing settings if they fit."""
     settings = " ".join(f"{name}={text}" for name, text in row.settings.items() if text and f"{text}-" not in row.name)
     return f"{row.name}: {settings}" if 0 < len(settings) <= 80 else row.name
 
 
 def _split_metrics(metric: str | None, runs: Mapping[str, StoredRun]) -> list[str] | None:
-    """Return the metrics in a flag; a name with a comma is not split if a run has measured it."""
+    """Split a flag's value at commas, unless a run has a metric of that whole name."""
     if metric is None or any(run.name_of(metric) for run in runs.values()):
         return metric and [metric]  # type: ignore[return-value]
     return [name.strip() for name in metric.split(",") if name.strip()]
@@ -212,7 +251,9 @@ def _roughness(between: tuple[int, int] | None) -> dict[str, Any]:
 
 @dataclass(frozen=True)
 class Plot(Look):
-    """Draw everything that a run has measured so far, as PNG and PDF; also works while the run is in progress.
+    """Draw everything that a run has measured so far, as PNG and PDF.
+
+    This also works while the run is in progress.
 
     Example: elastic-jax plot runs/local_sgd-cnn-digits-0
     """
@@ -220,7 +261,10 @@ class Plot(Look):
     run: tyro.conf.Positional[Path]
     """A run folder of `train` or of run.run; or the finished folder of an experiment."""
     figure: Path | None = None
-    """Path of the curves: FIGURE.png and FIGURE.pdf; default RUN/curves, or RUN/figure for an experiment."""
+    """Path of the curves: FIGURE.png and FIGURE.pdf.
+
+    Default: RUN/curves, or RUN/figure for an experiment.
+    """
     json: OptionalFile = None
     """Write {figures} to this file."""
     _: KW_ONLY

@@ -42,20 +42,29 @@ class DryRun:
     """Flags for planning a run instead of training."""
 
     dry_run: bool = False
-    """Train nothing and write no run folder: estimate the memory of a device, its traffic, and the hours.
-    The devices are virtual, so any machine can plan for many. Exits with 1 if the run does not fit."""
+    """Estimate a device's memory, its traffic and the hours, instead of training.
+
+    No run folder is written. The devices are virtual, so any machine can plan for many
+    devices. Exits with 1 if the run does not fit.
+    """
     accelerator: AcceleratorName = "h100"
-    """The accelerator for --dry-run: a100, h100, h200, tpu-v5e, tpu-v6e, or any other by its memory and its FLOP/s in
-    float32, e.g. 24GB,80TFLOPS. You can add its bandwidth and kind: 24GB,80TFLOPS,1000GB/s,tpu."""
+    """The accelerator for --dry-run.
+
+    Name one of a100, h100, h200, tpu-v5e, tpu-v6e, or describe any other by its memory
+    and its FLOP/s in float32, e.g. 24GB,80TFLOPS. You can add its bandwidth and kind:
+    24GB,80TFLOPS,1000GB/s,tpu.
+    """
 
 
 @dataclass(frozen=True, kw_only=True)
 class Engine:
-    """The flag that asks the plain loop."""
+    """The flag that selects the plain loop instead of the engine."""
 
     no_engine: bool = False
-    """Turn off everything that only makes a run faster, to check a result; so does ELASTIC_JAX_ENGINE=0.
-    A run folder resumes either way."""
+    """Turn off everything that only makes a run faster, to check a result.
+
+    ELASTIC_JAX_ENGINE=0 does the same. A run folder resumes with either setting.
+    """
 
     def switched(self) -> AbstractContextManager[None]:
         """Return the context in which the command computes."""
@@ -77,7 +86,10 @@ class Devices:
     Example: --num-workers 2 --num-devices 8 --devices-per-worker 4."""
 
     def mesh(self, num_workers: int | None = None) -> Mesh | None:
-        """Return the mesh that the flags ask for, or None; raise a `ValueError` if the workers do not fit it."""
+        """Return the mesh that the flags ask for, or None.
+
+        Raise a `ValueError` if the workers do not fit the mesh.
+        """
         import jax
 
         from elastic_jax import devices
@@ -113,13 +125,15 @@ class Devices:
 
 
 def check_layout(given: str, num_devices: int, per_worker: int, num_workers: int | None) -> None:
-    """Raise a `ValueError` with values that fit, unless the devices form groups that have equally many workers.
+    """Check that the devices form groups with equally many workers.
+
+    If they do not, raise a `ValueError` that suggests values that fit.
 
     Args:
-        given: words for the number of devices.
-        num_devices: of all processes.
-        per_worker: the size of a group.
-        num_workers: None if it is not known yet.
+        given: the words that name the number of devices in the error.
+        num_devices: the number of devices, over all processes.
+        per_worker: the number of devices in a group.
+        num_workers: the number of workers, or None if it is not known yet.
     """
     fitting = num_devices // math.gcd(num_devices, num_workers or num_devices)
     if num_devices % per_worker:
@@ -136,24 +150,38 @@ def check_layout(given: str, num_devices: int, per_worker: int, num_workers: int
 
 @dataclass(frozen=True, kw_only=True)
 class Distributed(Devices):
-    """Flags for running one command in several processes: all compute, and only the first prints and writes."""
+    """Flags for running one command in several processes.
+
+    All processes compute, and only the first prints and writes.
+    """
 
     num_devices: int | None = None
-    """Spread the workers of large runs over this many GPUs or TPUs, or virtual devices of the CPU.
-    With several processes, each has this many virtual devices, but uses all GPUs or TPUs that it sees.
-    Under SLURM and Open MPI it sees one GPU."""
+    """Spread the workers of large runs over this many GPUs, TPUs or virtual CPU devices.
+
+    With several processes, each process has this many virtual devices, but uses all
+    GPUs or TPUs that it sees. Under SLURM and Open MPI, a process sees one GPU.
+    """
     distributed: bool = False
-    """Compute in several processes together, which find each other under SLURM, Open MPI, Kubernetes and on TPU pods.
-    Elsewhere also give --coordinator, --num-processes and --process."""
+    """Compute in several processes together.
+
+    The processes find each other under SLURM, Open MPI and Kubernetes, and on TPU pods.
+    Elsewhere, also give --coordinator, --num-processes and --process.
+    """
     coordinator: str | None = None
-    """HOST:PORT of process 0, if the processes do not find each other; with --num-processes and --process."""
+    """HOST:PORT of process 0, if the processes do not find each other.
+
+    Give it together with --num-processes and --process.
+    """
     num_processes: int | None = None
     """Number of processes."""
     process: int | None = None
-    """Number of this process, from 0."""
+    """Index of this process, counted from 0."""
 
     def is_multiprocess(self) -> bool:
-        """Return whether this command runs in several processes; a dry run plans for them in one."""
+        """Return whether this command runs in several processes.
+
+        A dry run always uses one process, even if it plans for several.
+        """
         asked = self.distributed or (self.coordinator, self.num_processes, self.process) != (None, None, None)
         return asked and not self._is_dry_run()
 
@@ -162,7 +190,7 @@ class Distributed(Devices):
 
     @contextmanager
     def joined(self) -> Iterator[bool]:
-        """Connect to the other processes, if there are any; yield whether this process prints and writes."""
+        """Connect to any other processes; yield whether this one prints and writes."""
         if not self.is_multiprocess():
             yield True
             return
@@ -216,10 +244,10 @@ class Distributed(Devices):
 
     @contextmanager
     def shared(self, run_dir: Path) -> Iterator[Path]:
-        """Yield the folder for an experiment whose runs are spread over `mesh`.
+        """Yield the folder for an experiment whose runs are spread over the mesh.
 
-        All processes read the results that are computed there. Processes other than the first write their figures and
-        tables to a temporary folder.
+        All processes read the results that are computed in that folder. Processes other
+        than the first write their figures and tables to a temporary folder.
         """
         from elastic_jax import processes
         from elastic_jax._io import files
@@ -248,7 +276,7 @@ NAMES = ("distributed", "coordinator", "num_processes", "process")
 
 
 def _unused_devices_warning(num_devices: int | None, local_devices: Sequence[Device]) -> str | None:
-    """Return a warning if --num-devices differs from the GPUs or TPUs that this process uses; None if it does not."""
+    """Return a warning if --num-devices differs from the GPUs or TPUs in use, or None."""
     if num_devices in (None, len(local_devices)):
         return None
     kind = local_devices[0].platform.upper()
@@ -296,7 +324,10 @@ _PROBLEM = (
 
 
 class DefaultInterval(int):
-    """A `--measure-every` that the user has not chosen, so that a costly objective may be measured less often."""
+    """A `--measure-every` that the user has not chosen.
+
+    With such an interval, a costly objective may be measured less often.
+    """
 
 
 DEFAULT_INTERVAL = DefaultInterval(10)
@@ -307,17 +338,26 @@ class Flags:
     """The flags that `train` and `sweep` share."""
 
     algorithm: str
-    """A variant, or a method by its usual name, such as DDP or DiLoCo; `elastic-jax list` shows them.
-    Or one of your own: ./my_sgd.py or my_package.my_sgd."""
+    """A variant, or a method by its usual name, such as DDP or DiLoCo.
+
+    `elastic-jax list` shows them. You can also give your own variant: ./my_sgd.py or
+    my_package.my_sgd.
+    """
     problem: Annotated[str, tyro.conf.arg(help=_PROBLEM)]
     data: str | None = None
-    """The data set, for problems that take one; `elastic-jax data list` shows them.
-    Or a file of your own: a CSV table, numpy.savez with x_train, y_train, x_test and y_test, or LIBSVM text."""
+    """The data set, for problems that take one.
+
+    `elastic-jax data list` shows the data sets. You can also give your own file: a CSV
+    table, a numpy.savez file with x_train, y_train, x_test and y_test, or LIBSVM text.
+    """
     target: str | None = field(default=None, kw_only=True)
     """The column of a CSV table to predict; default: target, label, class or y."""
     prepare: bool = field(default=False, kw_only=True)
-    """Prepare a CSV table: fill gaps, encode categories, standardise numbers, and leave out identifiers.
-    It is fitted on the training part, and prints what it did with each column."""
+    """Preprocess a CSV table, and print what was done with each column.
+
+    This fills gaps, encodes categories, standardises numbers, and leaves out
+    identifiers. The preprocessing is fitted on the training part.
+    """
     drop: Annotated[tuple[str, ...], tyro.conf.arg(metavar="COLUMN ...")] = field(default=(), kw_only=True)
     """Leave these columns of a CSV table out, e.g. --drop Name 'Ticket number'."""
     root: Path | None = None
@@ -327,30 +367,49 @@ class Flags:
     num_steps: int = 1000
     """Number of steps; each is one update of the global parameters."""
     step_size: float | None = None
-    """Step size α > 0; default 0.1, or that of a method with a usual name."""
+    """Step size α > 0; default 0.1, or a preset's own default."""
     set: Assignments = ()
     """Further arguments of the variant.
-    Example: --set period=8 'delays=uniform(4)' 'compressor=top_k(0.01)' error_feedback=True 'optimizer=adam(0.001)'.
-    In a schedule, num_updates is the length of the run: 'optimizer=adam(linear_schedule(0.01,0,num_updates))'."""
+
+    Example: --set period=8 'delays=uniform(4)' 'compressor=top_k(0.01)'
+    error_feedback=True 'optimizer=adam(0.001)'. In a schedule, num_updates is the
+    length of the run: 'optimizer=adam(linear_schedule(0.01,0,num_updates))'.
+    """
     clock: str | None = field(default=None, kw_only=True)
-    """Seconds that a worker needs for a gradient: a CSV file with the columns worker and seconds, or a clock.
-    Example: --clock steps.csv, --clock 'exponential(0.1)'. The result then has simulated seconds."""
+    """Seconds that a worker needs for a gradient.
+
+    Give a CSV file with the columns worker and seconds, or a clock: --clock steps.csv,
+    or --clock 'exponential(0.1)'. The result then includes simulated seconds.
+    """
     link: str | None = field(default=None, kw_only=True)
     """Network between the workers, by latency in seconds and bits per second.
     Example: --link 'link(0.001, 1e9)'."""
     problem_set: Assignments = ()
-    """Further arguments of the problem, e.g. --problem-set batch_size=16 split=dirichlet alpha=0.1.
-    For full gradients on consecutive parts of the file: batch_size=None split=in_order."""
+    """Further arguments of the problem.
+
+    Example: --problem-set batch_size=16 split=dirichlet alpha=0.1. For full gradients
+    on consecutive parts of the file, give batch_size=None split=in_order.
+    """
     seed: int = 0
-    """Seed of the initial parameters, the schedule and the samples. That of the split is --problem-set seed=..."""
+    """Seed of the initial parameters, the schedule and the samples.
+
+    To change the seed of the data split, give --problem-set seed=...
+    """
     num_seeds: int = 1
-    """Number of runs, each with its own batches and schedule. They share the split, and by default the start."""
+    """Number of runs, each with its own batches and schedule.
+
+    The runs share the data split and, by default, the initial parameters.
+    """
     own_starts: bool = field(default=False, kw_only=True)
-    """Give each of these runs its own initial parameters."""
+    """Give each run of --num-seeds its own initial parameters."""
     seed_strategy: SeedStrategy = field(default="auto", kw_only=True)
     measure_every: int = DEFAULT_INTERVAL
-    """Steps between two measurements. The objective needs all training data, so it is part of every tenth.
-    Without this flag, a costly objective is measured less often, to take at most a tenth of a long run's operations."""
+    """Steps between two measurements.
+
+    The objective needs all training data, so it is part of only every tenth
+    measurement. Without this flag, a costly objective is measured less often, so that
+    it takes at most a tenth of a long run's operations.
+    """
     checkpoint_every: int | None = None
     """Save a checkpoint every so many steps; default: only at the end or when interrupted."""
 
@@ -361,14 +420,14 @@ class Flags:
         )
 
     def config(self) -> dict[str, Any]:
-        """Return the flags that define the run: all but those that may change when it is resumed."""
+        """Return the flags that define the run, and so cannot change when it resumes."""
         flags = {name: value for name, value in asdict(self).items() if name not in MAY_CHANGE}
         flags["measure_every"] = int(self.measure_every)
         return {name: list(value) if isinstance(value, tuple) else value for name, value in flags.items()}
 
     @classmethod
     def defaults(cls) -> dict[str, Any]:
-        """Return the values of flags that the record of an earlier version does not have.
+        """Return the values to assume for flags that an older record does not have.
 
         If the default of a flag changes, its old default belongs here.
         """

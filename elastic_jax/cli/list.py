@@ -1,4 +1,4 @@
-"""`elastic-jax list`: the registered variants and presets, and their tables in the documentation."""
+"""`elastic-jax list`: show the variants and presets, and update their tables in docs/."""
 
 from __future__ import annotations
 
@@ -26,11 +26,18 @@ COMMON = ("oracle", "num_workers", "step_size", "optimizer")
 
 @dataclass(frozen=True)
 class List:
-    """Show the variants, including those of other installed packages, and the methods with usual names."""
+    """Show the variants and the methods with usual names.
+
+    Variants that other installed packages register are included.
+    """
 
     json: OptionalFile = None
-    """Write {"variants": [{name, family, module, usual_name, paper, mark}], "presets": [{name, usual_name, variant,
-    paper, equals, mark}]} to this file. The mark says how the paper is known: read, second hand or recalled."""
+    """Write the lists to this file as JSON.
+
+    The keys are {"variants": [{name, family, module, usual_name, paper, mark}],
+    "presets": [{name, usual_name, variant, paper, equals, mark}]}. The mark says how
+    the paper is known: read, second hand or recalled.
+    """
     write_tables: bool = False
     """Update the tables in docs/variants.md of this directory."""
 
@@ -94,7 +101,10 @@ class Variant(NamedTuple):
 
 
 def variants() -> list[Variant]:
-    """Return all registered variants in order. Their files are parsed, since importing them would take seconds."""
+    """Return all registered variants in order.
+
+    Their files are parsed, since importing them would take seconds.
+    """
     packages = [family.__name__ for family in algorithms.FAMILIES]
     return [_parse_variant(package, name) for package in packages for name in registry.names(package)]
 
@@ -128,7 +138,7 @@ def idea(module: ModuleType) -> str:
 
 
 def own_arguments(module: ModuleType) -> list[str]:
-    """Return the arguments of a variant's `build` that not all variants take, each in backquotes."""
+    """Return the arguments of a variant's `build` beyond `COMMON`, in backquotes."""
     return [f"`{name}`" for name in inspect.signature(module.build).parameters if name not in COMMON]
 
 
@@ -170,7 +180,10 @@ def presets_table() -> str:
 
 
 def traffic_table() -> str:
-    """Return the variants that declare extra traffic, with their defaults or the arguments of the laws, in Markdown."""
+    """Return a Markdown table of the variants that declare extra traffic.
+
+    Each variant is tried with its defaults and with the arguments that the laws use.
+    """
     from elastic_jax.laws import traffic
 
     rows: dict[str, list[str]] = {}
@@ -190,17 +203,20 @@ def _link_arxiv_ids(paper: str) -> str:
 
 
 def with_table(text: str) -> str:
-    """Return `text` with an updated table between the two marks; raise a `ValueError` if the marks are missing."""
+    """Return `text` with an updated table of variants between the two marks.
+
+    Raise a `ValueError` if the marks are missing.
+    """
     return _replace_between(text, *MARKS, variants_table())
 
 
 def with_presets(text: str) -> str:
-    """Do the same for the table of presets."""
+    """Like `with_table`, for the table of presets."""
     return _replace_between(text, *PRESET_MARKS, presets_table())
 
 
 def with_traffic(text: str) -> str:
-    """Do the same for the table of variants with extra traffic."""
+    """Like `with_table`, for the table of variants with extra traffic."""
     return _replace_between(text, *TRAFFIC_MARKS, traffic_table())
 
 

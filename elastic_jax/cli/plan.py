@@ -1,4 +1,4 @@
-"""`elastic-jax plan`: how long each method would take on a cluster, without training."""
+"""`elastic-jax plan`: predict each method's run time on a cluster, without training."""
 
 from __future__ import annotations
 
@@ -21,64 +21,125 @@ NOT_TO_A_LOSS = (
 class Plan:
     """Predict how long each method would take on your cluster, without training.
 
-    Example: elastic-jax plan --step-times steps.csv --num-parameters 124M --bandwidth 10Gbit
-    --algorithm synchronous_sgd,local_sgd,outer_optimizer_sgd --period 8,32,128
+    Example: elastic-jax plan --step-times steps.csv --num-parameters 124M
+    --bandwidth 10Gbit --algorithm synchronous_sgd,local_sgd,outer_optimizer_sgd
+    --period 8,32,128
     """
 
     num_parameters: Annotated[int | str | None, tyro.conf.arg(metavar="NUMBER")] = None
     """Number of parameters of the model, as one vector, e.g. 124M, 7B or 7e9."""
     model: str | None = None
-    """The model itself, on whose layers some messages depend: a problem of the library, e.g. resnet, or a file
-    ./my_model.py with a function init(key) that returns the parameters."""
+    """The model itself, since some messages depend on its layers.
+
+    Give a problem of the library, e.g. resnet, or a file ./my_model.py with a function
+    init(key) that returns the parameters.
+    """
     algorithm: str = ""
-    """The variants, separated by commas; `elastic-jax list` shows them. Or files of your own: ./my_sgd.py."""
+    """The variants, separated by commas.
+
+    `elastic-jax list` shows them. You can also give your own files: ./my_sgd.py.
+    """
     runs: Annotated[tuple[Path, ...], tyro.conf.arg(metavar="RUN ...")] = ()
-    """Run folders of `train` or `run.run`, instead of --algorithm: predict the seconds to a loss, from the
-    steps that they took."""
+    """Run folders from `train` or `run.run`, instead of --algorithm.
+
+    The plan then predicts the seconds to reach a loss, from the steps that the runs
+    took.
+    """
     curves: OptionalFile = None
-    """Loss curves, e.g. of a published scaling law: a CSV file with the columns algorithm, period, steps and loss.
-    Without --algorithm and --period, all methods in the file are compared."""
+    """A CSV file of loss curves, e.g. from a published scaling law.
+
+    It needs the columns algorithm, period, steps and loss. Without --algorithm and
+    --period, all methods in the file are compared.
+    """
     loss: float | None = None
-    """The loss to reach, with --runs or --curves; default: the lowest that all of them reach."""
+    """The loss to reach, with --runs or --curves.
+
+    Default: the lowest loss that all methods reach.
+    """
     bandwidth: Annotated[float | str | None, tyro.conf.arg(metavar="RATE")] = None
-    """Bandwidth of each worker, e.g. 10Gbit or 1.5GB/s; a bare number is bits per second. Default: unlimited."""
+    """Bandwidth of each worker, e.g. 10Gbit or 1.5GB/s.
+
+    A bare number is in bits per second. Default: unlimited.
+    """
     latency: Annotated[float | str | None, tyro.conf.arg(metavar="TIME")] = None
-    """Time of one hop, e.g. 5us; a bare number is seconds. Default with --bandwidth: that of PyTorch over TCP."""
+    """Time of one hop, e.g. 5us.
+
+    A bare number is in seconds. With --bandwidth, the default is the latency of PyTorch
+    over TCP.
+    """
     link: str | None = None
-    """The link in full, instead of --bandwidth and --latency.
-    Example: 'groups(link(1us, 1Tbit), link(1ms, 1Gbit), 8)' for machines with 8 accelerators each."""
+    """The full description of the link, instead of --bandwidth and --latency.
+
+    Example: 'groups(link(1us, 1Tbit), link(1ms, 1Gbit), 8)' for machines with 8
+    accelerators each.
+    """
     calibrate: OptionalFile = None
-    """Measured all-reduces, instead of --bandwidth: the output of all_reduce_perf from nccl-tests, or a CSV file with
-    the columns bits (or bytes) and seconds. One size determines the bandwidth; several also determine the latency."""
+    """A file of measured all-reduces, instead of --bandwidth.
+
+    Give the output of all_reduce_perf from nccl-tests, or a CSV file with the columns
+    bits (or bytes) and seconds. One message size determines the bandwidth. Several
+    sizes also determine the latency.
+    """
     step_times: OptionalFile = None
-    """Measured compute times: a CSV file with the columns worker and seconds, or rank and step_time_ms. Measure them
-    without communication, which is added here: the steps of a normal DDP job include the all-reduce."""
+    """A CSV file of measured compute times.
+
+    It needs the columns worker and seconds, or rank and step_time_ms. Measure the times
+    without communication, because the plan adds it. The steps of a normal DDP job
+    include the all-reduce.
+    """
     step_seconds: Annotated[float | str | None, tyro.conf.arg(metavar="TIME")] = None
-    """Time of one gradient without communication, if you do not have a file, e.g. 250ms; a bare number is seconds."""
+    """Time of one gradient without communication, e.g. 250ms.
+
+    Use it if you do not have a file for --step-times. A bare number is in seconds.
+    """
     num_workers: int | None = None
-    """Number of workers; default: as many as --step-times, --runs or the output of nccl-tests have."""
+    """Number of workers.
+
+    Default: the number in --step-times, in --runs or in the output of nccl-tests.
+    """
     period: str = ""
-    """Steps between two averagings, separated by commas; default: that of each variant. With --runs or --curves,
-    it selects the methods with these periods, and keeps those that do not take a period."""
+    """Numbers of steps between two averagings, separated by commas.
+
+    Default: each variant's own default. With --runs or --curves, this flag selects the
+    methods with these periods, and keeps the methods that do not take a period.
+    """
     set: Assignments = ()
-    """Further arguments, for the variants that take them, e.g. 'compressor=top_k(0.01)' overlap=5."""
+    """Further arguments, for the variants that take them.
+
+    Example: 'compressor=top_k(0.01)' overlap=5.
+    """
     bits_per_number: int = 32
     """Precision in which parameters are sent: 16 or 32."""
     buffer_bytes: Annotated[int | str, tyro.conf.arg(metavar="SIZE")] = 0
-    """Bytes that data-parallel training broadcasts before each step, as PyTorch does with buffers, e.g. 4MiB."""
+    """Bytes that data-parallel training broadcasts before each step, e.g. 4MiB.
+
+    PyTorch does this with a model's buffers.
+    """
     compute_share: Annotated[float | str | None, tyro.conf.arg(metavar="SHARE")] = None
-    """Also find the smallest period with which workers compute for this share of the time, e.g. 0.9 or 90%."""
+    """Also find the smallest period at which workers compute for this share of the time.
+
+    Example: 0.9 or 90%.
+    """
     figure: Path = Path("plan")
     """Path of the figure of compute share against bandwidth: FIGURE.png and FIGURE.pdf."""
     json: OptionalFile = None
-    """Write {rows: [{algorithm, period, seconds_per_step, seconds_per_round, compute_share, bits_per_step,
-    straggler_share}], to_loss, smallest_periods, link: {latency, bandwidth}, calibration, assumed, warnings,
-    decision, figures} to this file."""
+    """Write the results to this file as JSON.
+
+    The keys are {rows: [{algorithm, period, seconds_per_step, seconds_per_round,
+    compute_share, bits_per_step, straggler_share}], to_loss, smallest_periods, link:
+    {latency, bandwidth}, calibration, assumed, warnings, decision, figures}.
+    """
     num_steps: Annotated[int | str | None, tyro.conf.arg(metavar="NUMBER")] = None
-    """Without --runs and --curves: compare the methods for this many gradients of each worker; default 100k."""
+    """Compare the methods for this many gradients of each worker; default 100k.
+
+    This applies only without --runs and --curves.
+    """
 
     def execute(self) -> tuple[dict[str, Any], int]:
-        """Print the tables, what was assumed and the decision, and draw the figure; return the record and status 0."""
+        """Print the tables, the assumptions and the decision, and draw the figure.
+
+        Return the record and status 0.
+        """
         from elastic_jax import planning
         from elastic_jax._reports.console import counting_seconds, page, print_line
         from elastic_jax.cli import _plan_assumptions, _plan_inputs, _plan_methods, _plan_output, _to_loss

@@ -1,4 +1,8 @@
-"""`elastic-jax prove`: the theory's statements, checked numerically at every step."""
+"""`elastic-jax prove` and `elastic-jax tighten`.
+
+`prove` checks the theory's statements numerically, at every step. `tighten` searches
+for the worst case of a bound.
+"""
 
 from __future__ import annotations
 
@@ -16,35 +20,59 @@ from elastic_jax.cli._help import OptionalFile
 
 @dataclass(frozen=True)
 class Prove:
-    """Check the theory's statements, or your own; exits with 1 if one is violated or a check misses its planted bug.
+    """Check the theory's statements, or your own.
 
-    The checks are numerical tests, not proofs. A planted bug is a deliberate mistake that a check must notice.
+    The checks are numerical tests, not proofs. A planted bug is a deliberate mistake
+    that a check must notice. Exits with 1 if a statement is violated or a check misses
+    its planted bug.
 
-    Examples: elastic-jax prove EC:T2.1; elastic-jax prove ./my_theorem.py --html my_theorem.html
+    Examples: elastic-jax prove EC:T2.1;
+    elastic-jax prove ./my_theorem.py --html my_theorem.html
     """
 
     ids: tyro.conf.Positional[tuple[str, ...]] = ()
-    """Statements to check: ids, e.g. EC:I2 EC:E7, and files of your own, ./my_theorem.py, with the counterexamples that
-    `elastic-jax tighten` saved for them; all registered ones if none is named. With --list, also words to find, e.g.
-    SwarmSGD."""
+    """Statements to check; default: all registered statements.
+
+    Give ids, e.g. EC:I2 EC:E7, or your own files, e.g. ./my_theorem.py. With such a
+    file, you can add the counterexamples that `elastic-jax tighten` saved for it. With
+    --list, you can also give words to search for, e.g. SwarmSGD.
+    """
     quick: bool = False
     """Check every statement in fewer settings and without planted bugs."""
     num_processes: int | None = None
     """Number of processes that share the statements; default: two, if there are two cores."""
     html: OptionalFile = None
-    """Write the results to this file as a page to read, with the constants of the paper and a plot for every bound. A
-    random problem that violates your own statement is saved next to it, in the folder FILE_counterexamples."""
+    """Write the results to this file as a web page.
+
+    The page has the constants of the paper and a plot for every bound. A random problem
+    that violates your own statement is saved next to the page, in the folder
+    FILE_counterexamples.
+    """
     json: OptionalFile = None
-    """Write {"statements": [{id, name, kind, setting, hypotheses, measured, claimed, ratio, verdict, seeds, steps,
-    control_tripped, ratios}], "controls": [{id, bug, is_noticed}], ...} to this file."""
+    """Write the results to this file as JSON.
+
+    The keys are {"statements": [{id, name, kind, setting, hypotheses, measured,
+    claimed, ratio, verdict, seeds, steps, control_tripped, ratios}], "controls":
+    [{id, bug, is_noticed}], ...}.
+    """
     algorithm: str | None = None
-    """Check only this variant: a registered one, a file, ./my_sgd.py, or a module, my_package.my_sgd.
-    A usual name, such as DiLoCo, stands for its variant; in your own statements, for the preset."""
+    """Check only this variant.
+
+    Give a registered name, a file (./my_sgd.py) or a module (my_package.my_sgd). A
+    usual name, such as DiLoCo, stands for its variant. In your own statements, it
+    stands for the preset.
+    """
     list: bool = False
-    """Show what the statements say instead of checking them; if only one is found, with its proof and its source."""
+    """Show what the statements say instead of checking them.
+
+    If only one statement is found, also show its proof and its source.
+    """
 
     def execute(self) -> tuple[dict[str, Any], int]:
-        """Print the table of verdicts; return {"statements": [...], ...} and the exit status."""
+        """Print the table of verdicts; return the record and the exit status.
+
+        The record is {"statements": [...], ...}.
+        """
         if self.list:
             return self._list(), 0
         from elastic_jax import devices
@@ -110,7 +138,7 @@ class Prove:
         )
 
     def _list(self) -> dict[str, Any]:
-        """Print the sentences of the statements about `ids`, or the whole text of a single one."""
+        """Print one sentence for each matching statement, or all of a single match."""
         from elastic_jax._reports.console import page
         from proofs_check import listing
 
@@ -128,31 +156,53 @@ class Prove:
 
 @dataclass(frozen=True)
 class Tighten:
-    """Search for the worst case of a claim: of each variant's bound, or of your own; exits with 1 if one is exceeded.
+    """Search for the worst case of each variant's bound, or of your own claim.
+
+    Exits with 1 if a bound is exceeded.
 
     Examples: elastic-jax tighten ./my_theorem.py; elastic-jax tighten shared_memory_sgd
     """
 
     settings: tyro.conf.Positional[tuple[str, ...]] = ()
-    """Statements of your own, ./my_theorem.py: the measured side, left(run), is brought as close to its claimed bound,
-    right(run), as possible, by the choice of function, start, noise and schedule. Or words that must all be in the name
-    of a setting, for example shared_memory_sgd memory, whose bound on the distance of views is approached; default:
-    every setting."""
+    """Your own statements, or words that select settings; default: every setting.
+
+    For a statement such as ./my_theorem.py, the search brings the measured side,
+    left(run), as close as possible to its claimed bound, right(run). It does so by
+    choosing the function, the start, the noise and the schedule.
+
+    Words, such as shared_memory_sgd memory, must all be in the name of a setting. The
+    search then approaches that setting's bound on the distance of the views.
+    """
     folder: Path = Path("runs/tightness")
-    """Folder with one file for each instance; those of your own statement are in a folder of its name. Instances of
-    settings that are already there are run again instead of searched for."""
+    """Folder with one file for each instance.
+
+    The instances for your own statement are in a subfolder with the statement's name.
+    If the folder already has an instance for a setting, that instance is run again
+    instead of searched for.
+    """
     seed: int = 0
     """Seed of the starting points and schedules."""
     json: OptionalFile = None
-    """Write {"instances": [{kind, setting, step_size, seed, ratio, step, worker, largest_tree_distance,
-    mean_tree_distance, verdict, is_tight, is_exact, covers, ...}]} to this file; for your own statements {"statements":
-    [{statement, methods: [{method, ratio, verdict, covers, file, ...}]}]}. Tree distances are numbers of gradients that
-    a view misses."""
+    """Write the results to this file as JSON.
+
+    The keys are {"instances": [{kind, setting, step_size, seed, ratio, step, worker,
+    largest_tree_distance, mean_tree_distance, verdict, is_tight, is_exact, covers,
+    ...}]}. A tree distance is the number of gradients that a view misses.
+
+    For your own statements: {"statements": [{statement, methods: [{method, ratio,
+    verdict, covers, file, ...}]}]}.
+    """
     algorithm: str | None = None
-    """Search only in the settings of this variant: a registered one, a file, ./my_sgd.py, or a module."""
+    """Search only in the settings of this variant.
+
+    Give a registered name, a file (./my_sgd.py) or a module.
+    """
     stalls: bool = False
-    """For a statement of your own: search instead for functions and a start from which a method ends where ∇f is not
-    zero; exits with 1 if there are any. --json then writes {"stalls": [...]}."""
+    """For your own statement: search for a stall instead.
+
+    The search looks for functions and a start from which a method ends where ∇f is not
+    zero. Exits with 1 if it finds any. --json then writes {"stalls": [...]}.
+    """
 
     def execute(self) -> tuple[dict[str, Any], int]:
         """Print the table of ratios; return {"instances": [...]} and the exit status."""
@@ -171,7 +221,10 @@ class Tighten:
         return _bounds.tighten(self.settings, folder=self.folder, seed=self.seed, algorithm=self.algorithm)
 
     def _tighten_user_statements(self) -> tuple[dict[str, Any], int]:
-        """Search for each statement of the user's own. A single one has its keys at the top of the data, too."""
+        """Search for the worst case of each of the user's statements.
+
+        If there is only one statement, its keys are also at the top of the data.
+        """
         from elastic_jax.cli import _attacks, _stalls, _statements
 
         for name in self.settings:

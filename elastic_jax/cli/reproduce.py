@@ -1,4 +1,7 @@
-"""`elastic-jax reproduce NAME`: runs an experiment and answers its question with numbers, a table and a figure."""
+"""`elastic-jax reproduce NAME`: run an experiment.
+
+The experiment answers its question with numbers, a table and a figure.
+"""
 
 from __future__ import annotations
 
@@ -20,48 +23,87 @@ from elastic_jax.cli.flags import AcceleratorName, Assignments, Distributed, Eng
 
 @dataclass(frozen=True)
 class Reproduce(Engine, Distributed):
-    """Run an experiment, or list those of a paper; exits with 1 if a claim fails."""
+    """Run an experiment, or list a paper's experiments. Exits with 1 if a claim fails."""
 
     name: tyro.conf.Positional[str] = ""
-    """An experiment, e.g. families_on_digits; or a paper, by title, author or arXiv number, e.g. SwarmSGD or Dutta.
-    A paper alone lists its experiments. With --size, --set or another flag of a run, it stands for its main one."""
+    """An experiment, e.g. families_on_digits, or a paper, e.g. SwarmSGD or Dutta.
+
+    Name a paper by its title, author or arXiv number. Without other flags, this lists
+    the paper's experiments. With --size, --set or another flag of a run, the paper
+    stands for its main experiment.
+    """
     size: Literal["smoke", "small", "paper"] | None = None
-    """smoke: a minute, to see whether it runs, and judges nothing; small, the default: for two cores; paper: for an
-    accelerator."""
+    """Size of the experiment.
+
+    smoke takes a minute and only shows whether the experiment runs; it judges no claim.
+    small, the default, is for two cores. paper is for an accelerator.
+    """
     smoke: bool = False
     """The same as --size smoke."""
     all: bool = False
-    """Run every registered variant instead of one for each family, if the experiment offers this choice."""
+    """Run every registered variant instead of one for each family.
+
+    Only some experiments offer this choice.
+    """
     run_dir: Path | None = None
     """Folder for the results; default runs/NAME-SIZE, followed by what --set changes.
     Any number of jobs may share it; --set num_seeds=... extends it."""
     json: OptionalFile = None
-    """Write {question, size, claims: [{claim, expected, measured, low, high, holds, verdict}], words, changes, seconds,
-    machine, commit, versions} to this file; with --dry-run {accelerator, programs, memory_bytes, hours, ...};
-    with --status, or if --only leaves pieces out, {pieces: [{name, state, values}]}."""
+    """Write the results to this file as JSON.
+
+    The keys are {question, size, claims: [{claim, expected, measured, low, high, holds,
+    verdict}], words, changes, seconds, machine, commit, versions}.
+
+    With --dry-run: {accelerator, programs, memory_bytes, hours, ...}. With --status, or
+    if --only leaves pieces out: {pieces: [{name, state, values}]}.
+    """
     dry_run: bool = False
-    """Run nothing: lower every program for an accelerator, and estimate the memory, operations and hours it needs.
-    It does not need the data set. With --num-devices, which are then virtual, the memory is that of one device.
-    Exits with 1 if it does not fit."""
+    """Estimate the memory, operations and hours of the experiment, instead of running.
+
+    Every program is lowered for an accelerator. The data set is not needed. With
+    --num-devices, the devices are virtual, and the memory is given for one device.
+    Exits with 1 if the experiment does not fit.
+    """
     accelerator: AcceleratorName = "h100"
-    """The accelerator for --dry-run: a100, h100, h200, tpu-v5e, tpu-v6e, or any other by its memory and its FLOP/s in
-    float32, e.g. 24GB,80TFLOPS. You can add its bandwidth and kind: 24GB,80TFLOPS,1000GB/s,tpu."""
+    """The accelerator for --dry-run.
+
+    Name one of a100, h100, h200, tpu-v5e, tpu-v6e, or describe any other by its memory
+    and its FLOP/s in float32, e.g. 24GB,80TFLOPS. You can add its bandwidth and kind:
+    24GB,80TFLOPS,1000GB/s,tpu.
+    """
     set: Assignments = ()
-    """Change fields of the experiment's configuration, e.g. --set num_workers=4 dataset=mine.npz.
-    `elastic-jax reproduce NAME --help` lists them."""
+    """Change fields of the experiment's configuration.
+
+    Example: --set num_workers=4 dataset=mine.npz. `elastic-jax reproduce NAME --help`
+    lists the fields.
+    """
     list: bool = False
-    """List the experiments of all papers, with the figures that they reproduce and what each size costs."""
+    """List the experiments of all papers.
+
+    The list shows the figures that they reproduce, and what each size costs.
+    """
     style: Literal["column", "page", "talk"] = "page"
-    """Size of the figure: 3.5 inches wide, 7 inches, or a slide of 16:9. `plot FOLDER` redraws it, too."""
+    """Size of the figure: 3.5 inches wide, 7 inches wide, or a 16:9 slide.
+
+    `plot FOLDER` can also redraw the figure in another size.
+    """
     font: Literal["sans", "times", "latex"] = "sans"
-    """Type of the figure; latex is Computer Modern, and needs no LaTeX."""
+    """Font of the figure. latex is Computer Modern, and does not need LaTeX."""
     status: bool = False
-    """Compute nothing: list the pieces that are done, running and left, with their values so far."""
+    """List the pieces that are done, running and left, with their values so far.
+
+    Nothing is computed.
+    """
     only: Annotated[tuple[str, ...], tyro.conf.arg(metavar="PATTERN ...")] = ()
-    """Compute only the pieces with these names, and the searches that they need; --status lists the names.
-    Example: --only 'large_batch_*' swarm_8_1_0."""
+    """Compute only the pieces with these names, and the searches that they need.
+
+    --status lists the names. Example: --only 'large_batch_*' swarm_8_1_0.
+    """
     checkpoint_minutes: float = 10.0
-    """Minutes between the checkpoints of a run, which a killed job loses at most. SIGTERM and Ctrl-C save at once."""
+    """Minutes between the checkpoints of a run.
+
+    A killed job loses at most this time. SIGTERM and Ctrl-C save at once.
+    """
     seed_strategy: SeedStrategy = "auto"
 
     def execute(self) -> tuple[dict[str, Any], int]:
@@ -145,7 +187,7 @@ class Reproduce(Engine, Distributed):
 
 
 def show_fields(words: Sequence[str]) -> None:
-    """Print the configuration of the experiment or paper that the first of these words names, if it names one."""
+    """Print the configuration of the experiment or paper that `words[0]` names, if any."""
     from elastic_jax._core import registry
 
     if not words or words[0].startswith("-"):
@@ -160,7 +202,10 @@ def show_fields(words: Sequence[str]) -> None:
 
 
 def _find_experiment(experiments: Any, text: str) -> tuple[str, Sequence[Any]]:
-    """Return the experiment that a text names, or the main one of the first paper that it names; and the papers."""
+    """Return the experiment that `text` names, and the matching papers.
+
+    If the text names papers, the experiment is the first paper's main experiment.
+    """
     from experiments.parts import papers
 
     if text in experiments.names():

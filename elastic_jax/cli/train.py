@@ -1,4 +1,4 @@
-"""`elastic-jax train`: any variant on any problem, from flags, into a run folder."""
+"""`elastic-jax train`: train any variant on any problem, and write a run folder."""
 
 from __future__ import annotations
 
@@ -17,29 +17,52 @@ __getattr__ = former_names(__name__)
 
 @dataclass(frozen=True)
 class Train(Engine, DryRun, Distributed, Flags):
-    """Train with any variant on any problem and data set; started again with the same run folder, it resumes.
+    """Train with any variant on any problem and data set.
 
-    Example: elastic-jax train --algorithm local_sgd --problem cnn --data digits --set period=8
+    Start the command again with the same run folder to resume.
+
+    Example: elastic-jax train --algorithm local_sgd --problem cnn --data digits
+    --set period=8
     """
 
     num_devices: int | None = None
     """Spread the workers over this many GPUs or TPUs, or virtual devices of the CPU.
-    Default: one; on a CPU, one for each core if a step has 5e9 operations or more. A stored run keeps that choice.
-    With several processes, each has this many virtual devices, but uses all GPUs or TPUs that it sees.
-    Under SLURM and Open MPI it sees one GPU."""
+
+    Default: one device. On a CPU, each core gets a device if a step has 5e9 operations
+    or more. A stored run keeps that choice.
+
+    With several processes, each process has this many virtual devices, but uses all
+    GPUs or TPUs that it sees. Under SLURM and Open MPI, a process sees one GPU.
+    """
     run_dir: Path | None = None
-    """Folder for configuration, metrics and checkpoints; default runs/ALGORITHM-PROBLEM-DATA-SEED."""
+    """Folder for the configuration, metrics and checkpoints.
+
+    Default: runs/ALGORITHM-PROBLEM-DATA-SEED.
+    """
     prove: bool = False
-    """Check the theory at every step, with any optimiser; say how far the views are from x, and whether the run is
-    elastically consistent. Exits with 1 on a violation. The run folder gets proofs.json and consistency.png,
-    and rate.png if the convergence theorem applies and L and σ² are known or measured."""
+    """Check the theory at every step, with any optimiser.
+
+    The report says how far the views are from x, and whether the run is elastically
+    consistent. Exits with 1 on a violation. The run folder gets proofs.json and
+    consistency.png. It also gets rate.png if the convergence theorem applies, and L and
+    σ² are known or measured.
+    """
     details: bool = field(default=False, kw_only=True)
-    """With --prove, also show the formula and the worst step of each check, and why the others do not apply."""
+    """With --prove, also show the formula and the worst step of each check.
+
+    The table also says why the other checks do not apply.
+    """
     measure: Annotated[tuple[str, ...], tyro.conf.arg(metavar="METRIC ...")] = field(default=(), kw_only=True)
-    """Measure more: grad_variance and heterogeneity, which are σ² and ζ² of the run's gradients, critical_batch_size,
-    consistency_constant, consensus_distance_sq, grad_second_moment; of the workers' updates, update_cosine,
-    noise_cosine, update_rank, matrix_rank and momentum_alignment; on all training data, grad_norm_sq and curvature;
-    distance_in_updates; and the curve of test_accuracy, whose final value is always stored."""
+    """Further metrics to measure.
+
+    grad_variance and heterogeneity are σ² and ζ² of the run's gradients. update_cosine,
+    noise_cosine, update_rank, matrix_rank and momentum_alignment describe the workers'
+    updates. grad_norm_sq and curvature use all training data.
+
+    The others are critical_batch_size, consistency_constant, consensus_distance_sq,
+    grad_second_moment, distance_in_updates and test_accuracy. The last adds a curve;
+    the final test accuracy is always stored.
+    """
     json: OptionalFile = None
     """Write {config, metrics, final, run_dir, layout, proofs} to this file;
     with --dry-run {accelerator, programs, memory_bytes, fits, hours, ...}."""
@@ -47,7 +70,10 @@ class Train(Engine, DryRun, Distributed, Flags):
     """Treat whole-number targets in your own file as quantities, not as classes."""
 
     def execute(self) -> tuple[dict[str, Any], int]:
-        """Train; return {config, metrics, final, run_dir, layout, proofs}, and status 1 if a statement is violated."""
+        """Train; return {config, metrics, final, run_dir, layout, proofs} and a status.
+
+        The status is 1 if a statement is violated.
+        """
         from elastic_jax.cli import _runs
 
         return _runs.train(self)
