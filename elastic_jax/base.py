@@ -106,7 +106,7 @@ Leaf = TypeVar("Leaf")
 
 # Marks for the fields of a `State`. The first two say along which axis a field is split over devices. The others say
 # why views differ from x_t, which decides the statements and live checks for a variant; an empty field, `()`, is
-# ignored. docs/variants.md says which checks use them, and lists the declarations of a module.
+# ignored. docs/declarations.md says which checks use them, and lists the declarations of a module.
 
 Stacked = Annotated[Leaf, "workers"]
 """Marks a field with one row per worker, [n, ...].
@@ -446,14 +446,14 @@ class Algorithm(NamedTuple):
     """The reason why the algorithm needs extra traffic on a mesh, if it does.
 
     Set it if devices must exchange more than the method sends, and more than one dense
-    average. The law of traffic then checks that they really do; see docs/variants.md.
+    average. The law of traffic then checks that they really do; see docs/declarations.md.
     """
     extra_cost: str | None = None
     """The reason why a step needs extra work, if it does.
 
     Set it if the work of a step must grow with the model size times the number of
     workers, or times the longest delay. The law of cost then checks that it really
-    does; see docs/variants.md.
+    does; see docs/declarations.md.
     """
     variant: str | None = None
     """The full name of the module that defines the algorithm.

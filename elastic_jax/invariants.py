@@ -13,7 +13,7 @@ part by its type.
 
 The tuple can also hold equations for fields that the variant's route leaves out, such
 as `routes.outer_step`. Write such equations like a route, but without accounts.
-docs/variants.md has examples.
+docs/declarations.md has examples.
 """
 
 from __future__ import annotations

@@ -69,7 +69,7 @@ def missing_marks_hint(reasons: frozenset[str]) -> str | None:
         return None
     return (
         f"views may differ from x_t because of {', '.join(sorted(names))} in State: mark each field that makes them "
-        "differ with the reason, for example Late[...], or one as NotInViews[...] if none does (docs/variants.md)"
+        "differ with the reason, for example Late[...], or one as NotInViews[...] if none does (docs/declarations.md)"
     )
 
 

@@ -29,7 +29,7 @@ class Properties(NamedTuple):
     needs: list[str]
     """Any of "server", "graph" and "clock"."""
     copes_with: list[str]
-    """Any keys of `COPES_WITH`, and "different data"."""
+    """Any keys of `COPES_WITH`, and "non-IID data"."""
 
 
 @cache
@@ -43,7 +43,7 @@ def properties(name: str) -> Properties:
     needs = {"server": collective == "server" or (is_timed and not has_graph), "graph": has_graph, "clock": is_timed}
     copes = {difficulty: bool(arguments & remedies) for difficulty, remedies in COPES_WITH.items()}
     copes["stragglers"] |= collective == "none"  # no worker ever waits
-    copes["different data"] = hasattr(module, "EXACT")
+    copes["non-IID data"] = hasattr(module, "EXACT")
     return Properties(*([label for label, holds in labels.items() if holds] for labels in (needs, copes)))
 
 

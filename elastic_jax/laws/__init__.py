@@ -14,7 +14,7 @@ variant with one choice of arguments.
 
 All laws read the same run on small quadratics, which is compiled once per case.
 
-docs/variants.md lists the laws.
+docs/declarations.md lists the laws.
 """
 
 from __future__ import annotations

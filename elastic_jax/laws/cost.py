@@ -8,7 +8,7 @@ one operation per parameter. The test model is so large that a few scalars do no
 The passes that each further worker adds therefore measure the term of n times the model
 size.
 
-docs/variants.md has the limits, and what to do if a variant exceeds them.
+docs/declarations.md has the limits, and what to do if a variant exceeds them.
 
 A loop whose length is known only at run time counts as one pass through its body.
 Compilers for accelerators may fuse and copy differently.

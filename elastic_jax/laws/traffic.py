@@ -4,7 +4,7 @@ The loop is compiled for virtual CPU devices, however many devices JAX has, and 
 run. Traffic is what a device receives from the devices of other workers. Its unit is
 the device's share of one set of parameters.
 
-docs/variants.md has the limits.
+docs/declarations.md has the limits.
 """
 
 from __future__ import annotations

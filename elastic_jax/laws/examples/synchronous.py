@@ -32,7 +32,7 @@ class State(NamedTuple):
     """The state between steps. Bytes: P + O.
 
     If views are not x_t, annotate the field that they are read from with the reason,
-    for example `snapshots: Late[Stacked[Params]]`. docs/variants.md lists the reasons.
+    for example `snapshots: Late[Stacked[Params]]`. docs/declarations.md lists the reasons.
     """
 
     params: base.Params
