@@ -87,4 +87,4 @@ class _Init(partial[Any]):
         if not is_linear:
             text = self.text
             self.text = ""
-            warnings.warn(text, UserWarning, stacklevel=stacklevel)
+            warnings.warn(text, arguments.ObjectiveWarning, stacklevel=stacklevel)

@@ -9,6 +9,7 @@ import optax
 import pytest
 
 from elastic_jax import algorithms, oracles
+from elastic_jax.laws import cases
 
 pytestmark = pytest.mark.slow
 
@@ -42,3 +43,8 @@ def test_the_warning_says_whether_the_optimum_is_missed(name, optimizer):
     error = np.abs(algorithm.global_params(state) - np.average(CENTRES, 0, CURVATURES)).max()
     assert [warning.filename for warning in seen if "fixed point" in str(warning.message)] == [__file__] * len(seen)
     assert error > 0.5 if seen else error < 1e-3
+
+
+def test_the_laws_do_not_warn_of_the_optimisers_that_they_choose():
+    with warnings.catch_warnings(action="error"):
+        cases.Case("Adam", algorithms.scaffold_sgd, {"optimizer": optax.adam(0.1)}).build()

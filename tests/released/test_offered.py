@@ -12,7 +12,7 @@ from flax import serialization
 from trees import assert_close
 
 import proofs_check
-from elastic_jax import bands, presets
+from elastic_jax import bands, presets, run
 from experiments import elastic_scheduler, error_runtime_trade_off
 from experiments.parts import answer, images
 from proofs_check import cases
@@ -20,8 +20,10 @@ from proofs_check import cases
 pytestmark = [pytest.mark.slow, pytest.mark.ci]
 
 
-def test_no_public_name_is_gone():
+def test_no_public_name_is_gone(monkeypatch):
     """If this fails, keep the old name or argument as an alias."""
+    # One release had a function of this name, and another a module, which an earlier test may have imported.
+    monkeypatch.delitem(vars(run), "together", raising=False)
     assert offered.missing(offered.FILE.read_text(encoding="utf-8").splitlines()) == []
 
 

@@ -120,12 +120,12 @@ def test_every_mark_is_documented_and_used_where_its_row_says():
     rows = rows_about_marks((ROOT / "docs/declarations.md").read_text(encoding="utf-8"))
     marks = {name for name, value in vars(base).items() if hasattr(value, "__metadata__")}
     code = "".join(path.read_text() for folder in (elastic_jax, proofs_check) for path in sources(folder))
-    looked_up = set(re.findall(r'(?:get|has)attr\([^"]*"([A-Z_]{3,})"', code))
+    looked_up = set(re.findall(r'(?:get|has)attr\([^"]*"([A-Z_]{3,}|objective_weights)"', code))
     looked_up -= {"CLAIMS", "OWN_CONSTANTS"}  # which statements have
     assert marks | looked_up == rows.keys()
     assert {"Late", "SGD_LIMIT"} <= rows.keys()
     for name, example in rows.items():
-        usage = rf"^    \w+: .*\b{name}\[" if name in marks else rf"^(?:.*`)?{name}\b.* = "
+        usage = rf"^    \w+: .*\b{name}\[" if name in marks else rf"^(?:.*`)?{name}\b.* = |^def {name}\("
         assert re.search(usage, example.read_text(encoding="utf-8"), re.MULTILINE), f"{example} does not use {name}"
 
 

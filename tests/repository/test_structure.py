@@ -187,11 +187,12 @@ def definitions(path):
 def test_the_names_of_the_contract_are_in_order(module):
     """This way, a diff of two files shows the difference of two algorithms.
 
-    All other names are private or constants.
+    All other names are private, constants, or the one declaration that is a function.
     """
     names = list(definitions(pathlib.Path(module.__file__)))
     assert [name for name in names if name in CONTRACT] == CONTRACT
-    assert [name for name in names if name not in CONTRACT and not name.startswith("_") and not name.isupper()] == []
+    public = {name for name in names if not name.startswith("_") and not name.isupper()}
+    assert public <= {*CONTRACT, "objective_weights"}
 
 
 @over_variants
