@@ -58,6 +58,7 @@ def surface():
     for name in modules():
         module = importlib.import_module(name)
         lines.add(name)
+        inspect.getmembers(module)  # imports what a package offers only on demand
         for attribute in reference().members(module):
             lines.update(described(f"{name}.{attribute}", getattr(module, attribute)))
     return sorted(lines)

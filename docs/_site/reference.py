@@ -47,6 +47,7 @@ TOPICS: dict[str, tuple[str, ...]] = {
 """{topic: modules}, without the prefix `elastic_jax.`."""
 DETAILS = {
     "elastic_jax._engine.packing": "Shards without padding",
+    "elastic_jax.run._reading": "Batches of the active workers",
     "proofs_check.evidence": "Evidence for verdicts",
     "proofs_check.own": "Your own statements",
     "proofs_check.recorded": "Recorded runs",

@@ -34,19 +34,6 @@ a mesh                                                has them padded, so that e
                                                       examples; the objective evaluates the padding
 
 Gain: 5 times, for the objective of 60,000 examples in 1,000 Dirichlet(0.1) shards.
-
-A related saving applies to data that are fed from the host; `run._reading` implements
-it. A batch from `data.batches` has a row for each of the n workers. Suppose that there
-are more than 8 workers, and that a step and its metrics read at most half of the rows.
-Then `run.run` works out which workers are active in the next steps, and sends only
-their rows, for up to 64 steps at once. The results are the same as with whole batches.
-
-- The host still generates 4 random bytes for each example of a whole batch, since a
-  worker's draws follow the draws of the workers before it. That takes about a tenth of
-  a millisecond for 1,000 workers with batches of 32.
-- If the active workers depend on the data, rows are sent step by step.
-- Whole batches are sent if any step may read all rows, as AdaSync does to measure the
-  loss. They are also sent in runs with several processes, and from all other iterators.
 """
 
 from __future__ import annotations
