@@ -22,6 +22,7 @@ IMAGES = DOCS / "outputs"
 CELL = re.compile(r"^```\{code-cell\}\n.*?^```\n", re.DOTALL | re.MULTILINE)
 STORED = re.compile(r"\n<!-- output: begin -->\n.*?<!-- output: end -->\n", re.DOTALL)
 COLOR = re.compile(r"\x1b\[[\d;]*m")
+MAX_LINES = 45
 
 
 def without_stored(text: str) -> str:
@@ -52,7 +53,8 @@ def store(page: Path, notebook: dict[str, Any], images: Path = IMAGES) -> None:
 
 def _as_markdown(outputs: list[dict[str, Any]], page: Path, stem: Path) -> Iterator[str]:
     """Yield what a cell has printed, then its values and figures. Warnings and progress are left out."""
-    printed = "".join("".join(output["text"]) for output in outputs if output.get("name") == "stdout")
+    # the site has merged all that a cell prints into its first such output
+    printed = next(("".join(output["text"]) for output in outputs if output.get("name") == "stdout"), "")
     if printed.strip() and not printed.startswith(("Writing ", "Overwriting ")):  # of %%writefile
         yield _as_block(printed)
     for number, data in enumerate((output["data"] for output in outputs if "data" in output), 1):
@@ -67,6 +69,8 @@ def _as_markdown(outputs: list[dict[str, Any]], page: Path, stem: Path) -> Itera
 
 def _as_block(text: str) -> str:
     lines = COLOR.sub("", text).strip("\n").splitlines()
+    if len(lines) > MAX_LINES:  # a long table: its verdict comes last
+        lines = [*lines[:10], "...", *lines[-4:]]
     return "\n".join(["```text", *map(str.rstrip, lines), "```\n"])
 
 

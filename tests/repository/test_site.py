@@ -180,6 +180,7 @@ def test_outputs_are_stored_below_their_cells_and_left_out_of_the_site(tmp_path)
     shown = [
         {"name": "stderr", "text": ["a warning\n"]},
         {"name": "stdout", "text": ["\x1b[1mx = 1\x1b[0m\n"]},
+        {"name": "stdout", "text": ["1\n"]},
         {"data": {"image/png": "UE5H", "text/plain": ["<Figure>"]}},
     ]
     cells = [{"source": ["x = 1"], "outputs": []}, {"source": ["show(x)"], "outputs": shown}]
