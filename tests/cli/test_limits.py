@@ -447,6 +447,6 @@ def test_the_page_states_the_limits_of_the_code():
         "`plan`: workers that wait for single messages, as in gossip": _horizon.MOST_IN_GRAPH,
         "`plan`: steps of a period, a cycle of periods or a warm-up": planning.MOST_PERIOD,
         "`plan`: these steps times the workers, or their pairs": _horizon.MOST_WORK,
-        "`plan`: workers times the steps that a message is on its way": _horizon.MOST_IN_FLIGHT,
+        "`plan`: workers times the steps that a message is in flight": _horizon.MOST_IN_FLIGHT,
     }
     assert stated == {what: "none" if most == math.inf else f"{most:,}" for what, most in (named | others).items()}
