@@ -110,7 +110,7 @@ class Reproduce(Engine, Distributed):
         """Print the answer; return the record, and status 0 unless a claim fails."""
         import jax
 
-        from elastic_jax._core import arguments, registry
+        from elastic_jax._core import arguments, platforms, registry
 
         minutes = arguments.positive_real("--checkpoint-minutes", self.checkpoint_minutes)
         if self.status + self.dry_run + bool(self.only) > 1:
@@ -165,7 +165,7 @@ class Reproduce(Engine, Distributed):
             folder = arguments.folder("--run-dir", self.run_dir or default)
             if not self.status:
                 print(f"JAX has found {jax.device_count()} x {jax.devices()[0].device_kind}", flush=True)
-                if size == "paper" and jax.default_backend() == "cpu":
+                if size == "paper" and platforms.is_default_cpu():
                     warnings.warn(
                         "size paper is meant for an accelerator, but JAX has found only the CPU. Check that this job "
                         "sees its GPU or TPU and that JAX is installed for it, or use --size small",
