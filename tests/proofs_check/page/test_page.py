@@ -430,7 +430,7 @@ def test_tighten_loads_all_files_before_it_searches(files, monkeypatch, capsys):
 
 def test_stalls_are_searched_for_each_file(files, monkeypatch):
     monkeypatch.setattr(
-        _stalls, "tighten", lambda file, **_: ({"instances": [], "stalls": [file]}, int(file == files[0]))
+        _stalls, "tighten", lambda source, **_: ({"stalls": [source.file]}, int(source.file == files[0]))
     )
     assert exit_status("tighten", *files, "--stalls", "--json", "found.json") == 1
     written = json.loads(Path("found.json").read_text(encoding="utf-8"))
