@@ -51,10 +51,13 @@ def example_of(page: str, number: int) -> list[str]:
     return re.findall(r"```(?:python)?\n(.*?)```", example, flags=re.DOTALL)
 
 
-@pytest.mark.parametrize(("page", "number"), [("README.md", 1), ("docs/concepts.md", 1), ("docs/concepts.md", 2)])
-def test_an_example_prints_the_documented_output(page, number, tmp_path):
+@pytest.mark.parametrize(
+    ("page", "number", "max_lines"), [("README.md", 1, 10), ("docs/concepts.md", 1, 10), ("docs/concepts.md", 2, 30)]
+)
+def test_an_example_prints_the_documented_output(page, number, max_lines, tmp_path):
     """The code runs unchanged in a new process."""
     code, shown = example_of(page, number)
+    assert len([line for line in code.splitlines() if line]) <= max_lines
     ran = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, cwd=tmp_path, check=False)
     assert ran.returncode == 0, ran.stderr
     assert numbers(ran.stdout) == numbers(shown)
