@@ -127,7 +127,8 @@ def run(
         metrics: {name: metric}, with metrics from the module `metrics`.
         chunk: the number of steps before the host gets control again, >= 1. With None,
             a chunk takes about 0.3 s at first, and grows to 3 s within five minutes.
-            Under "loop", it takes 0.01 s per seed if that is longer.
+            Slow steps get chunks of ten at once, as far as they fit into 3 s. Under
+            "loop", a chunk takes 0.01 s per seed if that is longer.
         check: when the losses are checked for divergence. "every_step" stops at the
             first non-finite loss. "chunks" adds no cost to a step, which does not
             compute its losses: a diverged run stays diverged, so the end of a chunk

@@ -43,10 +43,10 @@ It is short enough to interrupt the run, and long enough to make the host's over
 negligible.
 """
 LONG_CHUNK_SECONDS = 3.0
-"""Duration up to which chunks grow, as a hundredth of the run so far.
+"""Duration up to which chunks grow, to ten steps or a hundredth of the run so far.
 
 On a CPU, each chunk gets fresh pages from the system for its temporary arrays. That can
-take a fifth of a chunk of 0.3 s.
+take a fifth of the time of one large step.
 """
 LANE_SECONDS = 0.01
 """Target duration of a chunk per `Lane`, used if it gives a longer chunk.
@@ -229,7 +229,7 @@ class Loop:
             return self.chunk
         if not self.last_length:
             return 1
-        grown_seconds = min(LONG_CHUNK_SECONDS, self.done * self.seconds_per_step / 100)
+        grown_seconds = min(LONG_CHUNK_SECONDS, max(10, self.done / 100) * self.seconds_per_step)
         seconds = max(CHUNK_SECONDS, LANE_SECONDS * len(self.lanes), grown_seconds)
         affordable = int(seconds / max(self.seconds_per_step, 1e-9))
         return max(1, min(affordable, MAX_GROWTH * self.last_length))

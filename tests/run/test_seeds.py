@@ -262,10 +262,13 @@ def test_chunks_of_many_looped_seeds_grow_although_the_first_is_mostly_overhead(
     assert loop._next_length() >= 8
 
 
-@pytest.mark.parametrize(("done", "length"), [(10, 1), (400, 4), (1200, 12), (10**6, 12)])
-def test_chunks_of_a_long_run_grow_to_three_seconds(done, length):
+@pytest.mark.parametrize(
+    ("seconds", "done", "length"),
+    [(1 / 64, 1, 19), (1 / 8, 1, 10), (1 / 8, 1600, 16), (1 / 8, 10**6, 24), (0.5, 1, 6), (5.0, 1, 1)],
+)
+def test_chunks_of_slow_steps_and_of_long_runs_grow_to_three_seconds(seconds, done, length):
     loop = _loop.Loop(None, [None], None, None, num_steps=10**7, done=done, chunk=None)
-    loop.last_length, loop.seconds_per_step = 1, 0.25
+    loop.last_length, loop.seconds_per_step = 2, seconds
     assert loop._next_length() == length
 
 
