@@ -1,7 +1,7 @@
 """Which method pays off if workers have different data, at equal bits and in equal time?
 
 Eight workers train multinomial logistic regression on digits, on Dirichlet splits of the examples. Each method that
-corrects for different data is compared with a method without the correction:
+corrects for non-IID data is compared with a method without the correction:
 
     SCAFFOLD, Scaffnew                      local SGD
     exact diffusion, gradient tracking      gossip SGD, and DecentLaM with momentum

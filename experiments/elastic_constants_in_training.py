@@ -42,7 +42,7 @@ QUESTION = question_of(__doc__)
 ANSWER = "Each relaxation that has a bound stays within it to the end of training, and its distance does not grow."
 CAPTION = (
     "B_t is the distance ‖x − v‖ at step t, divided by the step size. τ: longest delay; f: workers that crash; q: "
-    "probability of a drop; stand-ins: a worker's own update replaces a late one."
+    "probability of a drop; substituted gradients: a worker's own update replaces a late one."
 )
 
 GROWTH = 1.1

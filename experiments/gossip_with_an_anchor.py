@@ -7,7 +7,7 @@ Cooperative SGD, arXiv 1808.07576 (read), proposes to tie the n workers of a gos
 This lowers ζ = ‖W - J‖₂ to n ζ/(n + 1 + ζ), see CO:S3. On a ring it also doubles the messages of an exchange, from 2 n
 to 4 n. So it is compared with the ring at the same period, and at half the period, which has the same traffic.
 
-Workers with different data train a convolutional network (`swarm_training`). Each method has its own step size, chosen
+Workers with non-IID data train a convolutional network (`swarm_training`). Each method has its own step size, chosen
 on a validation split. Seeds are paired: the same start and the same mini-batches.
 """
 

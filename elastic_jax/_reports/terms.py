@@ -19,6 +19,8 @@ TERMS = {
     r"noise of (two|three)(?! workers)": r"noise of \1 workers",
     r"top 10 % without(?! error| feedback)": "top 10 % without feedback",
     r"all heard": "full participation",
+    r"stand-ins": "substituted gradients",
+    r"different data": "non-IID data",
 }
 
 

@@ -20,7 +20,7 @@ from rich.table import Table
 
 from elastic_jax import algorithms, devices
 from elastic_jax._core import arguments
-from elastic_jax._reports import provenance
+from elastic_jax._reports import provenance, terms
 from elastic_jax._reports.console import page
 from elastic_jax.benchmarks import _cliffs, _first_results, grid, peers, rates, relaxed, workloads
 from elastic_jax.cli.bench import GRID_COLUMNS, INTERRUPTED, RATE_COLUMNS, Bench, Failure
@@ -236,7 +236,8 @@ def _grid_cells(row: grid.Row, rows: Sequence[grid.Row]) -> tuple[str, ...]:
     per_worker = f", {row.devices_per_worker} a worker" if row.devices_per_worker > 1 else ""
     footnote = "†" if grid.is_disturbed(row, rows) else ""
     return (
-        row.algorithm.replace(", memory)", ", error feedback)"),  # programs know the case by its name in JSON
+        # programs know the case by its name in JSON
+        terms.display_text(row.algorithm).replace(", memory)", ", error feedback)"),
         row.problem,
         str(row.num_workers),
         f"{row.num_devices}{per_worker}",

@@ -60,7 +60,7 @@ def extra_metrics(
     if isinstance(run_dir, Scratch):  # it does not record which metrics its run began with
         return {}
     added = {CURVATURE: metrics.curvature_distance(metrics.coprime_interval(algorithm))}
-    # the rate reads x in every step; if that is a sum over many idle workers, no theorem covers different data anyway
+    # the rate reads x in every step; if that is a sum over many idle workers, no theorem covers non-IID data anyway
     is_costly = any(check.plan and check.plan.has_mean for check in checks)
     is_covered = problem is not None and (not is_costly or problem.constants.heterogeneity == 0)
     if problem and is_covered and theorem.is_wanted(algorithm, problem.constants, names):

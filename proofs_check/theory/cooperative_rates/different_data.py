@@ -1,4 +1,4 @@
-"""CO:T6. On different data, local SGD adds O(α² L H (σ² + H s²)) to the error, s² the mean ‖∇f_i(x*)‖² of the workers.
+"""CO:T6. On non-IID data, local SGD adds O(α² L H (σ² + H s²)) to the error, s² the mean ‖∇f_i(x*)‖² of the workers.
 
 Setting
     As in CO:T5, f convex, but each worker has its own f_i, convex with L-Lipschitz gradients, f = (1/n) Σ_i f_i; the

@@ -1,4 +1,4 @@
-"""CO:T3. On different data, mixing every H steps adds O(α² L² H (σ² + H κ²)) to the error of synchronous SGD.
+"""CO:T3. On non-IID data, mixing every H steps adds O(α² L² H (σ² + H κ²)) to the error of synchronous SGD.
 
 Setting
     As in CO:T2, with a constant or a drawn W, but each worker has its own f_i with L-Lipschitz gradients, f = (1/n) Σ_i

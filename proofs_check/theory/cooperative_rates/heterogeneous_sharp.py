@@ -1,4 +1,4 @@
-"""CO:T7. With one W, different data add C κ² to twice the error on identical data; C = 6 α² L² H (H - 1) for W = J.
+"""CO:T7. With one W, non-IID data add C κ² to twice the error on identical data; C = 6 α² L² H (H - 1) for W = J.
 
 Setting
     As in CO:T3 with one W: n workers and v auxiliary rows, mixed after every H-th step, ζ = ‖W - J‖₂ < 1; T is a

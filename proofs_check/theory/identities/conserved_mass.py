@@ -15,7 +15,7 @@ Statement (EC:I11, equality)
     for partly unseen writes m_s = u_s + e_s - e_{s+1} to a shared memory, one a step, and D of EC:I6,
         applied_t = v_t,    pending_t = Σ_{s=t-τ}^{t-1} D_{t,s} m_s                 written, but hidden from the read;
     for undelivered messages m_s^j = u_s^j + e_s^j - e_{s+1}^j, with w = 1/n and Miss_t^i of EC:I2,
-        applied_t^i = v_t^i,    pending_t^i = (1/n) Σ_{(s,j) in Miss_t^i} (m_s^j - its stand-in), or EC:I10 over layers;
+        applied_t^i = v_t^i,    pending_t^i = (1/n) Σ_{(s,j) in Miss_t^i} (m_s^j - substitute), or EC:I10 over layers;
     and for workers with their own parameters x_t^i, and any further rows z_t that take no gradients,
         applied_t^i = x_t^i,    pending_t^i = Σ_j w^j x_t^j + (1 - Σ_j w^j) z_t - x_t^i     what averaging would add.
 

@@ -6,7 +6,7 @@ Setting
 
 Statement (EC:P4, tight)
     single messages:  ‖x_t - v_t^i‖ <= (α/n) Σ_{(s,j) in Miss_t^i} ‖G_s^j‖         for all t and i, in every run,
-    stand-ins:        ‖x_t - v_t^i‖ <= (α/n) Σ_{(s,j) in Miss_t^i} ‖G_s^j - G_s^i‖,
+    substitution:     ‖x_t - v_t^i‖ <= (α/n) Σ_{(s,j) in Miss_t^i} ‖G_s^j - G_s^i‖,
     stale reads:      ‖x_t - v_t^i‖ <= α Σ_{s=t-r}^{t-1} Σ_j w_s^j ‖G_s^j‖,   r the staleness.
     Attained if all gradients are equal, and if a single message is missing.
 
