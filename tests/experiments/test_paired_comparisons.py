@@ -132,3 +132,7 @@ def test_shared_memory_is_not_respelled_as_error_feedback():
 def test_the_names_of_files_are_not_respelled():
     files = "coins.npz, data/band/look-alike.csv"
     assert terms.display_text(f"{files}; alike; 95 % bands.") == f"{files}; i.i.d.; 95 % confidence intervals."
+
+
+def test_stored_labels_are_shown_in_the_terms_of_the_field():
+    assert terms.display_text("late, stand-ins, different data") == "late, substituted gradients, non-IID data"
