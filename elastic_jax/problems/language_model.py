@@ -137,7 +137,9 @@ class Layer(nn.Module):
         dense = partial(nn.Dense, use_bias=False, dtype=self.dtype)
         normed = by_example(nn.RMSNorm(name=f"dense_norm{self.suffix}")(hidden))
         inner = by_example(dense(self.hidden_width, name=f"dense_in{self.suffix}")(normed))
-        outer = dense(hidden.shape[-1], name=f"dense_out{self.suffix}")(nn.gelu(inner))
+        # as a matrix, for the speed of its gradient on a CPU, like the softmax of `transformer.of_tokens`
+        inner = nn.gelu(jax.lax.collapse(inner, 0, 2)).reshape(inner.shape)
+        outer = dense(hidden.shape[-1], name=f"dense_out{self.suffix}")(inner)
         return by_example(hidden + outer.astype(hidden.dtype)), None
 
 

@@ -166,7 +166,8 @@ def of_tokens(logits: Array, targets: Array, *, label_smoothing: float, tokens_p
 
     Both are sums over the target's tokens, divided by c = `tokens_per_target`.
     """
-    log_probabilities = jax.nn.log_softmax(logits)
+    # As a matrix: otherwise XLA on a CPU transposes the gradient entry by entry, which can take half of a step.
+    log_probabilities = jax.nn.log_softmax(lax.collapse(logits, 0, 2)).reshape(logits.shape)
     target_log_probs = jnp.take_along_axis(log_probabilities, targets[..., None], axis=-1)[..., 0]
     losses = -(1 - label_smoothing) * target_log_probs - label_smoothing * jnp.mean(log_probabilities, axis=-1)
     is_right = jnp.argmax(logits, axis=-1).astype(targets.dtype) == targets
