@@ -20,7 +20,7 @@ from rich.table import Table
 
 from elastic_jax import algorithms, devices
 from elastic_jax._core import arguments
-from elastic_jax._reports import provenance, terms
+from elastic_jax._reports import provenance
 from elastic_jax._reports.console import page
 from elastic_jax.benchmarks import _cliffs, _first_results, grid, peers, rates, relaxed, workloads
 from elastic_jax.cli.bench import GRID_COLUMNS, INTERRUPTED, RATE_COLUMNS, Bench, Failure
@@ -237,7 +237,7 @@ def _grid_cells(row: grid.Row, rows: Sequence[grid.Row]) -> tuple[str, ...]:
     footnote = "†" if grid.is_disturbed(row, rows) else ""
     return (
         # programs know the case by its name in JSON
-        terms.display_text(row.algorithm).replace(", memory)", ", error feedback)"),
+        row.algorithm.replace(", memory)", ", error feedback)").replace(", stand-ins)", ", substituted gradients)"),
         row.problem,
         str(row.num_workers),
         f"{row.num_devices}{per_worker}",

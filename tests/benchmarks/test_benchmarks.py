@@ -90,7 +90,11 @@ def test_a_row_of_a_busy_machine_is_measured_again_and_then_named(tmp_path, monk
 
 @pytest.mark.parametrize(
     ("name", "shown"),
-    [("synchronous_sgd (top 1 %, memory)", "synchronous_sgd (top 1 %, error feedback)"), ("coins", "coins")],
+    [
+        ("synchronous_sgd (top 1 %, memory)", "synchronous_sgd (top 1 %, error feedback)"),
+        ("crash_sgd (crashes, stand-ins)", "crash_sgd (crashes, substituted gradients)"),
+        ("coins", "coins"),
+    ],
 )
 def test_tables_say_error_feedback_and_keep_the_names_of_users(name, shown):
     row = grid.Row(name, "p", 4, "cpu", 1, 1.0, 1.0, 1.0, 4, 1.0, 8, 8, None)
