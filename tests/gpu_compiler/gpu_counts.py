@@ -49,7 +49,7 @@ def of_train(command):
         mock.patch.object(Train, "mesh", return_value=mesh),
         mock.patch.object(gpu_compiler, "compile_for", wraps=gpu_compiler.compile_for) as spy,
     ):
-        problem, algorithm, params, _, start = _runs.prepare(flags)
+        problem, algorithm, params, _, start, _ = _runs.prepare(flags)
         given = {name: start.keywords[name] for name in ("mesh", "metrics", "seeds")} | {"chip": "H100"}
         counts, text = counted(
             lambda options: _footprint.compile_loop(algorithm, params, problem.data, options=options, **given),
