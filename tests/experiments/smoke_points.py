@@ -22,13 +22,15 @@ AFTER_A_JUMP = 0.1
 """Share by which an `UNSTABLE` value may move: a guard against regressions, not a target."""
 UNSTABLE = {
     "elastic_scheduler": r".*: test_accuracy",  # one image is 3 % of the lowest accuracy
+    "outer_error_memory": r".*,(no memory|β = [^,]*),[^,]*,[^,]*,20,.*: loss",  # top-k may choose another entry
     "quantised_swarm": r"4 bits.*: (.*loss|accuracy|half_way).*",  # a number may round to the next of 16 levels
     "translation": r".*: bleu.*",  # greedy decoding may choose another word
 }
-"""Patterns of "method: column" for values that can jump when the last bit of a parameter changes.
+"""Patterns of "stored line: column" for values that can jump when the last bit of a parameter changes.
 
 All experiments were run with AVX-512 and with AVX (`XLA_FLAGS=--xla_cpu_max_isa=AVX OPENBLAS_CORETYPE=Sandybridge`),
 which has no fused multiply-add. These values moved by at most 3.7 %, and all others by at most half the tolerance.
+With AVX2, the same code moves the last compressed points of `outer_error_memory` by up to 1.7 %.
 """
 
 
@@ -58,10 +60,11 @@ def excess(old, new, shares=RELATIVE):
 
 def differences(stored, found, unstable=None):
     """Return a sentence for each column in which a value has moved. A new column moves no result."""
-    said, methods = [], next(iter(stored.values()))
+    said = []
+    lines = [",".join(cells) for cells in zip(*stored.values(), strict=True)]
     for heading, old in stored.items():
         new = found.get(heading, ())
-        can_jump = [bool(unstable and re.fullmatch(unstable, f"{method}: {heading}")) for method in methods]
+        can_jump = [bool(unstable and re.fullmatch(unstable, f"{line}: {heading}")) for line in lines]
         if len(new) != len(old):
             said.append(f"{heading} had {len(old)} values, and has {len(new)}")
         elif (moved := excess(old, new, np.where(can_jump, AFTER_A_JUMP, RELATIVE))).max() > 1:

@@ -81,6 +81,15 @@ def test_only_the_named_methods_and_columns_may_jump(losses, bits, has_moved):
     assert bool(smoke_points.differences(stored, found, smoke_points.UNSTABLE["quantised_swarm"])) == has_moved
 
 
+def test_of_the_error_memory_only_the_last_compressed_points_may_jump():
+    stored = smoke_points.columns(smoke_points.STORED / "outer_error_memory.csv")
+    for row, (memory, steps) in enumerate(zip(stored["memory"], stored["steps"], strict=True)):
+        losses = list(stored["loss"])
+        losses[row] = str(1.02 * float(losses[row]))
+        said = smoke_points.differences(stored, stored | {"loss": losses}, smoke_points.UNSTABLE["outer_error_memory"])
+        assert bool(said) == (memory == "32 bits" or steps != "20")
+
+
 @pytest.mark.parametrize("name", smoke_points.UNSTABLE)
 def test_any_column_in_reverse_order_is_noticed(name):
     stored = smoke_points.columns(smoke_points.STORED / f"{name}.csv")
