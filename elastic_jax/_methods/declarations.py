@@ -7,6 +7,7 @@ from typing import Any
 
 from elastic_jax import base
 from elastic_jax._compat.undeclared import infer_invariants
+from elastic_jax._methods.misspellings import entries
 from elastic_jax.base import Algorithm
 from elastic_jax.invariants import Invariant
 from elastic_jax.routes import Route
@@ -31,7 +32,7 @@ class Declarations:
         declared: Any = getattr(module, "INVARIANTS", None)
         if declared is None:
             declared = infer_invariants(state, reasons, arguments, getattr(module, "ROUTE", None))
-        declared = declared if isinstance(declared, tuple | list) else (declared,)
+        declared = entries(declared)
         for entry in declared:
             if not isinstance(entry, Invariant | Route):
                 raise TypeError(

@@ -15,7 +15,7 @@ import numpy as np
 
 from elastic_jax import bands, metrics
 from elastic_jax._core import descriptions
-from elastic_jax._methods import view_gaps
+from elastic_jax._methods import misspellings, view_gaps
 from elastic_jax._methods.declarations import describe_guess
 from elastic_jax.base import Algorithm, Constants, Problem
 from elastic_jax.drops import DropModel
@@ -37,7 +37,7 @@ COUNTED = {
 CURVATURE = "curvature_distance"
 """The name of the metric that measures C in a checked run."""
 FEWEST_CURVATURES = 5
-"""Number of measurements of C in the last quarter of a run that a cost estimate needs."""
+"""Number of measurements of C in the last quarter of a run for more than a rough value."""
 ASSUMPTIONS = (
     "if the losses are L-smooth and bounded below, α ≤ 1/L, and, given the past, the workers' gradients are "
     "independent, unbiased and of bounded variance"
@@ -122,7 +122,7 @@ class Answer:
             ),
             "How far are the views from x?": "\n".join(self._describe_distances()),
             "What follows?": self._why_no_theorem()
-            or f"{self._describe_consistency()}\n{self._describe_theorem()}\n{self._describe_cost()}".strip(),
+            or f"{self._describe_consistency()}\n{self._describe_theorem()}".strip(),
         }
 
     def root_ratio(self, numerator: str, denominator: str = "update_sq") -> bands.Band:
@@ -202,10 +202,11 @@ class Answer:
             )
 
     def _describe_limits(self) -> Iterator[str]:
-        """Yield what was taken on trust, and which checks were inferred from names."""
+        """Yield what was taken on trust, misspelt, or inferred from names."""
         has_shifts = self.sums["num_shifts"].any() if "num_shifts" in self.sums else True
         yield trusted.describe(self.variant, self.verdicts, has_unchecked_shift=bool(has_shifts))
         yield from self.limits
+        yield from misspellings.find(self.variant.algorithm, self.variant.state)
 
         guessed = [each for each in self.variant.declarations.invariants if each.inferred_from]
         reasons = {check.reason for check in self.verdicts if check.verdict != "skipped"}
@@ -260,20 +261,6 @@ class Answer:
         """Return the mean loss of the batches over about the last quarter of the run."""
         is_late = self.steps >= 0.75 * self.steps[-1]
         return float(np.average(self.per_step("loss")[is_late], weights=np.diff(self.steps, prepend=-1)[is_late]))
-
-    def _describe_cost(self) -> str:
-        """Return a sentence that gives C as an estimate of the excess loss.
-
-        `experiments.distance_and_cost` supports this estimate for plain SGD.
-        """
-        curvature = self.curvature_distance or 0.0
-        is_as_tested = not (self.variant.not_sgd or _discards_residual(self.variant) or self.has_few_curvatures)
-        if not is_as_tested or not 0 < curvature < self._late_loss():
-            return ""
-        return (
-            f"The relaxation costs about {curvature:.2g} of a loss of {self._late_loss():.2g}. That is an estimate "
-            "from our experiment, not a theorem; there, local steps and gossip cost 3 to 94 times less than C."
-        )
 
     def _exceeds_declared(self) -> bool:
         """Return whether the run exceeds the bound that the variant declares.

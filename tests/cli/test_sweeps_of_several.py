@@ -1,6 +1,7 @@
 """`elastic-jax sweep --algorithm a,b` tunes all variants alike, and compares them with seeds of their own."""
 
 import json
+import re
 import shlex
 from pathlib import Path
 
@@ -107,6 +108,22 @@ def test_the_documented_comparison_runs(tmp_path, monkeypatch):
     assert lacking("sweep --algorithm NAME,NAME", found) == lacking("compare", found["comparison"]) == []
     folder = Path("runs/sweep-logistic-digits-0")
     assert {file.suffix for file in folder.glob("comparison.*")} == {".png", ".pdf", ".tex", ".md", ".csv"}
+
+
+@pytest.mark.ci
+def test_the_documented_sweep_measures_the_cost_of_unequal_speeds(tmp_path, monkeypatch):
+    page = (Path(__file__).parents[2] / "docs/proof_page.md").read_text(encoding="utf-8")
+    section = page.partition("### The cost of a relaxation")[2]
+    line = section.split("```")[1].replace("\\\n", "")
+    monkeypatch.chdir(tmp_path)
+    assert exit_status(*shlex.split(line)[1:]) == 0
+
+    def objectives(table):
+        return [float(value) for value in re.findall(r"\| (0\.0\d+) \[", table)]
+
+    measured = objectives(Path("runs/sweep-mlp-digits-0/comparison.md").read_text(encoding="utf-8"))
+    assert len(measured) == 2
+    assert measured == pytest.approx(objectives(section), rel=0.1)
 
 
 def test_a_step_size_in_an_optimiser_is_widened_and_values_can_be_added(tmp_path, monkeypatch, capsys):

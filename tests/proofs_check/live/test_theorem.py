@@ -1,8 +1,6 @@
 """The convergence theorem, evaluated over a checked run."""
 
 import json
-import re
-from pathlib import Path
 
 import jax
 import jax.numpy as jnp
@@ -146,28 +144,26 @@ def test_a_few_samples_do_not_stand_for_the_left_side():
 @pytest.mark.slow
 @pytest.mark.ci
 @pytest.mark.parametrize(
-    ("optimizer", "arguments"),
+    "arguments",
     [
-        ("SGD", {"step_size": 0.05}),
-        ("momentum", {"optimizer": optax.sgd(0.005, 0.9)}),
-        ("AdamW", {"optimizer": optax.adamw(0.01)}),
-        ("a schedule", {"step_size": optax.linear_schedule(0.05, 0.01, 300)}),
+        {"step_size": 0.05},
+        {"optimizer": optax.sgd(0.005, 0.9)},
+        {"optimizer": optax.adamw(0.01)},
+        {"step_size": optax.linear_schedule(0.05, 0.01, 300)},
     ],
+    ids=["SGD", "momentum", "AdamW", "a schedule"],
 )
-def test_a_cost_is_estimated_only_where_the_experiment_supports_it(optimizer, arguments):
-    stored = json.loads((Path(__file__).parents[3] / "docs/experiments/distance_and_cost.json").read_bytes())
-    rule = [claim["holds"] for claim in stored["claims"] if re.match(rf"{optimizer}: .* C ", claim["claim"])]
+def test_c_is_given_as_a_measurement_and_never_as_a_cost(arguments):
     summary = check("local_sgd", num_steps=300, **arguments)
     assert f"C = {summary.curvature_distance:.2g}, for a loss of" in text_of(summary)
-    assert (f"costs about {summary.curvature_distance:.2g} of" in text_of(summary)) == (rule == [True, True])
+    assert "cost" not in text_of(summary)
     assert len(str(summary).partition("Did every step")[2].splitlines()) <= 24
 
 
 @pytest.mark.slow
-def test_a_short_run_gets_a_caveat_and_no_cost():
+def test_a_short_run_gets_a_caveat():
     text = text_of(check("local_sgd", num_steps=100))
     assert "too short for more than a rough value of C" in text
-    assert "costs about" not in text
 
 
 @pytest.mark.parametrize(("name", "has_rate"), [("swarm_sgd", False), ("local_sgd", True)])
