@@ -9,7 +9,8 @@ properties of all variants. A variant with nothing to add declares `INVARIANTS =
 
 The checks are never chosen by the name of a field or an argument. Either a declaration
 gives the name, or a field is found by its annotation, such as `Unmixed[...]`, and a
-part by its type.
+part by its type. A name that the variant does not have breaks a law, and a run warns
+of it.
 
 The tuple can also hold equations for fields that the variant's route leaves out, such
 as `routes.outer_step`. Write such equations like a route, but without accounts.
@@ -183,15 +184,20 @@ def budget(counts: str, limit: str) -> Invariant:
 def optimizer_states(
     states: str, *, participants: str | None = None, server_params: str | None = None, counter: str | None = None
 ) -> Invariant:
-    """Declare how the workers' optimiser states change in a step.
+    """Declare that a field keeps the states of the argument `optimizer`.
 
-    Each state takes one optimiser step, and is then kept, averaged, reset or copied.
-    The variant chooses among these with the same arguments as `local_sgd` and
-    `federated_averaging_sgd`: `period`, and any of `opt_states_at_averaging`,
-    `opt_states_at_joining` and `opt_states_at_return`.
+    A worker's state takes one optimiser step with the worker's gradient and view, and
+    is then kept. To average, reset or copy it instead, take the same arguments as
+    `local_sgd` and `federated_averaging_sgd`: `period`, and any of
+    `opt_states_at_averaging`, `opt_states_at_joining` and `opt_states_at_return`. A
+    single state for all workers takes one step with Σ w g and x_t.
+
+    `elastic-jax check` also compares the updates with the optimiser's, and tests
+    `SGD_LIMIT` with momentum and with a schedule.
 
     Args:
-        states: the name of the field with the optimiser states, [n, ...].
+        states: the name of the field with the optimiser states, [n, ...], or with the
+            single state, [...].
         participants: the name of the field, int32[k], with the workers of a round, if
             not all workers take part.
         server_params: the name of the field with the centre of the `proximal` term.

@@ -33,8 +33,8 @@ class Check:
     """Check a variant, or a recorded run of any framework.
 
     A law is a property that every variant must have, such as "no update is lost". The
-    last line of the output is the verdict. Exits with 1 if a law is broken or a
-    statement is violated.
+    last line of the output is the verdict, and says what was not checked. Exits with 1
+    if a law is broken or a statement is violated.
 
     Examples: elastic-jax check ./my_sgd.py; elastic-jax check run.npz --html run.html;
     elastic-jax check run.npz --algorithm DiLoCo --set period=20
@@ -48,7 +48,7 @@ class Check:
     name. A run is a file (run.npz) or a folder written by `elastic_jax.recorder`.
     """
     json: OptionalFile = None
-    """Write {findings, step_size} to this file.
+    """Write {findings, step_size, not_checked} to this file.
 
     For a run, write the same data as `prove`, and the run's constants.
     """
@@ -111,6 +111,7 @@ class Check:
         from elastic_jax import algorithms, laws
         from elastic_jax._io import texts
         from elastic_jax._reports.console import page
+        from elastic_jax.laws import _plan, _unchecked
 
         console = page()
         findings = []
@@ -126,8 +127,9 @@ class Check:
                 "`elastic-jax new my_sgd` is a start, or a run that any framework has recorded: run.npz"
             ) from error
 
+        plan = _plan.make_plan(module.__name__.rpartition(".")[2], module, on_mesh=self.on_mesh, at_scale=self.at_scale)
         with console.status("") as status:
-            for finding in laws.findings(module, on_mesh=self.on_mesh, at_scale=self.at_scale):
+            for finding in laws._carry_out(plan):
                 findings.append(finding)
                 status.update(Text(texts.visible(f"{finding.case}: {finding.law}")))
 
@@ -135,7 +137,7 @@ class Check:
             failure = f"Failed: no law could be tried, since {findings[0].case} does not run. {findings[0].reason}"
             console.print(Text(failure, style="bold"), soft_wrap=True)
             step_size = {"largest": None, "ratio": None, "reason": "the variant does not run"}
-            return {"findings": [findings[0]._asdict()], "step_size": step_size}, 1
+            return {"findings": [findings[0]._asdict()], "step_size": step_size, "not_checked": None}, 1
 
         table = Table("law", "holds in", "broken", "does not apply", "what it says")
         for law in dict.fromkeys(finding.law for finding in findings):
@@ -153,28 +155,43 @@ class Check:
             table.add_row(law, *(str(count or "") for count in counts), explanation, style="red" if counts[1] else None)
         console.print(table)
 
-        if loose := next((each for each in findings if each.verdict == laws.HOLDS and each.reason), None):
-            console.print(Text(f"Warning: for {loose.case}, {loose.reason}.", style="yellow"))
+        for text in _warnings(findings):
+            console.print(Text(text, style="yellow"))
         if not self.at_scale and (warning := _idle_cost_warning(module)):
             console.print(warning, highlight=False, style="yellow")
         step_size = _stable_step_size(module)
         console.print(_describe_step_size(step_size), highlight=False)
         if all(finding.verdict == laws.UNMET for finding in findings if finding.law == "updates"):
             console.print("The law `updates` does not apply, so test your equations against a step computed by hand.")
-        console.print(_verdict(findings), highlight=False, soft_wrap=True, style="bold")
         is_broken = any(finding.verdict == laws.BROKEN for finding in findings)
-        return {"findings": [finding._asdict() for finding in findings], "step_size": step_size}, int(is_broken)
+        held = {(finding.law, finding.case) for finding in findings if finding.verdict == laws.HOLDS}
+        unchecked = None if is_broken else _unchecked.describe(plan, held)
+        console.print(Text(_verdict(findings, unchecked), style="bold"), soft_wrap=True)
+        rows = [finding._asdict() for finding in findings]
+        return {"findings": rows, "step_size": step_size, "not_checked": unchecked}, int(is_broken)
 
 
-def _verdict(findings: Sequence[Finding]) -> str:
-    """Return the last line: how many laws a variant obeys, or which ones it breaks."""
+def _warnings(findings: Sequence[Finding]) -> list[str]:
+    """Return the first warning of each law: a loose bound, or a guess that fails."""
+    from elastic_jax import laws
+
+    texts: dict[str, str] = {}
+    for law, _, case, verdict, reason in findings:
+        if (verdict == laws.HOLDS and reason) or reason.startswith(laws.WRONG_GUESS):
+            texts.setdefault(law, f"Warning: for {case}, {reason}.")
+    return list(texts.values())
+
+
+def _verdict(findings: Sequence[Finding], unchecked: Sequence[str] | None) -> str:
+    """Return the last line: the laws that are broken, or else what was not checked."""
     from elastic_jax import laws
 
     name = findings[0].case if findings else "the variant"
     applying = {finding.law for finding in findings if finding.verdict != laws.UNMET}
     if broken := dict.fromkeys(finding.law for finding in findings if finding.verdict == laws.BROKEN):
         return f"Failed: {name} breaks {len(broken)} of the {len(applying)} laws that apply to it: {', '.join(broken)}."
-    return f"Passed: {name} obeys all {len(applying)} laws that apply to it."
+    passed = f"Passed: {name} obeys all {len(applying)} laws that apply to it."
+    return f"{passed} Not checked: {'; '.join(unchecked)}." if unchecked else passed
 
 
 def _idle_cost_warning(module: ModuleType) -> str | None:

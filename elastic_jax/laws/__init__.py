@@ -12,7 +12,7 @@ Each law is a function that raises `AssertionError` if a case breaks the law. It
 `DoesNotApply` if the variant does not promise what the law asks for. A case is a
 variant with one choice of arguments.
 
-All laws read the same run on small quadratics, which is compiled once per case.
+Most laws read the same run on small quadratics, which is compiled once per case.
 
 docs/declarations.md lists the laws.
 """
@@ -42,6 +42,10 @@ from elastic_jax.laws._contract import (
     law_types as law_types,
     law_vmaps_over_seeds as law_vmaps_over_seeds,
 )
+from elastic_jax.laws._declarations import (
+    law_live_checks as law_live_checks,
+    law_names as law_names,
+)
 from elastic_jax.laws._global_step import (
     OWN_UPDATES as OWN_UPDATES,
     LooseBoundWarning as LooseBoundWarning,
@@ -65,6 +69,13 @@ from elastic_jax.laws._messages import (
     law_unused_slots as law_unused_slots,
 )
 from elastic_jax.laws._own_loop import law_own_loop as law_own_loop
+from elastic_jax.laws._plan import (
+    IN_ALL_CASES as IN_ALL_CASES,
+    OF_MESSAGES as OF_MESSAGES,
+    ON_DEFAULTS as ON_DEFAULTS,
+    Plan,
+    make_plan,
+)
 from elastic_jax.laws._precision import (
     MANY_STEPS as MANY_STEPS,
     MEAN_TOLERANCE as MEAN_TOLERANCE,
@@ -74,10 +85,13 @@ from elastic_jax.laws._precision import (
 from elastic_jax.laws._routes import law_route as law_route
 from elastic_jax.laws.cases import (
     Case as Case,
-    at_its_limit,
-    of_module,
+    at_its_limit as at_its_limit,
+    of_module as of_module,
 )
-from elastic_jax.laws.runs import DoesNotApply as DoesNotApply
+from elastic_jax.laws.runs import (
+    DoesNotApply as DoesNotApply,
+    WrongGuessError,
+)
 from elastic_jax.laws.settings import STEP_SIZE as STEP_SIZE
 
 HOLDS = "holds"
@@ -88,10 +102,10 @@ RUNS = "runs"
 
 Such a case has only this one finding.
 """
-OF_MESSAGES = frozenset({"compressor", "quantizer", "mixing", "topology", "shares"})
-"""The keys of `cases.PARTS` whose values `check` tries for the law of traffic.
+WRONG_GUESS = "a guessed invariant does not hold"
+"""How `Finding.reason` begins if a check that was inferred from a name fails.
 
-The variant's defaults are tried as well.
+Such a law does not apply, and `elastic-jax check` prints a warning.
 """
 
 
@@ -120,7 +134,8 @@ def check(
     """Check all laws on a variant, and return the findings.
 
     The variant is checked with its defaults, with each of its parts, and in its
-    synchronous SGD limit.
+    synchronous SGD limit. If it declares `invariants.optimizer_states`, the limit is
+    also checked with momentum and with a schedule.
 
     This takes half a minute to a minute on two cores, mostly for compilation.
 
@@ -141,22 +156,22 @@ def findings(
 ) -> Iterator[Finding]:
     """Yield the findings of `check` one by one."""
     name = module.__name__.rpartition(".")[2] if name is None else name
+    return _carry_out(make_plan(name, module, on_mesh=on_mesh, at_scale=at_scale))
+
+
+def _carry_out(plan: Plan) -> Iterator[Finding]:
+    """Yield the finding of each law on each case."""
     with float64_on_cpu():  # laws are judged to 1e-12
-        for case in of_module(name, module):
-            refusal = case.refusal()
-            if refusal is None and (error := _first_error(case)):
+        for case, case_laws in plan.items():
+            is_declared_limit = case_laws == (law_sgd_limit,) and case.is_plain  # `build` may not reject it
+            refusal = None if is_declared_limit else case.refusal()
+            if refusal is None and not is_declared_limit and (error := _first_error(case)):
                 yield Finding(RUNS, "The variant can be built, and takes a step.", case.name, BROKEN, error)
                 if case.is_default:
                     return
                 continue
-            for law in (*ON_DEFAULTS, *IN_ALL_CASES) if case.is_default else IN_ALL_CASES:
+            for law in case_laws:
                 yield _check_law(law, case, refusal)
-            if on_mesh and (case.is_default or case.arguments.keys() & OF_MESSAGES):  # it compiles three programs
-                yield _check_law(law_traffic, case, refusal)
-            if at_scale:
-                yield _check_law(law_cost, case, refusal)
-        for case in at_its_limit(name, module):
-            yield _check_law(law_sgd_limit, case)
 
 
 def _first_error(case: Case) -> str:
@@ -207,6 +222,9 @@ def _check_law(law: Callable[[Case], Any], case: Case, refusal: str | None = Non
     except DoesNotApply as error:
         verdict = UNMET
         reason = str(error)
+    except WrongGuessError as error:
+        verdict = UNMET
+        reason = f"{WRONG_GUESS}: {error}"
     except AssertionError as error:
         verdict = BROKEN
         reason = str(error)
@@ -216,33 +234,3 @@ def _check_law(law: Callable[[Case], Any], case: Case, refusal: str | None = Non
 
     claim = (law.__doc__ or "").partition("\n")[0]
     return Finding(law.__name__.removeprefix("law_").replace("_", " "), claim, case.name, verdict, reason)
-
-
-ON_DEFAULTS = (
-    law_traces_once,
-    law_nothing_hidden,
-    law_vmaps_over_seeds,
-    law_strategies,
-    law_cooperative,
-    law_half_precision,
-    law_own_loop,
-)
-"""Laws that compile their own programs, and are checked only on a variant's defaults."""
-IN_ALL_CASES = (
-    law_types,
-    law_global_step,
-    law_gradients,
-    law_updates,
-    law_mass,
-    law_consistency,
-    law_ages,
-    law_marks,
-    law_route,
-    law_unused_slots,
-    law_delays,
-    law_period,
-    law_oblivious_schedule,
-    law_bits,
-    law_dependence,
-    law_bytes,
-)

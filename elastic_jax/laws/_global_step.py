@@ -21,21 +21,33 @@ from elastic_jax import algorithms, base, compressors, stacked
 from elastic_jax._core.tracing import usual_keys
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax._methods import roles
-from elastic_jax.laws import runs, settings
+from elastic_jax.laws import cases, runs, settings
 from elastic_jax.laws.cases import Case
 from elastic_jax.laws.runs import DoesNotApply
 from elastic_jax.laws.settings import STEP_SIZE
 
 
 def law_sgd_limit(case: Case) -> None:
-    """At its limit, the variant equals synchronous SGD, step by step, in all settings."""
-    expected = _synchronous_sgd(case.num_workers, usual_keys.value)
-    runs.agree(runs.run(case).params[:, 1:], expected, "the limit is not synchronous SGD", axes="setting step")
+    """At its limit, the variant equals synchronous SGD, step by step, in all settings.
+
+    A case with `cases.MOMENTUM` or `cases.SCHEDULE` is compared with synchronous SGD
+    with the same momentum or schedule.
+    """
+    optimizer = case.arguments.get("optimizer")
+    momentum = cases.DECAY if optimizer is cases.MOMENTUM else 0.0
+    is_shrinking = optimizer is cases.SCHEDULE or case.arguments.get("step_size") is cases.shrinking
+    expected = _synchronous_sgd(case.num_workers, momentum, is_shrinking, usual_keys.value)
+    hint = "pass the optimiser's new state on to the next step" if momentum or is_shrinking else ""
+    law = "the limit is not synchronous SGD"
+    runs.agree(runs.run(case).params[:, 1:], expected, law, axes="setting step", hint=hint)
 
 
 @functools.cache
-def _synchronous_sgd(num_workers: int, _kind_of_keys: bool) -> np.ndarray:
+def _synchronous_sgd(num_workers: int, momentum: float, is_shrinking: bool, _kind_of_keys: bool) -> np.ndarray:
     """Return x_1, ..., x_T of an independent synchronous SGD.
+
+        m_{t+1} = β m_t + (1/n) Σ_i g_t^i           β is `momentum`
+        x_{t+1} = x_t - α_t m_{t+1}                 α_t = α / (1 + t) if `is_shrinking`
 
     The result is [b, T, d], for the batch of `run`.
     """
@@ -44,15 +56,17 @@ def _synchronous_sgd(num_workers: int, _kind_of_keys: bool) -> np.ndarray:
     unravel = jax.vmap(ravel_pytree(settings.params())[1])
 
     def trajectory(keys: jax.Array, data: Any) -> jax.Array:
-        def step(params: jax.Array, t: jax.Array) -> tuple[jax.Array, jax.Array]:
+        def step(carry: tuple[jax.Array, jax.Array], t: jax.Array) -> tuple[Any, jax.Array]:
+            params, velocity = carry
             key = base.split_key(base.step_key(keys, t)).samples
             views = unravel(jnp.tile(params, (num_workers, 1)))
             _, grads = settings.oracle(stacked.worker_keys(key, workers), views, data, workers)
-            new_params = params - STEP_SIZE * sum(settings.flatten_rows(grads)) / num_workers
-            return new_params, new_params
+            velocity = momentum * velocity + sum(settings.flatten_rows(grads)) / num_workers
+            new_params = params - (cases.shrinking(t) if is_shrinking else STEP_SIZE) * velocity
+            return (new_params, velocity), new_params
 
         steps = jnp.arange(runs.NUM_STEPS, dtype=jnp.int32)
-        return lax.scan(step, jnp.zeros(settings.DIMENSION), steps)[1]
+        return lax.scan(step, (jnp.zeros(settings.DIMENSION),) * 2, steps)[1]
 
     return np.asarray(jit_fast_compile(jax.vmap(trajectory))(keys, data))
 

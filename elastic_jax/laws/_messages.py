@@ -189,12 +189,15 @@ def law_period(case: Case) -> None:
             raise DoesNotApply(f"fewer than two workers take more than {needed.min()} of the {runs.NUM_STEPS} steps")
 
     advice = describe_guess(rounds) or "if workers also exchange in between, delete `rounds` from `INVARIANTS`"
-    assert not off_schedule, (
-        f"others become visible to (worker, after its steps) {off_schedule[:4]}, which are not {expected}; "
-        "in between, a view may move only by the worker's `updates` in `base.info`, "
-        f"and by a constant from a field marked `Learnt[...]`; {advice}"
-    )
-    assert changes or case.num_workers == 1 or argument("merge") == 1, "workers never learn of each other"
+    error = runs.WrongGuessError if rounds.inferred_from else AssertionError
+    if off_schedule:
+        raise error(
+            f"others become visible to (worker, after its steps) {off_schedule[:4]}, which are not {expected}; "
+            "in between, a view may move only by the worker's `updates` in `base.info`, "
+            f"and by a constant from a field marked `Learnt[...]`; {advice}"
+        )
+    if not (changes or case.num_workers == 1 or argument("merge") == 1):
+        raise error("; ".join(filter(None, ["workers never learn of each other", describe_guess(rounds)])))
 
 
 def _steps_with_change(moves: np.ndarray, *, allow_drift: bool) -> list[int]:

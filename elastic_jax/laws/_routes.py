@@ -27,7 +27,7 @@ Fields in float32, such as times, have a tolerance of 100 eps instead.
 
 
 def law_route(case: Case) -> None:
-    """Every step does what the variant's `ROUTE` says, and the equations in its `INVARIANTS`.
+    """Every step does what the variant's `ROUTE` says, and what further routes among its `INVARIANTS` say.
 
     The views must also stay within the bound from the route's accounts.
 
@@ -41,7 +41,7 @@ def law_route(case: Case) -> None:
     if not declared:
         raise DoesNotApply(str(route))
 
-    num_steps = 2 * max([runs.NUM_STEPS, *dependence.possible_periods(case)]) + 1
+    num_steps = dependence.two_periods(case)
     keys, data = runs.first_samples(case)
     accounts = open_accounts(route, algorithm, settings.params()) if isinstance(route, Route) else None
 

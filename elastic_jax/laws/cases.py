@@ -1,8 +1,8 @@
 """The cases on which the laws are checked.
 
 A case is a variant with its defaults, with one of its parts, or at its SGD limit. The
-names of the parameters of `build` select the values to try. Which laws apply does not
-depend on names.
+names of the parameters of `build` select the values to try, and so do their roles in
+`INVARIANTS`. Which laws apply does not depend on names.
 """
 
 from __future__ import annotations
@@ -38,10 +38,12 @@ from elastic_jax import (
     topologies,
 )
 from elastic_jax._core import arguments
-from elastic_jax._methods import roles, view_gaps
+from elastic_jax._methods import misspellings, roles, view_gaps
 from elastic_jax._methods.declarations import Declarations
+from elastic_jax.invariants import Invariant
 from elastic_jax.laws import settings
 from elastic_jax.laws.settings import NUM_WORKERS
+from elastic_jax.routes import Route
 
 
 def _lenient(optimizer: optax.GradientTransformation) -> optax.GradientTransformation:
@@ -54,10 +56,16 @@ def _lenient(optimizer: optax.GradientTransformation) -> optax.GradientTransform
     return optax.GradientTransformation(optimizer.init, update)
 
 
-def _shrinking(count: Any) -> Any:
+def shrinking(count: Any) -> Any:
     """Return 0.5 / (1 + t), a step size schedule."""
-    return 0.5 / (1.0 + count.astype(float))
+    return settings.STEP_SIZE / (1.0 + count.astype(float))
 
+
+DECAY = 0.5
+"""The momentum β of `MOMENTUM`."""
+MOMENTUM = optax.sgd(settings.STEP_SIZE, momentum=DECAY)
+SCHEDULE = optax.sgd(shrinking)
+ADAMW = _lenient(optax.adamw(optax.cosine_decay_schedule(0.1, 100), weight_decay=0.1))
 
 PARTS: Mapping[str, Mapping[str, Any]] = {
     "compressor": {
@@ -138,10 +146,14 @@ PARTS: Mapping[str, Mapping[str, Any]] = {
     "anchor_decay": {"0.5": 0.5},
     "num_auxiliary": {"1": 1},
     "optimizer": {"momentum": optax.sgd(0.1, momentum=0.9), "adam": _lenient(optax.adam(0.1))},
-    "step_size": {"schedule": _shrinking},
+    "step_size": {"schedule": shrinking},
 }
 """The values to try, as {parameter of `build`: {label: value}}."""
 
+OF_OPTIMIZER_STATES = frozenset(
+    {"opt_states_at_averaging", "opt_states_at_joining", "members", "num_sampled", "proximal"}
+)
+"""The keys of `PARTS` whose values change what happens to optimiser states."""
 
 SCHEDULED = ("workers", "staleness", "elapsed", "weights", "bits_sent")
 """The fields of `Info` that describe the schedule."""
@@ -278,39 +290,100 @@ def of_module(name: str, module: Any) -> Iterator[Case]:
     """Yield the cases of a variant.
 
     The cases are its defaults, each value in `PARTS` for one of its arguments, and each
-    of its flags inverted.
+    of its flags inverted. A period, a compressor or a limit that an invariant names is
+    varied whatever it is called.
     """
     accepted = inspect.signature(module.build).parameters
+    named = {
+        parameter: role
+        for entry in declared_invariants(module)
+        for role, parameter in getattr(entry, "arguments", {}).items()
+        if parameter in accepted and parameter not in PARTS
+    }
+    kinds = {parameter: parameter for parameter in PARTS if parameter in accepted}
+    kinds |= {parameter: role for parameter, role in named.items() if role in ("period", "compressor")}
+    feedback = next((flag for flag in accepted if named.get(flag, flag) == "error_feedback"), None)
+
     yield Case(name, module, is_default=True)
-    for parameter, values in PARTS.items():
-        if parameter not in accepted:
-            continue
-        annotation = str(accepted[parameter].annotation)
-        for label, value in values.items():
-            if getattr(value, "is_paired", False) and "fifo" not in accepted:
-                continue  # delays between pairs of workers are for variants with channels
-            if type(value) is tuple and "Sequence" not in annotation:
-                continue  # one number per worker is for variants that take sequences
-            if isinstance(value, periods.Period) and "Period" not in annotation:
-                continue  # a period that changes is for variants that take one
-            if hasattr(value, "_fields") and isinstance(accepted[parameter].default, str | float):
-                continue  # the name means something else here than a part
-            if parameter == "step_size" and "StepSize" not in annotation and "Callable" not in annotation:
-                continue  # a schedule is for variants that take functions
+    for parameter, kind in kinds.items():
+        for label, value in PARTS[kind].items():
+            if not _suits(value, accepted[parameter], has_channels="fifo" in accepted):
+                continue
             yield Case(f"{name}({parameter}={label})", module, {parameter: value})
-            if parameter == "compressor" and "error_feedback" in accepted:
-                yield Case(
-                    f"{name}({parameter}={label}, error_feedback=True)",
-                    module,
-                    {parameter: value, "error_feedback": True},
-                )
+            if kind == "compressor" and feedback:
+                yield Case(f"{name}({parameter}={label}, {feedback}=True)", module, {parameter: value, feedback: True})
 
     for parameter, declared in accepted.items():
-        if isinstance(declared.default, bool) and parameter not in ("error_feedback", "own_optimizers"):
+        if isinstance(declared.default, bool) and parameter not in (feedback, "own_optimizers"):
             yield Case(f"{name}({parameter}={not declared.default})", module, {parameter: not declared.default})
+        elif named.get(parameter) == "limit" and "drops" in accepted and "int" in str(declared.annotation):
+            losing = {parameter: 2, "drops": PARTS["drops"]["random"]}  # without drops, no limit is ever reached
+            yield Case(f"{name}({parameter}=2, drops=random)", module, losing)
+    if "rho" in accepted and _declares(module, "negative_grads"):  # which holds only without second moments
+        yield Case(f"{name}(rho=0)", module, {"rho": 0.0})
+
+
+def _suits(value: Any, parameter: inspect.Parameter, *, has_channels: bool) -> bool:
+    """Return whether a value of `PARTS` is meant for this parameter of `build`."""
+    annotation = str(parameter.annotation)
+    if getattr(value, "is_paired", False) and not has_channels:
+        return False  # delays between pairs of workers
+    if type(value) is tuple and "Sequence" not in annotation:
+        return False  # one number per worker
+    if isinstance(value, periods.Period) and "Period" not in annotation:
+        return False  # a period that changes
+    if hasattr(value, "_fields") and isinstance(parameter.default, str | float):
+        return False  # the name means something else here than a part
+    return value is not shrinking or "StepSize" in annotation or "Callable" in annotation
+
+
+def declared_invariants(module: Any) -> list[Invariant | Route]:
+    """Return the valid entries of a module's `INVARIANTS`, without any guesses."""
+    entries = misspellings.entries(getattr(module, "INVARIANTS", None))
+    return [entry for entry in entries if isinstance(entry, Invariant | Route)]
 
 
 def at_its_limit(name: str, module: Any) -> list[Case]:
     """Return a list with the case at the synchronous SGD limit; empty if there is none."""
     limit = getattr(module, "SGD_LIMIT", None)
     return [] if limit is None else [Case(f"{name} at its limit", module, dict(limit))]
+
+
+def at_its_limit_with_states(name: str, module: Any) -> list[Case]:
+    """Return the cases at the limit with momentum and with a schedule.
+
+    The list is empty unless the variant has a limit, and declares its optimiser states.
+    Options that could reset or average these states are set to keep them.
+    """
+    limit = getattr(module, "SGD_LIMIT", None)
+    if limit is None or not _declares(module, "optimizer_states"):
+        return []
+    accepted = inspect.signature(module.build).parameters
+    kept = dict.fromkeys(accepted.keys() & {"opt_states_at_averaging", "opt_states_at_joining"}, "kept")
+    optimizers: dict[str, dict[str, Any]] = {"momentum": {"optimizer": MOMENTUM}, "a schedule": {"optimizer": SCHEDULE}}
+    if "optimizer" not in accepted:
+        takes_schedule = "step_size" in accepted and _suits(shrinking, accepted["step_size"], has_channels=False)
+        optimizers = {"a schedule": {"step_size": shrinking}} if takes_schedule else {}
+    return [
+        Case(f"{name} at its limit with {label}", module, {**limit, **kept, **optimizer})
+        for label, optimizer in optimizers.items()
+    ]
+
+
+def with_weight_decay(name: str, module: Any) -> list[Case]:
+    """Return the cases of a variant that declares its optimiser states, with AdamW.
+
+    AdamW reads the parameters, and its state has moments and a schedule. So it is also
+    given to each option that changes these states, which plain SGD leaves untested.
+    """
+    if not _declares(module, "optimizer_states") or "optimizer" not in inspect.signature(module.build).parameters:
+        return []
+    return [
+        Case(f"{case.name} with AdamW", module, {**case.arguments, "optimizer": ADAMW})
+        for case in of_module(name, module)
+        if case.is_default or case.arguments.keys() & OF_OPTIMIZER_STATES
+    ]
+
+
+def _declares(module: Any, kind: str) -> bool:
+    return any(getattr(entry, "kind", None) == kind for entry in declared_invariants(module))

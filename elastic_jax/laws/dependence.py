@@ -6,8 +6,9 @@ other workers' views and their rows of the state.
 
 Fields without a worker axis are not watched. They may be virtual, like a stored x, or
 hold messages in flight. Whatever workers read from such fields shows in their views.
-The state itself is never perturbed, because a row may be a copy that other workers
-hold, too.
+For the same reason, the rows of an absent worker are not watched until it returns. The
+state itself is never perturbed, because a row may be a copy that other workers hold,
+too.
 
 * Large perturbations reveal any dependence, even through signs and thresholds. There
   must be no dependence until bits are sent.
@@ -82,6 +83,11 @@ def possible_periods(case: Case) -> set[int]:
     arguments = [*defaults, *base.hyper_parameters(case.build()).values()]
     numbers = jax.tree.leaves([value for value in arguments if type(value) in (int, tuple, list, dict)])
     return {number for number in numbers if type(number) is int and number <= LONGEST_PERIOD}
+
+
+def two_periods(case: Case) -> int:
+    """Return a number of steps that covers the longest possible period twice."""
+    return 2 * max([runs.NUM_STEPS, *possible_periods(case)]) + 1
 
 
 def _window_starts(case: Case) -> list[int]:
@@ -221,18 +227,18 @@ def _gather_worker_values(
 ) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
     """Return all numbers that belong to some worker, [b, m].
 
-    Also return the worker, int[m], and the field name, [m], of each number.
+    Also return the worker, int[m], and the field name, [m], of each number. The worker
+    is -1 for the numbers of an absent worker.
     """
     parts = [("the view", views, workers)]
     # if workers change places, rows may belong to the places
     if len(workers) != n or np.all((workers == np.arange(n)) | (workers < 0)):
-        parts += [
-            (f"`{name}`", rows, np.arange(n)) for name, rows in _stacked_leaves(states) if rows.shape[1:2] == (n,)
-        ]
+        owners = workers if len(workers) == n else np.arange(n)
+        parts += [(f"`{name}`", rows, owners) for name, rows in _stacked_leaves(states) if rows.shape[1:2] == (n,)]
     values = [rows.reshape(len(rows), -1).astype(float) for _, rows, _ in parts]
-    owners = [np.repeat(row_owners, rows[0, 0].size) for _, rows, row_owners in parts]
-    names = np.repeat([name for name, _, _ in parts], [len(part_owners) for part_owners in owners])
-    return np.hstack(values), np.concatenate(owners), names
+    entry_owners = [np.repeat(row_owners, rows[0, 0].size) for _, rows, row_owners in parts]
+    names = np.repeat([name for name, _, _ in parts], [len(part_owners) for part_owners in entry_owners])
+    return np.hstack(values), np.concatenate(entry_owners), names
 
 
 def _stacked_leaves(states: Any) -> Iterator[tuple[str, np.ndarray]]:

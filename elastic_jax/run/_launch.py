@@ -30,6 +30,7 @@ from elastic_jax._core.tracing import or_usual_keys, traced_once
 from elastic_jax._engine import packing
 from elastic_jax._engine.jaxprs import selects_between_key_types
 from elastic_jax._io import files
+from elastic_jax._methods import misspellings
 from elastic_jax._metrics import weighting
 from elastic_jax.base import Algorithm, Params, Problem, PyTree
 from elastic_jax.metrics import Metric, Running
@@ -166,6 +167,7 @@ def launch(
     layout = _lay_out(executed, variant, param_shapes, data, points, options)
 
     # 3. warn
+    misspellings.warn(variant)
     if described is None:
         old_rules.warn_if_rules_differ(options.run_dir, algorithm, rules, starts[0], layout.feed.data)
     _gathering.warn_if_compressors_gather(variant, starts[0], layout.program.mesh)

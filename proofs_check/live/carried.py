@@ -63,6 +63,8 @@ class Measure:
     variant: Variant
     roles: Mapping[str, str | None] | None = None
     """{role: field}, if the comparison reads the fields of the states by their roles."""
+    declaration: Any = None
+    """The invariant or the equations that the comparison tests, if any."""
 
     def __call__(self, step: Step) -> Comparison:
         """Compare both sides in one step."""

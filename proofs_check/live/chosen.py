@@ -6,6 +6,7 @@ and the types of its parts.
 
 import math
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
 from functools import partial
 from typing import Any, cast
 
@@ -15,7 +16,7 @@ import numpy as np
 
 from elastic_jax import base, metrics, stacked
 from elastic_jax._core import arguments
-from elastic_jax._methods import roles, view_gaps
+from elastic_jax._methods import misspellings, roles, view_gaps
 from elastic_jax._methods.declarations import describe_guess
 from elastic_jax.barriers import Barrier
 from elastic_jax.base import Algorithm, Params, Problem
@@ -51,6 +52,27 @@ def chosen(algorithm: Algorithm, params: Params, problem: Problem | None) -> tup
     arguments.arrays("params", params)
 
     variant = Variant(algorithm, params)
+    misspellings.warn(algorithm, variant.state)
+    return _checks_of(variant, problem)
+
+
+def for_laws(algorithm: Algorithm, params: Params) -> tuple[Check, ...]:
+    """Return the checks of a run, and those that only `elastic-jax check` makes.
+
+    The latter compare the updates with those of a declared optimiser. That needs
+    float64, since an optimiser such as Adam magnifies the rounding of small gradients.
+    """
+    variant = Variant(algorithm, params)
+    checks = _checks_of(variant, None)
+    states = next((check for check in checks if check.id == "optimizers" and check.measure), None)
+    is_lossy = fraction_lost(variant.declarations.lossy_compressor(), params)[0] > 0
+    if states is None or states.reason or is_lossy or algorithm.update_rule is not None:
+        return checks
+    measure = replace(cast(Measure, states.measure), compare=optimizers.has_optimizer_updates)
+    return (*checks, states._replace(what="the updates are those of the optimiser", measure=measure))
+
+
+def _checks_of(variant: Variant, problem: Problem | None) -> tuple[Check, ...]:
     view_check = _with_roles(views.check(variant), variant, variant.views)
     plan = _plan_large_tables(variant, problem) if view_check.measure is not None else None
     checks = [
@@ -75,7 +97,7 @@ def chosen(algorithm: Algorithm, params: Params, problem: Problem | None) -> tup
         if check.measure is None:
             return check
         measure = check.measure if isinstance(check.measure, Measure) else Measure(check.measure, variant)
-        return check._replace(measure=measure, plan=plan, num_workers=algorithm.num_workers)
+        return check._replace(measure=measure, plan=plan, num_workers=variant.algorithm.num_workers)
 
     return tuple(map(complete, checks))
 
@@ -87,7 +109,7 @@ def _with_roles(check: Check, variant: Variant, invariant: Invariant | None, mor
     """
     if check.measure is None or invariant is None:
         return check
-    measure = Measure(check.measure, variant, {**more, **variant.roles_in(invariant)})
+    measure = Measure(check.measure, variant, {**more, **variant.roles_in(invariant)}, invariant)
     return check._replace(measure=measure, reason=describe_guess(invariant))
 
 
@@ -256,6 +278,8 @@ def _check_of(variant: Variant, invariant: Invariant) -> Check | None:
         declared = variant.declarations
         is_shared = declared.warmup_steps or declared.argument(declared.first("rounds"), "group_size", 1) > 1
         reason = "workers average their gradients before their optimisers" if is_shared else ""
+        if "optimizer" not in variant.declared:
+            reason = "the variant does not bind an argument `optimizer`"
         return _skip_if(reason, "optimizers", "states are kept, averaged or reset", optimizers.has_declared_states)
 
     part = argument("limit" if invariant.kind == "budget" else "compressor")
@@ -299,7 +323,7 @@ def _equation_checks(variant: Variant) -> Iterator[Check]:
         if rounding.eps(variant.params) > np.finfo(np.float32).eps:  # XLA rounds it in some places and not in others
             reason = "in half precision, rounding changes what a compressor or an outer optimiser does"
         compare = partial(routed.follows_equations, equations=equations, variant=variant)
-        yield _skip_if(reason, str(declared), routed.EQUATIONS, compare)
+        yield _skip_if(reason, str(declared), routed.EQUATIONS, Measure(compare, variant, declaration=declared))
     if parts := roles.parts(variant.declared, graphs.KINDS):
         yield Check("mixing", "mixing X gives W X", partial(graphs.match_matrices, graphs=parts))
 

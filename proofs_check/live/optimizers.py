@@ -1,4 +1,4 @@
-"""Check that the workers' optimiser states change as the variant's arguments say.
+"""Check that optimiser states change as the variant's arguments say.
 
 A route cannot detect a fault in these states, because it takes the updates as given.
 `invariants.optimizer_states` says which arguments and fields the check reads.
@@ -11,29 +11,70 @@ from elastic_jax import base, mixings, stacked
 from elastic_jax._core import arrays, opt_states
 from elastic_jax.base import PyTree
 from elastic_jax.routes._averaging import shares_among
+from elastic_jax.routes._route import move_of
 from elastic_jax.routes._timetable import ends_round, is_exchange
 from proofs_check.live import rounding
 from proofs_check.live.rounding import Comparison, Step
 
 
 def has_declared_states(step: Step) -> Comparison:
-    """Check the optimiser state of each active worker.
+    """Check the optimiser state of each active worker, or the one that all share.
 
-    The state must take one step of the optimiser, and must be kept, averaged, reset or
-    copied as the variant declares.
+    The state must take one step of the optimiser. A worker's state must then be kept,
+    averaged, reset or copied as the variant declares.
     """
     info = step.info
-    rows = None if len(info.workers) == stacked.num_rows(step.state.opt_states) else step.state.participants
-    before = _states_at_start(step, stacked.take_rows(step.state.opt_states, rows))
+    before, _, stepped = _step_optimizers(step)
+    if _is_shared(step):
+        actual = step.new_state.opt_states
+        expected = stepped
+    else:
+        actual = stacked.take_rows(step.new_state.opt_states, _active_rows(step))
+        expected = stacked.where_rows(info.workers >= 0, _states_at_end(step, stepped), actual)
+    return rounding.same(actual, expected, before, stepped, num_terms=len(info.workers), params=step.params)
+
+
+def has_optimizer_updates(step: Step) -> Comparison:
+    """Check that each update is its worker's optimiser's, or that a shared one moves x."""
+    _, updates, _ = _step_optimizers(step)
+    if _is_shared(step):
+        errors = stacked.subtract(move_of(step.info), updates)
+        return rounding.close(step, errors, num_terms=step.num_terms)._replace(notes={"shift": ()})
+    return rounding.close(step, rounding.only_used(step.info.workers, stacked.subtract(step.info.updates, updates)))
+
+
+def _is_shared(step: Step) -> bool:
+    """Return whether the field holds a single optimiser state, without a worker axis."""
+    single = jax.eval_shape(step.optimizer.init, step.params)
+    shapes = [[leaf.shape for leaf in jax.tree.leaves(states)] for states in (single, step.state.opt_states)]
+    return shapes[0] == shapes[1]
+
+
+def _active_rows(step: Step) -> jax.Array | None:
+    """Return the rows of the active workers' states, int32[k], or None for all rows."""
+    if len(step.info.workers) == stacked.num_rows(step.state.opt_states):
+        return None
+    participants: jax.Array = step.state.participants
+    return participants if jax.tree.leaves(participants) else jnp.maximum(step.info.workers, 0)
+
+
+def _step_optimizers(step: Step) -> tuple[PyTree, PyTree, PyTree]:
+    """Return the states before the optimiser's step, its updates, and the new states."""
+    info = step.info
+    if _is_shared(step):
+        before = step.state.opt_states
+        grads, losses = rounding.only_used(info.workers, (info.grads, info.losses))
+        update, state, *_ = stacked.update_one_optimizer(
+            step.optimizer, grads, info.weights, before, step.params, losses
+        )
+        return before, update, state
+
+    before = _states_at_start(step, stacked.take_rows(step.state.opt_states, _active_rows(step)))
     grads = info.grads
     if step.declared.get("proximal") is not None:
         server = stacked.broadcast(step.state.server_params, len(info.workers))
         grads = stacked.add(grads, stacked.scale(step.proximal, stacked.subtract(info.views, server)))
-    _, stepped = stacked.update_optimizers(step.optimizer, grads, before, info.views, info.losses)
-
-    actual = stacked.take_rows(step.new_state.opt_states, rows)
-    expected = stacked.where_rows(info.workers >= 0, _states_at_end(step, stepped), actual)
-    return rounding.same(actual, expected, before, stepped, num_terms=len(info.workers), params=step.params)
+    return before, *stacked.update_optimizers(step.optimizer, grads, before, info.views, info.losses)
 
 
 def _reset_states(step: Step, rows: PyTree, num_steps: jax.Array) -> PyTree:

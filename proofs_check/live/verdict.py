@@ -107,6 +107,13 @@ def describe_violation(found: Verdict) -> str:
     return f"{found.statement} is violated at step {found.first_violated}: {found.what}{worst}{guess}"
 
 
+def describe_violations(found: Sequence[Verdict]) -> str:
+    """Return one line that names each violated check with its first step."""
+    in_order = sorted(found, key=lambda check: check.first_violated or 0)
+    steps = [f"in step {check.first_violated}, {check.statement} is violated: {check.what}" for check in in_order]
+    return "; ".join(dict.fromkeys([*steps, *(check.reason for check in found if check.reason)]))
+
+
 def table(found: Sequence[Verdict]) -> Table:
     """Return a table with one row for each check."""
     headings = "statement", "what", "steps", "worst", "at step", "verdict"

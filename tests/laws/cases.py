@@ -14,13 +14,15 @@ import pytest
 from elastic_jax import algorithms, laws, presets
 from elastic_jax._core import usual_names
 from elastic_jax.laws import settings
-from elastic_jax.laws.cases import Case, at_its_limit, of_module
+from elastic_jax.laws._plan import make_plan
+from elastic_jax.laws.cases import Case
 
-OF_VARIANTS = {name: list(of_module(name, module)) for name, module in algorithms.variants().items()}
+PLANS = {name: make_plan(name, module) for name, module in algorithms.variants().items()}
+"""{variant: {case: its laws}}, as `elastic-jax check` chooses them."""
+OF_VARIANTS = {name: [case for case in plan if laws.law_types in plan[case]] for name, plan in PLANS.items()}
 SINGLE = [case for cases in OF_VARIANTS.values() for case in cases]
 """Cases in which at most one argument differs from its default."""
 DEFAULTS = [case for case in SINGLE if case.is_default]
-LIMITS = [case for name, module in algorithms.variants().items() for case in at_its_limit(name, module)]
 PRESETS = [
     Case(f"presets.{name}", SimpleNamespace(build=getattr(presets, name), State=algorithms.variant(each.variant).State))
     for name, each in usual_names.presets().items()
@@ -47,6 +49,9 @@ def _promises(case):
 @functools.cache
 def combined(variant):
     """Return {case: its labels}: few cases of a variant, in which each value of its arguments meets the same laws.
+
+    These cases test how arguments interact, and do not replace the single ones. One argument can hide the fault of
+    another: with a period of 1, every step has bits for any dependence.
 
     Optimisers and step sizes rule out most laws. Variants take turns with them.
     """

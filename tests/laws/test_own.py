@@ -399,7 +399,7 @@ def test_each_method_to_start_from_obeys_every_law(kind, tmp_path):
     others = {"cooperative", "delays", "unused slots", *(["period"] if kind not in ("local", "server") else [])}
     others |= {"marks"} if kind == "synchronous" else set()  # whose views are x_t
     assert by_verdict[laws.UNMET] - by_verdict[laws.HOLDS] == others
-    assert "sgd limit" in by_verdict[laws.HOLDS] or kind == "synchronous"
+    assert "sgd limit" in by_verdict[laws.HOLDS]
     algorithm = algorithms.variant(str(file)).build(print, num_workers=2)
     checks = {check.id for check in live.checks(algorithm, law_settings.params(jnp.float32))}
     assert "EC:I" not in checks, "x - v is not checked"

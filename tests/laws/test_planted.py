@@ -35,10 +35,11 @@ def test_a_loose_bound_is_a_warning_and_no_broken_law():
 
 
 def test_every_law_catches_a_bug():
-    """Four of the laws have tests of their own: below, in test_traffic.py and in test_cost.py."""
+    """Some laws have tests of their own: below, in test_traffic.py, test_cost.py and test_declared.py."""
     known = {name for name, value in inspect.getmembers(laws) if name.startswith("law_")}
     caught = {getattr(bug.law, "func", bug.law).__name__ for bug in BUGS}
-    assert known - caught == {"law_traces_once", "law_strategies_at_views", "law_traffic", "law_cost"}
+    elsewhere = {"traces_once", "strategies_at_views", "traffic", "cost", "names", "live_checks"}
+    assert known - caught == {f"law_{name}" for name in elsewhere}
 
 
 def test_a_step_that_is_traced_again_is_caught():

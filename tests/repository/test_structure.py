@@ -55,10 +55,10 @@ LEVELS = {
     "_compat.undeclared": 2,
     "algorithms": 3,
     "_core.by_name": 4,
-    "laws": 5,
+    **dict.fromkeys(("laws.cases", "laws.quick_keys", "laws.settings"), 5),
     **{f"proofs_check.{name}": 6 + number for number, layer in enumerate(PROOFS) for name in layer.split()},
     "proofs_check": 8,  # the registry of `theory`
-    **dict.fromkeys(("cli", "experiments", "benchmarks"), 12),
+    **dict.fromkeys(("laws", "cli", "experiments", "benchmarks"), 12),
 }
 """Levels of the packages. Each may import from its own level and below."""
 MEASUREMENT = 4
@@ -105,7 +105,7 @@ def upward(files):
 
 
 def test_imports_only_point_down():
-    """The levels are: arguments, base, parts, algorithms, run and metrics, laws, proofs_check, experiments, cli."""
+    """The levels are: arguments, base, parts, algorithms, run and metrics, cases, proofs_check, laws and commands."""
     assert upward(PROJECT) == []
 
 

@@ -16,7 +16,7 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import base, clocks, routes, schedules, stacked
+from elastic_jax import base, clocks, invariants, routes, schedules, stacked
 from elastic_jax.base import Late, Stacked
 
 SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
@@ -28,10 +28,11 @@ ROUTE = routes.server.on("snapshots", "read_steps", "jobs")
 If your updates travel differently, change or delete this line.
 """
 
-INVARIANTS = ()
-"""Further facts about every step, from `elastic_jax.invariants`.
+INVARIANTS = (invariants.optimizer_states("opt_state"),)
+"""Further checks: the server's optimiser keeps its state, and moves x.
 
-For example, you can declare that corrections add up to 0.
+If you change that, delete the entry. `elastic_jax.invariants` has more, for example
+that corrections add up to 0.
 """
 
 

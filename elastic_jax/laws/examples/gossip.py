@@ -16,7 +16,7 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import base, mixings, routes, stacked
+from elastic_jax import base, invariants, mixings, routes, stacked
 from elastic_jax.base import Stacked, Unmixed
 
 SGD_LIMIT: Mapping[str, Any] = {"mixing": mixings.average}
@@ -28,10 +28,11 @@ ROUTE = routes.gossip
 If your updates travel differently, change or delete this line.
 """
 
-INVARIANTS = ()
-"""Further facts about every step, from `elastic_jax.invariants`.
+INVARIANTS = (invariants.optimizer_states("opt_states"),)
+"""Further checks: each worker's optimiser keeps its state.
 
-For example, you can declare that corrections add up to 0.
+If you change that, delete the entry. `elastic_jax.invariants` has more, for example
+that corrections add up to 0.
 """
 
 

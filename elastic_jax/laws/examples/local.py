@@ -29,10 +29,10 @@ ROUTE = routes.local
 If your updates travel differently, change or delete this line.
 """
 
-INVARIANTS = (invariants.rounds("period"),)
-"""Further checks: workers see each other only every H steps.
+INVARIANTS = (invariants.rounds("period"), invariants.optimizer_states("opt_states"))
+"""Further checks: workers see each other only every H steps, and keep optimiser states.
 
-If your workers also communicate in between, leave this tuple empty.
+If you change either property, change or delete its entry.
 """
 
 

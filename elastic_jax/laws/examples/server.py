@@ -37,10 +37,15 @@ ROUTE = routes.outer
 If your updates travel differently, change or delete this line.
 """
 
-INVARIANTS = (invariants.rounds("period"), routes.outer_step.on("server_params", "server_opt_state"))
-"""Further checks: workers see each other only every H steps, and z moves as above.
+INVARIANTS = (
+    invariants.rounds("period"),
+    invariants.optimizer_states("opt_states"),
+    routes.outer_step.on("server_params", "server_opt_state"),
+)
+"""Further checks: workers see each other only every H steps, and keep optimiser states.
 
-If you change either property, change or delete its entry.
+The last entry says that z moves as above. If you change one of these properties, change
+or delete its entry.
 """
 
 

@@ -6,6 +6,7 @@ u^i_t   = -α g^i_t                  communicate: what each worker sends
 x_{t+1} = x_t + (1/n) Σ_i u^i_t     apply: the global step
 """
 
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 import jax
@@ -13,7 +14,13 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from elastic_jax import base, routes, stacked
+from elastic_jax import base, invariants, routes, stacked
+
+SGD_LIMIT: Mapping[str, Any] = {}
+"""With these arguments of `build`, the variant equals synchronous SGD.
+
+If your method never does, delete this line.
+"""
 
 ROUTE = routes.fresh
 """How updates reach the views. `train --prove` checks every step against this route.
@@ -21,10 +28,11 @@ ROUTE = routes.fresh
 If your updates travel differently, change or delete this line.
 """
 
-INVARIANTS = ()
-"""Further facts about every step, from `elastic_jax.invariants`.
+INVARIANTS = (invariants.optimizer_states("opt_state"),)
+"""Further checks: the optimiser keeps its state, and moves x.
 
-For example, you can declare that corrections add up to 0.
+If you change that, delete the entry. `elastic_jax.invariants` has more, for example
+that corrections add up to 0.
 """
 
 
