@@ -168,7 +168,8 @@ class Tighten:
 
     For a statement such as ./my_theorem.py, the search brings the measured side,
     left(run), as close as possible to its claimed bound, right(run). It does so by
-    choosing the function, the start, the noise and the schedule.
+    choosing the function, the start, the noise and the schedule. The noise has two
+    values and mean 0. It can be skewed, unless the file has SYMMETRIC_NOISE = True.
 
     Words, such as shared_memory_sgd memory, must all be in the name of a setting. The
     search then approaches that setting's bound on the distance of the views.
@@ -176,9 +177,9 @@ class Tighten:
     folder: Path = Path("runs/tightness")
     """Folder with one file for each instance.
 
-    The instances for your own statement are in a subfolder with the statement's name.
     If the folder already has an instance for a setting, that instance is run again
-    instead of searched for.
+    instead of searched for. Your own statement is always searched, and its instances
+    are in a subfolder with its name.
     """
     seed: int = 0
     """Seed of the starting points and schedules."""
@@ -190,7 +191,7 @@ class Tighten:
     ...}]}. A tree distance is the number of gradients that a view misses.
 
     For your own statements: {"statements": [{statement, methods: [{method, ratio,
-    verdict, covers, file, ...}]}]}.
+    verdict, covers, noise, file, ...}]}]}.
     """
     algorithm: str | None = None
     """Search only in the settings of this variant.

@@ -1,6 +1,9 @@
 """Gradient descent converges like 1/T: f(x_T) - f* <= ‖x_0 - x*‖² / (4 α T + 2/L) for convex L-smooth f.
 
 `left` <= `right` is claimed for every function of the class that CONSTANTS defines, and for all METHODS.
+
+Gradients are exact unless CONSTANTS has a `grad_variance`. The claim is then about any noise with mean 0 and that
+variance, skewed noise included. If it assumes symmetric noise, add `SYMMETRIC_NOISE = True`.
 """
 
 from jax import Array

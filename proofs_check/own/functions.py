@@ -47,6 +47,19 @@ class Ridges(NamedTuple):
     """float[]. f* before it is subtracted."""
 
 
+class SkewedRidges(NamedTuple):
+    """The fields of `Ridges`, and the skew of the noise that is added to their gradients; see `noise`."""
+
+    convexity: Array
+    directions: Array
+    heights: Array
+    scales: Array
+    tilts: Array
+    lowest: Array
+    probability: Array
+    """float[], in (0, 1). p, the probability of the value in the direction of b."""
+
+
 KNOTS = np.array([-1.0, 0.0, 1.0])
 """The first knots of each ridge function, in units of its scale; those with more heights have others at 2, 3, ..."""
 
@@ -83,6 +96,7 @@ def _evaluate_ridges(function: Ridges, worker: Array, x: Array) -> tuple[Array, 
 
 
 RIDGES = Family("ridge functions", _evaluate_ridges)
+SKEWED = Family("ridge functions with skewed noise", _evaluate_ridges)
 
 
 def scaled(member: Member, factor: Any) -> Member:
@@ -164,5 +178,5 @@ def ridges(
     return Ridges(jnp.asarray(c, float), directions, jnp.clip(raw_heights, 0.0, 1.0), scales, tilts, jnp.zeros(()))
 
 
-FAMILIES: dict[Family, Any] = {RIDGES: Ridges, GRADIENTS: None}
+FAMILIES: dict[Family, Any] = {RIDGES: Ridges, SKEWED: SkewedRidges, GRADIENTS: None}
 """{family: the type of its functions, a named tuple, or None for an array}, for problems that are saved."""

@@ -2,6 +2,7 @@
 
 from typing import Any
 
+import jax
 import jax.numpy as jnp
 import numpy as np
 
@@ -27,7 +28,9 @@ NUM_KINDS = 4
 
 def family(statement: Statement) -> Family:
     """Return the family that covers the class of a statement."""
-    return functions.RIDGES if statement.has_function else functions.GRADIENTS
+    if not statement.has_function:
+        return functions.GRADIENTS
+    return functions.RIDGES if statement.rarest is None else functions.SKEWED
 
 
 def random(statement: Statement, num_steps: int, number: int, *, seed: int = 0) -> Member:
@@ -87,7 +90,7 @@ def raw(statement: Statement, num_steps: int, generator: np.random.Generator, ki
             log_scales[0] = np.log(norm(start) / generator.uniform(first, num_heights))
 
     usual_sq = (drive or constants.grad_second_moment or constants.smoothness) / constants.smoothness  # of √L x_0
-    return {
+    free = {
         "directions": directions,
         "heights": heights,
         "log_scales": log_scales,
@@ -98,6 +101,21 @@ def raw(statement: Statement, num_steps: int, generator: np.random.Generator, ki
         "log_curvature": 0.0,
         "roundness": -1.0,
     }
+    if statement.rarest is None:
+        return free
+
+    # most probabilities are moderate, and the rarer value points towards the optimum as often as away from it
+    log_odds = generator.choice([-1.0, 1.0]) * generator.uniform(0, 3 if generator.random() < 0.6 else _odds(statement))
+    # skew matters most where the gradient is small compared with the noise, or with its more common value
+    nearer = 10 ** generator.uniform(-2, 0) if generator.random() < 0.5 else 1.0
+    log_noise = min(generator.uniform(-2.0, 1.0), 0.0)
+    return free | {"log_odds": log_odds, "log_noise": log_noise, "log_size": free["log_size"] + np.log(nearer)}
+
+
+def _odds(statement: Statement) -> float:
+    """Return the largest |log(p / (1 - p))| of skewed noise."""
+    assert statement.rarest is not None
+    return float(np.log(1 / statement.rarest - 1))
 
 
 def unusual(
@@ -162,6 +180,7 @@ def constrained(statement: Statement, variables: dict[str, Any]) -> Member:
     """Return the member with these free arrays, projected onto the class. Differentiable.
 
     With a second moment M², the gradients at the start respect it. Those of the whole run depend on the method.
+    Skewed noise then shares M² with ∇f, and can have less than the variance σ².
     """
     constants = statement.constants
     free = {name: jnp.asarray(value) for name, value in variables.items()}
@@ -180,7 +199,7 @@ def constrained(statement: Statement, variables: dict[str, Any]) -> Member:
     min_curvature = c or 0.0
     limit = heterogeneity(statement)
     max_curvature = min_curvature + (L - min_curvature) * jnp.exp(jnp.minimum(free["log_curvature"], 0.0))
-    function = functions.ridges(
+    function: Any = functions.ridges(
         *(free[name] for name in ("directions", "heights", "tilts")),
         smoothness=max_curvature,
         convexity=None
@@ -191,8 +210,13 @@ def constrained(statement: Statement, variables: dict[str, Any]) -> Member:
     )
 
     noise = zeros
-    variance = constants.grad_variance or 0.0
-    if variance:
+    variance: Any = constants.grad_variance or 0.0
+    if statement.rarest is not None:
+        log_odds = jnp.clip(free["log_odds"], -_odds(statement), _odds(statement))
+        function = functions.SkewedRidges(*function, jax.nn.sigmoid(log_odds))  # type: ignore[call-arg]
+        if moment is not None:
+            variance = min(variance, (1 - 1e-6) * moment) * jnp.exp(2 * jnp.minimum(free["log_noise"], 0.0))
+    if constants.grad_variance:
         noise_offset = free["noise"][0] * (variance / jnp.sum(free["noise"][0] ** 2)) ** 0.5
         noise_matrix = free["noise"][1:] * (variance * L) ** 0.5 / size
         noise = jnp.concatenate([noise_offset[None], noise_matrix]) if len(noise_matrix) else noise_offset

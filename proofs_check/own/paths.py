@@ -10,7 +10,7 @@ from jax import Array, lax
 
 from elastic_jax.laws.quick_keys import quick_key
 from proofs_check import claims, trajectory
-from proofs_check.own import marked_keys
+from proofs_check.own import marked_keys, noise
 from proofs_check.own.statements import Statement
 
 NUM_STEPS = 8
@@ -49,16 +49,22 @@ class Paths(NamedTuple):
     """True for the keys of `jax.random.key`, as in worst cases of declared bounds; not if outcomes are numbered."""
     batch: int = 0
     """Samples of different batches are independent, and have the same schedule unless they have their own."""
+    has_skewed_noise: bool = False
+    """True if the values of the noise are not equally likely, so that a sample needs random bits instead of signs."""
 
     def signs(self, seed: int) -> Array:
-        """Return the signs of the noise: float64[S, T, n] in {-1, 1}."""
+        """Return the coins of the noise: float64[S, T, n] in {-1, 1}, or int64 for a sample of skewed noise."""
         shape = self.num_runs, self.num_steps, self.num_workers
         if self.num_runs == (self.num_outcomes if self.is_exact else 1):
             return jnp.zeros(shape)
         if self.is_exact:
             coins = trajectory.all_coins(self.num_steps, self.coins_per_step, self.num_workers)
             return jnp.asarray(np.tile(coins, (self.num_outcomes, 1, 1)))
-        return jnp.asarray(np.random.default_rng([seed, self.batch]).choice([-1.0, 1.0], shape))
+        generator = np.random.default_rng([seed, self.batch])
+        if self.has_skewed_noise:
+            bits = generator.integers(noise.NUM_LEVELS, size=(*shape[:2], self.coins_per_step))
+            return jnp.asarray(np.broadcast_to(bits, shape))
+        return jnp.asarray(generator.choice([-1.0, 1.0], shape))
 
     def keys(self, seed: int | Array) -> Array:
         """Return the keys of each step, key[S, T + 1, 2]: one schedule for all runs, or one for each.
@@ -135,13 +141,14 @@ def horizon(statement: Statement, num_active: int, *, is_random: bool) -> int:
         return statement.num_steps
     if not statement.has_function:
         return NUM_STEPS_OF_GRADIENTS
-    max_exact_steps = MAX_TOSSES // _coins_per_step(statement, num_active)
+    max_exact_steps = MAX_TOSSES // coins_per_step(statement, num_active)
     has_only_coins = statement.constants.grad_variance and not is_random and not statement.averages_schedules
     # a horizon of less than three steps would hide delays and periods
     return min(NUM_STEPS, max_exact_steps) if has_only_coins and max_exact_steps >= 3 else NUM_STEPS
 
 
-def _coins_per_step(statement: Statement, num_active: int) -> int:
+def coins_per_step(statement: Statement, num_active: int) -> int:
+    """Return the number of independent coins in a step with k = `num_active` gradients."""
     return 1 if num_active == 1 else statement.num_workers
 
 
@@ -164,11 +171,15 @@ def of(
         has_own_schedules: whether it is over schedules.
         most: the largest number of paths; beyond it, seeds.
     """
-    coins = _coins_per_step(statement, num_active)
+    coins = coins_per_step(statement, num_active)
     num_sequences = 2 ** (num_steps * coins) if statement.constants.grad_variance else 1
+    sample = Paths(num_steps, NUM_SEEDS, False, coins, statement.num_workers, has_own_schedules)
+    sample = sample._replace(has_skewed_noise=statement.rarest is not None)
     if num_outcomes is None or num_outcomes * num_sequences > most:
-        return Paths(num_steps, NUM_SEEDS, False, coins, statement.num_workers, has_own_schedules)
-    has_own_schedules &= num_outcomes > 1
-    return Paths(
-        num_steps, num_outcomes * num_sequences, True, coins, statement.num_workers, has_own_schedules, num_outcomes
+        return sample
+    return sample._replace(
+        num_runs=num_outcomes * num_sequences,
+        is_exact=True,
+        has_own_schedules=has_own_schedules and num_outcomes > 1,
+        num_outcomes=num_outcomes,
     )

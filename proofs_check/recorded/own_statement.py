@@ -86,6 +86,8 @@ def _describe_coverage(statement: Statement, steps: Steps, run: RecordedRun) -> 
         text += " on a function of the class"
         if "values" in run.names_read:
             text += ", with f* = 0"
+    if statement.has_noise and statement.has_symmetric_noise:
+        text += "; its noise is taken to be symmetric"
     if statement.dimension is None and steps.run.params.shape[1] != statement.dim:
         text += f"; without DIMENSION, `prove` and `tighten` judge it for d = {statement.dim}"
     return text

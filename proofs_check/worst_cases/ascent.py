@@ -177,6 +177,9 @@ def batches(paths: Paths, seeds: np.ndarray) -> tuple[Array, Array]:
         rows = np.resize(np.random.default_rng(0).permutation(paths.num_runs), -(-paths.num_runs // size) * size)
         keys = keys[rows]
         signs = signs[rows]
+        if paths.has_skewed_noise and paths.num_runs > size:
+            # a few of all paths have almost all the probability, and most batches would miss them
+            signs = paths._replace(is_exact=False, num_runs=len(rows)).signs(int(seeds[0]))
     return keys.reshape(-1, size, *keys.shape[1:]).swapaxes(1, 2), signs.reshape(-1, size, *signs.shape[1:])
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 
 from proofs_check import evidence
-from proofs_check.own import accuracy, checks, facts
+from proofs_check.own import accuracy, checks, facts, noise
 from proofs_check.own.evaluation import Sides
 from proofs_check.own.statements import Statement
 from proofs_check.record import Check, Hypothesis
@@ -38,7 +38,8 @@ def judged(statement: Statement, instance: Instance, setting: str, tests: Sequen
         return accuracy.errors(*problem, first_batch, seed=instance.seed)[0]
 
     known = checks.Known(rounding_errors, partial(facts.is_one_sided, statement, method))
-    judge = partial(checks.judged, statement, method.name, setting, tests, chosen=paths)
+    skewed = noise.law(instance.member) if noise.is_skewed(instance.member) else None
+    judge = partial(checks.judged, statement, method.name, setting, tests, chosen=paths, skewed=skewed)
     check = judge(sides, known=known)
     if (check.ratio or 0.0) >= evidence.TIGHT and sides.left[0].size > 1:
         known = known._replace(counts=facts.counting(statement, statement.methods[instance.method]))
@@ -65,6 +66,6 @@ def outcome(statement: Statement, files: Sequence[Path]) -> Outcome:
         tests = [*checks.assumptions(sized, sized.methods[instance.method]), *properties.of_class(sized, instance)]
         if isinstance(statement.dimension, int):
             detail = f"the problem has d = {sized.dim}"
-            tests.append(Hypothesis(f"d = {statement.dimension}", sized is statement, detail))
+            tests.append(Hypothesis(f"d = {statement.dimension}", sized.dim == statement.dim, detail))
         records.append(judged(statement, instance, f"{instance.method} on {file.name}", tests))
     return Outcome(statement.name, records, [], time.perf_counter() - started_at)

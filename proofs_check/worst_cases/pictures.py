@@ -13,10 +13,8 @@ from matplotlib.ticker import MaxNLocator
 from matplotlib.transforms import blended_transform_factory
 
 from elastic_jax import figures
-from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax._io import texts
 from proofs_check import claims, report
-from proofs_check.own import functions
 from proofs_check.worst_cases import shown
 from proofs_check.worst_cases.shown import Case, Gradients
 
@@ -139,9 +137,6 @@ def _use_full_tick_labels(scale: Any) -> None:
     )
 
 
-_evaluate_mean = jit_fast_compile(functions.mean, static_argnames="family")
-
-
 def _draw_function(axis: Axes, case: Case) -> None:
     """Draw f on a line, with the points of the run projected onto it."""
     instance = case.instance
@@ -157,7 +152,8 @@ def _draw_function(axis: Axes, case: Case) -> None:
     grid = np.linspace(low - 0.1 * (high - low), high + 0.1 * (high - low), 200)
     points = np.concatenate([origin + grid[:, None] * direction, params])
     with claims.as_numpy():
-        line_values, run_values = np.split(_evaluate_mean(instance.family, instance.member, points)[0], [len(grid)])
+        values = shown.evaluate_mean(instance.family, instance.member, points)[0]
+        line_values, run_values = np.split(values, [len(grid)])
 
     axis.plot(grid, line_values, color=figures.GREY, label="f on this line")
     axis.plot(positions, run_values, marker="o", linewidth=0.6, color=figures.COLORS[2], label="$f(x_t)$ of the run")

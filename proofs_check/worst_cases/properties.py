@@ -1,7 +1,8 @@
 """Check that a worst case belongs to the class of functions that its statement is about.
 
 Smoothness, convexity, the minimum and ζ² are measured on the functions themselves, without knowing how they were found,
-at the points of a run and around them; σ² is the square of the noise. A worst case that fails one refutes nothing.
+at the points of a run and around them; the mean and the variance of the noise are sums over its two values. A worst
+case that fails one refutes nothing.
 """
 
 from functools import partial
@@ -12,7 +13,7 @@ import numpy as np
 
 from elastic_jax._engine.xla import jit_fast_compile
 from proofs_check import claims
-from proofs_check.own import functions
+from proofs_check.own import functions, noise
 from proofs_check.own.statements import Statement
 from proofs_check.record import Hypothesis
 from proofs_check.trajectory import sum_of_squares
@@ -57,16 +58,33 @@ def of_class(statement: Statement, instance: Instance) -> list[Hypothesis]:
 
     slopes = worker_slopes(params)
     spreads = sum_of_squares(slopes - slopes.mean(axis=0)).mean(axis=0)
+    law = noise.law(member)
+    variance = np.sum(np.atleast_2d(member.noise)[0] ** 2)
+    if law is not None and noise.is_skewed(member):
+        hypotheses += _of_skewed_noise(statement, law)
+        variance = np.maximum(variance, law.probabilities @ np.sum(law.values**2, axis=1))
     squares = {
         "ζ²": (spreads.max(), constants.heterogeneity),
         "ζ² at x*": (spreads[-1], constants.heterogeneity_at_optimum),
-        "σ²": (np.sum(np.atleast_2d(member.noise)[0] ** 2), constants.grad_variance or 0.0),
+        "σ²": (variance, constants.grad_variance or 0.0),
     }
     for name, (measured, claimed) in squares.items():
         if claimed is not None:
             rounding = 1e-13 * (L * overall.extent + np.abs(slopes).max()) * (name != "σ²")
             holds = bool(measured**0.5 <= claimed**0.5 * (1 + TOLERANCE / 10) + rounding)
             hypotheses.append(Hypothesis(name, holds, f"{measured:.6g}, claimed <= {claimed:.6g}"))
+    return hypotheses
+
+
+def _of_skewed_noise(statement: Statement, law: noise.Law) -> list[Hypothesis]:
+    """Return the conditions that ± b meets by its construction."""
+    rarer = law.probabilities[0]
+    mean = np.linalg.norm(law.probabilities @ law.values)
+    size = law.probabilities @ np.linalg.norm(law.values, axis=1)
+    hypotheses = [Hypothesis("noise with mean 0", bool(rarer > 0 and mean <= 1e-12 * size), f"‖E noise‖ = {mean:.3g}")]
+    if statement.has_symmetric_noise:
+        detail = f"SYMMETRIC_NOISE = True, and a value has the probability {rarer:.6g}"
+        hypotheses.append(Hypothesis("symmetric noise", bool(rarer == 0.5), detail))
     return hypotheses
 
 

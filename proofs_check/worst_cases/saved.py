@@ -19,7 +19,7 @@ from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax._io import files
 from proofs_check import claims
 from proofs_check.kinds import QUADRATICS
-from proofs_check.own import evaluation, functions, paths
+from proofs_check.own import evaluation, functions, noise, paths
 from proofs_check.own.evaluation import Sides
 from proofs_check.own.functions import Family, Member
 from proofs_check.own.paths import Paths
@@ -163,11 +163,24 @@ def batches(statement: Statement, instance: Instance, num_seeds: int = NUM_SEEDS
 
 
 def sized(statement: Statement, instance: Instance) -> Statement:
-    """Return the statement in the dimension of an instance; raise a `ValueError` if that belongs to another one."""
+    """Return the statement with the dimension and the kind of noise of an instance.
+
+    Raises:
+        ValueError: the instance belongs to another statement or method.
+    """
     if instance.statement != statement.name:
         raise ValueError(f"the counterexample is for the statement {instance.statement!r}, not for {statement.name!r}")
     arguments.one_of("method of the counterexample", instance.method, statement.methods)
-    return statement.in_dimension(len(instance.member.start))
+    statement = statement.in_dimension(len(instance.member.start))
+    if noise.is_skewed(instance.member) and statement.rarest is None:
+        return skewed(statement, statement.methods[instance.method])
+    return statement
+
+
+def skewed(statement: Statement, method: Method) -> Statement:
+    """Return the statement with skewed noise, whose values are as rare as the runs of a method allow."""
+    is_exact = evaluation.paths_of(statement, method).is_exact
+    return statement.with_skewed_noise(noise.RAREST if is_exact else noise.RAREST_SAMPLED)
 
 
 def run(statement: Statement, instance: Instance, *, num_seeds: int = NUM_SEEDS) -> Sides:

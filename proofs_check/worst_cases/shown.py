@@ -15,8 +15,9 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from elastic_jax._core import pytrees
+from elastic_jax._engine.xla import jit_fast_compile
 from proofs_check import claims
-from proofs_check.own import evaluation, functions, objectives, paths
+from proofs_check.own import evaluation, functions, noise, objectives, paths
 from proofs_check.own.statements import Statement
 from proofs_check.record import Check
 from proofs_check.report import Problem
@@ -108,6 +109,8 @@ class Case(NamedTuple):
         with TemporaryDirectory() as folder, np.load(saved.save(self.instance, Path(folder))) as stored:
             arrays = dict(stored)
         arrays |= {f"run.{name}": getattr(self, name) for name in ("params", "grads", "workers", "staleness")}
+        if law := noise.law(self.instance.member):
+            arrays |= {"noise.values": law.values, "noise.probabilities": law.probabilities}
         file.parent.mkdir(parents=True, exist_ok=True)
         np.savez_compressed(file, **arrays)
         return self._replace(file=file)
@@ -139,6 +142,8 @@ class Case(NamedTuple):
             notes.append(
                 f"These are the gradients of the worst run found; both sides are means over {self.check.seeds:,}."
             )
+        if noise.is_skewed(self.instance.member) and (law := noise.law(self.instance.member)):
+            notes.append(f"The noise is {law.as_text()}. {start_text(self.instance)}".strip())
         if selection:
             notes.append(f"Shown: {selection}.")
 
@@ -166,6 +171,20 @@ def case(statement: Statement, instance: Instance, check: Check, sides: tuple[An
         worst = int(ratios[:, *_parse_place(check, left.ndim)].argmax())
     params, grads, workers, staleness = saved.first_steps(statement, instance, worst)
     return Case(statement, instance, check, left, right, params, grads, workers, staleness)
+
+
+def start_text(instance: Instance) -> str:
+    """Return a sentence with x_0, f and ∇f there, to check a first step by hand; "" if they have many entries."""
+    member = instance.member
+    if len(member.start) > noise.MOST_PRINTED:
+        return ""
+    with claims.as_numpy():
+        values, slopes = map(np.asarray, evaluate_mean(instance.family, member, member.start[None]))
+    start, slope = map(noise.vector_text, (member.start, slopes[0]))
+    return f"The run starts at x_0 = {start}, where f - f* = {values[0]:.6g} and ∇f = {slope}."
+
+
+evaluate_mean = jit_fast_compile(functions.mean, static_argnames="family")
 
 
 def _parse_place(check: Check, ndim: int) -> tuple[int, ...]:
