@@ -28,6 +28,8 @@ FAR = 1e12
 
 The step size of the laws is too large for some correct methods, such as a long delay.
 """
+NUM_STEPS = 200
+"""The length of a run, unless two periods are longer."""
 NUM_SEEDS = 3
 """The number of runs in each setting."""
 
@@ -56,7 +58,7 @@ def law_live_checks(case: Case) -> None:
     """Short runs pass all checks of `train --prove`, among them those of the `INVARIANTS`.
 
     If the variant declares its optimiser states, the updates must also be those of its
-    optimiser. The runs have the length of those of `law_route`.
+    optimiser.
 
     Raises:
         WrongGuessError: the only checks that fail were inferred from names.
@@ -88,7 +90,7 @@ def _judge(case: Case, checks: Sequence[Check]) -> list[Verdict]:
     from proofs_check import live
     from proofs_check.live import carried
 
-    num_steps = dependence.two_periods(case)
+    num_steps = max(NUM_STEPS, dependence.two_periods(case))
     metric: Any = live.metric(checks, num_steps)
     simulate = jit_fast_compile(partial(_simulate, case.build(), metric, num_steps))
     keys, _ = runs.batch_of(case.num_workers)

@@ -58,6 +58,7 @@ def make_plan(name: str, module: Any, *, on_mesh: bool = False, at_scale: bool =
             plan[case] += (_messages.law_traffic,)
         if at_scale:
             plan[case] += (_messages.law_cost,)
-    plan |= dict.fromkeys(cases.with_weight_decay(name, module), (_declarations.law_live_checks,))
+    as_in_train = Case(f"{name}(num_workers=8)", module, {"num_workers": 8})
+    plan |= dict.fromkeys([as_in_train, *cases.with_weight_decay(name, module)], (_declarations.law_live_checks,))
     limits = [*cases.at_its_limit(name, module), *cases.at_its_limit_with_states(name, module)]
     return plan | dict.fromkeys(limits, (_global_step.law_sgd_limit,))

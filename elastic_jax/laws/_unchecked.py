@@ -63,16 +63,14 @@ def _of_views(stepped: list[Case], held: Held) -> Iterator[str]:
 def _of_declarations(default: Case, tried: list[Case], held: Held) -> Iterator[str]:
     """Yield the declarations that no case has tested."""
     tested = _tested_invariants(tried)
-    by_laws = {"own_grads"}  # it only switches a law off
-    if any(law == "period" for law, _ in held):
-        by_laws.add("rounds")
-    if any(("updates", case.name) in held and case.loses_mass for case in tried):
-        by_laws.add("compressed_updates")
-    untested = [
-        str(entry) if isinstance(entry, Route) else entry.kind
-        for entry in cases.declared_invariants(default.module)
-        if entry not in tested and getattr(entry, "kind", None) not in by_laws
-    ]
+    by_laws = {
+        "own_grads": True,  # it only switches a law off
+        "rounds": any(law == "period" for law, _ in held),
+        "compressed_updates": any(("updates", case.name) in held and case.loses_mass for case in tried),
+    }
+    tested += [default.declarations.first(kind) for kind, is_tested in by_laws.items() if is_tested]
+    declared = cases.declared_invariants(default.module)
+    untested = [str(entry) if isinstance(entry, Route) else entry.kind for entry in declared if entry not in tested]
     if untested:
         yield f"{_quote(untested)} of `INVARIANTS`"
     if misspellings.entries(getattr(default.module, "EXACT", None)):

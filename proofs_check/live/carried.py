@@ -65,9 +65,17 @@ class Measure:
     """{role: field}, if the comparison reads the fields of the states by their roles."""
     declaration: Any = None
     """The invariant or the equations that the comparison tests, if any."""
+    namesakes: tuple[Callable[[Step], Comparison], ...] = ()
+    """The measures of other checks with the same label, which share this one's record."""
 
     def __call__(self, step: Step) -> Comparison:
         """Compare both sides in one step."""
+        comparison = self._compare(step)
+        if not self.namesakes:
+            return comparison
+        return rounding.worst(comparison, *(measure(step) for measure in self.namesakes))
+
+    def _compare(self, step: Step) -> Comparison:
         # a resumed run keeps the order of the layers that it began with, which the checks could not know
         run_arguments = {} if step.algorithm is None else cases.declared(step.algorithm)
         layer_arguments: dict[str, Any] = {

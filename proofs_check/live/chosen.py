@@ -68,7 +68,7 @@ def for_laws(algorithm: Algorithm, params: Params) -> tuple[Check, ...]:
     is_lossy = fraction_lost(variant.declarations.lossy_compressor(), params)[0] > 0
     if states is None or states.reason or is_lossy or algorithm.update_rule is not None:
         return checks
-    measure = replace(cast(Measure, states.measure), compare=optimizers.has_optimizer_updates)
+    measure = replace(cast(Measure, states.measure), compare=optimizers.has_optimizer_updates, namesakes=())
     return (*checks, states._replace(what="the updates are those of the optimiser", measure=measure))
 
 
@@ -97,6 +97,8 @@ def _checks_of(variant: Variant, problem: Problem | None) -> tuple[Check, ...]:
         if check.measure is None:
             return check
         measure = check.measure if isinstance(check.measure, Measure) else Measure(check.measure, variant)
+        others = (other.measure for other in checks if other is not check and other.label == check.label)
+        measure = replace(measure, namesakes=tuple(other for other in others if isinstance(other, Measure)))
         return check._replace(measure=measure, plan=plan, num_workers=variant.algorithm.num_workers)
 
     return tuple(map(complete, checks))

@@ -186,6 +186,37 @@ def build("""
 
 
 @pytest.mark.slow
+@pytest.mark.ci
+@pytest.mark.parametrize("fields", [("duals", "zeros"), ("zeros", "duals")])
+def test_two_invariants_with_the_same_wording_are_both_tested(fields, copy):
+    """They share a record, also in `train --prove`."""
+    entries = "".join(f'invariants.same_mean("{field}", text="they cancel"), ' for field in fields)
+    module = copy(
+        "local",
+        *WITH_DUALS,
+        *(DECLARATION, f"INVARIANTS = ({entries})"),
+        *("    duals: Stacked", "    zeros: Stacked[base.Params]\n    duals: Stacked"),
+        *("stacked.zeros(local_params),", "stacked.zeros(local_params), stacked.zeros(local_params),"),
+        *("stacked.add(state.duals", "state.zeros, stacked.add(state.duals"),
+    )
+    with pytest.raises(AssertionError, match="CM:I1 is violated: they cancel"):
+        laws.law_live_checks(laws.Case("", module))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("old", "new", "case"),
+    [
+        ("jnp.full(num_workers, 1 / num_workers)", "jnp.full(num_workers, 1 / 4)", "copy(num_workers=8)"),
+        ("% period == 0", "% period == state.num_steps // 150", "copy"),
+    ],
+    ids=["four workers are assumed", "after 150 steps"],
+)
+def test_slips_that_a_short_run_of_train_would_show_are_caught(old, new, case, copy):
+    assert case in broken(copy("local", old, new), laws.law_live_checks)
+
+
+@pytest.mark.slow
 def test_a_guessed_invariant_only_warns(copy, tmp_path, capsys):
     status, output, _ = command(copy("local", *WITH_DUALS, DECLARATION, ""), tmp_path, capsys)
     assert status == 0
