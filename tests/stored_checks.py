@@ -22,8 +22,14 @@ from proofs_check import live, settings
 PARAMS = {"bias": jnp.zeros(2, jnp.float32), "weight": jnp.zeros((2, 2), jnp.float32)}
 ORACLE = oracles.from_loss(lambda params, _: jnp.sum(params["weight"]) + jnp.sum(params["bias"]))
 TEMPLATES = ("synchronous", "local", "server", "gossip", "asynchronous")
-NEWER = {"gradients", "mixing", "all_reduce", "outer_step", "outer_steps", "server_step", "corrected_round"}
+NEWER = set()
 """Ids of the checks that were added since the last release."""
+ADDED_SINCE = {
+    "381392c": NEWER,
+    "9eb5528": NEWER
+    | {"gradients", "mixing", "all_reduce", "outer_step", "outer_steps", "server_step", "corrected_round"},
+}
+"""{commit whose checks are stored: ids of the checks that it did not have}."""
 MANY = 32
 """So many workers that their tables are large."""
 

@@ -6,9 +6,13 @@ from pathlib import Path
 
 import pytest
 import stored_checks
-from stored_checks import NEWER
+from stored_checks import ADDED_SINCE
 
-STORED = json.loads(lzma.decompress((Path(__file__).parents[1] / "stored/checks_9eb5528.json.xz").read_bytes()))
+FOLDER = Path(__file__).parents[1] / "stored"
+STORED = {
+    commit: json.loads(lzma.decompress((FOLDER / f"checks_{commit}.json.xz").read_bytes())) for commit in ADDED_SINCE
+}
+NAMES = sorted({name for variants in STORED.values() for name in variants})
 MODULES = stored_checks.modules()
 
 pytestmark = [
@@ -18,24 +22,29 @@ pytestmark = [
 ]
 
 
-def assert_keeps_its_checks(name):
+def assert_keeps_its_checks(name, commits=STORED):
     cases = {case.name: case for case in stored_checks.cases_of(name, MODULES[name])}
-    for label, stored in STORED[name].items():
+    releases = {commit: STORED[commit].get(name, {}) for commit in commits}
+    for label in sorted({label for release in releases.values() for label in release}):
         found = stored_checks.describe(cases[label])
         kept = [[id, key, "" if "inferred from" in reason else reason] for id, key, reason in found["checks"]]
-        assert [check for check in kept if check[0] not in NEWER] == stored["checks"], label
-        assert found["tables"] == stored["tables"], label
+        for commit, release in releases.items():
+            if stored := release.get(label):
+                older = [check for check in kept if check[0] not in ADDED_SINCE[commit]]
+                assert older == stored["checks"], (commit, label)
+                assert found["tables"] == stored["tables"], (commit, label)
         yield found
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("name", STORED)
+@pytest.mark.parametrize("name", NAMES)
 def test_a_variant_declares_the_checks_that_it_had(name):
     for found in assert_keeps_its_checks(name):
         assert "inferred" not in str(found)
 
 
-@pytest.mark.parametrize("name", STORED)
+@pytest.mark.parametrize("name", STORED["9eb5528"])
 def test_a_file_without_invariants_keeps_its_checks(name, monkeypatch):
+    """Only the checks of 0.4.0 are inferred from names; later ones have to be declared."""
     monkeypatch.delattr(MODULES[name], "INVARIANTS")
-    assert list(assert_keeps_its_checks(name))
+    assert list(assert_keeps_its_checks(name, ["9eb5528"]))

@@ -14,7 +14,7 @@ import pytest
 import stored_commands
 from archives import AS_DATA
 from commands import exit_status
-from stored_checks import NEWER
+from stored_checks import ADDED_SINCE
 from stored_commands import COMMANDS
 from trees import assert_close
 
@@ -38,7 +38,7 @@ WITHOUT_EFFECT = {
 OLD_RULES = {("commands_2028980.tar.xz", "demo"): ("--set", "mean_over=workers")}
 """{(archive, name): flags with which a new run has the rule of the stored one}."""
 OF_ROUTES = {"route", "optimizers", "EC:P11"}
-"""Checks that only the stored runs of 9eb5528 were begun with."""
+"""Checks that the stored runs before 9eb5528 were not begun with."""
 IN_CI = ("prove", "seeds", "devices", "own problem", "demo", "preset with a server", "sweep", "many workers of swarm")
 
 pytestmark = [
@@ -143,6 +143,7 @@ def test_a_stored_folder_is_resumed(archive, name, tmp_path, monkeypatch):
     for newer in NEWER_METRICS.intersection(expected["metrics"] or ()):
         found["metrics"].setdefault(newer, expected["metrics"][newer])  # a run keeps the metrics that it began with
     skipped = {"verdict": "skipped", "num_steps": 0}  # and its checks
-    newer_checks = NEWER if "9eb5528" in archive.name else NEWER | OF_ROUTES
+    commit = archive.name.removeprefix("commands_").removesuffix(".tar.xz")
+    newer_checks = ADDED_SINCE.get(commit, ADDED_SINCE["9eb5528"] | OF_ROUTES)
     proofs = [check | skipped if check["statement"] in newer_checks else check for check in expected["proofs"]]
     assert_close(found, expected | {"proofs": proofs}, rtol=1e-3, atol=1e-5)  # machines round differently

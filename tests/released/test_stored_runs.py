@@ -28,7 +28,7 @@ from elastic_jax.run._storage import comparison
 
 HOME = Path(elastic_jax.__file__).parent
 STORED = Path(__file__).parents[1] / "stored"
-ARCHIVES = ("format_2", "runs_10e4aca", "runs_1b35f98", "runs_9eb5528")
+ARCHIVES = ("format_2", "runs_10e4aca", "runs_1b35f98", "runs_9eb5528", "runs_381392c")
 FOLDERS = [("format_1", name) for name in stored_runs.PARTS]
 for kind in ARCHIVES:
     with tarfile.open(STORED / f"{kind}.tar.xz") as packed:

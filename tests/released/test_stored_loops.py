@@ -1,0 +1,90 @@
+"""What users saved of their own loops with a release opens whole, and gives the results of that release."""
+
+import json
+import tarfile
+from pathlib import Path
+
+import jax
+import numpy as np
+import orbax.checkpoint as ocp
+import pytest
+import stored_loops
+from archives import AS_DATA
+from flax import serialization
+from stored_loops import RECORDED_STEPS, RECORDINGS, STATES
+from trees import assert_close, assert_same
+
+ARCHIVES = sorted((Path(__file__).parents[1] / "stored").glob("loops_*.tar.xz"))
+
+pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.usefixtures("as_users_run")]
+
+
+def folders(kind):
+    """Return (archive, name) of the stored folders of one kind; those of one name are adjacent, and share programs."""
+    pairs = []
+    for path in ARCHIVES:
+        with tarfile.open(path) as archive:
+            places = [Path(each.name) for each in archive if each.isdir()]
+        pairs += [(path.name, place.name) for place in places if place.parent == Path(kind)]
+    return sorted(pairs, key=lambda pair: pair[1])
+
+
+@pytest.fixture(scope="module")
+def unpacked(tmp_path_factory):
+    """Return the folder that has a folder for each archive."""
+    folder = tmp_path_factory.mktemp("loops")
+    for path in ARCHIVES:
+        with tarfile.open(path) as archive:
+            archive.extractall(folder / path.name, **AS_DATA)
+    return folder
+
+
+def test_every_case_is_stored():
+    """If this fails, store the new case with the version that has it."""
+    assert {name for _, name in folders("states")} == set(STATES)
+    assert {name for _, name in folders("recordings")} == RECORDINGS.keys()
+
+
+def restore(saver, folder, template):
+    if saver == "flax":
+        return serialization.from_bytes(template, (folder / "flax.msgpack").read_bytes())
+    with ocp.StandardCheckpointer() as checkpointer:
+        return checkpointer.restore(folder / "orbax", template)
+
+
+def assert_gives(state, expected):
+    results = stored_loops.results(state)
+    if "verdicts" in expected:  # a later version may have more checks
+        results["verdicts"] = {label: results["verdicts"][label] for label in expected["verdicts"]}
+    assert_close(results, expected, rtol=1e-4, atol=1e-5)  # machines round differently
+
+
+@pytest.mark.parametrize("saver", ["flax", "orbax"])
+@pytest.mark.parametrize(("archive", "name"), folders("states"))
+def test_a_saved_state_is_restored_and_continued(archive, name, saver, unpacked):
+    folder, template = unpacked / archive / "states" / name, stored_loops.first_state(name)
+    state = restore(saver, folder, template)
+    # Flax does not compare shapes or dtypes, and drops keys that the template does not have; orbax converts dtypes.
+    saved = serialization.msgpack_restore((folder / "flax.msgpack").read_bytes())
+    assert_same(serialization.to_state_dict(state), saved)
+    assert_same(*(jax.tree.map(np.zeros_like, each) for each in (state, template)))
+
+    expected = serialization.msgpack_restore((folder / "results.msgpack").read_bytes())
+    assert_gives(state, expected["saved"])
+    assert_gives(stored_loops.train(state, stored_loops.FURTHER_STEPS), expected["continued"])
+
+
+@pytest.mark.parametrize(("archive", "name"), folders("recordings"))
+def test_a_recording_is_read_whole_and_judged_as_before(archive, name, unpacked, tmp_path):
+    folder = unpacked / archive / "recordings" / name
+    expected = json.loads(folder.with_suffix(".json").read_text(encoding="utf-8"))
+    finding = stored_loops.judge(folder, tmp_path / "finding.json")
+
+    def without_wording(finding):
+        keys = ("status", "verdict", "first_differing_step", "difference", "steps_needed")
+        counts = {"has_near_miss": finding["instead"] is not None, "num_warnings": len(finding["warnings"])}
+        return {key: finding[key] for key in keys} | counts
+
+    assert_close(without_wording(finding), without_wording(expected), rtol=1e-6)
+    if finding["verdict"] == "agrees":
+        assert f"all {RECORDED_STEPS - (name == 'killed')} steps" in finding["lines"][-1]
