@@ -28,7 +28,7 @@ from elastic_jax import algorithms, bands, base, clocks, figures
 from elastic_jax._reports.console import report
 from experiments.parts import baselines, images, jobs, panels, record, runs, sweeps, tables, training_at_times
 from experiments.parts.experiment import Result, Results, experiment, question_of
-from experiments.parts.judging import PAPER, POINT, Claim, above, between, claim
+from experiments.parts.judging import PAPER, POINT, Claim, above, between, claim, listed
 
 QUESTION = question_of(__doc__)
 ANSWER = (
@@ -245,6 +245,7 @@ def gains(own: Results, fixed: tuple[int, ...], config: Config) -> np.ndarray:
     return over_time(own.where(K=ADASYNC)["accuracy"] - own.where(K=fixed)["accuracy"], config)
 
 
+@listed
 def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge that AdaSync beats each K of `COMPARED`, is within a point of every fixed K, and increases K."""
     for (clock, waiting), rows in results.groups("clock", "waiting"):

@@ -34,7 +34,7 @@ from elastic_jax.problems import logistic
 from experiments.parts import averaging_time, jobs, record, runs, sweeps, tables, training_at_times
 from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.images import some
-from experiments.parts.judging import Claim, at_most, below, claim
+from experiments.parts.judging import Claim, at_most, below, claim, listed
 
 QUESTION = question_of(__doc__)
 ANSWER = "Ringmaster with stops. If some workers are always slow, it is not significantly faster than asynchronous SGD."
@@ -213,6 +213,7 @@ def time_ratio(means: np.ndarray, config: Config) -> float:
     return seconds_to_goal(means[0], config) / seconds_to_goal(means[1], config)
 
 
+@listed
 def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge for each clock which method is the fastest, and that thresholds and smaller steps cost no time."""
     for clock, rows in results.groups("clock"):

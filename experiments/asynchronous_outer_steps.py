@@ -35,7 +35,7 @@ from elastic_jax.problems import mlp
 from experiments.parts import clusters, jobs, panels, record, runs, tables
 from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.inner_optimizers import renewed, scheduled
-from experiments.parts.judging import Claim, Rule, above, at_most, below, claim
+from experiments.parts.judging import Claim, Rule, above, at_most, below, claim, listed
 
 QUESTION = question_of(__doc__)
 ANSWER = "Mainly because its outer step is √n times larger; with that step, synchronous local SGD is nearly as good."
@@ -256,6 +256,7 @@ def compared(results: Results) -> list[Comparison]:
     return [comparison for comparison in COMPARISONS if {comparison.first, comparison.second} <= names]
 
 
+@listed
 def claims(results: Results, _: Config) -> Iterator[Claim]:
     """Judge each comparison, and that updates of different workers are nearly orthogonal."""
     for comparison in compared(results):

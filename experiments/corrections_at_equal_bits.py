@@ -34,7 +34,7 @@ from elastic_jax import algorithms, bands, base, compressors, figures
 from elastic_jax._reports.console import report
 from experiments.parts import arrangements, curves, jobs, panels, ratios, record, splits, sweeps, tables
 from experiments.parts.experiment import Result, Results, experiment, question_of
-from experiments.parts.judging import Claim, above, claim
+from experiments.parts.judging import Claim, above, claim, listed
 
 QUESTION = question_of(__doc__)
 ANSWER = "SCAFFOLD, Scaffnew, LEAD and classical error feedback if the data differ; none of them on i.i.d. data."
@@ -205,6 +205,7 @@ def trace(config: Config, traced: sweeps.Tracer, own: splits.Splits, least: np.n
     return {"gaps": values - least[:, None, None], BITS: copies[:, 0], FAST: fast[:, 0], SLOW: slow[:, 0]}
 
 
+@listed
 def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge whether each correction pays off on the most heterogeneous split."""
     pairs = [pair for pair in PAIRS if set(pair) <= set(config.ways)]

@@ -31,7 +31,7 @@ from elastic_jax import algorithms, bands, base, clocks, dry_run, figures, stabi
 from elastic_jax._reports.console import report
 from experiments.parts import jobs, panels, ratios, record, splits, sweeps, tables
 from experiments.parts.experiment import Result, Results, experiment, question_of
-from experiments.parts.judging import Claim, above, at_most, claim_each
+from experiments.parts.judging import Claim, above, at_most, claim_each, listed
 
 QUESTION = question_of(__doc__)
 ANSWER = (
@@ -240,6 +240,7 @@ def typical(values: np.ndarray, level: float | None = None) -> bands.Band:
     return ratios.geometric(np.log(np.maximum(values, 1e-12)), level)
 
 
+@listed
 def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge how the best step size depends on the slow worker, and which method ends closest to the optimum."""
     first = config.slowdowns[0]

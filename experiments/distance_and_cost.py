@@ -33,7 +33,7 @@ from elastic_jax._reports.console import report
 from elastic_jax.base import Problem
 from experiments.parts import arrangements, images, jobs, record, runs, tables
 from experiments.parts.experiment import Result, Results, experiment, question_of
-from experiments.parts.judging import Claim
+from experiments.parts.judging import Claim, listed
 
 QUESTION = question_of(__doc__)
 ANSWER = (
@@ -211,6 +211,7 @@ def factor_between_families(results: Results, predictor: str) -> float:
     return float(np.exp(np.ptp([residuals[used["family"] == family].mean() for family in used.by("family")])))
 
 
+@listed
 def claims(results: Results, _: Config) -> Iterator[Claim]:
     """Judge for each optimiser whether α²B² and C rank the settings, and whether C estimates the excess."""
     for optimizer, rows in finite(results).groups("optimiser"):

@@ -25,7 +25,7 @@ from elastic_jax.base import PyTree, Shards
 from elastic_jax.problems import finite_sum, nonconvex_logistic
 from experiments.parts import record, regressions, tables
 from experiments.parts.experiment import Results, experiment, question_of
-from experiments.parts.judging import PAPER, Claim, above, below, claim
+from experiments.parts.judging import PAPER, Claim, above, below, claim, listed
 
 QUESTION = question_of(__doc__)
 ANSWER = "Yes. Its bits, and the floor of classic error feedback, are the published ones within the spread of starts."
@@ -117,6 +117,7 @@ def compared(results: Results, config: Config) -> list[tuple[str, float, np.ndar
     return [("bits of EF21 until ‖∇f‖² < 1e-7", theirs[0], bits), ("floor of ‖∇f‖², classic", theirs[1], floors)]
 
 
+@listed
 def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge that only EF21 reaches the goal, and that the published run could be one of ours."""
     for row, (start, choose, rule) in zip(results, (("worst", max, below), ("best", min, above)), strict=True):

@@ -34,7 +34,7 @@ from elastic_jax.algorithms import synchronous_sgd
 from experiments.parts import arrangements, curves, jobs, panels, record, relaxations, runs, tables
 from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.images import Images
-from experiments.parts.judging import OURS, PAPER, Claim, above, at_most, claim
+from experiments.parts.judging import OURS, PAPER, Claim, above, at_most, claim, listed
 from experiments.parts.relaxations import Relaxation
 from experiments.parts.settings import CHOICES
 
@@ -217,6 +217,7 @@ def least_growth(means: np.ndarray) -> float:
     return min(growth(means), own_growth(means))
 
 
+@listed
 def claims(results: Results, _: Config) -> Iterator[Claim]:
     """Judge that bounded relaxations keep their bounds and grow at most with M, and that the others grow."""
     relaxed = results.rows[1:]

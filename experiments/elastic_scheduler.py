@@ -44,7 +44,7 @@ from experiments.parts import (
 )
 from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.images import Images, reduced as reduced
-from experiments.parts.judging import OURS, PAPER, POINT, Claim, between, claim_each
+from experiments.parts.judging import OURS, PAPER, POINT, Claim, between, claim_each, listed
 from experiments.parts.layered_time import Layers
 
 QUESTION = question_of(__doc__)
@@ -296,6 +296,7 @@ def elastic(results: Results) -> tuple[Results, list[str], np.ndarray]:
     return schedulers, [f"{row['kind']}, β = {row['share']:g}" for row in schedulers], gains
 
 
+@listed
 def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge that each scheduler is as accurate as the control, and faster at the ρ that is closest to 1."""
     schedulers, names, gains = elastic(results)

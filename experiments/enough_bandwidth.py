@@ -17,7 +17,7 @@ from matplotlib.figure import Figure
 from elastic_jax import figures, planning
 from experiments.parts import tables
 from experiments.parts.experiment import Results, experiment, question_of
-from experiments.parts.judging import PAPER, Claim
+from experiments.parts.judging import PAPER, Claim, listed
 
 QUESTION = question_of(__doc__)
 ANSWER = "Data-parallel training hundreds of Gbit/s, DiLoCo mostly less than 50, streaming DiLoCo a few."
@@ -167,6 +167,7 @@ def cells_apart(results: Results) -> np.ndarray:
     return np.rint((ours - published) / step).astype(int)
 
 
+@listed
 def claims(results: Results, _: Config) -> Iterator[Claim]:
     """Judge that no result is more than one tried bandwidth from the published one."""
     for (paper, method), rows in results.groups("paper", "method"):

@@ -32,7 +32,7 @@ from elastic_jax._core import platforms
 from elastic_jax._reports.console import report
 from experiments.parts import curves, jobs, panels, published, ratios, record, runs, tables, training_in_time
 from experiments.parts.experiment import Result, Results, experiment, question_of
-from experiments.parts.judging import OURS, PAPER, Claim, above, claim, near
+from experiments.parts.judging import OURS, PAPER, Claim, above, claim, listed, near
 
 QUESTION = question_of(__doc__)
 ANSWER = "At first the one that waits for no worker, later one that waits for some."
@@ -186,6 +186,7 @@ def at(results: Results, ways: tuple[str, ...], name: str, times: np.ndarray) ->
     return np.stack([training_in_time.at(row["seconds"], row[name], times) for row in rows])
 
 
+@listed
 def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge that waiting for less is better early and worse late, and that K-batch-async is a faster K-async."""
     times = grid(results)

@@ -45,7 +45,7 @@ from experiments.parts import (
     tables,
 )
 from experiments.parts.experiment import Result, Results, experiment, question_of
-from experiments.parts.judging import PAPER, POINT, Claim, between, claim, claim_each, pick
+from experiments.parts.judging import PAPER, POINT, Claim, between, claim, claim_each, listed, pick
 
 QUESTION = question_of(__doc__)
 ANSWER = "Yes: a CNN gains 10 points of accuracy at top 1 %, and 3 at top 10 %, but only half a point at top 30 %."
@@ -355,6 +355,7 @@ def advantage(results: Results, name: str = "loss") -> np.ndarray:
     return np.log(without / with_memory) if name == "loss" else with_memory - without
 
 
+@listed
 def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge that error feedback gains at most a point somewhere with asynchrony, and where it does help."""
     sparse_rows = results.where(problem=CNN, fraction=config.sparse)

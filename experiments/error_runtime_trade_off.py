@@ -41,7 +41,7 @@ from experiments.parts import (
 )
 from experiments.parts.cooperative_figures import AS_PUBLISHED, VGG, Network
 from experiments.parts.experiment import Result, Results, experiment, question_of
-from experiments.parts.judging import PAPER, Claim, above, claim, near
+from experiments.parts.judging import PAPER, Claim, above, claim, listed, near
 from experiments.parts.ways_of_mixing import Way
 
 QUESTION = question_of(__doc__)
@@ -294,6 +294,7 @@ band_of_time = bands.of_time
 """The name by which other programs call it."""
 
 
+@listed
 def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge that losses and crossings are as expected, and that on the network long periods lead only early."""
     crossed = crossings(results, config)

@@ -232,7 +232,7 @@ def train(
     )
 
 
-def claims(rows: list[Row], config: Config) -> tuple[Claim, ...]:
+def claims(rows: list[Row], config: Config) -> list[Claim]:
     """Judge that every row reaches the accuracy and stays within its declared bound at every step."""
     judged = []
     for row in rows:
@@ -253,7 +253,7 @@ def claims(rows: list[Row], config: Config) -> tuple[Claim, ...]:
             is_below = np.all(row.distances <= row.bounds + 1e-6 * row.distances.max(initial=0.0))
             text = f"{row.label}: measured distance / declared bound, at every step"
             judged.append(Claim.of_band(text, "<= 1", (ratio.max(), ratio.min(), ratio.max()), holds=is_below))
-    return tuple(judged)
+    return judged
 
 
 HEADINGS = ("", "accuracy", "steps", "gradients", "Mbit", "staleness", "B", "B declared")

@@ -30,7 +30,7 @@ from elastic_jax._reports import terms
 from elastic_jax._reports.console import report
 from experiments.parts import arrangements, baselines, images, jobs, recipe, record, runs, sweeps
 from experiments.parts.experiment import Result, Results, experiment, question_of
-from experiments.parts.judging import POINT, Claim
+from experiments.parts.judging import POINT, Claim, listed
 from experiments.parts.recipe import CIFAR
 
 QUESTION = question_of(__doc__)
@@ -195,6 +195,7 @@ def train(config: Config, method: str) -> dict[str, Any]:
     }
 
 
+@listed
 def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge that DDP has learnt, that no check is violated, and that no method is more than a point behind DDP.
 

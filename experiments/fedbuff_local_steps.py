@@ -27,7 +27,7 @@ from elastic_jax.base import Problem
 from elastic_jax.problems import logistic
 from experiments.parts import jobs, published, record, regressions, runs, tables
 from experiments.parts.experiment import Result, Results, experiment, question_of
-from experiments.parts.judging import PAPER, Claim, above, claim
+from experiments.parts.judging import PAPER, Claim, above, claim, listed
 
 QUESTION = question_of(__doc__)
 ANSWER = "They start faster and stall higher, as published: all 12 values are within 5 %."
@@ -113,6 +113,7 @@ def compared(results: Results, config: Config) -> list[tuple[int, int, float, np
     return sorted(lines, key=lambda line: line[:2])
 
 
+@listed
 def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge each value against the published one, and that the largest H is ahead at first and behind at the end."""
     for update, steps, theirs, ours in compared(results, config):

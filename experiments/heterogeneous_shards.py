@@ -30,7 +30,7 @@ from elastic_jax import algorithms, bands, base, figures
 from elastic_jax._reports.console import report
 from experiments.parts import images, jobs, one_network, ratios, record, tables, ways_at_equal_bits
 from experiments.parts.experiment import Result, Results, experiment, question_of
-from experiments.parts.judging import Claim, above, at_least, at_most, claim, claim_each, near
+from experiments.parts.judging import Claim, above, at_least, at_most, claim, claim_each, listed, near
 from experiments.parts.splits import Splits
 
 QUESTION = question_of(__doc__)
@@ -241,6 +241,7 @@ def _dissimilarity(network: one_network.Network, vectors: np.ndarray, shards: Sp
     return {"squares": one_network.dissimilarity(network, vectors[number], shards[number])}
 
 
+@listed
 def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge that splits differ and bits do not, which methods lose, and which method is best within the budget."""
     low = config.alphas[0]
@@ -272,6 +273,7 @@ def claims(results: Results, config: Config) -> Iterator[Claim]:
     yield claim(text, unlike["accuracy"] - unlike["best"], above(0), names)
 
 
+@listed
 def budget_claims(unlike: Results, alike: Results) -> Iterator[Claim]:
     """Judge that local SGD is best within the budget on the most heterogeneous shards, and few steps are worst."""
     local = unlike.where(kind="local")

@@ -33,7 +33,7 @@ from elastic_jax._reports.console import report
 from elastic_jax.bands import Band
 from experiments.parts import identical_workers, jobs, panels, record, runs, scaling_laws, tables
 from experiments.parts.experiment import Result, Results, experiment, question_of
-from experiments.parts.judging import OURS, PAPER, Claim, at_most, claim, near_by_share
+from experiments.parts.judging import OURS, PAPER, Claim, at_most, claim, listed, near_by_share
 from experiments.parts.scaling_laws import Sweep
 from experiments.parts.settings import CHOICES
 
@@ -188,6 +188,7 @@ def chosen(config: Config) -> list[Sweep]:
     return [sweep for sweep in scaling_laws.sweeps() if not config.sweeps or sweep.name in config.sweeps]
 
 
+@listed
 def claims(results: Results, _: Config) -> Iterator[Claim]:
     """Judge that bounds are kept, that B grows as fast as theory says, and that E‖x - v‖² is quadratic in α."""
     level = bands.simultaneous(sum(row["workers"] for row in results if row.get("declared", 0) > 0))

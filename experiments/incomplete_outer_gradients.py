@@ -37,7 +37,7 @@ from elastic_jax.algorithms import outer_optimizer_sgd, synchronous_sgd
 from elastic_jax.bands import Band
 from experiments.parts import jobs, language_training, panels, ratios, record, runs, tables
 from experiments.parts.experiment import Result, Results, experiment, question_of
-from experiments.parts.judging import OURS, PAPER, Claim, Rule, at_most, between, claim, pick
+from experiments.parts.judging import OURS, PAPER, Claim, Rule, at_most, between, claim, listed, pick
 from experiments.parts.settings import CHOICES
 
 QUESTION = question_of(__doc__)
@@ -270,6 +270,7 @@ def perplexities(results: Results, level: float = bands.LEVEL) -> Band:
     return ratios.geometric(losses - losses[:, :1], level)
 
 
+@listed
 def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge the ratio of each setting to the unchanged one; the texts of the claims contain the published ratios."""
     changed = changes(results)[1:]

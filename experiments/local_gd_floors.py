@@ -25,7 +25,7 @@ from elastic_jax.base import PyTree, Shards
 from elastic_jax.problems import finite_sum, logistic
 from experiments.parts import jobs, published, record, regressions, sparse_gradients, tables
 from experiments.parts.experiment import Result, Results, experiment, question_of
-from experiments.parts.judging import PAPER, Claim, above, claim
+from experiments.parts.judging import PAPER, Claim, above, claim, listed
 
 QUESTION = question_of(__doc__)
 ANSWER = "At a level that grows with the period. With three fitted settings, all 16 published values are within 2 %."
@@ -117,6 +117,7 @@ def compared(results: Results) -> list[tuple[str, float, float]]:
     return lines
 
 
+@listed
 def claims(results: Results, _: Config) -> Iterator[Claim]:
     """Judge that floors grow with H, and that each value is within 2 % of the published one."""
     for where, theirs, ours in compared(results):

@@ -31,7 +31,7 @@ from elastic_jax import bands, clocks, dry_run, figures
 from elastic_jax._reports.console import report
 from experiments.parts import curves, jobs, language_training, panels, ratios, record, round_times, sweeps, tables
 from experiments.parts.experiment import Result, Results, experiment, question_of
-from experiments.parts.judging import PAPER, Claim, Rule, above, at_most, below, claim
+from experiments.parts.judging import PAPER, Claim, Rule, above, at_most, below, claim, listed
 from experiments.parts.language_training import (
     ALIKE,
     ASYNCHRONOUS,
@@ -276,6 +276,7 @@ def timed(config: Config, own: Setting, runs: Trained) -> dict[Budget, np.ndarra
     return seconds
 
 
+@listed
 def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge DiLoCo's tables, what each budget buys, whether delayed momentum helps, and whether B predicts losses."""
     compared = published(config)
@@ -316,6 +317,7 @@ def budget_claims(results: Results, config: Config, way: str) -> list[Claim]:
     ]
 
 
+@listed
 def spread_claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge the rank correlation over methods of the loss at equal tokens with each constant."""
     from scipy import stats  # slow to import

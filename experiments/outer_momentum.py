@@ -30,7 +30,7 @@ from elastic_jax._reports.console import report
 from elastic_jax.bands import Band
 from experiments.parts import images, jobs, outer_training, panels, ratios, record, sweeps, tables
 from experiments.parts.experiment import Result, Results, experiment, question_of
-from experiments.parts.judging import OURS, PAPER, Claim, above, at_least, at_most, claim, claim_each
+from experiments.parts.judging import OURS, PAPER, Claim, above, at_least, at_most, claim, claim_each, listed
 from experiments.parts.outer_training import (
     AVERAGING,
     FOUR_BITS,
@@ -213,6 +213,7 @@ def closed(own: Results, row: Result, config: Config) -> Band:
     return ratios.signed(loss_of(own, AVERAGING, config.period) - row["loss"], gap(own, config))
 
 
+@listed
 def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge that there is a gap, that it grows with H, that momentum closes it, and that sending less costs little."""
     for alpha, rows in results.groups("alpha"):
@@ -237,6 +238,7 @@ def claims(results: Results, config: Config) -> Iterator[Claim]:
         yield from streaming_claims(rows.where(method=NESTEROV, period=config.period), where, averaging.mean(), config)
 
 
+@listed
 def streaming_claims(own: Results, where: str, averaging: float, config: Config) -> Iterator[Claim]:
     """Judge that fragments make messages smaller, that four bits send an eighth, and that neither costs much."""
     whole = own.only(variant="")

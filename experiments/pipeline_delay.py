@@ -38,7 +38,7 @@ from elastic_jax.algorithms import pipeline_sgd
 from elastic_jax.run._tunable import Tunable
 from experiments.parts import jobs, language_training, ratios, record, tables
 from experiments.parts.experiment import Result, Results, experiment, question_of
-from experiments.parts.judging import PAPER, Claim, Estimates, above, claim
+from experiments.parts.judging import PAPER, Claim, Estimates, above, claim, listed
 
 QUESTION = question_of(__doc__)
 ANSWER = (
@@ -303,6 +303,7 @@ def of(results: Results, name: str, delay: Delay, prediction: float = 0.0, rate:
     return results.only(optimiser=name, delay=str(delay), prediction=prediction, rate=rate)["loss"] - fresh
 
 
+@listed
 def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge whether prediction helps, and which optimiser loses least, with the learning rates from τ = 0."""
     for name in config.optimizers:

@@ -26,7 +26,7 @@ from elastic_jax.base import PyTree
 from elastic_jax.problems import finite_sum, logistic
 from experiments.parts import published, record, regressions, sparse_gradients, tables
 from experiments.parts.experiment import Results, experiment, question_of
-from experiments.parts.judging import PAPER, Claim, below, claim
+from experiments.parts.judging import PAPER, Claim, below, claim, listed
 
 QUESTION = question_of(__doc__)
 ANSWER = "About 400 for an error of 5e-8. With the authors' inferred seed, all 5 published values are met within 7 %."
@@ -125,6 +125,7 @@ def compared(results: Results, config: Config) -> list[tuple[int, float, float, 
     return [(x, y, their_coins[x], gap[:, x]) for x, y in zip(map(int, theirs.x), theirs.y, strict=True)]
 
 
+@listed
 def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge that f - f* does not stall, that their coins give their values, and that their run could be one of ours."""
     gap = results.only()["gap"]

@@ -27,7 +27,7 @@ from elastic_jax._reports.console import report
 from experiments.parts import averaging_time, baselines, jobs, panels, record, swarm_training, tables
 from experiments.parts.baselines import LEARNT as LEARNT
 from experiments.parts.experiment import Result, Results, experiment, question_of
-from experiments.parts.judging import OURS, PAPER, Claim, at_least, below, claim
+from experiments.parts.judging import OURS, PAPER, Claim, at_least, below, claim, listed
 from experiments.parts.swarm_training import ACCURACIES, PLACES, RESIDUAL, TINY, Network, Program
 
 QUESTION = question_of(__doc__)
@@ -186,6 +186,7 @@ def clocked(config: Config, bits: np.ndarray) -> np.ndarray:
     return np.asarray(computed + link.seconds(bits, meetings(bits)))
 
 
+@listed
 def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge that a lattice costs nothing, decodes correctly and saves seconds, and that QSGD loses."""
     exact, *quantised = results

@@ -39,7 +39,7 @@ from elastic_jax._reports.console import report
 from elastic_jax.bands import Band
 from experiments.parts import averaging_time, jobs, panels, published, ratios, record, tables
 from experiments.parts.experiment import Result, Results, experiment, question_of
-from experiments.parts.judging import PAPER, Claim, Rule, above, claim, near
+from experiments.parts.judging import PAPER, Claim, Rule, above, claim, listed, near
 
 QUESTION = question_of(__doc__)
 ANSWER = "Per update, more than a factor of P, the number of workers; but an asynchronous update has one gradient of P."
@@ -273,6 +273,7 @@ def bounds(config: Config) -> list[Result]:
     return rows
 
 
+@listed
 def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge that times match their closed forms, that gains grow with P, and that waiting for less is not slower."""
     speed_ups = results.where(figure=5).by("times")

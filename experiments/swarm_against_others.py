@@ -28,7 +28,7 @@ from elastic_jax._reports.console import report
 from experiments.parts import baselines, jobs, panels, record, swarm_training, sweeps, tables
 from experiments.parts.baselines import LEARNT as LEARNT
 from experiments.parts.experiment import Result, Results, experiment, question_of
-from experiments.parts.judging import OURS, PAPER, Claim, between, claim
+from experiments.parts.judging import OURS, PAPER, Claim, between, claim, listed
 from experiments.parts.swarm_training import ACCURACIES, RESIDUAL, TINY, WHOLE, Network, Program
 
 QUESTION = question_of(__doc__)
@@ -232,6 +232,7 @@ def train(config: Config, problem: base.Problem, program: Program, number: int) 
     }
 
 
+@listed
 def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge that all learn, that the swarm is as good at equal epochs, and that one node matches x."""
     level = bands.simultaneous(len(config.num_workers))

@@ -23,7 +23,7 @@ from elastic_jax.algorithms import swarm_sgd
 from elastic_jax.problems import quadratic
 from experiments.parts import baselines, jobs, panels, record, runs, swarm_training, sweeps
 from experiments.parts.experiment import Result, Results, experiment, question_of
-from experiments.parts.judging import PAPER, POINT, Claim, between, claim
+from experiments.parts.judging import PAPER, POINT, Claim, between, claim, listed
 
 QUESTION = question_of(__doc__)
 ANSWER = (
@@ -101,6 +101,7 @@ def floors(config: Config, arguments: Mapping[str, Any]) -> record.Arrays:
     }
 
 
+@listed
 def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge that the floor falls with α, and that the network is as accurate as with the two other methods."""
     level = bands.simultaneous(len(config.graphs))

@@ -37,7 +37,7 @@ from elastic_jax.problems import quadratic
 from experiments.parts import jobs, meeting_times, panels, ratios, record, tables
 from experiments.parts.averaging_time import Link
 from experiments.parts.experiment import Result, Results, experiment, question_of
-from experiments.parts.judging import PAPER, Claim, End, around, at_least, at_most, claim, near
+from experiments.parts.judging import PAPER, Claim, End, around, at_least, at_most, claim, listed, near
 from experiments.parts.meeting_times import Compute, Span, Timed
 
 QUESTION = question_of(__doc__)
@@ -317,6 +317,7 @@ def expected(config: Config, setting: Setting, method: Method, num_workers: int)
     )
 
 
+@listed
 def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge how times grow with the workers, the order of methods, and what quantisation saves."""
     max_workers = max(config.num_workers)
@@ -390,6 +391,7 @@ def saving_claim(own: Results, config: Config) -> Claim:
     return claim(text, saved, near(1, SAVED), whole["setting"])
 
 
+@listed
 def library_claims(known: Result) -> Iterator[Claim]:
     """Judge that the simulation agrees with the library's methods."""
     for form in ("blocking", "non_blocking"):

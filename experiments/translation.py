@@ -36,7 +36,7 @@ from elastic_jax.run._storage.measurements import Binary
 from experiments.parts import curves, earlier, jobs, one_network, panels, record, runs, sweeps, tables
 from experiments.parts.answer import Answer
 from experiments.parts.experiment import Result, Results, experiment, question_of
-from experiments.parts.judging import OURS, PAPER, Claim, at_least, between, claim
+from experiments.parts.judging import OURS, PAPER, Claim, at_least, between, claim, listed
 from experiments.parts.settings import CHOICES
 
 QUESTION = question_of(__doc__)
@@ -426,6 +426,7 @@ def translate(problem: base.Problem, params: base.Params) -> np.ndarray:
     return decoding.greedy(params, sources, module=module, max_length=targets.shape[1])
 
 
+@listed
 def claims(results: Results, _: Config) -> Iterator[Claim]:
     """Judge that each method translates, that none loses much against large-batch Adam, and no worker against x.
 

@@ -29,7 +29,7 @@ from elastic_jax import bands, base, data, figures
 from elastic_jax._reports.console import report
 from experiments.parts import jobs, panels, published, ratios, record, sweeps, tables
 from experiments.parts.experiment import Result, Results, experiment, question_of
-from experiments.parts.judging import PAPER, Claim, above, below, claim
+from experiments.parts.judging import PAPER, Claim, above, below, claim, listed
 from experiments.parts.training_in_time import Path, Softmax
 
 QUESTION = question_of(__doc__)
@@ -157,6 +157,7 @@ def build(config: Config, oracle: base.Oracle, way: str, step_size: float) -> ba
     return config.server(variant, oracle, seconds=1 / config.rate, num_awaited=1, step_size=step_size, **compensation)
 
 
+@listed
 def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge that fixed steps are rougher and worse, that the paper's runs could be ours, and where methods diverge."""
     fixed, variable = (results.only(way=way, multiple=1.0) for way in (FIXED, VARIABLE))

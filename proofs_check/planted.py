@@ -121,15 +121,20 @@ def undeclared_prediction(algorithm: Algorithm) -> Algorithm:
     )
 
 
+def with_oracle(step: Taken, wrong: Callable[..., tuple[Array, PyTree]]) -> tuple[Any, Info]:
+    """Repeat the step with `wrong(keys, views, data, workers, right=)` instead of the oracle."""
+    return step.again(oracle=partial(wrong, right=step.bound["oracle"]))
+
+
 @bug
 def scaled_grads(step: Taken, *, factor: float) -> Any:
     """Multiply the gradients of the oracle by `factor`."""
 
-    def oracle(*arguments: Any) -> tuple[Array, PyTree]:
-        losses, grads = step.bound["oracle"](*arguments)
+    def oracle(*arguments: Any, right: Oracle) -> tuple[Array, PyTree]:
+        losses, grads = right(*arguments)
         return losses, stacked.scale(factor, grads)
 
-    return step.again(oracle=oracle)
+    return with_oracle(step, oracle)
 
 
 uphill = partial(scaled_grads, factor=-1.0)

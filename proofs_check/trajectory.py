@@ -114,6 +114,12 @@ class Trajectory(NamedTuple):
         """float64[S, T, k, d]. G_t^i - ∇f(v_t^i)."""
         return self.grads - self.view_slopes
 
+    def generated(self, step_size: float) -> np.ndarray:
+        """float64[S, T + 1, d]. x_0 - α Σ_{s<t} Σ_i w_s^i G_s^i: x_t as the theory defines it."""
+        moves = -step_size * np.einsum("stk,stkd->std", self.weights, self.grads)
+        start = self.params[:, :1]
+        return np.concatenate([start, start + np.cumsum(moves, axis=1)], axis=1)
+
     @property
     def scale(self) -> float:
         """The largest entry of any parameter or view; rounding errors are relative to it."""

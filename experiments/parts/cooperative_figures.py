@@ -37,7 +37,7 @@ from elastic_jax._reports.console import report
 from elastic_jax.problems import vgg
 from experiments.parts import images, jobs, published, record, runs, tables, workers_and_mean
 from experiments.parts.experiment import Result, Results
-from experiments.parts.judging import PAPER, Claim, above, claim, near
+from experiments.parts.judging import PAPER, Claim, above, claim, listed, near
 from experiments.parts.ways_of_mixing import Way
 
 FILE = published.FILE.with_name("cooperative_sgd.csv")
@@ -206,6 +206,7 @@ def compared(results: Results) -> Results:
     return Results(rows)
 
 
+@listed
 def claims(results: Results) -> Iterator[Claim]:
     """Judge that the values of each figure are the published ones, and that its outermost curves are in their order."""
     for (figure, value), rows in compared(results).groups("figure", "value"):

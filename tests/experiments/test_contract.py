@@ -3,6 +3,9 @@
 import ast
 import contextlib
 import dataclasses
+import importlib
+import inspect
+import pkgutil
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -14,7 +17,7 @@ import smoke_points
 
 import experiments
 from elastic_jax import figures
-from experiments.parts import record, set_ups
+from experiments.parts import judging, record, set_ups
 from experiments.parts.experiment import Results, experiment
 
 pytestmark = pytest.mark.slow
@@ -143,6 +146,31 @@ def test_every_experiment_has_its_sizes_and_a_question():
         assert module.__doc__.splitlines()[0].endswith("?")
     with pytest.raises(ValueError, match="did you mean 'families_on_digits'"):
         experiments.experiment("families_on_digit")
+
+
+@pytest.mark.ci
+def test_the_claims_of_every_experiment_are_a_list():
+    """Programs count and index them. A function either yields under `listed`, or mypy holds it to its annotation."""
+    modules = [experiments.experiment(name) for name in experiments.names()]
+    assert all(callable(script.claims) for script in modules)
+    parts = pkgutil.iter_modules(experiments.parts.__path__, "experiments.parts.")
+    modules += [importlib.import_module(part.name) for part in parts]
+    as_list = judging.listed(tuple).__code__
+    for module in modules:
+        for name, function in inspect.getmembers(module, inspect.isfunction):
+            if name.endswith("claims") and function.__code__ is not as_list:
+                assert str(function.__annotations__["return"]).startswith("list["), f"{module.__name__}.{name}"
+
+
+@pytest.mark.ci
+def test_yielded_claims_become_a_list():
+    @judging.listed
+    def claims(values, *, limit):
+        yield from (judging.claim("value", value, judging.above(limit)) for value in values)
+
+    judged = claims([1.0, 3.0], limit=2)
+    assert type(judged) is list
+    assert [claim.holds for claim in judged] == [False, True]
 
 
 def test_scripts_do_not_import_scripts():

@@ -91,7 +91,7 @@ def test_the_paper_is_judged_by_its_own_limits_and_protocol(setting, factor, sou
     results = Results([{**Setting()._asdict(), "loss": np.zeros(3)}, {**setting._asdict(), "loss": losses}])
     (claim,) = experiment.claims(results, experiment.SMALL)
     assert (claim.source, claim.verdict) == (source, verdict)
-    assert next(experiment.claims(results, experiment.Config())).source == OURS
+    assert experiment.claims(results, experiment.Config())[0].source == OURS
 
 
 def test_one_thing_is_changed_at_a_time():

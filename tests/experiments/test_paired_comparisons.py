@@ -71,7 +71,7 @@ def test_a_floor_that_does_not_vanish_with_the_step_size_is_noticed(bias, verdic
     sizes = np.array([config.step_sizes])
     row = {"graph": "ring", "accuracy": 80 + NOISE, "alpha": sizes, "floor": bias + sizes * (1 + NOISE[:, None])}
     results = Results([{**row, "method": each} for each in (*swarm_all_at_once.METHODS, swarm_all_at_once.LARGE_BATCH)])
-    assert next(swarm_all_at_once.claims(results, config)).verdict == verdict
+    assert swarm_all_at_once.claims(results, config)[0].verdict == verdict
 
 
 @pytest.mark.smoke

@@ -198,3 +198,26 @@ def test_the_two_constants_of_error_feedback_touch_at_one_point():
     assert tight(touching) == pytest.approx(paper(touching), rel=1e-12)
     others = [lost for lost in np.linspace(0.01, 0.99, 99) if abs(lost - touching) > 1e-3]
     assert all(tight(lost) < paper(lost) for lost in others)
+
+
+def test_generated_is_the_start_minus_all_gradients_so_far(paths):
+    """A server that applies every gradient has exactly these parameters."""
+    run = paths["quadratic"]
+    np.testing.assert_allclose(run.generated(STEP_SIZE), run.params, atol=1e-14)
+    halved = run._replace(weights=run.weights / 2)
+    np.testing.assert_allclose(halved.generated(STEP_SIZE), (run.params + run.params[:, :1]) / 2, atol=1e-14)
+
+
+def test_a_bug_can_replace_the_oracle():
+    """Twice the gradients take the steps of twice the step size."""
+
+    def doubled(keys, views, data, workers, *, right):
+        losses, grads = right(keys, views, data, workers)
+        return losses, jax.tree.map(lambda leaf: 2 * leaf, grads)
+
+    def params_of(step_size, plant=lambda algorithm: algorithm):
+        algorithm = plant(synchronous_sgd.build(two_samples.oracle, num_workers=2, step_size=step_size))
+        return trajectory.every_path(algorithm, OBJECTIVES, max_tosses=4)["quadratic"].params
+
+    wrong = params_of(STEP_SIZE, planted.bug(lambda step: planted.with_oracle(step, doubled)))
+    np.testing.assert_allclose(wrong, params_of(2 * STEP_SIZE), atol=1e-14)
