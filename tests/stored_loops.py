@@ -1,4 +1,4 @@
-"""What users keep of their own training loops; as a script, this file stores that of one version.
+"""Saved states and recordings of users' own loops; as a script, this file stores those of one version.
 
     git worktree add ../released COMMIT
     PYTHONPATH=../released python tests/stored_loops.py tests/stored/loops_COMMIT.tar.xz
@@ -58,7 +58,7 @@ STATES = [kind + name for name in METHODS for kind in ("", CHECKED)]
 
 
 def loss(params, worker, t):
-    """Each worker has its own optimum, which moves, so that no part of a state comes to rest."""
+    """Each worker has its own optimum, which moves, so that every part of a state keeps changing."""
     entries = jnp.concatenate([leaf.ravel() for leaf in jax.tree.leaves(params)])
     phases = 1.0 + worker + jnp.arange(len(entries))
     return jnp.log(jnp.cosh(entries - jnp.sin(phases) - 0.5 * jnp.cos(2 * phases + t))).sum()

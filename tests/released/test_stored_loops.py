@@ -1,4 +1,4 @@
-"""What users saved of their own loops with a release opens whole, and gives the results of that release."""
+"""Saved states and recordings of a release open whole, and give the results of that release."""
 
 import json
 import tarfile
