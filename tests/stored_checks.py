@@ -24,6 +24,8 @@ ORACLE = oracles.from_loss(lambda params, _: jnp.sum(params["weight"]) + jnp.sum
 TEMPLATES = ("synchronous", "local", "server", "gossip", "asynchronous")
 NEWER = set()
 """Ids of the checks that were added since the last release."""
+NEWER_IN_TEMPLATES = {"optimizers"}
+"""Ids of the checks that the templates have declared since 0.5.0."""
 ADDED_SINCE = {
     "381392c": NEWER,
     "9eb5528": NEWER

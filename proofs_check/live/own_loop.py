@@ -28,6 +28,7 @@ from proofs_check import live
 from proofs_check.live import carried, summary
 
 NUM_WINDOWS = 128
+_TEMPLATES = "elastic_jax.laws.examples."
 UNSEEN = (
     "Your loop computes the gradients, so the checks cannot see where: each must be taken at its row of the "
     "parameters, on a batch of its worker."
@@ -80,8 +81,11 @@ class Checked(Transformation):
 
 
 def _checks(algorithm: Algorithm, params: PyTree) -> list[live.Check]:
+    skipped = {"gradients": "your loop computes them"}
+    if (algorithm.variant or "").startswith(_TEMPLATES):  # flax and orbax could not restore a state with another record
+        skipped["optimizers"] = "saved states of 0.5.0 have no record for it; a copy from `elastic-jax new` is checked"
     return [
-        live.Check(check.id, check.what, reason="your loop computes them") if check.id == "gradients" else check
+        live.Check(check.id, check.what, reason=skipped[check.id]) if check.id in skipped else check
         for check in live.checks(algorithm, pytrees.shapes(params))
     ]
 

@@ -4,9 +4,14 @@ import json
 import lzma
 from pathlib import Path
 
+import jax
+import optax
 import pytest
 import stored_checks
-from stored_checks import ADDED_SINCE
+from stored_checks import ADDED_SINCE, NEWER_IN_TEMPLATES, TEMPLATES
+
+import elastic_jax as ej
+import proofs_check
 
 FOLDER = Path(__file__).parents[1] / "stored"
 STORED = {
@@ -30,7 +35,8 @@ def assert_keeps_its_checks(name, commits=STORED):
         kept = [[id, key, "" if "inferred from" in reason else reason] for id, key, reason in found["checks"]]
         for commit, release in releases.items():
             if stored := release.get(label):
-                older = [check for check in kept if check[0] not in ADDED_SINCE[commit]]
+                newer = ADDED_SINCE[commit] | (NEWER_IN_TEMPLATES if name in TEMPLATES else set())
+                older = [check for check in kept if check[0] not in newer]
                 assert older == stored["checks"], (commit, label)
                 assert found["tables"] == stored["tables"], (commit, label)
         yield found
@@ -41,6 +47,15 @@ def assert_keeps_its_checks(name, commits=STORED):
 def test_a_variant_declares_the_checks_that_it_had(name):
     for found in assert_keeps_its_checks(name):
         assert "inferred" not in str(found)
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("name", TEMPLATES)
+def test_a_checked_loop_of_a_template_keeps_its_records(name):
+    tx = proofs_check.checked(ej.as_optax(MODULES[name].build, num_workers=4, optimizer=optax.adam(0.1)))
+    records = jax.eval_shape(tx.init, tx.replicate(stored_checks.PARAMS)).observed["records"]
+    stored = STORED["381392c"][name][f"{name}(optimizer=adam)"]["checks"]
+    assert records["resolutions"].keys() == {label for id, label, reason in stored if not reason and id != "gradients"}
 
 
 @pytest.mark.parametrize("name", STORED["9eb5528"])
