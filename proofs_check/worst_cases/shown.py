@@ -142,7 +142,7 @@ class Case(NamedTuple):
             notes.append(
                 f"These are the gradients of the worst run found; both sides are means over {self.check.seeds:,}."
             )
-        if noise.is_skewed(self.instance.member) and (law := noise.law(self.instance.member)):
+        if self.instance.family is functions.SKEWED and (law := noise.law(self.instance.member)):
             notes.append(f"The noise is {law.as_text()}. {start_text(self.instance)}".strip())
         if selection:
             notes.append(f"Shown: {selection}.")
