@@ -103,7 +103,7 @@ RUNS = "runs"
 Such a case has only this one finding.
 """
 WRONG_GUESS = "a guessed invariant does not hold"
-"""How `Finding.reason` begins if a check that was inferred from a name fails.
+"""The beginning of `Finding.reason` if a check that was inferred from a name fails.
 
 Such a law does not apply, and `elastic-jax check` prints a warning.
 """

@@ -36,7 +36,7 @@ NUM_SEEDS = 3
 
 @dataclasses.dataclass(frozen=True)
 class Coverage:
-    """What the live checks of a case have compared."""
+    """The declarations and shifts that the live checks of a case have compared."""
 
     declared: Sequence[Any]
     """The entries of `INVARIANTS` whose checks could have failed."""
@@ -80,7 +80,8 @@ def law_live_checks(case: Case) -> None:
 
     violated = [each for each in verdicts if each.verdict == "violated"]
     if certain := [each for each in violated if not each.reason]:
-        raise AssertionError(describe_violations(certain))
+        hint = "correct the step, or change or delete the declaration if your method is another"
+        raise AssertionError(f"{describe_violations(certain)}; {hint}")
     if violated:
         raise runs.WrongGuessError(describe_violations(violated))
 

@@ -83,7 +83,7 @@ class Checked(Transformation):
 def _checks(algorithm: Algorithm, params: PyTree) -> list[live.Check]:
     skipped = {"gradients": "your loop computes them"}
     if (algorithm.variant or "").startswith(_TEMPLATES):  # flax and orbax could not restore a state with another record
-        skipped["optimizers"] = "saved states of 0.5.0 have no record for it; a copy from `elastic-jax new` is checked"
+        skipped["optimizers"] = "saved states of 0.5.0 do not have its record; a copy from `elastic-jax new` is checked"
     return [
         live.Check(check.id, check.what, reason=skipped[check.id]) if check.id in skipped else check
         for check in live.checks(algorithm, pytrees.shapes(params))
