@@ -1,6 +1,7 @@
 """Trace users' functions once for all programs, with JAX's own keys if they need them."""
 
 import copy
+import threading
 from collections.abc import Callable
 from functools import lru_cache, partial, wraps
 from typing import Any, ParamSpec, Protocol, TypeVar
@@ -18,6 +19,17 @@ counting: Any = jax.make_user_context(False)
 """Within `counting(True)`, an oracle marks its gradients, see `_engine.oracle_calls`."""
 replaced_oracle: Any = jax.make_user_context(None)
 """Within `replaced_oracle(function)`, steps call this function instead of their oracle."""
+_IN_USERS_MODEL = threading.RLock()
+
+
+def call_alone(function: Callable[..., Found], *args: Any) -> Found:
+    """Call a user's loss or measure while no other thread is in such a call.
+
+    A function that is pure from outside may change an object while it runs, as
+    `torch.func.functional_call` does. Threads then still compile at the same time.
+    """
+    with _IN_USERS_MODEL:
+        return function(*args)
 
 
 def or_usual_keys(function: Callable[Given, Found]) -> Callable[Given, Found]:

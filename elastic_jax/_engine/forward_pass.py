@@ -15,6 +15,7 @@ import jax
 import jax.numpy as jnp
 
 from elastic_jax._core import pytrees
+from elastic_jax._core.tracing import call_alone
 from elastic_jax._engine import dataflow, jaxprs, switch
 from elastic_jax._engine.jax_internals import Jaxpr, JaxprEqn
 from elastic_jax.base import Params, PyTree
@@ -78,7 +79,8 @@ def trace(
     shapes = pytrees.shapes((params, batch, *key))
     try:
         with jax.disable_jit(False):
-            whole, result = jax.make_jaxpr(functools.partial(loss), return_shape=True)(*shapes)  # not an old trace
+            function = functools.partial(call_alone, loss)  # a new function, so that no old trace is reused
+            whole, result = jax.make_jaxpr(function, return_shape=True)(*shapes)
     except Exception:
         return None
     program = jaxprs.eliminate_dead_code(whole).jaxpr

@@ -29,6 +29,7 @@ from jax.sharding import Mesh
 
 from elastic_jax import _engine, devices, stacked
 from elastic_jax._core import arguments, descriptions, layouts
+from elastic_jax._core.tracing import call_alone
 from elastic_jax._engine import packing
 from elastic_jax.base import Oracle, Params, PyTree
 from elastic_jax.oracles import batches, microbatches, on_mesh, one_worker, strategies
@@ -288,7 +289,7 @@ def _user_loss_jaxpr(oracle: Any, params: Params, data: PyTree) -> Any:
     key = [jax.eval_shape(jax.random.key, 0)] if oracle.keywords["takes_key"] else []
     try:
         # a new `partial` keeps JAX from reusing a cached trace
-        return jax.make_jaxpr(partial(wrapper.keywords["loss"]))(params, _batch_shapes(oracle, data), *key)
+        return jax.make_jaxpr(partial(call_alone, wrapper.keywords["loss"]))(params, _batch_shapes(oracle, data), *key)
     except Exception:  # a wrapped step may give it other data
         return None
 

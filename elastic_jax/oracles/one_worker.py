@@ -16,6 +16,7 @@ from jax import Array, lax
 
 from elastic_jax import _engine
 from elastic_jax._core import arguments
+from elastic_jax._core.tracing import call_alone
 from elastic_jax.base import Params, PyTree
 from elastic_jax.oracles import microbatches
 
@@ -133,7 +134,7 @@ def _call_user_function(name: str, function: Callable[..., Any], params: Params,
     The new error also names the cause.
     """
     try:
-        return function(params, *batch)
+        return call_alone(function, params, *batch)
     except (TypeError, ValueError, LookupError, AttributeError) as error:
         shapes = " and ".join(map(arguments.describe, batch))
         cause = f"{type(error).__name__}: {error}".partition("\n")[0]

@@ -20,6 +20,7 @@ from jax import Array, lax
 
 from elastic_jax import _engine, stacked
 from elastic_jax._core import pytrees
+from elastic_jax._core.tracing import call_alone
 from elastic_jax._engine import xla
 from elastic_jax._engine.packing import Packed
 from elastic_jax.base import Params, PyTree, Shards
@@ -160,14 +161,14 @@ def _probe_pair(loss: Callable[..., Any], measure: Any, params: Params, pair: Py
     """
 
     def batch_losses(*rows: list[int]) -> Any:
-        return lax.map(partial(loss, params), pytrees.take(pair, np.array(rows)))
+        return lax.map(partial(call_alone, loss, params), pytrees.take(pair, np.array(rows)))
 
     def drop_weight(result: Any) -> Array:
         return result.value if isinstance(result, Weighted) else result
 
     results = batch_losses([0, 1], [1, 0], [0, 0], [1, 1])
     mixed, doubled = (pytrees.take(results, part) for part in (slice(2), slice(2, 4)))
-    measured = None if measure is None else drop_weight(measure(params, pair)["loss"])
+    measured = None if measure is None else drop_weight(call_alone(measure, params, pair)["loss"])
     return (
         weighted_means(mixed).value,
         drop_weight(doubled),

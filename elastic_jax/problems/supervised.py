@@ -32,7 +32,7 @@ from jax.sharding import AbstractMesh, Mesh
 
 from elastic_jax import _engine, base, data, devices, oracles, stacked
 from elastic_jax._core import arguments, arrays, descriptions, layouts, limits, pytrees
-from elastic_jax._core.tracing import with_new_identity
+from elastic_jax._core.tracing import call_alone, with_new_identity
 from elastic_jax._engine import packing
 from elastic_jax._engine.jax_internals import Tracer
 from elastic_jax.base import Params, PyTree
@@ -377,7 +377,7 @@ def _objective(
     prepare: Any,
     block_size: int,
 ) -> Array:
-    prepared = params if prepare is None else prepare(params, calibration)
+    prepared = params if prepare is None else call_alone(prepare, params, calibration)
     measure = partial(_nan_safe_loss, measure=measure)
     examples = pytrees.batch_of_one(shards.pool) if isinstance(shards, packing.Packed) else shards.examples
     losses = _measure_in_blocks(prepared, examples, layouts.mesh_of(params), measure=measure, block_size=block_size)[
@@ -399,7 +399,7 @@ def _objective(
 def _evaluate(
     params: Params, examples: PyTree, calibration: PyTree, *, measure: Measure, prepare: Any, block_size: int
 ) -> dict[str, Array]:
-    prepared = params if prepare is None else prepare(params, calibration)
+    prepared = params if prepare is None else call_alone(prepare, params, calibration)
     rows = pytrees.batch_of_one(examples)
     values = _measure_in_blocks(prepared, rows, layouts.mesh_of(params), measure=measure, block_size=block_size)
     return {
@@ -428,7 +428,7 @@ def _measure_in_blocks(
     # devices can only split a block that has the same number of examples for each
     unit = 1 if mesh is None or layouts.devices_per_worker(mesh) == 1 else mesh.size // math.gcd(n, mesh.size)
     width = unit * max(1, min(-(-m // unit), block_size // (n * unit)))
-    measure = partial(on_mesh.measured, measure, mesh)
+    measure = partial(call_alone, on_mesh.measured, measure, mesh)
 
     def measure_block(start: Array) -> dict[str, Any]:
         # the last block repeats the last column; the extra values are cut off below

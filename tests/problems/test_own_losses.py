@@ -1,6 +1,8 @@
 """Users' losses with weights, dropout and batch normalisation give right numbers, or a message with the remedy."""
 
 import re
+import threading
+import time
 from pathlib import Path
 
 import flax.linen as nn
@@ -272,3 +274,35 @@ def test_a_random_projection_and_a_mask_of_the_weights_are_no_dropout():
         return (features * jnp.where(jax.random.bernoulli(KEY, 0.5, (1, 7)), x.sum(), 0)).mean()
 
     build(loss, INPUTS)
+
+
+@pytest.mark.ci
+def test_a_loss_is_traced_by_one_thread_at_a_time():
+    """The loss keeps its parameters in an object while it runs, as `torch.func.functional_call` does."""
+    module = {}
+    threads = set()
+    visitors = []
+
+    def loss(params, batch):
+        module["weight"] = params
+        visitors.append(threading.get_ident())
+        threads.add(threading.get_ident())
+        time.sleep(0.2)  # so that another thread gets its turn
+        assert set(visitors) == {threading.get_ident()}
+        visitors.pop()
+        return ((batch @ module["weight"] - 1) ** 2).mean()
+
+    examples = np.ones((8, 3), np.float32)
+    start = np.zeros(3, np.float32)
+    problem = supervised.build(
+        init=lambda _: start, loss=loss, examples=examples, test_examples=examples, num_workers=2, batch_size=2
+    )
+    algorithm = local_sgd.build(problem.oracle, num_workers=2)
+    jobs = [
+        lambda: jax.eval_shape(algorithm.step, KEY, algorithm.init(KEY, start), problem.data),
+        lambda: problem.evaluate(start),
+        lambda: problem.objective(start, problem.data),
+        lambda: run.footprint(algorithm, start, problem.data),
+    ]
+    run.side_by_side(lambda job: job(), jobs)
+    assert len(threads) == 3, "this thread and two others"
