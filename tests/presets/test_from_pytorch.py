@@ -4,6 +4,7 @@ import importlib.util
 import re
 import subprocess
 from pathlib import Path
+from types import SimpleNamespace
 
 import jax
 import numpy as np
@@ -77,6 +78,24 @@ def test_the_page_trains_as_pytorch_does(tmp_path, monkeypatch):
     for name, tensor in model.state_dict().items():
         np.testing.assert_allclose(page["trained"][name], tensor.numpy(), atol=1e-3)
     assert page["clock"].num_workers == 1
+
+
+def test_numpy_kernels_are_exported_as_pytorch_reads_them(tmp_path, monkeypatch):
+    """`run.load_params` returns NumPy arrays, whose transposes are views."""
+    torch = pytest.importorskip("torch")
+    pytest.importorskip("safetensors")
+    monkeypatch.chdir(tmp_path)
+    code = PAGE.read_text(encoding="utf-8").partition("## Back to PyTorch")[2].split("```")[1].removeprefix("python")
+    draw = np.random.default_rng(0).standard_normal
+    first, second = ({"kernel": draw(shape, "f"), "bias": draw(shape[1], "f")} for shape in ((64, 32), (32, 10)))
+    result = SimpleNamespace(stored_params={"params": {"layers_0": first, "layers_2": second}})
+    model = torch.nn.Sequential(torch.nn.Linear(64, 32), torch.nn.ReLU(), torch.nn.Linear(32, 10))
+    images = draw((5, 64), "f")
+    test_set = torch.utils.data.TensorDataset(torch.tensor(images), torch.zeros(5))
+    exec(code, {"result": result, "model": model, "test_set": test_set})
+
+    expected = np.maximum(images @ first["kernel"] + first["bias"], 0) @ second["kernel"] + second["bias"]
+    np.testing.assert_allclose(model(torch.tensor(images)).detach().numpy(), expected, atol=1e-3)
 
 
 @pytest.mark.realdata
