@@ -66,6 +66,18 @@ def largest_bytes(program: Jaxpr) -> int:
     return max((int(aval.size * aval.dtype.itemsize) for aval in avals if hasattr(aval, "shape")), default=0)
 
 
+def constant_bytes(program: ClosedJaxpr) -> int:
+    """Return the bytes of the arrays that a program and its nested programs close over.
+
+    References do not count, since a compiled program gets them as arguments.
+    """
+    values = [value for equation in equations(program.jaxpr) for value in equation.params.values()]
+    parts = [part for value in values for part in (value if isinstance(value, tuple) else (value,))]
+    constants = [constant for part in (program, *parts) if isinstance(part, ClosedJaxpr) for constant in part.consts]
+    arrays = {id(constant): constant for constant in constants if not isinstance(constant, jax.Ref)}
+    return sum(array.size * array.dtype.itemsize for array in arrays.values())
+
+
 def depends(program: Any, is_marked: Sequence[bool]) -> bool:
     """Return whether a result may depend on one of the marked arguments."""
     return any(

@@ -82,6 +82,7 @@ def plan(
 
     # memory: an estimate, unless the loop is compiled for a mesh or a GPU
     memory_bytes = stacked.num_bytes(state) * lanes + stacked.num_bytes(data) + total_cost.memory
+    memory_bytes += _footprint.closed_over_bytes(described or program.algorithm, params, data)
     name = (described or program.algorithm).name
     on_mesh = None
     mesh = program.mesh

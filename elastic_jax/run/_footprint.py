@@ -49,7 +49,8 @@ class Footprint(NamedTuple):
     memory: int
     """All buffers of the loop.
 
-    They hold state, data, measurements, gradients, activations and other temporaries.
+    They hold state, data, measurements, gradients, activations and other temporaries,
+    and the arrays that the loss closes over.
     """
     between_workers: int
     """Bytes received from the devices of other workers in the busiest step.
@@ -151,14 +152,24 @@ def loop_footprint(
         raise NotImplementedError(f"the compiler for {jax.default_backend()} does not describe its programs")
     between, within = collectives.traffic(text, 1 if mesh is None else mesh.size, layouts.devices_per_worker(mesh))
     output_bytes = buffers.output_size_in_bytes - buffers.alias_size_in_bytes  # the others overwrite donated arguments
+    loop_bytes = buffers.argument_size_in_bytes + output_bytes + buffers.temp_size_in_bytes
     return Footprint(
         state=bytes_per_device([state], mesh),
-        memory=buffers.argument_size_in_bytes + output_bytes + buffers.temp_size_in_bytes,
+        memory=loop_bytes + closed_over_bytes(algorithm, params, data),
         between_workers=between.most,
         between_workers_always=between.least,
         within_worker=within.most,
         within_worker_always=within.least,
     )
+
+
+def closed_over_bytes(algorithm: Algorithm, params: Params, data: PyTree) -> int:
+    """Return the bytes of the arrays that a user's loss closes over.
+
+    Every device holds them as constants, which the compiler's figures leave out.
+    """
+    loss = oracles._user_loss_jaxpr(base.hyper_parameters(algorithm).get("oracle"), params, data)
+    return 0 if loss is None else _engine.jaxprs.constant_bytes(loss)
 
 
 @or_usual_keys

@@ -7,6 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from marks import slow_except
 
 from elastic_jax import devices, metrics, oracles, run
 from elastic_jax.algorithms import local_sgd
@@ -123,3 +124,24 @@ def test_a_wrong_argument_is_named(changed, message):
 def test_workers_must_divide_over_the_mesh():
     with pytest.raises(ValueError, match="num_workers = 3 cannot be split"):
         run.footprint(local(None, 3), PARAMS, batches(3), mesh=devices.make_mesh(2))
+
+
+@pytest.mark.parametrize("way", slow_except(["array", "numpy", "in jit", "twice", "reference"], "in jit"))
+def test_weights_that_a_loss_closes_over_count_once(way):
+    def memory(num_rows):
+        frozen = np.random.default_rng(0).standard_normal((num_rows, SIDE), np.float32)
+        frozen = {"numpy": np.asarray, "reference": lambda array: jax.new_ref(jnp.asarray(array))}.get(
+            way, jnp.asarray
+        )(frozen)
+
+        def embed(batch):
+            table = frozen[...] if way == "reference" else frozen
+            return jnp.take(table, batch[:, 0].astype(int), axis=0)
+
+        def embedded_loss(params, batch):
+            inputs = jax.jit(embed)(batch) if way in ("in jit", "twice") else embed(batch)
+            return loss(params, inputs + embed(batch) if way == "twice" else inputs)
+
+        return run.footprint(local_sgd.build(oracles.from_loss(embedded_loss), num_workers=4), PARAMS, batches()).memory
+
+    assert memory(11 * SIDE) - memory(SIDE) == pytest.approx(10 * SIZE, rel=0.01)
