@@ -10,19 +10,24 @@ When all rows are full, the window width w doubles.
 
 from __future__ import annotations
 
+import math
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 from jax import Array
 
-from elastic_jax._core import arguments, pytrees
+from elastic_jax import base, stacked
+from elastic_jax._core import arguments, opt_states, pytrees
 from elastic_jax.base import Algorithm, PyTree
 from elastic_jax.metrics import Moment
 from elastic_jax.own_loop import Transformation
 from elastic_jax.run import Result
+from elastic_jax.run._outcome import MAX_UNMOVED_FRACTION
 from elastic_jax.run._start import init_metric_carry
 from proofs_check import live
 from proofs_check.live import carried, summary
@@ -74,10 +79,52 @@ class Checked(Transformation):
         checks = _checks(self.algorithm, params)
         state = self._field(opt_state, "variant")
         result = Result(state, params, {live.NAME: (steps, values)}, num_steps, 0.0, 0.0, None, None, 0)
-        limits = [UNSEEN]
+        update_sq = float(values[carried.SUMS]["update_sq"].sum()) / num_steps
+        limits = [UNSEEN, *_describe_rounding(self.algorithm, params, update_sq)]
         if any(check.plan for check in checks):
             limits.append("Idle rows of large tables are checked in turn, so recent damage to one may not show yet.")
         return summary.of_run(self.algorithm, params, result, live.verdicts(checks, values), limits=limits)
+
+
+def _describe_rounding(algorithm: Algorithm, params: PyTree, update_sq: float) -> Iterator[str]:
+    """Yield a warning if most half-precision entries are too large for their updates.
+
+    The state does not keep the initial parameters, so entries are compared with a
+    typical update instead: the root mean square of all trained entries' updates.
+
+    Args:
+        algorithm: the algorithm of the loop.
+        params: [...], the current x.
+        update_sq: the mean of ‖u‖² over workers and steps.
+    """
+    leaves = jax.tree.leaves(params)
+    optimizer = base.hyper_parameters(algorithm).get("optimizer")
+    if isinstance(optimizer, optax.GradientTransformation):
+        are_frozen = opt_states.find_fixed_leaves(optimizer, params).updates
+        leaves = [leaf for leaf, is_frozen in zip(leaves, are_frozen, strict=True) if not is_frozen]
+    narrow = [leaf for leaf in leaves if leaf.dtype.itemsize < 4 and leaf.size]
+    if not narrow or not 0 < update_sq < math.inf:
+        return
+
+    update = math.sqrt(update_sq / stacked.num_elements(leaves))
+    unmoved = float(_count_unmoved(narrow, update)) / stacked.num_elements(narrow)
+    if unmoved > MAX_UNMOVED_FRACTION:
+        yield (
+            f"Updates round away: a typical one, {update:.2g}, leaves {unmoved:.0%} of the {narrow[0].dtype} entries "
+            "unchanged. Keep the parameters in float32."
+        )
+
+
+@jax.jit
+def _count_unmoved(leaves: list[Array], update: float) -> Array:
+    """Return how many entries round back to themselves if they grow by `update`."""
+
+    def count(leaf: Array) -> Array:
+        limits = jnp.finfo(leaf.dtype)
+        size = jnp.abs(leaf).astype(jnp.float32)
+        return jnp.sum(jax.lax.reduce_precision(size + update, limits.nexp, limits.nmant) == size, dtype=jnp.float32)
+
+    return jnp.stack([count(leaf) for leaf in leaves]).sum()
 
 
 def _checks(algorithm: Algorithm, params: PyTree) -> list[live.Check]:
