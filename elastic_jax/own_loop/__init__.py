@@ -23,7 +23,7 @@ import optax
 from jax import Array
 
 from elastic_jax import optimizers, stacked
-from elastic_jax._core import arguments, shardings
+from elastic_jax._core import arguments, shardings, tied
 from elastic_jax._methods import given, stored
 from elastic_jax.base import Algorithm, Params, PyTree
 from elastic_jax.own_loop._stepping import (
@@ -127,6 +127,7 @@ class Transformation(optax.GradientTransformationExtraArgs):
         Use this method to turn initial parameters into the first views, or to copy
         another tree, such as batch statistics.
         """
+        tied.warn_if_tied(params, stacklevel=2)
         stepper = self._stepper
         return stacked.broadcast(params, stepper.traced.get("num_rows") or stepper.needs(params).num_rows)
 

@@ -25,7 +25,7 @@ from jax.sharding import Mesh
 
 from elastic_jax import _engine, base, costs, devices, dry_run, keys, oracles, processes, stacked
 from elastic_jax._compat import old_rules
-from elastic_jax._core import arguments, arrays, cpus, descriptions, layouts, limits, platforms, pytrees
+from elastic_jax._core import arguments, arrays, cpus, descriptions, layouts, limits, platforms, pytrees, tied
 from elastic_jax._core.tracing import or_usual_keys, traced_once
 from elastic_jax._engine import packing
 from elastic_jax._engine.jaxprs import selects_between_key_types
@@ -275,7 +275,10 @@ def starting_points(params: Params, key: Array, seeds: int | None = None, share_
     elif is_function(params):
         seed_keys = [seed_key(key, seed, share_schedule) for seed in range(seeds or 0)] or [key]
         starts = [params(base.step_key(init_key(lane_key.ravel()[-1]), INIT)) for lane_key in seed_keys]
-    return [arguments.float_params("params", dry_run.for_shapes(start), is_copied=False) for start in starts]
+    checked = [arguments.float_params("params", dry_run.for_shapes(start), is_copied=False) for start in starts]
+    if not dry_run.recorder():
+        tied.warn_if_tied(starts[0], stacklevel=4)
+    return checked
 
 
 def seed_key(key: Array, seed: int, share_schedule: bool = False) -> Array:

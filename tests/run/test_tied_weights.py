@@ -1,0 +1,47 @@
+"""An array that stands twice in the parameters gets a warning that names both places."""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+
+import elastic_jax as ej
+
+pytestmark = pytest.mark.usefixtures("as_users_run")
+
+TABLE = np.arange(6, dtype=np.float32).reshape(2, 3)
+BOTH = r"params\['lm_head'\] is the same array as params\['wte'\]"
+
+
+def replicate(params):
+    return ej.as_optax(ej.algorithms.local_sgd.build, num_workers=2).replicate(params)
+
+
+def train(params):
+    oracle = ej.oracles.from_loss(lambda params, _: sum(leaf.sum() for leaf in params.values()))
+    algorithm = ej.algorithms.local_sgd.build(oracle, num_workers=2)
+    return ej.run.run(algorithm, params, np.ones(2, np.float32), num_steps=4, key=jax.random.key(0), progress=False)
+
+
+@pytest.mark.parametrize(
+    "tie",
+    [lambda: (TABLE, TABLE), lambda: (TABLE[:], TABLE[:]), lambda: (TABLE, TABLE.T), lambda: (jnp.array(TABLE),) * 2],
+    ids=["one array", "two views", "transposed", "JAX"],
+)
+def test_an_own_loop_warns(tie):
+    with pytest.warns(UserWarning, match=BOTH) as caught:
+        replicate(dict(zip(("wte", "lm_head"), tie(), strict=True)))
+    assert [each.filename for each in caught] == [__file__]
+
+
+@pytest.mark.parametrize("as_function", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_a_run_warns(as_function):
+    params = {"wte": TABLE, "lm_head": TABLE}
+    with pytest.warns(UserWarning, match=BOTH) as caught:
+        train((lambda _: params) if as_function else params)
+    assert [each.filename for each in caught] == [__file__]
+
+
+def test_copies_other_rows_and_shared_zeros_are_no_ties():
+    zeros = jnp.zeros(3)
+    replicate({"a": TABLE, "b": TABLE.copy(), "c": TABLE[0], "d": TABLE[1], "e": zeros, "f": zeros})
