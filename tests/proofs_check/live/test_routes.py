@@ -469,15 +469,12 @@ def test_a_route_that_does_not_fit_steps_aside_and_says_why(monkeypatch):
         "hierarchical_sgd group_optimizer=sgd(0.5)",
     ):
         assert f"does not cover `{setting.split()[1].partition('=')[0]}`" in reason_of(build(setting))
-    reasons = {
-        None: "does not declare",
-        "local": "is not a route",
-        routes.gossip: "`mixing`",
-        routes.server: "`snapshots`",
-    }
-    for route, reason in reasons.items():
+    monkeypatch.setattr(algorithms.variant("local_sgd"), "ROUTE", None)
+    assert "does not declare" in reason_of(build("local_sgd"))
+    for route, reason in {"local": "is not a route", routes.gossip: "`mixing`", routes.server: "`snapshots`"}.items():
         monkeypatch.setattr(algorithms.variant("local_sgd"), "ROUTE", route)
-        assert reason in reason_of(build("local_sgd"))
+        with pytest.warns(UserWarning, match=reason):
+            assert reason in reason_of(build("local_sgd"))
 
 
 FAMILIES = [
