@@ -40,7 +40,8 @@ def _of_updates(default: Case, tried: list[Case], laws: set[str]) -> Iterator[st
     if "updates" not in laws:
         yield "how gradients become updates"
     has_states = any(getattr(each, "kind", None) == "optimizer_states" for each in _tested_invariants(tried))
-    if not has_states and any(not case.is_plain for case in tried):
+    has_optimizer = "optimizer" in default.declarations.arguments or any(not case.is_plain for case in tried)
+    if has_optimizer and not has_states:
         yield "the optimiser's state, and so momentum and schedules (declare `invariants.optimizer_states`)"
     if "sgd limit" not in laws:
         yield "a limit of synchronous SGD (`SGD_LIMIT`)"

@@ -279,7 +279,7 @@ class Case:
 
         try:
             algorithm: Any = self.build()
-        except (TypeError, ValueError) as error:
+        except (TypeError, ValueError, AssertionError, NotImplementedError) as error:
             return None if self.is_default else f"`build` does not take the value: {error}"
         if not callable(getattr(algorithm, "step", None)):
             raise TypeError(f"`build` of {self.name} returns {algorithm!r}; it must return what `base.bind` makes")

@@ -257,6 +257,15 @@ def test_a_period_is_tested_whatever_it_is_called(copy):
     assert broken(module, laws.law_period).keys() == {"copy(sync_every=3)"}
 
 
+def test_a_value_that_build_rejects_by_an_assertion_breaks_no_law(copy):
+    module = copy(
+        "local", "    step_size, optimizer = base", "    assert num_workers < 8\n    step_size, optimizer = base"
+    )
+    (case,) = (case for case in _plan.make_plan("copy", module) if case.num_workers == 8)
+    (finding,) = laws._carry_out({case: (laws.law_live_checks,)})
+    assert finding.verdict == laws.UNMET
+
+
 def test_a_compressor_and_its_flag_are_varied_whatever_they_are_called(copy):
     module = copy(
         "synchronous_sgd", re.compile(r"\bcompressor\b"), "squeeze", re.compile(r"(?<!\.)\berror_feedback\b"), "keep"
