@@ -3,6 +3,8 @@
 import json
 import re
 import shlex
+import subprocess
+import sys
 from pathlib import Path
 
 import numpy as np
@@ -116,7 +118,8 @@ def test_the_documented_sweep_measures_the_cost_of_unequal_speeds(tmp_path, monk
     section = page.partition("### The cost of a relaxation")[2]
     line = section.split("```")[1].replace("\\\n", "")
     monkeypatch.chdir(tmp_path)
-    assert exit_status(*shlex.split(line)[1:]) == 0
+    # in a new process, since the tests' float64 would draw other random numbers
+    subprocess.run([sys.executable, "-m", "elastic_jax.cli", *shlex.split(line)[1:]], check=True)
 
     def objectives(table):
         return [float(value) for value in re.findall(r"\| (0\.0\d+) \[", table)]

@@ -10,7 +10,7 @@ from jax import lax
 
 from elastic_jax import algorithms, compressors, laws, stacked
 from elastic_jax.cli.check import Check
-from elastic_jax.laws import cost
+from elastic_jax.laws import _plan, cost
 from elastic_jax.laws.cases import Case
 from elastic_jax.run import _program, _seeds
 
@@ -121,9 +121,12 @@ def test_a_declaration_must_be_needed():
 
 @pytest.mark.ci
 def test_the_command_warns_and_checks_the_law_only_if_asked(monkeypatch, capsys):
-    for others in ("ON_DEFAULTS", "IN_ALL_CASES"):
-        monkeypatch.setattr(laws, others, ())
-    monkeypatch.setattr(laws, "of_module", lambda name, module: [Case(name, module)])
+    def only_cost(name, module, **flags):
+        (default, its_laws), *_ = make_plan(name, module, **flags).items()
+        return {default: tuple(law for law in its_laws if law is laws.law_cost)}
+
+    make_plan = _plan.make_plan
+    monkeypatch.setattr(_plan, "make_plan", only_cost)
     monkeypatch.setattr(algorithms, "variant", lambda _: planted("parameter_server_sgd", adds_all_snapshots))
     monkeypatch.setattr(cost, "faults", cost.of_workers)
     assert Check("./slow.py").execute()[1] == 0
