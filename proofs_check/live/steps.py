@@ -293,8 +293,12 @@ def is_bounded(step: Step, *, bound: float, has_drift: bool) -> Comparison:
     The maximum is over the run so far. `bound` is the variant's α² B² for M = 1.
     """
     claimed = jnp.sqrt(bound * step.largest_grad)
+    # The claim is carried in float32, and rounded six times by half an eps. The allowance of float64 parameters would
+    # not cover that if the bound is attained.
+    eps = float(np.finfo(np.float32).eps)
+    slack = 3 * eps * claimed if rounding.eps(step.params) < eps else 0.0
     # a bound of 0 cannot be the unit of a violation
-    return is_within(step, claimed, claimed if bound else longest_update(step), has_drift=has_drift)
+    return is_within(step, claimed, claimed if bound else longest_update(step), has_drift=has_drift, slack=slack)
 
 
 def longest_update(step: Step) -> Array:

@@ -9,7 +9,8 @@ import optax
 import pytest
 from trajectories import QUADRATIC
 
-from elastic_jax import algorithms, base, compressors
+from elastic_jax import algorithms, base, compressors, delays
+from elastic_jax.laws import settings
 from proofs_check import live
 from proofs_check.live import carried, rounding, steps, sums
 from proofs_check.live.answer import Answer
@@ -183,3 +184,13 @@ def test_a_summary_has_the_worst_seed_and_no_bound_without_a_route(name, bound):
     np.testing.assert_allclose(found.distances, [[0, np.nan], [0.2, 0.5]])
     assert (found.constant, found.bound, found.distance_in_updates) == pytest.approx((5, bound, 1))
     assert (found.bound_in_updates, found.is_consistent) == (None, False)
+
+
+@pytest.mark.parametrize(("factor", "expected"), [(1.0, "holds"), (1 - 1e-5, "violated")])
+def test_a_bound_that_is_attained_holds_in_float64(factor, expected):
+    """With one worker and a delay of 1, ‖x - v‖ is α times the length of the last gradient."""
+    right = algorithms.delayed_sgd.build(settings.oracle, num_workers=1, step_size=0.5, delays=delays.constant(1))
+    algorithm = right._replace(consistency_bound=lambda *given: factor * right.consistency_bound(*given))
+    options = {"num_steps": 50, "key": jax.random.key(0), "progress": False, "watch": None}
+    summary = live.check_run(algorithm, settings.params(), settings.quadratics(1), **options)
+    assert [each.verdict for each in summary.verdicts if each.statement == "EC:X1"] == [expected]
