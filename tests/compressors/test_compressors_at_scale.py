@@ -191,7 +191,7 @@ def test_a_run_draws_only_its_share_of_the_random_numbers(num_leaves):
     def start(mesh):
         oracle = oracles.from_loss(lambda params, batch: jnp.sum(sum(params) ** 2) * jnp.sum(batch), mesh=mesh)
         algorithm = synchronous_sgd.build(oracle, num_workers=2, compressor=compressors.qsgd(64))
-        return algorithm, [messages(1)["layers"][0]] * num_leaves, np.ones((2, 2))
+        return algorithm, [messages(1)["layers"][0].copy() for _ in range(num_leaves)], np.ones((2, 2))
 
     mesh, given = devices.make_mesh(4, devices_per_worker=2), {"key": jax.random.key(0), "progress": False}
     assert largest_array(compile_loop(*start(mesh), mesh=mesh)) < WHOLE
