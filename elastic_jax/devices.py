@@ -41,7 +41,7 @@ from jax import Array
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
 from elastic_jax import base
-from elastic_jax._core import arguments, arrays, layouts, limits, pooling
+from elastic_jax._core import arguments, arrays, frozen_weights, layouts, limits, pooling
 from elastic_jax._engine import packing
 from elastic_jax._engine.jax_internals import compile_collectives_again, process_allgather
 from elastic_jax.base import Pooled, PyTree, Stacked, StackedSlots
@@ -242,7 +242,8 @@ def place_data(data: PyTree, mesh: Mesh) -> PyTree:
 
     The leaves must be [n, ...], as in `base.Shards`. Shards are padded to the longest
     one, so that each device has the examples of its own workers. Devices that share a
-    worker each hold all of that worker's data.
+    worker each hold all of that worker's data. Every device gets all frozen weights
+    that the data of `supervised.build` carry.
 
     Raises:
         TypeError, ValueError: a leaf is not an array of numbers, or the size of its
@@ -250,6 +251,8 @@ def place_data(data: PyTree, mesh: Mesh) -> PyTree:
             leaf.
     """
     check_mesh("mesh", mesh)
+    if frozen := frozen_weights.of(data):
+        return frozen_weights.attach(place_data(frozen_weights.detach(data), mesh), _share(frozen, mesh))
     data = packing.pad_shards(data)
     _check_rows(arguments.arrays("data", data), mesh, "data")
     return jax.tree.map(partial(_place_leaf, sharding=NamedSharding(mesh, PartitionSpec(AXIS))), data)
@@ -375,6 +378,19 @@ def _place_leaf(leaf: Any, sharding: NamedSharding) -> Array:
         return _jitted_copy(sharding)(jax.device_put(leaf, sharding))
     values = np.asarray(leaf)
     return jax.make_array_from_callback(values.shape, sharding, lambda index: values[index])
+
+
+def _share(tree: PyTree, mesh: Mesh) -> PyTree:
+    """Replicate arrays that are never donated: a device that has one gets no copy."""
+    replicated = NamedSharding(mesh, PartitionSpec())
+
+    def share(leaf: Any) -> Array:
+        if isinstance(leaf, jax.Array) and len(leaf.sharding.device_set) > 1:
+            return jax.device_put(leaf, replicated)
+        copies = [jax.device_put(leaf, device) for device in mesh.local_devices]
+        return jax.make_array_from_single_device_arrays(leaf.shape, replicated, copies)
+
+    return jax.tree.map(share, tree)
 
 
 @lru_cache(maxsize=256)

@@ -39,7 +39,7 @@ import jax.numpy as jnp
 from jax import Array
 
 from elastic_jax import _engine, clocks, links, optimizers, stacked
-from elastic_jax._core import arguments, descriptions, limits
+from elastic_jax._core import arguments, descriptions, frozen_weights, limits
 from elastic_jax._core.tracing import with_new_identity
 from elastic_jax._engine import packing
 from elastic_jax._methods import stored
@@ -866,7 +866,7 @@ def _test_accuracy(moment: Moment, *, problem: Problem) -> Array:
 
 
 def _evaluate(moment: Moment, *, problem: Problem) -> dict[str, Array]:
-    return problem.evaluate(_evaluation_params(moment))
+    return frozen_weights.reading_from(moment.data, problem.evaluate)(_evaluation_params(moment))
 
 
 def _training_data(moment: Moment, problem: Problem) -> PyTree:
@@ -878,7 +878,10 @@ def _training_data(moment: Moment, problem: Problem) -> PyTree:
     step_shapes, problem_shapes = (
         jax.tree.map(jnp.shape, packing.shapes(data)) for data in (moment.data, problem.data)
     )
-    return moment.data if step_shapes == problem_shapes else problem.data
+    if step_shapes == problem_shapes:
+        return moment.data
+    frozen = frozen_weights.of(problem.data)
+    return frozen_weights.attach(problem.data, frozen and frozen.as_in(moment.data))
 
 
 _OPERATORS: dict[type, Callable[[Any, Any], Any]] = {

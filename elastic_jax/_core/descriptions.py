@@ -77,7 +77,7 @@ def problem(build: Callable[Given, Made]) -> Callable[Given, Made]:
     return call
 
 
-_DATA = ("dataset", "examples", "test_examples", "labels", "calibration", "constants")
+_DATA = ("dataset", "examples", "test_examples", "labels", "calibration", "frozen", "constants")
 """Arguments of problems that hold data, or are computed from data.
 
 They are not recorded, since a run has a separate fingerprint of its data.

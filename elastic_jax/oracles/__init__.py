@@ -28,7 +28,7 @@ from jax import Array
 from jax.sharding import Mesh
 
 from elastic_jax import _engine, devices, stacked
-from elastic_jax._core import arguments, descriptions, layouts
+from elastic_jax._core import arguments, descriptions, frozen_weights, layouts
 from elastic_jax._core.tracing import call_alone
 from elastic_jax._engine import packing
 from elastic_jax.base import Oracle, Params, PyTree
@@ -254,13 +254,18 @@ def _find_loss_wrapper(oracle: Any) -> one_worker.OfLoss | None:
     return function if isinstance(function, one_worker.OfLoss) else None
 
 
+def _frozen_of(oracle: Any) -> frozen_weights.Frozen | None:
+    """Return the frozen weights of an oracle from `supervised.build`, if it has any."""
+    return frozen_weights.bound_in(_find_loss_wrapper(oracle))
+
+
 def _batch_shapes(oracle: Any, data: PyTree) -> PyTree:
     """Return the shapes of one worker's batch."""
     known_shapes = oracle.keywords["value_and_grad"].batch
     size = oracle.keywords["batch_size"]
     if known_shapes is not None:
         return known_shapes
-    data = packing.shapes(data)
+    data = packing.shapes(frozen_weights.detach(data))
 
     def batch_shape(leaf: Any) -> jax.ShapeDtypeStruct:
         shape = jnp.shape(leaf)[1:] if size is None else (size, *jnp.shape(leaf)[2:])
@@ -272,7 +277,7 @@ def _batch_shapes(oracle: Any, data: PyTree) -> PyTree:
 def _trace_forward_pass(
     oracle: Any, params: Params, data: PyTree, *, is_needed: bool = False
 ) -> _engine.forward_pass.Pass | None:
-    loss = oracle.keywords["value_and_grad"].keywords["loss"]
+    loss = frozen_weights.give(oracle.keywords["value_and_grad"].keywords["loss"], _frozen_of(oracle))
     return _engine.forward_pass.trace(
         loss, params, _batch_shapes(oracle, data), takes_key=oracle.keywords["takes_key"], is_needed=is_needed
     )
@@ -281,15 +286,19 @@ def _trace_forward_pass(
 def _user_loss_jaxpr(oracle: Any, params: Params, data: PyTree) -> Any:
     """Return the jaxpr of the user's loss in an oracle from `from_loss`.
 
-    The result is None if the oracle does not have such a loss, or if tracing fails.
+    Frozen weights are among its arguments. The result is None if the oracle does not
+    have such a loss, or if tracing fails.
     """
     wrapper = _find_loss_wrapper(oracle)
     if wrapper is None or descriptions.is_ours(wrapper.keywords["loss"]):
         return None
     key = [jax.eval_shape(jax.random.key, 0)] if oracle.keywords["takes_key"] else []
+
+    def loss(frozen: frozen_weights.Frozen | None, *given: Any) -> Any:  # new, so that JAX reuses no cached trace
+        return call_alone(frozen_weights.give(wrapper.keywords["loss"], frozen), *given)
+
     try:
-        # a new `partial` keeps JAX from reusing a cached trace
-        return jax.make_jaxpr(partial(call_alone, wrapper.keywords["loss"]))(params, _batch_shapes(oracle, data), *key)
+        return jax.make_jaxpr(loss)(_frozen_of(oracle), params, _batch_shapes(oracle, data), *key)
     except Exception:  # a wrapped step may give it other data
         return None
 
@@ -327,6 +336,7 @@ def chosen_strategy(oracle: Oracle, views: PyTree, data: PyTree) -> Choice | Non
     if not _is_library_oracle(oracle):
         return None
     settings = oracle.keywords
+    data = frozen_weights.detach(data)
     k = stacked.num_rows(arguments.arrays("views", views))
     num_devices = _num_devices(k, data, settings["strategy"], settings["mesh"])
 
@@ -460,11 +470,16 @@ def _evaluate(
 ) -> tuple[Array, PyTree]:
     """Draw the batches, then evaluate the stack."""
     k = keys.shape[0]
+    frozen = frozen_weights.bound_in(value_and_grad)
+    shared: dict[str, Any] = {} if frozen is None else {"frozen": frozen.as_in(data)}
+    data = frozen_weights.detach(data)
     if mesh is None and strategy != "pmap":
         mesh = layouts.default_mesh_of(views)
     num_devices = _num_devices(k, data, strategy, mesh)
     draw = partial(batches.draw, batch_size=batch_size, takes_key=takes_key)
-    evaluate = partial(strategies.evaluate, value_and_grad, strategy=strategy, chunk=chunk, is_spread=num_devices > 1)
+    evaluate: on_mesh.Evaluate = partial(
+        strategies.evaluate, value_and_grad, strategy=strategy, chunk=chunk, is_spread=num_devices > 1, **shared
+    )
     if mesh is not None:
         return on_mesh.spread(evaluate, draw, mesh, keys, views, data, workers)
     rows = (views, *draw(keys, data, workers))

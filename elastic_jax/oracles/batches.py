@@ -13,7 +13,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array
 
-from elastic_jax._core import arguments
+from elastic_jax._core import arguments, frozen_weights
 from elastic_jax._engine import packing
 from elastic_jax._engine.jax_internals import Tracer
 from elastic_jax.base import PyTree, Shards
@@ -66,6 +66,7 @@ def check(data: PyTree, *, batch_size: int | None, num_workers: int) -> None:
 
     Empty data are accepted.
     """
+    data = frozen_weights.detach(data)
     num_rows = count_workers(data)
     if num_rows not in (None, num_workers):
         is_whole_batch = batch_size is None and num_rows is not None and num_rows % num_workers == 0

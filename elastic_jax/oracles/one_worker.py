@@ -15,7 +15,7 @@ import jax.numpy as jnp
 from jax import Array, lax
 
 from elastic_jax import _engine
-from elastic_jax._core import arguments
+from elastic_jax._core import arguments, frozen_weights
 from elastic_jax._core.tracing import call_alone
 from elastic_jax.base import Params, PyTree
 from elastic_jax.oracles import microbatches
@@ -63,14 +63,20 @@ class OfLoss(partial[tuple[Array, Params]]):
     """
 
 
-def from_loss(params: Params, *batch: Any, loss: Callable[..., Any], num_microbatches: int = 1) -> tuple[Array, Params]:
+def from_loss(
+    params: Params,
+    *batch: Any,
+    loss: Callable[..., Any],
+    num_microbatches: int = 1,
+    frozen: frozen_weights.Frozen | None = None,
+) -> tuple[Array, Params]:
     """Return the value and gradient of `loss(params, *batch) -> float[]`.
 
-    `batch` may end with a key.
+    `batch` may end with a key. The loss gets `frozen`, if there is one, by that name.
     """
 
     def evaluate_batch(params: Params, *batch: Any) -> tuple[Array, Params, Array | None]:
-        (value, weight), grad = jax.value_and_grad(partial(_loss, loss), has_aux=True)(params, *batch)
+        (value, weight), grad = jax.value_and_grad(partial(_loss, loss, frozen), has_aux=True)(params, *batch)
         if weight is not None:
             is_empty = weight == 0
             value, grad = jax.tree.map(lambda leaf: lax.select(is_empty, jnp.zeros_like(leaf), leaf), (value, grad))
@@ -112,9 +118,11 @@ def from_grad(
     return microbatches.mean(evaluate_batch, num_microbatches, params, *batch)
 
 
-def _loss(loss: Callable[..., Any], params: Params, *batch: Any) -> tuple[Array, Array | None]:
+def _loss(
+    loss: Callable[..., Any], frozen: frozen_weights.Frozen | None, params: Params, *batch: Any
+) -> tuple[Array, Array | None]:
     """Return the loss, and its weight; None if it has none."""
-    result = _call_user_function("loss", loss, params, *batch)
+    result = _call_user_function("loss", loss, params, *batch, frozen=frozen)
     if isinstance(result, Weighted):
         if jnp.shape(result.weight) != ():
             raise TypeError(f"the loss has the weight {arguments.describe(result.weight)}; it must be one number")
@@ -128,13 +136,15 @@ def _loss(loss: Callable[..., Any], params: Params, *batch: Any) -> tuple[Array,
     return arguments.floats("loss(params, batch)", result, ()), None
 
 
-def _call_user_function(name: str, function: Callable[..., Any], params: Params, *batch: Any) -> Any:
+def _call_user_function(
+    name: str, function: Callable[..., Any], params: Params, *batch: Any, frozen: frozen_weights.Frozen | None = None
+) -> Any:
     """Call `function(params, *batch)`, and add its arguments to any error.
 
     The new error also names the cause.
     """
     try:
-        return call_alone(function, params, *batch)
+        return call_alone(frozen_weights.give(function, frozen), params, *batch)
     except (TypeError, ValueError, LookupError, AttributeError) as error:
         shapes = " and ".join(map(arguments.describe, batch))
         cause = f"{type(error).__name__}: {error}".partition("\n")[0]

@@ -149,23 +149,35 @@ def evaluate(
     strategy: str,
     chunk: int | None,
     is_spread: bool,
+    **shared: PyTree,
 ) -> Any:
-    """Return `function(*row)` for every row: leaves [k, ...] -> leaves [k, ...].
+    """Return `function(*row, **shared)` for every row: leaves [k, ...] -> leaves [k, ...].
 
-    See `resolve` for the arguments.
+    See `resolve` for the other arguments.
     """
-    resolved = resolve(function, rows, strategy=strategy, chunk=chunk, is_spread=is_spread)
+    resolved = resolve(partial(function, **shared), rows, strategy=strategy, chunk=chunk, is_spread=is_spread)
     # traced once for all workers, because JAX caches the trace of a jitted function
     function = jax.jit(function, inline=True)
+
+    # `sequential_vmap` may call this after the present trace has ended, so it must not close over traced arrays
+    def mapped(*arguments: PyTree) -> Any:
+        keywords = dict(zip(shared, arguments[len(rows) :], strict=True))
+        return _over_rows(partial(function, **keywords), resolved)(*arguments[: len(rows)])
+
+    if not resolved.rewrites_convolutions:
+        return mapped(*rows, *shared.values())
+    # a vmap by the caller, e.g. over seeds, must not create grouped convolutions again
+    return jax.custom_batching.sequential_vmap(_engine.convolutions.canonicalize(mapped))(*rows, *shared.values())
+
+
+def _over_rows(function: Callable[..., Any], resolved: Resolved) -> Callable[..., Any]:
+    """Turn a function of one worker into a function of the rows of all."""
     mapped: Callable[..., Any] = partial(_MAPPINGS[resolved.mapping], function)
     if resolved.chunk is not None:
         shares_kernels = resolved.mapping == "unrolled" and _engine.is_on()
         loop = partial(_loop_over_unrolled_groups, function) if shares_kernels else partial(_loop_over_groups, mapped)
         mapped = partial(_evaluate_in_groups, mapped, loop, resolved.chunk)
-    if resolved.rewrites_convolutions:
-        # a vmap by the caller, e.g. over seeds, must not create grouped convolutions again
-        mapped = jax.custom_batching.sequential_vmap(_engine.convolutions.canonicalize(mapped))
-    return mapped(*rows)
+    return mapped
 
 
 def pmap(evaluate: Callable[..., Any], rows: tuple[PyTree, ...], num_devices: int) -> Any:

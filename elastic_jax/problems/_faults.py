@@ -9,7 +9,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from elastic_jax._core import arrays
+from elastic_jax._core import arrays, frozen_weights
 from elastic_jax._engine import forward_pass
 from elastic_jax.base import Params, PyTree
 from elastic_jax.oracles import Weighted
@@ -24,7 +24,8 @@ def find(
     *,
     takes_key: bool,
     measures: Mapping[str, Any],
-    prepare: Callable[[Params], Any] | None,
+    prepare: Callable[..., Any] | None,
+    frozen: frozen_weights.Frozen | None = None,
 ) -> Iterator[str]:
     """Yield a warning for each faulty measure in {name: measure or None}.
 
@@ -34,15 +35,15 @@ def find(
     shapes = _try_eval_shape(init, jax.random.key(0))
     if shapes is None or not all(arrays.has_float_dtype(leaf) for leaf in jax.tree.leaves(shapes)):
         return  # the algorithm's `init` refuses them
-    loss_trace = forward_pass.trace(loss, shapes, batch, takes_key=takes_key)
+    loss_trace = forward_pass.trace(frozen_weights.give(loss, frozen), shapes, batch, takes_key=takes_key)
     if loss_trace is None:
         return
     forward_pass.check_state(loss_trace, shapes, batch, stacklevel=4)
 
-    prepared = shapes if prepare is None else _try_eval_shape(prepare, shapes)
+    prepared = shapes if prepare is None else _try_eval_shape(frozen_weights.give(prepare, frozen), shapes)
     batch_size = jax.tree.leaves(batch)[0].shape[0]
     for name, measure in measures.items():
-        measure_trace: Any = measure and forward_pass.trace(measure, prepared, batch)
+        measure_trace: Any = measure and forward_pass.trace(frozen_weights.give(measure, frozen), prepared, batch)
         values = measure_trace.result if measure_trace and isinstance(measure_trace.result, Mapping) else {}
         is_unweighted = "loss" in values and not isinstance(values["loss"], Weighted)
         if measure_trace and (layer := forward_pass.training_layer(measure_trace)):
@@ -55,7 +56,8 @@ def find(
         elif is_unweighted and isinstance(loss_trace.result, Weighted):
             yield f"the loss gives its weight, but {name} does not: return {{'loss': Weighted(float[b], weights [b])}}"
         elif name == "measure" and not takes_key and prepare is None:
-            if fault := _means.fault(loss, loss_trace, shapes, examples, measure=measure, is_sum_meant=batch_size == 1):
+            options: dict[str, Any] = {"measure": measure, "is_sum_meant": batch_size == 1, "frozen": frozen}
+            if fault := _means.fault(loss, loss_trace, shapes, examples, **options):
                 yield fault
         # The values cannot be compared here, e.g. because the loss is random, so compare the traced programs.
         elif (

@@ -19,7 +19,7 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax import _engine, stacked
-from elastic_jax._core import pytrees
+from elastic_jax._core import frozen_weights, pytrees
 from elastic_jax._core.tracing import call_alone
 from elastic_jax._engine import xla
 from elastic_jax._engine.packing import Packed
@@ -101,6 +101,7 @@ def fault(
     *,
     measure: Callable[..., Any] | None,
     is_sum_meant: bool,
+    frozen: frozen_weights.Frozen | None = None,
 ) -> str | None:
     """Test whether the loss of a batch is the mean of the losses of its examples.
 
@@ -119,11 +120,17 @@ def fault(
         measure: the user's measure, if any. It is at fault only if it returns the loss
             of each example alone, without a weight.
         is_sum_meant: True if a sum is as good as a mean, as for batches of one example.
+        frozen: the weights that the loss and the measure get as `frozen`, if any.
     """
     pairs = pytrees.take(examples, _choose_probe_pairs(examples))
-    probe_pairs = xla.jit_fast_compile(lambda x, pairs: lax.map(partial(_probe_pair, loss, measure, x), pairs))
+
+    @xla.jit_fast_compile
+    def probe(x: Params, pairs: PyTree, frozen: frozen_weights.Frozen | None) -> Any:
+        of_pair = partial(_probe_pair, frozen_weights.give(loss, frozen), frozen_weights.give(measure, frozen), x)
+        return lax.map(of_pair, pairs)
+
     try:
-        results = jax.tree.map(partial(np.asarray, dtype=np.float64), probe_pairs(_random_params(shapes), pairs))
+        results = jax.tree.map(partial(np.asarray, dtype=np.float64), probe(_random_params(shapes), pairs, frozen))
     except Exception:  # the loss may need a batch of another size
         return None
 

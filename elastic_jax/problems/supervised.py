@@ -31,14 +31,14 @@ from jax import Array, lax
 from jax.sharding import AbstractMesh, Mesh
 
 from elastic_jax import _engine, base, data, devices, oracles, stacked
-from elastic_jax._core import arguments, arrays, descriptions, layouts, limits, pytrees
+from elastic_jax._core import arguments, arrays, descriptions, frozen_weights, layouts, limits, pytrees
 from elastic_jax._core.tracing import call_alone, with_new_identity
 from elastic_jax._engine import packing
 from elastic_jax._engine.jax_internals import Tracer
 from elastic_jax.base import Params, PyTree
 from elastic_jax.data import splits
 from elastic_jax.oracles import Weighted, on_mesh
-from elastic_jax.problems import _faults, _means
+from elastic_jax.problems import _faults, _frozen, _means
 
 BLOCK_SIZE = 256
 """Default number of examples that are measured at once."""
@@ -98,6 +98,8 @@ def compile_evaluation(problem: base.Problem, params: Params) -> None:
         given = descriptions.bind_arguments(inspect.signature(evaluate), (params,), problem.evaluate.keywords)
         array_arguments = [given.pop(name) for name in ("params", "examples", "calibration")]
         _evaluate.lower(*array_arguments, **given).compile()
+    elif isinstance(problem.evaluate, partial) and problem.evaluate.func is _evaluate_with_frozen:
+        _evaluate.lower(params, **problem.evaluate.keywords).compile()
 
 
 @descriptions.problem
@@ -111,10 +113,11 @@ def build(
     test_examples: PyTree = None,
     labels: Any = None,
     takes_key: bool = False,
-    measure: Measure | None = None,
-    test_measure: Measure | None = None,
-    prepare: Callable[[Params, PyTree], Any] | None = None,
+    measure: Measure | Callable[..., Any] | None = None,
+    test_measure: Measure | Callable[..., Any] | None = None,
+    prepare: Callable[..., Any] | None = None,
     calibration: PyTree = (),
+    frozen: PyTree = None,
     constants: base.Constants | None = None,
     batch_size: int | None = 32,
     block_size: int = BLOCK_SIZE,
@@ -164,6 +167,15 @@ def build(
             pass over the data. `measure` receives its result instead of `params`. Use
             it to compute statistics of the data that a model needs at evaluation.
         calibration: the examples that are passed to `prepare`.
+        frozen: any pytree of arrays that the model reads and that is not trained, such
+            as pretrained weights under LoRA. `loss`, `measure`, `test_measure` and
+            `prepare` then get it as the keyword argument `frozen`, as in
+            `loss(params, batch, frozen)` or `loss(params, batch, key, frozen)`. Each
+            device holds it once, whole. It counts in `run.footprint`, but is neither
+            sent nor saved, and a run refuses to resume if it has changed. NumPy arrays
+            are copied; JAX arrays are not. Its leaves are among those of
+            `Problem.data`, which makes them arguments of a compiled step. To map over
+            the examples alone, use `base.Shards(*problem.data)`.
         constants: the known constants of the objective f. By default, none are known.
         batch_size: the number of examples in one worker's mini-batch, in [1, m/n].
             Every shard has at least this many examples. With None, each step takes a
@@ -190,7 +202,8 @@ def build(
     Raises:
         TypeError, ValueError: if an argument is invalid. The message names the
             argument, its value and its range. Also raised if dropout has a fixed key,
-            or if the parameters hold running statistics that the loss ignores.
+            if the parameters hold running statistics that the loss ignores, or if
+            `frozen` is given and a function does not take it.
 
     Warns:
         UserWarning: if the objective would differ from the loss on all data, or if a
@@ -253,6 +266,12 @@ def build(
             "takes_key = True needs measure=, because a random loss does not have an exact value: pass "
             "measure(params, batch) -> {'loss': float[b]}"
         )
+    weights = None if frozen is None else _frozen.on_device(frozen)
+    if weights is not None:
+        _frozen.check_taken("loss", loss, "params", "batch", *(["key"] if takes_key else []))
+        _frozen.check_taken("measure", measure, "params", "batch")
+        _frozen.check_taken("test_measure", test_measure, "params", "batch")
+        _frozen.check_taken("prepare", prepare, "params", "calibration")
     measure, test_measure, prepare = map(with_new_identity, (measure, test_measure, prepare))
     user_measure = measure
     measure = measure or partial(_losses_alone, loss=loss)
@@ -260,21 +279,27 @@ def build(
     examples = on_host("examples", examples)
     if batch_size is not None:
         batch_size = data.check_batch_size(batch_size, splits.count(examples), num_workers)
-    shards = data.shard(
-        examples,
-        num_workers=num_workers,
-        split=split,
-        labels=labels,
-        alpha=alpha,
-        seed=seed,
-        min_size=batch_size or 1,
-    )
+    with packing.allow_packing(packing.is_requested.get() and weights is None):  # only padded shards carry weights
+        shards = data.shard(
+            examples,
+            num_workers=num_workers,
+            split=split,
+            labels=labels,
+            alpha=alpha,
+            seed=seed,
+            min_size=batch_size or 1,
+        )
 
     bound = {"prepare": prepare, "calibration": on_device("calibration", calibration), "block_size": block_size}
+    on_training: Callable[..., Any] = objective
+    on_held_out: Callable[..., Any] = evaluate
+    if weights is not None:
+        on_training, on_held_out = _objective_with_frozen, _evaluate_with_frozen
+        bound["frozen"] = weights
     held_out = _nothing
     if test_examples is not None:
         held_out = partial(
-            evaluate, examples=on_device("test_examples", test_examples), measure=test_measure or measure, **bound
+            on_held_out, examples=on_device("test_examples", test_examples), measure=test_measure or measure, **bound
         )
 
     oracle: Any = oracles.from_loss(
@@ -290,12 +315,14 @@ def build(
     rows = packing.shapes(shards).examples
     batch = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct((size, *leaf.shape[2:]), leaf.dtype), rows)
     oracle.keywords["value_and_grad"].batch = batch
+    if weights is not None:
+        oracle.keywords["value_and_grad"].keywords["frozen"] = weights
 
     if not descriptions.is_ours(loss):  # the library's own are plain means, and keep no state
-        prepared = None if prepare is None else lambda params: prepare(params, bound["calibration"])
+        prepared = None if prepare is None else lambda params, **rest: prepare(params, bound["calibration"], **rest)
         measures = {"measure": user_measure, "test_measure": test_measure}
         for fault in _faults.find(
-            init, loss, batch, examples, takes_key=takes_key, measures=measures, prepare=prepared
+            init, loss, batch, examples, takes_key=takes_key, measures=measures, prepare=prepared, frozen=weights
         ):
             warnings.warn(fault, stacklevel=3)
 
@@ -306,8 +333,8 @@ def build(
     return base.Problem(
         oracle=oracle,
         init=init,
-        data=shards,
-        objective=partial(objective, measure=measure, **bound),
+        data=frozen_weights.attach(shards, weights),
+        objective=partial(on_training, measure=measure, **bound),
         evaluate=held_out,
         constants=constants,
         num_workers=num_workers,
@@ -366,6 +393,25 @@ def on_device(name: str, examples: PyTree) -> PyTree:
     return jax.tree.map(lambda leaf: jax.device_put(leaf.copy()), on_host(name, examples))
 
 
+def _objective_with_frozen(
+    params: Params,
+    shards: base.Shards,
+    *,
+    frozen: frozen_weights.Frozen,
+    calibration: PyTree,
+    worker_weights: Array | None = None,
+    **settings: Any,
+) -> Array:
+    """Return `objective` for a problem with frozen weights."""
+    frozen = frozen.as_in(shards)
+    return _objective(params, frozen_weights.detach(shards), calibration, worker_weights, frozen=frozen, **settings)
+
+
+def _evaluate_with_frozen(params: Params, **settings: Any) -> dict[str, Array]:
+    """Return `evaluate` for a problem with frozen weights."""
+    return _evaluate(params, **settings)
+
+
 @partial(jax.jit, static_argnames=("measure", "prepare", "block_size"))
 def _objective(
     params: Params,
@@ -376,7 +422,9 @@ def _objective(
     measure: Measure,
     prepare: Any,
     block_size: int,
+    frozen: frozen_weights.Frozen | None = None,
 ) -> Array:
+    measure, prepare = (frozen_weights.give(function, frozen) for function in (measure, prepare))
     prepared = params if prepare is None else call_alone(prepare, params, calibration)
     measure = partial(_nan_safe_loss, measure=measure)
     examples = pytrees.batch_of_one(shards.pool) if isinstance(shards, packing.Packed) else shards.examples
@@ -397,8 +445,16 @@ def _objective(
 
 @partial(jax.jit, static_argnames=("measure", "prepare", "block_size"))
 def _evaluate(
-    params: Params, examples: PyTree, calibration: PyTree, *, measure: Measure, prepare: Any, block_size: int
+    params: Params,
+    examples: PyTree,
+    calibration: PyTree,
+    *,
+    measure: Measure,
+    prepare: Any,
+    block_size: int,
+    frozen: frozen_weights.Frozen | None = None,
 ) -> dict[str, Array]:
+    measure, prepare = (frozen_weights.give(function, frozen) for function in (measure, prepare))
     prepared = params if prepare is None else call_alone(prepare, params, calibration)
     rows = pytrees.batch_of_one(examples)
     values = _measure_in_blocks(prepared, rows, layouts.mesh_of(params), measure=measure, block_size=block_size)
@@ -473,9 +529,9 @@ def _nan_safe_loss(prepared: Any, block: PyTree, *, measure: Measure) -> dict[st
     return {"loss": Weighted(safe_loss.value, lax.stop_gradient(loss.weight))}
 
 
-def _losses_alone(params: Params, batch: PyTree, *, loss: Callable[..., Any]) -> dict[str, Any]:
+def _losses_alone(params: Params, batch: PyTree, *, loss: Callable[..., Any], **frozen: PyTree) -> dict[str, Any]:
     """Return the loss of each example as a separate batch."""
-    return {"loss": _means.example_losses(loss, params, batch)}
+    return {"loss": _means.example_losses(partial(loss, **frozen), params, batch)}
 
 
 def _nothing(params: Params) -> dict[str, Array]:

@@ -20,9 +20,9 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import Mesh
 
-from elastic_jax import devices, oracles, processes
-from elastic_jax._core import arguments, checksums, layouts, pytrees
-from elastic_jax.base import PyTree, Shards
+from elastic_jax import base, devices, oracles, processes
+from elastic_jax._core import arguments, checksums, frozen_weights, layouts, pytrees
+from elastic_jax.base import Algorithm, PyTree, Shards
 from elastic_jax.data.feeding import Batches
 from elastic_jax.run._start import is_function
 
@@ -30,7 +30,15 @@ from elastic_jax.run._start import is_function
 class Feed:
     """Source of a run's data. The attribute `data` holds the next step's data."""
 
-    def __init__(self, data: Any, mesh: Mesh | None, *, is_saved: bool = False, num_seeds: int = 1) -> None:
+    def __init__(
+        self,
+        data: Any,
+        mesh: Mesh | None,
+        *,
+        is_saved: bool = False,
+        num_seeds: int = 1,
+        frozen: frozen_weights.Frozen | None = None,
+    ) -> None:
         """Accept a tree of arrays, or an iterable of such trees, such as a loader.
 
         `data` may also be a function of the seed, which is called to make one loader
@@ -39,10 +47,15 @@ class Feed:
         If the run `is_saved`, an iterator without a state is read again when the run
         resumes. Its batches therefore get a checksum.
 
+        The data of every step carry the `frozen` weights, or else those that `data` has.
+
         Raises:
             TypeError, ValueError: a leaf is not an array of numbers, or an iterator is empty.
         """
         self._mesh = mesh
+        frozen = frozen or frozen_weights.of(data)
+        self.frozen: frozen_weights.Frozen | None = frozen if mesh is None else devices._share(frozen, mesh)
+        data = frozen_weights.detach(data)
         self.is_by_seed = is_function(data) and not is_host_fed(data)
         self.seed_batches: tuple[PyTree, ...] = ()
         """The next batch of each seed, if `is_by_seed`."""
@@ -74,7 +87,8 @@ class Feed:
             self.proceed()
         else:
             data = arguments.arrays("data", data)
-            self.data = jax.tree.map(jnp.asarray, data) if mesh is None else devices.place_data(data, mesh)
+            data = jax.tree.map(jnp.asarray, data) if mesh is None else devices.place_data(data, mesh)
+            self.data = frozen_weights.attach(data, self.frozen)
 
     def per_gradient(self, oracle: Any) -> dict[str, float]:
         """Return the number of examples and of epochs per gradient, where known.
@@ -85,7 +99,7 @@ class Feed:
             return {}
         batch_size: Any = oracles.batch_size(oracle)
         if batch_size is None and self.is_host_fed:
-            lengths = {leaf.shape[1] for leaf in jax.tree.leaves(self.data) if leaf.ndim > 1}
+            lengths = {leaf.shape[1] for leaf in jax.tree.leaves(frozen_weights.detach(self.data)) if leaf.ndim > 1}
             batch_size = lengths.pop() if len(lengths) == 1 else None
         if self._shard_sizes is None:
             return {"total_examples": batch_size}
@@ -127,8 +141,10 @@ class Feed:
             if self._num_fetched == 1 and layouts.devices_per_worker(self._mesh) > 1:
                 _check_shared_rows(name, self.data)
         if self.is_by_seed:
-            self.seed_batches = self.data
+            self.seed_batches = tuple(frozen_weights.attach(batch, self.frozen) for batch in self.data)
             self.data = self.seed_batches[0]
+        else:
+            self.data = frozen_weights.attach(self.data, self.frozen)
 
     def _add_to_sums(self, batch: PyTree) -> None:
         total = before = self._sums["all"]
@@ -207,6 +223,16 @@ def _check_shared_rows(name: str, batch: PyTree) -> None:
                 f"{name}{jax.tree_util.keystr(path)} differs between processes that share a worker; each must pass all "
                 "rows of the workers in devices.own_workers(num_workers, mesh)"
             )
+
+
+def frozen_to_carry(algorithm: Algorithm, data: Any) -> frozen_weights.Frozen | None:
+    """Return the oracle's frozen weights, if the steps' data can carry them.
+
+    A wrapper around the step may read its batch, which therefore stays as it is.
+    """
+    oracle = base.hyper_parameters(algorithm).get("oracle") if isinstance(data, Shards) else base.oracle_of(algorithm)
+    frozen = oracles._frozen_of(oracle)
+    return frozen and frozen.as_in(data)
 
 
 def is_host_fed(data: Any) -> bool:

@@ -29,7 +29,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jax.stages import Compiled
 
 from elastic_jax import _engine, base, devices, dry_run, keys, oracles, stacked
-from elastic_jax._core import arguments, layouts, platforms
+from elastic_jax._core import arguments, frozen_weights, layouts, platforms
 from elastic_jax._core.tracing import or_usual_keys
 from elastic_jax._engine import collectives, packing
 from elastic_jax._engine.xla import large_array_options
@@ -37,7 +37,7 @@ from elastic_jax._io import units
 from elastic_jax.base import Algorithm, Params, PyTree
 from elastic_jax.metrics import Metric
 from elastic_jax.run import _program, _seeds
-from elastic_jax.run._feed import is_host_fed
+from elastic_jax.run._feed import frozen_to_carry, is_host_fed
 from elastic_jax.run._program import SMALL_STATE_BYTES, check_metrics
 
 
@@ -49,8 +49,8 @@ class Footprint(NamedTuple):
     memory: int
     """All buffers of the loop.
 
-    They hold state, data, measurements, gradients, activations and other temporaries,
-    and the arrays that the loss closes over.
+    They hold state, data, frozen weights, measurements, gradients, activations and
+    other temporaries, and the arrays that the loss closes over.
     """
     between_workers: int
     """Bytes received from the devices of other workers in the busiest step.
@@ -122,6 +122,7 @@ def footprint(
     data = arguments.arrays("data", data)
     metrics = arguments.mapping("metrics", metrics, "{name: metric}")
     oracles.check_data(base.oracle_of(algorithm), data, algorithm.num_workers)
+    data = frozen_weights.attach(packing.shapes(data), frozen) if (frozen := frozen_to_carry(algorithm, data)) else data
     with platforms.tracing_for_mesh(mesh):
         return loop_footprint(algorithm, params, data, mesh=mesh, metrics=check_metrics(metrics))
 
@@ -168,8 +169,10 @@ def closed_over_bytes(algorithm: Algorithm, params: Params, data: PyTree) -> int
 
     Every device holds them as constants, which the compiler's figures leave out.
     """
-    loss = oracles._user_loss_jaxpr(base.hyper_parameters(algorithm).get("oracle"), params, data)
-    return 0 if loss is None else _engine.jaxprs.constant_bytes(loss)
+    oracle = base.hyper_parameters(algorithm).get("oracle")
+    loss = oracles._user_loss_jaxpr(oracle, params, data)
+    not_carried = oracles._frozen_of(oracle) if frozen_weights.of(data) is None else None
+    return stacked.num_bytes(not_carried) + (0 if loss is None else _engine.jaxprs.constant_bytes(loss))
 
 
 @or_usual_keys
@@ -208,8 +211,10 @@ def compile_loop(
     core, rows = jax.eval_shape(partial(_program.start, program, _program.shapes(program, key, state, data)), state)
     if mesh is not None:
         core = jax.tree.map(_with_sharding, core, devices.shardings(core, mesh))
-        rows, key = jax.tree.map(partial(_with_sharding, sharding=NamedSharding(mesh, PartitionSpec())), (rows, key))
-        data = jax.tree.map(partial(_with_sharding, sharding=NamedSharding(mesh, PartitionSpec(layouts.AXIS))), data)
+        replicate = partial(_with_sharding, sharding=NamedSharding(mesh, PartitionSpec()))
+        by_worker = partial(_with_sharding, sharding=NamedSharding(mesh, PartitionSpec(layouts.AXIS)))
+        rows, key, frozen = jax.tree.map(replicate, (rows, key, frozen_weights.of(data)))
+        data = frozen_weights.attach(jax.tree.map(by_worker, frozen_weights.detach(data)), frozen)
 
     not_donated = key, data, *[np.int32(0)] * 3, np.True_  # the last four are `begin`, `end`, `last` and `may_stop`
     if chip is not None:

@@ -25,7 +25,18 @@ from jax.sharding import Mesh
 
 from elastic_jax import _engine, base, costs, devices, dry_run, keys, oracles, processes, stacked
 from elastic_jax._compat import old_rules
-from elastic_jax._core import arguments, arrays, cpus, descriptions, layouts, limits, platforms, pytrees, tied
+from elastic_jax._core import (
+    arguments,
+    arrays,
+    cpus,
+    descriptions,
+    frozen_weights,
+    layouts,
+    limits,
+    platforms,
+    pytrees,
+    tied,
+)
 from elastic_jax._core.tracing import or_usual_keys, traced_once
 from elastic_jax._engine import packing
 from elastic_jax._engine.jaxprs import selects_between_key_types
@@ -36,7 +47,7 @@ from elastic_jax.base import Algorithm, Params, Problem, PyTree
 from elastic_jax.metrics import Metric, Running
 from elastic_jax.run import _dry_runs, _gathering, _outcome, _program, _reading, _seeds, _updates
 from elastic_jax.run._execution import execute, resume
-from elastic_jax.run._feed import Feed
+from elastic_jax.run._feed import Feed, frozen_to_carry
 from elastic_jax.run._first_lanes import start_lane
 from elastic_jax.run._footprint import bytes_per_device
 from elastic_jax.run._loop import Loop
@@ -337,7 +348,7 @@ def _lay_out(
         data = packing.pad_shards(data)
     elif mesh is None:
         data = _reading.pad_shards_if_needed(algorithm, options.metrics, key, state, data)
-    feed = _open_feed(data, mesh, options, is_saved=folder is not None)
+    feed = _open_feed(data, frozen_to_carry(variant, data), mesh, options, is_saved=folder is not None)
     oracles.check_data(base.oracle_of(algorithm), feed.data, algorithm.num_workers)
     oracles.check_loss(base.oracle_of(algorithm), params, feed.data)
 
@@ -399,11 +410,13 @@ def _trace_init(algorithm: Algorithm, key: Array, start: PyTree) -> tuple[Array,
     return key, jax.eval_shape(algorithm.init, init_key(key), start)
 
 
-def _open_feed(data: Any, mesh: Mesh | None, options: Options, *, is_saved: bool) -> Feed:
+def _open_feed(
+    data: Any, frozen: frozen_weights.Frozen | None, mesh: Mesh | None, options: Options, *, is_saved: bool
+) -> Feed:
     """Return the source of the steps' data, after checking that it suits the options."""
     num_seeds = options.seeds or 1
     # a dry run needs no copy on each device
-    feed = Feed(data, None if dry_run.recorder() else mesh, is_saved=is_saved, num_seeds=num_seeds)
+    feed = Feed(data, None if dry_run.recorder() else mesh, is_saved=is_saved, num_seeds=num_seeds, frozen=frozen)
     if feed.is_by_seed and options.seed_strategy == "vmap":
         raise ValueError("seed_strategy = 'vmap' does not work with a loader for each seed; it must be 'loop'")
     if feed.is_host_fed and not feed.is_by_seed and num_seeds > 1:
@@ -578,9 +591,11 @@ def _open_run_folder(
         return
 
     params = starts[0]
+    oracle = base.hyper_parameters(described).get("oracle")
+    examples = frozen_weights.detach(feed.data)
     settings = {
         "params": run_folder.fingerprint(params),
-        "data": "host-fed" if feed.is_host_fed else run_folder.fingerprint(feed.data),
+        "data": "host-fed" if feed.is_host_fed else run_folder.fingerprint(examples),
         "key": f"{options.key.dtype} {jax.random.key_data(options.key).tolist()}",
         "seeds": layout.num_lanes,
         "share_schedule": options.share_schedule,
@@ -591,15 +606,17 @@ def _open_run_folder(
         **{name: getattr(jax.config, setting) for name, setting in SETTINGS.items()},
         "backend": jax.default_backend(),
         "num_steps": options.num_steps,
-        "per_gradient": feed.per_gradient(base.hyper_parameters(described).get("oracle")),
+        "per_gradient": feed.per_gradient(oracle),
         **({"own_starts": True} if starts[1:] else {}),
         **({"own_loaders": True} if feed.is_by_seed else {}),
         **({run_records.OLD_RULES: rules} if rules else {}),
     }
     if (weights := weighting.weights_of(described)) is not None:
         settings["objective_weights"] = weights.tolist()
+    if frozen := feed.frozen or oracles._frozen_of(oracle):
+        settings["frozen"] = run_folder.fingerprint(frozen.tree)
 
-    checksums = changes.loader_checksums(feed.batches, feed.data, mesh) if feed.is_host_fed else {}
+    checksums = changes.loader_checksums(feed.batches, examples, mesh) if feed.is_host_fed else {}
     if processes.writes(mesh) and not options.scratch:
         start = (points[0], params) if points else params
         try:

@@ -103,7 +103,7 @@ class Loop:
 
     def _prepare_windows(self) -> None:
         """Find out whether steps read only some rows of the host's batches."""
-        if self.feed.has_rows and not self.program.is_plain:
+        if self.feed.has_rows and self.feed.frozen is None and not self.program.is_plain:
             inputs = _reading.LoopInputs(*self._arguments(self.lanes[0], self.done))
             self._windows = _reading.allocate_windows(self.program, inputs)
         if self._windows is not None:

@@ -50,7 +50,7 @@ LEVELS = {
     "_namespaces": -1,
     **dict.fromkeys(("_core", "_engine", "_io", "_reports", "keys"), 0),
     **dict.fromkeys(("base", "stacked"), 1),
-    **dict.fromkeys(("_engine.forward_pass", "_engine.packing"), 2),
+    **dict.fromkeys(("_core.frozen_weights", "_engine.forward_pass", "_engine.packing"), 2),
     **dict.fromkeys(PARTS.split(), 2),
     "_compat.undeclared": 2,
     "algorithms": 3,
