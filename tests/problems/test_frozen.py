@@ -15,9 +15,9 @@ from trees import assert_close, assert_same
 
 import proofs_check
 from elastic_jax import base, costs, data, devices, dry_run, metrics, oracles, run
-from elastic_jax.algorithms import local_sgd
+from elastic_jax.algorithms import federated_averaging_sgd, local_sgd
 from elastic_jax.problems import supervised
-from elastic_jax.run import _program
+from elastic_jax.run import _program, _reading
 from elastic_jax.run._feed import Feed
 from elastic_jax.run._storage.run_folder import ConfigMismatch
 
@@ -129,17 +129,26 @@ def test_seeds_in_a_batch_share_the_weights(function):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("options", "fed", "seeds"),
-    [
-        ({}, batches, None),
-        ({}, lambda: batches, 2),
-        ({"num_workers": 32}, partial(batches, num_workers=32), None),
-    ],
-)
-def test_batches_from_the_host_get_the_weights(options, fed, seeds):
-    ours, closed = (build(is_closed_over=is_closed, batch_size=None, **options) for is_closed in (False, True))
+@pytest.mark.parametrize(("fed", "seeds"), [(batches, None), (lambda: batches, 2)])
+def test_batches_from_the_host_get_the_weights(fed, seeds):
+    ours, closed = (build(is_closed_over=is_closed, batch_size=None) for is_closed in (False, True))
     assert_close(*(outcome(train(each, fed(), seeds=seeds)) for each in (ours, closed)), rtol=1e-10)
+
+
+@pytest.mark.slow
+def test_the_weights_are_not_taken_for_rows_of_sampled_workers():
+    """Without weights, such a run sends only the rows of the sampled workers."""
+
+    def of_rows(head, batch, frozen):
+        del batch
+        return (jnp.asarray(frozen).at[jnp.array([3, 1])].get(mode="fill") @ head).mean() ** 2
+
+    def trained(is_closed_over):
+        problem = build(WEIGHTS["table"], is_closed_over=is_closed_over, loss=of_rows, batch_size=None, num_workers=32)
+        sampling = federated_averaging_sgd.build(problem.oracle, num_workers=32, num_sampled=2, period=2)
+        return run.run(sampling, HEAD, batches(num_workers=32), num_steps=4, key=KEY, progress=False).params
+
+    assert_close(trained(False), trained(True), rtol=1e-10)
 
 
 @pytest.mark.slow
@@ -323,9 +332,10 @@ def test_the_data_are_still_shards():
 
 @pytest.mark.slow
 def test_a_later_change_of_the_given_arrays_has_no_effect():
-    given = weights()
-    problem = build(given)
-    given["mix"][:] = 0
+    mix = _reading._aligned_zeros((SIDE, SIDE), np.dtype(float))  # a CPU device would share this memory
+    mix[:] = WEIGHTS["mix"]
+    problem = build(WEIGHTS | {"mix": mix})
+    mix[:] = 0
     assert_same(problem.evaluate(HEAD), build().evaluate(HEAD))
 
 
