@@ -43,7 +43,7 @@ Train and compare:  elastic-jax train --algorithm local_sgd --problem mlp
   plan       predict the run time on your cluster, without training
   bench      time steps against hand-written loops"""
 GROUPS = {
-    "measurements": ("measure", "measure_every", "details", "no_engine"),
+    "measurements": ("measure", "measure_every", "details", "all_entries", "no_engine"),
     "simulated time": ("clock", "link", "latency", "calibrate", "bits_per_number", "buffer_bytes"),
     "files and figures": (
         "run_dir",

@@ -503,9 +503,13 @@ def _attach_proofs(flags: Train, prepared: Prepared) -> tuple[Callable[[], run.R
     if not flags.prove:
         if flags.details:
             warnings.warn("--details has no effect without --prove", stacklevel=1)
+        if flags.all_entries:
+            warnings.warn("--all-entries has no effect without --prove", stacklevel=1)
         # parameters that were created on the mesh are large, and nothing else refers to them
         return partial(start, donate_params=hasattr(problem.init, "mesh")), None
-    proofs = Proofs(algorithm, params, problem, flags.measure_every, run_dir, flags.measure, flags.details)
+    proofs = Proofs(
+        algorithm, params, problem, flags.measure_every, run_dir, flags.measure, flags.details, flags.all_entries
+    )
     start = partial(start, metrics=start.keywords["metrics"] | proofs.metrics)
     return partial(proofs.watched, start), proofs
 
@@ -522,6 +526,7 @@ class Proofs:
         run_dir: Path,
         more: Sequence[str] = (),
         has_details: bool = False,
+        all_entries: bool = False,
     ) -> None:
         """Choose the checks that apply.
 
@@ -534,8 +539,8 @@ class Proofs:
         self._live = live
         self._run_dir = run_dir
         self._has_details = has_details
-        self._checks = live.checks(algorithm, params, problem)
-        self._summary = partial(live.summary.of_run, algorithm, params, problem=problem)
+        self._checks = live.checks(algorithm, params, problem, all_entries=all_entries)
+        self._summary = partial(live.summary.of_run, algorithm, params, problem=problem, all_entries=all_entries)
         self.metrics: dict[str, Metric] = {PROOFS: live.metric(self._checks, every)}
         self.metrics |= live.answer.extra_metrics(algorithm, self._checks, problem, every, more, run_dir)
         self.bounds: list[dict[str, Any]] = []

@@ -298,7 +298,7 @@ PROOFS = "proofs"
 """Name of the metric that --prove adds."""
 MAY_CHANGE = (
     *("json", "num_steps", "run_dir", "checkpoint_every", "root", "widen", "final_seeds", "dry_run", "accelerator"),
-    *("no_engine", "details", "log", "style", "font", "x", "seed_strategy"),
+    *("no_engine", "details", "all_entries", "log", "style", "font", "x", "seed_strategy"),
     *NAMES,
 )
 

@@ -52,6 +52,11 @@ class Train(Engine, DryRun, Distributed, Flags):
 
     The table also says why the other checks do not apply.
     """
+    all_entries: bool = field(default=False, kw_only=True)
+    """With --prove, compare every entry of a model with more than 2²⁰ parameters.
+
+    By default the checks compare a sample of each large leaf, which needs much less memory.
+    """
     measure: Annotated[tuple[str, ...], tyro.conf.arg(metavar="METRIC ...")] = field(default=(), kw_only=True)
     """Further metrics to measure.
 

@@ -44,6 +44,12 @@ class State(NamedTuple):
 class _Observer(Protocol):
     def start(self, state: PyTree) -> PyTree: ...
     def update(self, observed: PyTree, moment: Moment) -> PyTree: ...
+    def read_ahead(self, state: PyTree, views: PyTree) -> Array | None:
+        """Return True, bool[], computed from what `update` will read of the old state.
+
+        A step that depends on this value can overwrite the state in place. Otherwise XLA
+        copies the state. The result is None if the copy is not worth avoiding.
+        """
 
 
 @dataclass(frozen=True, eq=False)
@@ -114,6 +120,8 @@ class Stepper:
 
         if self.observer:  # checks use the views: unless they are read before the step, XLA copies a large table
             old_views, data = stacked._once((given.read(self.algorithm, key, old, k)[0], data), old)
+            if (is_read := self.observer.read_ahead(old, old_views)) is not None:
+                data = data._replace(grads=stacked.where(is_read, data.grads, stacked.zeros(data.grads, is_wide=False)))
         variant, info = self.algorithm.step(key, old, data)
         views, workers = given.read(self.algorithm, base.step_key(self.make_key(), t + 1), variant, k)
         own_views = views if self.axis_name is None else pytrees.take(views, lax.axis_index(self.axis_name))

@@ -166,19 +166,34 @@ def route(
     return lambda flow: Route(flow, fields, shapes, uncovered, views, tuple(optional))
 
 
+@jax.jit
+def squared_lengths(rows: PyTree, origin: Params | None = None) -> Array:
+    """Return ‖row - origin‖², or ‖row‖²: [k, ...] and [...] -> float[k].
+
+    The live checks find this call by its name, and compute it once for all small leaves.
+    """
+    return stacked.norms_sq(rows) if origin is None else stacked.distances_sq(rows, origin)
+
+
+@jax.jit
+def squared_length(tree: PyTree) -> Array:
+    """Return ‖tree‖², like `squared_lengths`: [...] -> float[]."""
+    return stacked.norm_sq(tree)
+
+
 def lengths(rows: PyTree) -> Array:
     """Return the Euclidean norm of each row: [k, ...] -> float[k]."""
-    return jnp.sqrt(stacked.norms_sq(rows)).astype(float)
+    return jnp.sqrt(squared_lengths(rows)).astype(float)
 
 
 def length(tree: PyTree) -> Array:
     """Return the Euclidean norm: [...] -> float[]."""
-    return jnp.sqrt(stacked.norm_sq(tree)).astype(float)
+    return jnp.sqrt(squared_length(tree)).astype(float)
 
 
 def distances(rows: PyTree, params: Params) -> Array:
     """Return the distance of each row from `params`: [k, ...] and [...] -> float[k]."""
-    return jnp.sqrt(stacked.distances_sq(rows, params)).astype(float)
+    return jnp.sqrt(squared_lengths(rows, params)).astype(float)
 
 
 def measure_contraction(new: Array, before: Array, after: Array) -> Accounts:

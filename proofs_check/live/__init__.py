@@ -28,6 +28,12 @@ The checks take a few passes over the active workers' rows, which costs less tha
 additional gradient of a CNN. `check_run` also measures `metrics.curvature_distance`, at
 most once in 13 steps.
 
+A model with more than 2²⁰ parameters is compared on a fixed sample: up to 8,192 evenly
+spaced entries of each leaf with more than 16,384, and all entries of the other leaves. A
+fault that touches only entries outside the sample goes unnoticed, unless it breaks a
+bound. Finiteness, distances and bounds always cover the whole model, and
+`all_entries=True` compares all entries.
+
 Some states hold tables, such as a server's snapshots or a ring buffer of past
 parameters. A table is "large" if it has more than 8 rows, and more than two rows for
 each active worker. Small tables are compared in full in every step. A step reads only a
@@ -77,7 +83,7 @@ from elastic_jax._core import descriptions
 from elastic_jax.base import Algorithm, Params, Problem, PyTree
 from elastic_jax.metrics import Metric, Running
 from elastic_jax.run._scratch import Scratch
-from proofs_check.live import answer, carried as carry, sums, verdict as judged
+from proofs_check.live import answer, carried as carry, places, sums, verdict as judged
 from proofs_check.live.carried import (
     Check as Check,
     Record as Record,
@@ -106,7 +112,9 @@ NAME = carry.NAME
 """The name to give the metric in `run.run`, so that `Watch` can find it."""
 
 
-def checks(algorithm: Algorithm, params: Params, problem: Problem | None = None) -> tuple[Check, ...]:
+def checks(
+    algorithm: Algorithm, params: Params, problem: Problem | None = None, *, all_entries: bool = False
+) -> tuple[Check, ...]:
     """Return the checks for a run of `algorithm`, to pass to `metric` and `Watch`.
 
     The result includes the checks that are skipped, each with its reason.
@@ -116,8 +124,10 @@ def checks(algorithm: Algorithm, params: Params, problem: Problem | None = None)
         params: [...], the parameters of the run. Only their shapes matter.
         problem: the problem of the run. It adds a check of the descent lemma, if the
             smoothness L is known and the training set is small.
+        all_entries: compare every entry of a model with more than 2²⁰ parameters, instead
+            of a sample. The step then needs memory for its old and its new state.
     """
-    return chosen(algorithm, params, problem)
+    return chosen(algorithm, params, problem, all_entries=all_entries)
 
 
 def metric(checks: Sequence[Check], every: int = 1) -> Metric:
@@ -128,7 +138,7 @@ def metric(checks: Sequence[Check], every: int = 1) -> Metric:
     would choose other checks.
     """
     labels = [check.label for check in checks if check.measure is not None]
-    live_metric = _metric_for_labels(checks, every, [carry.DISTANCES, carry.SUMS, *labels])
+    live_metric = _metric_for_labels(checks, every, [carry.DISTANCES, carry.SUMS, carry.PLACES, *labels])
     live_metric.resumed = partial(_resume_metric, checks, every)
     return cast(Metric, live_metric)
 
@@ -143,7 +153,8 @@ def _resume_metric(checks: Sequence[Check], every: int, leaves: Sequence[str], r
         sum_names = [leaf.partition(".")[2] for leaf in leaves if leaf.startswith(f"{carry.SUMS}.")]
         return _metric_for_labels(checks, every, [leaf.partition(".")[0] for leaf in leaves], sum_names)
     if isinstance(recorded, dict) and "checks" in recorded:  # it was stopped before it saved a measurement
-        return _metric_for_labels(checks, every, [carry.DISTANCES, carry.SUMS, *recorded["checks"]])
+        places = [carry.PLACES] if "all_entries" in recorded else []
+        return _metric_for_labels(checks, every, [carry.DISTANCES, carry.SUMS, *places, *recorded["checks"]])
     return None
 
 
@@ -160,13 +171,16 @@ def _metric_for_labels(
 
     n = max((check.num_workers for check in checks), default=1)
     start: Any = carry.start
+    has_places = carry.PLACES in labels
     if carry.DISTANCES in labels:
-        start = partial(carry.start_with_summary, num_workers=n, sum_names=tuple(sum_names))
+        start = partial(carry.start_with_summary, num_workers=n, sum_names=tuple(sum_names), has_places=has_places)
     running = Running(partial(start, **keywords), partial(carry.update, **keywords, every=every), carry.read)
 
-    live_metric = descriptions.remember(
-        metrics.metric(running, every), "live.metric", {"checks": sorted(measures), "every": every}
-    )
+    described: dict[str, Any] = {"checks": sorted(measures), "every": every}
+    if has_places:  # so that a run cannot begin on a sample, and end with an answer for all entries
+        variant = carry.variant_of(measures.values())
+        described["all_entries"] = variant is None or not variant.is_sampled
+    live_metric = descriptions.remember(metrics.metric(running, every), "live.metric", described)
     live_metric.begun = plan and partial(carry.begun, plan=plan)
     return live_metric
 
@@ -195,7 +209,22 @@ class Watch:
             record = carried[NAME].get(label) if is_watched else None
             if record is not None and np.any(np.asarray(record.first_violated) >= 0):
                 self._reported.add(check.label)
-                self._tell(judged.describe_violation(judged.verdict(check, record)))
+                place = carry.place_of(carried[NAME], label)
+                self._tell(judged.describe_violation(_verdict_with_place(check, record, place)))
+
+
+def _verdict_with_place(check: Check, record: Record, place: np.ndarray | None, resolution: float = np.inf) -> Verdict:
+    """Return the verdict on a check; its reason names the place of the first violation.
+
+    `place` is int32[], or [S] with seeds, or None if the run does not record places.
+    """
+    found = judged.verdict(check, record, resolution)
+    variant = carry.variant_of([check.measure])
+    if found.first_violated is None or place is None or variant is None:
+        return found
+    seed = np.argmax(np.atleast_1d(record.first_violated) == found.first_violated)
+    where = places.describe(variant.params, int(np.atleast_1d(place)[seed]))
+    return found._replace(reason="; ".join(filter(None, [where, found.reason])))
 
 
 def verdicts(checks: Sequence[Check], values: PyTree) -> list[Verdict]:
@@ -216,7 +245,9 @@ def verdicts(checks: Sequence[Check], values: PyTree) -> list[Verdict]:
             return judged.verdict(check._replace(reason=reason), None)
         record = Record(*(np.asarray(part)[..., -1] for part in values[label]))  # type: ignore[arg-type]
         resolutions = values.get(carry.RESOLUTIONS, {}).get(label, [np.inf])
-        found = judged.verdict(check, record, float(np.max(np.asarray(resolutions)[..., -1])))
+        place = carry.place_of(values, label)
+        last_place = None if place is None else place[..., -1]
+        found = _verdict_with_place(check, record, last_place, float(np.max(np.asarray(resolutions)[..., -1])))
         if found.statement == "EC:X1" and found.verdict == "holds" and variant and _is_out_of_reach(variant, num_steps):
             return found._replace(verdict="vacuous", reason="no run of this length could exceed the bound")
         return found
@@ -231,6 +262,7 @@ def check_run(
     *,
     problem: Problem | None = None,
     every: int = 10,
+    all_entries: bool = False,
     **options: Any,
 ) -> Summary:
     """Run an algorithm, check every step, and report on its elastic consistency.
@@ -248,18 +280,20 @@ def check_run(
             constants, or are measured by the metrics "curvature" and "grad_variance".
         every: >= 1, the number of steps between two points of the figure. The constant
             B and the verdicts always cover all steps.
+        all_entries: compare every entry of a large model instead of a sample; see `checks`.
         **options: arguments of `run.run`, which requires `num_steps` and `key`. With a
             `run_dir`, the files of `Summary.save` are written there too.
 
     Raises:
         Diverged: a loss is not finite. The other errors of `run.run` can occur too.
     """
-    run_checks = checks(algorithm, params, problem)
+    run_checks = checks(algorithm, params, problem, all_entries=all_entries)
     all_metrics = {**(options.pop("metrics", None) or {}), NAME: metric(run_checks, every)}
     extra_metrics = answer.extra_metrics(algorithm, run_checks, problem, every, all_metrics, options.get("run_dir"))
     all_metrics = extra_metrics | all_metrics
     result = run.run(algorithm, params, data, metrics=all_metrics, **{"watch": Watch(run_checks)} | options)
-    summary = _summary_of(algorithm, params, result, verdicts(run_checks, result.history[NAME][1]), problem)
+    found = verdicts(run_checks, result.history[NAME][1])
+    summary = _summary_of(algorithm, params, result, found, problem, all_entries=all_entries)
     if not isinstance(options.get("run_dir"), Scratch | None):
         summary.save(options["run_dir"])
     return summary

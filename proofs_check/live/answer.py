@@ -23,7 +23,7 @@ from elastic_jax.routes._route import UNDECLARED
 from elastic_jax.run import Result, _doubts
 from elastic_jax.run._scratch import Scratch
 from elastic_jax.run._storage import run_folder
-from proofs_check.live import carried, growth, routed, theorem, trusted
+from proofs_check.live import carried, coverage, growth, places, routed, theorem, trusted
 from proofs_check.live.variant import Variant, declared_distance, fraction_lost, is_out_of_reach, promised
 from proofs_check.live.verdict import Verdict
 
@@ -189,6 +189,9 @@ class Answer:
 
         is_users = not descriptions.is_ours(getattr(self.variant.module, "build", None))
         violated = [check for check in self.verdicts if check.verdict == "violated"]
+        for check in violated:
+            if place := places.find_in(check.reason):
+                yield f"In step {check.first_violated}, {check.statement} is violated {place}."
         if is_users and any(check.id == "route" or check.what == routed.EQUATIONS for check in violated):
             yield "If your method is meant to differ from its `ROUTE` or `INVARIANTS`, change or delete that entry."
         if is_users and any(check.id == "gradients" for check in violated):
@@ -205,11 +208,14 @@ class Answer:
         """Yield what was taken on trust, misspelt, or inferred from names."""
         has_shifts = self.sums["num_shifts"].any() if "num_shifts" in self.sums else True
         yield trusted.describe(self.variant, self.verdicts, has_unchecked_shift=bool(has_shifts))
+        yield from coverage.describe_sample(self.variant)
+        if not (self.has_diverged or self.counts["violated"] or self.counts["undecided"]):
+            yield from coverage.describe_hidden(self.variant, self.result, self.verdicts)
         yield from self.limits
         yield from misspellings.find(self.variant.algorithm, self.variant.state)
 
         guessed = [each for each in self.variant.declarations.invariants if each.inferred_from]
-        reasons = {check.reason for check in self.verdicts if check.verdict != "skipped"}
+        reasons = " ".join(check.reason for check in self.verdicts if check.verdict != "skipped")
         names = dict.fromkeys(f"`{each.inferred_from}`" for each in guessed if describe_guess(each) in reasons)
         if names:
             yield (

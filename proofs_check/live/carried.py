@@ -12,18 +12,19 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from jax import Array
 
-from elastic_jax import stacked
 from elastic_jax._core import pytrees
-from elastic_jax._methods import stored
+from elastic_jax._methods import stored, view_gaps
 from elastic_jax._methods.roles import ByRole
 from elastic_jax.base import PyTree
 from elastic_jax.metrics import Moment
-from elastic_jax.routes._route import open_accounts
+from elastic_jax.routes._route import open_accounts, squared_lengths
 from proofs_check import cases
-from proofs_check.live import gradients, graphs, rounding, routed, sums, tables
-from proofs_check.live.ledger import Plan
+from proofs_check.live import entries, gradients, graphs, lockstep, places, rounding, routed, sums, tables
+from proofs_check.live.entry_mixing import Model
+from proofs_check.live.ledger import Ledger, Plan
 from proofs_check.live.rounding import Comparison, Step
 from proofs_check.live.variant import Variant
 
@@ -198,6 +199,11 @@ Runs of version 0.3 have neither this key nor `ACCOUNTS`.
 """
 ACCOUNTS = "accounts"
 """Key of a route's accounts. Like the ledger, they are not recorded in measurements."""
+PLACES = "places"
+"""Key of the place of each check's first violation, in the order of the sorted labels.
+
+Runs of version 0.5 and the states of `checked` do not have it.
+"""
 
 
 def start_with_summary(
@@ -207,6 +213,7 @@ def start_with_summary(
     plan: Plan | None = None,
     variant: Variant | None = None,
     sum_names: Iterable[str] = sums.NAMES,
+    has_places: bool = False,
 ) -> dict[str, PyTree]:
     """Return the result of `start`, extended by `DISTANCES` and `RESOLUTIONS`.
 
@@ -216,6 +223,8 @@ def start_with_summary(
         DISTANCES: jnp.full(min(num_workers, MOST_WORKERS), -1, jnp.float32),
         RESOLUTIONS: {label: jnp.full((), jnp.inf, jnp.float32) for label in measures},
     }
+    if has_places:
+        carried[PLACES] = jnp.full(len(measures), places.NOWHERE, jnp.int32)
     if variant is not None:
         carried[SUMS] = {name: jnp.zeros(()) for name in sum_names}
         if any(map(needs_route, measures.values())):
@@ -265,14 +274,46 @@ def update(
     variant: Variant | None = None,
 ) -> dict[str, PyTree]:
     """Return the records after one more step, which `moment` describes."""
-    accumulated = carried["largest_grad"], carried["drift"]
     checked = variant_of(measures.values())
-    fields = rounding.NO_FIELDS if checked is None else checked.sizes
-    if plan is None:
-        step = rounding.measure_step(moment, *accumulated, fields=fields)
-        ledger = None
-    else:
-        step, ledger = tables.measure_step(plan, carried[LEDGER], moment, *accumulated, fields)
+    num_workers = checked.algorithm.num_workers if checked else 1
+    blocks, model = layout_of(moment.params, num_workers, is_sampled=checked is not None and checked.is_sampled)
+
+    def check_step() -> dict[str, PyTree]:
+        accumulated = carried["largest_grad"], carried["drift"]
+        fields = rounding.NO_FIELDS if checked is None else checked.sizes
+        if plan is not None:
+            step, ledger = tables.measure_step(plan, carried[LEDGER], moment, *accumulated, fields, blocks)
+            return _record_step(carried, step, ledger, measures, every, variant)
+
+        is_entrywise = checked is not None and not gradients.mixes_entries(moment, checked.algorithm, model)
+        has_own_checks = any(measure and not isinstance(measure, Measure) for measure in measures.values())
+        bounds_drift = checked is None or has_own_checks or view_gaps.UNDELIVERED in checked.reasons
+        step = rounding.measure_step(
+            moment, *accumulated, None, (), fields, blocks, is_entrywise=is_entrywise, bounds_drift=bounds_drift
+        )
+        return _record_step(carried, step, None, measures, every, variant)
+
+    return dict(lockstep.evaluate(check_step, blocks, model))
+
+
+def layout_of(params: PyTree, num_workers: int, *, is_sampled: bool) -> tuple[Sequence[entries.Block], Model]:
+    """Return the arguments of `lockstep.evaluate` for these parameters."""
+    leaves = jax.tree.leaves(params)
+    return entries.blocks_of(leaves, is_sampled=is_sampled, is_on_mesh=entries.is_on_mesh(leaves)), Model(
+        leaves, num_workers
+    )
+
+
+def _record_step(
+    carried: dict[str, PyTree],
+    step: Step,
+    ledger: Ledger | None,
+    measures: Measures,
+    every: int,
+    variant: Variant | None,
+) -> dict[str, PyTree]:
+    """Make the comparisons of a step, and return the records after it."""
+    moment = step.moment
     new = {**carried, "largest_grad": step.largest_grad, "drift": step.drift}
 
     has_flow = ACCOUNTS in carried and moment.key is not None
@@ -280,8 +321,10 @@ def update(
     if variant is not None and has_flow:
         step, new[ACCOUNTS] = routed.advance(step, variant, carried[ACCOUNTS])
 
+    # a user's check may mix entries, so it gets all of them, with the sizes of the leaves
+    whole = rounding.with_entries(step, rounding.Entries(layout_of(step.params, 1, is_sampled=False)[0]))
     comparisons = {
-        label: measure(step)
+        label: measure(step if isinstance(measure, Measure) else whole)
         for label, measure in measures.items()
         if measure and (has_flow or not needs_route(measure)) and (moment.key is not None or not needs_key(measure))
     }
@@ -289,6 +332,10 @@ def update(
         label: _update_record(carried[label], comparison, moment.num_steps) for label, comparison in comparisons.items()
     }
     notes = {name: note for comparison in comparisons.values() for name, note in comparison.notes.items()}
+
+    if PLACES in carried:
+        found = [_new_place(carried[label], comparisons.get(label)) for label in sorted(measures)]
+        new[PLACES] = jnp.minimum(carried[PLACES], jnp.array(found, jnp.int32))
 
     if variant is not None:
         terms = sums.of_step(step, variant, is_shift_checked="shift" in notes)
@@ -308,9 +355,22 @@ def update(
     return new
 
 
+def _new_place(record: Record, comparison: Comparison | None) -> Any:
+    """Return the place of a check's first violation if it is in this step, int32[]."""
+    if comparison is None or rounding.PLACE not in comparison.notes:
+        return places.NOWHERE
+    is_first = comparison.is_measured & ~(comparison.ratio <= 1) & (record.first_violated < 0)
+    return jnp.where(is_first, comparison.notes[rounding.PLACE], places.NOWHERE)
+
+
+def place_of(values: Mapping[str, PyTree], label: str | None) -> np.ndarray | None:
+    """Return the places of a check in carried or measured values; None if they have none."""
+    return np.asarray(values[PLACES])[..., sorted(values[RESOLUTIONS]).index(label)] if PLACES in values else None
+
+
 def _update_max_distances(previous: Array, step: Step) -> Array:
     """Update each worker's largest ‖x - v‖² with this step: float32[w] -> float32[w]."""
-    distances = stacked.distances_sq(step.info.views, step.params).astype(jnp.float32)
+    distances = squared_lengths(step.info.views, step.params).astype(jnp.float32)
     is_worker_slot = (
         jnp.minimum(step.info.workers, len(previous) - 1)[None] == jnp.arange(len(previous), dtype=jnp.int32)[:, None]
     )

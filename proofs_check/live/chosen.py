@@ -46,12 +46,14 @@ The limit keeps f and ∇f cheap enough to compute in every step.
 """
 
 
-def chosen(algorithm: Algorithm, params: Params, problem: Problem | None) -> tuple[Check, ...]:
+def chosen(
+    algorithm: Algorithm, params: Params, problem: Problem | None, *, all_entries: bool = False
+) -> tuple[Check, ...]:
     """Return all checks for a run, including the skipped checks. See `live.checks`."""
     arguments.instance("algorithm", algorithm, Algorithm, "made by a variant's build")
     arguments.arrays("params", params)
 
-    variant = Variant(algorithm, params)
+    variant = Variant(algorithm, params, all_entries=arguments.flag("all_entries", all_entries))
     misspellings.warn(algorithm, variant.state)
     return _checks_of(variant, problem)
 

@@ -22,7 +22,9 @@ from elastic_jax import stacked
 from elastic_jax._core.tracing import replaced_oracle
 from elastic_jax._methods import stored
 from elastic_jax.base import Algorithm, Info, PyTree
+from elastic_jax.metrics import Moment
 from proofs_check.live import rounding
+from proofs_check.live.entry_mixing import Model
 from proofs_check.live.rounding import Comparison, Step
 
 
@@ -69,6 +71,26 @@ def are_at_views(step: Step, *, algorithm: Algorithm) -> Comparison:
         numberings += [jnp.arange(k, dtype=jnp.int32), jnp.zeros(k, jnp.int32)]
     expected = (_stand_in_grads(views, workers, algorithm.num_workers) for workers in numberings)
     return rounding.best(*(close(stacked.subtract(grads, stacked.like(rows, grads))) for rows in expected))
+
+
+def mixes_entries(step: Moment, algorithm: Algorithm, model: Model) -> bool:
+    """Return whether a step or its x mixes the entries of a leaf, outside the oracle.
+
+    Norms do not count: their errors are relative to the entry that they scale. Without
+    the step's key, mixing cannot be ruled out.
+    """
+    if step.key is None:
+        return True
+    algorithm = step.algorithm or algorithm
+
+    def trace(key: Array, state: PyTree, data: PyTree) -> PyTree:
+        return algorithm.global_params(state), _step_with_stand_in(algorithm, [], key, state, data)
+
+    # without the mesh, on which sums over workers reshape the leaves
+    types = jax.tree.map(jax.typeof, (step.key, stored.unwrap_sweep_state(step.state), step.data))
+    inputs = jax.tree.map(lambda each: jax.ShapeDtypeStruct(each.shape, each.dtype, weak_type=each.weak_type), types)
+    program = jax.make_jaxpr(trace)(*inputs)
+    return any(model.is_mixed_by(equation, counts_norms=False) for equation in program.eqns)
 
 
 def _step_with_stand_in(algorithm: Algorithm, calls: list[_Call], key: Array, state: PyTree, data: PyTree) -> Info:

@@ -31,7 +31,16 @@ def has_declared_states(step: Step) -> Comparison:
     else:
         actual = stacked.take_rows(step.new_state.opt_states, _active_rows(step))
         expected = stacked.where_rows(info.workers >= 0, _states_at_end(step, stepped), actual)
-    return rounding.same(actual, expected, before, stepped, num_terms=len(info.workers), params=step.params)
+    return rounding.same(
+        actual,
+        expected,
+        before,
+        stepped,
+        num_terms=len(info.workers),
+        params=step.params,
+        step=step,
+        workers=info.workers,
+    )
 
 
 def has_optimizer_updates(step: Step) -> Comparison:
@@ -39,7 +48,7 @@ def has_optimizer_updates(step: Step) -> Comparison:
     _, updates, _ = _step_optimizers(step)
     if _is_shared(step):
         errors = stacked.subtract(move_of(step.info), updates)
-        return rounding.close(step, errors, num_terms=step.num_terms)._replace(notes={"shift": ()})
+        return rounding.with_note(rounding.close(step, errors, num_terms=step.num_terms), "shift")
     return rounding.close(step, rounding.only_used(step.info.workers, stacked.subtract(step.info.updates, updates)))
 
 

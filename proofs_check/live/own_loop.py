@@ -13,7 +13,8 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from typing import Any
+from functools import partial
+from typing import Any, cast
 
 import jax
 import jax.numpy as jnp
@@ -22,15 +23,16 @@ import optax
 from jax import Array
 
 from elastic_jax import base, stacked
-from elastic_jax._core import arguments, opt_states, pytrees
+from elastic_jax._core import arguments, arrays, opt_states, pytrees
 from elastic_jax.base import Algorithm, PyTree
 from elastic_jax.metrics import Moment
 from elastic_jax.own_loop import Transformation
+from elastic_jax.routes._route import squared_length, squared_lengths
 from elastic_jax.run import Result
 from elastic_jax.run._outcome import MAX_UNMOVED_FRACTION
 from elastic_jax.run._start import init_metric_carry
 from proofs_check import live
-from proofs_check.live import carried, summary
+from proofs_check.live import carried, entries, lockstep, magnitudes, summary
 
 NUM_WINDOWS = 128
 _TEMPLATES = "elastic_jax.laws.examples."
@@ -40,15 +42,20 @@ UNSEEN = (
 )
 
 
-def checked(tx: Transformation) -> Checked:
+def checked(tx: Transformation, *, all_entries: bool = False) -> Checked:
     """Add the checks of `train --prove` to a transformation from `as_optax`.
 
     The returned transformation gives the same updates as `tx`, and checks every step.
     Call its `summary` with the optimiser state to get the report. Pass the losses to
     `update` as `value=`, so that `summary` notices a loss that blows up.
+
+    Args:
+        tx: the transformation to check.
+        all_entries: compare every entry of a large model instead of a sample; see
+            `live.checks`. The state does not record this choice, so keep it when you resume.
     """
     arguments.instance("tx", tx, Transformation, "made by elastic_jax.as_optax")
-    stepper = replace(tx._stepper, observer=_Observer(tx.algorithm))
+    stepper = replace(tx._stepper, observer=_Observer(tx.algorithm, arguments.flag("all_entries", all_entries)))
     return Checked(stepper.init, stepper.update)
 
 
@@ -76,14 +83,17 @@ class Checked(Transformation):
         values = pytrees.batch_of_one(records) | pytrees.take(windows, slice(len(steps)))
 
         params = self.global_params(opt_state)
-        checks = _checks(self.algorithm, params)
+        all_entries = cast(_Observer, self._stepper.observer).all_entries
+        checks = _checks(self.algorithm, params, all_entries)
         state = self._field(opt_state, "variant")
         result = Result(state, params, {live.NAME: (steps, values)}, num_steps, 0.0, 0.0, None, None, 0)
         update_sq = float(values[carried.SUMS]["update_sq"].sum()) / num_steps
         limits = [UNSEEN, *_describe_rounding(self.algorithm, params, update_sq)]
         if any(check.plan for check in checks):
             limits.append("Idle rows of large tables are checked in turn, so recent damage to one may not show yet.")
-        return summary.of_run(self.algorithm, params, result, live.verdicts(checks, values), limits=limits)
+        return summary.of_run(
+            self.algorithm, params, result, live.verdicts(checks, values), limits=limits, all_entries=all_entries
+        )
 
 
 def _describe_rounding(algorithm: Algorithm, params: PyTree, update_sq: float) -> Iterator[str]:
@@ -127,22 +137,24 @@ def _count_unmoved(leaves: list[Array], update: float) -> Array:
     return jnp.stack([count(leaf) for leaf in leaves]).sum()
 
 
-def _checks(algorithm: Algorithm, params: PyTree) -> list[live.Check]:
+def _checks(algorithm: Algorithm, params: PyTree, all_entries: bool) -> list[live.Check]:
     skipped = {"gradients": "your loop computes them"}
     if (algorithm.variant or "").startswith(_TEMPLATES):  # flax and orbax could not restore a state with another record
         skipped["optimizers"] = "saved states of 0.5.0 do not have its record; a copy from `elastic-jax new` is checked"
     return [
         live.Check(check.id, check.what, reason=skipped[check.id]) if check.id in skipped else check
-        for check in live.checks(algorithm, pytrees.shapes(params))
+        for check in live.checks(algorithm, pytrees.shapes(params), all_entries=all_entries)
     ]
 
 
 @dataclass(frozen=True)
 class _Observer:
     algorithm: Algorithm
+    all_entries: bool = False
 
     def start(self, state: PyTree) -> PyTree:
         records = init_metric_carry(self._metric(state), self.algorithm, state)
+        del records[carried.PLACES]  # flax and orbax could not restore a state of 0.5.0
         rows = jax.tree.map(lambda leaf: jnp.repeat(leaf[None], NUM_WINDOWS + 1, axis=0), _of_step(records))
         return {"records": records, "windows": rows}
 
@@ -158,8 +170,34 @@ class _Observer:
         }
         return {"records": records, "windows": windows}
 
+    def read_ahead(self, state: PyTree, views: PyTree) -> Array | None:
+        params = self.algorithm.global_params(state)
+        if self.all_entries or not entries.is_sampled(params):
+            return None
+        return lockstep.evaluate(
+            partial(_read_state, state, params, views),
+            *carried.layout_of(params, self.algorithm.num_workers, is_sampled=True),
+        )
+
     def _metric(self, state: PyTree) -> Any:
-        return live.metric(_checks(self.algorithm, jax.eval_shape(self.algorithm.global_params, state)))
+        params = jax.eval_shape(self.algorithm.global_params, state)
+        return live.metric(_checks(self.algorithm, params, self.all_entries))
+
+
+def _read_state(state: PyTree, params: PyTree, views: PyTree) -> Array:
+    """Return True, bool[], computed from all that the checks read of a state before its step.
+
+    XLA merges these reads with the checks' own.
+    """
+    blocks, _ = carried.layout_of(params, 1, is_sampled=True)
+    is_like_params = partial(entries.is_like, params)
+    nodes = [*jax.tree.leaves(state, is_leaf=is_like_params), params]
+    trees = [jax.tree.leaves(node) for node in nodes if is_like_params(node)]
+    reads = [squared_lengths(views, params), squared_length(params)]
+    for block in blocks:
+        reads += [magnitudes.zero_sums(block, jax.tree.leaves(tree))[0] for tree in (views, params)]
+        reads += [block.gather(leaves) for leaves in trees if block.fits(leaves) and arrays.has_float_dtype(leaves[0])]
+    return jnp.logical_not(sum(map(magnitudes.zero_sum, reads)) > 0)
 
 
 def _of_step(records: dict[str, PyTree]) -> dict[str, PyTree]:

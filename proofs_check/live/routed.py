@@ -7,6 +7,7 @@ earlier steps do not weaken the comparison.
 """
 
 from collections.abc import Iterator
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -45,7 +46,8 @@ def advance(step: Step, variant: Variant, accounts: PyTree) -> tuple[Step, PyTre
     size = length(step.params) + jnp.max(rounding.only_used(step.info.workers, excursions))
     bounds, exact = settle(flow, accounts[0])
     rounded_bounds, rounded = settle(flow, accounts[1], 2 * rounding.eps(step.params) * size)
-    return step._replace(declared={"flow": flow, "bounds": bounds, "rounded_bounds": rounded_bounds}), (exact, rounded)
+    results = {"flow": flow, "bounds": bounds, "rounded_bounds": rounded_bounds}
+    return step._replace(declared={**step.declared, **results}), (exact, rounded)
 
 
 def is_within_accounts(step: Step, *, has_drift: bool) -> Comparison:
@@ -82,31 +84,39 @@ def _compare_with_flow(step: Step, flow: routes.Flow) -> Comparison:
     flow = use_slack(flow, step.new_state, step.info)
     info = dict(flow.info)
     shift = info.pop("shift", None)
-    comparisons = [rounding.same(getattr(step.new_state, name), value) for name, value in flow.schedule.items()]
+    comparisons = [
+        rounding.same(getattr(step.new_state, name), value, step=step, workers=tables.workers_of(step, name))
+        for name, value in flow.schedule.items()
+    ]
     comparisons += [rounding.same(getattr(step.info, name), value) for name, value in info.items()]
     if shift is not None:
-        comparisons.append(_compare_params(step, step.info.shift, shift)._replace(notes={"shift": ()}))
+        comparisons.append(rounding.with_note(_compare_params(step, step.info.shift, shift, ()), "shift"))
     if flow.views is not None:
-        comparisons.append(_compare_params(step, *rounding.only_used(step.info.workers, (step.info.views, flow.views))))
+        views, expected = rounding.only_used(step.info.workers, (step.info.views, flow.views))
+        comparisons.append(_compare_params(step, views, expected, step.info.workers))
 
     params = {name: value for name, value in flow.params.items() if jax.tree.leaves(value)}
-    step = rounding.relative_to(step, step.sizes, *(getattr(step.state, name) for name in params))
-    comparisons += [_compare_params(step, getattr(step.new_state, name), value) for name, value in params.items()]
+    step = rounding.including(step, *(getattr(step.state, name) for name in params))
+    for name, value in params.items():
+        comparisons.append(_compare_params(step, getattr(step.new_state, name), value, tables.workers_of(step, name)))
     for name, (indices, rows) in flow.rows.items():
         if jax.tree.leaves(rows):
             comparisons += _compare_rows(step, name, indices, rows)
     return rounding.worst(rounding.holds(jnp.array(True)), *comparisons)
 
 
-def _compare_params(step: Step, actual: PyTree, expected: PyTree) -> Comparison:
+def _compare_params(step: Step, actual: PyTree, expected: PyTree, workers: Any) -> Comparison:
     """Compare two trees like the parameters, in the precision of the parameters.
 
-    Frozen leaves are left out, since they do not take the route.
+    Frozen leaves are left out, since they do not take the route. `workers` is as in
+    `rounding.close`.
     """
     errors = stacked.like(stacked.subtract(actual, expected), step.params)
     if step.declared.get("optimizer") is not None:
         errors = frozen.zero_frozen_leaves(step.optimizer, step.params, errors)
-    return rounding.close(step, errors, num_terms=len(step.info.workers))
+    return rounding.close(
+        rounding.as_mixed_in(step, expected), errors, num_terms=len(step.info.workers), workers=workers
+    )
 
 
 def _compare_rows(step: Step, field: str, indices: Array, rows: PyTree) -> Iterator[Comparison]:
@@ -116,6 +126,7 @@ def _compare_rows(step: Step, field: str, indices: Array, rows: PyTree) -> Itera
     """
     table = getattr(step.new_state, field)
     old_rows = stacked.take_rows(getattr(step.state, field), indices)
-    yield _compare_params(rounding.relative_to(step, step.sizes, old_rows), stacked.take_rows(table, indices), rows)
+    workers = indices if len(tables.workers_of(step, field)) else ()
+    yield _compare_params(rounding.including(step, old_rows), stacked.take_rows(table, indices), rows, workers)
     yield tables.were_read(step, field, indices, old_rows)
     yield tables.are_stored(step, field, indices, lambda index: stacked.take_row(table, index))

@@ -5,7 +5,7 @@ x_t - v_t^i are in the module `views`. The fields of the state are read by the r
 that an invariant gives them; see `elastic_jax.invariants`.
 """
 
-from functools import partial, reduce
+from functools import partial
 from typing import Any
 
 import jax
@@ -17,6 +17,7 @@ from elastic_jax import stacked
 from elastic_jax.base import Params, PyTree
 from elastic_jax.deadlines import Deadline
 from elastic_jax.metrics import Measure
+from elastic_jax.routes._route import squared_length, squared_lengths
 from proofs_check.live import ledger, rounding, tables
 from proofs_check.live.messages import unapplied
 from proofs_check.live.rounding import Comparison, Step
@@ -27,8 +28,8 @@ NEAR = 1e-5
 
 def is_finite(step: Step) -> Comparison:
     """Check that x_t, x_{t+1} and the views in used slots are finite."""
-    trees = step.params, step.new_params, rounding.only_used(step.info.workers, step.info.views)
-    return rounding.holds(reduce(jnp.logical_and, [jnp.all(jnp.isfinite(leaf)) for leaf in jax.tree.leaves(trees)]))
+    of_views = rounding.are_finite(step, step.info.views, step.info.workers)
+    return rounding.worst(of_views, *(rounding.are_finite(step, params) for params in (step.params, step.new_params)))
 
 
 def has_weights(
@@ -201,7 +202,7 @@ def is_contracted(step: Step, *, lost: float) -> Comparison:
     """
     uncompressed = stacked.scale(-step.step_size, rounding.only_used(step.info.workers, step.info.grads))
     residuals = stacked.subtract(rounding.only_used(step.info.workers, step.info.updates), uncompressed)
-    return rounding.at_most(step, stacked.norms_sq(residuals), lost * stacked.norms_sq(uncompressed))
+    return rounding.at_most(step, squared_lengths(residuals), lost * squared_lengths(uncompressed))
 
 
 def has_small_memories(step: Step, *, lost: float) -> Comparison:
@@ -214,8 +215,8 @@ def has_small_memories(step: Step, *, lost: float) -> Comparison:
     new = step.new_state.memories
     all_active = workers.shape[0] == stacked.num_rows(old)
     before, after = (rows if all_active else stacked.take_rows(rows, workers) for rows in (old, new))
-    uncompressed_sq = stacked.norms_sq(stacked.add(before, step.info.updates))
-    contraction = rounding.at_most(step, stacked.norms_sq(after), lost * uncompressed_sq)
+    uncompressed_sq = squared_lengths(stacked.add(before, step.info.updates))
+    contraction = rounding.at_most(step, squared_lengths(after), lost * uncompressed_sq)
     if all_active:
         return contraction
     others_unchanged = tables.are_stored(step, "memories", workers, partial(stacked.take_row, new))
@@ -234,9 +235,9 @@ def has_near_estimates(step: Step, *, lost: float, is_before_mixing: bool) -> Co
     state = step.state
     new_state = step.new_state
     rows = stacked.add(state.local_params, step.info.updates) if is_before_mixing else new_state.local_params
-    after = stacked.norms_sq(stacked.subtract(rows, new_state.estimates))
-    before = stacked.norms_sq(stacked.subtract(rows, state.estimates))
-    return rounding.at_most(step, after, lost * before, scale=jnp.max(stacked.norms_sq(rows)))
+    after = squared_lengths(stacked.subtract(rows, new_state.estimates))
+    before = squared_lengths(stacked.subtract(rows, state.estimates))
+    return rounding.at_most(step, after, lost * before, scale=jnp.max(squared_lengths(rows)))
 
 
 def keeps_mass(step: Step) -> Comparison:
@@ -284,7 +285,7 @@ def has_mean_of_tables(step: Step) -> Comparison:
     )
     change = stacked.subtract(error, stacked.where(old_ledger.is_known, old_ledger.mean_error, error))
     comparison = rounding.worst(close(change, drift=plan.period * step_drift), close(error, drift=(t + 1) * step_drift))
-    return comparison._replace(notes={"mean_error": stacked.where(is_regular, error, old_ledger.mean_error)})
+    return rounding.with_note(comparison, "mean_error", stacked.where(is_regular, error, old_ledger.mean_error))
 
 
 def is_bounded(step: Step, *, bound: float, has_drift: bool) -> Comparison:
@@ -303,7 +304,7 @@ def is_bounded(step: Step, *, bound: float, has_drift: bool) -> Comparison:
 
 def longest_update(step: Step) -> Array:
     """Return the largest ‖u‖ of the step, float32[]."""
-    squares = rounding.only_used(step.info.workers, stacked.norms_sq(step.info.updates))
+    squares = rounding.only_used(step.info.workers, squared_lengths(step.info.updates))
     return jnp.sqrt(jnp.max(squares).astype(jnp.float32))
 
 
@@ -319,9 +320,9 @@ def is_within(step: Step, claimed: Array, unit: Array, *, has_drift: bool, slack
         slack: an allowance for further rounding errors, in parameter units.
     """
     params = step.params
-    distances = jnp.where(step.info.workers < 0, 0, stacked.distances_sq(step.info.views, params))
+    distances = jnp.where(step.info.workers < 0, 0, squared_lengths(step.info.views, params))
 
-    norm = jnp.sqrt(stacked.norm_sq(params).astype(jnp.float32))
+    norm = jnp.sqrt(squared_length(params).astype(jnp.float32))
     slack += rounding.ALLOWANCE * rounding.eps(params) * (norm + claimed)
     if has_drift:
         slack += stacked.num_elements(params) ** 0.5 * step.drift
@@ -349,7 +350,7 @@ def descends(step: Step, *, objective: Measure, smoothness: float) -> Comparison
         new_value = f(step.new_params)
     change = new_value - value - stacked.vdot(slope, moved)
     scale = rounding.ALLOWANCE * (jnp.abs(value) + jnp.abs(new_value))
-    return rounding.at_most(step, change, smoothness / 2 * stacked.norm_sq(moved), scale=scale)
+    return rounding.at_most(step, change, smoothness / 2 * squared_length(moved), scale=scale)
 
 
 def _weighted_updates(step: Step) -> PyTree:

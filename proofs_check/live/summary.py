@@ -209,10 +209,12 @@ def of_run(
     problem: Problem | None = None,
     *,
     limits: Sequence[str] = (),
+    all_entries: bool = False,
 ) -> Summary:
     """Return the summary of a run that was measured with `live.metric`.
 
     Only the shapes of `params` matter. `limits` are caveats to print with the summary.
+    `all_entries` is the argument with which the checks were chosen.
     """
     steps, values = result.history[carried.NAME]
     if carried.DISTANCES in values:
@@ -223,7 +225,7 @@ def of_run(
         raise ValueError("the stored run was begun without the distances of its views; use another run_dir")
     squares = np.asarray(squares, float).reshape(-1, *squares.shape[-2:]).max(axis=0)
 
-    variant = Variant(algorithm, params)
+    variant = Variant(algorithm, params, all_entries=all_entries)
     step_size = None if variant.not_sgd else variant.declared["step_size"]
     bound = variant.not_sgd or promised(variant)
     distances = np.sqrt(np.where(squares < 0, np.nan, squares))

@@ -12,7 +12,7 @@ from jax import Array
 
 from elastic_jax import stacked
 from elastic_jax._metrics.missed_updates import mean_of_active
-from elastic_jax.routes._route import length, lengths, move_of
+from elastic_jax.routes._route import length, lengths, move_of, squared_lengths
 from proofs_check.live import rounding
 from proofs_check.live.rounding import Step
 from proofs_check.live.variant import Variant
@@ -40,14 +40,14 @@ def of_step(step: Step, variant: Variant, *, is_shift_checked: bool = False) -> 
     mean = partial(mean_of_active, info)
     with jax.numpy_dtype_promotion("standard"):
         alpha = step_size(step.num_steps) if callable(step_size) else step_size
-        distance_sq = mean(stacked.distances_sq(info.views, step.params))
+        distance_sq = mean(squared_lengths(info.views, step.params))
         k = len(info.workers)
         has_equal_weights = jnp.allclose(k * info.weights, 1)
         has_all = k == variant.algorithm.num_workers and jnp.all(jnp.sort(info.workers) == jnp.arange(k))
         terms = {
             "distance_sq": distance_sq,
             "bound_sq": mean(step.declared.get("bounds", 0.0) ** 2),
-            "update_sq": mean(stacked.norms_sq(info.updates)),
+            "update_sq": mean(squared_lengths(info.updates)),
             "loss": mean(info.losses),
             "weighted_distance_sq": alpha * distance_sq,
             "step_size_cubed": alpha**3,

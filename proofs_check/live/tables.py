@@ -18,14 +18,17 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from jax import Array, lax
 from jax.custom_batching import custom_vmap
 
-from elastic_jax import stacked
-from elastic_jax._methods.roles import field_name
+from elastic_jax import base, stacked
+from elastic_jax._methods import stored
+from elastic_jax._methods.roles import field_name, marked
 from elastic_jax.base import Params, PyTree
 from elastic_jax.metrics import Moment
-from proofs_check.live import ledger, rounding
+from proofs_check.live import ledger, magnitudes, rounding
+from proofs_check.live.entries import Block
 from proofs_check.live.ledger import Audit, Ledger, Plan
 from proofs_check.live.rounding import NO_FIELDS, Comparison, Sizes, Step
 
@@ -45,7 +48,7 @@ def ledger_of(plan: Plan, state: PyTree, has_route: bool = False) -> Ledger:
 
 def _global_params_and_sizes(plan: Plan, state: PyTree) -> tuple[Params, list[Array]]:
     """Return x, and each leaf's largest magnitude in the tables that sum to x."""
-    sizes = rounding.largest_in_each([getattr(state, field) for field in plan.summed])
+    sizes = magnitudes.of_leaves([getattr(state, field) for field in plan.summed])
     return stacked.wide(plan.algorithm.global_params(state)), sizes
 
 
@@ -62,7 +65,13 @@ _in_any_seed.def_vmap(lambda _size, _is_batched, is_so: (_in_any_seed(jnp.any(is
 
 
 def measure_step(
-    plan: Plan, old: Ledger, moment: Moment, largest_grad: Array, drift: Array, fields: Sizes = NO_FIELDS
+    plan: Plan,
+    old: Ledger,
+    moment: Moment,
+    largest_grad: Array,
+    drift: Array,
+    fields: Sizes = NO_FIELDS,
+    blocks: Sequence[Block] | None = None,
 ) -> tuple[Step, Ledger]:
     """Measure a step like `rounding.measure_step`, without reading large tables.
 
@@ -73,7 +82,7 @@ def measure_step(
     is_regular = ((moment.num_steps + 1) % plan.period == 0) | _in_any_seed(~old.is_known)
     audit = Audit(plan, old, is_regular | _is_last(moment), is_regular)
     if not plan.has_mean:
-        return rounding.measure_step(moment, largest_grad, drift, audit, fields=fields), new
+        return rounding.measure_step(moment, largest_grad, drift, audit, (), fields, blocks), new
 
     updates = stacked.wide(rounding.only_used(info.workers, info.updates))
     move = stacked.add(stacked.weighted_sum(info.weights, updates), info.shift)
@@ -83,7 +92,7 @@ def measure_step(
     )
     params = stacked.where(old.is_known, old.params, stacked.subtract(new_params, move))
     moment = moment._replace(params=stacked.like(params, info.views), new_params=stacked.like(new_params, info.views))
-    step = rounding.measure_step(moment, largest_grad, drift, audit, [sizes, old.sizes], fields)
+    step = rounding.measure_step(moment, largest_grad, drift, audit, [sizes, old.sizes], fields, blocks)
     next_params, next_sizes = stacked.where(is_regular, (new_params, sizes), (expected, jax.tree.leaves(step.sizes)))
     return step, new._replace(params=next_params, sizes=next_sizes)
 
@@ -97,6 +106,15 @@ def is_large(step: Step, field: str) -> bool:
     if step.audit is None:
         return False
     return field_name(step.state, field) in {*step.audit.plan.fields, *step.audit.plan.of_route}
+
+
+def workers_of(step: Step, field: str) -> Any:
+    """Return the worker of each row of a field, or () if its rows are not workers'."""
+    state = stored.unwrap_sweep_state(getattr(step.state, "whole_state", step.state))
+    rows = getattr(step.state, field)
+    if field_name(step.state, field) not in marked(state, base.Stacked) or not jax.tree.leaves(rows):
+        return ()
+    return np.arange(stacked.num_rows(rows), dtype=np.int32)
 
 
 def audited(step: Step, measure: Callable[[], Comparison]) -> Comparison:
@@ -171,19 +189,19 @@ def are_stored(
     is_written = jnp.zeros(num_rows, bool).at[jnp.where(indices < 0, num_rows, indices)].set(True, mode="drop")
     if not is_large(step, field):
         expected = stacked.where_rows(is_written, stacked.like(jax.tree.leaves(jax.vmap(row)(all_rows)), old), old)
-        return rounding.close(step, stacked.subtract(new, expected))
+        return rounding.close(step, stacked.subtract(new, expected), workers=workers_of(step, field))
 
     def visit_next_row(carry: tuple[Array, Array, list[Array]]) -> tuple[Array, Array, list[Array]]:
         is_pending, fingerprints, errors = carry
         index = jnp.argmax(is_pending).astype(jnp.int32)
-        stored = stacked.take_row(new, index)
+        written = stacked.take_row(new, index)
         errors = lax.cond(
             is_written[index],
-            lambda: rounding.largest_in_each([errors, stacked.subtract(stored, jax.tree.leaves(row(index)))]),
+            lambda: list(map(_worse, errors, stacked.subtract(written, jax.tree.leaves(row(index))))),
             lambda: errors,
         )
         # fingerprint the stored bits: XLA may round the expected row differently wherever it computes it
-        return is_pending.at[index].set(False), fingerprints.at[index].set(ledger.fingerprint(stored)), errors
+        return is_pending.at[index].set(False), fingerprints.at[index].set(ledger.fingerprint(written)), errors
 
     assert step.audit is not None
     name = ledger.name(field_name(step.state, field), num_rows)
@@ -195,7 +213,11 @@ def are_stored(
 
     is_intact = jnp.all(is_written | (new_fingerprints == old_ledger.fingerprints[name])) | ~old_ledger.is_known
     written = rounding.close(step, [error.astype(leaf.dtype) for error, leaf in zip(errors, new, strict=True)])
-    return rounding.worst(written, rounding.holds(is_intact))._replace(notes={name: new_fingerprints})
+    return rounding.with_note(rounding.worst(written, rounding.holds(is_intact)), name, new_fingerprints)
+
+
+def _worse(error: Array, differences: Array) -> Array:
+    return jnp.maximum(error, magnitudes.largest_error(differences))
 
 
 def _select_leaves(step: Step, field: str, rows: PyTree) -> tuple[Step, int, Sequence[Array]]:
@@ -206,6 +228,5 @@ def _select_leaves(step: Step, field: str, rows: PyTree) -> tuple[Step, int, Seq
     """
     structure: Any = jax.tree.structure(step.sizes)
     indices = [index for index, leaf in enumerate(structure.flatten_up_to(rows)) if leaf is not None]
-    sizes = jax.tree.leaves(step.sizes)
     table = jax.tree.leaves(getattr(step.state, field))
-    return step._replace(sizes=[sizes[index] for index in indices]), table[indices[0]].shape[0], jax.tree.leaves(rows)
+    return rounding.of_leaves(step, indices), table[indices[0]].shape[0], jax.tree.leaves(rows)

@@ -22,6 +22,7 @@ from elastic_jax.compressors import Compressor
 from elastic_jax.invariants import Invariant, Views
 from elastic_jax.routes._route import Route, find, locate_fields
 from proofs_check import cases
+from proofs_check.live import entries
 from proofs_check.live.rounding import Sizes
 
 NEVER_ENDING = 10**9
@@ -37,8 +38,12 @@ IN_EXPECTATION = "the compressor is a contraction in expectation only"
 class Variant:
     """The properties of an algorithm that determine its checks."""
 
-    def __init__(self, algorithm: Algorithm, params: Params) -> None:
-        """Read the algorithm's declared arguments and the shapes of its state."""
+    def __init__(self, algorithm: Algorithm, params: Params, *, all_entries: bool = False) -> None:
+        """Read the algorithm's declared arguments and the shapes of its state.
+
+        With `all_entries`, even a large model is compared in full.
+        """
+        self.is_sampled = not all_entries and entries.is_sampled(params)
         self.algorithm = algorithm
         self.params = params
         self.module = base.module_of(algorithm)

@@ -14,7 +14,8 @@ from proofs_check.live.carried import Check, Record
 CAPTION = f"""\
 "worst" is the largest ratio of any step; above 1 the check is violated. For an inequality the ratio is measured /
 claimed. For an equality it is the difference of both sides / the largest error that rounding explains. This error is
-({rounding.ALLOWANCE} + 2 · terms of its sums) · eps · the largest magnitude in a leaf of x, the state and the updates;
+({rounding.ALLOWANCE} + 2 · terms of its sums) · eps · the entry's largest magnitude in x and the state, or the leaf's
+largest update if that is more;
 eps is 1.2e-07 in float32. In sums that are updated in every step, the errors of all steps add up.""".replace("\n", " ")
 
 
@@ -52,8 +53,9 @@ class Verdict(NamedTuple):
     resolution: float | None = None
     """The smallest violation that the most precise step would have noticed.
 
-    For an equality it is relative to the largest update, and for an inequality it is
-    relative to the bound. It is 0 for a condition, and None if it is unknown.
+    For an equality it is relative to the largest update, and holds for at least 90 % of
+    the compared entries. For an inequality it is relative to the bound. It is 0 for a
+    condition, and None if it is unknown.
     """
 
     @property

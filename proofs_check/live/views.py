@@ -425,7 +425,7 @@ def _compare_unseen_writes(step: Step, *, reads: ReadModel) -> Comparison:
     missing = stacked.weighted_sum(jnp.ones(reads.max_delay), unseen)
 
     if tables.is_large(step, "writes"):
-        step = rounding.relative_to(step, step.sizes, writes)
+        step = rounding.including(step, writes)
     written = stacked.subtract(step.new_state.params, state.params)
     storage_check = tables.are_stored(step, "writes", (t % num_rows)[None], lambda _: written, is_ring=True)
 

@@ -323,4 +323,5 @@ def _select_example(data: PyTree, worker: Array, function: Array, num_functions:
             f"every machine must have one example per function, leaves [n, {num_functions}, ...]"
         )
     examples = jax.tree.map(lambda leaf: jax.lax.dynamic_slice_in_dim(leaf, function, 1, axis=1), data.examples)
-    return Shards(examples, jnp.ones_like(sizes)), stacked.take_row(sizes, worker) == num_functions
+    selected = data._replace(examples=examples, sizes=jnp.ones_like(sizes))  # keeps any frozen weights
+    return selected, stacked.take_row(sizes, worker) == num_functions
