@@ -1,4 +1,4 @@
-"""Carry the `frozen=` of `supervised.build` to the loss, beside the data of a step.
+"""Carry the `frozen=` of `supervised.build` to the loss, with the data of a step.
 
 A compiled program holds the arrays that a function closes over as constants: one more
 copy in each program, and slow to compile. Only the data reach both a step and its
@@ -120,6 +120,6 @@ def reading_from(data: PyTree, function: Callable[..., Any]) -> Callable[..., An
 def give(function: Any, frozen: Frozen | None) -> Any:
     """Return a user's function with the weights as its argument `frozen`.
 
-    The function, which may be None, is returned unchanged if there are no weights.
+    The function, which may be None, is returned unchanged without weights.
     """
     return function if function is None or frozen is None else partial(function, frozen=frozen.tree)

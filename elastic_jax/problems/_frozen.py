@@ -39,7 +39,7 @@ def check_taken(name: str, function: Callable[..., Any] | None, *positional: str
     try:
         # a decorator may change the arguments, so the signature of what it wraps does not count
         signature = inspect.signature(function, follow_wrapped=False)
-    except (TypeError, ValueError):  # it has no signature; the first call reports a fault
+    except (TypeError, ValueError):  # its signature is unknown; the first call reports a fault
         return
     try:
         signature.bind(*positional, frozen=None)

@@ -299,9 +299,8 @@ def update(
 def layout_of(params: PyTree, num_workers: int, *, is_sampled: bool) -> tuple[Sequence[entries.Block], Model]:
     """Return the arguments of `lockstep.evaluate` for these parameters."""
     leaves = jax.tree.leaves(params)
-    return entries.blocks_of(leaves, is_sampled=is_sampled, is_on_mesh=entries.is_on_mesh(leaves)), Model(
-        leaves, num_workers
-    )
+    blocks = entries.blocks_of(leaves, is_sampled=is_sampled, is_on_mesh=entries.is_on_mesh(leaves))
+    return blocks, Model(leaves, num_workers)
 
 
 def _record_step(

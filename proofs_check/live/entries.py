@@ -5,7 +5,7 @@ small leaves of one dtype are packed into one array, a *block* [..., chunks, `CH
 Each leaf is padded with zeros to whole chunks. A large leaf is a block of its own, in its
 own shape. On a mesh so is every leaf, since packing would gather a split leaf.
 
-To compare all entries, a step must keep its old state beside the new one. A large model
+To compare all entries, a step must keep both its old and its new state. A large model
 is therefore compared on a fixed sample of each large leaf: every s-th entry, where s is
 coprime to the leaf's size. The samples are packed like small leaves.
 """

@@ -4,7 +4,7 @@ A rotation spreads the rounding error of one large entry over all entries of its
 norm passes it on to all that is scaled by the norm. Such results must be allowed the
 rounding of the leaf's largest entry. A sum over workers does not mix entries.
 
-Operations are told apart by the shapes of their operands. An operation whose operands do
+Operations are classified by the shapes of their operands. An operation whose operands do
 not have the shape of a leaf counts as mixing, unless they are too small to hold one.
 """
 
@@ -28,7 +28,7 @@ _REDUCTIONS = re.compile(r"reduce_(sum|prod|max|min)$|cum|sort|top_k|approx_top_
 
 @dataclass(frozen=True)
 class Model:
-    """What tells a model's entries from its workers in the shapes of a program."""
+    """The shapes that distinguish a model's entries from its workers in a program."""
 
     leaves: Sequence[Any]
     """The leaves of the parameters, or their shapes."""

@@ -131,7 +131,7 @@ class _Scope:
 
 @dataclass(frozen=True)
 class _Rule:
-    """How to compute the packed entries of a value from those of its operands."""
+    """A recipe for the packed entries of a value from those of its operands."""
 
     kind: Hashable
     """Equal for the leaves on which `apply` is the same function."""
@@ -139,7 +139,7 @@ class _Rule:
     apply: Callable[..., Array] | None = None
     """`apply(shape of the result, *packed operands)`; None if the value is packed itself."""
     keeps_zero: Callable[[Sequence[bool]], bool] = lambda _: False
-    """Whether the padding of the result is 0, given whether that of each operand is."""
+    """`keeps_zero(are the operands' paddings 0)`: true if the result's padding is 0."""
 
 
 @dataclass(eq=False)

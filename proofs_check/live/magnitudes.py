@@ -66,7 +66,7 @@ def larger(first: Array, second: Array) -> Array:
 
 
 def _over_rows_of_leaf(leaf: Array, shape: Shape) -> Array:
-    """Return the largest magnitudes over a leaf's rows, or over all of it if it has no rows."""
+    """Return the largest magnitudes over a leaf's rows, or over all of it for another shape."""
     leading = leading_shape(leaf, shape)
     if leaf.shape != leading + shape:
         return jnp.broadcast_to(max_abs(leaf), shape)

@@ -19,7 +19,7 @@ _WORKER_BITS = 18
 _NO_WORKER = 2**_WORKER_BITS - 1
 NO_LEAF = 2 ** (31 - _WORKER_BITS) - 1
 NOWHERE = np.int32(2**31 - 1)
-"""The place if there is no violation, or if it has neither a leaf nor a worker."""
+"""The place of a check that holds, or of a violation with neither a leaf nor a worker."""
 
 
 def as_ordered_bits(array: Array) -> Array:
