@@ -276,7 +276,9 @@ def update(
     """Return the records after one more step, which `moment` describes."""
     checked = variant_of(measures.values())
     num_workers = checked.algorithm.num_workers if checked else 1
-    blocks, model = layout_of(moment.params, num_workers, is_sampled=checked is not None and checked.is_sampled)
+    blocks, model = layout_of(
+        moment.params, moment.state, num_workers, is_sampled=checked is not None and checked.is_sampled
+    )
 
     def check_step() -> dict[str, PyTree]:
         accumulated = carried["largest_grad"], carried["drift"]
@@ -296,10 +298,12 @@ def update(
     return dict(lockstep.evaluate(check_step, blocks, model))
 
 
-def layout_of(params: PyTree, num_workers: int, *, is_sampled: bool) -> tuple[Sequence[entries.Block], Model]:
-    """Return the arguments of `lockstep.evaluate` for these parameters."""
+def layout_of(
+    params: PyTree, state: PyTree, num_workers: int, *, is_sampled: bool
+) -> tuple[Sequence[entries.Block], Model]:
+    """Return the arguments of `lockstep.evaluate` for the parameters of this state."""
     leaves = jax.tree.leaves(params)
-    blocks = entries.blocks_of(leaves, is_sampled=is_sampled, is_on_mesh=entries.is_on_mesh(leaves))
+    blocks = entries.blocks_of(leaves, is_sampled=is_sampled, is_split=entries.is_split(params, state))
     return blocks, Model(leaves, num_workers)
 
 
@@ -321,7 +325,7 @@ def _record_step(
         step, new[ACCOUNTS] = routed.advance(step, variant, carried[ACCOUNTS])
 
     # a user's check may mix entries, so it gets all of them, with the sizes of the leaves
-    whole = rounding.with_entries(step, rounding.Entries(layout_of(step.params, 1, is_sampled=False)[0]))
+    whole = rounding.with_entries(step, rounding.Entries(layout_of(step.params, step.state, 1, is_sampled=False)[0]))
     comparisons = {
         label: measure(step if isinstance(measure, Measure) else whole)
         for label, measure in measures.items()

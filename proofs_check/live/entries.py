@@ -3,7 +3,8 @@
 Arithmetic that is repeated for each leaf takes long to compile. So the entries of all
 small leaves of one dtype are packed into one array, a *block* [..., chunks, `CHUNK`].
 Each leaf is padded with zeros to whole chunks. A large leaf is a block of its own, in its
-own shape. On a mesh so is every leaf, since packing would gather a split leaf.
+own shape. If entries may be split over devices, so is every leaf, since packing would
+gather them.
 
 To compare all entries, a step must keep both its old and its new state. A large model
 is therefore compared on a fixed sample of each large leaf: every s-th entry, where s is
@@ -25,8 +26,9 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
-from elastic_jax import stacked
+from elastic_jax import base, stacked
 from elastic_jax._core import layouts
+from elastic_jax._methods import roles, stored
 from elastic_jax.base import PyTree
 
 Shape = tuple[int, ...]
@@ -80,7 +82,8 @@ class Block:
     shapes: tuple[Shape, ...]
     strides: tuple[int, ...]
     is_packed: bool
-    is_on_mesh: bool
+    is_split: bool
+    """True if the entries of a leaf may be split over devices."""
 
     @property
     def axes(self) -> Shape:
@@ -121,7 +124,7 @@ class Block:
     def gather(self, leaves: Sequence[Array]) -> Array:
         """Return the block of a tree's leaves, which may have equal leading axes."""
         own = [leaves[index] for index in self.indices]
-        return pack_entries(self.shapes, self.strides, self.is_on_mesh, *own) if self.is_packed else own[0]
+        return pack_entries(self.shapes, self.strides, self.is_split, *own) if self.is_packed else own[0]
 
     def without_padding(self, block: Array) -> Array:
         """Return a block with zeros in its padding."""
@@ -141,13 +144,13 @@ class Block:
         return largest[self.leaf_of_chunk, None]
 
 
-def blocks_of(leaves: Sequence[Any], *, is_sampled: bool = False, is_on_mesh: bool = False) -> tuple[Block, ...]:
+def blocks_of(leaves: Sequence[Any], *, is_sampled: bool = False, is_split: bool = False) -> tuple[Block, ...]:
     """Divide the leaves of the parameters among blocks. Empty leaves are left out."""
     strides = [stride_of(leaf.shape, is_sampled=is_sampled) for leaf in leaves]
     packed = defaultdict(list)
     groups = []
     for index, (leaf, stride) in enumerate(zip(leaves, strides, strict=True)):
-        if stride > 1 or (0 < leaf.size <= LARGE_LEAF and not is_on_mesh):
+        if stride > 1 or (0 < leaf.size <= LARGE_LEAF and not is_split):
             packed[leaf.dtype].append(index)
         elif leaf.size:
             groups.append([index])
@@ -156,7 +159,7 @@ def blocks_of(leaves: Sequence[Any], *, is_sampled: bool = False, is_on_mesh: bo
     def block(indices: list[int]) -> Block:
         shapes = tuple(tuple(leaves[index].shape) for index in indices)
         is_packed = len(indices) > 1 or strides[indices[0]] > 1
-        return Block(tuple(indices), shapes, tuple(strides[index] for index in indices), is_packed, is_on_mesh)
+        return Block(tuple(indices), shapes, tuple(strides[index] for index in indices), is_packed, is_split)
 
     return tuple(map(block, groups))
 
@@ -167,14 +170,20 @@ def is_like(params: PyTree, node: PyTree) -> bool:
     return bool(jax.tree.structure(node) == structure)
 
 
-def is_on_mesh(tree: PyTree) -> bool:
-    """Return whether a leaf may be split over devices."""
-    meshes = {jax.typeof(leaf).sharding.mesh for leaf in jax.tree.leaves(tree)}
-    return any(size > 1 and axis not in mesh.manual_axes for mesh in meshes for axis, size in mesh.shape.items())
+def is_split(params: PyTree, state: PyTree = ()) -> bool:
+    """Return whether the entries of a leaf may be split over devices.
+
+    The mesh axis of the workers splits only rows, except in the pooled fields of a state.
+    """
+    meshes = {jax.typeof(leaf).sharding.mesh for leaf in jax.tree.leaves(params)}
+    axes = {axis for mesh in meshes for axis, size in mesh.shape.items() if size > 1 and axis not in mesh.manual_axes}
+    state = stored.unwrap_sweep_state(state)
+    is_pooled = any(roles.has_arrays(state, name) for name in roles.marked(state, base.Pooled))
+    return bool(axes if is_pooled else axes - {layouts.AXIS})
 
 
 @partial(jax.jit, static_argnums=(0, 1, 2))
-def pack_entries(shapes: tuple[Shape, ...], strides: tuple[int, ...], is_on_mesh: bool, *leaves: Array) -> Array:
+def pack_entries(shapes: tuple[Shape, ...], strides: tuple[int, ...], is_split: bool, *leaves: Array) -> Array:
     """Pack the compared entries of leaves [..., *shape] into [..., chunks, `CHUNK`].
 
     `lockstep` finds the calls of this function by its name.
@@ -183,7 +192,7 @@ def pack_entries(shapes: tuple[Shape, ...], strides: tuple[int, ...], is_on_mesh
     pieces = []
     for leaf, shape, stride in zip(leaves, shapes, strides, strict=True):
         size = math.prod(shape)
-        if is_on_mesh:  # flattening would gather a split leaf
+        if is_split:  # flattening would gather a split leaf
             piece = leaf[(..., *np.unravel_index(np.arange(0, size, stride), shape))]
         else:
             piece = lax.slice_in_dim(leaf.reshape(*leading, size), 0, size, stride, len(leading))

@@ -160,7 +160,7 @@ class _Evaluator:
             if value.array is not None:
                 pending.pop()
             elif block := self._packed_block(value):
-                packed = self._pack(value.operands, block.shapes, block.strides, block.is_on_mesh, MAX_DEPTH)
+                packed = self._pack(value.operands, block.shapes, block.strides, block.is_split, MAX_DEPTH)
                 value.array = self._with_zero_padding(block, packed)
             elif (_is_call(value, squared_lengths) or _is_call(value, squared_length)) and self._has_whole_trees(value):
                 value.array = self._sum_of_squares(value)
@@ -248,7 +248,7 @@ class _Evaluator:
         return self.mixing[id(equation)]
 
     def _pack(
-        self, values: Sequence[_Value], shapes: tuple[Shape, ...], strides: tuple[int, ...], on_mesh: bool, depth: int
+        self, values: Sequence[_Value], shapes: tuple[Shape, ...], strides: tuple[int, ...], is_split: bool, depth: int
     ) -> Array:
         """Return the packed entries of one value for each leaf; the padding is undefined.
 
@@ -270,7 +270,7 @@ class _Evaluator:
         counts = list(map(entries.num_chunks, shapes, strides))
         parts = []
         for indices in groups.values():
-            leaves = tuple(shapes[index] for index in indices), tuple(strides[index] for index in indices), on_mesh
+            leaves = tuple(shapes[index] for index in indices), tuple(strides[index] for index in indices), is_split
             rule = rules[indices[0]]
             is_zero = True
             if rule.apply:

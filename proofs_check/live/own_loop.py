@@ -11,7 +11,7 @@ When all rows are full, the window width w doubles.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, cast
@@ -174,22 +174,20 @@ class _Observer:
         params = self.algorithm.global_params(state)
         if self.all_entries or not entries.is_sampled(params):
             return None
-        return lockstep.evaluate(
-            partial(_read_state, state, params, views),
-            *carried.layout_of(params, self.algorithm.num_workers, is_sampled=True),
-        )
+        blocks, model = carried.layout_of(params, state, self.algorithm.num_workers, is_sampled=True)
+        is_read: Array = lockstep.evaluate(partial(_read_state, blocks, state, params, views), blocks, model)
+        return is_read
 
     def _metric(self, state: PyTree) -> Any:
         params = jax.eval_shape(self.algorithm.global_params, state)
         return live.metric(_checks(self.algorithm, params, self.all_entries))
 
 
-def _read_state(state: PyTree, params: PyTree, views: PyTree) -> Array:
+def _read_state(blocks: Sequence[entries.Block], state: PyTree, params: PyTree, views: PyTree) -> Array:
     """Return True, bool[], computed from all that the checks read of a state before its step.
 
     XLA merges these reads with the checks' own.
     """
-    blocks, _ = carried.layout_of(params, 1, is_sampled=True)
     is_like_params = partial(entries.is_like, params)
     nodes = [*jax.tree.leaves(state, is_leaf=is_like_params), params]
     trees = [jax.tree.leaves(node) for node in nodes if is_like_params(node)]

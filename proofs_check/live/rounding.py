@@ -297,7 +297,7 @@ def of_leaves(step: Step, indices: Sequence[int]) -> Step:
         blocks = entries.blocks_of(
             [leaves[index] for index in indices],
             is_sampled=any(max(block.strides) > 1 for block in compared.blocks),
-            is_on_mesh=any(block.is_on_mesh for block in compared.blocks),
+            is_split=any(block.is_split for block in compared.blocks),
         )
         compared = Entries(blocks, indices=indices)
     return with_entries(step._replace(sizes=[sizes[index] for index in indices]), compared)

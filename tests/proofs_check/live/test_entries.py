@@ -224,12 +224,23 @@ def test_a_sample_does_not_gather_a_split_leaf():
 
     @jax.jit
     def gather(leaves):
-        blocks = entries.blocks_of(leaves, is_sampled=True, is_on_mesh=entries.is_on_mesh(leaves))
+        blocks = entries.blocks_of(leaves, is_sampled=True, is_split=entries.is_split(leaves))
         return [block.gather(leaves) for block in blocks]
 
     assert "all-gather" not in gather.lower(leaves).compile().as_text()
     sample = np.asarray(leaves[0]).ravel()[::17]
     np.testing.assert_array_equal(np.ravel(gather(leaves)[1])[: len(sample)], sample)
+
+
+@pytest.mark.parametrize(
+    ("name", "devices_per_worker", "is_split"),
+    [("local_sgd", 1, False), ("local_sgd", 2, True), ("asynchronous_sgd", 1, True)],
+)
+def test_leaves_are_packed_on_a_mesh_that_splits_only_workers(name, devices_per_worker, is_split):
+    mesh = ej.devices.make_mesh(4, devices_per_worker=devices_per_worker)
+    state = algorithms.variant(name).build(oracles.from_loss(loss), num_workers=4).init(KEY, PARAMS)
+    blocks, _ = carried.layout_of(ej.devices.place(PARAMS, mesh), state, 4, is_sampled=False)
+    assert len(blocks) == (3 if is_split else 1)
 
 
 TREE = [normal(), normal(1), normal(4), normal(4, 4), normal(0, 3), normal(33, 2), normal(5, 3, 4)]
@@ -256,7 +267,7 @@ FUNCTIONS = {
 @pytest.mark.parametrize("is_sampled", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_packing_the_operands_gives_the_packed_result(name, is_sampled, small_samples, monkeypatch):
     monkeypatch.setattr(entries, "LARGE_LEAF", 16 if is_sampled else 64)
-    blocks, model = carried.layout_of(TREE, 4, is_sampled=is_sampled)
+    blocks, model = carried.layout_of(TREE, (), 4, is_sampled=is_sampled)
 
     def as_written(*inputs):
         result = FUNCTIONS[name](*inputs)
