@@ -180,7 +180,7 @@ def test_a_check_of_the_user_gets_all_entries(small_samples):
     assert live.verdicts(checks, result.history[live.NAME][1])[-1].verdict == "violated"
 
 
-def train(tx, params):
+def train(tx, params, loss=loss):
     def step(params, state):
         updates, state = tx.update(jax.vmap(jax.grad(loss))(params, DATA), state, params)
         return optax.apply_updates(params, updates), state
@@ -203,11 +203,17 @@ def test_a_sample_leaves_the_updates_of_an_own_loop_unchanged(small_samples):
 
 
 @pytest.mark.optimized
-def test_the_checks_of_a_large_model_need_less_than_one_copy_for_each_worker():
+def test_the_checks_of_a_large_network_need_less_than_one_copy_for_each_worker():
     model = {name: jax.ShapeDtypeStruct((512, 512), np.float32) for name in "abcdefgh"}
 
+    def loss_of_network(params, row):
+        activations = jnp.resize(row, (8, 512))
+        for kernel in params.values():
+            activations = jnp.tanh(activations @ kernel)
+        return jnp.mean(activations**2)
+
     def copies(tx):
-        step, *inputs = train(tx, jax.eval_shape(tx.replicate, model))
+        step, *inputs = train(tx, jax.eval_shape(tx.replicate, model), loss_of_network)
         return step.lower(*inputs).compile().memory_analysis().temp_size_in_bytes / stacked.num_bytes(model)
 
     tx = ej.as_optax(ej.presets.diloco, num_workers=4, period=2)
