@@ -297,6 +297,7 @@ TREES = {
     "examples",
     "test_examples",
     "calibration",
+    "frozen",
     "labels",
     "sources",
     "images",
