@@ -65,7 +65,7 @@ def law_live_checks(case: Case) -> None:
     """
     # imported late, since `proofs_check` imports this package
     from proofs_check.live.chosen import for_laws
-    from proofs_check.live.verdict import describe_violations
+    from proofs_check.live.verdict import describe_violations, guess_in
 
     checks = for_laws(case.build(), settings.params())
     try:
@@ -79,7 +79,7 @@ def law_live_checks(case: Case) -> None:
             raise runs.WrongGuessError(f"a check raises {type(error).__name__}; {guesses[0]}") from error
 
     violated = [each for each in verdicts if each.verdict == "violated"]
-    if certain := [each for each in violated if not each.reason]:
+    if certain := [each for each in violated if not guess_in(each)]:
         hint = "correct the step, or change or delete the declaration if your method is another"
         raise AssertionError(f"{describe_violations(certain)}; {hint}")
     if violated:

@@ -8,7 +8,7 @@ import numpy as np
 from rich.table import Table
 
 from proofs_check import listing
-from proofs_check.live import rounding, routed
+from proofs_check.live import places, rounding, routed
 from proofs_check.live.carried import Check, Record
 
 CAPTION = f"""\
@@ -112,8 +112,16 @@ def describe_violation(found: Verdict) -> str:
 def describe_violations(found: Sequence[Verdict]) -> str:
     """Return one line that names each violated check with its first step."""
     in_order = sorted(found, key=lambda check: check.first_violated or 0)
-    steps = [f"in step {check.first_violated}, {check.statement} is violated: {check.what}" for check in in_order]
-    return "; ".join(dict.fromkeys([*steps, *(check.reason for check in found if check.reason)]))
+    steps = []
+    for check in in_order:
+        claim = ", ".join(filter(None, [check.what, places.find_in(check.reason)]))
+        steps.append(f"in step {check.first_violated}, {check.statement} is violated: {claim}")
+    return "; ".join(dict.fromkeys([*steps, *filter(None, map(guess_in, found))]))
+
+
+def guess_in(found: Verdict) -> str:
+    """Return the part of a violation's reason that says from what its check was inferred."""
+    return found.reason.removeprefix(places.find_in(found.reason)).removeprefix("; ")
 
 
 def table(found: Sequence[Verdict]) -> Table:

@@ -302,7 +302,7 @@ TREES = {
     "sources",
     "images",
 }
-"""Trees of arrays, and labels, which `test_bad_trees.py` covers."""
+"""Trees of arrays, and labels, which `test_bad_trees.py` and `problems/test_frozen.py` cover."""
 CHECKS_AND_SHAPES = {
     devices.check_mesh,
     devices.check_divisible,

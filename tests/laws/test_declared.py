@@ -150,7 +150,9 @@ DECLARATION = re.compile(r"(?m)^INVARIANTS = .*")
 @pytest.mark.ci
 def test_an_invariant_of_the_live_checks_breaks_a_law(copy):
     module = copy("local", *WITH_DUALS, DECLARATION, 'INVARIANTS = (invariants.same_mean("duals"),)')
-    with pytest.raises(AssertionError, match=r"^in step 0, CM:I1 is violated: mean of duals = 0; correct the step"):
+    with pytest.raises(
+        AssertionError, match=r"^in step 0, CM:I1 is violated: mean of duals = 0, in the leaf `bias`; correct"
+    ):
         laws.law_live_checks(laws.Case("", module))
 
 
