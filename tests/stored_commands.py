@@ -91,6 +91,7 @@ COMMANDS = {
     },
     "checked DDP": f"train --algorithm ddp {SMALL} --set compressor=top_k(0.5) error_feedback=True --prove",
     "checked DiLoCo": f"train --algorithm diloco {SMALL} --set period=4 --prove",
+    "all entries": f"train --algorithm local_sgd {SMALL} --prove --all-entries",
     "prepared table": f"train --algorithm ddp {TABLE} --prepare --drop b",
     "sweep of a prepared table": f"sweep --algorithm ddp {TABLE} --prepare --drop b --over batch_size=1,2",
 }

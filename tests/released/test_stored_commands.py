@@ -37,6 +37,8 @@ WITHOUT_EFFECT = {
 """Flags that do not change what a folder holds."""
 OLD_RULES = {("commands_2028980.tar.xz", "demo"): ("--set", "mean_over=workers")}
 """{(archive, name): flags with which a new run has the rule of the stored one}."""
+SAME_CHECKS = {"1ab8a01": "381392c"}
+"""{commit of an archive: an earlier commit with the same checks}."""
 OF_ROUTES = {"route", "optimizers", "EC:P11"}
 """Checks that the stored runs before 9eb5528 were not begun with."""
 IN_CI = ("prove", "seeds", "devices", "own problem", "demo", "preset with a server", "sweep", "many workers of swarm")
@@ -144,6 +146,6 @@ def test_a_stored_folder_is_resumed(archive, name, tmp_path, monkeypatch):
         found["metrics"].setdefault(newer, expected["metrics"][newer])  # a run keeps the metrics that it began with
     skipped = {"verdict": "skipped", "num_steps": 0}  # and its checks
     commit = archive.name.removeprefix("commands_").removesuffix(".tar.xz")
-    newer_checks = ADDED_SINCE.get(commit, ADDED_SINCE["9eb5528"] | OF_ROUTES)
+    newer_checks = ADDED_SINCE.get(SAME_CHECKS.get(commit, commit), ADDED_SINCE["9eb5528"] | OF_ROUTES)
     proofs = [check | skipped if check["statement"] in newer_checks else check for check in expected["proofs"]]
     assert_close(found, expected | {"proofs": proofs}, rtol=1e-3, atol=1e-5)  # machines round differently
