@@ -1,41 +1,56 @@
 """Record a training job of any framework, so that it can be checked afterwards.
 
-Check the recording with `elastic-jax check FOLDER --algorithm NAME`. This file needs
-only NumPy, so you can copy it into a job that does not have JAX:
+This file needs only NumPy, so you can copy it into a job that does not have JAX:
 
-    recorder = Recorder("run", rank=rank, num_workers=world_size)
-    ...
-    recorder.record(model.named_parameters())       # in each step, just before optimizer.step()
+    Recorder("run", rank=rank, num_workers=world_size).watch(model, optimizer)
 
-Each rank writes one file. The file begins with one line of JSON, followed by the
-sampled parameters and gradients of each step as raw numbers.
+`elastic-jax check run` then says what the workers exchange.
+
+Each rank writes one file: lines of JSON, each followed by its rows of raw numbers. The
+first line is the header. A line with `tensors` lists the sampled entries that the rows
+of the later lines of its `kind` have.
 """
 
 from __future__ import annotations
 
+import contextlib
+import functools
+import hashlib
+import itertools
 import json
+import math
 import sys
+import warnings
+import weakref
 import zlib
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
+_Tensors = dict[str, Any]
+_WRITERS: weakref.WeakValueDictionary[Path, Recorder] = weakref.WeakValueDictionary()
+_WATCHERS: weakref.WeakValueDictionary[Path, _Watcher] = weakref.WeakValueDictionary()
+
 
 class Recorder:
-    """A recorder of one worker's parameters and gradients.
+    """A recorder of one worker, or of the server of a federated job.
 
     Each step is appended to the worker's file at once, so a job that is killed keeps
-    what it has recorded.
+    what it has recorded. The recorder makes no collective call. If it cannot read a
+    tensor or write its file, it warns, and the job goes on.
 
     Args:
-        folder: the output folder, the same for all ranks. A file that an earlier job
-            wrote for this rank is replaced.
-        rank: the index of this worker, in [0, num_workers).
-        num_workers: the number of workers n >= 1.
-        num_entries: the number of entries, >= 1, to sample from each parameter, or None
+        folder: the output folder, the same for all ranks. If an earlier job has written
+            rank0.rec there, that file is renamed to rank0.rec.1, with a warning.
+        rank: the index of this process or worker, in [0, num_workers).
+        num_workers: the number of ranks n >= 1, or of all clients.
+        num_entries: the number of entries, >= 1, to sample from each tensor, or None
             for all entries. The sample is the same in all steps and ranks.
+
+    Raises:
+        ValueError: `rank` or `num_entries` is out of range.
     """
 
     def __init__(self, folder: str | Path, *, rank: int, num_workers: int, num_entries: int | None = 32) -> None:
@@ -44,72 +59,614 @@ class Recorder:
             raise ValueError(f"rank = {rank}; it must be in [0, num_workers = {num_workers})")
         if num_entries is not None and num_entries < 1:
             raise ValueError(f"num_entries = {num_entries}; it must be at least 1, or None for all")
-        self._path = Path(folder).expanduser() / f"rank{rank}.rec"
-        self._path.parent.mkdir(parents=True, exist_ok=True)
+        self._path = Path(folder).expanduser().absolute() / f"rank{rank}.rec"
         self._num_entries = num_entries
-        self._header: dict[str, Any] = {"format": 1, "rank": int(rank), "num_workers": int(num_workers)}
+        self._header: dict[str, Any] = {"format": 2, "rank": int(rank), "num_workers": int(num_workers)}
+        self._layouts: dict[str, Any] = {}
+        self._num_steps = 0
+        self._has_file = False
+        self._is_stopped = False
+        with self._stop_on_error():
+            self._path.parent.mkdir(parents=True, exist_ok=True)
+
+    def watch(self, model: Any, optimizer: Any) -> Recorder:
+        """Record every step of a PyTorch optimiser from now on, and return the recorder.
+
+        Hooks sample the parameters and float buffers before and after each step, this
+        rank's own gradient, the gradient that the optimiser gets, and the step sizes.
+        A second call continues the recording with another model or optimiser.
+
+        Args:
+            model: a `torch.nn.Module`, with or without DDP or FSDP2 around it.
+            optimizer: the worker's own optimiser, which is DiLoCo's inner one; or a list
+                of optimisers that each take a part of the step. Of a wrapper, such as
+                `PostLocalSGDOptimizer`, the optimiser inside is watched.
+        """
+        with self._stop_on_error():
+            if not hasattr(model, "named_parameters"):
+                raise TypeError(f"model is a {type(model).__name__}; it must be a torch.nn.Module, or use record_step")
+            if earlier := _WATCHERS.get(self._path):
+                earlier.remove_hooks()
+            optimizers = optimizer if isinstance(optimizer, list | tuple) else [optimizer]
+            _WATCHERS[self._path] = _Watcher(self, model, [_unwrap(each) for each in optimizers])
+        return self
+
+    def record_step(self, before: Any, after: Any, *, step_size: float | None = None) -> None:
+        """Append the worker's parameters before and after its own optimiser step.
+
+        Whatever changes from `after` to the next `before` counts as the exchange. For a
+        step that this worker skips, pass the same tree twice.
+
+        Args:
+            before: a tree of arrays. It must be a copy if the step works in place.
+                Arrays that are not of floats are left out.
+            after: the same tree after the step, before any exchange.
+            step_size: the step size of this step, if the description should show it.
+        """
+        if self._is_stopped:
+            return
+        with self._stop_on_error():
+            tensors, rows = self._sample_trees([before, after])
+            notes = {} if step_size is None else {"step_sizes": [float(step_size)]}
+            self._write_step(_describe(tensors), rows, notes)
+
+    def record_round(self, start: Any, clients: Any, sizes: Any, result: Any) -> None:
+        """Append a round of a federated job. The server calls this, with `rank=0`.
+
+        Each model is a tree of arrays, such as a `state_dict` or a list, or a
+        `torch.nn.Module`. Arrays that are not of floats are left out.
+
+        Args:
+            start: the server's model before the round. It must be a copy if the server
+                updates its model in place.
+            clients: {client: its model after its local steps}, for the k >= 1 clients
+                of this round. Clients are numbers or names. A list of models will do if
+                it does not matter who took part.
+            sizes: the clients' numbers of examples: {client: size}, or k numbers in the
+                order of `clients`.
+            result: the server's model after the round.
+        """
+        if self._is_stopped:
+            return
+        with self._stop_on_error():
+            models = dict(clients) if isinstance(clients, Mapping) else dict(enumerate(clients))
+            if not models:
+                return
+            sizes = [float(sizes[client]) for client in models] if isinstance(sizes, Mapping) else [*map(float, sizes)]
+            if len(sizes) != len(models):
+                raise ValueError(f"sizes has {len(sizes)} numbers; it must have one for each of {len(models)} clients")
+            names = [int(client) if hasattr(client, "__index__") else str(client) for client in models]
+            tensors, rows = self._sample_trees([start, result, *models.values()])
+            notes = {"clients": names if isinstance(clients, Mapping) else None, "sizes": sizes}
+            self._write("round", _describe(tensors), rows, notes)
 
     def record(self, params: Any, grads: Any = None) -> None:
         """Append the parameters before a step, and the gradients for that step.
+
+        `check --algorithm` replays these gradients, so it also checks the optimiser.
 
         Args:
             params: PyTorch's named tensors, or a tree of arrays. Frozen tensors are
                 left out.
             grads: the gradients that the optimiser receives, with the same names as
-                `params`. Default the `.grad` of each parameter. A gradient that is None
-                counts as zeros.
+                `params`. Default the `.grad` of each parameter. A gradient may be None.
+
+        Raises:
+            ValueError: in the first call, the gradients cannot be found by name.
         """
-        views = dict(_flatten(params))
-        if grads is None:
-            views = {name: leaf for name, leaf in views.items() if getattr(leaf, "requires_grad", False)}
-        if not views:
-            raise ValueError("no tensor in params requires a gradient; for other arrays, pass grads, too")
-        named_grads = {name: leaf.grad for name, leaf in views.items()} if grads is None else dict(_flatten(grads))
-        if "entries" not in self._header:
-            self._begin(views)
+        if self._is_stopped:
+            return
+        views: _Tensors = {}
+        named_grads: _Tensors = {}
+        with self._stop_on_error():
+            views = dict(_flatten(params))
+            if grads is None:
+                views = {name: leaf for name, leaf in views.items() if getattr(leaf, "requires_grad", False)}
+            named_grads = {name: leaf.grad for name, leaf in views.items()} if grads is None else dict(_flatten(grads))
+        if not self._is_stopped and "grads" not in self._layouts:
+            if not views:
+                raise ValueError("no tensor in params requires a gradient; for other arrays, pass grads, too")
+            if named_grads.keys() - views.keys():
+                raise ValueError(f"grads must have the names of params: {', '.join(views)}")
 
-        entries = self._header["entries"]
-        if views.keys() != entries.keys() or named_grads.keys() - entries.keys():
-            raise ValueError(f"params and grads must have the names of the first step: {', '.join(entries)}")
-        samples = [_take(views[name], places) for name, places in entries.items()]
-        for (name, places), view in zip(entries.items(), list(samples), strict=True):
-            samples.append(np.zeros_like(view) if named_grads.get(name) is None else _take(named_grads[name], places))
+        with self._stop_on_error():
+            sampled_views = self._sample(views)
+            sampled_grads = self._sample({name: named_grads.get(name) for name in views})
+            missing = [name for name in views if name not in sampled_grads]
+            rows = [_join(sampled_views.values()), _join(_fill(sampled_grads, sampled_views))]
+            self._write("grads", _describe(views), rows, {"missing": missing} if missing else {})
+
+    @contextlib.contextmanager
+    def _stop_on_error(self) -> Iterator[None]:
+        """Turn an error into a warning, and end the recording, whose file stays readable."""
+        try:
+            yield
+        except Warning:  # the job has asked for warnings as errors
+            raise
+        except Exception as error:
+            if self._is_stopped:
+                return
+            self._is_stopped = True
+            reason = f"{type(error).__name__}: {error}"
+            if self._has_file and not isinstance(error, OSError):  # a failed write may have left half a line
+                with contextlib.suppress(OSError):
+                    self._append(_as_line({"kind": "stop", "reason": reason}))
+            warnings.warn(f"The recording in {self._path} stops here, and the job goes on. {reason}", stacklevel=4)
+
+    def _sample(self, tensors: _Tensors) -> _Tensors:
+        """Return the sampled entries of those tensors that are not None. PyTorch's stay on their device."""
+        parts = {name: _local_part(leaf)[0] for name, leaf in tensors.items() if leaf is not None}
+        return {name: _gather(part, self._places(name, part.shape)) for name, part in parts.items()}
+
+    def _sample_trees(self, trees: Sequence[Any]) -> tuple[_Tensors, list[np.ndarray]]:
+        """Return the float arrays that all trees have, each in its least precise copy, and a row for each tree."""
+        named = [{name: leaf for name, leaf in _flatten(tree) if _is_float(leaf)} for tree in trees]
+        names = [
+            name
+            for name, leaf in named[0].items()
+            if all(name in tree and tuple(tree[name].shape) == tuple(leaf.shape) for tree in named)
+        ]
+        if not names:
+            found = "; ".join(dict.fromkeys(next(iter(tree), "none") for tree in named))
+            raise ValueError(f"the trees must have float arrays of the same names and shapes; their first are: {found}")
+        rows = [_join(self._sample({name: tree[name] for name in names}).values()) for tree in named]
+        return {name: min((tree[name] for tree in named), key=_precision) for name in names}, rows
+
+    def _places(self, name: str, shape: Sequence[int]) -> tuple[int, ...] | None:
+        return _choose_places(name, math.prod(shape), self._num_entries)
+
+    def _write_step(self, tensors: dict[str, Any], rows: Sequence[np.ndarray], notes: dict[str, Any]) -> None:
+        self._write("step", tensors, rows, {"number": self._num_steps, **notes})
+        self._num_steps += 1
+
+    def _write(self, kind: str, tensors: dict[str, Any], rows: Sequence[np.ndarray], notes: dict[str, Any]) -> None:
+        """Append rows with the sampled entries of `tensors`, which `_describe` has made."""
+        if self._is_stopped:
+            return
+        dtype = "<f8" if any(each["dtype"] == "float64" for each in tensors.values()) else "<f4"
+        content = b""
+        if self._layouts.get(kind) != tensors:
+            listed = {name: each | {"entries": self._places(name, each["shape"])} for name, each in tensors.items()}
+            content = _as_line({"kind": kind, "dtype": dtype, "tensors": listed})
+            self._layouts[kind] = tensors
+        numbers = np.array(rows, dtype)
+        marks = [self._fingerprint(tensors, row) for row in rows[: 1 if kind == "grads" else 2]]
+        self._append(content + _as_line({"kind": kind, "rows": len(rows), "marks": marks, **notes}) + numbers.tobytes())
+
+    def _fingerprint(self, tensors: dict[str, Any], row: np.ndarray) -> str:
+        """Return a hash of the parameters, by which `check` lines up ranks, and a restart with the job before it."""
+        size = sum(
+            min(math.prod(each["shape"]), self._num_entries or math.inf)
+            for each in tensors.values()
+            if each.get("role") != "buffer"  # buffers come last
+        )
+        return hashlib.blake2b(row[:size].tobytes(), digest_size=8).hexdigest()
+
+    def _append(self, content: bytes) -> None:
+        kept = None
+        if not self._has_file:
+            kept = self._keep_earlier_file()
+            content = _as_line(self._header) + content
         with self._path.open("ab") as file:
-            file.write(np.concatenate(samples).astype(self._header["dtype"]).tobytes())
+            file.write(content)
+        self._has_file = True
+        if kept:
+            warnings.warn(f"{self._path} had an earlier recording, which is kept as {kept.name}.", stacklevel=5)
 
-    def _begin(self, views: dict[str, Any]) -> None:
-        def choose(name: str, size: int) -> list[int] | None:
-            if self._num_entries is None or size <= self._num_entries:
-                return None
-            random = np.random.default_rng(zlib.crc32(name.encode()))
-            return sorted(random.choice(size, self._num_entries, replace=False).tolist())
+    def _keep_earlier_file(self) -> Path | None:
+        """Rename the file of an earlier job, and return its new path. A recorder that still writes it follows."""
+        earlier = _WRITERS.get(self._path)
+        _WRITERS[self._path] = self
+        if not self._path.exists():
+            return None
+        suffixes = (path.suffix[1:] for path in self._path.parent.glob(f"{self._path.name}.*"))
+        number = 1 + max((int(suffix) for suffix in suffixes if suffix.isdecimal()), default=0)
+        kept = self._path.rename(f"{self._path}.{number}")
+        if earlier:
+            earlier._path = kept
+        return kept
 
-        shapes = {name: list(leaf.shape) for name, leaf in views.items()}
-        self._header |= {
-            "dtype": "<f8" if any("float64" in str(leaf.dtype) for leaf in views.values()) else "<f4",
-            "shapes": shapes,
-            "entries": {name: choose(name, int(np.prod(shape))) for name, shape in shapes.items()},
-        }
-        self._path.write_bytes(json.dumps(self._header).encode() + b"\n")
+
+class _Watcher:
+    """The hooks on a PyTorch model and its optimisers, and what they have sampled since the last step."""
+
+    def __init__(self, recorder: Recorder, model: Any, optimizers: list[Any]) -> None:
+        self.recorder = recorder
+        self.model = model
+        self.optimizers = optimizers
+        self.torch = sys.modules["torch"]
+        self.handles: list[Any] = []
+        self.grad_hooks: dict[str, tuple[Any, Any]] = {}
+        """{name: (the parameter, the handle of its hook)}."""
+        self.pre_hooks: list[tuple[Any, int]] = []
+        self.is_removed = False
+        self.owners: dict[int, tuple[Any, str]] = {}
+        """{id: (a module with float buffers, its path)}, once a buffer has changed."""
+        self.first_notes: dict[str, Any] | None = None
+        self.begin_step()
+        self.list_tensors()
+        self.last_buffers = _join(recorder._sample(self.buffers).values())
+
+        for optimizer in optimizers:
+            before, after = (self.guard(self.torch.compiler.disable(hook)) for hook in (self.enter, self.leave))
+            pre_hook, post_hook = optimizer.register_step_pre_hook(before), optimizer.register_step_post_hook(after)
+            self.handles += [pre_hook, post_hook, optimizer.register_state_dict_pre_hook(self.guard(self.mark_save))]
+            # Other hooks may exchange, as torchft's do, so ours must be the closest to the step.
+            post_hook.hooks_dict_ref().move_to_end(post_hook.id, last=False)
+            self.pre_hooks.append((pre_hook.hooks_dict_ref(), pre_hook.id))
+            _hook_inherited_step(optimizer, before, after)
+
+    def guard(self, hook: Callable[..., None]) -> Callable[..., None]:
+        """Return a hook that neither raises nor changes what PyTorch passes on."""
+
+        def guarded(*args: Any) -> None:
+            if not (self.is_removed or self.recorder._is_stopped):
+                with self.recorder._stop_on_error():
+                    hook(*args)
+
+        return self.torch.utils.hooks.unserializable_hook(guarded)  # type: ignore[no-any-return]
+
+    def remove_hooks(self) -> None:
+        self.is_removed = True
+        for handle in [*self.handles, *(handle for _, handle in self.grad_hooks.values())]:
+            handle.remove()
+
+    def begin_step(self) -> None:
+        self.before: _Tensors = {}
+        self.after: _Tensors = {}
+        self.applied: _Tensors = {}
+        self.own: _Tensors = {}
+        self.before_forward: _Tensors = {}
+        self.since_backward: _Tensors = {}
+        """The buffers before the first forward pass since the last backward pass."""
+        self.before_backward: _Tensors = {}
+        self.after_backward: _Tensors = {}
+        self.leftovers: list[Any] = []
+        self.step_sizes: list[float] = []
+        self.entered: set[int] = set()
+        self.left: set[int] = set()
+        self.has_closure = False
+
+    def list_tensors(self) -> None:
+        """Find the tensors again, since a job may replace, add or unfreeze some at any time."""
+        self.params = {name: each for name, each in self.model.named_parameters() if _is_float(each)}
+        self.buffers = {name: each for name, each in self.model.named_buffers() if _is_float(each)}
+        names = {id(param): name for name, param in self.params.items()}
+        self.held: dict[int, _Tensors] = {}
+        for number, optimizer in enumerate(self.optimizers):
+            listed = enumerate(param for param in _list_params(optimizer) if _is_float(param))
+            held = {names.get(id(param), f"optimizer{number}/{place}"): param for place, param in listed}
+            self.held[id(optimizer)] = held
+            self.params |= held
+
+        for name, param in self.params.items():
+            hooked, handle = self.grad_hooks.get(name, (None, None))
+            if hooked is not param and param.is_leaf and not param.is_inference():
+                if handle:
+                    handle.remove()
+                is_trained = param.requires_grad  # PyTorch takes no hook on a frozen tensor, but keeps one
+                handle = param.requires_grad_().register_hook(self.guard(functools.partial(self.see_grad, name)))
+                self.grad_hooks[name] = (param.requires_grad_(is_trained), handle)
+
+    def see_grad(self, name: str, grad: Any) -> None:
+        """Add a gradient, as backward computes it, to this rank's own. DDP averages `.grad` later."""
+        if grad is None:
+            return
+        param = self.grad_hooks[name][0]
+        is_first = name == next(iter(self.own), name)
+        kept = self.recorder._sample({name: param.grad}).get(name) if is_first or name not in self.own else None
+        is_cleared = name in self.own and (
+            param.grad is None or bool(is_first and not kept.any() and self.own[name].any())  # type: ignore[union-attr]
+        )
+        if is_cleared and not self.entered:
+            self.write_skipped_step()
+            is_first = True
+        if not self.own:
+            self.before_backward = self.recorder._sample(self.params | self.buffers)
+            for hooks, key in self.pre_hooks:
+                hooks.move_to_end(key)
+        if is_first:
+            self.since_backward = {}
+            self.sample_after_backward()
+        if name not in self.own and kept is not None:
+            self.leftovers.append(kept)
+
+        earlier = None if is_cleared else self.own.get(name, kept)
+        sample = self.recorder._sample({name: grad})[name]
+        self.own[name] = sample if earlier is None else earlier + sample
+        self.has_closure = bool(self.entered - self.left)
+
+    def sample_after_backward(self) -> None:
+        """Sample `.grad` before the job clips or unscales it. DDP's own callback runs between our two."""
+
+        def sample() -> None:
+            self.after_backward = self.sample_grads(self.params)
+
+        with contextlib.suppress(AttributeError, RuntimeError):  # PyTorch does not promise this function
+            queue = self.torch.autograd.Variable._execution_engine.queue_callback
+            queue(self.guard(lambda: queue(self.guard(sample))))
+
+    def sample_grads(self, params: _Tensors) -> _Tensors:
+        return self.recorder._sample({name: param.grad for name, param in params.items()})
+
+    def enter(self, optimizer: Any, *_: Any) -> None:
+        if id(optimizer) in self.left:  # another optimiser has left this step out
+            self.write_step()
+        if not self.entered:
+            self.list_tensors()
+        if self.first_notes is None:
+            self.first_notes = {"prior_steps": _count_steps(optimizer), "optimizer": _name_custom(optimizer)}
+        held = self.held[id(optimizer)]
+        self.before |= self.recorder._sample(held if self.entered else self.params | self.buffers)
+        self.applied |= self.sample_grads(held)
+        self.entered.add(id(optimizer))
+
+    def leave(self, optimizer: Any, *_: Any) -> None:
+        if id(optimizer) not in self.entered - self.left:  # the step of a subclass, around the one that was recorded
+            return
+        held = self.held[id(optimizer)]
+        self.after |= self.recorder._sample(held | self.buffers)
+        if self.has_closure:
+            self.applied |= self.sample_grads(held)
+        self.step_sizes += [float(group["lr"]) for group in optimizer.param_groups if group.get("lr") is not None]
+        self.left.add(id(optimizer))
+        if len(self.left) == len(self.optimizers):
+            self.write_step()
+
+    def write_step(self) -> None:
+        before = self.before | {name: each for name, each in self.before_forward.items() if name in self.before}
+        after = self.before | self.after
+        rows = [_join(before.values()), _join(after.values()), _join(_fill(self.applied, before))]
+        notes: dict[str, Any] = {"step_sizes": self.step_sizes, **(self.first_notes or {})}
+        if self.own:
+            rows.append(_join(_fill(self.own, before)))
+            reduced = _join(_fill({name: self.after_backward.get(name) for name in self.applied}, before))
+            notes["rescaled_by"] = _find_factor(reduced, rows[2])
+            notes["has_leftover"] = bool(_join(self.leftovers).any())
+
+        buffers = _join(after[name] for name in self.buffers)
+        if not np.array_equal(buffers, self.last_buffers, equal_nan=True):
+            notes["misses_forward"] = not self.before_forward
+            self.watch_forward()
+        self.last_buffers = buffers
+        self.first_notes = {}
+        self.begin_step()
+        self.recorder._write_step(self.describe_tensors(), rows, notes)
+
+    def write_skipped_step(self) -> None:
+        """Record a backward pass whose gradients were cleared without a step, as by a `GradScaler`."""
+        rows = [_join((self.before_backward | self.before_forward).values()), _join(self.before_backward.values())]
+        notes = {"is_skipped": True, "is_finite": bool(np.isfinite(_join(self.own.values())).all())}
+        of_next_step = self.since_backward
+        self.begin_step()
+        self.before_forward = of_next_step
+        self.recorder._write_step(self.describe_tensors(), rows, notes)
+
+    def describe_tensors(self) -> dict[str, Any]:
+        held = {name for params in self.held.values() for name in params}
+        roles = {name: "unheld" for name in self.params if name not in held} | dict.fromkeys(self.buffers, "buffer")
+        described = _describe(self.params | self.buffers)
+        return {name: each | {"role": roles[name]} if name in roles else each for name, each in described.items()}
+
+    def watch_forward(self) -> None:
+        """Sample buffers before the forward pass changes them, as batch normalisation does.
+
+        The hook is global, since one on the model would break `torch.save(model)` and `torch.jit.script`.
+        """
+        if self.owners:
+            return
+        for path, module in self.model.named_modules():
+            if any(map(_is_float, module.buffers(recurse=False))):
+                self.owners[id(module)] = (module, path)
+        watcher, is_compiling = weakref.ref(self), self.torch.compiler.is_compiling
+
+        def hook(module: Any, _: Any) -> None:
+            if not is_compiling() and (alive := watcher()) and id(module) in alive.owners and module.training:
+                alive.guard(alive.see_forward)(*alive.owners[id(module)])
+
+        self.handles.append(handle := self.torch.nn.modules.module.register_module_forward_pre_hook(hook))
+        weakref.finalize(self, handle.remove)
+
+    def see_forward(self, module: Any, path: str) -> None:
+        buffers = {name: each for name, each in module.named_buffers(path, recurse=False) if name in self.buffers}
+        sample = self.recorder._sample(buffers)
+        self.before_forward = sample | self.before_forward
+        self.since_backward = sample | self.since_backward
+
+    def mark_save(self, _: Any) -> None:
+        """Note the parameters of a checkpoint, from which a later job may restart."""
+        if self.recorder._has_file:
+            row = _join(self.recorder._sample(self.params).values())
+            mark = self.recorder._fingerprint(_describe(self.params), row)
+            self.recorder._append(_as_line({"kind": "checkpoint", "mark": mark}))
+
+
+def _list_params(optimizer: Any) -> list[Any]:
+    return [param for group in getattr(optimizer, "param_groups", ()) for param in group["params"]]
+
+
+def _unwrap(optimizer: Any, wrappers: tuple[Any, ...] = ()) -> Any:
+    """Return the innermost optimiser that still has all parameters. The one inside ZeRO has only a part of them."""
+    wanted = set(map(id, _list_params(optimizer)))
+    attributes = sorted(getattr(optimizer, "__dict__", {}).items(), key=lambda item: "outer" in item[0])
+    for _, value in attributes:
+        is_optimizer = hasattr(value, "param_groups") and hasattr(value, "step")
+        if is_optimizer and value not in (optimizer, *wrappers) and wanted <= set(map(id, _list_params(value))):
+            return _unwrap(value, (optimizer, *wrappers))
+    if not hasattr(optimizer, "register_step_pre_hook"):
+        raise TypeError(f"optimizer is a {type(optimizer).__name__}; it must be a torch.optim.Optimizer, or wrap one")
+    return optimizer
+
+
+def _name_custom(optimizer: Any) -> str | None:
+    """Return the name of an optimiser whose step is not PyTorch's, and so may contain an exchange."""
+    return None if type(optimizer).step.__module__.startswith("torch.") else type(optimizer).__name__
+
+
+def _hook_inherited_step(optimizer: Any, before: Callable[..., None], after: Callable[..., None]) -> None:
+    """Call the hooks around `super().step()` too, since a subclass may exchange before or after that call."""
+    parent: Any = next((each for each in type(optimizer).__mro__ if each.__module__.startswith("torch.optim.")), None)
+    if not _name_custom(optimizer) or parent is None or parent.__name__ == "Optimizer":
+        return
+    optimizer._recorder_hooks = (before, after)
+    if getattr(inherited := parent.step, "calls_recorder_hooks", False):
+        return
+
+    @functools.wraps(inherited)
+    def step(self: Any, *args: Any, **kwargs: Any) -> Any:
+        hooks = getattr(self, "_recorder_hooks", ())
+        for hook in hooks[:1]:
+            hook(self)
+        result = inherited(self, *args, **kwargs)
+        for hook in hooks[1:]:
+            hook(self)
+        return result
+
+    step.calls_recorder_hooks = True  # type: ignore[attr-defined]
+    parent.step = step
+
+
+def _count_steps(optimizer: Any) -> int | None:
+    """Return the number of steps that an optimiser has taken, or None if it has a state without a count."""
+    states = [state for state in optimizer.state.values() if isinstance(state, Mapping) and state]
+    return max((int(state["step"]) for state in states if "step" in state), default=None if states else 0)
+
+
+def _find_factor(old: np.ndarray, new: np.ndarray) -> float | None:
+    """Return c if new = c old, within the rounding of half precision."""
+    with np.errstate(all="ignore"):
+        factor = old @ new / (old @ old)
+        return float(factor) if np.linalg.norm(new - factor * old) < 0.01 * np.linalg.norm(new) else None
+
+
+def _as_line(content: dict[str, Any]) -> bytes:
+    return json.dumps(content, separators=(",", ":")).encode() + b"\n"
 
 
 def _flatten(tree: Any, path: str = "") -> Iterator[tuple[str, Any]]:
     if hasattr(tree, "shape"):
         yield path or "params", tree
         return
-    if not isinstance(tree, Iterable):  # None, or a node of JAX, such as a dataclass
-        leaves = [] if tree is None else sys.modules["jax"].tree.leaves_with_path(tree)
-        yield from ((path + "".join(map(str, keys)), leaf) for keys, leaf in leaves)
+    if tree is None or isinstance(tree, str | bytes | int | float):
+        return
+    if hasattr(tree, "named_parameters"):
+        tree = itertools.chain(tree.named_parameters(), tree.named_buffers())
+    if not isinstance(tree, Iterable):  # a node of JAX, such as a dataclass
+        leaves = sys.modules["jax"].tree.leaves_with_path(tree) if "jax" in sys.modules else []
+        yield from ((path + "".join(map(str, keys)), leaf) for keys, leaf in leaves if hasattr(leaf, "shape"))
         return
     parts = list(tree.items() if isinstance(tree, Mapping) else tree)
-    is_named = isinstance(tree, Mapping) or all(isinstance(part, tuple) and type(part[0]) is str for part in parts)
+    is_named = isinstance(tree, Mapping) or all(
+        isinstance(part, tuple) and len(part) == 2 and type(part[0]) is str for part in parts
+    )
     for name, part in parts if is_named else enumerate(parts):
         yield from _flatten(part, f"{path}/{name}" if path else str(name))
 
 
-def _take(leaf: Any, places: list[int] | None) -> np.ndarray:
-    """Return the entries at `places`. Only these entries leave the accelerator."""
-    is_torch = hasattr(leaf, "detach")
-    flat = (leaf.detach() if is_torch else leaf).reshape(-1)
-    sample = flat if places is None else flat[np.array(places)]
-    return np.asarray(sample.cpu().double().numpy() if is_torch else sample, np.float64)
+_PRECISIONS = ("bfloat16", "float16", "float32", "float64")
+
+
+def _name_dtype(leaf: Any) -> str:
+    return str(getattr(leaf.dtype, "name", leaf.dtype)).rpartition(".")[2]
+
+
+def _precision(leaf: Any) -> int:
+    return _PRECISIONS.index(_name_dtype(leaf))
+
+
+def _is_float(leaf: Any) -> bool:
+    """Return whether a tensor has floats of at least 16 bits. Those of a lazy or an offloaded module have none."""
+    is_empty = getattr(leaf, "is_meta", False) or type(leaf).__name__.startswith("Uninitialized")
+    return not is_empty and _name_dtype(leaf) in _PRECISIONS
+
+
+def _describe(tensors: _Tensors) -> dict[str, Any]:
+    """Return the shape and dtype of each tensor's local part, and which shard that is."""
+    parts = {name: _local_part(leaf) for name, leaf in tensors.items()}
+    return {
+        name: {"shape": list(part.shape), "dtype": _name_dtype(part), **({"shard": shard} if shard else {})}
+        for name, (part, shard) in parts.items()
+    }
+
+
+def _local_part(leaf: Any) -> tuple[Any, list[int]]:
+    """Return what this process holds of a tensor, and the place of that shard; no place if it is the whole tensor."""
+    if hasattr(leaf, "device_mesh"):  # a DTensor
+        mesh = leaf.device_mesh
+        axes = [axis for axis, how in enumerate(leaf.placements) if not how.is_replicate() and mesh.size(axis) > 1]
+        return leaf.detach().to_local(), [mesh.get_coordinate()[axis] for axis in axes]
+    if not getattr(leaf, "is_fully_addressable", True):  # an array of JAX on several processes
+        distinct = {str(shard.index): shard for shard in leaf.addressable_shards}
+        if sum(shard.data.size for shard in distinct.values()) < leaf.size:
+            first = leaf.addressable_shards[0]
+            return first.data, [span.start or 0 for span in first.index]
+    return leaf, []
+
+
+@functools.cache
+def _choose_places(name: str, size: int, num_entries: int | None) -> tuple[int, ...] | None:
+    if num_entries is None or size <= num_entries:
+        return None
+    random = np.random.default_rng(zlib.crc32(name.encode()))
+    return tuple(sorted(random.choice(size, num_entries, replace=False).tolist()))
+
+
+@functools.cache
+def _index_on(device: Any, places: tuple[int, ...]) -> Any:
+    return sys.modules["torch"].tensor(places, device=device)
+
+
+def _gather(leaf: Any, places: tuple[int, ...] | None) -> Any:
+    """Return a copy of the entries at the flat indices `places`. Only these entries leave the accelerator."""
+    if hasattr(leaf, "detach"):
+        dense = leaf.detach().to_dense()
+        return dense.flatten().clone() if places is None else dense.take(_index_on(dense.device, places))
+    if hasattr(leaf, "addressable_shards"):
+        return _gather_from_shards(leaf, places)
+    flat = np.asarray(leaf).flat
+    return np.array(flat[:] if places is None else flat[list(places)], np.float64)
+
+
+def _gather_from_shards(leaf: Any, places: tuple[int, ...] | None) -> np.ndarray:
+    """Read each entry of a JAX array from a device that has it, since indexing a split array may communicate."""
+    flat = np.arange(leaf.size) if places is None else np.array(places)
+    positions = np.array(np.unravel_index(flat, leaf.shape or (1,)))
+    sample = np.empty(len(flat))
+    for shard in {str(shard.index): shard for shard in leaf.addressable_shards}.values():
+        shape = shard.data.shape or (1,)
+        local = positions - np.array([span.start or 0 for span in shard.index] or [0])[:, None]
+        is_here = np.all((local >= 0) & (local < np.array(shape)[:, None]), axis=0)
+        if is_here.any():
+            data = np.asarray(shard.data) if shard.device.platform == "cpu" else shard.data
+            sample[is_here] = _index_one_device(data, np.ravel_multi_index(local[:, is_here], shape))
+    return sample
+
+
+def _index_one_device(data: Any, places: np.ndarray) -> np.ndarray:
+    try:
+        return np.asarray(data.reshape(-1)[places])
+    except ValueError:  # within `jax.set_mesh`, JAX computes on no other devices than the mesh's
+        return np.asarray(data).reshape(-1)[places]
+
+
+def _fill(samples: _Tensors, like: _Tensors) -> list[Any]:
+    """Return the samples in the order of `like`, with zeros for those that are missing."""
+    return [np.zeros(len(each)) if samples.get(name) is None else samples[name] for name, each in like.items()]
+
+
+def _join(samples: Iterable[Any]) -> np.ndarray:
+    """Return the samples as one vector in float64. PyTorch's leave their device together."""
+    parts = list(samples)
+    on_device = [part for part in parts if hasattr(part, "detach")]
+    if on_device:
+        joined = sys.modules["torch"].cat([part.to(on_device[0].device) for part in on_device]).cpu().double().numpy()
+        if len(on_device) == len(parts):
+            return np.asarray(joined)
+        pieces = iter(np.split(joined, np.cumsum([len(part) for part in on_device])))
+        parts = [next(pieces) if hasattr(part, "detach") else part for part in parts]
+    return np.concatenate([np.empty(0), *parts])
+
+
+def _take(leaf: Any, places: Sequence[int] | None) -> np.ndarray:
+    """Return the entries of one tensor at the flat indices `places`, in float64."""
+    return _join([_gather(_local_part(leaf)[0], None if places is None else tuple(map(int, places)))])

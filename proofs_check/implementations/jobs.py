@@ -1,20 +1,17 @@
 """The views and gradients of a recorded job, read one step at a time: from `Recorder`, or from `numpy.savez`."""
 
-import json
 import math
 import zipfile
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack
-from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import jax
 import jax.numpy as jnp
 import numpy as np
 
 from elastic_jax._io import files
+from proofs_check.implementations import rank_files
 
 ARRAYS = ("views", "grads")
 
@@ -65,8 +62,8 @@ def load(source: str | Path | Mapping[str, Any]) -> Job:
         return _of_arrays("the recording", shapes, lambda name: iter(arrays[name]))
 
     path = files.expand_path(source)
-    if path.is_dir() or (path.suffix == ".rec" and path.exists()):
-        return _of_ranks(path if path.is_dir() else path.parent)
+    if path.is_dir() or rank_files.is_recording(path):
+        return _of_ranks(path)
     try:
         with zipfile.ZipFile(path) as archive:
             present = [name for name in ARRAYS if f"{name}.npy" in archive.namelist()]
@@ -112,52 +109,31 @@ def _of_arrays(name: str, shapes: Mapping[str, tuple[int, ...]], rows_of: Callab
     return Job(min(lengths.values()), views[1], {"parameter": views[2:]}, None, read, _unequal_lengths(lengths))
 
 
-def _of_ranks(folder: Path) -> Job:
-    headers = {path: _read_header(path) for path in sorted(folder.glob("*.rec"))}
-    if not headers:
-        raise ValueError(f"{folder} does not have a file of `Recorder`, such as rank0.rec")
-    first_path, (first, _) = next(iter(headers.items()))
-    for path, (header, _) in headers.items():
-        if differing := [key for key in first if key != "rank" and header.get(key) != first[key]]:
-            raise ValueError(f"{path} and {first_path} differ in `{differing[0]}`; they must be of the same job")
-    n = first["num_workers"]
-    paths = sorted(headers, key=lambda path: headers[path][0]["rank"])
-    if (ranks := [headers[path][0]["rank"] for path in paths]) != list(range(n)):
-        absent = ", ".join(map(str, sorted({*range(n)} - {*ranks})))
-        raise ValueError(f"{folder} has {f'no file of rank {absent}' if absent else 'a rank twice'}; it needs all {n}")
-
-    shapes = {name: tuple(shape) for name, shape in first["shapes"].items()}
-    job = Job(0, n, shapes, first["entries"], partial(iter, ()))
-    size = 2 * sum(leaf.size for leaf in jax.tree.leaves(job.zeros())) * np.dtype(first["dtype"]).itemsize
-    counts = {path.name: divmod(path.stat().st_size - headers[path][1], size) for path in paths}
-    lengths = {name: length for name, (length, _) in counts.items()}
-    if not (num_steps := min(lengths.values())):
-        raise ValueError(f"{min(lengths, key=lengths.__getitem__)} in {folder} is cut off before the end of step 0")
+def _of_ranks(path: Path) -> Job:
+    recording = rank_files.load(path, kinds=("grads",))
+    if recording.kind != "grads":
+        raise ValueError(f"{path} does not have the gradients that `Recorder.record` writes")
+    ranks = recording.ranks
+    first = ranks[0][0]
+    for other, *_ in ranks:
+        for key, field in (("shapes", "shape"), ("entries", "entries")):
+            ours, theirs = (
+                {name: getattr(tensor, field) for name, tensor in record.layout.tensors.items()}
+                for record in (first, other)
+            )
+            if ours != theirs:
+                raise ValueError(f"{other.path} and {first.path} differ in `{key}`; they must be of the same job")
+    tensors = first.layout.tensors
 
     def read() -> Iterator[tuple[np.ndarray, ...]]:
-        with ExitStack() as stack:
-            opened = [stack.enter_context(path.open("rb")) for path in paths]
-            for file in opened:
-                file.readline()
-            for _ in range(num_steps):
-                rows = np.stack([np.frombuffer(file.read(size), first["dtype"]) for file in opened])
-                yield tuple(np.split(rows, 2, axis=1))
+        for records in zip(*ranks, strict=False):
+            yield tuple(np.stack([each.read()[:, each.layout.columns(list(tensors))] for each in records], axis=1))
 
-    cut = [f"{name} is cut off within step {length}." for name, (length, rest) in counts.items() if rest]
-    return job._replace(num_steps=num_steps, read=read, warnings=(*cut, *_unequal_lengths(lengths)))
-
-
-def _read_header(path: Path) -> tuple[dict[str, Any], int]:
-    """Return the header of a rank's file, and its bytes."""
-    with path.open("rb") as file:
-        line = file.readline()
-    try:
-        header = json.loads(line)
-    except ValueError:
-        header = None
-    if not isinstance(header, dict) or header.get("format") != 1:
-        raise ValueError(f"{path} is cut off in its first line, or not a file of this version's `Recorder`")
-    return header, len(line)
+    lengths = {records[-1].path.name: len(records) for records in ranks}
+    shapes = {name: tensor.shape for name, tensor in tensors.items()}
+    entries = {name: tensor.entries for name, tensor in tensors.items()}
+    warnings = (*recording.warnings, *_unequal_lengths(lengths))
+    return Job(min(lengths.values()), len(ranks), shapes, entries, read, warnings)
 
 
 def _unequal_lengths(lengths: Mapping[str, int]) -> tuple[str, ...]:

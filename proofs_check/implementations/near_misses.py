@@ -18,16 +18,21 @@ Optimizer: TypeAlias = optax.GradientTransformation
 CHOICES = {"opt_states_at_averaging": ("kept", "averaged", "reset"), "opt_states_at_joining": ("kept", "reset")}
 
 
-def candidates(algorithm: Algorithm, first: int, miss_of: Callable[[Algorithm], np.ndarray]) -> Candidates:
+def candidates(
+    algorithm: Algorithm, first: int, miss_of: Callable[[Algorithm], np.ndarray], *, of_updates: bool = False
+) -> Candidates:
     """Yield what a job may do instead, as a sentence and a method, the simplest first.
 
     Args:
         algorithm: the method that was asked for.
         first: the first step whose views differ.
         miss_of: returns by how much the recorded views of that step exceed those of a method.
+        of_updates: the workers' own optimiser only passes recorded updates on, so it has no mistake.
     """
     bound = getattr(algorithm.step, "keywords", {})
     optimizers = {name: value for name, value in bound.items() if isinstance(value, optax.GradientTransformation)}
+    if of_updates:
+        optimizers.pop("optimizer", None)
     yield from _other_timetables(algorithm, first)
     for name, optimizer in sorted(optimizers.items(), key=lambda item: item[0] == "optimizer"):
         for text, other in _other_optimizers(optimizer, algorithm.num_workers, is_outer=name != "optimizer"):

@@ -1,0 +1,283 @@
+"""The files that `Recorder` writes, of both formats: where each record is, and which entries its rows have."""
+
+import json
+import math
+import re
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, BinaryIO, NamedTuple
+
+import numpy as np
+
+from elastic_jax._io import files
+
+NAME = re.compile(r".*\.rec(\.\d+)?")
+"""A rank's file. A number marks the file of an earlier job."""
+NOUNS = {"grads": "step", "step": "step", "round": "round"}
+"""{kind of record: what it counts}. The kinds are those of `record`; `watch` and `record_step`; `record_round`."""
+
+
+class Tensor(NamedTuple):
+    """What a rank holds of a tensor."""
+
+    shape: tuple[int, ...]
+    dtype: str
+    entries: list[int] | None
+    """The flat indices of the sample, None for all."""
+    role: str = "parameter"
+    """Or "buffer", or "unheld" for a parameter that the watched optimiser does not have."""
+    shard: tuple[int, ...] = ()
+    """The place of this part, if the tensor is split over ranks."""
+
+    @property
+    def num_entries(self) -> int:
+        """The size of the sample."""
+        return math.prod(self.shape) if self.entries is None else len(self.entries)
+
+
+class Layout:
+    """The tensors in a row, in order."""
+
+    def __init__(self, tensors: dict[str, Tensor], dtype: str) -> None:
+        """Take the dtype of the numbers in the file."""
+        self.tensors = tensors
+        self.dtype = np.dtype(dtype)
+        ends = np.cumsum([0, *(tensor.num_entries for tensor in tensors.values())]).tolist()
+        self.spans = dict(zip(tensors, map(range, ends, ends[1:]), strict=True))
+        self.size: int = ends[-1]
+
+    def columns(self, names: Sequence[str]) -> np.ndarray | slice:
+        """Return the index that takes these tensors from a row."""
+        if list(names) == list(self.tensors):
+            return slice(None)
+        return np.array([column for name in names for column in self.spans[name]], int)
+
+
+class Record(NamedTuple):
+    """One call of the recorder, or one watched step."""
+
+    path: Path
+    offset: int
+    layout: Layout
+    notes: dict[str, Any]
+    """Its line of JSON. `rows` is the number of rows, and `marks` are hashes of the first ones."""
+
+    def read(self, first: int = 0, stop: int | None = None) -> np.ndarray:
+        """Return the rows `first` to `stop`, [rows, layout.size]."""
+        count = (self.notes["rows"] if stop is None else stop) - first
+        width = self.layout.size * self.layout.dtype.itemsize
+        with self.path.open("rb", buffering=0) as file:
+            file.seek(self.offset + first * width)
+            return np.frombuffer(file.read(count * width), self.layout.dtype).reshape(count, self.layout.size)
+
+
+@dataclass
+class RankFile:
+    """The contents of a rank's file, without its numbers."""
+
+    path: Path
+    rank: int
+    num_workers: int
+    records: dict[str, list[Record]] = field(default_factory=lambda: defaultdict(list))
+    """{kind: its records}."""
+    checkpoints: dict[str, int] = field(default_factory=dict)
+    """{the hash of the parameters when the optimiser's state was saved: the number of steps before}."""
+    warnings: list[str] = field(default_factory=list)
+
+
+class Recording(NamedTuple):
+    """The records of one kind."""
+
+    kind: str
+    num_workers: int
+    """The number that the job has given: of ranks, or of clients."""
+    ranks: list[list[Record]]
+    """The records of each rank; of the server alone for rounds."""
+    restarts: list[int]
+    """The records with which a restarted job goes on, if the files of earlier jobs come first."""
+    has_unrelated_files: bool
+    """True if the folder has files of an earlier job that this one could not be shown to continue."""
+    warnings: list[str]
+
+
+def is_recording(source: str | Path) -> bool:
+    """Return whether a path is a folder of `Recorder`, or one of its files."""
+    path = files.expand_path(source)
+    return any(path.glob("*.rec")) if path.is_dir() else bool(NAME.fullmatch(path.name))
+
+
+def load(source: str | Path, kinds: Sequence[str] = tuple(NOUNS)) -> Recording:
+    """Open a folder of `Recorder`, or one of its files, for the first of `kinds` that it has, or else for any.
+
+    A job that starts at parameters which an earlier job in the folder has reached continues that job's records.
+    """
+    path = files.expand_path(source)
+    folder = path if path.is_dir() else path.parent
+    suffix = "" if path.is_dir() or path.suffix == ".rec" else path.suffix
+    if not path.exists():
+        raise FileNotFoundError(2, "No such file or directory", str(path))
+    found = _read_job(folder, suffix)
+    kind = next((kind for kind in (*kinds, *NOUNS) if any(each.records[kind] for each in found)), None)
+    if kind is None:
+        raise ValueError(
+            " ".join([f"{found[0].path.name} in {folder} is cut off before the end of step 0.", *found[0].warnings])
+        )
+    job = [next(each for each in found if each.records[kind])] if kind == "round" else _check_ranks(folder, found, kind)
+    warnings = [warning for each in job for warning in each.warnings]
+    if kind != "round" and len(found) > len(job):
+        warnings.append(f"the job has {len(job)} ranks, so {found[len(job)].path.name} and later files are left out.")
+
+    ranks = [each.records[kind] for each in job]
+    lengths: list[int] = []
+    unrelated = []
+    numbers = (each.suffix[1:] for each in folder.glob(f"{job[0].path.name.removesuffix(suffix)}.*"))
+    for number in sorted((int(number) for number in numbers if number.isdecimal()), reverse=True):
+        if suffix and number >= int(suffix[1:]):
+            continue
+        earlier = [each.path.with_name(f"{each.path.name.removesuffix(suffix)}.{number}") for each in job]
+        if heads := _find_heads(earlier, ranks, kind):
+            lengths.insert(0, len(heads[0]))
+            ranks = [head + records for head, records in zip(heads, ranks, strict=True)]
+        else:
+            unrelated.append(earlier[0].name)
+    restarts = np.cumsum(lengths, dtype=int).tolist()
+    return Recording(kind, job[0].num_workers, ranks, restarts, bool(unrelated), warnings)
+
+
+def group_by_worker(ranks: Sequence[Sequence[Record]]) -> list[list[int]]:
+    """Return the ranks of each worker. Ranks that hold different shards of a model, as in FSDP, are one worker."""
+    holders = defaultdict(list)
+    for rank, records in enumerate(ranks):
+        holders[frozenset(tensor.shard for tensor in records[0].layout.tensors.values())].append(rank)
+    if len(set(map(len, holders.values()))) > 1:
+        raise ValueError(
+            f"the ranks {list(holders.values())} hold the same shards; each shard needs equally many ranks"
+        )
+    return [list(worker) for worker in zip(*holders.values(), strict=True)]
+
+
+def _read_job(folder: Path, suffix: str) -> list[RankFile]:
+    paths = sorted(path for path in folder.glob(f"*.rec{suffix}") if not path.name.startswith("."))
+    if not paths:
+        raise ValueError(f"{folder} does not have a file of `Recorder`, such as rank0.rec")
+    return sorted(map(_read_file, paths), key=lambda each: each.rank)
+
+
+def _check_ranks(folder: Path, found: list[RankFile], kind: str) -> list[RankFile]:
+    """Return one file for each rank. Higher ranks are left over from a larger job."""
+    n = found[0].num_workers
+    job = [each for each in found if each.rank < n]
+    for each in job:
+        if each.num_workers != n:
+            raise ValueError(f"{each.path} and {job[0].path} differ in `num_workers`; they must be of the same job")
+    if (ranks := [each.rank for each in job]) != list(range(n)):
+        absent = ", ".join(map(str, sorted({*range(n)} - {*ranks})))
+        raise ValueError(f"{folder} has {f'no file of rank {absent}' if absent else 'a rank twice'}; it needs all {n}")
+    for each in job:
+        if not each.records[kind]:
+            problem = (
+                "is of another kind of recording"
+                if any(each.records.values())
+                else "is cut off before the end of step 0"
+            )
+            raise ValueError(f"{each.path.name} in {folder} {problem}")
+        if any(record.notes.get("number", t) != t for t, record in enumerate(each.records[kind])):
+            raise ValueError(f"several processes have written {each.path}; give each its own `rank`, also under FSDP")
+    return job
+
+
+def _find_heads(paths: list[Path], ranks: list[list[Record]], kind: str) -> list[list[Record]] | None:
+    """Return the records of an earlier job up to where `ranks` begin, or None if that job never got there."""
+    heads = []
+    for path, records in zip(paths, ranks, strict=True):
+        try:
+            earlier = _read_file(path)
+        except (OSError, ValueError):
+            return None
+        start = records[0].notes.get("marks", [""])[0]
+        marks = [record.notes.get("marks", [None]) for record in earlier.records[kind]]
+        if not marks or marks[0][0] == start:  # the same job, run again
+            return None
+        count = next((t for t, each in enumerate(marks) if each[0] == start), None)
+        count = count or (earlier.checkpoints.get(start) if kind == "step" else None)
+        count = count or next((t + 1 for t, each in enumerate(marks) if each[1:] == [start]), None)
+        if not count:
+            return None
+        heads.append(earlier.records[kind][:count])
+    return heads
+
+
+def _read_file(path: Path) -> RankFile:
+    with path.open("rb") as file:
+        header = _parse(file.readline())
+        if header.get("format") not in (1, 2):
+            raise ValueError(f"{path} is cut off in its first line, or not a file of this version's `Recorder`")
+        try:
+            contents = RankFile(path, int(header["rank"]), int(header["num_workers"]))
+            if header["format"] == 1:
+                _index_format_1(contents, header, file.tell())
+            else:
+                _index_format_2(contents, file)
+        except (KeyError, TypeError, AttributeError) as error:
+            raise ValueError(f"{path} is damaged: a line lacks {error}") from error
+    return contents
+
+
+def _parse(line: bytes) -> dict[str, Any]:
+    """Return a line of JSON, or {} if it is cut off or damaged."""
+    try:
+        content = json.loads(line)
+    except ValueError:
+        return {}
+    return content if isinstance(content, dict) and line.endswith(b"\n") else {}
+
+
+def _index_format_1(contents: RankFile, header: dict[str, Any], start: int) -> None:
+    """Format 1 has only gradients: after the header, two rows for each step."""
+    dtype = np.dtype(header["dtype"])
+    tensors = {
+        name: Tensor(tuple(shape), dtype.name, header["entries"][name]) for name, shape in header["shapes"].items()
+    }
+    layout = Layout(tensors, header["dtype"])
+    size = 2 * layout.size * dtype.itemsize
+    length, rest = divmod(contents.path.stat().st_size - start, size)
+    notes = {"rows": 2}
+    contents.records["grads"] = [Record(contents.path, start + t * size, layout, notes) for t in range(length)]
+    if rest:
+        contents.warnings.append(f"{contents.path.name} is cut off within step {length}.")
+
+
+def _index_format_2(contents: RankFile, file: BinaryIO) -> None:
+    layouts: dict[str, Layout] = {}
+    end = contents.path.stat().st_size
+    kind = "step"
+    for notes in _lines(file):
+        if notes.get("kind") == "checkpoint":
+            contents.checkpoints.setdefault(notes["mark"], len(contents.records["step"]))
+            continue
+        if notes.get("kind") == "stop":
+            contents.warnings.append(f"the recorder of {contents.path.name} stopped early. {notes['reason']}")
+            continue
+        kind = notes.get("kind", kind)
+        if "tensors" in notes:
+            layouts[kind] = Layout({name: _as_tensor(each) for name, each in notes["tensors"].items()}, notes["dtype"])
+            continue
+        size = notes["rows"] * layouts[kind].size * layouts[kind].dtype.itemsize if notes else None
+        if size is None or not 0 <= size <= end - file.tell():
+            contents.warnings.append(
+                f"{contents.path.name} is cut off within {NOUNS[kind]} {len(contents.records[kind])}."
+            )
+            return
+        contents.records[kind].append(Record(contents.path, file.tell(), layouts[kind], notes))
+        file.seek(size, 1)
+
+
+def _lines(file: BinaryIO) -> Iterator[dict[str, Any]]:
+    return map(_parse, iter(file.readline, b""))
+
+
+def _as_tensor(listed: dict[str, Any]) -> Tensor:
+    role, shard = listed.get("role", "parameter"), tuple(listed.get("shard", ()))
+    return Tensor(tuple(listed["shape"]), listed["dtype"], listed["entries"], role, shard)
