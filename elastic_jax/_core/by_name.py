@@ -5,7 +5,8 @@ determines the module of the part. The value is a Python literal, or a call of a
 constructor in that module. The arguments of a call are again literals or such calls.
 
 The module's name may precede the constructor, as in 'compressors.top_k(1/64)'. Nothing
-else is evaluated, except arithmetic on numbers.
+else is evaluated, except arithmetic on numbers, and the mask `matrices` in an optimiser:
+'adamw(0.001, mask=matrices)' has no weight decay on biases and norms.
 """
 
 import ast
@@ -280,7 +281,7 @@ def _construct_part(name: str, node: ast.expr, text: str) -> Any:
         raise ValueError(f"{name} = {text!r} does not make an optimiser: {error}") from error
     if isinstance(part, optax.MultiSteps):
         part = arguments.optimizer(name, part)
-    if hasattr(part, "update"):  # optax checks some arguments only then
+    if hasattr(part, "update") and not _names_parameters(node):  # optax checks some arguments only then
         try:
             opt_states.check(part, jax.ShapeDtypeStruct((2, 2), "float32"))
         except TypeError as error:
@@ -288,7 +289,20 @@ def _construct_part(name: str, node: ast.expr, text: str) -> Any:
     return part
 
 
+def _names_parameters(node: ast.expr) -> bool:
+    """Return whether a call has a mask by name, which fits only the real parameters."""
+    keys = (key for each in ast.walk(node) if isinstance(each, ast.Dict) for key in each.keys)
+    return any(isinstance(key, ast.Constant) and isinstance(key.value, str) for key in keys)
+
+
+def _matrices(params: Any) -> Any:
+    """Return the mask of the leaves with at least two axes: no biases or norms."""
+    return jax.tree.map(lambda leaf: leaf.ndim > 1, params)
+
+
 def _evaluate_argument(name: str, node: ast.expr, text: str) -> Any:
+    if PARTS[name] == "optax" and isinstance(node, ast.Name) and node.id == "matrices":
+        return _matrices
     if isinstance(node, ast.Call):
         return _construct_part(MADE_OF.get(name, name), node, text)
     try:
