@@ -1,9 +1,10 @@
 """The views and gradients of a recorded job, read one step at a time: from `Recorder`, or from `numpy.savez`."""
 
+import hashlib
 import math
 import zipfile
 from collections import OrderedDict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -28,11 +29,25 @@ class Job(NamedTuple):
     read: Callable[[], Iterator[tuple[np.ndarray, ...]]]
     """Yields the views and the gradients of each step, [k, d]."""
     warnings: tuple[str, ...] = ()
+    first_missing: dict[str, int] | None = None
+    """{parameter: the first step in which a worker has no gradient for it}; None if the file has only zeros then."""
+    left_out: tuple[str, ...] = ()
+    """The tensors that only some steps have."""
+    is_shard: bool = False
+    """True if workers are split over ranks, and only their first shard is read."""
+    restarts: tuple[int, ...] = ()
+    """The steps with which a restarted job goes on."""
+    lengths: tuple[int, ...] = ()
+    """The number of steps in each worker's own file, of which `read` yields those that all have."""
+    find_misalignment: Callable[[], str | None] = lambda: None
+    """Returns two workers that have the same parameters in different steps, in words."""
+    with_earlier_jobs: Callable[[], Iterator["Job"]] = lambda: iter(())
+    """Yields this job after one, two and more of the earlier jobs in its folder, which it may continue."""
 
     @property
     def is_sample(self) -> bool:
         """True if entries are known to be left out."""
-        return any((self.entries or {}).values())
+        return self.is_shard or any((self.entries or {}).values())
 
     def zeros(self) -> Any:
         """Return parameters with the recorded entries. A sample keeps the number of axes, which masks may ask for."""
@@ -52,6 +67,14 @@ class Job(NamedTuple):
                 return f"{name}{list(map(int, position))}"
             index -= leaf.size
         raise IndexError(index)
+
+    def name_tensors(self, mask: np.ndarray) -> list[str]:
+        """Return the tensors that have an entry in a mask, bool[d]; or the entries, if the file has no tensors."""
+        if self.entries is None:
+            shape = self.shapes["parameter"]
+            return [f"parameter{position}" for position in np.argwhere(mask.reshape(shape)).tolist()]
+        parts = np.split(mask, np.cumsum([leaf.size for leaf in self.zeros().values()]))
+        return [name for name, part in zip(self.shapes, parts, strict=False) if part.any()]
 
 
 def load(source: str | Path | Mapping[str, Any]) -> Job:
@@ -113,7 +136,27 @@ def _of_ranks(path: Path) -> Job:
     recording = rank_files.load(path, kinds=("grads",))
     if recording.kind != "grads":
         raise ValueError(f"{path} does not have the gradients that `Recorder.record` writes")
-    ranks = recording.ranks
+    workers = rank_files.group_by_worker(recording.ranks)
+    if len(workers) == 1 < len(recording.ranks):
+        raise ValueError(
+            f"the {len(recording.ranks)} ranks in {path} hold different shards of one model, as in FSDP, and their "
+            "gradients are already reduced. They are one worker, so the recording shows no exchange to check"
+        )
+    ranks = [recording.ranks[first] for first, *_ in workers]
+    job = _of_records(ranks, tuple(recording.restarts))
+    job = job._replace(warnings=(*recording.warnings, *job.warnings), is_shard=len(workers) < len(recording.ranks))
+
+    def with_earlier_jobs() -> Iterator[Job]:
+        joined, restarts = ranks, job.restarts
+        while earlier := _find_earlier_job(joined, [first for first, *_ in workers]):
+            restarts = tuple(len(earlier[0]) + t for t in (0, *restarts))
+            joined = [head + records for head, records in zip(earlier, joined, strict=True)]
+            yield _of_records(joined, restarts)._replace(warnings=job.warnings, is_shard=job.is_shard)
+
+    return job._replace(with_earlier_jobs=with_earlier_jobs) if recording.has_unrelated_files else job
+
+
+def _of_records(ranks: Sequence[Sequence[rank_files.Record]], restarts: tuple[int, ...]) -> Job:
     first = ranks[0][0]
     for other, *_ in ranks:
         for key, field in (("shapes", "shape"), ("entries", "entries")):
@@ -123,17 +166,80 @@ def _of_ranks(path: Path) -> Job:
             )
             if ours != theirs:
                 raise ValueError(f"{other.path} and {first.path} differ in `{key}`; they must be of the same job")
-    tensors = first.layout.tensors
+
+    layouts = list(dict.fromkeys(record.layout for records in ranks for record in records))
+    tensors = {
+        name: tensor
+        for name, tensor in first.layout.tensors.items()
+        if all(
+            (its := layout.tensors.get(name)) and (its.shape, its.entries) == (tensor.shape, tensor.entries)
+            for layout in layouts
+        )
+    }
+    if not tensors:
+        raise ValueError(f"no tensor in {first.path.parent} is recorded in all steps; use `Recorder.watch`")
+    columns = {layout: layout.columns(list(tensors)) for layout in layouts}
+
+    def rows_of(record: rank_files.Record) -> np.ndarray:
+        return record.read()[:, columns[record.layout]]
 
     def read() -> Iterator[tuple[np.ndarray, ...]]:
         for records in zip(*ranks, strict=False):
-            yield tuple(np.stack([each.read()[:, each.layout.columns(list(tensors))] for each in records], axis=1))
+            yield tuple(np.stack(list(map(rows_of, records)), axis=1))
 
+    missing = sorted((t, name) for each in ranks for t, one in enumerate(each) for name in one.notes.get("missing", ()))
     lengths = {records[-1].path.name: len(records) for records in ranks}
-    shapes = {name: tensor.shape for name, tensor in tensors.items()}
-    entries = {name: tensor.entries for name, tensor in tensors.items()}
-    warnings = (*recording.warnings, *_unequal_lengths(lengths))
-    return Job(min(lengths.values()), len(ranks), shapes, entries, read, warnings)
+    return Job(
+        num_steps=min(lengths.values()),
+        num_rows=len(ranks),
+        shapes={name: tensor.shape for name, tensor in tensors.items()},
+        entries={name: tensor.entries for name, tensor in tensors.items()},
+        read=read,
+        warnings=_unequal_lengths(lengths),
+        first_missing={name: t for t, name in reversed(missing)} if "kind" in first.notes else None,  # of format 2
+        left_out=tuple(dict.fromkeys(name for layout in layouts for name in layout.tensors if name not in tensors)),
+        restarts=restarts,
+        lengths=tuple(lengths.values()),
+        find_misalignment=lambda: _find_misalignment((rows_of(record)[0] for record in each) for each in ranks),
+    )
+
+
+def _find_misalignment(workers: Iterable[Iterable[np.ndarray]]) -> str | None:
+    """Take the views of each worker. Only a view's first step counts, since a skipped step repeats it."""
+    seen: dict[bytes, tuple[int, int]] = {}
+    for worker, views in enumerate(workers):
+        steps: dict[bytes, int] = {}
+        for t, view in enumerate(views):
+            steps.setdefault(hashlib.blake2b(view.tobytes(), digest_size=16).digest(), t)
+        for mark, t in steps.items():
+            other, other_t = seen.setdefault(mark, (worker, t))
+            if other_t != t:
+                return (
+                    f"worker {worker} has in its step {t} the parameters that worker {other} has in its step {other_t}"
+                )
+    return None
+
+
+def _find_earlier_job(ranks: list[list[rank_files.Record]], numbers: list[int]) -> list[list[rank_files.Record]] | None:
+    """Return the records of the ranks `numbers` in the job before, if it ends nearer to this one than it begins.
+
+    A job that stops right after a checkpoint has not recorded those parameters, so only a replay can join the two.
+    """
+    first = ranks[0][0]
+    name, _, own = first.path.name.partition(".rec")
+    suffixes = (path.suffix[1:] for path in first.path.parent.glob(f"{name}.rec.*"))
+    older = [int(each) for each in suffixes if each.isdecimal() and (not own or int(each) < int(own[1:]))]
+    try:
+        recording = rank_files.load(first.path.with_name(f"{name}.rec.{max(older)}"), kinds=("grads",))
+        earlier = [recording.ranks[number] for number in numbers]
+    except (OSError, ValueError, IndexError):
+        return None
+    ends = earlier[0][0], earlier[0][-1]
+    is_alike = recording.kind == "grads" and all(each[-1].layout.tensors == first.layout.tensors for each in earlier)
+    if not is_alike or ends[0].layout.tensors != first.layout.tensors or len(set(map(len, earlier))) > 1:
+        return None
+    from_start, from_end = (np.linalg.norm(record.read(0, 1) - first.read(0, 1)) for record in ends)
+    return earlier if from_end < from_start else None
 
 
 def _unequal_lengths(lengths: Mapping[str, int]) -> tuple[str, ...]:

@@ -2,7 +2,8 @@
 
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Any, TypeAlias
+from itertools import chain
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -11,31 +12,41 @@ import optax
 
 from elastic_jax import base, stacked
 from elastic_jax._core import limits
-from elastic_jax.base import Algorithm
+from elastic_jax.base import Algorithm, PyTree
+from proofs_check.implementations import adapters
+from proofs_check.implementations.adapters import Optimizer, rebind
 
 Candidates = Iterator[tuple[str, Algorithm]]
-Optimizer: TypeAlias = optax.GradientTransformation
 CHOICES = {"opt_states_at_averaging": ("kept", "averaged", "reset"), "opt_states_at_joining": ("kept", "reset")}
 
 
 def candidates(
-    algorithm: Algorithm, first: int, miss_of: Callable[[Algorithm], np.ndarray], *, of_updates: bool = False
+    algorithm: Algorithm,
+    zeros: PyTree,
+    first: int,
+    miss_of: Callable[[Algorithm], np.ndarray],
+    *,
+    of_updates: bool = False,
 ) -> Candidates:
     """Yield what a job may do instead, as a sentence and a method, the simplest first.
 
     Args:
         algorithm: the method that was asked for.
+        zeros: parameters like the job's.
         first: the first step whose views differ.
         miss_of: returns by how much the recorded views of that step exceed those of a method.
         of_updates: the workers' own optimiser only passes recorded updates on, so it has no mistake.
     """
-    bound = getattr(algorithm.step, "keywords", {})
-    optimizers = {name: value for name, value in bound.items() if isinstance(value, optax.GradientTransformation)}
+    bound, optimizers = adapters.bound(algorithm), adapters.optimizers(algorithm)
     if of_updates:
         optimizers.pop("optimizer", None)
     yield from _other_timetables(algorithm, first)
+    if isinstance(weights := bound.get("worker_weights"), tuple) and len(set(weights)) > 1:
+        equal = (1 / len(weights),) * len(weights)
+        yield "it has equal weights instead of `worker_weights`", rebind(algorithm, worker_weights=equal)
     for name, optimizer in sorted(optimizers.items(), key=lambda item: item[0] == "optimizer"):
-        for text, other in _other_optimizers(optimizer, algorithm.num_workers, is_outer=name != "optimizer"):
+        others = _other_optimizers(optimizer, algorithm.num_workers, is_outer=name != "optimizer")
+        for text, other in chain(_other_recipes(optimizer, zeros, is_outer=name != "optimizer"), others):
             yield f"its `{name}` {text}", rebind(algorithm, **{name: other})
     for name, value in bound.items():
         for other in (not value,) if isinstance(value, bool) else CHOICES.get(name, ()):
@@ -48,17 +59,8 @@ def candidates(
         yield from _fitted_optimizers(algorithm, name, miss_of)
 
 
-def rebind(algorithm: Algorithm, **changes: Any) -> Algorithm:
-    """Return the algorithm with other values of those arguments that are bound to its functions."""
-
-    def change(function: Any) -> Any:
-        return partial(function, **{name: changes[name] for name in changes.keys() & getattr(function, "keywords", ())})
-
-    return algorithm._replace(init=change(algorithm.init), step=change(algorithm.step))
-
-
 def _other_timetables(algorithm: Algorithm, first: int) -> Candidates:
-    bound = getattr(algorithm.step, "keywords", {})
+    bound = adapters.bound(algorithm)
     if not isinstance(period := bound.get("period"), int):
         return
     start = bound.get("first_exchange") or period
@@ -76,6 +78,20 @@ def _other_timetables(algorithm: Algorithm, first: int) -> Candidates:
         return jax.lax.cond(state.num_steps == first - 1, never.step, algorithm.step, key, state, data)
 
     yield f"it skips the exchange at the end of step {first - 1}", algorithm._replace(step=skip_one)
+
+
+def _other_recipes(optimizer: Optimizer, zeros: PyTree, *, is_outer: bool) -> Iterator[tuple[str, Optimizer]]:
+    def decay_matrices(grads: Any, state: Any, params: Any) -> Any:
+        return optimizer.update(grads, state, jax.tree.map(lambda leaf: leaf * (leaf.ndim > 1), params))
+
+    if is_outer:
+        yield "does nothing: plain averaging", optax.sgd(1.0)
+    elif any(leaf.ndim < 2 for leaf in jax.tree.leaves(zeros)) and any(
+        leaf.ndim > 1 for leaf in jax.tree.leaves(zeros)
+    ):
+        yield "has no weight decay on vectors (biases and norms)", Optimizer(optimizer.init, decay_matrices)
+    if adapters.has_schedule(optimizer, zeros):
+        yield "has a warm-up or schedule that is one step ahead", adapters.one_step_ahead(optimizer)
 
 
 def _other_optimizers(optimizer: Optimizer, n: int, *, is_outer: bool) -> Iterator[tuple[str, Optimizer]]:

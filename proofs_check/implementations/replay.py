@@ -11,6 +11,7 @@ Adam divides by 1 - β₂ᵗ. Twins are replays whose gradients and workers' own
 step: all up, all down, or in turn. Averaging releases such errors at once, and an outer momentum enlarges them.
 """
 
+import copy
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
 
@@ -20,7 +21,7 @@ import numpy as np
 from jax import Array
 from jax.flatten_util import ravel_pytree
 
-from elastic_jax import _engine, base, stacked
+from elastic_jax import _engine, base, compressors, stacked
 from elastic_jax._core import pytrees
 from elastic_jax._methods import given, roles
 from elastic_jax.base import Algorithm, PyTree
@@ -75,6 +76,9 @@ class Replay:
         """Compile by `jit`, on first use."""
         self.algorithm = algorithm
         self.precision = precision
+        self.is_compressed = is_compressed(algorithm)
+        self.counts_void_steps = True
+        """If False, a step in which all gradients are NaN leaves the method where it was."""
         self._unravel = ravel_pytree(zeros)[1]
         self._start = jit(self._first_carry)
         self._advance = jit(self._compare_step)
@@ -86,14 +90,25 @@ class Replay:
         key = jax.random.key(seed)
         for pair in recorded:
             views, grads = (rows.astype(np.float64) for rows in pair)
-            carry, compared = self._advance(carry or self._start(key, views), key, views, grads)
+            before = carry or self._start(key, views)
+            after, compared = self._advance(before, key, views, grads)
+            carry = after if self.counts_void_steps or not np.isnan(grads).all() else before
             yield carry, Compared(*map(np.asarray, compared))
+
+    def without_void_steps(self) -> "Replay":
+        """Return a replay with the same compiled steps that does not count void steps."""
+        other = copy.copy(self)
+        other.counts_void_steps = False
+        return other
 
     def uses_key(self, views: np.ndarray) -> bool:
         """Return whether a step with views like these may depend on the key."""
-        program = jax.make_jaxpr(lambda key: self._advance(self._start(key, views), key, views, views)[0])(
-            jax.random.key(0)
-        )
+
+        def step(key: Array) -> Carry:
+            return self._compare_step(self._first_carry(key, rows), key, rows, rows)[0]
+
+        rows = jnp.asarray(views)
+        program = jax.make_jaxpr(step)(jax.random.key(0))
         return _engine.jaxprs.needed_arguments(program, [True] * len(program.out_avals))[0]
 
     def _first_carry(self, key: Array, views: Array) -> Carry:
@@ -129,6 +144,12 @@ class Replay:
         states = jax.vmap(_round_own_params, (0, 0, None))(states, TWINS, worst)
         new_carry = Carry(carry.t + 1, states, views, errors, largest_move)
         return new_carry, (views[0], errors - carry.errors, allowed, workers, move)
+
+
+def is_compressed(algorithm: Algorithm) -> bool:
+    """Return whether the method has a compressor that changes its messages."""
+    parts = roles.parts(base.hyper_parameters(algorithm), compressors.Compressor)
+    return not all(map(compressors.is_identity, parts))
 
 
 def _round_own_params(state: Any, signs: Any, errors: PyTree) -> Any:
