@@ -36,7 +36,7 @@ APART = optimized or proofs or realdata or smoke or paper or slurm
 
 .PHONY: help install install-docs demo test test-all test-ci test-slow test-optimized test-proofs test-smoke
 .PHONY: test-wheel test-lowest test-site test-pytorch test-gpu-compiler test-paper test-slurm check-all check-release
-.PHONY: install-peers test-peers resnet-in-pytorch peers-table lint types prove bench bench-peers bench-jobs data test-data docs site outputs accelerator clean
+.PHONY: install-peers test-peers resnet-in-pytorch peers-table lint types prove bench bench-peers bench-recorder bench-jobs data test-data docs site outputs accelerator clean
 
 help:  ## what can be made
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
@@ -112,19 +112,19 @@ $(VENV)/pytorch/.installed: Makefile | install-docs
 	$(PYTHON) -m pip install --quiet --no-deps --upgrade --target "$(PEERS)" \
 		torch==2.13.0 sympy mpmath transformers==5.27.1 kernels==0.19.3 regex tomlkit \
 		flwr==1.42.0 grpcio==1.86.1 grpcio-health-checking==1.81.1 cryptography==50.0.2 pycryptodome==3.24.1 \
-		httpx==0.29.0 iterators==0.0.2 typer==0.20.1 shellingham==1.5.4 torchft==0.2.0 \
+		httpx==0.29.0 iterators==0.0.2 typer==0.20.1 shellingham==1.5.4 torchft==0.2.0 accelerate==1.16.0 \
 		$(addsuffix ==1.39.1,$(addprefix opentelemetry-,api sdk proto exporter-otlp-proto-common exporter-otlp-proto-http)) \
 		opentelemetry-semantic-conventions==0.60b1
 	@touch $@
 
 # Tests skip if a peer is missing, so this fails in their place.
 install-peers: $(VENV)/pytorch/.installed
-	$(WITH_PEERS) $(BIN)/python -c 'import torch, transformers, flwr.server, torchft'
+	$(WITH_PEERS) $(BIN)/python -c 'import torch, transformers, accelerate, flwr.server, torchft'
 
 test-pytorch: install-peers  ## the examples for users of PyTorch
 	$(WITH_PEERS) $(KEPT) $(BIN)/python -m pytest -q tests/presets/test_from_pytorch.py 'tests/repository/test_readme.py::test_the_commands_run[check]'
 
-test-peers: install-peers  ## real PyTorch, in several processes, torchft and Flower give the same parameters as the presets
+test-peers: install-peers  ## real PyTorch, torchft and Flower give the same parameters as the presets; their jobs, Trainer's and accelerate's are described
 	$(WITH_PEERS) $(QUICK) $(KEPT) $(BIN)/python -m pytest -q tests/peers $(ARGS)
 
 resnet-in-pytorch: install-peers  ## train the baseline of families_on_resnet in plain PyTorch, and store its accuracy; needs `make data`
@@ -165,6 +165,9 @@ bench: install  ## step times against hand-written loops
 
 bench-peers: install  ## the same work by FedJAX, DrJAX, decent-bench and PyTorch, each in an environment of its own
 	$(BIN)/elastic-jax bench --peers --markdown docs/benchmark_tables.md $(ARGS)
+
+bench-recorder: install-peers  ## what watching adds to a step of DistilGPT-2, and the time to describe a job against a replay
+	$(WITH_PEERS) $(BIN)/python -m tools.recorder_cost $(ARGS)
 
 bench-jobs: install  ## two jobs that share an experiment against one, with a core each; needs Linux and Fashion-MNIST
 	PATH="$(abspath $(BIN)):$$PATH" tools/two_jobs.sh $(ARGS)

@@ -32,6 +32,8 @@ import numpy as np
 _Tensors = dict[str, Any]
 _WRITERS: weakref.WeakValueDictionary[Path, Recorder] = weakref.WeakValueDictionary()
 _WATCHERS: weakref.WeakValueDictionary[Path, _Watcher] = weakref.WeakValueDictionary()
+_OWNERS: weakref.WeakValueDictionary[int, _Watcher] = weakref.WeakValueDictionary()
+"""{the id of a module whose buffers are sampled before its forward pass: its watcher}."""
 
 
 class Recorder:
@@ -280,15 +282,16 @@ class _Watcher:
         """{name: (the parameter, the handle of its hook)}."""
         self.pre_hooks: list[tuple[Any, int]] = []
         self.is_removed = False
-        self.owners: dict[int, tuple[Any, str]] = {}
-        """{id: (a module with float buffers, its path)}, once a buffer has changed."""
+        self.watches_forward = False
+        self.paths: dict[int, str] = {}
+        """{the id of a module with float buffers: its name}."""
         self.first_notes: dict[str, Any] | None = None
         self.begin_step()
         self.list_tensors()
         self.last_buffers = _join(recorder._sample(self.buffers).values())
 
         for optimizer in optimizers:
-            before, after = (self.guard(self.torch.compiler.disable(hook)) for hook in (self.enter, self.leave))
+            before, after = (self.torch.compiler.disable(self.guard(hook)) for hook in (self.enter, self.leave))
             pre_hook, post_hook = optimizer.register_step_pre_hook(before), optimizer.register_step_post_hook(after)
             self.handles += [pre_hook, post_hook, optimizer.register_state_dict_pre_hook(self.guard(self.mark_save))]
             # Other hooks may exchange, as torchft's do, so ours must be the closest to the step.
@@ -304,7 +307,7 @@ class _Watcher:
                 with self.recorder._stop_on_error():
                     hook(*args)
 
-        return self.torch.utils.hooks.unserializable_hook(guarded)  # type: ignore[no-any-return]
+        return self.torch.utils.hooks.unserializable_hook(guarded)
 
     def remove_hooks(self) -> None:
         self.is_removed = True
@@ -355,9 +358,8 @@ class _Watcher:
         param = self.grad_hooks[name][0]
         is_first = name == next(iter(self.own), name)
         kept = self.recorder._sample({name: param.grad}).get(name) if is_first or name not in self.own else None
-        is_cleared = name in self.own and (
-            param.grad is None or bool(is_first and not kept.any() and self.own[name].any())  # type: ignore[union-attr]
-        )
+        is_zeroed = kept is not None and name in self.own and not kept.any() and self.own[name].any()
+        is_cleared = bool(is_zeroed) or (name in self.own and param.grad is None)
         if is_cleared and not self.entered:
             self.write_skipped_step()
             is_first = True
@@ -423,6 +425,8 @@ class _Watcher:
             reduced = _join(_fill({name: self.after_backward.get(name) for name in self.applied}, before))
             notes["rescaled_by"] = _find_factor(reduced, rows[2])
             notes["has_leftover"] = bool(_join(self.leftovers).any())
+            earlier = _join(self.before_backward.get(name, before[name]) for name in self.params)
+            notes["moves_after_backward"] = not np.array_equal(earlier, rows[0][: len(earlier)], equal_nan=True)
 
         buffers = _join(after[name] for name in self.buffers)
         if not np.array_equal(buffers, self.last_buffers, equal_nan=True):
@@ -449,26 +453,18 @@ class _Watcher:
         return {name: each | {"role": roles[name]} if name in roles else each for name, each in described.items()}
 
     def watch_forward(self) -> None:
-        """Sample buffers before the forward pass changes them, as batch normalisation does.
+        """Sample buffers before the forward pass changes them, as batch normalisation does."""
+        if not self.watches_forward:
+            self.watches_forward = True
+            _add_forward_hook()
+            for path, module in self.model.named_modules():
+                if any(map(_is_float, module.buffers(recurse=False))):
+                    self.paths[id(module)] = path
+                    _OWNERS[id(module)] = self
 
-        The hook is global, since one on the model would break `torch.save(model)` and `torch.jit.script`.
-        """
-        if self.owners:
-            return
-        for path, module in self.model.named_modules():
-            if any(map(_is_float, module.buffers(recurse=False))):
-                self.owners[id(module)] = (module, path)
-        watcher, is_compiling = weakref.ref(self), self.torch.compiler.is_compiling
-
-        def hook(module: Any, _: Any) -> None:
-            if not is_compiling() and (alive := watcher()) and id(module) in alive.owners and module.training:
-                alive.guard(alive.see_forward)(*alive.owners[id(module)])
-
-        self.handles.append(handle := self.torch.nn.modules.module.register_module_forward_pre_hook(hook))
-        weakref.finalize(self, handle.remove)
-
-    def see_forward(self, module: Any, path: str) -> None:
-        buffers = {name: each for name, each in module.named_buffers(path, recurse=False) if name in self.buffers}
+    def see_forward(self, module: Any) -> None:
+        own = module.named_buffers(self.paths[id(module)], recurse=False)
+        buffers = {name: each for name, each in own if name in self.buffers}
         sample = self.recorder._sample(buffers)
         self.before_forward = sample | self.before_forward
         self.since_backward = sample | self.since_backward
@@ -479,6 +475,21 @@ class _Watcher:
             row = _join(self.recorder._sample(self.params).values())
             mark = self.recorder._fingerprint(_describe(self.params), row)
             self.recorder._append(_as_line({"kind": "checkpoint", "mark": mark}))
+
+
+@functools.cache
+def _add_forward_hook() -> None:
+    """Add one hook for all modules, for good.
+
+    A hook on the model would break `torch.save(model)` and `torch.jit.script`, and one that goes away `torch.compile`.
+    """
+    torch = sys.modules["torch"]
+
+    def hook(module: Any, _: Any) -> None:
+        if not torch.compiler.is_compiling() and (watcher := _OWNERS.get(id(module))) and module.training:
+            watcher.guard(watcher.see_forward)(module)
+
+    torch.nn.modules.module.register_module_forward_pre_hook(hook)
 
 
 def _list_params(optimizer: Any) -> list[Any]:

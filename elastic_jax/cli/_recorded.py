@@ -1,12 +1,14 @@
 """Implementation of `elastic-jax check run.npz`.
 
-It checks a recorded run of any framework against the theory, or against a method.
+It checks a recorded run of any framework against the theory or against a method, or
+describes what its workers exchange.
 """
 
 from __future__ import annotations
 
+import contextlib
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -19,6 +21,8 @@ from elastic_jax._io import texts, units
 from elastic_jax._reports.console import page
 from elastic_jax.cli import _statements
 from proofs_check import implementations, page as pages, recorded, report
+from proofs_check.implementations import jobs, rank_files
+from proofs_check.implementations.exchanges import comparison, description, report as job_report
 from proofs_check.recorded import own_statement, shown
 
 if TYPE_CHECKING:
@@ -67,7 +71,7 @@ def check(flags: Check) -> tuple[dict[str, Any], int]:
         )
     console.print(verdict, highlight=False, soft_wrap=True, style="bold")
     data = report.as_data(outcomes, seconds=seconds) | shown.noise_as_data(noise, bounds) | {"warnings": warnings}
-    status = report.exit_status(checks, is_one_variant=True)
+    status = report.exit_status(checks, is_one_variant=True) or int(flags.strict and verdict.startswith("Undecided"))
     return data | {"consistency_constant": None if measured is None else measured._asdict()}, status
 
 
@@ -75,20 +79,61 @@ def check_job(flags: Check) -> tuple[dict[str, Any], int]:
     """Compare a recorded job with `--algorithm`; return plain data and the exit status."""
     build = algorithms.variant(str(flags.algorithm)).build
     bound = by_name.assignments(flags.set, flag="--set", of=[build])
+
+    def call(arguments: dict[str, Any], oracle: Any, **fixed: Any) -> Any:
+        return by_name.call(partial(build, oracle), arguments, what=str(flags.algorithm), **fixed)
+
+    recording = rank_files.load(flags.what, ("grads",)) if rank_files.is_recording(flags.what) else None
     for name, value in bound.items():
         if isinstance(value, by_name.OfUpdates):
-            bound[name] = value.at(implementations.jobs.load(flags.what).num_steps)
-
-    def build_by_name(oracle: Any, **fixed: Any) -> Any:
-        return by_name.call(partial(build, oracle), bound, what=str(flags.algorithm), **fixed)
+            bound[name] = value.at(len(recording.ranks[0]) if recording else jobs.load(flags.what).num_steps)
 
     console = page()
-    with console.status("Replaying the gradients"):
-        finding = implementations.check_job(flags.what, build_by_name)
+    finding: implementations.Finding
+    if recording and recording.kind != "grads":
+        with _showing_progress() as progress:
+            described = description.describe(recording, progress)
+        with console.status("Running the method"):
+            finding = comparison.compare(described, lambda oracle, **arguments: call(arguments, oracle), bound)
+    else:
+        with console.status("Replaying the gradients"):
+            finding = implementations.check_job(flags.what, partial(call, bound))
     console.print(Text(texts.visible(str(finding))), soft_wrap=True)
     if flags.html is not None:
         finding.write_page(flags.html)
-    return finding.as_data(), int(finding.verdict == "differs")
+    return finding.as_data(), int(finding.verdict == "differs" or (flags.strict and finding.verdict == "undecided"))
+
+
+def describe_job(flags: Check) -> tuple[dict[str, Any], int]:
+    """Say what the workers of a watched job exchange; return plain data and status 0."""
+    recording = rank_files.load(flags.what, ("step", "round"))
+    if recording.kind == "grads":
+        raise ValueError(
+            f"{flags.what} needs --algorithm, the method to compare with, since it has gradients from `record`. A job "
+            "that is recorded by `watch`, `record_step` or `record_round` is described without it"
+        )
+    with _showing_progress() as progress:
+        described = description.describe(recording, progress)
+    data = job_report.as_data(described)
+    lines = [*shown.warning_lines(data["warnings"]), *data["lines"]]
+    page().print(Text(texts.visible("\n".join(lines))), soft_wrap=True)
+    if flags.html is not None:
+        from proofs_check.implementations.exchanges import page as job_page  # Matplotlib is slow to import
+
+        job_page.write(described, lines, flags.html)
+    return data, 0
+
+
+@contextlib.contextmanager
+def _showing_progress() -> Iterator[description.Progress]:
+    """Yield a function that shows on a terminal how far a task is."""
+    with page().status("Reading") as status:
+
+        def progress(task: str, done: int, total: int) -> None:
+            if done % 100 == 0:
+                status.update(f"{task}: {done:,} of {total:,}")
+
+        yield progress
 
 
 def _verdict(name: str, checks: Sequence[record.Check], num_warnings: int) -> str:

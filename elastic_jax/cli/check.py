@@ -34,11 +34,13 @@ class Check:
 
     A law is a property that every variant must have, such as "no update is lost". The
     last line of the output is the verdict, and says what was not checked. Exits with 1
-    if a law is broken or a statement is violated.
+    if a law is broken, a statement is violated, or a run differs from --algorithm.
 
-    Examples: elastic-jax check ./my_sgd.py; elastic-jax check run.npz --html run.html;
-    elastic-jax check run.npz --algorithm DiLoCo --set period=20
-    'optimizer=adamw(0.003,weight_decay=0.1)'
+    For a folder from `Recorder(...).watch(model, optimizer)`, it says what the workers
+    exchange, and exits with 0.
+
+    Examples: elastic-jax check ./my_sgd.py; elastic-jax check run --html run.html;
+    elastic-jax check run --algorithm DiLoCo --set period=20; elastic-jax check run.npz
     """
 
     what: tyro.conf.Positional[str]
@@ -50,7 +52,8 @@ class Check:
     json: OptionalFile = None
     """Write {findings, step_size, not_checked} to this file.
 
-    For a run, write the same data as `prove`, and the run's constants.
+    For run.npz, write the same data as `prove`, and the run's constants. For a watched
+    job, write {exchanges: [{tensors, steps, mixings, outer}], ...}.
     """
     html: OptionalFile = None
     """For a run: write the results to this file as a web page."""
@@ -58,9 +61,10 @@ class Check:
     statement: Annotated[tuple[str, ...], tyro.conf.arg(metavar="FILE ...")] = ()
     """For a run: also check your own statements, such as ./my_theorem.py."""
     algorithm: str | None = None
-    """For a run: replay its gradients with this variant, preset or file.
+    """For a run: compare it with this variant, preset or file.
 
-    The result names the first step in which the views differ.
+    Of a watched job, the exchange is compared. Recorded gradients are replayed, which
+    also checks the optimiser. The result names the first step that differs.
     """
     set: Assignments = ()
     """Arguments of --algorithm, as in `elastic-jax train`.
@@ -77,21 +81,31 @@ class Check:
 
     Neither may add work on whole sets of parameters to a step.
     """
+    strict: bool = False
+    """For a run: also exit with 1 if the verdict is "Undecided"."""
 
     def execute(self) -> tuple[dict[str, Any], int]:
         """Print a table; return the results as plain data, and the exit status."""
-        is_of_recorder = self.what.endswith(".rec") or any(Path(self.what).glob("*.rec"))
-        if self.algorithm is None and (self.set or is_of_recorder):
-            raise ValueError(f"{'--set' if self.set else self.what} needs --algorithm, the method to compare with")
+        is_of_recorder = bool(re.search(r"\.rec(\.\d+)?$", self.what)) or any(
+            Path(self.what).expanduser().glob("*.rec")
+        )
+        if self.algorithm is None and self.set:
+            raise ValueError("--set needs --algorithm, the method to compare with")
         if self.algorithm is not None and self.statement:
             raise ValueError("--algorithm and --statement are both given; check one at a time")
-        if self.what.endswith(".npz") or self.algorithm is not None:
+        if is_of_recorder and self.statement:
+            raise ValueError(f"--statement needs a file of numpy.savez, but {self.what} is from `Recorder`")
+        if self.what.endswith(".npz") or is_of_recorder or self.algorithm is not None:
             if self.on_mesh or self.at_scale:
                 flag = "--on-mesh" if self.on_mesh else "--at-scale"
                 raise ValueError(f"{flag} is for variants, but {self.what} is a recorded run")
             from elastic_jax.cli import _recorded
 
-            return _recorded.check(self) if self.algorithm is None else _recorded.check_job(self)
+            if self.algorithm is not None:
+                return _recorded.check_job(self)
+            return _recorded.describe_job(self) if is_of_recorder else _recorded.check(self)
+        if self.strict:
+            raise ValueError(f"--strict is for recorded runs, but {self.what} is not one")
         if self.statement:
             raise ValueError(
                 f"--statement is for recorded runs; elastic-jax prove {self.statement[0]} checks the statement"

@@ -1,8 +1,9 @@
 """Check that a training job, in any framework, takes the same steps as a variant.
 
-The check feeds the job's recorded gradients to the variant, and compares the variant's
-views with the recorded views. It does not need the model. Training cannot amplify
-rounding errors, because the recorded gradients do not depend on the replayed views.
+No check needs the model. Of a job that `Recorder` has watched, the exchange is fitted
+and compared with the variant's. Recorded gradients are fed to the variant, whose views
+are compared with the recorded views. Training cannot amplify rounding errors there,
+because the recorded gradients do not depend on the replayed views.
 """
 
 from collections.abc import Callable, Mapping
@@ -11,20 +12,22 @@ from pathlib import Path
 from typing import Any
 
 from elastic_jax.base import Algorithm
-from proofs_check.implementations import gradients, jobs
+from proofs_check.implementations import gradients, jobs, rank_files
+from proofs_check.implementations.exchanges import comparison as _exchanges, description as _description
 from proofs_check.implementations.finding import Finding as Finding
 
 
 def check_job(source: str | Path | Mapping[str, Any], build: Callable[..., Algorithm], **arguments: Any) -> Finding:
     """Report whether a recorded job takes the steps of a method.
 
-    If it does not, the result says where the job first differs. If a small change of
-    the method explains all steps, the result also says what the job does instead.
+    If it does not, the result says where the job first differs, and what it does
+    instead, as far as that can be found.
 
     Args:
-        source: the recording, which must begin at the job's first step. It is a folder
-            written by `elastic_jax.recorder.Recorder`, a file written by `numpy.savez`,
-            or a dict. A file or dict must have `views` and `grads`, each [T, n, d].
+        source: a folder written by `elastic_jax.recorder.Recorder`, a file written by
+            `numpy.savez`, or a dict. A file or dict must have `views` and `grads`, each
+            [T, n, d]. Recorded gradients must begin at the job's first step. Without
+            them, only the exchange is checked, and `optimizer` is ignored.
         build: a preset, or the `build` of any variant.
         **arguments: the arguments of `build`, except the oracle. `num_workers` is n by
             default.
@@ -33,5 +36,9 @@ def check_job(source: str | Path | Mapping[str, Any], build: Callable[..., Algor
         ValueError: the recording cannot be read, or it does not have enough information
             to replay the method's steps.
     """
+    if not isinstance(source, Mapping) and rank_files.is_recording(source):
+        recording = rank_files.load(source, ("grads",))
+        if recording.kind != "grads":
+            return _exchanges.compare(_description.describe(recording), build, arguments)
     job = jobs.load(source)
     return gradients.check(job, partial(build, **{"num_workers": job.num_rows} | arguments))

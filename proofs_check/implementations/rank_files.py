@@ -174,7 +174,11 @@ def _check_ranks(folder: Path, found: list[RankFile], kind: str) -> list[RankFil
             raise ValueError(f"{each.path} and {job[0].path} differ in `num_workers`; they must be of the same job")
     if (ranks := [each.rank for each in job]) != list(range(n)):
         absent = ", ".join(map(str, sorted({*range(n)} - {*ranks})))
-        raise ValueError(f"{folder} has {f'no file of rank {absent}' if absent else 'a rank twice'}; it needs all {n}")
+        if not absent:
+            raise ValueError(f"{folder} has a rank twice; it needs one file for each of {n}")
+        raise ValueError(
+            f"{folder} has no file of rank {absent}; it needs all {n}. For sampled clients, use `record_round`"
+        )
     for each in job:
         if not each.records[kind]:
             problem = (

@@ -1,0 +1,162 @@
+"""Hold the exchange of a watched job against a method's.
+
+The method is watched too, and the two descriptions are compared. If the method's own exchange is neither a mixing nor
+an outer step, as with compression, the job's updates are replayed through it instead.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass, field, fields, replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from elastic_jax import base, compressors
+from elastic_jax._methods import given, roles
+from elastic_jax.base import Algorithm
+from proofs_check.implementations.exchanges import differences, report, servers, simulation, updates, words
+from proofs_check.implementations.exchanges.description import Description, fit
+from proofs_check.implementations.exchanges.differences import Outcome
+from proofs_check.implementations.exchanges.recordings import Rounds, Steps
+from proofs_check.implementations.finding import Finding
+
+UNCHECKED = "The workers' own optimiser was not checked"
+
+
+@dataclass(frozen=True, repr=False, eq=False)
+class Comparison(Finding):
+    """The verdict on a watched job, with its description."""
+
+    description: Description = field(kw_only=True)
+
+    def as_data(self) -> dict[str, Any]:
+        """Return what `--json` writes: the keys of a description, and of a verdict."""
+        verdict = {each.name: getattr(self, each.name) for each in fields(Finding) if each.name != "curves"}
+        return report.as_data(self.description) | verdict
+
+    def write_page(self, path: str | Path) -> None:
+        """Write an HTML page with the verdict, the description and its figure."""
+        from proofs_check.implementations.exchanges import page  # Matplotlib is slow to import
+
+        *lines, verdict = str(self).splitlines()
+        page.write(self.description, [verdict, *lines], path)
+
+
+def compare(description: Description, build: Callable[..., Algorithm], arguments: dict[str, Any]) -> Comparison:
+    """Return whether a job exchanges as a method does. The method's own `optimizer` and `step_size` are ignored.
+
+    Raises:
+        ValueError: the method cannot take the steps of the job's workers.
+    """
+    job = description.job
+    arguments = {"num_workers": job.num_workers} | getattr(build, "keywords", {}) | arguments
+    arguments |= {"optimizer": simulation.SPY} | ({"step_size": None} if "step_size" in arguments else {})
+    arguments |= (
+        {"opt_states_at_averaging": "kept"} if "opt_states_at_averaging" in arguments else {}
+    )  # keeps the spy's
+    algorithm = build(given.oracle, **arguments)
+    if isinstance(job, Rounds):
+        outcome = servers.compare(description, job, algorithm, build, arguments)
+    elif job.num_workers == 1:
+        outcome = Outcome(doubts=["the recording has one worker, so it shows no exchange"])
+    else:
+        outcome = _compare_steps(description, job, algorithm, partial(build, **arguments))
+    return _conclude(description, algorithm.name, outcome)
+
+
+def _compare_steps(
+    description: Description, job: Steps, algorithm: Algorithm, build: Callable[..., Algorithm]
+) -> Outcome:
+    bound, num_steps = base.hyper_parameters(algorithm), description.num_steps
+    names = [f"fragment {number}" for number in range(bound.get("num_fragments", 1))]
+    if bound.get("fragments") is not None:
+        names = job.tensors.names(np.flatnonzero(job.tensors.have_role("parameter")))
+    period = bound["period"] if isinstance(bound.get("period"), int) else min(num_steps, 64)
+    prior = description.prior_steps or 0
+    num_shown = (bound.get("first_exchange") or 0) + 5 * period + 1
+    simulated = simulation.simulate(build, job.num_workers, names, prior + num_steps + num_shown)
+    if prior + 1 >= len(simulated.rows):
+        return Outcome(doubts=[f"the recording begins after {prior} steps, too late to run the method that far"])
+    first_rounds = fit(simulated.take(0, num_shown))
+    is_compressed = not all(map(compressors.is_identity, roles.parts(bound, compressors.Compressor)))
+    lines = [f"The method's {line[0].lower()}{line[1:]}" for line in report.describe_exchanges(first_rounds)]
+    lines = [] if is_compressed else lines  # its small stand-ins for the tensors may be sent whole
+    if simulated.is_random:
+        return Outcome(
+            doubts=["the method draws at random, so its exchanges cannot be compared one by one"], lines=lines
+        )
+
+    def compare_from(first: int) -> Outcome:
+        method = fit(simulated.take(first, num_steps))
+        outcome = differences.between_steps(description, _as_unexplained(method) if is_compressed else method)
+        outcome.unchecked += [f"the steps from {method.num_steps} on"] * (method.num_steps < num_steps)
+        return outcome
+
+    outcome = compare_from(prior)
+    if outcome.differences and description.begins_late:
+        others = map(compare_from, _list_places(description, first_rounds))
+        outcome = next((each for each in others if not each.differences), outcome)
+    if outcome.is_unexplained and not outcome.differences:
+        outcome = updates.replay_steps(description, job, build, outcome)
+    if not (outcome.differences or outcome.doubts or outcome.has_seen_exchange):
+        outcome = _explain_no_exchange(description, first_rounds, outcome)
+    return replace(outcome, lines=lines + outcome.lines) if outcome.differences or outcome.doubts else outcome
+
+
+def _as_unexplained(method: Description) -> Description:
+    parameters, gradients = (
+        [replace(group, unexplained=group.steps) for group in groups]
+        for groups in (method.parameters, method.gradients)
+    )
+    return replace(method, parameters=parameters, gradients=gradients)
+
+
+def _list_places(description: Description, method: Description) -> list[int]:
+    """Return the steps of the method at which a recording that begins in the middle of a round could begin."""
+    seen = [group.steps[0] for group in description.trained if group.steps]
+    return sorted(t - min(seen) for group in method.parameters for t in group.steps if seen and t > min(seen))[:8]
+
+
+def _explain_no_exchange(description: Description, method: Description, outcome: Outcome) -> Outcome:
+    needed = min((group.steps[0] + 2 for group in method.parameters if group.steps), default=0)
+    if needed > description.num_steps:
+        reason = f"the recording ends before the first exchange; it needs {needed} steps"
+        return replace(outcome, doubts=[reason], steps_needed=needed)
+    if differences.CHANGED_GRADIENTS in outcome.unchecked:
+        reason = "the method compresses or corrects the gradients, which only a replay can check; use `Recorder.record`"
+        return replace(outcome, doubts=[reason])
+    return replace(outcome, doubts=["no step shows an exchange, since the workers are equal anyway"])
+
+
+def _conclude(description: Description, name: str, outcome: Outcome) -> Comparison:
+    noun = "round" if isinstance(description.job, Rounds) else "step"
+    factor = description.factor
+    lines = report.summarize(description)
+    first = instead = None
+    if outcome.differences:
+        first, reason = min(outcome.differences, key=lambda each: each[0])
+        instead = " ".join(report.describe_exchanges(description))
+        verdict, last = "differs", f"Failed: the job differs from {name} from {noun} {first} on: {reason}"
+    elif outcome.doubts:
+        verdict, last = "undecided", f"Undecided: {outcome.doubts[0]}"
+    else:
+        verdict, last = "agrees", f"Passed: the exchanges of all {description.num_steps} {noun}s agree with {name}"
+        if factor and factor.reading == "unknown":
+            last += ", up to a factor: a sum and a mean could not be told apart"
+    lines += outcome.lines
+    if factor and factor.reading != "one":
+        lines.append(report.interpret_factor(factor))
+    has_buffers = len(description.trained) < len(description.parameters)
+    unchecked = [*outcome.unchecked, *["buffers and tensors outside the optimiser"] * has_buffers]
+    nor = f", nor {words.list_some(unchecked).replace(' and ', ' or ')}" if unchecked and verdict == "agrees" else ""
+    return Comparison(
+        verdict,
+        [*lines, f"{last}. {UNCHECKED}{nor}."],
+        np.empty((0, 2)),
+        first_differing_step=first,
+        instead=instead,
+        steps_needed=outcome.steps_needed,
+        warnings=report.list_warnings(description),
+        description=description,
+    )

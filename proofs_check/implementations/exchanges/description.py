@@ -1,0 +1,182 @@
+"""Fit all exchanges of a job, and measure its step sizes and the distance of its workers."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from proofs_check.implementations import rank_files
+from proofs_check.implementations.exchanges import channels, groups, recordings, timetables
+from proofs_check.implementations.exchanges.groups import Group
+from proofs_check.implementations.exchanges.recordings import Rounds, Steps
+
+Progress = Callable[[str, int, int], None]
+"""Gets what is being done, and the number of its steps that are done, and of all."""
+
+
+class Factor(NamedTuple):
+    """The factor from the mixed own gradients to the applied ones, over all steps."""
+
+    low: float
+    high: float
+    num_terms: int
+    """The number of gradients that a worker mixes."""
+    after_backward: str | None
+    """ "mean" or "sum" if that is what `backward()` leaves in every step."""
+    reading: str
+    """ "one" if it is always 1; otherwise "mean", "sum", or "unknown" if they cannot be told apart."""
+
+    @property
+    def may_be_sum(self) -> bool:
+        """True if something speaks for a sum."""
+        return self.reading == "sum" or (self.reading == "unknown" and (self.high > 1 or self.after_backward == "sum"))
+
+
+@dataclass(frozen=True, eq=False)
+class Description:
+    """What a job does in T steps, or rounds."""
+
+    job: Steps | Rounds
+    course: timetables.Course
+    parameters: list[Group]
+    """The groups of all tensors that ever change or differ between workers, the largest first."""
+    gradients: list[Group] = field(default_factory=list)
+    """Likewise for gradients. Empty if the workers' own gradients were not seen, or are equal."""
+    factor: Factor | None = None
+    num_seen_grads: int = 0
+    """The number of steps with finite own gradients of all workers."""
+    num_equal_grads: int = 0
+    """The number of those in which they are equal."""
+    restarts: Sequence[int] = ()
+    warnings: Sequence[str] = ()
+
+    @property
+    def num_steps(self) -> int:
+        """T. It ends before the first step whose parameters are not finite."""
+        return len(self.course.distances_sq)
+
+    @property
+    def trained(self) -> list[Group]:
+        """The groups that have parameters of the watched optimiser."""
+        is_trained = self.job.tensors.have_role("parameter")
+        return [group for group in self.parameters if is_trained[group.numbers].any()]
+
+    @property
+    def prior_steps(self) -> int | None:
+        """The number of steps before the recording, as far as the optimiser shows it; None if some, uncounted."""
+        return next(iter(self.find_notes("prior_steps")), 0)
+
+    @property
+    def begins_late(self) -> bool:
+        """True if the optimiser has taken earlier steps; without an optimiser to ask, if the workers start unequal."""
+        return self.prior_steps != 0 if self.find_notes("prior_steps") else not self.course.starts_equal
+
+    @property
+    def mixes_before_step(self) -> bool:
+        """True if parameters are exchanged between the backward pass and the optimiser's step."""
+        return 2 * len(self.find_steps("moves_after_backward")) > max(
+            (len(each.steps) for each in self.trained), default=0
+        )
+
+    @property
+    def distances(self) -> np.ndarray | None:
+        """float[T]. The workers' distance from their mean, in units of the root mean square of their updates."""
+        update_sq = self.course.updates_sq.mean()
+        return np.sqrt(self.course.distances_sq / update_sq) if update_sq > 0 else None
+
+    @property
+    def step_sizes(self) -> np.ndarray:
+        """float[T, n, parameter groups]; NaN where a worker has not noted one."""
+        notes = self.job.notes[: self.num_steps] if isinstance(self.job, Steps) else []
+        num_groups = max(map(len, self.find_notes("step_sizes")), default=0)
+        sizes = np.full((len(notes), self.job.num_workers, num_groups), np.nan)
+        for t, workers in enumerate(notes if num_groups else ()):
+            for worker, noted in enumerate(workers):
+                sizes[t, worker, : len(noted.get("step_sizes", ()))] = noted.get("step_sizes", ())
+        return sizes
+
+    def find_notes(self, key: str) -> list[Any]:
+        """Return the values of one of the recorder's notes, in the order of steps and workers."""
+        notes = self.job.notes[: self.num_steps] if isinstance(self.job, Steps) else []
+        return [noted[key] for workers in notes for noted in workers if key in noted]
+
+    def find_steps(self, *keys: str) -> dict[int, list[int]]:
+        """Return {step: the workers for which one of some notes is true}."""
+        notes = self.job.notes[: self.num_steps] if isinstance(self.job, Steps) else []
+        found = ([i for i, noted in enumerate(workers) if any(map(noted.get, keys))] for workers in notes)
+        return {t: workers for t, workers in enumerate(found) if workers}
+
+
+def describe(recording: rank_files.Recording, progress: Progress = lambda *_: None) -> Description:
+    """Describe a recording of steps or rounds.
+
+    Raises:
+        ValueError: the ranks have no tensor in common, or the first step is not finite.
+    """
+    job, warnings = recordings.load(recording)
+    description = fit(job, progress)
+    noun, length = ("step", len(job.notes)) if isinstance(job, Steps) else ("round", len(job.sizes))
+    if description.num_steps < length:
+        warnings.append(
+            f"the parameters are not finite in {noun} {description.num_steps}. Only earlier {noun}s are described."
+        )
+    return replace(description, restarts=recording.restarts, warnings=warnings)
+
+
+def fit(job: Steps | Rounds, progress: Progress = lambda *_: None) -> Description:
+    """Describe steps or rounds."""
+    reading, fitting = partial(progress, "Reading parameters"), partial(progress, "Fitting parameters")
+    with np.errstate(invalid="ignore", over="ignore"):
+        if isinstance(job, Rounds):
+            evidence, course = timetables.scan_rounds(job, reading)
+        else:
+            evidence, course = timetables.scan_parameters(job, reading)
+        if not len(course.distances_sq):
+            raise ValueError("the parameters are not finite in the first step, so the job has no exchange to describe")
+        channel = channels.Models(job) if isinstance(job, Rounds) else channels.Parameters(job)
+        parameters = groups.explain(channel, evidence, np.flatnonzero(~course.is_constant), fitting)
+        description = Description(job, course, parameters)
+        return _add_gradients(description, job, progress) if isinstance(job, Steps) else description
+
+
+def _add_gradients(description: Description, steps: Steps, progress: Progress) -> Description:
+    reading, fitting = partial(progress, "Reading gradients"), partial(progress, "Fitting gradients")
+    evidence, is_seen, are_equal = timetables.scan_gradients(steps, description.num_steps, reading)
+    numbers = np.flatnonzero((evidence.moved | evidence.kept).any(0))
+    gradients = groups.explain(channels.Gradients(steps), evidence, numbers, fitting)
+    best = max(gradients, key=lambda group: sum(matrix is not None for matrix in group.matrices), default=None)
+    factor = _read_factor(best, steps) if best else None
+    return replace(
+        description,
+        gradients=gradients,
+        factor=factor,
+        num_seen_grads=int(is_seen.sum()),
+        num_equal_grads=int(are_equal.sum()),
+    )
+
+
+def _read_factor(group: Group, steps: Steps) -> Factor | None:
+    """Tell a sum from a mean. Clipping and loss scaling only shrink gradients, and do so after the backward pass."""
+    fitted = [r for r, matrix in enumerate(group.matrices) if matrix is not None]
+    if not fitted:
+        return None
+    factors = np.array([group.factors[r][0] for r in fitted])
+    terms = np.array([np.count_nonzero(group.matrices[r][0]) for r in fitted])  # type: ignore[index]
+    errors = (2 + terms) * np.array(group.errors)[fitted]
+    rescaled = np.array([steps.notes[group.steps[r]][0].get("rescaled_by") or np.nan for r in fitted])
+    after_backward = next(
+        (name for name, size in (("mean", 1), ("sum", terms)) if np.all(np.abs(factors / rescaled / size - 1) <= 0.02)),
+        None,
+    )
+
+    is_one, is_sum = (np.abs(factors / size - 1) <= errors for size in (1, terms))
+    if is_one.all():
+        reading = "one"
+    elif np.any(factors > 1 + errors):
+        is_at_most_sum = np.all(factors <= terms * (1 + errors))
+        reading = "sum" if is_at_most_sum and (is_sum.any() or after_backward == "sum") else "unknown"
+    else:
+        reading = "mean" if after_backward == "mean" or is_one.sum() > 1 else "unknown"
+    return Factor(float(factors.min()), float(factors.max()), int(terms.max()), after_backward, reading)

@@ -1,0 +1,213 @@
+"""Find where the description of a job differs from a method's, beyond the uncertainty of the fits."""
+
+from dataclasses import dataclass, field, replace
+
+import numpy as np
+
+from proofs_check.implementations.exchanges import matrices, outer, words
+from proofs_check.implementations.exchanges.description import Description
+from proofs_check.implementations.exchanges.groups import Group
+from proofs_check.implementations.exchanges.recordings import Rounds
+
+CHANGED_GRADIENTS = "how the method changes the gradients"
+
+
+@dataclass
+class Outcome:
+    """What a comparison has found."""
+
+    differences: list[tuple[int, str]] = field(default_factory=list)
+    """The first step whose parameters each difference changes, or its round; and what it is."""
+    doubts: list[str] = field(default_factory=list)
+    """Reasons why the job cannot pass."""
+    unchecked: list[str] = field(default_factory=list)
+    """What a job that passes has not shown."""
+    lines: list[str] = field(default_factory=list)
+    has_seen_exchange: bool = False
+    is_unexplained: bool = False
+    """True if no fit explains how the method exchanges parameters."""
+    steps_needed: int | None = None
+
+    def add(self, other: "Outcome") -> None:
+        """Take over the findings about another group."""
+        self.differences += other.differences
+        self.doubts += other.doubts
+        self.unchecked += [each for each in other.unchecked if each not in self.unchecked]
+        self.has_seen_exchange |= other.has_seen_exchange
+        self.is_unexplained |= other.is_unexplained
+
+
+def between_steps(job: Description, method: Description) -> Outcome:
+    """Compare a job with as many steps of a method. Each group of the job may be any of the method's fragments."""
+    outcome = Outcome()
+    n = job.job.num_workers
+    matched = set()
+    for found in job.trained:
+        group = _as_before_step(found) if job.mixes_before_step else found
+        outcomes = [_compare_parameters(group, other, n, is_late=job.begins_late) for other in method.parameters]
+        best = max(
+            range(len(outcomes)), key=lambda place: min((t for t, _ in outcomes[place].differences), default=np.inf)
+        )
+        matched.add(best)
+        outcome.add(_name_group(outcomes[best], found, job.trained, job))
+    for place, other in enumerate(method.parameters):
+        if place not in matched and other.steps and not outcome.is_unexplained and job.trained:
+            outcome.differences += _compare_timetables(job.trained[0], other, "parameters")
+    outcome.add(_compare_gradients(job, method))
+    return outcome
+
+
+def between_rounds(description: Description, job: Rounds, server: Group, shares: list[np.ndarray]) -> Outcome:
+    """Compare a job's rounds with a method's server, which weights the clients of round r by `shares[r]`."""
+    outcome = Outcome()
+    rounds = range(description.num_steps)
+    expected = replace(server, steps=[*rounds], matrices=[] if server.outer else [shares[r][None] for r in rounds])
+    for group in description.trained:
+        kept = sorted(set(np.flatnonzero(~group.is_blind).tolist()) - set(group.steps))
+        found = Outcome([(r, "the server keeps its own values") for r in kept])
+        if group.outer and server.outer:
+            weights = group.outer.form.weights
+            for r in group.steps:
+                used = outer.client_weights(weights, len(shares[r]), job.sizes[r])
+                if np.abs(used - shares[r]).max() > 1e-4:
+                    found.differences.append((r, "it gives its clients other weights"))
+            expected = replace(expected, outer=server.outer._replace(form=group.outer.form))
+        found.add(_compare_rules(group, expected, job.num_workers, is_late=job.lacks_starts, delay=0))
+        outcome.add(_name_group(found, group, description.trained, description))
+    return outcome
+
+
+def _as_before_step(group: Group) -> Group:
+    """Count an exchange between a backward pass and its step in that step, as D-PSGD does."""
+    is_blind, is_equal = np.append(True, group.is_blind[:-1]), np.zeros_like(group.is_equal)
+    steps, unexplained, undetermined = (
+        [t + 1 for t in each] for each in (group.steps, group.unexplained, group.undetermined)
+    )
+    return replace(
+        group,
+        steps=steps,
+        unexplained=unexplained,
+        undetermined=undetermined,
+        is_blind=is_blind,
+        is_equal=is_equal,
+        mixes_earlier=True,
+    )
+
+
+def _name_group(outcome: Outcome, group: Group, groups: list[Group], job: Description) -> Outcome:
+    if len(groups) == 1:
+        return outcome
+    names = words.list_some(job.job.tensors.names(group.numbers), 2)
+    return replace(outcome, differences=[(t, f"for {names}, {text}") for t, text in outcome.differences])
+
+
+def _compare_parameters(group: Group, other: Group, n: int, *, is_late: bool) -> Outcome:
+    if other.unexplained or other.undetermined:
+        return Outcome(is_unexplained=True)
+    outcome = Outcome(_compare_timetables(group, other, "parameters"))
+    outcome.add(_compare_rules(group, other, n, is_late=is_late, delay=1))
+    if apart := np.flatnonzero(other.is_equal & ~group.is_equal[: len(other.is_equal)]).tolist():
+        outcome.differences.append((apart[0] + 1, "its workers differ where the method's are equal"))
+    return outcome
+
+
+def _compare_gradients(job: Description, method: Description) -> Outcome:
+    other = method.gradients[0] if method.gradients else None
+    if other is None or not other.is_explained:
+        return Outcome(unchecked=[CHANGED_GRADIENTS])
+    outcome = Outcome()
+    for group in job.gradients:
+        if not other.steps:  # a job may clip single entries or add a term, which is its optimiser's business
+            fitted = [
+                t
+                for t, matrix in zip(group.steps, group.matrices, strict=True)
+                if matrix is not None or group.is_equal[t]
+            ]
+            found = Outcome(_compare_timetables(replace(group, steps=fitted), other, "gradients"))
+        else:
+            found = Outcome(_compare_timetables(group, other, "gradients"))
+            found.add(_compare_rules(group, other, job.job.num_workers, is_late=False, delay=1))
+        outcome.add(_name_group(found, group, job.gradients, job))
+
+    factor = job.factor
+    if other.steps and not job.gradients:
+        reason = "are equal" if job.num_equal_grads else "were not recorded"
+        outcome.doubts.append(f"the workers' own gradients {reason}, so their exchange was not seen")
+    elif other.steps and factor and factor.reading == "sum":
+        outcome.differences.append(
+            (job.gradients[0].steps[0] + 1, "it adds the gradients, and the method averages them")
+        )
+    elif other.steps and factor and factor.may_be_sum:
+        outcome.doubts.append("the gradients may be a sum, which could not be told apart from a mean")
+    return outcome
+
+
+def _compare_timetables(group: Group, other: Group, what: str) -> list[tuple[int, str]]:
+    where = "in" if what == "gradients" else "after"
+    ours, theirs = set(group.steps), set(other.steps)
+    extra = [t for t in group.steps if t not in theirs and t < len(other.is_blind)]
+    missing = [t for t in other.steps if t not in ours and not group.is_blind[t]]
+    return [
+        *((t + 1, f"it exchanges {what} {where} step {t}, and the method does not") for t in extra[:1]),
+        *((t + 1, f"the method exchanges {what} {where} step {t}, and the job does not") for t in missing[:1]),
+    ]
+
+
+def _compare_rules(group: Group, other: Group, n: int, *, is_late: bool, delay: int) -> Outcome:
+    """Compare the exchanges that both have. `delay` is 1 if an exchange first changes the next step."""
+    expected = dict(zip(other.steps, other.matrices or [None] * len(other.steps), strict=True))
+    undetermined = set(group.undetermined)
+    common = [t for t in group.steps if t in expected and t not in undetermined]
+    if not common:
+        reason = "they lie inside the optimiser's step" if group.is_inside else "the sample does not determine them"
+        return Outcome(doubts=[f"the exchanges are in the right steps, but {reason}"] * bool(undetermined))
+    outcome = Outcome(has_seen_exchange=True, unchecked=["the exchanges that are undetermined"] * bool(undetermined))
+    outcome.differences += [(t + delay, "its exchange is unexplained") for t in group.unexplained[:1] if t in expected]
+    if len(group.unexplained) >= len(common):
+        return outcome
+
+    if group.outer and other.outer:
+        outcome.add(_compare_outer(group.outer, other.outer, n, [t + delay for t in common]))
+        if group.begins_late and not is_late:
+            outcome.doubts.append(
+                "the later rounds agree, but the first does not start from the first parameters without momentum"
+            )
+    elif group.outer or other.outer:
+        text = (
+            "it takes an outer step, and the method mixes"
+            if group.outer
+            else "it mixes, and the method takes an outer step"
+        )
+        outcome.differences.append((common[0] + delay, text))
+    elif group.mixes_earlier != other.mixes_earlier:
+        outcome.differences.append(
+            (common[0] + delay, f"it mixes {'before' if group.mixes_earlier else 'after'} it applies its update")
+        )
+    else:
+        slack = matrices.largest_error(group)  # one matrix stands for the estimates of many steps
+        for t, matrix in zip(group.steps, group.matrices, strict=True):
+            if matrix is not None and t in expected and np.abs(matrix - expected[t]).max() > 2 * slack:
+                outcome.differences.append((t + delay, "it mixes with other weights"))
+                break
+    return outcome
+
+
+def _compare_outer(found: outer.Outer, expected: outer.Outer, n: int, steps: list[int]) -> Outcome:
+    error = 2 * (found.error + expected.error)
+    forms = found.form, expected.form
+    if forms[0]._replace(merge=0) != forms[1]._replace(merge=0) or abs(forms[0].merge - forms[1].merge) > error:
+        return Outcome([(steps[0], "its outer step uses or returns other values")])
+
+    def are_close(first: outer.Optimizer, second: outer.Optimizer) -> bool:
+        is_sized = abs(first.step_size - second.step_size) <= error * max(abs(second.step_size), 0.1)
+        return is_sized and abs(first.momentum - second.momentum) <= error and first.is_nesterov == second.is_nesterov
+
+    if any(are_close(first, second) for first in found.optimizers for second in expected.optimizers):
+        return Outcome(unchecked=["the kind of outer momentum"] * (len(found.optimizers) > 1))
+    ratio = found.fitted.coefficients()[0] / expected.fitted.coefficients()[0]
+    if abs(ratio - 1) > 2 * error:
+        hint = ", as with the sum over workers instead of their mean" * bool(abs(ratio / n - 1) <= 2 * error)
+        return Outcome([(steps[0], f"its first outer step is {ratio:.3g} times the method's{hint}")])
+    if found.optimizers and expected.optimizers:
+        return Outcome([(steps[min(1, len(steps) - 1)], "its outer step has another momentum")])
+    return Outcome(unchecked=["the outer momentum"])

@@ -1,0 +1,335 @@
+"""Group the tensors of a job by how they are exchanged.
+
+All tensors with one timetable are fitted together, on a few exchanges. If nothing fits, halves of them are tried. What
+fits is then tested on all exchanges and tensors, and the tensors that it does not explain are fitted in their turn.
+"""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import starmap
+from typing import NamedTuple
+
+import numpy as np
+
+from proofs_check.implementations.exchanges import mixing, outer, timetables
+from proofs_check.implementations.exchanges.channels import Channel, EarlierParameters, Exchange, Models, Parameters
+from proofs_check.implementations.exchanges.outer import Outer
+from proofs_check.implementations.exchanges.timetables import Evidence, Progress
+
+NUM_PROBED = 8
+"""The number of exchanges on which a rule is looked for."""
+MOST_TRIALS = 24
+"""The number of subsets of a group's tensors that are tried."""
+COARSEST_OF_SUBSET = 0.01
+"""Among many subsets, one that is mostly rounding would fit some rule by chance. So its rule must be more certain."""
+FINE = 1e-3
+"""A mixing that is this certain leaves no room for an outer step."""
+MOST_RULES = 6
+"""The number of rules for one timetable. Further tensors are unexplained."""
+NUM_REMEMBERED = 16
+"""The number of recent matrices that are tried on a step that does not determine its own."""
+
+
+@dataclass(frozen=True, eq=False)
+class Group:
+    """Tensors that are exchanged in the same way, in R of T steps."""
+
+    numbers: np.ndarray
+    """The tensors, in ascending order."""
+    steps: list[int]
+    is_blind: np.ndarray
+    """bool[T]. The step could not show an exchange, since the workers are equal anyway or a gradient is missing."""
+    is_equal: np.ndarray
+    """bool[T]. The workers have the same values after the step."""
+    matrices: list[np.ndarray | None] = field(default_factory=list)
+    """The mixing of each exchange, [m, k]. Equal matrices are one object. Empty with an outer step."""
+    errors: list[float] = field(default_factory=list)
+    """The uncertainty of each matrix's weights."""
+    factors: list[np.ndarray] = field(default_factory=list)
+    """The factors [m] on the mixed rows, in each exchange."""
+    outer: Outer | None = None
+    unexplained: list[int] = field(default_factory=list)
+    """The steps that nothing fits."""
+    undetermined: list[int] = field(default_factory=list)
+    """The steps that too much fits."""
+    distance_from_mean: float | None = None
+    """The median of `mixing.distance_from_mean` over some unexplained steps."""
+    begins_late: bool = False
+    """The first rounds fit the outer step only if the job has begun before the recording."""
+    mixes_earlier: bool = False
+    """The parameters from before the step are mixed, as in D-PSGD."""
+    is_inside: bool = False
+    """The workers become equal within the optimiser's step."""
+
+    @property
+    def is_explained(self) -> bool:
+        """True if one rule is known for all exchanges."""
+        return not (self.unexplained or self.undetermined or (self.outer and len(self.outer.optimizers) != 1))
+
+    @property
+    def period(self) -> timetables.Period | None:
+        """The period of the exchanges, if they have one."""
+        return timetables.find_period(self.steps, self.is_blind)
+
+
+class _Rule(NamedTuple):
+    """What fits the tensors `core` in the probed exchanges: an outer step, or else mixings in `channel`."""
+
+    channel: Channel
+    core: np.ndarray
+    outer: Outer | None
+    matrices: list[np.ndarray]
+    error: float
+
+
+def explain(channel: Channel, evidence: Evidence, numbers: np.ndarray, progress: Progress) -> list[Group]:
+    """Return the groups of some tensors, the largest first. All tensors that no rule fits are one group."""
+    # Tensors that are always equal on all workers would fit any mixing.
+    is_apart = np.all(evidence.equal & ~evidence.moved & ~evidence.kept, axis=0)[numbers]
+    groups = [_begin_group(evidence, numbers[is_apart])] if is_apart.any() else []
+    rest: list[int] = []
+    for members in timetables.split(evidence, numbers[~is_apart]):
+        for _ in range(MOST_RULES):
+            group = _begin_group(evidence, members)
+            if not group.steps or group.is_inside:
+                groups.append(group)
+                members = members[:0]
+            elif rule := _search(channel, group):
+                group = _apply(rule, group, progress)
+                if not len(group.numbers):
+                    break
+                _add(groups, group, evidence)
+                members = np.setdiff1d(members, group.numbers)
+            else:
+                break
+            if not len(members):
+                break
+        rest += members.tolist()
+
+    is_buffer = channel.tensors.have_role("buffer")
+    is_rest = np.isin(np.arange(len(is_buffer)), rest)
+    for members in filter(len, map(np.flatnonzero, (is_rest & ~is_buffer, is_rest & is_buffer))):
+        groups.append(_describe_rest(channel, _begin_group(evidence, members), progress))
+    sizes = np.array([tensor.size for tensor in channel.tensors.listed])
+    return sorted(groups, key=lambda each: (is_buffer[each.numbers].all(), -sizes[each.numbers].sum()))
+
+
+def _describe_rest(channel: Channel, group: Group, progress: Progress) -> Group:
+    """Find the single steps that a mixing explains, for tensors without a rule."""
+    group = _apply_mixings(_Rule(channel, group.numbers, None, [], np.inf), group, progress, keeps_all=True)
+    probed = group.steps[:NUM_PROBED]
+    if not isinstance(channel, Parameters | Models) or not set(probed) & set(group.unexplained):
+        return group
+    if outer.may_fit(channel, probed, channel.tensors.columns(group.numbers)):
+        return replace(group, matrices=[None] * len(group.steps), unexplained=[], undetermined=group.steps)
+    return group
+
+
+def _begin_group(evidence: Evidence, numbers: np.ndarray) -> Group:
+    moved, kept, equal, inside = (flags[:, numbers] for flags in evidence)
+    steps = np.flatnonzero(moved.any(1)).tolist()
+    is_inside = bool(steps) and bool(inside[steps].any(1).all())
+    group = Group(numbers, steps, ~(moved | kept).any(1), np.all(equal, axis=1))
+    return replace(group, is_inside=True, undetermined=steps) if is_inside else group
+
+
+def _add(groups: list[Group], group: Group, evidence: Evidence) -> None:
+    """Add a group, or join it to its twin: a rule from coarse tensors is too inexact for precise ones that follow it."""
+    if twin := next((each for each in groups if _are_twins(each, group)), None):
+        groups.remove(twin)
+        group = replace(min(group, twin, key=_mean_error), numbers=np.union1d(group.numbers, twin.numbers))
+    groups.append(replace(group, is_equal=np.all(evidence.equal[:, group.numbers], axis=1)))
+
+
+def _mean_error(group: Group) -> float:
+    return group.outer.error if group.outer else float(np.mean(group.errors))
+
+
+def _are_twins(first: Group, second: Group) -> bool:
+    if (first.steps, first.mixes_earlier) != (second.steps, second.mixes_earlier):
+        return False
+    if first.outer and second.outer:
+        have_one_rule = (first.outer.form, first.outer.optimizers) == (second.outer.form, second.outer.optimizers)
+        gap = np.abs(first.outer.fitted.coefficients() - second.outer.fitted.coefficients()).max()
+        return (
+            have_one_rule
+            and first.unexplained == second.unexplained
+            and gap <= 4 * (first.outer.error + second.outer.error)
+        )
+    if first.outer or second.outer or not (first.is_explained and second.is_explained):
+        return False
+    return all(
+        np.array_equal(first.matrices[r], second.matrices[r])  # type: ignore[arg-type]
+        and np.allclose(first.factors[r], second.factors[r], rtol=first.errors[r] + second.errors[r], atol=0)
+        for r in range(len(first.steps))
+    )
+
+
+def _search(channel: Channel, group: Group) -> _Rule | None:
+    """Return a rule for some tensors of a group, from its first exchanges or else its last."""
+    pairs = list(zip(group.steps, [-1, *group.steps], strict=False))
+    for probed in dict.fromkeys((tuple(pairs[:NUM_PROBED]), tuple(pairs[-NUM_PROBED:]))):
+        if rule := _try(channel, probed, group.numbers, is_thorough=True)[0]:
+            return rule
+
+    kinds: dict[tuple[str, str, bool], list[int]] = {}
+    for number in group.numbers:
+        tensor = channel.tensors.listed[number]
+        kinds.setdefault((tensor.role, tensor.dtype, len(tensor.shape) > 1), []).append(number)
+    subsets = [np.array(numbers) for numbers in kinds.values()]
+    for trial in range(MOST_TRIALS if len(group.numbers) > 1 else 0):
+        if not subsets:
+            break
+        numbers = subsets.pop(0)
+        rule, misfits = _try(channel, pairs[-NUM_PROBED:], numbers, is_thorough=False)
+        if rule and rule.error <= COARSEST_OF_SUBSET:
+            return rule
+        if not rule and len(numbers) > 1:
+            # Each kind of tensor is tried first. After that, the half that fits better is split before the others.
+            place = max(len(kinds) - 1 - trial, 0)
+            subsets[place:place] = map(np.sort, np.array_split(numbers[np.argsort(misfits, kind="stable")], 2))
+    return None
+
+
+def _try(
+    channel: Channel, probed: Sequence[tuple[int, int]], numbers: np.ndarray, *, is_thorough: bool
+) -> tuple[_Rule | None, np.ndarray]:
+    """Return a rule that fits all of some tensors in the probed exchanges, and how badly a mixing fits each."""
+    columns = channel.tensors.columns(numbers)
+    matrices, error, misfits = _try_mixings(channel, probed, columns)
+    per_column = np.zeros(len(channel.tensors.eps))
+    per_column[columns] = misfits
+    by_tensor = channel.tensors.max(per_column)[numbers]
+    if isinstance(channel, Parameters | Models) and error > FINE:
+        steps, previous = [t for t, _ in probed], probed[0][1]
+        found = outer.fit(channel, steps, previous, columns, is_thorough=is_thorough and not matrices)
+        # In half precision, a mixing may be within rounding of an outer step that the data still tell from it.
+        if found and not (matrices and found.is_mean):
+            return _Rule(channel, numbers, found, [], found.error), by_tensor
+    if matrices:
+        return _Rule(channel, numbers, None, matrices, error), by_tensor
+    if isinstance(channel, Parameters):
+        earlier = EarlierParameters(channel.steps)
+        matrices, error, _ = _try_mixings(earlier, probed, columns)
+        if matrices:
+            return _Rule(earlier, numbers, None, matrices, error), by_tensor
+    return None, by_tensor
+
+
+def _try_mixings(
+    channel: Channel, probed: Sequence[tuple[int, int]], columns: np.ndarray | slice
+) -> tuple[list[np.ndarray], float, np.ndarray]:
+    """Return the matrices that the probed exchanges determine, their least uncertainty, and the last misfits.
+
+    There are no matrices if one of the exchanges fits none.
+    """
+    exchanges, fits = [], []
+    for t, previous in probed:
+        exchanges.append(channel.read(t, previous).take(columns))
+        fits.append(mixing.fit(exchanges[-1], slice(None), is_scaled=channel.is_scaled))
+        if np.any(fits[-1].misfits > 1):
+            return [], np.inf, fits[-1].misfits
+    fitted = [(fit, exchange) for fit, exchange in zip(fits, exchanges, strict=True) if fit.error <= mixing.COARSEST]
+    if not fitted and isinstance(channel, Parameters | EarlierParameters):  # together they may determine one matrix
+        pooled = Exchange(*(np.concatenate(arrays, axis=-1) for arrays in list(zip(*exchanges, strict=True))[:3]))
+        fit = mixing.fit(pooled, slice(None))
+        fitted = [(fit, pooled)] if fit.error <= mixing.COARSEST and np.all(fit.misfits <= 1) else []
+    matrices = _Matrices(channel, columns)
+    distinct = {id(matrix): matrix for matrix in starmap(matrices.label, fitted)}
+    return list(distinct.values()), min((fit.error for fit, _ in fitted), default=np.inf), fits[-1].misfits
+
+
+def _apply(rule: _Rule, group: Group, progress: Progress) -> Group:
+    """Return the group of those tensors that follow a rule in all exchanges that it explains."""
+    if not rule.outer:
+        return _apply_mixings(rule, group, progress, keeps_all=False)
+    assert isinstance(rule.channel, Parameters | Models)
+    tensors = rule.channel.tensors
+    unexplained, is_exception = [], np.zeros(len(tensors), bool)
+    rounds = outer.equations(rule.channel, group.steps, -1, slice(None), rule.outer.form)
+    for r, equation in enumerate(rounds):
+        progress(r, len(group.steps))
+        is_off = ~(tensors.max(outer.misfits(equation, rule.outer.fitted)) <= 1)
+        if np.mean(is_off[rule.core]) > 0.5:
+            unexplained.append(group.steps[r])
+        else:
+            is_exception |= is_off
+    begins_late = group.steps[0] in unexplained and not set(unexplained) - set(group.steps[: outer.UNKNOWN_ROUNDS])
+    numbers = group.numbers[~is_exception[group.numbers]]
+    return replace(
+        group,
+        numbers=numbers,
+        outer=rule.outer,
+        unexplained=[] if begins_late else unexplained,
+        begins_late=begins_late,
+    )
+
+
+def _apply_mixings(rule: _Rule, group: Group, progress: Progress, *, keeps_all: bool) -> Group:
+    """Fit a matrix to each exchange. With `keeps_all`, a tensor that does not fit leaves the step unexplained."""
+    channel, tensors = rule.channel, rule.channel.tensors
+    core = tensors.columns(rule.core)
+    matrices = _Matrices(channel, core, rule.matrices)
+    group = replace(group, matrices=[], errors=[], factors=[], unexplained=[], undetermined=[], is_inside=False)
+    is_exception = np.zeros(len(tensors), bool)
+    distances: list[float] = []
+    for r, (t, exchange) in enumerate(_read_all(channel, group.steps)):
+        progress(r, len(group.steps))
+        fit = mixing.fit(exchange, core, matrices.recent(exchange), is_scaled=channel.is_scaled)
+        is_off = tensors.max(fit.misfits) > 1
+        is_determined = fit.error <= mixing.COARSEST
+        matrix = None
+        if np.mean(is_off[rule.core]) > (0.5 if is_determined and not keeps_all else 0):
+            group.unexplained.append(t)
+            if len(distances) < 4 * NUM_PROBED:
+                distances.append(mixing.distance_from_mean(exchange.take(core), is_scaled=channel.is_scaled))
+        elif is_determined:
+            is_exception |= is_off
+            matrix = matrices.label(fit, exchange)
+        else:
+            group.undetermined.append(t)
+        group.matrices.append(matrix)
+        group.errors.append(matrices.widen(fit.error))
+        group.factors.append(fit.factors)
+    if isinstance(channel, EarlierParameters):  # its steps mix what the workers had before them
+        starts_equal = not np.ptp(channel.steps.params(0)[0], axis=0).any()
+        group = replace(group, mixes_earlier=True, is_blind=np.append(starts_equal, group.is_equal[:-1]))
+    return replace(
+        group,
+        numbers=group.numbers[~is_exception[group.numbers]],
+        distance_from_mean=float(np.median(distances)) if distances else None,
+    )
+
+
+def _read_all(channel: Channel, steps: Sequence[int]) -> Iterator[tuple[int, Exchange]]:
+    for t, previous in zip(steps, [-1, *steps], strict=False):
+        yield t, channel.read(t, previous)
+
+
+class _Matrices:
+    """The distinct matrices of a group, so that estimates of the same matrix become one object."""
+
+    def __init__(self, channel: Channel, columns: np.ndarray | slice, known: Sequence[np.ndarray] = ()) -> None:
+        self._eps = float(np.median(channel.tensors.eps[columns]))
+        self._known = {(matrix.shape, matrix.tobytes()): matrix for matrix in known}
+        self._errors: dict[int, float] = {}
+
+    def widen(self, error: float) -> float:
+        """Add what no number of entries averages out: the job has rounded its weights, in float32 at best."""
+        return error + max(self._eps, 2.0**-23)
+
+    def recent(self, exchange: Exchange) -> list[np.ndarray]:
+        shape = len(exchange.received), len(exchange.sent)
+        newest = (matrix for matrix, _ in zip(reversed(self._known.values()), range(NUM_REMEMBERED), strict=False))
+        return [matrix for matrix in newest if matrix.shape == shape]
+
+    def label(self, fit: mixing.Fit, exchange: Exchange) -> np.ndarray:
+        """Return the simplest matrix that the fit does not rule out."""
+        error = self.widen(fit.error)
+        for matrix in (*mixing.usual_means(exchange), *self.recent(exchange)):
+            if np.abs(matrix - fit.matrix).max() <= error + self._errors.get(id(matrix), 0.0):
+                return self._known.setdefault((matrix.shape, matrix.tobytes()), matrix)
+        matrix = mixing.simplify(fit.matrix, error)
+        matrix = self._known.setdefault((matrix.shape, matrix.tobytes()), matrix)
+        self._errors[id(matrix)] = error
+        return matrix

@@ -1,0 +1,182 @@
+"""Name the library's method, and its arguments, whose exchange is the one that was fitted."""
+
+import json
+import shlex
+from collections.abc import Mapping
+from typing import NamedTuple
+
+import numpy as np
+
+from proofs_check.implementations.exchanges import matrices, outer
+from proofs_check.implementations.exchanges.description import Description
+from proofs_check.implementations.exchanges.groups import Group
+from proofs_check.implementations.exchanges.recordings import Rounds
+from proofs_check.implementations.exchanges.timetables import Period
+
+LONGEST_ARGUMENT = 400
+"""The most characters of a value that is printed."""
+Arguments = dict[str, object]
+
+
+class Method(NamedTuple):
+    """What `--algorithm` and `--set` would get."""
+
+    name: str
+    arguments: Arguments
+
+    def __str__(self) -> str:
+        assignments = (f"{name}={value}" for name, value in self.arguments.items())
+        shown = [each if len(each) <= LONGEST_ARGUMENT else f"{each.partition('=')[0]}=..." for each in assignments]
+        return shlex.join(["--algorithm", self.name, *(["--set", *shown] if shown else [])])
+
+
+def find(description: Description) -> Method | None:
+    """Return the method that exchanges all trained tensors as the job does, if the library has one."""
+    job = description.job
+    groups = [group for group in description.trained if not group.is_blind.all()] or description.trained
+    if not groups or not all(group.is_explained for group in groups):
+        return None
+    if isinstance(job, Rounds):
+        return _find_federated(groups[0], job) if len(groups) == 1 and groups[0].steps else None
+    sharing = _find_gradient_sharing(description)
+    if sharing is None:
+        return None
+    if not any(group.steps for group in groups):
+        is_always_shared = sharing.get("warmup_steps") == description.num_steps
+        return Method("DDP", {}) if is_always_shared and groups[0].is_equal.all() else None
+
+    periods = [group.period for group in groups if group.period]
+    if len(periods) < len(groups):
+        return None
+    if description.begins_late:  # the recording does not show when the first exchange was
+        shift = periods[0].length // len(groups) - 1 - min(periods).first
+        periods = [period._replace(first=period.first + shift) for period in periods]
+    if groups[0].outer:
+        return None if sharing or description.mixes_before_step else _find_outer(groups, periods, description)
+    return _find_mixing(groups[0], periods[0], sharing, description) if len(groups) == 1 else None
+
+
+def _find_gradient_sharing(description: Description) -> Arguments | None:
+    """Return the arguments of `local_sgd` for the exchange of gradients, or None if it has none that fit."""
+    if not any(group.steps for group in description.gradients):
+        return {}
+    group, factor = description.gradients[0], description.factor
+    if len(description.gradients) > 1 or not group.is_explained or not factor or factor.may_be_sum:
+        return None
+    n, error = description.job.num_workers, matrices.largest_error(group)
+    group_sizes = np.ones(len(group.is_blind), int)
+    for t, matrix in zip(group.steps, group.matrices, strict=True):
+        parties = None if matrix is None else matrices.find_parties(matrix, error)
+        if not parties or parties != np.arange(n)[: n - n % len(parties[0])].reshape(-1, len(parties[0])).tolist():
+            return None
+        group_sizes[t] = len(parties[0])
+
+    seen = np.flatnonzero(~group.is_blind)
+    warm_up = seen[: np.argmax(np.append(group_sizes[seen] < n, True))]
+    later_sizes = set(group_sizes[seen[len(warm_up) :]].tolist())
+    if len(later_sizes) != 1:
+        return None if later_sizes else {"warmup_steps": description.num_steps}
+    warmup_steps = int(seen[len(warm_up)]) if len(warm_up) else 0
+    return _without_defaults({"warmup_steps": (warmup_steps, 0), "group_size": (later_sizes.pop(), 1)})
+
+
+def _find_outer(groups: list[Group], periods: list[Period], description: Description) -> Method | None:
+    """Return DiLoCo, whose fragment f of F is sent ⌊f H / F⌋ steps into a round."""
+    found, (first, length), count = groups[0].outer, min(periods), len(groups)
+    if not found or found.form.weights != "equal":
+        return None
+    if any(
+        not each.outer or (each.outer.form, each.outer.optimizers) != (found.form, found.optimizers) for each in groups
+    ):
+        return None
+    if sorted(periods) != [(first + f * length // count - length // count, length) for f in range(1, count + 1)]:
+        return None
+    if not found.form.merge and not all(group.is_equal[group.steps].all() for group in groups):
+        return None
+    first_exchange = length // count if description.begins_late else first + 1 - found.form.overlap
+    arguments = {
+        "period": (length, None),
+        "first_exchange": (first_exchange, length // count),
+        "num_fragments": (count, 1),
+        "overlap": (found.form.overlap, 0),
+        "merge": (found.form.merge, 0),
+        "outer_optimizer": (_as_optax(found.optimizers[0]), "sgd(0.7,momentum=0.9,nesterov=True)"),
+    }
+    return Method("DiLoCo", _without_defaults(arguments))
+
+
+def _find_mixing(group: Group, period: Period, sharing: Arguments, description: Description) -> Method | None:
+    error = matrices.largest_error(group)
+    distinct = [matrix for matrix, _ in matrices.count(group.matrices)]
+    mixes_earlier = group.mixes_earlier or description.mixes_before_step
+    # An exchange just before a step belongs to that step in the method. The one in step 0 changes nothing.
+    shift = int(description.mixes_before_step)
+    first = period.first + shift if period != (0, 1) else 0
+    timetable = _without_defaults({"period": (period.length, None), "first_exchange": (first + 1, period.length)})
+    if len(distinct) == 1 and not mixes_earlier and matrices.have_equal_rows(distinct[0], error):
+        weights = distinct[0].mean(0)
+        if weights.min() <= 0 or abs(weights.sum() - 1) > len(weights) * error:
+            return None
+        unequal = {"worker_weights": _as_list(weights)} if np.ptp(weights) > 2 * error else {}
+        return Method("local_sgd", timetable | sharing | unequal)
+    if sharing or not all(matrices.keeps_mean(matrix, error) and matrix.min() >= 0 for matrix in distinct):
+        return None
+
+    cycle = matrices.find_cycle(group.matrices)
+    if not cycle:
+        sizes = {tuple(map(len, matrices.find_parties(matrix, error) or ())) for matrix in distinct}
+        is_sampled = len(sizes) == 1 and len(min(sizes)) == 1 and not mixes_earlier
+        return Method("local_sgd", timetable | {"num_sampled": min(sizes)[0]}) if is_sampled else None
+    if matrices.spectral_gap(cycle) <= error:
+        return None
+    num_unseen = (group.steps[0] + shift - first) // period.length
+    mixing = _name_mixing(np.roll(cycle, num_unseen, axis=0), error)
+    arguments = {name: value for name, value in timetable.items() if (name, value) != ("period", 1)}
+    return Method(
+        "gossip_sgd", {"mixing": mixing} | arguments | _without_defaults({"combine_first": (mixes_earlier, False)})
+    )
+
+
+def _name_mixing(cycle: np.ndarray, error: float) -> str:
+    named = matrices.name_graph(cycle[0], error) if len(cycle) == 1 else None
+    if named and named[1]:
+        return f"constant({named[1]})"
+    n = cycle.shape[1]
+    one_peer = [(np.eye(n) + np.roll(np.eye(n), 2**power, axis=1)) / 2 for power in range((n - 1).bit_length())]
+    if len(one_peer) == len(cycle) and np.abs(cycle - one_peer).max() <= error:
+        return f"one_peer_exponential({n})"
+    return f"cycle({_as_list(np.array([_balance(matrix) for matrix in cycle]))})"
+
+
+def _without_defaults(arguments: Mapping[str, tuple[object, object]]) -> Arguments:
+    """Take {name: (value, default)}."""
+    return {name: value for name, (value, default) in arguments.items() if value != default}
+
+
+def _find_federated(group: Group, rounds: Rounds) -> Method | None:
+    kind = group.outer.form.weights if group.outer else matrices.name_weights(group, rounds)
+    if group.period != (0, 1) or kind not in ("sizes", "equal"):
+        return None
+    arguments: Arguments = {"worker_weights": _as_list(np.ones(rounds.num_workers))} if kind == "equal" else {}
+    if len(counts := set(map(len, rounds.sizes))) == 1 and min(counts) < rounds.num_workers:
+        arguments["num_sampled"] = min(counts)
+    if not group.outer:
+        return Method("FedAvg", arguments)
+    return Method("FedOpt", arguments | {"server_optimizer": _as_optax(group.outer.optimizers[0])})
+
+
+def _balance(matrix: np.ndarray) -> np.ndarray:
+    """Return an estimated matrix with its rows and columns scaled to sum to 1, as the library requires."""
+    for _ in range(100):
+        matrix = matrix / matrix.sum(0)
+        matrix = matrix / matrix.sum(1, keepdims=True)
+    return matrix
+
+
+def _as_list(numbers: np.ndarray) -> str:
+    return json.dumps(numbers.round(12).tolist(), separators=(",", ":")).replace(".0,", ",").replace(".0]", "]")
+
+
+def _as_optax(optimizer: outer.Optimizer) -> str:
+    momentum = f",momentum={optimizer.momentum}" * bool(optimizer.momentum)
+    return f"sgd({optimizer.step_size}{momentum}{',nesterov=True' * optimizer.is_nesterov})"

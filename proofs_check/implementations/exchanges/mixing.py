@@ -1,0 +1,150 @@
+"""Fit a mixing matrix to one exchange.
+
+    r^i = c_i Σ_j W_ij s^j          s^j is sent, r^i received; c_i = 1 unless the channel is scaled
+
+Least squares weighs each entry by its rounding error. A matrix fits if every residual is within rounding. It is
+determined if rounding cannot change a weight by more than `COARSEST`, and if spare entries confirm it.
+"""
+
+import functools
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from proofs_check.implementations.exchanges.channels import Exchange
+
+COARSEST = 0.05
+"""The largest uncertainty of a weight, a momentum or a relative step size that counts as determined."""
+CHANCE = 1e-4
+"""The largest probability that unrelated numbers would fit as well."""
+TYPICAL_ERROR = 0.3
+"""Rounding errors have at most this root mean square, relative to their bound."""
+LARGEST_DENOMINATOR = 64
+
+
+class Fit(NamedTuple):
+    """A matrix for an exchange of d entries."""
+
+    matrix: np.ndarray
+    """W, [m, k]."""
+    factors: np.ndarray
+    """c, [m]."""
+    error: float
+    """The uncertainty of a weight; infinite if the data do not determine the matrix."""
+    misfits: np.ndarray
+    """[d]. The residual of each entry, relative to its rounding error."""
+
+
+def fit(
+    exchange: Exchange, core: np.ndarray | slice, known: Sequence[np.ndarray] = (), *, is_scaled: bool = False
+) -> Fit:
+    """Fit a matrix to the entries `core`, and test it on all.
+
+    If least squares does not find one, the usual means and the `known` matrices are tried. They have no free weight,
+    so fewer entries confirm them, and a few tensors that differ do not spoil them.
+    """
+    part = exchange.take(core)
+    signal = np.ptp(part.sent, axis=0) / part.rounding
+    # Rounding is biased in entries in which the workers differ by less. But all entries show whether anything fits.
+    matrix, error = _solve(part, signal > 1)
+    if error > COARSEST:
+        matrix = _solve(part, signal >= 0)[0]
+    factors = matrix.sum(1) if is_scaled else np.ones(len(matrix))
+    with np.errstate(all="ignore"):
+        matrix = matrix / factors[:, None]
+    if not _is_confirmed(signal, num_unknowns=len(part.sent)):
+        error = np.inf
+    fitted = _test(exchange, matrix, factors, error)
+    if error <= COARSEST and np.all(fitted.misfits[core] <= 1):
+        return fitted
+
+    resolution = 1 / max(float(np.linalg.norm(signal[signal > 1])), 1e-30) if len(part.sent) > 1 else 0.0
+    is_clear = len(part.sent) == 1 or (resolution <= COARSEST and _is_confirmed(signal, num_unknowns=is_scaled))
+    is_informative = signal > 1 if np.any(signal > 1) else signal >= 0
+    guesses = [*known, *usual_means(exchange)] if is_clear else known
+    tried = [
+        _test(exchange, guess, _fit_factors(part, guess) if is_scaled else factors, resolution) for guess in guesses
+    ]
+    shares = [np.mean(each.misfits[core][is_informative] <= 1) for each in tried]
+    # Unclear data may still rule out all but one of the matrices that other steps have determined.
+    if tried and max(shares) > 0.5 and (is_clear or shares.count(max(shares)) == 1):
+        best = tried[int(np.argmax(shares))]
+        if max(shares) == 1 or not np.all(fitted.misfits[core] <= 1):
+            return best._replace(error=min(resolution, COARSEST))
+    return fitted if error <= COARSEST else fitted._replace(error=np.inf)
+
+
+def usual_means(exchange: Exchange) -> list[np.ndarray]:
+    """Return the matrices of the mean by the senders' sizes, if these are known, and of the plain mean."""
+    shape = len(exchange.received), len(exchange.sent)
+    by_size = [] if exchange.shares is None else [np.broadcast_to(exchange.shares, shape)]
+    return [*by_size, np.full(shape, 1 / shape[1])]
+
+
+def simplify(weights: np.ndarray, error: float) -> np.ndarray:
+    """Return simple fractions that are within `error` of some weights, or else the weights without their noise at 0."""
+    for denominator in range(1, LARGEST_DENOMINATOR + 1):
+        fractions = np.round(weights * denominator) / denominator
+        if denominator > 1 and denominator * error > 0.25:  # any number is that close to such a fraction
+            break
+        if np.abs(fractions - weights).max() <= error:
+            return fractions + 0.0
+    return np.where(np.abs(weights) <= error, 0.0, weights)
+
+
+def distance_from_mean(exchange: Exchange, *, is_scaled: bool) -> float:
+    """Return how far the received rows are from the usual mean, relative to the distance of the sent rows from it."""
+    matrix = usual_means(exchange)[0]
+    mean = matrix @ exchange.sent
+    with np.errstate(all="ignore"):
+        received = exchange.received / _fit_factors(exchange, matrix)[:, None] if is_scaled else exchange.received
+        return float(np.sqrt(np.mean((received - mean) ** 2) / np.mean((exchange.sent - mean[0]) ** 2)))
+
+
+def _solve(exchange: Exchange, is_used: np.ndarray) -> tuple[np.ndarray, float]:
+    """Return the matrix of least squares, and the largest uncertainty of its weights relative to their sum.
+
+    Workers are close to each other, so the unknowns multiply their mean and their deviations from it.
+    """
+    rotation = _rotation(len(exchange.sent))
+    weights = is_used / exchange.rounding
+    basis = (rotation @ exchange.sent) * weights
+    gram = basis @ basis.T
+    norms = np.sqrt(np.diag(gram)) + 1e-30
+    values, vectors = np.linalg.eigh(gram / norms / norms[:, None])
+    is_seen = values > 1e-12
+    directions = vectors[:, is_seen] / norms[:, None]
+    covariance = rotation.T @ (directions / values[is_seen])
+    matrix = ((exchange.received * weights) @ basis.T @ directions) @ covariance.T
+    variances = np.sum(covariance * (rotation.T @ directions), axis=1)
+    # A real error is rarely above a tenth of its bound, so half the bound is five standard deviations or more.
+    return matrix, 0.5 * float(np.sqrt(variances.max())) if is_seen.all() else np.inf
+
+
+@functools.cache
+def _rotation(size: int) -> np.ndarray:
+    """Return an orthogonal matrix whose first row is constant."""
+    return np.linalg.qr(np.tril(np.ones((size, size))))[0].T
+
+
+def _fit_factors(exchange: Exchange, matrix: np.ndarray) -> np.ndarray:
+    """Return the median ratio of the received to the mixed entries that are well above their rounding."""
+    mixed = matrix @ exchange.sent
+    sizes = np.abs(mixed) / exchange.rounding
+    are_large = sizes >= np.maximum(0.3 * sizes.max(1, keepdims=True), 1e-30)
+    triples = zip(exchange.received, mixed, are_large, strict=True)
+    return np.array([np.median(got[large] / row[large]) if large.any() else 1.0 for got, row, large in triples])
+
+
+def _test(exchange: Exchange, matrix: np.ndarray, factors: np.ndarray, error: float) -> Fit:
+    with np.errstate(all="ignore"):
+        received = exchange.received if np.all(factors == 1) else exchange.received / factors[:, None]
+        misfits = np.abs(received - matrix @ exchange.sent).max(0) / exchange.rounding
+    return Fit(matrix, factors, error, np.where(misfits >= 0, misfits, np.inf))
+
+
+def _is_confirmed(signal: np.ndarray, *, num_unknowns: int) -> bool:
+    """Return whether the entries would hardly fit by chance. Each unknown can be chosen to fit one of them."""
+    spare = np.sort(signal[signal > 1])[::-1][num_unknowns:]
+    return bool(np.log(spare[:64]).sum() >= -np.log(CHANCE))

@@ -1,0 +1,260 @@
+"""A description as a few lines, and as plain data."""
+
+from collections.abc import Iterator
+from typing import Any
+
+import numpy as np
+
+from elastic_jax._io.units import as_count
+from proofs_check.implementations.exchanges import matrices, methods, words
+from proofs_check.implementations.exchanges.description import Description, Factor
+from proofs_check.implementations.exchanges.groups import Group
+from proofs_check.implementations.exchanges.recordings import Rounds, Steps
+
+MOST_GROUPS = 8
+"""The most groups that get a line."""
+MOST_TURNS = 6
+"""The most points of the step size's course that are printed."""
+MOST_WEIGHTS = 2**22
+"""The most numbers in the `mixings` of a group."""
+
+
+def as_lines(description: Description) -> list[str]:
+    """Return the whole description. If the factor on the gradients is not 1, the last line says what that means."""
+    method, factor = methods.find(description), description.factor
+    return [
+        *summarize(description),
+        *([f"The library has this exchange: {method}"] if method else []),
+        *([interpret_factor(factor)] if factor and factor.reading != "one" else []),
+    ]
+
+
+def summarize(description: Description) -> list[str]:
+    """Return what the job does."""
+    return [
+        _describe_size(description),
+        *describe_exchanges(description),
+        *_list_oddities(description),
+        *_describe_step_sizes(description.step_sizes),
+        *_describe_distance(description),
+    ]
+
+
+def list_warnings(description: Description) -> list[str]:
+    """Return the problems of the recording itself."""
+    warnings = list(description.warnings)
+    if isinstance(description.job, Steps) and not description.course.updates_sq.any():
+        warnings.append("no step changes the parameters. If the optimiser works in place, `before` must be a copy.")
+    return warnings
+
+
+def describe_exchanges(description: Description) -> Iterator[str]:
+    """Yield a line for each group of parameters, buffers and gradients."""
+    job = description.job
+    if job.num_workers == 1 and isinstance(job, Steps):
+        if job.num_shards > 1:
+            yield "The ranks are parts of one worker, as in FSDP. How they reduce their gradients is not seen."
+        else:
+            yield "One worker has nobody to exchange with."
+        return
+    is_buffer = job.tensors.have_role("buffer")
+    buffers = [group for group in description.parameters if is_buffer[group.numbers].all()]
+    params = [group for group in description.parameters if group not in buffers]
+    yield from _describe_groups("Parameters" if isinstance(job, Steps) else "The server", params, description)
+    yield from _describe_groups("Buffers", buffers, description)
+    yield from _describe_groups("Gradients", description.gradients, description)
+
+    if description.num_equal_grads:
+        share = f"{description.num_equal_grads} of {description.num_seen_grads} steps"
+        yield f"The workers' own gradients are equal in {share}, as if they read the same data. That hides any mean."
+    elif isinstance(job, Steps) and not description.num_seen_grads and all(each.is_blind.all() for each in params):
+        yield "The workers' own gradients were not recorded, so an exchange before the optimiser's step is not seen."
+
+
+def interpret_factor(factor: Factor) -> str:
+    """Return whether gradients are added or averaged, if their factor is not always 1."""
+    n = factor.num_terms
+    if factor.reading == "sum":
+        return f"The gradients are a sum, not a mean. That is the same only if the job divides its loss by {n}."
+    if factor.reading == "mean":
+        reason = (
+            "backward() leaves the mean"
+            if factor.after_backward == "mean"
+            else "the factor is 1 in some steps, and never above"
+        )
+        return f"The gradients are a mean, not a sum: {reason}. Clipping and loss scaling give such a factor."
+    if factor.high > 1:
+        reason = "neither clipping nor loss scaling makes a mean larger, so this may be a clipped sum"
+    elif factor.after_backward == "sum":
+        reason = f"backward() leaves the sum, and the later factor may or may not include a division by {n}"
+    else:
+        reason = "clipping and loss scaling give such a factor to both"
+    return f"A sum and a mean of the gradients could not be told apart: {reason}."
+
+
+def as_data(description: Description) -> dict[str, Any]:
+    """Return what `--json` writes."""
+    job, distances, factor = description.job, description.distances, description.factor
+    method = methods.find(description)
+    return {
+        "num_workers": job.num_workers,
+        "num_steps": description.num_steps,
+        "exchanges": [_group_as_data(group, job) for group in description.parameters],
+        "gradient_exchanges": [_group_as_data(group, job) for group in description.gradients],
+        "gradient_factor": factor and {"low": factor.low, "high": factor.high, "reading": factor.reading},
+        "num_equal_gradients": description.num_equal_grads,
+        "constant_tensors": job.tensors.names(np.flatnonzero(description.course.is_constant)),
+        "method": method
+        and {"name": method.name, "set": [f"{name}={value}" for name, value in method.arguments.items()]},
+        "step_sizes": description.step_sizes[:, 0].tolist(),
+        "distances": None if distances is None else distances.tolist(),
+        "lines": as_lines(description),
+        "warnings": list_warnings(description),
+    }
+
+
+def spread_out(row: np.ndarray, clients: list[int], num_workers: int) -> np.ndarray:
+    """Return the weights of a round's k clients, [1, k], as weights of all n, [n]."""
+    return np.bincount(clients, row[0], num_workers)
+
+
+def _group_as_data(group: Group, job: Steps | Rounds) -> dict[str, Any]:
+    n = job.num_workers
+    known = [matrix for matrix in group.matrices if matrix is not None]
+    mixings = None
+    if len(known) == len(group.steps) and len(known) * n * n <= MOST_WEIGHTS:
+        if isinstance(job, Steps):
+            listed = {id(matrix): matrix.tolist() for matrix, _ in matrices.count(known)}
+            mixings = [listed[id(matrix)] for matrix in known]
+        elif all(job.clients[r] for r in group.steps):
+            mixings = [
+                [spread_out(row, job.clients[r] or [], n).tolist()] * n
+                for r, row in zip(group.steps, known, strict=True)
+            ]
+    is_outer = group.outer and group.is_explained and group.outer.form.weights != "own"
+    found = group.outer if is_outer else None
+    return {
+        "tensors": job.tensors.names(group.numbers),
+        "steps": group.steps,
+        "mixings": mixings,
+        "outer": found and found.optimizers[0]._asdict(),
+        "outer_form": found and found.form._asdict(),
+        "mixes_earlier": group.mixes_earlier,
+        "unexplained_steps": group.unexplained,
+        "undetermined_steps": group.steps if group.outer and len(group.outer.optimizers) != 1 else group.undetermined,
+    }
+
+
+def _describe_size(description: Description) -> str:
+    job = description.job
+    num_constant = int(description.course.is_constant.sum())
+    tensors = as_count(
+        len(job.tensors), "tensor"
+    ) + f", of which {num_constant} never change{'s' * (num_constant == 1)}" * bool(num_constant)
+    if isinstance(job, Steps):
+        shards = f" of {job.num_shards} ranks" * (job.num_shards > 1)
+        return f"{as_count(job.num_workers, 'worker')}{shards}, {as_count(description.num_steps, 'step')}, {tensors}."
+    return f"{as_count(job.num_workers, 'client')}, {as_count(description.num_steps, 'round')}, {tensors}."
+
+
+def _describe_groups(label: str, groups: list[Group], description: Description) -> Iterator[str]:
+    job = description.job
+    for group in groups[:MOST_GROUPS]:
+        text = words.describe_group(group, job, of_gradients=label == "Gradients")
+        if label == "Parameters" and group.steps and description.mixes_before_step:
+            text += ", between the next backward pass and its step"
+        if group.unexplained and job.tensors.have_role("unheld")[group.numbers].any():
+            text += "; the watched optimiser does not have them, so give `watch` a list of all optimisers"
+        if group.unexplained and label == "Buffers" and len(description.find_steps("misses_forward")) > 1:
+            text += "; the forward pass changes them too, and could not be watched, as under torch.compile"
+        names = job.tensors.names(group.numbers)
+        which = f", {as_count(len(names), 'tensor')} ({words.list_some(names, 3)})" * (
+            len(groups) > 1 or label == "Buffers"
+        )
+        yield f"{label}{which}: {text}."
+    if len(groups) > MOST_GROUPS:
+        yield f"{label}: {as_count(len(groups) - MOST_GROUPS, 'more group')}, which --json lists."
+
+
+def _list_oddities(description: Description) -> Iterator[str]:
+    job = description.job
+    noun = "step" if isinstance(job, Steps) else "round"
+    if description.restarts:
+        yield f"The job was restarted before {words.list_steps(description.restarts, noun)}; its files are joined."
+    if isinstance(job, Rounds):
+        yield from _describe_clients(description, job)
+        return
+
+    if description.prior_steps != 0:
+        yield f"The optimiser had taken {description.prior_steps or 'some'} steps before the recording."
+    elif not description.course.starts_equal:
+        yield "The workers start unequal."
+    for group in description.trained[:1]:
+        takes_outer_steps = group.outer and group.outer.form[:2] == ("equal", 0)
+        if takes_outer_steps and not group.is_equal[group.steps].all():
+            yield "The workers still differ after their outer steps."
+        custom = next(filter(None, description.find_notes("optimizer")), None)
+        if custom and not group.steps and not group.is_equal.all():
+            yield f"An exchange inside the step of {custom} is not seen, unless it makes the workers equal."
+    if skipped := description.find_steps("is_skipped", "is_idle"):
+        workers = sorted({worker for each in skipped.values() for worker in each})
+        who = (
+            "all workers"
+            if all(len(each) == job.num_workers for each in skipped.values())
+            else words.list_steps(workers, "worker")
+        )
+        yield f"The optimiser does not step in {words.list_steps(list(skipped))}, on {who}."
+    if leftovers := description.find_steps("has_leftover"):
+        yield f"Gradients are not cleared before {words.list_steps(list(leftovers))}: backward() adds to the old ones."
+
+
+def _describe_clients(description: Description, rounds: Rounds) -> Iterator[str]:
+    counts = [len(sizes) for sizes in rounds.sizes]
+    if min(counts) < rounds.num_workers:
+        text = f"{words.describe_range(counts)} of the clients take part in a round"
+        if all(rounds.clients):
+            times = np.bincount(
+                [client for each in rounds.clients for client in each or ()], minlength=rounds.num_workers
+            )
+            named = [f"{rounds.labels[client]} in {times[client]}" for client in np.flatnonzero(times)]
+            text += f": client {words.list_some(named)}" + f"; {np.sum(times == 0)} never" * bool(np.any(times == 0))
+        yield f"{text}."
+    if max(counts) > 1 and not description.course.distances_sq.any():
+        yield "The clients' models are equal in every round, as if they shared their tensors."
+    if rounds.jumps:
+        yield f"The server's last result is not the start of {words.list_steps(rounds.jumps, 'round')}."
+
+
+def _describe_step_sizes(sizes: np.ndarray) -> Iterator[str]:
+    """Yield the course of the step size, by its turning points."""
+    if not np.isfinite(sizes).any():
+        return
+    highest, lowest = np.fmax.reduce(sizes, axis=1), np.fmin.reduce(sizes, axis=1)
+    courses = list(
+        {course.tobytes(): (number, course) for number, course in reversed(list(enumerate(highest.T)))}.values()
+    )
+    for number, course in sorted(courses, key=lambda each: each[0])[:3]:
+        steps = np.flatnonzero(np.isfinite(course))
+        moving = np.flatnonzero(np.diff(course[steps]))
+        signs = np.sign(np.diff(course[steps])[moving])
+        turns = moving[:-1][signs[1:] != signs[:-1]] + 1
+        points = [f"{course[t]:.3g} in step {t}" for t in steps[[0, *turns, -1]]]
+        text = words.list_some(points, MOST_TURNS) if len(moving) else f"{course[steps[0]]:.3g}"
+        rises_again = np.any((signs[:-1] < 0) & (signs[1:] > 0))
+        label = f"Step size of group {number}" if len(courses) > 1 else "Step size"
+        yield f"{label}: {text}{'; it rises again after falling' if rises_again else ''}."
+    if unequal := np.flatnonzero((highest > lowest).any(1)).tolist():
+        yield f"The workers' step sizes differ in {words.list_steps(unequal)}; the largest is given."
+
+
+def _describe_distance(description: Description) -> Iterator[str]:
+    distances, job = description.distances, description.job
+    if distances is None or not distances.max() > 1e-3:
+        return
+    is_counted = ~job.tensors.have_role("buffer") & ~description.course.is_constant
+    sample = f"estimated from {job.tensors.counts[is_counted].sum()} entries"
+    size = f"{np.sqrt(np.mean(distances**2)):.2g}"
+    if isinstance(job, Rounds):
+        yield f"The clients end a round {size} of their updates from their mean, {sample}."
+    else:
+        yield f"The workers are {size} updates from their mean, and at most {distances.max():.2g}, {sample}."

@@ -1,0 +1,81 @@
+"""Hold the rounds of a federated job against a method's server, whose rule is the method with a period of one step."""
+
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from elastic_jax import base
+from elastic_jax.base import Algorithm
+from proofs_check.implementations.exchanges import differences, simulation, updates, words
+from proofs_check.implementations.exchanges.description import Description, fit
+from proofs_check.implementations.exchanges.differences import Outcome
+from proofs_check.implementations.exchanges.recordings import Rounds
+
+NUM_CLIENTS = 3
+"""The number of clients on which the method's server is watched."""
+
+
+def compare(
+    description: Description,
+    job: Rounds,
+    algorithm: Algorithm,
+    build: Callable[..., Algorithm],
+    arguments: dict[str, Any],
+) -> Outcome:
+    """Compare the server's results. `algorithm` is what `build` makes of `arguments`."""
+    bound = base.hyper_parameters(algorithm)
+    if arguments.get("worker_weights") is not None:
+        weights = np.array(bound["worker_weights"], float)
+        if np.ptp(weights) and not all(job.clients):
+            return Outcome(doubts=["the job does not name its clients, so they cannot be given `worker_weights`"])
+        by, rows = (
+            "with `worker_weights`",
+            [weights[each or slice(len(job.sizes[r]))] for r, each in enumerate(job.clients)],
+        )
+    elif "worker_weights" in bound:
+        by, rows = "weighted by size", job.sizes
+    else:
+        by, rows = "with equal weights", [np.ones(len(sizes)) for sizes in job.sizes]
+    shares = [row / row.sum() if row.sum() else np.full(len(row), 1 / len(row)) for row in rows]
+
+    of_clients = dict.fromkeys(arguments.keys() & {"worker_weights", "num_sampled", "first_exchange"})
+    server = partial(build, **arguments | of_clients | ({"period": 1} if "period" in bound else {}))
+    on_few = partial(server, num_workers=NUM_CLIENTS)
+    simulated = simulation.simulate(on_few, NUM_CLIENTS, ["parameters"], description.num_steps + 1)
+    method = fit(simulated.take(0, len(simulated.rows)))
+    group = method.parameters[0]
+    if not group.steps or not group.is_equal.all():
+        raise ValueError(f"{algorithm.name} has no server that combines models, so it cannot be compared with rounds")
+
+    if group.unexplained:
+        outcome = _replay(description, job, partial(server, num_workers=1), shares)
+    else:
+        outcome = differences.between_rounds(description, job, group, shares)
+        if outcome.differences:
+            rule = words.describe_group(group, method.job).partition(", ")[2]
+            outcome.lines.append(f"The method's server: {rule}, {by}.")
+    if not (outcome.differences or outcome.doubts or outcome.has_seen_exchange):
+        outcome.doubts.append("no round changes the server's model")
+    return replace(outcome, unchecked=[*outcome.unchecked, "what the clients do in a round"])
+
+
+def _replay(
+    description: Description, job: Rounds, server: Callable[..., Algorithm], shares: list[np.ndarray]
+) -> Outcome:
+    """Replay the clients' mean change as the update of a single client."""
+    num_rounds = description.num_steps
+    if job.lacks_starts or job.jumps:
+        return Outcome(doubts=["no fit describes the method, and a replay needs every round's start and result"])
+
+    def read(r: int) -> tuple[np.ndarray, np.ndarray]:
+        if r == num_rounds:
+            result = job.rows(r - 1)[1:2]
+            return result, 0 * result
+        rows = job.rows(r)
+        return rows[:1], rows[:1] - shares[r] @ rows[2:]
+
+    outcome = updates.replay(description, server, read, num_rounds + 1)
+    return replace(outcome, differences=[(max(r - 1, 0), text) for r, text in outcome.differences])

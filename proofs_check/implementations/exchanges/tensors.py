@@ -1,0 +1,76 @@
+"""Which columns of a row belong to which tensor, and how precise they are."""
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+PRECISIONS = {
+    "bfloat16": (2.0**-7, 2.0**-126),
+    "float16": (2.0**-10, 2.0**-24),
+    "float32": (2.0**-23, 2.0**-126),
+    "float64": (1e-10, 2.0**-126),
+}
+"""{dtype: (ε, the size of an error from underflow)}. The fits run in float64, and cannot resolve its last digits."""
+
+
+class Tensor(NamedTuple):
+    """A tensor that all workers have in all steps."""
+
+    name: str
+    role: str
+    """ "parameter", "buffer", or "unheld" for a parameter that the watched optimiser does not have."""
+    dtype: str
+    shape: tuple[int, ...]
+    size: int
+    num_entries: int
+    """The size of the sample, >= 1."""
+    entries: list[int] | None
+    """The flat indices of the sample, None for all; of the first shard if there are several."""
+
+
+class Tensors:
+    """K tensors, whose d sampled entries follow each other in a row."""
+
+    def __init__(self, listed: Sequence[Tensor]) -> None:
+        """Find the columns of each tensor."""
+        self.listed = list(listed)
+        self.counts = np.array([tensor.num_entries for tensor in listed], int)
+        self.starts = np.cumsum(self.counts) - self.counts
+        self.eps, self.tiny = self.per_column(np.array([PRECISIONS[tensor.dtype] for tensor in listed]).T)
+
+    def __len__(self) -> int:
+        return len(self.listed)
+
+    def names(self, numbers: Sequence[int] | np.ndarray) -> list[str]:
+        """Return the names of some tensors."""
+        return [self.listed[number].name for number in numbers]
+
+    def have_role(self, *roles: str) -> np.ndarray:
+        """Return bool[K]."""
+        return np.array([tensor.role in roles for tensor in self.listed])
+
+    def columns(self, numbers: np.ndarray) -> np.ndarray | slice:
+        """Return the index that takes some tensors, in ascending order, from a row."""
+        if len(numbers) == len(self):
+            return slice(None)
+        return np.flatnonzero(self.per_column(np.isin(np.arange(len(self)), numbers)))
+
+    def per_column(self, values: np.ndarray) -> np.ndarray:
+        """Repeat each tensor's value for its entries: [..., K] to [..., d]."""
+        return np.repeat(values, self.counts, axis=-1)
+
+    def max(self, values: np.ndarray) -> np.ndarray:
+        """Return the largest value of each tensor: [..., d] to [..., K]."""
+        return np.maximum.reduceat(values, self.starts, axis=-1)
+
+    def sum(self, values: np.ndarray) -> np.ndarray:
+        """Return the sum over each tensor: [..., d] to [..., K]."""
+        return np.add.reduceat(values, self.starts, axis=-1, dtype=np.float64)
+
+    def rounding(self, sizes: np.ndarray, num_terms: int) -> np.ndarray:
+        """Return the largest rounding error [d] of a weighted mean of numbers that are at most `sizes` [d].
+
+        Each of its additions and products errs by up to ε/2. The other 2 ε allow for taking differences first.
+        """
+        return (2 + num_terms / 2) * (self.eps * sizes + self.tiny)
