@@ -324,7 +324,8 @@ class _Watcher:
         """The buffers before the first forward pass since the last backward pass."""
         self.before_backward: _Tensors = {}
         self.after_backward: _Tensors = {}
-        self.leftovers: list[Any] = []
+        self.leftovers: _Tensors = {}
+        """What `.grad` had when the step's first backward pass began."""
         self.step_sizes: list[float] = []
         self.entered: set[int] = set()
         self.left: set[int] = set()
@@ -371,9 +372,9 @@ class _Watcher:
             self.since_backward = {}
             self.sample_after_backward()
         if name not in self.own and kept is not None:
-            self.leftovers.append(kept)
+            self.leftovers[name] = kept
 
-        earlier = None if is_cleared else self.own.get(name, kept)
+        earlier = None if is_cleared else self.own.get(name)
         sample = self.recorder._sample({name: grad})[name]
         self.own[name] = sample if earlier is None else earlier + sample
         self.has_closure = bool(self.entered - self.left)
@@ -421,10 +422,11 @@ class _Watcher:
         rows = [_join(before.values()), _join(after.values()), _join(_fill(self.applied, before))]
         notes: dict[str, Any] = {"step_sizes": self.step_sizes, **(self.first_notes or {})}
         if self.own:
-            rows.append(_join(_fill(self.own, before)))
+            leftovers = self.find_leftovers()
+            rows.append(_join(_fill(self.own, before)) + _join(_fill(leftovers, before)))
             reduced = _join(_fill({name: self.after_backward.get(name) for name in self.applied}, before))
             notes["rescaled_by"] = _find_factor(reduced, rows[2])
-            notes["has_leftover"] = bool(_join(self.leftovers).any())
+            notes["has_leftover"] = bool(leftovers)
             earlier = _join(self.before_backward.get(name, before[name]) for name in self.params)
             notes["moves_after_backward"] = not np.array_equal(earlier, rows[0][: len(earlier)], equal_nan=True)
 
@@ -436,6 +438,13 @@ class _Watcher:
         self.first_notes = {}
         self.begin_step()
         self.recorder._write_step(self.describe_tensors(), rows, notes)
+
+    def find_leftovers(self) -> _Tensors:
+        """Return the old gradients to which the backward pass has added. `torch.autograd.grad` adds to none."""
+        old = {name: each for name, each in self.leftovers.items() if name in self.applied}
+        row = _join(old.values())
+        is_added_to = row.any() and not np.array_equal(row, _join(_fill(self.after_backward, old)), equal_nan=True)
+        return old if is_added_to else {}
 
     def write_skipped_step(self) -> None:
         """Record a backward pass whose gradients were cleared without a step, as by a `GradScaler`."""
@@ -631,11 +640,16 @@ def _gather(leaf: Any, places: tuple[int, ...] | None) -> Any:
     """Return a copy of the entries at the flat indices `places`. Only these entries leave the accelerator."""
     if hasattr(leaf, "detach"):
         dense = leaf.detach().to_dense()
-        return dense.flatten().clone() if places is None else dense.take(_index_on(dense.device, places))
+        return dense.flatten().clone() if places is None else _index(dense, places)
     if hasattr(leaf, "addressable_shards"):
         return _gather_from_shards(leaf, places)
     flat = np.asarray(leaf).flat
     return np.array(flat[:] if places is None else flat[list(places)], np.float64)
+
+
+def _index(tensor: Any, places: tuple[int, ...]) -> Any:
+    index = _index_on(tensor.device, places)
+    return tensor.view(-1)[index] if tensor.is_contiguous() else tensor.take(index)  # `reshape` would copy all of it
 
 
 def _gather_from_shards(leaf: Any, places: tuple[int, ...] | None) -> np.ndarray:

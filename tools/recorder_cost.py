@@ -55,9 +55,7 @@ def time_watching(folder: Path, num_pairs: int = 30) -> None:
             optimizers[side].step()
             row[side] = time.perf_counter() - started_at
     added = float(np.diff(np.median(seconds, axis=0))[0])
-    print(
-        f"With as many tensors, but narrow, watching adds {1e3 * added:.1f} ms: {100 * added / plain:.2f} % of that step."
-    )
+    print(f"On as many narrow tensors, it adds {1e3 * added:.1f} ms: {100 * added / plain:.2f} % of that step.")
 
 
 def write_job(folder: Path, job: str, num_steps: int, *, with_grads: bool) -> None:

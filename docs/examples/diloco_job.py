@@ -14,7 +14,7 @@ NUM_WORKERS, PERIOD = 4, 20
 
 
 def work(rank, store):
-    """Train as one worker, and record each step."""
+    """Train as one worker."""
     dist.init_process_group("gloo", store, rank=rank, world_size=NUM_WORKERS)
     torch.manual_seed(0)
     model = torch.nn.Sequential(torch.nn.Linear(32, 64), torch.nn.ReLU(), torch.nn.Linear(64, 10))
@@ -23,12 +23,11 @@ def work(rank, store):
     outer = torch.optim.SGD(anchors, 0.7, momentum=0.9, nesterov=True)
     torch.manual_seed(1 + rank)
 
-    recorder = Recorder("run", rank=rank, num_workers=NUM_WORKERS)
+    Recorder("run", rank=rank, num_workers=NUM_WORKERS).watch(model, inner)
     for step in range(1, 101):
         inputs = torch.randn(16, 32)
         inner.zero_grad()
         torch.nn.functional.cross_entropy(model(inputs), inputs[:, :10].argmax(1)).backward()
-        recorder.record(model.named_parameters())
         inner.step()
         if step % PERIOD == 0:
             for anchor, param in zip(anchors, model.parameters(), strict=True):

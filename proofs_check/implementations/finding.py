@@ -1,14 +1,12 @@
 """The result of comparing a job with a method: as text, as plain data, and as a page."""
 
-import io
 from dataclasses import dataclass, field, fields
-from html import escape
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from elastic_jax._io import files, texts
+from proofs_check.implementations import pages
 
 
 @dataclass(frozen=True, repr=False, eq=False)
@@ -50,14 +48,4 @@ class Finding:
             axis.plot(allowances, color="black", linewidth=0.8, label="allowance")
             axis.set(yscale="log", xlabel="step", ylabel="worst entry (parameter units)")
             figures.legend(figure, [axis], columns=2)
-            figure.savefig(drawing := io.StringIO(), format="svg")
-
-        body = "".join(f"<p>{escape(line)}</p>" for line in str(self).splitlines()[::-1])
-        head = '<!doctype html><html lang="en"><meta charset="utf-8"><title>Your implementation</title>'
-        style = "<style>body{font-family:sans-serif;max-width:45em;margin:2em auto}svg{width:100%;height:auto}</style>"
-        path = files.expand_path(path)
-        path.parent.mkdir(parents=True, exist_ok=True)
-        plot = "<svg" + drawing.getvalue().partition("<svg")[2]
-        path.write_text(
-            texts.visible(f"{head}{style}<h1>Your implementation</h1>{body}{plot}</html>"), encoding="utf-8"
-        )
+            pages.write(path, "Your implementation", str(self).splitlines()[::-1], figure)

@@ -1,4 +1,4 @@
-"""Real jobs in four processes, each watched into a folder of its name: PyTorch, torchft, transformers and accelerate."""
+"""Real jobs in four processes, of PyTorch, torchft, transformers and accelerate. Each gets a folder."""
 
 import contextlib
 import os

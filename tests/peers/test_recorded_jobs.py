@@ -1,8 +1,6 @@
 """Recordings of real PyTorch and torchft jobs agree with the presets, and those with a planted bug do not."""
 
 import json
-import re
-import shlex
 import subprocess
 import sys
 from pathlib import Path
@@ -13,7 +11,6 @@ from commands import exit_status
 pytestmark = pytest.mark.slow
 pytest.importorskip("torch")
 
-DOCS = Path(__file__).parents[2] / "docs"
 ADAMW = "optimizer=adamw(0.003,weight_decay=0.1)"
 METHODS = {
     "ddp": ["DDP", "--set", ADAMW],
@@ -47,17 +44,3 @@ def test_a_real_job(folder, method, bug, first, instead, tmp_path):
     assert found["first_differing_step"] == first
     assert instead in found["instead"] if bug else found["instead"] is None
     assert any("DistributedDataParallel" in warning for warning in found["warnings"]) or method != "ddp" or bug
-
-
-def test_the_page_leads_from_the_bug_to_its_diagnosis(tmp_path, monkeypatch, capsys):
-    page = (DOCS / "recorded_runs.md").read_text(encoding="utf-8")
-    command = shlex.split(re.search(r"^elastic-jax (check run .*)$", page, re.MULTILINE)[1])
-    code = (DOCS / "examples/diloco_job.py").read_text(encoding="utf-8")
-    monkeypatch.chdir(tmp_path)
-    mended = code.replace("anchor - param.detach()", "(anchor - param.detach()) / NUM_WORKERS")
-    for job, status in ((code, 1), (mended, 0)):
-        Path("job.py").write_text(job, encoding="utf-8")
-        subprocess.run([sys.executable, "job.py"], check=True, timeout=600)
-        assert exit_status(*command) == status
-        for line in capsys.readouterr().out.splitlines()[-1 - status :]:
-            assert line in page

@@ -1,4 +1,4 @@
-"""`Recorder.watch` follows PyTorch code as people write it, and leaves the job as it was. The workers share a process."""
+"""`Recorder.watch` follows PyTorch code as people write it, and leaves the job as it was. Workers share a process."""
 
 import copy
 import gc
@@ -112,7 +112,6 @@ def with_autograd_grad(net, optimizer, *_):
     for param, grad in zip(net.parameters(), torch.autograd.grad(loss_of(net), list(net.parameters())), strict=True):
         param.grad = grad
     optimizer.step()
-    optimizer.zero_grad()
 
 
 def with_unfreezing(net, optimizer, t, _):

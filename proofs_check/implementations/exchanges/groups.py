@@ -108,8 +108,8 @@ def explain(channel: Channel, evidence: Evidence, numbers: np.ndarray, progress:
 
     is_buffer = channel.tensors.have_role("buffer")
     is_rest = np.isin(np.arange(len(is_buffer)), rest)
-    for members in filter(len, map(np.flatnonzero, (is_rest & ~is_buffer, is_rest & is_buffer))):
-        groups.append(_describe_rest(channel, _begin_group(evidence, members), progress))
+    rests = (np.flatnonzero(is_rest & is_kind) for is_kind in (~is_buffer, is_buffer))
+    groups += [_describe_rest(channel, _begin_group(evidence, each), progress) for each in rests if len(each)]
     sizes = np.array([tensor.size for tensor in channel.tensors.listed])
     return sorted(groups, key=lambda each: (is_buffer[each.numbers].all(), -sizes[each.numbers].sum()))
 
@@ -134,7 +134,7 @@ def _begin_group(evidence: Evidence, numbers: np.ndarray) -> Group:
 
 
 def _add(groups: list[Group], group: Group, evidence: Evidence) -> None:
-    """Add a group, or join it to its twin: a rule from coarse tensors is too inexact for precise ones that follow it."""
+    """Add a group, or join it to its twin. A rule from coarse tensors is too inexact to admit precise ones."""
     if twin := next((each for each in groups if _are_twins(each, group)), None):
         groups.remove(twin)
         group = replace(min(group, twin, key=_mean_error), numbers=np.union1d(group.numbers, twin.numbers))

@@ -59,6 +59,9 @@ def fit(
     if error <= COARSEST and np.all(fitted.misfits[core] <= 1):
         return fitted
 
+    if error > COARSEST and not is_scaled and (of_distinct := _fit_distinct_senders(exchange, core)):
+        return of_distinct
+
     resolution = 1 / max(float(np.linalg.norm(signal[signal > 1])), 1e-30) if len(part.sent) > 1 else 0.0
     is_clear = len(part.sent) == 1 or (resolution <= COARSEST and _is_confirmed(signal, num_unknowns=is_scaled))
     is_informative = signal > 1 if np.any(signal > 1) else signal >= 0
@@ -100,6 +103,30 @@ def distance_from_mean(exchange: Exchange, *, is_scaled: bool) -> float:
     with np.errstate(all="ignore"):
         received = exchange.received / _fit_factors(exchange, matrix)[:, None] if is_scaled else exchange.received
         return float(np.sqrt(np.mean((received - mean) ** 2) / np.mean((exchange.sent - mean[0]) ** 2)))
+
+
+def _fit_distinct_senders(exchange: Exchange, core: np.ndarray | slice) -> Fit | None:
+    """Fit an exchange in which some workers send the same, as idle ones do.
+
+    The data show only their total weight. It must be 0, or else belong to the only one of them whose values change.
+    """
+    sent, received = exchange.sent[:, core], exchange.received[:, core]
+    kinds = [row.tobytes() for row in sent]
+    firsts = sorted({kinds.index(kind) for kind in kinds})
+    if len(sent) != len(received) or not 1 < len(firsts) < len(sent):
+        return None
+    fitted = fit(exchange._replace(sent=exchange.sent[firsts]), core)
+    if fitted.error > COARSEST or np.any(fitted.misfits[core] > 1):
+        return None
+    is_changed = np.any(sent != received, axis=1)
+    matrix = np.diag(1.0 * ~is_changed)
+    for first, weights in zip(firsts, fitted.matrix[is_changed].T, strict=True):
+        twins = [worker for worker, kind in enumerate(kinds) if kind == kinds[first]]
+        senders = [worker for worker in twins if is_changed[worker]]
+        if len(twins) > 1 and len(senders) != 1 and np.abs(weights).max(initial=0) > fitted.error:
+            return None
+        matrix[is_changed, (senders or twins)[0]] = weights
+    return fitted._replace(matrix=matrix, misfits=_test(exchange, matrix, fitted.factors, fitted.error).misfits)
 
 
 def _solve(exchange: Exchange, is_used: np.ndarray) -> tuple[np.ndarray, float]:

@@ -55,7 +55,7 @@ def _draw_matrix(axis: Any, description: Description) -> None:
             continue
         matrix, title = found
         largest = np.abs(matrix).max()
-        image = axis.imshow(matrix, cmap="RdBu", vmin=-1.5 * largest, vmax=1.5 * largest, aspect="auto")
+        image = axis.imshow(matrix, cmap="RdBu", vmin=-2.2 * largest, vmax=2.2 * largest, aspect="auto")
         if max(matrix.shape) <= MOST_LABELLED:
             for (row, column), weight in np.ndenumerate(matrix):
                 axis.text(column, row, f"{weight:.2g}", ha="center", va="center", fontsize="small")
@@ -109,7 +109,7 @@ def _draw_distances(axis: Any, description: Description) -> None:
     if (distances := description.distances) is None:
         _leave_empty(axis, title, "no step moves them")
         return
-    axis.plot(distances)
+    axis.plot(distances, clip_on=False, zorder=3)
     axis.set(title=title, ylabel="updates", ylim=(0, max(1.1 * distances.max(), 0.1)))
     _label_time(axis, description)
 

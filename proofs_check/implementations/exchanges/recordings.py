@@ -86,6 +86,8 @@ def _load_steps(recording: rank_files.Recording) -> tuple[Steps, list[str]]:
         return read(t, 2) if all(record.notes.get("rows") == 4 for own in slots for record in own[t]) else None
 
     notes = [[own[t][0].notes for own in slots] for t in range(len(slots[0]))]
+    probed = {len(notes) * quarter // 4 for quarter in range(4)} | {len(notes) - 1}
+    tensors = tensors.with_dtypes_of(np.nan_to_num(np.vstack([params(t)[1] for t in probed])))
     cache = _cache(2 * len(slots) * len(tensors.eps))
     return Steps(tensors, notes, cache(params), cache(grads), num_shards), warnings + _list_left_out(shards)
 
@@ -124,7 +126,9 @@ def _load_rounds(recording: rank_files.Recording) -> tuple[Rounds, list[str]]:
         warnings.append(
             "`start` equals `result` in every round, so it was not a copy. The result of the round before is used."
         )
-    tensors, _ = _merge_shards([reader])
+    tensors = _merge_shards([reader])[0].with_dtypes_of(
+        np.nan_to_num(np.vstack([rows(0)[2:], rows(len(marks) - 1)[2:]]))
+    )
     sizes = [np.array(record.notes["sizes"]) for record in records]
     cache = _cache((2 + max(map(len, sizes))) * len(tensors.eps))
     jumps = [r for r in range(1, len(marks)) if marks[r][0] != marks[r - 1][1] and not lacks_starts]

@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from typing import NamedTuple
 
+import jax.numpy as jnp
 import numpy as np
 
 PRECISIONS = {
@@ -12,6 +13,7 @@ PRECISIONS = {
     "float64": (1e-10, 2.0**-126),
 }
 """{dtype: (ε, the size of an error from underflow)}. The fits run in float64, and cannot resolve its last digits."""
+FEWEST_ROUNDED = 16
 
 
 class Tensor(NamedTuple):
@@ -67,6 +69,22 @@ class Tensors:
     def sum(self, values: np.ndarray) -> np.ndarray:
         """Return the sum over each tensor: [..., d] to [..., K]."""
         return np.add.reduceat(values, self.starts, axis=-1, dtype=np.float64)
+
+    def with_dtypes_of(self, rows: np.ndarray) -> "Tensors":
+        """Return the tensors with the dtypes that some rows [m, d] were rounded to, if they were converted afterwards.
+
+        A tensor has such a dtype if that holds all its values, and many of the job's values need the dtype's last bit.
+        """
+        listed = self.listed
+        for name in ("float32", "float16", "bfloat16"):
+            with np.errstate(over="ignore"):
+                converted = rows.astype(jnp.dtype(name))
+            is_coarser = np.array([PRECISIONS[name][0] > PRECISIONS[tensor.dtype][0] for tensor in listed])
+            fits = is_coarser & ~self.max(np.any(converted.astype(np.float64) != rows, axis=0))
+            bits = np.unique(converted[:, self.per_column(fits)].view(f"u{converted.itemsize}"))
+            if np.sum(bits % 2) >= max(FEWEST_ROUNDED, len(bits) / 4):
+                listed = [each._replace(dtype=name) if does else each for each, does in zip(listed, fits, strict=True)]
+        return Tensors(listed)
 
     def rounding(self, sizes: np.ndarray, num_terms: int) -> np.ndarray:
         """Return the largest rounding error [d] of a weighted mean of numbers that are at most `sizes` [d].

@@ -111,7 +111,7 @@ def _describe_timetable(group: Group, noun: str, preposition: str) -> str:
 def _explain_misfit(group: Group, *, of_gradients: bool) -> str:
     distance = group.distance_from_mean
     if distance is not None and distance <= NEAR_MEAN:
-        return f"it misses the mean by {100 * distance:.2g} % of the workers' spread, as with messages in a lower precision"
+        return f"it misses the mean by {100 * distance:.2g} % of the workers' spread, as in a lower precision"
     return "no mixing fits" if of_gradients else "no mixing fits, and no outer step with a fixed size and momentum"
 
 

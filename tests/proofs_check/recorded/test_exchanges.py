@@ -44,6 +44,19 @@ def test_diloco_in_each_dtype(describe, dtype):
     assert offered.lacking("check run", found) == []
 
 
+@pytest.mark.parametrize(("dtype", "saved_as"), [(jnp.bfloat16, "f4"), (np.float16, "f4"), (np.float32, "f8")])
+def test_numbers_that_were_converted_keep_their_rounding(describe, dtype, saved_as):
+    assert only_group(describe(jobs.outer(8), dtype=dtype, saved_as=saved_as))["outer"] == DILOCO
+
+
+def test_an_anchor_in_float32_for_workers_in_bfloat16(describe):
+    exchange = jobs.outer(8)
+    found = describe(
+        lambda t, name, *rows: exchange(t, name, *(each.astype("f4") for each in rows)), dtype=jnp.bfloat16
+    )
+    assert only_group(found)["outer"] == DILOCO
+
+
 def test_each_tensor_has_the_rounding_of_its_own_dtype(describe):
     """An error of 0.1 % is rounding in bfloat16, and none in float32."""
     dtypes = dict.fromkeys(jobs.SHAPES, jnp.bfloat16) | {"norm/scale": np.float32, "dense/bias": np.float32}
@@ -150,6 +163,23 @@ def test_who_takes_part(describe):
     found = describe(jobs.mixed(*map(partial_mean, [0, 1, 2, 3, 3]), period=2), num_steps=11)
     assert "the mean of 3 of the 4 workers, who take part 4, 4, 4 and 3 times" in found["text"]
     assert found["method"] == {"name": "local_sgd", "set": ["period=2", "num_sampled=3"]}
+
+
+@pytest.mark.parametrize("is_sent_to_all", [False, True])
+def test_idle_workers_that_are_equal(tmp_path, is_sent_to_all):
+    """Two workers step and average. The others rest, and may get the result."""
+    random = np.random.default_rng(0)
+    rows, matrices = np.ones((6, 32), "f4"), []
+    recorders = [Recorder(tmp_path / "run", rank=rank, num_workers=6) for rank in range(6)]
+    for _ in range(12):
+        pair, after, matrix = random.choice(6, 2, replace=False), rows.copy(), np.eye(6)
+        after[pair] += random.normal(size=(2, 32)) / 100
+        for recorder, *trees in zip(recorders, rows, after, strict=True):
+            recorder.record_step(*trees)
+        matrix[slice(None) if is_sent_to_all else pair] = np.eye(6)[pair].mean(0)
+        rows = (matrix @ after).astype("f4")
+        matrices.append(matrix)
+    np.testing.assert_array_equal(jobs.check(tmp_path / "run")["exchanges"][0]["mixings"], matrices[:-1])
 
 
 def test_too_few_entries_determine_no_matrix(describe):

@@ -210,14 +210,16 @@ def test_a_statement_of_ones_own_reads_the_arrays(change, verdict, reason, folde
     assert "σ² = " in (folder / "run.html").read_text(encoding="utf-8")
 
 
-def test_the_documented_example_gives_the_documented_estimates(tmp_path, monkeypatch, capsys) -> None:
-    """The page shows the first line in full."""
+@pytest.mark.parametrize("number", [1, 2])
+def test_a_documented_example_gives_the_documented_lines(number, tmp_path, monkeypatch, capsys) -> None:
     monkeypatch.chdir(tmp_path)
-    example = PAGE.read_text(encoding="utf-8").partition("<!-- example: begin -->")[2].partition("<!-- example: end")[0]
+    example = (
+        PAGE.read_text(encoding="utf-8").split("<!-- example: begin -->")[number].partition("<!-- example: end")[0]
+    )
     (code,), (lines,) = (re.findall(rf"```{kind}\n(.*?)```", example, re.DOTALL) for kind in ("python", "text"))
     exec(compile(code, str(PAGE), "exec"), {"__name__": "example"})
     with pytest.raises(SystemExit) as stopped:
-        cli.main(["check", "run.npz"])
+        cli.main(re.findall(r"^elastic-jax (.*)", example, re.MULTILINE)[0].split())
     assert stopped.value.code == 0
     printed = capsys.readouterr().out
     for line in lines.splitlines():

@@ -31,6 +31,7 @@ def run(
     first=0,
     lacks=(),
     size=0.003,
+    saved_as=None,
     **options,
 ):
     """Record a job from step `first`, and return its folder.
@@ -47,7 +48,8 @@ def run(
         updates = {name: size * (drifts[name] / 2 + random.normal(size=leaf.shape)) for name, leaf in rows.items()}
         after = {name: (leaf + (steps * updates[name].T).T).astype(leaf.dtype) for name, leaf in rows.items()}
         for rank in np.flatnonzero(steps) if t >= first else ():
-            recorders[rank].record_step(*({name: leaf[rank] for name, leaf in tree.items()} for tree in (rows, after)))
+            trees = ({name: np.asarray(leaf[rank], saved_as) for name, leaf in tree.items()} for tree in (rows, after))
+            recorders[rank].record_step(*trees)
         rows = {
             name: np.broadcast_to(exchange(t, name, rows[name], leaf), leaf.shape).astype(leaf.dtype)
             for name, leaf in after.items()
