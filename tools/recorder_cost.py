@@ -62,7 +62,8 @@ def write_job(folder: Path, job: str, num_steps: int, *, with_grads: bool) -> No
     """Write what `watch` would for SGD on random gradients into `watched`, and what `record` would into `grads`."""
     random = np.random.default_rng(0)
     anchor = random.standard_normal(NUM_TENSORS * NUM_ENTRIES, np.float32)
-    rows, momentum = np.tile(anchor, (NUM_WORKERS, 1)), 0 * anchor
+    rows: np.ndarray = np.tile(anchor, (NUM_WORKERS, 1))
+    momentum = 0 * anchor
     tensors = {f"layer{number}": {"shape": [NUM_ENTRIES], "dtype": "float32"} for number in range(NUM_TENSORS)}
     watchers, recorders = (
         [Recorder(folder / name, rank=rank, num_workers=NUM_WORKERS) for rank in range(NUM_WORKERS)]
@@ -100,7 +101,7 @@ def time_check(folder: Path, flags: str, expected: str) -> float:
 def time_describing() -> None:
     """Describe each job at two lengths, and replay the gradients of the shorter one."""
     for job, method in JOBS.items():
-        described = []
+        described: list[float] = []
         for num_steps in (1000, 10_000):
             with tempfile.TemporaryDirectory() as folder:
                 write_job(Path(folder), job, num_steps, with_grads=not described)

@@ -188,7 +188,7 @@ def test_a_scaler_skips_a_step_on_one_rank(tmp_path, skipped, set_to_none):
 
     local_sgd(tmp_path, step=step, exchange=gossip)
     text = describe(tmp_path)
-    assert "Parameters: every 4 steps, gossip on a ring, with weights 0.75 and 0.25" in text
+    assert "Parameters: every 4 steps, gossip on the complete graph, with weights 0.75 and 0.25" in text
     assert f"does not step in step {skipped}, on worker 1." in text
 
 

@@ -41,7 +41,7 @@ class Description:
     job: Steps | Rounds
     course: timetables.Course
     parameters: list[Group]
-    """The groups of all tensors that ever change or differ between workers, the largest first."""
+    """The groups of all tensors that ever change or differ between workers. Large ones come first."""
     gradients: list[Group] = field(default_factory=list)
     """Likewise for gradients. Empty if the workers' own gradients were not seen, or are equal."""
     factor: Factor | None = None
@@ -136,9 +136,17 @@ def fit(job: Steps | Rounds, progress: Progress = lambda *_: None) -> Descriptio
         if not len(course.distances_sq):
             raise ValueError("the parameters are not finite in the first step, so the job has no exchange to describe")
         channel = channels.Models(job) if isinstance(job, Rounds) else channels.Parameters(job)
-        parameters = groups.explain(channel, evidence, np.flatnonzero(~course.is_constant), fitting)
+        is_apart = _find_always_equal(evidence, course, job.tensors.have_role("buffer"))
+        parts = (np.flatnonzero(is_part & ~course.is_constant) for is_part in (~is_apart, is_apart))
+        parameters = [group for numbers in parts for group in groups.explain(channel, evidence, numbers, fitting)]
         description = Description(job, course, parameters)
         return _add_gradients(description, job, progress) if isinstance(job, Steps) else description
+
+
+def _find_always_equal(evidence: timetables.Evidence, course: timetables.Course, is_buffer: np.ndarray) -> np.ndarray:
+    """Return bool[K] for the tensors that would fit any mixing, and must not be counted with those that show one."""
+    is_blind = ~np.any(evidence.moved | evidence.kept, axis=0)
+    return is_blind & (course.is_shared | is_blind[~is_buffer].all())
 
 
 def _add_gradients(description: Description, steps: Steps, progress: Progress) -> Description:

@@ -84,11 +84,9 @@ class _Rule(NamedTuple):
 
 def explain(channel: Channel, evidence: Evidence, numbers: np.ndarray, progress: Progress) -> list[Group]:
     """Return the groups of some tensors, the largest first. All tensors that no rule fits are one group."""
-    # Tensors that are always equal on all workers would fit any mixing.
-    is_apart = np.all(evidence.equal & ~evidence.moved & ~evidence.kept, axis=0)[numbers]
-    groups = [_begin_group(evidence, numbers[is_apart])] if is_apart.any() else []
+    groups: list[Group] = []
     rest: list[int] = []
-    for members in timetables.split(evidence, numbers[~is_apart]):
+    for members in timetables.split(evidence, numbers):
         for _ in range(MOST_RULES):
             group = _begin_group(evidence, members)
             if not group.steps or group.is_inside:

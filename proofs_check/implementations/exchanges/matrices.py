@@ -11,7 +11,15 @@ from elastic_jax import topologies
 from proofs_check.implementations.exchanges.groups import Group
 from proofs_check.implementations.exchanges.recordings import Rounds
 
-GRAPHS = ("ring", "hypercube", "torus", "exponential", "star")
+GRAPHS = {
+    "complete": "the complete graph",
+    "ring": "a ring",
+    "hypercube": "a hypercube",
+    "torus": "a torus",
+    "exponential": "the exponential graph",
+    "star": "a star",
+}
+"""{a function of `topologies`: its graph in words}."""
 LONGEST_CYCLE = 64
 
 

@@ -39,6 +39,8 @@ class Course(NamedTuple):
     """float[T]. (1/n) Σ_i ‖y^i - v^i‖², likewise."""
     is_constant: np.ndarray
     """bool[K]. The tensor has one value in all workers and steps."""
+    is_shared: np.ndarray
+    """bool[K]. The workers have the very same values in each step."""
     starts_equal: bool
 
 
@@ -58,7 +60,7 @@ def scan_parameters(steps: Steps, progress: Progress) -> tuple[Evidence, Course]
     course: list[tuple[float, float]] = []
     before, after = steps.params(0)
     first = before[0]
-    is_constant = np.ones(len(tensors), bool)
+    is_constant, is_shared = np.ones((2, len(tensors)), bool)
     spread = np.ptp(before, axis=0)
     starts_equal = bool(np.all((tensors.max(spread / tensors.rounding(np.abs(first), 0)) <= 1)[is_trained]))
     for t in range(num_steps):
@@ -68,7 +70,8 @@ def scan_parameters(steps: Steps, progress: Progress) -> tuple[Evidence, Course]
         if not np.isfinite(new_spread + spread).all():
             break
         course.append((_mean_square(before - before.mean(0), scales), _mean_square(after - before, scales)))
-        is_constant &= ~tensors.max((new_spread != 0) | (spread != 0) | (highest != first) | (before[0] != first))
+        is_shared &= ~tensors.max((new_spread != 0) | (spread != 0))
+        is_constant &= is_shared & ~tensors.max((highest != first) | (before[0] != first))
         if t + 1 == num_steps:
             break
 
@@ -89,7 +92,7 @@ def scan_parameters(steps: Steps, progress: Progress) -> tuple[Evidence, Course]
 
     distances_sq, updates_sq = np.reshape(course, (-1, 2)).T
     evidence = Evidence(*(flags[: max(len(course) - 1, 0)] for flags in evidence))
-    return evidence, Course(distances_sq, updates_sq, is_constant, starts_equal)
+    return evidence, Course(distances_sq, updates_sq, is_constant, is_shared, starts_equal)
 
 
 def scan_gradients(steps: Steps, num_steps: int, progress: Progress) -> tuple[Evidence, np.ndarray, np.ndarray]:
@@ -145,7 +148,8 @@ def scan_rounds(rounds: Rounds, progress: Progress) -> tuple[Evidence, Course]:
     if rounds.lacks_starts:
         evidence.moved[0], evidence.kept[0] = evidence.moved[1], evidence.kept[1]
     distances_sq, updates_sq = np.reshape(course, (-1, 2)).T
-    return Evidence(*(flags[: len(course)] for flags in evidence)), Course(distances_sq, updates_sq, is_constant, True)
+    evidence = Evidence(*(flags[: len(course)] for flags in evidence))
+    return evidence, Course(distances_sq, updates_sq, is_constant, is_constant, starts_equal=True)
 
 
 def split(evidence: Evidence, numbers: np.ndarray) -> list[np.ndarray]:

@@ -130,11 +130,16 @@ def _describe_outer(found: outer.Outer, job: Steps | Rounds, num_rounds: int) ->
         text += f", on a mean with the weights {_list_weights(form.weights)}"
     elif isinstance(job, Rounds):
         text += ", on the mean by size" if form.weights == "sizes" else ", on the plain mean, although the sizes differ"
-    elif len(found.optimizers) == 1 and 1 < (size := found.optimizers[0].step_size) <= job.num_workers:
+    elif len(found.optimizers) == 1 and _suggests_sum(size := found.optimizers[0].step_size, job.num_workers):
         text += f", which is a step of size {size / job.num_workers:.4g} on the sum of the workers' changes"
     if form.overlap:
         text += f", sent {as_count(form.overlap, 'step')} earlier"
     return text + f", merged with {form.merge:g} of each worker's own parameters" * bool(form.merge)
+
+
+def _suggests_sum(size: float, num_workers: int) -> bool:
+    """Return whether an outer step size is unusual for a mean, and usual for a sum."""
+    return size > 1 and 0.3 <= size / num_workers <= 1
 
 
 def _describe_server(group: Group, rounds: Rounds) -> str:
@@ -207,7 +212,7 @@ def _describe_matrix(matrix: np.ndarray, error: float, *, with_gap: bool = True)
     named = matrices.name_graph(matrix, error)
     others = [int(j) for j in np.flatnonzero(matrix[0]) if j]
     if named:
-        graph = f"{'an' if named[0][0] == 'e' else 'a'} {named[0]}{' graph' * (named[0] == 'exponential')}"
+        graph = matrices.GRAPHS[named[0]]
     else:
         kind = "a graph" if np.array_equal(matrix != 0, matrix.T != 0) else "a directed graph"
         graph = f"{kind} in which worker 0 receives from {list_some(others) if others else 'nobody'}"

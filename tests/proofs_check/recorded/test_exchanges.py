@@ -49,6 +49,11 @@ def test_numbers_that_were_converted_keep_their_rounding(describe, dtype, saved_
     assert only_group(describe(jobs.outer(8), dtype=dtype, saved_as=saved_as))["outer"] == DILOCO
 
 
+def test_a_tensor_whose_steps_are_mostly_rounded_away_is_no_exception(describe):
+    found = describe(jobs.outer(8), dtype=jnp.bfloat16, size=0.001)
+    assert only_group(found)["outer"] == DILOCO
+
+
 def test_an_anchor_in_float32_for_workers_in_bfloat16(describe):
     exchange = jobs.outer(8)
     found = describe(
