@@ -1,5 +1,8 @@
 """Line up the records of the workers, some of which may have skipped a step."""
 
+import operator
+from bisect import bisect
+from collections import defaultdict
 from collections.abc import Sequence
 from itertools import pairwise
 from typing import Any
@@ -54,14 +57,41 @@ def _without_extra_passes(records: list[Record]) -> list[Record]:
 
 
 def _find_meetings(steps: Sequence[Sequence[Slot]]) -> list[list[int]]:
-    """Return the step of each worker, whenever all begin a step with the same new parameters."""
-    firsts: list[dict[Any, int]] = [{} for _ in steps]
-    for first, slots in zip(firsts, steps, strict=True):
-        for t, slot in enumerate(slots):
-            first.setdefault(tuple(record.notes["marks"][0] for record in slot), t)
+    """Return the step of each worker, whenever all begin a step with the same parameters.
+
+    Rounding can bring workers to the same parameters in different steps. So they count as out of step only where one
+    of them has got there by an exchange.
+    """
+    starts, ends = ([[_mark(slot, row) for slot in slots] for slots in steps] for row in (0, 1))
+    places: list[dict[Any, list[int]]] = [defaultdict(list) for _ in steps]
+    for own, marks in zip(places, starts, strict=True):
+        for t, mark in enumerate(marks):
+            own[mark].append(t)
+
+    def go_on(num_steps: int, mark: tuple[str, ...]) -> list[int] | None:
+        """Return where all workers are so many steps after their last meeting, if they have this mark there."""
+        meeting = [then + num_steps for then in meetings[-1]]
+        return meeting if all(own[now : now + 1] == [mark] for own, now in zip(starts, meeting, strict=True)) else None
+
     meetings = [[-1] * len(steps)]
-    for mark in firsts[0]:
-        meeting = [first.get(mark, -1) for first in firsts]
-        if all(now > then for now, then in zip(meeting, meetings[-1], strict=True)):
+    for t, mark in enumerate(starts[0]):
+        if in_step := go_on(t - meetings[-1][0], mark):
+            meetings.append(in_step)
+            continue
+        others = zip(places[1:], meetings[-1][1:], strict=True)
+        meeting = [t, *(now for own, then in others for now in _find_next(own.get(mark, []), then))]
+        if len(meeting) < len(steps) or go_on(max(map(operator.sub, meeting, meetings[-1])), mark):
+            continue
+        if any(now and own[now - 1] != mark for own, now in zip(ends, meeting, strict=True)):
             meetings.append(meeting)
     return meetings[1:]
+
+
+def _find_next(steps: list[int], t: int) -> list[int]:
+    """Return the first of some ascending steps that is after t, or none."""
+    place = bisect(steps, t)
+    return steps[place : place + 1]
+
+
+def _mark(slot: Slot, row: int) -> tuple[str, ...]:
+    return tuple(record.notes["marks"][row] for record in slot)

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 
 from proofs_check.implementations.exchanges import matrices, outer, words
+from proofs_check.implementations.exchanges.channels import Models, Parameters
 from proofs_check.implementations.exchanges.description import Description
 from proofs_check.implementations.exchanges.groups import Group
 from proofs_check.implementations.exchanges.recordings import Rounds
@@ -40,11 +41,10 @@ class Outcome:
 def between_steps(job: Description, method: Description) -> Outcome:
     """Compare a job with as many steps of a method. Each group of the job may be any of the method's fragments."""
     outcome = Outcome()
-    n = job.job.num_workers
     matched = set()
     for found in job.trained:
         group = _as_before_step(found) if job.mixes_before_step else found
-        outcomes = [_compare_parameters(group, other, n, is_late=job.begins_late) for other in method.parameters]
+        outcomes = [_compare_parameters(group, other, job) for other in method.parameters]
         best = max(
             range(len(outcomes)), key=lambda place: min((t for t, _ in outcomes[place].differences), default=np.inf)
         )
@@ -72,7 +72,8 @@ def between_rounds(description: Description, job: Rounds, server: Group, shares:
                 if np.abs(used - shares[r]).max() > 1e-4:
                     found.differences.append((r, "it gives its clients other weights"))
             expected = replace(expected, outer=server.outer._replace(form=group.outer.form))
-        found.add(_compare_rules(group, expected, job.num_workers, is_late=job.lacks_starts, delay=0))
+        judged = _doubt_if_coarse(group, expected, description, is_late=job.lacks_starts)
+        found.add(_compare_rules(judged, expected, job.num_workers, is_late=job.lacks_starts, delay=0))
         outcome.add(_name_group(found, group, description.trained, description))
     return outcome
 
@@ -101,14 +102,29 @@ def _name_group(outcome: Outcome, group: Group, groups: list[Group], job: Descri
     return replace(outcome, differences=[(t, f"for {names}, {text}") for t, text in outcome.differences])
 
 
-def _compare_parameters(group: Group, other: Group, n: int, *, is_late: bool) -> Outcome:
+def _compare_parameters(group: Group, other: Group, job: Description) -> Outcome:
     if other.unexplained or other.undetermined:
         return Outcome(is_unexplained=True)
     outcome = Outcome(_compare_timetables(group, other, "parameters"))
-    outcome.add(_compare_rules(group, other, n, is_late=is_late, delay=1))
+    group = _doubt_if_coarse(group, other, job, is_late=job.begins_late)
+    outcome.add(_compare_rules(group, other, job.job.num_workers, is_late=job.begins_late, delay=1))
     if apart := np.flatnonzero(other.is_equal & ~group.is_equal[: len(other.is_equal)]).tolist():
         outcome.differences.append((apart[0] + 1, "its workers differ where the method's are equal"))
     return outcome
+
+
+def _doubt_if_coarse(group: Group, other: Group, job: Description, *, is_late: bool) -> Group:
+    """Take a group as undetermined if the method's outer step is within its rounding, though no fit has found it."""
+    if group.outer or not other.outer or not group.steps or not set(group.steps) <= set(other.steps):
+        return group
+    if isinstance(job.job, Rounds):
+        channel: Models | Parameters = Models(job.job)
+        known = other.outer._replace(form=outer.Form("sizes"))
+    else:
+        channel, known = Parameters(job.job), other.outer
+    if not outer.holds(channel, other.steps, job.job.tensors.columns(group.numbers), known, is_late=is_late):
+        return group
+    return replace(group, unexplained=[], undetermined=group.steps)
 
 
 def _compare_gradients(job: Description, method: Description) -> Outcome:

@@ -13,6 +13,7 @@ tell them apart.
 """
 
 from collections.abc import Iterator, Sequence
+from itertools import islice
 from typing import NamedTuple
 
 import numpy as np
@@ -111,6 +112,14 @@ def may_fit(channel: Parameters | Models, steps: Sequence[int], columns: np.ndar
     triangle = _triangulate(np.hstack([(each.terms / each.rounding)[:, 0] for each in rounds]))
     optimizers = (_minimize(triangle, is_nesterov=kind).optimizer for kind in (False, True))
     return any(all(np.all(misfits(each, optimizer) <= 1) for each in rounds) for optimizer in optimizers)
+
+
+def holds(
+    channel: Parameters | Models, steps: Sequence[int], columns: np.ndarray | slice, known: Outer, *, is_late: bool
+) -> bool:
+    """Return whether a given outer step is within rounding in all rounds that the recording shows whole."""
+    rounds = islice(equations(channel, steps, -1, columns, known.form), UNKNOWN_ROUNDS * is_late, None)
+    return all(np.all(misfits(each, known.fitted) <= 1) for each in rounds)
 
 
 def equations(

@@ -125,6 +125,16 @@ def test_a_correct_job_never_fails_and_a_sum_never_passes(tmp_path, options, ver
     assert summed == "differs" or summed == verdict == "undecided"
 
 
+@pytest.mark.parametrize(
+    ("seed", "num_rounds", "size", "num_entries"), [(89, 2, 1e-5, 32), (128, 3, 1e-4, 4), (143, 3, 1e-8, 32)]
+)
+def test_a_correct_job_that_is_mostly_rounding_does_not_fail(tmp_path, seed, num_rounds, size, num_entries):
+    options = {"n": 16, "dtype": jnp.bfloat16, "size": size, "num_entries": num_entries, "seed": seed}
+    for place, shapes in enumerate((jobs.SHAPES, {"embedding": (40, 8), "norm/scale": (24,)})):
+        folder = jobs.run(tmp_path / str(place), jobs.outer(4), num_steps=4 * num_rounds + 1, shapes=shapes, **options)
+        assert check_job(folder, ej.presets.diloco, period=4).verdict != "differs"
+
+
 @pytest.mark.ci
 def test_strict_makes_undecided_exit_with_1(tmp_path):
     folder = jobs.run(tmp_path / "run", jobs.outer(8), num_steps=8)
