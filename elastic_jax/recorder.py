@@ -90,7 +90,7 @@ class Recorder:
             if earlier := _WATCHERS.get(self._path):
                 earlier.remove_hooks()
             optimizers = optimizer if isinstance(optimizer, list | tuple) else [optimizer]
-            _WATCHERS[self._path] = _Watcher(self, model, [_unwrap(each) for each in optimizers])
+            _WATCHERS[self._path] = _Watcher(self, model, _leave_out_outer([*map(_unwrap, optimizers)], model))
         return self
 
     def record_step(self, before: Any, after: Any, *, step_size: float | None = None) -> None:
@@ -100,8 +100,9 @@ class Recorder:
         step that this worker skips, pass the same tree twice.
 
         Args:
-            before: a tree of arrays. It must be a copy if the step works in place.
-                Arrays that are not of floats are left out.
+            before: a tree of this worker's parameters, without a worker axis. It must be
+                a copy if the step works in place or donates them. Arrays that are not
+                of floats are left out.
             after: the same tree after the step, before any exchange.
             step_size: the step size of this step, if the description should show it.
         """
@@ -190,6 +191,8 @@ class Recorder:
                 return
             self._is_stopped = True
             reason = f"{type(error).__name__}: {error}"
+            if "been deleted" in reason:
+                reason += " A jitted step that donates its parameters needs a copy of them, as from `jnp.copy`."
             if self._has_file and not isinstance(error, OSError):  # a failed write may have left half a line
                 with contextlib.suppress(OSError):
                     self._append(_as_line({"kind": "stop", "reason": reason}))
@@ -288,6 +291,7 @@ class _Watcher:
         self.first_notes: dict[str, Any] | None = None
         self.begin_step()
         self.list_tensors()
+        self.last_params = np.empty(0)
         self.last_buffers = _join(recorder._sample(self.buffers).values())
 
         for optimizer in optimizers:
@@ -330,6 +334,7 @@ class _Watcher:
         self.entered: set[int] = set()
         self.left: set[int] = set()
         self.has_closure = False
+        self.has_overflowed = False
 
     def list_tensors(self) -> None:
         """Find the tensors again, since a job may replace, add or unfreeze some at any time."""
@@ -384,6 +389,13 @@ class _Watcher:
 
         def sample() -> None:
             self.after_backward = self.sample_grads(self.params)
+            if (
+                self.first_notes is None
+            ):  # only an overflow tells a skipped first step from a trial, so read all entries
+                grads = (
+                    _local_part(param.grad)[0].to_dense() for param in self.params.values() if param.grad is not None
+                )
+                self.has_overflowed = not all(grad.isfinite().all() for grad in grads)
 
         with contextlib.suppress(AttributeError, RuntimeError):  # PyTorch does not promise this function
             queue = self.torch.autograd.Variable._execution_engine.queue_callback
@@ -426,15 +438,18 @@ class _Watcher:
             rows.append(_join(_fill(self.own, before)) + _join(_fill(leftovers, before)))
             reduced = _join(_fill({name: self.after_backward.get(name) for name in self.applied}, before))
             notes["rescaled_by"] = _find_factor(reduced, rows[2])
+            if self.after_backward and notes["rescaled_by"] is None and not _are_equal(reduced, rows[3]):
+                rows.append(reduced)  # backward has exchanged the gradients, and the job has changed them since
             notes["has_leftover"] = bool(leftovers)
             earlier = _join(self.before_backward.get(name, before[name]) for name in self.params)
-            notes["moves_after_backward"] = not np.array_equal(earlier, rows[0][: len(earlier)], equal_nan=True)
+            is_unmixed = _are_equal(earlier, self.last_params)
+            notes["moves_after_backward"] = is_unmixed and not _are_equal(earlier, rows[0][: len(earlier)])
 
         buffers = _join(after[name] for name in self.buffers)
-        if not np.array_equal(buffers, self.last_buffers, equal_nan=True):
+        if not _are_equal(buffers, self.last_buffers):
             notes["misses_forward"] = not self.before_forward
             self.watch_forward()
-        self.last_buffers = buffers
+        self.last_params, self.last_buffers = rows[1][: len(rows[1]) - len(buffers)], buffers
         self.first_notes = {}
         self.begin_step()
         self.recorder._write_step(self.describe_tensors(), rows, notes)
@@ -443,13 +458,13 @@ class _Watcher:
         """Return the old gradients to which the backward pass has added. `torch.autograd.grad` adds to none."""
         old = {name: each for name, each in self.leftovers.items() if name in self.applied}
         row = _join(old.values())
-        is_added_to = row.any() and not np.array_equal(row, _join(_fill(self.after_backward, old)), equal_nan=True)
+        is_added_to = row.any() and not _are_equal(row, _join(_fill(self.after_backward, old)))
         return old if is_added_to else {}
 
     def write_skipped_step(self) -> None:
         """Record a backward pass whose gradients were cleared without a step, as by a `GradScaler`."""
         rows = [_join((self.before_backward | self.before_forward).values()), _join(self.before_backward.values())]
-        notes = {"is_skipped": True, "is_finite": bool(np.isfinite(_join(self.own.values())).all())}
+        notes = {"is_skipped": True, "has_overflowed": self.has_overflowed}
         of_next_step = self.since_backward
         self.begin_step()
         self.before_forward = of_next_step
@@ -518,6 +533,18 @@ def _unwrap(optimizer: Any, wrappers: tuple[Any, ...] = ()) -> Any:
     return optimizer
 
 
+def _leave_out_outer(optimizers: list[Any], model: Any) -> list[Any]:
+    """Return the first optimiser, and those that have further parameters of the model."""
+    kept, unheld = [], set(map(id, model.parameters()))
+    for optimizer in optimizers:
+        if not kept or unheld & set(map(id, _list_params(optimizer))):
+            kept.append(optimizer)
+        unheld -= set(map(id, _list_params(optimizer)))
+    if len(kept) < len(optimizers):
+        warnings.warn("An optimiser without parameters of its own, such as an outer one, is not watched.", stacklevel=3)
+    return kept
+
+
 def _name_custom(optimizer: Any) -> str | None:
     """Return the name of an optimiser whose step is not PyTorch's, and so may contain an exchange."""
     return None if type(optimizer).step.__module__.startswith("torch.") else type(optimizer).__name__
@@ -557,6 +584,10 @@ def _find_factor(old: np.ndarray, new: np.ndarray) -> float | None:
     with np.errstate(all="ignore"):
         factor = old @ new / (old @ old)
         return float(factor) if np.linalg.norm(new - factor * old) < 0.01 * np.linalg.norm(new) else None
+
+
+def _are_equal(first: np.ndarray, second: np.ndarray) -> bool:
+    return np.array_equal(first, second, equal_nan=True)
 
 
 def _as_line(content: dict[str, Any]) -> bytes:

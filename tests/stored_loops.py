@@ -6,6 +6,7 @@
 `states/` has states of `as_optax` and `checked`, saved by flax and by orbax, with the results to which that version
 continued them. Both libraries restore without us, so a state cannot be converted: its tree has to stay as it is.
 `recordings/` has folders of `Recorder`, with that version's findings. Add new cases, but do not change stored ones.
+`--only-recordings`, after the archive's name, leaves the states out.
 """
 
 import functools
@@ -128,13 +129,16 @@ RECORDINGS = {
     "another_period": (functools.partial(DILOCO, period=5), 5, AS_DILOCO),
     "wrong_last_entry": (DILOCO, 5, AS_DILOCO),
     "killed": (DILOCO, 5, AS_DILOCO),
+    "steps": (None, 5, "--algorithm local_sgd --set period=4"),
+    "steps_with_another_period": (None, 5, "--algorithm local_sgd --set period=5"),
+    "rounds": (None, 5, "--algorithm fedavg"),
     "whole_in_float64": (
         functools.partial(ej.presets.ddp, compressor=ej.compressors.top_k(0.25), error_feedback=True, step_size=0.1),
         None,
         "--algorithm ddp --set compressor=top_k(0.25) error_feedback=True step_size=0.1",
     ),
 }
-"""{name: (the method of the job, `num_entries`, the flags of `check`)}."""
+"""{name: (the method of the job, `num_entries`, the flags of `check`)}. Without a method, there are no gradients."""
 
 
 def judge(folder, output):
@@ -143,9 +147,21 @@ def judge(folder, output):
     return {"status": status, **json.loads(output.read_text(encoding="utf-8"))}
 
 
-def store_recording(name, folder):
-    build, num_entries, _ = RECORDINGS[name]
-    recorders = [Recorder(folder, rank=rank, num_workers=4, num_entries=num_entries) for rank in range(4)]
+def record_exchanges(name, recorders):
+    """Record workers that average after every fourth step, or in every round."""
+    random = np.random.default_rng(0)
+    rows = [PARAMS] * 4
+    for t in range(RECORDED_STEPS):
+        stepped = jax.tree.map(lambda leaf: leaf + random.standard_normal(leaf.shape, np.float32) / 10, rows)
+        mean = jax.tree.map(lambda *leaves: sum(leaves) / 4, *stepped)
+        if name == "rounds":
+            recorders[0].record_round(rows[0], dict(enumerate(stepped)), [3] * 4, mean)
+        for recorder, before, after in zip(recorders, rows, stepped, strict=True) if name != "rounds" else ():
+            recorder.record_step(before, after, step_size=0.1)
+        rows = [mean] * 4 if name == "rounds" or t % 4 == 3 else stepped
+
+
+def record_grads(name, build, recorders):
     state, dtype = create(build), np.float64 if name == "whole_in_float64" else np.float32
     for t in range(RECORDED_STEPS):
         views, (state, grads) = state.params, step(state)
@@ -154,6 +170,15 @@ def store_recording(name, folder):
             views["scale"][-1, -1] += 0.125
         for rank, recorder in enumerate(recorders):
             recorder.record(*jax.tree.map(lambda leaf, rank=rank: leaf[rank], (views, grads)))
+
+
+def store_recording(name, folder):
+    build, num_entries, _ = RECORDINGS[name]
+    recorders = [Recorder(folder, rank=rank, num_workers=4, num_entries=num_entries) for rank in range(4)]
+    if build:
+        record_grads(name, build, recorders)
+    else:
+        record_exchanges(name, recorders)
     if name == "killed":
         (folder / "rank2.rec").write_bytes((folder / "rank2.rec").read_bytes()[:-10])
     output = folder.with_suffix(".json")
@@ -162,7 +187,7 @@ def store_recording(name, folder):
 
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as scratch:
-        for name in STATES:
+        for name in () if "--only-recordings" in sys.argv else STATES:
             store_state(name, Path(scratch, "states", name))
         for name in RECORDINGS:
             store_recording(name, Path(scratch, "recordings", name))

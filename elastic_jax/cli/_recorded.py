@@ -77,16 +77,17 @@ def check(flags: Check) -> tuple[dict[str, Any], int]:
 
 def check_job(flags: Check) -> tuple[dict[str, Any], int]:
     """Compare a recorded job with `--algorithm`; return plain data and the exit status."""
-    build = algorithms.variant(str(flags.algorithm)).build
+    name = str(flags.algorithm)
+    build = algorithms.variant(name).build
     bound = by_name.assignments(flags.set, flag="--set", of=[build])
 
     def call(arguments: dict[str, Any], oracle: Any, **fixed: Any) -> Any:
-        return by_name.call(partial(build, oracle), arguments, what=str(flags.algorithm), **fixed)
+        return by_name.call(partial(build, oracle), arguments, what=name, **fixed)
 
     recording = rank_files.load(flags.what, ("grads",)) if rank_files.is_recording(flags.what) else None
-    for name, value in bound.items():
+    for key, value in bound.items():
         if isinstance(value, by_name.OfUpdates):
-            bound[name] = value.at(len(recording.ranks[0]) if recording else jobs.load(flags.what).num_steps)
+            bound[key] = value.at(len(recording.ranks[0]) if recording else jobs.load(flags.what).num_steps)
 
     console = page()
     finding: implementations.Finding
@@ -94,7 +95,7 @@ def check_job(flags: Check) -> tuple[dict[str, Any], int]:
         with _showing_progress() as progress:
             described = description.describe(recording, progress)
         with console.status("Running the method"):
-            finding = comparison.compare(described, lambda oracle, **arguments: call(arguments, oracle), bound)
+            finding = comparison.compare(described, lambda oracle, **arguments: call(arguments, oracle), bound, name)
     else:
         with console.status("Replaying the gradients"):
             finding = implementations.check_job(flags.what, partial(call, bound))

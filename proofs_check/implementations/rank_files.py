@@ -176,9 +176,8 @@ def _check_ranks(folder: Path, found: list[RankFile], kind: str) -> list[RankFil
         absent = ", ".join(map(str, sorted({*range(n)} - {*ranks})))
         if not absent:
             raise ValueError(f"{folder} has a rank twice; it needs one file for each of {n}")
-        raise ValueError(
-            f"{folder} has no file of rank {absent}; it needs all {n}. For sampled clients, use `record_round`"
-        )
+        advice = "Each worker needs its own `Recorder`; for sampled clients, use `record_round`"
+        raise ValueError(f"{folder} has no file of rank {absent}; it needs all {n}. {advice}")
     for each in job:
         if not each.records[kind]:
             problem = (

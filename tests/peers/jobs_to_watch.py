@@ -12,6 +12,7 @@ import torch.distributed as dist
 from accelerate import Accelerator
 from accelerate.local_sgd import LocalSGD
 from recorded_jobs import N
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.optim import ZeroRedundancyOptimizer
@@ -67,6 +68,17 @@ def ddp_jobs():
         if "sum" in name:
             model.register_comm_hook(None, add_without_dividing)
         train(name, model, torch.optim.SGD(model.parameters(), 0.05), clip=clip)
+
+    model = DistributedDataParallel(network())
+    optimizer = torch.optim.SGD(model.parameters(), 0.05)
+    optimizer.register_step_pre_hook(lambda *_: torch.nn.utils.clip_grad_value_(model.parameters(), 0.005))
+    train("clipped_entries", model, optimizer)
+    model = DistributedDataParallel(network())
+    model.register_comm_hook(None, default_hooks.fp16_compress_hook)
+    train("fp16_hook", model, torch.optim.SGD(model.parameters(), 0.05))
+    model = DistributedDataParallel(network())
+    clamp = model.module[0].weight.data.clamp_
+    train("clamped", model, torch.optim.SGD(model.parameters(), 0.05), after_step=lambda _: clamp(-0.05, 0.05))
 
     model = DistributedDataParallel(network(lambda: torch.nn.BatchNorm1d(32)))
     train("batch_norm", model, torch.optim.AdamW(model.parameters()))

@@ -96,9 +96,14 @@ def with_accumulation(net, optimizer, *_):
 
 
 def with_two_passes(net, optimizer, *_):
-    """As in SAM."""
+    """As in SAM, whose second gradient is at other parameters."""
     loss_of(net).backward()
-    usual_step(net, optimizer)
+    moves = [0.1 * param.grad for param in net.parameters()]
+    torch._foreach_add_([param.data for param in net.parameters()], moves)
+    optimizer.zero_grad()
+    loss_of(net).backward()
+    torch._foreach_sub_([param.data for param in net.parameters()], moves)
+    optimizer.step()
     optimizer.zero_grad()
 
 
@@ -189,7 +194,28 @@ def test_a_scaler_skips_a_step_on_one_rank(tmp_path, skipped, set_to_none):
     local_sgd(tmp_path, step=step, exchange=gossip)
     text = describe(tmp_path)
     assert "Parameters: every 4 steps, gossip on the complete graph, with weights 0.75 and 0.25" in text
-    assert f"does not step in step {skipped}, on worker 1." in text
+    assert f"is skipped in step {skipped} by worker 1." in text
+
+
+def test_a_first_step_that_overflows_outside_the_sample_counts(tmp_path):
+    def step(net, optimizer, t, _):
+        optimizer.zero_grad()
+        (loss_of(net) + (torch.inf * net[0].weight[0, 3] if t == 0 else 0)).backward()
+        if t:
+            optimizer.step()
+
+    local_sgd(tmp_path, step=step)
+    assert 3 not in rank_files.load(tmp_path).ranks[0][0].layout.tensors["0.weight"].entries
+    assert f"17 steps, 4 tensors.\nParameters: {EVERY_4}" in describe(tmp_path)
+
+
+def test_an_outer_optimiser_in_the_list_is_left_out(tmp_path):
+    def optimize(net):
+        return [torch.optim.AdamW(net.parameters()), torch.optim.SGD(net.parameters(), 0.7)]
+
+    with pytest.warns(UserWarning, match="such as an outer one"):
+        local_sgd(tmp_path, optimize=optimize, step=lambda net, optimizers, *_: usual_step(net, optimizers[0]))
+    assert f"Parameters: {EVERY_4}" in describe(tmp_path)
 
 
 def test_gradients_that_are_never_cleared(tmp_path):

@@ -23,12 +23,19 @@ JOBS = {
     "ddp_sum": ("DDP", "differs", ["the mean, times 4.", "a sum, not a mean"]),
     "ddp_sum_clipped": ("DDP", "undecided", ["could not be told apart: backward() leaves the sum"]),
     "batch_norm": ("DDP", "agrees", [EQUAL, "running_var): every step, a copy of worker 0."]),
+    "clipped_entries": ("DDP", "agrees", ["every step, the mean; the job changes them after backward()"]),
+    "fp16_hook": ("DDP", "undecided", ["misses the mean by 0.0"]),
+    "clamped": ("DDP", "agrees", ["equal on all workers, but changed between steps"]),
     "zero": ("DDP", "agrees", [EQUAL, "Gradients: every step, the mean."]),
     "unfrozen": ("DDP", "differs", ["(module.0.weight and module.0.bias): each worker applies its own"]),
     "fsdp": ("DDP", "undecided", ["1 worker of 4 ranks", "is not seen"]),
     "fsdp_local": ("local_sgd --set period=5", "agrees", ["2 workers of 2 ranks", "every 5 steps, the mean."]),
-    "post_local": (POST_LOCAL, "agrees", ["every 4 steps, first after step 5, the mean", "in steps 0 to 4, the mean"]),
-    "post_local_late": (POST_LOCAL, "differs", ["first after step 6"]),
+    "post_local": (
+        POST_LOCAL,
+        "agrees",
+        ["every 4 steps (the first round has 6), the mean", "in steps 0 to 4, the mean"],
+    ),
+    "post_local_late": (POST_LOCAL, "differs", ["the first round has 7"]),
     "torchft_local": ("local_sgd --set period=10", "agrees", ["every 10 steps, the mean.", "applies its own"]),
     "diloco": (DILOCO, "agrees", ["every 10 steps, an outer step of size 0.7, with Nesterov momentum 0.9."]),
     "diloco_sum": (DILOCO, "differs", ["size 0.7 on the sum of the workers' changes"]),
@@ -67,7 +74,7 @@ def test_a_real_job(folder, job, tmp_path):
     assert [phrase for phrase in phrases if phrase not in "\n".join(found["lines"])] == [], found["lines"]
     assert check("--algorithm", *method.split())[1]["verdict"] == verdict
 
-    assert found["method"] or verdict != "agrees"
+    assert found["method"] or verdict != "agrees" or job == "clamped"
     if named := found["method"]:
         assert check("--strict", "--algorithm", named["name"], *["--set"] * bool(named["set"]), *named["set"])[0] == 0
 

@@ -87,4 +87,7 @@ def test_a_recording_is_read_whole_and_judged_as_before(archive, name, unpacked,
 
     assert_close(without_wording(finding), without_wording(expected), rtol=1e-6)
     if finding["verdict"] == "agrees":
-        assert f"all {RECORDED_STEPS - (name == 'killed')} steps" in finding["lines"][-1]
+        assert (
+            f"all {RECORDED_STEPS - (name == 'killed')} {'rounds' if name == 'rounds' else 'steps'}"
+            in finding["lines"][-1]
+        )

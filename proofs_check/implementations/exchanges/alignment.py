@@ -52,8 +52,11 @@ def _without_extra_passes(records: list[Record]) -> list[Record]:
     num_followed = sum(first and not second for first, second in pairwise(are_skipped))
     if num_followed > max(2, 0.8 * are_skipped.count(False)):
         return [record for record, is_skipped in zip(records, are_skipped, strict=True) if not is_skipped]
-    first_step = are_skipped.index(False) if False in are_skipped else 0
-    return [record for record in records[:first_step] if not record.notes["is_finite"]] + records[first_step:]
+    are_real = [
+        not is_skipped or record.notes.get("has_overflowed")
+        for record, is_skipped in zip(records, are_skipped, strict=True)
+    ]
+    return records[are_real.index(True) :] if True in are_real else records
 
 
 def _find_meetings(steps: Sequence[Sequence[Slot]]) -> list[list[int]]:

@@ -121,5 +121,21 @@ class Models:
         return self.rounds.rows(t)[:1]
 
 
+class Changes:
+    """The clients of a round send their changes, and the server's change is what they receive."""
+
+    is_scaled = False
+
+    def __init__(self, rounds: Rounds) -> None:
+        """Read from these rounds."""
+        self.models = Models(rounds)
+        self.tensors = rounds.tensors
+
+    def read(self, t: int, previous: int) -> Exchange:
+        """Return the exchange at the end of round t. The weights may sum to more than 1, which enlarges errors."""
+        exchange, start = self.models.read(t, previous), self.models.start(t)
+        return Exchange(exchange.sent - start, exchange.received - start, 2 * exchange.rounding, exchange.shares)
+
+
 def _largest(*arrays: np.ndarray) -> np.ndarray:
     return np.max([np.abs(rows).max(0) for rows in arrays], axis=0)

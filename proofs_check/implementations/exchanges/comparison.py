@@ -15,7 +15,7 @@ import numpy as np
 from elastic_jax import base, compressors
 from elastic_jax._methods import given, roles
 from elastic_jax.base import Algorithm
-from proofs_check.implementations.exchanges import differences, report, servers, simulation, updates, words
+from proofs_check.implementations.exchanges import differences, report, servers, simulation, updates
 from proofs_check.implementations.exchanges.description import Description, fit
 from proofs_check.implementations.exchanges.differences import Outcome
 from proofs_check.implementations.exchanges.recordings import Rounds, Steps
@@ -43,7 +43,9 @@ class Comparison(Finding):
         page.write(self.description, [verdict, *lines], path)
 
 
-def compare(description: Description, build: Callable[..., Algorithm], arguments: dict[str, Any]) -> Comparison:
+def compare(
+    description: Description, build: Callable[..., Algorithm], arguments: dict[str, Any], name: str | None = None
+) -> Comparison:
     """Return whether a job exchanges as a method does. The method's own `optimizer` and `step_size` are ignored.
 
     Raises:
@@ -51,18 +53,19 @@ def compare(description: Description, build: Callable[..., Algorithm], arguments
     """
     job = description.job
     arguments = {"num_workers": job.num_workers} | getattr(build, "keywords", {}) | arguments
-    arguments |= {"optimizer": simulation.SPY} | ({"step_size": None} if "step_size" in arguments else {})
-    arguments |= (
-        {"opt_states_at_averaging": "kept"} if "opt_states_at_averaging" in arguments else {}
-    )  # keeps the spy's
+    # The spy must be the workers' optimiser, and keep its state.
+    replaced = {"step_size": None, "opt_states_at_averaging": "kept"}
+    arguments |= {"optimizer": simulation.SPY} | {key: replaced[key] for key in replaced.keys() & arguments.keys()}
     algorithm = build(given.oracle, **arguments)
     if isinstance(job, Rounds):
         outcome = servers.compare(description, job, algorithm, build, arguments)
     elif job.num_workers == 1:
         outcome = Outcome(doubts=["the recording has one worker, so it shows no exchange"])
+    elif not description.course.updates_sq.any():
+        outcome = Outcome(doubts=["the recording does not show the steps of the optimiser"])
     else:
         outcome = _compare_steps(description, job, algorithm, partial(build, **arguments))
-    return _conclude(description, algorithm.name, outcome)
+    return _conclude(description, name or algorithm.name, outcome)
 
 
 def _compare_steps(
@@ -131,28 +134,21 @@ def _explain_no_exchange(description: Description, method: Description, outcome:
 
 def _conclude(description: Description, name: str, outcome: Outcome) -> Comparison:
     noun = "round" if isinstance(description.job, Rounds) else "step"
-    factor = description.factor
-    lines = report.summarize(description)
     first = instead = None
     if outcome.differences:
         first, reason = min(outcome.differences, key=lambda each: each[0])
         instead = " ".join(report.describe_exchanges(description))
-        verdict, last = "differs", f"Failed: the job differs from {name} from {noun} {first} on: {reason}"
+        verdict, last = "differs", f"Failed: the job differs from {name} from {noun} {first} on: {reason}. {UNCHECKED}."
     elif outcome.doubts:
-        verdict, last = "undecided", f"Undecided: {outcome.doubts[0]}"
+        verdict, last = "undecided", f"Undecided: {outcome.doubts[0]}. {UNCHECKED}."
     else:
-        verdict, last = "agrees", f"Passed: the exchanges of all {description.num_steps} {noun}s agree with {name}"
-        if factor and factor.reading == "unknown":
-            last += ", up to a factor: a sum and a mean could not be told apart"
-    lines += outcome.lines
-    if factor and factor.reading != "one":
-        lines.append(report.interpret_factor(factor))
-    has_buffers = len(description.trained) < len(description.parameters)
-    unchecked = [*outcome.unchecked, *["buffers and tensors outside the optimiser"] * has_buffers]
-    nor = f", nor {words.list_some(unchecked).replace(' and ', ' or ')}" if unchecked and verdict == "agrees" else ""
+        has_others = len(description.trained) < len(description.parameters)
+        unchecked = [UNCHECKED, *outcome.unchecked, *["tensors outside that optimiser, such as buffers"] * has_others]
+        passed = f"Passed: the exchanges of all {description.num_steps} {noun}s agree with {name}"
+        verdict, last = "agrees", f"{', but '.join([passed, *_list_caveats(description)])}. {', nor '.join(unchecked)}."
     return Comparison(
         verdict,
-        [*lines, f"{last}. {UNCHECKED}{nor}."],
+        [*report.as_lines(description, names_method=verdict != "agrees"), *outcome.lines, last],
         np.empty((0, 2)),
         first_differing_step=first,
         instead=instead,
@@ -160,3 +156,16 @@ def _conclude(description: Description, name: str, outcome: Outcome) -> Comparis
         warnings=report.list_warnings(description),
         description=description,
     )
+
+
+def _list_caveats(description: Description) -> list[str]:
+    """Return what a reader of the last line alone would miss."""
+    factor = description.factor
+    caveats = []
+    if factor and factor.divides_twice:
+        caveats.append(f"its gradients are 1/{factor.num_terms} of the mean")
+    elif factor and factor.reading == "unknown":
+        caveats.append("a sum and a mean of the gradients could not be told apart")
+    if description.find_steps("has_leftover"):
+        caveats.append("its gradients are not always cleared")
+    return [" and ".join(caveats)] if caveats else []

@@ -29,6 +29,11 @@ class Factor(NamedTuple):
     """ "one" if it is always 1; otherwise "mean", "sum", or "unknown" if they cannot be told apart."""
 
     @property
+    def divides_twice(self) -> bool:
+        """True if the factor is 1/n in every step."""
+        return bool(np.allclose([self.low, self.high], 1 / self.num_terms, rtol=0.01)) and self.num_terms > 1
+
+    @property
     def may_be_sum(self) -> bool:
         """True if something speaks for a sum."""
         return self.reading == "sum" or (self.reading == "unknown" and (self.high > 1 or self.after_backward == "sum"))
@@ -41,10 +46,12 @@ class Description:
     job: Steps | Rounds
     course: timetables.Course
     parameters: list[Group]
-    """The groups of all tensors that ever change or differ between workers. Large ones come first."""
+    """The groups of all tensors that ever change or differ between workers. Large, trained ones come first."""
     gradients: list[Group] = field(default_factory=list)
     """Likewise for gradients. Empty if the workers' own gradients were not seen, or are equal."""
     factor: Factor | None = None
+    changes_grads_later: bool = False
+    """True if the gradients were fitted as the backward pass has left them, since the job changes them afterwards."""
     num_seen_grads: int = 0
     """The number of steps with finite own gradients of all workers."""
     num_equal_grads: int = 0
@@ -76,9 +83,8 @@ class Description:
     @property
     def mixes_before_step(self) -> bool:
         """True if parameters are exchanged between the backward pass and the optimiser's step."""
-        return 2 * len(self.find_steps("moves_after_backward")) > max(
-            (len(each.steps) for each in self.trained), default=0
-        )
+        num_exchanges = max((len(group.steps) for group in self.trained if not group.is_local), default=0)
+        return 2 * len(self.find_steps("moves_after_backward")) > num_exchanges > 0
 
     @property
     def distances(self) -> np.ndarray | None:
@@ -139,8 +145,15 @@ def fit(job: Steps | Rounds, progress: Progress = lambda *_: None) -> Descriptio
         is_apart = _find_always_equal(evidence, course, job.tensors.have_role("buffer"))
         parts = (np.flatnonzero(is_part & ~course.is_constant) for is_part in (~is_apart, is_apart))
         parameters = [group for numbers in parts for group in groups.explain(channel, evidence, numbers, fitting)]
-        description = Description(job, course, parameters)
+        description = Description(job, course, _sort(parameters, job))
         return _add_gradients(description, job, progress) if isinstance(job, Steps) else description
+
+
+def _sort(found: list[Group], job: Steps | Rounds) -> list[Group]:
+    """Put trained tensors first, and among those the largest group."""
+    is_trained = job.tensors.have_role("parameter")
+    sizes = np.array([tensor.size for tensor in job.tensors.listed])
+    return sorted(found, key=lambda group: (not is_trained[group.numbers].any(), -sizes[group.numbers].sum()))
 
 
 def _find_always_equal(evidence: timetables.Evidence, course: timetables.Course, is_buffer: np.ndarray) -> np.ndarray:
@@ -150,10 +163,24 @@ def _find_always_equal(evidence: timetables.Evidence, course: timetables.Course,
 
 
 def _add_gradients(description: Description, steps: Steps, progress: Progress) -> Description:
+    """Fit the gradients that the optimisers get; if no mixing fits, those that the backward pass has left."""
+    found = _fit_gradients(description, steps, progress)
+    if (
+        steps.reduced_grads
+        and 5 in description.find_notes("rows")
+        and any(each.unexplained for each in found.gradients)
+    ):
+        other = _fit_gradients(description, steps._replace(grads=steps.reduced_grads), progress)
+        if not any(group.unexplained for group in other.gradients):
+            return replace(other, changes_grads_later=True)
+    return found
+
+
+def _fit_gradients(description: Description, steps: Steps, progress: Progress) -> Description:
     reading, fitting = partial(progress, "Reading gradients"), partial(progress, "Fitting gradients")
     evidence, is_seen, are_equal = timetables.scan_gradients(steps, description.num_steps, reading)
     numbers = np.flatnonzero((evidence.moved | evidence.kept).any(0))
-    gradients = groups.explain(channels.Gradients(steps), evidence, numbers, fitting)
+    gradients = _sort(groups.explain(channels.Gradients(steps), evidence, numbers, fitting), steps)
     best = max(gradients, key=lambda group: sum(matrix is not None for matrix in group.matrices), default=None)
     factor = _read_factor(best, steps) if best else None
     return replace(

@@ -40,6 +40,9 @@ class Outcome:
 
 def between_steps(job: Description, method: Description) -> Outcome:
     """Compare a job with as many steps of a method. Each group of the job may be any of the method's fragments."""
+    if _averages_elsewhere(job, method) or _averages_elsewhere(method, job):
+        reason = "one of the job and the method exchanges gradients, and the other updates"
+        return Outcome(doubts=[f"{reason}; those are the same only for a linear optimiser, such as SGD"])
     outcome = Outcome()
     matched = set()
     for found in job.trained:
@@ -78,6 +81,19 @@ def between_rounds(description: Description, job: Rounds, server: Group, shares:
     return outcome
 
 
+def _averages_elsewhere(first: Description, second: Description) -> bool:
+    """Return whether both keep their workers equal: the first by gradients, the second by the mean of its updates."""
+    if not (first.gradients and first.gradients[0].steps and len(first.trained) == len(second.trained) == 1):
+        return False
+    (by_gradients,), (by_updates,) = first.trained, second.trained
+    if by_gradients.steps or not by_updates.steps or by_updates.is_local or by_updates.outer:
+        return False
+    are_means = all(
+        np.ptp(matrix) == 0 and np.isclose(matrix[0].sum(), 1) for matrix, _ in matrices.count(by_updates.matrices)
+    )
+    return bool(are_means and by_gradients.is_equal.all() and by_updates.is_equal.all())
+
+
 def _as_before_step(group: Group) -> Group:
     """Count an exchange between a backward pass and its step in that step, as D-PSGD does."""
     is_blind, is_equal = np.append(True, group.is_blind[:-1]), np.zeros_like(group.is_equal)
@@ -103,6 +119,10 @@ def _name_group(outcome: Outcome, group: Group, groups: list[Group], job: Descri
 
 
 def _compare_parameters(group: Group, other: Group, job: Description) -> Outcome:
+    if group.is_local and other.steps:
+        return Outcome(doubts=["the workers never differ, so the job's steps look the same without any exchange"])
+    if group.is_local:
+        return Outcome(unchecked=["the changes that all workers make alike between steps"])
     if other.unexplained or other.undetermined:
         return Outcome(is_unexplained=True)
     outcome = Outcome(_compare_timetables(group, other, "parameters"))
@@ -142,7 +162,11 @@ def _compare_gradients(job: Description, method: Description) -> Outcome:
             found = Outcome(_compare_timetables(replace(group, steps=fitted), other, "gradients"))
         else:
             found = Outcome(_compare_timetables(group, other, "gradients"))
-            found.add(_compare_rules(group, other, job.job.num_workers, is_late=False, delay=1))
+            stay_equal = all(each.is_equal.all() for each in job.trained)
+            if group.unexplained and (stay_equal or group.is_equal[group.unexplained].all()):
+                found.doubts.append("the workers stay in step, but no mixing fits their gradients, as with compression")
+            else:
+                found.add(_compare_rules(group, other, job.job.num_workers, is_late=False, delay=1))
         outcome.add(_name_group(found, group, job.gradients, job))
 
     factor = job.factor
@@ -177,9 +201,13 @@ def _compare_rules(group: Group, other: Group, n: int, *, is_late: bool, delay: 
     if not common:
         reason = "they lie inside the optimiser's step" if group.is_inside else "the sample does not determine them"
         return Outcome(doubts=[f"the exchanges are in the right steps, but {reason}"] * bool(undetermined))
+    misfit = ", but near the mean, as in a lower precision" * words.is_near_mean(group)
     outcome = Outcome(has_seen_exchange=True, unchecked=["the exchanges that are undetermined"] * bool(undetermined))
-    outcome.differences += [(t + delay, "its exchange is unexplained") for t in group.unexplained[:1] if t in expected]
-    if len(group.unexplained) >= len(common):
+    outcome.differences += [
+        (t + delay, f"its exchange is unexplained{misfit}") for t in group.unexplained[:1] if t in expected
+    ]
+    # Single rounds of an outer step can be a mixing, as the first one of SlowMo is.
+    if len(group.unexplained) >= len(common) or (outcome.differences and other.outer and not group.outer):
         return outcome
 
     if group.outer and other.outer:
@@ -188,13 +216,15 @@ def _compare_rules(group: Group, other: Group, n: int, *, is_late: bool, delay: 
             outcome.doubts.append(
                 "the later rounds agree, but the first does not start from the first parameters without momentum"
             )
-    elif group.outer or other.outer:
-        text = (
-            "it takes an outer step, and the method mixes"
-            if group.outer
-            else "it mixes, and the method takes an outer step"
+    elif group.outer:
+        outcome.differences.append((common[0] + delay, "it takes an outer step, and the method mixes"))
+    elif other.outer:
+        is_first_alike = abs(other.outer.fitted.coefficients()[0] - 1) < 1e-6 and len(common) > 1
+        outcome.differences.append(
+            (common[int(is_first_alike)] + delay, "it mixes, and the method takes an outer step")
         )
-        outcome.differences.append((common[0] + delay, text))
+    elif group.mixes_changes:
+        outcome.differences.append((common[0] + delay, "the weights of its clients do not sum to 1"))
     elif group.mixes_earlier != other.mixes_earlier:
         outcome.differences.append(
             (common[0] + delay, f"it mixes {'before' if group.mixes_earlier else 'after'} it applies its update")
@@ -212,7 +242,9 @@ def _compare_outer(found: outer.Outer, expected: outer.Outer, n: int, steps: lis
     error = 2 * (found.error + expected.error)
     forms = found.form, expected.form
     if forms[0]._replace(merge=0) != forms[1]._replace(merge=0) or abs(forms[0].merge - forms[1].merge) > error:
-        return Outcome([(steps[0], "its outer step uses or returns other values")])
+        is_own = forms[0].weights == "own"
+        reason = "is on each worker's own change" if is_own else "has other weights, another overlap or another merge"
+        return Outcome([(steps[0], f"its outer step {reason}")])
 
     def are_close(first: outer.Optimizer, second: outer.Optimizer) -> bool:
         is_sized = abs(first.step_size - second.step_size) <= error * max(abs(second.step_size), 0.1)

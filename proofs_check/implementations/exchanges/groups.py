@@ -12,7 +12,14 @@ from typing import NamedTuple
 import numpy as np
 
 from proofs_check.implementations.exchanges import mixing, outer, timetables
-from proofs_check.implementations.exchanges.channels import Channel, EarlierParameters, Exchange, Models, Parameters
+from proofs_check.implementations.exchanges.channels import (
+    Changes,
+    Channel,
+    EarlierParameters,
+    Exchange,
+    Models,
+    Parameters,
+)
 from proofs_check.implementations.exchanges.outer import Outer
 from proofs_check.implementations.exchanges.timetables import Evidence, Progress
 
@@ -60,6 +67,10 @@ class Group:
     """The parameters from before the step are mixed, as in D-PSGD."""
     is_inside: bool = False
     """The workers become equal within the optimiser's step."""
+    is_local: bool = False
+    """The workers are equal before and after each change, so it may need no message, as in Lookahead."""
+    mixes_changes: bool = False
+    """The server adds a weighted sum of the clients' changes to its model, as in FedNova."""
 
     @property
     def is_explained(self) -> bool:
@@ -83,7 +94,7 @@ class _Rule(NamedTuple):
 
 
 def explain(channel: Channel, evidence: Evidence, numbers: np.ndarray, progress: Progress) -> list[Group]:
-    """Return the groups of some tensors, the largest first. All tensors that no rule fits are one group."""
+    """Return the groups of some tensors. Those of one role that no rule fits are one group."""
     groups: list[Group] = []
     rest: list[int] = []
     for members in timetables.split(evidence, numbers):
@@ -104,12 +115,9 @@ def explain(channel: Channel, evidence: Evidence, numbers: np.ndarray, progress:
                 break
         rest += members.tolist()
 
-    is_buffer = channel.tensors.have_role("buffer")
-    is_rest = np.isin(np.arange(len(is_buffer)), rest)
-    rests = (np.flatnonzero(is_rest & is_kind) for is_kind in (~is_buffer, is_buffer))
-    groups += [_describe_rest(channel, _begin_group(evidence, each), progress) for each in rests if len(each)]
-    sizes = np.array([tensor.size for tensor in channel.tensors.listed])
-    return sorted(groups, key=lambda each: (is_buffer[each.numbers].all(), -sizes[each.numbers].sum()))
+    roles = [channel.tensors.have_role(role) for role in ("parameter", "unheld", "buffer")]
+    rests = (np.intersect1d(rest, np.flatnonzero(has_role)).astype(int) for has_role in roles)
+    return groups + [_describe_rest(channel, _begin_group(evidence, each), progress) for each in rests if len(each)]
 
 
 def _describe_rest(channel: Channel, group: Group, progress: Progress) -> Group:
@@ -124,10 +132,11 @@ def _describe_rest(channel: Channel, group: Group, progress: Progress) -> Group:
 
 
 def _begin_group(evidence: Evidence, numbers: np.ndarray) -> Group:
-    moved, kept, equal, inside = (flags[:, numbers] for flags in evidence)
+    moved, kept, equal, inside, alike = (flags[:, numbers] for flags in evidence)
     steps = np.flatnonzero(moved.any(1)).tolist()
     is_inside = bool(steps) and bool(inside[steps].any(1).all())
     group = Group(numbers, steps, ~(moved | kept).any(1), np.all(equal, axis=1))
+    group = replace(group, is_local=bool(steps) and not is_inside and bool(alike[steps].all()))
     return replace(group, is_inside=True, undetermined=steps) if is_inside else group
 
 
@@ -144,7 +153,7 @@ def _mean_error(group: Group) -> float:
 
 
 def _are_twins(first: Group, second: Group) -> bool:
-    if (first.steps, first.mixes_earlier) != (second.steps, second.mixes_earlier):
+    if len({(*each.steps, each.mixes_earlier, each.mixes_changes) for each in (first, second)}) > 1:
         return False
     if first.outer and second.outer:
         have_one_rule = (first.outer.form, first.outer.optimizers) == (second.outer.form, second.outer.optimizers)
@@ -202,15 +211,15 @@ def _try(
         steps, previous = [t for t, _ in probed], probed[0][1]
         found = outer.fit(channel, steps, previous, columns, is_thorough=is_thorough and not matrices)
         # In half precision, a mixing may be within rounding of an outer step that the data still tell from it.
-        if found and not (matrices and found.is_mean):
+        if found and not found.is_mixing:
             return _Rule(channel, numbers, found, [], found.error), by_tensor
     if matrices:
         return _Rule(channel, numbers, None, matrices, error), by_tensor
-    if isinstance(channel, Parameters):
-        earlier = EarlierParameters(channel.steps)
-        matrices, error, _ = _try_mixings(earlier, probed, columns)
+    if isinstance(channel, Parameters | Models):
+        other = EarlierParameters(channel.steps) if isinstance(channel, Parameters) else Changes(channel.rounds)
+        matrices, error, _ = _try_mixings(other, probed, columns)
         if matrices:
-            return _Rule(earlier, numbers, None, matrices, error), by_tensor
+            return _Rule(other, numbers, None, matrices, error), by_tensor
     return None, by_tensor
 
 
@@ -295,6 +304,7 @@ def _apply_mixings(rule: _Rule, group: Group, progress: Progress, *, keeps_all: 
     return replace(
         group,
         numbers=group.numbers[~is_exception[group.numbers]],
+        mixes_changes=isinstance(channel, Changes),
         distance_from_mean=float(np.median(distances)) if distances else None,
     )
 

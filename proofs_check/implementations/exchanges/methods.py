@@ -33,8 +33,10 @@ class Method(NamedTuple):
 def find(description: Description) -> Method | None:
     """Return the method that exchanges all trained tensors as the job does, if the library has one."""
     job = description.job
-    groups = [group for group in description.trained if not group.is_blind.all()] or description.trained
-    if not groups or not all(group.is_explained for group in groups):
+    groups = [
+        group for group in description.trained if not group.is_blind.all() and not group.is_local
+    ] or description.trained
+    if not groups or not all(group.is_explained and not group.is_local and not group.mixes_changes for group in groups):
         return None
     if isinstance(job, Rounds):
         return _find_federated(groups[0], job) if len(groups) == 1 and groups[0].steps else None

@@ -63,9 +63,10 @@ class Outer(NamedTuple):
     """The uncertainty of β, and the relative one of η."""
 
     @property
-    def is_mean(self) -> bool:
+    def is_mixing(self) -> bool:
         """True if the step may just as well go to the workers' mean."""
-        return abs(self.fitted.step_size - 1) <= 2 * self.error and abs(self.fitted.momentum) <= 2 * self.error
+        is_bare = abs(self.fitted.step_size - 1) <= 2 * self.error and abs(self.fitted.momentum) <= 2 * self.error
+        return is_bare and not self.form.overlap
 
 
 class _Estimate(NamedTuple):

@@ -28,6 +28,8 @@ class Steps(NamedTuple):
     """Returns the applied and the own gradients of a step, [2, n, d], if all workers have both."""
     num_shards: int = 1
     """The number of ranks that a worker is split over."""
+    reduced_grads: Callable[[int], np.ndarray | None] | None = None
+    """Like `grads`, with the gradients that the backward pass has left in place of the applied ones."""
 
     @property
     def num_workers(self) -> int:
@@ -83,13 +85,21 @@ def _load_steps(recording: rank_files.Recording) -> tuple[Steps, list[str]]:
         return rows
 
     def grads(t: int) -> np.ndarray | None:
-        return read(t, 2) if all(record.notes.get("rows") == 4 for own in slots for record in own[t]) else None
+        return read(t, 2) if all(record.notes.get("rows", 0) >= 4 for own in slots for record in own[t]) else None
+
+    def reduced_grads(t: int) -> np.ndarray | None:
+        rows = grads(t)
+        for worker, own in enumerate(slots):
+            if rows is not None and num_shards == 1 and own[t][0].notes["rows"] == 5:
+                rows[0, worker] = shards[0].read(own[t][0], 4, 5)[0]
+        return rows
 
     notes = [[own[t][0].notes for own in slots] for t in range(len(slots[0]))]
     probed = {len(notes) * quarter // 4 for quarter in range(4)} | {len(notes) - 1}
     tensors = tensors.with_dtypes_of(np.nan_to_num(np.vstack([params(t)[1] for t in probed])))
     cache = _cache(2 * len(slots) * len(tensors.eps))
-    return Steps(tensors, notes, cache(params), cache(grads), num_shards), warnings + _list_left_out(shards)
+    steps = Steps(tensors, notes, cache(params), cache(grads), num_shards, cache(reduced_grads))
+    return steps, warnings + _list_left_out(shards)
 
 
 def _load_rounds(recording: rank_files.Recording) -> tuple[Rounds, list[str]]:

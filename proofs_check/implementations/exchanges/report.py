@@ -19,24 +19,17 @@ MOST_WEIGHTS = 2**22
 """The most numbers in the `mixings` of a group."""
 
 
-def as_lines(description: Description) -> list[str]:
+def as_lines(description: Description, *, names_method: bool = True) -> list[str]:
     """Return the whole description. If the factor on the gradients is not 1, the last line says what that means."""
     method, factor = methods.find(description), description.factor
-    return [
-        *summarize(description),
-        *([f"The library has this exchange: {method}"] if method else []),
-        *([interpret_factor(factor)] if factor and factor.reading != "one" else []),
-    ]
-
-
-def summarize(description: Description) -> list[str]:
-    """Return what the job does."""
     return [
         _describe_size(description),
         *describe_exchanges(description),
         *_list_oddities(description),
         *_describe_step_sizes(description.step_sizes),
         *_describe_distance(description),
+        *([f"The library has this exchange: {method}"] if method and names_method else []),
+        *([interpret_factor(factor)] if factor and factor.reading != "one" else []),
     ]
 
 
@@ -45,6 +38,8 @@ def list_warnings(description: Description) -> list[str]:
     warnings = list(description.warnings)
     if isinstance(description.job, Steps) and not description.course.updates_sq.any():
         warnings.append("no step changes the parameters. If the optimiser works in place, `before` must be a copy.")
+    if states := [tensor.name for tensor in description.job.tensors.listed if "opt_state" in tensor.name]:
+        warnings.append(f"{states[0]} looks like a part of an optimiser's state. Record only the parameters.")
     return warnings
 
 
@@ -56,6 +51,8 @@ def describe_exchanges(description: Description) -> Iterator[str]:
             yield "The ranks are parts of one worker, as in FSDP. How they reduce their gradients is not seen."
         else:
             yield "One worker has nobody to exchange with."
+        if not description.find_notes("prior_steps"):
+            yield "If the arrays have an axis of workers, give each worker's slice to a `Recorder` of its own."
         return
     is_buffer = job.tensors.have_role("buffer")
     buffers = [group for group in description.parameters if is_buffer[group.numbers].all()]
@@ -76,17 +73,22 @@ def interpret_factor(factor: Factor) -> str:
     n = factor.num_terms
     if factor.reading == "sum":
         return f"The gradients are a sum, not a mean. That is the same only if the job divides its loss by {n}."
+    cause = "Clipping and loss scaling give such a factor."
+    if factor.divides_twice:
+        cause = f"The factor is 1/{n} in every step, as if the job divided a mean by {n} once more."
     if factor.reading == "mean":
         reason = (
             "backward() leaves the mean"
             if factor.after_backward == "mean"
             else "the factor is 1 in some steps, and never above"
         )
-        return f"The gradients are a mean, not a sum: {reason}. Clipping and loss scaling give such a factor."
+        return f"The gradients are a mean, not a sum: {reason}. {cause}"
     if factor.high > 1:
         reason = "neither clipping nor loss scaling makes a mean larger, so this may be a clipped sum"
     elif factor.after_backward == "sum":
         reason = f"backward() leaves the sum, and the later factor may or may not include a division by {n}"
+    elif factor.divides_twice:
+        reason = f"the factor is 1/{n} in every step, as if the job divided a mean by {n} once more"
     else:
         reason = "clipping and loss scaling give such a factor to both"
     return f"A sum and a mean of the gradients could not be told apart: {reason}."
@@ -122,7 +124,7 @@ def _group_as_data(group: Group, job: Steps | Rounds) -> dict[str, Any]:
     n = job.num_workers
     known = [matrix for matrix in group.matrices if matrix is not None]
     mixings = None
-    if len(known) == len(group.steps) and len(known) * n * n <= MOST_WEIGHTS:
+    if len(known) == len(group.steps) and not group.mixes_changes and len(known) * n * n <= MOST_WEIGHTS:
         if isinstance(job, Steps):
             listed = {id(matrix): matrix.tolist() for matrix, _ in matrices.count(known)}
             mixings = [listed[id(matrix)] for matrix in known]
@@ -148,9 +150,9 @@ def _group_as_data(group: Group, job: Steps | Rounds) -> dict[str, Any]:
 def _describe_size(description: Description) -> str:
     job = description.job
     num_constant = int(description.course.is_constant.sum())
-    tensors = as_count(
-        len(job.tensors), "tensor"
-    ) + f", of which {num_constant} never change{'s' * (num_constant == 1)}" * bool(num_constant)
+    tensors = as_count(len(job.tensors), "tensor")
+    if num_constant:
+        tensors += f", of which {num_constant} never {'changes' if num_constant == 1 else 'change'}"
     if isinstance(job, Steps):
         shards = f" of {job.num_shards} ranks" * (job.num_shards > 1)
         return f"{as_count(job.num_workers, 'worker')}{shards}, {as_count(description.num_steps, 'step')}, {tensors}."
@@ -163,14 +165,15 @@ def _describe_groups(label: str, groups: list[Group], description: Description) 
         text = words.describe_group(group, job, of_gradients=label == "Gradients")
         if label == "Parameters" and group.steps and description.mixes_before_step:
             text += ", between the next backward pass and its step"
-        if group.unexplained and job.tensors.have_role("unheld")[group.numbers].any():
+        if label == "Gradients" and group.steps and description.changes_grads_later:
+            text += "; the job changes them after backward(), as by clipping each entry"
+        if group.unexplained and not group.is_local and job.tensors.have_role("unheld")[group.numbers].any():
             text += "; the watched optimiser does not have them, so give `watch` a list of all optimisers"
         if group.unexplained and label == "Buffers" and len(description.find_steps("misses_forward")) > 1:
             text += "; the forward pass changes them too, and could not be watched, as under torch.compile"
         names = job.tensors.names(group.numbers)
-        which = f", {as_count(len(names), 'tensor')} ({words.list_some(names, 3)})" * (
-            len(groups) > 1 or label == "Buffers"
-        )
+        is_named = len(groups) > 1 or label == "Buffers"
+        which = f", {as_count(len(names), 'tensor')} ({words.list_some(names, 3)})" if is_named else ""
         yield f"{label}{which}: {text}."
     if len(groups) > MOST_GROUPS:
         yield f"{label}: {as_count(len(groups) - MOST_GROUPS, 'more group')}, which --json lists."
@@ -197,15 +200,20 @@ def _list_oddities(description: Description) -> Iterator[str]:
         if custom and not group.steps and not group.is_equal.all():
             yield f"An exchange inside the step of {custom} is not seen, unless it makes the workers equal."
     if skipped := description.find_steps("is_skipped", "is_idle"):
-        workers = sorted({worker for each in skipped.values() for worker in each})
-        who = (
-            "all workers"
-            if all(len(each) == job.num_workers for each in skipped.values())
-            else words.list_steps(workers, "worker")
-        )
-        yield f"The optimiser does not step in {words.list_steps(list(skipped))}, on {who}."
+        yield f"The optimiser's step is skipped {_list_skips(skipped, job.num_workers)}."
     if leftovers := description.find_steps("has_leftover"):
         yield f"Gradients are not cleared before {words.list_steps(list(leftovers))}: backward() adds to the old ones."
+
+
+def _list_skips(skipped: dict[int, list[int]], num_workers: int) -> str:
+    by_workers: dict[tuple[int, ...], list[int]] = {}
+    for t, workers in skipped.items():
+        by_workers.setdefault(tuple(workers), []).append(t)
+    parts = []
+    for who, steps in by_workers.items():
+        by = "all workers" if len(who) == num_workers else words.list_steps(who, "worker")
+        parts.append(f"in {words.list_steps(steps)} by {by}")
+    return "; ".join([*parts[:3], *["and in further steps"] * (len(parts) > 3)])
 
 
 def _describe_clients(description: Description, rounds: Rounds) -> Iterator[str]:
@@ -213,11 +221,14 @@ def _describe_clients(description: Description, rounds: Rounds) -> Iterator[str]
     if min(counts) < rounds.num_workers:
         text = f"{words.describe_range(counts)} of the clients take part in a round"
         if all(rounds.clients):
-            times = np.bincount(
-                [client for each in rounds.clients for client in each or ()], minlength=rounds.num_workers
-            )
-            named = [f"{rounds.labels[client]} in {times[client]}" for client in np.flatnonzero(times)]
-            text += f": client {words.list_some(named)}" + f"; {np.sum(times == 0)} never" * bool(np.any(times == 0))
+            times = np.bincount(np.concatenate([each or [] for each in rounds.clients]))
+            seen = np.flatnonzero(times)
+            if len(seen) <= words.MOST_LISTED:
+                named = words.list_some([rounds.labels[client] for client in seen])
+                text += f": the clients {named} in {words.list_some(times[seen].tolist())} rounds"
+            else:
+                text += f": {len(seen)} clients in {words.describe_range(times[seen])} rounds each"
+            text += f", and the other {rounds.num_workers - len(seen)} in none" * (len(seen) < rounds.num_workers)
         yield f"{text}."
     if max(counts) > 1 and not description.course.distances_sq.any():
         yield "The clients' models are equal in every round, as if they shared their tensors."
@@ -230,10 +241,11 @@ def _describe_step_sizes(sizes: np.ndarray) -> Iterator[str]:
     if not np.isfinite(sizes).any():
         return
     highest, lowest = np.fmax.reduce(sizes, axis=1), np.fmin.reduce(sizes, axis=1)
-    courses = list(
-        {course.tobytes(): (number, course) for number, course in reversed(list(enumerate(highest.T)))}.values()
-    )
-    for number, course in sorted(courses, key=lambda each: each[0])[:3]:
+    courses: dict[bytes, int] = {}
+    for number, course in enumerate(highest.T):
+        courses.setdefault(course.tobytes(), number)
+    for number in list(courses.values())[:3]:
+        course = highest[:, number]
         steps = np.flatnonzero(np.isfinite(course))
         moving = np.flatnonzero(np.diff(course[steps]))
         signs = np.sign(np.diff(course[steps])[moving])

@@ -57,6 +57,9 @@ def compare(
         if outcome.differences:
             rule = words.describe_group(group, method.job).partition(", ")[2]
             outcome.lines.append(f"The method's server: {rule}, {by}.")
+    for r, sizes in enumerate(job.sizes if arguments.get("num_sampled") else ()):
+        if len(sizes) != arguments["num_sampled"]:
+            outcome.differences.append((r, f"{len(sizes)} clients take part, not {arguments['num_sampled']}"))
     if not (outcome.differences or outcome.doubts or outcome.has_seen_exchange):
         outcome.doubts.append("no round changes the server's model")
     return replace(outcome, unchecked=[*outcome.unchecked, "what the clients do in a round"])

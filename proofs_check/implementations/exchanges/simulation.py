@@ -1,5 +1,6 @@
 """Watch one of the library's methods as if it were a job, so that the same fits describe both."""
 
+import math
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -20,6 +21,8 @@ from proofs_check.implementations.exchanges.tensors import Tensor, Tensors
 
 MOST_BYTES = 2**30
 """The most memory for the steps of a method."""
+SMALLEST_SIDE = 10
+"""The tensors are matrices that are large enough for a method of low rank to compress."""
 
 
 class _Applied(NamedTuple):
@@ -64,13 +67,14 @@ def simulate(build: Callable[..., Algorithm], num_workers: int, names: list[str]
     Raises:
         ValueError: the method's workers do not all take a step of their optimisers on given gradients.
     """
-    size = 2 * num_workers + 16
-    tensors = Tensors([Tensor(name, "parameter", "float64", (size,), size, size, None) for name in sorted(names)])
+    side = max(SMALLEST_SIDE, math.isqrt(2 * num_workers) + 1)
+    size = side**2
+    tensors = Tensors([Tensor(name, "parameter", "float64", (side, side), size, size, None) for name in sorted(names)])
     num_steps = min(num_steps, MOST_BYTES // (24 * num_workers * size * len(names)))
     random = np.random.default_rng(0)
     with float64_on_cpu(), jax.numpy_dtype_promotion("standard"):
         algorithm = build(given.oracle)
-        params = {name: random.normal(size=size) for name in names}
+        params = {name: random.normal(size=(side, side)) for name in names}
         try:
             needs = given.trace_needs(build, params)
         except given.RefusedError as error:
@@ -106,7 +110,7 @@ def _find_applied(algorithm: Algorithm, state: PyTree, num_workers: int) -> PyTr
     """Return the gradients that the workers' optimisers have got, [n, ...]. They may share one optimiser."""
     nodes = jax.tree.leaves(state, is_leaf=lambda node: isinstance(node, _Applied))
     spied = [node.grads for node in nodes if isinstance(node, _Applied)]
-    shapes = {leaf.shape[:-1] for leaf in jax.tree.leaves(spied)}
+    shapes = {leaf.shape[:-2] for leaf in jax.tree.leaves(spied)}
     if len(spied) != 1 or shapes not in ({()}, {(num_workers,)}):
         raise _refusal(algorithm, "it does not give each worker's gradient to one optimiser")
     return stacked.broadcast(spied[0], num_workers) if shapes == {()} else spied[0]

@@ -14,6 +14,8 @@ from proofs_check.implementations.exchanges.recordings import Rounds, Steps
 
 SEVERAL = 4
 """So many entries do not become equal on all workers by chance."""
+RESTORED = 2.0**-19
+"""The error of a value in float32 that was changed and then restored, relative to the largest in its tensor."""
 
 Progress = Callable[[int, int], None]
 """Gets the number of steps that are done, and of all."""
@@ -28,6 +30,8 @@ class Evidence(NamedTuple):
     """The workers have the same values afterwards."""
     inside: np.ndarray
     """They have become equal within the optimiser's step."""
+    alike: np.ndarray
+    """They have the very same values before, too, so a change needs no message."""
 
 
 class Course(NamedTuple):
@@ -78,13 +82,19 @@ def scan_parameters(steps: Steps, progress: Progress) -> tuple[Evidence, Course]
         rounding = tensors.rounding(sizes, len(after))
         following, next_after = steps.params(t + 1)
         next_spread = np.ptp(following, axis=0)
-        change = tensors.max(np.abs(following - after).max(0) / rounding)
+        changes = np.abs(following - after).max(0)
+        change = tensors.max(changes / rounding)
         distance, num_unequal = tensors.max(new_spread / rounding), tensors.sum(new_spread != 0)
         has_joined = (num_unequal >= SEVERAL) & ~tensors.max(next_spread != 0)
         # Adam's first steps have one size, so they can cancel the differences of a few entries.
         inside = (tensors.sum(spread > rounding) >= 4 * SEVERAL) & (num_unequal == 0)
         evidence.inside[t] = (tensors.sum(spread > rounding) > 0) & (num_unequal == 0) & inside.any()
-        evidence.moved[t] = (change > 1) | has_joined | evidence.inside[t]
+        evidence.alike[t] = (num_unequal == 0) & ~tensors.max(next_spread != 0)
+        is_changed = change > 1
+        if is_changed.any():  # SAM and schedule-free optimisers add a term and take it away again
+            largest = tensors.max(np.stack([changes, sizes, new_spread]))
+            is_changed &= (largest[0] > RESTORED * largest[1]) | ((largest[0] > 1e-3 * largest[2]) & ~evidence.alike[t])
+        evidence.moved[t] = is_changed | has_joined | evidence.inside[t]
         is_clear = ((change == 0) & (distance > (0 if has_joined.any() else 2))) | (distance > 1000)
         evidence.kept[t] = is_clear & ~evidence.moved[t]
         evidence.equal[t] = tensors.max(next_spread / tensors.rounding(np.abs(following[0]), len(after))) <= 1
@@ -180,7 +190,7 @@ def find_period(steps: list[int], is_blind: np.ndarray) -> Period | None:
 
 
 def _no_evidence(num_steps: int, num_tensors: int) -> Evidence:
-    return Evidence(*np.zeros((4, num_steps, num_tensors), bool))
+    return Evidence(*np.zeros((5, num_steps, num_tensors), bool))
 
 
 def _scale_up(job: Steps | Rounds) -> np.ndarray:

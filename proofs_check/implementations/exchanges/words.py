@@ -21,6 +21,8 @@ def describe_group(group: Group, job: Steps | Rounds, *, of_gradients: bool = Fa
     noun = "round" if isinstance(job, Rounds) else "step"
     preposition = "in" if of_gradients or isinstance(job, Rounds) else "after"
     when = _describe_timetable(group, noun, preposition)
+    if group.is_local:
+        when = f"equal on all workers, but changed between steps: {when}"
     if group.is_inside:
         return f"{when}, the workers become equal inside the optimiser's step, so the weights cannot be seen"
 
@@ -45,7 +47,7 @@ def describe_group(group: Group, job: Steps | Rounds, *, of_gradients: bool = Fa
         where = f" {preposition} {list_steps(steps, noun)}" if is_partial and steps else ""
         clauses += [f"{verdict}{where}: {reason}"] if steps else []
     if group.begins_late:
-        clauses.append("the first round fits only if the job has begun before the recording")
+        clauses.append("the first round does not fit, as when the job has begun before the recording")
     return f"{when}, {'; '.join(clauses)}"
 
 
@@ -91,7 +93,7 @@ def _describe_timetable(group: Group, noun: str, preposition: str) -> str:
     if period and period.length == 1:
         return f"every {noun}" + f" from {noun} {period.first} on" * (period.first > 0)
     if period and len(group.steps) > 1:
-        first = f", first {preposition} {noun} {period.first}" * (period.first + 1 != period.length)
+        first = f" (the first round has {period.first + 1})" * (period.first + 1 != period.length)
         return f"every {period.length} {noun}s{first}"
     if len(group.steps) <= 4 or group.steps[-1] - group.steps[0] < len(group.steps):
         return f"{preposition} {list_steps(group.steps, noun)}"
@@ -108,9 +110,14 @@ def _describe_timetable(group: Group, noun: str, preposition: str) -> str:
     )
 
 
+def is_near_mean(group: Group) -> bool:
+    """Return whether the exchanges that are unexplained come close to the mean."""
+    return group.distance_from_mean is not None and group.distance_from_mean <= NEAR_MEAN
+
+
 def _explain_misfit(group: Group, *, of_gradients: bool) -> str:
-    distance = group.distance_from_mean
-    if distance is not None and distance <= NEAR_MEAN:
+    if is_near_mean(group):
+        distance = group.distance_from_mean or 0.0
         return f"it misses the mean by {100 * distance:.2g} % of the workers' spread, as in a lower precision"
     return "no mixing fits" if of_gradients else "no mixing fits, and no outer step with a fixed size and momentum"
 
@@ -143,7 +150,14 @@ def _suggests_sum(size: float, num_workers: int) -> bool:
 
 
 def _describe_server(group: Group, rounds: Rounds) -> str:
+    if group.mixes_changes:
+        fitted = [(r, row) for r, row, _, _ in matrices.compare_weights(group, rounds)]
+        sums = describe_range(row.sum() for _, row in fitted)
+        weights = f"in round {fitted[0][0]} they are {_list_weights(fitted[0][1])}"
+        return f"the start plus a weighted sum of the clients' changes; the weights sum to {sums}, and {weights}"
     kind = matrices.name_weights(group, rounds)
+    if kind == "sizes" and not any(np.ptp(sizes) for sizes in rounds.sizes):
+        return "the mean; the sizes are equal, so they do not show whether it is weighted by size"
     if kind == "sizes":
         return "the mean, weighted by size"
     r, row = next((r, row) for r, row, is_by_size, _ in matrices.compare_weights(group, rounds) if not is_by_size)

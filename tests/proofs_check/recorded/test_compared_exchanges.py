@@ -68,8 +68,8 @@ def test_the_method_that_is_named_passes(tmp_path, make, method):
         (lambda: jobs.outer(8, is_nesterov=False), 8, "plain momentum 0.9", "first outer step"),
         (lambda: jobs.outer(8, 1.33, 0.0), 16, "size 1.33, without momentum", "another momentum"),
         (lambda: jobs.outer(4), 4, "every 4 steps", "after step 3, and the method does not"),
-        (lambda: jobs.outer(8, first=8), 8, "first after step 8", "after step 7, and the job does not"),
-        (lambda: jobs.outer(8, merge=0.5), 8, "merged with 0.5", "other values"),
+        (lambda: jobs.outer(8, first=8), 8, "the first round has 9", "after step 7, and the job does not"),
+        (lambda: jobs.outer(8, merge=0.5), 8, "merged with 0.5", "another merge"),
         (lambda: jobs.averaged(8), 8, "every 8 steps, the mean", "it mixes, and the method takes an outer step"),
         (lambda: jobs.never, 8, "never exchanged", "the job does not"),
         (
@@ -95,7 +95,8 @@ def test_a_failure_says_what_the_job_does(tmp_path, make, first, instead, reason
         (lambda: jobs.mixed(jobs.ring(4)), "local_sgd --set period=1"),
         (lambda: jobs.mixed(jobs.ring(4)), "d_psgd"),
         (lambda: jobs.mixed(*ONE_PEER[::-1]), "gossip_sgd --set mixing=one_peer_exponential(4)"),
-        (lambda: jobs.averaged(1), "DDP"),
+        (lambda: jobs.averaged(2), "DDP"),
+        (lambda: jobs.mixed(np.tile([1.0, 0, 0, 0], (4, 1))), "DDP"),
         (lambda: jobs.outer(8), "streaming_diloco --set period=8"),
         (
             lambda: jobs.outer(8, first=3, overlap=1, merge=0.25),
@@ -133,6 +134,18 @@ def test_a_correct_job_that_is_mostly_rounding_does_not_fail(tmp_path, seed, num
     for place, shapes in enumerate((jobs.SHAPES, {"embedding": (40, 8), "norm/scale": (24,)})):
         folder = jobs.run(tmp_path / str(place), jobs.outer(4), num_steps=4 * num_rounds + 1, shapes=shapes, **options)
         assert check_job(folder, ej.presets.diloco, period=4).verdict != "differs"
+
+
+def test_averaged_updates_are_ddp_only_for_a_linear_optimiser(tmp_path):
+    assert "Undecided: one of" in str(check_job(jobs.run(tmp_path / "run", jobs.averaged(1)), ej.presets.ddp))
+
+
+def test_workers_that_never_differ_do_not_pass(tmp_path):
+    folder = jobs.run(tmp_path / "alone", jobs.outer(8), n=1)
+    content = (folder / "rank0.rec").read_bytes().replace(b'"num_workers":1', b'"num_workers":2')
+    for rank in range(2):
+        (folder / f"rank{rank}.rec").write_bytes(content.replace(b'"rank":0', b'"rank":%d' % rank))
+    assert "Undecided: the workers never differ" in jobs.check(folder, *DILOCO)["text"]
 
 
 @pytest.mark.ci
@@ -230,6 +243,7 @@ def plain_mean(_name, _start, models, _sizes):
         (lambda: jobs.by_size, "FedAvg --set worker_weights=[1,2,3,4,5]", "agrees"),
         (lambda: jobs.by_size, "FedAvg --set worker_weights=[1,1,1,1,1]", "differs"),
         (lambda: jobs.by_size, "FedAvgM", "differs"),
+        (lambda: jobs.by_size, "FedAvg --set num_sampled=4", "differs"),
         (lambda: plain_mean, "FedAvg", "differs"),
         (lambda: plain_mean, "FedAvg --set worker_weights=[1,1,1,1,1]", "agrees"),
         (with_momentum, "FedAvgM", "agrees"),

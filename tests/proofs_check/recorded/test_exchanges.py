@@ -100,7 +100,7 @@ def test_one_or_two_rounds_do_not_determine_an_outer_step(describe, num_steps, w
 def test_a_recording_that_begins_late(describe, first):
     found = describe(jobs.outer(8), num_steps=57, first=first)
     assert only_group(found)["outer"] == DILOCO
-    assert "only if the job has begun before the recording" in found["text"]
+    assert "as when the job has begun before the recording" in found["text"]
 
 
 def test_a_forgotten_all_reduce_is_no_exchange(describe):
@@ -259,6 +259,11 @@ def test_one_odd_exchange_is_named(describe, make):
     )
 
 
+def test_a_term_that_is_added_and_taken_away_is_no_exchange(describe):
+    found = describe(lambda t, *more: (jobs.averaged(4)(t, *more) + np.float32(0.004)) - np.float32(0.004))
+    assert only_group(found)["steps"] == [*range(3, 32, 4)]
+
+
 def test_a_missed_exchange_is_named(describe):
     found = describe(lambda t, *more: jobs.averaged(4)(t - (t == 19), *more))
     assert "every 4 steps from step 3 to 31, but not after step 19" in found["text"]
@@ -267,7 +272,7 @@ def test_a_missed_exchange_is_named(describe):
 def test_a_step_that_one_worker_does_not_record(describe):
     found = describe(jobs.outer(8), lacks={(10, 1), (17, 2), (18, 2)})
     assert (only_group(found)["steps"], only_group(found)["outer"], found["warnings"]) == ([7, 15, 23, 31], DILOCO, [])
-    assert "on workers 1 and 2" in found["text"]
+    assert "in step 15 by worker 1; in steps 22 and 23 by worker 2" in found["text"]
 
 
 def test_equal_workers_show_no_exchange(tmp_path):
@@ -355,6 +360,7 @@ def clipping(t):
         (lambda t, rows: rows.mean(0) * clipping(t), None, "unknown", "could not be told apart"),
         (lambda t, rows: rows.sum(0) * clipping(t), None, "unknown", "could not be told apart"),
         (lambda t, rows: rows.sum(0) * clipping(t), clipping, "unknown", "backward() leaves the sum"),
+        (lambda _, rows: rows.mean(0) / 4, None, "unknown", "divided a mean by 4 once more"),
         (lambda _, rows: rows.mean(0) / 65536, None, "unknown", "could not be told apart"),
     ],
 )
@@ -403,12 +409,21 @@ def test_sampled_clients_weighted_by_size(tmp_path, label, dtype):
             lambda name, start, *more: (start + jobs.by_size(name, start, *more)) / 2,
             "size 0.5, without momentum, on the mean by size",
         ),
+        (
+            lambda _name, start, models, sizes: start + jobs.weighted_sum(sizes / 50, models - start),
+            "the start plus a weighted sum of the clients' changes",
+        ),
         (lambda _name, _start, models, _sizes: np.median(models, axis=0), "unexplained"),
     ],
 )
 def test_other_servers(tmp_path, server, words):
     jobs.federated(tmp_path / "run", server, num_sampled=3)
     assert words in jobs.check(tmp_path / "run")["text"]
+
+
+def test_equal_sizes_do_not_show_the_weighting(tmp_path):
+    jobs.federated(tmp_path / "run", jobs.by_size, sizes=[7] * 5)
+    assert "do not show whether it is weighted by size" in jobs.check(tmp_path / "run")["text"]
 
 
 def test_a_start_that_is_not_a_copy(tmp_path):
