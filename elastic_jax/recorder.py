@@ -41,7 +41,7 @@ class Recorder:
 
     Each step is appended to the worker's file at once, so a job that is killed keeps
     what it has recorded. The recorder makes no collective call. If it cannot read a
-    tensor or write its file, it warns, and the job goes on.
+    tensor or write its file, it warns, and the job continues.
 
     Args:
         folder: the output folder, the same for all ranks. If an earlier job has written
@@ -196,7 +196,7 @@ class Recorder:
             if self._has_file and not isinstance(error, OSError):  # a failed write may have left half a line
                 with contextlib.suppress(OSError):
                     self._append(_as_line({"kind": "stop", "reason": reason}))
-            warnings.warn(f"The recording in {self._path} stops here, and the job goes on. {reason}", stacklevel=4)
+            warnings.warn(f"The recording in {self._path} stops here, and the job continues. {reason}", stacklevel=4)
 
     def _sample(self, tensors: _Tensors) -> _Tensors:
         """Return the sampled entries of those tensors that are not None. PyTorch's stay on their device."""
@@ -214,7 +214,8 @@ class Recorder:
         if not names:
             found = "; ".join(dict.fromkeys(next(iter(tree), "none") for tree in named))
             raise ValueError(f"the trees must have float arrays of the same names and shapes; their first are: {found}")
-        rows = [_join(self._sample({name: tree[name] for name in names}).values()) for tree in named]
+        places = {name: self._places(name, _local_part(named[0][name])[0].shape) for name in names}
+        rows = [np.concatenate([_take(tree[name], places[name]) for name in names]) for tree in named]
         return {name: min((tree[name] for tree in named), key=_precision) for name in names}, rows
 
     def _places(self, name: str, shape: Sequence[int]) -> tuple[int, ...] | None:
@@ -329,7 +330,7 @@ class _Watcher:
         self.before_backward: _Tensors = {}
         self.after_backward: _Tensors = {}
         self.leftovers: _Tensors = {}
-        """What `.grad` had when the step's first backward pass began."""
+        """The values of `.grad` when the step's first backward pass began."""
         self.step_sizes: list[float] = []
         self.entered: set[int] = set()
         self.left: set[int] = set()
@@ -725,4 +726,4 @@ def _join(samples: Iterable[Any]) -> np.ndarray:
 
 def _take(leaf: Any, places: Sequence[int] | None) -> np.ndarray:
     """Return the entries of one tensor at the flat indices `places`, in float64."""
-    return _join([_gather(_local_part(leaf)[0], None if places is None else tuple(map(int, places)))])
+    return _join([_gather(_local_part(leaf)[0], None if places is None else tuple(places))])

@@ -22,7 +22,7 @@ from elastic_jax._reports.console import page
 from elastic_jax.cli import _statements
 from proofs_check import implementations, page as pages, recorded, report
 from proofs_check.implementations import jobs, rank_files
-from proofs_check.implementations.exchanges import comparison, description, report as job_report
+from proofs_check.implementations.exchanges import description, report as job_report, verdicts
 from proofs_check.recorded import own_statement, shown
 
 if TYPE_CHECKING:
@@ -95,7 +95,7 @@ def check_job(flags: Check) -> tuple[dict[str, Any], int]:
         with _showing_progress() as progress:
             described = description.describe(recording, progress)
         with console.status("Running the method"):
-            finding = comparison.compare(described, lambda oracle, **arguments: call(arguments, oracle), bound, name)
+            finding = verdicts.compare(described, lambda oracle, **arguments: call(arguments, oracle), bound, name)
     else:
         with console.status("Replaying the gradients"):
             finding = implementations.check_job(flags.what, partial(call, bound))

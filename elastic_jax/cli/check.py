@@ -134,7 +134,7 @@ class Check:
         except (ValueError, ImportError) as error:
             if Path(self.what).is_dir() and not any(Path(self.what).glob("*.py")):
                 raise ValueError(
-                    f"{self.what} has no file of `Recorder`, such as rank0.rec; see the job's warnings"
+                    f"{self.what} does not have a file of `Recorder`, such as rank0.rec; see the job's warnings"
                 ) from None
             if _is_statement(Path(self.what)):
                 raise ValueError(f"{self.what} is a statement; elastic-jax prove {self.what} checks it") from None

@@ -13,7 +13,7 @@ from typing import Any
 
 from elastic_jax.base import Algorithm
 from proofs_check.implementations import gradients, jobs, rank_files
-from proofs_check.implementations.exchanges import comparison as _exchanges, description as _description
+from proofs_check.implementations.exchanges import description as _description, verdicts as _verdicts
 from proofs_check.implementations.finding import Finding as Finding
 
 
@@ -39,6 +39,6 @@ def check_job(source: str | Path | Mapping[str, Any], build: Callable[..., Algor
     if not isinstance(source, Mapping) and rank_files.is_recording(source):
         recording = rank_files.load(source, ("grads",))
         if recording.kind != "grads":
-            return _exchanges.compare(_description.describe(recording), build, arguments)
+            return _verdicts.compare(_description.describe(recording), build, arguments)
     job = jobs.load(source)
     return gradients.check(job, partial(build, **{"num_workers": job.num_rows} | arguments))

@@ -36,7 +36,7 @@ class Job(NamedTuple):
     is_shard: bool = False
     """True if workers are split over ranks, and only their first shard is read."""
     restarts: tuple[int, ...] = ()
-    """The steps with which a restarted job goes on."""
+    """The steps with which a restarted job continues."""
     lengths: tuple[int, ...] = ()
     """The number of steps in each worker's own file, of which `read` yields those that all have."""
     find_misalignment: Callable[[], str | None] = lambda: None

@@ -11,7 +11,7 @@ from proofs_check.implementations.replay import Compared
 
 
 class Gaps:
-    """What the steps so far show about missing gradients. All masks are bool[d], or bool[k, d]."""
+    """The evidence of the steps so far about missing gradients. All masks are bool[d], or bool[k, d]."""
 
     def __init__(self, job: Job, eps: float, *, is_compressed: bool) -> None:
         """Take the precision of the views, and whether the method's messages are compressed."""

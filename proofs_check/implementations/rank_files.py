@@ -20,7 +20,7 @@ NOUNS = {"grads": "step", "step": "step", "round": "round"}
 
 
 class Tensor(NamedTuple):
-    """What a rank holds of a tensor."""
+    """The part of a tensor that a rank holds."""
 
     shape: tuple[int, ...]
     dtype: str
@@ -96,7 +96,7 @@ class Recording(NamedTuple):
     ranks: list[list[Record]]
     """The records of each rank; of the server alone for rounds."""
     restarts: list[int]
-    """The records with which a restarted job goes on, if the files of earlier jobs come first."""
+    """The records with which a restarted job continues, if the files of earlier jobs come first."""
     has_unrelated_files: bool
     """True if the folder has files of an earlier job that this one could not be shown to continue."""
     warnings: list[str]
@@ -224,7 +224,7 @@ def _read_file(path: Path) -> RankFile:
             else:
                 _index_format_2(contents, file)
         except (KeyError, TypeError, AttributeError) as error:
-            raise ValueError(f"{path} is damaged: a line lacks {error}") from error
+            raise ValueError(f"{path} is damaged: a line does not include {error}") from error
     return contents
 
 

@@ -19,12 +19,12 @@ from proofs_check.implementations.jobs import Job
 from proofs_check.implementations.replay import Replay
 
 ADVANCED, HELD, UNCOUNTED, ZEROED = WAYS = (
-    "the schedule goes on",
+    "the schedule continues",
     "the schedule waits",
     "such a step does not count for the schedule or the period",
     "the optimiser gets zeros instead",
 )
-"""What a job may do in a step whose gradient overflows."""
+"""The things that a job may do in a step whose gradient overflows."""
 LONGEST_LAST_SKIP = 2
 """A worker that stands still until the recording ends has stopped, if that is longer than this and all its skips."""
 LONGEST_FIRST_SKIP = 64

@@ -95,7 +95,7 @@ def test_a_fault_ends_the_recording_with_one_warning(tmp_path, kind, fault):
     if fault == "no file":
         (tmp_path / "run/rank0.rec").rename(tmp_path / "rank0.rec")
         (tmp_path / "run/rank0.rec").mkdir()
-    with pytest.warns(UserWarning, match="stops here, and the job goes on"):
+    with pytest.warns(UserWarning, match="stops here, and the job continues"):
         (jax.jit(call) if fault == "traced" else call)(params)
     call({"w": np.ones(3)})
     assert starts(tmp_path / {"no folder": "moved", "no file": ""}.get(fault, "run")) == [0, 1]

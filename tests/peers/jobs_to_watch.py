@@ -2,7 +2,6 @@
 
 import contextlib
 import os
-import sys
 import warnings
 from pathlib import Path
 
@@ -171,6 +170,4 @@ def work(rank):
 
 
 if __name__ == "__main__":
-    os.environ["GLOO_SOCKET_IFNAME"] = "lo0" if sys.platform == "darwin" else "lo"
-    torch.set_num_threads(1)
-    torch.multiprocessing.start_processes(work, nprocs=N, start_method="fork")
+    recorded_jobs.launch(work)

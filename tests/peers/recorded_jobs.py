@@ -85,7 +85,11 @@ def work(rank):
     dist.destroy_process_group()
 
 
-if __name__ == "__main__":
+def launch(work):
     os.environ["GLOO_SOCKET_IFNAME"] = "lo0" if sys.platform == "darwin" else "lo"
     torch.set_num_threads(1)
     torch.multiprocessing.start_processes(work, nprocs=N, start_method="fork")
+
+
+if __name__ == "__main__":
+    launch(work)

@@ -200,12 +200,12 @@ def test_a_scaler_skips_a_step_on_one_rank(tmp_path, skipped, set_to_none):
 def test_a_first_step_that_overflows_outside_the_sample_counts(tmp_path):
     def step(net, optimizer, t, _):
         optimizer.zero_grad()
-        (loss_of(net) + (torch.inf * net[0].weight[0, 3] if t == 0 else 0)).backward()
+        (loss_of(net) + (torch.inf * net[0].weight[0, 4] if t == 0 else 0)).backward()
         if t:
             optimizer.step()
 
     local_sgd(tmp_path, step=step)
-    assert 3 not in rank_files.load(tmp_path).ranks[0][0].layout.tensors["0.weight"].entries
+    assert 4 not in rank_files.load(tmp_path).ranks[0][0].layout.tensors["0.weight"].entries
     assert f"17 steps, 4 tensors.\nParameters: {EVERY_4}" in describe(tmp_path)
 
 
@@ -390,11 +390,11 @@ def test_a_new_model_and_optimiser_in_each_round(tmp_path):
 
 
 @pytest.mark.parametrize("wrong", ["model", "optimizer", "folder", "later"])
-def test_the_job_goes_on_after_a_warning(tmp_path, wrong):
+def test_the_job_continues_after_a_warning(tmp_path, wrong):
     net = network()
     optimizer = torch.optim.SGD(net.parameters(), 0.1)
     (tmp_path / "file").touch()
-    with pytest.warns(UserWarning, match="stops here, and the job goes on") as caught:  # noqa: PT031
+    with pytest.warns(UserWarning, match="stops here, and the job continues") as caught:  # noqa: PT031
         recorder = Recorder(tmp_path / ("file" if wrong == "folder" else "run"), rank=0, num_workers=1)
         recorder.watch({} if wrong == "model" else net, object() if wrong == "optimizer" else optimizer)
         usual_step(net, optimizer)

@@ -2,6 +2,6 @@
 
 `recordings` reads the job, and `channels` presents its parameters, gradients or rounds as what workers send and
 receive. `timetables` finds when each tensor is exchanged, and `groups` how, by the fits of `mixing` and `outer`.
-`description` collects the results, which `words`, `methods` and `page` present, and `comparison` holds against a
+`description` collects the results, which `words`, `methods` and `page` present, and `verdicts` holds against a
 method.
 """

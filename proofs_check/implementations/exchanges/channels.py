@@ -1,4 +1,4 @@
-"""What workers send and receive: parameters between two steps, gradients before a step, or models in a round."""
+"""The rows that workers send and receive: parameters between steps, gradients before a step, or models in a round."""
 
 from typing import NamedTuple, Protocol
 

@@ -41,7 +41,7 @@ class Factor(NamedTuple):
 
 @dataclass(frozen=True, eq=False)
 class Description:
-    """What a job does in T steps, or rounds."""
+    """The exchanges and the course of a job with T steps, or rounds."""
 
     job: Steps | Rounds
     course: timetables.Course
@@ -140,7 +140,7 @@ def fit(job: Steps | Rounds, progress: Progress = lambda *_: None) -> Descriptio
         else:
             evidence, course = timetables.scan_parameters(job, reading)
         if not len(course.distances_sq):
-            raise ValueError("the parameters are not finite in the first step, so the job has no exchange to describe")
+            raise ValueError("the parameters are not finite in the first step, so no exchange can be described")
         channel = channels.Models(job) if isinstance(job, Rounds) else channels.Parameters(job)
         is_apart = _find_always_equal(evidence, course, job.tensors.have_role("buffer"))
         parts = (np.flatnonzero(is_part & ~course.is_constant) for is_part in (~is_apart, is_apart))

@@ -15,14 +15,14 @@ CHANGED_GRADIENTS = "how the method changes the gradients"
 
 @dataclass
 class Outcome:
-    """What a comparison has found."""
+    """The findings of a comparison."""
 
     differences: list[tuple[int, str]] = field(default_factory=list)
     """The first step whose parameters each difference changes, or its round; and what it is."""
     doubts: list[str] = field(default_factory=list)
     """Reasons why the job cannot pass."""
     unchecked: list[str] = field(default_factory=list)
-    """What a job that passes has not shown."""
+    """The things that a job that passes has not shown."""
     lines: list[str] = field(default_factory=list)
     has_seen_exchange: bool = False
     is_unexplained: bool = False

@@ -84,7 +84,7 @@ class Group:
 
 
 class _Rule(NamedTuple):
-    """What fits the tensors `core` in the probed exchanges: an outer step, or else mixings in `channel`."""
+    """A rule that fits the tensors `core` in the probed exchanges: an outer step, or else mixings in `channel`."""
 
     channel: Channel
     core: np.ndarray

@@ -19,7 +19,7 @@ Arguments = dict[str, object]
 
 
 class Method(NamedTuple):
-    """What `--algorithm` and `--set` would get."""
+    """The values of `--algorithm` and `--set`."""
 
     name: str
     arguments: Arguments

@@ -5,7 +5,7 @@
     s_r = β s_{r-1} + η Δ_r                                 with plain momentum β and step size η
     s_r = β s_{r-1} + η ((1 + β) Δ_r - β Δ_{r-1})           with Nesterov momentum
 
-Workers go on from z_r, or from b y^i + (1 - b) z_r if they merge it with their own parameters. With an overlap D,
+Workers continue from z_r, or from b y^i + (1 - b) z_r if they merge it with their own parameters. With an overlap D,
 y_r is from D steps before that.
 
 The first round shows only the factor η or η (1 + β). Two rounds fit both kinds of momentum; it takes three to
@@ -31,7 +31,7 @@ UNKNOWN_ROUNDS = 2
 
 
 class Form(NamedTuple):
-    """How the change of a round is formed, and how its result reaches the workers."""
+    """The way in which the change of a round is formed, and its result reaches the workers."""
 
     weights: str | tuple[float, ...] = "equal"
     """p: "equal"; "sizes"; the numbers; or "own" if each worker uses only its own change."""

@@ -50,7 +50,7 @@ def describe_exchanges(description: Description) -> Iterator[str]:
         if job.num_shards > 1:
             yield "The ranks are parts of one worker, as in FSDP. How they reduce their gradients is not seen."
         else:
-            yield "One worker has nobody to exchange with."
+            yield "A single worker does not exchange anything."
         if not description.find_notes("prior_steps"):
             yield "If the arrays have an axis of workers, give each worker's slice to a `Recorder` of its own."
         return

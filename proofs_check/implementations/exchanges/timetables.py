@@ -22,7 +22,7 @@ Progress = Callable[[int, int], None]
 
 
 class Evidence(NamedTuple):
-    """What each of T steps shows about each of K tensors, all bool[T, K]."""
+    """The evidence of each of T steps about each of K tensors, all bool[T, K]."""
 
     moved: np.ndarray
     kept: np.ndarray

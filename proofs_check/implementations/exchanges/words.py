@@ -229,7 +229,7 @@ def _describe_matrix(matrix: np.ndarray, error: float, *, with_gap: bool = True)
         graph = matrices.GRAPHS[named[0]]
     else:
         kind = "a graph" if np.array_equal(matrix != 0, matrix.T != 0) else "a directed graph"
-        graph = f"{kind} in which worker 0 receives from {list_some(others) if others else 'nobody'}"
+        graph = f"{kind} in which worker 0 receives from {list_some(others) if others else 'no other'}"
     weights = list(dict.fromkeys(f"{weight:.3g}" for weight in matrix[matrix != 0]))
     text = f"gossip on {graph}, with weights {list_some(weights, 4)}"
     if not matrices.keeps_mean(matrix, error):

@@ -12,9 +12,10 @@ from typing import Any
 
 import numpy as np
 
-from elastic_jax import base, compressors
-from elastic_jax._methods import given, roles
+from elastic_jax import base
+from elastic_jax._methods import given
 from elastic_jax.base import Algorithm
+from proofs_check.implementations import replay
 from proofs_check.implementations.exchanges import differences, report, servers, simulation, updates
 from proofs_check.implementations.exchanges.description import Description, fit
 from proofs_check.implementations.exchanges.differences import Outcome
@@ -25,7 +26,7 @@ UNCHECKED = "The workers' own optimiser was not checked"
 
 
 @dataclass(frozen=True, repr=False, eq=False)
-class Comparison(Finding):
+class Verdict(Finding):
     """The verdict on a watched job, with its description."""
 
     description: Description = field(kw_only=True)
@@ -45,7 +46,7 @@ class Comparison(Finding):
 
 def compare(
     description: Description, build: Callable[..., Algorithm], arguments: dict[str, Any], name: str | None = None
-) -> Comparison:
+) -> Verdict:
     """Return whether a job exchanges as a method does. The method's own `optimizer` and `step_size` are ignored.
 
     Raises:
@@ -82,7 +83,7 @@ def _compare_steps(
     if prior + 1 >= len(simulated.rows):
         return Outcome(doubts=[f"the recording begins after {prior} steps, too late to run the method that far"])
     first_rounds = fit(simulated.take(0, num_shown))
-    is_compressed = not all(map(compressors.is_identity, roles.parts(bound, compressors.Compressor)))
+    is_compressed = replay.is_compressed(algorithm)
     lines = [f"The method's {line[0].lower()}{line[1:]}" for line in report.describe_exchanges(first_rounds)]
     lines = [] if is_compressed else lines  # its small stand-ins for the tensors may be sent whole
     if simulated.is_random:
@@ -132,7 +133,7 @@ def _explain_no_exchange(description: Description, method: Description, outcome:
     return replace(outcome, doubts=["no step shows an exchange, since the workers are equal anyway"])
 
 
-def _conclude(description: Description, name: str, outcome: Outcome) -> Comparison:
+def _conclude(description: Description, name: str, outcome: Outcome) -> Verdict:
     noun = "round" if isinstance(description.job, Rounds) else "step"
     first = instead = None
     if outcome.differences:
@@ -146,7 +147,7 @@ def _conclude(description: Description, name: str, outcome: Outcome) -> Comparis
         unchecked = [UNCHECKED, *outcome.unchecked, *["tensors outside that optimiser, such as buffers"] * has_others]
         passed = f"Passed: the exchanges of all {description.num_steps} {noun}s agree with {name}"
         verdict, last = "agrees", f"{', but '.join([passed, *_list_caveats(description)])}. {', nor '.join(unchecked)}."
-    return Comparison(
+    return Verdict(
         verdict,
         [*report.as_lines(description, names_method=verdict != "agrees"), *outcome.lines, last],
         np.empty((0, 2)),
