@@ -536,7 +536,8 @@ def _unwrap(optimizer: Any, wrappers: tuple[Any, ...] = ()) -> Any:
 
 def _leave_out_outer(optimizers: list[Any], model: Any) -> list[Any]:
     """Return the first optimiser, and those that have further parameters of the model."""
-    kept, unheld = [], set(map(id, model.parameters()))
+    kept: list[Any] = []
+    unheld = set(map(id, model.parameters()))
     for optimizer in optimizers:
         if not kept or unheld & set(map(id, _list_params(optimizer))):
             kept.append(optimizer)

@@ -8,7 +8,7 @@ from proofs_check.implementations.exchanges import matrices, outer, words
 from proofs_check.implementations.exchanges.channels import Models, Parameters
 from proofs_check.implementations.exchanges.description import Description
 from proofs_check.implementations.exchanges.groups import Group
-from proofs_check.implementations.exchanges.recordings import Rounds
+from proofs_check.implementations.exchanges.recordings import Rounds, Steps
 
 CHANGED_GRADIENTS = "how the method changes the gradients"
 
@@ -75,6 +75,7 @@ def between_rounds(description: Description, job: Rounds, server: Group, shares:
                 if np.abs(used - shares[r]).max() > 1e-4:
                     found.differences.append((r, "it gives its clients other weights"))
             expected = replace(expected, outer=server.outer._replace(form=group.outer.form))
+        found.differences += _test_undetermined(group, expected, Models(job), delay=0)
         judged = _doubt_if_coarse(group, expected, description, is_late=job.lacks_starts)
         found.add(_compare_rules(judged, expected, job.num_workers, is_late=job.lacks_starts, delay=0))
         outcome.add(_name_group(found, group, description.trained, description))
@@ -126,11 +127,30 @@ def _compare_parameters(group: Group, other: Group, job: Description) -> Outcome
     if other.unexplained or other.undetermined:
         return Outcome(is_unexplained=True)
     outcome = Outcome(_compare_timetables(group, other, "parameters"))
+    if isinstance(job.job, Steps):
+        outcome.differences += _test_undetermined(group, other, Parameters(job.job), delay=1)
     group = _doubt_if_coarse(group, other, job, is_late=job.begins_late)
     outcome.add(_compare_rules(group, other, job.job.num_workers, is_late=job.begins_late, delay=1))
     if apart := np.flatnonzero(other.is_equal & ~group.is_equal[: len(other.is_equal)]).tolist():
         outcome.differences.append((apart[0] + 1, "its workers differ where the method's are equal"))
     return outcome
+
+
+def _test_undetermined(
+    group: Group, other: Group, channel: Parameters | Models, *, delay: int
+) -> list[tuple[int, str]]:
+    """Return the first exchange that rules out the method's matrix, although it does not determine the job's."""
+    if group.is_inside or group.mixes_earlier or other.mixes_earlier:
+        return []
+    expected = dict(zip(other.steps, other.matrices, strict=False))
+    previous = dict(zip(group.steps, [-1, *group.steps], strict=False))
+    columns = channel.tensors.columns(group.numbers)
+    for t in group.undetermined:
+        if (matrix := expected.get(t)) is not None:
+            sent, received, rounding, _ = channel.read(t, previous[t]).take(columns)
+            if np.any(np.abs(received - matrix @ sent) > rounding):
+                return [(t + delay, "the method's weights do not fit")]
+    return []
 
 
 def _doubt_if_coarse(group: Group, other: Group, job: Description, *, is_late: bool) -> Group:

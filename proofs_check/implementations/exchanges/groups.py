@@ -334,7 +334,8 @@ class _Matrices:
     def label(self, fit: mixing.Fit, exchange: Exchange) -> np.ndarray:
         """Return the simplest matrix that the fit does not rule out."""
         error = self.widen(fit.error)
-        for matrix in (*mixing.usual_means(exchange), *self.recent(exchange)):
+        means = sorted(mixing.usual_means(exchange), key=lambda mean: np.linalg.norm(mean - fit.matrix))
+        for matrix in (*means, *self.recent(exchange)):
             if np.abs(matrix - fit.matrix).max() <= error + self._errors.get(id(matrix), 0.0):
                 return self._known.setdefault((matrix.shape, matrix.tobytes()), matrix)
         matrix = mixing.simplify(fit.matrix, error)

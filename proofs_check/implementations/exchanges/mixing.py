@@ -21,6 +21,8 @@ CHANCE = 1e-4
 TYPICAL_ERROR = 0.3
 """Rounding errors have at most this root mean square, relative to their bound."""
 LARGEST_DENOMINATOR = 64
+MANY = 64
+"""For more senders, least squares is too slow to be tried without enough entries."""
 
 
 class Fit(NamedTuple):
@@ -46,36 +48,49 @@ def fit(
     """
     part = exchange.take(core)
     signal = np.ptp(part.sent, axis=0) / part.rounding
+    has_few_entries = len(signal) <= len(part.sent)
+    guessed = _guess(exchange, core, signal, known, is_scaled=is_scaled) if has_few_entries else None
+    if guessed and np.all(guessed.misfits[core] <= 1):
+        return guessed
+    if has_few_entries and len(part.sent) > MANY:  # some matrix fits
+        return Fit(usual_means(exchange)[0], np.ones(len(exchange.received)), np.inf, np.zeros(len(exchange.rounding)))
+
     # Rounding is biased in entries in which the workers differ by less. But all entries show whether anything fits.
     matrix, error = _solve(part, signal > 1)
     if error > COARSEST:
         matrix = _solve(part, signal >= 0)[0]
+    if error > COARSEST or not _is_confirmed(signal, num_unknowns=len(part.sent)):
+        error = np.inf
     factors = matrix.sum(1) if is_scaled else np.ones(len(matrix))
     with np.errstate(all="ignore"):
-        matrix = matrix / factors[:, None]
-    if not _is_confirmed(signal, num_unknowns=len(part.sent)):
-        error = np.inf
-    fitted = _test(exchange, matrix, factors, error)
-    if error <= COARSEST and np.all(fitted.misfits[core] <= 1):
+        fitted = _test(exchange, matrix / factors[:, None], factors, error)
+    fits = np.all(fitted.misfits[core] <= 1)
+    if error <= COARSEST and fits:
         return fitted
-
     if error > COARSEST and not is_scaled and (of_distinct := _fit_distinct_senders(exchange, core)):
         return of_distinct
+    guessed = _guess(exchange, core, signal, known, is_scaled=is_scaled)
+    return guessed if guessed and (not fits or np.all(guessed.misfits[core] <= 1)) else fitted
 
+
+def _guess(
+    exchange: Exchange, core: np.ndarray | slice, signal: np.ndarray, known: Sequence[np.ndarray], *, is_scaled: bool
+) -> Fit | None:
+    """Return the usual mean or the known matrix that fits most of the entries `core`, if it fits more than half."""
+    part = exchange.take(core)
     resolution = 1 / max(float(np.linalg.norm(signal[signal > 1])), 1e-30) if len(part.sent) > 1 else 0.0
     is_clear = len(part.sent) == 1 or (resolution <= COARSEST and _is_confirmed(signal, num_unknowns=is_scaled))
-    is_informative = signal > 1 if np.any(signal > 1) else signal >= 0
-    guesses = [*known, *usual_means(exchange)] if is_clear else known
     tried = [
-        _test(exchange, guess, _fit_factors(part, guess) if is_scaled else factors, resolution) for guess in guesses
+        _test(
+            exchange, guess, _fit_factors(part, guess) if is_scaled else np.ones(len(guess)), min(resolution, COARSEST)
+        )
+        for guess in ([*known, *usual_means(exchange)] if is_clear else known)
     ]
-    shares = [np.mean(each.misfits[core][is_informative] <= 1) for each in tried]
+    is_informative = signal > 1 if np.any(signal > 1) else signal >= 0
+    shares = [float(np.mean(each.misfits[core][is_informative] <= 1)) for each in tried]
+    best = [each for each, share in zip(tried, shares, strict=True) if share == max(shares) > 0.5]
     # Unclear data may still rule out all but one of the matrices that other steps have determined.
-    if tried and max(shares) > 0.5 and (is_clear or shares.count(max(shares)) == 1):
-        best = tried[int(np.argmax(shares))]
-        if max(shares) == 1 or not np.all(fitted.misfits[core] <= 1):
-            return best._replace(error=min(resolution, COARSEST))
-    return fitted if error <= COARSEST else fitted._replace(error=np.inf)
+    return min(best, key=lambda each: each.misfits[core].mean()) if best and (is_clear or len(best) == 1) else None
 
 
 def usual_means(exchange: Exchange) -> list[np.ndarray]:

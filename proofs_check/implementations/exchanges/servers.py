@@ -48,9 +48,7 @@ def compare(
     method = fit(simulated.take(0, len(simulated.rows)))
     group = method.parameters[0]
     if not group.steps or not group.is_equal.all():
-        raise ValueError(
-            f"{algorithm.name} does not have a server that combines models, so it cannot be compared with rounds"
-        )
+        raise ValueError(f"{algorithm.name} cannot be compared with rounds: no server combines its models")
 
     if group.unexplained:
         outcome = _replay(description, job, partial(server, num_workers=1), shares)

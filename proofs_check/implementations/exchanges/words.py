@@ -156,8 +156,9 @@ def _describe_server(group: Group, rounds: Rounds) -> str:
         weights = f"in round {fitted[0][0]} they are {_list_weights(fitted[0][1])}"
         return f"the start plus a weighted sum of the clients' changes; the weights sum to {sums}, and {weights}"
     kind = matrices.name_weights(group, rounds)
-    if kind == "sizes" and not any(np.ptp(sizes) for sizes in rounds.sizes):
-        return "the mean; the sizes are equal, so they do not show whether it is weighted by size"
+    if kind == "sizes" and all(is_equal for *_, is_equal in matrices.compare_weights(group, rounds)):
+        reason = "rounding hides" if any(map(np.ptp, rounds.sizes)) else "the sizes are equal, so they do not show"
+        return f"the mean; {reason} whether it is weighted by size"
     if kind == "sizes":
         return "the mean, weighted by size"
     r, row = next((r, row) for r, row, is_by_size, _ in matrices.compare_weights(group, rounds) if not is_by_size)

@@ -140,6 +140,15 @@ def test_averaged_updates_are_ddp_only_for_a_linear_optimiser(tmp_path):
     assert "Undecided: one of" in str(check_job(jobs.run(tmp_path / "run", jobs.averaged(1)), ej.presets.ddp))
 
 
+def test_a_sample_that_determines_no_weights_can_rule_some_out(tmp_path):
+    def median(_name, _start, models, _sizes):
+        return np.median(models, axis=0)
+
+    jobs.federated(tmp_path / "run", median, sizes=range(10, 210), num_sampled=150, num_rounds=3)
+    found = jobs.check(tmp_path / "run", "--algorithm", "FedAvg")
+    assert (found["verdict"], found["exchanges"][0]["undetermined_steps"]) == ("differs", [0, 1, 2])
+
+
 def test_workers_that_never_differ_do_not_pass(tmp_path):
     folder = jobs.run(tmp_path / "alone", jobs.outer(8), n=1)
     content = (folder / "rank0.rec").read_bytes().replace(b'"num_workers":1', b'"num_workers":2')

@@ -421,6 +421,13 @@ def test_other_servers(tmp_path, server, words):
     assert words in jobs.check(tmp_path / "run")["text"]
 
 
+@pytest.mark.parametrize("is_weighted", [True, False])
+def test_more_clients_than_entries(tmp_path, is_weighted):
+    server = jobs.by_size if is_weighted else lambda _name, _start, models, _sizes: models.mean(0)
+    jobs.federated(tmp_path / "run", server, sizes=range(10, 210), num_sampled=150, num_rounds=3)
+    assert ("the mean, weighted by size" if is_weighted else "the plain mean") in jobs.check(tmp_path / "run")["text"]
+
+
 def test_equal_sizes_do_not_show_the_weighting(tmp_path):
     jobs.federated(tmp_path / "run", jobs.by_size, sizes=[7] * 5)
     assert "do not show whether it is weighted by size" in jobs.check(tmp_path / "run")["text"]
