@@ -84,7 +84,7 @@ def check_job(flags: Check) -> tuple[dict[str, Any], int]:
     def call(arguments: dict[str, Any], oracle: Any, **fixed: Any) -> Any:
         return by_name.call(partial(build, oracle), arguments, what=name, **fixed)
 
-    recording = rank_files.load(flags.what, ("grads",)) if rank_files.is_recording(flags.what) else None
+    recording = rank_files.load_for_method(flags.what, bound) if rank_files.is_recording(flags.what) else None
     for key, value in bound.items():
         if isinstance(value, by_name.OfUpdates):
             bound[key] = value.at(len(recording.ranks[0]) if recording else jobs.load(flags.what).num_steps)

@@ -37,7 +37,7 @@ def check_job(source: str | Path | Mapping[str, Any], build: Callable[..., Algor
             to replay the method's steps.
     """
     if not isinstance(source, Mapping) and rank_files.is_recording(source):
-        recording = rank_files.load(source, ("grads",))
+        recording = rank_files.load_for_method(source, {*getattr(build, "keywords", ()), *arguments})
         if recording.kind != "grads":
             return _verdicts.compare(_description.describe(recording), build, arguments)
     job = jobs.load(source)

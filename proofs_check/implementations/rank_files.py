@@ -4,7 +4,7 @@ import json
 import math
 import re
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
@@ -144,6 +144,12 @@ def load(source: str | Path, kinds: Sequence[str] = tuple(NOUNS)) -> Recording:
             unrelated.append(earlier[0].name)
     restarts = np.cumsum(lengths, dtype=int).tolist()
     return Recording(kind, job[0].num_workers, ranks, restarts, bool(unrelated), warnings)
+
+
+def load_for_method(source: str | Path, arguments: Collection[str]) -> Recording:
+    """Open a recording for a method with arguments of these names. Gradients come first if it has an optimiser."""
+    has_optimizer = "optimizer" in arguments or "step_size" in arguments
+    return load(source, ("grads",) if has_optimizer else ("step", "round"))
 
 
 def group_by_worker(ranks: Sequence[Sequence[Record]]) -> list[list[int]]:

@@ -12,6 +12,7 @@ import watched_jobs as jobs
 from commands import exit_status
 
 import elastic_jax as ej
+from elastic_jax.recorder import Recorder
 from proofs_check import check_job
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("as_users_run")]
@@ -147,6 +148,20 @@ def test_a_sample_that_determines_no_weights_can_rule_some_out(tmp_path):
     jobs.federated(tmp_path / "run", median, sizes=range(10, 210), num_sampled=150, num_rounds=3)
     found = jobs.check(tmp_path / "run", "--algorithm", "FedAvg")
     assert (found["verdict"], found["exchanges"][0]["undetermined_steps"]) == ("differs", [0, 1, 2])
+
+
+def test_a_job_with_both_kinds_of_records_is_replayed_if_its_optimiser_is_given(tmp_path):
+    random = np.random.default_rng(0)
+    rows, recorders = np.ones((2, 32)), [Recorder(tmp_path / "run", rank=rank, num_workers=2) for rank in range(2)]
+    for t in range(9):
+        grads = random.normal(size=rows.shape)
+        for recorder, row, grad in zip(recorders, rows, grads, strict=True):
+            recorder.record(row, grad)
+            recorder.record_step(row, row - 0.3 * grad)
+        rows = np.tile((rows - 0.3 * grads).mean(0), (2, 1)) if t % 4 == 3 else rows - 0.3 * grads
+    flags = "--algorithm", "local_sgd", "--set", "period=4"
+    assert jobs.check(tmp_path / "run", *flags)["lines"][-1].startswith("Passed: the exchanges")
+    assert jobs.check(tmp_path / "run", *flags, "step_size=0.3")["lines"][-1].startswith("Passed: all 9 steps")
 
 
 def test_workers_that_never_differ_do_not_pass(tmp_path):
