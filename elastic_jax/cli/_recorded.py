@@ -21,7 +21,7 @@ from elastic_jax._io import texts, units
 from elastic_jax._reports.console import page
 from elastic_jax.cli import _statements
 from proofs_check import implementations, page as pages, recorded, report
-from proofs_check.implementations import jobs, rank_files
+from proofs_check.implementations import gradients, jobs, rank_files
 from proofs_check.implementations.exchanges import description, report as job_report, verdicts
 from proofs_check.recorded import own_statement, shown
 
@@ -98,7 +98,8 @@ def check_job(flags: Check) -> tuple[dict[str, Any], int]:
             finding = verdicts.compare(described, lambda oracle, **arguments: call(arguments, oracle), bound, name)
     else:
         with console.status("Replaying the gradients"):
-            finding = implementations.check_job(flags.what, partial(call, bound))
+            job = jobs.load(flags.what)
+            finding = gradients.check(job, partial(call, bound, num_workers=job.num_rows))
     console.print(Text(texts.visible(str(finding))), soft_wrap=True)
     if flags.html is not None:
         finding.write_page(flags.html)

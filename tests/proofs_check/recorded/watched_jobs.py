@@ -151,6 +151,7 @@ def by_size(_name, _start, models, sizes):
 def check(folder, *flags):
     """Return the JSON of `elastic-jax check`, with its exit status and its lines as one text."""
     output = folder.with_name(f"{folder.name}.json")
+    output.unlink(missing_ok=True)
     status = exit_status("check", folder, "--json", output, *flags)
     found = json.loads(output.read_text(encoding="utf-8"))
     return found | {"status": status, "text": "\n".join([*found["warnings"], *found["lines"]])}
