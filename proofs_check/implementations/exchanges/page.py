@@ -7,7 +7,7 @@ import numpy as np
 
 from elastic_jax import figures
 from proofs_check.implementations import pages
-from proofs_check.implementations.exchanges import matrices, report
+from proofs_check.implementations.exchanges import matrices, outer, report
 from proofs_check.implementations.exchanges.description import Description
 from proofs_check.implementations.exchanges.groups import Group
 from proofs_check.implementations.exchanges.recordings import Rounds
@@ -49,13 +49,15 @@ def _draw_exchanges(axis: Any, description: Description) -> None:
 
 def _draw_matrix(axis: Any, description: Description) -> None:
     job, n = description.job, description.job.num_workers
-    for kind, group in _name_groups(description):
+    for kind, group in sorted(_name_groups(description), key=lambda each: each[0] == "buffers"):
         found = _find_matrix(group, description)
         if found is None:
             continue
         matrix, title = found
         largest = np.abs(matrix).max()
-        image = axis.imshow(matrix, cmap="RdBu", vmin=-2.2 * largest, vmax=2.2 * largest, aspect="auto")
+        image = axis.imshow(
+            matrix, cmap="RdBu", vmin=-2.2 * largest, vmax=2.2 * largest, aspect="auto", interpolation="nearest"
+        )
         if max(matrix.shape) <= MOST_LABELLED:
             for (row, column), weight in np.ndenumerate(matrix):
                 axis.text(column, row, f"{weight:.2g}", ha="center", va="center", fontsize="small")
@@ -63,8 +65,7 @@ def _draw_matrix(axis: Any, description: Description) -> None:
             axis.figure.colorbar(
                 image, ax=axis, boundaries=np.linspace(min(matrix.min(), 0), largest, 33), format="%.2g"
             )
-        is_by_round = isinstance(job, Rounds) and not group.outer
-        axis.set(title=title.format(kind), xlabel="sender", ylabel="round" if is_by_round else "receiver")
+        axis.set(title=title.format(kind), xlabel="sender", ylabel="round" if isinstance(job, Rounds) else "receiver")
         axis.locator_params(integer=True, nbins=min(n, MOST_LABELLED))
         axis.grid(visible=False)
         return
@@ -74,23 +75,22 @@ def _draw_matrix(axis: Any, description: Description) -> None:
 def _find_matrix(group: Group, description: Description) -> tuple[np.ndarray, str] | None:
     """Return the matrix that shows a group's exchange best, and its title with a gap for the kind of tensors."""
     job, n = description.job, description.job.num_workers
-    if group.outer:
-        weights = group.outer.form.weights
-        if weights == "sizes":
-            return None
-        matrix = (
-            np.eye(n) if weights == "own" else np.tile(np.full(n, 1 / n) if weights == "equal" else weights, (n, 1))
-        )
-        return matrix, "Weights of the changes in the outer step"
-    if not (counted := matrices.count(group.matrices)):
+    weights = group.outer.form.weights if group.outer else None
+    counted = matrices.count(group.matrices)
+    if not (weights or counted):
         return None
-    if not isinstance(job, Rounds):
-        return counted[0][0], "Mixing of {}" + f", commonest of {len(counted)}" * (len(counted) > 1)
-    rows = np.zeros((description.num_steps, n))
-    for r, row in zip(group.steps, group.matrices, strict=True):
-        if row is not None:
-            rows[r] = report.spread_out(row, job.clients[r] or [*range(row.size)], n)
-    return rows, "Weights of the clients"
+    if isinstance(job, Rounds):
+        rows = np.zeros((description.num_steps, n))
+        for place, r in enumerate(group.steps):
+            sizes = job.sizes[r]
+            row = outer.client_weights(weights, len(sizes), sizes)[None] if weights else group.matrices[place]
+            if row is not None:
+                rows[r] = report.spread_out(row, job.clients[r] or [*range(len(sizes))], n)
+        return rows, "Weights of the clients"
+    if weights:
+        matrix = np.eye(n) if weights == "own" else np.tile(outer.client_weights(weights, n, None), (n, 1))
+        return matrix, "Weights of the changes in the outer step"
+    return counted[0][0], "Mixing of {}" + f", commonest of {len(counted)}" * (len(counted) > 1)
 
 
 def _draw_step_sizes(axis: Any, description: Description) -> None:

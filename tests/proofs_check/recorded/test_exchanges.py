@@ -418,7 +418,8 @@ def test_sampled_clients_weighted_by_size(tmp_path, label, dtype):
 )
 def test_other_servers(tmp_path, server, words):
     jobs.federated(tmp_path / "run", server, num_sampled=3)
-    assert words in jobs.check(tmp_path / "run")["text"]
+    assert words in jobs.check(tmp_path / "run", "--html", tmp_path / "run.html")["text"]
+    assert ("Weights of the clients" in (tmp_path / "run.html").read_text(encoding="utf-8")) == (words != "unexplained")
 
 
 @pytest.mark.parametrize("is_weighted", [True, False])
