@@ -88,7 +88,7 @@ import optax
 from jax import Array
 
 from elastic_jax import _engine, keys, stacked
-from elastic_jax._core import arguments, descriptions
+from elastic_jax._core import arguments, descriptions, skips
 from elastic_jax._core.tracing import counting, or_usual_keys, replaced_oracle, traced_once
 
 PyTree: TypeAlias = Any
@@ -604,6 +604,10 @@ def bind(
     Each function receives only the arguments that its signature names, out of `oracle`,
     `num_workers` and `given`.
 
+    If `optimizer` can skip a gradient, as `optax.apply_if_finite` does, and the step
+    keeps gradients in its state, then a skipped gradient undoes the whole step. Its `Info`
+    then has losses of NaN, and gradients, updates, weights, bits and seconds of 0.
+
     Args:
         functions: the variant's `init`, `step`, `global_params` and
             `consistency_bound`.
@@ -646,6 +650,7 @@ def bind(
         extra_cost or _first_declaration(given, "extra_cost"),
     )
     return algorithm._replace(
+        step=skips.guard(init, step, global_params, algorithm.name),
         variant=_module_name(algorithm),
         arguments=descriptions.Arguments(hyper_parameters(algorithm)),
         asked=descriptions.Arguments(asked or {}),

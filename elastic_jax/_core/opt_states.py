@@ -8,6 +8,7 @@ Some states are reset during the run, and other states skip steps. So their rand
 must differ, and their schedules must follow the steps of the run.
 """
 
+import itertools
 from collections.abc import Callable, Iterator
 from functools import lru_cache, partial
 from typing import Any, NamedTuple, TypeAlias
@@ -16,6 +17,7 @@ import jax
 import jax.numpy as jnp
 import optax
 from jax import Array, lax
+from jax.tree_util import DictKey, GetAttrKey
 
 from elastic_jax import _engine
 from elastic_jax._core import arguments, arrays, products, pytrees
@@ -163,8 +165,40 @@ def _are_named_hyperparams(states: PyTree) -> tuple[bool, ...]:
 
     `optax.inject_hyperparams` keeps its values in such a field.
     """
-    field = jax.tree_util.GetAttrKey("hyperparams")
-    return tuple(field in path for path, _ in jax.tree.leaves_with_path(states))
+    return are_in(states, "hyperparams")
+
+
+def are_in(states: PyTree, *fields: str) -> tuple[bool, ...]:
+    """Return for each leaf of optimiser states whether it is in one of these fields.
+
+    The entry "should_skip" of a dict counts as a field, since optax keeps it there.
+    """
+    keys = [(DictKey if field == "should_skip" else GetAttrKey)(field) for field in fields]
+    return tuple(any(key in path for key in keys) for path, _ in jax.tree.leaves_with_path(states))
+
+
+def leaves_in(states: PyTree, *fields: str) -> list[Any]:
+    """Return the leaves of optimiser states that are in one of these fields."""
+    return list(itertools.compress(jax.tree.leaves(states), are_in(states, *fields)))
+
+
+def replace_states(old_states: PyTree, new_states: PyTree) -> PyTree:
+    """Return `new_states`, with the fields of `old_states` that outlast a reset.
+
+    These are the hyper-parameters, which a user may have set by hand, and the total
+    number of skipped gradients.
+    """
+    leaves, treedef = jax.tree.flatten(new_states)
+    are_lasting = are_in(old_states, "hyperparams", "total_notfinite")
+    choices = zip(are_lasting, jax.tree.leaves(old_states), leaves, strict=True)
+    return jax.tree.unflatten(treedef, [old if is_lasting else new for is_lasting, old, new in choices])
+
+
+def reset_optimizers(
+    optimizer: optax.GradientTransformation, states: PyTree, local_params: PyTree, key: Array
+) -> PyTree:
+    """Return fresh states [n, ...] in place of `states`; see `replace_states`."""
+    return replace_states(states, init_optimizers(optimizer, local_params, key))
 
 
 def split_hyperparams(

@@ -29,8 +29,21 @@ def call(function: Callable[..., PyTree], *args: PyTree, out: PyTree = None) -> 
     """
     if explicit := jax.tree.leaves(in_types(args)):
         out = NamedSharding(explicit[0].mesh, PartitionSpec()) if out is None else out
-        return jax.sharding.auto_axes(function, out_sharding=out)(*args)
+        return jax.sharding.auto_axes(function, axes=explicit[0].mesh.explicit_axes, out_sharding=out)(*args)
     return function(*args) if out is None else jax.lax.with_sharding_constraint(function(*args), out)
+
+
+def for_callbacks(function: Callable[..., PyTree]) -> Callable[..., PyTree]:
+    """Return a function of replicated values in a form in which it may call the host.
+
+    JAX refuses callbacks in a `shard_map` that leaves some axes to the compiler. There,
+    the function runs in a second `shard_map` over those axes.
+    """
+    mesh = jax.sharding.get_abstract_mesh()
+    others = {*mesh.axis_names} - {*mesh.manual_axes}
+    if not (mesh.manual_axes and others):
+        return function
+    return jax.shard_map(function, axis_names=others, in_specs=PartitionSpec(), out_specs=PartitionSpec())
 
 
 def like_rows(tree: PyTree, rows: PyTree) -> PyTree:

@@ -185,6 +185,39 @@ def not_intercepted() -> Iterator[None]:
         _is_intercepted.reset(token)
 
 
+def only_on_one_device(flag: jax.Array) -> jax.Array:
+    """Return `flag`, bool[...], in a program for one device, and False in any other.
+
+    Tracing does not show the number of devices, which `out_shardings` or a later
+    operation may decide. If the installed JAX does not tell it when the program is
+    lowered, all its devices count.
+    """
+    try:
+        primitive = _one_device_primitive()
+    except (ImportError, AttributeError):
+        return flag & (jax.device_count() == 1)
+    result: jax.Array = primitive.bind(flag)
+    return result
+
+
+@functools.cache
+def _one_device_primitive() -> Any:
+    from jax.extend.core import Primitive  # imported here, so that a release without them breaks only this function
+    from jax.interpreters import batching, mlir
+
+    def lower(context: Any, flag: Any) -> Any:
+        axes = context.module_context.axis_context
+        num_devices = axes.mesh.size if hasattr(axes, "mesh") else getattr(axes, "num_devices", jax.device_count())
+        return mlir.lower_fun(lambda flag: flag & (num_devices == 1), multiple_results=False)(context, flag)
+
+    primitive = Primitive("only_on_one_device")
+    primitive.def_impl(lambda flag: flag)
+    primitive.def_abstract_eval(lambda flag: flag)
+    batching.defvectorized(primitive)
+    mlir.register_lowering(primitive, lower)
+    return primitive
+
+
 def sparse_product(rows: tuple[jax.Array, jax.Array, jax.Array], dense: jax.Array) -> jax.Array:
     """Return A @ dense, [r, k], for `dense` [c, k].
 

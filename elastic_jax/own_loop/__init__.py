@@ -11,7 +11,7 @@ See docs/own_loop.md for a guide.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
 from typing import Any, cast
@@ -23,14 +23,16 @@ import optax
 from jax import Array
 
 from elastic_jax import optimizers, stacked
-from elastic_jax._core import arguments, shardings, tied
-from elastic_jax._methods import given, stored
+from elastic_jax._core import arguments, pytrees, shardings, tied
+from elastic_jax._engine.jax_internals import Tracer
+from elastic_jax._methods import given, idle_training, stored
 from elastic_jax.base import Algorithm, Params, PyTree
-from elastic_jax.own_loop._stepping import (
+from elastic_jax.own_loop import _samples, _state
+from elastic_jax.own_loop._state import (
     State as State,
-    Stepper,
-    without_variables,
+    without_variables as without_variables,
 )
+from elastic_jax.own_loop._stepping import Stepper
 
 
 def as_optax(
@@ -61,7 +63,8 @@ def as_optax(
         check_params: whether `update` fails if `params` are not the result of the
             previous update. The check compares 64 entries of each row of each leaf.
             Under `jit` the check needs a host callback, so JAX can neither export the
-            program nor keep it in the compilation cache.
+            program nor keep it in the compilation cache. A program for several devices
+            cannot fail safely, so it logs the error and returns NaN updates.
         **build_arguments: the arguments of `build` except the oracle, such as
             `num_workers` and `optimizer`.
 
@@ -70,7 +73,12 @@ def as_optax(
             computes views from gradients of the same step. With `axis_name`, a method
             with idle workers is refused too. If the method's arguments fit only your
             own parameters, as fragments chosen by name do, `replicate` and `init` raise
-            the error instead.
+            the error instead. `update` raises it for a state that was made for another
+            number of workers.
+
+    Warns:
+        UserWarning: in `init`, if the method resets `optax.MultiSteps` before it can
+            apply an update. See `Transformation` for the other warnings.
 
     Example:
         >>> import jax.numpy as jnp, optax
@@ -112,8 +120,13 @@ def as_optax(
 class Transformation(optax.GradientTransformationExtraArgs):
     """The optax transformation that `as_optax` returns, with methods to read its state.
 
-    The methods also accept the `opt_state` of an `nnx.Optimizer`, and an `opt_state`
-    that is replicated for pmap.
+    The methods also accept the state of wrappers around the transformation, such as
+    `optax.MultiSteps` and `optax.apply_if_finite`, the `opt_state` of an `nnx.Optimizer`,
+    and an `opt_state` that is replicated for pmap.
+
+    Outside `jit`, the three methods that return parameters warn as `run.run` does after
+    its last step: if a schedule has ended early, or if half precision has rounded most
+    updates away. Each warning is given once.
     """
 
     @property
@@ -144,15 +157,15 @@ class Transformation(optax.GradientTransformationExtraArgs):
         Depending on the method, x_t is the mean over workers, the server's parameters,
         or a virtual iterate.
         """
-        return _read(_global_params, self.algorithm, self._field(opt_state, "variant"))
+        return self._read_params(_global_params, opt_state)
 
     def model_params(self, opt_state: PyTree) -> Params:
         """Return the parameters to evaluate, [...], like `run.Result.model_params`."""
-        return _read(_model_params, self.algorithm, self._field(opt_state, "variant"))
+        return self._read_params(_model_params, opt_state)
 
     def stored_params(self, opt_state: PyTree) -> Params:
         """Return the parameters to export, [...], like `run.Result.stored_params`."""
-        return _read(_stored_params, self.algorithm, self._field(opt_state, "variant"))
+        return self._read_params(_stored_params, opt_state)
 
     def bits_sent(self, opt_state: PyTree) -> Array:
         """Return the bits that each row's worker sent in the last step, float32[k]."""
@@ -173,13 +186,37 @@ class Transformation(optax.GradientTransformationExtraArgs):
     def _stepper(self) -> Stepper:
         return cast(Any, self.init).__self__
 
+    def _read_params(self, read: Callable[[Algorithm, PyTree], Params], opt_state: PyTree) -> Params:
+        variant = self._field(opt_state, "variant")
+        params = _read(read, self.algorithm, variant)
+        if not any(isinstance(leaf, Tracer) for leaf in jax.tree.leaves(params)):
+            self._stepper.warn_once("rounding", self._rounding_warnings(opt_state, variant, params), stacklevel=3)
+            self._stepper.warn_once("schedule", self._schedule_warnings(opt_state, variant), stacklevel=3)
+        return params
+
+    def _schedule_warnings(self, opt_state: PyTree, variant: PyTree) -> Iterator[str]:
+        yield from idle_training.schedule_warnings(self.algorithm, variant, int(self._field(opt_state, "num_steps")))
+
+    def _rounding_warnings(self, opt_state: PyTree, variant: PyTree, params: Params) -> Iterator[str]:
+        """Yield the warning of `run.run` about half precision, from a sample of the start."""
+        if all(leaf.dtype.itemsize >= 4 for leaf in jax.tree.leaves(params)):
+            return
+        num_steps = int(self._field(opt_state, "num_steps"))
+        if not num_steps or any(idle_training.short_run_warnings(self.algorithm, params, num_steps)):
+            return  # the model is not meant to have moved yet
+        sizes = np.array([leaf.size for leaf in jax.tree.leaves(params)])
+
+        def fraction_moved(indices: list[int]) -> float:
+            samples = self._field(opt_state, "samples")
+            fractions = np.asarray(_read(_fractions_moved, self.algorithm, (samples, variant)))
+            return float(np.average(fractions[indices], weights=sizes[indices]))
+
+        is_served = stored.model(variant, params) is not params
+        shapes = pytrees.shapes(params)
+        yield from idle_training.rounding_warnings(self.algorithm, shapes, fraction_moved, is_served=is_served)
+
     def _field(self, opt_state: PyTree, name: str) -> Any:
-        state = without_variables(opt_state)
-        if not isinstance(state, State):
-            raise TypeError(
-                f"opt_state is a {type(state).__name__}; it must be the state of tx itself. Transformations that are "
-                "chained around tx see all workers as one model, and belong in `as_optax(..., optimizer=)`"
-            )
+        state = _state.find(opt_state)
         if np.ndim(state.num_steps) and self._stepper.axis_name is None:
             raise ValueError("opt_state holds several runs; select one, or read all by `jax.vmap` of this method")
         value = getattr(state, name)
@@ -195,6 +232,11 @@ def _read(read: Callable[[Algorithm, PyTree], PyTree], algorithm: Algorithm, sta
 
 def _first_copy(_: Algorithm, copies: PyTree) -> PyTree:
     return stacked.first(copies)
+
+
+def _fractions_moved(algorithm: Algorithm, samples_and_state: tuple[Array, PyTree]) -> Array:
+    samples, state = samples_and_state
+    return _samples.fractions_moved(samples, stored.model(state, algorithm.global_params(state)))
 
 
 def _global_params(algorithm: Algorithm, state: PyTree) -> Params:

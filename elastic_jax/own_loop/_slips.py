@@ -6,7 +6,7 @@ outside the transformation.
 
 from __future__ import annotations
 
-import math
+import logging
 from functools import partial
 
 import jax
@@ -14,8 +14,10 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
-from elastic_jax._core import pytrees
+from elastic_jax._core import pytrees, shardings
+from elastic_jax._engine.jax_internals import only_on_one_device
 from elastic_jax.base import PyTree
+from elastic_jax.own_loop import _samples
 
 UNEQUAL_ROWS = (
     "the workers do not start from the same parameters, or not from those that `tx.init` got. Initialise or load one "
@@ -33,35 +35,35 @@ def has_equal_rows(rows: PyTree) -> Array:
     return ~jnp.any(jnp.stack([jnp.any(jnp.abs(leaf - leaf[:1]) > 0) for leaf in jax.tree.leaves(rows)]))
 
 
-def sample(rows: PyTree) -> Array:
-    """Return 64 entries of each row of each leaf, float32[leaves, k, 64].
-
-    Comparing all entries would need a copy of the views.
-    """
-
-    def of_leaf(leaf: Array) -> Array:
-        size = math.prod(leaf.shape[1:])
-        if size <= 1:
-            return jnp.zeros((len(leaf), 64), leaf.dtype) + leaf.reshape(len(leaf), size).sum(axis=1, keepdims=True)
-        # multiples of the golden ratio, unlike a stride, do not stay in one column
-        places = np.arange(64) % size if size <= 64 else (np.arange(64) * 0.618034 % 1 * size).astype(int)
-        return leaf[:, *np.unravel_index(places, leaf.shape[1:])]
-
-    return jnp.stack([of_leaf(leaf).astype(jnp.float32) for leaf in jax.tree.leaves(rows)])
-
-
-def spoil_if(is_changed: Array, updates: PyTree, num_steps: Array, *, raises: bool) -> PyTree:
+def spoil_if(is_changed: Array, updates: PyTree, num_steps: Array, *, reports: bool) -> PyTree:
     """Return the updates, or NaN if `is_changed`.
 
-    With `raises`, the compiled program also fails with an error message in that case.
+    With `reports`, the compiled program also says why. It fails with an error if it runs
+    on one device. On several it logs the message, since the others would wait for the
+    one that has failed, until XLA aborts the process.
 
     The result depends on the comparison, so XLA reads the parameters before it
     overwrites them, and needs no copy.
     """
-    if raises:  # unlike other callbacks, a pure one does not slow down each call
-        refuse = partial(jax.pure_callback, refuse_changed, jax.ShapeDtypeStruct((), bool), vmap_method="sequential")
-        is_changed |= lax.cond(is_changed, lambda: refuse(is_changed, num_steps), lambda: False)
+
+    def report(is_changed: Array, num_steps: Array) -> Array:
+        # unlike other callbacks, a pure one does not slow down each call
+        call = partial(jax.pure_callback, _raise_or_log, jax.ShapeDtypeStruct((), bool), vmap_method="sequential")
+        return lax.cond(is_changed, lambda: call(is_changed, only_on_one_device(is_changed), num_steps), lambda: False)
+
+    if reports:
+        is_changed |= shardings.for_callbacks(report)(is_changed, num_steps)
     return jax.tree.map(lambda leaf: jnp.where(is_changed, jnp.nan, leaf), updates)
+
+
+def _raise_or_log(is_changed: Array, raises: Array, num_steps: Array) -> Array:
+    try:
+        return refuse_changed(is_changed, num_steps)
+    except ValueError as error:
+        if raises:
+            raise
+        logging.getLogger("elastic_jax").error("as_optax returns NaN updates, since %s", error)
+        return is_changed
 
 
 def refuse_changed(is_changed: Array, num_steps: Array) -> Array:
@@ -74,16 +76,16 @@ def refuse_changed(is_changed: Array, num_steps: Array) -> Array:
 def differ(params: PyTree, samples: Array, axis_name: str | None) -> Array:
     """Return whether `params` differ from the views by more than rounding.
 
-    The tolerance covers the rounding of p + (v - p), and of v itself. `samples`,
-    float32[2, leaves, k, 64], holds the sampled entries of the current views and of the
-    previous views.
+    The tolerance covers the rounding of p + (v - p), and of v itself. `samples` is the
+    field of the state.
     """
     if axis_name is None:
-        found = sample(params)
+        found = _samples.take(params)
     else:  # of all devices, since one that began with other parameters has a state that fits them
-        found = lax.all_gather(sample(pytrees.batch_of_one(params)), axis_name, axis=1, tiled=True, to="invarying")
+        own = _samples.take(pytrees.batch_of_one(params))
+        found = lax.all_gather(own, axis_name, axis=1, tiled=True, to="invarying")
     types = [jnp.finfo(leaf.dtype) for leaf in jax.tree.leaves(params)]
     eps = np.array([float(each.eps) + 2**-19 for each in types], np.float32)
     tiny = np.array([max(float(each.tiny), 2**-126) for each in types], np.float32)  # less is flushed to 0
-    allowed = eps * jnp.abs(samples).max(axis=(0, 2, 3)) + tiny
+    allowed = eps * _samples.magnitudes(samples) + tiny
     return jnp.any(jnp.abs(found - samples[0]).max(axis=(1, 2)) > allowed)

@@ -1,44 +1,26 @@
-"""The state of `as_optax`, and its functions `init` and `update`."""
+"""The functions `init` and `update` of `as_optax`."""
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Callable
+import warnings
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
 import jax
 import jax.numpy as jnp
 from jax import Array, lax
 
 from elastic_jax import base, stacked
-from elastic_jax._core import arguments, arrays, pytrees, shardings
+from elastic_jax._core import arguments, pytrees, shardings, tied
 from elastic_jax._engine.jax_internals import Tracer
-from elastic_jax._methods import given
+from elastic_jax._methods import given, idle_training
 from elastic_jax.base import Algorithm, Oracle, Params, PyTree
 from elastic_jax.metrics import Moment
-from elastic_jax.own_loop import _slips
+from elastic_jax.own_loop import _samples, _slips, _state
+from elastic_jax.own_loop._state import State, without_variables
 from elastic_jax.run._start import first_state, init_key, moment_of
-
-
-class State(NamedTuple):
-    """The `opt_state` of `as_optax`, a tree of arrays.
-
-    Read it with the methods of `Transformation`.
-    """
-
-    num_steps: Array
-    variant: PyTree
-    """The variant's state."""
-    workers: Array
-    bits_sent: Array
-    staleness: Array
-    elapsed: Array
-    samples: Array
-    """float32[2, leaves, k, 64]. Sampled entries of the next and the previous views."""
-    observed: PyTree
-    """The records of `proofs_check.checked`; () if the run is not checked."""
 
 
 class _Observer(Protocol):
@@ -65,6 +47,8 @@ class Stepper:
     observer: _Observer | None = None
     traced: dict[str, int] = field(default_factory=dict)
     """A cache for the number of rows k, filled once a step has been traced."""
+    warned: set[str] = field(default_factory=set)
+    """The topics of the warnings that were given."""
 
     def needs(self, params: Params) -> given.Needs:
         """Return what a step needs for parameters [...]."""
@@ -76,14 +60,24 @@ class Stepper:
         self.traced["num_rows"] = needs.num_rows
         return needs
 
+    def warn_once(self, topic: str, reasons: Iterable[str], *, stacklevel: int) -> None:
+        """Warn of the first reason, unless this transformation has warned of `topic`."""
+        if topic not in self.warned and (reason := next(iter(reasons), None)):
+            self.warned.add(topic)
+            warnings.warn(reason, UserWarning, stacklevel=stacklevel + 1)
+
     def init(self, params: PyTree) -> State:
         """Return the state for the first views."""
         params = arguments.float_params("params", without_variables(params), is_copied=False)
         start = partial(shardings.call, self._start)
         if self.axis_name is not None:
+            tied.warn_if_tied(params, stacklevel=2)
+            self.warn_once("accumulation", idle_training.accumulation_warnings(self.algorithm, params), stacklevel=2)
             return jax.jit(start)(params)
 
         self._check_worker_axis(params)
+        reasons = idle_training.accumulation_warnings(self.algorithm, pytrees.row_shapes(params))
+        self.warn_once("accumulation", reasons, stacklevel=2)
         are_equal = jax.jit(partial(shardings.call, _slips.has_equal_rows))(params)
         if not isinstance(are_equal, Tracer) and not are_equal:  # otherwise the first update notices it
             raise ValueError(_slips.UNEQUAL_ROWS)
@@ -97,6 +91,8 @@ class Stepper:
         del extra_args
         if params is None:
             raise ValueError("params is None; call tx.update(grads, opt_state, params)")
+        if len(jax.tree.leaves(params)) > len(jax.tree.leaves(grads)):
+            params = _trained_part(grads, params)
         inputs = *without_variables((grads, state, params)), value
         is_traced = any(isinstance(leaf, Tracer) for leaf in jax.tree.leaves(inputs))
         updates, new_state, is_changed = _advance(self, is_traced, *inputs)
@@ -114,9 +110,9 @@ class Stepper:
         t = state.num_steps
         k = len(state.workers)
         key = base.step_key(self.make_key(), t)
-        x = jax.eval_shape(self.algorithm.global_params, state.variant)
+        x = self._check_state(state, params)
         data = self._gather(grads, losses, params, x)
-        old, observed = _unpack((state.variant, state.observed), jax.eval_shape(self._begin, x))
+        old, observed = _state.unpack((state.variant, state.observed), jax.eval_shape(self._begin, x))
 
         if self.observer:  # checks use the views: unless they are read before the step, XLA copies a large table
             old_views, data = stacked._once((given.read(self.algorithm, key, old, k)[0], data), old)
@@ -130,13 +126,13 @@ class Stepper:
         if self.observer:
             moment = moment_of(self.algorithm, t, data, key, old, variant, info._replace(views=old_views))
             observed = self.observer.update(observed, moment)
-        variant, observed = _pack((variant, observed), params)
-        samples = jnp.stack([_slips.sample(views), state.samples[0]])
+        variant, observed = _state.pack((variant, observed), params)
+        samples = _samples.advance(state.samples, views)
         new_state = State(t + 1, variant, workers, info.bits_sent, info.staleness, info.elapsed, samples, observed)
 
         is_changed = _slips.differ(params, state.samples, self.axis_name)
         if self.check_params:
-            updates = _slips.spoil_if(is_changed, updates, t, raises=is_traced)
+            updates = _slips.spoil_if(is_changed, updates, t, reports=is_traced)
         return updates, new_state, is_changed
 
     def _start(self, params: PyTree) -> State:
@@ -145,21 +141,36 @@ class Stepper:
         variant, observed = self._begin(first)
         views, workers = given.read(self.algorithm, base.step_key(self.make_key(), 0), variant, k)
         last_step = jnp.zeros(k, jnp.float32), jnp.zeros(k, jnp.int32), jnp.float32(0)
-        variant, observed = _pack((variant, observed), params)
-        return State(jnp.int32(0), variant, workers, *last_step, jnp.stack([_slips.sample(views)] * 2), observed)
+        variant, observed = _state.pack((variant, observed), params)
+        return State(jnp.int32(0), variant, workers, *last_step, _samples.start(views), observed)
 
     def _begin(self, params: Params) -> tuple[PyTree, PyTree]:
-        key = self.make_key()
-        variant = first_state(self.algorithm, key, init_key(key), params)
+        variant = self._first_variant(params)
         return variant, self.observer.start(variant) if self.observer else ()
+
+    def _first_variant(self, params: Params) -> PyTree:
+        key = self.make_key()
+        return first_state(self.algorithm, key, init_key(key), params)
+
+    def _check_state(self, state: State, params: PyTree) -> Params:
+        """Check that `state` fits this transformation, and return the shapes of x."""
+        try:
+            x = jax.eval_shape(self.algorithm.global_params, state.variant)
+        except (TypeError, ValueError):  # such as a weighted mean over another number of workers
+            x = pytrees.shapes(params) if self.axis_name else pytrees.row_shapes(params)
+        variant = jax.eval_shape(lambda x: _state.pack(self._first_variant(x), x), x)
+        workers = jax.ShapeDtypeStruct((self.needs(x).num_rows,), jnp.int32)
+        _state.check_fits(state, state._replace(variant=variant, workers=workers), self.algorithm.num_workers)
+        return x
 
     def _check_worker_axis(self, params: PyTree) -> None:
         lengths = {leaf.shape[:1] for leaf in jax.tree.leaves(params)}
         is_stacked = len(lengths) == 1 and lengths != {()}
-        if not is_stacked or lengths != {(self.needs(jax.tree.map(_shape_of_row, params)).num_rows,)}:
+        if not is_stacked or lengths != {(self.needs(pytrees.row_shapes(params)).num_rows,)}:
             raise ValueError(
                 f"params = {arguments.describe(params)}; every leaf must have a first axis with one row for each "
-                "active worker: pass `tx.replicate(params)`, or give `axis_name=` for one worker on each device"
+                "active worker: pass `tx.replicate(params)`, or give `axis_name=` for one worker on each device. "
+                "A wrapper that reshapes the parameters, such as `optax.flatten`, belongs in `optimizer=`"
             )
 
     def _gather(self, grads: PyTree, losses: Any, params: PyTree, x: Params) -> given.Gradients:
@@ -201,38 +212,13 @@ def _advance(stepper: Stepper, is_traced: bool, grads: PyTree, state: State, par
     return shardings.call(partial(stepper.advance, is_traced), grads, state, params, losses, out=out)
 
 
-def _pack(tree: PyTree, params: PyTree) -> PyTree:
-    """Convert a tree to a form that checkpoint libraries can save.
-
-    Flax refuses typed keys, so they become key data. Orbax refuses empty arrays, so
-    they become scalars, unless `params` contain empty arrays too.
-    """
-    keeps_empty = not all(leaf.size for leaf in jax.tree.leaves(params))
-    tree = jax.tree.map(lambda leaf: jax.random.key_data(leaf) if arrays.has_key_dtype(leaf) else leaf, tree)
-    return jax.tree.map(lambda leaf: leaf if leaf.size or keeps_empty else jnp.zeros((), leaf.dtype), tree)
+def _trained_part(grads: PyTree, params: PyTree) -> PyTree:
+    """Return `params` with None wherever `grads` has None, as for a model of Equinox."""
+    try:
+        return jax.tree.map(lambda grad, leaf: None if grad is None else leaf, grads, params, is_leaf=_is_none)
+    except ValueError:  # the trees differ in more, which `update` reports
+        return params
 
 
-def _unpack(tree: PyTree, shapes: PyTree) -> PyTree:
-    def restore(leaf: Array, shape: Any) -> Array:
-        if arrays.has_key_dtype(shape):
-            return jax.random.wrap_key_data(leaf, impl=jax.random.key_impl(jnp.zeros((), shape.dtype)))
-        return leaf if shape.size else jnp.zeros(shape.shape, shape.dtype)
-
-    return jax.tree.map(restore, tree, shapes)
-
-
-def _shape_of_row(leaf: Array) -> jax.ShapeDtypeStruct:
-    return jax.ShapeDtypeStruct(leaf.shape[1:], leaf.dtype)
-
-
-def without_variables(tree: PyTree) -> PyTree:
-    """Replace each nnx variable in a tree by its array.
-
-    `nnx.Optimizer` passes trees to `update` in this form.
-    """
-    variable = getattr(sys.modules.get("flax.nnx"), "Variable", ())
-
-    def is_variable(node: Any) -> bool:
-        return isinstance(node, variable)
-
-    return jax.tree.map(lambda node: node.get_value() if is_variable(node) else node, tree, is_leaf=is_variable)
+def _is_none(node: Any) -> bool:
+    return node is None

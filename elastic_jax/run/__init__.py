@@ -171,17 +171,19 @@ def run(
         ConfigMismatch: `run_dir` holds a run with a different configuration. The
             message names each difference.
         InUse: another process is writing to `run_dir`.
-        Diverged: a loss is not finite.
+        Diverged: a loss is not finite, and the optimiser does not skip its gradient as
+            `optax.apply_if_finite` does.
         Interrupted: the run received Ctrl-C or SIGTERM. It first finishes the current
             chunk and saves.
         PeerLostError: another process of the run has ended, see
             `processes.PeerLostError`.
 
     Warns:
-        UserWarning: in four cases. (1) The last parameters are not finite, and
-            `on_divergence` is not "continue". (2) The run never does what its method
-            is for, for example because it is shorter than a period. (3) A step size
-            schedule restarts, or ends before the run does. (4) Seeds share a loader.
+        UserWarning: in four cases. (1) The last parameters are not finite, or the last
+            gradient was skipped, and `on_divergence` is not "continue". (2) The run
+            never does what its method is for, for example because it is shorter than a
+            period. (3) A step size schedule restarts, or ends before the run does.
+            (4) Seeds share a loader.
     """
     with (
         _engine.switched(None if engine is None else arguments.flag("engine", engine)),

@@ -41,11 +41,11 @@ from elastic_jax._core.tracing import or_usual_keys, traced_once
 from elastic_jax._engine import packing
 from elastic_jax._engine.jaxprs import selects_between_key_types
 from elastic_jax._io import files
-from elastic_jax._methods import misspellings
+from elastic_jax._methods import idle_training, misspellings
 from elastic_jax._metrics import weighting
 from elastic_jax.base import Algorithm, Params, Problem, PyTree
 from elastic_jax.metrics import Metric, Running
-from elastic_jax.run import _dry_runs, _gathering, _outcome, _program, _reading, _seeds, _updates
+from elastic_jax.run import _dry_runs, _gathering, _outcome, _program, _reading, _seeds
 from elastic_jax.run._execution import execute, resume
 from elastic_jax.run._feed import Feed, frozen_to_carry
 from elastic_jax.run._first_lanes import start_lane
@@ -182,7 +182,7 @@ def launch(
     if described is None:
         old_rules.warn_if_rules_differ(options.run_dir, algorithm, rules, starts[0], layout.feed.data)
     _gathering.warn_if_compressors_gather(variant, starts[0], layout.program.mesh)
-    is_too_short = _warn_first(_outcome.short_run_warnings(variant, param_shapes, options.num_steps))
+    is_too_short = _warn_first(idle_training.short_run_warnings(variant, param_shapes, options.num_steps))
     if recorder := dry_run.recorder():
         return _record_dry_run(recorder, layout, variant, starts[0], points, options)
     if options.progress and _leaves_cores_idle(layout):
@@ -203,7 +203,7 @@ def launch(
             variant, compared_starts, result, may_diverge=options.on_divergence == "continue"
         )
     )
-    _warn_first(_updates.schedule_warnings(variant, result.state, result.num_steps))
+    _warn_first(idle_training.schedule_warnings(variant, result.state, result.num_steps))
     return result
 
 

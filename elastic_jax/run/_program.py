@@ -17,7 +17,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jax.stages import Wrapped
 
 from elastic_jax import _engine, base, devices, stacked
-from elastic_jax._core import arguments, arrays, limits, pytrees
+from elastic_jax._core import arguments, arrays, limits, pytrees, skips
 from elastic_jax._core.tracing import traced_once as traced_once
 from elastic_jax._engine.jaxprs import prune_function
 from elastic_jax._engine.xla import in_place_options, jit_fast_compile
@@ -478,15 +478,25 @@ def compiled_probe(program: Program) -> Callable[..., tuple[Array, Array]]:
 def probe(program: Program, keys: Array, core: LoopCarry, data: PyTree) -> tuple[Array, Array]:
     """Return the losses and workers of the next step, without changing the state."""
     info = step(program, keys, core.num_steps, core.state, data)[1]
+    losses = _checked_losses(info, core.state)
     if program.mesh is None:
-        return _active_losses(info), info.workers
+        return losses, info.workers
     replicated = NamedSharding(program.mesh, PartitionSpec())  # because every process reads them
-    return lax.with_sharding_constraint((_active_losses(info), info.workers), replicated)
+    return lax.with_sharding_constraint((losses, info.workers), replicated)
 
 
-def _active_losses(info: Info) -> Array:
-    """Return the losses with 0 in empty slots, which say nothing about divergence."""
-    return jnp.where(info.workers >= 0, info.losses, jnp.zeros_like(info.losses))
+def _checked_losses(info: Info, state: PyTree) -> Array:
+    """Return the losses, with 0 in the slots that say nothing about divergence.
+
+    These are empty slots, and those whose overflow an optimiser may have skipped: their
+    views and updates are finite.
+    """
+    is_checked = info.workers >= 0
+    if skips.can_skip(state):
+        leaves = jax.tree.leaves((info.views, info.updates))
+        are_finite = [jnp.all(jnp.isfinite(leaf), axis=range(is_checked.ndim, leaf.ndim)) for leaf in leaves]
+        is_checked &= ~jnp.all(jnp.stack(are_finite), axis=0)
+    return jnp.where(is_checked, info.losses, jnp.zeros_like(info.losses))
 
 
 def advance(
@@ -621,7 +631,7 @@ def _step(program: Program, keys: Array, data: PyTree, begin: Array, last: Array
         num_steps=t + 1,
         state=new_state,
         totals=totals,
-        losses=_active_losses(info) if program.is_checked else core.losses,
+        losses=_checked_losses(info, core.state) if program.is_checked else core.losses,
         workers=info.workers if program.is_checked else core.workers,
         num_failures=core.num_failures + jnp.sum(info.num_failures, dtype=jnp.int32),
     )

@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 
 from elastic_jax import bands, metrics
-from elastic_jax._core import descriptions
+from elastic_jax._core import descriptions, skips
 from elastic_jax._methods import misspellings, view_gaps
 from elastic_jax._methods.declarations import describe_guess
 from elastic_jax.base import Algorithm, Constants, Problem
@@ -23,7 +23,7 @@ from elastic_jax.routes._route import UNDECLARED
 from elastic_jax.run import Result, _doubts
 from elastic_jax.run._scratch import Scratch
 from elastic_jax.run._storage import run_folder
-from proofs_check.live import carried, coverage, growth, places, routed, theorem, trusted
+from proofs_check.live import carried, coverage, growth, places, routed, sums, theorem, trusted
 from proofs_check.live.variant import Variant, declared_distance, fraction_lost, is_out_of_reach, promised
 from proofs_check.live.verdict import Verdict
 
@@ -96,8 +96,11 @@ class Answer:
         self.steps, self.values = result.history[carried.NAME]
         # [seeds, measurements]; a run that an earlier version began has no sums
         self.sums = {
-            name: np.atleast_2d(sums).astype(float) for name, sums in self.values.get(carried.SUMS, {}).items()
+            name: np.atleast_2d(values).astype(float) for name, values in self.values.get(carried.SUMS, {}).items()
         }
+        self.num_unskipped = np.diff(self.steps, prepend=-1)[None]  # [seeds or 1, measurements]
+        if sums.UNSKIPPED in self.sums and not variant.step_size and skips.can_skip(variant.state):
+            self.num_unskipped = np.rint(self.sums[sums.UNSKIPPED]).astype(int)
         self.largest_grads = np.sqrt(np.atleast_2d(self.values["largest_grad"]).max(axis=0))
 
         curvature_steps, curvatures = result.history.get(CURVATURE, (np.zeros(0), np.zeros(0)))
@@ -177,8 +180,11 @@ class Answer:
             yield f"No, from step {first} on."
         elif self.counts["undecided"]:
             yield "Undecided."
+        elif not self.counts["holds"]:
+            yield "Nothing was checked."
         else:
-            yield "Yes, as far as checked." if self._why_unchecked() else f"Yes, all {self.result.num_steps} steps."
+            is_partial = self._why_unchecked() or self._has_skipped_steps()
+            yield "Yes, as far as checked." if is_partial else f"Yes, all {self.result.num_steps} steps."
 
         tallies = [
             f"{count} {singular if count == 1 else plural}"
@@ -186,6 +192,7 @@ class Answer:
             if (count := self.counts[name])
         ]
         yield f"{', '.join(tallies)}."
+        yield from self._describe_skips()
 
         is_users = not descriptions.is_ours(getattr(self.variant.module, "build", None))
         violated = [check for check in self.verdicts if check.verdict == "violated"]
@@ -203,6 +210,20 @@ class Answer:
                 "If one of `elastic_jax.routes` fits, a line such as `ROUTE = routes.local` in its module adds that "
                 "check, and a bound for any optimiser."
             )
+
+    def _has_skipped_steps(self) -> bool:
+        """Return whether steps were skipped as a whole; see `_core.skips`."""
+        counts = [check.num_steps for check in self.verdicts if check.id == "finite"]
+        return skips.can_skip(self.variant.state) and any(count <= self.steps[-1] for count in counts)
+
+    def _describe_skips(self) -> Iterator[str]:
+        """Yield in how many steps an optimiser skipped a gradient, if it did."""
+        num_steps = int(self.steps[-1]) + 1
+        if num_skipped := num_steps - int(self.num_unskipped.sum(axis=1).min()):
+            up_to = "up to " if len(self.num_unskipped) > 1 else ""
+            yield f"An optimiser skipped a gradient in {up_to}{num_skipped} of the {num_steps} steps."
+            if self._has_skipped_steps():
+                yield "This method keeps gradients, so those steps were skipped as a whole, and not checked."
 
     def _describe_limits(self) -> Iterator[str]:
         """Yield what was taken on trust, misspelt, or inferred from names."""
@@ -266,7 +287,8 @@ class Answer:
     def _late_loss(self) -> float:
         """Return the mean loss of the batches over about the last quarter of the run."""
         is_late = self.steps >= 0.75 * self.steps[-1]
-        return float(np.average(self.per_step("loss")[is_late], weights=np.diff(self.steps, prepend=-1)[is_late]))
+        with np.errstate(invalid="ignore"):  # all steps may have been skipped
+            return float(self.sums["loss"][:, is_late].mean() / self.num_unskipped[:, is_late].mean())
 
     def _exceeds_declared(self) -> bool:
         """Return whether the run exceeds the bound that the variant declares.
@@ -323,10 +345,14 @@ class Answer:
             return f"its objective rose from {rise[0]:.3g} to {rise[1]:.3g}"
         if not self.sums:
             return ""
-        losses, updates = (self.sums[name].mean(axis=0) for name in ("loss", "update_sq"))
-        if found := growth.find_blow_up(self.steps, losses, updates):
+        lengths = np.rint(self.num_unskipped.mean(axis=0)).astype(int)
+        is_used = lengths > 0
+        losses, updates = (self.sums[name].mean(axis=0)[is_used] for name in ("loss", "update_sq"))
+        steps = np.cumsum(lengths[is_used]) - 1  # without the skipped ones
+        if is_used.any() and (found := growth.find_blow_up(steps, losses, updates)):
             what = "loss" if growth.are_positive(losses) else "squared update"
-            return f"its mean {what} rose from {found.before:.3g} to {found.after:.3g} by step {found.step}"
+            step = self.steps[is_used][np.searchsorted(steps, found.step)]
+            return f"its mean {what} rose from {found.before:.3g} to {found.after:.3g} by step {step}"
         return ""
 
     def _why_not_established(self) -> str:

@@ -15,7 +15,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array
 
-from elastic_jax._core import pytrees
+from elastic_jax import stacked
+from elastic_jax._core import pytrees, skips
 from elastic_jax._methods import stored, view_gaps
 from elastic_jax._methods.roles import ByRole
 from elastic_jax.base import PyTree
@@ -273,7 +274,46 @@ def update(
     every: int = 1,
     variant: Variant | None = None,
 ) -> dict[str, PyTree]:
-    """Return the records after one more step, which `moment` describes."""
+    """Return the records after one more step, which `moment` describes.
+
+    A step that was skipped as a whole, see `_core.skips`, is not checked.
+    """
+    t = moment.num_steps
+    check = partial(_check_step, carried, t=t, measures=measures, plan=plan, every=every, variant=variant)
+    if not skips.can_skip(moment.state):
+        return check(moment)
+
+    # the method's own count of steps leaves out skipped ones, and so does the record of finiteness
+    num_taken = next((carried[label].num_steps for label in measures if label.startswith("finite_")), t)
+    new = check(moment._replace(num_steps=num_taken))
+    # an overflow is no bound on the gradients that were used
+    new["largest_grad"] = jnp.where(jnp.isfinite(new["largest_grad"]), new["largest_grad"], carried["largest_grad"])
+    return dict(stacked.where(skips.is_skipped_step(moment.info), _start_window(carried, t, every), new))
+
+
+def _start_window(carried: dict[str, PyTree], t: Array, every: int) -> dict[str, PyTree]:
+    """Return the records with empty sums and distances if step t follows a measurement."""
+    is_after_measurement = (t - 1) % every == 0
+    empty = {SUMS: 0, DISTANCES: -1}
+    return carried | {
+        name: jax.tree.map(partial(jnp.where, is_after_measurement, value), carried[name])
+        for name, value in empty.items()
+        if name in carried
+    }
+
+
+def _check_step(
+    carried: dict[str, PyTree],
+    moment: Moment,
+    *,
+    t: Array,
+    measures: Measures,
+    plan: Plan | None,
+    every: int,
+    variant: Variant | None,
+) -> dict[str, PyTree]:
+    """Return the records after the run's step t."""
+    carried = _start_window(carried, t, every)
     checked = variant_of(measures.values())
     num_workers = checked.algorithm.num_workers if checked else 1
     blocks, model = layout_of(
@@ -285,7 +325,7 @@ def update(
         fields = rounding.NO_FIELDS if checked is None else checked.sizes
         if plan is not None:
             step, ledger = tables.measure_step(plan, carried[LEDGER], moment, *accumulated, fields, blocks)
-            return _record_step(carried, step, ledger, measures, every, variant)
+            return _record_step(carried, step, ledger, measures, t, variant)
 
         is_entrywise = checked is not None and not gradients.mixes_entries(moment, checked.algorithm, model)
         has_own_checks = any(measure and not isinstance(measure, Measure) for measure in measures.values())
@@ -293,7 +333,7 @@ def update(
         step = rounding.measure_step(
             moment, *accumulated, None, (), fields, blocks, is_entrywise=is_entrywise, bounds_drift=bounds_drift
         )
-        return _record_step(carried, step, None, measures, every, variant)
+        return _record_step(carried, step, None, measures, t, variant)
 
     return dict(lockstep.evaluate(check_step, blocks, model))
 
@@ -312,7 +352,7 @@ def _record_step(
     step: Step,
     ledger: Ledger | None,
     measures: Measures,
-    every: int,
+    t: Array,
     variant: Variant | None,
 ) -> dict[str, PyTree]:
     """Make the comparisons of a step, and return the records after it."""
@@ -320,7 +360,6 @@ def _record_step(
     new = {**carried, "largest_grad": step.largest_grad, "drift": step.drift}
 
     has_flow = ACCOUNTS in carried and moment.key is not None
-    is_after_measurement = (moment.num_steps - 1) % every == 0
     if variant is not None and has_flow:
         step, new[ACCOUNTS] = routed.advance(step, variant, carried[ACCOUNTS])
 
@@ -331,9 +370,7 @@ def _record_step(
         for label, measure in measures.items()
         if measure and (has_flow or not needs_route(measure)) and (moment.key is not None or not needs_key(measure))
     }
-    new |= {
-        label: _update_record(carried[label], comparison, moment.num_steps) for label, comparison in comparisons.items()
-    }
+    new |= {label: _update_record(carried[label], comparison, t) for label, comparison in comparisons.items()}
     notes = {name: note for comparison in comparisons.values() for name, note in comparison.notes.items()}
 
     if PLACES in carried:
@@ -342,10 +379,10 @@ def _record_step(
 
     if variant is not None:
         terms = sums.of_step(step, variant, is_shift_checked="shift" in notes)
-        new[SUMS] = {name: jnp.where(is_after_measurement, 0, old) + terms[name] for name, old in carried[SUMS].items()}
+        new[SUMS] = {name: old + terms[name] for name, old in carried[SUMS].items()}
 
     if DISTANCES in carried:
-        new[DISTANCES] = _update_max_distances(jnp.where(is_after_measurement, -1, carried[DISTANCES]), step)
+        new[DISTANCES] = _update_max_distances(carried[DISTANCES], step)
         finest = {
             label: jnp.where(comparison.is_measured, comparison.resolution, jnp.inf)
             for label, comparison in comparisons.items()

@@ -86,9 +86,9 @@ def _step_optimizers(step: Step) -> tuple[PyTree, PyTree, PyTree]:
     return before, *stacked.update_optimizers(step.optimizer, grads, before, info.views, info.losses)
 
 
-def _reset_states(step: Step, rows: PyTree, num_steps: jax.Array) -> PyTree:
+def _reset_states(step: Step, states: PyTree, rows: PyTree, num_steps: jax.Array) -> PyTree:
     """Return fresh states for the parameters `rows`, with schedules at `num_steps`."""
-    states = stacked.init_optimizers(step.optimizer, rows, base.split_key(step.key).samples)
+    states = opt_states.reset_optimizers(step.optimizer, states, rows, base.split_key(step.key).samples)
     return stacked.at_step(states, num_steps, step.optimizer, step.params)
 
 
@@ -101,16 +101,16 @@ def _states_at_start(step: Step, states: PyTree) -> PyTree:
     if rule := step.declared.get("opt_states_at_joining"):
         is_reset = is_exchange(t - 1, step.period, step.declared.get("first_exchange")) & (rule == "reset")
         continued_states = stacked.at_step(states, t, step.optimizer, step.params)
-        return stacked.where(is_reset, _reset_states(step, step.info.views, t), continued_states)
+        return stacked.where(is_reset, _reset_states(step, states, step.info.views, t), continued_states)
     if not step.state.membership:
         return states
 
     was_present = step.state.membership.is_present
-    returning = _reset_states(step, step.info.views, t) if step.opt_states_at_return == "reset" else states
+    returning = _reset_states(step, states, step.info.views, t) if step.opt_states_at_return == "reset" else states
     if step.opt_states_at_return == "copied":
         stays = was_present & (step.info.workers >= 0)
         copies = stacked.broadcast(stacked.take_row(states, jnp.argmax(stays)), len(stays))
-        returning = stacked.where(jnp.any(stays), copies, states)
+        returning = stacked.where(jnp.any(stays), opt_states.replace_states(states, copies), states)
         returning = opt_states.reseed_states(returning, base.split_key(step.key).samples)
     return stacked.where_rows(was_present, states, stacked.at_step(returning, t, step.optimizer, step.params))
 
@@ -132,7 +132,8 @@ def _states_at_end(step: Step, states: PyTree) -> PyTree:
         is_counted = is_due
 
     if rule == "reset":
-        return stacked.where_rows(is_due, _reset_states(step, step.new_state.local_params, step.num_steps + 1), states)
+        fresh_states = _reset_states(step, states, step.new_state.local_params, step.num_steps + 1)
+        return stacked.where_rows(is_due, fresh_states, states)
     shares = shares_among(is_counted, jnp.asarray(step.declared.get("worker_weights", (1.0,) * n)))
 
     def average(leaf: jax.Array) -> PyTree:

@@ -24,12 +24,12 @@ from jax import Array
 
 from elastic_jax import base, stacked
 from elastic_jax._core import arguments, arrays, opt_states, pytrees
+from elastic_jax._methods.idle_training import MAX_UNMOVED_FRACTION
 from elastic_jax.base import Algorithm, PyTree
 from elastic_jax.metrics import Moment
-from elastic_jax.own_loop import Transformation
+from elastic_jax.own_loop import State, Transformation, without_variables
 from elastic_jax.routes._route import squared_length, squared_lengths
 from elastic_jax.run import Result
-from elastic_jax.run._outcome import MAX_UNMOVED_FRACTION
 from elastic_jax.run._start import init_metric_carry
 from proofs_check import live
 from proofs_check.live import carried, entries, lockstep, magnitudes, summary
@@ -55,7 +55,8 @@ def checked(tx: Transformation, *, all_entries: bool = False) -> Checked:
             `live.checks`. The state does not record this choice, so keep it when you resume.
     """
     arguments.instance("tx", tx, Transformation, "made by elastic_jax.as_optax")
-    stepper = replace(tx._stepper, observer=_Observer(tx.algorithm, arguments.flag("all_entries", all_entries)))
+    observer = _Observer(tx.algorithm, arguments.flag("all_entries", all_entries))
+    stepper = replace(tx._stepper, observer=observer, warned=set())
     return Checked(stepper.init, stepper.update)
 
 
@@ -82,18 +83,31 @@ class Checked(Transformation):
         records, windows = jax.device_get((carried.read(observed["records"]), observed["windows"]))
         values = pytrees.batch_of_one(records) | pytrees.take(windows, slice(len(steps)))
 
+        self._stepper.warned.add("rounding")  # the report says so itself
         params = self.global_params(opt_state)
         all_entries = cast(_Observer, self._stepper.observer).all_entries
         checks = _checks(self.algorithm, params, all_entries)
         state = self._field(opt_state, "variant")
         result = Result(state, params, {live.NAME: (steps, values)}, num_steps, 0.0, 0.0, None, None, 0)
         update_sq = float(values[carried.SUMS]["update_sq"].sum()) / num_steps
-        limits = [UNSEEN, *_describe_rounding(self.algorithm, params, update_sq)]
+        limits = [UNSEEN, *_describe_outer_skips(opt_state), *_describe_rounding(self.algorithm, params, update_sq)]
         if any(check.plan for check in checks):
             limits.append("Idle rows of large tables are checked in turn, so recent damage to one may not show yet.")
         return summary.of_run(
             self.algorithm, params, result, live.verdicts(checks, values), limits=limits, all_entries=all_entries
         )
+
+
+def _describe_outer_skips(opt_state: PyTree) -> Iterator[str]:
+    """Yield how many steps `optax.apply_if_finite` around the transformation has skipped."""
+    wrappers = jax.tree.map(lambda node: () if _is_own(node) else node, without_variables(opt_state), is_leaf=_is_own)
+    if num_skipped := sum(int(jnp.max(total)) for total in opt_states.leaves_in(wrappers, "total_notfinite")):
+        steps = "step" if num_skipped == 1 else "steps"
+        yield f"`apply_if_finite` around tx skipped {num_skipped} further {steps}, which the method never saw."
+
+
+def _is_own(node: PyTree) -> bool:
+    return isinstance(node, State)
 
 
 def _describe_rounding(algorithm: Algorithm, params: PyTree, update_sq: float) -> Iterator[str]:

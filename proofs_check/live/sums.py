@@ -11,6 +11,7 @@ import jax.numpy as jnp
 from jax import Array
 
 from elastic_jax import stacked
+from elastic_jax._core import skips
 from elastic_jax._metrics.missed_updates import mean_of_active
 from elastic_jax.routes._route import length, lengths, move_of, squared_lengths
 from proofs_check.live import rounding
@@ -31,6 +32,12 @@ NAMES = {
     "num_shifts": "1 if the step reports a shift of x that no check has compared",
 }
 """{name of a sum: the term that each step adds to it}."""
+UNSKIPPED = "num_other_moves"
+"""The sum that counts the steps without a skipped gradient, unless the optimiser is SGD.
+
+A step with one adds nothing to it, nor to the loss. A sum of its own would keep saved
+states of `checked` from being restored.
+"""
 
 
 def of_step(step: Step, variant: Variant, *, is_shift_checked: bool = False) -> dict[str, Array]:
@@ -58,6 +65,9 @@ def of_step(step: Step, variant: Variant, *, is_shift_checked: bool = False) -> 
             "num_shifts": not is_shift_checked
             and _exceeds_rounding(step, length(info.shift), mean(lengths(info.updates))),
         }
+        if not step_size and skips.can_skip(step.state):
+            has_skipped = skips.has_skipped(step.state, step.new_state, info.workers)
+            terms |= {name: jnp.where(has_skipped, 0, terms[name]) for name in ("loss", UNSKIPPED)}
     return {name: jnp.asarray(term, float) for name, term in terms.items()}
 
 

@@ -52,6 +52,7 @@ from jax import Array
 
 from elastic_jax import base, invariants, mixings, stacked
 from elastic_jax._core import arguments, arrays
+from elastic_jax._core.opt_states import reset_optimizers
 from elastic_jax._methods import bounds, frozen, options, timetables
 from elastic_jax.algorithms.local import _outer_steps, _routes, _servers
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Served, Stacked, StepSize, Unmixed
@@ -164,7 +165,7 @@ def step(
     views = state.local_params
     own_states = stacked.take_rows(state.opt_states, rows)
     if opt_states_at_joining == "reset":
-        new_states = stacked.init_optimizers(optimizer, views, keys.samples)
+        new_states = reset_optimizers(optimizer, own_states, views, keys.samples)
         own_states = stacked.where(was_due, new_states, own_states)
     own_states = stacked.at_step(own_states, t, optimizer, stacked.first(views))  # some have missed steps
 

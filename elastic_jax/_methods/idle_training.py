@@ -1,0 +1,189 @@
+"""Warnings that training has stood still, for `run.run` and `as_optax` alike.
+
+The run may be too short for its method, its optimiser may never apply an update, its
+schedule may have ended, or its updates may round away.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from functools import lru_cache, partial
+from typing import Any
+
+import jax
+import numpy as np
+import optax
+from jax import Array, lax
+
+from elastic_jax import base, devices
+from elastic_jax._core import closures, opt_states
+from elastic_jax._engine.xla import jit_fast_compile
+from elastic_jax._methods import stored
+from elastic_jax.base import Algorithm, Params, PyTree
+
+MAX_UNMOVED_FRACTION = 0.5
+"""Largest share of half-precision entries that may stay unchanged without a warning."""
+NEGLIGIBLE = 5e-4
+"""Fraction of the largest step size below which a run counts as standing still.
+
+A step size that was divided by 10 three times stays above this fraction.
+"""
+RESTARTS = "{} resets its {}, so a schedule restarts again and again, instead of spanning the run"
+
+
+def short_run_warnings(algorithm: Algorithm, start: Params, num_steps: int) -> Iterator[str]:
+    """Yield warnings if the run is too short for the method's arguments."""
+    arguments = base.hyper_parameters(algorithm)
+    warmup = _integer_argument(arguments, "warmup_steps")
+    first_end = _first_round(arguments)
+    if num_steps <= warmup:
+        yield f"the run never leaves its warm-up: num_steps = {num_steps}, and warmup_steps = {warmup}"
+    elif num_steps < first_end:
+        yield f"the run never completes a period: num_steps = {num_steps}, and the first one ends with step {first_end}"
+    yield from accumulation_warnings(algorithm, start, num_steps)
+
+
+def accumulation_warnings(algorithm: Algorithm, start: Params, num_steps: int | None = None) -> Iterator[str]:
+    """Yield a warning if `optax.MultiSteps` never gets enough gradients for an update.
+
+    `num_steps` is None if the length of the run is not known.
+    """
+    arguments = base.hyper_parameters(algorithm)
+    lifetimes = [] if num_steps is None else [(num_steps, f"num_steps = {num_steps}")]
+    is_reset = "reset" in (arguments.get("opt_states_at_joining"), arguments.get("opt_states_at_averaging"))
+    if is_reset and _integer_argument(arguments, "period"):
+        longest = max(_integer_argument(arguments, "period", max), _first_round(arguments))
+        lifetimes.append((longest, f"it is reset after each period of {longest} steps"))
+    elif "schedule" in arguments and "local_steps" in arguments:  # each job has a new optimiser
+        longest = _integer_argument(arguments, "local_steps", max)
+        lifetimes = [(longest, f"it is reset after local_steps = {longest}")]
+
+    optimizer = arguments.get("optimizer")
+    if lifetimes and isinstance(optimizer, optax.GradientTransformation) and arguments.get("step_size") is None:
+        lifetime, cause = min(lifetimes)
+        needed = opt_states.num_accumulated(optimizer, start)
+        if lifetime < needed:
+            yield f"the run never applies an update: optax.MultiSteps needs {needed} gradients, but {cause}"
+
+
+def _first_round(arguments: Mapping[str, Any]) -> int:
+    """Return the number of steps before the first exchange; 0 if the method has no period."""
+    regular_length = (
+        _integer_argument(arguments, "period")
+        * (_integer_argument(arguments, "global_period") or 1)
+        // (_integer_argument(arguments, "num_fragments") or 1)
+    )
+    return (
+        _integer_argument(arguments, "first_exchange")
+        or _integer_argument(arguments, "first_averaging")
+        or regular_length
+    )
+
+
+def _integer_argument(arguments: Mapping[str, Any], name: str, choose: Any = min) -> int:
+    """Return an integer argument, or 0 if the argument is anything else.
+
+    If each worker has its own value, `choose` picks one.
+    """
+    value = arguments.get(name)
+    values = value if type(value) is tuple else (value,)
+    return int(choose(values)) if {type(item) for item in values} == {int} else 0
+
+
+def rounding_warnings(
+    algorithm: Algorithm, model: Params, fraction_moved: Callable[[list[int]], float], *, is_served: bool
+) -> Iterator[str]:
+    """Yield a warning if most trained half-precision entries are those of the start.
+
+    Args:
+        algorithm: the algorithm of the run.
+        model: [...], the parameters. Only their shapes and dtypes matter.
+        fraction_moved: returns the share of entries that have changed in the leaves
+            with the given indices.
+        is_served: whether the model is a server's, and not x.
+    """
+    leaves = jax.tree.leaves(model)
+    narrow = [index for index, leaf in enumerate(leaves) if leaf.dtype.itemsize < 4 and leaf.size]
+    optimizer = base.hyper_parameters(algorithm).get("optimizer")
+    if narrow and isinstance(optimizer, optax.GradientTransformation):
+        are_frozen = opt_states.find_fixed_leaves(optimizer, model).updates
+        narrow = [index for index in narrow if not are_frozen[index]]
+
+    if narrow and (unmoved := 1 - fraction_moved(narrow)) > MAX_UNMOVED_FRACTION:
+        subject = "the server's model" if is_served else "the model"
+        yield (
+            f"the run never moved most of {subject}: {unmoved:.0%} of its {leaves[narrow[0]].dtype} entries are "
+            "unchanged, as when small steps round away; keep the parameters in float32"
+        )
+
+
+def find_counts(state: PyTree, *kinds: str) -> list[Array]:
+    """Return the counts in the optimiser states of these types."""
+    nodes = jax.tree.leaves(state, is_leaf=lambda node: type(node).__name__ in kinds)
+    return [node[0] for node in nodes if isinstance(node, tuple)]
+
+
+def typical_count(counts: list[Any], num_steps: int) -> int:
+    """Return the mean count, or T if any count has reached T.
+
+    Absent workers catch up when they return.
+    """
+    numbers = np.concatenate([np.ravel(count) for count in counts])
+    return num_steps if numbers.max() == num_steps else round(numbers.mean())
+
+
+def schedule_warnings(algorithm: Algorithm, state: PyTree, num_steps: int) -> Iterator[str]:
+    """Yield a warning for each schedule that restarted, or ended before the run did.
+
+    `state` is the last state of the run.
+    """
+    build_arguments = base.hyper_parameters(algorithm)
+    state = stored.unwrap_sweep_state(state)
+    names = [name for name, value in build_arguments.items() if isinstance(value, optax.GradientTransformation)]
+    fields = state._asdict() if hasattr(state, "_asdict") else {"": state}
+    # `outer_opt_state` belongs to `outer_optimizer`, and a field without such a prefix to `optimizer`
+    owners = {field: field.partition("_")[0] + "_optimizer" for field in fields}
+
+    for name in names:
+        opt_states = [
+            fields[field] for field, owner in owners.items() if name == (owner if owner in names else "optimizer")
+        ]
+        counts = find_counts(opt_states, "ScaleByScheduleState", "WrappedScheduleState")
+        for schedule in closures.schedules(build_arguments[name]) if opt_states else ():
+            length = typical_count(devices.gather(counts), num_steps) if counts else num_steps
+            step_sizes = _sample_schedule(schedule, length)
+            has_ended = np.logical_and.accumulate(step_sizes[::-1] == step_sizes[-1])
+            if not counts and not has_ended.all():
+                yield RESTARTS.format(algorithm.name, name)
+            elif has_ended.sum() > 1 and step_sizes[-1].max() < NEGLIGIBLE * step_sizes.max():
+                yield (
+                    f"{algorithm.name} stood still in the last {has_ended.mean():.0%} of its {length} updates, since "
+                    f"the schedule of its {name} had ended. Give that the length num_updates in --set and --over, or "
+                    "run.num_updates(...) in Python"
+                )
+
+
+def _sample_schedule(schedule: Callable[..., Any], length: int) -> np.ndarray:
+    """Return the magnitudes of a schedule at up to 200 different counts below `length`."""
+    counts = np.linspace(0, max(0, length - 1), 200).astype(np.int32)
+    with jax.numpy_dtype_promotion("standard"):
+        step_sizes = np.abs(_compile_schedule(_Same(schedule))(counts))
+    return np.asarray(step_sizes[np.unique(counts, return_index=True)[1]])
+
+
+class _Same:
+    """A schedule as the key of a cache, even if it is not hashable."""
+
+    def __init__(self, schedule: Callable[..., Any]) -> None:
+        self.schedule = schedule
+
+    def __hash__(self) -> int:
+        return id(self.schedule)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, _Same) and other.schedule is self.schedule
+
+
+@lru_cache(maxsize=16)  # a user's loop may ask in every step
+def _compile_schedule(key: _Same) -> Callable[..., Any]:
+    return jit_fast_compile(partial(lax.map, key.schedule))
