@@ -25,8 +25,8 @@ UNEQUAL_ROWS = (
 )
 _CHANGED_OUTSIDE = (
     "params are not those that the last update of tx gave: they were changed outside it, or it was not applied. A "
-    "transformation that is chained around tx, such as weight decay, belongs in `as_optax(..., optimizer=)`; and "
-    "params and opt_state must be restored together"
+    "transformation that is chained around tx, such as weight decay, or a wrapper that moves the parameters, such as "
+    "lookahead, belongs in `as_optax(..., optimizer=)`; and params and opt_state must be restored together"
 )
 
 

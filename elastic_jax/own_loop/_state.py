@@ -141,8 +141,8 @@ def unpack(tree: PyTree, shapes: PyTree) -> PyTree:
     return jax.tree.map(restore, are_hyperparams, tree, shapes)
 
 
-def check_fits(state: State, fresh: State, num_workers: int) -> None:
-    """Check that the variant's part of `state` has the shapes that `tx.init` gives.
+def check_fits(state: State, variant: PyTree, num_rows: int, num_workers: int) -> None:
+    """Check that `state` has the shapes of a fresh `variant`, and k = `num_rows` workers.
 
     A scalar fits any shape, since a user may set one value for all workers.
 
@@ -151,9 +151,11 @@ def check_fits(state: State, fresh: State, num_workers: int) -> None:
             that explains the difference.
     """
     actual, expected = (
-        {jax.tree_util.keystr(path): leaf.shape for path, leaf in jax.tree.leaves_with_path(tree)}
-        for tree in (each._replace(samples=(), observed=()) for each in (state, fresh))
+        {f".variant{jax.tree_util.keystr(path)}": leaf.shape for path, leaf in jax.tree.leaves_with_path(tree)}
+        for tree in (state.variant, variant)
     )
+    actual[".workers"] = state.workers.shape
+    expected[".workers"] = (num_rows,)
     misfits = {path: shape for path, shape in actual.items() if shape and shape != expected.get(path, shape)}
     if not misfits:
         return

@@ -159,8 +159,7 @@ class Stepper:
         except (TypeError, ValueError):  # such as a weighted mean over another number of workers
             x = pytrees.shapes(params) if self.axis_name else pytrees.row_shapes(params)
         variant = jax.eval_shape(lambda x: _state.pack(self._first_variant(x), x), x)
-        workers = jax.ShapeDtypeStruct((self.needs(x).num_rows,), jnp.int32)
-        _state.check_fits(state, state._replace(variant=variant, workers=workers), self.algorithm.num_workers)
+        _state.check_fits(state, variant, self.needs(x).num_rows, self.algorithm.num_workers)
         return x
 
     def _check_worker_axis(self, params: PyTree) -> None:

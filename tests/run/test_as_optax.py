@@ -168,6 +168,50 @@ def test_shard_map(name, kind):
     assert_as_reference(tx, opt_state, name)
 
 
+@pytest.mark.parametrize("kind", [AxisType.Auto, AxisType.Explicit])
+@pytest.mark.parametrize("decay", [0, 0.1])
+def test_a_shard_map_that_leaves_a_model_axis_to_the_compiler(kind, decay, caplog):
+    tx = ej.as_optax(ej.presets.diloco, num_workers=2, period=2, optimizer=ADAMW, axis_name="data")
+    mesh = jax.make_mesh((2, 2), ("data", "model"), (kind, kind))
+    specs = {"in_specs": (P("data"), P(), P("data")), "out_specs": (P("data"), P())}
+
+    @jax.jit
+    @functools.partial(jax.shard_map, mesh=mesh, axis_names={"data"}, **specs)
+    def spread(rows, opt_state, centres):
+        updates, opt_state = tx.update(rows[0] - centres[0], opt_state, rows[0])
+        return (1 - decay) * optax.apply_updates(rows[0], updates)[None], opt_state
+
+    start = np.ones((2, 10), "float32")
+    rows, centres = jax.device_put((start, CENTRES[:2]), NamedSharding(mesh, P("data", "model")))
+    opt_state = tx.init(start[0])
+    for _ in range(5):
+        rows, opt_state = jax.block_until_ready(spread(rows, opt_state, centres))
+
+    if decay:
+        assert np.isnan(np.asarray(rows)).all()
+        assert "in step 1, params are not those" in caplog.text
+    else:
+        oracle = ej.oracles.from_loss(lambda x, centre: jnp.sum((x - centre) ** 2) / 2)
+        algorithm = ej.presets.diloco(oracle, num_workers=2, period=2, optimizer=ADAMW)
+        result = ej.run.run(algorithm, start[0], CENTRES[:2], num_steps=5, key=KEY)
+        np.testing.assert_allclose(np.asarray(rows), result.state.local_params, atol=1e-5)
+        assert not caplog.text
+
+
+@pytest.mark.parametrize("is_input_split", [True, False])
+def test_changed_parameters_on_a_mesh_are_logged_and_spoil_the_updates(is_input_split, caplog):
+    """An error in the callback would leave the other devices waiting, until XLA aborts the process."""
+    split = NamedSharding(jax.make_mesh((4,), ("data",), (AxisType.Auto,)), P("data"))
+    tx = make()
+    params = tx.replicate(START)
+    opt_state = tx.init(params)
+    changed = jax.tree.map(lambda leaf: 2 * leaf, params)
+    changed = jax.device_put(changed, split) if is_input_split else changed
+    update = jax.jit(lambda params: tx.update(params, opt_state._replace(num_steps=3), params)[0], out_shardings=split)
+    assert np.isnan(update(changed)["kernel"]).all()
+    assert "as_optax returns NaN updates, since in step 3, params are not those" in caplog.text
+
+
 @pytest.mark.parametrize("is_set", [False, True])
 @pytest.mark.parametrize(
     ("name", "axis", "kind"),
@@ -306,11 +350,12 @@ def test_rows_that_start_unequal():
         jax.block_until_ready(train(jax.jit(functools.partial(create, tx))(UNEQUAL), 1))
 
 
-def test_devices_that_start_unequal():
+def test_devices_that_start_unequal(caplog):
     """Each has a state that fits its own parameters. `vmap` has the same collectives as `pmap`."""
     state = jax.vmap(functools.partial(create, make(axis_name="batch")))(UNEQUAL)
-    with pytest.raises(Exception, match="do not start from the same parameters"):
-        jax.block_until_ready(jax.pmap(one_worker_step, "batch")(state, CENTRES))
+    state = jax.pmap(one_worker_step, "batch")(state, CENTRES)
+    assert np.isnan(state.params["bias"]).all()
+    assert "do not start from the same parameters" in caplog.text
 
 
 def test_an_axis_of_another_size():
@@ -344,3 +389,36 @@ def test_large_updates_are_no_false_alarm():
         updates, opt_state = tx.update(params - CENTRES[:, t : t + 2] * 1e6 ** (t % 2), opt_state, params)
         params = optax.apply_updates(params, updates)
     assert np.isfinite(params).all()
+
+
+def test_params_may_have_leaves_without_a_gradient():
+    """So users of Equinox pass their whole model."""
+    tx = make()
+    params = tx.replicate(START) | {"activation": None}
+    opt_state = tx.init(params)
+    whole = params | {"activation": jax.nn.relu}
+    assert_close(tx.update(params, opt_state, whole), tx.update(params, opt_state, params), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize(("saved", "resumed"), [(4, 8), (6, 2)])
+@pytest.mark.parametrize("name", ["diloco", "top_k", "server", "swarm", "weighted", "ddp"])
+def test_a_state_of_another_number_of_workers_is_refused(name, saved, resumed):
+    def start(n):
+        weighted = functools.partial(ej.algorithms.local_sgd.build, worker_weights=tuple(range(1, n + 1)))
+        build = (METHODS | {"weighted": weighted, "ddp": ej.presets.ddp})[name]
+        return create(ej.as_optax(build, num_workers=n, optimizer=ADAMW))
+
+    state = serialization.from_bytes(start(resumed), serialization.to_bytes(start(saved)))
+    with pytest.raises(
+        ValueError, match=f"made for {saved} workers, but tx has num_workers = {resumed}.*global_params"
+    ):
+        state.apply_gradients(grads=state.params)
+
+
+def test_a_state_of_other_arguments_is_refused():
+    def start(delay):
+        return create(ej.as_optax(ej.algorithms.delayed_sgd.build, num_workers=4, delays=ej.delays.constant(delay)))
+
+    state = start(2).replace(opt_state=start(5).opt_state)
+    with pytest.raises(ValueError, match=r"history\['bias'\] has the shape \(6, 2\), and not \(3, 2\).*same arguments"):
+        state.apply_gradients(grads=state.params)
