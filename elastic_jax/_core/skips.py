@@ -61,10 +61,10 @@ def has_skipped(state: PyTree, new_state: PyTree, workers: Array | None = None) 
     return jnp.any(jnp.stack([jnp.any(each) for each in found]))
 
 
-def is_skipping(state: PyTree) -> bool:
-    """Return whether an optimiser in a state has skipped its last gradient."""
+def is_skipping(state: PyTree) -> Array:
+    """Return whether an optimiser in a state that `can_skip` has skipped its last gradient, bool[]."""
     flags = [~flag for flag in opt_states.leaves_in(state, "last_finite")] + opt_states.leaves_in(state, "should_skip")
-    return any(bool(jnp.any(flag)) for flag in flags)
+    return jnp.any(jnp.stack([jnp.any(flag) for flag in flags]))
 
 
 def is_skipped_step(info: Any) -> Array:
@@ -98,20 +98,27 @@ def guard(init: Any, step: Any, global_params: Callable[[PyTree], PyTree], name:
     if "optimizer" not in states or "oracle" not in keywords:
         return step
 
-    state = states.pop("optimizer")
-    if opt_states.leaves_in(state, "found_nan") and _keeps_gradients_of_matrix(init, step):
+    trial_state = states.pop("optimizer")
+    if _zeroes_nans(trial_state) and _keeps_gradients_of_matrix(init, step):
         warnings.warn(_KEEPS_NANS.format(name), stacklevel=4)
-    if state is not None and not can_skip(state):
+    if trial_state is not None and not can_skip(trial_state):
         for argument in (argument for argument, other in states.items() if can_skip(other)):
             warnings.warn(_SKIPS_TOO_LATE.format(f"the {argument} of {name}"), stacklevel=4)
         return step
 
     @functools.wraps(step.func)
     def guarded(key: Array, state: PyTree, data: PyTree, **keywords: Any) -> tuple[PyTree, Any]:
-        return _step_or_skip(partial(step.func, **keywords), global_params, key, state, data)
+        bound = partial(step.func, **keywords)
+        if trial_state is None and _zeroes_nans(state) and _keeps_gradients(bound, key, state, data):
+            warnings.warn(_KEEPS_NANS.format(name), stacklevel=1)
+        return _step_or_skip(bound, global_params, key, state, data)
 
     guarded.__qualname__ = getattr(step.func, "__qualname__", type(step.func).__qualname__)  # run folders record it
     return partial(guarded, **keywords)
+
+
+def _zeroes_nans(state: PyTree) -> bool:
+    return bool(opt_states.leaves_in(state, "found_nan"))
 
 
 def _trial_state(optimizer: optax.GradientTransformation) -> PyTree:
@@ -157,8 +164,11 @@ def _step_or_skip(
     if not can_skip(state) or not _keeps_gradients(step, key, state, data):
         return new_state, info
 
-    tried, is_finite = _try_optimizers(step.keywords["optimizer"], state, global_params(state), info)
-    is_skipped = has_skipped(state, tried) & is_finite  # after too many skips, `apply_if_finite` gives up
+    optimizer = step.keywords["optimizer"]
+    params = global_params(state)
+    tried, is_finite = _try_optimizers(optimizer, state, params, info)
+    is_skipped = has_skipped(state, tried) | _has_overflow(optimizer, params, info)
+    is_skipped &= is_finite  # after too many skips, `apply_if_finite` gives up
 
     def choose(is_count: bool, old: Array, counted: Array, new: Array) -> Array:
         if is_count:  # a method need not call its optimiser in every step
@@ -176,6 +186,16 @@ def _step_or_skip(
     }
     info = info._replace(**replaced)
     return jax.tree.map(choose, are_counts, state, tried, new_state), info
+
+
+def _has_overflow(optimizer: optax.GradientTransformation, params: PyTree, info: Any) -> Array:
+    """Return whether a used gradient is infinite in a trained leaf, bool[].
+
+    An optimiser that clips its entries first does not skip it, but the state would keep it.
+    """
+    leaves = zip(opt_states.find_fixed_leaves(optimizer, params).updates, jax.tree.leaves(info.grads), strict=True)
+    rows = [jnp.any(jnp.isinf(leaf), axis=range(1, leaf.ndim)) for is_frozen, leaf in leaves if not is_frozen]
+    return jnp.any(jnp.array(rows, bool).reshape(-1, len(info.workers)) & (info.workers >= 0)[None])
 
 
 def _try_optimizers(

@@ -1,7 +1,7 @@
 """Warnings that training has stood still, for `run.run` and `as_optax` alike.
 
-The run may be too short for its method, its optimiser may never apply an update, its
-schedule may have ended, or its updates may round away.
+The run may be too short for its method, its optimiser may never apply an update or keep
+skipping, its schedule may have ended, or its updates may round away.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import optax
 from jax import Array, lax
 
 from elastic_jax import base, devices
-from elastic_jax._core import closures, opt_states
+from elastic_jax._core import closures, opt_states, skips
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax._methods import stored
 from elastic_jax.base import Algorithm, Params, PyTree
@@ -28,6 +28,8 @@ NEGLIGIBLE = 5e-4
 
 A step size that was divided by 10 three times stays above this fraction.
 """
+MANY_SKIPS = 10
+"""Number of skipped gradients from which a run that ends on one gets a warning."""
 RESTARTS = "{} resets its {}, so a schedule restarts again and again, instead of spanning the run"
 
 
@@ -88,6 +90,31 @@ def _integer_argument(arguments: Mapping[str, Any], name: str, choose: Any = min
     value = arguments.get(name)
     values = value if type(value) is tuple else (value,)
     return int(choose(values)) if {type(item) for item in values} == {int} else 0
+
+
+def skip_warnings(state: PyTree, num_steps: int) -> Iterator[str]:
+    """Yield a warning if the optimiser has skipped its last gradient, and many before.
+
+    A run that diverges behind such an optimiser keeps finite parameters.
+    """
+    if num_steps < MANY_SKIPS or not skips.can_skip(state) or not skips.is_skipping(state):
+        return
+    totals = devices.gather(opt_states.leaves_in(state, "total_notfinite"))  # `MultiSteps` does not count
+    if not totals or max(total.max() for total in totals) >= MANY_SKIPS:
+        yield (
+            "the optimiser skipped its last gradient, as it does if one is not finite. Unless that was a single "
+            "overflow, training has stood still; a smaller step size or loss scale may help"
+        )
+
+
+def is_warming_up(algorithm: Algorithm, params: Params, num_steps: int) -> bool:
+    """Return whether a schedule of the workers' optimiser is still rising after these steps."""
+    optimizer = base.hyper_parameters(algorithm).get("optimizer")
+    if not isinstance(optimizer, optax.GradientTransformation):
+        return False
+    num_updates = num_steps // opt_states.num_accumulated(optimizer, params)
+    samples = (_sample_schedule(schedule, num_updates + 2) for schedule in closures.schedules(optimizer))
+    return any(step_sizes[-1].max() > step_sizes[:-1].max() for step_sizes in samples)
 
 
 def rounding_warnings(

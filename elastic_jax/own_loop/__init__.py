@@ -22,16 +22,13 @@ import numpy as np
 import optax
 from jax import Array
 
-from elastic_jax import optimizers, stacked
-from elastic_jax._core import arguments, pytrees, shardings, tied
+from elastic_jax import devices, optimizers, stacked
+from elastic_jax._core import arguments, pytrees, shardings, skips, tied
 from elastic_jax._engine.jax_internals import Tracer
 from elastic_jax._methods import given, idle_training, stored
 from elastic_jax.base import Algorithm, Params, PyTree
 from elastic_jax.own_loop import _samples, _state
-from elastic_jax.own_loop._state import (
-    State as State,
-    without_variables as without_variables,
-)
+from elastic_jax.own_loop._state import State as State
 from elastic_jax.own_loop._stepping import Stepper
 
 
@@ -125,8 +122,8 @@ class Transformation(optax.GradientTransformationExtraArgs):
     and an `opt_state` that is replicated for pmap.
 
     Outside `jit`, the three methods that return parameters warn as `run.run` does after
-    its last step: if a schedule has ended early, or if half precision has rounded most
-    updates away. Each warning is given once.
+    its last step: if a schedule has ended early, if the optimiser keeps skipping, or if
+    half precision has rounded most updates away. Each warning is given once.
     """
 
     @property
@@ -189,21 +186,29 @@ class Transformation(optax.GradientTransformationExtraArgs):
     def _read_params(self, read: Callable[[Algorithm, PyTree], Params], opt_state: PyTree) -> Params:
         variant = self._field(opt_state, "variant")
         params = _read(read, self.algorithm, variant)
-        if not any(isinstance(leaf, Tracer) for leaf in jax.tree.leaves(params)):
-            self._stepper.warn_once("rounding", self._rounding_warnings(opt_state, variant, params), stacklevel=3)
-            self._stepper.warn_once("schedule", self._schedule_warnings(opt_state, variant), stacklevel=3)
+        if any(isinstance(leaf, Tracer) for leaf in jax.tree.leaves(params)):
+            return params
+
+        state = _state.find(opt_state)
+        num_steps = int(np.max(devices.gather(state.num_steps)))
+        warn = partial(self._stepper.warn_once, stacklevel=3)
+        warn("skips", idle_training.skip_warnings(variant, num_steps))
+        warn("rounding", self._rounding_warnings(state, variant, params, num_steps))
+        warn("schedule", idle_training.schedule_warnings(self.algorithm, variant, num_steps))
         return params
 
-    def _schedule_warnings(self, opt_state: PyTree, variant: PyTree) -> Iterator[str]:
-        yield from idle_training.schedule_warnings(self.algorithm, variant, int(self._field(opt_state, "num_steps")))
-
-    def _rounding_warnings(self, opt_state: PyTree, variant: PyTree, params: Params) -> Iterator[str]:
+    def _rounding_warnings(self, opt_state: State, variant: PyTree, params: Params, num_steps: int) -> Iterator[str]:
         """Yield the warning of `run.run` about half precision, from a sample of the start."""
         if all(leaf.dtype.itemsize >= 4 for leaf in jax.tree.leaves(params)):
             return
-        num_steps = int(self._field(opt_state, "num_steps"))
-        if not num_steps or any(idle_training.short_run_warnings(self.algorithm, params, num_steps)):
-            return  # the model is not meant to have moved yet
+        is_early = (
+            not num_steps
+            or any(idle_training.short_run_warnings(self.algorithm, params, num_steps))
+            or idle_training.is_warming_up(self.algorithm, params, num_steps)
+            or (skips.can_skip(variant) and skips.is_skipping(variant))
+        )
+        if is_early:  # unlike a run, the loop may go on
+            return
         sizes = np.array([leaf.size for leaf in jax.tree.leaves(params)])
 
         def fraction_moved(indices: list[int]) -> float:

@@ -43,13 +43,24 @@ class State(_Fields):
 
     __slots__ = ()
 
-    def __new__(cls, num_steps: Array, variant: PyTree, *others: Any, **by_name: Any) -> Self:
+    def __new__(
+        cls,
+        num_steps: Array,
+        variant: PyTree,
+        workers: Array,
+        bits_sent: Array,
+        staleness: Array,
+        elapsed: Array,
+        samples: Array,
+        observed: PyTree,
+    ) -> Self:
         """Give each worker its own copy of a hyper-parameter that is set to a scalar.
 
         `optax.tree_utils.tree_set` rebuilds the state, and so comes here. In `update` it
         would be too late: `scan` and `apply_if_finite` need a state that keeps its shapes.
         """
-        return super().__new__(cls, num_steps, _spread_hyperparams(variant), *others, **by_name)
+        variant = _spread_hyperparams(variant)
+        return super().__new__(cls, num_steps, variant, workers, bits_sent, staleness, elapsed, samples, observed)
 
 
 def _spread_hyperparams(node: Any) -> Any:
@@ -72,15 +83,19 @@ def _spread_hyperparams(node: Any) -> Any:
         count = parts[fields.index("count")]
         values = parts[fields.index("hyperparams")]
         if isinstance(count, Array | np.ndarray) and count.ndim and type(values) is dict:
-            scalars = {name: jnp.full(count.shape, value) for name, value in values.items() if _is_scalar(value)}
-            parts[fields.index("hyperparams")] = values | scalars if scalars else values
+            spread = {name: jnp.full(count.shape, value) for name, value in values.items() if _spreads(value, count)}
+            parts[fields.index("hyperparams")] = values | spread if spread else values
     if all(new is old for new, old in zip(parts, node, strict=True)):
         return node
     return type(node)(*parts) if fields else tuple(parts)
 
 
-def _is_scalar(value: Any) -> bool:
-    return isinstance(value, int | float | np.number | np.ndarray | Array) and not np.ndim(value)
+def _spreads(value: Any, count: Any) -> bool:
+    """Return whether a value lacks the leading axes of `count`: of workers, or of pmap's devices."""
+    if not isinstance(value, int | float | np.number | np.ndarray | Array):
+        return False
+    num_missing = count.ndim - np.ndim(value)
+    return bool(num_missing > 0 and np.shape(value) == count.shape[num_missing:])
 
 
 def find(opt_state: PyTree) -> State:
@@ -168,6 +183,8 @@ def check_fits(state: State, variant: PyTree, num_rows: int, num_workers: int) -
         for size, wanted in zip(shape, expected[path], strict=False)
         if size != wanted == num_workers and "hyperparams" not in path
     )
+    if all("hyperparams" in path for path in misfits) and not any(expected[path] for path in misfits):
+        raise ValueError(f"{detail}; all workers share this optimiser, so the value must be a scalar")
     if not sizes:
         raise ValueError(f"{detail}; it must come from a tx with the same arguments and parameters")
     raise ValueError(

@@ -18,7 +18,7 @@ from elastic_jax._engine.jax_internals import Tracer
 from elastic_jax._methods import given, idle_training
 from elastic_jax.base import Algorithm, Oracle, Params, PyTree
 from elastic_jax.metrics import Moment
-from elastic_jax.own_loop import _samples, _slips, _state
+from elastic_jax.own_loop import _samples, _slips, _state, _wrappers
 from elastic_jax.own_loop._state import State, without_variables
 from elastic_jax.run._start import first_state, init_key, moment_of
 
@@ -94,8 +94,14 @@ class Stepper:
         if len(jax.tree.leaves(params)) > len(jax.tree.leaves(grads)):
             params = _trained_part(grads, params)
         inputs = *without_variables((grads, state, params)), value
-        is_traced = any(isinstance(leaf, Tracer) for leaf in jax.tree.leaves(inputs))
+        wrappers = _wrappers.around_caller()
+        if wrappers.skip_by_gradient and self.axis_name is not None:
+            self.warn_once("devices", [_wrappers.DIVERGING_DEVICES], stacklevel=2)
+
+        is_traced = any(wrappers) or any(isinstance(leaf, Tracer) for leaf in jax.tree.leaves(inputs))
         updates, new_state, is_changed = _advance(self, is_traced, *inputs)
+        if wrappers.need_dtypes_of_grads:
+            updates = stacked.like(updates, inputs[0])
         if self.check_params and not isinstance(is_changed, Tracer):
             _slips.refuse_changed(is_changed, state.num_steps)
         return jax.tree.unflatten(jax.tree.structure(params), jax.tree.leaves(updates)), new_state
@@ -180,9 +186,14 @@ class Stepper:
         if self.axis_name is None:
             hint = "Each active worker has a row: use `jax.vmap(jax.grad(loss))(params, batches)`, and do not average"
         try:
-            arguments.like("params", params, views, "views")
+            arguments.like("params", params, views, "views", has_dtypes=False)
             arguments.like("grads", grads, views, "views", has_dtypes=False)
         except TypeError as error:
+            raise ValueError(f"{error}. {hint}") from None
+        try:
+            arguments.like("params", params, views, "views")
+        except TypeError as error:
+            hint = "Updates are at least float32; apply them by `optax.apply_updates`, which keeps the dtypes"
             raise ValueError(f"{error}. {hint}") from None
 
         shape = () if self.axis_name else (k,)

@@ -179,8 +179,8 @@ def run(
             `processes.PeerLostError`.
 
     Warns:
-        UserWarning: in four cases. (1) The last parameters are not finite, or the last
-            gradient was skipped, and `on_divergence` is not "continue". (2) The run
+        UserWarning: in four cases. (1) The last parameters are not finite, or the optimiser
+            keeps skipping, and `on_divergence` is not "continue". (2) The run
             never does what its method is for, for example because it is shorter than a
             period. (3) A step size schedule restarts, or ends before the run does.
             (4) Seeds share a loader.

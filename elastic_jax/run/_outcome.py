@@ -12,7 +12,7 @@ import numpy as np
 from jax.sharding import NamedSharding, PartitionSpec
 
 from elastic_jax import metrics
-from elastic_jax._core import arrays, skips
+from elastic_jax._core import arrays
 from elastic_jax._methods import idle_training, stored
 from elastic_jax.base import Algorithm, Params, PyTree
 from elastic_jax.run._program import Program
@@ -51,12 +51,10 @@ def final_params_warnings(
         return
     if not may_diverge and not _is_finite(result):
         yield f"the parameters are not finite after step {result.num_steps - 1}; a smaller step size may help"
-    elif not may_diverge and skips.is_skipping(result.state):
-        yield (
-            "the optimiser skipped its last gradient, as it does if one is not finite. If that was no single overflow, "
-            "the run has stood still; a smaller step size may help"
-        )
-    elif starts:
+        return
+    if not may_diverge:
+        yield from idle_training.skip_warnings(result.state, result.num_steps)
+    if starts:
         yield from _unmoved_model_warnings(algorithm, starts, result)
 
 

@@ -27,7 +27,8 @@ from elastic_jax._core import arguments, arrays, opt_states, pytrees
 from elastic_jax._methods.idle_training import MAX_UNMOVED_FRACTION
 from elastic_jax.base import Algorithm, PyTree
 from elastic_jax.metrics import Moment
-from elastic_jax.own_loop import State, Transformation, without_variables
+from elastic_jax.own_loop import Transformation
+from elastic_jax.own_loop._state import State, without_variables
 from elastic_jax.routes._route import squared_length, squared_lengths
 from elastic_jax.run import Result
 from elastic_jax.run._start import init_metric_carry

@@ -117,6 +117,13 @@ def test_half_precision_hits_the_views():
     np.testing.assert_array_equal(state.params["kernel"], state.opt_state.variant.local_params["kernel"])
 
 
+def test_half_precision_that_the_updates_have_widened_is_named():
+    tx = make()
+    params = tx.replicate(jax.tree.map(jnp.bfloat16, START))
+    with pytest.raises(ValueError, match=r"must be bfloat16.*`optax.apply_updates`, which keeps the dtypes"):
+        tx.update(params, tx.init(params), ej.stacked.wide(params))
+
+
 def test_nnx():
     class Model(nnx.Module):
         def __init__(self):

@@ -93,3 +93,17 @@ def test_an_entry_may_be_assigned_in_any_type(value):
     updates, opt_state = tx.update(jax.tree.map(jnp.ones_like, params), opt_state, params)
     np.testing.assert_allclose(updates["kernel"], -1, rtol=1e-6)
     assert tree_get(opt_state, "learning_rate").dtype == jnp.float32
+
+
+def test_a_vector_reaches_each_device_of_pmap():
+    tx = ej.as_optax(RESETTING["fedavg"], num_workers=4, optimizer=injected(0.5), axis_name="batch")
+    params, opt_state = ej.stacked.broadcast((START, tx.init(START)), 4)
+    rates = jnp.float32([0.1, 0.2, 0.3, 0.4])
+    updates, _ = jax.pmap(tx.update, "batch")(params, tree_set(opt_state, learning_rate=rates), params)
+    np.testing.assert_allclose(updates["kernel"], -rates[:, None, None] * params["kernel"], rtol=1e-5)
+
+
+def test_a_vector_for_a_shared_optimiser_is_refused():
+    tx, params, opt_state = start(ej.presets.ddp, injected(0.5))
+    with pytest.raises(ValueError, match=r"learning_rate'\] has the shape \(4,\).*must be a scalar"):
+        tx.update(params, tree_set(opt_state, learning_rate=jnp.ones(4)), params)

@@ -26,6 +26,7 @@ CASES = {
     "schedule": (DILOCO, optax.sgd(optax.linear_schedule(0.1, 0, 20)), SINGLE, "stood still in the last 50%"),
     "precision": (ej.presets.ddp, optax.adam(1e-5), HALF, "never moved most of the model"),
     "precision of a server": (DILOCO, optax.adam(1e-5), HALF, "never moved most of the server's model"),
+    "skips": (FEDAVG, optax.chain(optax.scale(np.inf), optax.apply_if_finite(optax.sgd(0.1), 5)), SINGLE, "skipped"),
     "healthy": (FEDAVG, optax.MultiSteps(optax.sgd(optax.linear_schedule(0.1, 0, 20)), 2), SINGLE, None),
     "last updates round away": (DILOCO, optax.adam(optax.cosine_decay_schedule(0.1, 40)), HALF, None),
     "frozen": (DILOCO, FROZEN, HALF, None),
@@ -64,8 +65,9 @@ def test_both_give_the_same_warning_once(name):
     assert all(each.filename == __file__ for each in of_loop)
 
 
-def test_a_model_that_is_read_before_its_first_round_gets_no_warning():
-    tx = ej.as_optax(DILOCO, num_workers=2, optimizer=optax.adam(0.1))
+@pytest.mark.parametrize(("build", "rate"), [(DILOCO, 0.1), (ej.presets.ddp, optax.linear_schedule(0, 0.1, 10**6))])
+def test_a_model_that_is_read_in_its_first_round_or_its_warm_up_gets_no_warning(build, rate):
+    tx = ej.as_optax(build, num_workers=2, optimizer=optax.adam(rate))
     params = tx.replicate(HALF)
     opt_state = tx.init(params)
     for each in (opt_state, train(tx, params, opt_state, 3)[1]):

@@ -1,5 +1,6 @@
 """A gradient that the optimiser skips leaves nothing of itself in a method's state."""
 
+import contextlib
 import functools
 
 import jax
@@ -103,6 +104,46 @@ def test_multi_steps_that_skips(should_skip, value):
     assert_close(without_counts(state), without_counts(simulate(keys[:21], overflows(0)[:21])), rtol=1e-6, atol=1e-6)
 
 
+def test_an_overflow_that_is_clipped_is_not_kept_either():
+    state = simulator(TOP_K, optax.chain(optax.clip(1.0), SKIPPING))(jax.random.split(KEY, 24), overflows(np.inf))
+    assert state.num_steps == 21
+    assert np.isfinite(state.grad_memories["kernel"]).all()
+
+
+def test_an_overflow_in_a_frozen_leaf_does_not_stop_the_others():
+    optimizer = optax.selective_transform(SKIPPING, freeze_mask={"bias": False, "kernel": True})
+    assert simulator(TOP_K, optimizer)(jax.random.split(KEY, 24), overflows(np.inf)).num_steps == 24
+
+
+@pytest.mark.parametrize("dtype", [jnp.float16, jnp.bfloat16])
+@pytest.mark.parametrize("accumulated", [1, 2])
+def test_apply_if_finite_around_half_precision(dtype, accumulated):
+    tx = ej.as_optax(ej.presets.diloco, num_workers=4, period=3, optimizer=SGD)
+    inner = optax.MultiSteps(tx, 2) if accumulated > 1 else tx
+
+    def train(outermost, added):
+        def step(carry, added):
+            grads = ej.stacked.like(oracle(None, carry[0], added, jnp.arange(4))[1], carry[0])
+            updates, opt_state = outermost.update(grads, carry[1], carry[0])
+            return (optax.apply_updates(carry[0], updates), opt_state), None
+
+        params = tx.replicate(jax.tree.map(dtype, START))
+        return ej.stacked.wide(jax.lax.scan(step, (params, outermost.init(params)), added.astype(dtype))[0][0])
+
+    skipping = train(optax.apply_if_finite(inner, 3), overflows(np.inf))
+    assert_close(skipping, train(inner, overflows(0)[:21]), rtol=0, atol=8 * float(jnp.finfo(dtype).eps))
+
+
+@pytest.mark.parametrize("should_skip", ["apply_if_finite", optax.skip_not_finite, None])
+def test_a_wrapper_that_lets_devices_skip_alone_gets_a_warning(should_skip):
+    tx = ej.as_optax(ej.presets.ddp, num_workers=4, axis_name="batch")
+    is_named = isinstance(should_skip, str)
+    wrapped = optax.apply_if_finite(tx, 3) if is_named else optax.MultiSteps(tx, 2, should_skip_update_fn=should_skip)
+    step = jax.pmap(lambda grads: wrapped.update(grads, wrapped.init(START), START)[0], axis_name="batch")
+    with pytest.warns(UserWarning, match="each device's own gradient") if should_skip else contextlib.nullcontext():
+        assert jax.eval_shape(step, tx.replicate(START))["bias"].shape == (4, 3)
+
+
 def test_an_optimiser_with_a_mask_is_guarded_too():
     optimizer = optax.apply_if_finite(optax.adamw(0.1, mask={"bias": False, "kernel": True}), 3)
     assert simulator(TOP_K, optimizer)(jax.random.split(KEY, 24), overflows(np.inf)).num_steps == 21
@@ -142,7 +183,13 @@ def test_a_run_that_overflows_for_good_is_not_silent():
     with pytest.raises(ej.run.Diverged, match="step 13"):
         run(METHODS["local_sgd"], overflows(np.nan, range(10, 24)), watch=None)
     with pytest.warns(UserWarning, match="skipped its last gradient"):
-        run(TOP_K, overflows(np.nan, (22, 23)))
+        run(METHODS["fedavg"], overflows(np.nan, range(10, 24)))  # its resets keep the optimiser from giving up
+    run(TOP_K, overflows(np.nan, (22, 23)))
+
+
+def test_steps_after_the_optimiser_gave_up_do_not_count_as_skipped():
+    summary = run(ej.presets.ddp, overflows(np.nan, range(24)), watch=None, on_divergence="continue")
+    assert "a gradient in 3 of the 24 steps" in " ".join(str(summary).split())
 
 
 @pytest.mark.parametrize("is_around", [False, True])
@@ -166,6 +213,8 @@ def test_what_the_guard_cannot_help_gets_a_warning():
     zeroing = optax.chain(optax.zero_nans(), SGD)
     with pytest.warns(UserWarning, match="error feedback.*before `optax.zero_nans`"):
         TOP_K(oracle, num_workers=4, optimizer=zeroing)
+    with pytest.warns(UserWarning, match="before `optax.zero_nans`"):  # a mask hides it until the first step
+        simulator(TOP_K, optax.masked(zeroing, {"bias": True, "kernel": True}))(KEY[None], overflows(0)[:1])
     with pytest.warns(UserWarning, match="outer_optimizer of outer_optimizer_sgd skips.*Wrap `optimizer`"):
         ej.presets.diloco(oracle, num_workers=4, outer_optimizer=SKIPPING)
     ej.presets.ddp(oracle, num_workers=4, optimizer=zeroing)
