@@ -2,7 +2,7 @@
 
 `optax.apply_if_finite` and the `should_skip_update_fn` of `optax.MultiSteps` protect
 only what comes after them. Error memories, trackers and tables of gradients come before
-the optimiser, so one overflow would stay in them for ever. `base.bind` therefore guards
+the optimiser, so one overflow would stay in them forever. `base.bind` therefore guards
 the step of every method that has such an optimiser and keeps gradients:
 
     s_{t+1} = step(s_t)     unless the optimiser would skip the mean of the step's gradients
@@ -34,7 +34,7 @@ _MATRIX = jax.ShapeDtypeStruct((8, 8), jnp.float32)
 """Stands in for the parameters, which are not known when a method is built."""
 _KEEPS_NANS = (
     "{} keeps gradients in its state, as error feedback, trackers and tables do, before `optax.zero_nans` sees them. A "
-    "NaN would stay there for ever. Remove NaNs where the gradients are computed, or use `optax.apply_if_finite`"
+    "NaN would stay there forever. Remove NaNs where the gradients are computed, or use `optax.apply_if_finite`"
 )
 _SKIPS_TOO_LATE = (
     "{} skips what is not finite, but by then an overflow has spoilt the workers' parameters and optimiser states. "

@@ -207,7 +207,7 @@ class Transformation(optax.GradientTransformationExtraArgs):
             or idle_training.is_warming_up(self.algorithm, params, num_steps)
             or (skips.can_skip(variant) and skips.is_skipping(variant))
         )
-        if is_early:  # unlike a run, the loop may go on
+        if is_early:  # unlike a run, the loop may continue
             return
         sizes = np.array([leaf.size for leaf in jax.tree.leaves(params)])
 

@@ -7,8 +7,8 @@ purposes:
     [..., :62]      the same entries of the first views
     [..., 62:]      m and -m, for the largest magnitude m in the sample of the previous views
 
-A state of version 0.5 has the whole sample of the previous views there instead, and goes
-on that way. The opposite signs tell the two apart.
+A state of version 0.5 has the whole sample of the previous views there instead, and keeps
+it that way. The opposite signs tell the two apart.
 """
 
 from __future__ import annotations

@@ -91,7 +91,7 @@ def _spread_hyperparams(node: Any) -> Any:
 
 
 def _spreads(value: Any, count: Any) -> bool:
-    """Return whether a value lacks the leading axes of `count`: of workers, or of pmap's devices."""
+    """Return whether a value is missing the leading axes of `count`: of workers, or of pmap's devices."""
     if not isinstance(value, int | float | np.number | np.ndarray | Array):
         return False
     num_missing = count.ndim - np.ndim(value)

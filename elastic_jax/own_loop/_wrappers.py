@@ -15,7 +15,7 @@ DIVERGING_DEVICES = (
 
 
 class Wrappers(NamedTuple):
-    """What the wrappers around a call of `update` do."""
+    """The effects of the wrappers around a call of `update`."""
 
     need_dtypes_of_grads: bool
     """Their other branch returns zeros like the gradients, and the updates must match."""

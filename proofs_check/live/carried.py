@@ -286,7 +286,7 @@ def update(
     # the method's own count of steps leaves out skipped ones, and so does the record of finiteness
     num_taken = next((carried[label].num_steps for label in measures if label.startswith("finite_")), t)
     new = check(moment._replace(num_steps=num_taken))
-    # an overflow is no bound on the gradients that were used
+    # a skipped overflow says nothing about the gradients that were used
     new["largest_grad"] = jnp.where(jnp.isfinite(new["largest_grad"]), new["largest_grad"], carried["largest_grad"])
     return dict(stacked.where(skips.is_skipped_step(moment.info), _start_window(carried, t, every), new))
 

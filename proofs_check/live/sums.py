@@ -67,7 +67,7 @@ def of_step(step: Step, variant: Variant, *, is_shift_checked: bool = False) -> 
         }
         if not step_size and skips.can_skip(step.state):
             has_skipped = skips.has_skipped(step.state, step.new_state, info.workers)
-            has_skipped &= jnp.isfinite(terms["update_sq"])  # `apply_if_finite` goes on counting after it gives up
+            has_skipped &= jnp.isfinite(terms["update_sq"])  # `apply_if_finite` keeps counting after it gives up
             terms |= {name: jnp.where(has_skipped, 0, terms[name]) for name in ("loss", UNSKIPPED)}
     return {name: jnp.asarray(term, float) for name, term in terms.items()}
 
