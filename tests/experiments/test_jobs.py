@@ -1,5 +1,6 @@
 """Jobs share the pieces of a folder, and lose nothing when they are interrupted. Threads stand in for other jobs."""
 
+import ast
 import dataclasses
 import json
 import signal
@@ -101,6 +102,13 @@ def test_many_jobs_compute_each_piece_once_and_one_writes_the_result(tmp_path, m
     monkeypatch.setattr(jobs, "POLL_SECONDS", 0.001)
     monkeypatch.setattr(figures, "save_twice", lambda *_: None)
     monkeypatch.setattr(Answer, "save", lambda answer, folder: (folders.append(folder), save(answer, folder)))
+    parse, lock = ast.parse, threading.RLock()
+
+    def parse_alone(*args, **kwargs):  # NumPy parses the header of a file, which fails in two threads of Python 3.11
+        with lock:
+            return parse(*args, **kwargs)
+
+    monkeypatch.setattr(ast, "parse", parse_alone)
 
     def together(*given):
         barrier.wait(60)
