@@ -860,7 +860,9 @@ def _best_rates(laplacians: np.ndarray, budget: float) -> np.ndarray:
     try:
         import cvxpy
     except ImportError as error:
-        raise ImportError("optimal = True needs cvxpy; install elastic-jax[fastest], or set optimal=False") from error
+        raise ImportError(
+            "optimal = True needs cvxpy; set optimal=False, or install it with: pip install cvxpy"
+        ) from error
     n = laplacians.shape[1]
     rates = cvxpy.Variable(len(laplacians))
     mean = sum(rates[number] * laplacian for number, laplacian in enumerate(laplacians))

@@ -336,7 +336,7 @@ def _fastest(adjacency: np.ndarray) -> np.ndarray:
     try:
         import cvxpy
     except ImportError as error:
-        raise ImportError("weights = 'fastest' needs cvxpy; install elastic-jax[fastest]") from error
+        raise ImportError("weights = 'fastest' needs cvxpy; install it with: pip install cvxpy") from error
 
     n = len(adjacency)
     smaller, larger = np.nonzero(np.triu(adjacency))

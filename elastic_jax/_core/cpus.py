@@ -1,7 +1,10 @@
 """Count this process's cores and set up its memory pages, without importing JAX."""
 
+import math
 import os
 import sys
+
+from elastic_jax._core import cgroups
 
 LARGE_STEP_FLOPS = 5e9
 """Operations of a step, about a tenth of a second, from which each core gets a device.
@@ -9,8 +12,9 @@ Smaller steps gain little, and programs for several devices are compiled at each
 
 
 def num_cores() -> int:
-    """Return how many cores this process may use."""
-    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    """Return how many cores this process may use, within its job's quota of processor time."""
+    visible = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    return math.ceil(min(visible, cgroups.processors()))
 
 
 def num_useful_devices(num_workers: int) -> int:

@@ -13,6 +13,8 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from elastic_jax._core import cgroups
+
 LARGEST = 2**31 - 1
 """The limit of all integers that `LIMITS` does not list.
 
@@ -88,7 +90,7 @@ def host_memory() -> Memory:
         # on macOS this file is missing, and the system adds swap space as needed
         swap = 1024 * _read_number("/proc/meminfo", r"SwapTotal:\s*(\d+)", default=4 * installed / 1024)
         limits.append(Memory(installed + swap, "memory and swap space of this machine"))
-        limits.append(Memory(_read_number("/sys/fs/cgroup/memory.max", r"(\d+)") + swap, "memory of this container"))
+        limits.append(Memory(cgroups.memory_with_swap(swap), "memory of this job or container"))
     return min(limits)
 
 

@@ -128,8 +128,8 @@ def grain_batches(
         import grain
     except ImportError as error:
         raise ImportError(
-            "grain_batches needs the package grain, which is not installed; install it with: pip install grain "
-            '(or with: pip install "elastic-jax[grain]"). data.batches does not need it'
+            "grain_batches needs the package grain, which is not installed; install it with: pip install grain. "
+            "data.batches does not need it"
         ) from error
     if not hasattr(source, "__len__") or not hasattr(source, "__getitem__"):
         raise TypeError(f"source is a {type(source).__name__}; it must have len(source) and source[i]")

@@ -202,6 +202,6 @@ def _import_sentencepiece() -> Any:
     except ImportError as error:
         raise ImportError(
             "tokens of text need the package sentencepiece, which is not installed; install it with: "
-            'pip install "elastic-jax[translation]"'
+            "pip install sentencepiece"
         ) from error
     return sentencepiece

@@ -57,7 +57,6 @@ def _load_bleu_metric() -> Any:
         from sacrebleu.metrics.bleu import BLEU
     except ImportError as error:
         raise ImportError(
-            "BLEU needs the package sacrebleu, which is not installed; install it with: "
-            'pip install "elastic-jax[translation]"'
+            "BLEU needs the package sacrebleu, which is not installed; install it with: pip install sacrebleu"
         ) from error
     return BLEU()

@@ -328,3 +328,28 @@ def test_the_notebook_leaves_one_file_at_size_smoke(tmp_path, monkeypatch):
     assert "image/png" in cells["figure"].outputs[-1]["data"]
     with zipfile.ZipFile(tmp_path / "elastic_jax_report.zip") as archive:
         assert {"log.txt", "accelerator.json", "smoke/answer.json", "smoke/figure.png"} <= set(archive.namelist())
+
+
+@pytest.mark.parametrize(("gpus", "is_pinned"), [("GPU 0: Tesla P100-PCIE-16GB", True), ("GPU 0: Tesla T4", False)])
+def test_the_notebook_installs_an_upload_that_kaggle_has_unpacked(tmp_path, monkeypatch, gpus, is_pinned):
+    pytest.importorskip("IPython")
+    upload = tmp_path / "input/datasets/someone/library"
+    (upload / "elastic_jax").mkdir(parents=True)
+    (upload / "elastic_jax/base.py").touch(0o444)
+    upload.chmod(0o555)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(subprocess, "getoutput", lambda _: gpus)
+
+    notebook = json.loads(
+        (Path(__file__).parents[2] / "tools/accelerator/first_hour.ipynb").read_text(encoding="utf-8")
+    )
+    settings, setup, install, *_ = (
+        "".join(cell["source"]) for cell in notebook["cells"] if cell["cell_type"] == "code"
+    )
+    names, commands = {}, []
+    exec(f"{settings}\nINPUT = {str(tmp_path / 'input')!r}\n{setup}", names)
+    exec(install, names | {"python": lambda *words: commands.append(words)})
+
+    assert (names["source"] / "elastic_jax/base.py").exists()
+    assert names["source"].stat().st_mode & 0o200  # an editable installation writes there
+    assert ("nvidia-cudnn-cu12<9.11" in commands[-1]) == is_pinned

@@ -379,7 +379,7 @@ def test_grain_resumes_from_a_saved_state():
 
 def test_without_grain_the_error_names_the_extra(monkeypatch):
     monkeypatch.setitem(sys.modules, "grain", None)
-    with pytest.raises(ImportError, match=r"elastic-jax\[grain\]"):
+    with pytest.raises(ImportError, match="pip install grain"):
         data.grain_batches(Source(), num_workers=3, batch_size=4)
 
 

@@ -119,7 +119,7 @@ def test_wrong_texts_are_named():
         bleu.corpus_bleu(["a"], [3])
 
 
-def test_without_its_package_the_extra_is_named(monkeypatch):
+def test_a_missing_package_is_named(monkeypatch):
     real = builtins.__import__
 
     def without(name, *rest):
@@ -128,7 +128,7 @@ def test_without_its_package_the_extra_is_named(monkeypatch):
         return real(name, *rest)
 
     monkeypatch.setattr(builtins, "__import__", without)
-    with pytest.raises(ImportError, match=r'pip install "elastic-jax\[translation\]"'):
+    with pytest.raises(ImportError, match="pip install sacrebleu"):
         bleu.corpus_bleu(["a"], ["a"])
 
 

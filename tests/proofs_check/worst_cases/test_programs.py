@@ -129,4 +129,4 @@ def test_methods_and_sides_that_are_not_quadratic_are_refused():
 
 def test_a_missing_solver_is_named(monkeypatch):
     monkeypatch.setattr("importlib.util.find_spec", lambda _: None)
-    assert "pip install 'elastic-jax[worst-case]'" in solved("synchronous_sgd", {})
+    assert "pip install cvxpy" in solved("synchronous_sgd", {})
