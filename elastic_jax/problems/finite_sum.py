@@ -15,6 +15,7 @@ size, the oracle returns the full gradient ∇f_i.
 from __future__ import annotations
 
 import math
+import warnings
 from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
@@ -195,11 +196,23 @@ def minimise(loss: Loss, shards: Shards, shape: tuple[int, ...]) -> tuple[np.nda
 
 
 def minimise_if_small(loss: Loss, shards: Shards, shape: tuple[int, ...]) -> tuple[np.ndarray | None, float | None]:
-    """Return the result of `minimise`, or (None, None) above `LARGEST_SOLVED`."""
+    """Return the result of `minimise`, or (None, None) above `LARGEST_SOLVED`.
+
+    If the search fails, the result is (None, None) with a warning, since training does
+    not need the minimum.
+    """
     if int(np.sum(np.asarray(shards.sizes))) * math.prod(shape) > LARGEST_SOLVED:
         return None, None
-    with jax_internals.not_intercepted():  # also in a dry run, the search needs real gradients
-        return minimise(loss, shards, shape)
+    try:
+        with jax_internals.not_intercepted():  # also in a dry run, the search needs real gradients
+            return minimise(loss, shards, shape)
+    except ArithmeticError as error:
+        warnings.warn(
+            f"f* is unknown, since {error}. Training does not need it, but f − f* cannot be shown. The usual cause is "
+            "features or targets of a large scale",
+            stacklevel=1,
+        )
+        return None, None
 
 
 def zeros(key: Array, *, shape: tuple[int, ...]) -> Array:

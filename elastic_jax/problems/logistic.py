@@ -83,8 +83,8 @@ def build(
     Returns:
         A problem with parameters [d] or [d, C], plus one row if there is an intercept.
         The minimiser x* and the minimum f* are computed if there is a minimum (reg > 0)
-        and the data are not larger than `finite_sum.LARGEST_SOLVED`. Otherwise, f* is
-        the lower bound 0.
+        and the data are not larger than `finite_sum.LARGEST_SOLVED`. Otherwise, or with
+        a warning if the search fails, f* is the lower bound 0.
 
     Raises:
         TypeError, ValueError: if an argument is invalid. The message names the
