@@ -22,6 +22,7 @@ MOST_PADDING = 1 / 3
 FEW_WORKERS = 16
 SMALL_PADDING_BYTES = 2**26
 """Bytes of padding that are always accepted for up to `FEW_WORKERS` workers."""
+NAME_OWNERS = "In a table, give the column that says who owns each example the heading 'worker' or 'client'"
 
 
 def shard(
@@ -225,7 +226,7 @@ def labels_of(dataset: Dataset, split: str) -> np.ndarray:
     """Return the `labels` [m] by which `partition` splits a data set's training part."""
     if split == "by_worker":
         if dataset.workers is None:
-            raise ValueError(f"split = 'by_worker' needs labels, or a column 'worker' in {dataset.name}")
+            raise ValueError(f"split = 'by_worker' needs labels, or a column 'worker' in {dataset.name}. {NAME_OWNERS}")
         return dataset.workers
     if dataset.workers is not None:
         warnings.warn(f"split = {split!r} ignores the workers in {dataset.name}; 'by_worker' uses them", stacklevel=4)
