@@ -112,7 +112,7 @@ def compare(
         for name, value in reach
     }
 
-    settings = {name: _settings.settings(run.config) for name, run in runs.items()}
+    settings = _settings.of_runs({name: run.config for name, run in runs.items()})
     names = dict.fromkeys(key for run_settings in settings.values() for key in run_settings)
     differing = [key for key in names if len({run_settings.get(key, "") for run_settings in settings.values()}) > 1]
 

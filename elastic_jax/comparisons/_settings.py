@@ -3,26 +3,79 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
+import zlib
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from elastic_jax._core import by_name, closures
 from elastic_jax._reports import abridged
 
+_OF_DATA = ("problem", "data", "target", "prepare", "drop", "regression", "num_workers", "x64")
+"""First words of the settings that can explain why two runs have different data."""
+_OF_VARIANT = ("num_workers", "step_size", "clock", "link")
+"""Flags that mean the same as the variant's argument of that name."""
+
+
+def of_runs(configs: Mapping[str, Mapping[str, Any]]) -> dict[str, dict[str, str]]:
+    """Return the `settings` of each run, by its name.
+
+    If no setting explains why two runs have different data, as with an edited file or
+    another `--root`, the runs also get the setting "data checksum".
+    """
+    found = {name: settings(config) for name, config in configs.items()}
+    checksums = {
+        name: f"{zlib.crc32(repr(config['data']).encode()):08x}"
+        for name, config in configs.items()
+        if isinstance(config.get("data"), list)  # that of a loader is not recorded
+    }
+    causes = {
+        name: {key: text for key, text in found[name].items() if text and key.partition(" ")[0] in _OF_DATA}
+        for name in checksums
+    }
+    pairs = itertools.combinations(checksums, 2)
+    if any(causes[one] == causes[other] and checksums[one] != checksums[other] for one, other in pairs):
+        for name, checksum in checksums.items():
+            found[name]["data checksum"] = checksum
+    return found
+
 
 def settings(config: Mapping[str, Any]) -> dict[str, str]:
-    """Return a run's flags of `elastic-jax train`, or the arguments of its variant."""
+    """Return a run's flags of `train`, or the arguments of its variant and its problem."""
     flags = dict(config.get("config") or {})
+    if config.get("x64"):
+        flags["x64"] = True
+    call = _problem_call(config)
     if "algorithm" in flags:
-        texts = [*flags.pop("set", []), *(f"problem {text}" for text in flags.pop("problem_set", []))]
-        flags |= dict(text.partition("=")[::2] for text in texts)
+        of_variant, of_problem = (
+            dict(text.partition("=")[::2] for text in flags.pop(flag, [])) for flag in ("set", "problem_set")
+        )
+        if call.get("intercept"):  # on a prepared table, this takes no flag
+            of_problem["intercept"] = True
+        flags |= {name: ",".join(sorted(map(str, value))) for name, value in flags.items() if isinstance(value, list)}
+        taken = flags.keys() - _OF_VARIANT
+        flags |= {f"set {name}" if name in taken else name: text for name, text in of_variant.items()}
+        flags |= {f"problem {name}": text for name, text in of_problem.items()}
     else:
         flags |= config.get("arguments", {})
+        if "part" in call:
+            flags.setdefault("problem", str(call.pop("part")).removeprefix("problems.").removesuffix(".build"))
+            flags |= {
+                f"problem {name}": str(tuple(value)) if name == "widths" else value
+                for name, value in call.items()
+                if name not in ("num_workers", "mesh")
+            }
         for name, parts in config.get("optimizers", {}).items():
             if not isinstance(flags.get("step_size"), float):
                 texts = [_as_text(part) or "" for part in parts if not _is_rate(part)]
                 flags[name] = " ".join(text.removeprefix("scale_by_").removesuffix("()") for text in texts)
     return {name: text for name, value in flags.items() if (text := _as_text(value)) is not None}
+
+
+def _problem_call(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the recorded call of the problem's `build`; {} if there is none."""
+    oracle = config.get("asked", {}).get("arguments", {}).get("oracle")
+    return dict(oracle) if isinstance(oracle, Mapping) else {}
 
 
 def step_size(config: Mapping[str, Any]) -> str:
