@@ -46,7 +46,7 @@ from elastic_jax._methods import view_gaps
 from elastic_jax._metrics import timing, weighting
 from elastic_jax._reports.console import Console, counting_seconds, page, print_line
 from elastic_jax.base import Algorithm, Params, Problem
-from elastic_jax.cli import _cores, _intervals
+from elastic_jax.cli import _cores, _guessing, _intervals
 from elastic_jax.cli.flags import PROOFS, plain
 from elastic_jax.metrics import Metric
 from elastic_jax.problems import supervised
@@ -60,6 +60,7 @@ from elastic_jax.run._sweeps import Build
 if TYPE_CHECKING:
     from elastic_jax.cli.sweep import Sweep
     from elastic_jax.cli.train import Train
+    from elastic_jax.data import Dataset
 
 
 def train(flags: Train) -> tuple[dict[str, Any], int]:
@@ -74,6 +75,7 @@ def train(flags: Train) -> tuple[dict[str, Any], int]:
     result, remarks = _run_training(start, prepared)
     record = _report_result(flags, prepared, result, remarks)
     _warn_if_objective_rose(prepared, result)
+    _guessing.warn_if_worse(flags, prepared.problem, prepared.guess, record["final"])
 
     status = 0
     if proofs is not None:
@@ -97,6 +99,8 @@ class Prepared(NamedTuple):
     """`run.run` with all its arguments."""
     chosen_mesh: Mesh | None
     """The mesh that `_cores` has chosen after the problem was built without one."""
+    guess: _guessing.Guess | None = None
+    """The constant prediction that the result is compared with."""
 
 
 def prepare(flags: Train, problem: Problem | None = None, tuned_in: Path | None = None) -> Prepared:
@@ -112,9 +116,10 @@ def prepare(flags: Train, problem: Problem | None = None, tuned_in: Path | None 
     bound, times = parse_arguments(flags)
     mesh = flags.mesh(num_workers)
 
+    dataset = None
     if problem is None:
         with counting_seconds("preparing the problem"):
-            problem = problem_of(flags, num_workers, mesh, [flags.algorithm])
+            problem, dataset = _problem_and_dataset(flags, num_workers, mesh, [flags.algorithm], folders=[run_dir])
 
     tuning_runs = [tuned_in / "0"] if tuned_in else []
     bound |= sizes_as_weights(flags, problem, run_dir, *tuning_runs)
@@ -150,7 +155,9 @@ def prepare(flags: Train, problem: Problem | None = None, tuned_in: Path | None 
         config=flags.config() | requested,
         config_defaults=flags.defaults(),
     )
-    return Prepared(problem, algorithm, params, run_dir, start, chosen_mesh)
+    return Prepared(
+        problem, algorithm, params, run_dir, start, chosen_mesh, _guessing.best_guess(flags.problem, dataset)
+    )
 
 
 def parse_arguments(flags: Train | Sweep) -> tuple[dict[str, Any], dict[str, Any]]:
@@ -187,13 +194,28 @@ def parse_arguments(flags: Train | Sweep) -> tuple[dict[str, Any], dict[str, Any
 
 
 def problem_of(
-    flags: Train | Sweep, num_workers: int, mesh: Mesh | None, variants: Sequence[str] = (), *, is_tuning: bool = False
+    flags: Train | Sweep, num_workers: int, mesh: Mesh | None, variants: Sequence[str] = (), **options: Any
 ) -> Problem:
+    """Return the problem of `_problem_and_dataset`, which takes the `options`."""
+    return _problem_and_dataset(flags, num_workers, mesh, variants, **options)[0]
+
+
+def _problem_and_dataset(
+    flags: Train | Sweep,
+    num_workers: int,
+    mesh: Mesh | None,
+    variants: Sequence[str] = (),
+    *,
+    is_tuning: bool = False,
+    folders: Sequence[Path] = (),
+) -> tuple[Problem, Dataset | None]:
     """Build the problem on its data set, with the arguments of `--problem-set`.
 
     Some of these arguments may go to the problem's `load`. Unequal shards are stored
     without padding if both the problem and the `variants` that read it belong to the
     library. With `is_tuning`, the problem's test examples are a validation split.
+    Stored runs in `folders` keep their model. The data set is returned only if
+    `data.load` has read it for a problem of the library.
     """
     module = problems.problem(flags.problem)
     parameters = inspect.signature(module.build).parameters
@@ -231,14 +253,16 @@ def problem_of(
             fixed["dataset"] = data.for_validation(fixed["dataset"])
         if not custom_load and fixed["dataset"].workers is not None and (takes_kwargs or "split" in parameters):
             bound.setdefault("split", "by_worker")
+        bound |= _guessing.default_intercept(flags, bound, folders)
 
     if flags.problem in problems.names():
         are_ours = {descriptions.is_ours(algorithms.variant(name).build) for name in variants}
         with packing.allow_packing(are_ours == {True}):
-            return by_name.call(module.build, bound, what=flags.problem, **fixed)
+            problem = by_name.call(module.build, bound, what=flags.problem, **fixed)
+        return problem, None if custom_load else fixed.get("dataset")
     if takes_kwargs:
         fixed |= {name: bound.pop(name) for name in list(bound) if name not in parameters}
-    return _build_user_problem(flags.problem, module, bound, fixed)
+    return _build_user_problem(flags.problem, module, bound, fixed), None
 
 
 def _find_custom_loader(module: ModuleType, *, is_needed: bool) -> tuple[Callable[..., Any] | None, list[str]]:
@@ -499,7 +523,7 @@ OF_PROOFS = (PROOFS, RATE_TERMS, "rate_sums")
 
 def _attach_proofs(flags: Train, prepared: Prepared) -> tuple[Callable[[], run.Result], Proofs | None]:
     """Return the call that trains, and the checks that watch it; None without `--prove`."""
-    problem, algorithm, params, run_dir, start, _ = prepared
+    problem, algorithm, params, run_dir, start, *_ = prepared
     if not flags.prove:
         if flags.details:
             warnings.warn("--details has no effect without --prove", stacklevel=1)
@@ -666,7 +690,7 @@ In other metrics, the entries belong to the workers.
 
 def _report_result(flags: Train, prepared: Prepared, result: run.Result, remarks: Sequence[str]) -> dict[str, Any]:
     """Evaluate the model and print the last values; return the machine-readable result."""
-    problem, _, _, run_dir, start, _ = prepared
+    problem, _, _, run_dir, start, *_ = prepared
     mesh = start.keywords["mesh"]
     last_values = _last_values(flags, result)
     scores = evaluate(problem, result, run_dir if processes.writes(mesh) else None)

@@ -44,7 +44,7 @@ def sweep(flags: Sweep) -> tuple[dict[str, Any], int]:
     metric = flags.metric
     for number, (setting, part) in enumerate(zip(settings, parts, strict=True), 1):
         print_line(f"\nproblem {number} of {len(parts)}: {_sweeps._as_flags(setting)}")
-        record, status = _sweeps.sweep(part, has_table=False)
+        record, status = _sweeps.sweep(part, has_table=False, study_dir=run_dir)
         statuses.append(status)
         part_metric, results = _results(record)
         if metric != weighting.METRIC:  # with equal weights, it is the objective

@@ -65,16 +65,17 @@ ACCURACIES = {
 _RATE = re.compile(r"^(optimizer=\w+\((\w+_schedule\((0\.?0?,)?)?)[\d.e-]+")
 
 
-def sweep(flags: Sweep, *, has_table: bool = True) -> tuple[dict[str, Any], int]:
+def sweep(flags: Sweep, *, has_table: bool = True, study_dir: Path | None = None) -> tuple[dict[str, Any], int]:
     """Tune each variant, and compare the variants if there are several.
 
     Return the record and a status, which is 1 if some variant always diverges.
+    `study_dir` is the folder of the sweep over several problems that this is part of.
     """
     run_dir = folder_of(flags)
     flags = replace(flags, run_dir=run_dir)
     if flags.dry_run:
         return plan_only([flags])
-    variants, problem, tuning_problem = _prepare(flags)
+    variants, problem, tuning_problem = _prepare(flags, study_dir)
 
     mesh = flags.mesh(flags.num_workers)
     _runs.announce_devices(mesh)
@@ -113,7 +114,7 @@ def plan_only(sweeps: Sequence[Sweep]) -> tuple[dict[str, Any], int]:
     return dry_run.report(start_all, name="the sweep", accelerator=sweeps[0].accelerator)
 
 
-def _prepare(flags: Sweep) -> tuple[dict[str, Sweep], Problem, Problem]:
+def _prepare(flags: Sweep, study_dir: Path | None = None) -> tuple[dict[str, Sweep], Problem, Problem]:
     """Check the flags; return each variant's flags, the problem and a tuning problem."""
     variants = _flags_by_variant(flags)
     arguments.one_of("--metric", flags.metric, ("objective", weighting.METRIC, "loss", *ACCURACIES, *_distances.LABELS))
@@ -130,13 +131,20 @@ def _prepare(flags: Sweep) -> tuple[dict[str, Sweep], Problem, Problem]:
         raise ValueError("--widen needs an argument with two or more real values, e.g. --over step_size=0.01,0.1")
 
     sources = [variant.algorithm for variant in variants.values()]
-    build = partial(_runs.problem_of, flags, num_workers, flags.mesh(num_workers), sources)
+    folders = _stored_runs(study_dir or Path(str(flags.run_dir))) if flags.prepare else []
+    build = partial(_runs.problem_of, flags, num_workers, flags.mesh(num_workers), sources, folders=folders)
     with counting_seconds("preparing the problem"):
         problem = build()
         with contextlib.redirect_stdout(io.StringIO()):  # it would describe the data again
             tuning_problem = build(is_tuning=True) if flags.metric == "validation_accuracy" else problem
     _runs.requested_metrics(flags.measure, problem, 1)  # refuses unknown names before the tuning
     return variants, problem, tuning_problem
+
+
+def _stored_runs(folder: Path) -> list[Path]:
+    """Return the first run of each grid below a folder, and the runs at the best points."""
+    files = (file for runs in ("0", "best/*") for file in folder.glob(f"**/{runs}/{run_folder.CONFIG}"))
+    return sorted(file.parent for file in files)
 
 
 def _check_comparison(flags: Sweep, num_variants: int) -> None:

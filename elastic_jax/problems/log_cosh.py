@@ -4,6 +4,8 @@ The loss is convex and smooth, and its gradient is bounded everywhere:
 
     loss(x, (a, y)) = log cosh(aᵀx - y),    ∇ = tanh(aᵀx - y) a
 
+With an intercept, the last entry of every feature vector a is 1.
+
 Let worker i have m_i examples with features A_i, and let b be the batch size. The
 problem certifies these constants:
 
@@ -40,6 +42,7 @@ def build(
     chunk: int | None = None,
     num_microbatches: int = 1,
     mesh: jax.sharding.Mesh | None = None,
+    intercept: bool = False,
 ) -> Problem:
     """Build a linear regression with the log-cosh loss.
 
@@ -62,11 +65,15 @@ def build(
         num_microbatches: the number of micro-batches per mini-batch, see
             `oracles.from_loss`.
         mesh: the devices to spread the workers over, see `oracles.from_loss`.
+        intercept: whether the model has an intercept, which is the last parameter. It
+            starts at the median of the training targets, since a step of size α moves
+            it by at most α.
 
     Returns:
-        A problem with parameters [d]. The minimiser x* and the minimum f* are computed
-        if the features span the space and the data are not larger than
-        `finite_sum.LARGEST_SOLVED`. Otherwise, f* is the lower bound 0.
+        A problem with parameters [d], which start at 0, or [d + 1] with an intercept.
+        A minimiser x* and the minimum f* are computed if the d features span the space
+        and the data are not larger than `finite_sum.LARGEST_SOLVED`. Otherwise, or with
+        a warning if the search fails, f* is the lower bound 0.
 
     Raises:
         TypeError, ValueError: if an argument is invalid. The message names the
@@ -79,19 +86,24 @@ def build(
         [1.] 4.0
     """
     num_workers = arguments.worker_count(num_workers)
+    intercept = arguments.flag("intercept", intercept)
     samples = finite_sum.examples(dataset, num_examples=num_examples, dim=dim, num_classes=0, seed=seed)
+    # Without the ones: one-hot features add up to them, which leaves the minimum as it is.
+    has_full_rank = np.linalg.matrix_rank(samples.features) == samples.features.shape[1]
+    if intercept:
+        samples = finite_sum.with_ones(samples)
     targets = samples.targets.astype(samples.features.dtype)
     labels = samples.targets if np.issubdtype(samples.targets.dtype, np.integer) else None
     examples = samples.features, targets
     shards, oracle, batch_size = _gradients.shards_and_oracle(loss, examples, labels, locals())
 
     num_features = samples.features.shape[1]
-    has_full_rank = np.linalg.matrix_rank(samples.features) == num_features
+    initializer = partial(_constant_model, value=float(np.median(targets))) if intercept else finite_sum.zeros
     optimum, value = finite_sum.minimise_if_small(loss, shards, (num_features,)) if has_full_rank else (None, None)
     held_out = samples.held_out and (samples.held_out[0], samples.held_out[1].astype(samples.features.dtype))
     return Problem(
         oracle=oracle,
-        init=partial(finite_sum.zeros, shape=(num_features,)),
+        init=partial(initializer, shape=(num_features,)),
         data=shards,
         objective=partial(finite_sum.objective, loss=loss),
         evaluate=partial(finite_sum.held_out, batch=held_out, measure=measure),
@@ -100,6 +112,11 @@ def build(
         ),
         num_workers=num_workers,
     )
+
+
+def _constant_model(key: Array, *, shape: tuple[int], value: float) -> Array:
+    """Return the parameters float[shape] that predict `value` for every example."""
+    return finite_sum.zeros(key, shape=shape).at[-1].set(value)
 
 
 def loss(params: Array, batch: PyTree) -> Array:

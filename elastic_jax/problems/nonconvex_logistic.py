@@ -8,6 +8,9 @@ The derivative of x²/(1 + x²) is 2x / (1 + x²)². Its absolute value is at mo
 which is reached at x = 1/√3. The curvature of the non-convex penalty is in
 [-reg/2, 2 reg].
 
+With an intercept, the last entry of every feature vector a is 1. The penalty, and d
+below, do not include the corresponding entry of x.
+
 Let worker i have m_i examples with features A_i, and let b be the batch size. The
 problem certifies these constants:
 
@@ -51,6 +54,7 @@ def build(
     chunk: int | None = None,
     num_microbatches: int = 1,
     mesh: jax.sharding.Mesh | None = None,
+    intercept: bool = False,
 ) -> Problem:
     """Build a binary logistic regression with the penalty reg Σ x²/(1 + x²).
 
@@ -72,10 +76,11 @@ def build(
         num_microbatches: the number of micro-batches per mini-batch, see
             `oracles.from_loss`.
         mesh: the devices to spread the workers over, see `oracles.from_loss`.
+        intercept: whether the model has an intercept, which is the last parameter.
 
     Returns:
-        A problem with parameters [d], which all start at 1. Its `optimal_value` is the
-        lower bound 0.
+        A problem with parameters [d], or [d + 1] with an intercept, which all start at
+        1. Its `optimal_value` is the lower bound 0.
 
     Raises:
         TypeError, ValueError: if an argument is invalid. The message names the
@@ -90,6 +95,7 @@ def build(
     """
     num_workers = arguments.worker_count(num_workers)
     reg = arguments.non_negative_real("reg", reg)
+    intercept = arguments.flag("intercept", intercept)
     samples = finite_sum.examples(dataset, num_examples=num_examples, dim=dim, num_classes=2, seed=seed)
     if samples.num_classes != 2:
         raise ValueError(
@@ -97,15 +103,18 @@ def build(
             "To predict a quantity, use the problem mlp or log_cosh, or your own"
         )
 
+    num_features = samples.features.shape[1]
     loss = partial(nonconvex_loss, reg=reg)
+    if intercept:  # bound only if true, since the records of stored runs do not have it
+        samples = finite_sum.with_ones(samples)
+        loss = partial(loss, intercept=True)
     examples = samples.features, samples.targets
     shards, oracle, batch_size = _gradients.shards_and_oracle(loss, examples, samples.targets, locals())
-    num_features = samples.features.shape[1]
     convex = logistic.certified(shards, slope_sq=1.0, curvature=0.25, batch_size=batch_size)
     grad_bound = math.sqrt(convex.grad_second_moment or 0.0) + reg * STEEPEST * math.sqrt(num_features)
     return Problem(
         oracle=oracle,
-        init=partial(ones, size=num_features),
+        init=partial(ones, size=samples.features.shape[1]),
         data=shards,
         objective=partial(finite_sum.objective, loss=loss),
         evaluate=partial(finite_sum.held_out, batch=samples.held_out, measure=partial(logistic.measure, loss=loss)),
@@ -119,12 +128,13 @@ def build(
     )
 
 
-def nonconvex_loss(params: Array, batch: PyTree, *, reg: float) -> Array:
+def nonconvex_loss(params: Array, batch: PyTree, *, reg: float, intercept: bool = False) -> Array:
     """Return the mean loss of a batch at params [d].
 
-    The batch is (features [b, d], labels int32[b] in {0, 1}).
+    The batch is (features [b, d], labels int32[b] in {0, 1}). With `intercept`, the
+    last parameter is the intercept.
     """
-    squares = params**2
+    squares = (params[:-1] if intercept else params) ** 2
     return logistic.binary_loss(params, batch, reg=0.0) + reg * jnp.sum(squares / (1 + squares))
 
 

@@ -32,6 +32,8 @@ CASES = {
     "by label": (logistic.build, {**SMALL, "reg": 0.1, "split": "by_label", "batch_size": 2}),
     "non-convex": (nonconvex_logistic.build, SMALL),
     "log-cosh": (log_cosh.build, {**SMALL, "batch_size": 3}),
+    "non-convex with an intercept": (nonconvex_logistic.build, {**SMALL, "intercept": True}),
+    "log-cosh with an intercept": (log_cosh.build, {**SMALL, "intercept": True}),
     "identical": (quadratic.build, {"dim": 5, "centre_spread": 0.0}),
     "centres": (quadratic.build, {"dim": 5, "noise": 0.0}),
     "curvatures": (quadratic.build, {"dim": 5, "curvature_spread": 0.5}),

@@ -35,7 +35,15 @@ WITHOUT_EFFECT = {
     "x",
 }
 """Flags that do not change what a folder holds."""
-OLD_RULES = {("commands_2028980.tar.xz", "demo"): ("--set", "mean_over=workers")}
+NO_INTERCEPT = ("--problem-set", "init_scale=1", "intercept=False")
+OLD_RULES = {
+    ("commands_2028980.tar.xz", "demo"): ("--set", "mean_over=workers"),
+    **{
+        (f"commands_{commit}.tar.xz", name): NO_INTERCEPT
+        for commit in ("381392c", "a71a716")
+        for name in ("prepared table", "sweep of a prepared table")
+    },
+}
 """{(archive, name): flags with which a new run has the rule of the stored one}."""
 SAME_CHECKS = {"1ab8a01": "381392c"}
 """{commit of an archive: an earlier commit with the same checks}."""
@@ -49,6 +57,7 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore:.*continues with other versions or devices than before"),
     pytest.mark.filterwarnings("ignore:(?s).*was started on another machine or with other versions"),
     pytest.mark.filterwarnings("ignore:.*was started with is_halved = False"),
+    pytest.mark.filterwarnings("ignore:--problem-set is given twice"),  # by `NO_INTERCEPT`
 ]
 
 
