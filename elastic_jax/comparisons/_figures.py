@@ -207,7 +207,8 @@ def draw_sweep(sweep: Sweep, metric: str = "objective", *, optimal_value: float 
 
     figure, axes = figures.flat_panels(2, height=2.5)
     final_axis, curve_axis = axes
-    if is_gap or _is_log_useful(means[indices] for indices in lines.values()):
+    has_range = len(np.unique(means[np.isfinite(means)])) > 1  # a logarithmic axis around one value can get no height
+    if (is_gap and has_range) or _is_log_useful(means[indices] for indices in lines.values()):
         final_axis.set_yscale("log")
     if is_gap or _is_log_useful(curves[index].mean(axis=0) for index in best.values()):
         curve_axis.set_yscale("log")
