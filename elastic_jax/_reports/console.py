@@ -15,7 +15,15 @@ from typing import Any
 
 import rich.console
 from rich.live import Live
-from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
+from rich.progress import (
+    BarColumn,
+    MofNCompleteColumn,
+    Progress,
+    TaskProgressColumn,
+    TextColumn,
+    TimeElapsedColumn,
+    TimeRemainingColumn,
+)
 from rich.text import Text
 
 from elastic_jax._io import texts
@@ -104,6 +112,18 @@ def counting_jobs(console: Console, total: int) -> Iterator[Callable[[str], None
         task = progress.add_task("", total=total)
         done = itertools.count()
         yield lambda text: progress.update(task, description=texts.visible(text), completed=next(done))
+
+
+@contextmanager
+def showing_share(text: str, *, is_shown: bool = True) -> Iterator[Callable[[float], None]]:
+    """Show a progress bar on a terminal; yield a function that takes the share done."""
+    console = Console(stderr=True)
+    columns = TextColumn(text, markup=False), BarColumn(), TaskProgressColumn(), TimeRemainingColumn()
+    is_disabled = not (is_shown and console.is_terminal and sys.stderr.isatty())
+    options: dict[str, Any] = {"transient": True, "disable": is_disabled, "redirect_stdout": sys.stdout.isatty()}
+    with Progress(*columns, console=console, **options) as progress:
+        task = progress.add_task("", total=1)
+        yield lambda share: progress.update(task, completed=share)
 
 
 class Bar:

@@ -1,6 +1,7 @@
 """Choose how often `train` and `sweep` measure the objective.
 
-Each measurement needs a pass over all training data.
+Each measurement needs a pass over all training data. If a run of `train` is too short
+to afford any between its start and its end, it measures a sample, see `_final_pass`.
 """
 
 from __future__ import annotations
@@ -14,8 +15,10 @@ import jax
 
 from elastic_jax import _engine, costs
 from elastic_jax._core import limits
-from elastic_jax.base import Algorithm, Params, Problem
+from elastic_jax.base import Algorithm, Params, Problem, PyTree
+from elastic_jax.cli import _final_pass
 from elastic_jax.cli.flags import DefaultInterval, Flags
+from elastic_jax.run._results import SAMPLED
 from elastic_jax.run._storage import run_folder
 
 MAX_SHARE = 0.1
@@ -39,8 +42,32 @@ def choose_for_objective(flags: Flags, algorithm: Algorithm, params: Params, pro
         return usual
     if stored := run_folder.read_config(run_dir / run_folder.CONFIG):
         return int(stored["run"].get("metrics", {}).get("objective", {}).get("every", usual))
+    return _affordable_interval(flags, algorithm, params, problem, problem.data)
 
-    objective_flops = _count_flops(problem.objective, params, problem.data)
+
+def choose_for_sample(
+    flags: Flags, algorithm: Algorithm, params: Params, problem: Problem, run_dir: Path, objective_every: int
+) -> int | None:
+    """Return the number of steps between two measurements of the sampled objective.
+
+    The result is None if the run measures the whole objective, every `objective_every`
+    steps.
+    """
+    if (stored := run_folder.read_run_record(run_dir)) is not None:
+        every: int | None = stored.get("metrics", {}).get(SAMPLED, {}).get("every")
+        return every
+    is_short = isinstance(flags.measure_every, DefaultInterval) and objective_every > flags.num_steps
+    if not (is_short and _final_pass.is_possible(problem)):
+        return None
+    if (1 + NUM_AT_END) * _count_flops(problem.objective, params, problem.data) <= FEW_FLOPS:
+        return None
+    return _affordable_interval(flags, algorithm, params, problem, _final_pass.sample_of(problem))
+
+
+def _affordable_interval(flags: Flags, algorithm: Algorithm, params: Params, problem: Problem, data: PyTree) -> int:
+    """Return the interval at which the objective on `data` takes at most `MAX_SHARE`."""
+    usual = min(10 * flags.measure_every, limits.LARGEST)
+    objective_flops = _count_flops(problem.objective, params, data)
     if objective_flops * flags.num_steps / usual <= FEW_FLOPS:
         return usual
     key = jax.random.key(0)

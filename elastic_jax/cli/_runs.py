@@ -14,7 +14,6 @@ import warnings
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from operator import itemgetter
 from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -46,14 +45,14 @@ from elastic_jax._methods import view_gaps
 from elastic_jax._metrics import timing, weighting
 from elastic_jax._reports.console import Console, counting_seconds, page, print_line
 from elastic_jax.base import Algorithm, Params, Problem
-from elastic_jax.cli import _cores, _guessing, _intervals
+from elastic_jax.cli import _cores, _final_pass, _guessing, _intervals
 from elastic_jax.cli.flags import PROOFS, plain
 from elastic_jax.metrics import Metric
 from elastic_jax.problems import supervised
 from elastic_jax.run import _launch
 from elastic_jax.run._doubts import DISTANCE_BETWEEN, objective_rise, shared_by_seeds
 from elastic_jax.run._footprint import bytes_per_device
-from elastic_jax.run._results import add_final
+from elastic_jax.run._results import SAMPLED, add_final, models_by_seed
 from elastic_jax.run._storage import run_folder
 from elastic_jax.run._sweeps import Build
 
@@ -73,6 +72,9 @@ def train(flags: Train) -> tuple[dict[str, Any], int]:
     if flags.dry_run:
         return dry_run.report(start, name=Path(flags.algorithm).name, accelerator=flags.accelerator)
     result, remarks = _run_training(start, prepared)
+    if SAMPLED in result.history:
+        mesh = prepared.start.keywords["mesh"]
+        result = _final_pass.add_objective(result, prepared.problem, prepared.algorithm, mesh, prepared.run_dir)
     record = _report_result(flags, prepared, result, remarks)
     _warn_if_objective_rose(prepared, result)
     _guessing.warn_if_worse(flags, prepared.problem, prepared.guess, record["final"])
@@ -117,6 +119,7 @@ def prepare(flags: Train, problem: Problem | None = None, tuned_in: Path | None 
     mesh = flags.mesh(num_workers)
 
     dataset = None
+    is_part_of_sweep = problem is not None
     if problem is None:
         with counting_seconds("preparing the problem"):
             problem, dataset = _problem_and_dataset(flags, num_workers, mesh, [flags.algorithm], folders=[run_dir])
@@ -138,7 +141,14 @@ def prepare(flags: Train, problem: Problem | None = None, tuned_in: Path | None 
     objective_every = _intervals.choose_for_objective(flags, algorithm, params, problem, run_dir)
     run_metrics = measures(problem, every, times, objective_every) | requested_metrics(flags.measure, problem, every)
     run_metrics |= off_period_distance_metric(algorithm, params, every)
-    run_metrics |= weighted_metric([algorithm], params, problem, objective_every)
+    sample_every = None
+    if not is_part_of_sweep and not (flags.prove and "curvature" in flags.measure):  # the theorem needs f(x_0)
+        sample_every = _intervals.choose_for_sample(flags, algorithm, params, problem, run_dir, objective_every)
+    if sample_every is None:
+        run_metrics |= weighted_metric([algorithm], params, problem, objective_every)
+    else:
+        del run_metrics["objective"]
+        run_metrics[SAMPLED] = _final_pass.sampled_objective(problem, sample_every)
     start = partial(
         run.run,
         algorithm,
@@ -719,6 +729,8 @@ def _report_result(flags: Train, prepared: Prepared, result: run.Result, remarks
             remarks = [*remarks, f"{name} has no finite value in this run"]
     console.print(table)
 
+    if SAMPLED in result.history:
+        remarks = [*remarks, f"The objective is costly, so its curve is {SAMPLED}; --measure-every gives a whole one"]
     for remark in filter(None, remarks):
         console.print(remark, highlight=False)
     device = f"{1 if mesh is None else mesh.size} x {jax.local_devices()[0].device_kind}"
@@ -748,8 +760,8 @@ def _warn_if_objective_rose(prepared: Prepared, result: run.Result) -> None:
     smoothness = prepared.problem.constants.smoothness
     limit = f" (gradient descent on this problem is safe below 2/L = {2 / smoothness:.3g})" if smoothness else ""
     warnings.warn(
-        f"the objective rose from {rise[0]:.4g} to {rise[1]:.4g}, far above its start. Try a smaller step size{limit}; "
-        "if the features are in raw units, standardise them, as --prepare does for a table",
+        f"the {rise.name} rose from {rise.start:.4g} to {rise.end:.4g}, far above its start. Try a smaller step "
+        f"size{limit}; if the features are in raw units, standardise them, as --prepare does for a table",
         UserWarning,
         stacklevel=1,
     )
@@ -763,6 +775,7 @@ def _last_values(flags: Train, result: run.Result) -> dict[str, np.ndarray]:
     }
     last.pop(DISTANCE_BETWEEN, None)  # in the last step it repeats the distance
     last.pop("curvature_distance", None)  # the answer has its mean
+    last.pop(SAMPLED, None)  # the whole objective is known
     last |= result.final
     last |= {name: last[name][..., 0] for name in WITH_BANDS if name in last}
     return {name: value if value.ndim <= axis else value.mean(axis=-1) for name, value in last.items()}
@@ -773,12 +786,8 @@ def evaluate(problem: Problem, result: run.Result, run_dir: Path | None) -> dict
 
     Return the values as {name: [S]}.
     """
-    model_params = result.model_params
-    params = [model_params]
-    if result.seed_strategy is not None:
-        params = [jax.tree.map(itemgetter(seed), model_params) for seed in range(len(jax.tree.leaves(model_params)[0]))]
     with counting_seconds("evaluating the result"):
-        scores = [problem.evaluate(seed_params) for seed_params in params]
+        scores = [problem.evaluate(seed_params) for seed_params in models_by_seed(result)]
     values = {name: np.asarray([score[name] for score in scores]) for name in scores[0]}
     if run_dir is not None:
         add_final(run_dir, values)

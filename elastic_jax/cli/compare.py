@@ -121,6 +121,7 @@ class Compare(Look):
         from elastic_jax._reports.console import counting_seconds, page, print_line
         from elastic_jax.cli import _to_loss
         from elastic_jax.comparisons import _runs
+        from elastic_jax.run._results import SAMPLED
 
         if not self.runs:
             raise ValueError("no run to compare; give run folders, e.g. runs/local_sgd-cnn-digits-0")
@@ -134,8 +135,11 @@ class Compare(Look):
             is_weighted = self.metric is None and all(run.name_of("weighted_objective") for run in runs.values())
             if is_weighted:
                 metrics.append("weighted_objective")
+            is_sampled = self.metric is None and _runs.has_samples(runs)
+            if is_sampled and SAMPLED not in metrics:
+                metrics.append(SAMPLED)
             goals = [_parse_named_number("--reach", text, "a number, or METRIC=VALUE") for text in self.reach]
-            reach = [(name or metrics[0], value) for name, value in goals]
+            reach = [(name or metrics[-1 if is_sampled else 0], value) for name, value in goals]
             rows = comparisons.compare(runs, metrics, after=after, reach=reach)
             convergence_metrics = _runs.convergence_metrics(runs) if self.metric is None else []
 
@@ -156,6 +160,8 @@ class Compare(Look):
             labeled_runs = runs if self.label else {_legend_label(row): runs[row.name] for row in rows}
             shows_gap = _runs.GAP in convergence_metrics and not is_weighted
             drawn_metrics = convergence_metrics if shows_gap else metrics + convergence_metrics
+            if is_sampled:
+                drawn_metrics = [SAMPLED, *(name for name in convergence_metrics if name != _runs.GAP)]
             files = figures.save_twice(
                 comparisons.draw(labeled_runs, drawn_metrics, x=self.x, log=self.log), self.figure
             )

@@ -29,6 +29,7 @@ _LABELS = _VANISHING | {
     "staleness": "staleness (steps)",
     "consistency_distance_sq": "‖x − v‖²",
     "test_accuracy": "test accuracy",
+    "sampled_objective": "objective on a sample",
     "distance_in_updates": "‖x − v‖ in updates",
 }
 
@@ -165,7 +166,7 @@ def draw_run(
         axis.fill_between(
             positions, rows.min(axis=1), rows.max(axis=1), color=figures.COLORS[0], alpha=0.18, linewidth=0
         )
-        axis.plot(positions, means, color=figures.COLORS[0])
+        axis.plot(positions, means, color=figures.COLORS[0], marker="o" if len(steps) == 1 else None)
         axis.set(title=figures.plain_text(label), xlabel=AXES[cost].title)
         axis.set_ylabel(figures.plain_text(_LABELS.get(label, label.removeprefix("total_"))))
     _label_decades(axes)

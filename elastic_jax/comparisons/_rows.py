@@ -15,7 +15,7 @@ from elastic_jax.bands import Band
 from elastic_jax.comparisons import _runs, _settings
 from elastic_jax.comparisons._runs import AXES, COSTS
 from elastic_jax.run import _doubts
-from elastic_jax.run._results import StoredRun
+from elastic_jax.run._results import AFTER_SAMPLED, SAMPLED, StoredRun
 from elastic_jax.tables import Column, _Note, _TrailingColumn
 
 
@@ -116,7 +116,7 @@ def compare(
     names = dict.fromkeys(key for run_settings in settings.values() for key in run_settings)
     differing = [key for key in names if len({run_settings.get(key, "") for run_settings in settings.values()}) > 1]
 
-    shows_objective = bool({"objective", weighting.METRIC, _runs.GAP} & set(metrics))
+    shows_objective = bool({"objective", SAMPLED, weighting.METRIC, _runs.GAP} & set(metrics))
     weightings = dict(_weighting_remarks(runs)) if shows_objective else {}
 
     rows: list[Row] = []
@@ -169,7 +169,7 @@ def _weighting_remarks(runs: Mapping[str, StoredRun]) -> Iterator[tuple[str, str
         first = next(iter(runs))
         if weighting.differ(weights[name], weights[first]):
             yield name, f"and {first} weight the workers differently, {weighting.NO_RANKING}"
-        elif weighting.differ(weights[name]) and not run.name_of(weighting.METRIC):
+        elif weighting.differ(weights[name]) and not (run.name_of(weighting.METRIC) or SAMPLED in run.history):
             yield name, "weights its workers unequally, so it does not minimise the objective, which gives no ranking"
 
 
@@ -186,6 +186,10 @@ def _remarks(row: Row, run: StoredRun) -> Iterator[str | None]:
         yield f"has its {', '.join(early)} from before the last step; start the same run again to add the final values"
     for name in dict.fromkeys(key[0] for key in (*row.values.items(), *row.reach) if not _runs.has_curve(run, key[0])):
         hint = f"; --measure {name} gives a curve" if name == "test_accuracy" else ""
+        if SAMPLED in run.history and name in (*AFTER_SAMPLED, _runs.GAP):
+            if SAMPLED in row.values and name not in {metric for metric, _ in row.reach}:
+                continue
+            hint = f"; its curve is {SAMPLED}, and --measure-every gives a whole one"
         yield f"has its {name} only after the last step{hint}"
     reached = [(f"reached {name} {goal:g}", between) for (name, goal), between in row.rough.items()]
     spent = {f"had spent {amount:g} {cost}": between for (_, cost, amount), between in row.rough_after.items()}

@@ -15,8 +15,9 @@ from elastic_jax._core import arguments
 from elastic_jax._metrics import crossings, weighting
 from elastic_jax.bands import Band
 from elastic_jax.run import _doubts, _results
-from elastic_jax.run._results import StoredRun
+from elastic_jax.run._results import AFTER_SAMPLED, SAMPLED, StoredRun
 from elastic_jax.run._storage import run_folder
+from elastic_jax.run._storage.measurements import Curves
 
 TOTALS = {"total_gradients": "gradients", "total_bits": "Mbit sent", "total_seconds": "simulated seconds"}
 """Quantities other than steps for the horizontal axis, and the labels of their axes."""
@@ -86,8 +87,23 @@ def read(folders: Sequence[Path | str]) -> dict[str, StoredRun]:
             for name, last in run.final.items()
             if name not in run.history
         }
-        runs[str(Path(*path.parts[-length:]))] = with_gap(run._replace(history=run.history | only_final))
+        history = run.history | only_final | _objective_of_diverged(run)
+        runs[str(Path(*path.parts[-length:]))] = with_gap(run._replace(history=history))
     return runs
+
+
+def _objective_of_diverged(run: StoredRun) -> Curves:
+    """Return an objective of NaN for a run that diverged before its only pass."""
+    if SAMPLED not in run.history or run.divergence is None:
+        return {}
+    values = np.full_like(run.history[SAMPLED][1][:, :1], np.nan)
+    names = AFTER_SAMPLED if weighting.differ(objective_weights(run)) else ["objective"]
+    return dict.fromkeys(names, (np.array([_doubts.num_steps(run)]), values))
+
+
+def has_samples(runs: Mapping[str, StoredRun]) -> bool:
+    """Return whether all runs have their curves from a sample, and not from the objective."""
+    return all(SAMPLED in run.history for run in runs.values())
 
 
 def gaps(values: np.ndarray, optimal_value: float) -> np.ndarray:
@@ -148,13 +164,13 @@ def _find_run_folders(folder: Path) -> list[Path]:
 def shared_metric(runs: Mapping[str, StoredRun], metric: str | None = None) -> str:
     """Return the name of the metric to compare.
 
-    The default is the objective, or the loss if some run has not measured the
-    objective.
+    The default is the first that all runs have measured of the objective, the sampled
+    objective and the loss.
 
     Raises:
         ValueError: some run has not measured the metric.
     """
-    for candidate in (metric,) if metric else ("objective", "loss"):
+    for candidate in (metric,) if metric else ("objective", SAMPLED, "loss"):
         if all(run.name_of(candidate) for run in runs.values()):
             return candidate
     shared = set.intersection(*(set(run.history) for run in runs.values()))
@@ -185,7 +201,8 @@ def metric_curve(run: StoredRun, metric: str, most: int | None = None) -> tuple[
 
 def has_curve(run: StoredRun, metric: str) -> bool:
     """Return whether a run has measurements of a metric besides the final value."""
-    return len(run.history[run.name_of(metric) or metric][0]) > 0
+    steps, _ = run.history[run.name_of(metric) or metric]
+    return bool(np.any(steps < _doubts.num_steps(run)))
 
 
 def subsample(steps: np.ndarray, values: np.ndarray, most: int) -> tuple[np.ndarray, np.ndarray]:
@@ -317,7 +334,7 @@ def is_increasing(runs: Mapping[str, StoredRun], metric: str) -> bool:
 
     A loss never counts as increasing.
     """
-    if metric in ("loss", "objective", weighting.METRIC):
+    if metric in ("loss", "objective", SAMPLED, weighting.METRIC):
         return False
     changes = [np.diff(metric_curve(run, metric)[1].mean(axis=0)[[0, -1]])[0] for run in runs.values()]
     return bool(np.sum(np.sign(np.nan_to_num(changes))) > 0)

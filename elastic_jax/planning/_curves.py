@@ -17,6 +17,7 @@ from elastic_jax._io import csv_tables, files
 from elastic_jax._metrics import crossings
 from elastic_jax.planning._rows import Row
 from elastic_jax.run import StoredRun, _doubts
+from elastic_jax.run._results import SAMPLED
 
 Curve: TypeAlias = tuple[np.ndarray, np.ndarray]
 """Steps and the loss after them, float[m] each."""
@@ -177,7 +178,8 @@ def to_loss(rows: Sequence[Row], curves: Sequence[Curve | StoredRun], loss: floa
         rows: the rows from `plan` or `plan_run`.
         curves: one loss curve for each row. A curve is a run from `run.read`, or a pair
             of steps and the losses after them, float[m] each. Runs are compared by the
-            objective, or by the training loss if only that was measured in all runs.
+            objective, by the sampled objective if all have that, or by the training
+            loss if only that was measured in all runs.
             Non-finite losses are left out. If the last loss is not finite, the method
             has diverged.
         loss: the loss to reach. The default is the lowest loss that all curves reach.
@@ -192,6 +194,8 @@ def to_loss(rows: Sequence[Row], curves: Sequence[Curve | StoredRun], loss: floa
         raise ValueError(f"curves has {len(curves)} curves; it must have one for each of the {len(rows)} rows")
     runs = [curve for curve in curves if isinstance(curve, StoredRun)]
     shared = next((name for name in _METRICS if all(run.name_of(name) for run in runs if _loss_metric(run))), None)
+    if all(isinstance(curve, StoredRun) and SAMPLED in curve.history for curve in curves):
+        shared = SAMPLED
     problems = iter(_doubts.problem_mismatch_warnings(runs))
     histories = [
         _history_from_run(curve, shared, next(problems))
@@ -240,7 +244,9 @@ def _history_from_run(run: StoredRun, shared_metric: str | None, other_problem: 
     if metric is None:
         return _LossHistory(np.empty(0), np.empty((1, 0)), "has measured neither the objective nor the loss")
     remarks = [] if other_problem is None else [other_problem]
-    if metric == "loss":
+    if shared_metric == SAMPLED:
+        remarks.append(f"has a costly objective, so all runs are compared by {SAMPLED}, on a sample of their examples")
+    elif metric == "loss":
         others = "all runs are compared" if shared_metric else "it is compared with the objective of others"
         remarks.append(f"has not measured the objective, so {others} by the loss of single batches, which is noisy")
     steps, values = run.history[str(run.name_of(shared_metric or metric))]

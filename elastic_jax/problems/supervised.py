@@ -18,7 +18,6 @@ on the other examples in its batch.
 from __future__ import annotations
 
 import inspect
-import math
 import warnings
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -27,18 +26,18 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax import Array, lax
-from jax.sharding import AbstractMesh, Mesh
+from jax import Array
+from jax.sharding import Mesh
 
-from elastic_jax import _engine, base, data, devices, oracles, stacked
+from elastic_jax import base, data, devices, oracles, stacked
 from elastic_jax._core import arguments, arrays, descriptions, frozen_weights, layouts, limits, pytrees
-from elastic_jax._core.tracing import call_alone, with_new_identity
+from elastic_jax._core.tracing import with_new_identity
 from elastic_jax._engine import packing
 from elastic_jax._engine.jax_internals import Tracer
 from elastic_jax.base import Params, PyTree
 from elastic_jax.data import splits
-from elastic_jax.oracles import Weighted, on_mesh
-from elastic_jax.problems import _faults, _frozen, _means
+from elastic_jax.oracles import Weighted
+from elastic_jax.problems import _faults, _frozen, _means, _passes
 
 BLOCK_SIZE = 256
 """Default number of examples that are measured at once."""
@@ -424,23 +423,9 @@ def _objective(
     block_size: int,
     frozen: frozen_weights.Frozen | None = None,
 ) -> Array:
-    measure, prepare = (frozen_weights.give(function, frozen) for function in (measure, prepare))
-    prepared = params if prepare is None else call_alone(prepare, params, calibration)
-    measure = partial(_nan_safe_loss, measure=measure)
-    examples = pytrees.batch_of_one(shards.pool) if isinstance(shards, packing.Packed) else shards.examples
-    losses = _measure_in_blocks(prepared, examples, layouts.mesh_of(params), measure=measure, block_size=block_size)[
-        "loss"
-    ]
-    if worker_weights is not None:
-        return _means.weighted_over_workers(losses, shards, worker_weights)
-    if isinstance(shards, packing.Packed):
-        return _means.mean_over_workers(pytrees.take(losses, 0), shards)
-
-    is_real = _means.real_examples(losses, shards)
-    if isinstance(losses, Weighted):
-        return _mean_of_weighted(losses, is_real)
-    totals = jnp.sum(jnp.where(is_real, losses, 0), axis=1)
-    return jnp.mean(totals / shards.sizes.astype(totals.dtype))
+    prepared = _passes.prepared(params, calibration, frozen, prepare=prepare)
+    losses = _passes.losses(prepared, _passes.rows_of(shards), frozen, layouts.mesh_of(params), measure, block_size)
+    return _passes.mean_loss(losses, shards, worker_weights)
 
 
 @partial(jax.jit, static_argnames=("measure", "prepare", "block_size"))
@@ -454,79 +439,14 @@ def _evaluate(
     block_size: int,
     frozen: frozen_weights.Frozen | None = None,
 ) -> dict[str, Array]:
-    measure, prepare = (frozen_weights.give(function, frozen) for function in (measure, prepare))
-    prepared = params if prepare is None else call_alone(prepare, params, calibration)
+    prepared = _passes.prepared(params, calibration, frozen, prepare=prepare)
+    measure = frozen_weights.give(measure, frozen)
     rows = pytrees.batch_of_one(examples)
-    values = _measure_in_blocks(prepared, rows, layouts.mesh_of(params), measure=measure, block_size=block_size)
+    values = _passes.measure_in_blocks(prepared, rows, layouts.mesh_of(params), measure=measure, block_size=block_size)
     return {
-        f"test_{name}": _mean_of_weighted(value) if isinstance(value, Weighted) else jnp.mean(value)
+        f"test_{name}": _passes.mean_of_weighted(value) if isinstance(value, Weighted) else jnp.mean(value)
         for name, value in values.items()
     }
-
-
-def _mean_of_weighted(values: Weighted, is_real: Array | bool = True) -> Array:
-    """Average the weighted means of the rows, leaving out rows of weight 0.
-
-    The result is NaN if all rows have the weight 0.
-    """
-    mean = _means.weighted_means(values, is_real)
-    return jnp.mean(mean.value, where=mean.weight != 0)
-
-
-def _measure_in_blocks(
-    prepared: Any, rows: PyTree, mesh: AbstractMesh | None, *, measure: Measure, block_size: int
-) -> dict[str, Any]:
-    """Apply `measure` block by block to all examples in `rows` [n, m, ...].
-
-    The result is {name: float[n, m]}.
-    """
-    n, m = jax.tree.leaves(rows)[0].shape[:2]
-    # devices can only split a block that has the same number of examples for each
-    unit = 1 if mesh is None or layouts.devices_per_worker(mesh) == 1 else mesh.size // math.gcd(n, mesh.size)
-    width = unit * max(1, min(-(-m // unit), block_size // (n * unit)))
-    measure = partial(call_alone, on_mesh.measured, measure, mesh)
-
-    def measure_block(start: Array) -> dict[str, Any]:
-        # the last block repeats the last column; the extra values are cut off below
-        columns = jnp.minimum(start + jnp.arange(width, dtype=jnp.int32), m - 1)
-        block = jax.tree.map(
-            lambda leaf: leaf.at[:, columns].get(mode="promise_in_bounds").reshape(-1, *leaf.shape[2:]), rows
-        )
-        # in a loop on a CPU, convolutions that are not channels-last would be slow
-        values = _check_weighted_shapes(_engine.convolutions.canonicalize(measure)(prepared, block), n * width)
-        return jax.tree.map(lambda value: stacked.wide(value).reshape(n, width), values)
-
-    blocks = lax.map(measure_block, jnp.arange(0, m, width, dtype=jnp.int32))
-    return jax.tree.map(lambda value: jnp.moveaxis(value, 0, 1).reshape(n, -1)[:, :m], blocks)
-
-
-def _check_weighted_shapes(values: Mapping[str, Any], size: int) -> dict[str, Any]:
-    for name, value in values.items():
-        if isinstance(value, Weighted) and not jnp.shape(value.value) == jnp.shape(value.weight) == (size,):
-            raise TypeError(
-                f"{name!r} is measured as {arguments.describe(value)}; it must have one value and one weight for each "
-                f"of the {size} examples"
-            )
-    return dict(values)
-
-
-def _nan_safe_loss(prepared: Any, block: PyTree, *, measure: Measure) -> dict[str, Any]:
-    """Return {"loss": ...} of a block, in a form that is safe to differentiate.
-
-    An example of weight 0 may have the loss 0/0, which must not reach the gradient.
-    """
-    size = len(jax.tree.leaves(block)[0])
-    loss = _check_weighted_shapes(measure(prepared, block), size)["loss"]
-    if not isinstance(loss, Weighted):
-        return {"loss": loss}
-
-    # Measure again with each empty example replaced by a non-empty one. Of the first call, XLA keeps only the weights.
-    has_weight = loss.weight != 0
-    rows = jnp.where(has_weight, jnp.arange(size, dtype=jnp.int32), jnp.argmax(has_weight).astype(jnp.int32))
-    if all(isinstance(leaf, jax.Array) for leaf in jax.tree.leaves(prepared)):
-        prepared = jax.tree.map(lambda leaf: lax.select(has_weight.any(), leaf, lax.stop_gradient(leaf)), prepared)
-    safe_loss: Any = measure(prepared, pytrees.take(block, rows))["loss"]
-    return {"loss": Weighted(safe_loss.value, lax.stop_gradient(loss.weight))}
 
 
 def _losses_alone(params: Params, batch: PyTree, *, loss: Callable[..., Any], **frozen: PyTree) -> dict[str, Any]:

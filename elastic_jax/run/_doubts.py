@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from elastic_jax._core import registry
 from elastic_jax._metrics import crossings
-from elastic_jax.run._results import Result, StoredRun
+from elastic_jax.run._results import SAMPLED, Result, StoredRun, num_measured_steps
 
 DISTANCE_BETWEEN = "consistency_distance_sq_between"
 """Name under which commands measure the consistency distance at additional steps.
@@ -36,7 +36,7 @@ The rise has to exceed this factor times the magnitude of the starting value.
 
 def num_steps(run: StoredRun) -> int:
     """Return the number of steps that a run has taken, as far as its measurements show."""
-    return 1 + max((int(steps[-1]) for steps, _ in run.history.values() if len(steps)), default=-1)
+    return num_measured_steps(run.history)
 
 
 def curve(run: StoredRun, name: str) -> tuple[np.ndarray, np.ndarray]:
@@ -46,7 +46,9 @@ def curve(run: StoredRun, name: str) -> tuple[np.ndarray, np.ndarray]:
     """
     steps, values = run.history[name]
     if name in run.final:
-        return np.append(steps, num_steps(run)), np.concatenate([values, run.final[name][:, None]], axis=1)
+        end = num_steps(run)
+        is_earlier = steps < end
+        return np.append(steps[is_earlier], end), np.concatenate([values[:, is_earlier], run.final[name][:, None]], 1)
     return steps + (name in map(run.name_of, ("total_gradients", "total_bits", "total_seconds"))), values
 
 
@@ -85,29 +87,39 @@ def diverged_at(run: StoredRun) -> int | None:
     """Return the step at which a seed is known to have diverged, or None."""
     if (divergence := run.divergence) is not None:
         return divergence.step
-    objective = mean_curve(run, "objective")
-    objective_step = crossings.divergence_step(*objective)
+    objectives = [mean_curve(run, name) for name in ("objective", SAMPLED)]
+    found = [crossings.divergence_step(*objective) for objective in objectives]
     loss_step = crossings.divergence_step(*mean_curve(run, "loss"))
+    finite_steps = np.concatenate([crossings.drop_non_finite(*objective)[0] for objective in objectives])
     # the loss is also NaN in a step in which no worker is active
-    if loss_step is not None and np.any(crossings.drop_non_finite(*objective)[0] >= loss_step):
-        loss_step = None
-    return min((int(step) for step in (objective_step, loss_step) if step is not None), default=None)
+    if loss_step is not None and not np.any(finite_steps >= loss_step):
+        found.append(loss_step)
+    return min((int(step) for step in found if step is not None), default=None)
 
 
-def objective_rise(result: Result) -> tuple[float, float] | None:
-    """Return the first and the last `objective` if the run ends far above its start.
+class Rise(NamedTuple):
+    """The first and the last value of a metric, averaged over seeds."""
 
-    Both values are averaged over seeds. The result is None for other runs, and if the
-    objective was not measured.
+    start: float
+    end: float
+    name: str
+    """The name of the metric, in words."""
+
+
+def objective_rise(result: Result) -> Rise | None:
+    """Return how the objective, or else its sample, ends far above its start.
+
+    The result is None for other runs, and if neither was measured.
     """
-    if "objective" not in result.history:
+    name = SAMPLED if SAMPLED in result.history else "objective"
+    if name not in result.history:
         return None
-    steps, values = result.history["objective"]
+    steps, values = result.history[name]
     if not (isinstance(values, np.ndarray) and values.size and values.shape[-1] == len(steps) and steps[0] == 0):
         return None
     start = float(np.mean(values[..., 0]))
-    end = float(np.mean(result.final.get("objective", values[..., -1])))
-    return (start, end) if start != 0 and end - start > FAR_ABOVE * abs(start) else None
+    end = float(np.mean(result.final.get(name, values[..., -1])))
+    return Rise(start, end, name.replace("_", " ")) if start != 0 and end - start > FAR_ABOVE * abs(start) else None
 
 
 def early_end(run: StoredRun) -> str | None:
@@ -179,14 +191,15 @@ def _problem_difference(run: StoredRun, other: StoredRun) -> str | None:
                 if name == "shapes"
                 else f"{problem[name]} instead of {other_problem[name]}"
             )
-    starts = [
-        values[0] for steps, values in (mean_curve(stored, "objective") for stored in (run, other)) if 0 in steps[:1]
-    ]
+    has_same_sample = SAMPLED in run.history and run.config.get("data") == other.config.get("data")
+    metric = SAMPLED if has_same_sample else "objective"
+    starts = [values[0] for steps, values in (mean_curve(stored, metric) for stored in (run, other)) if 0 in steps[:1]]
     has_same_start = "params" in run.config and run.config["params"] == other.config.get("params")
     has_same_start &= not (run.config.get("own_starts") or other.config.get("own_starts"))
     is_comparable = has_same_start and len(starts) == 2 and np.isfinite(starts).all()
     if is_comparable and not math.isclose(starts[0], starts[1], rel_tol=START_TOLERANCE):
-        return f"an objective of {starts[0]:.4g} instead of {starts[1]:.4g} at the same parameters"
+        what = "a sampled objective" if has_same_sample else "an objective"
+        return f"{what} of {starts[0]:.4g} instead of {starts[1]:.4g} at the same parameters"
     return None
 
 

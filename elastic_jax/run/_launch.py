@@ -780,10 +780,15 @@ def _optimal_value(metrics: Mapping[str, Any], data: Any) -> float | None:
     The run has to measure the objective of one problem, on that problem's own data.
     """
     problems = [getattr(metric.measure, "keywords", {}).get("problem") for metric in metrics.values()]
-    optimal_values = {
-        problem.constants.optimal_value if problem.data is data and problem.constants.optimum is not None else None
+    values = {
+        known_optimal_value(problem) if problem.data is data else None
         for problem in problems
         if isinstance(problem, Problem)
     }
-    value = optimal_values.pop() if len(optimal_values) == 1 else None
-    return None if value is None else float(value)
+    return values.pop() if len(values) == 1 else None
+
+
+def known_optimal_value(problem: Problem) -> float | None:
+    """Return f*; None if the problem has only a lower bound for it, or not even that."""
+    value = problem.constants.optimal_value
+    return None if value is None or problem.constants.optimum is None else float(value)

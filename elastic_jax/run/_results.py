@@ -6,6 +6,7 @@ import json
 import re
 from collections.abc import Collection, Mapping
 from itertools import compress
+from operator import itemgetter
 from pathlib import Path
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -114,6 +115,14 @@ class Result(NamedTuple):
             ImportError: pandas is not installed.
         """
         return measurements.frame(measurements.of_history(self.history, has_seeds=self.seed_strategy is not None))
+
+
+def models_by_seed(result: Result) -> list[Params]:
+    """Return the `model_params` of each seed, [...]; a run without seeds has one."""
+    params = result.model_params
+    if result.seed_strategy is None:
+        return [params]
+    return [jax.tree.map(itemgetter(seed), params) for seed in range(len(jax.tree.leaves(params)[0]))]
 
 
 class Diverged(FloatingPointError):  # noqa: N818  (it names what happened, as KeyboardInterrupt does)
@@ -328,6 +337,11 @@ class Sweep(NamedTuple):
 # Runs read back from their folders, which does not need the algorithm.
 
 FINAL = "final.json"
+SAMPLED = "sampled_objective"
+"""Metric that `train` measures instead of a costly objective. Its values are on a sample,
+so they are never compared with those of `objective`."""
+AFTER_SAMPLED = ("objective", "weighted_objective")
+"""Metrics that a run with `SAMPLED` measures only once, in a row with the step T."""
 FUNCTIONS = {
     "loss": "_loss",
     "objective": "_objective",
@@ -452,11 +466,22 @@ def add_final(folder: Path, values: Mapping[str, np.ndarray]) -> None:
     run_folder.write_atomically(folder / FINAL, texts.as_json(record))
 
 
+def add_rows(folder: Path, rows: Mapping[str, tuple[np.ndarray, PyTree]], *, has_seeds: bool) -> None:
+    """Add measurements, as in `Result.history`, to a finished run. Resuming drops them."""
+    measurements.append(folder / run_folder.METRICS, measurements.of_history(rows, has_seeds=has_seeds))
+
+
+def num_measured_steps(curves: Curves) -> int:
+    """Return the number of steps that a run has taken, as far as its measurements show."""
+    names = curves.keys() - (AFTER_SAMPLED if SAMPLED in curves else ())
+    return 1 + max((int(curves[name][0][-1]) for name in names if len(curves[name][0])), default=-1)
+
+
 def _read_final(folder: Path, curves: Curves) -> dict[str, np.ndarray]:
     """Return the stored final values, unless the run has continued since."""
     try:
         record = json.loads((folder / FINAL).read_text(encoding="utf-8"))
-        is_current = record["num_steps"] == 1 + max(steps[-1] for steps, _ in curves.values() if len(steps))
+        is_current = record["num_steps"] == num_measured_steps(curves)
         return {name: np.array(values, float) for name, values in record["values"].items() if is_current}
     except (OSError, ValueError, TypeError, KeyError):  # a comparison says that they are missing
         return {}

@@ -342,7 +342,7 @@ class Answer:
         The test is a rule of thumb.
         """
         if rise := _doubts.objective_rise(self.result):
-            return f"its objective rose from {rise[0]:.3g} to {rise[1]:.3g}"
+            return f"its {rise.name} rose from {rise.start:.3g} to {rise.end:.3g}"
         if not self.sums:
             return ""
         lengths = np.rint(self.num_unskipped.mean(axis=0)).astype(int)

@@ -386,6 +386,16 @@ def of_file(path: Path, *, start: int = 0) -> Curves:
     return curves
 
 
+def append(path: Path, curves: Curves) -> None:
+    """Append the curves of further metrics to a file, but not to its binary arrays."""
+    text = ""
+    for label, (steps, values) in curves.items():
+        leaf = Leaf(label, str(values.dtype), values.shape[::2], len(values))
+        text += _csv_rows([leaf], steps, [np.moveaxis(values, 1, 0)])
+    with path.open("a", newline="", encoding="utf-8") as file:
+        file.write(text)
+
+
 def frame(curves: Curves, points: Sequence[Mapping[str, Any]] = ({},)) -> pd.DataFrame:
     """Return a data frame with the columns of `metrics.csv` and one number a row.
 
@@ -621,7 +631,9 @@ def curves(table: Path) -> Curves | None:
     # rows that are not in the arrays: another process is writing them, or an earlier version has, which has no arrays
     for label, (steps, values) in of_file(table, start=index.newest.size).items():
         before = curves_by_label.get(label)
-        if before is not None and before[1].shape[::2] == values.shape[::2]:  # otherwise the step is incomplete
+        if all(leaf.label != label for leaf in index.leaves):  # added by `append`
+            curves_by_label[label] = steps, values
+        elif before is not None and before[1].shape[::2] == values.shape[::2]:  # otherwise the step is incomplete
             curves_by_label[label] = np.append(before[0], steps), np.append(before[1], values, axis=1)
     return curves_by_label
 

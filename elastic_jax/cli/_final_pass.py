@@ -1,0 +1,136 @@
+"""A costly objective in a short run of `train`: a sample during the run, one pass after it.
+
+`_intervals` decides which runs these are. The pass gives the final values of `objective`
+and `weighted_objective`, and their only rows, which have the step T.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import Array
+from jax.sharding import Mesh
+
+from elastic_jax import devices, metrics, processes, run
+from elastic_jax._core import descriptions, frozen_weights, layouts, pytrees
+from elastic_jax._engine import packing
+from elastic_jax._metrics import weighting
+from elastic_jax._reports import console
+from elastic_jax.base import Algorithm, Params, Problem, Shards
+from elastic_jax.problems import _passes, supervised
+from elastic_jax.run import _launch, _results
+
+SAMPLE_SIZE = 1024
+"""Number of examples in the sample, rounded up to a multiple of the number of workers."""
+MAX_SAMPLE_SHARE = 0.05
+"""Share of the examples to which the sample of a small data set is reduced."""
+
+
+def is_possible(problem: Problem) -> bool:
+    """Return whether the objective is a mean over examples, which can be sampled."""
+    functions = supervised.objective, supervised._objective_with_frozen
+    is_supervised = isinstance(problem.objective, partial) and problem.objective.func in functions
+    return is_supervised and isinstance(problem.data, Shards)
+
+
+@descriptions.part(name="train.sampled_objective")
+def sampled_objective(problem: Problem, every: int) -> metrics.Metric:
+    """Measure the objective at x_t on a fixed sample of each worker's examples, float[]."""
+    return metrics.metric(partial(_measure_sample, problem=problem, size=_sample_size(problem)), every)
+
+
+def _measure_sample(moment: metrics.Moment, *, problem: Problem, size: int) -> Array:
+    shards = metrics._training_data(moment, problem)
+    return problem.objective(metrics._evaluation_params(moment), _sample(shards, size))
+
+
+def sample_of(problem: Problem) -> Shards:
+    """Return the shapes of the sample."""
+    shapes: Shards = jax.eval_shape(partial(_sample, size=_sample_size(problem)), problem.data)
+    return shapes
+
+
+def _sample_size(problem: Problem) -> int:
+    """Return the number of sampled examples of each worker."""
+    num_examples = int(np.sum(devices.gather(problem.data.sizes)))
+    return math.ceil(min(SAMPLE_SIZE, MAX_SAMPLE_SHARE * num_examples) / problem.num_workers)
+
+
+def _sample(shards: Shards, size: int) -> Shards:
+    """Return `size` examples of each shard.
+
+    They are evenly spaced, so a shard that is sorted by class gives each class its share.
+    """
+    sizes = shards.sizes.astype(jnp.int32)[:, None]
+    places = jnp.arange(size, dtype=jnp.int32)[None]
+    # ⌊(j + ½) sizes / size⌋, in an order that does not overflow
+    columns = places * (sizes // size) + (places * (sizes % size) + sizes // 2) // size
+    if isinstance(shards, packing.Packed):
+        examples = pytrees.take(shards.pool, shards.firsts[:, None] + columns)
+    else:
+        examples = jax.vmap(pytrees.take)(shards.examples, columns)
+    sample: Shards = frozen_weights.attach(
+        Shards(examples, jnp.full_like(shards.sizes, size)), frozen_weights.of(shards)
+    )
+    return sample
+
+
+def add_objective(
+    result: run.Result, problem: Problem, algorithm: Algorithm, mesh: Mesh | None, run_dir: Path
+) -> run.Result:
+    """Measure the trained model on all examples, and add that to the result and its folder."""
+    weightings: dict[str, np.ndarray | None] = {"objective": None}
+    if weighting.differ(weights := weighting.weights_of(algorithm)):
+        weightings[weighting.METRIC] = weights
+    data = problem.data if mesh is None else devices.place_data(problem.data, mesh)
+    models = _results.models_by_seed(result)
+
+    values = []
+    try:
+        with console.showing_share("objective on all examples", is_shown=processes.writes(mesh)) as show:
+            for done, model in enumerate(models):
+                report = partial(_report_share, show, done, len(models))
+                values.append(_measure(problem, model, data, weightings, report, mesh))
+    except KeyboardInterrupt:
+        raise KeyboardInterrupt(
+            f"interrupted after the last step: the model is saved in {run_dir}; start it again with the same run_dir "
+            "to measure its objective"
+        ) from None
+
+    has_seeds = result.seed_strategy is not None
+    final = pytrees.stack_on_host(values) if has_seeds else values[0]
+    steps = np.array([result.num_steps], np.int64)
+    rows = {name: (steps, value[..., None]) for name, value in final.items()}
+    result = result._replace(history=result.history | rows, final={**result.final, **final})
+    if processes.writes(mesh):
+        _results.add_rows(run_dir, rows, has_seeds=has_seeds)
+        _results.record_final(run_dir, result, _launch.known_optimal_value(problem))
+    return result
+
+
+def _report_share(show: Callable[[float], None], num_done: int, num_seeds: int, share: float) -> None:
+    show((num_done + share) / num_seeds)
+
+
+def _measure(
+    problem: Problem,
+    params: Params,
+    data: Shards,
+    weightings: dict[str, np.ndarray | None],
+    report: Callable[[float], None],
+    mesh: Mesh | None,
+) -> dict[str, np.ndarray]:
+    if mesh is not None and layouts.mesh_of(params) is None:  # each of several processes has its own copy
+        params = devices.place(params, mesh)
+    objective: Any = problem.objective
+    values: dict[str, np.ndarray] = devices.gather(
+        _passes.in_pieces(params, data, weightings, report, **objective.keywords)
+    )
+    return values
