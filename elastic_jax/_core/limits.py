@@ -82,6 +82,11 @@ def free_address_space() -> Memory:
     return Memory(math.inf, "unknown")
 
 
+def has_room_for_devices(num_bytes: float) -> bool:
+    """Return whether further CPU devices, whose steps take this much, are worth their memory."""
+    return num_bytes < min(host_memory().num_bytes, cgroups.memory()) / 2  # a job that swaps gains nothing
+
+
 def host_memory() -> Memory:
     """Return the most memory that this process could get if it ran alone."""
     limits = [free_address_space()]

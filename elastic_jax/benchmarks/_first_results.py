@@ -72,11 +72,11 @@ def measure(
     return [Wait(name, float(median), float(median / medians[0])) for name, median in zip(names, medians, strict=True)]
 
 
-def time_python(home: Path, *arguments: str, **variables: str) -> float:
+def time_python(home: Path, *arguments: str, python: Path | None = None, **variables: str) -> float:
     """Return the seconds that a Python process with these arguments takes.
 
     `home` is the user's cache folder, and `variables` are further environment
-    variables.
+    variables. The default `python` is this process's.
 
     Raises:
         RuntimeError: if the process fails. The message has its last line.
@@ -85,7 +85,7 @@ def time_python(home: Path, *arguments: str, **variables: str) -> float:
     environment = {name: value for name, value in os.environ.items() if name not in removed}
     start = time.perf_counter()
     process = subprocess.run(
-        [sys.executable, *arguments],
+        [python or sys.executable, *arguments],
         env=environment | {"XDG_CACHE_HOME": str(home), **variables},
         capture_output=True,
         encoding="utf-8",

@@ -27,7 +27,7 @@ from typing import Annotated, Any, get_args
 import tyro
 
 import elastic_jax
-from elastic_jax._core import cpus
+from elastic_jax._core import huge_pages
 from elastic_jax._io import files, texts
 from elastic_jax.cli import _help
 from elastic_jax.cli.bench import Bench
@@ -74,8 +74,9 @@ NAMES = ("elastic_jax", "proofs_check", "experiments")
 
 def start() -> None:
     """Run the command line as a whole process. Other programs should call `main`."""
-    if sys.argv[1:2] in (["train"], ["sweep"], ["reproduce"]) and not {"-h", "--help", "--no-engine"} & {*sys.argv}:
-        cpus.restart_with_huge_pages()
+    is_excluded = {"-h", "--help", "--no-engine", "--dry-run"} & {word.replace("_", "-") for word in sys.argv}
+    if sys.argv[1:2] in (["train"], ["sweep"], ["reproduce"]) and not is_excluded:
+        huge_pages.restart()
     main()
 
 

@@ -23,6 +23,7 @@ from elastic_jax._core import arguments
 from elastic_jax._reports import provenance
 from elastic_jax._reports.console import page
 from elastic_jax.benchmarks import _cliffs, _first_results, grid, peers, rates, relaxed, workloads
+from elastic_jax.benchmarks.peers import _commands
 from elastic_jax.cli.bench import GRID_COLUMNS, INTERRUPTED, RATE_COLUMNS, Bench, Failure
 from elastic_jax.cli.flags import check_layout
 
@@ -35,8 +36,10 @@ COLUMNS = ("work", "compared with", "elastic_jax (ms)", "the other (ms)", "times
 _SECTIONS = {
     "cliffs": ("Performance cliffs", "elastic-jax bench --cliffs"),
     "peers": ("Beside other libraries", "make bench-peers"),
+    "commands": ("Whole commands against PyTorch", "make bench-peers"),
     "first result": ("The first result", "elastic-jax bench --first-result"),
 }
+_COMMAND_COLUMNS = ("work", "steps", "`train` (s)", "PyTorch (s)", "times as long")
 _WAIT_COLUMNS = ("what", "seconds", "relative to the import")
 _CLIFF_COLUMNS = ("what is run", "against", "measured", "ratio", "limit", "met")
 
@@ -166,7 +169,34 @@ def _bench_peers(flags: Bench, rounds: int, failures: list[Failure]) -> tuple[di
         "Made by `make bench-peers`: each side is a program in its own environment, and they compute in turn; medians."
     )
     _write_section(flags, "peers", about, markdown_table(COLUMNS, cells))
-    return {"peers": [row._asdict() for row in rows]}, False
+    commands = _bench_commands(flags, min(rounds, _commands.MOST_ROUNDS), failures)
+    return {"peers": [row._asdict() for row in rows], "commands": [row._asdict() for row in commands]}, False
+
+
+def _bench_commands(flags: Bench, rounds: int, failures: list[Failure]) -> list[_commands.Row]:
+    """Time whole commands against PyTorch, on the data sets that have been fetched."""
+    rows = []
+    for command in track(_commands.COMMANDS, "whole commands", console=page()):
+        what = f"{command.work}, {command.num_steps} steps"
+        try:
+            dataset = command.load()
+        except (FileNotFoundError, ImportError) as error:
+            page().print(f"left out: {what}: {error}", markup=False)
+            continue
+        try:
+            python = peers.environment(peers.PYTORCH, FOLDER)
+            rows.append(_commands.compare(command, dataset, python, num_rounds=rounds))
+        except RuntimeError as error:
+            failures.append(Failure(what, str(error)))
+    cells = [
+        (row.work, f"{row.num_steps:,}", f"{row.ours_seconds:.1f}", f"{row.theirs_seconds:.1f}", f"{row.ratio:.2f}")
+        for row in rows
+    ]
+    if rows:
+        page().print(_table("from start to exit", _COMMAND_COLUMNS, cells))
+        about = f"Made by `make bench-peers`: from start to exit, with empty caches; medians of {rounds}, in turn."
+        _write_section(flags, "commands", about, markdown_table(_COMMAND_COLUMNS, cells))
+    return rows
 
 
 def _bench_first_result(flags: Bench, rounds: int, failures: list[Failure]) -> tuple[dict[str, Any], bool]:

@@ -13,7 +13,7 @@ import jax
 from jax.sharding import Mesh
 
 from elastic_jax import _engine, base, costs, devices, oracles
-from elastic_jax._core import cgroups, cpus, descriptions, limits, platforms
+from elastic_jax._core import cpus, descriptions, limits, platforms
 from elastic_jax.cli.train import Train
 from elastic_jax.run._storage.run_records import CPU_DEVICES
 
@@ -63,8 +63,7 @@ def choose_mesh(
         program, (_, info) = trace(key, jax.eval_shape(algorithm.init, key, params), problem.data)
     cost = costs.of(program)
     flops = cost.flops + cost.flops_bfloat16
-    memory = min(limits.host_memory().num_bytes, cgroups.memory())  # a job that swaps gains nothing
-    fits = cost.memory * jax.device_count() / len(info.workers) < memory / 2
+    fits = limits.has_room_for_devices(cost.memory * jax.device_count() / len(info.workers))
     if flops < cpus.LARGE_STEP_FLOPS or len(info.workers) % jax.device_count() or program.effects or not fits:
         return None
     print(f"A step has {flops:.1e} operations, so {jax.device_count()} cores get a device each; see --num-devices")

@@ -16,14 +16,14 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import Array
-from jax.sharding import Mesh
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from elastic_jax import devices, metrics, processes, run
-from elastic_jax._core import descriptions, frozen_weights, layouts, pytrees
+from elastic_jax._core import descriptions, frozen_weights, layouts, platforms, pytrees
 from elastic_jax._engine import packing
 from elastic_jax._metrics import weighting
 from elastic_jax._reports import console
-from elastic_jax.base import Algorithm, Params, Problem, Shards
+from elastic_jax.base import Algorithm, Params, Problem, PyTree, Shards
 from elastic_jax.problems import _passes, supervised
 from elastic_jax.run import _launch, _results
 
@@ -31,6 +31,11 @@ SAMPLE_SIZE = 1024
 """Number of examples in the sample, rounded up to a multiple of the number of workers."""
 MAX_SAMPLE_SHARE = 0.05
 """Share of the examples to which the sample of a small data set is reduced."""
+CACHED_EXAMPLES = 8
+"""Examples that a CPU device measures at once, so that their activations stay in its cache.
+
+For ResNet-20, the CNN and the language model, a pass takes 0.75 of its time with 128.
+"""
 
 
 def is_possible(problem: Problem) -> bool:
@@ -38,6 +43,49 @@ def is_possible(problem: Problem) -> bool:
     functions = supervised.objective, supervised._objective_with_frozen
     is_supervised = isinstance(problem.objective, partial) and problem.objective.func in functions
     return is_supervised and isinstance(problem.data, Shards)
+
+
+def with_fast_passes(problem: Problem, mesh: Mesh | None) -> Problem:
+    """Return the problem with small blocks on a CPU, and the test set spread over the mesh.
+
+    A user's own measure is left alone: its values may depend on the other examples of a
+    block.
+    """
+    objective: Any = problem.objective
+    evaluate: Any = problem.evaluate
+    if not _is_by_example(objective) or layouts.devices_per_worker(mesh) > 1:
+        return problem
+    block_size = objective.keywords["block_size"]
+    if platforms.is_default_cpu():
+        block_size = min(block_size, CACHED_EXAMPLES * (1 if mesh is None else mesh.size))
+    if getattr(evaluate, "func", None) is supervised.evaluate and _is_by_example(evaluate):
+        is_spread = processes.num_in(mesh) == 1
+        evaluate = partial(supervised._evaluate, **evaluate.keywords | {"block_size": block_size}, is_spread=is_spread)
+    objective = partial(objective.func, **objective.keywords | {"block_size": block_size})
+    return problem._replace(objective=objective, evaluate=evaluate)
+
+
+def _is_by_example(function: partial[Any]) -> bool:
+    return descriptions.is_ours(function.keywords["measure"])
+
+
+def compile_passes(problem: Problem, params: Params, mesh: Mesh | None) -> None:
+    """Compile the pass and the evaluation of a problem from `with_fast_passes`."""
+    data = problem.data
+    if mesh is not None:
+        params = _placed_shapes(params, NamedSharding(mesh, PartitionSpec()))
+        data = _placed_shapes(packing.shapes(data), NamedSharding(mesh, PartitionSpec(layouts.AXIS)))
+    objective: Any = problem.objective
+    evaluate: Any = problem.evaluate
+    _passes.compile_pieces(params, data, **objective.keywords)
+    if getattr(evaluate, "func", None) is supervised._evaluate:
+        evaluate.func.lower(params, **evaluate.keywords).compile()
+    else:
+        supervised.compile_evaluation(problem, params)
+
+
+def _placed_shapes(tree: PyTree, sharding: NamedSharding) -> PyTree:
+    return jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape, leaf.dtype, sharding=sharding), tree)
 
 
 @descriptions.part(name="train.sampled_objective")
@@ -48,7 +96,19 @@ def sampled_objective(problem: Problem, every: int) -> metrics.Metric:
 
 def _measure_sample(moment: metrics.Moment, *, problem: Problem, size: int) -> Array:
     shards = metrics._training_data(moment, problem)
-    return problem.objective(metrics._evaluation_params(moment), _sample(shards, size))
+    return sample_objective(problem)(metrics._evaluation_params(moment), _sample(shards, size))
+
+
+def sample_objective(problem: Problem) -> Callable[[Params, Shards], Array]:
+    """Return the objective for the sample.
+
+    The library's networks take their batch statistics from the first calibration batch
+    alone, since all would cost more than the sample itself.
+    """
+    objective: Any = problem.objective
+    if not descriptions.is_ours(objective.keywords["prepare"]):
+        return problem.objective
+    return partial(objective, calibration=pytrees.take(objective.keywords["calibration"], slice(1)))
 
 
 def sample_of(problem: Problem) -> Shards:

@@ -98,7 +98,7 @@ def warn_if_worse(flags: Flags, problem: Problem, guess: Guess | None, final: Ma
     if not (is_worse or is_stuck):
         return
 
-    _, call = getattr(problem.oracle, "made_by", ("", {}))
+    call: Mapping[str, Any] = getattr(problem.oracle, "made_by", ("", dict[str, Any]()))[1]
     if _is_linear(flags) and not flags.prepare and objective > guess.train_loss:
         reason = "If the features are in raw units, --prepare standardises them; it also adds an intercept"
     elif _is_linear(flags) and not call.get("intercept"):

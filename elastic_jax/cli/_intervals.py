@@ -15,7 +15,7 @@ import jax
 
 from elastic_jax import _engine, costs
 from elastic_jax._core import limits
-from elastic_jax.base import Algorithm, Params, Problem, PyTree
+from elastic_jax.base import Algorithm, Params, Problem
 from elastic_jax.cli import _final_pass
 from elastic_jax.cli.flags import DefaultInterval, Flags
 from elastic_jax.run._results import SAMPLED
@@ -42,7 +42,8 @@ def choose_for_objective(flags: Flags, algorithm: Algorithm, params: Params, pro
         return usual
     if stored := run_folder.read_config(run_dir / run_folder.CONFIG):
         return int(stored["run"].get("metrics", {}).get("objective", {}).get("every", usual))
-    return _affordable_interval(flags, algorithm, params, problem, problem.data)
+    flops = _count_flops(problem.objective, params, problem.data)
+    return _affordable_interval(flags, algorithm, params, problem, flops)
 
 
 def choose_for_sample(
@@ -61,13 +62,15 @@ def choose_for_sample(
         return None
     if (1 + NUM_AT_END) * _count_flops(problem.objective, params, problem.data) <= FEW_FLOPS:
         return None
-    return _affordable_interval(flags, algorithm, params, problem, _final_pass.sample_of(problem))
+    flops = _count_flops(_final_pass.sample_objective(problem), params, _final_pass.sample_of(problem))
+    return _affordable_interval(flags, algorithm, params, problem, flops)
 
 
-def _affordable_interval(flags: Flags, algorithm: Algorithm, params: Params, problem: Problem, data: PyTree) -> int:
-    """Return the interval at which the objective on `data` takes at most `MAX_SHARE`."""
+def _affordable_interval(
+    flags: Flags, algorithm: Algorithm, params: Params, problem: Problem, objective_flops: float
+) -> int:
+    """Return the interval at which measurements of this cost take at most `MAX_SHARE`."""
     usual = min(10 * flags.measure_every, limits.LARGEST)
-    objective_flops = _count_flops(problem.objective, params, data)
     if objective_flops * flags.num_steps / usual <= FEW_FLOPS:
         return usual
     key = jax.random.key(0)

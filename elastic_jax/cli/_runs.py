@@ -13,6 +13,7 @@ import sys
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from types import ModuleType
@@ -52,6 +53,7 @@ from elastic_jax.problems import supervised
 from elastic_jax.run import _launch
 from elastic_jax.run._doubts import DISTANCE_BETWEEN, objective_rise, shared_by_seeds
 from elastic_jax.run._footprint import bytes_per_device
+from elastic_jax.run._loop import while_compiling
 from elastic_jax.run._results import SAMPLED, add_final, models_by_seed
 from elastic_jax.run._storage import run_folder
 from elastic_jax.run._sweeps import Build
@@ -148,6 +150,7 @@ def prepare(flags: Train, problem: Problem | None = None, tuned_in: Path | None 
         run_metrics |= weighted_metric([algorithm], params, problem, objective_every)
     else:
         del run_metrics["objective"]
+        problem = _final_pass.with_fast_passes(problem, mesh or chosen_mesh)
         run_metrics[SAMPLED] = _final_pass.sampled_objective(problem, sample_every)
     start = partial(
         run.run,
@@ -632,14 +635,19 @@ def _run_training(start: Callable[[], run.Result], prepared: Prepared) -> tuple[
     problem, algorithm, params, *_ = prepared
     mesh = prepared.start.keywords["mesh"]
     announce_devices(mesh)
-    if prepared.chosen_mesh:
-        with processes.spreading(mesh):  # so that the oracle finds it
-            return start(), []
-    remarks = [_describe_layout(mesh, algorithm, params), _describe_strategy(problem, algorithm, params)]
-    with ThreadPoolExecutor(1) as thread:
-        if mesh is None:  # while the run compiles, which mostly takes one core
-            thread.submit(supervised.compile_evaluation, problem, params)
-        return start(), remarks
+    remarks = []
+    if not prepared.chosen_mesh:
+        remarks = [_describe_layout(mesh, algorithm, params), _describe_strategy(problem, algorithm, params)]
+    compile_evaluation = None if mesh else partial(supervised.compile_evaluation, problem, params)
+    if SAMPLED in prepared.start.keywords["metrics"] and mesh is prepared.chosen_mesh:
+        compile_evaluation = partial(_final_pass.compile_passes, problem, params, mesh)
+    token = while_compiling.set(compile_evaluation)
+    try:
+        # the oracle has to find a mesh that was chosen after it was built
+        with processes.spreading(mesh) if prepared.chosen_mesh else nullcontext():
+            return start(), remarks
+    finally:
+        while_compiling.reset(token)
 
 
 def announce_devices(mesh: Mesh | None) -> None:

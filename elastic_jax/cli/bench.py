@@ -80,11 +80,13 @@ class Bench:
 
     With --cliffs: {"cliffs": [{name, against, value, baseline, unit, ratio, limit,
     is_met}], ...}. With --peers: {"peers": [{work, peer, ours_ms, theirs_ms, ratio}],
-    ...}. With --first-result: {"first_result": [{what, seconds, ratio}], ...}.
+    "commands": [{work, num_steps, ours_seconds, theirs_seconds, ratio}], ...}.
+    With --first-result: {"first_result": [{what, seconds, ratio}], ...}.
     """
     peers: bool = False
     """Time FedJAX, DrJAX, decent-bench and PyTorch instead.
-    They are installed into separate environments in .peers/."""
+    They are installed into separate environments in .peers/. If cifar10 and gcide are
+    fetched, whole commands are timed against PyTorch too, in about half an hour."""
     first_result: bool = False
     """Instead, time how long a user waits for a first run, a second run and the demo.
 

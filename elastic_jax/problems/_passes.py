@@ -15,7 +15,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
-from jax.sharding import AbstractMesh
+from jax.sharding import AbstractMesh, NamedSharding, PartitionSpec
 
 from elastic_jax import _engine, stacked
 from elastic_jax._core import arguments, frozen_weights, layouts, pytrees
@@ -81,18 +81,41 @@ def in_pieces(
     """
     frozen = frozen and frozen.as_in(shards)
     shards = frozen_weights.detach(shards)
-    n, m = jax.tree.leaves(jax.eval_shape(rows_of, shards))[0].shape[:2]
     mesh = layouts.mesh_of(params)
-    width = _block_width(n, m, mesh, block_size)
-    width *= math.ceil(m / width / MOST_PIECES)
-
+    starts = _starts_of_pieces(shards, mesh, block_size)
     model = _prepared(params, calibration, frozen, prepare=prepare)
     pieces = []
-    for start in range(0, m, width):
-        piece = _losses_of_piece(model, shards, frozen, np.int32(start), width, mesh, measure, block_size)
+    for start in starts:
+        piece = _losses_of_piece(model, shards, frozen, np.int32(start), starts.step, mesh, measure, block_size)
         pieces.append(jax.block_until_ready(piece))
-        report(min(1, (start + width) / m))
+        report(len(pieces) / len(starts))
     return _means_of_pieces(pieces, shards, dict(weightings))
+
+
+def compile_pieces(
+    params: Params,
+    shards: Shards,
+    *,
+    measure: Any,
+    prepare: Any,
+    calibration: PyTree,
+    block_size: int,
+    frozen: Frozen | None = None,
+) -> None:
+    """Compile the large programs of `in_pieces`, without running them."""
+    frozen = frozen and frozen.as_in(shards)
+    shards = frozen_weights.detach(shards)
+    mesh = layouts.mesh_of(params)
+    width = _starts_of_pieces(shards, mesh, block_size).step
+    model = _prepared.lower(params, calibration, frozen, prepare=prepare).compile().out_info
+    _losses_of_piece.lower(model, shards, frozen, np.int32(0), width, mesh, measure, block_size).compile()
+
+
+def _starts_of_pieces(shards: Shards, mesh: AbstractMesh | None, block_size: int) -> range:
+    """Return the first column of each piece, which consists of whole blocks."""
+    n, m = jax.tree.leaves(jax.eval_shape(rows_of, shards))[0].shape[:2]
+    width = _block_width(n, m, mesh, block_size)
+    return range(0, m, width * math.ceil(m / width / MOST_PIECES))
 
 
 _prepared = jax.jit(prepared, static_argnames="prepare")
@@ -154,6 +177,15 @@ def measure_in_blocks(
 
     blocks = lax.map(measure_block, jnp.arange(0, m, width, dtype=jnp.int32))
     return jax.tree.map(lambda value: jnp.moveaxis(value, 0, 1).reshape(n, -1)[:, :m], blocks)
+
+
+def spread(measure_rows: Callable[[PyTree], PyTree], examples: PyTree, mesh: AbstractMesh) -> PyTree:
+    """Measure `examples` [m, ...] in one row for each device; return values [1, m]."""
+    m = len(jax.tree.leaves(examples)[0])
+    indices = np.minimum(np.arange(-(-m // mesh.size) * mesh.size, dtype=np.int32), m - 1).reshape(mesh.size, -1)
+    by_row = NamedSharding(mesh, PartitionSpec(layouts.AXIS))
+    values = measure_rows(lax.with_sharding_constraint(pytrees.take(examples, indices), by_row))
+    return jax.tree.map(lambda value: value.reshape(1, -1)[:, :m], values)
 
 
 def _block_width(n: int, m: int, mesh: AbstractMesh | None, block_size: int) -> int:

@@ -181,7 +181,7 @@ def from_module(
         indices = np.random.default_rng(seed).permutation(len(inputs))[: total - total % size]
         calibration = inputs[indices]
         if is_augmented:  # black borders shift the statistics, and the weights were trained with the shifted ones
-            calibration = augmentation.crop_and_flip(jax.random.key(0), calibration)
+            calibration = jax.jit(augmentation.crop_and_flip)(jax.random.key(0), calibration)
         calibration = calibration.reshape(-1, size, *inputs.shape[1:])
 
     precision: dict[str, Any] = {"is_bfloat16": True} if arguments.flag("is_bfloat16", is_bfloat16) else {}
@@ -233,7 +233,10 @@ def channel_moments(inputs: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     """
     axes = tuple(range(inputs.ndim - 1))
     count = inputs.size / inputs.shape[-1]
-    mean = inputs.mean(axes, dtype=np.float64)
+    if inputs.dtype == np.uint8:  # the sum is exact in any order, and this order is much faster
+        mean = inputs.sum(0, dtype=np.int64).reshape(-1, inputs.shape[-1]).sum(0) / count
+    else:
+        mean = inputs.mean(axes, dtype=np.float64)
     blocks = np.array_split(inputs, 1 + len(inputs) // 1000)  # a float64 copy of all images would be large
     std = np.sqrt(sum(((block - mean) ** 2).sum(axes) for block in blocks) / count)
     varies = std > 1e-10 * np.abs(mean)  # by more than the rounding error of the mean

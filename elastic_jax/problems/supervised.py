@@ -428,7 +428,7 @@ def _objective(
     return _passes.mean_loss(losses, shards, worker_weights)
 
 
-@partial(jax.jit, static_argnames=("measure", "prepare", "block_size"))
+@partial(jax.jit, static_argnames=("measure", "prepare", "block_size", "is_spread"))
 def _evaluate(
     params: Params,
     examples: PyTree,
@@ -438,11 +438,17 @@ def _evaluate(
     prepare: Any,
     block_size: int,
     frozen: frozen_weights.Frozen | None = None,
+    is_spread: bool = False,
 ) -> dict[str, Array]:
+    """Return `evaluate`. With `is_spread`, each device of a mesh measures its own share."""
     prepared = _passes.prepared(params, calibration, frozen, prepare=prepare)
     measure = frozen_weights.give(measure, frozen)
-    rows = pytrees.batch_of_one(examples)
-    values = _passes.measure_in_blocks(prepared, rows, layouts.mesh_of(params), measure=measure, block_size=block_size)
+    mesh = layouts.mesh_of(params)
+    measure_rows = partial(_passes.measure_in_blocks, prepared, mesh=mesh, measure=measure, block_size=block_size)
+    if is_spread and mesh is not None:
+        values = _passes.spread(measure_rows, examples, mesh)
+    else:
+        values = measure_rows(pytrees.batch_of_one(examples))
     return {
         f"test_{name}": _passes.mean_of_weighted(value) if isinstance(value, Weighted) else jnp.mean(value)
         for name, value in values.items()

@@ -214,7 +214,8 @@ def _leaves_cores_idle(layout: Layout) -> bool:
     if not is_alone or program.is_plain or cpus.num_useful_devices(layout.shapes.workers.size) == 1:
         return False
     cost = costs.of(traced_once(program.algorithm).trace(layout.key, layout.state, layout.feed.data).jaxpr)
-    return cost.flops + cost.flops_bfloat16 >= cpus.LARGE_STEP_FLOPS
+    has_room = limits.has_room_for_devices(cost.memory * cpus.num_useful_devices(layout.shapes.workers.size))
+    return has_room and cost.flops + cost.flops_bfloat16 >= cpus.LARGE_STEP_FLOPS
 
 
 @cache  # once in a process

@@ -15,6 +15,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -57,6 +58,11 @@ MAX_GROWTH = 16
 """Largest ratio between the lengths of two consecutive chunks."""
 SIDE_BY_SIDE_BYTES = 2**30
 """Memory for intermediate results that all concurrently running lanes may use together."""
+while_compiling: ContextVar[Callable[[], object] | None] = ContextVar("while_compiling", default=None)
+"""A caller's work for another core while XLA compiles the run, which mostly takes one.
+
+Any earlier, it would only wait for Python, which is busy tracing. Its errors are ignored.
+"""
 
 
 @dataclass
@@ -129,6 +135,8 @@ class Loop:
             if self.program.mesh is None and _outcome.final_metrics(self.program):  # JAX caches this result, too
                 final = _outcome.final_values.lower(self.program, self.lanes[0].core.state, self.feed.data)
                 thread.submit(final.compile)
+            if work := while_compiling.get():
+                thread.submit(work)
             for lane in self.lanes:
                 jax.block_until_ready(self._advance(lane, self.done))
 

@@ -17,8 +17,9 @@ import optax
 import pytest
 from commands import exit_status
 
-from elastic_jax import algorithms, presets
+from elastic_jax import algorithms, data, presets
 from elastic_jax.benchmarks import _first_results, grid, peers, relaxed, timing, workloads
+from elastic_jax.benchmarks.peers import _commands
 from elastic_jax.cli import _benchmarks
 from elastic_jax.problems import quadratic
 
@@ -139,6 +140,18 @@ def test_two_programs_are_timed_alternately(tmp_path, peer):
     assert row.ratio == pytest.approx(row.theirs_ms / row.ours_ms)
 
 
+def test_whole_commands_are_timed_with_the_same_data_and_steps(tmp_path, monkeypatch):
+    script = "import sys, work; arrays, steps = work.whole_job(); sys.exit((len(arrays[3]), steps) != (%d, 3))"
+    digits = data.load("digits")
+    (tmp_path / "peer.py").write_text(script % len(digits.test_targets))
+    monkeypatch.setenv("PYTHONPATH", str(peers.PROGRAMS), prepend=os.pathsep)
+    command = _commands.Command("a job", "--algorithm ddp --problem quadratic", str(tmp_path / "peer.py"), None, 3)
+    row = _commands.compare(command, digits, sys.executable, num_rounds=1)
+    assert row.ratio == row.ours_seconds / row.theirs_seconds
+    with pytest.raises(RuntimeError, match="exit status 2"):
+        _commands.compare(command._replace(flags="--algorithm none"), digits, sys.executable, num_rounds=1)
+
+
 def test_a_program_that_ends_early_is_named_with_its_last_message(tmp_path, peer):
     work = peers.Comparison("nothing", peer, ("gossip", "10"), ("swim",))
     with pytest.raises(RuntimeError, match=r"^ours\.py: KeyError: 'swim'$"):
@@ -188,6 +201,12 @@ def test_the_table_of_peers_replaces_itself_and_survives_other_benchmarks(tmp_pa
     file, record = tmp_path / "bench.md", tmp_path / "bench.json"
     file.write_text("# Benchmarks\n\nOthers.\n")
     monkeypatch.setattr(peers, "COMPARISONS", [peers.Comparison("a ring", peer, ("gossip", "10"), ("gossip", "10"))])
+    commands = [
+        _commands.Command("a job", "", "", load, 60) for load in (list, functools.partial(open, tmp_path / "no"))
+    ]
+    monkeypatch.setattr(_commands, "COMMANDS", commands)
+    monkeypatch.setattr(peers, "environment", lambda *_: None)
+    monkeypatch.setattr(_commands, "compare", lambda *_, num_rounds: _commands.Row("a job", 60, num_rounds, 2.0, 1.5))
     times = iter([1.0, 2.0, 3.0])
     monkeypatch.setattr(
         peers, "compare", lambda work, *_, **__: peers.Row(work.work, "itself", 1.0, t := next(times), t)
@@ -198,6 +217,7 @@ def test_the_table_of_peers_replaces_itself_and_survives_other_benchmarks(tmp_pa
         assert [line for line in file.read_text().splitlines() if "a ring" in line] == [
             f"| a ring | itself | 1 | {ratio} | {ratio} |"
         ]
+    assert [line for line in file.read_text().splitlines() if "a job" in line] == ["| a job | 60 | 3.0 | 2.0 | 1.50 |"]
     assert offered.lacking("bench --peers", json.loads(record.read_text())) == []
     exit_status("bench", "--workloads", "none", "--no-rates", "--no-relaxed", "--markdown", file)
     assert "a ring" in _benchmarks.read_parts(file)["peers"]

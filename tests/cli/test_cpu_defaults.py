@@ -104,13 +104,61 @@ def test_huge_pages_are_added_to_the_users_settings(train, given, added):
     assert train("", GLIBC_TUNABLES=given)[0].count(f"tunables: {given}{added}\n") == 1
 
 
-def test_a_program_that_sets_the_arguments_itself_is_not_restarted(monkeypatch):
-    monkeypatch.delenv("GLIBC_TUNABLES", raising=False)
-    monkeypatch.setattr(sys, "orig_argv", ["python", "launcher.py"])
-    monkeypatch.setattr(sys, "argv", ["elastic-jax", "train"])
-    monkeypatch.setattr(os, "execv", None)
-    cpus.restart_with_huge_pages()
-    assert "GLIBC_TUNABLES" not in os.environ
+SITE = """
+import os
+os.environ.pop("GLIBC_TUNABLES", None)  # as glibc does for a program with a file capability
+with open("starts", "a") as file:
+    file.write("x")
+if os.path.getsize("starts") > 3:
+    os._exit(99)
+if "TRACED" in os.environ:
+    import sys
+    sys.settrace(lambda *_: None)
+"""
+MODULE = "-m elastic_jax.cli train --no-such-flag"
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="a setting of glibc")
+@pytest.mark.parametrize(
+    ("words", "environment", "num_starts"),
+    [
+        (MODULE, {}, 2),
+        (f"-u -X utf8 -Wignore {MODULE}", {}, 2),
+        ("command.py train --no-such-flag", {}, 2),
+        (MODULE, {"JAX_PLATFORMS": "cpu", "PLUGIN": "1"}, 2),
+        (MODULE, {"PLUGIN": "1"}, 1),
+        (MODULE, {"JAX_PLATFORMS": "cuda,cpu"}, 1),
+        (MODULE, {"ELASTIC_JAX_ENGINE": "Off"}, 1),
+        (MODULE, {"TRACED": "1"}, 1),
+        (f"{MODULE} --no-engine", {}, 1),
+        (f"{MODULE} --no_engine", {}, 1),
+        (f"{MODULE} --dry-run", {}, 1),
+        (f"-m pdb -c continue {MODULE}", {}, 1),
+        (f"-m cProfile -o profile {MODULE}", {}, 1),
+        ("-m runpy elastic_jax.cli train --no-such-flag", {}, 1),
+        ("launcher.py", {}, 1),
+    ],
+)
+def test_a_command_restarts_at_most_once_and_only_where_that_helps(words, environment, num_starts, tmp_path):
+    (tmp_path / "sitecustomize.py").write_text(SITE, encoding="utf-8")
+    command = "from elastic_jax.cli import start; start()"
+    (tmp_path / "command.py").write_text(command, encoding="utf-8")
+    launcher = f"import sys; sys.argv = ['elastic-jax', 'train', '--no-such-flag']; {command}"
+    (tmp_path / "launcher.py").write_text(launcher, encoding="utf-8")
+    if "PLUGIN" in environment:
+        (tmp_path / "jax_plugins").mkdir()
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith(("JAX_", "ELASTIC_JAX_"))}
+    paths = os.pathsep.join(filter(None, [str(tmp_path), os.environ.get("PYTHONPATH")]))
+    done = subprocess.run(
+        [sys.executable, *words.split()],
+        env=inherited | {"PYTHONPATH": paths, **environment},
+        cwd=tmp_path,
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        encoding="utf-8",
+    )
+    assert "--no-such-flag" in done.stdout + done.stderr
+    assert (tmp_path / "starts").stat().st_size == num_starts
 
 
 def test_python_gets_one_line_of_advice_and_the_same_run(monkeypatch, capsys):

@@ -169,7 +169,7 @@ def compare(tmp_path, *names_and_flags):
 
 def test_samples_are_compared_only_with_samples(tmp_path, monkeypatch, capsys):
     drawn, draw = [], comparisons.draw
-    monkeypatch.setattr(comparisons, "draw", lambda runs, names, **more: (drawn.append(names), draw(runs, names))[1])
+    monkeypatch.setattr(comparisons, "draw", lambda runs, names, **_: (drawn.append(names), draw(runs, names))[1])
     one, other = train(tmp_path / "one"), train(tmp_path / "other", "--step-size", 0.05)
     whole = train(tmp_path / "whole", "--measure-every", 1)
     capsys.readouterr()

@@ -19,7 +19,7 @@ import work
 from jax import Array
 
 from elastic_jax import base, data, devices, oracles, presets, stacked
-from elastic_jax._core import cpus
+from elastic_jax._core import huge_pages
 from elastic_jax.algorithms import gossip_sgd, local_sgd
 from elastic_jax.benchmarks import timing
 from elastic_jax.problems import cnn, language_model, resnet
@@ -134,5 +134,5 @@ WORK: dict[str, Callable[..., Callable[[int], Any]]] = {
 }
 
 if __name__ == "__main__":
-    cpus.restart_with_huge_pages()  # as `train` does
+    huge_pages.restart()  # as `train` does
     work.serve(WORK[sys.argv[1]](*sys.argv[2:]))

@@ -2,6 +2,7 @@
 
 import copy
 import functools
+import sys
 
 import torch
 import work
@@ -71,5 +72,18 @@ def train(windows: torch.Tensor, length: int) -> None:
                 model.load_state_dict(server.state_dict())
 
 
-if __name__ == "__main__":
+def train_and_test() -> None:
+    """Train on a whole text, and print the test loss."""
+    arrays, num_steps = work.whole_job()
+    inputs, targets, test_inputs, test_targets = (torch.from_numpy(array).long() for array in arrays)
+    train(torch.cat([inputs, targets[:, -1:]], 1), num_steps)
+    batches = zip(test_inputs.split(work.BATCH_SIZE), test_targets.split(work.BATCH_SIZE), strict=True)
+    with torch.no_grad():
+        total = sum(functional.cross_entropy(server(x).flatten(0, 1), y.flatten(), reduction="sum") for x, y in batches)
+    print(float(total) / test_targets.numel())
+
+
+if __name__ == "__main__" and sys.argv[1:]:
+    train_and_test()
+elif __name__ == "__main__":
     work.serve(functools.partial(train, torch.tensor(work.random_windows())))

@@ -3,12 +3,13 @@
 The images of all workers form one batch, which runs on two threads.
 """
 
+import sys
 from functools import partial
 
 import torch
 from torch import nn
 from torch.nn import functional
-from work import BATCH_SIZE, MOMENTUM, RESNET_WORKERS, STEP_SIZE, WEIGHT_DECAY, random_images, serve
+from work import BATCH_SIZE, MOMENTUM, RESNET_WORKERS, STEP_SIZE, WEIGHT_DECAY, random_images, serve, whole_job
 
 torch.set_num_threads(2)
 torch.manual_seed(0)
@@ -55,5 +56,19 @@ def train(pixels: torch.Tensor, labels: torch.Tensor, length: int) -> None:
         optimizer.step()
 
 
-if __name__ == "__main__":
+def train_and_test() -> None:
+    """Train on a whole data set, and print the test accuracy."""
+    arrays, num_steps = whole_job()
+    pixels, labels, test_pixels, test_labels = map(torch.from_numpy, arrays)
+    optimizer.param_groups[0]["lr"] = 0.1
+    train(pixels, labels, num_steps)
+    model.eval()
+    with torch.no_grad():
+        guesses = torch.cat([model(part.permute(0, 3, 1, 2) / 64 - 2).argmax(1) for part in test_pixels.split(250)])
+    print((guesses == test_labels).float().mean().item())
+
+
+if __name__ == "__main__" and sys.argv[1:]:
+    train_and_test()
+elif __name__ == "__main__":
     serve(partial(train, *map(torch.tensor, random_images(RESNET_WORKERS))))

@@ -177,6 +177,15 @@ def random_windows() -> np.ndarray:
     return np.random.default_rng(0).integers(4, NUM_TOKENS, (DILOCO_WORKERS * NUM_EXAMPLES, LENGTH + 1))
 
 
+def whole_job() -> tuple[list[np.ndarray], int]:
+    """Return the arrays and the steps of a program that was started with FILE.npz STEPS.
+
+    The arrays are the inputs and targets for training, and then those for testing.
+    """
+    with np.load(sys.argv[1]) as arrays:
+        return list(arrays.values()), int(sys.argv[2])
+
+
 ROUND_SECONDS = 0.3
 """Target duration of the computation for one answer."""
 FEWEST_UNITS = 5
