@@ -408,7 +408,8 @@ class Flags:
 
     The objective needs all training data, so it is part of only every tenth
     measurement. Without this flag, a costly objective is measured less often, so that
-    it takes at most a tenth of a long run's operations.
+    it takes at most a tenth of a long run's operations. A short run of train
+    measures it only at the end, and a sample of it before.
     """
     checkpoint_every: int | None = None
     """Save a checkpoint every so many steps; default: only at the end or when interrupted."""
