@@ -9,7 +9,7 @@ from elastic_jax.run._storage import run_folder
 
 
 def began_without(folders: Iterable[Path]) -> bool:
-    """Return whether a run in these folders lacks an intercept by default; if so, warn."""
+    """Return whether a run in these folders began without an intercept by default; if so, warn."""
     for folder in folders:
         record = run_folder.read_run_record(folder) or {}
         flags = record.get("config") or {}

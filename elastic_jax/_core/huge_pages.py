@@ -1,6 +1,6 @@
 """Restart a command so that its large arrays get pages of 2 MiB, without importing JAX.
 
-XLA allocates the temporary arrays of each call anew, and Linux maps them in pages of
+XLA allocates new temporary arrays in each call, and Linux maps them in pages of
 4 KiB, one fault at a time. The C library reads the setting for huge pages only when a
 process starts.
 
@@ -56,7 +56,7 @@ def _is_debugged() -> bool:
 
 
 def _is_for_cpu() -> bool:
-    """Return whether JAX will compute on the CPU: it is told to, or has no plugin."""
+    """Return whether JAX will compute on the CPU, by a setting or for want of a plugin."""
     if platforms := os.environ.get("JAX_PLATFORMS") or os.environ.get("JAX_PLATFORM_NAME"):
         return platforms.partition(",")[0].strip() == "cpu"
     from importlib import metadata  # slow to import

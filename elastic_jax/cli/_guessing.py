@@ -54,7 +54,7 @@ class Guess(NamedTuple):
     """The results of the best constant prediction."""
 
     text: str
-    """What is predicted, such as "the mean"."""
+    """The prediction, such as "the mean"."""
     metric: str
     test_value: float
     """The value of `metric` on the held-out examples."""

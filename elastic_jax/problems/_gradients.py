@@ -59,7 +59,7 @@ def shards_and_oracle(
 
 
 def _check_classes_as_owners(name: str, labels: Any, num_workers: int) -> None:
-    """Warn that the classes stand in for missing owners; raise an error if they cannot."""
+    """Warn that the classes replace missing owners; raise an error if they cannot."""
     cause = f"{name} has no column of owners, so split = 'by_worker'"
     if labels is None:
         raise ValueError(f"{cause} cannot split it. {splits.NAME_OWNERS}")
