@@ -36,20 +36,24 @@ CACHED_EXAMPLES = 8
 
 For ResNet-20, the CNN and the language model, a pass takes 0.75 of its time with 128.
 """
+FLOPS_PER_PARAMETER = 512
+"""Operations that a block takes at least for each parameter, since it reads all of them."""
 
 
 def is_possible(problem: Problem) -> bool:
     """Return whether the objective is a mean over examples, which can be sampled."""
     functions = supervised.objective, supervised._objective_with_frozen
-    is_supervised = isinstance(problem.objective, partial) and problem.objective.func in functions
-    return is_supervised and isinstance(problem.data, Shards)
+    if not (isinstance(problem.objective, partial) and problem.objective.func in functions):
+        return False
+    is_built = problem.objective.keywords.keys() - {"frozen"} == {"measure", "prepare", "calibration", "block_size"}
+    return is_built and isinstance(problem.data, Shards)
 
 
-def with_fast_passes(problem: Problem, mesh: Mesh | None) -> Problem:
+def with_fast_passes(problem: Problem, mesh: Mesh | None, flops_per_parameter: float) -> Problem:
     """Return the problem with small blocks on a CPU, and the test set spread over the mesh.
 
-    A user's own measure is left alone: its values may depend on the other examples of a
-    block.
+    `flops_per_parameter` is the cost of one example. A user's own measure is left alone:
+    its values may depend on the other examples of a block.
     """
     objective: Any = problem.objective
     evaluate: Any = problem.evaluate
@@ -57,7 +61,8 @@ def with_fast_passes(problem: Problem, mesh: Mesh | None) -> Problem:
         return problem
     block_size = objective.keywords["block_size"]
     if platforms.is_default_cpu():
-        block_size = min(block_size, CACHED_EXAMPLES * (1 if mesh is None else mesh.size))
+        per_device = max(CACHED_EXAMPLES, math.ceil(FLOPS_PER_PARAMETER / max(1, flops_per_parameter)))
+        block_size = min(block_size, per_device * (1 if mesh is None else mesh.size))
     if getattr(evaluate, "func", None) is supervised.evaluate and _is_by_example(evaluate):
         is_spread = processes.num_in(mesh) == 1
         evaluate = partial(supervised._evaluate, **evaluate.keywords | {"block_size": block_size}, is_spread=is_spread)

@@ -13,7 +13,7 @@ from typing import Any
 
 import jax
 
-from elastic_jax import _engine, costs
+from elastic_jax import _engine, costs, stacked
 from elastic_jax._core import limits
 from elastic_jax.base import Algorithm, Params, Problem
 from elastic_jax.cli import _final_pass
@@ -64,6 +64,14 @@ def choose_for_sample(
         return None
     flops = _count_flops(_final_pass.sample_objective(problem), params, _final_pass.sample_of(problem))
     return _affordable_interval(flags, algorithm, params, problem, flops)
+
+
+def flops_per_parameter(problem: Problem, params: Params) -> float:
+    """Return the operations with which the objective measures one example, per parameter."""
+    sample = _final_pass.sample_of(problem)
+    num_examples = math.prod(jax.tree.leaves(sample.examples)[0].shape[:2])
+    flops = _count_flops(_final_pass.sample_objective(problem), params, sample)
+    return flops / num_examples / max(1, stacked.num_elements(params))
 
 
 def _affordable_interval(

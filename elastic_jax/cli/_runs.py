@@ -150,7 +150,8 @@ def prepare(flags: Train, problem: Problem | None = None, tuned_in: Path | None 
         run_metrics |= weighted_metric([algorithm], params, problem, objective_every)
     else:
         del run_metrics["objective"]
-        problem = _final_pass.with_fast_passes(problem, mesh or chosen_mesh)
+        intensity = _intervals.flops_per_parameter(problem, params)
+        problem = _final_pass.with_fast_passes(problem, mesh or chosen_mesh, intensity)
         run_metrics[SAMPLED] = _final_pass.sampled_objective(problem, sample_every)
     start = partial(
         run.run,

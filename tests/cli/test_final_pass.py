@@ -3,6 +3,7 @@
 import contextlib
 import json
 import shutil
+from functools import partial
 
 import jax
 import jax.numpy as jnp
@@ -12,7 +13,7 @@ from commands import exit_status
 
 from elastic_jax import base, comparisons, data, devices, oracles, planning, run
 from elastic_jax.cli import _final_pass, _intervals
-from elastic_jax.problems import _passes, mlp, supervised
+from elastic_jax.problems import _passes, mlp, resnet, supervised
 
 pytestmark = [pytest.mark.slow, pytest.mark.ci]
 
@@ -115,6 +116,22 @@ def test_pieces_and_samples_of_unequal_shards_with_weights(layout, monkeypatch):
     np.testing.assert_array_equal(sample.examples[0], np.repeat(stored[0, :3], 2))
     np.testing.assert_array_equal(sample.examples[-1], stored[-1, [166, 500, 833, 1166, 1500, 1833]])
     np.testing.assert_allclose(problem.objective(params, sample), values["equal"], rtol=0.2)
+
+
+def test_only_models_that_reuse_their_parameters_get_small_blocks():
+    sizes = []
+    for problem in (mlp.build(num_workers=4), resnet.build(num_workers=4)):
+        intensity = _intervals.flops_per_parameter(problem, jax.eval_shape(problem.init, jax.random.key(0)))
+        sizes.append(_final_pass.with_fast_passes(problem, None, intensity).objective.keywords["block_size"])
+    assert sizes[0] > 200
+    assert sizes[1] < 32
+
+
+def test_an_objective_that_a_user_has_bound_is_left_alone():
+    problem = mlp.build(num_workers=4)
+    own = partial(supervised.objective, measure=problem.objective.keywords["measure"])
+    assert _final_pass.is_possible(problem)
+    assert not _final_pass.is_possible(problem._replace(objective=own))
 
 
 def test_other_runs_measure_the_whole_objective(tmp_path, monkeypatch):
