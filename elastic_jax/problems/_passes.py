@@ -132,7 +132,9 @@ def _losses_of_piece(
     measure: Any,
     block_size: int,
 ) -> Array | Weighted:
-    return losses(model, _columns(rows_of(shards), start, width), frozen, mesh, measure, block_size)
+    rows = rows_of(shards)
+    take = _column_taker(start, width, jax.tree.leaves(rows)[0].shape[1])
+    return losses(model, jax.tree.map(take, rows), frozen, mesh, measure, block_size)
 
 
 @jax.jit
@@ -142,11 +144,13 @@ def _means_of_pieces(pieces: list[PyTree], shards: Shards, weightings: dict[str,
     return {name: mean_loss(values, shards, weights) for name, weights in weightings.items()}
 
 
-def _columns(rows: PyTree, start: Array, width: int) -> PyTree:
-    """Return `width` examples of each row from `start` on; the last one fills up a row."""
-    m = jax.tree.leaves(rows)[0].shape[1]
+def _column_taker(start: Array, width: int, m: int) -> Callable[[Array], Array]:
+    """Return a function that takes `width` columns of a leaf [n, m, ...], from `start` on.
+
+    Beyond the last column, it repeats that one.
+    """
     columns = jnp.minimum(start + jnp.arange(width, dtype=jnp.int32), m - 1)
-    return jax.tree.map(lambda leaf: leaf.at[:, columns].get(mode="promise_in_bounds"), rows)
+    return lambda leaf: leaf.at[:, columns].get(mode="promise_in_bounds")
 
 
 def mean_of_weighted(values: Weighted, is_real: Array | bool = True) -> Array:
@@ -170,7 +174,9 @@ def measure_in_blocks(
     measure = partial(call_alone, on_mesh.measured, measure, mesh)
 
     def measure_block(start: Array) -> dict[str, Any]:
-        block = jax.tree.map(lambda leaf: leaf.reshape(-1, *leaf.shape[2:]), _columns(rows, start, width))
+        # run folders have a checksum of these operations, in this order
+        take = _column_taker(start, width, m)
+        block = jax.tree.map(lambda leaf: take(leaf).reshape(-1, *leaf.shape[2:]), rows)
         # in a loop on a CPU, convolutions that are not channels-last would be slow
         values = _check_weighted_shapes(_engine.convolutions.canonicalize(measure)(prepared, block), n * width)
         return jax.tree.map(lambda value: stacked.wide(value).reshape(n, width), values)

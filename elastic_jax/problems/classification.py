@@ -234,7 +234,7 @@ def channel_moments(inputs: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     axes = tuple(range(inputs.ndim - 1))
     count = inputs.size / inputs.shape[-1]
     if inputs.dtype == np.uint8:  # the sum is exact in any order, and this order is much faster
-        mean = inputs.sum(0, dtype=np.int64).reshape(-1, inputs.shape[-1]).sum(0) / count
+        mean = inputs.sum(0, dtype=np.int64).sum(axes[:-1]) / count
     else:
         mean = inputs.mean(axes, dtype=np.float64)
     blocks = np.array_split(inputs, 1 + len(inputs) // 1000)  # a float64 copy of all images would be large

@@ -80,8 +80,9 @@ def test_each_command_imports_only_what_it_needs(tmp_path):
     }
     of_help = "elastic_jax._io.texts", "elastic_jax._reports", "elastic_jax._reports.field_docs"
     commands = [f"elastic_jax.cli{name}" for name in COMMANDS]
-    assert text == {*of_help, "elastic_jax._core.cpus", "elastic_jax.problems", *commands}
+    assert text == {*of_help, "elastic_jax._core.huge_pages", "elastic_jax.problems", *commands}
     assert listed == {
+        "elastic_jax._core.cgroups",
         "elastic_jax._reports.console",
         "elastic_jax._reports.terms",
         "elastic_jax._core.compilation_cache",
