@@ -59,6 +59,12 @@ class Adapted(Row):
     __slots__ = ()
 
 
+class Fitted(Row):
+    """A row for which a constant was fitted to the published values, so that it reproduces nothing."""
+
+    __slots__ = ()
+
+
 class Paper(NamedTuple):
     """The rows of one paper."""
 
@@ -122,7 +128,8 @@ PAPERS = (
         "Slow and Stale Gradients Can Win the Race",
         "https://arxiv.org/abs/1803.01113",
         "read",
-        "Six of its figures are reproduced; in figure 6, half of the published times differ from ours.",
+        "This is the version of 2018. Six of its figures are reproduced; in figure 6, half of the published times "
+        "differ from ours.",
         (
             Row(
                 "Figure 5: time per update, sync / async",
@@ -188,6 +195,10 @@ PAPERS = (
         "Elastic Consistency",
         "https://arxiv.org/abs/2001.05918",
         "recalled",
+        "Version 2 on arXiv, of 28 June 2020, is called *Elastic Consistency: A General Consistency Model for "
+        "Distributed Stochastic Gradient Descent*, and its abstract ends on error feedback. The version of AAAI 2021 "
+        "is called *Elastic Consistency: A Practical Consistency Model for Distributed Stochastic Gradient Descent*, "
+        "and ends on the scheduler. "
         "Nothing is compared with its published values; in our own set-ups, no measured B significantly exceeds its "
         "bound, and [B tells only roughly what a relaxation costs](experiments/distance_and_cost.md).",
         (
@@ -197,14 +208,14 @@ PAPERS = (
             ),
             Adapted("Faster convergence with more workers", "speed_up_in_n", "theorem's bound", OWN),
             Adapted(
-                "Error feedback need not help asynchronous SGD (version 1)",
+                "Error feedback need not help asynchronous SGD (arXiv versions 1 and 2)",
                 "error_feedback_in_shared_memory",
                 "smallest advantage",
                 SMALL,
                 finding="error feedback helps in all 26 settings; its smallest gain, at top 30 %, is below one point",
             ),
             Adapted(
-                "The elastic scheduler saves time at the same accuracy",
+                "The elastic scheduler saves time at the same accuracy (AAAI version)",
                 "elastic_scheduler",
                 "that of (plain|the control)",
                 f"{SMALL}; simulated seconds",
@@ -236,7 +247,7 @@ PAPERS = (
                 LARGE,
                 "after equally many steps, τ = 50 has a higher loss than τ = 1; the figures are not run",
             ),
-            Row(
+            Fitted(
                 "Figure 5: run times, 1.84 + 14.73/τ minutes",
                 "run_time_by_period",
                 "simulated minutes",
@@ -428,9 +439,9 @@ PAPERS = (
         "Streaming DiLoCo",
         "https://arxiv.org/abs/2501.18512",
         "second hand",
-        "Our model of the bandwidth gives the values of table 4; nothing is trained.",
+        "With one fitted constant, our model of the bandwidth gives the values of table 4; nothing is trained.",
         (
-            Row(
+            Fitted(
                 "Table 4: bandwidth for each method",
                 "enough_bandwidth",
                 sign="^Streaming",
@@ -444,8 +455,12 @@ PAPERS = (
         "Scaling Laws for DiLoCo",
         "https://arxiv.org/abs/2503.09799",
         "read",
-        "Our model of the bandwidth gives the values of table 6; nothing is trained.",
-        (Row("Table 6: bandwidth for each method", "enough_bandwidth", sign="^Scaling", size="^Scaling", set_up=SENT),),
+        "With one fitted constant, our model of the bandwidth gives the values of table 6; nothing is trained.",
+        (
+            Fitted(
+                "Table 6: bandwidth for each method", "enough_bandwidth", sign="^Scaling", size="^Scaling", set_up=SENT
+            ),
+        ),
         authors="Charles",
     ),
     Paper(
@@ -504,7 +519,8 @@ def pages(answers: Answers) -> dict[str, str]:
         "kind can "
         "be **reproduced**: its published values must be in our 95 % confidence interval or within the spread of "
         "single "
-        "runs, up to the error of reading them off the figure. Our own set-ups [neither confirm nor refute a paper]"
+        "runs, up to the error of reading them off the figure. If we chose a constant to match them, the figure is "
+        "only *fitted*. Our own set-ups [neither confirm nor refute a paper]"
         "(verdicts.md#whose-claim-it-is).",
         "DiLoCo, EF21, ProxSkip and others have [a page of their own](other_papers.md), and theorems are among the "
         "[statements of the theory](statements.md). `elastic-jax reproduce TITLE` lists a paper's experiments.",
@@ -543,7 +559,7 @@ def line(row: Row, answers: Answers) -> tuple[str, ...]:
     if agreements:
         outcome += f"; {_count_verdicts(agreements, 'published values that agree')}"
     if not isinstance(row, Adapted) and {*verdicts, *agreements} == {judging.HOLDS}:
-        outcome = "**reproduced**"
+        outcome = "fitted" if isinstance(row, Fitted) else "**reproduced**"
     return row.name, row.status, row.finding or outcome, row.set_up, _link(row.experiment)
 
 

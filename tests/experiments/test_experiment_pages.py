@@ -99,6 +99,7 @@ def test_no_claim_of_a_paper_is_left_out():
     ("kind", "holds", "outcome"),
     [
         (papers.Row, (True, True), "**reproduced**"),
+        (papers.Fitted, (True, True), "fitted"),
         (papers.Row, (True, False), "claims that hold: 1 of 1; published values that agree: 0 of 1"),
         (papers.Row, (False, True), "claims that hold: 0 of 1; published values that agree: 1 of 1"),
         (papers.Adapted, (True, True), "claims that hold: 1 of 1; published values that agree: 1 of 1"),
