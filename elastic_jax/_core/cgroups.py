@@ -13,7 +13,7 @@ MEMBERSHIPS = Path("/proc/self/cgroup")
 
 
 def memory() -> float:
-    """Return the bytes of memory that the job may use; inf if there is no limit."""
+    """Return the bytes of memory that the job may use; inf without a limit."""
     return _smallest("memory", "memory.max", "memory.limit_in_bytes")
 
 
@@ -24,7 +24,7 @@ def memory_with_swap(swap: float) -> float:
 
 
 def processors() -> float:
-    """Return how many processors' worth of time the job may use; inf if there is no limit."""
+    """Return how many processors' worth of time the job may use; inf without a limit."""
     shares = [math.inf]
     for folder in _folders("cpu"):
         quota_and_period = _read(folder / "cpu.max") or [
@@ -44,7 +44,7 @@ def _smallest(controller: str, *names: str) -> float:
 def _folders(controller: str) -> Iterator[Path]:
     """Yield the folders in which a controller's limits for this process can be.
 
-    A container may see only its own group, at the mount, though it is told the whole path.
+    A container may see only its own group, at the mount, though it is given the whole path.
     """
     yield MOUNT
     for line in _read_text(MEMBERSHIPS).splitlines():
@@ -57,7 +57,7 @@ def _folders(controller: str) -> Iterator[Path]:
 
 
 def _read(file: Path) -> list[float]:
-    """Return the numbers in a file, in which "max" and -1 mean that there is no limit."""
+    """Return the numbers in a file, in which "max" and -1 mean unlimited."""
     return [int(word) if word.isdecimal() else math.inf for word in _read_text(file).split()]
 
 
