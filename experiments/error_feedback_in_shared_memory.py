@@ -435,4 +435,4 @@ def draw_map(axis: Axes, own: Results, values: np.ndarray, title: str) -> None:
     axis.grid(visible=False)
 
 
-main = experiment(QUESTION, measure, claims, plot, table)
+main = experiment(QUESTION, measure=measure, claims=claims, plot=plot, table=table)

@@ -381,4 +381,4 @@ def plot(results: Results, config: Config) -> Figure:
     return figure
 
 
-main = experiment(QUESTION, measure, claims, plot, table, num_points=30)
+main = experiment(QUESTION, measure=measure, claims=claims, plot=plot, table=table, num_points=30)

@@ -120,4 +120,4 @@ def plot(results: Results, _: Config) -> Figure:
     return figure
 
 
-main = experiment(QUESTION, measure, claims, plot)
+main = experiment(QUESTION, measure=measure, claims=claims, plot=plot)

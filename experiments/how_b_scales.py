@@ -282,4 +282,4 @@ def draw_sweep(axis: Axes, sweep: Sweep, results: Results) -> None:
     panels.logarithmic(axis, first["value"], xlabel=AXES[sweep.symbol], ylabel="B / M", title=sweep.title)
 
 
-main = experiment(QUESTION, measure, claims, plot, table)
+main = experiment(QUESTION, measure=measure, claims=claims, plot=plot, table=table)

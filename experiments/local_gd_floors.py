@@ -151,4 +151,4 @@ def plot(results: Results, _: Config) -> Figure:
     return figure
 
 
-main = experiment(QUESTION, measure, claims, plot, table, num_points=200)
+main = experiment(QUESTION, measure=measure, claims=claims, plot=plot, table=table, num_points=200)

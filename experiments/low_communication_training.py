@@ -396,4 +396,4 @@ def draw(axis: Axes, results: Results, config: Config, budget: Budget) -> None:
     panels.logarithmic(axis, title={TOKENS: "computation", BITS: "communication"}.get(name, name))
 
 
-main = experiment(QUESTION, measure, claims, plot, table)
+main = experiment(QUESTION, measure=measure, claims=claims, plot=plot, table=table)

@@ -330,4 +330,4 @@ def draw_closed(axis: Axes, own: Results, config: Config) -> None:
     axis.set_title(f"{'gap closed' if np.isfinite(shares.middle[0]) else 'no gap is seen'}, H = {config.period}")
 
 
-main = experiment(QUESTION, measure, claims, plot, table)
+main = experiment(QUESTION, measure=measure, claims=claims, plot=plot, table=table)

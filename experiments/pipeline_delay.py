@@ -406,4 +406,4 @@ def draw(axis: Axes, results: Results, config: Config, name: str) -> None:
     )
 
 
-main = experiment(QUESTION, measure, claims, plot, table)
+main = experiment(QUESTION, measure=measure, claims=claims, plot=plot, table=table)

@@ -458,4 +458,4 @@ def marks(axis: Axes, positions: np.ndarray, band: Band, number: int, label: str
     axis.errorbar(positions, band.middle, spread, linestyle="", elinewidth=0.8, label=label, **panels.LOOKS[number])
 
 
-main = experiment(QUESTION, measure, claims, plot, table, num_points=100)
+main = experiment(QUESTION, measure=measure, claims=claims, plot=plot, table=table, num_points=100)

@@ -132,4 +132,4 @@ def plot(results: Results, config: Config) -> Figure:
     return figure
 
 
-main = experiment(QUESTION, measure, claims, plot)
+main = experiment(QUESTION, measure=measure, claims=claims, plot=plot)

@@ -438,4 +438,4 @@ def plot(results: Results, config: Config) -> Figure:
     return figure
 
 
-main = experiment(QUESTION, measure, claims, plot, table)
+main = experiment(QUESTION, measure=measure, claims=claims, plot=plot, table=table)

@@ -517,7 +517,9 @@ def add_samples(answer: Answer, config: Config, run_dir: Path) -> TranslationAns
     return TranslationAnswer(**vars(answer), samples=samples(config, run_dir), score=bleu.signature())
 
 
-judged = experiment(QUESTION, measure, claims, plot, table, remarks=show_samples, extend=add_samples)
+judged = experiment(
+    QUESTION, measure=measure, claims=claims, plot=plot, table=table, remarks=show_samples, extend=add_samples
+)
 
 
 def main(config: Config, *, size: str, run_dir: Path) -> TranslationAnswer:

@@ -227,4 +227,9 @@ def _dropping_step(
 
 def _bind_undeclared(function: Callable[..., Any], **keywords: Any) -> Callable[..., Any]:
     """Bind arguments of a function of an algorithm, without declaring them."""
-    return partial(lambda *positional: function(*positional, **keywords))
+    return partial(_call, function=partial(function, **keywords))
+
+
+def _call(*positional: Any, function: Callable[..., Any]) -> Any:
+    """Call `function`. This hides its keywords, since an algorithm's arguments are read from bound keywords."""
+    return function(*positional)

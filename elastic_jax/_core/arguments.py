@@ -471,12 +471,7 @@ def like(name: str, tree: Any, template: Any, what: str, *, has_dtypes: bool = T
     Errors refer to the template as `what`. `template` may hold `jax.ShapeDtypeStruct`s.
     With traced arrays, the check costs nothing when the program runs.
     """
-    structures: list[Any] = [jax.tree.structure(either) for either in (tree, template)]
-    is_like = structures[0] == structures[1] and all(
-        np.shape(one) == np.shape(other) and (not has_dtypes or _dtype(one) == _dtype(other))
-        for one, other in zip(jax.tree.leaves(tree), jax.tree.leaves(template), strict=True)
-    )
-    if is_like:  # fast path: host-fed runs check every batch
+    if _is_like(tree, template, has_dtypes=has_dtypes):  # fast path: host-fed runs check every batch
         return tree
 
     summarize = describe if has_dtypes else jnp.shape
@@ -489,7 +484,15 @@ def like(name: str, tree: Any, template: Any, what: str, *, has_dtypes: bool = T
             actual = actual_leaves.get(where, "missing") if where else describe(tree)
             needed = wanted_leaves.get(where, "absent") if where else describe(template)
             raise TypeError(f"{name}{where} is {actual}; it must be {needed}, as {what}{where}")
-    raise TypeError(f"{name} is a {structures[0]}; it must be a {structures[1]}, as {what}")
+    raise TypeError(f"{name} is a {jax.tree.structure(tree)}; it must be a {jax.tree.structure(template)}, as {what}")
+
+
+def _is_like(tree: Any, template: Any, *, has_dtypes: bool) -> bool:
+    structures: list[Any] = [jax.tree.structure(either) for either in (tree, template)]
+    return structures[0] == structures[1] and all(
+        np.shape(one) == np.shape(other) and (not has_dtypes or _dtype(one) == _dtype(other))
+        for one, other in zip(jax.tree.leaves(tree), jax.tree.leaves(template), strict=True)
+    )
 
 
 def float_params(name: str, params: Any, *, is_copied: bool = True) -> Any:

@@ -58,12 +58,16 @@ def _walk_functions(value: Any, seen: set[Any]) -> Iterator[tuple[FunctionType, 
         yield from _walk_functions(getattr(value.__self__, "__dict__", {}), seen)
     elif inspect.isfunction(value) and value not in seen:
         seen.add(value)
-        captured = {}
-        for name, cell in zip(value.__code__.co_freevars, value.__closure__ or (), strict=True):
-            with contextlib.suppress(ValueError):  # an empty cell
-                captured[name] = cell.cell_contents
+        captured = dict(_captured_variables(value))
         yield value, captured
         yield from _walk_functions(captured, seen)
+
+
+def _captured_variables(function: FunctionType) -> Iterator[tuple[str, Any]]:
+    """Yield the name and value of each captured variable that has been assigned."""
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        with contextlib.suppress(ValueError):  # an empty cell
+            yield name, cell.cell_contents
 
 
 def _scalar_settings(captured: Mapping[str, Any]) -> dict[str, Any]:

@@ -136,15 +136,21 @@ def _leaf_spec(
 ) -> PartitionSpec:
     shape = np.shape(leaf)[len(leading) :]
     axes = [axis for axis, length in enumerate(shape) if size > 1 and length and length % size == 0]
-    candidates = axes if math.prod(shape) >= SMALLEST_SPLIT and not _is_index(leaf.dtype) else []
     if names is not None and len(names) <= len(shape):  # a factored moment has fewer axes than its box names
         named = dict(enumerate(names, len(shape) - len(names)))  # after slots of a ring
         declared = [axis for axis in axes if named.get(axis)]
         if declared or not any(names):
-            candidates = [axis for axis in declared if MODEL_AXIS in jax.tree.leaves(named[axis])] or declared
-    if not candidates:
+            axes = [axis for axis in declared if MODEL_AXIS in jax.tree.leaves(named[axis])] or declared
+            return _split_longest_axis(leading, shape, axes)
+    return _split_longest_axis(
+        leading, shape, axes if math.prod(shape) >= SMALLEST_SPLIT and not _is_index(leaf.dtype) else []
+    )
+
+
+def _split_longest_axis(leading: tuple[str | None, ...], shape: tuple[int, ...], axes: list[int]) -> PartitionSpec:
+    if not axes:
         return PartitionSpec(*leading)
-    longest = max(candidates, key=shape.__getitem__)
+    longest = max(axes, key=shape.__getitem__)
     return PartitionSpec(*leading, *[None] * longest, MODEL_AXIS)
 
 

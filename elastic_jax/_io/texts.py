@@ -130,13 +130,19 @@ def decode_with_details(content: bytes) -> tuple[str, str, str | None]:
         return content.decode(encoding or "utf-8"), encoding or "utf-8", None
     except UnicodeDecodeError as error:
         text = content.decode(error.encoding, errors="replace")
-        num_ascii = len(content.translate(None, _BEYOND_ASCII))
-        num_damaged = text.count("\ufffd")
-        # In a Western encoding, hardly any non-ASCII character would be valid UTF-8.
-        is_mostly_utf_8 = len(text) - num_ascii - num_damaged > num_damaged
-        if encoding is None and not is_mostly_utf_8:
+        if encoding is None and not _is_mostly_utf_8(content, text):
             return content.decode("cp1252", errors="replace"), "cp1252", None
         return text, error.encoding, content[: error.start].decode(error.encoding)
+
+
+def _is_mostly_utf_8(content: bytes, text: str) -> bool:
+    """Return whether more non-ASCII characters are valid than damaged.
+
+    In a Western encoding, hardly any of them would be valid UTF-8.
+    """
+    num_ascii = len(content.translate(None, _BEYOND_ASCII))
+    num_damaged = text.count("\ufffd")
+    return len(text) - num_ascii - num_damaged > num_damaged
 
 
 def number(text: str) -> float:

@@ -51,10 +51,14 @@ def largest(
     gradient = jax.grad(lambda x: objective(x, data))
 
     def iterate(_: int, carry: tuple[Params, Array]) -> tuple[Params, Array]:
-        norm = jnp.sqrt(stacked.norm_sq(carry[0]))
-        direction = stacked.scale(1 / jnp.where(norm > 0, norm, 1), carry[0])
-        hessian_product = jax.jvp(gradient, (params,), (direction,))[1]
+        hessian_product = jax.jvp(gradient, (params,), (_normalize(carry[0]),))[1]
         return hessian_product, jnp.sqrt(stacked.norm_sq(hessian_product))
 
     initial_direction = optax.tree_utils.tree_random_like(jax.random.key(0), params)
     return lax.fori_loop(0, num_iterations, iterate, (initial_direction, jnp.zeros_like(stacked.norm_sq(params))))[1]
+
+
+def _normalize(direction: Params) -> Params:
+    """Return v/‖v‖, or 0 for v = 0."""
+    norm = jnp.sqrt(stacked.norm_sq(direction))
+    return stacked.scale(1 / jnp.where(norm > 0, norm, 1), direction)

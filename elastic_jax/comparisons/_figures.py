@@ -72,11 +72,13 @@ def draw(
             x_values = {
                 label: amounts.mean(axis=0) / AXES[cost].unit for label, amounts in spent.items() if amounts is not None
             }
-            if cost == "gradients" and x is None and len(metrics) > 1:
-                steps_of = panels[-1][3]
-                per_step = {round(amounts[-1] / max(1, steps_of[label][-1]), 6) for label, amounts in x_values.items()}
-                if len(per_step) == 1:  # this panel would repeat that of the steps
-                    continue
+            if (
+                cost == "gradients"
+                and x is None
+                and len(metrics) > 1
+                and _is_proportional_to_steps(x_values, panels[-1][3])
+            ):
+                continue
             panels.append((name, AXES[cost].title, curves, x_values))
 
     figure, axes = figures.flat_panels(len(panels), height=2.3)
@@ -105,6 +107,14 @@ def draw(
     _label_decades(axes)
     figures.legend(figure, axes, columns=4)
     return figure
+
+
+def _is_proportional_to_steps(x_values: Mapping[str, np.ndarray], steps: Mapping[str, np.ndarray]) -> bool:
+    """Return whether all runs have the same cost per step.
+
+    A panel over this cost would then repeat the panel over steps.
+    """
+    return len({round(amounts[-1] / max(1, steps[label][-1]), 6) for label, amounts in x_values.items()}) == 1
 
 
 def _measured_costs(runs: Mapping[str, StoredRun], x: str | None) -> list[str]:

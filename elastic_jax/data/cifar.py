@@ -123,11 +123,7 @@ def _read_binary(path: Path, variant: Variant, hint: str) -> tuple[np.ndarray, n
 
 def _read_pickle(path: Path, variant: Variant, hint: str) -> tuple[np.ndarray, np.ndarray]:
     batch = pickles.load(path, hint)
-    entries = (
-        {key.decode("latin-1") if isinstance(key, bytes) else str(key): value for key, value in batch.items()}
-        if isinstance(batch, dict)
-        else {}
-    )
+    entries = {_decode_key(key): value for key, value in batch.items()} if isinstance(batch, dict) else {}
     if "data" not in entries or variant.label_key not in entries:
         raise ValueError(f"{path} must contain 'data' and {variant.label_key!r}, but has {sorted(entries)}; {hint}")
 
@@ -144,6 +140,10 @@ def _read_pickle(path: Path, variant: Variant, hint: str) -> tuple[np.ndarray, n
         return data, np.asarray(labels, np.int64)[:, None]
     except OverflowError:
         raise ValueError(f"{path} is corrupt: a label has more than 63 bits; {hint}") from None
+
+
+def _decode_key(key: object) -> str:
+    return key.decode("latin-1") if isinstance(key, bytes) else str(key)
 
 
 def _contains_files(folder: Path, variant: Variant, suffixes: tuple[str, ...] = (".bin", "")) -> bool:

@@ -34,10 +34,7 @@ def load(path: Path, how: str = "replace the file") -> Any:
     files.check_local("path", path)
     try:
         with path.open("rb") as file:
-            value = _Reader(file, encoding="bytes").load()
-        if isinstance(value, dict):  # placeholders of arrays cannot be nested deeper
-            return {key: item.array() if isinstance(item, _Array) else item for key, item in value.items()}
-        return value
+            return _resolve_placeholders(_Reader(file, encoding="bytes").load())
     except FileNotFoundError:
         raise FileNotFoundError(f"{path} does not exist; {how}") from None
     except pickle.UnpicklingError as error:
@@ -153,3 +150,10 @@ def _make_array(shape: Any, dtype: Any, order: Any, content: Any) -> np.ndarray:
     if order not in ("C", "F"):
         raise pickle.UnpicklingError(f"an array in the order {order!r}")
     return np.frombuffer(content, np.uint8).reshape(shape, order=order)
+
+
+def _resolve_placeholders(value: Any) -> Any:
+    """Replace the placeholders in a dict by arrays. They cannot be nested deeper."""
+    if isinstance(value, dict):
+        return {key: item.array() if isinstance(item, _Array) else item for key, item in value.items()}
+    return value

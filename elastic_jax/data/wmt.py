@@ -82,11 +82,7 @@ def load(folder: Path, languages: tuple[str, str], test_set: str | None = None) 
     """
     folder = files.expand_path(folder, "folder")
     source, target = languages
-    training_files = [
-        files
-        for files in _find_plain_files(folder, languages)
-        if not _is_test(files) and set(OTHER_FOLDERS).isdisjoint(files.source.relative_to(folder).parent.parts)
-    ]
+    training_files = [files for files in _find_plain_files(folder, languages) if _is_for_training(files, folder)]
     if not training_files:
         raise FileNotFoundError(
             f"{folder} has no training text: two files whose names differ only in their ends .{source} and "
@@ -141,6 +137,10 @@ def _find_markup_files(folder: Path, languages: tuple[str, str]) -> list[Files]:
 
 def _is_test(files: Files) -> bool:
     return files.name.startswith(_TESTS)
+
+
+def _is_for_training(files: Files, folder: Path) -> bool:
+    return not _is_test(files) and not set(files.source.relative_to(folder).parts[:-1]) & set(OTHER_FOLDERS)
 
 
 def _read_pairs(files: Files) -> list[Pair]:

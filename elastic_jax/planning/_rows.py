@@ -220,11 +220,9 @@ def _predict_row(prepared: _PreparedMethod, cluster: Case, buffer_bits: int, *, 
             cases["unlinked"] = Case(clock, links.link())
     if n > 1 and means[slowest] > 1.01 * np.partition(means, -2)[-2]:
         mean_of_others = float(np.delete(means, slowest).mean())
-
-        def draw_as_others(key: Array, workers: Array, numbers: Array) -> Array:
-            return jnp.where(workers == slowest, mean_of_others, clock.draw(key, workers, numbers))
-
-        cases["slowest"] = Case(clock._replace(draw=draw_as_others, unit=None), link)
+        cases["slowest"] = Case(
+            clock._replace(draw=partial(_draw_with_fixed_worker, clock, slowest, mean_of_others), unit=None), link
+        )
     cases |= {bandwidth: Case(clock, link._replace(bandwidth=bandwidth)) for bandwidth in bandwidths}
 
     if has_own_times:  # they decide the order of its gradients, so that each case is a run of its own
@@ -295,3 +293,9 @@ def _idealize_link(link: Link, cause: str) -> Link:
 def _slowest_link(link: Link, num_workers: int) -> Link:
     """Return the slowest link between the first workers."""
     return _slowest_link(link.inner, num_workers) if link.inner and num_workers <= link.group_size else link
+
+
+def _draw_with_fixed_worker(
+    clock: Clock, worker: int, seconds: float, key: Array, workers: Array, numbers: Array
+) -> Array:
+    return jnp.where(workers == worker, seconds, clock.draw(key, workers, numbers))

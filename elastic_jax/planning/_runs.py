@@ -111,14 +111,12 @@ def _recover_method(
             f"--set {unknown[0]}=..."
         )
 
-    replaced = [
-        argument
-        for argument, value in overrides.items()
-        if argument in recorded
-        and not argument.endswith(_WITHOUT_EFFECT)
-        and descriptions.as_record(value) != recorded[argument]
-    ]
+    replaced = [argument for argument, value in overrides.items() if _differs(argument, value, recorded)]
     return method._replace(bound=_adapt_to_model(arguments, settings.get("params")) | overrides), replaced
+
+
+def _differs(name: str, value: Any, recorded: Mapping[str, Any]) -> bool:
+    return name in recorded and not name.endswith(_WITHOUT_EFFECT) and descriptions.as_record(value) != recorded[name]
 
 
 def _adapt_to_model(arguments: dict[str, Any], params: Any) -> dict[str, Any]:

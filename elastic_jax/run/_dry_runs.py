@@ -9,6 +9,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import Array
+from jax.sharding import Mesh
 
 from elastic_jax import base, costs, dry_run, stacked
 from elastic_jax._core import layouts, pytrees
@@ -97,18 +98,7 @@ def plan(
     if mesh is None and recorder.chip:
         memory_bytes = recorder.known[loop_key].memory + (0 if num_batched else lanes - 1) * stacked.num_bytes(state)
     elif mesh is not None:
-        footprint: _footprint.Footprint = recorder.known[loop_key]  # of one lane
-        on_mesh = dry_run.OnMesh(
-            num_devices=mesh.size,
-            devices_per_worker=layouts.devices_per_worker(mesh),
-            state_bytes=lanes * footprint.state,  # a device holds the states of all lanes, which step in turn
-            loop_bytes=footprint.memory - footprint.state,
-            start_bytes=_footprint.bytes_per_device([params] if keeps_params else [], mesh),
-            between_workers_bytes=footprint.between_workers,
-            between_workers_always_bytes=footprint.between_workers_always,
-            within_worker_bytes=footprint.within_worker,
-            within_worker_always_bytes=footprint.within_worker_always,
-        )
+        on_mesh = _device_requirements(recorder.known[loop_key], params if keeps_params else (), mesh, lanes)
         memory_bytes = on_mesh.state_bytes + on_mesh.loop_bytes
         recorder.devices_per_worker = on_mesh.devices_per_worker
     recorder.programs.append(dry_run.Planned(name, num_steps, total_cost, memory_bytes, on_mesh))
@@ -132,6 +122,24 @@ def plan(
         seed_strategy=strategy,
         num_failures=0,
         final={name: placeholders(given.values[name]) for name in _outcome.final_metrics(program)},
+    )
+
+
+def _device_requirements(footprint: _footprint.Footprint, params: Params, mesh: Mesh, num_lanes: int) -> dry_run.OnMesh:
+    """Return the memory and traffic of a device, given the footprint of one lane.
+
+    A device holds the states of all lanes, which step in turn.
+    """
+    return dry_run.OnMesh(
+        num_devices=mesh.size,
+        devices_per_worker=layouts.devices_per_worker(mesh),
+        state_bytes=num_lanes * footprint.state,
+        loop_bytes=footprint.memory - footprint.state,
+        start_bytes=_footprint.bytes_per_device([params], mesh),
+        between_workers_bytes=footprint.between_workers,
+        between_workers_always_bytes=footprint.between_workers_always,
+        within_worker_bytes=footprint.within_worker,
+        within_worker_always_bytes=footprint.within_worker_always,
     )
 
 

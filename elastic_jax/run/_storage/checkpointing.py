@@ -379,13 +379,11 @@ class _Contents(NamedTuple):
         wanted = leaves_by_path(self.template)
         restored = {}
         for name, path in self.paths.items():
-            leaf = self.leaves.pop(name)
-            like = wanted[path]
-            if arrays.has_float_dtype(like) and like.dtype.itemsize > leaf.dtype.itemsize:  # saved less precisely
-                leaf = leaf.astype(like.dtype)
-            if str(like.dtype) == _FAST_KEY_DTYPE:
-                leaf = _as_keys(jax.random.key_data(leaf), like)
-            restored[path] = _uncommit(leaf) if _is_uncommitted(like) else leaf
+            restored[path] = _widen_dtype(self.leaves.pop(name), wanted[path])
+            if str(wanted[path].dtype) == _FAST_KEY_DTYPE:
+                restored[path] = _as_keys(jax.random.key_data(restored[path]), wanted[path])
+            if _is_uncommitted(wanted[path]):
+                restored[path] = _uncommit(restored[path])
         return completed(self.template, restored)
 
 
@@ -466,6 +464,12 @@ def _uncommit(leaf: Any) -> Array:
     values = np.array(leaf)
     leaf.delete()  # orbax still refers to it
     return jax.block_until_ready(jnp.asarray(values))
+
+
+def _widen_dtype(leaf: Any, wanted: Any) -> Any:
+    """Return `leaf` in the float dtype of the state if that is wider, and unchanged otherwise."""
+    is_wider = arrays.has_float_dtype(wanted) and wanted.dtype.itemsize > leaf.dtype.itemsize
+    return leaf.astype(wanted.dtype) if is_wider else leaf
 
 
 def completed(template: PyTree, found: Mapping[str, Any]) -> PyTree:

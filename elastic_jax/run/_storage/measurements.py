@@ -92,10 +92,7 @@ class History:
         if not len(steps):
             return
         if isinstance(self._metrics[name].measure, Total):
-            added = np.add(*(np.asarray(part, np.float64) for part in rows))
-            if self._values[name]:  # continue from the last total
-                added[0] += self._values[name][-1][0][-1]
-            rows = np.cumsum(added, axis=0)
+            rows = self._running_totals(name, rows)
         leaves = [np.array(leaf) for leaf in jax.tree.leaves(rows)]
         self._steps[name].append(np.asarray(steps, np.int64))
         self._values[name].append(leaves)
@@ -251,6 +248,13 @@ class History:
             _, steps, values = zip(*(block for block in self._unwritten if block[0] == name), strict=True)
             news[name] = np.concatenate(steps), self._blocks_to_tree(name, list(values))
         return news
+
+    def _running_totals(self, name: str, pairs: Any) -> np.ndarray:
+        """Return running totals, float64[m] or [m, S], from the measured increments."""
+        added: np.ndarray = np.add(*(np.asarray(part, np.float64) for part in pairs))
+        if self._values[name]:
+            added[0] += self._values[name][-1][0][-1]
+        return np.cumsum(added, axis=0)
 
     def _binary_rows(self) -> list[np.ndarray]:
         """Return all measurements of each leaf in the format of the binary arrays."""

@@ -38,7 +38,7 @@ import numpy as np
 from elastic_jax import compressors, topologies
 from elastic_jax.compressors import Compressor
 from elastic_jax.topologies import Topology
-from proofs_check import cases, mixed, watched
+from proofs_check import cases, watched
 from proofs_check.claims import Bug, Bugs, Claim, Recording
 from proofs_check.record import Hypothesis
 from proofs_check.theory.compression import specimens
@@ -153,7 +153,7 @@ def norms(run: Watched) -> np.ndarray:
     """Return ‖X_t - X̄‖ and ‖E_t‖, float64[2, S, T]."""
     rows = run.local_params
     estimates = run.estimates[:, 1:] if run.quantize_first else run.estimates[:, :-1]
-    deviations = mixed.apart(rows)
+    deviations = rows - rows.mean(axis=2, keepdims=True)
     return np.sqrt(np.square([deviations[:, :-1], rows[:, :-1] - estimates]).sum(axis=(3, 4)))
 
 
