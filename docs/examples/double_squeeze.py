@@ -16,8 +16,6 @@ import jax.numpy as jnp
 from elastic_jax import base, compressors, invariants, routes, stacked
 from elastic_jax.base import Params, Stacked, Unsent
 
-SGD_LIMIT = {"compressor": compressors.identity()}
-
 
 def share(part, whole):
     """Return ‖part‖ / ‖whole‖ for each row, or 0 if the row of `whole` is 0."""
@@ -51,10 +49,6 @@ def squeezed_twice(step, *, compressor, num_workers):
         "server_memory": stacked.first(server_memory),
     }
     return routes.Flow([of_workers, of_server], params=new_fields)
-
-
-ROUTE = squeezed_twice
-INVARIANTS = (invariants.small_memories("memories", "compressor"),)
 
 
 class State(NamedTuple):
@@ -121,3 +115,9 @@ def build(oracle, *, num_workers, step_size=None, optimizer=None, compressor=Non
         optimizer=optimizer,
         compressor=compressors.check(compressor or compressors.top_k(0.25)),
     )
+
+
+SGD_LIMIT = {"compressor": compressors.identity()}
+
+ROUTE = squeezed_twice
+INVARIANTS = (invariants.small_memories("memories", "compressor"),)

@@ -130,7 +130,7 @@ ELSEWHERE = {
     "cli.train": "cli.flags cli.sweep",
     "laws": "laws._contract laws._global_step laws._messages laws._precision",
     "mixings": "_core.sparse_matrices",
-    "run._loop": "run._execution run._feed run._first_lanes run._peers run._start",
+    "run._loop": "_methods.start run._execution run._feed run._first_lanes run._peers run._start",
     "schedules": "schedules._assigning schedules._groups schedules._recorded schedules._waiting",
     "shares": "_core.sparse_matrices",
     "run": "run._launch run._dry_runs run._program",

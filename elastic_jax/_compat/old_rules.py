@@ -16,6 +16,7 @@ from jax import Array
 
 from elastic_jax import base
 from elastic_jax._core import descriptions
+from elastic_jax._methods import declarations
 from elastic_jax.base import Algorithm, Params
 from elastic_jax.run._storage import changes, run_folder, run_records
 
@@ -27,7 +28,7 @@ def load_legacy_arguments(folder: Path | None, algorithm: Algorithm) -> dict[str
     """
     if folder is None:  # such a run may have a step without a module
         return {}
-    corrected = getattr(base.module_of(algorithm), "CORRECTED", {})
+    corrected = declarations.of(algorithm).corrected
     record = run_folder.read_run_record(folder) if corrected else None
     if record is None or record.get("arguments", {}).get("variant", algorithm.name) != algorithm.name:
         return {}

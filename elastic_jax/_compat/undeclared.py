@@ -32,7 +32,7 @@ def infer_invariants(state: Any, reasons: frozenset[str], arguments: Mapping[str
         state: the shapes of the variant's state.
         reasons: why the variant's views differ from x_t, from `view_gaps`.
         arguments: {name: value} of the variant's arguments.
-        route: the variant's `ROUTE`, or None.
+        route: the variant's `ROUTE`, or the reason why it has none.
     """
     fields = {name for name in getattr(state, "_fields", ()) if roles.has_arrays(state, name)}
     guesses = [*_of_state(state, reasons, fields, arguments), *_of_arguments(state, reasons, arguments, route)]

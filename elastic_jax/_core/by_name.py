@@ -25,7 +25,7 @@ import jax
 import optax
 
 from elastic_jax import optimizers
-from elastic_jax._core import arguments, opt_states
+from elastic_jax._core import arguments, hints, opt_states
 from elastic_jax._io import assignments as typed, units
 
 PARTS: Mapping[str, str] = {
@@ -53,13 +53,25 @@ PARTS: Mapping[str, str] = {
 }
 """{name of an argument: module that makes its parts}. Modules are imported on demand."""
 
-KINDS = frozenset(
-    (
-        *("Barrier", "Clock", "Compensation", "Compressor", "CrashModel", "Deadline", "DelayModel", "DropModel"),
-        *("Link", "MemberModel", "Mixing", "Period", "ReadModel", "Schedule", "Shares", "Topology"),
-    )
-)
-"""Return types of the constructors."""
+KINDS: Mapping[str, str] = {
+    "elastic_jax.barriers": "Barrier",
+    "elastic_jax.clocks": "Clock",
+    "elastic_jax.compensations": "Compensation",
+    "elastic_jax.compressors": "Compressor",
+    "elastic_jax.crashes": "CrashModel",
+    "elastic_jax.deadlines": "Deadline",
+    "elastic_jax.delays": "DelayModel",
+    "elastic_jax.drops": "DropModel",
+    "elastic_jax.links": "Link",
+    "elastic_jax.members": "MemberModel",
+    "elastic_jax.mixings": "Mixing",
+    "elastic_jax.periods": "Period",
+    "elastic_jax.reads": "ReadModel",
+    "elastic_jax.schedules": "Schedule",
+    "elastic_jax.shares": "Shares",
+    "elastic_jax.topologies": "Topology",
+}
+"""{module: its attribute that is the class of its parts}."""
 
 MADE_OF = {"deadline": "clock", "mixing": "topology", "schedule": "clock", "shares": "topology"}
 """Parts that take parts of another kind as arguments."""
@@ -233,34 +245,37 @@ def _constructor_name(module: str, node: ast.expr) -> str | None:
     return node.attr if ast.unparse(node.value) in prefixes else None
 
 
+def constructors_in(module_name: str) -> dict[str, Any]:
+    """Return {name: function} for the functions of a module in `PARTS` that make parts."""
+    module = importlib.import_module(module_name)
+    if module is optax:
+        own = {"delayed_nesterov": optimizers.delayed_nesterov, "federated": optimizers.federated}
+        namespace = {**vars(optax.contrib), **vars(optax), **own}
+    else:
+        namespace = vars(module)
+
+    def makes_part(value: Any) -> bool:
+        if module is optax:
+            return inspect.isfunction(value) or value is optax.MultiSteps
+        return inspect.isfunction(value) and hints.of_result(value) == (namespace[KINDS[module_name]],)
+
+    public = {name: value for name, value in namespace.items() if not name.startswith(("check", "_"))}
+    return {name: value for name, value in public.items() if makes_part(value)}
+
+
 def _construct_part(name: str, node: ast.expr, text: str) -> Any:
-    module = importlib.import_module(PARTS[name])
     is_optax = PARTS[name] == "optax"
-    namespace = vars(module)
-    if is_optax:
-        namespace = {
-            **vars(module.contrib),
-            **namespace,
-            "delayed_nesterov": optimizers.delayed_nesterov,
-            "federated": optimizers.federated,
-        }
-    elif name in GRAPHS:
-        namespace = {**vars(importlib.import_module(PARTS["topology"])), **namespace}
+    constructors = constructors_in(PARTS[name])
+    if name in GRAPHS:
+        constructors = constructors_in(PARTS["topology"]) | constructors
     function = _constructor_name(PARTS[name], node.func if isinstance(node, ast.Call) else node)
-    constructors = [
-        attribute
-        for attribute, value in namespace.items()
-        if (inspect.isfunction(value) or value is optax.MultiSteps)
-        and (is_optax or inspect.signature(value).return_annotation in KINDS)
-        and not attribute.startswith(("check", "_"))
-    ]
     if function is None:
-        example = "adam" if is_optax else constructors[0]
+        example = "adam" if is_optax else next(iter(constructors))
         raise ValueError(f"{name} = {text!r} cannot be read; it must be a call such as {example}(...)")
     kind = "a function of optax, such as adam(0.001)" if is_optax else ""
-    constructor = namespace[arguments.one_of(name, function, constructors, kind=kind)]
+    constructor = constructors[arguments.one_of(name, function, list(constructors), kind=kind)]
     if not isinstance(node, ast.Call) and name in FOR_ANY_NUMBER:
-        return namespace["_squarest_torus"] if function == "torus" else constructor
+        return importlib.import_module(PARTS["topology"])._squarest_torus if function == "torus" else constructor
 
     positional = [_evaluate_argument(name, argument, text) for argument in getattr(node, "args", [])]
     keywords = {

@@ -12,6 +12,8 @@ import typing
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from elastic_jax._core import hints
+
 WORDS = {int: "an integer", float: "a number", bool: "true or false", str: "a text", type(None): "None"}
 FLAGS = {**dict.fromkeys(("true", "yes", "on", "1"), True), **dict.fromkeys(("false", "no", "off", "0"), False)}
 LISTS = (tuple, list, Sequence)
@@ -35,13 +37,8 @@ def argument_types(function: Callable[..., Any], name: str) -> tuple[Any, ...]:
     parameter = inspect.signature(function).parameters.get(name)
     if parameter is None:
         return ()
-    holder = types.SimpleNamespace(__annotations__={name: parameter.annotation})
-    try:
-        kind = typing.get_type_hints(holder, getattr(inspect.unwrap(function), "__globals__", {}))[name]
-    except Exception:  # an annotation may be any text, or have names that exist only for type checkers
-        kind = Any
-    if kind not in (Any, parameter.empty):
-        return typing.get_args(kind) if typing.get_origin(kind) in (types.UnionType, typing.Union) else (kind,)
+    if annotated := hints.of_argument(function, name):
+        return annotated
     default = parameter.default
     if type(default) in (tuple, list) and default:
         return (types.GenericAlias(type(default), (type(default[0]), ...)),)

@@ -12,7 +12,7 @@ from typing import Any
 
 import jax
 
-from elastic_jax import base, compressors, delays, links, mixings, schedules
+from elastic_jax import base
 
 MARKS: Mapping[str, tuple[Any, ...]] = {
     "history": (base.Late, base.LateLeaves),
@@ -29,15 +29,6 @@ MARKS: Mapping[str, tuple[Any, ...]] = {
     "pushed_params": (base.Pushed,),
 }
 """{role of a field: the annotations that give it this role}."""
-
-PARTS: Mapping[str, type] = {
-    "compressor": compressors.Compressor,
-    "delays": delays.DelayModel,
-    "link": links.Link,
-    "mixing": mixings.Mixing,
-    "schedule": schedules.Schedule,
-}
-"""{role of an argument in the public routes: the type that gives it this role}."""
 
 
 class ByRole:

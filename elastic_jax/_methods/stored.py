@@ -47,15 +47,18 @@ def model(state: Any, global_params: Params) -> Params:
     """
     state = unwrap_sweep_state(state)
     for name in getattr(state, "_fields", ()):
-        # other annotations are not evaluated, since a user's may have names that exist only inside a function
-        mentions_served = "served" in str(getattr(type(state), "__annotations__", {}).get(name)).lower()
-        is_served = name == "server_params" or (
-            mentions_served and base.mark(base.Served) in base.marks(type(state), name)
-        )
+        is_served = name == "server_params" or _is_marked_served(type(state), name)
         field = getattr(state, name) if is_served else ()
         if jax.tree.leaves(field) and jax.tree.map(jnp.shape, field) == jax.tree.map(jnp.shape, global_params):
             return field
     return global_params
+
+
+def _is_marked_served(kind: type, field: str) -> bool:
+    try:
+        return base.mark(base.Served) in base.marks(kind, field)
+    except Exception:  # a user's annotation may be any text, or have names that exist only inside a function
+        return False
 
 
 def is_present(state: Any) -> Array | None:

@@ -9,8 +9,9 @@ import jax.numpy as jnp
 from jax import Array
 
 from elastic_jax import base, stacked
+from elastic_jax._methods import declarations
 from elastic_jax.base import Algorithm, Params
-from elastic_jax.routes._route import arguments_of, find, follow, open_accounts, settle
+from elastic_jax.routes._following import arguments_of, follow, open_accounts, settle
 
 
 def mean_of_active(info: base.Info, values: Any) -> Array:
@@ -24,7 +25,7 @@ def start(algorithm: Algorithm, params: Params, *, of_bound: bool) -> dict[str, 
 
     The bound also needs the route's accounts.
     """
-    route = find(algorithm)
+    route = declarations.route_of(algorithm)
     accounts = open_accounts(route, algorithm, params) if of_bound and not isinstance(route, str) else []
     return {"accounts": accounts, "squares": jnp.zeros(2), "constant": jnp.zeros(())}
 
@@ -33,7 +34,7 @@ def update(carried: dict[str, Any], moment: Any, *, of_bound: bool) -> dict[str,
     """Add the step of a `metrics.Moment`."""
     info = moment.info
     arguments = arguments_of(moment.algorithm)
-    route = find(moment.algorithm)
+    route = declarations.route_of(moment.algorithm)
 
     accounts: list[Array] = []
     distances = jnp.nan if of_bound else jnp.sqrt(stacked.distances_sq(info.views, moment.params))

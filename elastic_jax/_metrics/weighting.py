@@ -9,7 +9,8 @@ import numpy as np
 
 from elastic_jax import base
 from elastic_jax._core import descriptions, products, pytrees
-from elastic_jax.routes._route import call_with
+from elastic_jax._methods import declarations
+from elastic_jax.routes._following import call_with
 
 METRIC = "weighted_objective"
 NO_RANKING = "so they minimise different functions, and their objectives give no ranking; compare their test values"
@@ -23,7 +24,7 @@ objective.
 
 def declared_weights(module: ModuleType | None, arguments: Mapping[str, Any]) -> np.ndarray | None:
     """Return float64[n] with sum 1, by a variant's `objective_weights`; None without it."""
-    if (declaration := getattr(module, "objective_weights", None)) is None:
+    if (declaration := declarations.read(module).objective_weights) is None:
         return None
     weights = np.array(call_with(declaration, arguments), float)
     return weights / weights.sum()

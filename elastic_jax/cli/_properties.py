@@ -10,7 +10,8 @@ from functools import cache
 from typing import NamedTuple
 
 from elastic_jax import algorithms, routes
-from elastic_jax.routes._route import arguments_of, call_with
+from elastic_jax._methods import declarations
+from elastic_jax.routes._following import arguments_of, call_with
 
 GRAPH = {"topology", "mixing", "shares"}
 CLOCK = {"clock", "schedule"}
@@ -43,7 +44,7 @@ def properties(name: str) -> Properties:
     needs = {"server": collective == "server" or (is_timed and not has_graph), "graph": has_graph, "clock": is_timed}
     copes = {difficulty: bool(arguments & remedies) for difficulty, remedies in COPES_WITH.items()}
     copes["stragglers"] |= collective == "none"  # no worker ever waits
-    copes["non-IID data"] = hasattr(module, "EXACT")
+    copes["non-IID data"] = bool(declarations.read(module).exact)
     return Properties(*([label for label, holds in labels.items() if holds] for labels in (needs, copes)))
 
 
@@ -53,9 +54,10 @@ def describe_route(name: str) -> str:
     The text also lists the variant's options that the route does not cover.
     """
     module = algorithms.variant(name)
-    if not hasattr(module, "ROUTE"):
+    declared = declarations.read(module).route
+    if isinstance(declared, str):
         return "–"
-    uncovered = call_with(module.ROUTE.uncovered, arguments_of(module.build(print, num_workers=4)))
+    uncovered = call_with(declared.uncovered, arguments_of(module.build(print, num_workers=4)))
     options = ", ".join(f"`{option}`" for option in uncovered if option in inspect.signature(module.build).parameters)
-    route = f"`{module.ROUTE}`" if hasattr(routes, str(module.ROUTE)) else "its own"
+    route = f"`{declared}`" if hasattr(routes, str(declared)) else "its own"
     return f"{route}, but not with {options}" if options else route

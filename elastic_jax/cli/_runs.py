@@ -764,7 +764,7 @@ def _report_result(flags: Train, prepared: Prepared, result: run.Result, remarks
 
 
 def _warn_if_objective_rose(prepared: Prepared, result: run.Result) -> None:
-    if (rise := objective_rise(result)) is None:
+    if (rise := objective_rise(result.history, result.final)) is None:
         return
     smoothness = prepared.problem.constants.smoothness
     limit = f" (gradient descent on this problem is safe below 2/L = {2 / smoothness:.3g})" if smoothness else ""

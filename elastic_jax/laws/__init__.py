@@ -183,7 +183,7 @@ def _first_error(case: Case) -> str:
         with usual_keys(True):
             data = settings.quadratics(case.num_workers)
             jax.eval_shape(case.build().step, jax.random.key(0), case.state_shapes, data)
-            _ = case.declarations
+            _ = case.invariants
     except Exception as error:
         return with_users_line(error)
     return ""

@@ -18,8 +18,9 @@ from jax.flatten_util import ravel_pytree
 
 from elastic_jax import base, metrics, stacked
 from elastic_jax._engine.xla import jit_fast_compile
+from elastic_jax._methods.declarations import SCHEDULED
 from elastic_jax.laws import quick_keys, runs, settings
-from elastic_jax.laws.cases import SCHEDULED, Case
+from elastic_jax.laws.cases import Case
 from elastic_jax.laws.runs import DoesNotApply
 
 TOLERANCES = {"float32": 1e-6, "float64": 1e-12}

@@ -15,7 +15,7 @@ from jax import Array, lax
 from elastic_jax import base, stacked
 from elastic_jax._core import pytrees
 from elastic_jax._engine.xla import jit_fast_compile
-from elastic_jax._methods import misspellings
+from elastic_jax._methods import declarations
 from elastic_jax.laws import dependence, runs, settings
 from elastic_jax.laws.cases import Case
 from elastic_jax.run._start import init_metric_carry, moment_of
@@ -50,7 +50,7 @@ COVERAGES: WeakKeyDictionary[Case, Coverage] = WeakKeyDictionary()
 
 def law_names(case: Case) -> None:
     """Every field and argument that a declaration names exists."""
-    mistakes = misspellings.find(case.build(), case.state_shapes)
+    mistakes = declarations.find_mistakes(case.build(), case.state_shapes)
     assert not mistakes, " ".join(mistakes)
 
 

@@ -73,12 +73,12 @@ def _synchronous_sgd(num_workers: int, momentum: float, is_shrinking: bool, _kin
 
 def law_cooperative(case: Case) -> None:
     """With the arguments in `COOPERATIVE`, the variant equals `cooperative_sgd`, row by row and step by step."""
-    if not hasattr(case.module, "COOPERATIVE"):
+    if not case.declarations.cooperative:
         raise DoesNotApply("the variant does not declare when it equals `cooperative_sgd`")
 
     keys, data = runs.first_samples(case)
     common = {"num_workers": case.num_workers, "step_size": STEP_SIZE}
-    for arguments, reference_arguments in case.module.COOPERATIVE:
+    for arguments, reference_arguments in case.declarations.cooperative:
         variant = case.module.build(settings.oracle, **common, **arguments)
         reference = algorithms.variant("cooperative_sgd").build(
             settings.oracle, **common, **reference_arguments(case.num_workers)
@@ -115,7 +115,7 @@ def _as_rows(field: Any) -> jax.Array:
 
 def law_gradients(case: Case) -> None:
     """Each gradient is computed at the view that is reported for it, and by its worker: g = g_i(v)."""
-    if own := case.declarations.first("own_grads"):
+    if own := case.invariants.first("own_grads"):
         raise DoesNotApply(f"the gradients are {own.text}")
     setting = settings.quadratics(case.num_workers)
     info = next(runs.run_settings(case, [setting._replace(noise=0 * setting.noise)])).info
@@ -161,7 +161,7 @@ def law_updates(case: Case) -> None:
         runs.agree(info.updates, uncompressed, "the update is not -α g", axes=axes, hint=OWN_UPDATES)
         return
 
-    compressor: compressors.Compressor = case.declarations.lossy_compressor()
+    compressor: compressors.Compressor = case.invariants.lossy_compressor()
     contraction = compressor.contraction_factor(settings.params())
     if contraction is None:
         raise DoesNotApply("the compressor is not a contraction")

@@ -9,7 +9,7 @@ import numpy as np
 
 from elastic_jax import base, compressors, periods
 from elastic_jax._methods import cuts, roles, view_gaps
-from elastic_jax._methods.declarations import describe_guess
+from elastic_jax._methods.declared_invariants import describe_guess
 from elastic_jax.delays import DelayModel
 from elastic_jax.laws import cost, dependence, runs, settings, traffic
 from elastic_jax.laws._global_step import split_layers
@@ -133,8 +133,8 @@ def law_period(case: Case) -> None:
     - A worker's own updates may depend on other workers at any time, for example
       through optimiser moments that are averaged with other periods.
     """
-    rounds = case.declarations.first("rounds")
-    argument = partial(case.declarations.argument, rounds)
+    rounds = case.invariants.first("rounds")
+    argument = partial(case.invariants.argument, rounds)
     period = argument("period")
     if rounds is None or period is None:
         raise DoesNotApply("the variant does not declare rounds")
@@ -243,12 +243,12 @@ def law_bits(case: Case) -> None:
         return
 
     compressor = case.message_compressors[0]
-    of_rounds = partial(case.declarations.argument, case.declarations.first("rounds"))
+    of_rounds = partial(case.invariants.argument, case.invariants.first("rounds"))
     dense_bits = compressors.identity().bits(params)
-    extra_bits = getattr(case.module, "BITS_BESIDE", 0)
+    extra_bits = case.declarations.bits_beside
 
     bits = info.bits_sent.astype(float)
-    warmup_steps = case.declarations.warmup_steps
+    warmup_steps = case.invariants.warmup_steps
     if roles.parts(case.arguments, compressors.Compressor) and warmup_steps:
         assert np.all(bits[:, :warmup_steps] == dense_bits), "the warm-up is not uncompressed"
         bits = bits[:, warmup_steps:]

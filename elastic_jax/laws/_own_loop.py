@@ -13,9 +13,9 @@ from jax import Array, lax
 from elastic_jax import base, own_loop
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax._methods.given import RefusedError
+from elastic_jax._methods.start import first_state, init_key
 from elastic_jax.laws import dependence, runs, settings
 from elastic_jax.laws.cases import Case
-from elastic_jax.run._start import first_state, init_key
 
 TOLERANCE = 1e-9
 

@@ -13,11 +13,13 @@ from jax import Array, lax
 from elastic_jax import base, metrics, stacked
 from elastic_jax._core import arrays
 from elastic_jax._engine.xla import jit_fast_compile
+from elastic_jax._methods import declarations
 from elastic_jax.laws import dependence, runs, settings
 from elastic_jax.laws.cases import Case
 from elastic_jax.laws.runs import DoesNotApply
 from elastic_jax.routes import Flow, Route
-from elastic_jax.routes._route import arguments_of, distances, find, fit, follow, open_accounts, settle, use_slack
+from elastic_jax.routes._following import arguments_of, fit, follow, open_accounts, settle, use_slack
+from elastic_jax.routes._route import distances
 
 TOLERANCE = 1e-9
 """The tolerance, relative to the largest entry of a step, or to 1.
@@ -35,8 +37,8 @@ def law_route(case: Case) -> None:
     such period twice.
     """
     algorithm = case.build()
-    route = find(algorithm, case.state_shapes)
-    equations = [fit(each, algorithm, case.state_shapes) for each in case.declarations.equations]
+    route = declarations.route_of(algorithm, case.state_shapes)
+    equations = [fit(each, algorithm, case.state_shapes) for each in case.invariants.equations]
     declared = [each for each in (route, *equations) if isinstance(each, Route)]
     if not declared:
         raise DoesNotApply(str(route))

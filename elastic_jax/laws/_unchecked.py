@@ -6,12 +6,11 @@ import inspect
 from collections.abc import Collection, Iterable, Iterator
 
 from elastic_jax import base
-from elastic_jax._methods import misspellings, roles
-from elastic_jax.laws import cases
+from elastic_jax._methods import declarations, roles
 from elastic_jax.laws._declarations import COVERAGES
 from elastic_jax.laws._plan import Plan
 from elastic_jax.laws.cases import Case
-from elastic_jax.routes._route import Route, find
+from elastic_jax.routes._route import Route
 
 Held = Collection[tuple[str, str]]
 """The pairs (name of a law, name of a case) in which the law has held."""
@@ -40,7 +39,7 @@ def _of_updates(default: Case, tried: list[Case], laws: set[str]) -> Iterator[st
     if "updates" not in laws:
         yield "how gradients become updates"
     has_states = any(getattr(each, "kind", None) == "optimizer_states" for each in _tested_invariants(tried))
-    has_optimizer = "optimizer" in default.declarations.arguments or any(not case.is_plain for case in tried)
+    has_optimizer = "optimizer" in default.invariants.arguments or any(not case.is_plain for case in tried)
     if has_optimizer and not has_states:
         yield "the optimiser's state, and so momentum and schedules (declare `invariants.optimizer_states`)"
     if "sgd limit" not in laws:
@@ -51,7 +50,8 @@ def _of_updates(default: Case, tried: list[Case], laws: set[str]) -> Iterator[st
 
 
 def _of_views(stepped: list[Case], held: Held) -> Iterator[str]:
-    without_route = [case for case in stepped if isinstance(find(case.build(), case.state_shapes), str)]
+    routes = {case: declarations.route_of(case.build(), case.state_shapes) for case in stepped}
+    without_route = [case for case in stepped if isinstance(routes[case], str)]
     if len(without_route) == len(stepped):
         yield "which updates a view misses (`ROUTE`)"
     elif without_route:
@@ -69,12 +69,12 @@ def _of_declarations(default: Case, tried: list[Case], held: Held) -> Iterator[s
         "rounds": any(law == "period" for law, _ in held),
         "compressed_updates": any(("updates", case.name) in held and case.loses_mass for case in tried),
     }
-    tested += [default.declarations.first(kind) for kind, is_tested in by_laws.items() if is_tested]
-    declared = cases.declared_invariants(default.module)
+    tested += [default.invariants.first(kind) for kind, is_tested in by_laws.items() if is_tested]
+    declared = default.declarations.valid_invariants
     untested = [str(entry) if isinstance(entry, Route) else entry.kind for entry in declared if entry not in tested]
     if untested:
         yield f"{_quote(untested)} of `INVARIANTS`"
-    if misspellings.entries(getattr(default.module, "EXACT", None)):
+    if default.declarations.exact:
         yield "`EXACT` (elastic-jax prove)"
 
 

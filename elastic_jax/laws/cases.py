@@ -11,7 +11,7 @@ import dataclasses
 import functools
 import inspect
 import warnings
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -37,13 +37,11 @@ from elastic_jax import (
     shares,
     topologies,
 )
-from elastic_jax._core import arguments
-from elastic_jax._methods import misspellings, roles, view_gaps
-from elastic_jax._methods.declarations import Declarations
-from elastic_jax.invariants import Invariant
+from elastic_jax._core import arguments, hints
+from elastic_jax._methods import declarations, roles, view_gaps
+from elastic_jax._methods.declared_invariants import DeclaredInvariants
 from elastic_jax.laws import settings
 from elastic_jax.laws.settings import NUM_WORKERS
-from elastic_jax.routes import Route
 
 
 def _lenient(optimizer: optax.GradientTransformation) -> optax.GradientTransformation:
@@ -155,9 +153,6 @@ OF_OPTIMIZER_STATES = frozenset(
 )
 """The keys of `PARTS` whose values change what happens to optimiser states."""
 
-SCHEDULED = ("workers", "staleness", "elapsed", "weights", "bits_sent")
-"""The fields of `Info` that describe the schedule."""
-
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class Case:
@@ -176,6 +171,11 @@ class Case:
     is_default: bool = False
 
     @property
+    def declarations(self) -> declarations.Declarations:
+        """What the module declares."""
+        return declarations.read(self.module)
+
+    @property
     def num_workers(self) -> int:
         """Number of workers n."""
         return self.arguments.get("num_workers", NUM_WORKERS)
@@ -188,7 +188,7 @@ class Case:
     @property
     def is_by_layers(self) -> bool:
         """True if the module declares that gradients enter by layers, and not all of them."""
-        return hasattr(self.module, "BY_LAYERS")
+        return self.declarations.by_layers is not None
 
     @property
     def loses_mass(self) -> bool:
@@ -198,9 +198,9 @@ class Case:
         `invariants.compressed_updates`, or uncorrected missing layers, declared by
         `BY_LAYERS`.
         """
-        if self.is_by_layers:
-            return not base.hyper_parameters(self.build())[self.module.BY_LAYERS]
-        compressor = self.declarations.lossy_compressor()
+        if (is_corrected := self.declarations.by_layers) is not None:
+            return not base.hyper_parameters(self.build())[is_corrected]
+        compressor = self.invariants.lossy_compressor()
         return compressor is not None and compressors.residual_fraction(compressor, settings.params()) != 0
 
     @functools.cached_property
@@ -209,7 +209,7 @@ class Case:
         return jax.eval_shape(self.build().init, jax.random.key(0), settings.params())
 
     @functools.cached_property
-    def declarations(self) -> Declarations:
+    def invariants(self) -> DeclaredInvariants:
         """The variant's invariants, with the values of their arguments.
 
         The values come from this case, from what `build` binds, and from the other
@@ -219,7 +219,8 @@ class Case:
         parameters = inspect.signature(self.module.build).parameters.values()
         defaults = {each.name: each.default for each in parameters if each.default is not each.empty}
         values = defaults | base.hyper_parameters(algorithm) | dict(self.arguments)
-        return Declarations(algorithm, self.state_shapes, view_gaps.with_params(algorithm, settings.params()), values)
+        reasons = view_gaps.with_params(algorithm, settings.params())
+        return DeclaredInvariants(algorithm, self.state_shapes, reasons, values)
 
     @property
     def message_compressors(self) -> list[compressors.Compressor]:
@@ -228,7 +229,7 @@ class Case:
         The compressors that this case sets come first.
         """
         given, bound = (
-            roles.parts(each, compressors.Compressor) for each in (self.arguments, self.declarations.arguments)
+            roles.parts(each, compressors.Compressor) for each in (self.arguments, self.invariants.arguments)
         )
         return [*given, *bound] or [compressors.identity()]
 
@@ -240,11 +241,7 @@ class Case:
     @property
     def adaptive_fields(self) -> tuple[str, ...]:
         """The fields of `Info` that depend on the gradients, as declared by the module."""
-        declared = getattr(self.module, "ADAPTIVE", ())
-        if isinstance(declared, Mapping):
-            declared = [name for name, cause in declared.items() if self.arguments.get(cause) is not None]
-        names = (declared,) if isinstance(declared, str) else tuple(declared)
-        return tuple(arguments.one_of("ADAPTIVE", name, SCHEDULED) for name in names)
+        return self.declarations.adaptive_fields(self.arguments)
 
     @property
     def is_adaptive(self) -> bool:
@@ -296,7 +293,7 @@ def of_module(name: str, module: Any) -> Iterator[Case]:
     accepted = inspect.signature(module.build).parameters
     named = {
         parameter: role
-        for entry in declared_invariants(module)
+        for entry in declarations.read(module).valid_invariants
         for role, parameter in getattr(entry, "arguments", {}).items()
         if parameter in accepted and parameter not in PARTS
     }
@@ -307,7 +304,7 @@ def of_module(name: str, module: Any) -> Iterator[Case]:
     yield Case(name, module, is_default=True)
     for parameter, kind in kinds.items():
         for label, value in PARTS[kind].items():
-            if not _suits(value, accepted[parameter], has_channels="fifo" in accepted):
+            if not _suits(value, module.build, parameter):
                 continue
             yield Case(f"{name}({parameter}={label})", module, {parameter: value})
             if kind == "compressor" and feedback:
@@ -316,36 +313,31 @@ def of_module(name: str, module: Any) -> Iterator[Case]:
     for parameter, declared in accepted.items():
         if isinstance(declared.default, bool) and parameter not in (feedback, "own_optimizers"):
             yield Case(f"{name}({parameter}={not declared.default})", module, {parameter: not declared.default})
-        elif named.get(parameter) == "limit" and "drops" in accepted and "int" in str(declared.annotation):
+        elif named.get(parameter) == "limit" and "drops" in accepted and hints.accepts(module.build, parameter, int):
             losing = {parameter: 2, "drops": PARTS["drops"]["random"]}  # without drops, no limit is ever reached
             yield Case(f"{name}({parameter}=2, drops=random)", module, losing)
     if "rho" in accepted and _declares(module, "negative_grads"):  # which holds only without second moments
         yield Case(f"{name}(rho=0)", module, {"rho": 0.0})
 
 
-def _suits(value: Any, parameter: inspect.Parameter, *, has_channels: bool) -> bool:
+def _suits(value: Any, build: Callable[..., Any], parameter: str) -> bool:
     """Return whether a value of `PARTS` is meant for this parameter of `build`."""
-    annotation = str(parameter.annotation)
-    if getattr(value, "is_paired", False) and not has_channels:
+    accepted = inspect.signature(build).parameters
+    takes = functools.partial(hints.accepts, build, parameter)
+    if getattr(value, "is_paired", False) and "fifo" not in accepted:
         return False  # delays between pairs of workers
-    if type(value) is tuple and "Sequence" not in annotation:
+    if type(value) is tuple and not takes(Sequence):
         return False  # one number per worker
-    if isinstance(value, periods.Period) and "Period" not in annotation:
+    if isinstance(value, periods.Period) and not takes(periods.Period):
         return False  # a period that changes
-    if hasattr(value, "_fields") and isinstance(parameter.default, str | float):
+    if hasattr(value, "_fields") and isinstance(accepted[parameter].default, str | float):
         return False  # the name means something else here than a part
-    return value is not shrinking or "StepSize" in annotation or "Callable" in annotation
-
-
-def declared_invariants(module: Any) -> list[Invariant | Route]:
-    """Return the valid entries of a module's `INVARIANTS`, without any guesses."""
-    entries = misspellings.entries(getattr(module, "INVARIANTS", None))
-    return [entry for entry in entries if isinstance(entry, Invariant | Route)]
+    return value is not shrinking or takes(Callable)
 
 
 def at_its_limit(name: str, module: Any) -> list[Case]:
     """Return a list with the case at the synchronous SGD limit; empty if there is none."""
-    limit = getattr(module, "SGD_LIMIT", None)
+    limit = declarations.read(module).sgd_limit
     return [] if limit is None else [Case(f"{name} at its limit", module, dict(limit))]
 
 
@@ -355,14 +347,14 @@ def at_its_limit_with_states(name: str, module: Any) -> list[Case]:
     The list is empty unless the variant has a limit, and declares its optimiser states.
     Options that could reset or average these states are set to keep them.
     """
-    limit = getattr(module, "SGD_LIMIT", None)
+    limit = declarations.read(module).sgd_limit
     if limit is None or not _declares(module, "optimizer_states"):
         return []
     accepted = inspect.signature(module.build).parameters
     kept = dict.fromkeys(accepted.keys() & {"opt_states_at_averaging", "opt_states_at_joining"}, "kept")
     optimizers: dict[str, dict[str, Any]] = {"momentum": {"optimizer": MOMENTUM}, "a schedule": {"optimizer": SCHEDULE}}
     if "optimizer" not in accepted:
-        takes_schedule = "step_size" in accepted and _suits(shrinking, accepted["step_size"], has_channels=False)
+        takes_schedule = "step_size" in accepted and _suits(shrinking, module.build, "step_size")
         optimizers = {"a schedule": {"step_size": shrinking}} if takes_schedule else {}
     return [
         Case(f"{name} at its limit with {label}", module, {**limit, **kept, **optimizer})
@@ -386,4 +378,4 @@ def with_weight_decay(name: str, module: Any) -> list[Case]:
 
 
 def _declares(module: Any, kind: str) -> bool:
-    return any(getattr(entry, "kind", None) == kind for entry in declared_invariants(module))
+    return any(getattr(entry, "kind", None) == kind for entry in declarations.read(module).valid_invariants)

@@ -140,7 +140,7 @@ def _num_averages(case: Case, measured: Measured) -> float:
         # Controls have an average of their own. So do a warm-up and absent workers: a program does not show whether
         # these are due in the same step as the others.
         has_members = bool(roles.parts(case.arguments, MemberModel))
-        num_extra = case.has_mark(base.Learnt) + bool(case.declarations.warmup_steps) + has_members
+        num_extra = case.has_mark(base.Learnt) + bool(case.invariants.warmup_steps) + has_members
         return (sent.messages + num_extra) * sent.num_active / measured.num_groups
 
     # All devices get the messages of the few active workers, and may need each of their rows of the state.

@@ -6,7 +6,7 @@ import warnings
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import jax
 import jax.numpy as jnp
@@ -16,16 +16,33 @@ from elastic_jax import base, stacked
 from elastic_jax._core import arguments, pytrees, shardings, tied
 from elastic_jax._engine.jax_internals import Tracer
 from elastic_jax._methods import given, idle_training
-from elastic_jax.base import Algorithm, Oracle, Params, PyTree
-from elastic_jax.metrics import Moment
+from elastic_jax._methods.start import first_state, init_key
+from elastic_jax.base import Algorithm, Info, Oracle, Params, PyTree
 from elastic_jax.own_loop import _samples, _slips, _state, _wrappers
 from elastic_jax.own_loop._state import State, without_variables
-from elastic_jax.run._start import first_state, init_key, moment_of
 
 
-class _Observer(Protocol):
-    def start(self, state: PyTree) -> PyTree: ...
-    def update(self, observed: PyTree, moment: Moment) -> PyTree: ...
+class Step(NamedTuple):
+    """One step of the variant, as an observer sees it."""
+
+    num_steps: Array
+    """int32[]. The number t of steps before this one."""
+    data: PyTree
+    key: Array
+    state: PyTree
+    new_state: PyTree
+    info: Info
+
+
+class Observer(Protocol):
+    """Keeps records of all steps, which are stored in `State.observed`."""
+
+    def start(self, state: PyTree) -> PyTree:
+        """Return the records before step 0, given the variant's first state."""
+
+    def update(self, observed: PyTree, step: Step) -> PyTree:
+        """Return the records with one more step."""
+
     def read_ahead(self, state: PyTree, views: PyTree) -> Array | None:
         """Return True, bool[], computed from what `update` will read of the old state.
 
@@ -44,7 +61,7 @@ class Stepper:
     """A function that returns the key. A stored array would be tied to its devices."""
     axis_name: str | None
     check_params: bool
-    observer: _Observer | None = None
+    observer: Observer | None = None
     traced: dict[str, int] = field(default_factory=dict)
     """A cache for the number of rows k, filled once a step has been traced."""
     warned: set[str] = field(default_factory=set)
@@ -130,8 +147,7 @@ class Stepper:
         updates = stacked.subtract(stacked.wide(own_views), params)  # wide, so that half precision hits the views
 
         if self.observer:
-            moment = moment_of(self.algorithm, t, data, key, old, variant, info._replace(views=old_views))
-            observed = self.observer.update(observed, moment)
+            observed = self.observer.update(observed, Step(t, data, key, old, variant, info._replace(views=old_views)))
         variant, observed = _state.pack((variant, observed), params)
         samples = _samples.advance(state.samples, views)
         new_state = State(t + 1, variant, workers, info.bits_sent, info.staleness, info.elapsed, samples, observed)

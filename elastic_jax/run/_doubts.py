@@ -14,7 +14,7 @@ import numpy as np
 
 from elastic_jax._core import registry
 from elastic_jax._metrics import crossings
-from elastic_jax.run._results import SAMPLED, Result, StoredRun, num_measured_steps
+from elastic_jax.run._results import SAMPLED, StoredRun, num_measured_steps
 
 DISTANCE_BETWEEN = "consistency_distance_sq_between"
 """Name under which commands measure the consistency distance at additional steps.
@@ -106,19 +106,19 @@ class Rise(NamedTuple):
     """The name of the metric, in words."""
 
 
-def objective_rise(result: Result) -> Rise | None:
+def objective_rise(history: Mapping[str, Any], final: Mapping[str, Any]) -> Rise | None:
     """Return how the objective, or else its sample, ends far above its start.
 
     The result is None for other runs, and if neither was measured.
     """
-    name = SAMPLED if SAMPLED in result.history else "objective"
-    if name not in result.history:
+    name = SAMPLED if SAMPLED in history else "objective"
+    if name not in history:
         return None
-    steps, values = result.history[name]
+    steps, values = history[name]
     if not (isinstance(values, np.ndarray) and values.size and values.shape[-1] == len(steps) and steps[0] == 0):
         return None
     start = float(np.mean(values[..., 0]))
-    end = float(np.mean(result.final.get(name, values[..., -1])))
+    end = float(np.mean(final.get(name, values[..., -1])))
     return Rise(start, end, name.replace("_", " ")) if start != 0 and end - start > FAR_ABOVE * abs(start) else None
 
 

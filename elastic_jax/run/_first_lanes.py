@@ -13,11 +13,11 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from elastic_jax import devices
 from elastic_jax._core import pytrees
+from elastic_jax._methods.start import first_state
 from elastic_jax.base import Params, PyTree
 from elastic_jax.run import _program
 from elastic_jax.run._loop import Lane
 from elastic_jax.run._program import LoopCarry, Program, Shapes
-from elastic_jax.run._start import first_state
 
 
 def start_lane(

@@ -41,7 +41,8 @@ from elastic_jax._core.tracing import or_usual_keys, traced_once
 from elastic_jax._engine import packing
 from elastic_jax._engine.jaxprs import selects_between_key_types
 from elastic_jax._io import files
-from elastic_jax._methods import idle_training, misspellings
+from elastic_jax._methods import declarations, idle_training
+from elastic_jax._methods.start import INIT as INIT, init_key
 from elastic_jax._metrics import weighting
 from elastic_jax.base import Algorithm, Params, Problem, PyTree
 from elastic_jax.metrics import Metric, Running
@@ -62,11 +63,7 @@ from elastic_jax.run._program import (
 from elastic_jax.run._results import Result, record_divergence, record_final
 from elastic_jax.run._scratch import Scratch
 from elastic_jax.run._seeds import NOT_BATCHED as NOT_BATCHED
-from elastic_jax.run._start import (
-    INIT as INIT,
-    init_key,
-    is_function,
-)
+from elastic_jax.run._start import is_function
 from elastic_jax.run._storage import changes, model, run_folder, run_records
 from elastic_jax.run._storage.checkpointing import Checkpoints, check_renaming
 from elastic_jax.run._storage.measurements import Binary, History, stored_labels
@@ -178,7 +175,7 @@ def launch(
     layout = _lay_out(executed, variant, param_shapes, data, points, options)
 
     # 3. warn
-    misspellings.warn(variant)
+    declarations.warn_of_mistakes(variant)
     if described is None:
         old_rules.warn_if_rules_differ(options.run_dir, algorithm, rules, starts[0], layout.feed.data)
     _gathering.warn_if_compressors_gather(variant, starts[0], layout.program.mesh)

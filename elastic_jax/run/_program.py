@@ -24,11 +24,7 @@ from elastic_jax._engine.xla import in_place_options, jit_fast_compile
 from elastic_jax.base import Algorithm, Info, Params, PyTree
 from elastic_jax.metrics import Metric, Moment, Running, Total, check_measure
 from elastic_jax.run import _reference
-from elastic_jax.run._start import (
-    is_carried as is_carried,
-    moment_of,
-    start_of as start_of,
-)
+from elastic_jax.run._start import is_carried as is_carried, moment_of, start_of as start_of
 
 SMALL_STATE_BYTES = 2**16
 """Largest state of one run, in bytes, for which `check="auto"` means "chunks"."""

@@ -15,9 +15,10 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax import _engine, base
+from elastic_jax._methods.start import first_state, init_key
 from elastic_jax.base import Algorithm, Info, Params, PyTree
 from elastic_jax.metrics import Metric, Moment, Running, Total
-from elastic_jax.run._start import first_state, init_key, init_metric_carry, is_carried, moment_of
+from elastic_jax.run._start import init_metric_carry, is_carried, moment_of
 
 Metrics = Mapping[str, Metric]
 Carry = tuple[PyTree, dict[str, PyTree]]

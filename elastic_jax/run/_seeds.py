@@ -26,9 +26,9 @@ from elastic_jax import _engine, costs, stacked
 from elastic_jax._core import arrays, platforms
 from elastic_jax._core.tracing import traced_once
 from elastic_jax._engine.jax_internals import JaxprEqn
+from elastic_jax._methods.start import first_state
 from elastic_jax.base import Algorithm, PyTree
 from elastic_jax.run._program import SMALL_STATE_BYTES, Shared
-from elastic_jax.run._start import first_state
 
 NOT_BATCHED = ("rbg", "unsafe_rbg")
 """Kinds of keys that give different numbers under `vmap` than one key at a time."""

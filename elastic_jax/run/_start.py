@@ -1,7 +1,4 @@
-"""Definitions that the reference and the engine share.
-
-They are the key of `init`, the first state, and the values that metrics carry and see.
-"""
+"""The values that metrics carry and see, which the reference and the engine share."""
 
 from __future__ import annotations
 
@@ -14,18 +11,9 @@ from jax import Array
 
 from elastic_jax import base
 from elastic_jax._core import arguments, pytrees
-from elastic_jax._core.opt_states import reseed_states
 from elastic_jax._methods.stored import Swept
 from elastic_jax.base import Algorithm, Info, Params, PyTree
 from elastic_jax.metrics import Metric, Moment, Running, Total
-
-INIT = 2**31 - 1
-"""The step number from which the key of `init` is derived; no step has it."""
-
-
-def init_key(key: Array) -> Array:
-    """Return the key of `init`. With two keys, it comes from the schedule's key."""
-    return base.step_key(key[0] if key.ndim else key, INIT)
 
 
 def is_function(value: object) -> bool:
@@ -34,21 +22,6 @@ def is_function(value: object) -> bool:
     A callable tree, such as an Equinox model, does not count.
     """
     return callable(value) and jax.tree_util.all_leaves([value])
-
-
-def first_state(algorithm: Algorithm, key: Array, key_of_init: Array, params: Params) -> PyTree:
-    """Return the state before step 0 of a run with this key[] or key[2]."""
-    state = algorithm.init(key_of_init, params)
-    return with_sample_keys(state, key[1]) if key.ndim else state
-
-
-def with_sample_keys(state: PyTree, key: Array) -> PyTree:
-    """Return the state with its optimisers' keys derived from the samples' key.
-
-    The state's own keys still come from the schedule's key.
-    """
-    parts, treedef = jax.tree.flatten(state, is_leaf=lambda part: part is not state)
-    return jax.tree.unflatten(treedef, [part if hasattr(part, "dtype") else reseed_states(part, key) for part in parts])
 
 
 def moment_of(

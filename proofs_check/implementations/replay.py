@@ -24,8 +24,8 @@ from jax.flatten_util import ravel_pytree
 from elastic_jax import _engine, base, compressors, stacked
 from elastic_jax._core import pytrees
 from elastic_jax._methods import given, roles
+from elastic_jax._methods.start import init_key
 from elastic_jax.base import Algorithm, PyTree
-from elastic_jax.run._start import init_key
 
 TWINS = np.array([[0.0, 0.0], [1, 1], [-1, -1], [1, -1]])
 """The direction of the rounding in even and in odd rows: of the method itself, and of its twins."""

@@ -7,20 +7,20 @@ C stands for the curvature-weighted distance of `metrics.curvature_distance`.
 """
 
 from collections import Counter
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from functools import cached_property
-from typing import Any
+from types import MappingProxyType
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from elastic_jax import bands, metrics
 from elastic_jax._core import descriptions, skips
-from elastic_jax._methods import misspellings, view_gaps
-from elastic_jax._methods.declarations import describe_guess
-from elastic_jax.base import Algorithm, Constants, Problem
+from elastic_jax._methods import declarations, view_gaps
+from elastic_jax._methods.declared_invariants import describe_guess
+from elastic_jax.base import Algorithm, Constants, Params, Problem, PyTree
 from elastic_jax.drops import DropModel
-from elastic_jax.routes._route import UNDECLARED
-from elastic_jax.run import Result, _doubts
+from elastic_jax.run import _doubts
 from elastic_jax.run._scratch import Scratch
 from elastic_jax.run._storage import run_folder
 from proofs_check.live import carried, coverage, growth, places, routed, sums, theorem, trusted
@@ -68,13 +68,27 @@ def extra_metrics(
     return run_folder.drop_newer_metrics(added, run_dir, *added)
 
 
+class Measured(NamedTuple):
+    """What is known of a checked run, whether `run.run` or a user's own loop has made it.
+
+    The fields are as in `run.Result`.
+    """
+
+    state: PyTree
+    params: Params
+    history: Mapping[str, tuple[np.ndarray, PyTree]]
+    num_steps: int
+    final: Mapping[str, PyTree] = MappingProxyType({})
+    has_diverged: bool = False
+
+
 class Answer:
     """The conclusions about a checked run, as numbers and as text."""
 
     def __init__(
         self,
         variant: Variant,
-        result: Result,
+        measured: Measured,
         verdicts: Sequence[Verdict],
         largest: float,
         constants: Constants,
@@ -86,14 +100,14 @@ class Answer:
         of the problem.
         """
         self.variant = variant
-        self.result = result
+        self.measured = measured
         self.verdicts = verdicts
         self.largest = largest
         self.limits = limits
         self.constants = constants
         self.counts = Counter(verdict.verdict for verdict in verdicts)
 
-        self.steps, self.values = result.history[carried.NAME]
+        self.steps, self.values = measured.history[carried.NAME]
         # [seeds, measurements]; a run that an earlier version began has no sums
         self.sums = {
             name: np.atleast_2d(values).astype(float) for name, values in self.values.get(carried.SUMS, {}).items()
@@ -103,7 +117,7 @@ class Answer:
             self.num_unskipped = np.rint(self.sums[sums.UNSKIPPED]).astype(int)
         self.largest_grads = np.sqrt(np.atleast_2d(self.values["largest_grad"]).max(axis=0))
 
-        curvature_steps, curvatures = result.history.get(CURVATURE, (np.zeros(0), np.zeros(0)))
+        curvature_steps, curvatures = measured.history.get(CURVATURE, (np.zeros(0), np.zeros(0)))
         self.late_curvatures = curvatures[..., curvature_steps >= 0.75 * self.steps[-1]]
         # a few measurements can all fall on the same phase of a round
         self.has_few_curvatures = self.late_curvatures.shape[-1] < FEWEST_CURVATURES
@@ -115,7 +129,7 @@ class Answer:
         )
         self.has_bound = bool(self.sums) and not self.no_route
         is_finite = all(check.verdict != "violated" for check in verdicts if check.id == "finite")
-        self.has_diverged = result.divergence is not None or not is_finite
+        self.has_diverged = measured.has_diverged or not is_finite
 
     def parts(self) -> dict[str, str]:
         """Return {question: its answer}."""
@@ -169,8 +183,8 @@ class Answer:
         if not self._is_parallel() and self.constants.heterogeneity != 0:
             return "It is not evaluated, since the problem does not declare that its workers have the same data."
         return (
-            theorem.evaluate(self.result.history, self.constants, num_averaged)
-            if CURVATURE in self.result.history
+            theorem.evaluate(self.measured.history, self.constants, num_averaged)
+            if CURVATURE in self.measured.history
             else ""
         )
 
@@ -184,7 +198,7 @@ class Answer:
             yield "Nothing was checked."
         else:
             is_partial = self._why_unchecked() or self._has_skipped_steps()
-            yield "Yes, as far as checked." if is_partial else f"Yes, all {self.result.num_steps} steps."
+            yield "Yes, as far as checked." if is_partial else f"Yes, all {self.measured.num_steps} steps."
 
         tallies = [
             f"{count} {singular if count == 1 else plural}"
@@ -205,7 +219,7 @@ class Answer:
             yield "If your method is meant to report other gradients, declare `invariants.own_grads`."
         if self._why_unchecked():
             yield f"Which updates a view misses is not checked: {self._why_unchecked()}."
-        if self.no_route == UNDECLARED and is_users:
+        if self.no_route == declarations.NO_ROUTE and is_users:
             yield (
                 "If one of `elastic_jax.routes` fits, a line such as `ROUTE = routes.local` in its module adds that "
                 "check, and a bound for any optimiser."
@@ -231,11 +245,11 @@ class Answer:
         yield trusted.describe(self.variant, self.verdicts, has_unchecked_shift=bool(has_shifts))
         yield from coverage.describe_sample(self.variant)
         if not (self.has_diverged or self.counts["violated"] or self.counts["undecided"]):
-            yield from coverage.describe_hidden(self.variant, self.result, self.verdicts)
+            yield from coverage.describe_hidden(self.variant, self.measured.params, self.verdicts)
         yield from self.limits
-        yield from misspellings.find(self.variant.algorithm, self.variant.state)
+        yield from declarations.find_mistakes(self.variant.algorithm, self.variant.state)
 
-        guessed = [each for each in self.variant.declarations.invariants if each.inferred_from]
+        guessed = [each for each in self.variant.invariants.entries if each.inferred_from]
         reasons = " ".join(check.reason for check in self.verdicts if check.verdict != "skipped")
         names = dict.fromkeys(f"`{each.inferred_from}`" for each in guessed if describe_guess(each) in reasons)
         if names:
@@ -272,7 +286,9 @@ class Answer:
 
         covers_all_steps = carried.DISTANCES in self.values
         where = (
-            f"In all {self.result.num_steps} steps" if covers_all_steps else f"In the {len(self.steps)} measured steps"
+            f"In all {self.measured.num_steps} steps"
+            if covers_all_steps
+            else f"In the {len(self.steps)} measured steps"
         )
         alpha = None if self.variant.not_sgd else self.variant.step_size
         measured = f"{where}, ‖x − v‖ ≤ {'αB with B = ' if alpha else ''}{self.largest / (alpha or 1):.3g}"
@@ -300,7 +316,7 @@ class Answer:
             return any(check.id == "EC:P4" and check.verdict == "violated" for check in self.verdicts)
         if not self.sums or not self.declared:
             return False
-        return bool(self.sums["distance_sq"].sum(axis=1).mean() / self.result.num_steps > self.declared**2)
+        return bool(self.sums["distance_sq"].sum(axis=1).mean() / self.measured.num_steps > self.declared**2)
 
     def _why_no_theorem(self) -> str:
         """Return why no convergence theorem applies, whatever the distance, or ""."""
@@ -321,7 +337,7 @@ class Answer:
             )
         if not self.sums:
             return "Nothing: the run began without the measurements that a conclusion needs."
-        if own := self.variant.declarations.first("own_grads"):
+        if own := self.variant.invariants.first("own_grads"):
             return f"No rate is concluded: the gradients are {own.text}, and not those at the views."
         if not self.sums["num_other_moves"].any() or _discards_residual(self.variant):
             return ""
@@ -341,7 +357,7 @@ class Answer:
 
         The test is a rule of thumb.
         """
-        if rise := _doubts.objective_rise(self.result):
+        if rise := _doubts.objective_rise(self.measured.history, self.measured.final):
             return f"its {rise.name} rose from {rise.start:.3g} to {rise.end:.3g}"
         if not self.sums:
             return ""
@@ -367,7 +383,7 @@ class Answer:
             return "the variant declares no bound that holds however long the run is"
         if self.is_of_mean and (self.declared or self.sums["bound_sq"].any()):
             return "the declared bound is on an expectation, which `elastic-jax prove` tests"
-        if is_out_of_reach(self.variant, self.result.num_steps):
+        if is_out_of_reach(self.variant, self.measured.num_steps):
             return "the run is too short to test the declared bound, which it could not have exceeded"
         if not self.declared:  # views are x, so there is nothing that could grow
             return ""
@@ -396,7 +412,7 @@ class Answer:
         if callable(step_size):  # the largest α of a schedule, from at most 100 of the measured steps
             stride = len(self.steps) // 100 + 1
             step_size = max(float(step_size(t)) for t in self.steps[::stride])
-        smoothness = theorem.smoothness(self.result.history, self.constants)
+        smoothness = theorem.smoothness(self.measured.history, self.constants)
         if smoothness and step_size * smoothness > 1:
             return f"No convergence theorem applies: α = {step_size:.3g} is above 1/L = {1 / smoothness:.3g}."
         if self._is_parallel() or (np.all(self.per_step("num_single") == 1) and not self.variant.not_sgd):
@@ -420,19 +436,19 @@ class Answer:
 
 def _discards_residual(variant: Variant) -> bool:
     """Return whether updates are compressed and the residual is discarded."""
-    return fraction_lost(variant.declarations.lossy_compressor(), variant.params)[0] > 0
+    return fraction_lost(variant.invariants.lossy_compressor(), variant.params)[0] > 0
 
 
 def _has_memories_outside_x(variant: Variant) -> bool:
     """Return whether error feedback keeps residuals in a field that x excludes."""
-    declared = variant.declarations
+    declared = variant.invariants
     has_feedback = declared.argument(declared.first("compressed_updates"), "error_feedback")
     return bool(has_feedback) and view_gaps.UNSENT not in variant.reasons
 
 
 def _describe_lost_updates(variant: Variant) -> str:
     """Describe how the arguments make the method lose updates for good, or return ""."""
-    declared = variant.declarations
+    declared = variant.invariants
     if _discards_residual(variant) and declared.lossy_compressor().variance_factor(variant.params) is None:
         return "the compressor is biased, and without error feedback what it leaves out is lost"
     drops = variant.part(DropModel)

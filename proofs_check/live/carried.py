@@ -21,7 +21,8 @@ from elastic_jax._methods import stored, view_gaps
 from elastic_jax._methods.roles import ByRole
 from elastic_jax.base import PyTree
 from elastic_jax.metrics import Moment
-from elastic_jax.routes._route import open_accounts, squared_lengths
+from elastic_jax.routes._following import open_accounts
+from elastic_jax.routes._route import squared_lengths
 from proofs_check import cases
 from proofs_check.live import entries, gradients, graphs, lockstep, places, rounding, routed, sums, tables
 from proofs_check.live.entry_mixing import Model

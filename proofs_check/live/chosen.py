@@ -16,8 +16,8 @@ import numpy as np
 
 from elastic_jax import base, metrics, stacked
 from elastic_jax._core import arguments
-from elastic_jax._methods import misspellings, roles, view_gaps
-from elastic_jax._methods.declarations import describe_guess
+from elastic_jax._methods import declarations, roles, view_gaps
+from elastic_jax._methods.declared_invariants import describe_guess
 from elastic_jax.barriers import Barrier
 from elastic_jax.base import Algorithm, Params, Problem
 from elastic_jax.crashes import CrashModel
@@ -26,7 +26,7 @@ from elastic_jax.delays import DelayModel
 from elastic_jax.drops import DropModel
 from elastic_jax.invariants import Invariant
 from elastic_jax.reads import ReadModel
-from elastic_jax.routes._route import fit
+from elastic_jax.routes._following import fit
 from proofs_check.live import gradients, graphs, ledger, optimizers, rounding, routed, steps, views
 from proofs_check.live.carried import Check, Measure
 from proofs_check.live.ledger import Plan
@@ -54,7 +54,7 @@ def chosen(
     arguments.arrays("params", params)
 
     variant = Variant(algorithm, params, all_entries=arguments.flag("all_entries", all_entries))
-    misspellings.warn(algorithm, variant.state)
+    declarations.warn_of_mistakes(algorithm, variant.state)
     return _checks_of(variant, problem)
 
 
@@ -67,7 +67,7 @@ def for_laws(algorithm: Algorithm, params: Params) -> tuple[Check, ...]:
     variant = Variant(algorithm, params)
     checks = _checks_of(variant, None)
     states = next((check for check in checks if check.id == "optimizers" and check.measure), None)
-    is_lossy = fraction_lost(variant.declarations.lossy_compressor(), params)[0] > 0
+    is_lossy = fraction_lost(variant.invariants.lossy_compressor(), params)[0] > 0
     if states is None or states.reason or is_lossy or algorithm.update_rule is not None:
         return checks
     measure = replace(cast(Measure, states.measure), compare=optimizers.has_optimizer_updates, namesakes=())
@@ -124,7 +124,7 @@ def _plan_large_tables(variant: Variant, problem: Problem | None) -> Plan | None
     if view_gaps.UNMIXED in variant.reasons or view_gaps.UNSEEN in variant.reasons:  # see `tables.is_mean`
         summed = variant.fields("local_params", "memories")
         written.append(variant.roles["memories"])
-    declared = variant.declarations
+    declared = variant.invariants
     balanced = [invariant.fields["rows"] for invariant in declared.invariants if invariant.kind == "same_mean"]
     of_tables = declared.first("mean_of_tables")
     averaged = [of_tables.fields["mean_grad"], of_tables.fields["tables"]] if of_tables else []
@@ -208,14 +208,14 @@ def _limit_checks(variant: Variant) -> Iterator[Check]:
 
 
 def _gradient_check(variant: Variant) -> Check:
-    own = variant.declarations.first("own_grads")
+    own = variant.invariants.first("own_grads")
     reason = f"the gradients are {own.text}" if own else ""
     return _skip_if(reason, "gradients", "g = g(v)", partial(gradients.are_at_views, algorithm=variant.algorithm))
 
 
 def _update_checks(variant: Variant) -> Iterator[Check]:
     """Check how x moves by the updates, and how the updates follow from the gradients."""
-    declared = variant.declarations
+    declared = variant.invariants
     what = "u = -α g"
     yield Check("EC:I1", "x moves by Σ w u", partial(steps.moves_by_updates, has_duals=_has_duals(variant)))
 
@@ -245,7 +245,7 @@ def _has_duals(variant: Variant) -> bool:
     The variant's `same_mean` invariants decide. Without such an invariant, the result
     is true if a field is annotated `Learnt`.
     """
-    others = [each.fields["other"] for each in variant.declarations.invariants if each.kind == "same_mean"]
+    others = [each.fields["other"] for each in variant.invariants.entries if each.kind == "same_mean"]
     return None in others if others else bool(roles.marked(variant.state, base.Learnt))
 
 
@@ -254,7 +254,7 @@ def _declared_checks(variant: Variant, *kinds: str) -> Iterator[Check]:
 
     An invariant is left out if its field or part is switched off.
     """
-    for invariant in variant.declarations.invariants:
+    for invariant in variant.invariants.entries:
         if invariant.kind not in kinds:
             continue
         names = [name for name in invariant.fields.values() if name]
@@ -268,7 +268,7 @@ def _declared_checks(variant: Variant, *kinds: str) -> Iterator[Check]:
 
 
 def _check_of(variant: Variant, invariant: Invariant) -> Check | None:
-    argument = partial(variant.declarations.argument, invariant)
+    argument = partial(variant.invariants.argument, invariant)
     if invariant.kind == "same_mean":
         return _skip_if(variant.not_sgd, "CM:I1", invariant.text, steps.has_balance)
     if invariant.kind == "mean_of_tables":
@@ -279,7 +279,7 @@ def _check_of(variant: Variant, invariant: Invariant) -> Check | None:
             reason = "with second moments, a dual moves only part of the way to the negative gradient"
         return _skip_if(reason, "AD:I1", "π' = -g", steps.has_learnt)
     if invariant.kind == "optimizer_states":
-        declared = variant.declarations
+        declared = variant.invariants
         is_shared = declared.warmup_steps or declared.argument(declared.first("rounds"), "group_size", 1) > 1
         reason = "workers average their gradients before their optimisers" if is_shared else ""
         if "optimizer" not in variant.declared:
@@ -308,7 +308,7 @@ def _why_memories_hold_more(variant: Variant) -> str:
     """Return why an error memory can exceed the residual of one update, or ""."""
     if view_gaps.UNMIXED in variant.reasons:
         return "a message has the updates of several steps"
-    return "gradients decide which workers send" if "bits_sent" in getattr(variant.module, "ADAPTIVE", ()) else ""
+    return "gradients decide which workers send" if "bits_sent" in variant.declarations.adaptive else ""
 
 
 def _conservation_checks(variant: Variant) -> Iterator[Check]:
@@ -321,7 +321,7 @@ def _conservation_checks(variant: Variant) -> Iterator[Check]:
 
 def _equation_checks(variant: Variant) -> Iterator[Check]:
     """Check the equations among the invariants, and the parts that have a matrix."""
-    for declared in variant.declarations.equations:
+    for declared in variant.invariants.equations:
         equations: Any = fit(declared, variant.algorithm, variant.state)
         reason = equations if isinstance(equations, str) else ""
         if rounding.eps(variant.params) > np.finfo(np.float32).eps:  # XLA rounds it in some places and not in others

@@ -7,7 +7,7 @@ import jax
 import numpy as np
 
 from elastic_jax import stacked
-from elastic_jax.run import Result
+from elastic_jax.base import Params
 from proofs_check.live import entries, places
 from proofs_check.live.rounding import HIDDEN_SHARE
 from proofs_check.live.variant import Variant
@@ -31,7 +31,7 @@ def describe_sample(variant: Variant) -> Iterator[str]:
     )
 
 
-def describe_hidden(variant: Variant, result: Result, verdicts: Sequence[Verdict]) -> Iterator[str]:
+def describe_hidden(variant: Variant, params: Params, verdicts: Sequence[Verdict]) -> Iterator[str]:
     """Yield a paragraph if rounding hides far more in some large weights than in most.
 
     The records keep only the resolution in most entries. A tolerance is proportional to
@@ -42,7 +42,7 @@ def describe_hidden(variant: Variant, result: Result, verdicts: Sequence[Verdict
     if not resolution:
         return
     strides = [entries.stride_of(leaf.shape, is_sampled=variant.is_sampled) for leaf in jax.tree.leaves(variant.params)]
-    leaves = [_magnitudes(leaf) for leaf in jax.tree.leaves(result.params)]
+    leaves = [_magnitudes(leaf) for leaf in jax.tree.leaves(params)]
     samples = [leaf[::stride] for leaf, stride in zip(leaves, strides, strict=True)]
     usual = sum(each.sum(dtype=float) for each in samples) / max(1, sum(each.size for each in samples)) / HIDDEN_SHARE
 

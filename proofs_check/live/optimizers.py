@@ -11,7 +11,7 @@ from elastic_jax import base, mixings, stacked
 from elastic_jax._core import arrays, opt_states
 from elastic_jax.base import PyTree
 from elastic_jax.routes._averaging import shares_among
-from elastic_jax.routes._route import move_of
+from elastic_jax.routes._following import move_of
 from elastic_jax.routes._timetable import ends_round, is_exchange
 from proofs_check.live import rounding
 from proofs_check.live.rounding import Comparison, Step

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, cast
 
@@ -23,17 +23,17 @@ import optax
 from jax import Array
 
 from elastic_jax import base, stacked
+from elastic_jax._compat import loop_results
 from elastic_jax._core import arguments, arrays, opt_states, pytrees
 from elastic_jax._methods.idle_training import MAX_UNMOVED_FRACTION
 from elastic_jax.base import Algorithm, PyTree
-from elastic_jax.metrics import Moment
-from elastic_jax.own_loop import Transformation
-from elastic_jax.own_loop._state import State, without_variables
+from elastic_jax.own_loop import Transformation, _observing
 from elastic_jax.routes._route import squared_length, squared_lengths
 from elastic_jax.run import Result
-from elastic_jax.run._start import init_metric_carry
+from elastic_jax.run._start import init_metric_carry, moment_of
 from proofs_check import live
 from proofs_check.live import carried, entries, lockstep, magnitudes, summary
+from proofs_check.live.answer import Measured
 
 NUM_WINDOWS = 128
 _TEMPLATES = "elastic_jax.laws.examples."
@@ -57,8 +57,7 @@ def checked(tx: Transformation, *, all_entries: bool = False) -> Checked:
     """
     arguments.instance("tx", tx, Transformation, "made by elastic_jax.as_optax")
     observer = _Observer(tx.algorithm, arguments.flag("all_entries", all_entries))
-    stepper = replace(tx._stepper, observer=observer, warned=set())
-    return Checked(stepper.init, stepper.update)
+    return _observing.attach(observer, tx, Checked)
 
 
 class Checked(Transformation):
@@ -72,8 +71,7 @@ class Checked(Transformation):
         Raises:
             ValueError: no step has been taken with checks.
         """
-        num_steps = int(self._field(opt_state, "num_steps"))
-        observed = self._field(opt_state, "observed")
+        observer, observed, num_steps, state, params = _observing.read(self, opt_state)
         if not (num_steps and observed):
             raise ValueError(
                 "no checked steps are in opt_state; it must come from `init` and `update` of the checked tx"
@@ -84,31 +82,38 @@ class Checked(Transformation):
         records, windows = jax.device_get((carried.read(observed["records"]), observed["windows"]))
         values = pytrees.batch_of_one(records) | pytrees.take(windows, slice(len(steps)))
 
-        self._stepper.warned.add("rounding")  # the report says so itself
-        params = self.global_params(opt_state)
-        all_entries = cast(_Observer, self._stepper.observer).all_entries
+        all_entries = cast(_Observer, observer).all_entries
         checks = _checks(self.algorithm, params, all_entries)
-        state = self._field(opt_state, "variant")
-        result = Result(state, params, {live.NAME: (steps, values)}, num_steps, 0.0, 0.0, None, None, 0)
+        measured = Measured(state, params, {live.NAME: (steps, values)}, num_steps)
         update_sq = float(values[carried.SUMS]["update_sq"].sum()) / num_steps
         limits = [UNSEEN, *_describe_outer_skips(opt_state), *_describe_rounding(self.algorithm, params, update_sq)]
         if any(check.plan for check in checks):
             limits.append("Idle rows of large tables are checked in turn, so recent damage to one may not show yet.")
-        return summary.of_run(
-            self.algorithm, params, result, live.verdicts(checks, values), limits=limits, all_entries=all_entries
-        )
+        verdicts = live.verdicts(checks, values)
+        findings = summary.findings(self.algorithm, params, measured, verdicts, limits=limits, all_entries=all_entries)
+        return _LoopSummary(measured=measured, **findings)
+
+
+@dataclass(frozen=True, repr=False, eq=False, kw_only=True)
+class _LoopSummary(live.Summary):
+    """The report on a user's own loop, which has measurements in place of a `Result`."""
+
+    measured: Measured
+    result: Result = field(init=False)
+
+    def __getattr__(self, name: str) -> Result:
+        if name != "result":
+            raise AttributeError(f"'Summary' object has no attribute {name!r}")
+        measured = self.measured
+        return loop_results.as_result(measured.state, measured.params, measured.history, measured.num_steps)
 
 
 def _describe_outer_skips(opt_state: PyTree) -> Iterator[str]:
     """Yield how many steps `optax.apply_if_finite` around the transformation has skipped."""
-    wrappers = jax.tree.map(lambda node: () if _is_own(node) else node, without_variables(opt_state), is_leaf=_is_own)
+    wrappers = _observing.states_of_wrappers(opt_state)
     if num_skipped := sum(int(jnp.max(total)) for total in opt_states.leaves_in(wrappers, "total_notfinite")):
         steps = "step" if num_skipped == 1 else "steps"
         yield f"`apply_if_finite` around tx skipped {num_skipped} further {steps}, which the method never saw."
-
-
-def _is_own(node: PyTree) -> bool:
-    return isinstance(node, State)
 
 
 def _describe_rounding(algorithm: Algorithm, params: PyTree, update_sq: float) -> Iterator[str]:
@@ -173,7 +178,8 @@ class _Observer:
         rows = jax.tree.map(lambda leaf: jnp.repeat(leaf[None], NUM_WINDOWS + 1, axis=0), _of_step(records))
         return {"records": records, "windows": rows}
 
-    def update(self, observed: PyTree, moment: Moment) -> PyTree:
+    def update(self, observed: PyTree, step: _observing.Step) -> PyTree:
+        moment = moment_of(self.algorithm, *step)
         records = self._metric(moment.state).measure.update(observed["records"], moment)
         windows = {
             name: jax.tree.map(

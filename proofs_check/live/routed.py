@@ -16,7 +16,8 @@ from jax import Array
 from elastic_jax import routes, stacked
 from elastic_jax._methods import frozen
 from elastic_jax.base import PyTree
-from elastic_jax.routes._route import arguments_of, distances, follow, length, settle, use_slack
+from elastic_jax.routes._following import arguments_of, follow, settle, use_slack
+from elastic_jax.routes._route import distances, length
 from proofs_check.live import rounding, steps, tables
 from proofs_check.live.rounding import Comparison, Step
 from proofs_check.live.variant import Variant

@@ -9,7 +9,7 @@ import textwrap
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import jax
 import numpy as np
@@ -19,7 +19,7 @@ from elastic_jax.base import Algorithm, Constants, Params, Problem
 from elastic_jax.run import Result
 from proofs_check import listing
 from proofs_check.live import carried, routed, theorem
-from proofs_check.live.answer import Answer
+from proofs_check.live.answer import Answer, Measured
 from proofs_check.live.variant import Variant, promised
 from proofs_check.live.verdict import Verdict, as_json
 
@@ -208,19 +208,34 @@ def of_run(
     verdicts: Sequence[Verdict],
     problem: Problem | None = None,
     *,
-    limits: Sequence[str] = (),
     all_entries: bool = False,
 ) -> Summary:
-    """Return the summary of a run that was measured with `live.metric`.
+    """Return the summary of a run that was measured with `live.metric`; see `findings`."""
+    has_diverged = result.divergence is not None
+    measured = Measured(result.state, result.params, result.history, result.num_steps, result.final, has_diverged)
+    return Summary(result, **findings(algorithm, params, measured, verdicts, problem, all_entries=all_entries))
+
+
+def findings(
+    algorithm: Algorithm,
+    params: Params,
+    measured: Measured,
+    verdicts: Sequence[Verdict],
+    problem: Problem | None = None,
+    *,
+    limits: Sequence[str] = (),
+    all_entries: bool = False,
+) -> dict[str, Any]:
+    """Return all fields of a `Summary` except `result`.
 
     Only the shapes of `params` matter. `limits` are caveats to print with the summary.
     `all_entries` is the argument with which the checks were chosen.
     """
-    steps, values = result.history[carried.NAME]
+    steps, values = measured.history[carried.NAME]
     if carried.DISTANCES in values:
         squares = values[carried.DISTANCES]
-    elif "consistency_distance_sq" in result.history:  # `train` of an earlier version has measured some steps
-        squares = result.history["consistency_distance_sq"][1]
+    elif "consistency_distance_sq" in measured.history:  # `train` of an earlier version has measured some steps
+        squares = measured.history["consistency_distance_sq"][1]
     else:
         raise ValueError("the stored run was begun without the distances of its views; use another run_dir")
     squares = np.asarray(squares, float).reshape(-1, *squares.shape[-2:]).max(axis=0)
@@ -230,7 +245,7 @@ def of_run(
     bound = variant.not_sgd or promised(variant)
     distances = np.sqrt(np.where(squares < 0, np.nan, squares))
     constants = Constants() if problem is None else problem.constants
-    answer = Answer(variant, result, verdicts, float(np.nanmax(distances, initial=0)), constants, limits)
+    answer = Answer(variant, measured, verdicts, float(np.nanmax(distances, initial=0)), constants, limits)
 
     bounds = None
     if isinstance(bound, str):
@@ -241,4 +256,12 @@ def of_run(
         reason = ""
         moments = np.asarray(values["largest_grad"], float).reshape(-1, len(steps)).max(axis=0)
         bounds = np.sqrt(bound * moments) / step_size
-    return Summary(result, verdicts, steps, distances, step_size, bounds, reason, answer)
+    return {
+        "verdicts": verdicts,
+        "steps": steps,
+        "distances": distances,
+        "step_size": step_size,
+        "bounds": bounds,
+        "reason": reason,
+        "answer": answer,
+    }

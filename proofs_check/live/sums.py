@@ -13,7 +13,8 @@ from jax import Array
 from elastic_jax import stacked
 from elastic_jax._core import skips
 from elastic_jax._metrics.missed_updates import mean_of_active
-from elastic_jax.routes._route import length, lengths, move_of, squared_lengths
+from elastic_jax.routes._following import move_of
+from elastic_jax.routes._route import length, lengths, squared_lengths
 from proofs_check.live import rounding
 from proofs_check.live.rounding import Step
 from proofs_check.live.variant import Variant

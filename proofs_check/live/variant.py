@@ -14,13 +14,14 @@ import jax
 import numpy as np
 
 from elastic_jax import base, compressors, invariants, stacked
-from elastic_jax._methods import roles, view_gaps
-from elastic_jax._methods.declarations import Declarations
+from elastic_jax._methods import declarations, roles, view_gaps
+from elastic_jax._methods.declared_invariants import DeclaredInvariants
 from elastic_jax._methods.membership import Membership
 from elastic_jax.base import Algorithm, Constants, Params
 from elastic_jax.compressors import Compressor
 from elastic_jax.invariants import Invariant, Views
-from elastic_jax.routes._route import Route, find, locate_fields
+from elastic_jax.routes._following import locate_fields
+from elastic_jax.routes._route import Route
 from proofs_check import cases
 from proofs_check.live import entries
 from proofs_check.live.rounding import Sizes
@@ -50,7 +51,8 @@ class Variant:
         self.declared = {**algorithm.arguments, **cases.declared(algorithm)}
         self.state = jax.eval_shape(algorithm.init, jax.random.key(0), params)
         self.reasons = view_gaps.with_params(algorithm, params)
-        self.declarations = Declarations(algorithm, self.state, self.reasons, self.declared)
+        self.declarations = declarations.read(self.module)
+        self.invariants = DeclaredInvariants(algorithm, self.state, self.reasons, self.declared)
 
         step_size = self.declared.get("step_size")
         is_sgd = isinstance(step_size, float)
@@ -58,7 +60,7 @@ class Variant:
         # α or its schedule; 0 with another optimiser
         self.step_size: Any = step_size if is_sgd or callable(step_size) else 0
 
-        self.route: Any = find(algorithm, self.state)
+        self.route: Any = declarations.route_of(algorithm, self.state)
         self.no_route = self.route if isinstance(self.route, str) else ""
 
         self.views = self._find_views()
@@ -98,7 +100,7 @@ class Variant:
     @property
     def can_be_lighter(self) -> bool:
         """True if an argument listed in the variant's `LIGHTER_BY` is set."""
-        return any(self.declared.get(name) is not None for name in getattr(self.module, "LIGHTER_BY", ()))
+        return any(self.declared.get(name) is not None for name in self.declarations.lighter_by)
 
     @property
     def steps_in_a_row(self) -> Any:
@@ -106,12 +108,12 @@ class Variant:
 
         It is a single number, or one number for each worker.
         """
-        return self.declared.get(getattr(self.module, "IN_A_ROW", ""), 1)
+        return self.declared.get(self.declarations.in_a_row or "", 1)
 
     @property
     def sizes(self) -> Sizes:
         """The fields that determine rounding errors."""
-        estimates = (each.fields["estimates"] for each in self.declarations.invariants if each.kind == "near_estimates")
+        estimates = (each.fields["estimates"] for each in self.invariants.entries if each.kind == "near_estimates")
         stored = self.fields(
             "received_params", "history", "older_params", "local_params", "lost_params", "pushed_params"
         )
@@ -136,10 +138,10 @@ class Variant:
         It comes from `INVARIANTS`, or else from the route, or else from the
         annotations.
         """
-        if declared := next((each for each in self.declarations.invariants if isinstance(each, Views)), None):
+        if declared := next((each for each in self.invariants.entries if isinstance(each, Views)), None):
             return declared
 
-        route = getattr(self.module, "ROUTE", None)  # also with an option that it does not cover
+        route = self.declarations.route  # also with an option that it does not cover
         route = locate_fields(route, self.state) if isinstance(route, Route) else None
         if isinstance(route, Route) and route.views is not None:
             marked = {role: name for role, name in route.names.items() if role in roles.MARKS}

@@ -5,6 +5,7 @@ import json
 import os
 import re
 import tomllib
+import typing
 import warnings
 from pathlib import Path
 from types import SimpleNamespace
@@ -14,8 +15,8 @@ import optax
 import pytest
 from commands import exit_status
 
-from elastic_jax import algorithms, cli, compressors, data, delays, problems
-from elastic_jax._core import by_name, descriptions
+from elastic_jax import algorithms, base, cli, compressors, data, delays, problems
+from elastic_jax._core import by_name, descriptions, hints
 from elastic_jax._reports import provenance
 from elastic_jax.cli.flags import Distributed
 from proofs_check.live import steps as steps_of_live
@@ -368,9 +369,9 @@ PARTS_AS_TEXT = {
 def test_every_part_of_every_variant_can_be_written_as_text(variant):
     """An argument that is neither a number nor a word is parsed from its text, and `build` accepts the result."""
     build = algorithms.variant(variant).build
-    plain = {"int", "float", "bool", "str", "StepSize", "Oracle"}
-    for name, parameter in inspect.signature(build).parameters.items():
-        if set(parameter.annotation.replace("None", "").replace("|", " ").split()) <= plain:
+    plain = {int, float, bool, str, type(None), *typing.get_args(base.StepSize), base.Oracle}
+    for name in inspect.signature(build).parameters:
+        if set(hints.of_argument(build, name)) <= plain:
             continue
         made = by_name.assignments([f"{name}={PARTS_AS_TEXT[name]}"], flag="--set")
         assert build(print, num_workers=4, **made).num_workers == 4

@@ -2,12 +2,12 @@
 
 import contextlib
 import dataclasses
-import importlib
 import inspect
 import math
 import pathlib
 import re
 import sys
+from collections.abc import Sequence
 from functools import partial
 from unittest import mock
 
@@ -41,7 +41,7 @@ from elastic_jax import (
     stacked,
     topologies,
 )
-from elastic_jax._core import by_name, limits, sparse_matrices, usual_names
+from elastic_jax._core import by_name, hints, limits, sparse_matrices, usual_names
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax._io import text_blocks
 from elastic_jax._metrics import timing
@@ -81,8 +81,8 @@ def little_memory(monkeypatch):
 
 def sizes_of(function):
     """Return the names of the arguments that may be an integer, or several."""
-    is_size = re.compile(r"(^|\| )(int|Sequence\[int\]|tuple\[int, \.\.\.\])( \||$)").search
-    return [each.name for each in inspect.signature(function).parameters.values() if is_size(str(each.annotation))]
+    sizes = {int, Sequence[int], tuple[int, ...]}
+    return [name for name in inspect.signature(function).parameters if sizes & set(hints.of_argument(function, name))]
 
 
 def assert_named(line, name, value):
@@ -162,9 +162,8 @@ def test_sizes_of_variants_and_presets(case, start):
 def constructors():
     """Yield (argument of `build`, constructor) for all parts that are made from numbers."""
     for argument, module in by_name.PARTS.items():
-        for name, function in vars(importlib.import_module(module)).items():
-            is_part = inspect.isfunction(function) and inspect.signature(function).return_annotation in by_name.KINDS
-            if is_part and argument != "quantizer" and not name.startswith(("_", "check")):
+        for function in by_name.constructors_in(module).values():
+            if module != "optax" and argument != "quantizer":
                 required = [each.name for each in inspect.signature(function).parameters.values() if is_required(each)]
                 if set(required) <= set(SMALL):
                     yield argument, function

@@ -1,6 +1,7 @@
 """Signs and random levels satisfy their exact identities, reach their bounds on worst messages, and are unbiased."""
 
 import functools
+import inspect
 import math
 
 import jax
@@ -11,6 +12,7 @@ from hypothesis import given, settings, strategies as st
 from hypothesis.extra import numpy as arrays
 
 from elastic_jax import algorithms, compressors
+from elastic_jax._core import hints
 from elastic_jax.compressors import Compressor
 from elastic_jax.laws.quick_keys import quick_key
 
@@ -446,6 +448,5 @@ def test_every_constructor_is_tested_here():
 
 
 def _makes_one(value):
-    annotations = getattr(value, "__annotations__", {})
     is_check = getattr(value, "__name__", "").startswith("check")
-    return annotations.get("return") in ("Compressor", Compressor) and not is_check
+    return inspect.isfunction(value) and hints.of_result(value) == (Compressor,) and not is_check

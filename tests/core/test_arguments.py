@@ -33,7 +33,7 @@ from elastic_jax import (
     shares,
     topologies,
 )
-from elastic_jax._core import arguments
+from elastic_jax._core import arguments, hints
 
 pytestmark = pytest.mark.slow
 
@@ -409,7 +409,7 @@ def test_every_part_is_tested():
         for module, kind in PARTS
         for function in vars(module).values()
         if inspect.isfunction(function)
-        and function.__annotations__.get("return") == kind
+        and hints.of_result(function) == (getattr(module, kind),)
         and not function.__name__.startswith(("_", "check"))
     ]
     missing = [

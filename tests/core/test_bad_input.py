@@ -274,7 +274,12 @@ BUILDS = {
     "reversal": sequences.reversal,
 }
 FUNCTIONS += [
-    (build, valid(build, name), name, IN_PROBLEMS[name] | (st.none() if takes.annotation == "int" else st.nothing()))
+    (
+        build,
+        valid(build, name),
+        name,
+        IN_PROBLEMS[name] | (st.none() if takes.annotation in (int, "int") else st.nothing()),
+    )
     for build in BUILDS.values()
     for name, takes in inspect.signature(build).parameters.items()
     if name in IN_PROBLEMS

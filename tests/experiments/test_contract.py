@@ -6,6 +6,7 @@ import dataclasses
 import importlib
 import inspect
 import pkgutil
+import typing
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -17,6 +18,7 @@ import smoke_points
 
 import experiments
 from elastic_jax import figures
+from elastic_jax._core import hints
 from experiments.parts import judging, record, set_ups
 from experiments.parts.experiment import Results, experiment
 
@@ -159,7 +161,7 @@ def test_the_claims_of_every_experiment_are_a_list():
     for module in modules:
         for name, function in inspect.getmembers(module, inspect.isfunction):
             if name.endswith("claims") and function.__code__ is not as_list:
-                assert str(function.__annotations__["return"]).startswith("list["), f"{module.__name__}.{name}"
+                assert list(map(typing.get_origin, hints.of_result(function))) == [list], f"{module.__name__}.{name}"
 
 
 @pytest.mark.ci

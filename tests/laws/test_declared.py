@@ -14,7 +14,7 @@ from marks import slow_except
 import elastic_jax
 import proofs_check
 from elastic_jax import algorithms, laws, members, run
-from elastic_jax._methods import misspellings
+from elastic_jax._methods import declarations
 from elastic_jax.laws import _plan, settings
 
 NUMBERS = itertools.count()
@@ -413,4 +413,4 @@ def test_a_run_warns_once_of_a_misspelt_name(how, copy):
             tx = proofs_check.checked(elastic_jax.as_optax(module.build, num_workers=4))
             tx.init(tx.replicate(settings.params()))
     assert sum("names `perod`" in str(each.message) for each in caught) == 1
-    assert len(misspellings.find(algorithm)) == 1
+    assert len(declarations.find_mistakes(algorithm)) == 1

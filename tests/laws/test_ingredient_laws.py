@@ -25,7 +25,7 @@ from elastic_jax import (
     run,
     stacked,
 )
-from elastic_jax._core import descriptions, opt_states
+from elastic_jax._core import descriptions, hints, opt_states
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.algorithms.local import _servers
 from proofs_check import live
@@ -403,7 +403,7 @@ def test_a_real_argument_can_be_an_integer(name):
             return None
         return repr(descriptions.as_record(base.hyper_parameters(algorithm)))
 
-    for argument, parameter in inspect.signature(BUILDS[name]).parameters.items():
-        if "float" in str(parameter.annotation) or "StepSize" in str(parameter.annotation):
+    for argument in inspect.signature(BUILDS[name]).parameters:
+        if hints.accepts(BUILDS[name], argument, float):
             for value in (0, 1, 2):
                 assert built(**{argument: value}) == built(**{argument: float(value)}), (argument, value)

@@ -1,6 +1,7 @@
 """The source tree is in order: imports only point down, modules keep the contract, and docstrings are complete."""
 
 import ast
+import dataclasses
 import functools
 import inspect
 import itertools
@@ -14,7 +15,8 @@ import networkx
 import pytest
 
 import elastic_jax
-from elastic_jax import algorithms
+from elastic_jax import _namespaces, algorithms
+from elastic_jax._methods import declarations
 
 pytestmark = [pytest.mark.slow, pytest.mark.ci]
 
@@ -22,7 +24,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.ci]
 HOME = pathlib.Path(elastic_jax.__file__).parent
 ROOT = HOME.parent
 VARIANTS = algorithms.variants()
-CONTRACT = ["SGD_LIMIT", "State", "init", "step", "global_params", "consistency_bound", "build"]
+CONTRACT = ["State", "init", "step", "global_params", "consistency_bound", "build"]
+DECLARATIONS = {field.name.upper() for field in dataclasses.fields(declarations.Declarations)} | {"objective_weights"}
 PROJECT = {
     ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): path
     for package in ("elastic_jax", "proofs_check", "experiments")
@@ -128,6 +131,77 @@ def test_a_circle_through_a_package_is_noticed(tmp_path):
     assert circles(files) == [set(files)]
 
 
+def used(path):
+    """Yield the modules that a file imports, and those that it loads on demand, as in `_engine.threefry`."""
+    imports = set(imported(path))
+    yield from imports
+    packages = {name.rpartition(".")[2]: name for name in imports if name in PROJECT}
+    for node in nodes(path):
+        if isinstance(node, ast.Attribute) and (package := packages.get(getattr(node.value, "id", None))):
+            home = _namespaces._registered(package).get(node.attr) if PROJECT[package].stem == "__init__" else None
+            if home:
+                yield f"{home}.{node.attr}" if home == package else home
+
+
+def needed_by(module, files=PROJECT):
+    """Return all modules of the project that a module needs, directly or not, with the packages around them."""
+    needed, new = set(), {module}
+    while new:
+        needed |= new
+        uses = {target for name in new for target in (*used(files[name]), name.rpartition(".")[0])}
+        new = (uses & files.keys()) - needed
+    return needed
+
+
+def within(modules, *packages):
+    """Return the modules that belong to these modules or packages of elastic_jax."""
+    return {name for name in modules if name.removeprefix("elastic_jax.").partition(".")[0] in packages}
+
+
+def core_below_the_engine(files):
+    """Return which of `base`, `stacked` and `keys` are needed by modules of the engine that they use."""
+    core = "base", "stacked", "keys"
+    engine = within(set().union(*(needed_by(f"elastic_jax.{name}", files) for name in core)), "_engine")
+    assert {"elastic_jax._engine.threefry", "elastic_jax._engine.constant_propagation"} <= engine
+    return within(set().union(*(needed_by(name, files) for name in engine)), *core)
+
+
+def test_the_engine_below_the_core_does_not_need_the_core():
+    assert core_below_the_engine(PROJECT) == set()
+
+
+def test_as_optax_needs_neither_the_loop_nor_data_nor_reports():
+    assert within(needed_by("elastic_jax.own_loop"), "run", "metrics", "data", "_reports") == set()
+
+
+def test_a_local_method_needs_no_parts_of_other_families():
+    needed = needed_by("elastic_jax.algorithms.local.local_sgd")
+    assert "elastic_jax.routes._averaging" in needed
+    assert within(needed, "clocks", "compressors", "delays", "links", "schedules", "run") == set()
+
+
+def test_an_import_inside_a_function_crosses_these_borders(tmp_path):
+    """Negative control."""
+    (wrong := tmp_path / "wrong.py").write_text("def f():\n    from elastic_jax import keys, run\n")
+    assert "elastic_jax.keys" in core_below_the_engine(PROJECT | {"elastic_jax._engine.threefry": wrong})
+    assert within(needed_by("elastic_jax.own_loop", PROJECT | {"elastic_jax._methods.start": wrong}), "run")
+
+
+def reads_declarations(path):
+    """Return whether a file reads a declaration from a module, as an attribute or by `getattr` or `hasattr`."""
+    texts = (ast.unparse(node) for node in nodes(path) if isinstance(node, ast.Call | ast.Attribute))
+    names = "|".join(DECLARATIONS)
+    return any(re.match(rf"(get|has)attr\(.*, '({names})'|[\w.]*module\.({names})$", text) for text in texts)
+
+
+def test_one_module_reads_the_declarations_of_variants(tmp_path):
+    mentioning = {name: path for name, path in PROJECT.items() if re.search("|".join(DECLARATIONS), path.read_text())}
+    assert [name for name, path in mentioning.items() if reads_declarations(path)] == []
+    for number, text in enumerate(("getattr(variant, 'ROUTE', None)", "case.module.COOPERATIVE")):
+        (wrong := tmp_path / f"wrong_{number}.py").write_text(text)
+        assert reads_declarations(wrong)
+
+
 def test_only_the_engine_looks_into_equations():
     fields = {"eqns", "primitive", "invars", "outvars", "constvars"}
     readers = {name for name, path in MODULES.items() if fields & {getattr(node, "attr", None) for node in nodes(path)}}
@@ -193,6 +267,16 @@ def test_the_names_of_the_contract_are_in_order(module):
     assert [name for name in names if name in CONTRACT] == CONTRACT
     public = {name for name in names if not name.startswith("_") and not name.isupper()}
     assert public <= {*CONTRACT, "objective_weights"}
+    assert "SGD_LIMIT" in names
+
+
+@pytest.mark.parametrize(
+    "path", [*HOME.glob("algorithms/*/[!_]*.py"), *HOME.glob("laws/examples/[!_]*.py")], ids=lambda p: p.stem
+)
+def test_declarations_come_after_build(path):
+    """Then the equations are followed by `State` and `step`."""
+    names = list(definitions(path))
+    assert DECLARATIONS.isdisjoint(names[: names.index("build")])
 
 
 @over_variants

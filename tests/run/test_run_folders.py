@@ -213,11 +213,8 @@ def test_every_constructor_of_a_part_records_its_call():
     """This keeps private names out of the record."""
     forgotten = []
     for module in {module for module in by_name.PARTS.values() if module != "optax"}:
-        for name, function in list(vars(sys.modules.get(module) or __import__(module, fromlist="x")).items()):
-            returned = getattr(function, "__annotations__", {}).get("return")
-            is_other = name.startswith("check") or name in ("from_networkx", "from_csv")
-            is_other |= name.startswith("_")
-            if returned in by_name.KINDS and not is_other and not hasattr(function, "__wrapped__"):
+        for name, function in by_name.constructors_in(module).items():
+            if name not in ("from_networkx", "from_csv") and not hasattr(function, "__wrapped__"):
                 forgotten.append(f"{module}.{name}")
     assert forgotten == []
 

@@ -54,14 +54,6 @@ from elastic_jax._methods import arrivals, bounds
 from elastic_jax.algorithms.asynchronous import _routes
 from elastic_jax.base import Algorithm, Constants, Info, Late, Oracle, Params, PyTree, Stacked, StepSize
 
-SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
-
-ROUTE = _routes.buffered_server.on("snapshots", "read_steps", "jobs", "num_come", "num_awaited")
-INVARIANTS = ()
-
-LIGHTER_BY = ("growth",)
-"""Buffered gradients have weight 0, and the last gradient of an update has weight 1/K."""
-
 
 class State(NamedTuple):
     """State of AdaSync SGD.
@@ -337,3 +329,12 @@ def build(
         asked={"num_awaited": growth.num_awaited},
         extra_cost="after each window, the loss of all n workers is computed",
     )
+
+
+SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
+
+ROUTE = _routes.buffered_server.on("snapshots", "read_steps", "jobs", "num_come", "num_awaited")
+INVARIANTS = ()
+
+LIGHTER_BY = ("growth",)
+"""Buffered gradients have weight 0, and the last gradient of an update has weight 1/K."""

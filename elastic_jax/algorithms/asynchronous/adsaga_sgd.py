@@ -69,11 +69,6 @@ from elastic_jax.base import (
     StepSize,
 )
 
-SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
-
-ROUTE = routes.server.on("snapshots", "read_steps", "jobs")
-INVARIANTS = (invariants.mean_of_tables("mean_grad", "tables"),)
-
 _FUNCTION = (1 << 30) + 2
 """The number that is folded into the samples' key to draw j_t.
 
@@ -287,6 +282,12 @@ def build(
         num_functions=num_functions,
         step_size=size,
     )
+
+
+SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
+
+ROUTE = routes.server.on("snapshots", "read_steps", "jobs")
+INVARIANTS = (invariants.mean_of_tables("mean_grad", "tables"),)
 
 
 def _replace_entry(tables: PyTree, index: Array, grad: PyTree, is_valid: Array) -> tuple[PyTree, PyTree, PyTree]:

@@ -42,26 +42,6 @@ from elastic_jax._core import arguments
 from elastic_jax._methods import bounds
 from elastic_jax.base import Algorithm, Constants, Info, Late, Oracle, Params, PyTree, Stacked, StepSize
 
-SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
-
-ROUTE = routes.scheduled.on("schedule_state")
-INVARIANTS = ()
-
-LIGHTER_BY = ("threshold",)
-"""Older gradients have a smaller weight."""
-
-
-def _proportional(delays: Array, threshold: int) -> Array:
-    return threshold / jnp.maximum(threshold, delays).astype(float)
-
-
-def _drop(delays: Array, threshold: int) -> Array:
-    return jnp.where(delays <= threshold, 1.0, 0.0)
-
-
-RULES: Mapping[str, Callable[[Array, int], Array]] = {"proportional": _proportional, "drop": _drop}
-"""{name of a rule: function that computes ρ from the delays, int32[K], and M}."""
-
 
 class State(NamedTuple):
     """State of delay-adaptive SGD.
@@ -156,6 +136,18 @@ def step(
     )
 
 
+def _proportional(delays: Array, threshold: int) -> Array:
+    return threshold / jnp.maximum(threshold, delays).astype(float)
+
+
+def _drop(delays: Array, threshold: int) -> Array:
+    return jnp.where(delays <= threshold, 1.0, 0.0)
+
+
+RULES: Mapping[str, Callable[[Array, int], Array]] = {"proportional": _proportional, "drop": _drop}
+"""{name of a rule: function that computes ρ from the delays, int32[K], and M}."""
+
+
 def global_params(state: State) -> Params:
     """Return x_t, the server's parameters."""
     return state.params
@@ -245,3 +237,12 @@ def build(
         rule=rule,
         step_size=size,
     )
+
+
+SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
+
+ROUTE = routes.scheduled.on("schedule_state")
+INVARIANTS = ()
+
+LIGHTER_BY = ("threshold",)
+"""Older gradients have a smaller weight."""

@@ -35,11 +35,6 @@ from elastic_jax._core import arguments
 from elastic_jax._methods import bounds, worker_optimizers
 from elastic_jax.base import Algorithm, Constants, Info, Late, Oracle, Params, PyTree, Stacked, StepSize
 
-SGD_LIMIT: Mapping[str, Any] = {"delays": delay_models.constant(0)}
-
-ROUTE = routes.delayed
-INVARIANTS = ()
-
 
 class State(NamedTuple):
     """State of delayed SGD. Bytes: 4 + (max_delay + 1) * P + n * O."""
@@ -209,3 +204,9 @@ def build(
         communication=base.Communication(max_wait=max_delay, reads_old=True),
     )
     return worker_optimizers.checked(algorithm, optimizer, own_optimizers, worker_optimizers.STALE)
+
+
+SGD_LIMIT: Mapping[str, Any] = {"delays": delay_models.constant(0)}
+
+ROUTE = routes.delayed
+INVARIANTS = ()

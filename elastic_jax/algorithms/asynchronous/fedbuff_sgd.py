@@ -55,18 +55,6 @@ from elastic_jax.algorithms.asynchronous import _routes
 from elastic_jax.base import Algorithm, Constants, Downloaded, Info, Oracle, Params, PyTree, Stacked, StepSize
 from elastic_jax.members import MemberModel
 
-SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
-
-ROUTE = routes.scheduled.on("schedule_state")
-INVARIANTS = (invariants.rounds("local_steps"), _routes.server_step.on("params", "outer_opt_state"))
-
-LIGHTER_BY = ("staleness_exponent",)
-"""Updates from old parameters have a smaller weight."""
-
-IN_A_ROW = "local_steps"
-"""The argument for the number of consecutive gradients of one worker in a step."""
-
-
 MOST_UNROLLED = 4
 """The maximum number of local steps that are unrolled.
 
@@ -337,3 +325,15 @@ def build(
         is_plain=is_plain,
         asked={"num_awaited": schedule.num_awaited, "clock": clock, "members": members},
     )
+
+
+SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
+
+ROUTE = routes.scheduled.on("schedule_state")
+INVARIANTS = (invariants.rounds("local_steps"), _routes.server_step.on("params", "outer_opt_state"))
+
+LIGHTER_BY = ("staleness_exponent",)
+"""Updates from old parameters have a smaller weight."""
+
+IN_A_ROW = "local_steps"
+"""The argument for the number of consecutive gradients of one worker in a step."""

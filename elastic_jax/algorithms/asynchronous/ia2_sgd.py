@@ -55,16 +55,6 @@ from elastic_jax.base import (
     StepSize,
 )
 
-SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
-
-ROUTE = routes.server.on("snapshots", "read_steps", "jobs")
-INVARIANTS = ()
-
-EXACT: tuple[Mapping[str, Any], ...] = ({},)
-
-LIGHTER_BY = ("num_workers",)
-"""Each gradient is only one term of a mean over workers, so it has a smaller weight."""
-
 
 class State(NamedTuple):
     """State of IA²SGD. Bytes: 4 + 2 * P + O + n * (2 * P + 12)."""
@@ -241,3 +231,14 @@ def build(
         link=link,
         step_size=size,
     )
+
+
+SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
+
+ROUTE = routes.server.on("snapshots", "read_steps", "jobs")
+INVARIANTS = ()
+
+EXACT: tuple[Mapping[str, Any], ...] = ({},)
+
+LIGHTER_BY = ("num_workers",)
+"""Each gradient is only one term of a mean over workers, so it has a smaller weight."""

@@ -39,14 +39,6 @@ from elastic_jax._core import arguments
 from elastic_jax._methods import bounds
 from elastic_jax.base import Algorithm, Constants, Info, Late, Oracle, Params, PyTree, Stacked, StepSize
 
-SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
-
-ROUTE = routes.scheduled.on("schedule_state")
-INVARIANTS = ()
-
-LIGHTER_BY = ("compensation",)
-"""With compensation, gradients computed far from x have a smaller weight."""
-
 
 class State(NamedTuple):
     """State of K-async SGD.
@@ -230,3 +222,12 @@ def build(
         step_size=size,
         asked={"num_awaited": schedule.num_awaited, "clock": clock, "staleness_compensation": limit},
     )
+
+
+SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
+
+ROUTE = routes.scheduled.on("schedule_state")
+INVARIANTS = ()
+
+LIGHTER_BY = ("compensation",)
+"""With compensation, gradients computed far from x have a smaller weight."""

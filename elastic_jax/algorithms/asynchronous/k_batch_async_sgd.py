@@ -42,14 +42,6 @@ from elastic_jax._core import arguments
 from elastic_jax._methods import bounds
 from elastic_jax.base import Algorithm, Constants, Info, Late, Oracle, Params, PyTree, Stacked, StepSize
 
-SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
-
-ROUTE = routes.scheduled.on("schedule_state")
-INVARIANTS = ()
-
-LIGHTER_BY = ("compensation",)
-"""With compensation, gradients computed far from x have a smaller weight."""
-
 
 class State(NamedTuple):
     """State of K-batch-async SGD. Bytes: 4 + P + O + n * P + schedule.state_bytes."""
@@ -231,3 +223,12 @@ def build(
         step_size=size,
         asked={"num_awaited": schedule.num_awaited, "clock": clock, "staleness_compensation": limit},
     )
+
+
+SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
+
+ROUTE = routes.scheduled.on("schedule_state")
+INVARIANTS = ()
+
+LIGHTER_BY = ("compensation",)
+"""With compensation, gradients computed far from x have a smaller weight."""

@@ -36,11 +36,6 @@ from elastic_jax import base, clocks, invariants, links, routes, schedules, stac
 from elastic_jax._core import arguments
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, StepSize
 
-SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
-
-ROUTE = routes.fresh
-INVARIANTS = (invariants.on_schedule("schedule_state"),)
-
 
 class State(NamedTuple):
     """State of K-batch-sync SGD. Bytes: 4 + P + O + schedule.state_bytes."""
@@ -188,3 +183,9 @@ def build(
         step_size=size,
         asked={"num_awaited": schedule.num_awaited, "clock": clock},
     )
+
+
+SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
+
+ROUTE = routes.fresh
+INVARIANTS = (invariants.on_schedule("schedule_state"),)

@@ -43,16 +43,6 @@ from elastic_jax._core import arguments
 from elastic_jax._methods import arrivals, mean_grads
 from elastic_jax.base import Algorithm, Constants, Corrected, Info, Oracle, Params, PyTree, Stacked, StepSize
 
-SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
-
-ROUTE = routes.fresh
-INVARIANTS = ()
-
-EXACT: tuple[Mapping[str, Any], ...] = ({},)
-
-LIGHTER_BY = ("num_workers",)
-"""Each gradient is only one term of a mean over workers, so it has a smaller weight."""
-
 ROUNDING = 1e-5
 """The relative tolerance for the sum of 1/b^j.
 
@@ -231,3 +221,14 @@ def build(
         batch_size=batch_size,
         step_size=size,
     )
+
+
+SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
+
+ROUTE = routes.fresh
+INVARIANTS = ()
+
+EXACT: tuple[Mapping[str, Any], ...] = ({},)
+
+LIGHTER_BY = ("num_workers",)
+"""Each gradient is only one term of a mean over workers, so it has a smaller weight."""

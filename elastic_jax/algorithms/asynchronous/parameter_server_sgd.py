@@ -40,11 +40,6 @@ from elastic_jax._core import arguments
 from elastic_jax._methods import bounds
 from elastic_jax.base import Algorithm, Constants, Info, Late, Oracle, Params, PyTree, Stacked, StepSize
 
-SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
-
-ROUTE = routes.server.on("snapshots", "read_steps", "jobs")
-INVARIANTS = ()
-
 
 class State(NamedTuple):
     """State of parameter-server SGD. Bytes: 4 + P + O + n * (P + 12)."""
@@ -228,3 +223,9 @@ def build(
         step_size=size,
         update_rule=compensations.update_rule(compensation),
     )
+
+
+SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
+
+ROUTE = routes.server.on("snapshots", "read_steps", "jobs")
+INVARIANTS = ()

@@ -54,14 +54,6 @@ from elastic_jax.base import (
     StepSize,
 )
 
-SGD_LIMIT: Mapping[str, Any] = {"leaf_delays": 0}
-
-ROUTE = _routes.pipeline
-INVARIANTS = ()
-
-CORRECTED: Mapping[str, Any] = {"leaf_order": "names"}
-"""Runs that were stored without this argument ordered the layers by their names."""
-
 
 class State(NamedTuple):
     """State of pipeline SGD. Bytes: 4 + P + late_P + P * (prediction > 0) + n * O."""
@@ -278,6 +270,15 @@ def build(
         },
     )
     return worker_optimizers.checked(algorithm, optimizer, own_optimizers, worker_optimizers.STALE)
+
+
+SGD_LIMIT: Mapping[str, Any] = {"leaf_delays": 0}
+
+ROUTE = _routes.pipeline
+INVARIANTS = ()
+
+CORRECTED: Mapping[str, Any] = {"leaf_order": "names"}
+"""Runs that were stored without this argument ordered the layers by their names."""
 
 
 def _read_history(history: Params, step: Array) -> Params:

@@ -39,11 +39,6 @@ from elastic_jax import base, clocks, invariants, links, routes, schedules, stac
 from elastic_jax._core import arguments, limits
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, StepSize
 
-SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
-
-ROUTE = routes.fresh
-INVARIANTS = (invariants.on_schedule("schedule_state"),)
-
 
 class State(NamedTuple):
     """State of Rennala SGD. Bytes: 4 + P + O + schedule.state_bytes."""
@@ -197,3 +192,9 @@ def build(
         step_size=size,
         asked={"batch_size": batch_size, "stops": stops, "clock": clock},
     )
+
+
+SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
+
+ROUTE = routes.fresh
+INVARIANTS = (invariants.on_schedule("schedule_state"),)

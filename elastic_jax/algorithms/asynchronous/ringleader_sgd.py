@@ -58,16 +58,6 @@ from elastic_jax.base import (
     StepSize,
 )
 
-SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
-
-ROUTE = _routes.server_with_rounds.on("snapshots", "read_steps", "jobs", "has_read", "num_grads")
-INVARIANTS = ()
-
-EXACT: tuple[Mapping[str, Any], ...] = ({},)
-
-LIGHTER_BY = ("num_workers",)
-"""Each gradient is only one term of a mean over workers, so it has a smaller weight."""
-
 
 class State(NamedTuple):
     """State of Ringleader ASGD. Bytes: 4 + 3 * P + O + n * (2 * P + 17)."""
@@ -266,3 +256,14 @@ def build(
         link=link,
         step_size=size,
     )
+
+
+SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
+
+ROUTE = _routes.server_with_rounds.on("snapshots", "read_steps", "jobs", "has_read", "num_grads")
+INVARIANTS = ()
+
+EXACT: tuple[Mapping[str, Any], ...] = ({},)
+
+LIGHTER_BY = ("num_workers",)
+"""Each gradient is only one term of a mean over workers, so it has a smaller weight."""

@@ -45,14 +45,6 @@ from elastic_jax._methods import arrivals, bounds
 from elastic_jax.algorithms.asynchronous import _routes
 from elastic_jax.base import Algorithm, Constants, Info, Late, Oracle, Params, PyTree, Stacked, StepSize
 
-SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
-
-ROUTE = _routes.server_with_threshold.on("snapshots", "read_steps", "jobs", "read_updates", "num_updates")
-INVARIANTS = ()
-
-LIGHTER_BY = ("largest_delay",)
-"""Gradients that are too old have weight 0."""
-
 
 class State(NamedTuple):
     """State of Ringmaster ASGD. Bytes: 8 + P + O + n * (P + 16)."""
@@ -229,3 +221,12 @@ def build(
         step_size=size,
         asked={"threshold": threshold, "is_strict": is_strict},
     )
+
+
+SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
+
+ROUTE = _routes.server_with_threshold.on("snapshots", "read_steps", "jobs", "read_updates", "num_updates")
+INVARIANTS = ()
+
+LIGHTER_BY = ("largest_delay",)
+"""Gradients that are too old have weight 0."""

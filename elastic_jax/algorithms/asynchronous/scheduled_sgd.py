@@ -42,11 +42,6 @@ from elastic_jax._core import arguments
 from elastic_jax._methods import bounds
 from elastic_jax.base import Algorithm, Constants, Info, Late, Oracle, Params, PyTree, Stacked, StepSize
 
-SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
-
-ROUTE = routes.scheduled.on("schedule_state")
-INVARIANTS = ()
-
 
 class State(NamedTuple):
     """State of SGD on a schedule.
@@ -217,3 +212,9 @@ def build(
         link=link,
         step_size=size,
     )
+
+
+SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
+
+ROUTE = routes.scheduled.on("schedule_state")
+INVARIANTS = ()

@@ -46,14 +46,6 @@ from elastic_jax._methods import bounds, frozen
 from elastic_jax.algorithms.asynchronous import _routes
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unseen, Unsent
 
-SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1, "reads": read_models.whole(0)}
-
-ROUTE = _routes.shared_memory.on("writes", "memories", "params")
-INVARIANTS = (
-    invariants.compressed_updates("compressor", unless="error_feedback"),
-    invariants.small_memories("memories", "compressor"),
-)
-
 _WORKER = 1 << 30
 """The number that is folded into the schedule's key to draw i_t.
 
@@ -277,3 +269,12 @@ def build(
         communication=base.Communication("none"),
         extra_cost="a read may miss any of the last `max_delay` writes in each coordinate",
     )
+
+
+SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1, "reads": read_models.whole(0)}
+
+ROUTE = _routes.shared_memory.on("writes", "memories", "params")
+INVARIANTS = (
+    invariants.compressed_updates("compressor", unless="error_feedback"),
+    invariants.small_memories("memories", "compressor"),
+)

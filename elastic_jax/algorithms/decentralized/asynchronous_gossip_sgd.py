@@ -57,16 +57,6 @@ from elastic_jax.base import (
     Unmixed,
 )
 
-SGD_LIMIT = None
-"""No arguments reduce this variant to synchronous SGD.
-
-A step is one gradient, which enters x with weight 1/n. With one worker, there is no
-partner to average with.
-"""
-
-ROUTE = _routes.gossip_in_turn.on("read_params", "local_params", "read_steps", "jobs")
-INVARIANTS = ()
-
 
 class State(NamedTuple):
     """State of asynchronous gossip SGD. Bytes: 4 + n * (2 * P + O + 12)."""
@@ -247,6 +237,17 @@ def build(
         link=link,
         step_size=size,
     )
+
+
+SGD_LIMIT = None
+"""No arguments reduce this variant to synchronous SGD.
+
+A step is one gradient, which enters x with weight 1/n. With one worker, there is no
+partner to average with.
+"""
+
+ROUTE = _routes.gossip_in_turn.on("read_params", "local_params", "read_steps", "jobs")
+INVARIANTS = ()
 
 
 def _draw_neighbour(key: Array, worker: Array, topology: topologies.Topology) -> Array:

@@ -53,31 +53,6 @@ from elastic_jax._core import arguments, descriptions
 from elastic_jax._methods import bounds, communications, frozen
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
-SGD_LIMIT: Mapping[str, Any] = {
-    "topology": topologies.complete,
-    "compressor": compressors.identity(),
-    "consensus_step_size": 1.0,
-    "quantize_first": True,
-}
-
-INVARIANTS = (
-    invariants.own_params(),
-    invariants.near_estimates("estimates", "compressor", before_mixing="quantize_first"),
-)
-
-COOPERATIVE: tuple[tuple[Mapping[str, Any], Callable[[int], Mapping[str, Any]]], ...] = (
-    ({"consensus_step_size": 1.0}, lambda n: {"period": 1, "mixing": mixings.around_ring(n)}),
-    (
-        {"consensus_step_size": 0.5, "topology": topologies.star},
-        lambda n: {"period": 1, "mixing": mixings.constant(topologies.lazy(topologies.star(n), 0.5))},
-    ),
-)
-"""Settings in which this variant equals `cooperative_sgd`, row by row.
-
-Each pair has arguments of this variant, and a function that returns the matching
-arguments of `cooperative_sgd` on n workers.
-"""
-
 
 class State(NamedTuple):
     """State of CHOCO-SGD. Bytes: 4 + n * (2 * P + O)."""
@@ -276,6 +251,32 @@ def build(
         step_size=size,
         communication=communications.of_topology(topology, is_sent_first=not quantize_first),
     )
+
+
+SGD_LIMIT: Mapping[str, Any] = {
+    "topology": topologies.complete,
+    "compressor": compressors.identity(),
+    "consensus_step_size": 1.0,
+    "quantize_first": True,
+}
+
+INVARIANTS = (
+    invariants.own_params(),
+    invariants.near_estimates("estimates", "compressor", before_mixing="quantize_first"),
+)
+
+COOPERATIVE: tuple[tuple[Mapping[str, Any], Callable[[int], Mapping[str, Any]]], ...] = (
+    ({"consensus_step_size": 1.0}, lambda n: {"period": 1, "mixing": mixings.around_ring(n)}),
+    (
+        {"consensus_step_size": 0.5, "topology": topologies.star},
+        lambda n: {"period": 1, "mixing": mixings.constant(topologies.lazy(topologies.star(n), 0.5))},
+    ),
+)
+"""Settings in which this variant equals `cooperative_sgd`, row by row.
+
+Each pair has arguments of this variant, and a function that returns the matching
+arguments of `cooperative_sgd` on n workers.
+"""
 
 
 def _resolve_step_size(consensus_step_size: float | None, compressor: compressors.Compressor, params: PyTree) -> float:

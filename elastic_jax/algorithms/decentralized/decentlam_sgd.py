@@ -46,10 +46,6 @@ from elastic_jax._core import arguments
 from elastic_jax._methods import bounds, communications, frozen, worker_optimizers
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
-SGD_LIMIT: Mapping[str, Any] = {"topology": topologies.complete, "momentum": 0.0}
-
-INVARIANTS = (invariants.own_params(),)
-
 
 class State(NamedTuple):
     """State of DecentLaM. Bytes: 4 + n * (2 * P + O)."""
@@ -224,3 +220,8 @@ def build(
         step_size=size,
     )
     return worker_optimizers.check_fixed_point(algorithm, optimizer)
+
+
+SGD_LIMIT: Mapping[str, Any] = {"topology": topologies.complete, "momentum": 0.0}
+
+INVARIANTS = (invariants.own_params(),)

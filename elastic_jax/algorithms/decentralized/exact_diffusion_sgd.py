@@ -59,17 +59,6 @@ from elastic_jax._core import arguments
 from elastic_jax._methods import bounds, communications, duals, frozen, timetables, worker_optimizers
 from elastic_jax.base import Algorithm, Constants, Info, Learnt, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
-SGD_LIMIT: Mapping[str, Any] = {"topology": topologies.complete, "is_lazy": False, "period": 1}
-
-INVARIANTS = (
-    invariants.own_params(),
-    invariants.rounds("period", first="first_exchange"),
-    invariants.same_mean("duals", text="Σ_i π^i = 0"),
-)
-
-EXACT: tuple[Mapping[str, Any], ...] = ({}, {"combine_first": True}, {"period": 3})
-"""Arguments with which exact gradients lead to the optimum, even on non-IID data."""
-
 
 class State(NamedTuple):
     """State of exact diffusion. Bytes: 4 + n * (2 * P + O)."""
@@ -249,6 +238,18 @@ def build(
         asked={"topology": topology, "is_lazy": is_lazy},
     )
     return worker_optimizers.check_fixed_point(algorithm, optimizer)
+
+
+SGD_LIMIT: Mapping[str, Any] = {"topology": topologies.complete, "is_lazy": False, "period": 1}
+
+INVARIANTS = (
+    invariants.own_params(),
+    invariants.rounds("period", first="first_exchange"),
+    invariants.same_mean("duals", text="Σ_i π^i = 0"),
+)
+
+EXACT: tuple[Mapping[str, Any], ...] = ({}, {"combine_first": True}, {"period": 3})
+"""Arguments with which exact gradients lead to the optimum, even on non-IID data."""
 
 
 def _mix(rows: PyTree, old_duals: PyTree, *, topology: Any, step_size: Callable[[], Any]) -> tuple[PyTree, PyTree]:

@@ -47,22 +47,6 @@ from elastic_jax._core import arguments
 from elastic_jax._methods import bounds, frozen, timetables
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
-SGD_LIMIT: Mapping[str, Any] = {"mixing": mixings.average, "period": 1}
-
-ROUTE = routes.gossip
-INVARIANTS = (invariants.rounds("period", first="first_exchange"),)
-
-COOPERATIVE: tuple[tuple[Mapping[str, Any], Callable[[int], Mapping[str, Any]]], ...] = (
-    ({"period": 2}, lambda n: {"period": 2, "mixing": mixings.around_ring(n)}),
-    ({"mixing": mixings.one_peer_exponential}, lambda n: {"period": 1, "mixing": mixings.one_peer_exponential(n)}),
-    ({"mixing": lambda n: mixings.sampled(n, 2)}, lambda n: {"period": 1, "mixing": mixings.sampled(n, 2)}),
-)
-"""Settings in which this variant equals `cooperative_sgd`, row by row.
-
-Each pair has arguments of this variant, and a function that returns the matching
-arguments of `cooperative_sgd` on n workers.
-"""
-
 
 class State(NamedTuple):
     """State of gossip SGD. Bytes: 4 + n * (P + O)."""
@@ -230,3 +214,20 @@ def build(
         step_size=size,
         communication=timetables.moved(communication, period, first_exchange),
     )
+
+
+SGD_LIMIT: Mapping[str, Any] = {"mixing": mixings.average, "period": 1}
+
+ROUTE = routes.gossip
+INVARIANTS = (invariants.rounds("period", first="first_exchange"),)
+
+COOPERATIVE: tuple[tuple[Mapping[str, Any], Callable[[int], Mapping[str, Any]]], ...] = (
+    ({"period": 2}, lambda n: {"period": 2, "mixing": mixings.around_ring(n)}),
+    ({"mixing": mixings.one_peer_exponential}, lambda n: {"period": 1, "mixing": mixings.one_peer_exponential(n)}),
+    ({"mixing": lambda n: mixings.sampled(n, 2)}, lambda n: {"period": 1, "mixing": mixings.sampled(n, 2)}),
+)
+"""Settings in which this variant equals `cooperative_sgd`, row by row.
+
+Each pair has arguments of this variant, and a function that returns the matching
+arguments of `cooperative_sgd` on n workers.
+"""

@@ -53,13 +53,6 @@ from elastic_jax._core import arguments
 from elastic_jax._methods import bounds, communications, frozen
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
-SGD_LIMIT: Mapping[str, Any] = {"topology": topologies.complete, "order": "adapt_first"}
-
-INVARIANTS = (invariants.own_params(), invariants.same_mean("trackers", "old_grads", text="Σ_i y^i = Σ_i g^i"))
-
-EXACT: tuple[Mapping[str, Any], ...] = ({}, {"order": "half"}, {"order": "combine_first"})
-"""Arguments with which exact gradients lead to the optimum, even on non-IID data."""
-
 ORDERS = ("adapt_first", "half", "combine_first")
 
 
@@ -221,6 +214,14 @@ def build(
         order=arguments.one_of("order", order, ORDERS),
         step_size=size,
     )
+
+
+SGD_LIMIT: Mapping[str, Any] = {"topology": topologies.complete, "order": "adapt_first"}
+
+INVARIANTS = (invariants.own_params(), invariants.same_mean("trackers", "old_grads", text="Σ_i y^i = Σ_i g^i"))
+
+EXACT: tuple[Mapping[str, Any], ...] = ({}, {"order": "half"}, {"order": "combine_first"})
+"""Arguments with which exact gradients lead to the optimum, even on non-IID data."""
 
 
 def _message_bits(params: PyTree) -> int:

@@ -48,17 +48,6 @@ from elastic_jax._core import arguments, descriptions
 from elastic_jax._methods import bounds, communications, duals, frozen, worker_optimizers
 from elastic_jax.base import Algorithm, Constants, Info, Learnt, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
-SGD_LIMIT: Mapping[str, Any] = {
-    "topology": topologies.complete,
-    "compressor": compressors.identity(),
-    "consensus_step_size": 2.0,
-}
-
-INVARIANTS = (invariants.own_params(), invariants.same_mean("duals", text="Σ_i π^i = 0"))
-
-EXACT: tuple[Mapping[str, Any], ...] = ({}, {"compressor": compressors.qsgd(2)}, {"compressor": compressors.top_k(0.5)})
-"""Arguments with which exact gradients lead to the optimum, even on non-IID data."""
-
 
 class State(NamedTuple):
     """State of LEAD. Bytes: 4 + n * (3 * P + O)."""
@@ -257,6 +246,18 @@ def build(
         step_size=size,
     )
     return worker_optimizers.check_fixed_point(algorithm, optimizer)
+
+
+SGD_LIMIT: Mapping[str, Any] = {
+    "topology": topologies.complete,
+    "compressor": compressors.identity(),
+    "consensus_step_size": 2.0,
+}
+
+INVARIANTS = (invariants.own_params(), invariants.same_mean("duals", text="Σ_i π^i = 0"))
+
+EXACT: tuple[Mapping[str, Any], ...] = ({}, {"compressor": compressors.qsgd(2)}, {"compressor": compressors.top_k(0.5)})
+"""Arguments with which exact gradients lead to the optimum, even on non-IID data."""
 
 
 def _step_sizes(

@@ -49,23 +49,6 @@ from elastic_jax._methods import bounds, frozen, timetables
 from elastic_jax.algorithms.decentralized import _routes
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
-SGD_LIMIT: Mapping[str, Any] | None = None  # pairs do not average all workers
-
-ROUTE = _routes.pairs_with_momentum.on("local_params", "outer_params", "velocities")
-INVARIANTS = (invariants.rounds("period", first="first_exchange"),)
-
-COOPERATIVE: tuple[tuple[Mapping[str, Any], Callable[[int], Mapping[str, Any]]], ...] = (
-    (
-        {"period": 2, "outer_step_size": 1.0, "momentum": 0.0},
-        lambda n: {"period": 2, "mixing": mixings.matchings(topologies.complete(n))},
-    ),
-)
-"""Settings in which this variant equals `cooperative_sgd`, row by row.
-
-Each pair has arguments of this variant, and a function that returns the matching
-arguments of `cooperative_sgd` on n workers.
-"""
-
 
 class State(NamedTuple):
     """State of NoLoCo. Bytes: 4 + n * (3 * P + O)."""
@@ -262,3 +245,21 @@ def build(
         momentum=arguments.decay_factor("momentum", momentum),
         step_size=size,
     )
+
+
+SGD_LIMIT: Mapping[str, Any] | None = None  # pairs do not average all workers
+
+ROUTE = _routes.pairs_with_momentum.on("local_params", "outer_params", "velocities")
+INVARIANTS = (invariants.rounds("period", first="first_exchange"),)
+
+COOPERATIVE: tuple[tuple[Mapping[str, Any], Callable[[int], Mapping[str, Any]]], ...] = (
+    (
+        {"period": 2, "outer_step_size": 1.0, "momentum": 0.0},
+        lambda n: {"period": 2, "mixing": mixings.matchings(topologies.complete(n))},
+    ),
+)
+"""Settings in which this variant equals `cooperative_sgd`, row by row.
+
+Each pair has arguments of this variant, and a function that returns the matching
+arguments of `cooperative_sgd` on n workers.
+"""

@@ -49,14 +49,6 @@ from elastic_jax._methods import bounds, communications
 from elastic_jax.algorithms.decentralized import _routes
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, Pushed, PyTree, Stacked, StackedSlots, StepSize
 
-SGD_LIMIT: Mapping[str, Any] = {"shares": share_models.all_to_all, "delay": 0}
-
-ROUTE = _routes.push_sum.on("pushed_params", "push_weights", "messages", "message_weights")
-INVARIANTS = ()
-
-BITS_BESIDE = 32
-"""Bits that each message needs for its weight, in addition to the parameters."""
-
 
 class State(NamedTuple):
     """State of push-sum SGD. Bytes: 4 + n * (P + O + 8) + delay * n * (P + 8)."""
@@ -241,6 +233,15 @@ def build(
         step_size=size,
         communication=communications.of_shares(shares, delay=delay),
     )
+
+
+SGD_LIMIT: Mapping[str, Any] = {"shares": share_models.all_to_all, "delay": 0}
+
+ROUTE = _routes.push_sum.on("pushed_params", "push_weights", "messages", "message_weights")
+INVARIANTS = ()
+
+BITS_BESIDE = 32
+"""Bits that each message needs for its weight, in addition to the parameters."""
 
 
 def _divide_by_weights(rows: PyTree, weights: Array) -> PyTree:

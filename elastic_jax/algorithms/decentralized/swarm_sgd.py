@@ -77,24 +77,6 @@ from elastic_jax._methods import bounds, frozen, options
 from elastic_jax.algorithms.decentralized import _exchanges, _meetings, _routes
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
-SGD_LIMIT: Mapping[str, Any] = {"num_workers": 2, "local_steps": 1}
-
-ROUTE = _routes.swarm.on(
-    "next_workers", "next_partners", "remaining_steps", "local_params", "base_params", "last_batches", "distances"
-)
-INVARIANTS = (invariants.rounds("local_steps"),)
-
-ADAPTIVE: Mapping[str, str] = {"bits_sent": "quantizer"}
-"""With a quantiser, `bits_sent` depends on the run: wrong messages are sent again."""
-
-LIGHTER_BY = ("step_weights",)
-
-CORRECTED: Mapping[str, Any] = {"resend": False}
-"""The value of `resend` in runs that were stored without this argument.
-
-Those runs averaged with wrongly decoded messages.
-"""
-
 MODES = ("blocking", "non_blocking", "lagged")
 
 
@@ -366,6 +348,25 @@ def build(
         asked={"topology": topology, "parallel": parallel, "balanced": balanced},
         extra_cost=None if distribution == "fixed" or parallel else _EXTRA_COST,
     )
+
+
+SGD_LIMIT: Mapping[str, Any] = {"num_workers": 2, "local_steps": 1}
+
+ROUTE = _routes.swarm.on(
+    "next_workers", "next_partners", "remaining_steps", "local_params", "base_params", "last_batches", "distances"
+)
+INVARIANTS = (invariants.rounds("local_steps"),)
+
+ADAPTIVE: Mapping[str, str] = {"bits_sent": "quantizer"}
+"""With a quantiser, `bits_sent` depends on the run: wrong messages are sent again."""
+
+LIGHTER_BY = ("step_weights",)
+
+CORRECTED: Mapping[str, Any] = {"resend": False}
+"""The value of `resend` in runs that were stored without this argument.
+
+Those runs averaged with wrongly decoded messages.
+"""
 
 
 _EXTRA_COST = "the view of a worker that waits for its partner is x, the mean of all; only metrics and checks read it"

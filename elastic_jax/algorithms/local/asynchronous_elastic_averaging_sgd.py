@@ -58,16 +58,6 @@ from elastic_jax.base import (
     Unmixed,
 )
 
-SGD_LIMIT = None
-"""No arguments turn this variant into synchronous SGD.
-
-Updates enter x with weight 1/(n + 1), which is 1/2 for one worker. The synchronous form
-of this method is `elastic_averaging_sgd`.
-"""
-
-ROUTE = _routes.anchor_in_turn.on("local_params", "anchor_params", "jobs", "num_local_steps")
-INVARIANTS = (invariants.rounds("period", first="first_exchange"),)
-
 
 class State(NamedTuple):
     """State of asynchronous elastic averaging SGD. Bytes: 4 + P + n * (P + O + 16)."""
@@ -277,3 +267,14 @@ def build(
         link=link,
         step_size=size,
     )
+
+
+SGD_LIMIT = None
+"""No arguments turn this variant into synchronous SGD.
+
+Updates enter x with weight 1/(n + 1), which is 1/2 for one worker. The synchronous form
+of this method is `elastic_averaging_sgd`.
+"""
+
+ROUTE = _routes.anchor_in_turn.on("local_params", "anchor_params", "jobs", "num_local_steps")
+INVARIANTS = (invariants.rounds("period", first="first_exchange"),)

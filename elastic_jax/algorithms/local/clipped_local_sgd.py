@@ -45,11 +45,6 @@ from elastic_jax._core import arguments
 from elastic_jax._methods import frozen, timetables
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
-SGD_LIMIT: Mapping[str, Any] = {"period": 1, "max_length": 1e9}
-
-ROUTE = routes.local
-INVARIANTS = (invariants.rounds("period", first="first_exchange"),)
-
 
 class State(NamedTuple):
     """State of clipped local SGD. Bytes: 4 + n * (P + O)."""
@@ -205,6 +200,12 @@ def build(
         first_exchange=timetables.check(first_exchange),
         step_size=size,
     )
+
+
+SGD_LIMIT: Mapping[str, Any] = {"period": 1, "max_length": 1e9}
+
+ROUTE = routes.local
+INVARIANTS = (invariants.rounds("period", first="first_exchange"),)
 
 
 def _clip(updates: PyTree, max_length: float) -> PyTree:

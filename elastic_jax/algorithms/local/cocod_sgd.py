@@ -45,11 +45,6 @@ from elastic_jax._methods import bounds, frozen, timetables
 from elastic_jax.algorithms.local import _routes
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
-SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
-
-ROUTE = _routes.late_average.on("local_params", "round_params")
-INVARIANTS = (invariants.rounds("period", first="first_exchange"),)
-
 
 class State(NamedTuple):
     """State of CoCoD-SGD. Bytes: 4 + n * (2 * P + O)."""
@@ -211,6 +206,12 @@ def build(
         step_size=size,
         communication=base.Communication(max_wait=period),
     )
+
+
+SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
+
+ROUTE = _routes.late_average.on("local_params", "round_params")
+INVARIANTS = (invariants.rounds("period", first="first_exchange"),)
 
 
 def _correct(local_params: PyTree, round_params: PyTree) -> tuple[PyTree, PyTree]:

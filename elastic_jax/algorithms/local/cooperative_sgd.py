@@ -57,11 +57,6 @@ from elastic_jax.base import (
     Unmixed,
 )
 
-SGD_LIMIT: Mapping[str, Any] = {"period": 1}
-
-ROUTE = routes.gossip
-INVARIANTS = (invariants.rounds("period", first="first_exchange"),)
-
 
 class State(NamedTuple):
     """State of cooperative SGD. Bytes: 4 + n * (P + O) + num_auxiliary * P."""
@@ -254,6 +249,12 @@ def build(
         step_size=size,
         communication=None if num_auxiliary else communication,
     )
+
+
+SGD_LIMIT: Mapping[str, Any] = {"period": 1}
+
+ROUTE = routes.gossip
+INVARIANTS = (invariants.rounds("period", first="first_exchange"),)
 
 
 def _mix_with_auxiliary(mix: Callable[[PyTree], PyTree], rows: PyTree, auxiliary: PyTree) -> tuple[PyTree, PyTree]:

@@ -48,26 +48,6 @@ from elastic_jax._methods import bounds, frozen, timetables
 from elastic_jax.algorithms.local import _routes
 from elastic_jax.base import Algorithm, Anchored, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
-SGD_LIMIT = None
-"""No arguments turn this variant into synchronous SGD with the same α.
-
-The reason is that x moves by α n/(n + 1) times the mean gradient. In general, this
-variant is `cooperative_sgd` with one auxiliary row.
-"""
-
-ROUTE = _routes.anchor
-INVARIANTS = (invariants.rounds("period", first="first_exchange"),)
-
-COOPERATIVE: tuple[tuple[Mapping[str, Any], Callable[[int], Mapping[str, Any]]], ...] = (
-    ({"period": 2}, lambda n: {"period": 2, "num_auxiliary": 1, "mixing": mixings.elastic(n)}),
-    ({"period": 1, "elasticity": 0.3}, lambda n: {"period": 1, "num_auxiliary": 1, "mixing": mixings.elastic(n, 0.3)}),
-)
-"""Pairs of arguments with which this variant equals `cooperative_sgd`, row by row.
-
-Each pair has the arguments of this variant, and a function that gives the arguments of
-`cooperative_sgd` for n workers.
-"""
-
 
 class State(NamedTuple):
     """State of elastic averaging SGD. Bytes: 4 + P + n * (P + O)."""
@@ -243,6 +223,27 @@ def build(
         step_size=size,
         communication=base.Communication(is_sent_first=combine_first),
     )
+
+
+SGD_LIMIT = None
+"""No arguments turn this variant into synchronous SGD with the same α.
+
+The reason is that x moves by α n/(n + 1) times the mean gradient. In general, this
+variant is `cooperative_sgd` with one auxiliary row.
+"""
+
+ROUTE = _routes.anchor
+INVARIANTS = (invariants.rounds("period", first="first_exchange"),)
+
+COOPERATIVE: tuple[tuple[Mapping[str, Any], Callable[[int], Mapping[str, Any]]], ...] = (
+    ({"period": 2}, lambda n: {"period": 2, "num_auxiliary": 1, "mixing": mixings.elastic(n)}),
+    ({"period": 1, "elasticity": 0.3}, lambda n: {"period": 1, "num_auxiliary": 1, "mixing": mixings.elastic(n, 0.3)}),
+)
+"""Pairs of arguments with which this variant equals `cooperative_sgd`, row by row.
+
+Each pair has the arguments of this variant, and a function that gives the arguments of
+`cooperative_sgd` for n workers.
+"""
 
 
 def _pull(local_params: PyTree, anchor_params: PyTree, *, elasticity: float) -> tuple[PyTree, PyTree]:

@@ -57,26 +57,6 @@ from elastic_jax._methods import bounds, frozen, options, timetables
 from elastic_jax.algorithms.local import _outer_steps, _routes, _servers
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Served, Stacked, StepSize, Unmixed
 
-SGD_LIMIT: Mapping[str, Any] = {"period": 1}
-
-ROUTE = _routes.sampled_rounds.on("local_params", "participants")
-INVARIANTS = (
-    invariants.rounds("period", first="first_exchange"),
-    invariants.optimizer_states("opt_states", participants="participants", server_params="server_params"),
-    _outer_steps.server_step.on("server_params", "server_opt_state", "last_average"),
-)
-
-COOPERATIVE: tuple[tuple[Mapping[str, Any], Callable[[int], Mapping[str, Any]]], ...] = (
-    ({"period": 3}, lambda n: {"period": 3, "mixing": mixings.average(n)}),
-)
-"""Pairs of arguments with which this variant equals `cooperative_sgd`.
-
-Each pair has arguments of this variant, with which all workers participate, and a
-function that gives the arguments of `cooperative_sgd` for n workers.
-"""
-
-ADDED = {"last_average": _servers.mean_of_clients}
-
 OPT_STATES = ("kept", "reset")
 
 _EXTRA_TRAFFIC = "every step moves the optimiser states of the participants, which stay on the devices of their workers"
@@ -194,26 +174,6 @@ def step(
 def global_params(state: State, *, worker_weights: tuple[float, ...]) -> Params:
     """Return the participants' weighted mean, x_t = Σ_{i in S_r} q_i x_t^i."""
     return stacked.weighted_sum(_shares(state.participants, worker_weights), state.local_params)
-
-
-def objective_weights(*, worker_weights: Sequence[float], num_sampled: int) -> Any:
-    """Return each worker's expected weight q_i, up to a common factor.
-
-    `metrics.weighted_objective` uses these weights. They are the p_i if all workers
-    take part, and they are equal if only one worker takes part. In between, they are
-    estimated from at least 100 samples that contain each worker. The samples are the
-    same in every call.
-    """
-    n = len(worker_weights)
-    if num_sampled == n or len(set(worker_weights)) == 1:
-        return worker_weights
-    from scipy import ndimage  # slow to import
-
-    # In a random order, the window around a worker is a random sample that contains it.
-    orders = np.random.default_rng(0).random((max(100, 10**5 // n), n)).argsort()
-    weights = np.take(worker_weights, orders)
-    shares = weights / ndimage.uniform_filter1d(weights, num_sampled, mode="wrap")
-    return np.bincount(orders.ravel(), shares.ravel())
 
 
 def consistency_bound(
@@ -334,6 +294,47 @@ def build(
         communication=base.Communication("server"),
         extra_traffic=_EXTRA_TRAFFIC if num_sampled < num_workers and size is None else None,
     )
+
+
+SGD_LIMIT: Mapping[str, Any] = {"period": 1}
+
+ROUTE = _routes.sampled_rounds.on("local_params", "participants")
+INVARIANTS = (
+    invariants.rounds("period", first="first_exchange"),
+    invariants.optimizer_states("opt_states", participants="participants", server_params="server_params"),
+    _outer_steps.server_step.on("server_params", "server_opt_state", "last_average"),
+)
+
+COOPERATIVE: tuple[tuple[Mapping[str, Any], Callable[[int], Mapping[str, Any]]], ...] = (
+    ({"period": 3}, lambda n: {"period": 3, "mixing": mixings.average(n)}),
+)
+"""Pairs of arguments with which this variant equals `cooperative_sgd`.
+
+Each pair has arguments of this variant, with which all workers participate, and a
+function that gives the arguments of `cooperative_sgd` for n workers.
+"""
+
+ADDED = {"last_average": _servers.mean_of_clients}
+
+
+def objective_weights(*, worker_weights: Sequence[float], num_sampled: int) -> Any:
+    """Return each worker's expected weight q_i, up to a common factor.
+
+    `metrics.weighted_objective` uses these weights. They are the p_i if all workers
+    take part, and they are equal if only one worker takes part. In between, they are
+    estimated from at least 100 samples that contain each worker. The samples are the
+    same in every call.
+    """
+    n = len(worker_weights)
+    if num_sampled == n or len(set(worker_weights)) == 1:
+        return worker_weights
+    from scipy import ndimage  # slow to import
+
+    # In a random order, the window around a worker is a random sample that contains it.
+    orders = np.random.default_rng(0).random((max(100, 10**5 // n), n)).argsort()
+    weights = np.take(worker_weights, orders)
+    shares = weights / ndimage.uniform_filter1d(weights, num_sampled, mode="wrap")
+    return np.bincount(orders.ravel(), shares.ravel())
 
 
 def _shares(participants: Array, worker_weights: tuple[float, ...]) -> Array:

@@ -67,26 +67,6 @@ from elastic_jax.base import (
     Unmixed,
 )
 
-SGD_LIMIT: Mapping[str, Any] = {"period": 1, "global_period": 1, "outer_optimizer": optax.sgd(1.0)}
-
-ROUTE = _routes.two_levels
-INVARIANTS = (
-    invariants.rounds("period", first="first_exchange", first_in_group="first_group_exchange", merge="merge"),
-    _outer_steps.outer_steps.on("outer_params", "outer_opt_state", "group_params", "base_params", "group_opt_states"),
-)
-
-COOPERATIVE: tuple[tuple[Mapping[str, Any], Callable[[int], Mapping[str, Any]]], ...] = (
-    (
-        {"num_groups": 2, "period": 2, "global_period": 3, "outer_optimizer": optax.sgd(1.0)},
-        lambda n: {"period": 2, "mixing": mixings.hierarchical(2, n // 2, every=3)},
-    ),
-)
-"""Pairs of arguments with which this variant equals `cooperative_sgd`, row by row.
-
-Each pair has the arguments of this variant, and a function that gives the arguments of
-`cooperative_sgd` for n workers.
-"""
-
 OUTER_STEP_SIZE, OUTER_DECAY = 0.7, 0.9
 """Step size and momentum of the default outer optimiser, as in DiLoCo."""
 
@@ -366,6 +346,27 @@ def build(
         is_plain=is_plain,
         communication=base.Communication(levels=levels, cycle=period * global_period),
     )
+
+
+SGD_LIMIT: Mapping[str, Any] = {"period": 1, "global_period": 1, "outer_optimizer": optax.sgd(1.0)}
+
+ROUTE = _routes.two_levels
+INVARIANTS = (
+    invariants.rounds("period", first="first_exchange", first_in_group="first_group_exchange", merge="merge"),
+    _outer_steps.outer_steps.on("outer_params", "outer_opt_state", "group_params", "base_params", "group_opt_states"),
+)
+
+COOPERATIVE: tuple[tuple[Mapping[str, Any], Callable[[int], Mapping[str, Any]]], ...] = (
+    (
+        {"num_groups": 2, "period": 2, "global_period": 3, "outer_optimizer": optax.sgd(1.0)},
+        lambda n: {"period": 2, "mixing": mixings.hierarchical(2, n // 2, every=3)},
+    ),
+)
+"""Pairs of arguments with which this variant equals `cooperative_sgd`, row by row.
+
+Each pair has the arguments of this variant, and a function that gives the arguments of
+`cooperative_sgd` for n workers.
+"""
 
 
 def _check_group_exchange(

@@ -48,16 +48,6 @@ from elastic_jax._methods import bounds, frozen, timetables
 from elastic_jax.algorithms.local import _routes
 from elastic_jax.base import Algorithm, Anchored, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
-SGD_LIMIT = None
-"""No arguments turn this variant into synchronous SGD with the same α.
-
-One worker with H = 1 takes steps of size (1 - a) α. `cocod_sgd` is a similar method
-that does have such a limit.
-"""
-
-ROUTE = _routes.late_anchor.on("local_params", "anchor_params", "anchor_momentum")
-INVARIANTS = (invariants.rounds("period", first="first_exchange"),)
-
 
 class State(NamedTuple):
     """State of overlap local SGD. Bytes: 4 + 2 * P + n * (P + O)."""
@@ -253,6 +243,17 @@ def build(
         step_size=size,
         communication=base.Communication(max_wait=period),
     )
+
+
+SGD_LIMIT = None
+"""No arguments turn this variant into synchronous SGD with the same α.
+
+One worker with H = 1 takes steps of size (1 - a) α. `cocod_sgd` is a similar method
+that does have such a limit.
+"""
+
+ROUTE = _routes.late_anchor.on("local_params", "anchor_params", "anchor_momentum")
+INVARIANTS = (invariants.rounds("period", first="first_exchange"),)
 
 
 def _meet(

@@ -45,13 +45,6 @@ from elastic_jax._core import arguments
 from elastic_jax._methods import duals, frozen, timetables, worker_optimizers
 from elastic_jax.base import Algorithm, Constants, Info, Learnt, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
-SGD_LIMIT: Mapping[str, Any] = {"mean_period": 1.0}
-
-INVARIANTS = (invariants.own_params(), invariants.same_mean("duals", text="Σ_i π^i = 0"))
-
-EXACT: tuple[Mapping[str, Any], ...] = ({"mean_period": 4.0},)
-"""Arguments with which exact gradients lead to the optimum on heterogeneous data."""
-
 
 class State(NamedTuple):
     """State of Scaffnew. Bytes: 4 + n * (2 * P + O)."""
@@ -187,6 +180,14 @@ def build(
         step_size=size,
     )
     return worker_optimizers.check_fixed_point(algorithm, optimizer)
+
+
+SGD_LIMIT: Mapping[str, Any] = {"mean_period": 1.0}
+
+INVARIANTS = (invariants.own_params(), invariants.same_mean("duals", text="Σ_i π^i = 0"))
+
+EXACT: tuple[Mapping[str, Any], ...] = ({"mean_period": 4.0},)
+"""Arguments with which exact gradients lead to the optimum on heterogeneous data."""
 
 
 def _average(rows: PyTree, old_duals: PyTree, *, step_size: Any) -> tuple[PyTree, PyTree]:

@@ -68,18 +68,6 @@ from elastic_jax.base import (
     Unmixed,
 )
 
-SGD_LIMIT: Mapping[str, Any] = {"period": 1}
-
-INVARIANTS = (
-    invariants.own_params(),
-    invariants.rounds("period", first="first_exchange"),
-    invariants.same_mean("controls", "mean_control", text="Σ_i q^i = n q"),
-    _outer_steps.corrected_round.on("round_start", "controls", "mean_control"),
-)
-
-EXACT: tuple[Mapping[str, Any], ...] = ({"period": 4}, {"period": 4, "num_sampled": 2})
-"""Arguments with which exact gradients lead to the optimum on heterogeneous data."""
-
 _EXTRA_TRAFFIC = "every step reads the controls of the participants, which stay on the devices of their workers"
 
 
@@ -294,6 +282,19 @@ def build(
         extra_traffic=_EXTRA_TRAFFIC if num_sampled < num_workers else None,
     )
     return worker_optimizers.check_fixed_point(algorithm, optimizer)
+
+
+SGD_LIMIT: Mapping[str, Any] = {"period": 1}
+
+INVARIANTS = (
+    invariants.own_params(),
+    invariants.rounds("period", first="first_exchange"),
+    invariants.same_mean("controls", "mean_control", text="Σ_i q^i = n q"),
+    _outer_steps.corrected_round.on("round_start", "controls", "mean_control"),
+)
+
+EXACT: tuple[Mapping[str, Any], ...] = ({"period": 4}, {"period": 4, "num_sampled": 2})
+"""Arguments with which exact gradients lead to the optimum on heterogeneous data."""
 
 
 def _subtract_from_rows(rows: PyTree, params: PyTree) -> PyTree:

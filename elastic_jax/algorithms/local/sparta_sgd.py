@@ -40,11 +40,6 @@ from elastic_jax._methods import bounds, frozen
 from elastic_jax.algorithms.local import _routes
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unmixed
 
-SGD_LIMIT: Mapping[str, Any] = {"fraction": 1.0}
-
-ROUTE = _routes.random_entries
-INVARIANTS = ()
-
 
 class State(NamedTuple):
     """State of SPARTA. Bytes: 4 + n * (P + O)."""
@@ -202,3 +197,9 @@ def build(
         step_size=size,
         message_bits=compressors.random_k(fraction).bits,
     )
+
+
+SGD_LIMIT: Mapping[str, Any] = {"fraction": 1.0}
+
+ROUTE = _routes.random_entries
+INVARIANTS = ()

@@ -50,11 +50,6 @@ from elastic_jax._methods import worker_optimizers
 from elastic_jax.algorithms.synchronous import _routes
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, Pooled, PyTree, Stacked, StepSize, Undelivered
 
-SGD_LIMIT: Mapping[str, Any] = {"crashes": crash_models.none()}
-
-ROUTE = _routes.crashes.on("is_alive")
-INVARIANTS = (invariants.budget("is_alive", "crashes"),)
-
 _FEW = 32
 """The largest n for which n sums of n updates cost less than a `cond` to avoid them."""
 _EXTRA_COST = "in a step with a crash, each survivor adds up its own selection of the n updates"
@@ -282,3 +277,9 @@ def build(
         extra_cost=_EXTRA_COST,
     )
     return worker_optimizers.checked(algorithm, optimizer, own_optimizers)
+
+
+SGD_LIMIT: Mapping[str, Any] = {"crashes": crash_models.none()}
+
+ROUTE = _routes.crashes.on("is_alive")
+INVARIANTS = (invariants.budget("is_alive", "crashes"),)

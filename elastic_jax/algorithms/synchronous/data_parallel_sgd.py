@@ -45,14 +45,6 @@ from elastic_jax._core import arguments
 from elastic_jax.algorithms.synchronous import _hooks, _routes
 from elastic_jax.base import Algorithm, Constants, Info, NotInViews, Oracle, Params, PyTree, Stacked, StepSize
 
-SGD_LIMIT: Mapping[str, Any] = {}
-
-ROUTE = routes.fresh
-INVARIANTS = (
-    invariants.compressed_updates("compressor", unless="error_feedback", warmup="warmup_steps"),
-    _routes.all_reduce.on("params", "opt_state", "factors", "grad_memories"),
-)
-
 
 class State(NamedTuple):
     """State of data-parallel SGD.
@@ -217,3 +209,12 @@ def build(
         step_size=size,
         communication=_hooks.communication(compressor),
     )
+
+
+SGD_LIMIT: Mapping[str, Any] = {}
+
+ROUTE = routes.fresh
+INVARIANTS = (
+    invariants.compressed_updates("compressor", unless="error_feedback", warmup="warmup_steps"),
+    _routes.all_reduce.on("params", "opt_state", "factors", "grad_memories"),
+)

@@ -51,14 +51,6 @@ from elastic_jax._methods import communications, senders
 from elastic_jax.algorithms.synchronous import _dct
 from elastic_jax.base import Algorithm, Constants, Info, NotInViews, Oracle, Params, PyTree, Stacked, StepSize
 
-SGD_LIMIT = None  # all parameters move by α, whatever the size of the gradient
-
-ROUTE = routes.fresh
-INVARIANTS = ()
-
-CORRECTED: Mapping[str, Any] = {"mean_over": "workers"}
-"""Runs that were stored without `mean_over` divided every frequency by n."""
-
 
 class State(NamedTuple):
     """State of DeMo. Bytes: 4 + P + O + n * P."""
@@ -208,3 +200,12 @@ def build(
         chunk_size=None if chunk_size is None else arguments.positive_integer("chunk_size", chunk_size),
         step_size=size,
     )
+
+
+SGD_LIMIT = None  # all parameters move by α, whatever the size of the gradient
+
+ROUTE = routes.fresh
+INVARIANTS = ()
+
+CORRECTED: Mapping[str, Any] = {"mean_over": "workers"}
+"""Runs that were stored without `mean_over` divided every frequency by n."""

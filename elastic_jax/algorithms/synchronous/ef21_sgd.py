@@ -44,17 +44,6 @@ from elastic_jax._core import arguments
 from elastic_jax._methods import communications
 from elastic_jax.base import Algorithm, Constants, Info, NotInViews, Oracle, Params, PyTree, Stacked, StepSize
 
-SGD_LIMIT: Mapping[str, Any] = {"compressor": compressors.identity(), "momentum": 0.0}
-
-ROUTE = routes.fresh
-INVARIANTS = ()
-
-EXACT: tuple[Mapping[str, Any], ...] = (
-    {"compressor": compressors.top_k(0.5)},
-    {"compressor": compressors.top_k(0.5), "momentum": 0.9},
-)
-"""Arguments with which exact gradients lead to the optimum on heterogeneous data."""
-
 
 class State(NamedTuple):
     """State of EF21. Bytes: 4 + P + O + n * P + n * P * (momentum > 0)."""
@@ -205,3 +194,15 @@ def build(
         momentum=arguments.decay_factor("momentum", momentum),
         step_size=size,
     )
+
+
+SGD_LIMIT: Mapping[str, Any] = {"compressor": compressors.identity(), "momentum": 0.0}
+
+ROUTE = routes.fresh
+INVARIANTS = ()
+
+EXACT: tuple[Mapping[str, Any], ...] = (
+    {"compressor": compressors.top_k(0.5)},
+    {"compressor": compressors.top_k(0.5), "momentum": 0.9},
+)
+"""Arguments with which exact gradients lead to the optimum on heterogeneous data."""

@@ -45,14 +45,6 @@ from elastic_jax._methods import layers, worker_optimizers
 from elastic_jax.algorithms.synchronous import _routes
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, Pooled, PyTree, Stacked, StepSize, Undelivered
 
-SGD_LIMIT: Mapping[str, Any] = {"barrier": barrier_models.everything()}
-
-ROUTE = _routes.barrier.on("num_late")
-INVARIANTS = ()
-
-CORRECTED: Mapping[str, Any] = {"leaf_order": "names"}
-"""Runs that were stored without `leaf_order` ordered the layers by their names."""
-
 _EXTRA_COST = "each worker adds up its own selection of the n updates, those that are late for it"
 
 
@@ -273,6 +265,15 @@ def build(
         extra_cost=_EXTRA_COST if barrier.over == "workers" else None,
     )
     return worker_optimizers.checked(algorithm, optimizer, own_optimizers)
+
+
+SGD_LIMIT: Mapping[str, Any] = {"barrier": barrier_models.everything()}
+
+ROUTE = _routes.barrier.on("num_late")
+INVARIANTS = ()
+
+CORRECTED: Mapping[str, Any] = {"leaf_order": "names"}
+"""Runs that were stored without `leaf_order` ordered the layers by their names."""
 
 
 def _late_workers(is_late: Array, updates: PyTree, *, substitute: bool) -> PyTree:

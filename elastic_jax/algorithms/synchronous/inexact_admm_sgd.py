@@ -56,11 +56,6 @@ from elastic_jax._core import arguments, arrays
 from elastic_jax._methods import frozen, worker_optimizers
 from elastic_jax.base import Algorithm, Constants, Info, NotInViews, Oracle, Params, PyTree, Stacked, StepSize
 
-SGD_LIMIT: Mapping[str, Any] | None = None  # with ρ = λ = 0 it is the optimistic gradient, which uses the previous one
-
-ROUTE = routes.fresh
-INVARIANTS = (invariants.negative_grads("duals", unless="second_moments"),)
-
 
 class State(NamedTuple):
     """State of inexact ADMM SGD. Bytes: 4 + P + n * (O + P) + (rho > 0) * n * P."""
@@ -168,14 +163,6 @@ def global_params(state: State) -> Params:
     return state.params
 
 
-def objective_weights(*, worker_weights: Sequence[float]) -> Sequence[float]:
-    """Return the weights a_i of the objective Σ_i a_i f_i.
-
-    See `metrics.weighted_objective`.
-    """
-    return worker_weights
-
-
 def consistency_bound(constants: Constants, params: Params, *, step_size: StepSize | None) -> float:
     """Return 0 for every step size, because all gradients are computed at x_t."""
     del constants, params, step_size
@@ -259,6 +246,20 @@ def build(
         worker_weights=arguments.weights("worker_weights", worker_weights, number=num_workers),
     )
     return worker_optimizers.check_fixed_point(algorithm, optimizer)
+
+
+SGD_LIMIT: Mapping[str, Any] | None = None  # with ρ = λ = 0 it is the optimistic gradient, which uses the previous one
+
+ROUTE = routes.fresh
+INVARIANTS = (invariants.negative_grads("duals", unless="second_moments"),)
+
+
+def objective_weights(*, worker_weights: Sequence[float]) -> Sequence[float]:
+    """Return the weights a_i of the objective Σ_i a_i f_i.
+
+    See `metrics.weighted_objective`.
+    """
+    return worker_weights
 
 
 def _penalty(num_steps: Array, step_size: StepSize | None, penalty: float | None) -> float | Array:

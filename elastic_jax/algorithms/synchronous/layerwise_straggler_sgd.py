@@ -57,20 +57,6 @@ from elastic_jax._core import arguments
 from elastic_jax._methods import layers, worker_optimizers
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize
 
-SGD_LIMIT: Mapping[str, Any] = {"deadline": deadline_models.none()}
-
-ROUTE = routes.fresh
-INVARIANTS = ()
-
-BY_LAYERS = "is_corrected"
-"""Declares that the updates are -α g times a factor for each layer.
-
-The value names the argument of `build` that makes the updates -α g on average.
-"""
-
-CORRECTED: Mapping[str, Any] = {"leaf_order": "names"}
-"""Runs that were stored without `leaf_order` ordered the layers by their names."""
-
 
 class State(NamedTuple):
     """State of layer-wise straggler SGD. Bytes: 4 + P + n * O."""
@@ -239,6 +225,21 @@ def build(
         leaf_order=arguments.one_of("leaf_order", leaf_order, layers.ORDERS),
     )
     return worker_optimizers.checked(algorithm, optimizer, own_optimizers)
+
+
+SGD_LIMIT: Mapping[str, Any] = {"deadline": deadline_models.none()}
+
+ROUTE = routes.fresh
+INVARIANTS = ()
+
+BY_LAYERS = "is_corrected"
+"""Declares that the updates are -α g times a factor for each layer.
+
+The value names the argument of `build` that makes the updates -α g on average.
+"""
+
+CORRECTED: Mapping[str, Any] = {"leaf_order": "names"}
+"""Runs that were stored without `leaf_order` ordered the layers by their names."""
 
 
 def _bits_by_depth(params: Params) -> Array:

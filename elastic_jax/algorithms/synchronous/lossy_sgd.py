@@ -69,11 +69,6 @@ from elastic_jax.base import (
     Undelivered,
 )
 
-SGD_LIMIT: Mapping[str, Any] = {"drops": drop_models.none()}
-
-ROUTE = _routes.drops.on("num_missing", "pendings")
-INVARIANTS = (invariants.budget("num_missing", "max_missing"),)
-
 
 class State(NamedTuple):
     """State of lossy SGD.
@@ -356,6 +351,12 @@ def build(
         extra_cost="each worker adds up its own selection of the n updates, those that were not dropped on their way",
     )
     return worker_optimizers.checked(algorithm, optimizer, own_optimizers)
+
+
+SGD_LIMIT: Mapping[str, Any] = {"drops": drop_models.none()}
+
+ROUTE = _routes.drops.on("num_missing", "pendings")
+INVARIANTS = (invariants.budget("num_missing", "max_missing"),)
 
 
 def _limit_drops(is_delivered: Array, num_missing: Array, *, piggyback: bool, max_missing: int | None) -> Array:

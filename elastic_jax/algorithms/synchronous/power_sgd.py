@@ -57,11 +57,6 @@ from elastic_jax.algorithms.synchronous import _routes
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unsent
 from elastic_jax.compressors import low_rank
 
-SGD_LIMIT: Mapping[str, Any] = {"rank": 2**20}
-
-ROUTE = _routes.shared_factors.on("memories", "factors")
-INVARIANTS = ()
-
 
 class State(NamedTuple):
     """State of PowerSGD.
@@ -211,3 +206,9 @@ def build(
         communication=base.Communication(num_rounds=2),
     )
     return worker_optimizers.checked(algorithm, optimizer, own_optimizers)
+
+
+SGD_LIMIT: Mapping[str, Any] = {"rank": 2**20}
+
+ROUTE = _routes.shared_factors.on("memories", "factors")
+INVARIANTS = ()

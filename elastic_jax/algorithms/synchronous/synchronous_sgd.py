@@ -46,14 +46,6 @@ from elastic_jax._core import arguments
 from elastic_jax._methods import communications, frozen, worker_optimizers
 from elastic_jax.base import Algorithm, Constants, Info, Oracle, Params, PyTree, Stacked, StepSize, Unsent
 
-SGD_LIMIT: Mapping[str, Any] = {}
-
-ROUTE = routes.error_feedback
-INVARIANTS = (
-    invariants.compressed_updates("compressor", unless="error_feedback"),
-    invariants.small_memories("memories", "compressor"),
-)
-
 
 class State(NamedTuple):
     """State of synchronous SGD. Bytes: 4 + P + n * O + n * P * error_feedback."""
@@ -234,3 +226,12 @@ def build(
         communication=communications.of_compressor(compressor),
     )
     return worker_optimizers.checked(algorithm, optimizer, own_optimizers)
+
+
+SGD_LIMIT: Mapping[str, Any] = {}
+
+ROUTE = routes.error_feedback
+INVARIANTS = (
+    invariants.compressed_updates("compressor", unless="error_feedback"),
+    invariants.small_memories("memories", "compressor"),
+)

@@ -19,22 +19,6 @@ from jax import Array
 from elastic_jax import base, clocks, invariants, routes, schedules, stacked
 from elastic_jax.base import Late, Stacked
 
-SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
-"""With these arguments of `build`, the variant equals synchronous SGD."""
-
-ROUTE = routes.server.on("snapshots", "read_steps", "jobs")
-"""How updates reach the views. `train --prove` checks every step against this route.
-
-If your updates travel differently, change or delete this line.
-"""
-
-INVARIANTS = (invariants.optimizer_states("opt_state"),)
-"""Further checks: the server's optimiser keeps its state, and moves x.
-
-If you change that, delete the entry. `elastic_jax.invariants` has more, for example
-that corrections add up to 0.
-"""
-
 
 class State(NamedTuple):
     """The state between steps. Bytes: 4 + P + O + n * (P + 12)."""
@@ -163,3 +147,20 @@ def build(
         optimizer=optimizer,
         clock=clocks.check(clock, num_workers=num_workers),
     )
+
+
+SGD_LIMIT: Mapping[str, Any] = {"num_workers": 1}
+"""With these arguments of `build`, the variant equals synchronous SGD."""
+
+ROUTE = routes.server.on("snapshots", "read_steps", "jobs")
+"""How updates reach the views. `train --prove` checks every step against this route.
+
+If your updates travel differently, change or delete this line.
+"""
+
+INVARIANTS = (invariants.optimizer_states("opt_state"),)
+"""Further checks: the server's optimiser keeps its state, and moves x.
+
+If you change that, delete the entry. `elastic_jax.invariants` has more, for example
+that corrections add up to 0.
+"""

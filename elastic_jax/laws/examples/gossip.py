@@ -19,22 +19,6 @@ from jax import Array
 from elastic_jax import base, invariants, mixings, routes, stacked
 from elastic_jax.base import Stacked, Unmixed
 
-SGD_LIMIT: Mapping[str, Any] = {"mixing": mixings.average}
-"""With these arguments of `build`, the variant equals synchronous SGD."""
-
-ROUTE = routes.gossip
-"""How updates reach the views. `train --prove` checks every step against this route.
-
-If your updates travel differently, change or delete this line.
-"""
-
-INVARIANTS = (invariants.optimizer_states("opt_states"),)
-"""Further checks: each worker's optimiser keeps its state.
-
-If you change that, delete the entry. `elastic_jax.invariants` has more, for example
-that corrections add up to 0.
-"""
-
 
 class State(NamedTuple):
     """The state between steps. Bytes: 4 + n * (P + O)."""
@@ -139,3 +123,20 @@ def build(
         mixing=mixing,
         communication=mixings.communication(mixing),
     )
+
+
+SGD_LIMIT: Mapping[str, Any] = {"mixing": mixings.average}
+"""With these arguments of `build`, the variant equals synchronous SGD."""
+
+ROUTE = routes.gossip
+"""How updates reach the views. `train --prove` checks every step against this route.
+
+If your updates travel differently, change or delete this line.
+"""
+
+INVARIANTS = (invariants.optimizer_states("opt_states"),)
+"""Further checks: each worker's optimiser keeps its state.
+
+If you change that, delete the entry. `elastic_jax.invariants` has more, for example
+that corrections add up to 0.
+"""

@@ -20,21 +20,6 @@ from jax import Array
 from elastic_jax import base, invariants, routes, stacked
 from elastic_jax.base import Stacked, Unmixed
 
-SGD_LIMIT: Mapping[str, Any] = {"period": 1}
-"""With these arguments of `build`, the variant equals synchronous SGD."""
-
-ROUTE = routes.local
-"""How updates reach the views. `train --prove` checks every step against this route.
-
-If your updates travel differently, change or delete this line.
-"""
-
-INVARIANTS = (invariants.rounds("period"), invariants.optimizer_states("opt_states"))
-"""Further checks: workers see each other only every H steps, and keep optimiser states.
-
-If you change either property, change or delete its entry.
-"""
-
 
 class State(NamedTuple):
     """The state between steps. Bytes: 4 + n * (P + O)."""
@@ -137,3 +122,19 @@ def build(
         optimizer=optimizer,
         period=period,
     )
+
+
+SGD_LIMIT: Mapping[str, Any] = {"period": 1}
+"""With these arguments of `build`, the variant equals synchronous SGD."""
+
+ROUTE = routes.local
+"""How updates reach the views. `train --prove` checks every step against this route.
+
+If your updates travel differently, change or delete this line.
+"""
+
+INVARIANTS = (invariants.rounds("period"), invariants.optimizer_states("opt_states"))
+"""Further checks: workers see each other only every H steps, and keep optimiser states.
+
+If you change either property, change or delete its entry.
+"""

@@ -28,26 +28,6 @@ from jax import Array
 from elastic_jax import base, invariants, routes, stacked
 from elastic_jax.base import Served, Stacked, Unmixed
 
-SGD_LIMIT: Mapping[str, Any] = {"period": 1, "outer_optimizer": optax.sgd(1.0)}
-"""With these arguments of `build`, the variant equals synchronous SGD."""
-
-ROUTE = routes.outer
-"""How updates reach the views. `train --prove` checks every step against this route.
-
-If your updates travel differently, change or delete this line.
-"""
-
-INVARIANTS = (
-    invariants.rounds("period"),
-    invariants.optimizer_states("opt_states"),
-    routes.outer_step.on("server_params", "server_opt_state"),
-)
-"""Further checks: workers see each other only every H steps, and keep optimiser states.
-
-The last entry says that z moves as above. If you change one of these properties, change
-or delete its entry.
-"""
-
 
 class State(NamedTuple):
     """The state between steps. Bytes: 4 + (n + 1) * P + n * O + outer_O."""
@@ -195,3 +175,24 @@ def build(
         outer_optimizer=outer_optimizer,
         communication=base.Communication("server"),
     )
+
+
+SGD_LIMIT: Mapping[str, Any] = {"period": 1, "outer_optimizer": optax.sgd(1.0)}
+"""With these arguments of `build`, the variant equals synchronous SGD."""
+
+ROUTE = routes.outer
+"""How updates reach the views. `train --prove` checks every step against this route.
+
+If your updates travel differently, change or delete this line.
+"""
+
+INVARIANTS = (
+    invariants.rounds("period"),
+    invariants.optimizer_states("opt_states"),
+    routes.outer_step.on("server_params", "server_opt_state"),
+)
+"""Further checks: workers see each other only every H steps, and keep optimiser states.
+
+The last entry says that z moves as above. If you change one of these properties, change
+or delete its entry.
+"""

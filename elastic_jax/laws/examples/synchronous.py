@@ -16,25 +16,6 @@ from jax import Array
 
 from elastic_jax import base, invariants, routes, stacked
 
-SGD_LIMIT: Mapping[str, Any] = {}
-"""With these arguments of `build`, the variant equals synchronous SGD.
-
-If your method never does, delete this line.
-"""
-
-ROUTE = routes.fresh
-"""How updates reach the views. `train --prove` checks every step against this route.
-
-If your updates travel differently, change or delete this line.
-"""
-
-INVARIANTS = (invariants.optimizer_states("opt_state"),)
-"""Further checks: the optimiser keeps its state, and moves x.
-
-If you change that, delete the entry. `elastic_jax.invariants` has more, for example
-that corrections add up to 0.
-"""
-
 
 class State(NamedTuple):
     """The state between steps. Bytes: P + O.
@@ -124,3 +105,23 @@ def build(
         step_size=step_size,
         optimizer=optimizer,
     )
+
+
+SGD_LIMIT: Mapping[str, Any] = {}
+"""With these arguments of `build`, the variant equals synchronous SGD.
+
+If your method never does, delete this line.
+"""
+
+ROUTE = routes.fresh
+"""How updates reach the views. `train --prove` checks every step against this route.
+
+If your updates travel differently, change or delete this line.
+"""
+
+INVARIANTS = (invariants.optimizer_states("opt_state"),)
+"""Further checks: the optimiser keeps its state, and moves x.
+
+If you change that, delete the entry. `elastic_jax.invariants` has more, for example
+that corrections add up to 0.
+"""

@@ -24,12 +24,12 @@ from elastic_jax._core import checksums, descriptions, layouts
 from elastic_jax._core.descriptions import checksum
 from elastic_jax._core.tracing import or_usual_keys, traced_once
 from elastic_jax._engine import packing
+from elastic_jax._methods.start import init_key
 from elastic_jax._reports import provenance
 from elastic_jax.base import Algorithm, Params, PyTree
 from elastic_jax.data.feeding import Batches
 from elastic_jax.run import _program
 from elastic_jax.run._program import Program
-from elastic_jax.run._start import init_key
 
 VERSIONS = ("jax", "optax")
 """Packages that decide which operations are traced."""

@@ -47,6 +47,7 @@ from elastic_jax._compat.old_checkpoints import are_as_saved, match_format_1_lea
 from elastic_jax._core import arrays, checksums, platforms
 from elastic_jax._core.checksums import is_split as is_split
 from elastic_jax._io import files
+from elastic_jax._methods import declarations
 from elastic_jax.base import PyTree
 from elastic_jax.run._storage.run_folder import NewerFormat
 
@@ -523,7 +524,7 @@ def _compute_added_fields(tree: PyTree, is_found: PyTree) -> tuple[PyTree, PyTre
 
     node = kind._make(values)
     is_found = kind._make(flags)
-    for field, function in getattr(sys.modules[kind.__module__], "ADDED", {}).items():
+    for field, function in declarations.read(sys.modules[kind.__module__]).added.items():
         are_saved = jax.tree.leaves(getattr(is_found, field, ()))
         if are_saved and not any(are_saved):
             node = node._replace(**{field: function(node)})

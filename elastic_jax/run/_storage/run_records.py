@@ -27,6 +27,7 @@ from elastic_jax import base
 from elastic_jax._compat.format_1 import format_1_record
 from elastic_jax._core import closures, descriptions
 from elastic_jax._core.descriptions import as_record
+from elastic_jax._methods import declarations
 from elastic_jax.base import Algorithm, Params, Problem
 from elastic_jax.metrics import Metric
 from elastic_jax.run._storage.optimizer_trials import probe_optimizer
@@ -228,7 +229,7 @@ def _with_default_arguments(algorithm: Algorithm) -> Algorithm | None:
     """
     module = base.module_of(algorithm)
     build = getattr(module, "build", None)
-    old_rules = getattr(module, "CORRECTED", {})
+    old_rules = declarations.read(module).corrected
     try:
         return build(base.oracle_of(algorithm), num_workers=algorithm.num_workers, **old_rules) if build else None
     except (TypeError, ValueError):

@@ -14,8 +14,8 @@ from elastic_jax import base, stacked
 from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax._methods import given
+from elastic_jax._methods.start import init_key
 from elastic_jax.base import Algorithm, PyTree
-from elastic_jax.run._start import init_key
 from proofs_check.implementations.exchanges.recordings import Steps
 from proofs_check.implementations.exchanges.tensors import Tensor, Tensors
 

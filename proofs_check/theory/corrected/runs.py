@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 
 from elastic_jax._core import descriptions
+from elastic_jax._methods import declarations
 from proofs_check import cases, settings, watched
 from proofs_check.claims import Plant, Recording
 from proofs_check.planted import Taken, bug
@@ -37,7 +38,7 @@ def correcting(*, plant: Plant = watched.unchanged, **sizes: Any) -> Iterator[Re
     candidates = (
         (f"{name} ({_label(arguments)})", module, arguments)
         for name, module in settings.variants().items()
-        for arguments in getattr(module, "EXACT", ())
+        for arguments in declarations.read(module).exact
     )
     for setting, module, arguments in cases.subset(candidates, number=3):
         yield run(setting, module.build, plant=plant, **sizes, **arguments)

@@ -26,6 +26,7 @@ from typing import NamedTuple
 import numpy as np
 
 from elastic_jax._core.platforms import float64_on_cpu
+from elastic_jax._methods import declarations
 from proofs_check import cases, claims, record, settings, trajectory, two_samples
 from proofs_check.cases import Case
 from proofs_check.claims import Bug, Bugs, Claim, Recording
@@ -64,7 +65,7 @@ CLAIMS = (
 
 def check() -> list[Check]:
     """Test every registered variant, with linear and non-linear gradients."""
-    limits = {name: getattr(module, "SGD_LIMIT", None) for name, module in settings.variants().items()}
+    limits = {name: declarations.read(module).sgd_limit for name, module in settings.variants().items()}
     names = cases.subset([name for name, limit in limits.items() if limit is not None], number=4)
     checks = [
         result for name in names for case in _run_at_sgd_limit(name) for result in claims.judged(ID, CLAIMS, case)
@@ -89,7 +90,8 @@ def bugs() -> Bugs:
 def _run_at_sgd_limit(name: str) -> Iterator[Recording]:
     """Run a variant with its `SGD_LIMIT` on each of `OBJECTIVES`."""
     module = settings.variants()[name]
-    arguments = {"num_workers": cases.NUM_WORKERS_EXACT, "step_size": cases.STEP_SIZE, **module.SGD_LIMIT}
+    limit = declarations.read(module).sgd_limit or {}
+    arguments = {"num_workers": cases.NUM_WORKERS_EXACT, "step_size": cases.STEP_SIZE, **limit}
     with float64_on_cpu():
         algorithm = module.build(two_samples.oracle, **arguments)
     objectives = {objective: two_samples.objectives()[objective] for objective in OBJECTIVES}

@@ -30,9 +30,10 @@ import optax
 from elastic_jax import base, metrics
 from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax._engine.xla import jit_fast_compile
+from elastic_jax._methods import declarations
 from elastic_jax.laws import settings as problem
 from elastic_jax.laws.cases import Case
-from elastic_jax.routes import _route
+from elastic_jax.routes import _following, _route
 from proofs_check import cases, planted, settings, watched
 from proofs_check.claims import Bug, Bugs, Claim, Plant, Recording
 
@@ -51,12 +52,14 @@ CLAIMS = (
 def tried(*, plant: Plant = watched.unchanged, having: str = "num_workers") -> Iterator[Recording]:
     """Yield a run on noisy quadratics of every variant with a route, and with the argument `having`."""
     modules = settings.variants()
-    names = [name for name, _ in settings.builds(having) if hasattr(modules[name], "ROUTE")]
+    names = [
+        name for name, _ in settings.builds(having) if isinstance(declarations.read(modules[name]).route, _route.Route)
+    ]
     for name in cases.subset(names, number=2):
         arguments = {"optimizer": ADAMW} if "optimizer" in inspect.signature(modules[name].build).parameters else {}
         with float64_on_cpu():
             algorithm = Case(name, modules[name], arguments).build()
-            route = _route.find(algorithm)
+            route = declarations.route_of(algorithm)
             if isinstance(route, str):
                 continue
             distances, bounds = jax.device_get(
@@ -74,10 +77,12 @@ def _scan_distances_and_bounds(algorithm: base.Algorithm, route: _route.Route) -
         state, accounts = carry
         new_state, info = algorithm.step(base.step_key(key, t), state, data)
         moment = metrics.Moment(t, algorithm.global_params(state), None, info, state, None, data, base.step_key(key, t))
-        bounds, accounts = _route.settle(_route.follow(route, _route.arguments_of(algorithm), moment), accounts)
+        bounds, accounts = _following.settle(
+            _following.follow(route, _following.arguments_of(algorithm), moment), accounts
+        )
         return (new_state, accounts), jnp.broadcast_arrays(_route.distances(info.views, moment.params), bounds)
 
-    start = algorithm.init(key, problem.params()), _route.open_accounts(route, algorithm, problem.params())
+    start = algorithm.init(key, problem.params()), _following.open_accounts(route, algorithm, problem.params())
     return jax.lax.scan(advance, start, jnp.arange(NUM_STEPS, dtype=jnp.int32))[1]
 
 

@@ -16,8 +16,9 @@ import pytest
 
 from elastic_jax import algorithms, base, clocks, compressors, drops, links, members, metrics, periods, stacked
 from elastic_jax._engine.xla import jit_fast_compile
+from elastic_jax._methods import declarations
 from elastic_jax.laws.quick_keys import quick_key
-from elastic_jax.routes import _route
+from elastic_jax.routes import _following, _route
 
 N, D, T = 4, 11, 24
 ALL = np.arange(N)
@@ -223,7 +224,7 @@ def _check(build, equations, arguments):
     taken = inspect.signature(build).parameters
     implied = {name: value for name, value in {"clock": CLOCK, "own_optimizers": True}.items() if name in taken}
     algorithm = build(oracle, num_workers=N, **implied | arguments)
-    route = _route.find(algorithm)
+    route = declarations.route_of(algorithm)
     is_followed = isinstance(route, _route.Route) and "optimizer" in arguments  # these cases have most options
     xs, infos, of_route = _run_library(algorithm, route if is_followed else None)
 
@@ -275,7 +276,7 @@ def _run_library(algorithm, route):
         return (new_state, new_x, accounts), (new_x, info._asdict() | {"num_steps": new_state.num_steps}, of_route)
 
     def all_steps(x):
-        start = algorithm.init(KEY, x), x, route and _route.open_accounts(route, algorithm, x)
+        start = algorithm.init(KEY, x), x, route and _following.open_accounts(route, algorithm, x)
         return jax.lax.scan(advance, start, np.arange(T, dtype=np.int32))[1]
 
     xs, infos, of_route = jax.device_get(jit_fast_compile(all_steps)(as_tree(START)))
@@ -285,11 +286,11 @@ def _run_library(algorithm, route):
 
 def _follow_route(route, algorithm, moment, accounts):
     """Return the new accounts; and {field: (its new value, that of the route)} with the route's bounds."""
-    flow = _route.follow(route, _route.arguments_of(algorithm), moment)
+    flow = _following.follow(route, _following.arguments_of(algorithm), moment)
     fields = moment.new_state._asdict() | moment.info._asdict()
     pairs = {name: (fields[name], value) for name, value in {**flow.params, **flow.schedule, **flow.info}.items()}
     pairs |= {name: (stacked.take_rows(fields[name], rows), value) for name, (rows, value) in flow.rows.items()}
     if flow.views is not None:
         pairs["views"] = moment.info.views, flow.views
-    bounds, accounts = _route.settle(flow, accounts)
+    bounds, accounts = _following.settle(flow, accounts)
     return accounts, (pairs, bounds)

@@ -9,6 +9,7 @@ import pytest
 import scipy.optimize
 
 from elastic_jax import algorithms, mixings, topologies
+from elastic_jax._core import hints
 from proofs_check import claims, mixed, settings, two_samples
 from proofs_check.theory.cooperative import anchored_gossip, late_averages, mixing_rate, noise, planted, rows, runs
 from proofs_check.theory.cooperative_rates import heterogeneous, heterogeneous_sharp, instances, linear_speedup, network
@@ -25,7 +26,7 @@ def test_every_constructor_of_mixings_is_tried():
     made = {
         name
         for name, function in vars(mixings).items()
-        if inspect.isfunction(function) and inspect.signature(function).return_annotation == "Mixing"
+        if inspect.isfunction(function) and hints.of_result(function) == (mixings.Mixing,)
         if not name.startswith("_")
     }
     assert {name.partition(",")[0] for name in mixing_rate.MIXINGS} == made - {"check"}
