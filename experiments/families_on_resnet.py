@@ -4,14 +4,18 @@ n workers train a residual network on CIFAR-10 with the usual recipe: batch norm
 weight decay, and a step size that falls to 0 as a cosine. All runs have the same start and equally many gradients, and
 `check_run` checks each of their steps. A method that applies single gradients takes n times the steps, with α/n.
 
+The swarm has all four relaxations of SwarmSGD at once: random partners, local steps, no blocking, and messages on a
+lattice of 8 bits. Two workers step at a time, each with the undivided α and a cosine over its own steps.
+
 Delays act like more momentum. So the methods with delays take the step size and momentum of the best of a few short
 pilots, which are judged on a validation split. The control is DDP with the server's values, which tells the cost of
-the delays from the cost of that choice. All others have the values of the recipe.
+the delays from the cost of that choice. Top 30 % takes the server's values, too. All others have those of the recipe.
 
 Accuracies are those of x, which includes what error feedback holds back. There is one seed, so differences within a
 point mean nothing. Distances are root mean squares of ‖x - v‖, and their bound is that by missed updates, EC:P11.
 """
 
+import itertools
 import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
@@ -48,17 +52,21 @@ CAPTION = (
 DDP = "DDP"
 CONTROL = "DDP control"
 SERVER = "asynchronous server"
+SWARM = "swarm"
+TOP_30 = "top 30 % without"
 SHARED_MEMORY = {"compressor": compressors.top_k(0.1), "reads": reads.ages(4)}
 WITH_DELAYS: Mapping[str, tuple[str, dict[str, Any]]] = {
     SERVER: ("parameter_server_sgd", {}),
     "top 10 % with feedback": ("shared_memory_sgd", SHARED_MEMORY | {"error_feedback": True}),
     "top 10 % without": ("shared_memory_sgd", SHARED_MEMORY),
+    TOP_30: ("shared_memory_sgd", SHARED_MEMORY | {"compressor": compressors.top_k(0.3)}),
 }
 METHODS: Mapping[str, tuple[str, dict[str, Any]]] = {
     DDP: ("ddp", {}),
     "local SGD": ("local_sgd", {"period": 8}),
     "gossip on a ring": ("gossip_sgd", {}),
     "8-bit messages": ("synchronous_sgd", {"compressor": compressors.qsgd(127, scope="chunk"), "error_feedback": True}),
+    SWARM: ("swarm_sgd", {"local_steps": 3, "mode": "non_blocking", "quantizer": compressors.lattice(256)}),
     **WITH_DELAYS,
     CONTROL: ("ddp", {}),
 }
@@ -134,20 +142,22 @@ def build(config: Config, method: str, num_validation: int = 0) -> tuple[base.Pr
     dataset = images.Images(config.dataset, reduce=1).load(num_validation)
     network = images.network(num_workers=n, dataset=dataset, width=config.width, **recipe.problem_arguments(config))
     problem = arrangements.as_vector(network)  # top-k is over the whole model
-    steps_per_round = n if method in WITH_DELAYS else 1
-    num_steps = steps_per_round * round(config.epochs * len(dataset.train_inputs) / (n * config.batch_size))
+    num_rounds = round(config.epochs * len(dataset.train_inputs) / (n * config.batch_size))
+    grads_per_step = 1 if method in WITH_DELAYS else 2 if method == SWARM else n
+    num_steps = n * num_rounds // grads_per_step
+    step_size = config.step_size / n if method in WITH_DELAYS else config.step_size
 
     variant, arguments = METHODS[method]
     # a server's optimiser counts every gradient, and a worker's only its own
-    num_updates = num_steps if method == SERVER else num_steps // steps_per_round
-    optimizer = optax.sgd(optax.cosine_decay_schedule(config.step_size / steps_per_round, num_updates), config.momentum)
+    num_updates = num_steps if method == SERVER else num_rounds
+    optimizer = optax.sgd(optax.cosine_decay_schedule(step_size, num_updates), config.momentum)
     algorithm = algorithms.variant(variant).build(problem.oracle, num_workers=n, optimizer=optimizer, **arguments)
     return problem, algorithm, num_steps
 
 
 def tune(config: Config, method: str, run_dir: Path, name: str) -> Config:
     """Return the configuration with the step size and momentum of a method."""
-    if method == CONTROL:
+    if method in (CONTROL, TOP_30):
         return tune(config, SERVER, run_dir, "asynchronous_server")
     if method not in WITH_DELAYS:
         return config
@@ -223,20 +233,27 @@ def claims(results: Results, config: Config) -> Iterator[Claim]:
 def plot(results: Results, _: Config) -> Figure:
     """Draw the final accuracy against the traffic, and each run's distance against its bound by missed updates."""
     figure, (left, right) = figures.flat_panels(2, height=3.0)
+    colors = dict(zip(results.by("step_size", "momentum"), itertools.cycle(figures.COLORS)))
+    for (step_size, momentum), color in colors.items():
+        left.plot([], [], "o", color=color, label=f"α = {step_size:g}, momentum {momentum:g}")
+
+    def color_of(row: Result) -> str:
+        return colors[row["step_size"], row["momentum"]]
+
     for row in results:
         point = row["gigabytes"][0, -1], row["accuracy"]
         offset = -11 if row["method"] == CONTROL else 5
-        left.plot(*point, "o", color=figures.COLORS[0])
+        left.plot(*point, "o", color=color_of(row))
         left.annotate(row["method"], point, (0, offset), textcoords="offset points", ha="center", size="small")
     left.set(xlabel="gigabytes sent by all workers", ylabel="final test accuracy (%), one seed", xscale="log")
     left.margins(0.3, 0.12)
     figures.plain_decades(left, which="x")
     names = [terms.display_text(row["method"]) for row in results]
     right.barh(names, results["bound in updates"], color="0.85", label="bound by missed updates")
-    right.barh(names, results["distance in updates"], 0.4, color=figures.COLORS[0], label="measured")
+    right.barh(names, results["distance in updates"], 0.4, color=list(map(color_of, results)))
     right.set_xlabel("distance ‖x − v‖, in updates")
     right.invert_yaxis()
-    figures.legend(figure, [right], columns=2)
+    figures.legend(figure, [left, right], columns=3)
     return figure
 
 

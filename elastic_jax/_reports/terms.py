@@ -17,7 +17,7 @@ TERMS = {
     r"(?<!modes )(?<!all )alike": "i.i.d.",
     r"hardest gradients that was found": "hardest gradients found",
     r"noise of (two|three)(?! workers)": r"noise of \1 workers",
-    r"top 10 % without(?! error| feedback)": "top 10 % without feedback",
+    r"(top [13]0 % without)(?! error| feedback)": r"\1 feedback",
     r"all heard": "full participation",
     r"stand-ins": "substituted gradients",
     r"different data": "non-IID data",

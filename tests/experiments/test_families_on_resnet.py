@@ -33,7 +33,8 @@ def test_all_methods_have_equal_gradients_of_equal_weight_and_a_whole_schedule(m
     variant, arguments = script.METHODS[method]
     build = partial(algorithms.variant(variant).build, problem.oracle, num_workers=4, **arguments)
     num_updates = run.num_updates(build, problem.init(jax.random.key(0)), problem.data, num_steps=num_steps)
-    assert schedules == [(0.02 * num_active / 4, num_updates)]
+    is_swarm = method == script.SWARM  # a worker's step moves x by α/n times its gradient
+    assert schedules == [(0.02 if is_swarm else 0.02 * num_active / 4, num_updates)]
 
 
 def test_pilots_choose_by_held_out_training_images(tmp_path, monkeypatch):
@@ -48,7 +49,8 @@ def test_pilots_choose_by_held_out_training_images(tmp_path, monkeypatch):
     assert script.tune(config, script.DDP, tmp_path, "b") == config
 
 
-def test_the_control_takes_the_values_of_the_server_from_its_pilots(tmp_path, monkeypatch):
+@pytest.mark.parametrize("taker", [script.CONTROL, script.TOP_30])
+def test_a_run_takes_the_values_of_the_server_from_its_pilots(taker, tmp_path, monkeypatch):
     pilots = []
 
     def build(pilot, method, _):
@@ -58,7 +60,7 @@ def test_the_control_takes_the_values_of_the_server_from_its_pilots(tmp_path, mo
     monkeypatch.setattr(script, "build", build)
     monkeypatch.setattr(script.runs, "of_one", lambda *_, **__: SimpleNamespace(params=None))
     monkeypatch.setattr(script, "train", lambda config, _: {"accuracy": 50.0, "step_size": config.step_size})
-    config = replace(CONFIG, methods=(script.CONTROL, script.SERVER, script.DDP), pilots=((1.0, 0.1), (2.0, 0.7)))
+    config = replace(CONFIG, methods=(taker, script.SERVER, script.DDP), pilots=((1.0, 0.1), (2.0, 0.7)))
     assert script.measure(config, tmp_path)["step_size"].tolist() == [2.0, 2.0, 0.02]
     assert pilots == [script.SERVER] * 2
 
