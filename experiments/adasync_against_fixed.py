@@ -6,10 +6,12 @@ of gradients per update, or with a K that follows the loss (`schedules.growing`)
 AdaSync starts from the K of `starts` that is best on a validation split and separate seeds. All runs have the same
 start; their mini-batches and compute times differ, since each method draws them in another order.
 
-The model is a convolutional network, with plain SGD. Size `small` uses Fashion-MNIST, whose loss falls fast enough for
-K to double in a few epochs; size `paper` uses CIFAR-10. 8 workers, mini-batches of 32, the step size of 0.12 and the
-comparison with K = 2, 4 and 8 are the paper's according to a reader who implemented it. Its abstract, which was read,
-claims a better trade-off between error and run time; we measure that by the mean accuracy over time.
+The model is a convolutional network on CIFAR-10, with plain SGD. 8 workers, mini-batches of 32, the step size of 0.12
+and the comparison with K = 2, 4 and 8 are the paper's according to a reader who implemented it. Its abstract, which was
+read, claims a better trade-off between error and run time; we measure that by the means over time.
+
+The length of size `small` comes from a pilot with another seed and fixed K alone. It is the first multiple of 1,000 s
+in whose last quarter K = 4 or 8 has a lower mean training loss than K = 1 and 2, with both ways of waiting.
 """
 
 import itertools
@@ -118,22 +120,21 @@ SIZES: Mapping[str, Config] = {
         num_times=12,
         num_seeds=3,
     ),
-    "small": replace(
-        EARLIER_SMALL,
-        dataset="fashion_mnist",
-        num_examples=60_000,
+    "small": Config(
+        reduce=1,
+        num_examples=50_000,
         num_test=10_000,
-        fixed=(1, 2, 3, 4, 8),
+        channels=(8, 16, 32),
+        batch_size=32,
+        step_size=0.12,
         clocks=("exponential",),
-        window=30.0,
-        horizon=900.0,
-        first=50.0,
-        num_times=16,
-        num_seeds=20,
-        seed=100,
-        starts=(2, 4),
+        horizon=8000.0,
+        first=100.0,
+        num_times=20,
+        seed=200,
+        starts=(1, 2, 4),
         num_validation=5000,
-        num_measured=2048,
+        num_measured=5000,
     ),
     "paper": Config(
         reduce=1,
