@@ -1,6 +1,6 @@
 """Is AdaSync, which waits for more gradients as the loss falls, always as good as the best fixed K?
 
-Test accuracy against simulated seconds for AdaSync, arXiv 2003.10579 (second hand). Compute times are exponential with
+Loss and test error over simulated time for AdaSync, arXiv 2003.10579 (second hand). Compute times are exponential with
 a mean of 1 s; size `paper` adds the same plus 1 s, and Pareto times with shape 2. 8 workers train with a fixed number K
 of gradients per update, or with a K that follows the loss (`schedules.growing`), which is measured once per window.
 AdaSync starts from the K of `starts` that is best on a validation split and separate seeds. All runs have the same
@@ -51,6 +51,8 @@ WAITING = {"k_sync": "K-sync", "k_async": "K-async"}
 ADASYNC = "AdaSync"
 COMPARED = (2, 4, 8)
 """Fixed K that the paper compares with, according to a reader."""
+SMALL_K = (1, 2)
+"""A run has reached the error floor of these K if a larger one has overtaken them."""
 
 
 @dataclass(frozen=True)
@@ -235,10 +237,15 @@ def trainer(
     return lambda key: train(runs.start(problem, config.seed), key)._asdict()
 
 
+def mean_over_time(curves: np.ndarray, config: Config) -> np.ndarray:
+    """Return the mean from the first measurement to the end, in which each second counts equally: [..., m] -> [...]."""
+    middles = (curves[..., 1:-1] + curves[..., 2:]) / 2
+    return np.asarray(np.average(middles, axis=-1, weights=np.diff(times_of(config)[1:])))
+
+
 def over_time(accuracies: np.ndarray, config: Config) -> np.ndarray:
-    """Return the mean accuracy from the first measurement to the end, in per cent: [..., m] -> [...]."""
-    middles = (accuracies[..., 1:-1] + accuracies[..., 2:]) / 2
-    return np.asarray(100 * np.average(middles, axis=-1, weights=np.diff(times_of(config)[1:])))
+    """Return the mean accuracy over time, in per cent: [..., m] -> [...]."""
+    return 100 * mean_over_time(accuracies, config)
 
 
 def gains(own: Results, fixed: tuple[int, ...], config: Config) -> np.ndarray:
@@ -248,7 +255,10 @@ def gains(own: Results, fixed: tuple[int, ...], config: Config) -> np.ndarray:
 
 @listed
 def claims(results: Results, config: Config) -> Iterator[Claim]:
-    """Judge that AdaSync beats each K of `COMPARED`, is within a point of every fixed K, and increases K."""
+    """Judge that AdaSync beats each K of `COMPARED`, is within a point of every fixed K, and increases K.
+
+    A further claim says that the runs are long enough: a larger K ends with a lower loss than each of `SMALL_K`.
+    """
     for (clock, waiting), rows in results.groups("clock", "waiting"):
         name = f"{WAITING[waiting]}, {TITLES[clock]}"
         adasync = rows.only(K=ADASYNC)
@@ -258,6 +268,13 @@ def claims(results: Results, config: Config) -> Iterator[Claim]:
         yield claim(among, gains(rows, COMPARED, config), between(0, None), compared, source=PAPER)
         yield claim(f"{text}; the best K", gains(rows, config.fixed, config), between(-POINT, None), config.fixed)
         yield claim(f"{name}: final K", adasync["awaited"][:, -1], above(adasync["start"]))
+        excess = mean_over_time(adasync["loss"][:, None] - rows.where(K=COMPARED)["loss"], config)
+        yield claim(among.replace("accuracy", "training loss"), excess, between(None, 0), compared, source=PAPER)
+        small, large = rows.where(K=SMALL_K), rows.without(K=(*SMALL_K, ADASYNC))
+        if small and large:
+            best = min(large, key=lambda row: row["loss"][:, -1].mean())
+            text = f"{name}: final training loss of K = {{}} minus that of {label(best)}"
+            yield claim(text, small["loss"][..., -1] - best["loss"][:, -1:], above(0), small["K"])
     baseline = results.where(K=max(config.fixed)).rows[0]
     yield baselines.claim_learnt(label(baseline), 100 * baseline["accuracy"][:, -1], None)
 
@@ -271,6 +288,7 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
             "last K": row["awaited"][:, -1].mean(),
             "gradients": row["gradients"][:, -1].mean(),
             "final training loss": row["loss"][:, -1],
+            "mean loss over time": mean_over_time(row["loss"], config),
             "final accuracy": 100 * row["accuracy"][:, -1],
             "mean accuracy over time": over_time(row["accuracy"], config),
         }
@@ -286,18 +304,20 @@ def label(row: Result) -> str:
 
 
 def plot(results: Results, config: Config) -> Figure:
-    """Draw test accuracy against time, and what AdaSync gains over each fixed K: a row for each clock and server."""
+    """Draw training loss and test error over time, and what AdaSync gains: a row for each clock and server."""
     groups = results.by("clock", "waiting")
-    figure, axes = figures.panels(len(groups), 2, height=1.8 * len(groups) + 0.6, sharex="col")
-    for (left, right), ((clock, waiting), rows) in zip(axes, groups.items(), strict=True):
+    figure, axes = figures.panels(len(groups), 3, height=1.8 * len(groups) + 0.6, sharex="col")
+    for (left, middle, right), ((clock, waiting), rows) in zip(axes, groups.items(), strict=True):
         looks = [*figures.CURVES[: len(config.fixed)], {"color": "black", "marker": "o"}]  # the last is AdaSync
         for row, look in zip(rows, looks, strict=True):
-            band = bands.of_accuracy(100 * row["accuracy"][:, 1:])
-            figures.draw(left, row["seconds"][0, 1:], band, label=label(row), **look)
-        left.set(title=f"{WAITING[waiting]}, {TITLES[clock]}", xlabel="simulated seconds", ylabel="test accuracy (%)")
+            seconds = row["seconds"][0, 1:]
+            figures.draw(left, seconds, bands.of_mean(row["loss"][:, 1:]), label=label(row), **look)
+            figures.draw(middle, seconds, bands.of_accuracy(100 * (1 - row["accuracy"][:, 1:])), **look)
+        left.set(title=f"{WAITING[waiting]}, {TITLES[clock]}", xlabel="simulated seconds", ylabel="training loss")
+        middle.set(xlabel="simulated seconds", ylabel="test error (%)")
         names = map(label, rows.rows[:-1])
         colors = [look["color"] for look in looks[:-1]]
-        text = "mean accuracy, AdaSync minus fixed K (points)"
+        text = "mean accuracy, AdaSync\nminus fixed K (points)"
         panels.differences(right, gains(rows, config.fixed, config), names, text, color=colors)
     figures.legend(figure, axes, columns=len(config.fixed) + 2)
     return figure
