@@ -17,7 +17,7 @@ in whose last quarter K = 4 or 8 has a lower mean training loss than K = 1 and 2
 import itertools
 import math
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import cache, partial
 from pathlib import Path
 
