@@ -265,16 +265,36 @@ def claims(results: Results, config: Config) -> Iterator[Claim]:
         text = f"{name}: accuracy of AdaSync minus that of K = {{}}, mean over times"
         compared = rows.where(K=COMPARED)["K"]
         among = f"{text}; the best of {', '.join(map(str, compared))}"
-        yield claim(among, gains(rows, COMPARED, config), between(0, None), compared, source=PAPER)
-        yield claim(f"{text}; the best K", gains(rows, config.fixed, config), between(-POINT, None), config.fixed)
-        yield claim(f"{name}: final K", adasync["awaited"][:, -1], above(adasync["start"]))
+        yield claim(
+            among,
+            gains(rows, COMPARED, config),
+            between(0, None),
+            compared,
+            source=PAPER,
+            id="accuracy_against_compared",
+        )
+        yield claim(
+            f"{text}; the best K",
+            gains(rows, config.fixed, config),
+            between(-POINT, None),
+            config.fixed,
+            id="accuracy_against_all",
+        )
+        yield claim(f"{name}: final K", adasync["awaited"][:, -1], above(adasync["start"]), id="k_grows")
         excess = mean_over_time(adasync["loss"][:, None] - rows.where(K=COMPARED)["loss"], config)
-        yield claim(among.replace("accuracy", "training loss"), excess, between(None, 0), compared, source=PAPER)
+        yield claim(
+            among.replace("accuracy", "training loss"),
+            excess,
+            between(None, 0),
+            compared,
+            source=PAPER,
+            id="loss_against_compared",
+        )
         small, large = rows.where(K=SMALL_K), rows.without(K=(*SMALL_K, ADASYNC))
         if small and large:
             best = min(large, key=lambda row: row["loss"][:, -1].mean())
             text = f"{name}: final training loss of K = {{}} minus that of {label(best)}"
-            yield claim(text, small["loss"][..., -1] - best["loss"][:, -1:], above(0), small["K"])
+            yield claim(text, small["loss"][..., -1] - best["loss"][:, -1:], above(0), small["K"], id="floor_reached")
     baseline = results.where(K=max(config.fixed)).rows[0]
     yield baselines.claim_learnt(label(baseline), 100 * baseline["accuracy"][:, -1], None)
 

@@ -220,13 +220,13 @@ def claims(results: Results, config: Config) -> Iterator[Claim]:
         times = [time_of(row, config) for row in rows]
         fastest = int(np.argmin([float(time.middle) for time in times]))
         text = f"{clock}: seconds of the fastest, {rows['method'][fastest]}"
-        yield claim(text, times[fastest], below(config.horizon))
+        yield claim(text, times[fastest], below(config.horizon), id="target_reached")
         compared = rows.where(method=COMPARED)
         for row in compared:
             losses = Results([row, rows.only(method=PLAIN)])["loss"]
             ratio = bands.of_time(partial(time_ratio, config=config), losses, bands.simultaneous(len(compared)))
             text = f"{clock}: seconds of {row['method']} / {PLAIN}"
-            yield claim(text, ratio, at_most(1 + NEAR, "middle"))
+            yield claim(text, ratio, at_most(1 + NEAR, "middle"), id="time_against_plain")
 
 
 def table(results: Results, config: Config) -> list[tables.Titled]:

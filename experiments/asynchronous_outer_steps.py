@@ -216,36 +216,63 @@ class Comparison(NamedTuple):
     first: str
     second: str
     rule: Rule
+    id: str
+    """The id of its claim."""
 
     def gain(self, results: Results) -> np.ndarray:
         """Return the loss of the first minus that of the second, [S]: > 0 if the second is better."""
         return results.only(name=self.first)["loss"] - results.only(name=self.second)["loss"]
 
 
+NO_GAIN = at_most(0, "low")
 COMPARISONS = (
-    Comparison("published weights: asynchronous, not synchronous", "synchronous", "asynchronous", above(0)),
-    Comparison("synchronous: ε = 2, not 1", "synchronous", "synchronous, ε = 2", above(0)),
-    Comparison("ε = 1: asynchronous, not synchronous", "synchronous", "asynchronous, ε = 1", at_most(0, "low")),
-    Comparison("ε = 2: asynchronous, not synchronous", "synchronous, ε = 2", "asynchronous", at_most(0, "low")),
-    Comparison("ε = 4: asynchronous, not synchronous", "synchronous, ε = 4", "asynchronous, ε = 4", at_most(0, "low")),
     Comparison(
-        "ε = 2: one job after the other, not synchronous", "synchronous, ε = 2", "one after the other", above(0)
+        "published weights: asynchronous, not synchronous", "synchronous", "asynchronous", above(0), "published_weights"
+    ),
+    Comparison("synchronous: ε = 2, not 1", "synchronous", "synchronous, ε = 2", above(0), "larger_outer_step"),
+    Comparison(
+        "ε = 1: asynchronous, not synchronous", "synchronous", "asynchronous, ε = 1", NO_GAIN, "does_not_end_lower"
     ),
     Comparison(
-        "ε = 2: asynchronous, not one job after the other", "one after the other", "asynchronous", at_most(0, "low")
+        "ε = 2: asynchronous, not synchronous", "synchronous, ε = 2", "asynchronous", NO_GAIN, "does_not_end_lower"
     ),
-    Comparison("asynchronous: fewer steps on slow workers", "asynchronous", "asynchronous, steps by speed", above(0)),
+    Comparison(
+        "ε = 4: asynchronous, not synchronous",
+        "synchronous, ε = 4",
+        "asynchronous, ε = 4",
+        NO_GAIN,
+        "does_not_end_lower",
+    ),
+    Comparison(
+        "ε = 2: one job after the other, not synchronous",
+        "synchronous, ε = 2",
+        "one after the other",
+        above(0),
+        "newest_start",
+    ),
+    Comparison(
+        "ε = 2: asynchronous, not one job after the other", "one after the other", "asynchronous", NO_GAIN, "staleness"
+    ),
+    Comparison(
+        "asynchronous: fewer steps on slow workers",
+        "asynchronous",
+        "asynchronous, steps by speed",
+        above(0),
+        "fewer_steps",
+    ),
     Comparison(
         "constant inner rate: asynchronous, not synchronous",
         "synchronous, constant rate",
         "asynchronous, constant rate",
         above(0),
+        "ends_lower",
     ),
     Comparison(
         "10 × inner rate: asynchronous, not synchronous",
         "synchronous, 10 × rate",
         "asynchronous, 10 × rate",
-        at_most(0, "low"),
+        NO_GAIN,
+        "does_not_end_lower",
     ),
 )
 
@@ -260,9 +287,11 @@ def compared(results: Results) -> list[Comparison]:
 def claims(results: Results, _: Config) -> Iterator[Claim]:
     """Judge each comparison, and that updates of different workers are nearly orthogonal."""
     for comparison in compared(results):
-        yield claim(f"decrease of the loss, {comparison.text}", comparison.gain(results), comparison.rule)
+        yield claim(
+            f"decrease of the loss, {comparison.text}", comparison.gain(results), comparison.rule, id=comparison.id
+        )
     cosine = results.only(name="synchronous")["update_cosine"]
-    yield claim("cosine between two workers' changes", cosine, below(0.2))
+    yield claim("cosine between two workers' changes", cosine, below(0.2), id="orthogonal")
 
 
 def table(results: Results, config: Config) -> list[tables.Titled]:

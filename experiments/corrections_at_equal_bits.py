@@ -213,11 +213,12 @@ def claims(results: Results, config: Config) -> Iterator[Claim]:
     alpha = config.alphas[0]
     for budget, title in BUDGETS.items():
         rows = results.where(examples=batch_size, alpha=alpha, budget=budget)
+        claim_id = "equal_bits" if budget == BITS else "equal_time"
         for corrected, plain in pairs:
             gaps = rows.only(method=plain)["gap"], rows.only(method=corrected)["gap"]
             ratio = ratios.of_means(*gaps, bands.simultaneous(len(pairs)))
             text = f"{title}, Dirichlet {alpha:g}, {batch_size} examples: gap of {plain} / {corrected}"
-            yield claim(text, ratio, above(1).simultaneous).unless_ended(np.isnan(gaps))
+            yield claim(text, ratio, above(1).simultaneous, id=claim_id).unless_ended(np.isnan(gaps))
 
 
 def table(results: Results, config: Config) -> list[tables.Titled]:

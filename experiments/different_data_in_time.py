@@ -250,7 +250,9 @@ def claims(results: Results, config: Config) -> Iterator[Claim]:
         text = f"quadratics, {method}: largest stable step size, {last:g} / {first:g} times slower"
         expected, holds = ("< 0.1", ratio < 0.1) if method == IA2 else ("1, within 5 %", abs(ratio - 1) <= 0.05)
         if last > first:
-            yield Claim.exact(text, expected, ratio, holds=holds)
+            yield Claim.exact(
+                text, expected, ratio, holds=holds, id="step_size_shrinks" if method == IA2 else "step_size_stays"
+            )
 
     slowest = results.where(what=GAP, slowdown=config.trained[-1])
     for contrast, rows in slowest.groups("contrast"):
@@ -259,14 +261,17 @@ def claims(results: Results, config: Config) -> Iterator[Claim]:
         closest = rows.where(method=IA2)
         steady = rows.where(method=STEADY)
         ratio = typical(plain["gap"] / rows.where(method=RINGLEADER)["gap"])
-        yield from claim_each(f"{prefix} {{}} / {RINGLEADER}", ratio, above(1), plain["method"])
+        yield from claim_each(
+            f"{prefix} {{}} / {RINGLEADER}", ratio, above(1), plain["method"], id="ringleader_against_plain"
+        )
         ratio = typical(steady["gap"] / closest["gap"])
-        yield from claim_each(f"{prefix} {{}} / {IA2}", ratio, above(1) if contrast == 1 else SIMILAR, steady["method"])
+        rule, claim_id = (above(1), "ia2_leads") if contrast == 1 else (SIMILAR, "small_lead")
+        yield from claim_each(f"{prefix} {{}} / {IA2}", ratio, rule, steady["method"], id=claim_id)
         if len(config.trained) > 1:
-            for group, rule in ((closest, above(1)), (steady, SIMILAR)):
+            for group, rule, claim_id in ((closest, above(1), "needs_tuning"), (steady, SIMILAR, "needs_no_tuning")):
                 ratio = typical(group["first_gap"] / group["gap"])
                 text = f"{prefix} {{}} with the best α for {config.trained[0]:g} times slower / with its best"
-                yield from claim_each(text, ratio, rule, group["method"])
+                yield from claim_each(text, ratio, rule, group["method"], id=claim_id)
 
 
 def table(results: Results, config: Config) -> list[tables.Titled]:

@@ -215,11 +215,11 @@ def factor_between_families(results: Results, predictor: str) -> float:
 def claims(results: Results, _: Config) -> Iterator[Claim]:
     """Judge for each optimiser whether α²B² and C rank the settings, and whether C estimates the excess."""
     for optimizer, rows in finite(results).groups("optimiser"):
-        for name in PREDICTORS:
+        for name, claim_id in zip(PREDICTORS, ("distance_ranks", "curvature_ranks"), strict=True):
             text = f"{optimizer}: rank correlation of {name} with the excess"
-            yield Claim.compare(text, correlation(rows, name), ">=", LEAST_CORRELATION)
+            yield Claim.compare(text, correlation(rows, name), ">=", LEAST_CORRELATION, id=claim_id)
         text = f"{optimizer}: share of harmful settings in which C is within a factor of {FACTOR:g}"
-        yield Claim.compare(text, share_within_factor(rows), ">=", LEAST_SHARE)
+        yield Claim.compare(text, share_within_factor(rows), ">=", LEAST_SHARE, id="curvature_estimates")
 
 
 def table(results: Results, config: Config) -> list[tables.Titled]:

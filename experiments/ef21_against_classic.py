@@ -120,12 +120,16 @@ def compared(results: Results, config: Config) -> list[tuple[str, float, np.ndar
 @listed
 def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge that only EF21 reaches the goal, and that the published run could be one of ours."""
-    for row, (start, choose, rule) in zip(results, (("worst", max, below), ("best", min, above)), strict=True):
+    expectations = ("worst", max, below, "ef21_converges"), ("best", min, above, "classic_stalls")
+    for row, (start, choose, rule, claim_id) in zip(results, expectations, strict=True):
         least = float(choose(row["grad_norm_sq"].min(axis=1)))
-        yield claim(f"{row['method']}: least ‖∇f‖² from the {start} start", least, rule(GOAL), source=PAPER)
-    for name, theirs, ours in compared(results, config):
+        yield claim(
+            f"{row['method']}: least ‖∇f‖² from the {start} start", least, rule(GOAL), source=PAPER, id=claim_id
+        )
+    ids = "published_bits", "published_floor"
+    for (name, theirs, ours), claim_id in zip(compared(results, config), ids, strict=True):
         if np.isfinite(theirs):
-            yield regressions.claim_spread(f"{name}: ours / published", ours, theirs)
+            yield regressions.claim_spread(f"{name}: ours / published", ours, theirs, id=claim_id)
 
 
 def table(results: Results, config: Config) -> list[tables.Titled]:

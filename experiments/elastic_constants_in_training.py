@@ -225,12 +225,12 @@ def claims(results: Results, _: Config) -> Iterator[Claim]:
     for row in relaxed:
         name = row["relaxation"]
         band = bands.of_positive(least_growth, quarters(row))
-        rule = above(GROWTH) if row["grows"] else at_most(GROWTH, "low")
-        yield claim(f"{name}: growth of B or of B / M, the smaller", band, rule)
+        rule, claim_id = (above(GROWTH), "grows") if row["grows"] else (at_most(GROWTH, "low"), "does_not_grow")
+        yield claim(f"{name}: growth of B or of B / M, the smaller", band, rule, id=claim_id)
         if row["declared"] is not None and not row["grows"]:
             ratio = bands.of_root_mean(row["ratio_sq"], level)
             source = OURS if name.startswith("drops sent again") else PAPER  # EC:E5' was derived here
-            yield claim(f"{name}: largest B_t / declared", ratio, at_most(1, "low"), source=source)
+            yield claim(f"{name}: largest B_t / declared", ratio, at_most(1, "low"), source=source, id="within_bound")
 
 
 def table(results: Results, config: Config) -> list[tables.Titled]:

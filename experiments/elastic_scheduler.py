@@ -303,11 +303,11 @@ def claims(results: Results, config: Config) -> Iterator[Claim]:
     rho = min(config.ratios, key=lambda ratio: abs(np.log(ratio)))
     time = f"time_{rho:g}"
     text = "{}: test accuracy minus that of the control"
-    yield from claim_each(text, gains, between(-POINT, POINT), names, source=PAPER)
-    for kind, source in ((PLAIN, PAPER), (CROSSED, OURS)):
+    yield from claim_each(text, gains, between(-POINT, POINT), names, source=PAPER, id="accuracy")
+    for kind, source, claim_id in ((PLAIN, PAPER, "time_against_plain"), (CROSSED, OURS, "time_against_order")):
         text = f"{{}}: time of an iteration at ρ = {rho:g} / that of {kind}"
         yield from claim_each(
-            text, schedulers[time] / results.only(kind=kind)[time], between(None, 1), names, source=source
+            text, schedulers[time] / results.only(kind=kind)[time], between(None, 1), names, source=source, id=claim_id
         )
     control = results.only(kind=KINDS[0], share=1.0)
     yield baselines.claim_learnt("control", 100 * control["test_accuracy"], config.published_accuracy)

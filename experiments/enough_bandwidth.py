@@ -173,7 +173,7 @@ def claims(results: Results, _: Config) -> Iterator[Claim]:
     for (paper, method), rows in results.groups("paper", "method"):
         farthest = int(np.abs(cells_apart(rows)).max())
         text = f"{paper}: {method}, {len(rows)} values, tried bandwidths between ours and the published one"
-        yield Claim.compare(text, farthest, "<=", 1, source=PAPER)
+        yield Claim.compare(text, farthest, "<=", 1, source=PAPER, id="published")
 
 
 def table(results: Results, _: Config) -> list[tables.Titled]:

@@ -197,15 +197,15 @@ def claims(results: Results, config: Config) -> Iterator[Claim]:
         faster, slower = at(results, pair, "excess", early)[:, :, 0]
         text = f"f after {config.early:g} s: {pair[1]} minus {pair[0]}"
         has_ended = [curves.ends_before(row["seconds"], early) for row in results.where(way=pair)]
-        yield claim(text, slower - faster, above(0), source=PAPER).unless_ended(has_ended)
+        yield claim(text, slower - faster, above(0), source=PAPER, id="early_order").unless_ended(has_ended)
     for pair in config.settled:
         floors = at(results, pair, "excess", late).mean(axis=2)
         text = f"f - f*, mean over the end: {pair[0]} / {pair[1]}"
-        yield claim(text, ratios.of_means(*floors), above(1)).unless_ended(is_short)
+        yield claim(text, ratios.of_means(*floors), above(1), id="late_order").unless_ended(is_short)
     for pair in config.settled:
         higher, lower = 100 * at(results, pair, "test_error", late).mean(axis=2)
         text = f"test error (%), mean over the end: {pair[0]} minus {pair[1]}"
-        yield claim(text, higher - lower, above(0)).unless_ended(is_short)
+        yield claim(text, higher - lower, above(0), id="late_order").unless_ended(is_short)
 
     for pair in ((SYNC, ASYNC), (K_BATCH, ASYNC)):
         yield time_claim(results, config, *pair)
@@ -213,7 +213,7 @@ def claims(results: Results, config: Config) -> Iterator[Claim]:
         text = f"seconds until the loss of {pair[1]} stays below that of {pair[0]}"
         excess = at(results, pair, "excess", times).swapaxes(0, 1)
         overtaken = bands.of_time(partial(training_in_time.overtaking, times=times), excess)
-        yield claim(text, overtaken, above(config.early)).unless_ended(config.early > late[-1])
+        yield claim(text, overtaken, above(config.early), id="overtaking").unless_ended(config.early > late[-1])
     if config.dataset == "mnist":
         for number, ways in PUBLISHED.items():
             for way in ways:
@@ -235,7 +235,9 @@ def time_claim(results: Results, config: Config, slower: str, faster: str) -> Cl
     expected = expected_seconds(config, slower) / expected_seconds(config, faster)
     text = f"seconds to losses of {config.goals[0]:g} to {config.goals[-1]:g}: {slower} / {faster}"
     source = PAPER if (slower, faster) == (K_ASYNC, K_BATCH) else OURS
-    return claim(text, band, near(expected, TOLERANCE * expected), source=source).unless_ended(has_ended)
+    return claim(text, band, near(expected, TOLERANCE * expected), source=source, id="time_to_loss").unless_ended(
+        has_ended
+    )
 
 
 def same_claim(results: Results) -> Claim:
@@ -247,7 +249,12 @@ def same_claim(results: Results) -> Claim:
         curves.at(np.log(row["updates"][:, 1:]), np.log(row["excess"][:, 1:]), log_steps) for row in (k_batch, k_async)
     ]
     text = f"f - f* after equally many updates: {K_BATCH} / {K_ASYNC}, geometric mean over updates"
-    return claim(text, bands.of_positive(_geometric_mean_ratio, np.exp(np.stack(log_excess, axis=1))), near(1, SAME))
+    return claim(
+        text,
+        bands.of_positive(_geometric_mean_ratio, np.exp(np.stack(log_excess, axis=1))),
+        near(1, SAME),
+        id="progress_per_update",
+    )
 
 
 def _geometric_mean_ratio(means: np.ndarray) -> float:

@@ -363,14 +363,20 @@ def claims(results: Results, config: Config) -> Iterator[Claim]:
     gains = bands.of_mean(100 * advantage(late, "test_accuracy"), bands.simultaneous(len(late) // 2))
     least = int(gains.high.argmin())
     text = f"CNN: smallest advantage of error feedback in points of accuracy, at {names(late)[least]}"
-    yield claim(text, pick(gains, least), between(None, POINT).simultaneous, source=PAPER)
+    yield claim(text, pick(gains, least), between(None, POINT).simultaneous, source=PAPER, id="smallest_gain")
     sparse_rows = sparse_rows.where(fraction=min(config.sparse))
     text = "CNN, {}: advantage of error feedback in points of accuracy"
-    yield from claim_each(text, 100 * advantage(sparse_rows, "test_accuracy"), between(POINT, None), names(sparse_rows))
+    yield from claim_each(
+        text,
+        100 * advantage(sparse_rows, "test_accuracy"),
+        between(POINT, None),
+        names(sparse_rows),
+        id="gain_at_high_compression",
+    )
     if convex := results.where(problem=CONVEX):
         factors = ratios.geometric(advantage(convex), bands.simultaneous(len(convex) // 2))
         text = "regression: f − f* without / with error feedback, least at {}"
-        yield claim(text, factors, between(1, None), names(convex))
+        yield claim(text, factors, between(1, None), names(convex), id="regression")
     control = results.rows[0]
     name = f"CNN, {names(results)[0]}, without error feedback"
     yield baselines.claim_learnt(name, 100 * control["test_accuracy"], config.published_accuracy)

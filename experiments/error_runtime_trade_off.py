@@ -303,14 +303,16 @@ def claims(results: Results, config: Config) -> Iterator[Claim]:
         for place, name in PLACES.items():
             ratio = exact[place] / exact[f"expected_{place}"]
             text = f"{family}, quadratic: loss {name} / expected, farthest from 1"
-            yield claim(text, ratio.reshape(len(ratio), -1), near(1, TOLERANCE))
+            yield claim(text, ratio.reshape(len(ratio), -1), near(1, TOLERANCE), id="exact_curve")
         for rho, pairs in crossed.where(problem="quadratic", family=family).groups("ρ"):
             known = [row for row in pairs if 0 < row["expected"] < np.inf]
             if known:
                 ends = np.transpose([np.divide(row["seconds"], row["expected"]) for row in known])
                 names = [row[""].partition(", ")[2] for row in known]
                 text = f"{family}, quadratic, ρ = {rho:g}: crossing / expected, farthest from 1, of {{}}"
-                yield claim(text, bands.Band(*ends), near(1, CLOSE)._replace(strain=_abs_log_ratio), names)
+                yield claim(
+                    text, bands.Band(*ends), near(1, CLOSE)._replace(strain=_abs_log_ratio), names, id="crossing"
+                )
         if config.model != VGG:
             yield from network_claims(results.where(problem="network", family=family, ρ=max(config.ratios)))
     yield from cooperative_figures.claims(results.where(problem=VGG))
@@ -331,8 +333,8 @@ def network_claims(own: Results) -> list[Claim]:
     ends = f"τ = {last['period']} minus τ = {first['period']}"
     late = f"{name}: loss of workers in the last quarter of all steps, {ends}"
     return [
-        claim(text, band, above(1)),
-        claim(late, losses[:, -1] - losses[:, 0], above(0), source=PAPER),
+        claim(text, band, above(1), id="time_to_loss"),
+        claim(late, losses[:, -1] - losses[:, 0], above(0), source=PAPER, id="loss_at_equal_steps"),
     ]
 
 

@@ -246,13 +246,16 @@ def claims(rows: list[Row], config: Config) -> list[Claim]:
                 ends,
                 holds=accuracy >= goal,
                 limits=at_least(goal, "high").limits,
+                id="accuracy",
             )
         )
         if row.bounds is not None:
             ratio = np.divide(row.distances, row.bounds, out=np.zeros_like(row.distances), where=row.bounds > 0)
             is_below = np.all(row.distances <= row.bounds + 1e-6 * row.distances.max(initial=0.0))
             text = f"{row.label}: measured distance / declared bound, at every step"
-            judged.append(Claim.of_band(text, "<= 1", (ratio.max(), ratio.min(), ratio.max()), holds=is_below))
+            judged.append(
+                Claim.of_band(text, "<= 1", (ratio.max(), ratio.min(), ratio.max()), holds=is_below, id="within_bound")
+            )
     return judged
 
 

@@ -216,13 +216,14 @@ def claims(results: Results, config: Config) -> Iterator[Claim]:
     def claim_level(method: str, baseline: str) -> Claim:
         gain = accuracy[method] - accuracy[baseline]
         text = f"{method}: accuracy minus that of {baseline}"
-        return Claim.exact(text, f">= {-POINT:g}, in one seed", gain, holds=gain >= -POINT)
+        claim_id = "against_control" if baseline == CONTROL else "against_ddp"
+        return Claim.exact(text, f">= {-POINT:g}, in one seed", gain, holds=gain >= -POINT, id=claim_id)
 
     least = baselines.least_accuracy(config.published_accuracy)
-    yield Claim.compare(f"{DDP}: accuracy of x (%)", accuracy[DDP], ">=", least)
+    yield Claim.compare(f"{DDP}: accuracy of x (%)", accuracy[DDP], ">=", least, id="learnt")
     for row in results:
         count = row["violated checks"]
-        yield Claim.exact(f"{row['method']}: violated checks", "0", count, holds=not count)
+        yield Claim.exact(f"{row['method']}: violated checks", "0", count, holds=not count, id="checks")
         if row["method"] != DDP:
             yield claim_level(row["method"], DDP)
     for method in WITH_DELAYS:

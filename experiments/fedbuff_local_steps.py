@@ -118,13 +118,20 @@ def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge each value against the published one, and that the largest H is ahead at first and behind at the end."""
     for update, steps, theirs, ours in compared(results, config):
         yield claim(
-            f"update {update}, H = {steps}: ours / published", ours / theirs, regressions.within(0.05), source=PAPER
+            f"update {update}, H = {steps}: ours / published",
+            ours / theirs,
+            regressions.within(0.05),
+            source=PAPER,
+            id="published",
         )
     few, many = (results.only(H=choose(config.local_steps)) for choose in (min, max))
-    for when, index, first, second in (("early", few["gap"].shape[1] // 20, few, many), ("at the end", -1, many, few)):
+    for claim_id, when, index, first, second in (
+        ("faster_start", "early", few["gap"].shape[1] // 20, few, many),
+        ("higher_floor", "at the end", -1, many, few),
+    ):
         text = f"f − f* {when}, H = {first['H']} / H = {second['H']}"
         ratio = first["gap"] / second["gap"]
-        yield claim(text, bands.of_positive(np.mean, ratio[:, index]), above(1), source=PAPER)
+        yield claim(text, bands.of_positive(np.mean, ratio[:, index]), above(1), source=PAPER, id=claim_id)
 
 
 def table(results: Results, config: Config) -> list[tables.Titled]:

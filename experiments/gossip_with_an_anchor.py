@@ -105,8 +105,8 @@ def claims(results: Results, config: Config | None) -> list[Claim]:
     is_better = between(0, None).simultaneous
     published = config.network.published_accuracy if config else None
     return [
-        claim(f"same period: {text}", period, is_better, source=PAPER),
-        claim(f"same traffic: {text}", traffic, is_better),
+        claim(f"same period: {text}", period, is_better, source=PAPER, id="same_period"),
+        claim(f"same traffic: {text}", traffic, is_better, id="same_traffic"),
         baselines.claim_learnt(SAME_TRAFFIC, results["accuracy"][:, -1], published),
     ]
 

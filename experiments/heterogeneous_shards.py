@@ -250,9 +250,15 @@ def claims(results: Results, config: Config) -> Iterator[Claim]:
     squares = results.where(num_steps=config.num_steps, kind="synchronous")["zeta_sq"]
     ratio = ratios.of_means(squares[:, :-1], squares[:, 1:], bands.simultaneous(len(pairs)))
     neighbours = [f"{one:g} / at α = {other:g}" for one, other in pairs]
-    yield claim("ζ² at α = {}, smallest of adjacent pairs", ratio, above(1), neighbours)
+    yield claim("ζ² at α = {}, smallest of adjacent pairs", ratio, above(1), neighbours, id="gradients_differ")
     budgeted = results.where(has_budget=True)
-    yield claim("bits sent / budget, farthest from 1, of {}", budgeted["copies"], near(1, EQUAL), budgeted["method"])
+    yield claim(
+        "bits sent / budget, farthest from 1, of {}",
+        budgeted["copies"],
+        near(1, EQUAL),
+        budgeted["method"],
+        id="equal_bits",
+    )
 
     # methods that mix in every step are too close to synchronous SGD for ten splits to separate them
     periodic = results.without(period=1)
@@ -260,17 +266,17 @@ def claims(results: Results, config: Config) -> Iterator[Claim]:
     alike = periodic.where(alpha=high)
     names = unlike["method"]
     text = f"{{}}: loss above synchronous SGD, at α = {low:g} minus at α = {high:g}"
-    yield from claim_each(text, unlike["above"] - alike["above"], above(0), names)
+    yield from claim_each(text, unlike["above"] - alike["above"], above(0), names, id="cost_on_non_iid")
     text = f"α = {high:g}: loss above synchronous SGD, largest for {{}}"
-    yield claim(text, alike["above"], at_most(SMALL, "low"), names)
+    yield claim(text, alike["above"], at_most(SMALL, "low"), names, id="cost_on_iid")
     local = sorted(unlike.where(kind="local"), key=itemgetter("period"))
     if len(local) > 1:
         text = f"α = {low:g}: loss of {local[-1]['method']} minus {local[0]['method']}"
-        yield claim(text, local[-1]["loss"] - local[0]["loss"], above(0))
+        yield claim(text, local[-1]["loss"] - local[0]["loss"], above(0), id="longer_period")
 
     yield from budget_claims(budgeted.where(alpha=low), budgeted.where(alpha=high))
     text = f"α = {low:g}: test accuracy of x minus that of the best worker, smallest for {{}}"
-    yield claim(text, unlike["accuracy"] - unlike["best"], above(0), names)
+    yield claim(text, unlike["accuracy"] - unlike["best"], above(0), names, id="against_best_worker")
 
 
 @listed
@@ -281,13 +287,13 @@ def budget_claims(unlike: Results, alike: Results) -> Iterator[Claim]:
     if local and rivals:
         excess = rivals["loss"] - local["loss"]
         text = f"α = {unlike['alpha'][0]:g}, equal bits: loss above {local['method'][0]}, smallest for {{}}"
-        yield claim(text, excess, at_least(0, "high"), rivals["method"])
+        yield claim(text, excess, at_least(0, "high"), rivals["method"], id="against_local")
     for split in (unlike, alike):
         sync = split.rows[0]
         others = Results(split.rows[1:])
         excess = sync["loss"][:, None] - others["loss"]
         text = f"α = {sync['alpha']:g}, equal bits: loss of {sync['num_steps']} synchronous steps above {{}}, smallest"
-        yield claim(text, excess, above(0), others["method"])
+        yield claim(text, excess, above(0), others["method"], id="against_synchronous")
 
 
 def table(results: Results, config: Config) -> list[tables.Titled]:

@@ -197,15 +197,21 @@ def claims(results: Results, _: Config) -> Iterator[Claim]:
         if bounded := with_bound(rows):
             text = f"{name}: largest B measured / declared"
             source = OURS if relaxation in scaling_laws.OURS else PAPER
-            yield claim(text, ratio(bounded, level), at_most(1 + ROUNDING, "low"), source=source)
+            yield claim(text, ratio(bounded, level), at_most(1 + ROUNDING, "low"), source=source, id="within_bound")
         expected = {"equal gradients": 1.0, "noise": 0.5}.get(problem)
         band = exponent(rows)
         if SWEEPS[relaxation].is_linear and expected is not None and band is not None:
             text = f"{name}: exponent of B in {SWEEPS[relaxation].law}"
-            yield claim(text, band, near_by_share(expected, 0.05))
+            claim_id = "exponent_with_noise" if problem == "noise" else "exponent_with_equal_gradients"
+            yield claim(text, band, near_by_share(expected, 0.05), id=claim_id)
     for relaxation, rows in results.where(parameter=STEP_SIZE).groups("relaxation"):
         text = f"{relaxation.replace('_', ' ')}, logistic: exponent of E‖x − v‖² in α"
-        yield claim(text, bands.of_slope(rows["value"], rows["distance_sq"]), near_by_share(2.0, 0.05))
+        yield claim(
+            text,
+            bands.of_slope(rows["value"], rows["distance_sq"]),
+            near_by_share(2.0, 0.05),
+            id="exponent_in_step_size",
+        )
 
 
 def with_bound(results: Results) -> Results:

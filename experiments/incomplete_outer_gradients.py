@@ -55,6 +55,15 @@ ALONE = "one worker"
 PARALLEL = "data-parallel"
 AVERAGING = "plain averaging"
 IID = "i.i.d. shards"
+CLAIM_IDS = {
+    PRUNED: "pruned",
+    LOST: "lost",
+    PRETRAINED: "pretraining",
+    ALONE: "alone",
+    PARALLEL: "parallel",
+    AVERAGING: "averaging",
+    IID: "iid",
+}
 COMPARED = (ALONE, PARALLEL, AVERAGING, IID)
 ALLOWED = 1.05
 """Largest ratio of perplexities that counts as a small loss."""
@@ -279,7 +288,7 @@ def claims(results: Results, config: Config) -> Iterator[Claim]:
         published = f" (published: {PUBLISHED[setting]:.3f})" if setting in PUBLISHED else ""
         text = f"{setting.title} / unchanged: perplexity{published}"
         rule, source = expectation(config, setting)
-        yield claim(text, pick(band, index), rule.simultaneous, source=source)
+        yield claim(text, pick(band, index), rule.simultaneous, source=source, id=CLAIM_IDS[setting.changed])
 
 
 def expectation(config: Config, setting: Setting) -> tuple[Rule, str]:

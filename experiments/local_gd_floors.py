@@ -121,12 +121,12 @@ def compared(results: Results) -> list[tuple[str, float, float]]:
 def claims(results: Results, _: Config) -> Iterator[Claim]:
     """Judge that floors grow with H, and that each value is within 2 % of the published one."""
     for where, theirs, ours in compared(results):
-        yield claim(f"{where}: ours / published", ours / theirs, regressions.within(0.02), source=PAPER)
+        yield claim(f"{where}: ours / published", ours / theirs, regressions.within(0.02), source=PAPER, id="published")
     for name, rows in results.groups("dataset"):
         floors = np.array([row["gap"][0, -1] for row in sorted(rows.without(H=1), key=lambda row: row["H"])])
         if len(floors) > 1:
             text = f"{name}: floor / that of the next smaller H, least"
-            yield claim(text, min(floors[1:] / floors[:-1]), above(1), source=PAPER)
+            yield claim(text, min(floors[1:] / floors[:-1]), above(1), source=PAPER, id="floor_grows")
 
 
 def table(results: Results, config: Config) -> list[tables.Titled]:

@@ -280,18 +280,21 @@ def timed(config: Config, own: Setting, runs: Trained) -> dict[Budget, np.ndarra
 def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge DiLoCo's tables, what each budget buys, whether delayed momentum helps, and whether B predicts losses."""
     compared = published(config)
-    for title, (pair, theirs, rule) in compared.items():
+    ids = "against_parallel", "against_one_worker", "more_workers", "longer_period", "non_iid"
+    for (title, (pair, theirs, rule)), claim_id in zip(compared.items(), ids, strict=True):
         first, second = (results.only(**labels_of(*key))["loss"][:, -1] for key in pair)
         text = f"{title}: perplexity (published: {theirs:.3f})"
         band = ratios.geometric(first - second, bands.simultaneous(len(compared)))
-        yield claim(text, band, rule.simultaneous, source=PAPER)
+        yield claim(text, band, rule.simultaneous, source=PAPER, id=claim_id)
     for way in config.ways:
         if way != DATA_PARALLEL:
             yield from budget_claims(results, config, way)
     if {ASYNCHRONOUS, DELAYED} <= set(config.ways):
         for budget in config.budgets[2:]:
             text = f"{DELAYED} / {ASYNCHRONOUS}: perplexity in equal time, {in_words(budget)}"
-            yield claim(text, perplexity(results, config, (DELAYED, ASYNCHRONOUS), budget), below(1))
+            yield claim(
+                text, perplexity(results, config, (DELAYED, ASYNCHRONOUS), budget), below(1), id="delayed_nesterov"
+            )
     if len(config.ways) > 3:
         yield from spread_claims(results, config)
 
@@ -311,9 +314,9 @@ def budget_claims(results: Results, config: Config, way: str) -> list[Claim]:
     prefix = f"{way} / {DATA_PARALLEL}: perplexity"
     text = f"{prefix} in equal time, worst ({in_words(worst)}); below 1 in {num_wins} of {len(time_budgets)}"
     return [
-        claim(f"{prefix} at equal tokens", band[TOKENS], at_most(ALLOWED)),
-        claim(f"{prefix} at equal bits", band[BITS], below(1)),
-        claim(text, band[worst], below(1)),
+        claim(f"{prefix} at equal tokens", band[TOKENS], at_most(ALLOWED), id="equal_tokens"),
+        claim(f"{prefix} at equal bits", band[BITS], below(1), id="equal_bits"),
+        claim(text, band[worst], below(1), id="equal_time"),
     ]
 
 
@@ -332,7 +335,7 @@ def spread_claims(results: Results, config: Config) -> Iterator[Claim]:
     }.items():
         correlations = [float(stats.spearmanr(*seed).statistic) for seed in zip(values, at_tokens, strict=True)]
         text = f"rank correlation of the loss at equal tokens with {title}, over {len(config.ways)} ways"
-        yield claim(text, np.array(correlations), above(0.5))
+        yield claim(text, np.array(correlations), above(0.5), id="ranking")
 
 
 def in_words(budget: Budget) -> str:

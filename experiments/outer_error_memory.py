@@ -166,6 +166,7 @@ def claims(results: Results, config: Config) -> list[Claim]:
             f"{title}, {outer} outer steps: perplexity with {memory} / without memory",
             effect(results, split, outer, memory, level=level),
             (below(1) if outer == PLAIN else above(1)).simultaneous,
+            id="helps" if outer == PLAIN else "harms",
         )
         for split, title in titles(config).items()
         for outer, memory in EFFECTS

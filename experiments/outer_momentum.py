@@ -219,22 +219,22 @@ def claims(results: Results, config: Config) -> Iterator[Claim]:
     for alpha, rows in results.groups("alpha"):
         where = split(alpha)
         text = f"{where}: loss of averaging with H = {config.period} minus that of synchronous training, the gap"
-        yield claim(text, gap(rows, config), above(0))
+        yield claim(text, gap(rows, config), above(0), id="gap")
         longest = max(config.periods)
         shortest = min(config.periods)
         growth = loss_of(rows, AVERAGING, longest) - loss_of(rows, AVERAGING, shortest)
         text = f"{where}: loss of averaging with H = {longest} minus that with H = {shortest}"
-        yield claim(text, growth, above(0))
+        yield claim(text, growth, above(0), id="longer_period")
         averaging = loss_of(rows, AVERAGING, config.period)
         for method in config.outer:
             gain = averaging - loss_of(rows, method, config.period)
             text = f"{where}, {method}: loss of averaging minus its own"
             source = PAPER if method == NESTEROV else OURS
             band = bands.of_mean(gain, bands.simultaneous(len(config.outer)))
-            yield claim(text, band, above(0).simultaneous, source=source)
+            yield claim(text, band, above(0).simultaneous, source=source, id="against_averaging")
         remaining_gap = loss_of(rows, SYNCHRONOUS) - loss_of(rows, NESTEROV, config.period)
         text = f"{where}, {NESTEROV}: loss of synchronous training minus its own, the whole gap"
-        yield claim(text, remaining_gap, at_least(0, "high"))
+        yield claim(text, remaining_gap, at_least(0, "high"), id="closes_gap")
         yield from streaming_claims(rows.where(method=NESTEROV, period=config.period), where, averaging.mean(), config)
 
 
@@ -245,16 +245,16 @@ def streaming_claims(own: Results, where: str, averaging: float, config: Config)
     streamed = own.where(variant=STREAMING)
     change = streamed["loss"] - whole["loss"][:, None]
     text = f"{where}, {{}}: loss minus that without fragments"
-    yield from claim_each(text, change, at_most(ALLOWED * averaging, "middle"), streamed["variant"])
+    yield from claim_each(text, change, at_most(ALLOWED * averaging, "middle"), streamed["variant"], id="fragments")
     fragmented, four_bits = (own.only(variant=variant) for variant in (FRAGMENTS, FOUR_BITS))
     total = fragmented["copies"] / whole["copies"]
     peak = fragmented["peak"] / whole["peak"]
     text = f"{where}, {FRAGMENTS}: largest message / that without fragments, at equal total bits"
     holds = abs(total - 1) < EXACT and 1 / config.num_fragments <= peak < 1
-    yield Claim.exact(text, f"from 1/{config.num_fragments} to 1", peak, holds=holds)
+    yield Claim.exact(text, f"from 1/{config.num_fragments} to 1", peak, holds=holds, id="largest_message")
     share = four_bits["copies"] / whole["copies"]
     text = f"{where}, {FOUR_BITS}: total bits / those without fragments"
-    yield Claim.exact(text, "from 1/8 to 1/7", share, holds=1 / 8 <= share <= 1 / 7)
+    yield Claim.exact(text, "from 1/8 to 1/7", share, holds=1 / 8 <= share <= 1 / 7, id="total_bits")
 
 
 def at_period(own: Results, config: Config) -> list[Result]:

@@ -312,7 +312,7 @@ def claims(results: Results, config: Config) -> Iterator[Claim]:
             fresh, late, better = PUBLISHED.get((name, delay), (None, 0.0, 0.0))
             published = None if fresh is None else (late - better) / (late - fresh)
             text = f"{name}, {in_words(delay)}: part of what delay costs that prediction recovers"
-            yield _claim_positive(text, ratios.signed(lost - predicted, lost), published)
+            yield _claim_positive(text, ratios.signed(lost - predicted, lost), published, id="prediction")
 
     first, *others = config.optimizers
     for other in others:
@@ -322,14 +322,15 @@ def claims(results: Results, config: Config) -> Iterator[Claim]:
                 fresh, late, _ = np.subtract(PUBLISHED[other, delay], PUBLISHED[first, delay])
                 published = late - fresh
             text = f"{in_words(delay)}: what {other} loses minus what {first} loses"
-            yield _claim_positive(text, of(results, other, delay) - of(results, first, delay), published)
+            excess = of(results, other, delay) - of(results, first, delay)
+            yield _claim_positive(text, excess, published, id=f"cost_to_{other.lower()}")
 
 
-def _claim_positive(text: str, judged: Estimates, published: float | None) -> Claim:
+def _claim_positive(text: str, judged: Estimates, published: float | None, *, id: str) -> Claim:
     """Judge whether a number is positive; the claim is a published one if its value is."""
     if published is None:
-        return claim(text, judged, above(0))
-    return claim(f"{text} (published: {published:.2f})", judged, above(0), source=PAPER)
+        return claim(text, judged, above(0), id=id)
+    return claim(f"{text} (published: {published:.2f})", judged, above(0), source=PAPER, id=id)
 
 
 def in_words(delay: Delay) -> str:

@@ -132,9 +132,11 @@ def claims(results: Results, config: Config) -> Iterator[Claim]:
     lines = compared(results, config)
     rule = regressions.within(0.11)
     fall = bands.of_positive(np.mean, gap[:, -1] / gap[:, 3 * gap.shape[1] // 4])
-    yield claim("f − f* at the end / after three quarters of the rounds", fall, below(0.5), source=PAPER)
+    yield claim(
+        "f − f* at the end / after three quarters of the rounds", fall, below(0.5), source=PAPER, id="still_falls"
+    )
     for x, y, their_coins, _ in lines:
-        yield claim(f"round {x}, their coins: ours / published", their_coins / y, rule, source=PAPER)
+        yield claim(f"round {x}, their coins: ours / published", their_coins / y, rule, source=PAPER, id="their_seed")
     for x, y, _, our_coins in lines:
         yield regressions.claim_spread(f"round {x}, our coins: ours / published", our_coins, y)
 

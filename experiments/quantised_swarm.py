@@ -201,24 +201,26 @@ def claims(results: Results, config: Config) -> Iterator[Claim]:
             band = bands.of_mean(row[name] - exact[name], level)
             text = f"{kind}: accuracy of {place} minus that of {place} with exact messages"
             source = PAPER if kind == "8 bits" else OURS
-            yield claim(text, band, at_least(-ALLOWED).simultaneous, source=source)
+            yield claim(text, band, at_least(-ALLOWED).simultaneous, source=source, id="lattice_accuracy")
         text = f"{kind}: messages decoded wrongly, of {row['messages'].sum():.0f}"
         ends = failures.sum(), failures.min(), failures.max()
         if failures.any() or not config.resend:  # otherwise the claim could not fail; resent messages show in the bits
-            yield Claim.of_band(text, "0", ends, holds=not failures.any())
+            yield Claim.of_band(text, "0", ends, holds=not failures.any(), id="decoding")
         text = f"{kind}: seconds to the loss that exact messages reach half-way / seconds with exact messages"
-        yield claim(text, time_band(row, exact, level), below(1).simultaneous)
+        yield claim(text, time_band(row, exact, level), below(1).simultaneous, id="time_to_loss")
 
     for row in quantised:
         nominal_bits = KINDS[row["kind"]].num_bits
         actual_bits = float(row["bits_of_number"].mean())
         text = f"{row['kind']}: bits of a message for each of its numbers"
         expected = f"{nominal_bits}, and at most {100 * BESIDE:g} % more"
-        yield Claim.exact(text, expected, actual_bits, holds=nominal_bits <= actual_bits <= nominal_bits * (1 + BESIDE))
+        yield Claim.exact(
+            text, expected, actual_bits, holds=nominal_bits <= actual_bits <= nominal_bits * (1 + BESIDE), id="bits"
+        )
         if not KINDS[row["kind"]].is_near:
             band = bands.of_mean(row["accuracy"] - exact["accuracy"], qsgd_level)
             text = f"{row['kind']}: accuracy of x minus that of x with exact messages"
-            yield claim(text, band, below(-ALLOWED).simultaneous)
+            yield claim(text, band, below(-ALLOWED).simultaneous, id="qsgd_accuracy")
 
 
 def time_band(row: Result, exact: Result, level: float) -> bands.Band:

@@ -111,6 +111,7 @@ def claims(results: Results, _: Config) -> list[Claim]:
             row["simulated"],
             holds=abs(row["simulated"] - row["published"]) <= TOLERANCE,
             source=PAPER,
+            id="published",
         )
         for row in results
         if row.get("run") == "predicted"

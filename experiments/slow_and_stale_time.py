@@ -281,7 +281,7 @@ def claims(results: Results, config: Config) -> Iterator[Claim]:
     for times, rows in speed_ups.items():
         ratio = ratios.of_means(rows[SYNC], rows[ASYNC], bands.simultaneous(len(rows)))
         text = f"{times}: sync / async over P E X_P:P / E X, farthest from 1"
-        yield claim(text, Band(*np.divide(ratio, rows["expected"])), near(1, TOLERANCE))
+        yield claim(text, Band(*np.divide(ratio, rows["expected"])), near(1, TOLERANCE), id="closed_forms")
     if len(config.num_workers) > 2:
         for times, rows in speed_ups.items():
             yield growth_claim(times, rows)
@@ -292,12 +292,12 @@ def claims(results: Results, config: Config) -> Iterator[Claim]:
         for way, rows in ways.groups("line"):
             if not np.isnan(rows["expected"][0]):
                 text = f"{times}: {way}, seconds / expected, farthest from 1"
-                yield claim(text, rows["seconds"] / rows["expected"], near(1, TOLERANCE))
-        yield order_claim(times, ways.without(x=1), K_ASYNC, K_BATCH)
+                yield claim(text, rows["seconds"] / rows["expected"], near(1, TOLERANCE), id="closed_forms")
+        yield order_claim(times, ways.without(x=1), K_ASYNC, K_BATCH, id="batch_async_is_faster")
         # K-sync and K-async are equally fast for exponential times. For Pareto times K-sync is faster from K = 14 of
         # 20 on, also in the paper's points, because it stops workers that would still take long.
         if times == SHIFTED:
-            yield order_claim(times, ways.without(x=config.pool), K_SYNC, K_ASYNC)
+            yield order_claim(times, ways.without(x=config.pool), K_SYNC, K_ASYNC, id="async_is_faster")
 
     if is_papers(config):
         for times, rows in speed_ups.items():
@@ -331,7 +331,7 @@ def growth_claim(times: str, own: Results) -> Claim:
         return float(bands.slope(positions, means[:, 0] / means[:, 1]))
 
     text = f"{times}: slope of log(sync / async) in log P, P from {positions[0]:g}"
-    return claim(text, bands.of_any(slope, seconds), faster(f"{expected:.3f}"), source=PAPER)
+    return claim(text, bands.of_any(slope, seconds), faster(f"{expected:.3f}"), source=PAPER, id="speed_up_grows")
 
 
 def faster(known: str) -> Rule:
@@ -346,15 +346,15 @@ def most_claim(more: Result, less: Result) -> Claim:
     expected = more["expected"] / less["expected"]
     text = f"sync / async with {more['x']} workers: {more['times']} / {less['times']}"
     band = bands.of_positive(lambda means: means[0] / means[1] / (means[2] / means[3]), seconds)
-    return claim(text, band, faster(f"{expected:.3g}"), source=PAPER)
+    return claim(text, band, faster(f"{expected:.3g}"), source=PAPER, id="variable_times")
 
 
-def order_claim(times: str, ways: Results, slower: str, faster: str) -> Claim:
+def order_claim(times: str, ways: Results, slower: str, faster: str, *, id: str) -> Claim:
     """Judge that one takes longer than the other; `ways` leaves out the K at which they are the same."""
     slow, fast = (ways.where(line=line) for line in (slower, faster))
     ratio = ratios.of_means(slow["seconds"], fast["seconds"], bands.simultaneous(len(slow)))
     text = f"{times}: seconds of {slower} / {faster}, smallest (K = {{}})"
-    return claim(text, ratio, above(1), slow["x"], source=PAPER)
+    return claim(text, ratio, above(1), slow["x"], source=PAPER, id=id)
 
 
 def bound_claims(bounds: Results, config: Config) -> list[Claim]:
@@ -368,8 +368,12 @@ def bound_claims(bounds: Results, config: Config) -> list[Claim]:
     floors_text = "figure 7: floors, async / sync"
     is_expected = abs(ratio / expected - 1) <= ROUNDING
     return [
-        Claim.exact(crossing_text, f"> 0 and < {config.horizon:g}", when, holds=is_crossed, source=PAPER),
-        Claim.exact(floors_text, f"P / γ' = {expected:.4g}", ratio, holds=is_expected, source=PAPER),
+        Claim.exact(
+            crossing_text, f"> 0 and < {config.horizon:g}", when, holds=is_crossed, source=PAPER, id="bounds_cross"
+        ),
+        Claim.exact(
+            floors_text, f"P / γ' = {expected:.4g}", ratio, holds=is_expected, source=PAPER, id="floors_of_bounds"
+        ),
     ]
 
 

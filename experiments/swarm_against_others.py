@@ -246,9 +246,11 @@ def claims(results: Results, config: Config) -> Iterator[Claim]:
         for row in others:
             text = f"n = {n}, equal epochs: accuracy of x, swarm minus {row['way']}"
             band = bands.of_mean(swarm["accuracy"] - row["accuracy"], joint_level)
-            yield claim(text, band, no_worse, source=OURS if row is large else PAPER)
+            yield claim(text, band, no_worse, source=OURS if row is large else PAPER, id="equal_epochs")
         band = bands.of_mean(swarm["accuracy_of_node"] - swarm["accuracy"], level)
-        yield claim(f"n = {n}, swarm, at the end: accuracy of one node minus that of x", band, no_worse)
+        yield claim(
+            f"n = {n}, swarm, at the end: accuracy of one node minus that of x", band, no_worse, id="one_worker"
+        )
 
 
 def table(results: Results, config: Config) -> list[tables.Titled]:

@@ -108,10 +108,15 @@ def claims(results: Results, config: Config) -> Iterator[Claim]:
     for row in results.where(method=ALL):
         name = f"{row['graph']} graph, {ALL}"
         exponent = bands.of_slope(row["alpha"][0], row["floor"], level)
-        yield claim(f"{name}: exponent of α in the floor", exponent, between(LEAST_EXPONENT, None), source=PAPER)
-        for other in (results.only(method=CONTROL, graph=row["graph"]), results.only(method=LARGE_BATCH)):
+        yield claim(
+            f"{name}: exponent of α in the floor", exponent, between(LEAST_EXPONENT, None), source=PAPER, id="exponent"
+        )
+        for claim_id, other in (
+            ("against_exact", results.only(method=CONTROL, graph=row["graph"])),
+            ("against_large_batch", results.only(method=LARGE_BATCH)),
+        ):
             gain = bands.of_mean(row["accuracy"] - other["accuracy"], level)
-            yield claim(f"{name}: accuracy minus that of {other['method']}", gain, between(-POINT, None))
+            yield claim(f"{name}: accuracy minus that of {other['method']}", gain, between(-POINT, None), id=claim_id)
     accuracies = results.only(method=LARGE_BATCH)["accuracy"]
     yield baselines.claim_learnt(LARGE_BATCH, accuracies, config.network.published_accuracy)
 

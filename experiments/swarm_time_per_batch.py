@@ -324,30 +324,31 @@ def claims(results: Results, config: Config) -> Iterator[Claim]:
     for family in (ALL_REDUCE, LOCAL):
         rows = results.where(method=family)
         ratio = rows["seconds"] / rows["expected"]
-        yield claim(f"{family}: seconds / expected, farthest from 1", ratio, near(1, TOLERANCE))
+        yield claim(f"{family}: seconds / expected, farthest from 1", ratio, near(1, TOLERANCE), id="closed_forms")
     for family in (AD_PSGD, *SWARMS):
         rows = results.where(method=family, workers=max_workers)
         names = [f"{row['bits']} bits, {row['setting']}" for row in rows]
         text = f"{family}: seconds with {max_workers} workers / with {config.reference}, largest ({{}})"
         band = growth(results.where(method=family), config, bands.simultaneous(len(rows)))
-        yield claim(text, band, at_most(CONSTANT), names, source=PAPER)
+        yield claim(text, band, at_most(CONSTANT), names, source=PAPER, id="constant_time")
 
     unquantized = results.where(workers=max_workers, bits=WHOLE)
-    for slow, fast in (
-        *((slower, NON_BLOCKING) for slower in FAMILIES[:-1]),
-        (ALL_REDUCE, ONE_PEER),
-        (RING, ONE_PEER),
-        (ONE_PEER, SGP),
+    for slow, fast, claim_id in (
+        *((slower, NON_BLOCKING, "swarm_is_fastest") for slower in FAMILIES[:-1]),
+        (ALL_REDUCE, ONE_PEER, "one_peer"),
+        (RING, ONE_PEER, "one_peer"),
+        (ONE_PEER, SGP, "push"),
     ):
         text = f"{slow} / {fast}: seconds with {max_workers} workers, smallest ({{}})"
-        yield quotient_claim(text, unquantized.where(method=slow), unquantized.where(method=fast), 1 - ROUNDING)
+        slower, faster = unquantized.where(method=slow), unquantized.where(method=fast)
+        yield quotient_claim(text, slower, faster, 1 - ROUNDING, id=claim_id)
 
     for bandwidth in config.bandwidths:
         rows = results.where(bandwidth=bandwidth, workers=max_workers)
         for bits in config.bits:
             slower, faster = (rows.where(method=NON_BLOCKING, bits=number) for number in (WHOLE, bits))
             text = f"{NON_BLOCKING}: seconds unquantised / with {bits} bits, {max_workers} workers, smallest ({{}})"
-            yield quotient_claim(text, slower, faster, worth(config, bandwidth, bits), end="high")
+            yield quotient_claim(text, slower, faster, worth(config, bandwidth, bits), end="high", id="quantization")
         yield saving_claim(rows.where(method=BLOCKING), config)
     yield from library_claims(results.only(method=LIBRARY))
 
@@ -358,10 +359,10 @@ def growth(own: Results, config: Config, level: float = bands.LEVEL) -> bands.Ba
     return ratios.of_means(most, reference, level)
 
 
-def quotient_claim(text: str, slower: Results, faster: Results, least: float, *, end: End = "low") -> Claim:
+def quotient_claim(text: str, slower: Results, faster: Results, least: float, *, end: End = "low", id: str) -> Claim:
     """Judge that one method takes at least `least` times as long as another in all settings."""
     band = ratios.of_means(slower["seconds"], faster["seconds"], bands.simultaneous(len(slower)))
-    return claim(text, band, at_least(least, end), slower["setting"])
+    return claim(text, band, at_least(least, end), slower["setting"], id=id)
 
 
 def worth(config: Config, bandwidth: float, bits: int) -> float:
@@ -388,7 +389,7 @@ def saving_claim(own: Results, config: Config) -> Claim:
     text = (
         f"{BLOCKING}: time saved by {bits} bits / (m - m')/H, {max(config.num_workers)} workers, farthest from 1 ({{}})"
     )
-    return claim(text, saved, near(1, SAVED), whole["setting"])
+    return claim(text, saved, near(1, SAVED), whole["setting"], id="time_saved")
 
 
 @listed
@@ -403,9 +404,10 @@ def library_claims(known: Result) -> Iterator[Claim]:
             band,
             holds=abs(band.middle - 1) <= TOLERANCE,
             limits=around(1, TOLERANCE),
+            id="library",
         )
     text = "asynchronous_gossip_sgd: seconds per batch without messages, simulation / library"
-    yield claim(text, known["seconds"] / known["seconds_library"], near(1, TOLERANCE))
+    yield claim(text, known["seconds"] / known["seconds_library"], near(1, TOLERANCE), id="library")
 
 
 def table(results: Results, config: Config) -> list[tables.Titled]:

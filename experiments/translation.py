@@ -441,17 +441,17 @@ def claims(results: Results, _: Config) -> Iterator[Claim]:
         name = row["way"]
         scores = row["bleu"]
         text = f"{name}: BLEU of x minus that of the source itself"
-        yield claim(text, bands.of_mean(scores - source["bleu"], level), at_least(MARGIN))
+        yield claim(text, bands.of_mean(scores - source["bleu"], level), at_least(MARGIN), id="learnt")
         if row is not reference:
             text = f"{name}: BLEU of one worker minus that of x"
-            yield claim(text, bands.of_mean(row["bleu_of_worker"] - scores, level), at_least(-ALLOWED))
+            yield claim(text, bands.of_mean(row["bleu_of_worker"] - scores, level), at_least(-ALLOWED), id="one_worker")
             text = f"{name}: BLEU of x minus that of {LARGE_BATCH}"
             source_of_claim = PAPER if row["multiplier"] == max_multiplier else OURS
             band = bands.of_mean(scores - reference["bleu"], bands.simultaneous(len(trained) - 1))
-            yield claim(text, band, between(-ALLOWED, None), source=source_of_claim)
+            yield claim(text, band, between(-ALLOWED, None), source=source_of_claim, id="against_large_batch")
             share = float((row["copies"] / reference["copies"]).mean())
             text = f"{name}: bits that a worker sends / those with {LARGE_BATCH}"
-            yield Claim.compare(text, share, "<", 1)
+            yield Claim.compare(text, share, "<", 1, id="traffic")
 
 
 def table(results: Results, config: Config) -> list[tables.Titled]:

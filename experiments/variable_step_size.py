@@ -163,9 +163,9 @@ def claims(results: Results, config: Config) -> Iterator[Claim]:
     fixed, variable = (results.only(way=way, multiple=1.0) for way in (FIXED, VARIABLE))
     where = f"α = {config.step_size:g}"
     text = f"{where}: how much f rises in {config.every} updates, fixed minus variable"
-    yield claim(text, fixed["rises"] - variable["rises"], above(0), source=PAPER)
+    yield claim(text, fixed["rises"] - variable["rises"], above(0), source=PAPER, id="jumps")
     text = f"{where}: mean f of the second half, fixed / variable"
-    yield claim(text, ratios.of_means(fixed["later"], variable["later"]), above(1), source=PAPER)
+    yield claim(text, ratios.of_means(fixed["later"], variable["later"]), above(1), source=PAPER, id="lower_loss")
     if config.dataset == "cifar10":
         for row in (fixed, variable):
             text = f"{row['way']}: ln f by updates, ours minus published"
@@ -186,7 +186,7 @@ def sweep_claims(fixed: Results, variable: Results) -> list[Claim]:
     fixed_limit = first_diverging(fixed)
     variable_limit = first_diverging(variable)
     if fixed_limit is None:
-        return [Claim.exact("some fixed α diverges", "one of those swept", np.nan, holds=False)]
+        return [Claim.exact("some fixed α diverges", "one of those swept", np.nan, holds=False, id="diverges")]
     sizes = fixed["step_size"][fixed_limit:]
     rough = fixed["later"][:, fixed_limit:]
     smooth = variable["later"][:, fixed_limit:]
@@ -194,9 +194,15 @@ def sweep_claims(fixed: Results, variable: Results) -> list[Claim]:
     text = f"α = {sizes[0]:g}, the smallest fixed one that diverges: variable, mean f of the second half / f(x_0)"
     lead = ratios.of_means(rough, smooth, bands.simultaneous(len(sizes)))
     return [
-        claim(text, ratios.of_means(smooth[:, 0]), below(1)),
-        claim("from there on: mean f of the second half, fixed / variable, smallest (α = {:g})", lead, above(1), sizes),
-        Claim.compare("smallest α that diverges, variable / fixed", limit_ratio, ">", 1),
+        claim(text, ratios.of_means(smooth[:, 0]), below(1), id="still_trains"),
+        claim(
+            "from there on: mean f of the second half, fixed / variable, smallest (α = {:g})",
+            lead,
+            above(1),
+            sizes,
+            id="lower_loss",
+        ),
+        Claim.compare("smallest α that diverges, variable / fixed", limit_ratio, ">", 1, id="stable_range"),
     ]
 
 

@@ -32,7 +32,10 @@ def least_accuracy(published: float | None) -> float:
 def claim_learnt(name: str, accuracies: np.ndarray, published: float | None, level: float = bands.LEVEL) -> Claim:
     """Judge the test accuracies [S] of a baseline, in per cent, by the published one; without one, by `LEARNT`."""
     return claim(
-        f"{name}: accuracy of x (%)", bands.of_accuracy(accuracies, level), at_least(least_accuracy(published))
+        f"{name}: accuracy of x (%)",
+        bands.of_accuracy(accuracies, level),
+        at_least(least_accuracy(published)),
+        id="learnt",
     )
 
 

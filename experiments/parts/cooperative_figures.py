@@ -214,18 +214,18 @@ def claims(results: Results) -> Iterator[Claim]:
         if figure in ACCURACIES.values():
             text = f"{name}: ours minus published, farthest for {{}}"
             rule = near(0, POINTS)
-            yield claim(text, rows["ours"] - rows["published"], rule, rows["curve"], source=PAPER)
+            yield claim(text, rows["ours"] - rows["published"], rule, rows["curve"], source=PAPER, id="published")
             continue
 
         # Gossip is judged separately, because a mismatch may come from our choice of graph.
         for family, family_rows in rows.groups("family"):
             text = f"{name}{', our graphs' if family == 'gossip' else ''}: ln(ours / published), farthest for {{}}"
             log_ratios = np.log(family_rows["ours"] / family_rows["published"])
-            yield claim(text, log_ratios, near(0, TOLERANCE), family_rows["curve"], source=PAPER)
+            yield claim(text, log_ratios, near(0, TOLERANCE), family_rows["curve"], source=PAPER, id="published")
         if len(rows) > 1:
             low, *_, high = sorted(rows, key=lambda row: row["published"])
             text = f"{name}: ln of that of {high['curve']} over that of {low['curve']}"
-            yield claim(text, np.log(high["ours"] / low["ours"]), above(0), source=PAPER)
+            yield claim(text, np.log(high["ours"] / low["ours"]), above(0), source=PAPER, id="published_order")
 
 
 def table(results: Results, config: Network) -> list[tables.Titled]:

@@ -25,7 +25,7 @@ IN_WORDS = {
     ", simultaneously": ", with intervals widened for multiple tests",
 }
 SENTENCES = tomllib.loads((Path(__file__).parents[1] / "claims.toml").read_text(encoding="utf-8"))
-"""{experiment: {regular expression: what the claims that match it say}}."""
+"""{experiment: {id of a claim: what it says}}."""
 NUM_MAIN = 5
 """The first entries of `PAPERS` are on the first page: four papers, and the later version of one."""
 
@@ -605,9 +605,8 @@ def _link(name: str) -> str:
 
 
 def sentence(experiment: str, claim: Mapping[str, Any]) -> str:
-    """Return what a stored claim says, in plain words; an empty string if no pattern in claims.toml matches."""
-    text = f"{claim['claim']}; {claim['expected']}"
-    return next((words for pattern, words in SENTENCES.get(experiment, {}).items() if re.search(pattern, text)), "")
+    """Return what a stored claim says, in plain words; an empty string if claims.toml does not have its id."""
+    return str(SENTENCES.get(experiment, {}).get(claim.get("id"), ""))
 
 
 def expected(claim: Mapping[str, Any]) -> str:

@@ -85,14 +85,20 @@ def claim(text: str, runs: np.ndarray, theirs: Curve) -> Claim:
     holds = abs(middle) <= half_width + error
     expected = f"0, within one run's band and a reading error of {error:.2g}"
     return Claim.of_band(
-        text, expected, (middle, middle - half_width, middle + half_width), holds=holds, source=PAPER, limits=around(0)
+        text,
+        expected,
+        (middle, middle - half_width, middle + half_width),
+        holds=holds,
+        source=PAPER,
+        limits=around(0),
+        id="published",
     )
 
 
 def claim_curves(text: str, positions: np.ndarray, values: np.ndarray, theirs: Curve) -> Claim:
     """Judge whether the paper's curve could be one of ours: values [S, m] at positions [S, m] or [1, m]."""
     if curves.ends_before(positions, theirs.x.min()).any():
-        return Claim.exact(text, NOT_REACHED, np.nan, holds=True, source=PAPER)
+        return Claim.exact(text, NOT_REACHED, np.nan, holds=True, source=PAPER, id="published")
     runs = zip(np.broadcast_to(positions, values.shape), values, strict=True)
     return claim(text, np.stack([ours(*run, theirs) for run in runs]), theirs)
 

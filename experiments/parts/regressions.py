@@ -115,14 +115,14 @@ def within(share: float) -> Rule:
     )
 
 
-def claim_spread(text: str, values: np.ndarray, theirs: float) -> Claim:
+def claim_spread(text: str, values: np.ndarray, theirs: float, *, id: str = "published") -> Claim:
     """Judge whether a published value could be one more of our values [S]; the band is that of one run's ratio."""
     expected = "1, within the 95 % band of one run"
     if not np.isfinite(values).all():  # a run has diverged, or has not reached its goal
-        return Claim.exact(text, expected, np.nan, holds=False, source=PAPER)
+        return Claim.exact(text, expected, np.nan, holds=False, source=PAPER, id=id)
     logs = published.claim(text, np.log(values / theirs)[:, None], Curve(*np.zeros((4, 1))))
     band = np.exp([logs.measured, logs.low, logs.high])
-    return Claim.of_band(text, expected, band, holds=logs.holds, source=PAPER, limits=around(1))
+    return Claim.of_band(text, expected, band, holds=logs.holds, source=PAPER, limits=around(1), id=id)
 
 
 def cells(theirs: float, values: np.ndarray, form: str) -> dict[str, str]:

@@ -66,7 +66,8 @@ def test_every_claim_has_a_sentence_and_every_sentence_a_claim():
 
 def test_claims_that_say_the_same_stand_together_under_one_sentence():
     texts = "a: test accuracy", "a: declared bound", "b: test accuracy"
-    table = pages.claims_table("families_on_digits", [CLAIM | {"claim": text} for text in texts])
+    ids = {"test accuracy": "accuracy", "declared bound": "within_bound"}
+    table = pages.claims_table("families_on_digits", [CLAIM | {"claim": text, "id": ids[text[3:]]} for text in texts])
     assert [[cell.strip() for cell in line.split("|")[1:3]] for line in table.splitlines()[2:]] == [
         ["Every method reaches a test accuracy of 90 %.", "a: test accuracy"],
         ["", "b: test accuracy"],
