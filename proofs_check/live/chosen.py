@@ -125,7 +125,7 @@ def _plan_large_tables(variant: Variant, problem: Problem | None) -> Plan | None
         summed = variant.fields("local_params", "memories")
         written.append(variant.roles["memories"])
     declared = variant.invariants
-    balanced = [invariant.fields["rows"] for invariant in declared.invariants if invariant.kind == "same_mean"]
+    balanced = [invariant.fields["rows"] for invariant in declared.entries if invariant.kind == "same_mean"]
     of_tables = declared.first("mean_of_tables")
     averaged = [of_tables.fields["mean_grad"], of_tables.fields["tables"]] if of_tables else []
 

@@ -142,7 +142,8 @@ class Variant:
             return declared
 
         route = self.declarations.route  # also with an option that it does not cover
-        route = locate_fields(route, self.state) if isinstance(route, Route) else None
+        if isinstance(route, Route):
+            route = locate_fields(route, self.state)
         if isinstance(route, Route) and route.views is not None:
             marked = {role: name for role, name in route.names.items() if role in roles.MARKS}
             named = {

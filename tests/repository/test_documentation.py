@@ -1,19 +1,18 @@
 """The README and the pages under docs/ agree with the code."""
 
+import inspect
 import re
 import subprocess
 import sys
 import tomllib
 from functools import partial
 from pathlib import Path
-from types import ModuleType
 
 import pytest
 
-import elastic_jax
-import proofs_check
 from elastic_jax import algorithms, base
 from elastic_jax._core import by_name
+from elastic_jax._methods import declarations
 from elastic_jax.cli import list as list_command
 from elastic_jax.problems import log_cosh
 
@@ -122,19 +121,12 @@ def test_every_mark_is_documented_and_used_where_its_row_says():
     """Marks are the annotations of `base`; declarations are the constants that the code looks up in a module."""
     rows = rows_about_marks((ROOT / "docs/declarations.md").read_text(encoding="utf-8"))
     marks = {name for name, value in vars(base).items() if hasattr(value, "__metadata__")}
-    code = "".join(path.read_text() for folder in (elastic_jax, proofs_check) for path in sources(folder))
-    looked_up = set(re.findall(r'(?:get|has)attr\([^"]*"([A-Z_]{3,}|objective_weights)"', code))
-    looked_up -= {"CLAIMS", "OWN_CONSTANTS"}  # which statements have
+    looked_up = set(re.findall(r'declared\("(\w+)"', inspect.getsource(declarations.read)))
     assert marks | looked_up == rows.keys()
     assert {"Late", "SGD_LIMIT"} <= rows.keys()
     for name, example in rows.items():
         usage = rf"^    \w+: .*\b{name}\[" if name in marks else rf"^(?:.*`)?{name}\b.* = |^def {name}\("
         assert re.search(usage, example.read_text(encoding="utf-8"), re.MULTILINE), f"{example} does not use {name}"
-
-
-def sources(package: ModuleType) -> list[Path]:
-    """Return the files of a package."""
-    return sorted(Path(str(package.__file__)).parent.rglob("*.py"))
 
 
 def test_the_summary_of_the_benchmarks_is_that_of_the_run_in_the_tables():
