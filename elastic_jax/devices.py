@@ -202,6 +202,11 @@ def shardings(state: PyTree, mesh: Mesh) -> PyTree:
     4,096 entries is split along its longest axis that the number of devices divides,
     unless it holds keys or indices.
 
+    A box's axis named "model" is split, also by logical rules; otherwise its longest
+    axis with any name. Gradients, moments, memories and rings are split like their
+    parameters. A batch is split along its first axis, and a data set not at all. A loss
+    still sees all of a worker's examples, as batch normalisation needs.
+
     Args:
         state: the `State` of an algorithm, or any tree. Only shapes matter, so the
             result of `jax.eval_shape(init, ...)` works too.

@@ -21,6 +21,23 @@ A program's `memory` is per device. A run with a mesh has the details in `on_mes
 `start_bytes` if you keep the initial parameters on the devices, as `sweep` and
 `--prove` do. Only runs are compiled. The memory of any other program on a mesh is its
 traced estimate, divided by the number of devices per worker.
+
+The hours assume matrix products at 30 % of the peak rate, at least 5 µs per operation,
+work that the devices share evenly, and no time for traffic. Work in float64 is counted
+at the accelerator's rates, too. If a simulated time ends a run, its largest possible
+number of steps is counted. Missing data sets are replaced by random data of their size.
+A dry run of `sweep` covers the given grid, without `--widen`.
+
+A run fits into a GPU if it needs at most the 75 % of the memory that JAX takes by
+default, or the share in `XLA_CLIENT_MEM_FRACTION`. The output says where the memory of
+runs comes from:
+
+- the GPU's compiler, if it is installed. It cannot know cuDNN's workspace, NCCL's
+  buffers, or the kernels that tuning would choose. A GPU that is given by its figures
+  is compiled as an A100;
+- otherwise the CPU's compiler, for a run with a mesh. It cannot know an accelerator's
+  temporary arrays and collectives;
+- otherwise the traced program, which cannot know what a compiler fuses or copies.
 """
 
 from __future__ import annotations

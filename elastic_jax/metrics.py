@@ -17,9 +17,6 @@ Row t is measured at x_t, before step t. The metrics of the model are `objective
 `weighted_objective`, `grad_norm_sq`, `curvature`, `test_accuracy` and `evaluate`. They
 apply `optimizers.evaluation_params` to x_t. They are measured once more after the last
 step, at the server's model if there is one, see `run.Result.final`.
-
-docs/results.md says where the estimates of noise, heterogeneity and agreement are
-valid.
 """
 
 from __future__ import annotations

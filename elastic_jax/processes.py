@@ -13,7 +13,18 @@ Every process runs the same program with the same values. JAX's own runtime conn
 processes. A process that has no devices in the mesh of a run does not take part in that
 run.
 
-docs/devices.md has the rules for loaders, results and NFS.
+- Each process gets the same `result.params` and `result.history`. `result.state` stays
+  on the devices; read it with `devices.gather`. So does `result.params` if it exceeds 1
+  MiB and several devices share a worker.
+- If `data` is an iterator, each process passes only the rows of its own workers, which
+  `devices.own_workers` lists. Processes that share a worker each pass all of its rows;
+  the run compares them in the first batch.
+- `params` may be on the host, or already split over the mesh with `devices.place`.
+- Without `mesh`, each process trains separately on its first device. Give each its own
+  `run_dir`.
+- Outside of a run, SIGTERM ends the process or calls your handler. If your own loop
+  needs JAX's preemption service, connect with `jax.distributed.initialize`.
+- On NFS, a process waits up to 65 s for a file of process 0 to appear.
 """
 
 from __future__ import annotations

@@ -23,6 +23,8 @@ BELOW = {"reference/experiments": "../experiments/*", "statements": "statements/
 """{page: the pages below it in the navigation}."""
 MOVED = {
     "own_problem": "own_variant#your-own-problem",
+    "sizes": "limits#sizes",
+    "benchmark_tables": "benchmarks",
     "presets": "from_pytorch#presets",
     "marks": "declarations#annotations-of-a-variant",
     "cost": "declarations#the-cost-of-a-step",

@@ -11,6 +11,19 @@ They are always on, and raise an error if they do not work.
 A trick must gain a factor of 2 on some job, and its docstring states that gain. The
 figures were measured on two CPU cores with JAX 0.10.2. Unless a job is described, it
 comes from `elastic-jax bench --cliffs`.
+
+With the engine, a run:
+
+- draws from an unrolled form of JAX's generator, and samples clients without sorting
+  them all;
+- rewrites convolutions on the CPU, and chooses how the workers' gradients are
+  evaluated;
+- compiles one kernel for all leaves of a shape;
+- batches seeds and computes once what they share, or runs them in threads;
+- reads shards without padding, and only the active workers' rows of `data.batches`;
+- measures rare metrics outside the step, and checks the losses of small runs once in a
+  chunk;
+- sets options of XLA so that tables are written in place.
 """
 
 from typing import TYPE_CHECKING

@@ -3,7 +3,15 @@
 A file is read in blocks, so that only its numbers take memory. Every error names the
 file and the line. An ambiguous table is reported in the same way.
 
-docs/input.md has the rules that all tables follow.
+docs/input.md has the rules that all tables follow. These are refused as ambiguous:
+
+- "1,250" or 1.250 next to 980, if no other number shows the decimal sign;
+- decimal commas together with decimal points;
+- a heading that appears twice, a time without a unit, or several columns of times;
+- step times of a worker that are not in the order of `step`, which does not repeat;
+- delays or presences whose `step` does not count up by one;
+- delays whose first line is 0, 1, 2, ..., or whose first column counts the lines;
+- dates that could have the day or the month first.
 """
 
 import contextlib

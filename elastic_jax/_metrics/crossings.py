@@ -1,4 +1,13 @@
-"""Find where a measured curve reaches a value, and how precisely that is known."""
+"""Find where a measured curve reaches a value, and how precisely that is known.
+
+Between two measurements, the logarithm of a positive metric that falls is interpolated,
+and otherwise the metric itself. Measurements that are not finite are left out.
+
+A number is rough if the two measurements are more than 20 % of the steps so far apart,
+and more than one step. A value at a given cost is not rough if they differ by less than
+1 %. A noisy metric can also reach a value and leave it again between two measurements;
+nothing shows that.
+"""
 
 import numpy as np
 

@@ -3,6 +3,11 @@
 XLA shares single operations between the threads of one device, which leaves cores idle.
 JAX fixes its devices before a step can be counted, so they are requested first, and the
 run then uses all of them or one. A stored run repeats both choices.
+
+The run stays on one device with several seeds, `--no-engine`, a user's own variant or
+objective, packed shards, a chosen `strategy`, too little memory, or a step whose
+gradients do not divide over the cores. Programs for several devices are mostly compiled
+again at each start, which can outweigh the gain in a very short run.
 """
 
 import os

@@ -6,6 +6,19 @@
     tables.save(comparisons.table(rows), "results.tex")
 
 `elastic-jax compare` does the same from the command line.
+
+The settings of a run of `train` are all flags that change a result by more than
+rounding. The settings of `run.run` are the arguments of the variant and the problem,
+except arrays and functions. A `data checksum` is shown if the training data differ
+although the settings do not. Problems differ if their names, data sets or shapes of
+parameters do, or their objectives at the same initial parameters by more than 1 %.
+
+Examples are the gradients of all workers times the batch size. A full gradient counts
+as many examples as a worker has on average. Epochs are unknown with a loader other than
+`data.batches`.
+
+If a run has not measured the objective, all are compared by the sampled objective if
+they have that, and otherwise by the loss.
 """
 
 from __future__ import annotations

@@ -107,6 +107,14 @@ class Compressor(NamedTuple):
     - "nothing": they get split leaves. This is correct if they keep the leaves' shapes,
       and use only entrywise operations and reductions.
     - "leaves": for `scoped`, which gathers the leaves one by one.
+
+    The library's compressors gather nothing, except with `scope="model"` and
+    `lattice(is_rotated=True)`. With `values=`, each device holds all the numbers that
+    its worker sends. `run.run` warns if a compressor gathers more than 50,000 numbers.
+    To avoid that with your own function, build it with `scoped("chunk", ...)`.
+
+    In a variant, call `compress_rows`: under a `vmap` of `compress`, XLA may gather the
+    messages of all workers.
     """
 
 

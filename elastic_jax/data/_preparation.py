@@ -1,4 +1,18 @@
-"""Turn the columns of a table into features, with scikit-learn's transformers."""
+"""Turn the columns of a table into features, with scikit-learn's transformers.
+
+- Numbers: gaps get the median, and then the column is standardised. Gaps are empty
+  cells, `NA`, `NaN`, `?` and the like, and other text if there is less than one such
+  cell for 20 numbers. Categories that are written as numbers stay numbers.
+- Other text, and headings such as `id`, `shop_id` or `CustomerId`: one-hot encoded,
+  with a gap as a category. There are at most 50 features, and the rarest categories
+  share one.
+- The same, if over half of the values differ, and more than three: left out, as an
+  identifier or free text. That includes most dates, and numbers with a unit.
+- Row numbers, columns with a single value, and lines without a target are left out.
+
+The transformers are fitted on the training part, which includes the validation split of
+a sweep.
+"""
 
 import re
 

@@ -8,7 +8,26 @@ one operation per parameter. The test model is so large that a few scalars do no
 The passes that each further worker adds therefore measure the term of n times the model
 size.
 
-docs/declarations.md has the limits, and what to do if a variant exceeds them.
+With 65,536 parameters and a loss that works entry by entry, the law allows:
+
+- from 64 to 1,024 workers, 0.1 passes for each further worker and gradient. Copying a
+  worker's row takes 2. If all workers are active, work may also grow with the number of
+  their messages, as with a dense mixing;
+- from a longest delay of 8 to 256, 0.1 passes for each further step of delay and
+  gradient;
+- with 1,024 mostly idle workers and 6 parameters, 512 operations for each worker in
+  every step. That is enough for a few random numbers, but not for sorting all workers;
+- for 4 seeds in one batch, 1.5 times the work of 4 single runs.
+
+The first two limits hold for what every step does, for the step in which every
+condition takes its most expensive branch, and for what is done once in a chunk. They
+are also checked with the metrics of the distance and of `elastic-jax train`. A metric
+that reads x may cost the sum over all workers or messages that `Unmixed`, `Undelivered`
+and `Pushed` declare.
+
+Without `at_scale`, `check` compares only 8 and 64 workers, and only warns.
+docs/declarations.md says what to do if a variant exceeds the limits. On a CPU, `run.run`
+lets XLA order writes after reads, which removes copies that your own `lax.scan` keeps.
 
 A loop whose length is known only at run time counts as one pass through its body.
 Compilers for accelerators may fuse and copy differently.

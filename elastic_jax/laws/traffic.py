@@ -4,7 +4,17 @@ The loop is compiled for virtual CPU devices, however many devices JAX has, and 
 run. Traffic is what a device receives from the devices of other workers. Its unit is
 the device's share of one set of parameters.
 
-docs/declarations.md has the limits.
+With 65,792 parameters on 4, 16 and 4 x 2 devices, and apart from 0.05 units:
+
+- If the method has steps in which it sends nothing, no traffic is in every step. This
+  is not asked if the active workers change from step to step, since their parameters
+  must travel to where gradients are computed.
+- Traffic grows with the number of workers no faster than an all-reduce does, or than
+  the number of messages that a worker sends.
+- A step costs at most one dense average, 2 units, for each message of a worker. Control
+  variates, a warm-up and absent workers may each cost one more. If only some workers
+  are active, a step may cost one average for each of their messages, but at least two,
+  times the sets of parameters that the state holds for each worker.
 """
 
 from __future__ import annotations

@@ -151,6 +151,15 @@ def route(
 
     The function has the form `flow(step, *, arguments of the variant) -> Flow`.
 
+    For example, gossip between global averages changes two lines of the route of local
+    SGD. Between averages, the rows are `mixing.mix(step.keys.schedule, step.num_steps,
+    stepped)`. Mixing with weights that are not negative never increases the largest
+    distance, so each account gains the most that any worker misses.
+
+    A route that compresses each message again expects the same entries. A step that
+    rounds e + u in another way can break a near tie differently, which counts as a
+    violation.
+
     Args:
         *fields: the names of the fields that the state must have.
         shapes: see `Route.shapes`. By default there is one account for each worker.

@@ -1,6 +1,6 @@
 """Predict the memory and traffic of a run by compiling its loop from shapes alone.
 
-docs/devices.md says how bytes are counted. Below, P is a device's share of one set of
+`footprint` says how bytes are counted. Below, P is a device's share of one set of
 parameters.
 
 Random partners, dense mixing matrices and lost messages make the devices exchange

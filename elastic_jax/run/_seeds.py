@@ -10,7 +10,14 @@ if you pass `share_schedule=True` or sweep with one seed. DiLoCo then compresses
 per period, as a single run does. A value that depends on the parameters or on a swept
 number counts as different.
 
-docs/devices.md says when "auto" chooses the loop.
+Let S be 64 KiB, or 8 KiB times the number of lanes if that is more. "auto" chooses the
+loop:
+
+- with a mesh, with keys of `rbg`, and if a batch would need more than 80 % of the
+  memory;
+- if conditions or loops that depend on the seed guard more than S bytes of reads and
+  writes. On an accelerator the limit is 64 MiB, which is estimated and not measured;
+- on a CPU, if the step has convolutions, or the state of one run exceeds S bytes.
 """
 
 from __future__ import annotations

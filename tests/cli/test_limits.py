@@ -427,7 +427,7 @@ def test_train_refuses_a_large_model_before_it_draws_the_parameters(capsys):
 
 
 def test_the_page_states_the_limits_of_the_code():
-    page = (HOME.parent / "docs" / "sizes.md").read_text().partition("\n## Sizes\n")[2].partition("\n#")[0]
+    page = (HOME.parent / "docs" / "limits.md").read_text().partition("\n## Sizes\n")[2].partition("\n#")[0]
     stated = dict(re.findall(r"^\| (.*?) \| ([\d,]+|none) \|", page, re.MULTILINE))
     named = {", ".join(f"`{name}`" for name in names): most for names, most in limits.LIMITS.items()}
     others = {

@@ -51,7 +51,7 @@ def example_of(page: str, number: int) -> list[str]:
 
 
 @pytest.mark.parametrize(
-    ("page", "number", "max_lines"), [("README.md", 1, 10), ("docs/concepts.md", 1, 10), ("docs/concepts.md", 2, 30)]
+    ("page", "number", "max_lines"), [("README.md", 1, 10), ("docs/concepts.md", 1, 10)]
 )
 def test_an_example_prints_the_documented_output(page, number, max_lines, tmp_path):
     """The code runs unchanged in a new process."""

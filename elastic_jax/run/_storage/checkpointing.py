@@ -13,6 +13,13 @@ metadata hold the checksums and the format:
   that hold the leaf.
 - Format 3 is read but not written. A leaf that was split over processes has one
   checksum per worker.
+
+A checkpoint does not depend on the mesh, and no array is gathered for it. On an
+accelerator, saving copies the process's share to the host, and the run continues while
+that is written. On the CPU, a state above 16 MiB is not copied, and the run waits.
+Compressing and unpacking need buffers for an eighth of the state, or for its largest
+array if that is more. When a run resumes, each device reads its share, and no first
+state is created.
 """
 
 from __future__ import annotations
