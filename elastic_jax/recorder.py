@@ -78,6 +78,17 @@ class Recorder:
         rank's own gradient, the gradient that the optimiser gets, and the step sizes.
         A second call continues the recording with another model or optimiser.
 
+        In transformers' `Trainer`, call this method from a callback's `on_train_begin`,
+        which gets `model` and `optimizer`.
+
+        An exchange may be in the loop, in a hook of the optimiser, in a wrapper, or
+        around `super().step()`. If one `step` both computes the update and exchanges,
+        only the steps in which workers become equal are seen.
+
+        Under FSDP2, give each process its own `rank`, and the number of processes as
+        `num_workers`. Ranks with different shards count as one worker; how they reduce
+        their gradients is not seen.
+
         Args:
             model: a `torch.nn.Module`, with or without DDP or FSDP2 around it.
             optimizer: the worker's own optimiser, which is DiLoCo's inner one; or a list
