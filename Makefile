@@ -164,7 +164,8 @@ bench: install  ## step times against hand-written loops
 	$(BIN)/elastic-jax bench $(ARGS)
 
 bench-peers: data  ## the same work by FedJAX, DrJAX, decent-bench and PyTorch, each in an environment of its own; whole commands
-	ELASTIC_JAX_DATA=$(DATA_ROOT) $(BIN)/elastic-jax bench --peers --markdown docs/benchmark_tables.md $(ARGS)
+	ELASTIC_JAX_DATA=$(DATA_ROOT) $(BIN)/elastic-jax bench --peers --markdown .peers/tables.md $(ARGS)
+	$(BIN)/python -m tools.store_benchmarks .peers/tables.md
 
 bench-recorder: install-peers  ## what watching adds to a step of DistilGPT-2, and the time to describe a job against a replay
 	$(WITH_PEERS) $(BIN)/python -m tools.recorder_cost $(ARGS)

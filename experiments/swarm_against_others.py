@@ -33,8 +33,8 @@ from experiments.parts.swarm_training import ACCURACIES, RESIDUAL, TINY, WHOLE, 
 
 QUESTION = question_of(__doc__)
 ANSWER = (
-    "With 8 workers it is within a point at equal epochs. With 32 it needs twice the epochs to come within a point of "
-    "large batches; at equal epochs, its gap to AD-PSGD and SGP is undecided."
+    "With 8 workers it is within a point at equal epochs. With 32 it is 2 points behind large batches, and its gap to "
+    "AD-PSGD and SGP is undecided."
 )
 CAPTION = "D-PSGD is gossip on a ring, AD-PSGD asynchronous gossip, and SGP stochastic gradient push."
 

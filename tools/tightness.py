@@ -1,4 +1,4 @@
-"""Print how tight the bounds of routes are, for docs/proof_page.md: `python -m tools.tightness`."""
+"""Print how tight the bounds of routes are, as docs/measurements/tightness.csv: `python -m tools.tightness`."""
 
 import warnings
 from typing import Any
@@ -55,6 +55,7 @@ def median_ratio(name: str, *assignments: str, **optimizer: Any) -> float:
 
 if __name__ == "__main__":
     warnings.filterwarnings("ignore", ".*gives each worker its own optimiser")
+    print("variant,SGD,momentum,AdamW,SGD with a cosine schedule")
     for setting in SETTINGS:
         ratios = [f"{median_ratio(*setting.split(), **optimizer):.2f}" for optimizer in OPTIMIZERS]
-        print(f"| `{setting}` | {' | '.join(ratios)} |", flush=True)
+        print(setting, *ratios, sep=",", flush=True)

@@ -3,6 +3,16 @@
 Many clients, several seeds or a metric should not cost more than they need. Each case
 measures two jobs alternately, through the public functions and commands, and bounds the
 ratio of their medians.
+
+What the rows measure:
+
+- A step is timed in the second chunk of `run.run`, so without compilation. With seeds,
+  its time is divided by their number.
+- The memory of an objective is the bytes of the shards on the device, plus the
+  temporaries of the compiled objective.
+- Peak memory is the largest resident size of a new process that builds the problem and
+  takes 8 steps on the CPU.
+- Compiling is the wall time of a run of one step, in a new process without a cache.
 """
 
 import multiprocessing

@@ -11,6 +11,13 @@ therefore what `metrics.total_seconds` measures in a run.
 Before the program is compiled, JAX removes everything that the time does not depend on,
 such as gradients and parameters. Planning thus takes equally long for models of any
 size.
+
+The decision names the link, the latency or a straggler as the limit, whichever costs
+the most time, if that is at least 20 %. Otherwise it names computing, or waiting if
+workers compute for less than half of the time. Methods whose times differ by less than
+the simulation or the loss curves can tell are tied. The default loss is the lowest that
+all runs reach, except runs that have diverged, were stopped, have another problem, or
+end no lower than they begin.
 """
 
 from __future__ import annotations

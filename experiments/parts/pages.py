@@ -18,7 +18,7 @@ from typing import Any
 
 import experiments
 from elastic_jax._reports import terms
-from experiments.parts import catalogue, judging, papers, settings, tables
+from experiments.parts import catalogue, judging, papers, tables
 from experiments.parts.answer import summarize_verdicts
 
 MARKS = "<!-- words: begin -->", "<!-- words: end -->"
@@ -92,7 +92,7 @@ def page(name: str, answer: dict[str, Any], before: str = "") -> str:
         "## Claims",
         papers.folded(summarize_verdicts(claims), terms.display_text(claims_table(name, answer["claims"]))),
         f"## Repeat it\n\n```\n{command}\n```\n\n{_describe_provenance(name, answer)}",
-        _configuration_section(name),
+        _describe_size_paper(name),
     ]
     return "\n\n".join(part for part in parts if part) + "\n"
 
@@ -125,20 +125,19 @@ def _describe_sources(name: str) -> str:
     return "\n\n".join(paragraphs) or "This question is our own; the experiment does not test a figure of a paper."
 
 
-def _configuration_section(name: str) -> str:
-    """Return the cost of size paper, and the table of all fields."""
-    sizes = experiments.experiment(name).SIZES
+def _describe_size_paper(name: str) -> str:
+    """Return the estimated cost of size paper, and where to find the configuration."""
     hours, memory = catalogue.cost_of_paper(catalogue.read()[name])
-    lines = [(f"`{field}`", *map(papers.escape_markdown, others)) for field, *others in settings.lines(sizes)]
-    table = tables.as_markdown(("field", *sizes, "meaning"), lines, numbers=False)
     cost = f"A dry run estimates size `paper` at {hours} h and {memory} GB on one NVIDIA H100. " if hours != "–" else ""
-    fields = papers.folded("All fields, at each size", table.strip())
-    return f"## Configuration\n\n{cost}`--set NAME=VALUE` changes any field.\n\n{fields}"
+    return f"{cost}`--help` lists the fields of the configuration at each size, and `--set NAME=VALUE` changes them."
 
 
 def _describe_provenance(name: str, answer: dict[str, Any]) -> str:
-    versions = ", ".join(f"{package} {version}" for package, version in answer["versions"].items())
-    environment = f"{answer['machine'].removeprefix('1 x cpu (cpu), ')}, at commit {answer['commit']}, with {versions}"
+    versions = dict(answer["versions"])
+    # a commit still has the version number of the release before it, whose faults it may have corrected
+    code = f"commit {answer['commit']}, which is later than version {versions.pop('elastic-jax')}"
+    packages = ", ".join(f"{package} {version}" for package, version in versions.items())
+    environment = f"{answer['machine'].removeprefix('1 x cpu (cpu), ')}, at {code}, with {packages}"
     files = f"[Every point]({name}.csv), [the answer]({name}.json) and [the script](../../experiments/{name}.py)"
     duration = (
         f"{answer['seconds'] / 60:.0f} minutes" if answer["seconds"] >= 90 else f"{answer['seconds']:.0f} seconds"

@@ -50,6 +50,8 @@ class Row(NamedTuple):
         """Return what was done, which does not depend on the outcome."""
         if not self.experiment:
             return "not run"
+        if isinstance(self, Fitted):
+            return "fitted to published values"
         return "tested in our own set-up" if isinstance(self, Adapted) else "compared with published values"
 
 
@@ -375,11 +377,11 @@ PAPERS = (
                 "Figure 1c: Scaffnew on w8a, by rounds",
                 "proxskip_rounds",
                 "^f − f",
-                "the same, with their coins (inferred); of the other methods only gradient descent",
+                "the same, with the authors' seed (inferred); of the other methods only gradient descent",
                 "their coins",
             ),
             Adapted(
-                "Figure 1c with other coins",
+                "Figure 1c with other seeds",
                 "proxskip_rounds",
                 "our coins",
                 "other random rounds of averaging",
@@ -501,7 +503,7 @@ def find(text: str) -> list[Paper]:
 
 
 def pages(answers: Answers) -> dict[str, str]:
-    """Return {file: text}: the main papers with every failed claim and every question, and the other papers."""
+    """Return {file: text}: the main papers, the other papers, and an index of all experiments."""
     failed: dict[str, list[Sequence[str]]] = {judging.PAPER: [], judging.OURS: []}
     for name, answer in answers.items():
         for claim in answer["claims"]:
@@ -509,9 +511,6 @@ def pages(answers: Answers) -> dict[str, str]:
                 cells = _link(name), sentence(name, claim), escape_markdown(claim["claim"]), expected(claim)
                 failed[claim["source"]].append((*cells, measured(claim)))
     headings = "experiment", "claim", "quantity", "expected", "measured"
-    of_papers, ours = (_table(headings, lines) for lines in failed.values())
-    scripts = {name: experiments.experiment(name) for name in answers}
-    questions = [(f"[{script.QUESTION}](experiments/{name}.md)", script.ANSWER) for name, script in scripts.items()]
 
     main = [
         "# The papers, figure by figure",
@@ -527,18 +526,29 @@ def pages(answers: Answers) -> dict[str, str]:
         *(_section(paper, answers) for paper in PAPERS[:NUM_MAIN]),
         "## Claims of papers that fail",
         "These fail under the paper's own protocol, scaled down where its row says so, and by a value that it gives.",
-        of_papers,
-        "## Our own claims that fail",
-        folded(f"{len(failed[judging.OURS])} claims whose set-up or limit is ours", ours),
-        f"## All experiments\n\n{_table(('question', 'answer'), questions)}",
+        _table(headings, failed[judging.PAPER]),
+        f"Another {len(failed[judging.OURS])} claims fail whose set-up or limit is ours. "
+        "[The index of experiments](experiments/README.md) counts them, and each experiment's page shows its own.",
     ]
     others = [
         "# Other papers",
         "[The main papers](papers.md) explains each status, and lists the claims that fail.",
         *(_section(paper, answers) for paper in PAPERS[NUM_MAIN:]),
     ]
-    texts = {"papers.md": main, "other_papers.md": others}
+    texts = {"papers.md": main, "other_papers.md": others, "experiments/README.md": _index(answers)}
     return {file: terms.display_text("\n\n".join(parts)) + "\n" for file, parts in texts.items()}
+
+
+def _index(answers: Answers) -> list[str]:
+    """Return the paragraphs of a page with each experiment's question, and how many of its claims fail."""
+    lines = [
+        (
+            f"[{experiments.experiment(name).QUESTION}]({name}.md)",
+            f"{sum(not claim['holds'] for claim in answer['claims'])} of {len(answer['claims'])}",
+        )
+        for name, answer in answers.items()
+    ]
+    return ["# All experiments", _table(("question", "claims that fail"), lines)]
 
 
 def _section(paper: Paper, answers: Answers) -> str:

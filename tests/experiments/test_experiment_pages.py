@@ -37,7 +37,7 @@ def test_pages_are_those_of_the_answers():
 def test_every_row_has_claims_and_only_published_values_make_them_the_papers():
     for row in (row for row in ROWS if row.experiment):
         claims = ANSWERS[row.experiment]["claims"]
-        is_compared = row.status == "compared with published values"
+        is_compared = not isinstance(row, papers.Adapted)
         owners = {claim["source"] for claim in papers.matching(claims, row.sign)}
         assert owners == {judging.PAPER if is_compared else judging.OURS}, row
         assert not is_compared or papers.matching(claims, row.size), row
@@ -52,11 +52,13 @@ def test_no_owner_changes_if_its_result_is_turned_around():
                 assert given != stored["source"] or owner == given, (name, stored["claim"])
 
 
-def test_every_failed_claim_is_on_the_page_of_the_papers():
-    lines = papers.pages(ANSWERS)["papers.md"].partition("## Claims of papers that fail")[2].splitlines()
+def test_every_failed_claim_is_counted_and_those_of_papers_are_listed():
+    texts = papers.pages(ANSWERS)
+    lines = texts["papers.md"].partition("## Claims of papers that fail")[2].splitlines()
     for name, found in ANSWERS.items():
-        num_failed = sum(not claim["holds"] for claim in found["claims"])
-        assert sum(line.startswith(f"| [`{name}`]") for line in lines) == num_failed, name
+        owners = [claim["source"] for claim in found["claims"] if not claim["holds"]]
+        assert sum(line.startswith(f"| [`{name}`]") for line in lines) == owners.count(judging.PAPER), name
+        assert f"({name}.md) | {len(owners)} of {len(found['claims'])} |" in texts["experiments/README.md"]
 
 
 def test_every_claim_has_a_sentence_and_every_sentence_a_claim():

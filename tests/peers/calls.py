@@ -1,6 +1,6 @@
 """Calls of PyTorch and Flower, and the calls of this library that must give the same parameters.
 
-All are text, which is both run and printed in the table of docs/variants.md.
+All are text, which is both run and printed in docs/measurements/pytorch_and_flower.csv.
 """
 
 from typing import NamedTuple

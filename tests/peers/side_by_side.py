@@ -2,14 +2,16 @@
 
     make peers-table
 
-runs this file, which writes the tables of docs/variants.md.
+runs this file, which writes docs/measurements/pytorch_and_flower.csv.
 
 Compared are the parameters of every worker before every step. Nothing of theirs enters our run but the first Q of
 PowerSGD, which is random. Nothing of ours enters theirs but the random samples of Flower's clients.
 """
 
+import csv
 import functools
 import importlib.metadata
+import io
 import itertools
 import json
 import os
@@ -29,7 +31,7 @@ from elastic_jax import algorithms, base, compressors, oracles, presets
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
-PAGE = ROOT / "docs/variants.md"
+TABLE = ROOT / "docs/measurements/pytorch_and_flower.csv"
 CASES = calls.PYTORCH | calls.FLOWER
 WIDTHS = (8, 12, 10, 3)
 """Layer widths. They differ, so the shape of a Q tells its matrix. The last matrix is left whole by default."""
@@ -128,21 +130,21 @@ def difference(name, algorithm=None):
     return np.abs(ours - theirs).max()
 
 
-def with_tables(text, differences):
-    """Return the page with new tables between its marks. `differences` has the text for each case."""
+def as_csv(differences):
+    """Return the table of all cases. `differences` has the text for each case."""
+    text = io.StringIO()
+    writer = csv.writer(text, lineterminator="\n")
+    writer.writerow(["peer", "its calls", "our call", "largest difference", "remark"])
     for package, title, cases in (("torch", "PyTorch", calls.PYTORCH), ("flwr", "Flower", calls.FLOWER)):
-        lines = [f"| {title} {pinned(package)} | here | largest difference |", "|---|---|---|"]
         for name, case in cases.items():
-            theirs = "<br>".join(f"`{call}`" for call in case.theirs.values())
-            lines.append(f"| {theirs} | `{case.ours}` | {differences[name]}{case.note and '; ' + case.note} |")
-        begin, end = (f"<!-- {title}: {mark} -->" for mark in ("begin", "end"))
-        text = "\n".join([text[: text.index(begin)] + begin, *lines, text[text.index(end) :]])
-    return text
+            theirs = "; ".join(case.theirs.values())
+            writer.writerow([f"{title} {pinned(package)}", theirs, case.ours, differences[name], case.note])
+    return text.getvalue()
 
 
-def stated(text):
-    """Return the differences that the tables of the page state, as text, in the order of the cases."""
-    return re.findall(r"^\| `.*` \| (\de[-+]\d+|0)(?:; .*)? \|$", text, flags=re.MULTILINE)
+def stated(table):
+    """Return the differences that the stored table states, as text, in the order of the cases."""
+    return [row["largest difference"] for row in csv.DictReader(io.StringIO(table))]
 
 
 def pinned(package):
@@ -156,4 +158,4 @@ if __name__ == "__main__":
         if importlib.metadata.version(peer).partition("+")[0] != pinned(peer):
             sys.exit(f"{peer} is {importlib.metadata.version(peer)}; it must be {pinned(peer)}: run `make peers-table`")
     measured = {name: f"{difference(name):.0e}".replace("e-0", "e-").replace("0e+00", "0") for name in CASES}
-    PAGE.write_text(with_tables(PAGE.read_text(encoding="utf-8"), measured), encoding="utf-8")
+    TABLE.write_text(as_csv(measured), encoding="utf-8")

@@ -63,18 +63,11 @@ def test_the_stored_parameters_of_a_run_are_those_of_rank_0():
     assert np.abs(side_by_side.flat(result.params) - theirs).max() > calls.ANOTHER_METHOD
 
 
-def test_the_tables_of_the_page_have_these_calls():
+def test_the_stored_table_has_these_calls():
     """The differences depend on the machine, so they need only be within each case's tolerance."""
-    page = side_by_side.PAGE.read_text(encoding="utf-8")
-    stated = side_by_side.stated(page)
+    table = side_by_side.TABLE.read_text(encoding="utf-8")
+    stated = side_by_side.stated(table)
     assert len(stated) == len(side_by_side.CASES), "run `make peers-table`"
     differences = dict(zip(side_by_side.CASES, stated, strict=True))
-    assert side_by_side.with_tables(page, differences) == page, "run `make peers-table`"
+    assert side_by_side.as_csv(differences) == table, "run `make peers-table`"
     assert [name for name, case in side_by_side.CASES.items() if float(differences[name]) > case.tolerance] == []
-
-
-def test_an_outdated_call_in_a_table_is_noticed():
-    page = side_by_side.PAGE.read_text(encoding="utf-8")
-    differences = dict(zip(side_by_side.CASES, side_by_side.stated(page), strict=True))
-    outdated = page.replace("period=4, warmup_steps=5)` |", "period=4, warmup_steps=6)` |")
-    assert side_by_side.with_tables(outdated, differences) == page != outdated

@@ -1,5 +1,6 @@
 """The README and the pages under docs/ agree with the code."""
 
+import csv
 import inspect
 import re
 import subprocess
@@ -15,6 +16,7 @@ from elastic_jax._core import by_name
 from elastic_jax._methods import declarations
 from elastic_jax.cli import list as list_command
 from elastic_jax.problems import log_cosh
+from tools import store_benchmarks
 
 pytestmark = [pytest.mark.slow, pytest.mark.ci]
 
@@ -129,11 +131,24 @@ def test_every_mark_is_documented_and_used_where_its_row_says():
         assert re.search(usage, example.read_text(encoding="utf-8"), re.MULTILINE), f"{example} does not use {name}"
 
 
-def test_the_summary_of_the_benchmarks_is_that_of_the_run_in_the_tables():
-    summary, tables = (
-        (ROOT / f"docs/{name}.md").read_text(encoding="utf-8") for name in ("benchmarks", "benchmark_tables")
-    )
+def test_the_summary_of_the_benchmarks_is_that_of_the_stored_rows():
+    summary = (ROOT / "docs/benchmarks.md").read_text(encoding="utf-8")
+    with (ROOT / "docs/measurements/steps.csv").open(encoding="utf-8", newline="") as file:
+        rows = [row for row in csv.DictReader(file) if (row["algorithm"], row["n"]) == ("local_sgd", "8")]
     assert re.findall(r"^\| `local_sgd` \|.*\| (\S+) \| (\S+) \|$", summary, re.MULTILINE) == [
-        tuple(re.findall(rf"^\| local_sgd \| {model}(?: [^|]*)? \| 8 \| \d \| \S+ \| \S+ \| (\S+)", tables, re.M))
+        tuple(row["ratio"] for row in rows if re.match(rf"{model}( |$)", row["problem"]))
         for model in ("quadratic d=100", "logistic", "mlp", "cnn", "resnet-20", "transformer")
     ]
+
+
+def test_stored_benchmarks_have_their_own_machine_and_no_targets(tmp_path):
+    page = (
+        "Machine: 2 x cpu (cpu), one. Commit a1+. python 3.11.\n\n"
+        "| mechanism | measured | limit | met |\n| --- | --- | --- | --- |\n| `a`, b | 1 s | <= 2 | yes |\n\n"
+        "Machine: two. Commit b2.\n\n| what | seconds |\n| --- | --- |\n| c | 3 |\n"
+    )
+    store_benchmarks.store(page, tmp_path)
+    assert {path.name: path.read_text(encoding="utf-8") for path in tmp_path.iterdir()} == {
+        "mechanisms.csv": 'mechanism,measured,machine,commit\n"a, b",1 s,one,a1+\n',
+        "first_result.csv": "what,seconds,machine,commit\nc,3,two,b2\n",
+    }
