@@ -1,4 +1,4 @@
-"""Servers that assign jobs to workers: the identity, the bounds and the rates of AsGrad."""
+"""SGD with a server that assigns jobs to workers: the virtual iterate, the bounds and the rates of AsGrad."""
 
 from proofs_check.theory.assignments import (
     blocks as blocks,

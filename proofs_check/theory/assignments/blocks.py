@@ -1,12 +1,18 @@
 """AS:T2. With jobs in blocks, the error depends on how far a block is from giving each worker the same number of jobs.
 
 Setting
-    b = 1, different f_i with L-Lipschitz gradients, F their mean, F >= F*, noise of variance σ², and a schedule that is
-    independent of the samples. Expectations are over samples, for each single schedule. y_m as in AS:I1, for the first
-    T jobs in order of assignment, in blocks of τ; z_b = y_{b τ}. C is the largest number of earlier jobs that are out
-    when a job is assigned, and D the largest number of assignments during which a job is out. The bias of job j at x is
-    ∇f_{k_j}(x) - ∇F(x). Φ_b is the sum of the biases of block b at z_b, s_m² the squared norm of its part before m, and
-    ν_m² that of the biases of the jobs j that are out when m is assigned, each at x_{a_j}. α <= 1/(14 L √(C D + τ²)).
+    The server applies one gradient per update, b = 1. Workers have different f_i with L-Lipschitz gradients. F is their
+    mean, and F >= F*. The noise has variance σ². The schedule is independent of the samples, and expectations are over
+    the samples for a fixed schedule.
+
+    The first T jobs, in order of assignment, are split into blocks of τ jobs. The virtual iterate y_m is defined in
+    AS:I1, and block b starts at z_b = y_{b τ}. C is the largest number of earlier jobs in flight when a job is
+    assigned. D is the largest number of assignments made while one job is in flight. The step size satisfies
+    α <= 1/(14 L √(C D + τ²)).
+
+    The bias of job j at x is ∇f_{k_j}(x) - ∇F(x). Φ_b is the sum of the biases of block b at z_b, and s_m² is the
+    squared norm of the part of this sum before job m. ν_m² is the squared norm of the summed biases of the jobs j in
+    flight when job m is assigned, each taken at x_{a_j}.
 
 Statement (AS:T2)
     distances measured (upper): mean_b E‖∇F(z_b)‖² <= 2 Δ/(α T) + 2 L α σ² + 2 L² mean_m E‖x_{a_m} - z_{b(m)}‖²
@@ -17,19 +23,21 @@ Statement (AS:T2)
                                 - t) for s² and (Σ_{j out} Z_{k_j})² for ν_m², Z_i >= ‖∇f_i - ∇F‖ everywhere.
 
 Why
-    A block moves y from z by -h (D + N), with h = α τ, D the mean of its ∇f_{k_m}(x_{a_m}), and N that of its noises,
-    where E N = 0 given z. With ‖D + N‖² <= 2 ‖D‖² + 2 ‖N‖², E‖N‖² <= σ²/τ, h L <= 1/2 and
-    -⟨u, v⟩ = (‖u - v‖² - ‖u‖² - ‖v‖²)/2: (h/2) E‖∇F(z)‖² <= E F(z) - E F(z') + (h/2) E‖∇F(z) - D‖² + L h² σ²/τ.
-    D - ∇F(z) is Φ/τ plus the mean of ∇f_{k_m}(x_{a_m}) - ∇f_{k_m}(z), which gives the first form.
+    A block moves y from z by -h (D + N), where h = α τ. Here D is the mean of the block's ∇f_{k_m}(x_{a_m}), and N is
+    the mean of its noise terms, with E N = 0 given z. Use ‖D + N‖² <= 2 ‖D‖² + 2 ‖N‖², E‖N‖² <= σ²/τ, h L <= 1/2 and
+    -⟨u, v⟩ = (‖u - v‖² - ‖u‖² - ‖v‖²)/2 to get (h/2) E‖∇F(z)‖² <= E F(z) - E F(z') + (h/2) E‖∇F(z) - D‖² + L h² σ²/τ.
+    The difference D - ∇F(z) is Φ/τ plus the mean of ∇f_{k_m}(x_{a_m}) - ∇f_{k_m}(z), which gives the first form.
 
-    For R = Σ_m E‖x_{a_m} - z‖²: x_{a_m} - z is α times the sum of the g_j that are out, minus that of the block before
-    m. Split each g_j that is out into noise, bias and ∇F, and each one of the block into noise, change since z, bias at
-    z and ∇F(z). All noises are orthogonal and count once: (C + τ) σ². The ∇F of jobs that are out contribute C Σ_{out}
-    ‖∇F(x_{a_j})‖², with each j at most D times, and ‖∇F(x_{a_j})‖² <= 2 ‖∇F(z)‖² + 2 L² ‖x_{a_j} - z‖². The changes
-    contribute (τ²/2) L² R in all, and ∇F(z) contributes τ³/3 per block. With G = τ Σ_b E‖∇F(z_b)‖² and six terms,
+    Next, bound R = Σ_m E‖x_{a_m} - z‖². The difference x_{a_m} - z is α times the sum of the g_j in flight, minus α
+    times the sum of the block's gradients before job m. Split each g_j in flight into noise, bias and ∇F. Split each
+    gradient of the block into noise, change since z, bias at z and ∇F(z). All noise terms are orthogonal and count
+    once, which gives (C + τ) σ². The ∇F of the jobs in flight contribute C Σ_{out} ‖∇F(x_{a_j})‖², where each j occurs
+    at most D times, and ‖∇F(x_{a_j})‖² <= 2 ‖∇F(z)‖² + 2 L² ‖x_{a_j} - z‖². The changes contribute (τ²/2) L² R in all,
+    and ∇F(z) contributes τ³/3 per block. With G = τ Σ_b E‖∇F(z_b)‖² and six terms,
     R <= 6 α² [T (C + τ) σ² + Σ E(ν² + s²) + (2 C D + τ²/3) G + L² (2 C D + τ²/2) R]. By the limit on α the last term is
-    at most (12/196) R. In 2 L²/T times the rest, the factor of G/T is at most 0.131: 2/(1 - 0.131) < 12/5, and
-    12.8/(1 - 0.131) < 15. "In turn" follows from AS:P1 and the triangle inequality.
+    at most (12/196) R. Multiply the remaining terms by 2 L²/T. The coefficient of G/T is then at most 0.131, and the
+    constants follow from 2/(1 - 0.131) < 12/5 and 12.8/(1 - 0.131) < 15. "In turn" follows from AS:P1 and the triangle
+    inequality.
 
 Source
     After Islamov, Safaryan, Alistarh, AsGrad, AISTATS 2024, arXiv 2310.20452 (read), and Koloskova, Doikov, Stich,
@@ -69,7 +77,7 @@ class Setting(NamedTuple):
     clock: Clock = UNLIKE
     noise: float = 0.5
     is_in_turn: bool = True
-    """True if each block should have each worker once."""
+    """True if each block is expected to contain each worker exactly once."""
 
 
 SETTINGS = (
@@ -81,17 +89,17 @@ SETTINGS = (
     Setting("pure", is_in_turn=False),
     Setting("random", is_in_turn=False),
 )
-"""Shuffled assignment with one or more jobs out, pure assignment with equal and unequal speeds, and random."""
+"""Shuffled assignment with one or more jobs in flight, pure with equal and unequal speeds, and random assignment."""
 
 
 def tried() -> Iterator[Recording]:
-    """Yield all settings."""
+    """Yield a case for each of `SETTINGS`."""
     for setting in cases.subset(SETTINGS):
         yield _case(setting)
 
 
 def _case(setting: Setting, *, plant: Plant | None = None, factor: float = 1.0, num_jobs: int = NUM_JOBS) -> Recording:
-    """Run a setting with α at `factor` times its limit; statements read C as `most` and D as `longest`."""
+    """Run a setting with α at `factor` times its limit. The runs store C as `most` and D as `longest`."""
     run_setting = partial(
         runs.case,
         setting.label,
@@ -118,7 +126,10 @@ def _case(setting: Setting, *, plant: Plant | None = None, factor: float = 1.0, 
 
 
 def concurrency(run: Runs) -> tuple[int, int]:
-    """Return C and D of the first T jobs. With b = 1, the first a_m arrivals have entered when m is assigned."""
+    """Return C and D for the first T jobs.
+
+    With b = 1, the first a_m arrivals have been applied when job m is assigned.
+    """
     num_measured = run.first.stop
     jobs = np.arange(num_measured)
     num_in_flight = jobs - run.read_steps[:, run.first]
@@ -132,12 +143,12 @@ def largest_step_size(most: int, longest: int) -> float:
 
 
 def starts(run: Runs) -> np.ndarray:
-    """Return z_b, [S, B, d]."""
+    """Return z_b, the virtual iterate at the start of each block, [S, B, d]."""
     return run.virtual[:, :-1:NUM_WORKERS]
 
 
 def biases(run: Runs, points: np.ndarray) -> np.ndarray:
-    """Return ∇f_{k_m} - ∇F at one point for each job."""
+    """Return the bias ∇f_{k_m} - ∇F of each measured job, evaluated at that job's entry of `points`."""
     return runs.slope(points, run.targets[run.job_workers[:, run.first]]) - runs.mean_slope(points, run.targets)
 
 
@@ -153,14 +164,14 @@ def mean_slope_sq(run: Runs) -> np.ndarray:
 
 
 def measured(run: Runs) -> np.ndarray:
-    """Return the bound with the measured distances."""
+    """Return the right side of the form "distances measured"."""
     distances_sq = norms_sq(run.read - np.repeat(starts(run), NUM_WORKERS, axis=1)).mean(axis=1)
     sums_sq = norms_sq(biases_in_blocks(run).mean(axis=2)).mean(axis=1)
     return 2 * (_gain_and_noise(run) + SMOOTHNESS**2 * distances_sq + sums_sq)
 
 
 def theorem(run: Runs) -> np.ndarray:
-    """Return the bound with the measured Φ, s and ν."""
+    """Return the right side of the form "theorem", with the measured Φ, s and ν."""
     block_biases = biases_in_blocks(run)
     prefixes_sq = norms_sq(np.cumsum(block_biases, axis=2) - block_biases).mean(axis=(1, 2))
     in_flight_sq = norms_sq(run.in_flight(biases(run, run.read))).mean(axis=1)
@@ -168,7 +179,7 @@ def theorem(run: Runs) -> np.ndarray:
 
 
 def in_turn(run: Runs) -> np.ndarray:
-    """Return the bound with Φ = 0 and what is known of s and ν."""
+    """Return the right side of the form "in turn", with Φ = 0 and upper bounds on s and ν."""
     n = NUM_WORKERS
     steps = np.arange(NUM_WORKERS)
     prefixes_sq = n * runs.heterogeneity(run.targets) * np.minimum(steps, n - steps).mean()
@@ -188,13 +199,17 @@ def _gain_and_noise(run: Runs) -> float:
 
 
 def largest_biases(targets: np.ndarray) -> np.ndarray:
-    """Return Z_i with ‖∇f_i - ∇f‖ <= Z_i everywhere, float64[n]: the mean of the largest differences to the others."""
+    """Return Z_i with ‖∇f_i - ∇F‖ <= Z_i everywhere, float64[n].
+
+    Z_i is the norm of the mean, over workers j, of the largest entrywise difference
+    between ∇f_i and ∇f_j.
+    """
     distances = np.abs(targets[:, None] - targets[None])
     return norms(2 * np.tanh(distances / 2).mean(axis=1) / np.sqrt(targets.shape[1]))
 
 
 def is_slow(run: Runs) -> Hypothesis:
-    """Check the limit of α."""
+    """Check that α is at most `largest_step_size`."""
     factor = run.step_size / largest_step_size(run.most, run.longest)
     return Hypothesis("α <= 1/(14 L √(C D + τ²))", factor <= 1, f"α = {factor:g} of it")
 
@@ -208,7 +223,7 @@ CLAIMS = (
 
 
 def bugs() -> Bugs:
-    """Plant pure assignment where workers should take turns, steps of the wrong sign, and steps that are too long."""
+    """Plant pure assignment where workers should take turns, steps of the wrong sign, and too large a step size."""
     unequal = SETTINGS[1]._replace(clock=clocks.per_worker(clocks.constant(), (1.0, 1.0, 2.0, 20.0)))
     pure = _case(unequal, plant=partial(planted.as_rule, rule="pure"), num_jobs=4 * NUM_JOBS)
     yield Bug("the next job is for who has come, and some are faster", pure, CLAIMS[2:])

@@ -1,8 +1,8 @@
 """AS:E1. A view is within α (c - 1) M/b of the virtual iterate, with c jobs in flight, and within α τ M of x_t.
 
 Setting
-    As in AS:I1, with ‖g‖ <= M for every gradient, c jobs out, b awaited, and τ the largest staleness of the run. Speeds
-    are from 1 to 100.
+    As in AS:I1, with ‖g‖ <= M for every gradient. There are c jobs in flight, and the server waits for b of them. τ is
+    the largest staleness in the run. The workers' speeds range from 1 to 100.
 
 Statement (AS:E1)
     by jobs (tight):    ‖x_{a_m} - y_m‖ <= α (c - 1) M/b for every job of every run: B = (n - 1) M for c = n, b = 1;
@@ -10,9 +10,9 @@ Statement (AS:E1)
                         is many times (c - 1)/b.
 
 Why
-    By AS:I1 the first difference is α/b times the sum of the gradients that are out when m is assigned. By AS:I2 there
-    are at most c - 1 of them. The second is α times the sum of s means of b gradients each, s <= τ. A theorem needs the
-    first if it measures at y_m, and the second if it measures at x_t.
+    By AS:I1, the first difference is α/b times the sum of the gradients in flight when job m is assigned. By AS:I2,
+    there are at most c - 1 of them. The second difference is α times the sum of s means of b gradients each, with
+    s <= τ. A theorem about y_m needs the first bound, and a theorem about x_t needs the second.
 
 Source
     Islamov, Safaryan, Alistarh, AsGrad, AISTATS 2024, arXiv 2310.20452 (read), and Koloskova, Stich, Jaggi, Sharper
@@ -36,7 +36,7 @@ NAME = "bound by jobs in flight"
 
 
 def tried() -> Iterator[Recording]:
-    """Yield every rule, with equal gradients and with others."""
+    """Yield two cases for each assignment rule: one with equal gradients and one with noisy gradients."""
     for label in cases.subset(runs.SETTINGS, number=2):
         yield _equal_grads(label)
         yield runs.case(label, noise=0.5)
@@ -69,7 +69,7 @@ def bound_by_delays(run: Runs) -> float:
 
 
 def largest_grad(run: Runs) -> float:
-    """Return M."""
+    """Return M, the bound on the norm of every gradient."""
     return runs.LARGEST_SLOPE + run.noise
 
 
@@ -80,7 +80,7 @@ CLAIMS = (
 
 
 def bugs() -> Bugs:
-    """Plant views in order of arrival, one job too many, and sums instead of means."""
+    """Plant views compared with x in order of arrival, one job too many, and sums instead of means."""
     arrivals = replace(CLAIMS[0], left=distances_by_arrival)
     for label in ("pure", "random", "shuffled, b = 3"):
         yield Bug(f"views are compared with x in the order of arrival, {label}", _equal_grads(label), [arrivals])

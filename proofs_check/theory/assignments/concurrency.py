@@ -1,9 +1,9 @@
 """AS:I2. With c jobs in flight and b gradients per update, the mean delay is (c - b)/b, however fast workers are.
 
 Setting
-    As in AS:I1: c jobs are out, the server waits for b of them, and replaces them by b new ones at x_{t+1}. Job m is
-    assigned at x_{a_m} and enters update e_m. A worker processes its jobs in sequence. X_m is the duration of job m,
-    and S_t the time of update t.
+    As in AS:I1. There are c jobs in flight, or "out". The server waits for b of them and replaces them with b new jobs
+    at x_{t+1}. Job m is assigned at x_{a_m}, and its gradient enters update e_m. A worker processes its jobs one after
+    another. X_m is the duration of job m, and S_t is the time of update t.
 
 Statement (AS:I2)
     in flight (equality):   for b = 1, when job m is assigned, min(m, c - 1) of the jobs before it have not entered;
@@ -15,10 +15,12 @@ Statement (AS:I2)
     heard at once (upper):  S_{e_m} <= C_m, e_m = T for jobs still out: a finished job waits for at most one update.
 
 Why
-    After the first c, jobs are assigned b at a time: when the p-th of b is assigned, c - b are out and p - 1 of these
-    have been assigned. A job counts in act_t for t = a_m, ..., e_m, or up to T - 1 if it is still out. A job starts
-    when it has been assigned and its worker is free. The update happens when the last of the b has arrived; a job that
-    finished before update e_m - 1 would have entered that one. Times are whole numbers of ticks.
+    After the first c jobs, the server assigns b jobs at a time. When it assigns the p-th of these b, c - b older jobs
+    and p - 1 new ones are in flight. A job counts in act_t for t = a_m, ..., e_m, or up to T - 1 if it is still in
+    flight.
+
+    A job starts once it is assigned and its worker is free. An update happens when the last of its b jobs arrives. A
+    job that finished before update e_m - 1 would have entered that update. All times are whole numbers of ticks.
 
 Source
     Koloskova, Stich, Jaggi, Sharper Convergence Guarantees for Asynchronous SGD, NeurIPS 2022, arXiv 2206.08307
@@ -43,7 +45,7 @@ NUM_NUMBERS = 400
 
 
 def times() -> np.ndarray:
-    """Draw the times of each worker's gradients, float64[n, m], seconds, in whole ticks."""
+    """Draw each worker's sequence of compute times in seconds, rounded up to whole ticks: float64[n, `NUM_NUMBERS`]."""
     durations = (
         np.random.default_rng(0).exponential(size=(runs.NUM_WORKERS, NUM_NUMBERS)) / np.array(runs.SPEEDS)[:, None]
     )
@@ -51,7 +53,7 @@ def times() -> np.ndarray:
 
 
 def tried() -> Iterator[Recording]:
-    """Yield every rule."""
+    """Yield a case for each assignment rule."""
     for label in cases.subset(runs.SETTINGS, number=2):
         yield _case(label)
 
@@ -61,7 +63,7 @@ def _case(label: str, plant: Plant | None = None) -> Recording:
 
 
 def num_in_flight(run: Runs) -> np.ndarray:
-    """Return the number of jobs before m that have not entered when m is assigned."""
+    """Return, for each job m, the number of earlier jobs still in flight when m is assigned."""
     is_out = run.entered[:, None, :] >= run.read_steps[:, :, None]
     return np.tril(is_out, -1).sum(axis=2)
 
@@ -75,7 +77,10 @@ def declared_in_flight(run: Runs) -> np.ndarray:
 
 
 def sum_of_delays(run: Runs) -> np.ndarray:
-    """Return Σ_{entered} (e_m - a_m) + Σ_{out} (T - a_m) for T = 1, 2, ..., plus T, so that it is not vacuous."""
+    """Return Σ_{entered} (e_m - a_m) + Σ_{out} (T - a_m) + T for T = 1, 2, ....
+
+    Both sides include the extra T so that the check is not vacuous.
+    """
     ends = np.arange(1, run.elapsed.shape[1] + 1)
     ages = np.minimum(run.entered[:, None], ends[:, None]) - run.read_steps[:, None]
     return np.maximum(ages, 0).sum(axis=2) + ends
@@ -87,12 +92,12 @@ def sum_of_concurrency(run: Runs) -> np.ndarray:
 
 
 def moments(run: Runs) -> np.ndarray:
-    """Return S_0, ..., S_T."""
+    """Return the update times S_0, ..., S_T."""
     return np.pad(np.cumsum(run.elapsed, axis=1, dtype=np.float64), [(0, 0), (1, 0)])
 
 
 def finished(run: Runs) -> np.ndarray:
-    """Return C_m."""
+    """Return C_m, the time at which each job finishes."""
     finish_times = np.zeros(run.job_workers.shape)
     assignment_times = np.take_along_axis(moments(run), run.read_steps, axis=1)
     for worker, seconds in enumerate(times()):
@@ -125,7 +130,7 @@ CLAIMS = (
 
 
 def bugs() -> Bugs:
-    """Plant one job too many, and workers that do not start their waiting jobs."""
+    """Plant one job too many, and workers that do not start their queued jobs."""
     yield Bug("one job more is out, random", _case("random", planted.one_job_more), CLAIMS[:2])
     for label in ("random", "shuffled, b = 3"):
         case = _case(label, planted.not_restarted)

@@ -1,8 +1,9 @@
 """AS:P1. Shuffled assignment gives each worker one job in n; sums over t jobs have the variance ζ² t (n - t)/(n - 1).
 
 Setting
-    Shuffled assignment, with jobs in order of assignment, in blocks of n, including the first ones. v_i are vectors
-    with mean zero, one per worker, such as ∇f_i(z) - ∇f(z); ζ² = (1/n) Σ ‖v_i‖².
+    The server uses shuffled assignment. All jobs, including the initial ones, are taken in order of assignment and
+    split into blocks of n. Each worker has a vector v_i, such as ∇f_i(z) - ∇f(z). These vectors have mean zero, and
+    ζ² = (1/n) Σ ‖v_i‖².
 
 Statement (AS:P1)
     each has one (equality):    every block has every worker once, for any number of jobs out, any number awaited and
@@ -39,17 +40,17 @@ ID = "AS:P1"
 NAME = "variance of shuffling"
 
 LABELS = ("shuffled", "shuffled, b = 3", "shuffled_once, b = 2 of c = 3")
-"""Fresh and fixed permutations."""
+"""Settings that draw a new permutation for each block, and one that reuses a single permutation."""
 VECTORS = runs.drawn_targets(seed=1) - runs.drawn_targets(seed=1).mean(axis=0)
-"""float64[n, d]. v_i."""
+"""float64[n, d]. The vectors v_i, whose mean is zero."""
 SPREAD_SQ = float(norms_sq(VECTORS).mean())
-"""ζ²."""
+"""ζ², the mean squared norm of the v_i."""
 STEPS = np.arange(1, NUM_WORKERS + 1)
-"""t."""
+"""The prefix lengths t = 1, ..., n."""
 
 
 def tried() -> Iterator[Recording]:
-    """Yield runs of schedules, all possible permutations, and those that schedules draw."""
+    """Yield runs of shuffled schedules, the set of all permutations, and the permutations that schedules draw."""
     for label in cases.subset(LABELS):
         yield runs.case(label).claiming("each has one")
     yield _enumerated_orders_case(itertools.permutations(range(NUM_WORKERS)), "all {} permutations")
@@ -78,7 +79,7 @@ def counts(workers: np.ndarray) -> np.ndarray:
 
 
 def prefixes(orders: np.ndarray) -> np.ndarray:
-    """Return ‖sum of the first t‖² for t = 1, ..., n: [..., n] -> [..., n]."""
+    """Return the squared norm of the sum of the first t vectors in each order, t = 1, ..., n: [..., n] -> [..., n]."""
     return norms_sq(np.cumsum(VECTORS[orders], axis=-2))
 
 

@@ -17,23 +17,23 @@ from proofs_check.planted import (
 )
 
 PAUSE = 64.0
-"""Seconds."""
+"""Length of the pause in `not_restarted`, in seconds."""
 
 
 @bug
 def not_divided(step: Taken) -> Any:
-    """Apply the sum of the b gradients instead of their mean, while `Info` says 1/b."""
+    """Apply the sum of the b gradients instead of their mean, while `Info` still reports weights of 1/b."""
     weights = step.info.weights.shape[0] * step.info.weights
     return step.ending_with(params=stacked.add(step.state.params, stacked.weighted_sum(weights, step.info.updates)))
 
 
 def one_job_more(algorithm: Algorithm) -> Algorithm:
-    """Keep n + 1 jobs out instead of n."""
+    """Keep n + 1 jobs in flight instead of n."""
     return as_rule(algorithm, rule="random", num_jobs=algorithm.num_workers + 1)
 
 
 def as_rule(algorithm: Algorithm, *, rule: str, **given: int) -> Algorithm:
-    """Assign jobs by another rule than the declared one, or with other arguments."""
+    """Assign jobs by `rule` instead of the declared rule. `given` overrides arguments of the schedule."""
     schedule = cases.declared(algorithm)["schedule"]
     arguments = {name: schedule.init.keywords[name] for name in ("num_jobs", "clock")}
     make_schedule = getattr(schedules, rule)
@@ -43,7 +43,7 @@ def as_rule(algorithm: Algorithm, *, rule: str, **given: int) -> Algorithm:
 
 
 def wrong_data(algorithm: Algorithm) -> Algorithm:
-    """Compute each new job on the data of the worker that has just arrived, not on those of its own worker."""
+    """Compute each new job on the data of the worker that has just finished, instead of the assigned worker's data."""
     schedule: Schedule = cases.declared(algorithm)["schedule"]
 
     def init(key: Array, seconds: float) -> _StateWithSources:
@@ -59,7 +59,7 @@ def wrong_data(algorithm: Algorithm) -> Algorithm:
 
 
 def not_restarted(algorithm: Algorithm) -> Algorithm:
-    """Let workers with waiting jobs pause for long after a job, unless they are assigned another one just then."""
+    """Delay a worker's queued jobs by `PAUSE` whenever it finishes a job and is not assigned a new one at once."""
     schedule: Schedule = cases.declared(algorithm)["schedule"]
 
     def next_round(key: Array, state: Any, t: Array, seconds: float) -> tuple[Any, Round]:
@@ -84,7 +84,7 @@ class _StateWithSources(NamedTuple):
 
     right: schedules.Assigned
     sources: Array
-    """int32[c]."""
+    """int32[c]. The worker whose data the job in each slot uses."""
 
     def __getattr__(self, name: str) -> Any:
         """Return a field of the schedule's state."""

@@ -1,9 +1,10 @@
 """AS:T1. With uniformly random assignment, the rate depends on the number of jobs in flight, and not on slow workers.
 
 Setting
-    Random assignment, c jobs out, b = 1, different f_i with L-Lipschitz gradients, F their mean, F >= F*, E‖g‖² <= M²,
-    noise σ², ζ² >= (1/n) Σ ‖∇f_i - ∇F‖² everywhere. Compute times do not depend on samples. y_m as in AS:I1, for the
-    first T jobs in order of assignment, α <= 1/L.
+    The server uses random assignment with c jobs in flight and b = 1. Workers have different f_i with L-Lipschitz
+    gradients. F is their mean, and F >= F*. Gradients satisfy E‖g‖² <= M², their noise has variance σ², and
+    ζ² >= (1/n) Σ ‖∇f_i - ∇F‖² everywhere. Compute times do not depend on the samples. The virtual iterate y_m of AS:I1
+    is taken over the first T jobs in order of assignment. The step size satisfies α <= 1/L.
 
 Statement (AS:T1)
     distances measured (upper): (1/T) Σ_m E‖∇F(y_m)‖² <= 2 (F(x_0) - F*)/(α T) + L² (1/T) Σ_m E‖x_{a_m} - y_m‖²
@@ -11,11 +12,11 @@ Statement (AS:T1)
     closed form (upper):        the same with (α (c - 1) M)² instead of the mean distance.
 
 Why
-    Given the times and everything drawn before job m is assigned, x_{a_m} and y_m are fixed, k_m is uniform and the
-    sample is new: E g_m = ∇F(x_{a_m}), E‖g_m - ∇F(x_{a_m})‖² <= σ² + ζ². By the descent lemma along y, and with
-    -⟨u, v⟩ = (‖u - v‖² - ‖u‖² - ‖v‖²)/2, E F(y_{m+1}) <= E F(y_m) - (α/2) E‖∇F(y_m)‖² - (α/2)(1 - α L)
-    E‖∇F(x_{a_m})‖² + (α/2) L² E‖x_{a_m} - y_m‖² + (L α²/2)(σ² + ζ²). Sum over m. The distance is a sum of at most c - 1
-    gradients (AS:E1, and Minkowski where M² bounds the mean).
+    Condition on the compute times and on everything drawn before job m is assigned. Then x_{a_m} and y_m are fixed, k_m
+    is uniform and the sample is fresh. So E g_m = ∇F(x_{a_m}) and E‖g_m - ∇F(x_{a_m})‖² <= σ² + ζ². By the descent
+    lemma along y, and with -⟨u, v⟩ = (‖u - v‖² - ‖u‖² - ‖v‖²)/2, E F(y_{m+1}) <= E F(y_m) - (α/2) E‖∇F(y_m)‖² - (α/2)(1
+    - α L) E‖∇F(x_{a_m})‖² + (α/2) L² E‖x_{a_m} - y_m‖² + (L α²/2)(σ² + ζ²). Sum over m. The distance is a sum of at
+    most c - 1 gradients (AS:E1). Minkowski's inequality covers the case where M² bounds only the second moment.
 
 Source
     Koloskova, Stich, Jaggi, Sharper Convergence Guarantees for Asynchronous SGD, NeurIPS 2022, arXiv 2206.08307
@@ -40,7 +41,7 @@ NAME = "rate of random assignment"
 
 
 def tried() -> Iterator[Recording]:
-    """Yield workers with very different speeds, with and without noise."""
+    """Yield cases in which the workers' speeds differ widely, with and without noise."""
     for noise in cases.subset((0.0, 1.0)):
         yield _case(noise)
 
@@ -67,12 +68,12 @@ def mean_slope_sq(run: Runs) -> np.ndarray:
 
 
 def measured(run: Runs) -> np.ndarray:
-    """Return the bound with the measured distances."""
+    """Return the right side of the form "distances measured"."""
     return _bound(run, norms_sq(run.read - run.virtual[:, :-1]).mean(axis=1))
 
 
 def closed_form(run: Runs) -> np.ndarray:
-    """Return the bound with (α (c - 1) M)² instead."""
+    """Return the bound with (α (c - 1) M)² instead of the mean squared distance."""
     second_moment = runs.LARGEST_SLOPE**2 + run.noise**2
     return _bound(run, (run.step_size * (run.num_jobs - 1)) ** 2 * second_moment)
 
@@ -95,6 +96,6 @@ CLAIMS = (
 
 
 def bugs() -> Bugs:
-    """Plant pure assignment, which gives fast workers more jobs, and steps that are too long."""
+    """Plant pure assignment, which gives fast workers more jobs, and too large a step size."""
     yield Bug("the next job is for who has come", _case(0.0, plant=partial(planted.as_rule, rule="pure")))
     yield Bug("α > 1/L", _case(0.0, step_size=1.01 / SMOOTHNESS), expected="skipped")

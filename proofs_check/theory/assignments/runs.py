@@ -1,7 +1,11 @@
-"""Runs of SGD with a server that assigns jobs, recorded job by job, to test the statements on assignments.
+"""Runs of SGD with a server that assigns jobs, recorded job by job for the statements of this package.
 
-Jobs are numbered in the order in which they are assigned. The job in each slot is recorded from the states of the
-schedule, independently of the algorithm, so that the algorithm's own record of a gradient can be checked against it.
+A job is one gradient computation. It is in flight from its assignment until the server
+applies its gradient. Jobs are numbered in order of assignment.
+
+The job in each slot is read from the states of the schedule, independently of the
+algorithm. The algorithm's own record of a gradient can therefore be checked against the
+schedule.
 """
 
 import functools
@@ -33,14 +37,14 @@ UNLIKE = clocks.per_worker(clocks.exponential(), SPEEDS)
 
 
 class Setting(NamedTuple):
-    """A schedule by its name and numbers."""
+    """An assignment rule with its job counts."""
 
     rule: str
-    """Name in `schedules`."""
+    """Name of the function in `schedules` that builds the schedule."""
     num_awaited: int = 1
-    """b."""
+    """b, the number of jobs that the server waits for before each update."""
     num_jobs: int | None = None
-    """c; None means one per worker."""
+    """c, the number of jobs in flight; None means one per worker."""
 
 
 SETTINGS: Mapping[str, Setting] = {
@@ -66,26 +70,26 @@ class Data(NamedTuple):
     """Data of f_i(x) = (1/√d) Σ_c log cosh(x_c - target_ic), with gradients tanh(x - target)/√d, plus noise."""
 
     targets: Any
-    """float64[n, d]."""
+    """float64[n, d]. The target of each worker, which minimises its f_i."""
     noise: Any
     """float64[]. σ: norm of the noise, whose direction is random."""
 
 
 class Runs(Watched):
-    """S runs of T updates, with c jobs assigned at the start and then b after each update, M in all.
+    """S runs of T updates. The server assigns c jobs at the start and b after each update, M jobs in all.
 
-    In addition to what `Watched` has:
+    Attributes in addition to those of `Watched`:
 
-        targets, noise      the data, with σ as a number
-        num_jobs            c, as declared
+        targets, noise      the fields of `Data`, with σ as a Python float
+        num_jobs            c, the declared number of jobs in flight
     """
 
     num_measured: int | None = None
-    """m, the number of first jobs to measure; None for the largest one for which they have entered in every run."""
+    """m: the first m jobs are measured. None means `num_complete`."""
 
     @property
     def num_awaited(self) -> int:
-        """Number b of awaited jobs."""
+        """b, the number of jobs that the server waits for before each update."""
         return int(self.schedule.num_awaited)
 
     @cached_property
@@ -100,17 +104,17 @@ class Runs(Watched):
 
     @cached_property
     def read_steps(self) -> np.ndarray:
-        """int64[S, M]. a_m: the number of the x that the job reads."""
+        """int64[S, M]. a_m: the index of the iterate x that each job reads."""
         return self._order_by_job(self.schedule_state.read_steps)
 
     def _order_by_job(self, slot_values: np.ndarray) -> np.ndarray:
-        """Return values of jobs, [S, M], from those of the job in each slot, [S, T + 1, c]."""
+        """Convert values per step and slot, [S, T + 1, c], to values per job, [S, M]."""
         assigned = np.take_along_axis(slot_values[:, 1:], self.arrived, axis=2)
         return np.concatenate([slot_values[:, 0], assigned.reshape(len(assigned), -1)], axis=1)
 
     @cached_property
     def places(self) -> np.ndarray:
-        """int64[S, M]. Place of the job's gradient in the order of arrival; T b if it is out after the last update."""
+        """int64[S, M]. Position of each job in the order of arrival; T b if it is still in flight at the end."""
         num_slots = self.schedule_state.workers.shape[2]
         slots = self._order_by_job(np.broadcast_to(np.arange(num_slots), self.schedule_state.workers.shape))
         # a job has arrived when the next one is assigned to its slot
@@ -122,22 +126,22 @@ class Runs(Watched):
 
     @property
     def entered(self) -> np.ndarray:
-        """int64[S, M]. The update that the gradient entered, or T if the job was still out after the last one."""
+        """int64[S, M]. Index of the update that applied each job's gradient; T if it is still in flight at the end."""
         return self.places // self.num_awaited
 
     @property
     def num_complete(self) -> int:
-        """The largest number such that in every run this many first jobs have entered."""
+        """The largest m such that the gradients of the first m jobs have been applied in every run."""
         is_out = self.entered >= self.elapsed.shape[1]
         return int(np.where(is_out.any(axis=1), is_out.argmax(axis=1), is_out.shape[1]).min())
 
     @cached_property
     def first(self) -> slice:
-        """The jobs that are measured."""
+        """The slice that selects the measured jobs, which are the first m."""
         return slice(self.num_complete if self.num_measured is None else self.num_measured)
 
     def of_jobs(self, values: np.ndarray) -> np.ndarray:
-        """Reorder values of the gradients of updates, [S, T, b, d], by job: [S, m, d]."""
+        """Reorder per-gradient values from update order, [S, T, b, d], to job order, [S, m, d]."""
         # the gradients of an update are sorted by worker
         workers = np.take_along_axis(self.schedule_state.workers[:, :-1], self.arrived, axis=2)
         order = np.argsort(np.argsort(workers, axis=2, kind="stable"), axis=2)
@@ -146,17 +150,17 @@ class Runs(Watched):
 
     @cached_property
     def read(self) -> np.ndarray:
-        """float64[S, m, d]. x_{a_m}."""
+        """float64[S, m, d]. x_{a_m}: the iterate that each measured job reads."""
         return np.take_along_axis(self.params, self.read_steps[:, self.first, None], axis=1)
 
     @cached_property
     def virtual(self) -> np.ndarray:
-        """float64[S, m + 1, d]. y_0, y_1, ..., with y_{m+1} = y_m - (α/b) g_m."""
+        """float64[S, m + 1, d]. The virtual iterates y_0, y_1, ..., with y_{m+1} = y_m - (α/b) g_m."""
         moves = -self.step_size / self.num_awaited * self.of_jobs(self.grads)
         return np.cumsum(np.concatenate([self.params[:, :1], moves], axis=1), axis=1)
 
     def in_flight(self, values: np.ndarray) -> np.ndarray:
-        """Sum values of jobs, [S, m, d], over the jobs that are out when job m is assigned: -> [S, m, d]."""
+        """For each job, sum `values` over the earlier jobs in flight at its assignment: [S, m, d] -> [S, m, d]."""
         # these are all jobs before m, except those whose gradients entered the first a_m updates
         order = np.argsort(self.places[:, self.first], axis=1)
         assigned, arrived = (
@@ -183,21 +187,21 @@ def case(
     seed: int = 0,
     **known: Any,
 ) -> Recording:
-    """Run the variant that takes a schedule; the case holds `Runs`.
+    """Run `scheduled_sgd` in one setting, and return a `Recording` that holds the `Runs`.
 
     Args:
         label: key of `SETTINGS` or `ALONE`.
         clock: compute times.
         plant: plants a bug in the algorithm.
-        oracle: replaces `bounded_grads`.
+        oracle: gradient oracle; the default is `bounded_grads`.
         targets: float64[n, d], which determines the number of workers; default `drawn_targets()`.
-        noise: σ.
+        noise: σ, the norm of the gradient noise.
         step_size: α.
         num_steps: T; by default the updates use `NUM_GRADS` gradients.
         num_seeds: S.
-        is_one_schedule: all runs share one schedule and differ in their samples.
+        is_one_schedule: if True, all runs share one schedule and differ only in their samples.
         start: value of every entry of x_0.
-        seed: for schedules and samples.
+        seed: random seed of the schedules and samples.
         **known: further values that statements read, such as `num_measured`.
     """
     setting = {**SETTINGS, **ALONE}[label]
@@ -228,7 +232,7 @@ def case(
 def _cached_algorithm(
     setting: Setting, clock: Clock, oracle: Any, num_workers: int, step_size: float
 ) -> base.Algorithm:
-    """Build an algorithm; cases that differ only in seeds, data or starting point share its program."""
+    """Build and cache an algorithm, so that cases with other seeds, data or x_0 reuse its compiled program."""
     make_schedule = getattr(schedules, setting.rule)
     schedule = make_schedule(num_workers, num_awaited=setting.num_awaited, num_jobs=setting.num_jobs, clock=clock)
     build = algorithms.variants()["scheduled_sgd"].build
@@ -251,13 +255,15 @@ def mean_slope(points: np.ndarray, targets: np.ndarray) -> np.ndarray:
 
 
 SMOOTHNESS = 1 / np.sqrt(DIM)
-"""L of every f_i: the slope of tanh is at most 1."""
+"""L, the smoothness constant of every f_i. It follows from tanh' <= 1."""
 LARGEST_SLOPE = 1.0
-"""‖∇f_i‖ <= 1: it has d entries of size at most 1/√d."""
+"""Bound on ‖∇f_i‖. The gradient has d entries, each of magnitude at most 1/√d."""
 
 
 def heterogeneity(targets: np.ndarray) -> float:
-    """Return a ζ² that holds everywhere: half of the mean over pairs of bounds on ‖∇f_i - ∇f_j‖².
+    """Return a heterogeneity bound ζ² that holds at every x.
+
+    ζ² is half the mean, over all pairs of workers, of a bound on ‖∇f_i - ∇f_j‖².
 
     |tanh(x - a) - tanh(x - b)| is largest half way between a and b, where it is 2 tanh(|a - b|/2).
     """
@@ -266,7 +272,7 @@ def heterogeneity(targets: np.ndarray) -> float:
 
 
 def fallen(run: Runs) -> float:
-    """Return Δ = F(x_0) - F*, rounded up by 1e-9."""
+    """Return the initial suboptimality Δ = F(x_0) - F*, plus a margin of 1e-9."""
 
     def objective(point: np.ndarray) -> float:
         offsets = point - run.targets
@@ -279,12 +285,12 @@ def fallen(run: Runs) -> float:
 
 
 def is_complete(run: Runs) -> Hypothesis:
-    """Check that the jobs that are measured have entered."""
+    """Check that the gradients of all measured jobs have been applied."""
     return Hypothesis("the jobs have entered", run.num_complete >= run.first.stop, f"{run.num_complete} have")
 
 
 def bounded_grads(keys: Array, views: PyTree, data: Data, workers: Array) -> tuple[Array, PyTree]:
-    """Return tanh(v - target)/√d + σ z/‖z‖, with noise of mean zero and a norm of at most 1 + σ."""
+    """Return the gradients tanh(v - target)/√d + σ z/‖z‖, whose norm is at most 1 + σ. The noise has mean zero."""
     z = watched.normal_rows(keys, views)
     noise = data.noise * z / jnp.linalg.norm(z, axis=1, keepdims=True)
     slopes = jnp.tanh(views - data.targets[workers]) / np.sqrt(views.shape[1])

@@ -1,8 +1,9 @@
 """AS:F1. If each worker gets a job as soon as it is free, fast workers keep the gradient norm above a floor.
 
 Setting
-    f_i(x) = ½ ‖x - c_i‖², F their mean, gradients without noise, b = 1. Worker i has the speed v_i and constant times;
-    V = Σ v_i; y_m and a_m as in AS:I1. Of W consecutive jobs, in order of assignment, worker i has the share w_i.
+    Worker i has the objective f_i(x) = ½ ‖x - c_i‖², and F is the mean of the f_i. Gradients are exact, and b = 1.
+    Worker i has constant compute times and speed v_i, and V = Σ v_i. See AS:I1 for y_m and a_m. In a window of W
+    consecutively assigned jobs, worker i gets the fraction w_i.
 
 Statement (AS:F1)
     shares (upper): pure:   |w_i - v_i/V| <= (1 + n v_i/V)/W;
@@ -13,10 +14,11 @@ Statement (AS:F1)
                             with random than with pure: measured for these workers and this α.
 
 Why
-    In time t worker i finishes t v_i jobs, up to 1, and is assigned as many: W w_i is within 1 of t v_i, and W within n
-    of t V. y_s - y_e = α Σ (x_{a_m} - c_{k_m}), so the mean of x_{a_m} is Σ w_i c_i + (y_s - y_e)/(α W), and
-    ∇F(x) = x - (1/n) Σ c_i; the mean of squares is at least the square of the mean. So the floor of pure assignment
-    does not depend on α. In permutations W w_i is within 2 of W/n.
+    In time t, worker i finishes t v_i jobs, give or take 1, and is assigned the same number. So W w_i is within 1 of
+    t v_i, and W is within n of t V. Since y_s - y_e = α Σ (x_{a_m} - c_{k_m}), the mean of x_{a_m} is
+    Σ w_i c_i + (y_s - y_e)/(α W). The gradient is ∇F(x) = x - (1/n) Σ c_i, and a mean of squares is at least the square
+    of the mean. So the floor of pure assignment does not depend on α. With shuffled assignment, W w_i is within 2 of
+    W/n.
 
 Source
     Islamov, Safaryan, Alistarh, AsGrad, AISTATS 2024, arXiv 2310.20452 (read), for the order of the three rules;
@@ -40,16 +42,16 @@ NAME = "floor from unequal speeds"
 
 SPEEDS = np.array((1.0, 2.0, 3.0, 4.0, 6.0))
 SHARES = SPEEDS / SPEEDS.sum()
-"""v_i/V."""
+"""v_i/V, each worker's fraction of the total speed."""
 FIRST = 1000
 LAST = 2000
 """The W measured jobs are those in `range(FIRST, LAST)`."""
 WIDTHS = (1 + len(SPEEDS) * SHARES) / (LAST - FIRST)
-"""(1 + n v_i/V)/W."""
+"""(1 + n v_i/V)/W, the bound on |w_i - v_i/V|."""
 
 
 def tried() -> Iterator[Recording]:
-    """Yield pure and shuffled assignment, and each of the three rules with the next one."""
+    """Yield pure and shuffled assignment, and the pairs (shuffled, random) and (random, pure) for the form "order"."""
     yield _case("pure")
     yield _case("shuffled")
     for smaller, larger in pairwise(("shuffled", "random", "pure")):
@@ -72,7 +74,7 @@ def _case(label: str, plant: Plant | None = None, *, seed: int = 0) -> Recording
 
 
 def _paired_case(smaller: str, larger: str, plant: Plant | None = None) -> Recording:
-    """Return runs of two rules, with a bug in the first."""
+    """Return one case with the runs of two assignment rules. `plant` affects only the first rule."""
     first = _case(smaller, plant, seed=1)
     second = _case(larger, seed=1)
     return first._replace(runs=(first.runs, second.runs), claims=("order",))

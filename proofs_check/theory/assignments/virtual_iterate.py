@@ -1,9 +1,11 @@
 """AS:I1. The view of a job differs from the virtual iterate by exactly the gradients of the jobs in flight.
 
 Setting
-    A server that assigns jobs, pure, random or shuffled, and waits for b of them; workers of very different speeds. Job
-    m = 0, 1, ..., in order of assignment, is assigned to worker k_m at x_{a_m}. Its gradient is g_m, no matter when it
-    enters. y_0 = x_0, y_{m+1} = y_m - (α/b) g_m: here each gradient enters as soon as its job is assigned.
+    A server assigns jobs by the pure, random or shuffled rule, and waits for b of them before each update. The workers
+    have very different speeds. Jobs are numbered m = 0, 1, ... in order of assignment. Job m is assigned to worker k_m
+    at x_{a_m}. Its gradient is called g_m, whichever update it enters. Until then, the job is in flight.
+
+    The virtual iterate applies each gradient as soon as its job is assigned: y_0 = x_0, y_{m+1} = y_m - (α/b) g_m.
 
 Statement (AS:I1)
     jobs in flight (equality):  x_{a_m} - y_m = (α/b) Σ_{j < m, j has not entered when m is given} g_j;
@@ -11,9 +13,9 @@ Statement (AS:I1)
     whose gradient (equality):  g_m = ∇f_{k_m}(x_{a_m}), f_i of the worker that the job is assigned to; no noise.
 
 Why
-    x_{a_m} = x_0 - (α/b) Σ g_j over the jobs that have entered by then, all of which were assigned before m. y_m
-    contains all that were assigned before m. The difference consists of those that were assigned but have not entered.
-    The third form checks whose gradients these are.
+    x_{a_m} = x_0 - (α/b) Σ g_j, summed over the jobs that have entered an update by then. All of them were assigned
+    before job m. The virtual iterate y_m contains every job assigned before m. So the difference consists of the jobs
+    that are still in flight. The third form checks that each gradient comes from the assigned worker.
 
 Source
     Islamov, Safaryan, Alistarh, AsGrad, AISTATS 2024, arXiv 2310.20452 (read), Lemma 1; derived above.
@@ -34,7 +36,7 @@ NAME = "virtual iterate"
 
 
 def tried() -> Iterator[Recording]:
-    """Yield every rule, with noise, and without noise where gradients are compared with those of f_i."""
+    """Yield each assignment rule with and without noise. The noise-free runs compare gradients with ∇f_i."""
     for label in cases.subset(runs.SETTINGS, number=2):
         yield runs.case(label, noise=0.5)
         yield runs.case(label)
@@ -51,7 +53,7 @@ def distances(run: Runs) -> np.ndarray:
 
 
 def in_flight(run: Runs) -> np.ndarray:
-    """Return (α/b) Σ g_j over the jobs that are out."""
+    """Return (α/b) Σ g_j over the jobs in flight."""
     return run.step_size / run.num_awaited * run.in_flight(run.of_jobs(run.grads))
 
 
@@ -74,7 +76,7 @@ CLAIMS = (
 
 
 def bugs() -> Bugs:
-    """Plant sums instead of means, the data of another worker, and views that differ from what was read."""
+    """Plant sums instead of means, another worker's data, and gradients at the newest x instead of the one read."""
     summed = runs.case("shuffled, b = 3", plant=planted.not_divided, noise=0.5)
     yield Bug("the sum of the b gradients enters, not the mean, shuffled, b = 3", summed, CLAIMS[:1])
     for label in ("random", "shuffled"):
