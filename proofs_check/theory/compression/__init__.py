@@ -1,4 +1,4 @@
-"""Compressors: their losses, their expected output, and the effect of error feedback."""
+"""Compressors: their errors, their expected output, and the effect of error feedback."""
 
 from proofs_check.theory.compression import (
     contraction as contraction,

@@ -1,9 +1,10 @@
 """EC:P6. A compressor with contraction factor 1 - γ loses at most the fraction γ of the squared norm of every message.
 
 Setting
-    Every compressor that declares a contraction factor δ = 1 - γ for all draws. Messages are flat, have one entry,
-    alternate in sign, or are Gaussian or heavy-tailed. A message has three leaves, and is compressed leaf by leaf or as
-    a whole. Leaf by leaf, γ is the largest over the leaves.
+    The statement covers every compressor that declares a contraction factor δ = 1 - γ for all random draws. The test
+    messages have equal entries, a single non-zero entry, alternating signs, or Gaussian or heavy-tailed entries. Each
+    message has three leaves, and is compressed either leaf by leaf or as a whole. In the first case, γ is the maximum
+    over the leaves.
 
 Statement (EC:P6, tight)
     ‖C(w) - w‖² <= γ ‖w‖²                                                           for every message and draw.
@@ -11,10 +12,11 @@ Statement (EC:P6, tight)
     all but one are 3/4 of that one.
 
 Why
-    Top-k loses the d - k smallest of d squares. A sign with the scale ‖w‖₁/d loses ‖w‖² - ‖w‖₁²/d <= (1 - 1/d) ‖w‖², as
-    ‖w‖₁ >= ‖w‖, and two means lose no more. A sign with the scale ‖w‖/√d loses 2 ‖w‖² - 2 ‖w‖₁ ‖w‖/√d, up to 2 - 2/√d
-    times ‖w‖², which is below 1 only for d <= 3. Rounding 3/4 to a power of two has an error of 1/4, a third of the
-    entry. This is the largest relative error of entries that are not rounded to zero.
+    Top-k loses the d - k smallest of the d squared entries. Sign compression with the scale ‖w‖₁/d loses
+    ‖w‖² - ‖w‖₁²/d <= (1 - 1/d) ‖w‖², because ‖w‖₁ >= ‖w‖. The two-means compressor loses no more than that. Sign
+    compression with the scale ‖w‖/√d loses 2 ‖w‖² - 2 ‖w‖₁ ‖w‖/√d. This can reach 2 - 2/√d times ‖w‖², and that factor
+    is below 1 only for d <= 3. Rounding 3/4 to a power of two gives an error of 1/4, a third of the entry. This is the
+    largest relative error among entries that are not rounded to zero.
 
 Source
     Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled), the assumption on compression with
@@ -84,18 +86,18 @@ CLAIMS = (
 
 
 def case(label: str, compressor: Compressor) -> Recording:
-    """Return the case of a compressor on all messages."""
+    """Return the case that applies one compressor to all test messages."""
     setting = f"{label}, messages: {', '.join(specimens.messages())}"
     return Recording(setting, compressor, num_steps=1, is_exact=True)
 
 
 def tried() -> list[Recording]:
-    """Return every compressor; those that are not a contraction for every draw are skipped with the reason."""
+    """Return a case for each compressor. Those that do not contract for every draw are skipped, with the reason."""
     return [case(label, compressor) for label, compressor in COMPRESSORS.items()]
 
 
 def bugs() -> Bugs:
-    """Plant signs with the wrong scale, random-k declared for all draws, and the factor of k + 1 entries for k."""
+    """Plant a wrongly scaled sign, random-k declared as pathwise, and top-k with the δ of k + 1 entries."""
     scaled = compressors.scaled_sign(scope="model")
     top = compressors.top_k(0.25, scope="model")
     more = compressors.top_k(3 / 8, scope="model")

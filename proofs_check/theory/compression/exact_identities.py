@@ -1,9 +1,11 @@
 """EC:I14. The error ‖w - C(w)‖² of each compressor has a closed form, for every draw or in expectation.
 
 Setting
-    Each compressor alone, on one vector of d = 8 entries: flat, alternating, with ties and zeros, with one entry,
-    Gaussian, heavy-tailed. ‖w‖ is the Euclidean norm, s the number of levels, f_j the fractional part of s |w_j|/‖w‖,
-    n_± and m_± the numbers and means of the entries >= 0 and < 0, T the set of entries kept.
+    Each compressor is applied by itself to a vector w of d = 8 entries. The test vectors have equal entries,
+    alternating signs, ties and zeros, a single non-zero entry, or Gaussian or heavy-tailed entries.
+
+    The norm ‖w‖ is Euclidean, and T is the set of kept entries. The number of quantisation levels is s, and f_j is the
+    fractional part of s |w_j|/‖w‖. The entries >= 0 and the entries < 0 have the counts n_± and the means m_±.
 
 Statement (EC:I14, equality)
     For every draw:
@@ -23,8 +25,9 @@ Statement (EC:I14, equality)
     contracted:      E‖w - C‖² = ‖w‖² ω/(1 + ω) if Q is random-k.
 
 Why
-    Each is a line of algebra; ⟨C, w⟩ = ‖C‖² makes C a projection of w. Expectations are over independent coins, entry
-    by entry. They are tested as means over draws, within statistical error.
+    Each identity takes one line of algebra. The identity ⟨C, w⟩ = ‖C‖² says that C is a projection of w. Expectations
+    are over random choices that are independent from entry to entry. They are tested as means over draws, within
+    statistical error.
 
 Source
     See each compressor. The table of the assumption on compression in Nadiradze et al., Elastic Consistency, AAAI
@@ -71,16 +74,16 @@ COMPRESSORS = {
 }
 
 Side = Callable[[np.ndarray, np.ndarray], np.ndarray]
-"""Maps messages w [N, d] and their compressed values C [S, N, d] to a side of an equality, [S, N] or [S, N, d]."""
+"""One side of an equality: maps messages w [N, d] and compressed messages C [S, N, d] to [S, N] or [S, N, d]."""
 
 
 def always(name: str, left: Side, right: Side) -> Claim:
-    """Return an equality that holds for every draw."""
+    """Return the claim that `left` equals `right` for every draw."""
     return Claim(name, "equality", lambda runs: left(*runs), lambda runs: right(*runs), axes=("message", "entry"))
 
 
 def on_average(name: str, left: Side, right: Side) -> Claim:
-    """Return an equality of expectations over draws."""
+    """Return the claim that `left` and `right` have the same mean over draws, on the first `NUM_MILD` messages."""
 
     def restrict_to_mild(side: Side) -> claims.Side:
         return lambda runs: side(runs[0][:NUM_MILD], runs[1][:, :NUM_MILD])
@@ -192,7 +195,7 @@ MISTAKEN = {
     "terngrad": "qsgd",
     "contracted random_k": "random_k scaled",
 }
-"""{compressor: the one that is planted instead}."""
+"""{compressor: another compressor that replaces it as a planted bug}."""
 
 
 def check() -> list[Check]:
@@ -201,7 +204,7 @@ def check() -> list[Check]:
 
 
 def control() -> list[Check]:
-    """Plant another compressor for each one, sign(0) = 0, and levels rounded to the nearest instead of at random."""
+    """Plant a wrong compressor for each label, sign(0) = 0, and nearest instead of stochastic rounding."""
     bugs = {f"{other} taken for {label}": (label, COMPRESSORS[other]) for label, other in MISTAKEN.items()}
     for label in ("scaled_sign", "sign_l2"):
         bugs[f"sign(0) = 0 in {label}"] = (label, COMPRESSORS[label]._replace(decode=_decode_keeping_zeros))
@@ -210,7 +213,7 @@ def control() -> list[Check]:
 
 
 def judged(label: str, compressor: Compressor) -> list[Check]:
-    """Return the records of all identities of `label` for a compressor."""
+    """Test `compressor` against all identities listed under `label`, and return the checks."""
     num_draws = 1 if compressor.is_pathwise else NUM_DRAWS
     setting = f"{label}, " + (f"{num_draws} draws" if num_draws > 1 else "for every draw")
     runs = stacked_messages(), sent(compressor, num_draws=num_draws)
@@ -219,7 +222,7 @@ def judged(label: str, compressor: Compressor) -> list[Check]:
 
 
 def worst(checks: list[Check]) -> Check:
-    """Return the first violated record, or the first one if none is."""
+    """Return the first violated check, or the first check if none is violated."""
     return next((check for check in checks if check.verdict == "violated"), checks[0])
 
 

@@ -1,12 +1,12 @@
 """EC:I15. Error feedback with α inside and outside the memory is the same for constant α, and differs when α changes.
 
 Setting
-    Synchronous variants with error feedback, whose memories include α (folded form): m = C(e + u), u = -α G
-    (the paper's ε = -e). They are compared with the unfolded form, written out in NumPy without any code of the
-    library:
+    Synchronous variants with error feedback fold α into the memory e. In this folded form, a worker sends
+    m = C(e + u) with u = -α G (the paper's ε = -e). The unfolded form keeps α outside the memory. It is implemented
+    here in NumPy, without any library code:
         ê_0 = 0,  ŵ_t^i = ê_t^i + G_t^i,  ê_{t+1}^i = ŵ_t^i - C(ŵ_t^i),  v̂_{t+1} = v̂_t - (α_t/n) Σ_i C(ŵ_t^i).
-    Both use the same samples and, for the last identity, also the same gradients, those of the folded run. C is
-    positively homogeneous, C(λ w) = λ C(w) for λ > 0. A bar is a mean over workers.
+    Both forms use the same samples. For the last identity, both also use the gradients of the folded run. C is
+    positively homogeneous: C(λ w) = λ C(w) for λ > 0. A bar denotes a mean over workers.
 
 Statement (EC:I15, equality)
     constant α:    v̂_t = v_t                                                       for all t, in every run;
@@ -15,8 +15,8 @@ Statement (EC:I15, equality)
     difference:    v̂_t - v_t = α_t ê̄_t + ē_t - Σ_{s=1}^{t} (α_s - α_{s-1}) ê̄_s.
 
 Why
-    Constant α: by induction e_t = -α ê_t, since C(-α ŵ) = -α C(ŵ) (entries change sign together). Otherwise
-    Ḡ_s = ê̄_{s+1} - ê̄_s + (1/n) Σ C(ŵ_s), and Σ_s α_s (ê̄_{s+1} - ê̄_s) is summed by parts. The unfolded form applies
+    For constant α, induction gives e_t = -α ê_t, since C(-α ŵ) = -α C(ŵ) (entries change sign together). For varying α,
+    use Ḡ_s = ê̄_{s+1} - ê̄_s + (1/n) Σ C(ŵ_s), and sum Σ_s α_s (ê̄_{s+1} - ê̄_s) by parts. The unfolded form applies
     the current step size to updates that were held back under an old one. The folded form does not, so x - v remains
     equal to the memory.
 
@@ -86,29 +86,31 @@ class Unfolded(NamedTuple):
 
 
 class Runs(NamedTuple):
-    """Runs of both forms."""
+    """Runs of the folded form, and of the unfolded form on the same samples."""
 
     folded: Trajectory
     step_sizes: np.ndarray
     """float64[T, 1]. α_t."""
     unfolded: Unfolded
-    """With gradients at its own views."""
+    """The unfolded form, with gradients computed at its own views."""
     same_grads: Unfolded
     """The unfolded form with the gradients of the folded run."""
     compressor: str
-    """Its label in `JUDGES`."""
+    """The compressor's label in `JUDGES`."""
 
 
 def unfold(run: Trajectory, step_sizes: np.ndarray, compressor: str, objective: str | None = None) -> Unfolded:
-    """Run the unfolded form on the samples of a run.
+    """Run the unfolded form on the samples of a folded run.
 
-    The noise of a gradient of `two_samples` does not depend on the view.
+    The recorded noise can be reused, because in `two_samples` it does not depend on
+    the view.
 
     Args:
-        run: of the folded form.
+        run: trajectory of the folded form.
         step_sizes: α_t, [T, 1].
-        compressor: its label in `JUDGES`.
-        objective: name in `two_samples`, for gradients at its own views; None takes those of the run.
+        compressor: label of the compressor in `JUDGES`.
+        objective: name of an objective in `two_samples`, to compute gradients at the
+            unfolded form's own views. None reuses the gradients of `run`.
     """
     view = param = run.params[:, 0]
     memories = np.zeros_like(run.grads[:, 0])
@@ -129,17 +131,17 @@ def unfold(run: Trajectory, step_sizes: np.ndarray, compressor: str, objective: 
 
 
 def slope(x: np.ndarray, objective: str) -> np.ndarray:
-    """Return ∇f(x), written out by hand."""
+    """Return ∇f(x) from its closed form."""
     return mean_grad(x, two_samples.objectives()[objective].coefficients, coin=0.0)
 
 
 def views(runs: Runs) -> np.ndarray:
-    """Return v_t, that of worker 0."""
+    """Return the shared view v_t, read from worker 0."""
     return runs.folded.views[:, :, 0]
 
 
 def memories(runs: Runs) -> np.ndarray:
-    """Return ē_t, the mean over workers."""
+    """Return ē_t, the mean of the workers' memories."""
     assert runs.folded.memories is not None
     return runs.folded.memories.mean(axis=2)
 
@@ -185,7 +187,7 @@ CLAIMS = tuple(
 
 
 def cases_with(step_size: StepSize, *labels: str) -> Iterator[Recording]:
-    """Yield every synchronous setting with error feedback and these compressors."""
+    """Yield a case for each synchronous variant with error feedback and each compressor in `labels`."""
     claims = CLAIMS[1:] if callable(step_size) else CLAIMS[:1]
     for label, objective in itertools.product(labels, CURVED):
         for case in specimens.with_memory({label: specimens.PATHWISE[label]}, (objective,), step_size=step_size):
@@ -197,7 +199,7 @@ def cases_with(step_size: StepSize, *labels: str) -> Iterator[Recording]:
 
 
 def tried() -> Iterator[Recording]:
-    """Yield a constant and a decreasing step size."""
+    """Yield cases with a constant step size and with a decreasing one."""
     yield from cases_with(cases.STEP_SIZE, *JUDGES)
     yield from cases_with(shrinking, "top_k")
 

@@ -1,8 +1,8 @@
 """EC:P7. In every run with error feedback, a memory is at most a geometrically discounted sum of past gradient norms.
 
 Setting
-    Synchronous variants with error feedback and a compressor whose contraction holds for every draw, ‖C(w) - w‖² <=
-    γ ‖w‖².
+    The statement covers synchronous variants with error feedback. The compressor is a contraction for every random
+    draw: ‖C(w) - w‖² <= γ ‖w‖². The memory e_t^i is the residual that worker i has not sent yet.
 
 Statement (EC:P7, tight)
     one step:  ‖e_{t+1}^i‖ <= √γ (‖e_t^i‖ + α ‖G_t^i‖)                              for all t and i, in every run,
@@ -10,7 +10,8 @@ Statement (EC:P7, tight)
     Attained at the first step by top-k on gradients with equal entries.
 
 Why
-    e_{t+1} = w - C(w) with w = e_t - α G_t, hence ‖e_{t+1}‖ <= √γ ‖w‖, and the triangle inequality; e_0 = 0.
+    The new memory is e_{t+1} = w - C(w) with w = e_t - α G_t, so ‖e_{t+1}‖ <= √γ ‖w‖. Apply the triangle inequality,
+    and unroll from e_0 = 0.
 
 Source
     Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled), the lemma on compression with error
@@ -57,7 +58,7 @@ CLAIMS = (
 
 
 def tried() -> Iterator[Case]:
-    """Yield every synchronous setting with error feedback and each pathwise contraction."""
+    """Yield a case for each synchronous variant with error feedback and each compressor in `specimens.PATHWISE`."""
     return specimens.with_memory(specimens.PATHWISE, ("linear", "rational", "quadratic"))
 
 

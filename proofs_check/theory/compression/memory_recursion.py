@@ -1,7 +1,8 @@
 """EC:X4. In root mean square, a new memory is at most √γ times the sum of the old one and the new update.
 
 Setting
-    Synchronous variants with error feedback and a contraction, E‖C(w) - w‖² <= γ ‖w‖², γ the fraction lost.
+    The statement covers synchronous variants with error feedback. The compressor is a contraction,
+    E‖C(w) - w‖² <= γ ‖w‖², so γ is the fraction that it loses.
 
 Statement (EC:X4)
     Young (upper):      E‖e_{t+1}^i‖² <= γ (2 - γ) E‖e_t^i‖² + (γ (2 - γ) / (1 - γ)) α² E‖G_t^i‖²    for all t and i,
@@ -11,10 +12,13 @@ Statement (EC:X4)
     Minkowski's form is attained at t = 0 by top-k on gradients with equal entries.
 
 Why
-    e_{t+1} = w - C(w) with w = e_t - α G_t, so ‖e_{t+1}‖² <= γ ‖w‖², given w. Young:
-    ‖w‖² <= (1 + η) ‖e‖² + (1 + 1/η) α² ‖G‖² with η = 1 - γ. Minkowski: ‖w‖ <= ‖e‖ + α ‖G‖ in L². Unrolled, with
-    E‖G‖² <= M², they give the recalled constant and the tight one of EC:E7; with s = √γ,
-    (2 - s²) - (1 - s²)(1 + s)² = (s² + s - 1)², which vanishes only for s = (√5 - 1) / 2.
+    The new memory is e_{t+1} = w - C(w) with w = e_t - α G_t, so ‖e_{t+1}‖² <= γ ‖w‖², given w. Young's inequality
+    gives ‖w‖² <= (1 + η) ‖e‖² + (1 + 1/η) α² ‖G‖² with η = 1 - γ. Minkowski's inequality gives ‖w‖ <= ‖e‖ + α ‖G‖ in
+    L².
+
+    Unroll both recursions with E‖G‖² <= M². The first gives the recalled constant of EC:E7, and the second gives the
+    tight one. To compare them, let s = √γ. Then (2 - s²) - (1 - s²)(1 + s)² = (s² + s - 1)², which vanishes only for
+    s = (√5 - 1) / 2.
 
 Source
     Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled), the lemma on compression with error
@@ -37,11 +41,15 @@ ID = "EC:X4"
 NAME = "memory recursion"
 
 GRID = np.sort(np.append(np.linspace(0.01, 0.99, 99), ((5**0.5 - 1) / 2) ** 2))
-"""Values of γ, with the one for which both constants are equal."""
+"""Values of γ, including the one at which both constants are equal."""
 
 PATHWISE = {label: specimens.PATHWISE[label] for label in ("top_k", "scaled_sign")}
 IN_THE_MEAN = {"random_k(0.5)": compressors.random_k(0.5)}
-"""Contractions in expectation only. Their draws are sampled, so Minkowski's form, a square of means, is not tested."""
+"""Compressors that contract only in expectation.
+
+Their draws are sampled instead of enumerated. Minkowski's form is a square of means, so
+it is not tested on them.
+"""
 
 
 def memories_sq(case: Case) -> np.ndarray:
@@ -74,7 +82,7 @@ def minkowski(case: Case) -> np.ndarray:
 
 
 def ratio(paper: Callable[[float], float]) -> np.ndarray:
-    """Return the square of the paper's constant over that of b(γ), [1, γ]."""
+    """Return (paper(γ)/b(γ))² for each γ in `GRID`, with a leading axis of length 1."""
     return np.array([[paper(lost) / minkowski_constant(lost) for lost in GRID.tolist()]]) ** 2
 
 
@@ -89,13 +97,13 @@ CLAIMS = (
 
 
 def constants(paper: Callable[[float], float]) -> Recording:
-    """Return the case of the paper's constant, or of a wrong one, at all γ of the grid."""
+    """Return the case that tests `paper`, the paper's constant or a wrong one, at every γ in `GRID`."""
     setting = "γ from 0.01 to 0.99, and ((√5 - 1)/2)²"
     return Recording(setting, paper, num_steps=1, is_exact=True, claims=["factors", "constants"])
 
 
 def tried() -> Iterator[Recording]:
-    """Yield every synchronous setting with error feedback, over all paths and over seeds, and the constants."""
+    """Yield the synchronous variants with error feedback, over all paths and over seeds, then the constants' case."""
     exact = specimens.with_memory(PATHWISE, ("linear", "rational", "quadratic"))
     sampled = specimens.sampled(IN_THE_MEAN, error_feedback=True, num_seeds=cases.NUM_SEEDS, num_steps=cases.NUM_STEPS)
     for case in (*exact, *sampled):
@@ -104,7 +112,7 @@ def tried() -> Iterator[Recording]:
 
 
 def bugs() -> Bugs:
-    """Plant a γ that is too small by a tenth, growing memories, and a constant that lost one factor 1 - γ."""
+    """Plant a γ that is too small by a tenth, growing memories, and a constant that is missing one factor 1 - γ."""
     case = next(specimens.with_memory(PATHWISE, ("linear",)))
     run = case.trajectory
     assert run.memories is not None

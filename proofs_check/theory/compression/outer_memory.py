@@ -1,9 +1,10 @@
 """EC:I17. A memory of outer gradients takes the place of outer momentum, and a decaying memory loses steady movements.
 
 Setting
-    Methods with an outer optimiser and error feedback: at the end of each round of H local steps, worker i has moved by
-    -d^i from the outer parameters z, and sends C(β e^i + d^i). The outer optimiser is SGD with step size ε. A bar is
-    the mean over workers. The messages are averaged over all workers, `mean_over="workers"`.
+    The statement covers methods with an outer optimiser and error feedback. In each round of H local steps, worker i
+    moves by -d^i from the outer parameters z. It then sends C(β e^i + d^i), where e^i is its memory. The outer
+    optimiser is SGD with step size ε. The messages are averaged over all workers, `mean_over="workers"`. A bar denotes
+    the mean over workers.
 
 Statement (EC:I17, equality), for every round, in every run
     virtual:   z' - ε ē' = z - ε ē - ε d̄ + ε (1 - β) ē;
@@ -12,9 +13,10 @@ Statement (EC:I17, equality), for every round, in every run
                rounds, z moves by -ε d^i (1 - β^r)/(1 - β) in each r rounds, instead of by -ε d^i r.
 
 Why
-    e' = w - C(w) and z' = z - ε mean(C(w)), where w = β e + d; add these up. If C(w) = δ w, then e' = (1 - δ) w, and
-    w is the momentum. An entry that is sent every r rounds arrives with the weights 1, β, ..., β^(r - 1) of its last r
-    movements. For r = 64, they add up to 30 % of r for β = 0.95, and to 97 % for β = 0.999.
+    Let w = β e + d. Then e' = w - C(w) and z' = z - ε mean(C(w)), and combining the two gives the first form. If
+    C(w) = δ w, then e' = (1 - δ) w, and w is the momentum. An entry that is sent every r rounds carries its last r
+    movements with the weights 1, β, ..., β^(r - 1). For r = 64, these weights add up to 30 % of r for β = 0.95, and to
+    97 % for β = 0.999.
 
 Source
     Sarfi, Thérien, Lidin, Belilovsky, SparseLoCo, 2025, arXiv 2508.15706 (second hand), for the memory; proved above.
@@ -46,7 +48,7 @@ NUM_ROUNDS = 12
 PERIOD = 2
 OUTER_STEP_SIZE = 0.5
 KEPT = 0.25
-"""1/r for `top_k`, and δ for the compressor that shortens messages."""
+"""The fraction 1/r that `top_k` keeps, and the factor δ of the compressor C(w) = δ w."""
 
 PARTS: Mapping[str, tuple[Mapping[str, Any], tuple[str, ...]]] = {
     "top-k": ({"compressor": compressors.top_k(KEPT), "error_feedback": True}, ("virtual",)),
@@ -79,12 +81,12 @@ def outer_params(run: Watched) -> np.ndarray:
 
 
 def memories(run: Watched) -> np.ndarray:
-    """Return ē at the same times."""
+    """Return the mean memory ē before each round and after the last one."""
     return run.outer_memories[:, ::PERIOD].mean(axis=2)
 
 
 def moves(run: Watched) -> np.ndarray:
-    """Return d̄ of each round, float64[S, R, d]: α times the sum of its gradients."""
+    """Return d̄ for each round, float64[S, R, d]: α times the sum of the round's mean gradients."""
     grads = run.grads.mean(axis=2)
     return cases.STEP_SIZE * grads.reshape(len(grads), NUM_ROUNDS, PERIOD, DIM).sum(axis=2)
 
@@ -101,7 +103,7 @@ def virtual_moved(run: Watched) -> np.ndarray:
 
 
 def with_momentum(run: Watched) -> np.ndarray:
-    """Return z of SGD with step size ε δ and momentum (1 - δ) β."""
+    """Return the iterates z of SGD with step size ε δ and momentum (1 - δ) β."""
     momentum = np.zeros((NUM_RUNS, DIM))
     params = [np.zeros((NUM_RUNS, DIM))]
     for move in moves(run).swapaxes(0, 1):
@@ -111,7 +113,7 @@ def with_momentum(run: Watched) -> np.ndarray:
 
 
 def in_turns(run: Watched) -> np.ndarray:
-    """Return how far z moves in every r rounds from the second r on."""
+    """Return the displacement of z in each block of r rounds, except the first block."""
     return np.diff(outer_params(run)[:, :: round(1 / KEPT)], axis=1)[:, 1:]
 
 

@@ -1,4 +1,4 @@
-"""Test cases for statements about compressors: messages that are hard for some compressor, and runs with memory."""
+"""Test cases for statements about compressors: hard inputs, and runs with and without error feedback."""
 
 import functools
 from collections.abc import Iterator, Mapping
@@ -27,7 +27,11 @@ LEAVES = (2, 3, 3)
 
 
 def messages() -> Mapping[str, np.ndarray]:
-    """Return {name: float64[8]}: worst cases of some compressor, messages with ties, zeros or entries of all sizes."""
+    """Return the test vectors, {name: float64[8]}.
+
+    They include the worst cases of some compressors, and vectors with ties, with zeros,
+    or with entries of very different magnitudes.
+    """
     generator = np.random.default_rng(0)
     unit_vectors = np.eye(NUM_ENTRIES)
     return {
@@ -47,34 +51,37 @@ def messages() -> Mapping[str, np.ndarray]:
 
 
 def stacked_messages() -> np.ndarray:
-    """Return all `messages`, each divided by its largest entry so that all have the same weight: float64[N, 8]."""
+    """Stack all `messages`, each divided by its largest magnitude so that all count equally: float64[N, 8]."""
     rows = np.stack(list(messages().values()))
     return rows / np.abs(rows).max(axis=1, keepdims=True)
 
 
 def has_pathwise(case: Case) -> Hypothesis:
-    """Check that the contraction of a case's compressor holds for every draw."""
+    """Check that the contraction bound of a case's compressor holds for every random draw."""
     return is_pathwise(case.arguments["compressor"])
 
 
 def is_pathwise(compressor: Compressor) -> Hypothesis:
-    """Check that a contraction holds for every draw."""
+    """Check that a compressor's contraction bound holds for every random draw, not only in expectation."""
     return Hypothesis("pathwise", compressor.is_pathwise, "for every draw, or in expectation only")
 
 
 NUM_MILD = 4
-"""Number of first `messages` that are rounded both ways often enough for means over draws to be Gaussian."""
+"""Number of leading `messages` on which expectations are tested.
+
+These messages are rounded up and down often enough that means over draws are Gaussian.
+"""
 
 
 @functools.cache
 def sent(compressor: Compressor, *, num_draws: int = 1, is_tree: bool = False) -> np.ndarray:
-    """Return C(w) of all `messages` for each of `num_draws` keys, which all messages share: float64[S, N, d].
+    """Compress all `messages` with each of `num_draws` keys, and return C(w) as float64[S, N, d].
 
-    Messages are compressed without scaling. The result is then divided by their largest entries, as in
-    `stacked_messages`.
+    All messages of one draw share its key. Each message is compressed unscaled, and the
+    result is divided by the message's largest magnitude, as in `stacked_messages`.
 
     Args:
-        compressor: any.
+        compressor: the compressor C.
         num_draws: S; one is enough for a deterministic compressor.
         is_tree: whether the message is a tree with leaves of `LEAVES` entries instead of one vector.
     """
@@ -86,7 +93,7 @@ def sent(compressor: Compressor, *, num_draws: int = 1, is_tree: bool = False) -
 
 
 EXAMPLE = tuple(map(np.zeros, LEAVES))
-"""A message of several leaves, for the factors that depend on its shape."""
+"""An example message with several leaves, used to compute compressor constants that depend on the shape."""
 
 
 @functools.cache
@@ -102,7 +109,7 @@ def is_homogeneous(compressor: Compressor) -> bool:
 
 
 def _settings(chosen: Mapping[str, Compressor], *, error_feedback: bool) -> Iterator[Setting]:
-    """Yield every variant that compresses, with each compressor."""
+    """Yield a setting for each pair of a variant that compresses and a compressor in `chosen`."""
     for name, build in settings.builds("compressor", "error_feedback"):
         for label, compressor in chosen.items():
             yield Setting(f"{name}({label})", build, {"compressor": compressor, "error_feedback": error_feedback})
@@ -111,7 +118,7 @@ def _settings(chosen: Mapping[str, Compressor], *, error_feedback: bool) -> Iter
 def with_memory(
     chosen: Mapping[str, Compressor], names: tuple[str, ...], *, step_size: Any = cases.STEP_SIZE
 ) -> Iterator[Case]:
-    """Yield cases of every synchronous variant with error feedback and each compressor, over all paths.
+    """Yield a case for each synchronous variant with error feedback and each compressor, over all sample paths.
 
     Args:
         chosen: {label: compressor}.
@@ -125,13 +132,14 @@ def with_memory(
 def sampled(
     chosen: Mapping[str, Compressor], *, error_feedback: bool, num_seeds: int, num_steps: int
 ) -> Iterator[Case]:
-    """Yield cases of every synchronous variant and each compressor, over seeds with independent draws.
+    """Yield a case for each synchronous variant and each compressor, over seeds with independent draws.
 
     The problem is a quadratic with six coordinates and two identical workers.
 
     Args:
         chosen: {label: compressor}.
-        error_feedback: whether views miss what is unsent; without it, they are complete.
+        error_feedback: if True, the unsent residuals are missing from the views. If
+            False, the views are complete.
         num_seeds: S.
         num_steps: T.
     """
@@ -154,4 +162,4 @@ PATHWISE: Mapping[str, Compressor] = {
     "scaled_sign": compressors.scaled_sign(),
     "two_means": compressors.two_means(),
 }
-"""Contractions for runs with memory, each of which holds for all draws."""
+"""Compressors for runs with error feedback. Each is a contraction for every random draw."""

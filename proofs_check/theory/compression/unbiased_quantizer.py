@@ -1,8 +1,9 @@
 """EC:E13. With an unbiased quantiser and no error feedback, views are exact and the noise grows by a known amount.
 
 Setting
-    Synchronous variants without error feedback and an unbiased compressor, E C(w) = w, E‖C(w) - w‖² <= ω ‖w‖², plain
-    SGD, identical workers. The update C(-α G) enters x and is unbiased.
+    The statement covers synchronous variants of plain SGD with identical workers and without error feedback. The
+    compressor is unbiased: E C(w) = w and E‖C(w) - w‖² <= ω ‖w‖². The compressed update C(-α G) is applied to x and is
+    unbiased too.
 
 Statement (EC:E13)
     views (equality):        v_t^i = x_t, that is, B = 0 with respect to the stored parameters;
@@ -12,8 +13,8 @@ Statement (EC:E13)
     noise of random-k (equality): both sides are equal with E‖G - ∇f‖² for σ², if the bound with ω is an equality.
 
 Why
-    The coins of a compressor are independent of the samples. Given G, E‖C(G) - ∇f‖² = E‖C(G) - G‖² + ‖G - ∇f‖² <=
-    ω ‖G‖² + ‖G - ∇f‖², and E‖G‖² = ‖∇f‖² + E‖G - ∇f‖².
+    The compressor's randomness is independent of the samples. Given G,
+    E‖C(G) - ∇f‖² = E‖C(G) - G‖² + ‖G - ∇f‖² <= ω ‖G‖² + ‖G - ∇f‖², and E‖G‖² = ‖∇f‖² + E‖G - ∇f‖².
 
 Source
     Alistarh et al., QSGD, NeurIPS 2017, arXiv 1610.02132 (read), Lemma 3.1, for the second moment; the
@@ -33,7 +34,7 @@ ID = "EC:E13"
 NAME = "unbiased quantisation"
 
 TIGHT = compressors.random_k(0.5, is_scaled=True)
-"""Its variance equals ω ‖w‖²."""
+"""A compressor that attains the variance bound: E‖C(w) - w‖² = ω ‖w‖²."""
 UNBIASED: Mapping[str, Compressor] = {"random_k(0.5), scaled": TIGHT, "qsgd(1)": compressors.qsgd(1)}
 
 
@@ -61,7 +62,7 @@ def with_variance(run: Run) -> Array:
 
 
 def with_noises(run: Run) -> Array:
-    """Return the same with the measured noise of the samples for σ²."""
+    """Return the bound of `with_variance`, with the measured squared sampling noise instead of σ²."""
     return (1 + run.omega) * norms_sq(run.noises) + run.omega * norms_sq(run.view_slopes)
 
 
@@ -92,12 +93,12 @@ CLAIMS = (
 
 
 def tried(chosen: Mapping[str, Compressor] = UNBIASED) -> Iterator[Case]:
-    """Yield every synchronous setting without memory and each unbiased compressor, over seeds."""
+    """Yield a case for each synchronous variant without error feedback and each compressor in `chosen`, over seeds."""
     return specimens.sampled(chosen, error_feedback=False, num_seeds=8192, num_steps=6)
 
 
 def bugs() -> Bugs:
-    """Plant top-k declared as unbiased, half of ω, and a bound with the noise of the samples alone."""
+    """Plant top-k declared as unbiased, half of ω, and a bound that counts only the sampling noise."""
     biased = compressors.top_k(0.5)._replace(variance_factor=TIGHT.variance_factor)
     case = next(tried())
     yield Bug("top-k said to be unbiased", next(tried({"top_k(0.5)": biased})), ["mean"])
