@@ -1,8 +1,9 @@
 """EC:E4. After K crashes a view stays within α (K/n) M of the global parameters.
 
 Setting
-    Variants of plain SGD whose workers may die (`crashes`), at most K of n in a whole run. With substitution, a worker
-    uses its own gradient instead of one that it did not receive from a dead worker.
+    The statement covers variants of plain SGD whose workers may crash (`crashes`). At most K of the n workers crash in
+    a run. With substitution, a worker uses its own gradient instead of one that it did not receive from a crashed
+    worker.
 
 Statement (EC:E4)
     K M/n (tight):       E‖x_t - v_t^i‖² <= α² (K/n)² M²                            for all t and living i,
@@ -12,7 +13,7 @@ Statement (EC:E4)
     The first is attained by one crash whose last message reaches a single survivor, if all gradients have equal norms.
 
 Why
-    EC:I4 and EC:I3: at most one message of each dead worker is missing. The rest is the proof of EC:E5.
+    Apply EC:I4 and EC:I3: at most one message from each crashed worker is missing. The rest follows the proof of EC:E5.
 
 Source
     Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled), Table 1, the row on crash faults;
@@ -30,6 +31,6 @@ tried = within.tried(missing_messages.can_crash, "linear", "quadratic", is_defau
 
 
 def bugs() -> Bugs:
-    """Plant a budget f that is too small by a tenth, where the bound is attained."""
+    """Plant a crash budget K that is too small by a tenth, in a case that attains the bound."""
     case = next(case for case in tried() if missing_messages.of(case).any())
     yield Bug("f understated by a tenth", case, misread={"most_missing": 0.9})

@@ -1,12 +1,13 @@
 """EC:X1. The definition of elastic consistency: every variant keeps the bound that it declares.
 
 Setting
-    x_t is the global parameters, v_t^i the view at which worker i computes its gradient, and α the step size. A method
-    is elastically consistent with the constant B if the inequality below holds.
+    The global parameters are x_t, and the step size is α. Worker i computes its gradient at its view v_t^i. A method is
+    elastically consistent with the constant B if the inequality below holds.
 
-    Any variant with plain SGD, identical workers, and a schedule that does not depend on the samples. α² B² is what the
-    variant declares as its `consistency_bound`. M² is the global bound of the objective. If there is none and
-    expectations are exact, it is the exact second moment of the run.
+    The statement covers any variant with plain SGD, identical workers, and a schedule that does not depend on the
+    samples. The variant declares α² B² as its `consistency_bound`. M² is the objective's global bound on the second
+    moment of a gradient. If the objective does not have such a bound and expectations are exact, M² is the exact second
+    moment in the run.
 
 Statement (EC:X1)
     at every step (upper):      E‖x_t - v_t^i‖² <= α² B²                            for all t and i,
@@ -44,7 +45,11 @@ CLAIMS = (Claim("at every step", "upper", distances_sq, right, ("plain", "oblivi
 
 
 def check() -> list[Check]:
-    """Test every setting over all paths and the defaults over seeds; on fixed gradients, every other argument too."""
+    """Test the declared bound of every variant.
+
+    Every setting is tested over all sample paths, and the default settings over seeds.
+    On fixed gradients, every setting and every non-default argument is tested too.
+    """
     checks = [result for case in tried() for result in claims.judged(ID, CLAIMS, case)]
     for setting in cases.subset(settings.every(), number=2):
         result = _judge_on_fixed_gradients(setting)
@@ -59,7 +64,7 @@ def check() -> list[Check]:
 
 
 def control() -> list[Check]:
-    """Plant a bound that is too small by a tenth where it is nearly attained, and one without messages in flight."""
+    """Plant a bound a tenth too small where it is nearly attained, and one that ignores messages in flight."""
     tightest = claims.closest(CLAIMS[0], cases.exact(("linear",)))
     late = next(setting for setting in _other_arguments.non_default_settings() if "overlap" in setting.arguments)
     understated = claims.judged(ID, [CLAIMS[0].times(0.9)], tightest)[0]
@@ -70,7 +75,10 @@ def control() -> list[Check]:
 
 
 def _judge_on_fixed_gradients(setting: Setting, **understated: int) -> Check:
-    """Test the bound in M alone, on gradients that are opposed or uneven; `understated` replaces its arguments."""
+    """Test the bound that is declared when only M is known, on fixed gradients that are opposed or uneven.
+
+    `understated` overrides arguments of `consistency_bound`, to plant a bug.
+    """
     skip = partial(record.skip, ID, GIVEN, "upper", setting.name)
     try:
         algorithm = _other_arguments.build(setting)

@@ -1,8 +1,8 @@
 """EC:E7. With error feedback that loses the fraction γ, a view is within α M √γ/(1 - √γ) of the global parameters.
 
 Setting
-    Synchronous variants with error feedback and a contraction, ‖C(w) - w‖² <= γ ‖w‖², γ = 1 - δ the fraction
-    lost.
+    The statement covers synchronous variants with error feedback. The compressor is a contraction,
+    ‖C(w) - w‖² <= γ ‖w‖², so γ = 1 - δ is the fraction that it loses.
 
 Statement (EC:E7)
     transient (tight):  E‖x_t - v_t^i‖² <= α² M² (√γ (1 - γ^{t/2}) / (1 - √γ))²     for all t and i,
@@ -11,9 +11,10 @@ Statement (EC:E7)
     The transient form is attained at t = 1 by top-k on gradients with equal entries.
 
 Why
-    EC:I7, and in L² by Minkowski's inequality ‖e_{t+1}‖ <= √γ ‖e_t - α G_t‖ <= √γ (‖e_t‖ + α M), e_0 = 0: a geometric
-    sum. The recalled form uses Young's inequality with weight 1 - γ instead of Minkowski's. The two constants are equal
-    at γ = ((√5 - 1) / 2)²; elsewhere b(γ) is smaller. Towards γ = 1 it grows like 2 / (1 - γ).
+    By EC:I7, it suffices to bound the memory e. Minkowski's inequality in L² gives
+    ‖e_{t+1}‖ <= √γ ‖e_t - α G_t‖ <= √γ (‖e_t‖ + α M). With e_0 = 0, this unrolls to a geometric sum. The recalled form
+    uses Young's inequality with weight 1 - γ instead of Minkowski's. The two constants are equal at
+    γ = ((√5 - 1) / 2)², and b(γ) is smaller everywhere else. Near γ = 1, b(γ) grows like 2 / (1 - γ).
 
 Source
     Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled), Table 1, row on compression with

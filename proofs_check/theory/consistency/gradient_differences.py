@@ -1,9 +1,9 @@
 """EC:X5. Two workers' gradients differ by at most 2 σ², plus 2 L² times the distances of their views, in mean square.
 
 Setting
-    Parallel steps of identical workers, and any two workers i and j that are alive in step t. Given the past, gradients
-    are unbiased, have a variance of at most σ², and have uncorrelated noises for different workers. f has L-Lipschitz
-    gradients. The schedule may depend on past samples.
+    Identical workers take parallel steps. Let i and j be any two workers that are alive in step t. Given the past,
+    gradients are unbiased and have a variance of at most σ², and the noise of different workers is uncorrelated. f has
+    L-Lipschitz gradients. The schedule may depend on past samples.
 
 Statement (EC:X5, tight)
     views:   E‖G_t^j - G_t^i‖² <= E‖ξ_t^i‖² + E‖ξ_t^j‖² + L² E‖v_t^i - v_t^j‖²,  ξ_t^i = G_t^i - ∇f(v_t^i),
@@ -11,10 +11,10 @@ Statement (EC:X5, tight)
     The first is attained if f is a quadratic with all curvatures L, the second if the views are x_t.
 
 Why
-    G^j - G^i = (ξ^j - ξ^i) + (∇f(v^j) - ∇f(v^i)); the two brackets are orthogonal, since the second is known before the
-    samples are drawn, and ξ^i and ξ^j are orthogonal too. Then ‖∇f(v^j) - ∇f(v^i)‖ <= L ‖v^j - v^i‖ and
-    ‖a + b‖² <= 2 ‖a‖² + 2 ‖b‖². The result is smaller than 4 M², the general bound for two gradients, and smaller than
-    M² once σ² < ‖∇f‖².
+    Write G^j - G^i = (ξ^j - ξ^i) + (∇f(v^j) - ∇f(v^i)). The two brackets are orthogonal, since the second is known
+    before the samples are drawn. The noise terms ξ^i and ξ^j are orthogonal too. Then use
+    ‖∇f(v^j) - ∇f(v^i)‖ <= L ‖v^j - v^i‖ and ‖a + b‖² <= 2 ‖a‖² + 2 ‖b‖². The result is smaller than 4 M², the general
+    bound for two gradients, and smaller than M² once σ² < ‖∇f‖².
 
 Source
     Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled), the lemmas with σ instead of M:
@@ -41,7 +41,7 @@ tried = partial(
 
 
 def _pairs(values: Array) -> tuple[Array, Array]:
-    """Return the values [T, k, ...] at i and at j for all pairs of slots i < j of a step: [T, P, ...] each."""
+    """Gather `values` [T, k, ...] at i and at j for all P pairs of slots i < j. Both results are [T, P, ...]."""
     i, j = np.triu_indices(values.shape[1], k=1)
     return values[:, i], values[:, j]
 
@@ -97,7 +97,7 @@ CLAIMS = (
 
 
 def bugs() -> Bugs:
-    """Plant L or σ² that are too small where the bound is attained, opposite noises, and different workers."""
+    """Plant too small an L or σ² where the bound is attained, opposite noise terms, and heterogeneous workers."""
     isotropic = list(cases.exact(("isotropic",), applies_to=cases.takes_all))
     equal_views = next(case for case in isotropic if not case.trajectory.distances_sq.any())
     different_views = next(case for case in isotropic if np.ptp(case.trajectory.views, axis=2).any())

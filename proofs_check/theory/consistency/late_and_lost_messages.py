@@ -1,8 +1,8 @@
 """EC:E6. With late and lost messages, at most K = (n - 1) τ + f are missing, and a view is within α (K/n) M of x_t.
 
 Setting
-    Variants of plain SGD whose messages are up to τ steps late, and of which each receiver permanently loses at most f.
-    The schedule does not depend on the samples.
+    The statement covers variants of plain SGD whose messages are up to τ steps late. Each receiver permanently loses at
+    most f messages. The schedule does not depend on the samples.
 
 Statement (EC:E6)
     K M/n (tight):       E‖x_t - v_t^i‖² <= α² (K/n)² M²                            for all t and i,
@@ -29,10 +29,10 @@ ID = "EC:E6"
 NAME = "bound for late and lost messages"
 
 MAX_TOSSES = 12
-"""With two workers this is six steps, in which two messages are lost and others are late."""
+"""Coin tosses per run. Two workers then take six steps, in which two messages are lost and others are late."""
 
 SMALL = 2.0**-5
-"""α below n / (6 L K), which the bounds in σ require; a power of two, so that products with it are exact."""
+"""A step size below n / (6 L K), as the bounds in σ require. It is a power of two, so products with it are exact."""
 STAND_INS = {"delays, drops, stand-ins": {**settings.PARTS["delays, drops"], "substitute": True}}
 
 CLAIMS = lost_messages.forms("oblivious")
@@ -47,7 +47,7 @@ def tried() -> Iterator[Case]:
 
 
 def bugs() -> Bugs:
-    """Plant a bound that does not count permanently lost messages, where it is attained."""
+    """Plant a bound that ignores permanently lost messages, in a case that attains the correct bound."""
     case = next(tried())
     max_lost = case.arguments["max_lost"]
     max_missing = missing_messages.most(case.algorithm) or 0

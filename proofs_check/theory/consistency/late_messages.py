@@ -1,9 +1,9 @@
 """EC:E1. With messages up to τ steps late, a view is within α (K/n) M of the global parameters, K = (n - 1) τ.
 
 Setting
-    Variants of plain SGD whose messages are up to τ steps late, uncompressed and never lost. A worker's own gradients
-    are in its view at once. With substitution, it uses its own gradients instead of the missing ones. The schedule may
-    depend on what is sent, because all messages that could be late are counted.
+    The statement covers variants of plain SGD whose messages are up to τ steps late, uncompressed and never lost. A
+    worker's own gradients enter its view immediately. With substitution, a worker uses its own gradients instead of the
+    missing ones. The schedule may depend on what is sent, because the bound counts every message that could be late.
 
 Statement (EC:E1)
     K M/n (tight):       E‖x_t - v_t^i‖² <= α² (K/n)² M²                            for all t and i,
@@ -13,7 +13,8 @@ Statement (EC:E1)
     The first is attained if all gradients are equal.
 
 Why
-    As EC:E5: EC:I2 and EC:I3 with Minkowski's inequality in L², over the (n - 1) τ messages that may be missing.
+    As in EC:E5, apply Minkowski's inequality in L² to EC:I2 and EC:I3. The sum is over the (n - 1) τ messages that may
+    be missing.
 
 Source
     Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled), Table 1, the row on bounded

@@ -1,9 +1,10 @@
 """EC:E14. With biased compression and no error feedback, the bound on gradients has a floor that no step size removes.
 
 Setting
-    Variants whose views are missing parts of the last τ writes to a shared memory, but nothing else (see `view_gaps`),
-    and whose compressor permanently loses a fraction γ. κ is its norm, E‖C(w)‖² <= κ² ‖w‖². Each step has one gradient.
-    x_t is the stored memory, x_{t+1} = x_t - α Q_t with Q_t = C(-α G_t) / (-α); r_t = E[G_t - Q_t | past] is the bias.
+    The statement covers variants whose views are missing parts of the last τ writes to a shared memory, but nothing
+    else (see `view_gaps`). The compressor permanently loses a fraction γ, and its norm is κ: E‖C(w)‖² <= κ² ‖w‖². Each
+    step has one gradient. The iterate x_t is the content of the shared memory, and x_{t+1} = x_t - α Q_t with
+    Q_t = C(-α G_t) / (-α). The bias is r_t = E[G_t - Q_t | past].
 
 Statement (EC:E14)
     stored iterate (upper): E‖x_t - v_t‖² <= α² κ² τ² M²                            for all t,
@@ -15,9 +16,12 @@ Statement (EC:E14)
         ‖y_t - v_t‖² >= α² t² ‖g - Q‖²: a constant B with respect to y does not exist: elastic consistency fails.
 
 Why
-    Stored: EC:I6 with writes -α Q_s, ‖Q_s‖ <= κ ‖G_s‖ in L². Floor: the descent lemma, -⟨a, b⟩ <= -‖a‖²/2 + ‖a - b‖²/2
-    with a = ∇f(x_t) and b = E[Q_t | past] = ∇f(v_t) - r_t, ‖a - b‖² <= 2 L² ‖x_t - v_t‖² + 2 ‖r_t‖², and
-    E‖Q_t‖² <= κ² M². Growth: y_t - x_t = -α t (g - Q), and x_t - v_t consists only of parts of Q.
+    Stored iterate. Apply EC:I6 to the writes -α Q_s, with ‖Q_s‖ <= κ ‖G_s‖ in L².
+
+    Floor. In the descent lemma, use -⟨a, b⟩ <= -‖a‖²/2 + ‖a - b‖²/2 with a = ∇f(x_t) and
+    b = E[Q_t | past] = ∇f(v_t) - r_t. Then use ‖a - b‖² <= 2 L² ‖x_t - v_t‖² + 2 ‖r_t‖² and E‖Q_t‖² <= κ² M².
+
+    Growth. Here y_t - x_t = -α t (g - Q), and x_t - v_t consists only of parts of Q.
 
 Source
     Alistarh, Chatterjee, Kungurtsev, Elastic Consistency, version 1 of arXiv 2001.05918 (recalled), which asks whether
@@ -43,7 +47,7 @@ NAME = "floor without error feedback"
 
 
 def loses_for_ever(algorithm: Algorithm) -> bool:
-    """Return whether views are missing only parts of the last writes, and writes are compressed without a memory."""
+    """Return whether views are missing only parts of the last writes, which are compressed without error feedback."""
     if not writes_are_unseen(algorithm):
         return False
     lost = compressors.residual_fraction(cases.declared(algorithm)["compressor"], np.zeros(2))
@@ -67,7 +71,7 @@ def moves_by_updates(case: Case) -> Hypothesis:
 
 
 def is_orthogonal(case: Case) -> Hypothesis:
-    """Check that all gradients are the same, and that what is lost of them is orthogonal to what is sent."""
+    """Check that all gradients are equal, and that their discarded part is orthogonal to their sent part."""
     grads = case.trajectory.grads
     lost = _compression_errors(case)
     is_constant = bool(np.all(grads == grads[:1, :1]) and np.all(lost == lost[:1, :1]))
@@ -88,12 +92,12 @@ def _floor(run: Run, bias_sq: Array) -> Array:
 
 
 def floor(run: Run) -> Array:
-    """Return the floor with the measured bias."""
+    """Return the right side of the form "floor", with the measured bias."""
     return _floor(run, jnp.mean(norms_sq(run.biases)))
 
 
 def largest_floor(run: Run) -> Array:
-    """Return the floor with the largest bias, γ M²."""
+    """Return the right side of the form "floor", with the worst-case squared bias γ M²."""
     return _floor(run, run.fraction_lost * run.second_moment)
 
 
@@ -118,7 +122,7 @@ CLAIMS = (
 
 
 def bugs() -> Bugs:
-    """Plant a bound without the floor, and growth with the bias doubled."""
+    """Plant a bound without the bias term, and a growth bound with the bias doubled."""
     case = cases.first("linear", loses_for_ever)
     yield Bug("bias of the compressor forgotten", case, CLAIMS[1:2]).leaving_out("biases")
     yield Bug("bias of the compressor doubled", case, [CLAIMS[3].times(4)])

@@ -1,8 +1,9 @@
 """EC:E5. If at most K messages are missing because of drops, a view is within α (K/n) M of the global parameters.
 
 Setting
-    Variants of plain SGD whose channels drop messages (`drops`). The variant declares K: it is (n - 1) h if dropped
-    messages are sent with the next one and at most h in a row are dropped, and f with a budget. With substitution, a
+    The statement covers variants of plain SGD whose channels drop messages (`drops`). The variant declares K, the
+    largest number of messages missing from a view. K is (n - 1) h if a dropped message is resent with the next one and
+    at most h in a row are dropped. K is f if the variant has a budget of f missing messages. With substitution, a
     worker uses its own gradients instead of the missing ones.
 
 Statement (EC:E5)
@@ -13,9 +14,10 @@ Statement (EC:E5)
     Without a budget or retransmission there is neither K nor a bound, and the setting is skipped.
 
 Why
-    EC:I5 and EC:I3 with Minkowski's inequality in L². For the last two, with Γ = max E‖x_s - v_s^i‖² / α² over the
-    past: gradients of two workers in one step have independent noises, so that E‖G^j - G^i‖² <= 2σ² + 4 L² α² Γ and
-    Γ <= (K/n)² (2σ² + 4 L² α² Γ) <= 2 (K/n)² σ² + Γ/9. Three terms give the recalled form: 6σ² + 12 L² α² Γ.
+    Apply Minkowski's inequality in L² to EC:I5 and EC:I3. For the last two forms, let Γ = max E‖x_s - v_s^i‖² / α² over
+    all past steps. Two workers in one step have independent gradient noise, so E‖G^j - G^i‖² <= 2σ² + 4 L² α² Γ. Hence
+    Γ <= (K/n)² (2σ² + 4 L² α² Γ) <= 2 (K/n)² σ² + Γ/9. Splitting the difference into three terms instead gives
+    6σ² + 12 L² α² Γ, and with it the recalled form.
 
 Source
     Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled), Table 1, the row on message drops,
@@ -40,7 +42,7 @@ def share(run: Run) -> float:
 
 
 def forms(*assumes: Assumption) -> tuple[Claim, ...]:
-    """Return the bounds for views from which at most K messages are missing, including those in σ for substitution."""
+    """Return the claims for views with at most K missing messages, including the bounds in σ for substitution."""
     small = below("n / (6 L K)", lambda run: 1 / max(6 * run.L * share(run), 1e-300))
     plain = within.moment("K M/n", "tight", share, *assumes, "limited")
     substituted = (
@@ -55,7 +57,7 @@ def forms(*assumes: Assumption) -> tuple[Claim, ...]:
 
 
 def has_none_instead(algorithm: Algorithm) -> bool:
-    """Return whether missing messages have no substitutes."""
+    """Return whether missing messages are left out instead of being substituted."""
     return not missing_messages.is_substituted(algorithm)
 
 
@@ -64,7 +66,7 @@ tried = within.tried(missing_messages.can_drop, "linear", "quadratic", is_defaul
 
 
 def bugs() -> Bugs:
-    """Plant a K that is too small by a tenth, and permanent losses with the K of retransmitted messages."""
+    """Plant a K that is too small by a tenth, and permanent losses checked against the K for resent messages."""
     linear = cases.exact(("linear",), applies_to=missing_messages.can_drop)
     plain = [case for case in linear if has_none_instead(case.algorithm)]
     bounded = next(case for case in plain if missing_messages.most(case.algorithm) is not None)

@@ -1,8 +1,9 @@
 """EC:E10. With the norm-bounded scheduler, a view is within α β M of x_t if the share β of the last round may be late.
 
 Setting
-    Variants of plain SGD whose workers continue at a barrier without what is late. Pieces are messages of workers or
-    layers of their mean. The rule may depend on the gradients, because all that could be late are counted.
+    The statement covers variants of plain SGD whose workers pass a barrier without waiting for late pieces. A piece is
+    either one worker's message or one layer of the mean of the messages. The barrier's rule may depend on the
+    gradients, because the bound counts every piece that could be late.
 
 Statement (EC:E10), with q = (n - 1)/n
     all others (tight):    E‖x_t - v_t^i‖² <= α² q² M² over workers, α² M² over layers,        for all t and i,
@@ -12,9 +13,9 @@ Statement (EC:E10), with q = (n - 1)/n
     The first is attained if all gradients are equal and no worker waits.
 
 Why
-    EC:I2, EC:I10 and EC:P10 with Minkowski's inequality in L². For the last, ‖P ḡ‖ <= ‖P g^i‖ + ‖ḡ - g^i‖; the noise of
-    ḡ - g^i has variance (1 - 1/n) σ², and ∇f at the views differs by at most L (‖x - v^j‖ + ‖x - v^i‖) <= 2 L α M, for
-    the n - 1 others, divided by n.
+    Apply Minkowski's inequality in L² to EC:I2, EC:I10 and EC:P10. For the last form, use ‖P ḡ‖ <= ‖P g^i‖ + ‖ḡ - g^i‖.
+    The noise of ḡ - g^i has variance (1 - 1/n) σ². The values of ∇f at two views differ by at most
+    L (‖x - v^j‖ + ‖x - v^i‖) <= 2 L α M. Sum this over the n - 1 other workers and divide by n.
 
 Source
     Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled), Table 1, norm-bounded elastic
@@ -34,7 +35,7 @@ NAME = "norm-bounded scheduler"
 
 
 def goes_on_without(algorithm: Algorithm) -> bool:
-    """Return whether workers continue at a barrier without substitutes for what is late."""
+    """Return whether workers pass a barrier without substituting anything for the late pieces."""
     arguments = cases.declared(algorithm)
     return "barrier" in arguments and not arguments["substitute"]
 
@@ -45,7 +46,7 @@ def of_others(run: Run) -> Array:
 
 
 def part_of_own(run: Run) -> Array:
-    """Return α² (c M + √(σ² q + (2 L α q)² M²))², q = (n - 1) / n."""
+    """Return α² (β M + √(σ² q + (2 L α q)² M²))², with q = (n - 1) / n and β = `run.fraction_late`."""
     drift = 2 * run.L * run.step_size * of_others(run)
     spread = (run.variance * of_others(run) + drift**2 * run.second_moment) ** 0.5
     return (run.step_size * (run.fraction_late * run.second_moment**0.5 + spread)) ** 2
@@ -67,7 +68,7 @@ tried = within.tried(goes_on_without)
 
 
 def bugs() -> Bugs:
-    """Plant a constant that is too small by a tenth where it is attained, and parts that are too small."""
+    """Plant a constant that is too small by a tenth where it is attained, and a quarter of the constants that use β."""
     linear = list(cases.exact(("linear",), applies_to=goes_on_without))
     for claim, factor in ((CLAIMS[0], 0.9), (CLAIMS[2], 0.25), (CLAIMS[3], 0.25)):
         yield Bug(f"{claim.name}: {factor} of the constant", claims.closest(claim, linear), [claim.times(factor**2)])

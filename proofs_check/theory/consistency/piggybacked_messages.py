@@ -1,10 +1,10 @@
 """EC:E5'. If dropped messages are sent with the next one, the mean squared distance of views from x_t is bounded.
 
 Setting
-    Variants of plain SGD whose channels drop each message independently with probability q, and send dropped messages
-    with the next one (`drops`, `piggyback`), without substitution. Each run has its own schedule, so means are over
-    drops as well as over samples. H_j is the number of last messages of j that are still undelivered. Tested on a
-    problem of the library, and on equal gradients.
+    The statement covers variants of plain SGD without substitution whose channels drop each message independently with
+    probability q. A dropped message is resent with the next one (`drops`, `piggyback`). Each run has its own schedule,
+    so expectations are over drops as well as samples. H_j counts the most recent messages of worker j that are still
+    undelivered. The statement is tested on a problem from the library and on equal gradients.
 
 Statement (EC:E5')
     transient (upper):   E‖x_t - v_t^i‖² <= (α/n)² M² E[(Σ_{j≠i} min(H_j, t))²]     for all t and i,
@@ -40,7 +40,7 @@ NAME = "bound for resent messages"
 NUM_WORKERS = 4
 NUM_SEEDS = 2048
 MORE_SEEDS = 40_000
-"""For equal gradients, which attain the bound."""
+"""Number of seeds for the problem with equal gradients, which attains the bound."""
 NUM_STEPS = 16
 
 EQUAL = Problem(
@@ -60,7 +60,7 @@ claims.NAMES["drop_rate"] = lambda case: case.arguments["drops"].rate
 
 
 def tried() -> Iterator[Case]:
-    """Yield every setting with independent drops and no losses, with a separate schedule for each seed."""
+    """Yield every setting with independent drops and no permanent losses. Each seed has its own schedule."""
     problems = {"equal gradients": EQUAL, "nonconvex_logistic": cases.sampled_problem("nonconvex_logistic")}
     for name, problem in problems.items():
         num_seeds = MORE_SEEDS if problem is EQUAL else NUM_SEEDS
@@ -104,7 +104,7 @@ CLAIMS = (
 
 
 def bugs() -> Bugs:
-    """Plant a rate that is too small by a fifth, on equal gradients."""
+    """Plant a drop rate that is too small by a fifth, on equal gradients."""
     case = next(tried())
     for claim in CLAIMS[:2]:
         yield Bug(f"q understated by a fifth, {claim.name}", case, [claim], misread={"drop_rate": 0.8})

@@ -1,8 +1,9 @@
 """EC:E12. With up to R rounds of an all-reduce in flight, a view is within α R M of the global parameters.
 
 Setting
-    Variants whose whole views are late and in which all n gradients of a step enter x with weight 1/n. All gradients of
-    a round in flight are missing, including the worker's own. R is the delay that the variant declares.
+    The statement covers variants in which the whole view is delayed, and all n gradients of a step enter x with weight
+    1/n. A view is missing all gradients of a round in flight, including the worker's own. R is the delay that the
+    variant declares.
 
 Statement (EC:E12, tight)
     E‖x_t - v_t^i‖² <= α² R² M²                                                     for all t and i.
@@ -10,7 +11,8 @@ Statement (EC:E12, tight)
     the same rounds, and the bound is the same.
 
 Why
-    x_t - v_t^i = -α Σ_{s=t-R}^{t-1} P_s ḡ_s with projections P_s, here the identity; ‖P_s ḡ_s‖ <= ‖ḡ_s‖ <= M in L².
+    Write x_t - v_t^i = -α Σ_{s=t-R}^{t-1} P_s ḡ_s with projections P_s, which here are the identity. Each term
+    satisfies ‖P_s ḡ_s‖ <= ‖ḡ_s‖ <= M in L².
 
 Source
     The public code of Nadiradze et al., Elastic Consistency, arXiv 2001.05918 (recalled), allows up to R rounds in
@@ -28,7 +30,7 @@ NAME = "bound for rounds in flight"
 
 
 def has_rounds_in_flight(algorithm: Algorithm) -> bool:
-    """Return whether views are past parameters with the age of a delay model, and each step takes all gradients."""
+    """Return whether views are past iterates, with ages from a delay model, and each step uses all n gradients."""
     has_delay = "delays" in cases.declared(algorithm)
     return reads_are_stale(algorithm) and has_delay and cases.takes_all(algorithm)
 

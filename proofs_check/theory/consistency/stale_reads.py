@@ -1,9 +1,9 @@
 """EC:E2. A view that is s steps old is within α s M of the global parameters.
 
 Setting
-    Variants of plain SGD whose views are late but otherwise complete (see `view_gaps`), with one schedule that does not
-    depend on the samples. s_t^i is the staleness in this schedule and τ its maximum. If a clock does not bound the
-    staleness, the statement is about this schedule only.
+    The statement covers variants of plain SGD whose views are stale but otherwise complete (see `view_gaps`). The
+    schedule is fixed and does not depend on the samples. The staleness in this schedule is s_t^i, and τ is its maximum.
+    If the clock does not bound the staleness, the statement applies to this schedule only.
 
 Statement (EC:E2, tight)
     transient:  E‖x_t - v_t^i‖² <= α² (s_t^i)² M²                                   for all t and i,
@@ -11,8 +11,8 @@ Statement (EC:E2, tight)
     Attained if all gradients are equal, and in single steps for s = 1.
 
 Why
-    EC:I2 and Minkowski's inequality in L²: ‖Σ_{r=t-s}^{t-1} Σ_j w_r^j G_r^j‖ <= Σ_r Σ_j w_r^j ‖G_r^j‖ <= s M, since the
-    weights of a step sum to at most 1. Only second moments along the run are needed: M² = max E‖G‖².
+    Apply Minkowski's inequality in L² to EC:I2: ‖Σ_{r=t-s}^{t-1} Σ_j w_r^j G_r^j‖ <= Σ_r Σ_j w_r^j ‖G_r^j‖ <= s M,
+    since the weights of a step sum to at most 1. Only second moments along the run are needed: M² = max E‖G‖².
 
 Source
     Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled), Table 1: τ M for a consistent stale

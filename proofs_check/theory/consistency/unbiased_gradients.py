@@ -1,9 +1,9 @@
 """EC:X6. Given the past, the expected gradient of a worker is the gradient of the objective at its view.
 
 Setting
-    Any variant with identical workers; slots of living workers. If the runs cover all paths, the claim is tested for
-    every past, that is, for every sequence of coins before step t. On finite sums it is tested on recorded views with
-    every example.
+    The statement covers any variant with identical workers, and the gradients of all workers that are alive. If the
+    runs cover all sample paths, the claim is tested for every past, that is, for every sequence of coin tosses before
+    step t. On finite sums, it is tested by evaluating every example at the recorded views.
 
 Statement (EC:X6, equality)
     given the past:       E[G_t^i | past] = ∇f(v_t^i)                               for all t, i and every past,
@@ -50,14 +50,14 @@ _AXES = ("run", "t", "i", "coordinate")
 
 
 def check() -> list[Check]:
-    """Test every setting for every past, and the defaults on a finite sum with all its examples."""
+    """Test every setting conditional on every past, and the default settings on all examples of a finite sum."""
     sampled = cases.sampled((FINITE_SUM,), **cases.MANY_SHORT_RUNS)
     case_groups = (cases.exact(("rational",)), cases.dropping(("rational",)), sampled)
     return [result for runs in case_groups for case in runs for result in _judge(case)]
 
 
 def control() -> list[Check]:
-    """Plant schedules and views that depend on the sample, an example left out, and gradients at other points."""
+    """Plant schedules and views that depend on the sample, an omitted example, and misplaced or inflated gradients."""
     adaptive = next(cases.dropping(("at_optimum",), is_adaptive=True))
     run = adaptive.trajectory
     peeking = adaptive.seeing(views=run.views + 1e-6 * run.noises)
@@ -77,7 +77,11 @@ def control() -> list[Check]:
 
 
 def _judge(case: Case, num_hidden: int = 0) -> list[Check]:
-    """Return the records for every past, or those with examples; the last `num_hidden` of them are not counted."""
+    """Check the forms conditional on the past if the runs are exact, and the finite-sum forms otherwise.
+
+    `num_hidden` leaves that many trailing examples out of the enumeration, to plant a
+    bug.
+    """
     forms: dict[str, Callable[[Case], Comparison]] = {
         "given the past": partial(_compare_given_past, is_weighted=False),
         "as they enter": partial(_compare_given_past, is_weighted=True),
@@ -109,7 +113,10 @@ def _compare_views(case: Case) -> Comparison:
 
 
 def _compare_over_seeds(case: Case) -> Comparison:
-    """Average over the steps of a run first. Their noises are uncorrelated, so this gives few but sensitive tests."""
+    """Compare G with ∇f over seeds, after averaging over the steps of each run.
+
+    The noise of different steps is uncorrelated, so this gives few but sensitive tests.
+    """
     run = case.trajectory
     is_used = hypotheses.is_used(run)
     left, right = ((vectors * is_used).mean(axis=1) for vectors in (run.grads, run.view_slopes))
@@ -125,7 +132,7 @@ def _compare_by_enumeration(case: Case, num_hidden: int) -> Comparison:
 
 
 def _compare_with_nearest_example(case: Case) -> Comparison:
-    """Compare G_t^i with the closest gradient of an example."""
+    """Compare G_t^i with the closest per-example gradient."""
     is_used = hypotheses.is_used(case.trajectory)[:NUM_RUNS_ENUMERATED]
     recorded = case.trajectory.grads[:NUM_RUNS_ENUMERATED]
     grads = _per_example_grads(case)
@@ -135,7 +142,10 @@ def _compare_with_nearest_example(case: Case) -> Comparison:
 
 
 def _per_example_grads(case: Case) -> np.ndarray:
-    """Return the gradients of all m examples at the views of a few runs, [R, T, k, m, d]; all workers share them."""
+    """Return the gradients of all m examples at the views of a few runs, [R, T, k, m, d].
+
+    All workers have the same examples.
+    """
     views = case.trajectory.views[:NUM_RUNS_ENUMERATED]
     with float64_on_cpu():
         grads = np.asarray(_per_example_grad_fn()(jnp.asarray(views.reshape(-1, views.shape[-1]))))

@@ -1,9 +1,9 @@
 """EC:E3. A read of shared memory that misses parts of the last τ writes is within α τ M of the global parameters.
 
 Setting
-    Variants of plain SGD whose views are missing parts of the last τ writes to a shared memory, but nothing else
-    (see `view_gaps`). The choice of unseen coordinates may depend on what was written, because all τ writes are counted
-    in full.
+    The statement covers variants of plain SGD whose views are missing parts of the last τ writes to a shared memory,
+    but nothing else (see `view_gaps`). The choice of unseen coordinates may depend on what was written, because the
+    bound counts all τ writes in full.
 
 Statement (EC:E3)
     transient (tight):  E‖x_t - v_t‖² <= α² min(t, τ)² M²                           for all t,
@@ -12,9 +12,9 @@ Statement (EC:E3)
     The first two are attained if all gradients are equal and all of these writes are unseen.
 
 Why
-    EC:I6, ‖D G‖ <= ‖G‖ for a diagonal D of 0 and 1, and Minkowski's inequality in L² over the min(t, τ) writes. The
-    recalled form uses the 1-norm, ‖z‖₂ <= ‖z‖₁ and ‖g‖₁ <= √d ‖g‖₂. Its √d is slack: no measured distance grows like
-    √d.
+    Start from EC:I6. A diagonal matrix D with entries 0 and 1 satisfies ‖D G‖ <= ‖G‖. Apply Minkowski's inequality in
+    L² over the min(t, τ) writes. The recalled form goes through the 1-norm, with ‖z‖₂ <= ‖z‖₁ and ‖g‖₁ <= √d ‖g‖₂. Its
+    factor √d is loose: no measured distance grows like √d.
 
 Source
     Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled), Table 1, row on shared memory, for

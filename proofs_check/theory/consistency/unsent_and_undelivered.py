@@ -1,16 +1,18 @@
 """EC:E8. With late messages and error feedback, the bounds for missing and for held-back updates add up.
 
 Setting
-    Variants of plain SGD whose messages are up to τ steps late and compressed by a contraction with error feedback,
-    without substitution. γ is the fraction lost, b(γ) = √γ / (1 - √γ), κ with E‖C(w)‖² <= κ² ‖w‖², K = (n - 1) τ.
+    The statement covers variants of plain SGD without substitution whose messages are up to τ steps late, so
+    K = (n - 1) τ. Messages are compressed by a contraction with error feedback. The compressor loses the fraction γ,
+    and b(γ) = √γ / (1 - √γ). Its norm is κ: E‖C(w)‖² <= κ² ‖w‖².
 
 Statement (EC:E8)
     in order (upper):      E‖x_t - v_t^i‖² <= α² (K/n + b)² M²                      for all t and i,
     out of order (upper):  E‖x_t - v_t^i‖² <= α² (κ (1 + b) K/n + b)² M².
 
 Why
-    EC:I8 and Minkowski's inequality. In order, the view is missing a memory and at most τ updates of each of the n - 1
-    others, ‖e‖ <= b α M and ‖u‖ <= α M, and the worker's own memory. By messages, ‖m‖ <= κ ‖e + u‖ <= κ (1 + b) α M.
+    Apply Minkowski's inequality to EC:I8. If messages arrive in order, a view is missing the worker's own memory, plus
+    one memory and at most τ updates from each of the n - 1 other workers. These satisfy ‖e‖ <= b α M and ‖u‖ <= α M.
+    Otherwise, bound each missing message by ‖m‖ <= κ ‖e + u‖ <= κ (1 + b) α M.
 
 Source
     Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled), Table 1, rows on asynchrony and on
@@ -48,7 +50,7 @@ tried = within.tried(remembers_behind_channels, is_default=False)
 
 
 def bugs() -> Bugs:
-    """Plant a bound without memories, on equal gradients."""
+    """Plant a bound that ignores the error-feedback memories, on equal gradients."""
     ordered = [
         case for case in cases.exact(("linear",), applies_to=remembers_behind_channels) if is_ordered(case).holds
     ]

@@ -1,18 +1,18 @@
 """EC:E9. With shared memory and error feedback, the bounds for unseen writes and for the n memories add up.
 
 Setting
-    Variants whose views are missing parts of the last τ writes to a shared memory and what compression held back, but
-    nothing else (see `view_gaps`). The compressor is a contraction that loses the fraction γ = 1 - δ and has the norm
-    κ: E‖C(w)‖² <= κ² ‖w‖².
+    The statement covers variants whose views are missing only two things (see `view_gaps`): parts of the last τ writes
+    to a shared memory, and the residuals that compression held back. The compressor is a contraction that loses the
+    fraction γ = 1 - δ and has the norm κ: E‖C(w)‖² <= κ² ‖w‖².
 
 Statement (EC:E9, upper)
     E‖x_t - v_t‖² <= α² (n b(γ) + τ κ (1 + b(γ)))² M²,  b(γ) = √γ / (1 - √γ)        for all t.
     κ = 1 for top-k and the scaled sign; always κ <= 1 + √γ.
 
 Why
-    Apply Minkowski's inequality in L² to EC:I9. A memory is at most α b(γ) M (as in EC:E7, counting only the steps of
-    its process), so n of them are at most n α b(γ) M. A write is at most κ (α b(γ) M + α M), and D does not increase
-    it.
+    Apply Minkowski's inequality in L² to EC:I9. An error-feedback memory has a norm of at most α b(γ) M, as in EC:E7,
+    counting only the steps of its own process. So the n memories contribute at most n α b(γ) M. A write has a norm of
+    at most κ (α b(γ) M + α M), and the mask D does not increase this norm.
 
 Source
     Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled), Table 1, rows on shared memory and on
@@ -42,7 +42,7 @@ tried = within.tried(has_both)
 
 
 def bugs() -> Bugs:
-    """Plant a bound without memories, as in EC:E3, and a compressor that is not a contraction."""
+    """Plant the bound of EC:E3, which ignores the memories, and a compressor that is not a contraction."""
     case = cases.first("linear", has_both)
     nothing_kept = replace(CLAIMS[0], assumes=(lambda _: claims.is_contraction(1.0),))
     yield Bug("memories left out of the bound", case).leaving_out("fraction_lost")

@@ -1,9 +1,9 @@
 """EC:E11. If workers use their own gradients instead of late ones, a view is within 3 α σ of the global parameters.
 
 Setting
-    Variants of plain SGD whose workers continue at a barrier and use their own gradients instead of late ones. Workers
-    are identical, q = (n - 1)/n. The rule may depend on the gradients, because all that could be late are
-    counted.
+    The statement covers variants of plain SGD whose workers pass a barrier by using their own gradients instead of late
+    ones. The workers are identical, and q = (n - 1)/n. The barrier's rule may depend on the gradients, because the
+    bound counts every gradient that could be late.
 
 Statement (EC:E11, upper)
     paper as recalled:  E‖x_t - v_t^i‖² <= 9 α² σ²,                 α <= 1/(6 L),               for all t and i,
@@ -11,10 +11,11 @@ Statement (EC:E11, upper)
     over layers:        E‖x_t - v_t^i‖² <= α² (9/8) q σ²,           α <= 1/(6 L q).
 
 Why
-    Let Γ = max E‖x - v‖² / α². Gradients of two workers have independent noises, E‖G^j - G^i‖² <= 2σ² + 4 L² α² Γ, so
-    Γ <= q² (2σ² + Γ / (9 q²)) by Minkowski's inequality over the n - 1 others, so Γ <= (9/4) q² σ². Over layers x - v
-    is a projection of α (ḡ - g^i), whose noise has variance q σ² and whose drift is at most 2 L α q √Γ:
-    Γ <= q σ² + Γ/9.
+    Let Γ = max E‖x - v‖² / α². Two workers have independent gradient noise, so E‖G^j - G^i‖² <= 2σ² + 4 L² α² Γ.
+    Minkowski's inequality over the n - 1 other workers gives Γ <= q² (2σ² + Γ / (9 q²)), and hence Γ <= (9/4) q² σ².
+
+    If the barrier waits for layers, x - v is a projection of α (ḡ - g^i). The noise of this difference has variance
+    q σ², and its drift is at most 2 L α q √Γ. So Γ <= q σ² + Γ/9.
 
 Source
     Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled), the variance-bounded elastic
@@ -52,7 +53,7 @@ tried = within.tried(goes_on_with_stand_ins, "isotropic", "rational", "quadratic
 
 
 def bugs() -> Bugs:
-    """Plant smaller constants, and α above the cap."""
+    """Plant constants that are too small, and a step size above its limit."""
     isotropic = list(cases.exact(("isotropic",), applies_to=goes_on_with_stand_ins))
     for claim, factor in zip(CLAIMS, (0.1, 0.5, 0.5), strict=True):
         yield Bug(f"{claim.name}: {factor} of the constant", claims.closest(claim, isotropic), [claim.times(factor**2)])

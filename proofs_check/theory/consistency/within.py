@@ -1,4 +1,7 @@
-"""Bounds on the distance of views, E‖x_t - v_t^i‖² <= α² b² M² or with σ² instead of M², and their cases."""
+"""Claims and test cases for bounds on the distance between views and global parameters.
+
+The bounds have the form E‖x_t - v_t^i‖² <= α² b² M², or the same with σ² for M².
+"""
 
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -10,12 +13,16 @@ from proofs_check.claims import Array, Assumption, Claim, Run, Side, distances_s
 
 
 def tried(applies_to: Callable[[Algorithm], bool], *names: str, **options: Any) -> Callable[[], Iterator[Case]]:
-    """Return the function that yields the cases of a bound: over all paths, over seeds, and the hardest ones found.
+    """Return a function that yields the test cases of a bound.
+
+    The cases are exact runs over all sample paths, runs over seeds, and the hardest
+    instances that the tightness search has found.
 
     Args:
-        applies_to: selects by what an algorithm declares.
-        *names: objectives of `two_samples` for all paths; by default one with equal gradients and two others.
-        **options: of `claims.tried`, such as `is_default`, `max_tosses` and `num_workers`.
+        applies_to: predicate that selects algorithms by their declared arguments.
+        *names: objectives of `two_samples` to run over all paths. The default is
+            "linear", whose gradients are equal, "rational" and "quadratic".
+        **options: passed to `claims.tried`, such as `is_default`, `max_tosses` and `num_workers`.
     """
     return claims.tried(
         *(names or ("linear", "rational", "quadratic")),
@@ -27,12 +34,12 @@ def tried(applies_to: Callable[[Algorithm], bool], *names: str, **options: Any) 
 
 
 def moment(name: str, kind: str, constant: Side, *assumes: Assumption) -> Claim:
-    """Return the claim with M², the largest second moment of a gradient, for b = `constant`."""
+    """Return the claim E‖x_t - v_t^i‖² <= α² b² M², with b = `constant` and M² the largest gradient second moment."""
     return _distance_claim(name, kind, constant, lambda run: run.second_moment, assumes)
 
 
 def variance(name: str, kind: str, constant: Side, *assumes: Assumption) -> Claim:
-    """Return the claim with σ², the variance of a gradient, for b = `constant` and identical workers."""
+    """Return the claim E‖x_t - v_t^i‖² <= α² b² σ² for identical workers, with b = `constant` and σ² the variance."""
     return _distance_claim(name, kind, constant, lambda run: run.variance, (*assumes, "identical"))
 
 
