@@ -1,4 +1,4 @@
-"""Mixing of rows by matrices: identities, spectra and rates of cooperative SGD."""
+"""Cooperative SGD, which mixes the workers' parameters by matrices: identities, spectra and rates."""
 
 from proofs_check.theory.cooperative import (
     anchored_gossip as anchored_gossip,

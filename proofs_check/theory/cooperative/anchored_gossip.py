@@ -1,11 +1,14 @@
 """CO:S3. An anchor that is tied to all n workers improves the ζ of their gossip to n ζ/(n + 1 + ζ) at best.
 
 Setting
-    n > 1 workers gossip by a symmetric W whose rows sum to 1, with the eigenvalues 1, λ_2, ..., λ_n and
-    ζ = ‖W - J‖₂ <= 1. With an anchor z, the last row, and an elasticity a, the matrix V of all n + 1 rows is
-    x^i <- (1 - a) Σ_j W_ij x^j + a z, z <- (1 - n a) z + a Σ_i x^i, both from the old x and z; ζ_a = ‖V - J‖₂. Tested
-    on V as the library measures it, and on every variant that takes a mixing with an auxiliary row: without gradients,
-    unit vectors X_0 = I become the product of its matrices.
+    There are n > 1 workers, which gossip with a symmetric matrix W whose rows sum to 1. W has the eigenvalues
+    1, λ_2, ..., λ_n, and ζ = ‖W - J‖₂ <= 1. An anchor z with elasticity a is added as the last row. The matrix V on all
+    n + 1 rows performs x^i <- (1 - a) Σ_j W_ij x^j + a z and z <- (1 - n a) z + a Σ_i x^i, both from the old x and z.
+    Let ζ_a = ‖V - J‖₂.
+
+    The statement is tested on the contraction that the library computes for V, and on every variant that takes a mixing
+    with an auxiliary row. Without gradients, a run from the unit vectors X_0 = I yields the product of the variant's
+    mixing matrices.
 
 Statement (CO:S3)
     spectrum (equality):   eigenvalues of V are 1, 1 - (n + 1) a, and (1 - a) λ_k for k >= 2,
@@ -16,10 +19,11 @@ Statement (CO:S3)
     W = I gives CO:S1.
 
 Why
-    An eigenvector of W that is orthogonal to 1 does not pull at the anchor, so with z = 0 it has the eigenvalue
-    (1 - a) λ_k. Equal workers x^i = 1 against z = -n have 1 - (n + 1) a, and equal rows have 1. V is symmetric, so ζ_a
-    is the largest magnitude of all but the last. Both terms of the maximum fall until a = 1/(n + 1). From there the
-    second rises from 0, and they meet where (1 - a) ζ = (n + 1) a - 1.
+    An eigenvector of W that is orthogonal to 1 exerts no pull on the anchor. With z = 0, it is an eigenvector of V with
+    the eigenvalue (1 - a) λ_k. The vector with all x^i = 1 and z = -n has the eigenvalue 1 - (n + 1) a, and the
+    constant vector has the eigenvalue 1. V is symmetric, so ζ_a is the largest magnitude among the eigenvalues other
+    than this last one. Both terms of the maximum decrease until a = 1/(n + 1). From there the second term rises from 0,
+    and the two meet where (1 - a) ζ = (n + 1) a - 1.
 
 Source
     Wang, Joshi, Cooperative SGD, JMLR 2021, arXiv 1808.07576 (read), Theorem 4, for "any a" and "best a"; proved above.
@@ -42,7 +46,7 @@ NAME = "gossip with an anchor"
 
 PERIOD = 2
 NUM_STEPS = 7
-"""Three mixings and one more step."""
+"""Steps per run: three periods and one more step."""
 
 Tie = Callable[[np.ndarray, float], np.ndarray]
 
@@ -71,18 +75,21 @@ def with_anchor(num_rows: int, gossip: Callable[[int], mixings.Mixing] = mixings
 
 
 class Ties(NamedTuple):
-    """One W with an anchor, for E elasticities."""
+    """A gossip matrix W combined with an anchor, for each of E elasticities."""
 
     gossip: np.ndarray
     """float64[n, n]. W."""
     elasticities: np.ndarray
-    """float64[E]. a; the first is the best."""
+    """float64[E]. The elasticities a; the first is the optimal one."""
     matrices: np.ndarray
-    """float64[E, n + 1, n + 1]. V; of a run float64[1, T + 1, n + 1, n + 1], X_t."""
+    """float64[E, n + 1, n + 1]. V for each a. For a run, this holds X_t instead, float64[1, T + 1, n + 1, n + 1]."""
 
 
 def ties(name: str, gossip: np.ndarray, elasticities: np.ndarray | None = None, tie: Tie = tied) -> Recording:
-    """Return the case of a W with its best a and further ones; by default a grid, and a finer one around the best."""
+    """Return the case that tests W = `gossip` at its optimal a and at `elasticities`.
+
+    By default, `elasticities` is a grid on [0, 1] plus a finer grid around the optimum.
+    """
     best = best_elasticity(gossip)
     others = np.append(np.linspace(0, 1, 21), best * np.linspace(0.9, 1.1, 8)) if elasticities is None else elasticities
     all_elasticities = np.append(best, others)
@@ -97,7 +104,7 @@ def ties(name: str, gossip: np.ndarray, elasticities: np.ndarray | None = None, 
 
 
 def tried() -> Iterator[Recording]:
-    """Yield graphs, no gossip, the average, a W whose slowest mode is negative, and runs."""
+    """Yield cases for three graphs, W = I, W = J, a W whose slowest mode is negative, and runs of the variants."""
     for name, topology in (
         ("a ring of 8", topologies.ring(8)),
         ("a torus of 16", topologies.torus(4, 4)),
@@ -131,7 +138,7 @@ def spectrum(each: Ties) -> np.ndarray:
 
 
 def declared_sq(each: Ties) -> np.ndarray:
-    """Return ζ_a² = 1 - p of the library's mixing, [E]. Its root would magnify rounding errors near 0."""
+    """Return ζ_a² = 1 - p as the library computes it, [E]. A square root would magnify rounding errors near 0."""
     return np.array([1 - mixings.cycle([matrix]).contraction for matrix in each.matrices])
 
 
@@ -168,14 +175,14 @@ _MATRIX_CLAIMS = CLAIMS[:-1]
 
 
 def _tie_before_gossip(gossip: np.ndarray, elasticity: float) -> np.ndarray:
-    """Return V with W - a I for (1 - a) W, as a bug: the workers are pulled from where they were before the gossip."""
+    """Return a wrong V with W - a I instead of (1 - a) W: the pull uses the workers' parameters before gossip."""
     matrix = tied(gossip, elasticity)
     matrix[:-1, :-1] = gossip - elasticity * np.eye(len(gossip))
     return matrix
 
 
 def bugs() -> Bugs:
-    """Plant other matrices, n for n + 1, another best a, a minimum that is too large, and late or frequent mixing."""
+    """Plant wrong matrices, n instead of n + 1, a wrong best a, an overstated minimum, and late or frequent mixing."""
     eigenvalues, any_a, best_a, no_better, _ = CLAIMS
     W = topologies.ring(8).mixing_matrix
     ring = partial(ties, "a ring of 8", W)

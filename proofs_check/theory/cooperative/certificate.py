@@ -1,17 +1,20 @@
 """CO:I3. Each mixing shrinks the distance of the rows from their mean at least by the factor ‖W - J‖₂.
 
 Setting
-    Variants of plain SGD whose arguments determine the matrices W_t that mix their n + v rows (`mixed`), each W_t
-    doubly stochastic. z_t = ‖W_t - J‖₂ in steps with mixing and 1 in others; y_t = z_t, or 1 if mixing comes first.
+    The statement covers variants of plain SGD whose arguments determine the matrices W_t that mix their n + v parameter
+    rows (`mixed`). Each W_t is doubly stochastic. Let z_t = ‖W_t - J‖₂ in steps with mixing, and 1 in all other steps.
+    Let y_t = z_t, or 1 if mixing comes before the update.
 
 Statement (CO:I3, tight)
     ‖(I - J) X_{t+1}‖_F <= z_t ‖(I - J) X_t‖_F + α y_t ‖(I - J) [G_t; 0]‖_F                 for all t, in every run.
     It is an equality if equal rows with equal gradients step and mix.
 
 Why
-    (I - J) W_t = (W_t - J)(I - J), and the norm of a product is at most the product of norms. With equal gradients
-    (I - J) [G_t; 0] is in the single mode of workers against auxiliary rows. An anchor with a >= 2/(n + 2) shrinks this
-    mode least. Without auxiliary rows both sides are zero then. With two workers there is only one mode.
+    Use (I - J) W_t = (W_t - J)(I - J), and bound the norm of a product by the product of the norms.
+
+    With equal gradients, (I - J) [G_t; 0] belongs to a single mode: the difference between workers and auxiliary rows.
+    An anchor with a >= 2/(n + 2) shrinks this mode the least. Without auxiliary rows, equal gradients make both sides
+    zero. With two workers there is only one mode.
 
 Source
     Wang, Joshi, Cooperative SGD, JMLR 2021, arXiv 1808.07576 (read), where ζ = ‖W - J‖₂ enters; proved above.
@@ -32,7 +35,7 @@ NAME = "contraction by the spectral norm"
 
 
 def tried() -> Iterator[Case]:
-    """Yield every variant with mixed rows, and those with auxiliary rows also on equal gradients."""
+    """Yield a case for every variant that mixes rows. Variants with auxiliary rows also run on equal gradients."""
     yield from runs.pathwise()
     yield from on_equal_gradients()
 
@@ -60,7 +63,7 @@ def certified(run: Run) -> Array:
 
 
 def _claim(name: str, *, is_mixed: bool, applies_to: runs.AppliesTo) -> Claim:
-    """Return the claim about the steps with mixing, or about the others."""
+    """Return the claim for the steps with mixing if `is_mixed`, and for the steps without mixing otherwise."""
 
     def mask_other_steps(run: Run, values: Array) -> Array:
         is_due = (run.t[:-1] + 1) % run.period == 0

@@ -1,9 +1,11 @@
 """CO:S2. If c of n workers, drawn at random, average, squared differences shrink by the factor (n - c)/(n - 1).
 
 Setting
-    n rows, of which a uniformly drawn subset S of c rows is replaced by its mean, while the others do not change.
-    Tested on all C(n, c) matrices W_S, and on those of every variant that samples like this (`mixed`), which a step
-    without gradients applied to unit vectors gives.
+    There are n parameter rows. A subset S of c rows is drawn uniformly and replaced by its mean. The other rows do not
+    change.
+
+    The statement is tested on all C(n, c) matrices W_S, and on the matrices of every variant that samples in this way
+    (`mixed`). A variant's matrix is obtained by applying one step without gradients to the unit vectors.
 
 Statement (CO:S2, equality)
     factor:     the mean over all S of ‖(I - J) W_S X‖² is ((n - c)/(n - 1)) ‖(I - J) X‖², for every X, and 1 - p of
@@ -13,8 +15,8 @@ Statement (CO:S2, equality)
                 declares for the key of that step.
 
 Why
-    W_S² = W_S = W_Sᵀ, so that E[WᵀW] = E[W], which is symmetric under permutations: a I + b J. Its diagonal is
-    1 - (c/n)(1 - 1/c), thus a = (n - c)/(n - 1).
+    Since W_S² = W_S = W_Sᵀ, we have E[WᵀW] = E[W]. This matrix is invariant under permutations, so E[W] = a I + b J.
+    Its diagonal is 1 - (c/n)(1 - 1/c), which gives a = (n - c)/(n - 1).
 
 Source
     Koloskova, Loizou, Boreiri, Jaggi, Stich, ICML 2020, arXiv 2003.10422 (recalled), for mixing matrices that are drawn
@@ -41,14 +43,14 @@ ID = "CO:S2"
 NAME = "client sampling"
 
 NUMBERS = (2, 3, 5, 7)
-"""Values of n, each with all c."""
+"""Values of n. Each is tested with every sample size c from 1 to n."""
 NUM_RUNS = 16
 
 SIZES = [(n, c) for n in NUMBERS for c in range(1, n + 1)]
 
 
 def check() -> list[Check]:
-    """Test all subsets of several sizes, and every variant that samples."""
+    """Test all subsets for several n and c, and every variant that samples workers."""
     sampling = cases.subset(runs.every(_samples_workers))
     return [
         _check_factor(),
@@ -58,7 +60,7 @@ def check() -> list[Check]:
 
 
 def control() -> list[Check]:
-    """Plant samples that copy their first member, (n - c)/n instead of (n - c)/(n - 1), and wrong mixing steps."""
+    """Plant sampled rows that copy the first one, (n - c)/n instead of (n - c)/(n - 1), and wrong mixing steps."""
     setting, algorithm = runs.every(_samples_workers)[0]
     return [
         record.planted(_check_factor(num_others=0), "the share (n - c)/n that is not sampled"),
@@ -103,7 +105,7 @@ def _judge_subsets(form: str, measured: list[float], claimed: list[float]) -> Ch
 
 
 def _check_factor(make_matrix: Draw = _averaging_matrix, *, num_others: int = 1) -> Check:
-    """Compare the mean factor over all subsets, and the p of the library, with (n - c)/(n - `num_others`)."""
+    """Compare the mean contraction over all subsets, and the library's 1 - p, with (n - c)/(n - `num_others`)."""
     measured = []
     claimed = []
     for n, c in SIZES:
@@ -137,7 +139,7 @@ def _check_run(name: str, algorithm: Algorithm) -> Check:
 
 
 def _compare_applied_matrices(algorithm: Algorithm, num_steps: int) -> Comparison:
-    """Compare the matrix that each step applies with the nearest possible one and with the declared one."""
+    """Compare the matrix that each step applies with the nearest W_S and with the declared matrix."""
     mixing, period, *_ = mixed.known(algorithm)
     n = algorithm.num_workers
     size = mixed.sample_size(algorithm)

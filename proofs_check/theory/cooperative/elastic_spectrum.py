@@ -1,9 +1,11 @@
 """CO:S1. Elastic averaging of n workers is stable for elasticities below 2/(n + 1), and contracts fastest at 2/(n + 2).
 
 Setting
-    W_a of n workers and an anchor, the last row: x^i <- (1 - a) x^i + a z, z <- (1 - n a) z + a Σ_i x^i, both from the
-    old x and z. Tested on the matrix that `mixings.elastic` declares, and on every variant whose workers are tied to an
-    anchor (`mixed`): a step without gradients turns unit vectors into its matrix.
+    The matrix W_a mixes n workers and an anchor z, which is the last row. It performs x^i <- (1 - a) x^i + a z and
+    z <- (1 - n a) z + a Σ_i x^i, both from the old x and z.
+
+    The statement is tested on the matrix that `mixings.elastic` declares, and on every variant whose workers are tied
+    to an anchor (`mixed`). A variant's matrix is obtained by applying one step without gradients to the unit vectors.
 
 Statement (CO:S1, equality)
     spectrum:   eigenvalues of W_a are 1, n - 1 times 1 - a, and 1 - (n + 1) a: ζ = max(|1 - a|, |1 - (n + 1) a|) for
@@ -14,8 +16,9 @@ Statement (CO:S1, equality)
                 the anchor from their mean by 1 - (n + 1) a.
 
 Why
-    W_a = I - a Lap of the star, whose eigenvalues are 0, n - 1 times 1, and n + 1. Near a*, ζ is the maximum of a
-    decreasing and an increasing function of a, which are equal at a*: 1 - a = (n + 1) a - 1.
+    W_a = I - a Lap, where Lap is the Laplacian of the star graph. The eigenvalues of Lap are 0, 1 with multiplicity
+    n - 1, and n + 1. Near a*, ζ is the maximum of a decreasing and an increasing function of a, which are equal at a*:
+    1 - a = (n + 1) a - 1.
 
 Source
     Zhang, Choromanska, LeCun, Deep Learning with Elastic Averaging SGD, NeurIPS 2015, arXiv 1412.6651 (second hand);
@@ -42,7 +45,7 @@ NUMBERS = (2, 3, 4, 8, 16)
 SHARES = (0.05, 0.3, 0.5, 0.8, 0.95)
 """Values of a, as fractions of 2/(n + 1)."""
 MARGIN = 1e-6
-"""Distance from the ends of the stable range at which both sides are tested."""
+"""Offset in (n + 1) a at which each end of the stable range is tested, from inside and from outside."""
 
 
 def check() -> list[Check]:
@@ -54,7 +57,7 @@ def check() -> list[Check]:
 
 
 def control() -> list[Check]:
-    """Plant an anchor pulled to moved workers, another stable range, another best a, and late or wrong mixing."""
+    """Plant an anchor pulled to already updated workers, a wrong stable range or best a, and late or wrong mixing."""
     setting, algorithm = runs.every(runs.has_springs)[0]
     bug = "the anchor is drawn to workers that have moved already"
     return [
@@ -70,7 +73,7 @@ def control() -> list[Check]:
 
 
 def _elasticity(algorithm: Algorithm) -> float | None:
-    """Return a if the matrix of the arguments is W_a, else None."""
+    """Return a if the algorithm's declared mixing matrix is W_a, else None."""
     n = algorithm.num_workers
     W = mixed.known(algorithm).mixing.constant_matrix
     if W is None or len(W) != n + 1:
@@ -80,7 +83,7 @@ def _elasticity(algorithm: Algorithm) -> float | None:
 
 
 def _reference_matrix(n: int, a: float, *, is_moved: bool = False) -> np.ndarray:
-    """Return W_a as defined in the setting, written out row by row."""
+    """Return W_a, built directly from its definition. `is_moved` plants an anchor that uses the updated workers."""
     matrix = np.diag([1.0 - a] * n + [1.0 - n * a])
     matrix[:n, n] = matrix[n, :n] = a
     if is_moved:
@@ -105,7 +108,7 @@ def _compare_spectrum(*, is_moved: bool = False) -> Comparison:
 
 
 def _compare_stable_range(*, widened: float = 0.0) -> Comparison:
-    """Test at both ends of the range, inside and outside, whether rows converge and whether the library accepts a."""
+    """Test whether rows converge and the library accepts a, just inside and outside each end of the stable range."""
     measured = []
     claimed = []
     for n in NUMBERS:
@@ -117,7 +120,7 @@ def _compare_stable_range(*, widened: float = 0.0) -> Comparison:
 
 
 def _compare_best_elasticity(*, strength: float | None = None) -> Comparison:
-    """Compare the default a, its ζ, and the smallest ζ over a fine grid of a."""
+    """Compare the default a, its ζ, and the smallest ζ on a fine grid of a with their closed forms."""
     measured = []
     claimed = []
     for n in NUMBERS:
@@ -158,7 +161,7 @@ def _check_run(name: str, algorithm: Algorithm) -> Check:
 
 
 def _compare_contraction(algorithm: Algorithm, num_steps: int) -> Comparison:
-    """Compare rows after each step from unit vectors, and the two modes of rows that are far apart."""
+    """Compare a run without gradients with the powers of W_a, and the decay of both modes with their eigenvalues."""
     n = algorithm.num_workers
     a = _elasticity(algorithm)
     period = mixed.known(algorithm).period
@@ -169,7 +172,7 @@ def _compare_contraction(algorithm: Algorithm, num_steps: int) -> Comparison:
     num_mixings = np.arange(num_steps + 1) // period
     powers = [np.linalg.matrix_power(_reference_matrix(n, a), number) for number in num_mixings]
 
-    # rows that are far apart show differences between workers, and the anchor against their mean, separately
+    # distinct rows show both modes: the differences between workers, and the anchor's distance from their mean
     mixed_rows = products @ rows.far_apart(n + 1)
     differences = mixed_rows[:, 1:n] - mixed_rows[:, :1]
     gaps = mixed_rows[:, n:] - mixed_rows[:, :n].mean(axis=1, keepdims=True)

@@ -1,12 +1,16 @@
 """CO:O1. If averages arrive one round late, the workers' mean still follows SGD, with a step size of α or (1 - a) α.
 
 Setting
-    Plain SGD in rounds of H steps, with four workers and non-linear gradients; x̄_t is the mean of the workers. There
-    are two kinds of variants, identified by their arguments and state. The first pulls workers by the factor a, `pull`,
-    to an anchor z, which is computed from the workers' mean one round ago, with or without momentum β (`anchor_decay`).
-    The second stores each worker's parameters at the start of a round (`round_params`) and replaces their mean. z_0 =
-    x̄_0; m_0 = 0, m_{r+1} = β m_r + z_r - x̄_{(r+1)H}, z_{r+1} = z_r - m_{r+1} at the end of round r; x_t = (1 - a)
-    x̄_t + a z_r in round r.
+    Four workers run plain SGD on non-linear gradients, in rounds of H steps. Their mean is x̄_t. There are two kinds of
+    variants, identified by their arguments and state.
+
+    The first kind pulls the workers towards an anchor z by the factor a (`pull`). The anchor is computed from the
+    workers' mean one round ago, with or without momentum β (`anchor_decay`). Initially, z_0 = x̄_0 and m_0 = 0. At the
+    end of round r, m_{r+1} = β m_r + z_r - x̄_{(r+1)H} and z_{r+1} = z_r - m_{r+1}. In round r, the global parameters
+    are x_t = (1 - a) x̄_t + a z_r.
+
+    The second kind stores each worker's parameters at the start of a round (`round_params`). At the end of the round,
+    each worker adds its own progress to the mean of the stored parameters.
 
 Statement (CO:O1, equality), for every round r, in every run
     effective step: pulled to an anchor, β = 0,  x̄_{(r+1)H} = x̄_{rH} - (1 - a) α Σ_{s in r} ḡ_s;
@@ -19,10 +23,13 @@ Statement (CO:O1, equality), for every round r, in every run
                     remain, and all earlier ones are averaged.
 
 Why
-    At the end of round r all workers use the same anchor z_r: x^i <- (1 - a) y^i + a z_r multiplies the differences by
-    1 - a, and has the mean x_{(r+1)H - 1} - (1 - a) α ḡ, whatever β. By then z_{r+1} = x̄_{(r+1)H} - β m_r, so x
-    differs from that mean by -a β m_r. With β = 0, z_r = x̄_{rH}, and x = x̄ at the start of rounds. x^i <-
-    z̄ + y^i - z^i with z^i = x_{rH}^i has the mean of y, and differences y^i - z^i.
+    First kind. At the end of round r, all workers use the same anchor z_r. The update x^i <- (1 - a) y^i + a z_r
+    multiplies their differences by 1 - a. For any β, its mean is x_{(r+1)H - 1} - (1 - a) α ḡ. By then
+    z_{r+1} = x̄_{(r+1)H} - β m_r, so x differs from that mean by -a β m_r. With β = 0, z_r = x̄_{rH}, and x = x̄ at the
+    start of each round.
+
+    Second kind. The update is x^i <- z̄ + y^i - z^i with z^i = x_{rH}^i. It preserves the mean of y, and only the
+    differences in y^i - z^i remain.
 
 Source
     Wang, Liang, Joshi, Overlap Local-SGD, ICASSP 2020, arXiv 2002.09539 (second hand); Shen, Xu, Cheng, Liu, Luo,
@@ -71,12 +78,12 @@ def starts_over(algorithm: Algorithm) -> bool:
 
 
 def is_late(algorithm: Algorithm) -> bool:
-    """Return whether an algorithm is of one of the two kinds."""
+    """Return whether an algorithm is one of the two kinds that apply averages one round late."""
     return is_drawn(algorithm) or starts_over(algorithm)
 
 
 def tried() -> Iterator[Case]:
-    """Yield every variant with a late average."""
+    """Yield a case for every variant that applies averages one round late."""
     return runs.pathwise(is_late, parts=PARTS)
 
 
@@ -96,7 +103,10 @@ def sums_of_rounds(case: Case) -> np.ndarray:
 
 
 def starts_without_grads(case: Case) -> np.ndarray:
-    """Return the workers at the start of three rounds without gradients, from rows far apart: float64[4, n, d]."""
+    """Run three rounds without gradients from distinct rows, and return the workers' parameters.
+
+    The result is float64[4, n, d]: before each round and after the last one.
+    """
     n = case.algorithm.num_workers
     period = case.arguments["period"]
     keys = rows.keys(num_runs=1, num_steps=3 * period)
@@ -108,7 +118,7 @@ claims.NAMES["starts_without_grads"] = starts_without_grads
 
 
 def plain(case: Case) -> Hypothesis:
-    """Check that gradients become -α G, and that nothing else moves x, except the momentum that the claim covers."""
+    """Check that updates are -α G, and that nothing else moves x except the anchor's momentum."""
     run = case.trajectory
     if has_momentum(case.algorithm):
         run = run._replace(shifts=np.zeros_like(run.shifts))
@@ -131,7 +141,7 @@ def moves_and_anchors(run: Run) -> Array:
 
 
 def with_momentum(run: Run) -> Array:
-    """Return the same from the workers' means: -(1 - a) α ḡ_t - a β m_r, -a β m_r, and z_r."""
+    """Predict `moves_and_anchors` from the workers' means: -(1 - a) α ḡ_t - a β m_r, -a β m_r, and z_r."""
     a = run.pull
     decay = run.anchor_decay
     means = run.local_params.mean(axis=1)
@@ -150,7 +160,7 @@ def with_momentum(run: Run) -> Array:
 
 
 def differences(starts: Array, starts_without_grads: Array) -> Array:
-    """Return (I - J) X of these rounds, with the gradients of the run and without gradients, as one vector."""
+    """Return (I - J) X at round boundaries, for the runs with and without gradients, concatenated into one vector."""
     return jnp.concatenate([mixed.apart(starts).ravel(), mixed.apart(starts_without_grads).ravel()])
 
 
@@ -187,7 +197,7 @@ CLAIMS = (
 
 
 def bugs() -> Bugs:
-    """Plant corrections one step late or in every step, a current average, growing workers, and missing momentum."""
+    """Plant corrections one step late or in every step, an undelayed average, growing parameters, and no momentum."""
     step, momentum, contraction, _, late = CLAIMS
     for bug, plant, noticed_by in (
         # corrections with mean zero never change the mean

@@ -1,8 +1,9 @@
 """CO:P1. Without gradients, each mixing brings the rows together at least at the rate that it declares.
 
 Setting
-    Every mixing of the library on 8 rows, with its p = `contraction` over b = `block` mixings; the variants whose
-    arguments determine the mixing of their rows, every H steps (`mixed`), with zero gradients.
+    Each mixing of the library declares a contraction p = `contraction` over a block of b = `block` consecutive mixings.
+    Every mixing is tested on 8 rows. The statement also covers the variants that mix their rows every H steps with
+    matrices that their arguments determine (`mixed`). These variants run with zero gradients.
 
 Statement (CO:P1)
     any rows (upper):       E‖(I - J) W_{k+b-1} ... W_k X‖² <= (1 - p) ‖(I - J) X‖² for every X and k, over draws;
@@ -12,7 +13,8 @@ Statement (CO:P1)
                             consensus falls by at least -log(1 - p)/(b H) a step.
 
 Why
-    W_k are doubly stochastic and drawn independently of X, so that (I - J) Π X = (Π - J)(I - J) X, and blocks multiply.
+    The W_k are doubly stochastic, so (I - J) Π X = (Π - J)(I - J) X. They are drawn independently of X, so the
+    contraction factors of successive blocks multiply.
 
 Source
     Koloskova, Loizou, Boreiri, Jaggi, Stich, A Unified Theory of Decentralized SGD, ICML 2020, arXiv 2003.10422
@@ -85,11 +87,11 @@ MIXINGS: Mapping[str, Callable[[], Mixing]] = {
 """{label: function that builds the mixing}, for all constructors of `mixings`."""
 
 NEED_CVXPY = ("matcha, optimal",)
-"""Labels in `MIXINGS` that need a solver from an extra."""
+"""Labels in `MIXINGS` that need the optional dependency cvxpy."""
 
 
 def check() -> list[Check]:
-    """Test every mixing, and every variant with mixed rows."""
+    """Test every mixing, and every variant that mixes rows."""
     checks = [result for name in cases.subset(MIXINGS, number=2) for result in _check_mixing(name)]
     return [
         *checks,
@@ -98,7 +100,7 @@ def check() -> list[Check]:
 
 
 def control() -> list[Check]:
-    """Plant a p that is too large or too small by a tenth, missing and late mixings, and growing rows."""
+    """Plant a p or a 1 - p that is too small by a tenth, missing and late mixings, and growing rows."""
     checks = []
     for name in ("around_ring", "hierarchical", "sampled"):
         p = MIXINGS[name]().contraction
@@ -117,7 +119,7 @@ def control() -> list[Check]:
 
 
 def _check_mixing(name: str, *, contraction: float | None = None) -> list[Check]:
-    """Test one of `MIXINGS`, with its own p or with another one; skipped if its solver is not installed."""
+    """Test one of `MIXINGS` against its declared p, or against `contraction`. Skip it if its solver is missing."""
     if name in NEED_CVXPY and importlib.util.find_spec("cvxpy") is None:
         forms = {"any rows": "upper", "the worst rows": "equality"}
         reason = "cvxpy of the extra `fastest` is missing"
@@ -151,7 +153,7 @@ def _block_products(name: str) -> np.ndarray:
 
 
 def _slowest_modes(held_out: np.ndarray) -> np.ndarray:
-    """Return the unit vector that shrinks least on average for each k, float64[b, r], from separate draws."""
+    """Estimate from held-out draws the unit vector that shrinks least on average, for each k: float64[b, r]."""
     centered = held_out - 1.0 / held_out.shape[-1]
     squares = np.einsum("skji,skjl->kil", centered, centered) / len(held_out)
     return np.linalg.eigh(squares)[1][..., -1]
@@ -165,7 +167,7 @@ def _remaining_fraction(products: np.ndarray, vectors: np.ndarray) -> np.ndarray
 
 
 def _compare_any_rows(p: float, products: np.ndarray, held_out: np.ndarray) -> Comparison:
-    """Test unit vectors, the worst rows, and rows that are far apart."""
+    """Test the contraction on the standard basis vectors, the slowest modes, and random vectors."""
     vectors = [*np.eye(NUM_ROWS), *rows.far_apart(NUM_ROWS).T]
     candidates = [_slowest_modes(held_out), *(np.tile(vector, (products.shape[1], 1)) for vector in vectors)]
     measured = np.stack([_remaining_fraction(products, candidate) for candidate in candidates], axis=2)
@@ -188,7 +190,7 @@ def _check_run(name: str, algorithm: Algorithm) -> Check:
 
 
 def _compare_decay(algorithm: Algorithm) -> Comparison:
-    """Compare the differences between rows after each step with those at the start."""
+    """Compare the squared consensus distance after each step with its initial value times the declared decay."""
     mixing, period, *_ = mixed.known(algorithm)
     keys = rows.keys(num_runs=NUM_RUNS, num_steps=NUM_STEPS)
     mixed_rows = mixed.without_grads(algorithm, rows.far_apart(mixing.num_rows), keys)

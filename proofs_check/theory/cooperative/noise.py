@@ -1,4 +1,4 @@
-"""Runs in which gradients are pure noise, so that only noise moves rows apart.
+"""Runs in which gradients are pure noise, so that only noise drives the workers' parameters apart.
 
 Let the gradients of all workers in all steps be different unit vectors of R^(T n). Then the rows are
 X_t^i = -α Σ_s Σ_j c_ij(s) e_(s,j), where c_ij(s) is the weight in row i of the noise of worker j in step s. Their
@@ -29,8 +29,8 @@ def alone(name: str, algorithm: Algorithm, *, step_size: float, num_steps: int) 
     """Run an algorithm once on orthogonal gradients, which gives exact expectations for noises of variance 1.
 
     Args:
-        name: description for the record.
-        algorithm: its oracle is not used.
+        name: label of the case in reports.
+        algorithm: the algorithm to run; its oracle is replaced.
         step_size: α of the algorithm.
         num_steps: T.
     """
@@ -50,11 +50,11 @@ def spread(case: Case) -> np.ndarray:
 
 
 def covariances(mixings: np.ndarray, of_updates: np.ndarray, *, num_workers: int) -> np.ndarray:
-    """Return tr((I - J) V_t), float64[T], with V_0 = 0 and V_{t+1} = W_t V_t W_tᵀ + L_t P L_tᵀ.
+    """Return tr((I - J) V_t), float64[T], for the covariances V_0 = 0 and V_{t+1} = W_t V_t W_tᵀ + L_t P L_tᵀ.
 
     Args:
-        mixings: float[T, r, r]. W_t.
-        of_updates: float[T, r, r]. L_t.
+        mixings: float[T, r, r]. W_t, the matrices that mix the rows.
+        of_updates: float[T, r, r]. L_t, the matrices that mix the updates.
         num_workers: n; P has 1 on the diagonal for each worker, else 0.
     """
     num_rows = mixings.shape[1]
@@ -68,7 +68,7 @@ def covariances(mixings: np.ndarray, of_updates: np.ndarray, *, num_workers: int
 
 
 def constant_matrix(algorithm: Algorithm) -> np.ndarray:
-    """Return the W of all mixings. Raises `ValueError` if W changes."""
+    """Return the algorithm's constant mixing matrix W. Raises `ValueError` if W changes between mixings."""
     W = mixed.known(algorithm).mixing.constant_matrix
     if W is None:
         raise ValueError("constant_matrix is None; only one W in every mixing has modes")
@@ -76,7 +76,7 @@ def constant_matrix(algorithm: Algorithm) -> np.ndarray:
 
 
 def modes(algorithm: Algorithm) -> tuple[np.ndarray, np.ndarray]:
-    """Return the modes of a symmetric W that are orthogonal to 1.
+    """Return the eigenvalues and worker weights of the eigenvectors u_m of a symmetric W that are orthogonal to 1.
 
     Returns:
         The eigenvalues λ_m of W - J, and Σ_{i<n} u_m,i², the share of the workers in each mode: float64[r - 1] each.
@@ -108,7 +108,7 @@ def _run(
 
 
 def _unit_vectors(keys: Array, views: PyTree, data: Any, workers: Array) -> tuple[Array, PyTree]:
-    """Return for each worker the unit vector of its number in this step."""
+    """Return a one-hot gradient for each worker, at the index that `data` gives the worker in this step."""
     del keys
     _, numbers = data
     return jnp.zeros(workers.shape[0]), jax.nn.one_hot(numbers[workers], views.shape[1], dtype=views.dtype)

@@ -24,7 +24,7 @@ def late_mixing(step: Taken) -> Any:
 
 @bug
 def starting_late(step: Taken) -> Any:
-    """Mix one step late, but not at t = 0, so that there is never more mixing than declared."""
+    """Mix one step late, but not at t = 0, so that the algorithm never mixes more often than declared."""
     return step.misreading("num_steps", jnp.maximum(step.state.num_steps - 1, 0))
 
 
@@ -44,7 +44,7 @@ WRONG_MIXINGS: dict[str, Plant] = {
     "averaging every step": mixing_every_step,
     "rows are multiplied by n": summing,
 }
-"""Bugs that show in a run without gradients."""
+"""Bugs that are detectable in a run without gradients."""
 
 
 @bug
@@ -55,7 +55,7 @@ def from_the_first(step: Taken) -> Any:
 
 @bug
 def moved_anchor(step: Taken) -> Any:
-    """Pull the anchor to the workers after they have been pulled to the anchor."""
+    """Pull the anchor towards the workers' new parameters, which have already been pulled towards the anchor."""
     anchor = step.state.anchor_params
     a = step.bound["elasticity"]
     gaps = jax.tree.map(lambda rows, anchor_leaf: a * (rows - anchor_leaf[None]), step.new_state.local_params, anchor)

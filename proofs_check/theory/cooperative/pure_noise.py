@@ -1,10 +1,12 @@
 """CO:I5. If gradients are pure noise, the expected squared distance between rows has a closed form.
 
 Setting
-    Variants of plain SGD whose arguments determine the matrices W_t that mix their n + v rows (`mixed`), with all rows
-    equal at the start. f is constant: gradients are independent noise with mean 0 and variance σ² for each worker. P
-    has 1 on the diagonal for each worker, else 0; Q = I - J; L_t = W_t if updates are mixed too, I if mixing comes
-    first.
+    The statement covers variants of plain SGD whose arguments determine the matrices W_t that mix their n + v parameter
+    rows (`mixed`). All rows start equal. The objective f is constant, so each worker's gradients are independent noise
+    with mean 0 and variance σ².
+
+    P is diagonal, with 1 for each worker and 0 for the other rows, and Q = I - J. If the updates are mixed too,
+    L_t = W_t. If mixing comes first, L_t is I.
 
 Statement (CO:I5)
     covariance (equality):      E‖Q X_t‖² = tr(Q V_t), V_0 = 0, V_{t+1} = W_t V_t W_tᵀ + α² σ² L_t P L_tᵀ;
@@ -17,9 +19,10 @@ Statement (CO:I5)
         5 %.
 
 Why
-    X_{t+1} = W_t X_t - α L_t [G_t; 0] with uncorrelated G. A mode has V = λ² (V + H α² s²) right after a mixing, thus
-    λ² H α² s²/(1 - λ²), and s local steps later s α² s² more; the mean over s = 0, ..., H - 1 is the formula. One
-    run on orthogonal gradients gives second moments exactly (`noise`).
+    The rows follow X_{t+1} = W_t X_t - α L_t [G_t; 0] with uncorrelated G. Right after a mixing, the variance of a mode
+    satisfies V = λ² (V + H α² s²), so it is λ² H α² s²/(1 - λ²). After s local steps, it is larger by s α² s².
+    Averaging over s = 0, ..., H - 1 gives the formula. A single run on orthogonal gradients gives the second moments
+    exactly (`noise`).
 
 Source
     Wang, Joshi, Cooperative SGD, JMLR 2021, arXiv 1808.07576 (read), where the network error has this form; proved
@@ -42,14 +45,14 @@ NAME = "consensus error of pure noise"
 NUM_STEPS = 13
 DIM = 4096
 NUM_PERIODS = 8
-"""Number of measured periods, after the same number of periods that are not measured."""
+"""Number of measured periods. They follow a burn-in of the same length."""
 LARGEST_ERROR = 0.05
 
 EXACT = ("covariance", "since the average", "mean over a period")
 
 
 def check() -> list[Check]:
-    """Test every variant with mixed rows and four workers."""
+    """Test every variant that mixes rows, with four workers."""
     return [
         result
         for setting, algorithm in cases.subset(runs.every(), number=2)
@@ -58,7 +61,7 @@ def check() -> list[Check]:
 
 
 def control() -> list[Check]:
-    """Plant late, constant, wrong or missing mixing, an anchor pulled to moved workers, and |λ| instead of λ²."""
+    """Plant late, too frequent, wrong or missing mixing, an anchor pulled to updated workers, and |λ| instead of λ²."""
     checks = []
     for bug, plant, applies_to, noticed_by in (
         # a period that begins one step late has the same mean
@@ -82,7 +85,7 @@ def control() -> list[Check]:
 
 
 def _is_symmetric(algorithm: Algorithm) -> bool:
-    """Return whether W is symmetric and the same in each mixing, and updates are mixed at once."""
+    """Return whether W is symmetric and constant, and mixing comes after the update."""
     declared = mixed.known(algorithm)
     W = declared.mixing.constant_matrix
     return W is not None and not declared.combines_first and bool(np.allclose(W, W.T, atol=1e-12))
@@ -128,7 +131,7 @@ def _judge(name: str, algorithm: Algorithm) -> list[Check]:
 
 
 def _compare_modes(algorithm: Algorithm, *, power: int = 2) -> Comparison:
-    """Compare the formula with covariances that have become periodic."""
+    """Compare the closed form with the covariance recursion, run until it is periodic."""
     W = noise.constant_matrix(algorithm)
     H = mixed.known(algorithm).period
     is_due = (np.arange(80 * H) + 1) % H == 0
@@ -138,7 +141,7 @@ def _compare_modes(algorithm: Algorithm, *, power: int = 2) -> Comparison:
 
 
 def _compare_sampled_spread(algorithm: Algorithm, *, num_steps: int) -> Comparison:
-    """Compare the mean over the second half of a run with the formula."""
+    """Compare the mean spread over the second half of a run on Gaussian noise with the closed form."""
     case = noise.normal(algorithm, step_size=cases.STEP_SIZE, num_steps=num_steps, dim=DIM)
     measured = noise.spread(case)[num_steps // 2 :].mean() / DIM
     claimed = _stationary_spread(algorithm)

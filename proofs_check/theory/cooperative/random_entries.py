@@ -1,8 +1,9 @@
 """CO:E1. If workers average a random part p of their entries in each step, views stay within about 2/p updates of x.
 
 Setting
-    n workers with parameters of their own take steps with plain SGD. After each step, a part p of the entries, the same
-    for all workers and drawn independently, is replaced by the mean. q² = 1 - p; ‖G_t^i‖ <= M.
+    Each of n workers runs plain SGD on its own parameters. After each step, a random fraction p of the entries is
+    replaced by its mean over the workers. The entries are drawn independently, and all workers use the same draw. Let
+    q² = 1 - p, and assume ‖G_t^i‖ <= M.
 
 Statement (CO:E1)
     steady gradients (equality):  E‖x_t - v_t^i‖² = α² ‖ḡ - g^i‖² Σ_{s=1..t} (2 s - 1) q^(2 s)      for constant g^i,
@@ -10,8 +11,9 @@ Statement (CO:E1)
     of which steady, opposite gradients of two workers reach (2 - p) (1 - q)²/p², half of it for small p.
 
 Why
-    An entry that was last drawn s steps ago differs by s updates, and P(it was not drawn for s steps) = q^(2 s). For
-    the bound, see `sparta_sgd`: an update of s steps ago is q^s times as long in L².
+    An entry that was last averaged s steps ago differs from the mean by s updates, and
+    P(it was not drawn for s steps) = q^(2 s). For the bound, see `sparta_sgd`: the L² norm of an update shrinks by the
+    factor q^s in s steps.
 
 Source
     The code of SPARTA by EXO Labs, github.com/exo-explore/gym (read), for the method; proved above.
@@ -37,7 +39,7 @@ NUM_RUNS = 4096
 NUM_STEPS = 12
 FRACTION = 0.5
 GRADS = np.array([[0.5, -0.5, 0.5, 0.5], [-0.5, 0.5, -0.5, -0.5]])
-"""[n, d]. Constant and opposite, with M = 1."""
+"""[n, d]. Constant, opposite gradients of two workers, with norm M = 1."""
 
 
 def tried(*, plant: Plant = watched.unchanged) -> Iterator[Recording]:
@@ -77,7 +79,7 @@ CLAIMS = (
 
 
 def bugs() -> Bugs:
-    """Plant averages of half as many entries."""
+    """Plant a variant that averages half as many entries as it declares."""
     yield from watched.in_all(
         tried, {"{setting}: half as many entries are averaged": partial(with_arguments, fraction=FRACTION / 2)}
     )

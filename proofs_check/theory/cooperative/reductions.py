@@ -1,8 +1,8 @@
 """CO:I4. Cooperative SGD is synchronous SGD for W = J, and n independent runs of SGD for W = I.
 
 Setting
-    Variants of plain SGD whose arguments determine the matrices W_t that mix their n + v rows (`mixed`), on the same
-    coins.
+    The statement covers variants of plain SGD whose arguments determine the matrices W_t that mix their n + v parameter
+    rows (`mixed`). Both sides of each equality use the same samples.
 
 Statement (CO:I4, equality), row by row and step by step, in every run
     W = J in every step, v = 0:     x_t^i = x_{t-1} - (α/n) Σ_j ∇F(x_{t-1}, ξ_{t-1}^j) for all i: SGD with the batches
@@ -12,8 +12,8 @@ Statement (CO:I4, equality), row by row and step by step, in every run
         of W_a has the eigenvalue 1 - (n + 1) a = 0.
 
 Why
-    J X has (1/n) Σ_j x^j in every row; I X is X; e_anchorᵀ W_a = 1ᵀ/(n + 1). The right sides do not use the library:
-    their gradients are written out again.
+    Every row of J X is (1/n) Σ_j x^j, and I X is X. For the anchor, e_anchorᵀ W_a = 1ᵀ/(n + 1). The right sides are
+    computed without the library, from a separate implementation of the gradients.
 
 Source
     Wang, Joshi, Cooperative SGD, JMLR 2021, arXiv 1808.07576 (read), the table of special cases A(τ, W, v); proved
@@ -42,12 +42,12 @@ MAX_TOSSES = 8
 
 
 def identity(num_rows: int) -> Mixing:
-    """Return the mixing W = I, in which no rows meet."""
+    """Return the mixing W = I, which leaves every row unchanged."""
     return mixings.cycle([np.eye(num_rows)])
 
 
 def with_middle_anchor(num_rows: int) -> Mixing:
-    """Return the elastic mixing with a = 1/r."""
+    """Return the elastic mixing with a = 1/r for r = `num_rows`, which makes the anchor the mean of all rows."""
     return mixings.elastic(num_rows - 1, 1.0 / num_rows)
 
 
@@ -63,7 +63,7 @@ PARTS: Parts = {
 
 
 def tried() -> Iterator[Recording]:
-    """Yield every variant that accepts such matrices, on linear and non-linear gradients."""
+    """Yield cases for every variant that can express one of the special cases, on linear and non-linear gradients."""
     for form in FORMS:
         for name, algorithm in cases.subset(_algorithms(form), number=2):
             for objective in OBJECTIVES:
@@ -71,7 +71,7 @@ def tried() -> Iterator[Recording]:
 
 
 def bugs() -> Bugs:
-    """Plant sums, a W with unequal columns, unwanted averaging, and an anchor pulled to workers that have moved."""
+    """Plant sums, a W whose columns do not sum to 1, unwanted averaging, and an anchor pulled to updated workers."""
     for form, bug, plant, applies_to in (
         ("large batches", "workers take the sum instead of the mean", planted.summing, runs.is_average),
         ("large batches", "rows of W sum to 1, columns do not", planted.from_the_first, runs.has_mixing),
@@ -88,7 +88,7 @@ def bugs() -> Bugs:
 
 
 def _algorithms(form: str) -> list[tuple[str, Algorithm]]:
-    """Return (name, algorithm) of each variant that a form applies to, in the first setting with such a mixing."""
+    """Return (name, algorithm) for each variant that `form` applies to, built with its first matching setting."""
     by_variant: dict[str, Algorithm] = {}
     for setting, algorithm in runs.every(mixed.where(FORMS[form]), parts=PARTS, num_workers=cases.NUM_WORKERS_EXACT):
         by_variant.setdefault(setting.name.partition(" ")[0], algorithm)
@@ -96,7 +96,7 @@ def _algorithms(form: str) -> list[tuple[str, Algorithm]]:
 
 
 def _record_with_reference(form: str, name: str, algorithm: Algorithm, objective: str) -> Recording:
-    """Run an algorithm over all paths, and compute what its rows are in the special case."""
+    """Run an algorithm over all sample paths, and pair its rows with the reference values for `form`."""
     case = runs.on_paths(name, algorithm, objective, max_tosses=MAX_TOSSES)
     run = case.trajectory
     n = algorithm.num_workers

@@ -1,4 +1,4 @@
-"""Starting points with different rows, and keys for runs from them."""
+"""Starting points in which the workers' parameters differ, and PRNG keys for runs from these points."""
 
 import numpy as np
 from jax import Array

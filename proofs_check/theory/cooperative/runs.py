@@ -1,7 +1,12 @@
-"""Runs for the statements on mixed rows: every variant whose arguments determine the matrices, also with parts.
+"""Test runs for the statements on cooperative SGD.
 
-Identities that hold in every run do not need expectations, so they are tested on longer runs of four workers with few
-seeds. Exact expectations are taken over all paths of two workers.
+A row is the parameter vector of a worker, an anchor or an auxiliary variable. The runs
+cover every variant whose arguments determine the matrices that mix its rows, with its
+defaults and with the arguments in `PARTS`.
+
+Identities that hold in every run do not need expectations. They are tested on longer
+runs of four workers with a few seeds. Exact expectations are taken over all sample
+paths of two workers.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -18,7 +23,7 @@ from proofs_check.two_samples import Objective
 PROBLEM = "nonconvex_logistic"
 NUM_SEEDS = 8
 NUM_STEPS = 13
-"""More than three periods of the longest default, and not a multiple of any."""
+"""Steps per run: more than three times the longest default period, and not a multiple of any default period."""
 
 
 def pairs(num_rows: int) -> Mixing:
@@ -47,7 +52,7 @@ PARTS: Parts = {
 }
 """{label: arguments that are passed to each `build` that takes all of them}."""
 
-# what an algorithm declares about the mixing of its rows
+# predicates on the mixing that an algorithm declares
 AppliesTo = Callable[[Algorithm], bool]
 is_mixed = mixed.where()
 has_auxiliary = mixed.where(lambda declared: declared.num_auxiliary > 0)
@@ -57,17 +62,17 @@ waits = mixed.where(lambda declared: declared.period > 1)
 
 
 def has_mixing(algorithm: Algorithm) -> bool:
-    """Return whether the mixing matrices are an argument."""
+    """Return whether the algorithm takes its mixing matrices from a `mixing` argument."""
     return is_mixed(algorithm) and "mixing" in cases.declared(algorithm)
 
 
 def is_gossip(algorithm: Algorithm) -> bool:
-    """Return whether the mixing matrices are an argument, only for workers, and do not make them equal."""
+    """Return whether the algorithm has a `mixing` argument that is not a full average, and no auxiliary rows."""
     return has_mixing(algorithm) and not is_average(algorithm) and not has_auxiliary(algorithm)
 
 
 def has_springs(algorithm: Algorithm) -> bool:
-    """Return whether an elasticity ties workers to an anchor."""
+    """Return whether the algorithm ties its workers to an anchor with an `elasticity` argument."""
     return is_mixed(algorithm) and "elasticity" in cases.declared(algorithm)
 
 
@@ -77,7 +82,10 @@ def every(
     parts: Parts = PARTS,
     num_workers: int = cases.NUM_WORKERS_SAMPLED,
 ) -> list[tuple[Setting, Algorithm]]:
-    """Return all settings that a statement applies to, each with its algorithm for `two_samples` and the usual α."""
+    """Return (setting, algorithm) for each setting that `applies_to` accepts.
+
+    The algorithms use the oracle of `two_samples` and the default step size.
+    """
     built = [(setting, cases.built(setting, num_workers)) for setting in settings.every(parts)]
     return [(setting, algorithm) for setting, algorithm in built if applies_to(algorithm)]
 
@@ -91,7 +99,7 @@ def pathwise(
     """Yield cases with four workers and a few seeds, for claims that hold in every run.
 
     Args:
-        applies_to: selects by what an algorithm declares.
+        applies_to: predicate that selects algorithms by their declared arguments.
         parts: {label: arguments that are passed to each `build` that takes all of them}.
         plant: plants a bug in each algorithm.
     """
@@ -115,14 +123,14 @@ def on_paths(
     step_size: float = cases.STEP_SIZE,
     max_tosses: int = cases.MAX_TOSSES,
 ) -> Case:
-    """Run an algorithm on one of `objectives`, over all paths.
+    """Run an algorithm on one of `objectives`, over all sample paths.
 
     Args:
-        name: of the setting.
+        name: name of the setting.
         algorithm: built with `two_samples.oracle` or another oracle on the same data.
         objective: key of `objectives`.
         step_size: α.
-        max_tosses: coins of a run, see `trajectory.every_path`.
+        max_tosses: largest number of coin tosses in a run, see `trajectory.every_path`.
     """
     problem = objectives()[objective]
     run = trajectory.every_path(algorithm, {objective: problem}, max_tosses=max_tosses)[objective]

@@ -1,15 +1,16 @@
 """CO:I2. The differences between rows consist of exactly the updates that have not been mixed yet.
 
 Setting
-    Variants of plain SGD whose arguments determine the matrices W_t that mix their n + v rows (`mixed`), each W_t
-    doubly stochastic, all rows equal at the start. L_t = W_t if updates are mixed too, I if mixing comes first.
+    The statement covers variants of plain SGD whose arguments determine the matrices W_t that mix their n + v parameter
+    rows (`mixed`). Each W_t is doubly stochastic, and all rows start equal. If the updates are mixed too, L_t = W_t. If
+    mixing comes first, L_t is I.
 
 Statement (CO:I2, equality)
     (I - J) X_t = -α Σ_{s<t} (I - J) W_{t-1} ... W_{s+1} L_s [G_s; 0]                       for all t, in every run.
 
 Why
-    Induction over X_{t+1} = W_t X_t - α L_t [G_t; 0], with (I - J) X_0 = 0 and (I - J) W_t = W_t (I - J). The matrices
-    are drawn again from the key of the schedule; the left side is the state of the algorithm.
+    Use induction on X_{t+1} = W_t X_t - α L_t [G_t; 0], with (I - J) X_0 = 0 and (I - J) W_t = W_t (I - J). The test
+    reads the left side from the algorithm's state. For the right side, it redraws the matrices from the schedule's key.
 
 Source
     Wang, Joshi, Cooperative SGD, JMLR 2021, arXiv 1808.07576 (read), the proof of theorem 1; proved above.
@@ -60,7 +61,7 @@ CLAIMS = (
 
 
 def bugs() -> Bugs:
-    """Plant mixing one step late, in every step or by another matrix, sums, and an anchor pulled to moved workers."""
+    """Plant late or too frequent mixing, a wrong matrix, sums, and an anchor pulled to already updated workers."""
     for bug, plant, applies_to in (
         ("mixing one step late", planted.late_mixing, runs.waits),
         ("averaging every step", planted.mixing_every_step, runs.waits),
