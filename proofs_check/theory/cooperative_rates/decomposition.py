@@ -1,11 +1,14 @@
 """CO:T1. A step of workers that are d away from their mean descends like synchronous SGD, up to an error of α L² d²/2.
 
 Setting
-    n workers and v auxiliary rows. Workers take local steps, and some steps have a doubly stochastic mixing of all
-    rows, constant or drawn, after or before the step. x_t is the mean of all rows, so x_{t+1} = x_t - η (1/n) Σ_i
-    g_i(x_t^i) with η = α n/(n + v). Identical workers, gradients unbiased and independent, of variance at most σ²; f
-    with L-Lipschitz gradients, convex or not. d_t² = (1/n) Σ_{i<=n} ‖x_t - x_t^i‖² as measured, h_t = (1/n) Σ_i
-    ∇f(x_t^i), ξ_t^i the noise.
+    There are n workers and v auxiliary rows. The workers take local steps. In some steps, a constant or random doubly
+    stochastic matrix mixes all rows, before or after the update. The mean of all rows is x_t, so
+    x_{t+1} = x_t - η (1/n) Σ_i g_i(x_t^i) with η = α n/(n + v).
+
+    The workers are identical. Their gradients are unbiased and independent, with variance at most σ². The objective f
+    has L-Lipschitz gradients and need not be convex. The measured spread of the workers is
+    d_t² = (1/n) Σ_{i<=n} ‖x_t - x_t^i‖², their mean gradient is h_t = (1/n) Σ_i ∇f(x_t^i), and ξ_t^i is the gradient
+    noise.
 
 Statement (CO:T1)
     per step (tight), any α:
@@ -17,10 +20,10 @@ Statement (CO:T1)
     Per step is an equality if f is a quadratic with all curvatures L, in every step and for every mixing.
 
 Why
-    Doubly stochastic mixings preserve the mean. Apply EC:P1 to the move -η (h + mean noise), where noises are
+    Doubly stochastic mixings preserve the mean. Apply EC:P1 to the move -η (h + mean noise), where the noise terms are
     orthogonal to the past and to each other. For each worker separately,
-    -2 ⟨∇f(x), ∇f(x^i)⟩ = ‖∇f(x) - ∇f(x^i)‖² - ‖∇f(x)‖² - ‖∇f(x^i)‖², where the first term is at most L² ‖x - x^i‖².
-    Summed: ‖h‖² <= (1/n) Σ_i ‖∇f(x^i)‖² and E‖ξ‖² <= σ², divided by η T/2.
+    -2 ⟨∇f(x), ∇f(x^i)⟩ = ‖∇f(x) - ∇f(x^i)‖² - ‖∇f(x)‖² - ‖∇f(x^i)‖², where the first term is at most L² ‖x - x^i‖². For
+    the summed form, use ‖h‖² <= (1/n) Σ_i ‖∇f(x^i)‖² and E‖ξ‖² <= σ², sum over the steps, and divide by η T/2.
 
 Source
     Wang, Joshi, Cooperative SGD, JMLR 2021, arXiv 1808.07576 (read), Lemma 2, which decomposes the error: it is summed,
@@ -42,13 +45,13 @@ NAME = "error decomposition"
 
 
 def tried() -> Iterator[Case]:
-    """Yield periodic and elastic averaging, gossip, and random mixings."""
+    """Yield cases of periodic averaging, elastic averaging, gossip, and random mixings."""
     yield from mixed_runs.exact("isotropic", "quadratic", "rational")
     yield from mixed_runs.sampled("nonconvex_logistic", {**instances.sampled(), **instances.drawn()})
 
 
 def descent(run: Run) -> Array:
-    """Return the descent without its error terms."""
+    """Return the left side of "per step": the change of f, with the gradient terms moved over from the right side."""
     eta = network.effective_step_size(run)
     gains = norms_sq(run.slopes[:-1]) + norms_sq(run.view_slopes).mean(axis=1)
     return change(run) + eta / 2 * gains - eta**2 * run.L / 2 * norms_sq(run.view_slopes.mean(axis=1))
@@ -65,7 +68,7 @@ def noise(run: Run) -> Array:
 
 
 def slopes_sq(run: Run) -> Array:
-    """Return the mean over t of ‖∇f(x_t)‖², plus that of (1 - η L) (1/n) Σ_i ‖∇f(x_t^i)‖²."""
+    """Return the mean over t of ‖∇f(x_t)‖² + (1 - η L) (1/n) Σ_i ‖∇f(x_t^i)‖²."""
     return mean_slope_sq(run) + (1 - network.effective_step_size(run) * run.L) * norms_sq(run.view_slopes).mean()
 
 
@@ -96,12 +99,12 @@ CLAIMS = (
 
 
 def _ignore_auxiliary_rows(side: Side) -> Side:
-    """Return a side that takes the number of workers for the number of rows, as a bug, so that η is α."""
+    """Return `side` with a planted bug: it reads the number of workers as the number of rows, so η becomes α."""
     return lambda run: side(Run(lambda name: getattr(run, "num_workers" if name == "num_rows" else name)))
 
 
 def bugs() -> Bugs:
-    """Plant terms that are too small where the bound is tight, α for η, and mixings that move the mean."""
+    """Plant terms that are too small where the bound is tight, α instead of η, and mixings that move the mean."""
     per_step, summed = CLAIMS
     case = next(mixed_runs.exact("isotropic", applies_to=runs.is_late_average))
     tied = next(mixed_runs.exact("isotropic", applies_to=runs.has_auxiliary))

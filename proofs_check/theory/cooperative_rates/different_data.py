@@ -1,8 +1,9 @@
 """CO:T6. On non-IID data, local SGD adds O(α² L H (σ² + H s²)) to the error, s² the mean ‖∇f_i(x*)‖² of the workers.
 
 Setting
-    As in CO:T5, f convex, but each worker has its own f_i, convex with L-Lipschitz gradients, f = (1/n) Σ_i f_i; the
-    noise is added to ∇f_i, of variance at most σ². s² = (1/n) Σ_i ‖∇f_i(x*)‖² at a minimiser x* of f.
+    As in CO:T5 with convex f, but each worker has its own convex f_i with L-Lipschitz gradients, and f = (1/n) Σ_i f_i.
+    Noise with variance at most σ² is added to ∇f_i. The heterogeneity at a minimiser x* of f is
+    s² = (1/n) Σ_i ‖∇f_i(x*)‖².
 
 Statement (CO:T6)
     one step (tight), α <= 1/(4L):
@@ -14,11 +15,14 @@ Statement (CO:T6)
     One step is an equality in the first step from x_0 = x*.
 
 Why
-    One step as in CO:T5, for every f_i by itself. In a period x^i - x = -α Σ_s (g_s^i - mean), so that V_t <= 2 α²
-    j σ² + 2 α² j Σ_s (1/n) Σ_i E‖∇f_i(x_s^i)‖² for the j = t mod H steps s since the averaging, and (1/n) Σ_i
-    ‖∇f_i(x^i)‖² <= 3 L² V + 6 L (f(x) - f*) + 3 s². Summed over t, with α L (H - 1) <= 1/8 and H <= 2 (H - 1): (58/64)
-    Σ V <= α² T (H - 1) (σ² + 3 H s²) + 12 α² L (H - 1)² Σ (f - f*). In the sum of "one step" the last term absorbs
-    18/58 of the gain, which leaves 40/58. "Published" follows: 36/5 H <= 16 (H - 1) for H >= 2.
+    Prove "one step" as in CO:T5, for each f_i separately. Within a period, x^i - x = -α Σ_s (g_s^i - mean), where s
+    runs over the j = t mod H steps since the last averaging. So
+    V_t <= 2 α² j σ² + 2 α² j Σ_s (1/n) Σ_i E‖∇f_i(x_s^i)‖². Bound the gradients by
+    (1/n) Σ_i ‖∇f_i(x^i)‖² <= 3 L² V + 6 L (f(x) - f*) + 3 s².
+
+    Sum over t, and use α L (H - 1) <= 1/8 and H <= 2 (H - 1). This gives
+    (58/64) Σ V <= α² T (H - 1) (σ² + 3 H s²) + 12 α² L (H - 1)² Σ (f - f*). When "one step" is summed, the last term
+    uses up 18/58 of the decrease, which leaves 40/58. "Published" follows because 36/5 H <= 16 (H - 1) for H >= 2.
 
 Source
     Khaled, Mishchenko, Richtárik, Tighter Theory for Local SGD on Identical and Heterogeneous Data, AISTATS 2020, arXiv
@@ -56,7 +60,7 @@ PROBLEM = "different quadratics"
 
 
 def tried() -> Iterator[Case]:
-    """Yield averages after every step, every second and every third step, and every fourth step over seeds."""
+    """Yield local SGD with H = 1, 2 and 3 over all sample paths, and with H = 1 and 4 over seeds."""
     names = ("at_optimum", "quadratic", "log_cosh", "convex")
     yield from mixed_runs.exact(*names, applies_to=runs.is_average, is_tilted=True)
     problem = instances.problem(PROBLEM)

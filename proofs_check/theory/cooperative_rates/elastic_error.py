@@ -1,9 +1,9 @@
 """CO:T8. At the best elasticity, the network error of elastic averaging is O(η² L² σ² n H).
 
 Setting
-    As in CO:T2, with identical workers: n workers and an anchor, mixed after every H-th step by the matrix of CO:S1
-    with a = 2/(n + 2), so that ζ = n/(n + 2); T is a multiple of H. α is the step size of a worker, and
-    η = α n/(n + 1) that of x_t, the mean of workers and anchor. S = 2 (f(x_0) - f*)/(η T) + η L σ²/n,
+    As in CO:T2, with n identical workers and an anchor. After every H-th step, the matrix of CO:S1 mixes them with
+    a = 2/(n + 2), so ζ = n/(n + 2). T is a multiple of H. A worker has the step size α. The mean x_t of the workers and
+    the anchor has the step size η = α n/(n + 1). Define S = 2 (f(x_0) - f*)/(η T) + η L σ²/n,
     N = H (1 + ζ²)/(1 - ζ²) - 1, and R(b) = (1/2) η² L² σ² (n + 1) (1 + b (H - 1)).
 
 Statement (CO:T8)
@@ -15,8 +15,8 @@ Statement (CO:T8)
 
 Why
     (1 + ζ²)/(1 - ζ²) = (n² + 2 n + 2)/(2 (n + 1)), so N = (n² + (n² + 2 n + 2) (H - 1))/(2 (n + 1)), and
-    α² = η² (n + 1)²/n². With this network error, "theorem, published" of CO:T2 is the proved form. The published one
-    has a b that is larger by 2 + 2/n.
+    α² = η² (n + 1)²/n². Inserting this network error into "theorem, published" of CO:T2 gives the proved form here. In
+    the published form, b is larger by 2 + 2/n.
 
 Source
     Wang, Joshi, Cooperative SGD, JMLR 2021, arXiv 1808.07576 (read), Theorem 3, for "published"; the smaller b is
@@ -56,7 +56,7 @@ _exact_cases = partial(mixed_runs.exact, parts=EXACT, step_size=network_error.la
 
 
 def tried() -> Iterator[Case]:
-    """Yield elastic averaging after every step and less often, each with the largest step size."""
+    """Yield cases of elastic averaging with several periods, each at the largest step size that the theorem allows."""
     yield from _exact_cases("isotropic", "rational", "at_optimum")
     yield from mixed_runs.sampled("nonconvex_logistic", SAMPLED, step_size=network_error.largest_step_size)
 
@@ -111,7 +111,7 @@ CLAIMS = (
 
 
 def bugs() -> Bugs:
-    """Plant α for η, another b, bounds without σ or the starting point, and violated hypotheses."""
+    """Plant α instead of η, a wrong b, bounds without σ or the initial gap, and violated hypotheses."""
     error, *theorems = CLAIMS
     case, at_optimum = (next(_exact_cases(name, applies_to=runs.waits)) for name in ("rational", "at_optimum"))
     yield Bug("α taken for η", case, [error], misread={"num_rows": 2 / 3})

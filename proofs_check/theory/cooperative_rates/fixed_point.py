@@ -1,9 +1,9 @@
 """CO:F1. If workers differ, local SGD without noise can converge to a point other than the optimum.
 
 Setting
-    n workers take H local steps x^i <- x^i - α A_i (x^i - b_i) and are then replaced by their mean; A_i diagonal and
-    positive, α max A_i < 2. f is the mean of the f_i(x) = ½ (x - b_i)ᵀ A_i (x - b_i), x* = (Σ A_i)⁻¹ Σ A_i b_i, and
-    K_i = I - (I - α A_i)^H.
+    Each of n workers takes H local steps x^i <- x^i - α A_i (x^i - b_i). The workers' parameters are then replaced by
+    their mean. The A_i are diagonal and positive, with α max A_i < 2. The objective f is the mean of the
+    f_i(x) = ½ (x - b_i)ᵀ A_i (x - b_i), and its minimiser is x* = (Σ A_i)⁻¹ Σ A_i b_i. Let K_i = I - (I - α A_i)^H.
 
 Statement (CO:F1, equality)
     stays:   from x_0 = x_∞ = (Σ_i K_i)⁻¹ Σ_i K_i b_i, x_t = x_∞ whenever H divides t,
@@ -13,10 +13,12 @@ Statement (CO:F1, equality)
              cases, such as n = 2, H = 3, α A_1 = 1.9, α A_2 = 1.1, b_1 = 0 and b_2 = 1.
 
 Why
-    After H steps x^i - b_i = (I - α A_i)^H (x - b_i), whose mean over i is x again only for x = x_∞. The mean of the (I
-    - α A_i)^H has a norm below 1, so it contracts. H = 1: K_i = α A_i; equal A_i: K_i cancels, and both points are the
-    mean of the b_i; equal b_i: both are b. In the last case K_1/K_2 = 1.729/1.001 = A_1/A_2. To first order in α the
-    bias results from replacing A_i by A_i (I - α (H - 1) A_i/2).
+    After H steps from x, x^i - b_i = (I - α A_i)^H (x - b_i). The mean of the x^i equals x again only for x = x_∞. The
+    mean of the (I - α A_i)^H has a norm below 1, so each round is a contraction.
+
+    If H = 1, then K_i = α A_i. If all A_i are equal, K_i cancels, and both the fixed point and the optimum are the mean
+    of the b_i. If all b_i are equal, both points are b. In the example of a coincidence, K_1/K_2 = 1.729/1.001
+    = A_1/A_2. To first order in α, the bias results from replacing A_i by A_i (I - α (H - 1) A_i/2).
 
 Source
     Khaled, Mishchenko, Richtárik, Tighter Theory for Local SGD on Identical and Heterogeneous Data, AISTATS 2020, arXiv
@@ -43,7 +45,7 @@ NAME = "fixed point of local SGD"
 
 STEP_SIZE = 0.5
 NUM_STEPS = 240
-"""The slowest contraction below is 0.875 per step."""
+"""Steps per run. The slowest of the settings below contracts by a factor of 0.875 per step."""
 
 _VARIED: Mapping[str, Any] = {"num_workers": 4, "dim": 5, "noise": 0.0, "low_curvature": 0.5}
 WORKERS: Mapping[str, Mapping[str, Any]] = {
@@ -57,7 +59,7 @@ GIVEN: Mapping[str, Mapping[str, Any]] = {
     "equal b": {"centres": 1.0},
     "no bias by coincidence": {"curvatures": [[3.8], [2.2]], "centres": [[0.0], [1.0]]},
 }
-"""{key of `WORKERS`: A or b that replace those of the problem}."""
+"""{key of `WORKERS`: curvatures A or centres b that override the problem's data}."""
 
 _DIFFERENT = "different A and b"
 SETTINGS = (
@@ -103,14 +105,14 @@ CLAIMS = (
 
 
 def tried() -> Iterator[Recording]:
-    """Yield all kinds of workers."""
+    """Yield a case for each of `SETTINGS`."""
     for workers, period in cases.subset(SETTINGS, number=2):
         has_bias = workers == _DIFFERENT and period > 1
         yield _record_iterates(workers, period).claiming("stays", "reached", "bias" if has_bias else "optimum")
 
 
 def bugs() -> Bugs:
-    """Plant H - 1 for H, x* for x_∞, averages too often or too late, sums instead of means, and different workers."""
+    """Plant H - 1 instead of H, x* instead of x_∞, frequent or late averaging, sums, and heterogeneous workers."""
     for bug, believed in (("H - 1 mistaken for H", 4), ("the optimum taken for the fixed point", 1)):
         yield Bug(bug, _record_iterates(_DIFFERENT, 5, believed=believed), ["stays", "reached", "bias"])
     for bug, plant in (
@@ -125,12 +127,12 @@ def bugs() -> Bugs:
 def _record_iterates(
     workers: str, period: int, *, believed: int | None = None, plant: Plant = watched.unchanged
 ) -> Recording:
-    """Run both starting points.
+    """Run local SGD twice: from the fixed point x_∞ and from a random starting point.
 
     Args:
         workers: key of `WORKERS`.
         period: H.
-        believed: another H for the formula, as a bug.
+        believed: a wrong H to use in the formula for x_∞, to plant a bug.
         plant: plants a bug in the algorithm.
     """
     problem = _problem(workers)

@@ -1,9 +1,10 @@
 """CO:T3. On non-IID data, mixing every H steps adds O(α² L² H (σ² + H κ²)) to the error of synchronous SGD.
 
 Setting
-    As in CO:T2, with a constant or a drawn W, but each worker has its own f_i with L-Lipschitz gradients, f = (1/n) Σ_i
-    f_i, and (1/n) Σ_i ‖∇f_i(x) - ∇f(x)‖² <= κ² for all x. d_t² = (1/n) Σ_{i<=n} ‖x_t - x_t^i‖² and C_t = (1/n)
-    ‖(I - J) X_t‖² as measured, over the workers and over all rows; S = 2 (f(x_0) - E f(x_T))/(η T) + η L σ²/n.
+    As in CO:T2, with a constant or a random W, but each worker has its own f_i with L-Lipschitz gradients. The
+    objective is f = (1/n) Σ_i f_i, and (1/n) Σ_i ‖∇f_i(x) - ∇f(x)‖² <= κ² for all x. The measured spread is
+    d_t² = (1/n) Σ_{i<=n} ‖x_t - x_t^i‖² over the workers, and C_t = (1/n) ‖(I - J) X_t‖² over all rows. Let
+    S = 2 (f(x_0) - E f(x_T))/(η T) + η L σ²/n.
 
 Statement (CO:T3, upper)
     measured, η L <= 1:
@@ -15,10 +16,12 @@ Statement (CO:T3, upper)
     theorem, simpler, one W: the same with D = 6 (α L H/(1 - ζ))² <= 1/4, N for (1 - 1/r) N, and f* for f(x_T).
 
 Why
-    f falls by -η ⟨∇f(x), h⟩ + (η² L/2) (‖h‖² + σ²/n), h = (1/n) Σ_i ∇f_i(x^i);
-    -2 ⟨∇f(x), h⟩ = ‖∇f(x) - h‖² - ‖∇f(x)‖² - ‖h‖², where ‖∇f(x) - h‖² <= L² d², and η L <= 1 absorbs ‖h‖²: "measured".
-    The spread of CO:T2 has (1/n) Σ_i ‖∇f_i(x^i)‖² <= 3 L² d² + 3 κ² + 3 ‖∇f(x)‖² for P; 3 · 2 α² k² L² = D. Combining
-    the two gives the theorem.
+    Measured. Let h = (1/n) Σ_i ∇f_i(x^i). In expectation, one step changes f by at most
+    -η ⟨∇f(x), h⟩ + (η² L/2) (‖h‖² + σ²/n). Use -2 ⟨∇f(x), h⟩ = ‖∇f(x) - h‖² - ‖∇f(x)‖² - ‖h‖² and
+    ‖∇f(x) - h‖² <= L² d². Since η L <= 1, the terms in ‖h‖² can be dropped.
+
+    Spread. In the form "spread" of CO:T2, bound P by (1/n) Σ_i ‖∇f_i(x^i)‖² <= 3 L² d² + 3 κ² + 3 ‖∇f(x)‖². The
+    resulting coefficient is 3 · 2 α² k² L² = D. Combining the two forms gives the theorem.
 
 Source
     All forms and their constants are proved above. Their shape is that of equation 181 in Wang, Joshi, Cooperative SGD,
@@ -43,7 +46,7 @@ NAME = "network error on different data"
 
 
 def _applies_to(algorithm: Algorithm) -> bool:
-    """Return whether a constant W mixes after the step, and workers differ after some steps."""
+    """Return whether a constant W mixes after the update, and the workers' parameters differ after some steps."""
     return network.has_one_matrix(algorithm) and (runs.waits(algorithm) or not runs.is_average(algorithm))
 
 
@@ -51,7 +54,7 @@ _exact_cases = partial(mixed_runs.exact, applies_to=_applies_to, is_tilted=True)
 
 
 def tried() -> Iterator[Case]:
-    """Yield periodic and elastic averaging and gossip, after every step or less often."""
+    """Yield cases of periodic averaging, elastic averaging and gossip, with several periods."""
     yield from _exact_cases("quadratic", "rational")
     yield from mixed_runs.sampled("different nonconvex_logistic")
     yield from mixed_runs.sampled("different nonconvex_logistic", instances.drawn(), has_own_schedules=True)
@@ -78,13 +81,13 @@ def proved(run: Run) -> Array:
 
 
 def combined(run: Run, D: Any) -> Array:  # the symbol of the statement
-    """Return the same for any D, with N for (1 - 1/r) N and f* for f(x_T)."""
+    """Return the bound of `proved` for a given D, with N instead of (1 - 1/r) N and f* instead of f(x_T)."""
     synchronous = network.synchronous(run, run.lowest)
     return ((1 - D) * synchronous + run.L**2 * network.noise(run) + D * run.heterogeneity) / (1 - 2 * D)
 
 
 def _cap(formula: str, root: float, length: Side = network.length) -> claims.Assumption:
-    """Return the assumption √D <= `root`, as a cap of α."""
+    """Return the assumption √D <= `root`, expressed as an upper limit on α."""
     return below(f"the root of {formula}", lambda run: root / (6**0.5 * run.L * length(run)))
 
 
@@ -124,7 +127,7 @@ CLAIMS = (
 
 
 def bugs() -> Bugs:
-    """Plant bounds without κ, σ or the starting point, mixings that move the mean, and α above the caps."""
+    """Plant bounds without κ, σ or the initial gap, mixings that move the mean, and a step size above every limit."""
     measured, spread, *theorems = CLAIMS
     pure_noise, case = (
         next(_exact_cases(name, applies_to=runs.is_late_average)) for name in ("noise_alone", "rational")

@@ -1,10 +1,12 @@
 """CO:T7. With one W, non-IID data add C κ² to twice the error on identical data; C = 6 α² L² H (H - 1) for W = J.
 
 Setting
-    As in CO:T3 with one W: n workers and v auxiliary rows, mixed after every H-th step, ζ = ‖W - J‖₂ < 1; T is a
-    multiple of H; α is the step size of a worker, η = α n/(n + v); (1/n) Σ_i ‖∇f_i(x) - ∇f(x)‖² <= κ² for all x.
-    S = 2 (f(x_0) - f*)/(η T) + η L σ²/n, N = H (1 + ζ²)/(1 - ζ²) - 1, C_t = (1/n) ‖(I - J) X_t‖² over all rows,
-    C = (6 α² L² H²/(1 - ζ)) (2 ζ²/(1 + ζ) + 2 ζ/(1 - ζ) + (H - 1)/H), and D = C/2.
+    As in CO:T3, with a constant W. There are n workers and v auxiliary rows, which are mixed after every H-th step with
+    ζ = ‖W - J‖₂ < 1. T is a multiple of H. A worker has the step size α, and η = α n/(n + v). The heterogeneity
+    satisfies (1/n) Σ_i ‖∇f_i(x) - ∇f(x)‖² <= κ² for all x.
+
+    The spread of all rows is C_t = (1/n) ‖(I - J) X_t‖². Define S = 2 (f(x_0) - f*)/(η T) + η L σ²/n,
+    N = H (1 + ζ²)/(1 - ζ²) - 1, C = (6 α² L² H²/(1 - ζ)) (2 ζ²/(1 + ζ) + 2 ζ/(1 - ζ) + (H - 1)/H), and D = C/2.
 
 Statement (CO:T7, upper), if η L <= 1 and C <= 1/2
     spread:
@@ -16,11 +18,13 @@ Statement (CO:T7, upper), if η L <= 1 and C <= 1/2
     This D is below that of "theorem, proved" in CO:T3 if H >= 3 and ζ is small: for ζ < 0.32 at H = 3.
 
 Why
-    As in CO:T3, with a better bound on the kernel of CO:T2, whose entries are ζ^m. Let q = ζ/(1 - ζ). Its row j steps
-    after a mixing sums to at most j + H q. By Cauchy-Schwarz, the largest sum of a column whose entries are weighted
-    by the sums of their rows replaces k². It is at most H (H - 1)/2 + (3/2) H (H - 1) q + H² q², for the first step of
-    a period. D/(6 α² L²) is this plus H q + H² ζ²/(1 - ζ²), which gives "spread". With "measured" of CO:T3
-    "finer" follows, and the theorem from 1 - 2 D >= 1/2.
+    Follow CO:T3, with a better bound on the kernel of CO:T2, whose entries are ζ^m. Let q = ζ/(1 - ζ). The row of the
+    kernel that is j steps after a mixing sums to at most j + H q. Weight each entry by the sum of its row. By
+    Cauchy-Schwarz, the largest weighted column sum replaces k². This sum is largest for the first step of a period,
+    where it is at most H (H - 1)/2 + (3/2) H (H - 1) q + H² q².
+
+    Adding H q + H² ζ²/(1 - ζ²) to this bound gives D/(6 α² L²), which proves "spread". Together with "measured" of
+    CO:T3, this gives "finer". The theorem then follows from 1 - 2 D >= 1/2.
 
 Source
     Wang, Joshi, Cooperative SGD, JMLR 2021, arXiv 1808.07576 (read), Theorem 2, and equation 181 of its proof for
@@ -51,7 +55,7 @@ EXACT: Parts = {
     "H = 1, lazy": instances.EXACT["H = 1, lazy"],
     **instances.ANCHORED,
 }
-"""{label: arguments} for two workers. In those with H = 3, the step size is larger than CO:T3 allows."""
+"""{label: arguments} for two workers. The settings with H = 3 run at a larger step size than CO:T3 allows."""
 
 _TORUS = mixings.constant(topologies.torus(2, 4))
 SAMPLED: Parts = {
@@ -82,14 +86,14 @@ _exact_cases = partial(mixed_runs.exact, parts=EXACT, step_size=largest_step_siz
 
 
 def tried() -> Iterator[Case]:
-    """Yield periodic averaging, and gossip with and without an anchor, each with the largest step size."""
+    """Yield cases of periodic averaging and of gossip with and without an anchor, at the largest allowed step size."""
     yield from _exact_cases("quadratic", "rational")
     yield from map(_drift_only_case, _exact_cases("quadratic", applies_to=runs.is_late_average))
     yield from mixed_runs.sampled("different nonconvex_logistic", SAMPLED, step_size=largest_step_size)
 
 
 def _drift_only_case(case: Case) -> Case:
-    """Run the algorithm of a case without noise from x_0 = x*, so that only κ is left of the bound.
+    """Rerun a case's algorithm without noise from x_0 = x*, so that only the κ term of the bound remains.
 
     f(x) = Σ_j 2 log cosh x_j - x_j is not symmetric about x*, so workers that drift apart move their mean.
     """
@@ -135,7 +139,7 @@ CLAIMS = (
 
 
 def bugs() -> Bugs:
-    """Plant bounds without κ, σ, H or the starting point, a mean that moves, and violated hypotheses."""
+    """Plant bounds without κ, σ, H or the initial gap, mixings that move the mean, and violated hypotheses."""
     spread, *theorems = CLAIMS
     case, at_optimum = (
         next(_exact_cases(name, applies_to=runs.is_late_average)) for name in ("rational", "at_optimum")

@@ -1,9 +1,10 @@
 """CO:T5. On identical data, H - 1 local steps between averagings add O(α² L H σ²) to the error of convex SGD.
 
 Setting
-    n workers take local steps, and after every H-th step their parameters are replaced by their mean; x_t is the mean.
-    Identical workers, gradients unbiased and independent, of variance at most σ²; f convex or c-strongly convex with
-    L-Lipschitz gradients and a minimiser x*. D_t = E‖x_t - x*‖², V_t = (1/n) Σ_i E‖x_t - x_t^i‖², ξ the noise.
+    There are n identical workers, which take local steps. After every H-th step, their parameters are replaced by their
+    mean. The mean at step t is x_t. Gradients are unbiased and independent, and their noise ξ has variance at most σ².
+    The objective f is convex or c-strongly convex, with L-Lipschitz gradients and a minimiser x*. Let
+    D_t = E‖x_t - x*‖² and V_t = (1/n) Σ_i E‖x_t - x_t^i‖².
 
 Statement (CO:T5)
     drift (tight), α <= 2/L:           V_t <= α² σ² (1 - 1/n) (t mod H),
@@ -20,12 +21,16 @@ Statement (CO:T5)
     Drift is an equality if f is constant, and one step is one in the first step from x_0 = x*.
 
 Why
-    For α <= 2/L, x -> x - α ∇f(x) does not increase the distance between two points, so each step adds at most the
-    noise of a pair, α² · 2 σ², to E‖x^i - x^j‖²: drift. One step: -2 ⟨∇f(x^i), x - x*⟩ <= -2 (f(x) - f*) - c
-    ‖x^i - x*‖² + L ‖x - x^i‖², by convexity at x^i towards x* and smoothness towards x;
-    ‖(1/n) Σ_i ∇f(x^i)‖² <= 2 ‖∇f(x)‖² + 2 L² V and ‖∇f(x)‖² <= 2 L (f(x) - f*), where 4 L α² <= α; ‖x - x*‖² is convex.
-    The other forms are sums of it. By Jensen's inequality f at the mean of the x_t is at most the left side of
-    "convex".
+    Drift. For α <= 2/L, the map x -> x - α ∇f(x) does not increase the distance between two points. So each step adds
+    at most the noise of two workers, α² · 2 σ², to E‖x^i - x^j‖².
+
+    One step. Convexity between x^i and x* and smoothness between x^i and x give
+    -2 ⟨∇f(x^i), x - x*⟩ <= -2 (f(x) - f*) - c ‖x^i - x*‖² + L ‖x - x^i‖². Then use
+    ‖(1/n) Σ_i ∇f(x^i)‖² <= 2 ‖∇f(x)‖² + 2 L² V, ‖∇f(x)‖² <= 2 L (f(x) - f*), 4 L α² <= α, and the convexity of
+    ‖x - x*‖².
+
+    The other forms follow by summing "one step". By Jensen's inequality, the left side of "convex" also bounds the
+    suboptimality of f at the mean of the x_t.
 
 Source
     Khaled, Mishchenko, Richtárik, Tighter Theory for Local SGD on Identical and Heterogeneous Data, AISTATS 2020, arXiv
@@ -51,7 +56,7 @@ ID = "CO:T5"
 NAME = "convex local SGD, identical data"
 
 STEP_SIZE = 0.125
-"""α: 1/(4 L) for the steepest objective of the exact runs."""
+"""α for the exact runs: 1/(4 L) for the objective with the largest L."""
 
 SAMPLED_STEP_SIZE = 0.25
 """α: 1/(4 L) for the sampled quadratics."""
@@ -60,7 +65,7 @@ _exact_cases = partial(mixed_runs.exact, applies_to=runs.is_average, step_size=S
 
 
 def tried() -> Iterator[Case]:
-    """Yield averages after every step, every second and every third step, and every fourth step over seeds."""
+    """Yield local SGD with H = 1, 2 and 3 over all sample paths, and with H = 1 and 4 over seeds."""
     yield from _exact_cases("at_optimum", "quadratic", "isotropic", "log_cosh", "convex")
     yield from mixed_runs.sampled("quadratic", instances.AVERAGING, step_size=SAMPLED_STEP_SIZE)
     yield from mixed_runs.sampled("round quadratic", instances.AVERAGING, step_size=SAMPLED_STEP_SIZE)

@@ -1,4 +1,4 @@
-"""Test settings for the statements on mixed rows: arguments of variants, objectives and problems.
+"""Test settings for the rates of cooperative SGD: arguments of variants, objectives and problems.
 
 Each setting is tested with every variant whose `build` takes all of its arguments.
 """
@@ -19,7 +19,7 @@ from proofs_check.settings import Parts
 from proofs_check.theory.cooperative import anchored_gossip, runs
 
 NUM_WORKERS = 8
-"""Number of workers in sampled runs; exact ones have two."""
+"""Number of workers in runs over seeds. Exact runs over all sample paths have two workers."""
 
 
 def lazy(num_workers: int, share: float = 0.5) -> mixings.Mixing:
@@ -88,17 +88,17 @@ AVERAGING: Parts = {f"H = {period}": local(period) for period in (1, 4)}
 
 
 TILT = (0.6, -0.4, 0.2, 0.5)
-"""a: worker i has f_i(x) = f(x) ± ⟨a, x⟩, with + for even i, so that the mean over an even number of workers is f."""
+"""The vector a in f_i(x) = f(x) ± ⟨a, x⟩. The sign is + for even i, so an even number of f_i average to f."""
 
 
 def tilts(workers: Any) -> Any:
-    """Return ∇f_i - ∇f of the workers: [...] -> [..., d]."""
+    """Return ∇f_i - ∇f for each worker index in `workers`: [...] -> [..., d]."""
     signs = jnp.where(jnp.asarray(workers) % 2 == 0, 1.0, -1.0)
     return signs[..., None] * jnp.asarray(TILT).reshape((1,) * signs.ndim + (-1,))
 
 
 def tilted_oracle(keys: Any, views: Any, data: Any, workers: Any, /) -> tuple[Any, Any]:
-    """Oracle of `two_samples` for workers that differ by a linear term: ‖∇f_i - ∇f‖ = ‖a‖ everywhere."""
+    """Call the oracle of `two_samples` and add each worker's tilt, so that ‖∇f_i - ∇f‖ = ‖a‖ everywhere."""
     losses, grads = two_samples.oracle(keys, views, data, workers)
     return losses, grads + tilts(workers)
 
@@ -124,7 +124,7 @@ PROBLEMS: Mapping[str, Callable[[], Problem]] = {
     "different quadratics": partial(_quadratic, dim=6, curvature_spread=0.5),
     "different nonconvex_logistic": partial(_nonconvex, num_workers=NUM_WORKERS, dim=4, num_examples=64),
 }
-"""{label: function that builds the problem} of the sampled problems."""
+"""{label: function that builds the problem}, for runs over seeds."""
 
 
 @functools.cache

@@ -1,16 +1,17 @@
 """CO:T9. With η = √(n/T)/L and a long horizon, mixing every H steps converges like 1/√(n T), as synchronous SGD does.
 
 Setting
-    As in CO:T2 with one W and identical workers: n workers and v auxiliary rows, ζ = ‖W - J‖₂ < 1, T a multiple of H,
-    N = H (1 + ζ²)/(1 - ζ²) - 1. η is the step size of x_t; a worker has α = η (1 + v/n). The shortest horizons have too
-    many paths to run them all, so expectations are over seeds.
+    As in CO:T2, with a constant W, n identical workers and v auxiliary rows. Here ζ = ‖W - J‖₂ < 1, T is a multiple of
+    H, and N = H (1 + ζ²)/(1 - ζ²) - 1. The mean x_t has the step size η, and a worker has the step size
+    α = η (1 + v/n). Even the shortest allowed horizons have too many sample paths to enumerate, so expectations are
+    estimated over seeds.
 
 Statement (CO:T9, upper), if η = √(n/T)/L and T >= 10 n ((1 + v/n) H/(1 - ζ))²
     (1/T) Σ_{t<T} E‖∇f(x_t)‖² <= (2 L (f(x_0) - f*) + σ²)/√(n T) + (n/T) (1 + v/n)² N σ².
 
 Why
-    The horizon gives η L <= 1/√10 and 5 (α L H/(1 - ζ))² <= 1/2, so "theorem, published" of CO:T2 applies. This is its
-    right side for that η.
+    The condition on T gives η L <= 1/√10 and 5 (α L H/(1 - ζ))² <= 1/2, so "theorem, published" of CO:T2 applies.
+    Inserting the chosen η into its right side gives the bound.
 
 Source
     Wang, Joshi, Cooperative SGD, JMLR 2021, arXiv 1808.07576 (read), Corollary 1; proved above.
@@ -54,7 +55,7 @@ def step_size(run: Run, num_steps: int) -> Any:
 
 
 def _shortest_horizon_cases(name: str, parts: Parts = SETTINGS, *, shorter: int = 0) -> Iterator[Case]:
-    """Yield cases with the shortest horizon, or `shorter` steps less, and the step size for it."""
+    """Yield cases with T = `horizon` - `shorter`, and with the step size that the corollary prescribes for this T."""
     return mixed_runs.sampled(
         name,
         parts,
@@ -64,13 +65,13 @@ def _shortest_horizon_cases(name: str, parts: Parts = SETTINGS, *, shorter: int 
 
 
 def tried() -> Iterator[Case]:
-    """Yield periodic averaging, and gossip with and without an anchor, each for its shortest horizon."""
+    """Yield cases of periodic averaging and of gossip with and without an anchor, at the shortest allowed horizon."""
     for name in (ROUND, FROM_OPTIMUM, "nonconvex_logistic of two"):
         yield from _shortest_horizon_cases(name)
 
 
 def is_long(case: Case) -> Hypothesis:
-    """Check that T is at least the horizon."""
+    """Check that T is at least the shortest allowed horizon."""
     T = case.trajectory.num_steps
     least = horizon(network.declared(case.algorithm))
     return Hypothesis("T >= 10 n ((1 + v/n) H/(1 - ζ))²", least <= T, f"T = {T}, at least {least}")
@@ -98,7 +99,7 @@ CLAIMS = (
 
 
 def bugs() -> Bugs:
-    """Plant a bound that is too small, bounds without σ or the starting point, α for η, and too short a horizon."""
+    """Plant too small a bound, bounds without σ or the initial gap, α instead of η, and too short a horizon."""
     [claim] = CLAIMS
     averaging, _, anchored = (partial(_shortest_horizon_cases, parts=dict([setting])) for setting in SETTINGS.items())
     case, tied = (next(make(ROUND)) for make in (averaging, anchored))

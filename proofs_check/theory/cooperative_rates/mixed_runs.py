@@ -1,6 +1,7 @@
-"""Runs of the variants whose rows are mixed by W_k every H steps, with identical and with different workers.
+"""Runs of variants that mix their parameter rows by W_k every H steps, with identical or heterogeneous workers.
 
-If workers differ, gradients and `view_slopes` are those of each worker's f_i, and f is the mean of the f_i.
+For heterogeneous workers, gradients and `view_slopes` refer to each worker's own f_i,
+and f is the mean of the f_i.
 """
 
 from collections.abc import Iterator, Mapping
@@ -19,13 +20,13 @@ from proofs_check.theory.cooperative import noise, planted, runs
 from proofs_check.theory.cooperative_rates import instances, network
 
 STEP_SIZE = 0.03125
-"""α of the exact runs: 1/(16 L) of the steepest objective."""
+"""α for the exact runs: 1/(16 L), with L = `SMOOTHNESS`."""
 
 SMOOTHNESS = 2.0
-"""L of the steepest objective."""
+"""The largest smoothness constant L among the objectives of the exact runs."""
 
 MAX_TOSSES = 12
-"""Six steps of two workers, which is a multiple of every period."""
+"""Coin tosses per exact run. Two workers then take six steps, which is a multiple of every period."""
 
 SAMPLED_STEP_SIZE = 0.02
 NUM_STEPS = 24
@@ -40,13 +41,14 @@ def exact(
     is_tilted: bool = False,
     plant: Plant = watched.unchanged,
 ) -> Iterator[Case]:
-    """Yield cases of two workers on `runs.objectives`, over all paths.
+    """Yield cases with two workers on objectives from `runs.objectives`, over all sample paths.
 
     Args:
-        names: objectives.
-        applies_to: selects by what an algorithm declares.
+        names: keys of `runs.objectives`.
+        applies_to: predicate that selects algorithms by their declared arguments.
         parts: settings; each is tested with every variant that takes it.
-        step_size: α, or a function of `network.declared` that returns it, for L = `SMOOTHNESS`.
+        step_size: α, or a function that computes α from the result of
+            `network.declared` with L = `SMOOTHNESS`.
         is_tilted: whether workers differ by `instances.TILT`.
         plant: plants a bug in each algorithm.
     """
@@ -66,7 +68,7 @@ def _resolve_value(value: Any, algorithm: Algorithm, smoothness: float | None) -
 
 
 def tilted(case: Case, name: str) -> Case:
-    """Replace ∇f(x_t^i) by ∇f_i(x_t^i), and add the differences between the f_i to the constants."""
+    """Return the case with ∇f_i(x_t^i) instead of ∇f(x_t^i), and with the heterogeneity of the f_i in its constants."""
     run = case.trajectory
     worker_slopes = run.view_slopes + np.asarray(instances.tilts(run.workers))
     tilt_sq = float(np.dot(instances.TILT, instances.TILT))
@@ -78,7 +80,7 @@ def tilted(case: Case, name: str) -> Case:
 
 
 def with_moved_mean(objective: str, *, is_tilted: bool = False) -> Bugs:
-    """Yield bugs with which mixing moves the mean. They violate a hypothesis of every statement here."""
+    """Yield bugs in which mixing does not preserve the mean. They violate a hypothesis of every statement here."""
     for bug, plant, applies_to in (
         ("workers that add up their parameters", planted.summing, runs.is_late_average),
         ("columns of W that do not sum to 1", planted.from_the_first, runs.is_gossip),
@@ -100,8 +102,8 @@ def sampled(
     Args:
         name: label of the problem.
         parts: settings; each is tested with every variant that takes it. None for `instances.sampled()`.
-        step_size: α, or a function of `network.declared` that returns it.
-        num_steps: T, or such a function.
+        step_size: α, or a function that computes α from the result of `network.declared`.
+        num_steps: T, or a function that computes T in the same way.
         has_own_schedules: whether each run draws its own mixings.
     """
     problem = instances.problem(name)
@@ -153,6 +155,6 @@ def build(
 def on_noise(
     name: str, arguments: Mapping[str, Any], num_workers: int, num_steps: int, plant: Plant = watched.unchanged
 ) -> Case:
-    """Run the first variant that takes these arguments on noise alone, see `noise.alone`."""
+    """Run the first variant that takes these arguments on gradients that are pure noise; see `noise.alone`."""
     algorithm = plant(build(arguments, num_workers=num_workers))
     return noise.alone(name, algorithm, step_size=1.0, num_steps=num_steps)

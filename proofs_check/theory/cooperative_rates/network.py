@@ -1,7 +1,8 @@
-"""Common terms of the theorems on mixed rows, and their assumptions.
+"""Terms and assumptions that the convergence theorems for cooperative SGD share.
 
-Every mixing has a p over b mixings (`mixings`). With one W in every mixing, b = 1 and 1 - p = ζ². After m mixings, at
-most (1 - p)^⌊m/b⌋ of a squared difference is left, which is ζ^{2m} for one W.
+Every mixing declares a contraction p over a block of b mixings (see `mixings`). After m
+mixings, at most the fraction (1 - p)^⌊m/b⌋ of a squared difference between rows
+remains. For a constant W, b = 1 and 1 - p = ζ², so this fraction is ζ^{2m}.
 """
 
 from typing import Any
@@ -18,7 +19,7 @@ claims.NAMES["heterogeneity"] = lambda case: case.constants.heterogeneity
 
 
 def declared(algorithm: Algorithm, smoothness: float | None = None) -> Run:
-    """Return what is known before a run, from which a theorem chooses α and T: L, n, r, H, and p of b mixings."""
+    """Return the constants that are known before a run: L, n, r, H, p and b. Theorems choose α and T from them."""
     mixing, period, *_ = mixed.known(algorithm)
     sizes = {"num_workers": algorithm.num_workers, "num_rows": mixing.num_rows, "period": period}
     return Run({"L": smoothness, "contraction": mixing.contraction, "block": mixing.block, **sizes}.__getitem__)
@@ -30,17 +31,17 @@ def effective_step_size(run: Run) -> Any:
 
 
 def length(run: Run) -> Any:
-    """Return k = H b/(1 - √(1 - p)) - 1: the remaining norm of a gradient, summed over all later steps."""
+    """Return k = H b/(1 - √(1 - p)) - 1: the unmixed fraction of a gradient's norm, summed over all later steps."""
     return run.period * run.block / (1 - (1 - run.contraction) ** 0.5) - 1
 
 
 def noise_of(period: Any, contraction: Any, block: Any = 1) -> Any:
-    """Return N = H (2b/p - 1) - 1, which is H (1 + ζ²)/(1 - ζ²) - 1 for one W."""
+    """Return N = H (2b/p - 1) - 1, which is H (1 + ζ²)/(1 - ζ²) - 1 for a constant W."""
     return period * (2 * block / contraction - 1) - 1
 
 
 def noise(run: Run) -> Any:
-    """Return α² σ² N, which is twice the largest mean of C_t for noise alone, up to the factor 1 - 1/r."""
+    """Return α² σ² N. With pure-noise gradients, the mean of C_t is at most (1 - 1/r)/2 times this value."""
     return run.step_size**2 * run.variance * noise_of(run.period, run.contraction, run.block)
 
 
@@ -66,18 +67,22 @@ def error(run: Run) -> Array:
 
 
 def enters_evenly(case: Case) -> Hypothesis:
-    """Check that each step has one gradient of every worker, and that the mean of all rows takes 1/(n + v) of each."""
+    """Check that each step has one gradient per worker, which enters the mean of all rows with weight 1/(n + v)."""
     num_rows = mixed.known(case.algorithm).mixing.num_rows
     holds = case.is_parallel and bool(np.allclose(case.trajectory.weights, 1 / num_rows, rtol=1e-6))
     return Hypothesis("updates enter with 1/(n + v)", holds, f"{num_rows} rows")
 
 
 MODEL = (enters_evenly, "model", "oblivious", "unbiased")
-"""Assumptions about a run, for identical and for different workers."""
+"""Assumptions about a run that apply to both identical and heterogeneous workers."""
 
 
 def comes_together(case: Case) -> Hypothesis:
-    """Check that mixing follows the step and contracts differences: one W, or a drawn W in expectation."""
+    """Check that mixing comes after the update and contracts differences between rows.
+
+    W must be constant, or drawn separately in each run so that it contracts in
+    expectation.
+    """
     declared = mixed.known(case.algorithm)
     is_covered = declared.mixing.constant_matrix is not None or case.trajectory.has_own_schedules
     holds = is_covered and declared.mixing.contraction > 1e-9 and not declared.combines_first
@@ -100,4 +105,4 @@ def all_average(case: Case) -> Hypothesis:
 has_one_matrix = mixed.where(
     lambda declared: declared.mixing.constant_matrix is not None and not declared.combines_first
 )
-"""Returns whether an algorithm uses the same W in every mixing, after the step."""
+"""Predicate: True if an algorithm has a constant W and mixes after the update."""

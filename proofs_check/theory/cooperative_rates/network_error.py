@@ -88,7 +88,7 @@ NUM_STEPS_OF_NOISE = 24
 
 
 def tried() -> Iterator[Case]:
-    """Yield periodic and elastic averaging and gossip, after every step or less often, and noise alone."""
+    """Yield cases of periodic averaging, elastic averaging and gossip with several periods, and pure-noise cases."""
     yield from noises()
     yield from mixed_runs.exact("quadratic", "rational", applies_to=network.has_one_matrix)
     yield from mixed_runs.exact("quadratic", "rational", parts=instances.ANCHORED, step_size=largest_step_size)
@@ -106,7 +106,7 @@ def _pure_noise_case(
 
 
 def noises() -> Iterator[Case]:
-    """Yield runs of eight workers on noise alone."""
+    """Yield runs of eight workers whose gradients are pure noise."""
     ring = mixings.around_ring
     torus, star = (mixings.constant(topology) for topology in (topologies.torus(2, 4), topologies.star(8)))
     applicable: list[tuple[str, dict[str, Any]]] = [
@@ -183,7 +183,7 @@ CLAIMS = (
 
 
 def bugs() -> Bugs:
-    """Plant late or missing mixing, a mean that moves, ζ, σ or H that are too small, missing terms, and α too large."""
+    """Plant late or missing mixing, mixings that move the mean, too small a ζ, σ or H, missing terms, and a large α."""
     averaging = instances.local(3)
     gossip = instances.gossip(1, instances.lazy)
     for bug, arguments, plant in (

@@ -1,10 +1,12 @@
 """CO:T4. Averaging every H steps has a smaller network error than gossip after each step if ζ² > (H - 1)/(H + 1).
 
 Setting
-    Local SGD with period H, and gossip with one symmetric W after every step, ζ = ‖W - J‖₂, on n workers with identical
-    data; N(H, ζ) = H (1 + ζ²)/(1 - ζ²) - 1 of CO:T2, so that their network errors are α² L² σ² times N(H, 0) = H - 1
-    and N(1, ζ) = 2 ζ²/(1 - ζ²). Noise alone: f constant, C = (1/n) E‖(I - J) X‖², averaged over a period; λ_2, ..., λ_n
-    are the eigenvalues of W except the 1 of the mean. α = σ = 1.
+    Two methods run on n workers with identical data. One is local SGD with period H. The other gossips after every step
+    with a constant symmetric W, where ζ = ‖W - J‖₂. CO:T2 defines N(H, ζ) = H (1 + ζ²)/(1 - ζ²) - 1. The network errors
+    of the two methods are α² L² σ² times N(H, 0) = H - 1 and N(1, ζ) = 2 ζ²/(1 - ζ²), respectively.
+
+    For the floors, f is constant, so gradients are pure noise, and α = σ = 1. The floor is C = (1/n) E‖(I - J) X‖²,
+    averaged over a period. The eigenvalues of W are λ_2, ..., λ_n and the eigenvalue 1 that belongs to the mean.
 
 Statement (CO:T4)
     crossing (equality):      N(H, 0) = N(1, ζ) at ζ² = (H - 1)/(H + 1),
@@ -21,9 +23,10 @@ Statement (CO:T4)
     is meaningless.
 
 Why
-    Solving H - 1 = 2 ζ²/(1 - ζ²) for ζ² gives the crossing, and the right side increases with ζ². Floors: j noises
-    after j steps of a period, and λ² + λ⁴ + ... in a mode. The mean of λ²/(1 - λ²) over modes is at most ζ²/(1 - ζ²),
-    with equality if all modes are equal. On a quadratic the mean gradient of the workers is the gradient at their mean.
+    Solving H - 1 = 2 ζ²/(1 - ζ²) for ζ² gives the crossing, and the right side increases with ζ². For the floors, local
+    SGD has accumulated j noise terms after j steps of a period, and gossip accumulates λ² + λ⁴ + ... in each mode. The
+    mean of λ²/(1 - λ²) over modes is at most ζ²/(1 - ζ²), with equality if all modes are equal. On a quadratic the mean
+    gradient of the workers is the gradient at their mean.
 
 Source
     Wang, Joshi, Cooperative SGD, JMLR 2021, arXiv 1808.07576 (read), equation 30, for the crossing. It compares two
@@ -52,17 +55,17 @@ NAME = "periodic averaging against gossip"
 
 NUM_WORKERS = 8
 NUM_STEPS = 60
-"""A multiple of all periods here, after which every mode below 0.82 has converged up to rounding."""
+"""Steps per run: a multiple of all periods, and enough for every mode below 0.82 to converge up to rounding."""
 
 PERIODS = (2, 3, 5)
 SHARES = (0.4, 0.6, 0.75)
-"""ζ of lazy averages, on both sides of √((H - 1)/(H + 1)) = 0.58, 0.71, 0.82."""
+"""Values of ζ for `instances.lazy`, on both sides of the crossings √((H - 1)/(H + 1)) = 0.58, 0.71, 0.82."""
 
 _judge = partial(record.judge, ID, steps=NUM_STEPS)
 
 
 def check() -> list[Check]:
-    """Test the formulas, lazy averages, a ring and a torus against three periods, and the mean on quadratics."""
+    """Test the formulas, the floors of lazy, ring and torus gossip against three periods, and x_t on quadratics."""
     local = [_local_sgd_case(period) for period in cases.subset(PERIODS)]
     lazy = [_lazy_gossip_case(share) for share in cases.subset(SHARES, number=2)]
     graphs = [
@@ -80,7 +83,7 @@ def check() -> list[Check]:
 
 
 def control() -> list[Check]:
-    """Plant H for H - 1, mixing too often, too rarely or too late, ζ for every mode, and a non-quadratic objective."""
+    """Plant H instead of H - 1, frequent, rare or late mixing, ζ used for every mode, and a non-quadratic objective."""
     ring = _gossip_case("", mixings.around_ring)
     quick = _lazy_gossip_case(0.4)
     slow = _lazy_gossip_case(0.75)
@@ -155,7 +158,7 @@ def _last_period_spread(case: Case) -> float:
 
 
 def _check_floor(case: Case, *, is_slowest: bool = False) -> Check:
-    """Compare the mean of C, over all periods of averaging or at the end of gossip, with its formula."""
+    """Compare the measured C with its formula. Local SGD uses the mean over all periods, and gossip its last step."""
     declared = mixed.known(case.algorithm)
     modes_sq = _modes_sq(case)
     if declared.is_average:
@@ -191,7 +194,7 @@ def _check_floor_order(form: str, gossip: Case, averaging: Case) -> Check:
 
 
 def _check_means(*names: str) -> Iterator[Check]:
-    """Compare x_t of gossip with that of averaging, on the same coins."""
+    """Compare the mean iterates x_t of gossip and of periodic averaging, on the same samples."""
     for name in names:
         averaging, gossip = (
             next(mixed_runs.exact(name, applies_to=applies_to)).trajectory.params
