@@ -1,8 +1,8 @@
 """CM:T2. Gossip SGD with momentum β is as biased as with step size α/(1 - β); DecentLaM is only as biased as with α.
 
 Setting
-    n workers with different quadratics, exact gradients, constant α, momentum β, mixing matrix W. T steps, after which
-    the rows are stationary.
+    There are n workers with different quadratic objectives and exact gradients. The step size α is constant, the
+    momentum is β, and the mixing matrix is W. After T steps, the workers' parameters have converged.
 
 Statement (CM:T2, equality)
     at rest:    x_T^i = Σ_j W_ij (x_T^j - α' ∇f_j(x_T^j)) for all i, from every start, with
@@ -10,7 +10,7 @@ Statement (CM:T2, equality)
 
 Why
     At a fixed point, DecentLaM has velocity 0, that is, W (x - α ∇F) = x. DmSGD has the velocity p = -α ∇F/(1 - β), and
-    x = W (x + p). Both equations are those of gossip SGD, with α and with α/(1 - β).
+    x = W (x + p). These are the fixed-point equations of gossip SGD with the step sizes α and α/(1 - β), respectively.
 
 Source
     Yuan et al., DecentLaM, ICCV 2021, arXiv 2104.11981 (second hand), for the methods and for the bias from momentum;
@@ -32,7 +32,7 @@ NAME = "bias from momentum"
 
 
 def tried() -> Iterator[Recording]:
-    """Yield runs of both methods."""
+    """Yield runs of DecentLaM and of DmSGD."""
     for name, build in settings.builds("topology", "momentum", "is_corrected"):
         for is_corrected in (True, False):
             setting = f"{name} (is_corrected={is_corrected})"
@@ -50,7 +50,7 @@ CLAIMS = (Claim("at rest", "equality", lambda run: run.views[:, -1], gossip_step
 
 
 def bugs() -> Bugs:
-    """Plant each method where the other one is claimed."""
+    """Check the runs of each method against the other method's fixed point."""
     both = list(tried())
     for ran, claimed in zip(both, reversed(both), strict=True):
         case = watched.believing(ran, is_corrected=claimed.runs.is_corrected)

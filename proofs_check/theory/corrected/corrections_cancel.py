@@ -1,8 +1,9 @@
 """CM:I1. The workers' corrections cancel in the mean, which moves as without corrections.
 
 Setting
-    n different workers with noisy, non-linear gradients. Corrections are duals π^i, trackers y^i of the mean gradient,
-    or controls q^i with their mean q. The duals of an inexact ADMM are of another kind and are left out.
+    There are n heterogeneous workers with noisy, non-linear gradients. Their corrections are dual variables π^i,
+    trackers y^i of the mean gradient, or control variates q^i with the mean q. The duals of inexact ADMM work
+    differently and are not covered.
 
 Statement (CM:I1, equality)
     duals:      π_t^1 = -Σ_{i>1} π_t^i                                              for all t, in every run,
@@ -10,9 +11,9 @@ Statement (CM:I1, equality)
     controls:   (1/n) Σ_i q_t^i = q_t, for any participants.
 
 Why
-    Averaging subtracts r = (I - W) y from the rows, which sums to 0 for a doubly stochastic W, and a dual is a sum of
-    such r. A tracker gains g_t^i - g_{t-1}^i, mixed or not, so the sum telescopes from 0. Replacing a control changes
-    the mean by 1/n of the change.
+    Averaging subtracts r = (I - W) y from the workers' parameters. For a doubly stochastic W, r sums to 0 over the
+    workers, and a dual is a sum of such r. Each step adds g_t^i - g_{t-1}^i to a tracker, with or without mixing, so
+    the sum telescopes from 0. When a control variate is replaced, the mean moves by 1/n of its change.
 
 Source
     Yuan, Ying, Zhao, Sayed, Exact Diffusion, 2017, arXiv 1702.05122 (second hand); Pu, Nedić, Distributed Stochastic
@@ -37,7 +38,7 @@ bugs = partial(watched.in_all, tried, runs.HASTY)
 
 
 def mean(field: str) -> Side:
-    """Return a function that takes the mean over workers of a field of the state or of `Info` after each step."""
+    """Return a function that averages a field of the state or of `Info` over the workers, after each step."""
     return lambda run: getattr(run, field)[:, -run.grads.shape[1] :].mean(axis=2)
 
 
@@ -52,7 +53,7 @@ def others(run: Watched) -> np.ndarray:
 
 
 def has(field: str) -> Callable[[Watched], bool]:
-    """Return a function that says whether the state has a field."""
+    """Return a predicate that tests whether a run's state has `field`."""
     return lambda run: hasattr(run, field)
 
 

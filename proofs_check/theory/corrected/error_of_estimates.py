@@ -1,16 +1,17 @@
 """CM:P1. With EF21, the error of the server's gradient estimates contracts, up to the change of the gradient.
 
 Setting
-    Estimates ĝ^i that are updated by compressed differences, without momentum. The compressor C keeps a fraction δ in
-    every run, ‖C(w) - w‖² <= (1 - δ) ‖w‖². Any gradients.
+    The gradient estimates ĝ^i are updated with compressed differences, without momentum. The compressor C keeps a
+    fraction δ in every run: ‖C(w) - w‖² <= (1 - δ) ‖w‖². The gradients are arbitrary.
 
 Statement (CM:P1, upper)
     ‖ĝ_{t+2}^i - g_{t+1}^i‖² <= (1 - θ) ‖ĝ_{t+1}^i - g_t^i‖² + β ‖g_{t+1}^i - g_t^i‖²   for all t and i,
     in every run, with θ = 1 - √(1 - δ) and β = (1 - δ)/θ.
 
 Why
-    The left side is ‖C(w) - w‖² with w = g_{t+1} - ĝ_{t+1}, at most (1 - δ) ‖(g_t - ĝ_{t+1}) + (g_{t+1} - g_t)‖², and
-    ‖a + b‖² <= (1 + s) ‖a‖² + (1 + 1/s) ‖b‖² with s = 1/√(1 - δ) - 1.
+    The left side is ‖C(w) - w‖² with w = g_{t+1} - ĝ_{t+1}. This is at most
+    (1 - δ) ‖(g_t - ĝ_{t+1}) + (g_{t+1} - g_t)‖². Now apply ‖a + b‖² <= (1 + s) ‖a‖² + (1 + 1/s) ‖b‖² with
+    s = 1/√(1 - δ) - 1.
 
 Source
     Richtárik, Sokolov, Fatkhullin, EF21, NeurIPS 2021, arXiv 2106.05203 (second hand), for the method; proved above.
@@ -31,7 +32,7 @@ tried = runs.correcting
 
 
 def has_no_momentum(run: Watched) -> Hypothesis:
-    """Check β = 0."""
+    """Check that the momentum is 0."""
     return Hypothesis("no momentum", run.momentum == 0, f"β = {run.momentum}")
 
 
@@ -41,7 +42,7 @@ def lost(run: Watched) -> float | None:
 
 
 def is_contraction(run: Watched) -> Hypothesis:
-    """Check that δ is known and holds in every run."""
+    """Check that δ is known, and that the contraction bound holds in every run."""
     return Hypothesis("a contraction in every run", lost(run) is not None and run.compressor.is_pathwise)
 
 

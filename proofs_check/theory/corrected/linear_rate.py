@@ -1,8 +1,9 @@
 """CM:R1. On quadratics, corrected gossip converges linearly, at a rate that W and α determine.
 
 Setting
-    f_i(x) = ½ ‖x - c_i‖², exact gradients, constant α; the methods of CM:I2. D_t = (I - J) x_t contains the differences
-    of workers from their mean, and M is the matrix with (D_{t+2}, D_{t+1}) = M (D_{t+1}, D_t), by CM:I2.
+    The methods of CM:I2 run on f_i(x) = ½ ‖x - c_i‖², with exact gradients and a constant step size α. The workers'
+    deviations from their mean are D_t = (I - J) x_t. By CM:I2, there is a matrix M with
+    (D_{t+2}, D_{t+1}) = M (D_{t+1}, D_t).
 
 Statement (CM:R1)
     of the mean (equality):     x_t - x* = (1 - α)^t (x_0 - x*)                     for all t, from every start,
@@ -31,12 +32,12 @@ from proofs_check.watched import Watched
 ID = "CM:R1"
 NAME = "linear rate of corrected gossip"
 APART = np.eye(NUM_WORKERS) - 1 / NUM_WORKERS
-"""I - J."""
+"""I - J, which subtracts the mean over workers."""
 tried = partial(two_past_steps.tried, num_steps=60, noise=0.0, bend=0.0, is_alike=True)
 
 
 def distance(run: Watched) -> np.ndarray:
-    """Return the mean of x_t^i minus x*."""
+    """Return the mean of x_t^i over the workers, minus x*."""
     return run.views.mean(axis=2) - optimum(run)
 
 
@@ -63,7 +64,11 @@ def decayed(run: Watched) -> np.ndarray:
 
 
 def scale(run: Watched) -> float:
-    """Return the scale whose rounding error is ‖D‖² of workers that differ in their last digits."""
+    """Return the scale for the rounding tolerance.
+
+    At this scale, the tolerance equals ‖D‖² for workers whose parameters differ only in
+    their last digits.
+    """
     return (statistics.LAST_DIGITS * max_norm(run.views)) ** 2 / statistics.ROUNDING
 
 
@@ -74,6 +79,6 @@ CLAIMS = (
 
 
 def bugs() -> Bugs:
-    """Plant a correction of one worker that is too large, and corrections forgotten after every step."""
+    """Plant too large a correction on one worker, and corrections that are reset to zero after every step."""
     yield from watched.in_all(tried, runs.HASTY, CLAIMS[:1])
     yield from watched.in_all(tried, runs.FORGETFUL, CLAIMS[1:])

@@ -1,8 +1,9 @@
 """CM:R2. With averaging at probability p, a step of Scaffnew shrinks the error by the factor max((1 - α μ)², 1 - p²).
 
 Setting
-    n workers with different quadratics of curvatures in [μ, L], exact gradients, α <= 1/L; each step ends in an
-    averaging with probability p = 1/H. Any parameters x^i, and duals π^i that sum to 0.
+    There are n workers with different quadratics, whose curvatures are in [μ, L]. Gradients are exact, and α <= 1/L.
+    After each step, a coin toss decides with probability p = 1/H that the workers average. The parameters x^i are
+    arbitrary, and the duals π^i sum to 0. The error is measured by
         Ψ = Σ_i ‖x^i - x*‖² + (α H)² Σ_i ‖π^i + ∇f_i(x*)‖²
 
 Statement (CM:R2), E over the coin
@@ -10,9 +11,10 @@ Statement (CM:R2), E over the coin
     rate (upper):           E Ψ' <= max((1 - α μ)², 1 - p²) Ψ
 
 Why
-    With a = y - x* and b = -α H (π + ∇F(x*)), which averaging maps to 0, averaging turns ‖a‖² + ‖b‖² into
-    ‖a‖² - 2 ⟨a, b⟩ + ‖b‖². So the expectation is ‖a‖² - 2 p ⟨a, b⟩ + ‖b‖² = ‖a - p b‖² + (1 - p²) ‖b‖², and a - p
-    b = x - x* - α (∇F(x) - ∇F(x*)), whose square shrinks at least by the factor (1 - α μ)².
+    Let a = y - x* and b = -α H (π + ∇F(x*)). The mean of b over the workers is 0. An averaging step turns ‖a‖² + ‖b‖²
+    into ‖a‖² - 2 ⟨a, b⟩ + ‖b‖². So the expectation is ‖a‖² - 2 p ⟨a, b⟩ + ‖b‖² = ‖a - p b‖² + (1 - p²) ‖b‖². Finally,
+    a - p b = x - x* - α (∇F(x) - ∇F(x*)) is a gradient step, which shrinks the squared distance at least by the factor
+    (1 - α μ)².
 
 Source
     Mishchenko, Malinovsky, Stich, Richtárik, ProxSkip, ICML 2022, arXiv 2202.09357 (read), Algorithm 2 and Lemma 3.4.
@@ -37,11 +39,11 @@ NAME = "rate of Scaffnew"
 NUM_POINTS = 500
 MEAN_PERIOD = 3.0
 NUM_RUNS = 64
-"""Number of steps from each point, enough that both sides of the coin occur."""
+"""Number of one-step runs from each point, enough to see a step with averaging and a step without."""
 
 
 def tried(*, plant: Plant = watched.unchanged) -> Iterator[Recording]:
-    """Yield steps from many points, for every variant that averages at random steps."""
+    """Yield single steps from many starting points, for every variant that averages at random steps."""
     data, _ = draw(num_steps=1, num_runs=1, noise=0.0, bend=0.0)
     rows, duals = np.random.default_rng(1).standard_normal((2, NUM_POINTS, NUM_WORKERS, DIM))
     fields = {"local_params": rows, "duals": duals - duals.mean(axis=1, keepdims=True)}
@@ -63,7 +65,7 @@ def tried(*, plant: Plant = watched.unchanged) -> Iterator[Recording]:
 
 
 def terms(run: Watched, t: int) -> np.ndarray:
-    """Return both terms of Ψ before the step (t = 0) or after it (t = 1), float64[2, runs, S]."""
+    """Return both terms of Ψ before the step (t = 0) or after it (t = 1), float64[2, `NUM_RUNS`, `NUM_POINTS`]."""
     minimizer = optimum(run)
     alpha = 1 / run.curvature.max()
     slopes = run.curvature * (minimizer - run.centre)
@@ -73,7 +75,7 @@ def terms(run: Watched, t: int) -> np.ndarray:
 
 
 def expected(run: Watched) -> np.ndarray:
-    """Return E Ψ', float64[S]."""
+    """Return E Ψ' over the coin toss for each starting point, float64[`NUM_POINTS`]."""
     after = terms(run, 1).sum(axis=0)
     is_averaged = run.bits_sent[:, 0, 0].reshape(after.shape) > 0
     skipped, averaged = (after[mask.argmax(axis=0), np.arange(NUM_POINTS)] for mask in (~is_averaged, is_averaged))

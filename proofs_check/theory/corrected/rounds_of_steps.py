@@ -1,9 +1,9 @@
 """CM:P2. In a round of Ringleader ASGD, x moves once for each worker, and no gradient is older than the round before.
 
 Setting
-    n workers with any compute times of at most t_max, and no time for messages; gradients of norm at most M. Variants
-    in which a worker reads x once in a round. The gradient is -1 everywhere and α = 1, so that x_t counts the steps of
-    x, and a view shows how many of them its worker has seen.
+    There are n workers with arbitrary compute times of at most t_max. Messages take no time, and gradients have a norm
+    of at most M. The statement covers variants in which a worker reads x once per round. In the test, the gradient is
+    -1 everywhere and α = 1. So x_t counts the steps of x, and a view shows how many of these steps its worker has seen.
 
 Statement (CM:P2)
     each once (equality):   the n steps of x in a round are due to n different workers,
@@ -13,11 +13,13 @@ Statement (CM:P2)
     distance (tight):       ‖x_t - v_t‖ <= (2 n - 2) α M                            for all t, in every run.
 
 Why
-    A worker that has read x waits for the next round, in which it is needed for the first step. So a round ends after n
-    steps, one for each. t_max after the last round every worker has finished a gradient, and t_max later another one,
-    with which it reads. The oldest gradients are those of the worker that was first in the round before: n - 1 steps
-    followed in that round, and n - 1 more come before the last step of this one. Each step is a mean of means of
-    gradients, and at most α M long.
+    A worker that has read x does not move x again until the next round, whose first step needs a gradient from it. So a
+    round ends after n steps, one per worker. Within t_max of the end of the previous round, every worker has finished a
+    gradient. Within another t_max, it has finished a second gradient and has read x.
+
+    The oldest gradients belong to the worker that came first in the previous round. In that round n - 1 steps followed,
+    and n - 1 more come before the last step of the current round. Each step uses a mean of the workers' mean gradients,
+    so its length is at most α M.
 
 Source
     Maranjyan, Richtárik, Ringleader ASGD, 2025, arXiv 2509.22860 (second hand), for the method; proved above.
@@ -39,14 +41,14 @@ ID = "CM:P2"
 NAME = "rounds of Ringleader"
 NUM_WORKERS = 4
 OLDEST = 2.0 * NUM_WORKERS - 2.0
-"""2 n - 2, the largest age of a view, in moves of x."""
+"""2 n - 2, the largest staleness of a view, counted in updates of x."""
 NUM_STEPS = 1000
 LONGEST = 1.0
-"""t_max, simulated seconds."""
+"""t_max, the longest compute time, in simulated seconds."""
 
 
 def tried(*, plant: Plant = watched.unchanged) -> Iterator[Recording]:
-    """Run variants that count who has read in a round, with times that differ between workers and gradients."""
+    """Run the variants that track which workers have read x in a round, with random times and with a slow worker."""
     times = np.random.default_rng(0).uniform(0.1, LONGEST, (NUM_WORKERS, 97))
     for name, build in settings.builds_with_field("has_read").items():
         for label, clock in {
@@ -59,25 +61,25 @@ def tried(*, plant: Plant = watched.unchanged) -> Iterator[Recording]:
 
 
 def moves(run: Watched) -> np.ndarray:
-    """Return the arrivals with which x moved, int64[S, R, n], for as many full rounds as all runs have."""
+    """Return the indices of the arrivals that moved x, int64[S, R, n], for the R rounds that every run completes."""
     all_moves = [np.flatnonzero(weights) for weights in run.weights[:, :, 0]]
     num_rounds = min(map(len, all_moves)) // NUM_WORKERS
     return np.stack([run_moves[: num_rounds * NUM_WORKERS].reshape(-1, NUM_WORKERS) for run_moves in all_moves])
 
 
 def at_moves(run: Watched, values: np.ndarray) -> np.ndarray:
-    """Return the values [S, T] of those arrivals: [S, R, n]."""
+    """Gather `values` [S, T] at the arrivals that moved x: [S, R, n]."""
     arrivals = moves(run)
     return np.take_along_axis(values, arrivals.reshape(len(arrivals), -1), axis=1).reshape(arrivals.shape)
 
 
 def readers(run: Watched) -> np.ndarray:
-    """Return the workers of each round, sorted."""
+    """Return the sorted indices of the workers that moved x in each round."""
     return np.sort(at_moves(run, run.workers[:, :, 0]), axis=2)
 
 
 def held(run: Watched) -> np.ndarray:
-    """Return x after the last step of x by the same worker, for each arrival: [S, T]."""
+    """Return the expected view of each arrival, [S, T]: x just after the arriving worker last moved it."""
     views = np.zeros(run.elapsed.shape)
     snapshots = np.zeros((len(run.elapsed), NUM_WORKERS))
     all_runs = np.arange(len(snapshots))
@@ -95,7 +97,7 @@ def seconds(run: Watched) -> np.ndarray:
 
 
 def ages(run: Watched) -> np.ndarray:
-    """Return how many steps of x a worker has not seen when its gradients are last used: [S, R, n]."""
+    """Return the number of updates of x that a worker has not seen when its gradients are last used: [S, R, n]."""
     seen = at_moves(run, run.views[:, :, 0, 0])
     last = NUM_WORKERS * np.arange(1, seen.shape[1] + 1) - 1
     return last[:, None] - seen
@@ -116,7 +118,7 @@ CLAIMS = (ONCE, POINT, TIME, ENTRIES, DISTANCE)
 
 @bug
 def reads_always(step: Taken) -> Any:
-    """Give a worker the newest x after every gradient, so that its mean mixes points."""
+    """Give a worker the newest x after every gradient, so that it averages gradients from different points."""
     worker = step.info.workers[0]
     new_state = step.new_state
     return new_state._replace(snapshots=new_state.snapshots.at[worker].set(new_state.params))
@@ -130,14 +132,14 @@ def forgets_who_has_read(step: Taken) -> Any:
 
 @bug
 def stops_all(step: Taken) -> Any:
-    """Let all workers start again whenever x moves."""
+    """Restart the jobs of all workers whenever x moves."""
     jobs = step.new_state.jobs
     times = jnp.where(step.info.weights[0] > 0, LONGEST, jobs.remaining_times)
     return step.ending_with(jobs=jobs._replace(remaining_times=times))
 
 
 def bugs() -> Bugs:
-    """Plant workers that read too often, move x twice in a round or are stopped, and bounds that are too small."""
+    """Plant workers that read too often, move x twice in a round or are restarted, and bounds that are too small."""
     for name, plant, claim in (
         ("workers read after every gradient", reads_always, POINT),
         ("a worker moves x twice in a round", forgets_who_has_read, ONCE),

@@ -1,7 +1,7 @@
-"""Runs of corrected methods on different workers, recorded with the whole state of every step.
+"""Runs of corrected methods on heterogeneous workers, recorded with the whole state at every step.
 
-The objectives are those of `duals.runs`: the gradient of worker i is h_i ∘ (v - c_i) + tanh(v - c_i) plus noise, or
-only the first term.
+The objectives come from `duals.runs`. The gradient of worker i is h_i ∘ (v - c_i) +
+tanh(v - c_i) plus noise, or only the first term.
 """
 
 from collections.abc import Iterator, Mapping
@@ -22,14 +22,14 @@ CORRECTIONS = ("duals", "trackers", "old_grads", "controls", "grad_estimates", "
 """State fields that hold the corrections of workers."""
 
 AT_REST: Mapping[str, Any] = {"num_steps": 4000, "noise": 0.0, "bend": 0.0}
-"""Arguments of `run` for quadratics and exact gradients, until the parameters are stationary."""
+"""Arguments of `run` for quadratics with exact gradients, and enough steps for the parameters to converge."""
 
 run = partial(of_duals.run, num_runs=4, num_steps=24)
-"""Run different workers, see `duals.runs.run`."""
+"""Run a variant on heterogeneous workers; see `duals.runs.run`."""
 
 
 def correcting(*, plant: Plant = watched.unchanged, **sizes: Any) -> Iterator[Recording]:
-    """Run each variant with each set of arguments in its `EXACT`, for which it converges to x*.
+    """Run each variant with each set of arguments in its `EXACT`, which lists those for which it converges to x*.
 
     Args:
         plant: plants a bug in each algorithm.
@@ -64,4 +64,4 @@ HASTY = {
         scaled_corrections, factor=np.array([1.1] + (NUM_WORKERS - 1) * [1.0])[:, None]
     )
 }
-"""Bugs by their names, see `watched.in_all`."""
+"""{name: bug} for `watched.in_all`. The bug multiplies the correction of worker 0 by 1.1 in every step."""

@@ -1,8 +1,8 @@
 """CM:I2. Exact diffusion, EXTRA and gradient tracking follow the same recursion over two steps, with other matrices.
 
 Setting
-    n different workers with noisy, non-linear gradients, constant α, and mixing in every step. W is the mixing matrix,
-    in its lazy form if the method uses that.
+    There are n heterogeneous workers with noisy, non-linear gradients. The step size α is constant, and every step
+    mixes. W is the mixing matrix, or its lazy version if the method uses that.
 
 Statement (CM:I2, equality)
     x_{t+2} = 2 W x_{t+1} - S x_t + A (u_{t+1} - u_t)                               for all t, in every run, with
