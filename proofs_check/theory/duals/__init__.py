@@ -1,4 +1,4 @@
-"""Inexact ADMM: its duals, its equivalent without second moments, and its fixed point."""
+"""Inexact ADMM: its dual variables, its equivalence to the optimistic gradient method, and its fixed point."""
 
 from proofs_check.theory.duals import (
     averaged_gradients as averaged_gradients,

@@ -1,16 +1,17 @@
 """AD:I3. With second moments, a dual is a weighted average of the negative gradients so far.
 
 Setting
-    Inexact ADMM, n different workers with noisy, non-linear gradients; any ρ, λ and weights; σ constant.
-    s_t^i = σ/(σ + ρ (√q̂_{t+1}^i + ε)), entry by entry, with the mean q of the squares (g_t^i + π_t^i)² with decay β.
+    Inexact ADMM runs on n heterogeneous workers with noisy, non-linear gradients. The penalty σ is constant, and ρ, λ
+    and the weights are arbitrary. The second moment q is a moving average of (g_t^i + π_t^i)² with decay β. Entry by
+    entry, let s_t^i = σ/(σ + ρ (√q̂_{t+1}^i + ε)).
 
 Statement (AD:I3)
     averages (equality):    π_{t+1}^i = (1 - s_t^i) π_t^i - s_t^i g_t^i             for all t and i, in every run;
     bounded (upper):        |π_{t+1}^i| <= max_{r <= t} |g_r^i|, entry by entry     for all t and i, in every run.
 
 Why
-    σ (w_{t+1}^i - x_t) = -s_t^i (g_t^i + π_t^i). As 0 < s <= 1 and π_0 = 0, a dual is a convex combination of 0 and of
-    the -g_r^i. With ρ = 0 all s are 1, AD:I1.
+    The dual changes by σ (w_{t+1}^i - x_t) = -s_t^i (g_t^i + π_t^i). As 0 < s <= 1 and π_0 = 0, a dual is a convex
+    combination of 0 and of the -g_r^i. With ρ = 0, all s are 1, which gives AD:I1.
 
 Source
     Zhou, Wang, Luo, Zhu, Li, 2025, arXiv 2502.10784 (second hand), for the method; proved above.
@@ -36,7 +37,7 @@ tried = partial(runs.every, PARTS)
 
 
 def averages(run: Watched) -> np.ndarray:
-    """Return (1 - s_t^i) π_t^i - s_t^i g_t^i, with the duals and second moments of this loop."""
+    """Return (1 - s_t^i) π_t^i - s_t^i g_t^i, with duals and second moments recomputed from the recorded gradients."""
     sigma = 1 / runs.STEP_SIZE
     dual = run.duals[:, 0]
     moment = 0.0

@@ -1,16 +1,17 @@
 """AD:T1. Inexact ADMM converges to the optimum, however much workers differ.
 
 Setting
-    Inexact ADMM, n workers with different quadratics f_i(x) = ½ Σ_c h_ic (x_c - c_ic)², exact gradients; with and
-    without second moments, weights a_i, λ. T steps, after which all variables are stationary.
+    Inexact ADMM runs on n workers with different quadratics f_i(x) = ½ Σ_c h_ic (x_c - c_ic)² and exact gradients. It
+    is tested with and without second moments, worker weights a_i and weight decay λ. After T steps, all variables have
+    converged.
 
 Statement (AD:T1, equality)
     at rest:        x_T = x*, where Σ_i a_i ∇f_i(x*) + λ x* = 0, from every start,
     duals at rest:  π_T^i = -∇f_i(x*)                                               for all i.
 
 Why
-    At a fixed point π^i is constant, so w^i = x and g^i + π^i = 0; then (σ + λ) x = Σ_i a_i (σ x + π^i). The control
-    shows that local steps between averagings converge to another point if curvatures differ.
+    At a fixed point π^i is constant, so w^i = x and g^i + π^i = 0. Then (σ + λ) x = Σ_i a_i (σ x + π^i). For
+    comparison, a planted bug shows that local SGD converges to a different point if the curvatures differ.
 
 Source
     Zhou, Wang, Luo, Zhu, Li, 2025, arXiv 2502.10784 (second hand), which makes no assumption on how workers differ;

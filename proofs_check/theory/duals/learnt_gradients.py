@@ -1,7 +1,8 @@
 """AD:I1. Without second moments, a dual is the negative of the last gradient.
 
 Setting
-    Inexact ADMM, n different workers with noisy, non-linear gradients; ρ = 0; any weights a_i, any λ; σ constant.
+    Inexact ADMM runs on n heterogeneous workers with noisy, non-linear gradients. It uses no second moments, so ρ = 0.
+    The penalty σ is constant. The worker weights a_i and the weight decay λ are arbitrary.
 
 Statement (AD:I1, equality)
     the duals:      π_{t+1}^i = -g_t^i                                              for all t and i, in every run,
@@ -9,7 +10,7 @@ Statement (AD:I1, equality)
                     recorded gradients; for ρ = 0 this is the same.
 
 Why
-    σ (w_{t+1}^i - x_t) = -(g_t^i + π_t^i). So the old dual cancels.
+    The dual changes by σ (w_{t+1}^i - x_t) = -(g_t^i + π_t^i), so the old dual cancels.
 
 Source
     Zhou, Wang, Luo, Zhu, Li, Preconditioned Inexact Stochastic ADMM for Deep Models, 2025, arXiv 2502.10784
@@ -41,7 +42,7 @@ def last_gradients(run: Watched) -> np.ndarray:
 
 
 def moved(run: Watched) -> np.ndarray:
-    """Return π_t^i + σ (w_{t+1}^i - x_t), with the duals of this loop."""
+    """Return π_t^i + σ (w_{t+1}^i - x_t), with the duals recomputed from the recorded gradients."""
     sigma = 1 / runs.STEP_SIZE
     dual = run.duals[:, 0]
     history = []

@@ -1,7 +1,8 @@
 """AD:I2. Without second moments and weight decay, inexact ADMM is the optimistic gradient method, step by step.
 
 Setting
-    Inexact ADMM, n different workers with noisy, non-linear gradients; ρ = λ = 0; any weights a_i; σ = 1/α.
+    Inexact ADMM runs on n heterogeneous workers with noisy, non-linear gradients. It uses neither second moments nor
+    weight decay, so ρ = λ = 0. The worker weights a_i are arbitrary, and the penalty is σ = 1/α.
 
 Statement (AD:I2, equality)
     x_{t+1} = x_t - α (2 ḡ_t - ḡ_{t-1}),  ḡ_t = Σ_i a_i g_i(x_t, ξ_t^i), ḡ_{-1} = 0         for all t, in every run.

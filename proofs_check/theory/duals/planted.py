@@ -28,19 +28,19 @@ LATE = 10**6
 
 @bug
 def biased_moments(step: Taken) -> Any:
-    """Leave out the division of second moments by 1 - β^{t+1}, by a step count for which β^t vanishes."""
+    """Skip the bias correction 1 - β^{t+1} of the second moments, by using a step count so large that β^t vanishes."""
     return step.misreading("num_steps", step.state.num_steps + LATE)
 
 
 class _State(NamedTuple):
-    """A correct state, and the memory of the bug: [n, d], initially x_0."""
+    """The algorithm's own state, and an array `kept` that the bug stores: [n, d], initially x_0."""
 
     right: Any
     kept: Array
 
 
 def _add_bug_memory(plant: Plant) -> Plant:
-    """Return a bug whose steps have a `_State`."""
+    """Wrap `plant` so that the algorithm's state becomes a `_State`, in which the bug can store an array."""
 
     def plant_with_memory(algorithm: Algorithm) -> Algorithm:
         def init(key: Array, params: Params) -> _State:
@@ -70,7 +70,7 @@ def at_own_params(step: Taken) -> Any:
 @_add_bug_memory
 @bug
 def mean_first(step: Taken) -> Any:
-    """Make the global step before the local ones, so that x is that of the previous round."""
+    """Take the global step before the local steps, so that x lags by one round."""
     new_state, info = step.again(step.state.right)
     late = new_state._replace(params=step.state.kept[0])
     return _State(late, jnp.broadcast_to(new_state.params, step.state.kept.shape)), info

@@ -1,8 +1,9 @@
-"""Runs of inexact ADMM on different workers, recorded with the duals of every step.
+"""Runs of inexact ADMM on heterogeneous workers, recorded with the dual variables at every step.
 
-This applies to every variant whose `build` takes a penalty and a preconditioner ρ. The gradient of worker i is h_i ∘
-(v - c_i) + tanh(v - c_i), without the second term on quadratics. Its noise is an argument, so that the gradient at any
-point can also be computed in NumPy.
+The runs cover every variant whose `build` takes a penalty and a preconditioner ρ. The
+gradient of worker i is h_i ∘ (v - c_i) + tanh(v - c_i). Quadratic objectives omit the
+second term. The noise is passed in as data, so the gradient at any point can also be
+computed in NumPy.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -34,20 +35,20 @@ PARTS: Parts = {
 }
 """{label: additional arguments of `build`}."""
 SIMPLE = {label: PARTS[label] for label in ("plain", "weighted")}
-"""The parts without second moments and λ."""
+"""The entries of `PARTS` that use neither second moments nor weight decay λ."""
 
 
 class Data(NamedTuple):
-    """Data of the oracle. Statements read them by these names."""
+    """The data that the oracle reads. Recorded runs have attributes with the same names."""
 
     curvature: Any
     """float64[n, d], h_i."""
     centre: Any
     """float64[n, d], c_i."""
     bend: Any
-    """float64[], factor of tanh."""
+    """float64[], coefficient of the tanh term in the gradient."""
     noise: Any
-    """float64[n, d], noise added to the gradients of this step; for statements, that of all steps, [S, T, n, d]."""
+    """float64[n, d], noise added to the gradients of one step. Recorded runs hold all steps, [S, T, n, d]."""
 
 
 def every(
@@ -57,12 +58,12 @@ def every(
     note: str = f", {NUM_RUNS} runs",
     **sizes: Any,
 ) -> Iterator[Recording]:
-    """Yield runs of all parts.
+    """Yield runs of every ADMM variant with each set of arguments in `parts`.
 
     Args:
         parts: {label: arguments of `build`}.
         plant: plants a bug in each algorithm.
-        note: added to the description of the setting.
+        note: suffix for the label of each case.
         **sizes: arguments of `run`; by default, gradients are non-linear and have noise.
     """
     for name, build in settings.builds("penalty", "rho"):
@@ -87,14 +88,14 @@ def run(
     """Run a variant from a different starting point in each run.
 
     Args:
-        setting: description for the record.
-        build: of the variant.
+        setting: label of the case in reports.
+        build: the variant's `build` function.
         plant: plants a bug in the algorithm.
         step_size: α.
         num_steps: T.
         num_runs: S.
         noise: standard deviation of the noise.
-        bend: factor of tanh in the gradients; 0 for quadratics.
+        bend: coefficient of the tanh term in the gradients; 0 for quadratics.
         is_alike: whether all curvatures are 1, so that workers differ only in their c_i.
         fields: {name: [S, ...]}: fields of the initial state to replace.
         **given: further arguments of `build`.
@@ -109,7 +110,7 @@ def run(
 
 
 def draw(*, num_steps: int, num_runs: int, noise: float, bend: float) -> tuple[Data, np.ndarray]:
-    """Draw different workers, the noise of all steps, [S, T, n, d], and starting points, [S, d]; see `run`."""
+    """Draw the workers' objectives, the noise of all steps, [S, T, n, d], and starting points, [S, d]; see `run`."""
     generator = np.random.default_rng(0)
     shape = (NUM_WORKERS, DIM)
     curvature = generator.uniform(0.5, 1.5, shape)
@@ -119,7 +120,7 @@ def draw(*, num_steps: int, num_runs: int, noise: float, bend: float) -> tuple[D
 
 
 def oracle(keys: Array, views: PyTree, data: Data, workers: Array) -> tuple[Array, PyTree]:
-    """Stacked oracle, which ignores its keys."""
+    """Return zero losses and the stacked gradients of `workers`. The noise comes from `data`, so `keys` is unused."""
     del keys
     offsets = views - data.centre[workers]
     grads = data.curvature[workers] * offsets + data.bend * jnp.tanh(offsets) + data.noise[workers]
@@ -127,7 +128,7 @@ def oracle(keys: Array, views: PyTree, data: Data, workers: Array) -> tuple[Arra
 
 
 def gradients(run: Watched, points: np.ndarray, t: int) -> np.ndarray:
-    """Return the same gradients in NumPy, [S, n, d], at points [S, d] with the noise of step t."""
+    """Compute the gradients of `oracle` in NumPy, [S, n, d], at `points` [S, d] with the noise of step t."""
     offsets = points[:, None] - run.centre
     return run.curvature * offsets + run.bend * np.tanh(offsets) + run.noise[:, t]
 
