@@ -1,9 +1,10 @@
 """FS:T1. ADSAGA converges linearly to the optimum, while asynchronous SGD with the same step size does not reach it.
 
 Setting
-    Least squares over n q functions, split over n machines with different optima, which are equally likely to be next.
-    Plain SGD at the server. T is the step at which the recursion of FS:P1 has reached a distance of 1e-13 ‖x_0 - x*‖.
-    Both methods have the same α, T, clock and keys, so the same machines arrive.
+    The problem is least squares with n q functions, split over n machines with different optima. Each machine is
+    equally likely to arrive next. The server runs plain SGD. T is the step at which the recursion of FS:P1 reaches a
+    distance of 1e-13 ‖x_0 - x*‖. Both methods use the same α, T, clock and keys, so the machines arrive in the same
+    order.
 
 Statement (FS:T1)
     the rate (upper):       E‖x_t - x*‖² <= C ρ^t for every ρ above the largest eigenvalue of FS:P1, which is below 1,
@@ -13,11 +14,14 @@ Statement (FS:T1)
                             σ² the mean of ‖∇f_{i,j}(x*)‖² over the drawn functions.
 
 Why
-    The recursion of FS:P1 is linear in the matrix of second moments. The second form is FS:P1 itself, and is tested
-    in the first steps, and the third follows from it with a probability of at least 0.99 per run (Markov). For the
-    last, let D be the largest distance of x_t, and of views: a step is x_{t+1} - x_t = -α g_t, so that α ‖g_t‖ <= 2 D,
-    and ‖g_t‖ >= ‖∇f_{i,j}(x*)‖ - L D. In mean square over the steps α (σ - L D) <= 2 D. This does not depend on the
-    delays: as long as single functions have non-zero gradients at x*, x cannot stay there.
+    The recursion of FS:P1 is linear in the matrix of second moments. The second form is FS:P1 itself, and is tested on
+    the first steps. By Markov's inequality, the third form follows from the second with a probability of at least 0.99
+    per run.
+
+    For the last form, let D be the largest distance of an iterate x_t or a view from the optimum. A step is
+    x_{t+1} - x_t = -α g_t, so α ‖g_t‖ <= 2 D. Also, ‖g_t‖ >= ‖∇f_{i,j}(x*)‖ - L D. Taking the root mean square over the
+    steps gives α (σ - L D) <= 2 D. This argument does not depend on the delays: as long as individual functions have
+    non-zero gradients at x*, x cannot stay there.
 
 Source
     Glasgow, Wootters, AISTATS 2022, arXiv 2009.10717 (recalled), where the rate is linear for strongly convex
@@ -52,11 +56,11 @@ NEAR = 1e-12
 BETWEEN = 20
 """Number of steps between tests of the mean square."""
 EARLY = {"num_steps": 2 * BETWEEN, "num_seeds": 4000}
-"""The runs for the mean square. Later, runs that are too rare to be sampled dominate it."""
+"""Sizes of the short runs for the form "mean square". At later steps, runs too rare to sample dominate the mean."""
 
 
 def tried() -> Iterator[Recording]:
-    """Yield runs of both methods, and the rate of the recursion."""
+    """Yield runs of ADSAGA and of asynchronous SGD, and the case for the rate of the recursion in FS:P1."""
     for name, build in runs.variants():
         yield run(name, build, "to 1e-12", num_functions=SIZE[1])
         yield run(name, build, "mean square", num_functions=SIZE[1], **EARLY)
@@ -76,7 +80,7 @@ def _is_plain_parameter_server(module: ModuleType) -> bool:
 
 
 def run(name: str, build: Callable[..., Algorithm], *claims: str, **given: Any) -> Recording:
-    """Run a variant until the recursion has converged; `given` are further arguments of `runs.run`."""
+    """Run a variant for the T steps in which the recursion of FS:P1 converges. `given` is passed to `runs.run`."""
     given = {"num_steps": len(predicted()) - 1, "num_seeds": 20} | given
     n, q, d = SIZE
     setting = f"{name} ({n} machines, {q} functions each, d = {d})"
@@ -85,20 +89,20 @@ def run(name: str, build: Callable[..., Algorithm], *claims: str, **given: Any) 
 
 
 def rate(name: str, step_size: float = STEP_SIZE) -> Recording:
-    """Return the largest eigenvalue of FS:P1, which depends only on the problem and on α."""
+    """Return the case that holds the largest eigenvalue of FS:P1, which depends only on the problem and on α."""
     largest = second_moments.largest_eigenvalue(PROBLEM, step_size)
     return Recording(f"{name}, α = {step_size}", np.array([largest]), is_exact=True, claims=["the rate"])
 
 
 @cache
 def predicted() -> np.ndarray:
-    """Return E‖x_t - x*‖², float64[T + 1], until its root first reaches 0.1 · 1e-12 ‖x_0 - x*‖."""
+    """Return E‖x_t - x*‖² from FS:P1, float64[T + 1], until its square root first reaches 0.1 · 1e-12 ‖x_0 - x*‖."""
     expected = second_moments.predicted(PROBLEM, START, STEP_SIZE, 4000)
     return expected[: int(np.argmax(expected <= (NEAR / 10) ** 2 * expected[0])) + 1]
 
 
 def relative_mean_square(run: Watched) -> np.ndarray:
-    """Return ‖x_t - x*‖² relative to FS:P1, since the values differ by orders of magnitude."""
+    """Return ‖x_t - x*‖² divided by the prediction of FS:P1, because the raw values span orders of magnitude."""
     return (distances_sq(run) / predicted()[: run.params.shape[1]])[:, BETWEEN::BETWEEN]
 
 
@@ -108,7 +112,7 @@ def distance(run: Watched) -> np.ndarray:
 
 
 def farthest(run: Watched) -> np.ndarray:
-    """Return max ‖x_t - x*‖ over the second half, and over the views of its steps."""
+    """Return max ‖x_t - x*‖ over the second half of the run, extended back to cover the views of those steps."""
     first = run.grads.shape[1] // 2
     return distance(run)[:, first - run.staleness[:, first:].max() :].max(axis=1)
 
@@ -136,7 +140,7 @@ CLAIMS = (
 
 
 def bugs() -> Bugs:
-    """Plant wrong tables, a single entry for all functions, a method without a floor, and steps that are too long.
+    """Plant wrong tables, one table entry for all functions, a method without a floor, and too large a step size.
 
     Other bugs do not change the rate; FS:I1 and FS:I2 detect them.
     """

@@ -1,9 +1,9 @@
 """FS:I1. At every step, the mean that the server stores is that of all machines' tables.
 
 Setting
-    Machines that store the last gradient of each of their q functions and send its change, one job at a time. Plain SGD
-    at the server, any clock, any number of functions. The tables a_t are rebuilt in NumPy from the record of each step:
-    the machine, the function and its gradient.
+    Each machine stores the last gradient of each of its q functions in a table. It works on one job at a time, and
+    sends the change of the table entry. The server runs plain SGD. The clock and the number of functions are arbitrary.
+    The test rebuilds the tables a_t in NumPy from the machine, the function and the gradient recorded in each step.
 
 Statement (FS:I1, equality)
     tables:     a_t of the machines are the rebuilt ones: each step replaces one entry by g_t          for every t,
@@ -11,8 +11,9 @@ Statement (FS:I1, equality)
     step:       x_{t+1} = x_t - α (g_t - a_t^{i,j} + 1/(n q) Σ_{k,l} a_t^{k,l})                         for every t.
 
 Why
-    ū and the tables start at 0, and changing one entry by h changes the mean by h/(n q). This requires that h was
-    computed with the entry that is still there when h arrives: no other message about the same function is in flight.
+    The stored mean ū and the tables start at 0, and changing one entry by h changes the mean by h/(n q). This requires
+    that the entry used to compute h is unchanged when h arrives, that is, that no other message about the same function
+    is in flight.
 
 Source
     Glasgow, Wootters, AISTATS 2022, arXiv 2009.10717 (recalled), the algorithm; proved above.
@@ -37,7 +38,7 @@ SIZES = {"4 machines, 3 functions each": (4, 3), "5 machines, one function each"
 
 
 def tried(*, plant: Plant = watched.unchanged) -> Iterator[Recording]:
-    """Yield runs with several clocks and sizes, and with messages that take time."""
+    """Yield runs with several clocks and problem sizes, and with communication delays."""
     parts: dict[str, dict[str, Any]] = {label: {"clock": clock} for label, clock in runs.CLOCKS.items()}
     parts["messages that take time"] = {"link": links.link(0.5)}
     sizes_and_parts = [(size, part) for size in SIZES for part in parts]

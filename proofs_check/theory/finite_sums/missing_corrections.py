@@ -1,8 +1,9 @@
 """FS:E1. With gradients corrected by tables, a view that is s steps old is within 3 α s M of the global parameters.
 
 Setting
-    n machines with q functions each, N = n q, plain SGD at the server; arbitrary gradients of norm at most M; a view
-    that is s steps old; any clock and any draws of functions.
+    There are n machines with q functions each, so N = n q functions in all. The server runs plain SGD. The gradients
+    are arbitrary, with a norm of at most M. The view is s steps old. The clock and the draws of functions are
+    arbitrary.
 
 Statement (FS:E1)
     any schedule (tight):           ‖x_t - v_t‖ <= α c(s) M                     for all t, in every run,
@@ -10,15 +11,19 @@ Statement (FS:E1)
     mean over schedules (upper):    E c(s)² <= `consistency_bound`/(α² M²)      if all machines are equally likely next.
 
 Why
-    -(x_t - v_t)/α = Σ_r (g_r - a_r + ū_r) over the s steps, r = 1, ..., s. Write this as a sum of gradients. For an
-    entry that is drawn first at r = ρ <= N and last at r = λ, the initial gradient has the weight ρ/N - 1, the last one
-    1 + (s - λ)/N, and all others together (λ - ρ)/N: in absolute values 2 + s/N - 2 ρ/N. An entry that is never drawn,
-    or only after N, has s/N. With D entries of the first kind Σ ρ >= D (D + 1)/2, and the sum is at most
-    s + 2 D - D (D + 1)/N, which grows with D up to min(s, N). Attained if all s functions are different, each has an
-    entry, and all signs agree. The variant interpolates c such that c(√·)² is concave and not below c at all integers,
-    so E c(s)² <= c(√(E s²))² (Jensen). For E‖g‖² <= M² instead of ‖g‖ <= M: (Σ c_k ‖g_k‖)² <= c(s) Σ c_k ‖g_k‖² by
-    Cauchy's inequality, and weights are independent of their gradients, as functions are drawn uniformly given any
-    past.
+    Number the s steps r = 1, ..., s. Then -(x_t - v_t)/α = Σ_r (g_r - a_r + ū_r). Write this as a weighted sum of
+    gradients. Consider a table entry that is drawn first at r = ρ <= N and last at r = λ. Its initial gradient has the
+    weight ρ/N - 1, its last gradient has the weight 1 + (s - λ)/N, and all others together have the weight (λ - ρ)/N.
+    The absolute values add up to 2 + s/N - 2 ρ/N. An entry that is never drawn, or only after step N, contributes s/N.
+
+    If D entries are of the first kind, then Σ ρ >= D (D + 1)/2. So the total is at most s + 2 D - D (D + 1)/N, which
+    grows with D up to min(s, N). The bound is attained if all s functions are different, each already has a table
+    entry, and all signs agree.
+
+    The variant interpolates c so that c(√·)² is concave and the interpolation is not below c at any integer. Jensen's
+    inequality then gives E c(s)² <= c(√(E s²))². If only E‖g‖² <= M² holds instead of ‖g‖ <= M, use Cauchy's
+    inequality: (Σ c_k ‖g_k‖)² <= c(s) Σ c_k ‖g_k‖². The weights are independent of their gradients, because functions
+    are drawn uniformly given any past.
 
 Source
     Proved above. Glasgow, Wootters, AISTATS 2022, arXiv 2009.10717 (recalled), for the algorithm; Nadiradze et al.,
@@ -73,7 +78,7 @@ def _oracle() -> Any:
 
 
 def _run(setting: str, algorithm: Algorithm, grads: np.ndarray) -> Recording:
-    """Run with the gradients `grads` [S, T, d], whichever machine arrives."""
+    """Run an algorithm on the prescribed gradients `grads` [S, T, d], regardless of which machine arrives."""
     *lead, d = grads.shape
     n = algorithm.num_workers
     q = cases.declared(algorithm)["num_functions"]
@@ -85,7 +90,7 @@ def _run(setting: str, algorithm: Algorithm, grads: np.ndarray) -> Recording:
 
 
 def most(staleness: np.ndarray, total: int) -> np.ndarray:
-    """Return c(s) for integers s >= 0 and N functions."""
+    """Return c(s) for integers s = `staleness` >= 0 and N = `total` functions."""
     s = staleness.astype(np.float64)
     return np.where(s <= total, 3 * s - s * (s + 1) / total, s + total - 1)
 
@@ -102,7 +107,7 @@ def largest_distance(run: Watched) -> np.ndarray:
 
 
 def bounds() -> Iterator[Recording]:
-    """Yield E c(s)² and the declared bound of each variant, with several sizes as places."""
+    """Yield one case per variant, which compares E c(s)² with the declared bound for several n and q."""
     sizes = [(n, q) for n in (2, 3, 8, 40) for q in (1, 2, 10)]
     for name, build in runs.variants():
         declared = []
@@ -126,7 +131,7 @@ CLAIMS = (
 
 
 def bugs() -> Bugs:
-    """Plant a bound that is too small by a tenth where it is attained, half of it in the mean, and a wrong ū."""
+    """Plant a bound that is too small by a tenth where it is attained, half of the declared bound, and a wrong ū."""
     attained, of_means = CLAIMS
     yield Bug("c understated by a tenth", claims.closest(attained, worst()), [attained.times(0.9)])
     yield Bug("the mean grows by 2 h/(n q)", next(worst(plant=partial(planted.mean_grows_by, factor=2.0))))

@@ -1,8 +1,9 @@
 """FS:I2. With one machine ADSAGA is SAGA.
 
 Setting
-    One machine with q functions, plain SGD at the server, any clock. The reference is a loop in NumPy that uses nothing
-    of `elastic_jax` except the drawn functions. With φ^k the point at which f_k was last evaluated,
+    There is one machine with q functions. The server runs plain SGD, and the clock is arbitrary. The reference is a
+    NumPy loop that takes nothing from `elastic_jax` except the drawn functions. Let φ^k be the point at which f_k was
+    last evaluated. One step of the loop is
         x ← x - α (∇f_j(x) - ∇f_j(φ^j) + (1/q) Σ_k ∇f_k(φ^k)),    φ^j ← x before the step.
 
 Statement (FS:I2, equality)
@@ -11,8 +12,9 @@ Statement (FS:I2, equality)
     no bias:        (1/q) Σ_j (∇f_j(x_t) - a_t^j + ū_t) = ∇f(x_t)                               for all t, in every run.
 
 Why
-    A single machine returns before x has moved: its view is x_t. ∇f_k(φ^k) is the entry of function k. The loop stores
-    points where the algorithm stores gradients, and recomputes the mean in every step.
+    With a single machine, x does not move while a gradient is computed, so the view is x_t. The table entry of function
+    k is ∇f_k(φ^k). The loop stores points where the algorithm stores gradients, and it recomputes the mean in every
+    step.
 
 Source
     Defazio, Bach, Lacoste-Julien, SAGA, NeurIPS 2014, arXiv 1407.0202 (recalled), section 2, for h = 0: no proximal
@@ -45,7 +47,7 @@ FORMS: Mapping[str, Mapping[str, np.ndarray]] = {
 
 
 def tried(forms: Iterable[str] = FORMS, *, plant: Plant = watched.unchanged) -> Iterator[Recording]:
-    """Yield runs with both starting tables."""
+    """Yield runs whose tables start at 0, and runs whose tables start at the gradients at x_0."""
     for form in forms:
         for name, build in runs.variants():
             case = runs.run(
@@ -66,7 +68,7 @@ def saga(run: Watched, *, has_looked: bool) -> np.ndarray:
     """Run SAGA on the functions of one machine in NumPy and return x_t.
 
     Args:
-        run: tells the drawn functions.
+        run: the recorded runs, which supply x_0 and the drawn functions.
         has_looked: whether all functions have been evaluated at x_0; otherwise their entries start at 0.
     """
     num_seeds, num_steps = run.functions.shape
@@ -104,7 +106,7 @@ CLAIMS = (
 
 
 def bugs() -> Bugs:
-    """Plant four bugs that make it another method."""
+    """Plant four bugs, each of which turns ADSAGA into a method other than SAGA."""
     grows = partial(planted.mean_grows_by, factor=float(NUM_FUNCTIONS))
     plants: dict[str, Plant] = {
         "the old entry is not replaced": planted.not_replaced,

@@ -18,13 +18,16 @@ def not_replaced(step: Taken) -> Any:
 
 @bug
 def wrong_machine(step: Taken) -> Any:
-    """Compute the message with the entry of the next machine, but write the gradient to the right place."""
+    """Compute the message from the table entry of a neighbouring machine instead of the machine's own entry.
+
+    The new gradient is still written to the correct entry.
+    """
     return step.misreading("tables", jnp.roll(step.state.tables, 1, axis=0))
 
 
 @bug
 def mean_grows_by(step: Taken, *, factor: float) -> Any:
-    """Update ū by `factor` h/(n q)."""
+    """Add `factor` times the correct increment h/(n q) to the table mean ū, where h is the message."""
     old = step.state.mean_grad
     new = step.new_state.mean_grad
     return step.ending_with(mean_grad=old + factor * (new - old))

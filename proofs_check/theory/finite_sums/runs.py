@@ -2,8 +2,9 @@
 
     f(x) = 1/(n q) Σ_i Σ_j f_{i,j}(x),    f_{i,j}(x) = (⟨b_{i,j}, x⟩ - y_{i,j})²/2
 
-As its loss, the oracle returns the number j of the function, so that a run records which functions were drawn. This
-applies to every variant whose `build` takes `num_functions`.
+The oracle returns the index j of the drawn function instead of a loss, so that a run
+records which functions were drawn. The runs cover every variant whose `build` takes
+`num_functions`.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -32,7 +33,7 @@ CLOCKS: Mapping[str, clocks.Clock] = {
 
 
 class LeastSquares(NamedTuple):
-    """n machines with q functions each, in d coordinates."""
+    """A least-squares problem in d dimensions, split over n machines with q functions each."""
 
     features: np.ndarray
     """float64[n, q, d]. b_{i,j}."""
@@ -48,7 +49,7 @@ class LeastSquares(NamedTuple):
 
     @property
     def smoothness(self) -> float:
-        """L of the steepest function: max ‖b‖²."""
+        """L = max ‖b‖², the largest smoothness constant of a single function."""
         return float(trajectory.norms_sq(self.features).max())
 
     def grads(self, params: np.ndarray) -> np.ndarray:
@@ -57,7 +58,7 @@ class LeastSquares(NamedTuple):
 
     @property
     def shards(self) -> Shards:
-        """The functions as data of a step."""
+        """The features, targets and indices of the functions, as the `Shards` that a step takes as data."""
         n, q = self.targets.shape
         numbers = np.broadcast_to(np.arange(q, dtype=float), (n, q))
         examples = tuple(map(jnp.asarray, (self.features, self.targets, numbers)))
@@ -65,7 +66,7 @@ class LeastSquares(NamedTuple):
 
 
 def least_squares(num_workers: int, num_functions: int, dim: int, *, seed: int = 0) -> LeastSquares:
-    """Draw normal features of norm about 1, and targets from a different linear rule for each machine, with noise."""
+    """Draw Gaussian features of norm about 1, and noisy targets from a different linear model for each machine."""
     generator = np.random.default_rng(seed)
     features = generator.normal(size=(num_workers, num_functions, dim)) / np.sqrt(dim)
     rules = generator.normal(size=(num_workers, 1, dim))
@@ -74,12 +75,12 @@ def least_squares(num_workers: int, num_functions: int, dim: int, *, seed: int =
 
 
 def variants() -> Iterator[tuple[str, Callable[..., Algorithm]]]:
-    """Yield (variant, its `build`) of variants with gradient tables."""
+    """Yield (name, `build`) for each variant that stores a table of gradients."""
     return settings.builds("num_functions")
 
 
 def oracle() -> base.Oracle:
-    """Return the oracle: ∇f_{i,j} of a random example, with the number of the function as its loss."""
+    """Return an oracle that computes ∇f_{i,j} for a random function, and reports the index j as its loss."""
 
     def numbered(params: Array, batch: tuple[Array, Array, Array]) -> tuple[Array, Array]:
         features, target, number = (part[0] for part in batch)
@@ -103,9 +104,9 @@ def run(
     """Run a variant with a separate schedule and samples for each seed.
 
     Args:
-        setting: description for the record.
-        build: of the variant.
-        problem: statements read it by this name.
+        setting: label of the case in reports.
+        build: the variant's `build` function.
+        problem: the problem to solve; the recorded runs store it as `problem`.
         start: float[d]. x_0.
         num_steps: T.
         num_seeds: S.
@@ -122,7 +123,7 @@ def run(
 
 
 def single(case: Recording) -> Recording:
-    """Drop the axis of gradients per step, of which there is one, and name the drawn functions j_t `functions`."""
+    """Squeeze out the length-1 axis of gradients per step, and store the drawn indices j_t as `functions`."""
     run = case.runs
     squeezed = {name: getattr(run, name)[:, :, 0] for name in ("views", "grads", "workers", "staleness")}
     functions = np.round(np.nan_to_num(run.losses[:, :, 0])).astype(np.int64)
@@ -131,5 +132,5 @@ def single(case: Recording) -> Recording:
 
 
 def scale(run: Watched) -> float:
-    """Return the largest number in any step; rounding errors are relative to it."""
+    """Return the largest magnitude in the parameters, gradients and tables. Rounding errors are relative to it."""
     return max(float(np.abs(array).max()) for array in (run.params, run.grads, run.tables))

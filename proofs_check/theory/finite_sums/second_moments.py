@@ -1,8 +1,8 @@
 """FS:P1. On least squares, the mean squared distance to the optimum follows a linear recursion.
 
 Setting
-    Least squares split over n machines, which are equally likely to be next (exponential times) and draw their
-    functions uniformly. Plain SGD at the server; tables start at 0.
+    A least-squares problem is split over n machines. Compute times are exponential, so each machine is equally likely
+    to arrive next. Each machine draws its functions uniformly. The server runs plain SGD, and the tables start at 0.
 
 Statement (FS:P1, equality)
     E‖x_t - x*‖² = tr P E[z_t z_tᵀ],    E[z_{t+1} z_{t+1}ᵀ] = 1/(n q) Σ_{i,j} A_{ij} E[z_t z_tᵀ] A_{ij}ᵀ      for all t,
@@ -10,9 +10,9 @@ Statement (FS:P1, equality)
     residual of an entry r b, A_{ij} is the effect of an arrival on z, and P selects the first d entries.
 
 Why
-    A gradient is ∇f_{i,j}(v) = (⟨b, v⟩ - y) b, so one number, its residual, determines an entry. At the optimum Σ r*
-    b = 0, and a step is linear in z without a constant, as h and ū both vanish there. The next machine and function are
-    independent of the past.
+    A gradient is ∇f_{i,j}(v) = (⟨b, v⟩ - y) b, so a table entry is determined by one number, its residual. At the
+    optimum, Σ r* b = 0. Both h and ū vanish there, so a step is linear in z, without a constant term. The next machine
+    and function are independent of the past.
 
 Source
     Proved above. The algorithm is that of Glasgow, Wootters, AISTATS 2022, arXiv 2009.10717 (recalled).
@@ -40,13 +40,13 @@ NAME = "second moments on least squares"
 STEP_SIZE = 0.2
 NUM_STEPS = 40
 SIZES = ((3, 2, 2), (2, 3, 3))
-"""(n, q, d). With d = 1, rare runs dominate the mean, and no sample of this size decides the claim."""
+"""Problem sizes (n, q, d). With d = 1, rare runs dominate the mean, and this many seeds cannot decide the claim."""
 
 
 def tried(
     sizes: Iterable[tuple[int, int, int]] = SIZES, *, clock: str = "exponential times", plant: Plant = watched.unchanged
 ) -> Iterator[Recording]:
-    """Yield runs of every variant with gradient tables on each size of problem, with a clock of `runs.CLOCKS`."""
+    """Yield runs of every variant with gradient tables, for each problem size. `clock` is a key of `runs.CLOCKS`."""
     for n, q, d in sizes:
         problem = runs.least_squares(n, q, d, seed=1)
         start = np.ones(d)
@@ -67,7 +67,7 @@ def tried(
 
 
 def maps(problem: LeastSquares, step_size: float) -> np.ndarray:
-    """Return A_{ij} at index i q + j: float64[n q, D, D], D = d + n q + n d."""
+    """Return the transition matrices A_{ij}, stacked at index i q + j: float64[n q, D, D], D = d + n q + n d."""
     n, q, d = problem.features.shape
     features = problem.features
 
@@ -88,7 +88,7 @@ def maps(problem: LeastSquares, step_size: float) -> np.ndarray:
 
 
 def predicted(problem: LeastSquares, start: np.ndarray, step_size: float, num_steps: int) -> np.ndarray:
-    """Return E‖x_t - x*‖², float64[T + 1].
+    """Compute E‖x_t - x*‖² from the recursion of second moments, float64[T + 1].
 
     Args:
         problem: n machines with q functions.
@@ -142,7 +142,7 @@ CLAIMS = (Claim("mean square", "equality", distances_sq, traces, of_means=True, 
 
 
 def bugs() -> Bugs:
-    """Plant other algorithms and another clock, for which these moments are wrong."""
+    """Plant wrong table updates, and a clock with equal times. The recursion does not hold for any of them."""
     plants: dict[str, Plant] = {
         "the old entry is not replaced": planted.not_replaced,
         "the entry of another machine is taken out": planted.wrong_machine,
