@@ -1,9 +1,12 @@
-"""Checks of the theory. `theory` has one file per statement, which compares measured values with the claimed ones.
+"""Numerical checks of the theory. `theory` has one file per statement, which compares measured and claimed values.
 
-A statement is a module with an `ID`, a docstring with the headings Setting, Statement, Why and Source, and two sides
-that are functions of one run, see `claims`. Every registered statement has `check() -> list[Check]`, with one record
-for each setting, and `control() -> list[Check]`, with planted bugs that it must detect; statements that are not about
-runs define them. To register a statement, import it in its family's `__init__`. `report.prove` runs them.
+A statement is a module with an `ID` and a docstring with the headings Setting,
+Statement, Why and Source. Its left and right sides are functions of one run, see
+`claims`. Every registered statement has two functions: `check() -> list[Check]` returns
+one record for each setting, and `control() -> list[Check]` returns the records of
+planted bugs that the statement must detect. Statements that are not about runs define
+these functions themselves. To register a statement, import it in its family's
+`__init__`. `report.prove` runs the registered statements.
 
 `check_run(algorithm, params, data, num_steps=..., key=...)` says whether a run of your own is elastically consistent.
 `check_job(recording, build, ...)` says whether a job of any framework takes the steps of a method.
@@ -70,8 +73,11 @@ ABOUT_METHODS = (
     *(times.conserved_staleness, times.order_statistics, times.seconds_per_update),
     *(times.faster_path_by_path, times.staleness_laws, times.freshness),
 )
-"""Families about specific methods from papers, and statements about a compressor or step times alone. They do not apply
-to variants that are not registered."""
+"""Families and statements that apply only to registered variants.
+
+The families are about specific methods from papers. The single statements are only
+about a compressor or about step times.
+"""
 
 
 def families() -> dict[str, dict[str, ModuleType]]:
@@ -106,7 +112,7 @@ _on_demand = globals()["__getattr__"]
 
 
 def __getattr__(name: str) -> Any:
-    """Find the tools, which import this package, and `worst_cases.bounds` under its former name."""
+    """Import the tools lazily, since they import this package. `tightness` is the old name of `worst_cases.bounds`."""
     return importlib.import_module(f"{__name__}.worst_cases.bounds") if name == "tightness" else _on_demand(name)
 
 

@@ -1,7 +1,8 @@
-"""Test every argument of `build` that the parts of `settings` leave at its default, with another value.
+"""Test a non-default value for every argument of `build` that the parts in `settings` leave at its default.
 
-Each argument is tested alone, because two of them can hide each other's effect. The runs are quick to compile: one
-schedule, on fixed gradients that move the views as far from x_t as possible.
+Each argument is tested alone, because two arguments can hide each other's effect. The
+runs are quick to compile: they use one schedule, and fixed gradients that move the
+views as far from x_t as possible.
 """
 
 import inspect
@@ -86,7 +87,7 @@ VALUES: Mapping[str, Any] = {
     "window": 2.0,
     "worker_weights": (1.0, 2.0, 3.0, 4.0),
 }
-"""{argument: value} for four workers. Flags are inverted instead."""
+"""{argument: non-default value}, chosen for four workers. Boolean arguments are inverted instead."""
 
 _LEAVING = {"members": members.random(4, 2)}
 TOGETHER: Parts = {
@@ -96,11 +97,11 @@ TOGETHER: Parts = {
     "min_members": {**_LEAVING, "min_members": 3},
     "opt_states_at_return": {**_LEAVING, "opt_states_at_return": "reset"},
 }
-"""{argument: arguments to pass together}, for an argument that replaces another one, or that needs it."""
+"""{argument: arguments to pass together}, for an argument that replaces or requires another argument."""
 
 
 def non_default_settings() -> list[Setting]:
-    """Return every variant with each argument that has another value and is not set by any part of `settings.PARTS`."""
+    """Return a setting for each variant and argument that has a test value here and is not set by `settings.PARTS`."""
     covered = {(setting.build, name) for setting in settings.every() for name in setting.arguments}
     return [
         Setting(f"{variant} (another {name})", module.build, arguments)
@@ -111,7 +112,7 @@ def non_default_settings() -> list[Setting]:
 
 
 def _non_default_arguments(parameter: inspect.Parameter) -> Mapping[str, Any]:
-    """Return the arguments to pass for another value than the default; {} if there is none here."""
+    """Return the arguments that give `parameter` a non-default value, or {} if this module does not list one."""
     name = parameter.name
     if isinstance(parameter.default, bool):
         return {name: not parameter.default}
@@ -119,14 +120,14 @@ def _non_default_arguments(parameter: inspect.Parameter) -> Mapping[str, Any]:
 
 
 def build(setting: Setting) -> Algorithm:
-    """Build the algorithm of a setting on fixed gradients."""
+    """Build the algorithm of a setting, with an oracle that returns fixed gradients."""
     defaults = {"num_workers": KIND.num_workers, "step_size": cases.STEP_SIZE}
     with warnings.catch_warnings(action="ignore", category=ObjectiveWarning):
         return setting.build(KIND.oracle, **{**defaults, **setting.arguments})
 
 
 def most_distant_case(setting: str, algorithm: Algorithm) -> Case:
-    """Return the case, out of several runs, in which a view is furthest from x_t."""
+    """Run several fixed gradient sequences, and return the case in which a view is furthest from x_t."""
     runs = [
         kinds.lay_out(KIND, algorithm, {"gradients": gradients}, 0)
         for gradients in (*_opposing_gradients(), *kinds.uneven_sequences())
@@ -143,7 +144,11 @@ def is_random(algorithm: Algorithm) -> bool:
 
 @cache
 def _opposing_gradients() -> np.ndarray:
-    """Return gradients of norm 1, [4, T, n, d]: half of the workers, the first, the last, or none has a minus."""
+    """Return four sequences of gradients of norm 1, [4, T, n, d].
+
+    The sign is flipped for every other worker, for the first worker, for the last
+    worker, and for no worker, respectively.
+    """
     signs = np.ones((4, KIND.num_workers))
     signs[0, ::2] = -1.0
     signs[1, 0] = -1.0

@@ -1,4 +1,4 @@
-"""Runs that statements share, kept in a temporary file: in memory, those of all settings take several gigabytes."""
+"""Cache the runs that statements share in a temporary file. In memory, the runs of all settings take several GB."""
 
 import functools
 import os
@@ -12,11 +12,11 @@ import numpy as np
 Given = ParamSpec("Given")
 Tree = TypeVar("Tree")
 ON_DISK = "/var/tmp"
-"""The folder of the file, unless TMPDIR names one: many systems keep /tmp in memory."""
+"""Folder of the temporary file, unless TMPDIR is set. /tmp is avoided because many systems keep it in memory."""
 
 
 class _FilePosition(NamedTuple):
-    """Where an array begins in the file, bytes."""
+    """The offset of an array in the file, in bytes."""
 
     offset: int
 
@@ -42,13 +42,13 @@ def put(tree: Tree) -> Callable[[], Tree]:
 
 
 def cache(function: Callable[Given, Tree]) -> Callable[Given, Tree]:
-    """Decorate a function like `functools.cache`, with the arrays of its results in the file."""
+    """Memoise a function like `functools.cache`, but store the arrays of its results in the temporary file."""
     stashed: Any = functools.cache(lambda *args, **keywords: put(function(*args, **keywords)))
     return functools.wraps(function)(lambda *args, **keywords: stashed(*args, **keywords)())
 
 
 @functools.cache
 def _temporary_file() -> IO[bytes]:
-    """Return the file of this process, which the system deletes when it ends."""
+    """Return this process's temporary file. The operating system deletes it when the process exits."""
     is_usable = "TMPDIR" not in os.environ and os.access(ON_DISK, os.W_OK)
     return tempfile.TemporaryFile(dir=ON_DISK if is_usable else None)

@@ -1,7 +1,11 @@
-"""Test cases for statements: every registered variant, on its defaults and with the parts that the theory covers.
+"""Test cases for statements: every registered variant, with its defaults and with the parts that the theory covers.
 
-Nothing depends on the name of a variant. Its arguments are read from those bound in the `Algorithm`, and the number of
-gradients per step from `Info`. Runs are cached, so that all statements share them.
+An exact case runs all paths, that is, every sequence of the coin tosses that choose
+between two samples (see `two_samples`). A sampled case runs many random seeds.
+
+Nothing depends on the name of a variant. Its arguments are read from the keywords bound
+in the `Algorithm`, and the number of gradients per step is read from `Info`. Runs are
+cached, so that all statements share them.
 """
 
 from __future__ import annotations
@@ -25,18 +29,21 @@ from proofs_check.record import Check, Comparison, Hypothesis, judge
 from proofs_check.trajectory import Trajectory
 
 STEP_SIZE = 0.0625
-"""α of all checks: 1 / (8 L) for the steepest objective here, L = 2; only caps that depend on c can be smaller."""
+"""Step size α of all checks: 1 / (8 L) for the largest smoothness constant here, L = 2.
+
+Only step-size limits that depend on the strong convexity c can be smaller.
+"""
 
 MAX_TOSSES = 10
-"""Number of coins in an exact run, which gives 2^10 paths."""
+"""Number of coin tosses in an exact run, which gives 2^10 paths."""
 
 NUM_LAYERS = 2
-"""Number of layers of the parameters in an exact run if a variant treats them differently."""
+"""Number of layers that the parameters of an exact run have if the variant treats layers differently."""
 
 NUM_SEEDS = 256
 NUM_STEPS = 40
 MANY_SHORT_RUNS: Mapping[str, Any] = {"num_seeds": 2048, "num_steps": 12}
-"""For statements about one step whose sides are nearly equal, which fewer seeds leave undecided."""
+"""Sizes for one-step statements whose sides are nearly equal. With fewer seeds they would be undecided."""
 
 NUM_WORKERS_EXACT = 2
 NUM_WORKERS_SAMPLED = 4
@@ -47,7 +54,7 @@ SAMPLED_PROBLEMS: Mapping[str, tuple[str, Mapping[str, Any]]] = {
     "round quadratic": ("quadratic", {"dim": 6, "low_curvature": 0.75}),
     "nonconvex_logistic": ("nonconvex_logistic", {"dim": 4, "num_examples": 32}),
 }
-"""{label: (name, arguments of `build`)} of the library's problems that are sampled."""
+"""{label: (problem name, arguments of `build`)} for the library's problems that sampled cases use."""
 
 _is_quick: ContextVar[bool] = ContextVar("is_quick", default=False)
 
@@ -57,8 +64,8 @@ def sizes(*, is_quick: bool) -> Iterator[None]:
     """Set the number of test cases within this context.
 
     Args:
-        is_quick: test only a few of the settings that a statement applies to: two over all paths, one over seeds, and
-            one of the hardest instances.
+        is_quick: test only a few of the settings that a statement applies to: two exact
+            ones, one sampled one, and one of the hardest instances.
     """
     token = _is_quick.set(is_quick)
     try:
@@ -70,7 +77,8 @@ def sizes(*, is_quick: bool) -> Iterator[None]:
 def subset(applicable: Iterable[Any], *, number: int = 1) -> Iterator[Any]:
     """Return all applicable settings, or `number` evenly spaced ones if `sizes(is_quick=True)` is active.
 
-    The first settings are skipped then, because they are plain variants on which many bounds are zero.
+    Quick mode skips the first settings, because they are plain variants on which many
+    bounds are zero.
     """
     if not _is_quick.get():
         return iter(applicable)
@@ -81,16 +89,16 @@ def subset(applicable: Iterable[Any], *, number: int = 1) -> Iterator[Any]:
 
 
 class Case(NamedTuple):
-    """The runs of a setting, with the constants of its problem."""
+    """The runs of one setting, together with the constants of its problem."""
 
     setting: str
-    """Description for the record."""
+    """Description of the setting, as it appears in the `Check`."""
     algorithm: Algorithm
     trajectory: Trajectory
     constants: Constants
     step_size: float
     claims: tuple[Any, ...] = ()
-    """The claims that they are tested for, or their names; () means all."""
+    """The claims to test on these runs, or their names; () means all."""
 
     def judge(
         self, id: str, name: str, kind: str, hypotheses: Sequence[Hypothesis], compare: Callable[[Case], Comparison]
@@ -110,16 +118,16 @@ class Case(NamedTuple):
         )
 
     def believing(self, **constants: Any) -> Case:
-        """Return the same runs with other constants of the problem."""
+        """Return the same runs with the given constants of the problem replaced."""
         return self._replace(constants=self.constants._replace(**constants))
 
     def seeing(self, **arrays: Any) -> Case:
-        """Return the case with other arrays in its trajectory."""
+        """Return the case with the given arrays of its trajectory replaced."""
         return self._replace(trajectory=self.trajectory._replace(**arrays))
 
     @property
     def arguments(self) -> dict[str, Any]:
-        """What the algorithm has bound; see `declared`."""
+        """The arguments that are bound in the algorithm's functions; see `declared`."""
         return declared(self.algorithm)
 
     @property
@@ -135,11 +143,11 @@ class Case(NamedTuple):
 
     @property
     def is_parallel(self) -> bool:
-        """Whether each step has one gradient of every worker, with at least two workers."""
+        """True if there are at least two workers and each step has one gradient from every worker."""
         return self.trajectory.num_active == self.algorithm.num_workers > 1 and self.trajectory.is_each_once
 
     def known(self, *names: str) -> tuple[float, ...]:
-        """Return constants of the problem that a hypothesis has checked to be known."""
+        """Return the named constants of the problem. A hypothesis must already have checked that they are known."""
         return _require_constants(self.constants, *names)
 
     @property
@@ -151,7 +159,7 @@ class Case(NamedTuple):
         return None if bound is None else float(bound) / self.step_size**2
 
     def has_bound(self) -> Hypothesis:
-        """Check that the variant promises a bound for this schedule, not for an average over random schedules."""
+        """Check that the variant's bound holds for this particular schedule, not just on average over schedules."""
         name = "bound declared for this schedule"
         if self.consistency_constant_sq is None:
             return Hypothesis(name, False, "consistency_bound is None")
@@ -168,11 +176,11 @@ def declared(algorithm: Algorithm) -> dict[str, Any]:
 
 
 def averages_over(algorithm: Algorithm, staleness: int) -> list[str]:
-    """Return the names of the parts over whose random schedules an algorithm's bound is an average.
+    """Return the names of the parts for which the algorithm's bound holds only on average over random schedules.
 
     Args:
-        algorithm: any.
-        staleness: largest staleness of the current schedule, steps.
+        algorithm: the algorithm whose parts are inspected.
+        staleness: largest staleness of the current schedule, in steps.
     """
     return [
         name
@@ -190,15 +198,16 @@ def exact(
     applies_to: Callable[[Algorithm], bool] = lambda _: True,
     among: Iterable[settings.Setting] | None = None,
 ) -> Iterator[Case]:
-    """Yield the case of every setting on each objective in `names`, over all paths.
+    """Yield an exact case, which covers all paths, for every setting and each objective in `names`.
 
     Args:
-        names: objectives of `two_samples`.
+        names: names of objectives in `two_samples`.
         step_size: α.
-        max_tosses: coins of a run, see `trajectory.every_path`.
+        max_tosses: maximum number of coin tosses in a run, see `trajectory.every_path`.
         num_workers: n.
-        applies_to: chooses by what an algorithm declares.
-        among: the settings to choose from; None takes `settings.every()`.
+        applies_to: returns whether to include an algorithm, based on its declared
+            arguments.
+        among: the settings to choose from; None means `settings.every()`.
     """
     candidates = settings.every() if among is None else among
     # declared arguments do not depend on α
@@ -210,17 +219,17 @@ def exact(
 
 
 def first(name: str, applies_to: Callable[[Algorithm], bool] = lambda _: True) -> Case:
-    """Return the first case of `exact` on one objective."""
+    """Return the first case that `exact` yields for the objective `name`."""
     return next(exact((name,), applies_to=applies_to))
 
 
 def first_with_distances(name: str) -> Case:
-    """Return the first case of `exact` on one objective in which some view is not x_t."""
+    """Return the first exact case on the objective `name` in which some view differs from x_t."""
     return next(case for case in exact((name,)) if case.trajectory.distances_sq.any())
 
 
 def of_runs(setting: str, algorithm: Algorithm, runs: Mapping[str, Trajectory], step_size: float) -> Iterator[Case]:
-    """Yield the cases of one setting from its runs over all paths."""
+    """Yield one exact case for each entry of `runs`, which maps names of objectives to the setting's trajectories."""
     objectives = two_samples.objectives()
     for name, run in runs.items():
         text = f"{setting} on {name}, all {run.num_runs} paths"
@@ -254,15 +263,17 @@ def sampled(
     is_default: bool = True,
     applies_to: Callable[[Algorithm], bool] = lambda _: True,
 ) -> Iterator[Case]:
-    """Yield cases on problems of the library, with identical workers, over seeds.
+    """Yield sampled cases, which run many seeds, on the library's problems with identical workers.
 
     Args:
         names: labels of `SAMPLED_PROBLEMS`.
         step_size: α.
         num_steps: T.
         num_seeds: S.
-        is_default: True for variants on their defaults, False for settings with parts.
-        applies_to: selects by what an algorithm declares; it is given the one built for `two_samples`.
+        is_default: True selects variants with their default arguments, False selects
+            settings with parts.
+        applies_to: returns whether to include an algorithm, based on its declared
+            arguments. It receives the algorithm built for `two_samples`.
     """
     applicable = (
         setting for setting in settings.every() if bool(setting.arguments) != is_default and applies_to(built(setting))
@@ -287,30 +298,34 @@ def sampled_problem(name: str) -> Problem:
 
 
 def has_layer_barrier(algorithm: Algorithm) -> bool:
-    """Return whether barriers wait for layers, so that the parameters must have layers."""
+    """Return whether the algorithm has a barrier that waits for layers. If so, the parameters must have layers."""
     return any(getattr(part, "over", None) == "layers" for part in declared(algorithm).values())
 
 
 def has_layers(algorithm: Algorithm) -> bool:
-    """Return whether layers of the parameters are treated differently: by barriers, or by delays of their own."""
+    """Return whether the algorithm treats layers differently, through a barrier over layers or per-layer delays."""
     return has_layer_barrier(algorithm) or view_gaps.LATE_LEAVES in view_gaps.find_reasons(algorithm)
 
 
 def num_layers(algorithm: Algorithm) -> int:
-    """Return the number of layers: 2 if they are treated differently, otherwise one for each separately sent part."""
+    """Return the number of layers to split the parameters into.
+
+    An algorithm that sends several fragments separately gets one layer per fragment.
+    Otherwise the result is 2 if layers are treated differently, and 1 if not.
+    """
     num_fragments: int = declared(algorithm).get("num_fragments", 1)
-    if num_fragments > 1:  # `has_layers` looks at a state with fewer layers, which cannot be made then
+    if num_fragments > 1:  # `has_layers` would build a state with too few layers for the fragments
         return num_fragments
     return 2 if has_layers(algorithm) else 1
 
 
 def takes_one(algorithm: Algorithm) -> bool:
-    """Return whether each step applies one gradient and no correction; known from shapes, before any run."""
+    """Return whether each step applies one gradient and no correction. This needs only shapes, not a run."""
     return trajectories.num_active(algorithm) == 1 and view_gaps.CORRECTED not in view_gaps.find_reasons(algorithm)
 
 
 def takes_all(algorithm: Algorithm) -> bool:
-    """Return whether each step has one gradient per worker; known from shapes, before any run."""
+    """Return whether each step has one gradient per worker. This needs only shapes, not a run."""
     return trajectories.num_active(algorithm) == algorithm.num_workers
 
 
@@ -322,21 +337,23 @@ def dropping(
     step_size: float = STEP_SIZE,
     max_tosses: int = MAX_TOSSES,
 ) -> Iterator[Case]:
-    """Yield cases of `planted.dropping_sgd` over all paths: in every other step half of the gradients never arrive.
+    """Yield exact cases of `planted.dropping_sgd`, which loses half of the gradients in every other step.
 
     Args:
-        names: objectives of `two_samples`.
-        divisor: "workers", or "present" as a bug.
-        is_adaptive: whether losses depend on the samples, as a bug.
+        names: names of objectives in `two_samples`.
+        divisor: "workers" divides by n; "present" divides by the number of gradients
+            that arrive, which is a bug.
+        is_adaptive: True lets the samples decide which gradients are lost, which is a
+            bug.
         step_size: α.
-        max_tosses: coins of a run.
+        max_tosses: maximum number of coin tosses in a run.
     """
     algorithm, runs = _dropping_runs(divisor, is_adaptive, step_size, max_tosses)
     yield from of_runs("half lost in odd steps", algorithm, {name: runs[name] for name in names}, step_size)
 
 
 def replicated(build: Callable[..., Problem], *, num_workers: int) -> Problem:
-    """Build a problem in which all workers have the data of a single one: ζ = 0, and f and its constants do not change.
+    """Build a problem in which all workers share one worker's data, so ζ = 0 and f and its constants are unchanged.
 
     Args:
         build: `build(num_workers=...) -> Problem`.
@@ -354,8 +371,9 @@ def with_bug(plant: Callable[[Algorithm], Algorithm], applies_to: Callable[[Algo
 
     Args:
         plant: returns the algorithm with the bug.
-        applies_to: selects by what an algorithm declares.
-        objective: of `two_samples`.
+        applies_to: returns whether the statement applies to an algorithm, based on its
+            declared arguments.
+        objective: name of an objective in `two_samples`.
     """
     setting = next((candidate for candidate in settings.every() if applies_to(built(candidate))), None)
     if setting is None:
@@ -372,8 +390,8 @@ def rerun(case: Case, algorithm: Algorithm, objective: str, *, max_tosses: int =
     Args:
         case: the case to repeat.
         algorithm: the algorithm to run instead.
-        objective: of `two_samples`.
-        max_tosses: coins of a run.
+        objective: name of an objective in `two_samples`.
+        max_tosses: maximum number of coin tosses in a run.
     """
     objectives = {objective: two_samples.objectives()[objective]}
     runs = trajectories.every_path(algorithm, objectives, max_tosses=max_tosses, num_layers=case.trajectory.num_layers)

@@ -1,17 +1,18 @@
-"""The evidence that each verdict on a user's claim needs. Searches only propose problems; these rules judge them.
+"""The evidence required for each verdict on a user's claim. Searches only propose problems; these rules judge them.
 
-    exceeded, violated   an excess beyond rounding: on all paths, or by a test that holds for any tails
+    exceeded, violated   left exceeds right beyond rounding: exactly over all paths, or by a test valid for any tails
     undecided            a sample exceeds the claim, but no valid test refutes it
-    exact                a checked upper limit of left / right, and a run that meets it
-    attained             a ratio near 1, and a checked upper limit of 1
+    exact                a verified upper limit on left / right, and a run that reaches this limit
+    attained             a ratio near 1, and a verified upper limit of 1
     not refuted          anything else
 
-**The test.** Let left >= 0 in every run, and let right be the same number in all. If E left <= right, then
+**The test.** Let left >= 0 in every run, and let right be the same number in all runs. If E left <= right, then
 
     W = Π over independent runs of (1 + λ (left / right - 1)),      0 < λ < 1
 
-is a nonnegative supermartingale, so it ever exceeds K with a probability of at most 1/K (Ville's inequality). A mean
-cannot be tested without such a limit on one side: a run that is too rare to be sampled can move it anywhere.
+is a nonnegative supermartingale, so the probability that it ever exceeds K is at most
+1/K (Ville's inequality). A mean cannot be tested without a one-sided bound such as
+left >= 0: a run that is too rare to be sampled could move the mean anywhere.
 
 docs/own_statement.md has the conditions for an upper limit, and docs/verdicts.md the allowance for rounding.
 """
@@ -26,17 +27,17 @@ from proofs_check.record import Check
 from proofs_check.statistics import Comparison
 
 MARGIN = 1e-6
-"""A smaller excess, relative to the sides, does not count: that is how well a function is known to be in its class."""
+"""Smallest excess that counts, relative to the sides. A function is known to be in its class only to this precision."""
 ODDS = 1e6
 """The test refutes a true claim on a problem with a probability of at most 1 / ODDS."""
 BETS = 0.5 ** np.arange(1, 11)
-"""The values of λ."""
+"""The values of λ that the test tries."""
 TIGHT = 0.99
 """The smallest ratio at which a bound can be called attained."""
 PRECISION = statistics.PRECISION
-"""The largest relative difference between a ratio that is exact and its upper limit."""
+"""Largest relative difference between a ratio and its upper limit for the verdict "exact"."""
 LIMIT = 1 + 1e-5
-"""The largest upper limit that counts as 1; no solver is exact."""
+"""Largest upper limit that still counts as 1, to allow for solver error."""
 
 
 def compared(
@@ -49,10 +50,11 @@ def compared(
     counts: Any = True,
     axes: Sequence[str] = ("t", "i", "j"),
 ) -> Comparison:
-    """Judge a user's claim, whose tails are unknown, by `statistics.compare`; it describes the other arguments.
+    """Judge a user's claim, whose sides may have heavy tails. See `statistics.compare` for the other arguments.
 
-    `is_one_sided` says that left >= 0 in every possible run and that right is not random, so that the test applies.
-    Sampled runs must not have chosen the problem.
+    Set `is_one_sided` if left >= 0 in every possible run and right is not random; the
+    martingale test then applies. Sampled runs must not have been used to choose the
+    problem.
     """
     return statistics.compare(
         left,
@@ -68,18 +70,19 @@ def compared(
 
 
 def _martingale_test_rejects(left: np.ndarray, limits: np.ndarray) -> np.ndarray:
-    """Return where W of the module's test refutes E left <= limit: float[S, places], float[places] -> bool[places]."""
+    """Return where the martingale W refutes E left <= limit: float[S, places], float[places] -> bool[places]."""
     gains = left / limits - 1
     wealth = np.max([np.log1p(bet * gains).sum(axis=0) for bet in BETS], axis=0)
-    # a mean of numbers >= 0 is above a limit <= 0 as soon as one of them is
+    # the mean of nonnegative numbers exceeds a limit <= 0 as soon as one of the numbers does
     rejects: np.ndarray = (limits <= 0) | (wealth > np.log(ODDS * len(BETS) * len(limits)))
     return rejects
 
 
 def is_exact(ratio: float | None, limit: float | None) -> bool:
-    """Return whether the ratio of a run is the largest of all, to three digits, given a checked upper limit or None.
+    """Return whether a run's ratio is the worst case: it matches the verified upper limit to three digits.
 
-    Both must also agree on whether the claim is true.
+    The ratio and the limit must also agree on whether the claim is true. The result is
+    False if either is None.
     """
     if ratio is None or limit is None or (limit > LIMIT and ratio <= 1 + 2 * MARGIN):
         return False
@@ -91,7 +94,8 @@ def verdict(check: Check | None, limit: float | None) -> str:
 
     Args:
         check: the record of a new run on the worst problem that was found; None if there is none.
-        limit: a checked upper limit of left / right for all problems; None if there is none.
+        limit: a verified upper limit on left / right over all problems; None if there
+            is none.
     """
     if check is None:
         return "skipped"

@@ -1,8 +1,10 @@
-"""Families of functions with known constants, on which statements are checked and attacked.
+"""Families of functions with known constants, used to check statements and to search for counterexamples.
 
-A `Member` is one problem: f = (1/n) Σ_i f_i with a minimum of 0, gradients ∇f_i(x) ± b whose sign is tossed for each
-worker and step, and a starting point. A `Family` says how its functions are evaluated. Members are trees of arrays, so
-that a program is compiled once for a family, and a search can differentiate with respect to them.
+A `Member` is one problem. It consists of an objective f = (1/n) Σ_i f_i with minimum 0,
+a starting point, and stochastic gradients ∇f_i(x) ± b with a random sign for each
+worker and step. A `Family` defines how its functions are evaluated. Members are pytrees
+of arrays, so a program is compiled once per family, and a search can differentiate with
+respect to a member.
 """
 
 import functools
@@ -20,13 +22,15 @@ from proofs_check.trajectory import UnknownError, flat
 
 
 class Member(NamedTuple):
-    """A problem of a family."""
+    """One problem from a family."""
 
     function: PyTree
-    """The first argument of `Family.evaluate`."""
+    """The parameters of the function, passed as the first argument of `Family.evaluate`."""
     noise: Array
-    """float[d], gradient units: b, with ‖b‖² = σ². Or float[1 + d, d]: b and W^T of a noise that
-    depends on x, see `noises`."""
+    """float[d], gradient units. The noise vector b, with ‖b‖² = σ².
+
+    If the noise depends on x, this is float[1 + d, d]: b stacked on W^T, see `noises`.
+    """
     start: Array
     """float[d], parameter units. x_0."""
     optimum: Array
@@ -37,14 +41,17 @@ class Family(NamedTuple):
     """A family of functions."""
 
     name: str
-    """In the plural, such as "ridge functions"."""
+    """Display name in the plural, such as "ridge functions"."""
     evaluate: Callable[[PyTree, Array, Array], tuple[Array, Array]] | None
-    """`evaluate(function, worker, x) -> (f_i(x) - f*, ∇f_i(x))` for int[] and float[d]; worker -1 is the mean f. None
-    for `GRADIENTS`, which are not functions."""
+    """`evaluate(function, worker, x) -> (f_i(x) - f*, ∇f_i(x))`, with `worker` int[] and x float[d].
+
+    Worker -1 stands for the mean f. The field is None for `GRADIENTS`, whose members
+    are not functions.
+    """
 
     @property
     def noun(self) -> str:
-        """The name of one of them."""
+        """The word for one member of the family."""
         return "function" if self.evaluate is not None else "gradients"
 
 
@@ -62,12 +69,12 @@ def of_workers(family: Family, member: Member, points: Array, workers: Array) ->
 
 @functools.cache
 def oracle(family: Family) -> Oracle:
-    """Return the stacked oracle of a family's problems, for `data` = (member, what `inputs` has for the step)."""
+    """Return the stacked oracle for a family's problems. Its `data` is (member, this step's row of `inputs`)."""
     return partial(_noisy, family=family)
 
 
 def inputs(family: Family, member: Member, signs: Array) -> Array:
-    """Return what the oracle reads in each step: signs float[T, n], or the gradients themselves float[T, n, d]."""
+    """Return the oracle's inputs for all steps: the signs, float[T, n], or the gradients themselves, float[T, n, d]."""
     return signs if family.evaluate is not None else member.function
 
 
@@ -95,7 +102,7 @@ def _noisy(
 
 
 def stacked_rows(tree: PyTree) -> tuple[Array, Callable[[Array], PyTree]]:
-    """Return [N, d] for a tree with leaves [N, ...], and the function that turns such rows into a tree again."""
+    """Flatten a tree with leaves [N, ...] to rows [N, d]. Return the rows and a function that unflattens them."""
     leaves, treedef = jax.tree.flatten(tree)
     ends = np.cumsum([leaf[0].size for leaf in leaves])[:-1]
 
@@ -107,4 +114,4 @@ def stacked_rows(tree: PyTree) -> tuple[Array, Callable[[Array], PyTree]]:
 
 
 GRADIENTS = Family("given gradients", None)
-"""Any gradients of limited size, for statements that assume nothing else. `Member.function` is float[T, n, d]."""
+"""Arbitrary bounded gradients, for statements that assume nothing else. `Member.function` is float[T, n, d]."""

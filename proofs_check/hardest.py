@@ -1,4 +1,4 @@
-"""The hardest instances of declared bounds, as cases for statements. `worst_cases.bounds` finds and stores them."""
+"""Worst-case instances of the declared bounds, as cases for statements. `worst_cases.bounds` finds and stores them."""
 
 import functools
 import json
@@ -19,7 +19,7 @@ from proofs_check.kinds import KINDS
 from proofs_check.settings import Parts, Setting
 
 FOUND = Path(__file__).parent / "worst_cases" / "bounds" / "found"
-"""Folder with the instances of this package."""
+"""Folder of the instances that ship with this package."""
 
 
 def shrinking(lost: float) -> Compressor:
@@ -44,8 +44,12 @@ PARTS: Parts = {
     "delays, shrunk messages with memory": {"delays": delays.constant(1), "fifo": True, **_SHRUNK},
     "oldest reads, shrunk messages with memory": {"reads": reads.oldest(3), **_SHRUNK},
 }
-"""`settings.PARTS` and two kinds of worst cases: compressors that lose all they may of every message, and a delay of
-one step with stand-ins, so that only the noise of one step is missing."""
+"""`settings.PARTS`, plus two kinds of worst case.
+
+The first is a compressor that loses as much of every message as it is allowed to. The
+second is a delay of one step with substitution, so that a view is missing only the
+noise of one step.
+"""
 
 
 def tried() -> list[Setting]:
@@ -54,13 +58,13 @@ def tried() -> list[Setting]:
 
 
 def setting_of(name: str) -> Setting:
-    """Return the one of `tried()` with this name. Raises `ValueError` if there is none."""
+    """Return the setting in `tried()` with this name. Raises `ValueError` if there is none."""
     by_name = {setting.name: setting for setting in tried()}
     return by_name[arguments.one_of("setting", name, list(by_name))]
 
 
 def build(kind: str, setting: str, step_size: float, oracle: Oracle | None = None) -> Algorithm:
-    """Build the algorithm of a setting for instances of this kind, or with another oracle."""
+    """Build the algorithm of a setting for instances of this kind. `oracle` overrides the kind's oracle."""
     spec = KINDS[arguments.one_of("kind", kind, KINDS)]
     return settings.build(setting_of(setting), oracle or spec.oracle, spec.num_workers, step_size)
 

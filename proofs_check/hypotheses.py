@@ -19,8 +19,10 @@ def is_oblivious(trajectory: Trajectory) -> Hypothesis:
 def is_unbiased(trajectory: Trajectory) -> Hypothesis:
     """Check E[G_t^i | past before t] = ∇f(v_t^i) exactly: the mean noise is zero after every possible past.
 
-    If the runs are only a sample, average the noise of each slot over the steps of a run and check that its mean is
-    within statistical error. Noises of different steps are uncorrelated, so this average is the most sensitive test.
+    If the runs are only a sample, average the noise of each gradient slot over the
+    steps of a run. Then check that the mean over runs is zero up to statistical error.
+    The noise of different steps is uncorrelated, so this average is the most sensitive
+    test.
     """
     noises = trajectory.noises * is_used(trajectory)
     name = "unbiased gradients"
@@ -36,7 +38,7 @@ def is_unbiased(trajectory: Trajectory) -> Hypothesis:
 
 
 def given_past(values: np.ndarray) -> np.ndarray:
-    """Return E[values | all coins before t] for runs over all paths: [S, T, ...] -> the same shape."""
+    """Return E[values | all coin tosses before t] for runs that cover all paths: [S, T, ...] -> the same shape."""
     num_runs, num_steps = values.shape[:2]
     outcomes_per_step = round(num_runs ** (1 / num_steps))
     means = np.empty_like(values)
@@ -47,12 +49,12 @@ def given_past(values: np.ndarray) -> np.ndarray:
 
 
 def is_used(trajectory: Trajectory) -> np.ndarray:
-    """Return which slots a worker used, bool[S, T, k, 1]; gradients and updates of the others are meaningless."""
+    """Return which gradient slots a worker used, bool[S, T, k, 1]. Values in unused slots are meaningless."""
     return (trajectory.workers >= 0)[..., None]
 
 
 def is_plain(trajectory: Trajectory, step_size: float) -> Hypothesis:
-    """Check that every gradient becomes the update -α G: plain SGD, no permanent losses, and nothing else moves x."""
+    """Check that every gradient becomes the update -α G: plain SGD, nothing lost for good, and nothing else moves x."""
     residual = max_norm((trajectory.updates + step_size * trajectory.grads) * is_used(trajectory))
     limit = statistics.ROUNDING * max(step_size * max_norm(trajectory.grads), trajectory.scale)
     shift = max_norm(trajectory.shifts)
@@ -79,7 +81,7 @@ def is_single(trajectory: Trajectory) -> Hypothesis:
 
 
 def is_parallel(trajectory: Trajectory, num_workers: int, *, least: float) -> Hypothesis:
-    """Check for one gradient per worker, of which at least `least` · n enter x, always with weight 1/n."""
+    """Check that each worker computes one gradient per step, and that at least `least` · n enter x, with weight 1/n."""
     is_valid_weight = np.isclose(trajectory.weights * num_workers, 1, rtol=1e-6) | (trajectory.weights == 0)
     counts = (trajectory.weights != 0).sum(axis=-1)
     all_active = trajectory.num_active == num_workers and trajectory.is_each_once
@@ -107,12 +109,12 @@ def is_convex(constants: Constants) -> Hypothesis:
 
 
 def is_below(step_size: float, cap: float | None, formula: str) -> Hypothesis:
-    """Check that α is at most the cap of the theorem; None if the cap is unknown."""
+    """Check that α is at most the theorem's step-size limit `cap`. The check fails if `cap` is None (unknown)."""
     holds = cap is not None and step_size <= cap * (1 + 1e-12)
     return Hypothesis(f"α <= {formula}", holds, f"α = {step_size:g}, cap {cap}")
 
 
 def is_prescribed(step_size: float, prescribed: float | None, formula: str) -> Hypothesis:
-    """Check that α is the step size that the theorem prescribes for its horizon; None if that is unknown."""
+    """Check that α is the step size that the theorem prescribes for its horizon. Fails if `prescribed` is None."""
     holds = prescribed is not None and math.isclose(step_size, prescribed, rel_tol=1e-12)  # it is infinite for c = 0
     return Hypothesis(f"α = {formula}", holds, f"α = {step_size:g}, prescribed {prescribed}")

@@ -1,4 +1,4 @@
-"""Kinds of instances: "gradients" for bounds that depend on M, and two kinds of noise for bounds that depend on σ.
+"""Kinds of worst-case instances: "gradients" for bounds that depend on M, and two with noise for bounds in σ.
 
 gradients       f_t^i(x) = ⟨G_t^i, x⟩ for any G_t^i of norm at most M = 1. Every bound that depends on M alone applies.
 noise of two    f(x) = Σ_j h_j x_j² / 2 with |h_j| <= L = 1, and gradients ∇f ± b with ‖b‖ = σ = 1, over all paths of
@@ -36,11 +36,11 @@ Variables = Mapping[str, Any]
 
 
 QUADRATICS = Family("diagonal quadratics", lambda curvature, _, x: (curvature @ x**2 / 2, curvature * x))
-"""The functions of the kinds with noise. `Member.function` is h, float[d]; f need not have a minimum."""
+"""The objectives of the two kinds with noise. `Member.function` is h, float[d]; f need not have a minimum."""
 
 
 class Kind(NamedTuple):
-    """A kind of instances; one of `KINDS`."""
+    """A search space of instances; one of `KINDS`."""
 
     family: Family
     num_workers: int
@@ -48,7 +48,7 @@ class Kind(NamedTuple):
     constants: Constants
     """Constants of the problem, from which the variant computes the bound that instances should attain."""
     stated: Constants
-    """Constants that statements receive. If M is missing, they use that of the run."""
+    """Constants that statements receive. If M is missing, statements use the second moment of the run."""
     starts: Callable[[int, np.random.Generator], Variables]
     """`starts(number, generator)` returns the initial candidates, arrays [number, ...]."""
     allowed: Callable[[Variables], Variables]
@@ -72,7 +72,7 @@ class Kind(NamedTuple):
         return {"curvature": member.function, "offset": member.noise}
 
     def roll(self, algorithm: Algorithm, variables: Variables, seed: Array) -> Seen:
-        """Return the runs for all signs of the noise, with the keys of one seed: leaves [S, T, ...]; differentiable."""
+        """Run all sign sequences of the noise with the keys of one seed. Leaves are [S, T, ...] and differentiable."""
         member = self.member(variables)
         n = self.num_workers
         if self.family is GRADIENTS:
@@ -106,7 +106,7 @@ def start(algorithm: Algorithm) -> PyTree:
 
 
 def lay_out(kind: Kind, algorithm: Algorithm, variables: Variables, seed: int) -> Trajectory:
-    """Run an instance and return its trajectory, for statements. f(x_t) and ∇f(x_t) are unknown, and NaN."""
+    """Run an instance and return its `Trajectory` for statements. f(x_t) and ∇f(x_t) are unknown and set to NaN."""
     with float64_on_cpu():
         projected = kind.allowed(jax.tree.map(jnp.asarray, variables))
         seen = jax.device_get(_roll(kind, algorithm, projected, jnp.asarray(seed)))
@@ -127,7 +127,7 @@ def uneven_sequences() -> list[np.ndarray]:
 
 
 def _start_gradients(number: int, generator: np.random.Generator) -> Variables:
-    """Return starts of three types in turn: equal gradients (1, 1, ...), equal unit vectors, and random gradients."""
+    """Return initial candidates that cycle through equal gradients (1, 1, ...), equal unit vectors, and random ones."""
     gradients = generator.standard_normal((number, NUM_STEPS, NUM_WORKERS, NUM_COORDINATES))
     gradients[::3] = 1.0
     gradients[1::3] = np.eye(NUM_COORDINATES)[0]
@@ -141,7 +141,7 @@ def _clip_norms(variables: Variables) -> Variables:
 
 
 def _start_noise(number: int, generator: np.random.Generator) -> Variables:
-    """Return starts with curvatures 1, -1 or random in between, and noise in random directions."""
+    """Return initial candidates with curvatures of 1, -1 or random in between, and noise in random directions."""
     curvature = generator.uniform(-1, 1, (number, NUM_COORDINATES))
     curvature[::3] = 1.0
     curvature[1::3] = -1.0

@@ -1,4 +1,4 @@
-"""List the statements, with a sentence for each, and search them for words."""
+"""List the statements with their one-sentence summaries, and search them by keyword."""
 
 import re
 from collections.abc import Iterable, Mapping
@@ -25,21 +25,22 @@ def name(id: str) -> str:
 
 
 def named(id: str) -> str:
-    """Return an id with the name of its statement, as in "EC:I1 (global step)"; any other id as it is."""
+    """Return an id followed by its statement's name, as in "EC:I1 (global step)". An unregistered id is unchanged."""
     return f"{id} ({name(id)})" if name(id) else id
 
 
 def marks(module: ModuleType) -> list[str]:
-    """Return how the sources of a statement are known, in their order, and "ours" if a result was worked out here."""
+    """Return the marks of a statement's sources, such as "read", in order; add "ours" if a result is derived here."""
     source = " ".join((module.__doc__ or "").partition("\nSource\n")[2].split())
     ours = ["ours"] if re.search(r"\babove\b", source) else []
     return [*dict.fromkeys(MARK.findall(source)), *ours]
 
 
 def form(id: str, name: str) -> str:
-    """Return the name of a form as it is shown: if it names a paper that was not read, it says so.
+    """Return the display name of a form. If it refers to a paper that was not read, the display name says so.
 
-    Forms whose names have the word `OWN_CONSTANTS` of their statement say "paper" only in records, whose values stay.
+    If `name` contains the statement's `OWN_CONSTANTS` word, "paper" is displayed as
+    "our constants". The name that is stored in records does not change.
     """
     name = terms.display_text(name) if ":" in id else name  # the id of a user's statement is the name of its file
     module = proofs_check.statements().get(id) if "paper" in name else None
@@ -50,9 +51,10 @@ def form(id: str, name: str) -> str:
 
 
 def about(words: Iterable[str] = ()) -> dict[str, ModuleType]:
-    """Return {id: module} of the statements whose family or text has all `words`, in upper or lower case.
+    """Return {id: module} for the statements whose family, name or text contains all `words`, ignoring case.
 
-    If all words are ids, return these statements alone. Raises `ValueError` if there are none.
+    If all words are ids, return exactly those statements. Raises `ValueError` if
+    nothing matches.
     """
     words = [word.casefold() for word in words]
     by_id = {id: module for id, module in proofs_check.statements().items() if id.casefold() in words}
@@ -70,7 +72,7 @@ def about(words: Iterable[str] = ()) -> dict[str, ModuleType]:
 
 
 def _searchable_text(family: str, module: ModuleType) -> str:
-    """Return the family as in Python and as in headings, the name, and the text on one line, all in lower case."""
+    """Return one lower-case line: the family with and without underscores, the statement's name, and its docstring."""
     return " ".join([family, family.replace("_", " "), module.NAME, *(module.__doc__ or "").split()]).casefold()
 
 

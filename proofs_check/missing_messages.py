@@ -1,8 +1,9 @@
 """Compute which messages are missing from which view, from the recorded schedule alone.
 
-A message (s, j) is what worker j generated in step s. The rules of crashes, drops, delays and barriers are applied
-message by message. The state of the algorithm, which keeps sums and counts, is not used. If a schedule depends on the
-messages, it is drawn again from the recorded updates of each run.
+Message (s, j) is the update that worker j generated in step s. The rules for crashes,
+drops, delays and barriers are applied message by message. The algorithm's state, which
+keeps only sums and counts, is not used. If a schedule depends on the messages, it is
+redrawn from the recorded updates of each run.
 """
 
 import functools
@@ -37,7 +38,7 @@ def has_delays(algorithm: Algorithm) -> bool:
 
 
 def latest_arrive(case: Case) -> bool:
-    """Return whether the run is so long that a delay of one step more than the longest would be detected."""
+    """Return whether the run is long enough to detect a delay one step longer than the declared maximum."""
     return case.trajectory.num_steps > int(case.arguments["max_delay"]) + 1
 
 
@@ -55,7 +56,7 @@ def has_barrier(algorithm: Algorithm) -> bool:
 
 
 def are_known(algorithm: Algorithm) -> bool:
-    """Return whether views are missing whole messages that the schedule determines."""
+    """Return whether views can be missing whole messages, and the schedule determines which ones."""
     return any(applies(algorithm) for applies in (can_crash, can_drop, has_delays, has_barrier))
 
 
@@ -146,7 +147,7 @@ def delivered(case: Case) -> np.ndarray:
 
 
 def _replay_schedule(case: Case, record: Callable[..., np.ndarray], part: str) -> np.ndarray:
-    """Return the draws of a declared part, whose schedule does not depend on the samples."""
+    """Replay the random draws of a declared part. Its schedule must not depend on the samples."""
     run = case.trajectory
     model = case.arguments[part]
     return _replay_schedule_cached(record, model, run.is_exact, run.num_steps, case.algorithm.num_workers)
@@ -156,18 +157,19 @@ def _replay_schedule(case: Case, record: Callable[..., np.ndarray], part: str) -
 def _replay_schedule_cached(
     record: Callable[..., np.ndarray], model: Any, is_exact: bool, num_steps: int, n: int
 ) -> np.ndarray:
-    """Return draws that are shared by all statements because they are slow to compile."""
+    """Replay the draws once and share them among all statements, because they are slow to compile."""
     return record(model, trajectory.run_key(is_exact=is_exact), num_steps=num_steps, num_workers=n)
 
 
 def drawn_again(case: Case, draw: Callable[..., jax.Array], seen: PyTree, *, is_adaptive: bool = True) -> np.ndarray:
-    """Draw a schedule again: `draw(key, t, seen[s, t])` for all runs s and steps t, [S or 1, T, ...].
+    """Redraw a schedule: return `draw(key, t, seen[s, t])` for all runs s and steps t, [S or 1, T, ...].
 
     Args:
         case: the runs.
-        draw: function of the part that determines the schedule.
-        seen: [S, T, ...]. What the part sees of each step.
-        is_adaptive: whether the result depends on `seen`; otherwise the first run stands for all.
+        draw: the part's function that draws the schedule of one step.
+        seen: [S, T, ...]. The input that the part receives in each step.
+        is_adaptive: True if the result depends on `seen`. If False, only the first run
+            is drawn, and it represents all runs.
     """
     run = case.trajectory
     with float64_on_cpu():
@@ -190,7 +192,7 @@ def schedule_keys(key: jax.Array, num_steps: int) -> jax.Array:
 
 
 def within_budget(is_lost: np.ndarray, budget: int | None) -> np.ndarray:
-    """Keep the losses in bool[T, n receiver, n sender] that fit in each receiver's budget, in order of time."""
+    """Keep the message losses, bool[T, n receiver, n sender], that fit in each receiver's budget, earliest first."""
     losses = np.zeros_like(is_lost)
     for s, i, j in np.argwhere(is_lost):
         losses[s, i, j] = budget is None or losses[:, i].sum() < budget
@@ -198,12 +200,15 @@ def within_budget(is_lost: np.ndarray, budget: int | None) -> np.ndarray:
 
 
 def after_delays(drawn: np.ndarray, is_lost: np.ndarray, *, fifo: bool) -> np.ndarray:
-    """Return the missing messages if that of step s arrives at s + 1 + delay, or later to keep the order, or never.
+    """Return the mask of missing messages under delays, bool[T, n, T, n].
+
+    The message of step s arrives in step s + 1 + delay. It arrives later if it has to
+    wait for earlier messages, and never if it is lost.
 
     Args:
-        drawn: int[T, n receiver, n sender], steps.
-        is_lost: bool[T, n, n].
-        fifo: a message waits for those sent before it.
+        drawn: int[T, n receiver, n sender]. The delays, in steps.
+        is_lost: bool[T, n, n]. True for messages that never arrive.
+        fifo: True if a message waits for the messages sent before it.
     """
     num_steps, n, _ = drawn.shape
     missing = np.zeros((num_steps, n, num_steps, n), bool)
@@ -223,7 +228,10 @@ def after_delays(drawn: np.ndarray, is_lost: np.ndarray, *, fifo: bool) -> np.nd
 
 
 def after_barriers(received: np.ndarray) -> np.ndarray:
-    """Return the missing messages if a view only misses what had not arrived in the previous round, bool[T, n, n]."""
+    """Return the mask of missing messages under barriers, given `received`, bool[T, n, n].
+
+    A view is missing only the messages that had not arrived in the previous round.
+    """
     num_steps, n, _ = received.shape
     missing = np.zeros((num_steps, n, num_steps, n), bool)
     for t in range(1, num_steps):
@@ -232,7 +240,10 @@ def after_barriers(received: np.ndarray) -> np.ndarray:
 
 
 def after_crashes(hears: np.ndarray, *, is_substituted: bool) -> np.ndarray:
-    """Return the missing messages for `crashes.record`'s bool[T, n receiver, n sender]; a dead worker misses none.
+    """Return the mask of missing messages under crashes.
+
+    `hears` is the result of `crashes.record`, bool[T, n receiver, n sender]. No
+    message counts as missing for a dead worker.
 
     Without substitution, a message that no survivor has received counts as never generated.
     """
@@ -252,7 +263,11 @@ def after_crashes(hears: np.ndarray, *, is_substituted: bool) -> np.ndarray:
 
 
 def after_drops(delivered: np.ndarray, bound: Mapping[str, Any]) -> np.ndarray:
-    """Return the missing messages for `drops.record`'s bool[T, n receiver, n sender] and the declared arguments."""
+    """Return the mask of missing messages under drops.
+
+    `delivered` is the result of `drops.record`, bool[T, n receiver, n sender]. `bound`
+    holds the algorithm's declared arguments.
+    """
     num_steps, n, _ = delivered.shape
     missing = np.zeros((n, num_steps, n), bool)
     by_step = []

@@ -1,12 +1,13 @@
-"""Mixing matrices of each step of a run, from the arguments of the algorithm and the key of its schedule.
+"""Reconstruct the mixing matrix of each step of a run from the algorithm's arguments and its schedule key.
 
-The rows are the parameters of the workers, followed by those of an anchor or of auxiliary rows. W_t is the matrix that
-the arguments promise in steps with mixing, and I in all other steps:
+The rows of X_t are the workers' parameters, followed by an anchor or auxiliary rows if
+there are any. In steps with mixing, W_t is the matrix that the arguments specify. In
+all other steps it is I:
 
     X_{t+1} = W_t X_t - α L_t [G_t; 0],    L_t = W_t if updates are mixed too, I if mixing comes first.
 
-Nothing depends on the name of a variant. The state of the algorithm is not used, since results are compared with it.
-Claims can read `rows` and the values in `NAMES`.
+Nothing depends on the name of a variant. The algorithm's state is not used, because the
+results are compared with that state. Claims can read `rows` and the values in `NAMES`.
 """
 
 import functools
@@ -31,13 +32,13 @@ from proofs_check.trajectory import Trajectory, max_norm
 
 
 class Mixed(NamedTuple):
-    """The mixing of an algorithm's rows."""
+    """Description of how an algorithm mixes its rows."""
 
     mixing: mixings.Mixing
     period: int
     """H: W_t is drawn in steps where t + 1 is a multiple of H."""
     num_auxiliary: int
-    """v: rows without gradients."""
+    """v: the number of rows that do not receive gradients."""
     combines_first: bool
     """True if updates are added after the mixing."""
 
@@ -48,7 +49,7 @@ class Mixed(NamedTuple):
 
 
 def of(algorithm: Algorithm) -> Mixed | None:
-    """Return the mixing that an algorithm's bound arguments declare, or None if such matrices do not mix its rows."""
+    """Return the mixing that an algorithm's bound arguments declare, or None if it does not fit this module's model."""
     declared = cases.declared(algorithm)
     n = algorithm.num_workers
     period = declared.get("period")
@@ -60,7 +61,7 @@ def of(algorithm: Algorithm) -> Mixed | None:
         or declared.get("warmup_steps")
         or declared.get("group_size", 1) > 1
     ):
-        return None  # rows are also mixed in other steps than H, 2 H, ...
+        return None  # rows are also mixed in steps other than H, 2 H, ...
 
     combines_first = bool(declared.get("combine_first"))
     if "mixing" in declared:
@@ -85,14 +86,15 @@ def known(algorithm: Algorithm) -> Mixed:
 
 
 def where(condition: Callable[[Mixed], bool] = lambda _: True) -> Callable[[Algorithm], bool]:
-    """Return a function that tells whether an algorithm declares a mixing, and one that meets the condition."""
+    """Return a predicate that accepts an algorithm if it declares a mixing that satisfies `condition`."""
     return lambda algorithm: (declared := of(algorithm)) is not None and condition(declared)
 
 
 def sample_size(algorithm: Algorithm) -> int | None:
     """Return the sample size c if sampled workers are replaced by their mean and the others do not change, else None.
 
-    If participants take the server's parameters when they join, this is not a mixing of rows.
+    The result is also None if participants take the server's parameters when they join,
+    because that is not a mixing of rows.
     """
     declared = cases.declared(algorithm)
     return None if "opt_states_at_joining" in declared else declared.get("num_sampled")
@@ -117,7 +119,7 @@ def _draw_matrices(algorithm: Algorithm, *, is_exact: bool, num_steps: int) -> n
 
 
 def of_updates(case: Case) -> np.ndarray:
-    """Return L_t, float64[T, r, r]."""
+    """Return L_t, the matrix that is applied to the updates, float64[T, r, r]."""
     mixing = matrices(case)
     return np.broadcast_to(np.eye(mixing.shape[1]), mixing.shape) if known(case.algorithm).combines_first else mixing
 
@@ -136,7 +138,10 @@ NAMES: Mapping[str, Callable[[Case], Any]] = {
     "contraction": lambda case: known(case.algorithm).mixing.contraction,
     "block": lambda case: known(case.algorithm).mixing.block,
 }
-"""Values of a case: W_t and L_t, [T, r, r], the number r of rows, and p of b mixings, see `mixings`."""
+"""Values that claims can read: W_t and L_t, [T, r, r], the number of rows r, and the constants p and b.
+
+p is the contraction over a block of b mixings, see `mixings`.
+"""
 
 claims.NAMES.update(NAMES)
 claims.OF_RUNS["rows"] = lambda case: rows(case.trajectory)
@@ -160,13 +165,14 @@ def is_doubly_stochastic(case: Case) -> Hypothesis:
 
 
 def without_grads(algorithm: Algorithm, start: np.ndarray, keys: Array, *, first: int = 0) -> np.ndarray:
-    """Return the rows of runs with zero gradients, which only mixing moves: float64[S, T + 1, r, d].
+    """Run with zero gradients, so that only mixing moves the rows. Return the rows, float64[S, T + 1, r, d].
 
     Args:
-        algorithm: has `local_params`, and an anchor or auxiliary rows if `start` has more rows than workers.
+        algorithm: its state must have `local_params`, and an anchor or auxiliary rows
+            if `start` has more rows than there are workers.
         start: float[r, d]. X_0.
-        keys: key[S, T, 2], the pair of each step.
-        first: the number of the first step.
+        keys: key[S, T, 2]. The schedule key and the sample key of each step.
+        first: the index of the first step.
     """
     n = algorithm.num_workers
     worker_rows = start[:n]

@@ -1,7 +1,7 @@
 """Planted bugs: each function returns the given algorithm with one mistake.
 
-A check that no bug can trip proves nothing, and bounds have slack. So each statement names the bugs that it must
-detect.
+A check that no bug can fail proves nothing, and bounds have slack that can hide a bug.
+So each statement lists the bugs that it must detect.
 """
 
 import functools
@@ -18,7 +18,7 @@ from elastic_jax.base import Algorithm, Info, Oracle, Params, PyTree
 
 
 class Taken:
-    """One step of an algorithm, as given to a bug."""
+    """One step of an algorithm. A function decorated with `bug` receives it, and can change or repeat the step."""
 
     def __init__(self, key: Array, state: Any, data: PyTree, step: Callable[..., Any], bound: dict[str, Any]) -> None:
         """`step` is the correct step function, and `bound` holds its bound arguments."""
@@ -51,7 +51,7 @@ class Taken:
         return self.new_state._replace(**fields)
 
     def misreading(self, field: str, value: Any) -> tuple[Any, Info]:
-        """Repeat the step with a wrong value in a field of the state; the field itself ends up correct."""
+        """Repeat the step with a wrong `value` in one state field, and then give that field its correct new value."""
         new_state, info = self.again(self.state._replace(**{field: value}))
         return new_state._replace(**{field: getattr(self.new_state, field)}), info
 
@@ -74,7 +74,7 @@ def bug(change: Callable[Concatenate[Taken, P], Any]) -> Callable[Concatenate[Al
             # a state is a named tuple, so only the exact type tells it from a pair (state, info)
             return changed if type(changed) is tuple else (changed, step.info)
 
-        # bound again, so that they stay declared; if the oracle is replaced, the correct step uses the replacement too
+        # rebind the keywords so that they stay declared; if the oracle is replaced, the correct step uses it too
         keywords = algorithm.step.keywords  # type: ignore[attr-defined]
         return algorithm._replace(step=partial(wrong_step, **keywords))
 
@@ -83,7 +83,7 @@ def bug(change: Callable[Concatenate[Taken, P], Any]) -> Callable[Concatenate[Al
 
 @bug
 def older_views(step: Taken) -> tuple[Any, Info]:
-    """Report views as one step fresher than they are: a delay of τ + 1 where τ is declared."""
+    """Report views as one step fresher than they are, so that the delay is τ + 1 where τ is declared."""
     return step.new_state, step.info._replace(staleness=jnp.maximum(step.info.staleness - 1, 0))
 
 
@@ -143,7 +143,7 @@ uphill = partial(scaled_grads, factor=-1.0)
 
 @bug
 def with_arguments(step: Taken, **wrong: Any) -> Any:
-    """Take every step with other arguments than are declared."""
+    """Take every step with the arguments in `wrong` instead of the declared ones."""
     return step.again(**wrong)
 
 
@@ -154,7 +154,7 @@ def scaled(step: Taken, *, field: str, factor: float) -> Any:
 
 
 flipped_memories = partial(scaled, field="memories", factor=-1.0)
-"""Store the memories of error feedback with the wrong sign."""
+"""Store the error-feedback memories with the wrong sign."""
 scaled_local_params = partial(scaled, field="local_params")
 """Multiply the workers' own parameters by `factor` after each step."""
 
@@ -170,8 +170,8 @@ def dropping_sgd(
         step_size: α.
         divisor: "workers" divides by n, which is correct; "present" averages over the gradients that arrived, while
             `Info` says 1/n.
-        is_adaptive: whether losses depend on the samples: in the first half of the workers, gradients with a positive
-            first coordinate are lost.
+        is_adaptive: True lets the samples decide which gradients are lost: the first
+            half of the workers lose every gradient whose first coordinate is positive.
     """
     return base.bind(
         (_start, _dropping_step, lambda state: state.params, lambda *_: 0.0),
@@ -226,10 +226,10 @@ def _dropping_step(
 
 
 def _bind_undeclared(function: Callable[..., Any], **keywords: Any) -> Callable[..., Any]:
-    """Bind arguments of a function of an algorithm, without declaring them."""
+    """Bind keywords to one of an algorithm's functions, and hide them from `cases.declared`."""
     return partial(_call, function=partial(function, **keywords))
 
 
 def _call(*positional: Any, function: Callable[..., Any]) -> Any:
-    """Call `function`. This hides its keywords, since an algorithm's arguments are read from bound keywords."""
+    """Call `function`. This wrapper hides its bound keywords, which would otherwise count as declared arguments."""
     return function(*positional)

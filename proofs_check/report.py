@@ -47,23 +47,26 @@ NO_ACCUSATION = "That can happen to a true claim."
 NO_PROOF = "This is not a proof: the problems that were tried do not refute the claim, but others may."
 
 KINDS = {"equality": "equality", "upper": "upper bound", "lower": "lower bound", "tight": "tight upper bound"}
-"""{kind of a record: what readers see}."""
+"""{kind of a record: display name}."""
 
 ORDER = ("violated", "undecided", "holds", "vacuous", "skipped")
-"""The verdicts of records, in the order in which readers see them."""
+"""The verdicts, in display order."""
 
 KEPT_PROGRAMS = 2
-"""Number of statements between calls of `clear_jit_caches`. Neighbours share programs, which can take 300 MB each."""
+"""Number of statements between calls of `clear_jit_caches`.
+
+Consecutive statements share compiled programs, which can take 300 MB each.
+"""
 
 
 class Problem(NamedTuple):
-    """The problem on which a record of a statement of one's own was measured."""
+    """The problem on which one record of a user's statement was measured."""
 
     setting: str
     """The setting of the record."""
     family: Family
     batch: Member
-    """Leaves [m, ...]."""
+    """A batch of m problems, with leaves [m, ...]."""
     place: int
     """The index of the problem in `batch`."""
     seed: int
@@ -77,12 +80,12 @@ class Outcome(NamedTuple):
 
     id: str
     checks: list[Check]
-    """One record per setting, each with the information whether all planted bugs were detected."""
+    """One record per setting. Each record also says whether all planted bugs were detected."""
     controls: list[Check]
-    """One record per planted bug."""
+    """The records of the planted bugs."""
     seconds: float
     problems: tuple[Problem, ...] = ()
-    """For a statement of one's own, the random problems on which it is violated."""
+    """For a user's statement, the random problems on which it is violated."""
 
 
 def prove(ids: Iterable[str] | None = None, *, is_quick: bool = False, algorithm: str | None = None) -> list[Check]:
@@ -91,9 +94,10 @@ def prove(ids: Iterable[str] | None = None, *, is_quick: bool = False, algorithm
     Args:
         ids: such as ["EC:I2", "EC:T2.1"]; all statements for None. An unknown id raises a `ValueError` that suggests
             the closest one.
-        is_quick: fewer settings, see `cases.sizes`, and no planted bugs.
-        algorithm: the only variant to test, as `algorithms.variant` takes it, e.g. "./my_sgd.py"; no bugs are planted
-            then. None tests all registered variants.
+        is_quick: test fewer settings, see `cases.sizes`, and plant no bugs.
+        algorithm: the only variant to test, in any form that `algorithms.variant`
+            accepts, such as "./my_sgd.py". No bugs are planted in that case. None tests
+            all registered variants.
     """
     selected_ids = list(proofs_check.statements()) if ids is None else [proofs_check.statement(id).ID for id in ids]
     results = outcomes(selected_ids, is_quick=is_quick, algorithm=algorithm)
@@ -138,7 +142,7 @@ def clear_jit_caches() -> None:
     jax.clear_caches()
     gc.collect()
     with suppress(AttributeError, OSError, TypeError):  # only glibc has it
-        ctypes.CDLL(None).malloc_trim(0)  # or it keeps what XLA's threads have freed, hundreds of megabytes
+        ctypes.CDLL(None).malloc_trim(0)  # otherwise glibc keeps hundreds of megabytes that XLA's threads have freed
 
 
 def outcomes(
@@ -149,7 +153,8 @@ def outcomes(
     Args:
         ids: such as ["EC:I2", "EC:T2.1"].
         is_quick: as in `prove`.
-        num_processes: >= 1. Each process keeps its own runs, and gets neighbours in `ids` because they share runs.
+        num_processes: >= 1. Each process caches its own runs. It gets consecutive
+            entries of `ids`, because neighbouring statements share runs.
         algorithm: as in `prove`.
     """
     with settings.only(algorithm):  # raise errors about `algorithm` here, and not in another process
@@ -252,8 +257,9 @@ def table(checks: Sequence[Check], *, is_recorded: bool = False) -> Table:
     """Return a table with one row per form of a statement, or per record. Its caption explains how to read it.
 
     Args:
-        checks: what `prove` returned.
-        is_recorded: the checks are about one recorded run; skipped ones are listed with the reason.
+        checks: the result of `prove`.
+        is_recorded: True if the checks are about one recorded run. Skipped checks are
+            then listed with the reason.
     """
     new_table = functools.partial(Table, title="Statements of the theory, measured", caption_justify="left")
     if is_recorded:
@@ -278,7 +284,7 @@ def table(checks: Sequence[Check], *, is_recorded: bool = False) -> Table:
 
 
 def _summary_cells(members: Sequence[Check]) -> tuple[str, ...]:
-    """Return settings, verdicts, the tightest ratio, its place, and whether all planted bugs were detected."""
+    """Return a row's cells: settings, verdicts, the tightest ratio, where it occurs, and whether bugs were detected."""
     tightest = closest(members)
     noticed = {check.control_tripped for check in members}
     bugs = "noticed" if noticed == {True} else "MISSED"
@@ -300,7 +306,7 @@ def summary(checks: Sequence[Check]) -> str:
 
 
 def counts(checks: Sequence[Check]) -> str:
-    """Say in how many settings each verdict was given: "violated in 1, holds in 33"; for one setting, its verdict."""
+    """Count the settings per verdict, as in "violated in 1, holds in 33". For a single setting, return its verdict."""
     verdicts = Counter(check.verdict for check in checks)
     if len(checks) == 1:
         return checks[0].verdict
@@ -314,13 +320,13 @@ def closest(checks: Sequence[Check]) -> Check | None:
 
 
 def apart(one: float | None, other: float | None) -> tuple[str, str]:
-    """Return two numbers with four digits, or with as many more as it takes to tell them apart."""
+    """Format two numbers with four significant digits, or with as many more as it takes to tell them apart."""
     pairs = [(f"{one:.{digits}g}", f"{other:.{digits}g}") for digits in range(4, 18)]
     return next((pair for pair in pairs if pair[0] != pair[1]), pairs[0])
 
 
 def ratio_text(check: Check) -> str:
-    """Return measured / claimed of a bound, marked as an estimate if it is from a sample; "" if there is none."""
+    """Format a bound's ratio measured / claimed, marked as an estimate if it is sampled; "" if there is no ratio."""
     if check.ratio is None:
         return ""
     text = apart(check.ratio, 1.0)[0] if check.verdict == "violated" else f"{check.ratio:.4g}"
@@ -328,7 +334,7 @@ def ratio_text(check: Check) -> str:
 
 
 def comparison(check: Check) -> str:
-    """Say how a record misses its bound: "at t = 4 the measured value 2.3 is above the claimed bound 2.1"."""
+    """Describe how a record violates its bound: "at t = 4 the measured value 2.3 is above the claimed bound 2.1"."""
     measured, claimed = apart(check.measured, check.claimed)
     relation = "is below" if check.kind == "lower" else "is above"
     estimates = "" if check.is_exact else f" (estimates from {check.seeds:,} runs)"
@@ -355,12 +361,12 @@ def doubt(check: Check) -> str:
 
 
 def covered(checks: Iterable[Check]) -> str:
-    """Return what records of a statement of one's own cover, such as "T = 8, n = 1, d = 4"; "" for others."""
+    """Return the sizes that the records of a user's statement cover, such as "T = 8, n = 1, d = 4"; "" for others."""
     return "; ".join(dict.fromkeys(filter(None, (check.covers for check in checks))))
 
 
 def closest_call_of(check: Check) -> str:
-    """Return the `closeness` of a record, and how large a violation it would have noticed."""
+    """Return the `closeness` of a record, followed by the smallest violation that it would have detected."""
     is_shown = check.resolution is not None and math.isfinite(check.resolution) and check.verdict != "violated"
     return closeness(check) + (f"; would notice {check.resolution:.1g}" if is_shown else "")
 

@@ -18,13 +18,15 @@ Rule = Callable[[JaxprEqn, list[Any]], Sequence[Any]]
 
 
 def run(closed: Any, arguments: Sequence[Any], rule: Rule, *, enters_loops: bool = True) -> list[Any]:
-    """Return the flat results of a closed jaxpr, with `rule` for each operation.
+    """Evaluate a closed jaxpr with `rule` applied to each operation, and return its flat results.
 
     Args:
-        closed: as `jax.make_jaxpr` returns it.
+        closed: a closed jaxpr, as `jax.make_jaxpr` returns it.
         arguments: its flat arguments.
-        rule: it gets a while loop as one operation.
-        enters_loops: False if it is to get scans and branches as one operation, too.
+        rule: evaluates one operation. A while loop is passed to it as a single
+            operation.
+        enters_loops: if False, scans and conditionals are also passed to `rule` as
+            single operations.
     """
 
     def evaluate_equation(equation: JaxprEqn, operands: list[Any]) -> Sequence[Any]:
@@ -41,7 +43,7 @@ def run(closed: Any, arguments: Sequence[Any], rule: Rule, *, enters_loops: bool
 
 
 def call(function: Callable[..., Any], rule: Rule, *arguments: Any, enters_loops: bool = True) -> Any:
-    """Return `function(*arguments)` with `rule` for each operation; see `run`."""
+    """Return `function(*arguments)`, evaluated with `rule` applied to each operation; see `run`."""
     program, shapes = jax.make_jaxpr(function, return_shape=True)(*arguments)
     results = run(program, jax.tree.leaves(arguments), rule, enters_loops=enters_loops)
     return jax.tree.unflatten(jax.tree.structure(shapes), results)
@@ -59,9 +61,11 @@ def _rewrite_scan(equation: JaxprEqn, operands: list[Any], rule: Rule) -> list[A
 
 
 def with_finite_derivatives(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Return the same function, in which an entry that is infinite or NaN adds nothing to derivatives.
+    """Wrap a function so that infinite or NaN entries contribute nothing to its derivatives.
 
-    In reverse mode, the derivative of C / t at t = 0 is NaN even if that entry is not used, and is added to that of C.
+    In reverse mode, the derivative of C / t at t = 0 is NaN even if that entry is not
+    used. Without this wrapper, the NaN would be added to the derivative with respect to
+    C.
     """
 
     def rule(equation: JaxprEqn, operands: list[Any]) -> list[Any]:

@@ -1,8 +1,10 @@
-"""Measure what rounding can do to a result, by Monte Carlo arithmetic.
+"""Estimate the rounding error of a result with Monte Carlo arithmetic.
 
-A result can be wrong in all its digits, although each operation is right in all but the last: x_1 - x_0 is 0 if the
-step is far smaller than x_0. So the program runs again with each operand changed by `EXAGGERATION` times its rounding
-error. How far the result moves is then far more than its own error. This is an estimate, not a bound.
+A result can be wrong in all its digits even though each operation is accurate to the
+last digit. For example, x_1 - x_0 is 0 if the step is far smaller than x_0. So the
+program is run again with each operand perturbed by `EXAGGERATION` times its rounding
+error. The result then changes by far more than its own rounding error. This is an
+estimate, not a bound.
 
 Source: D. S. Parker, Monte Carlo arithmetic, UCLA, technical report CSD-970002, 1997 (recalled).
 """
@@ -23,21 +25,26 @@ from elastic_jax._engine.jaxprs import bind
 from proofs_check import rewritten, traced
 
 EXAGGERATION = 256
-"""The largest change of a float64 operand, in units of its last place."""
+"""The largest perturbation of a float64 operand, in units in the last place."""
 COARSE = 2.0**-20
-"""The largest relative change of an operand with the precision of float32, such as a step size from a schedule."""
+"""The largest relative perturbation of an operand with float32 precision, such as a step size from a schedule."""
 
 _EXACT, _ROUNDED, _VARIABLE = range(3)
-"""Levels of arrays: constants, constants that went through a narrower type, and what depends on the arguments."""
+"""Levels of arrays: exact constants, constants rounded by a narrower type, and values that depend on the arguments."""
 
 _ROUNDING = frozenset(("add", "add_any", "sub", "mul", "div", "dot_general", "reduce_sum", "cumsum", "scatter-add"))
-"""Operations whose operands are changed. The result of any other one is an operand of these, or a result as a whole."""
+"""Operations whose operands are perturbed.
+
+Other operations need no perturbation: their result is either an operand of one of these
+operations or a final result.
+"""
 
 
 def shaken(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Return `function(*arguments, salt=0)`, in which the operands that depend on the arguments are slightly changed.
+    """Return `function(*arguments, salt=0)`, with the operands that depend on the arguments slightly perturbed.
 
-    What `function` closes over, such as a schedule, stays as it is. Each `salt`, int[], gives other changes.
+    Values that `function` closes over, such as a schedule, are not perturbed. Each
+    `salt`, int[], gives different perturbations.
     """
 
     def call(*arguments: Any, salt: Any = 0) -> Any:
@@ -77,7 +84,7 @@ def _level_of_constant(value: Any) -> int:
 
 
 def _perturb_if_inexact(operand: Any, level: int | None, salt: Any, number: int) -> Any:
-    """Multiply each entry by a number near 1; `level` is None for a number that is written in the program."""
+    """Multiply each entry of an inexact operand by a number near 1. `level` is None for a literal in the jaxpr."""
     dtype = jax.typeof(operand).dtype
     if level is None:  # JAX converts a float32 number while it traces
         with np.errstate(over="ignore"):

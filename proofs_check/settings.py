@@ -1,4 +1,4 @@
-"""Settings: every registered variant, on its defaults and with each of the parts that the theory covers.
+"""Settings to test: every registered variant, with its defaults and with each part that the theory covers.
 
 Nothing depends on the name of a variant. The signature of its `build` determines which parts it takes.
 """
@@ -17,7 +17,7 @@ from elastic_jax.base import Algorithm, Oracle
 from elastic_jax.laws.cases import Case
 
 Parts = Mapping[str, Mapping[str, Any]]
-"""Arguments of `build`, by a label."""
+"""{label: arguments of `build`}."""
 
 
 _TOP_K = {"compressor": compressors.top_k(0.25)}
@@ -25,7 +25,7 @@ _MEMORY = {**_TOP_K, "error_feedback": True}
 
 
 def _uneven(num_workers: int) -> shares.Shares:
-    """Return shares with which each worker pushes to the next one, and worker 0 to all: rows of P do not sum to 1."""
+    """Return shares in which each worker pushes to the next, and worker 0 to all. The rows of P do not sum to 1."""
     import networkx  # slow to import, and `train --prove` imports this module
 
     ring = networkx.cycle_graph(num_workers, create_using=networkx.DiGraph)
@@ -72,7 +72,7 @@ PARTS: Parts = {
     "uneven shares": {"shares": _uneven},
     "uneven shares, late": {"shares": _uneven, "delay": 1},
 }
-"""{label: arguments that are passed to each `build` that takes all of them}."""
+"""{label: arguments}. Each entry is passed to every `build` that accepts all of its arguments."""
 
 
 class Setting(NamedTuple):
@@ -94,7 +94,7 @@ def made(setting: Setting, oracle: Oracle, num_workers: int, step_size: float) -
 
 
 build = cast(Callable[[Setting, Oracle, int, float], Algorithm], functools.cache(made))
-"""`made` with a cache, so that each algorithm is compiled only once."""
+"""Cached version of `made`, so that each algorithm is compiled only once."""
 
 
 class NoVariant(LookupError):  # noqa: N818  # not an error if only one variant is tested
@@ -117,19 +117,21 @@ def builds(*arguments: str) -> Iterator[tuple[str, Callable[..., Algorithm]]]:
 
 
 def builds_with_field(field: str) -> dict[str, Callable[..., Algorithm]]:
-    """Return `build` of each variant whose `State` has this field, by its name."""
+    """Return {variant name: its `build`} for each variant whose `State` has this field."""
     return {name: module.build for name, module in variants().items() if field in module.State._fields}
 
 
 @contextmanager
 def only(what: str | None) -> Iterator[str]:
-    """Test statements on a single variant within this context, registered or not; on all registered ones for None.
+    """Restrict the statements to a single variant, registered or not, within this context.
 
     Args:
-        what: as `algorithms.variant` takes it, e.g. "./my_sgd.py"; a preset stands for the variant that it calls.
+        what: the variant, in any form that `algorithms.variant` accepts, such as
+            "./my_sgd.py". A preset stands for the variant that it calls. None selects
+            all registered variants.
 
     Yields:
-        The name that settings begin with, or "" if all variants are tested.
+        The variant's name, which starts the name of each setting, or "" if all variants are tested.
     """
     module = None if what is None else algorithms.variant(algorithms.underlying(what))
     name = "" if module is None else module.__name__.rpartition(".")[2]
@@ -143,7 +145,7 @@ def only(what: str | None) -> Iterator[str]:
 
 
 def every(parts: Parts = PARTS) -> list[Setting]:
-    """Return every variant on its defaults, followed by the same variant with each of `parts` that it takes."""
+    """Return every variant with its defaults, followed by the same variant with each of `parts` that it accepts."""
     variant_settings = []
     for name, module in variants().items():
         parameters = inspect.signature(module.build).parameters
@@ -157,5 +159,5 @@ def every(parts: Parts = PARTS) -> list[Setting]:
 
 
 def _has_channels(part: Mapping[str, Any], parameters: Mapping[str, Any]) -> bool:
-    """Return whether a variant has channels (its `build` takes `fifo`), if the part has delays per channel."""
+    """Return False if the part has per-channel delays but the variant has no channels (its `build` lacks `fifo`)."""
     return "fifo" in parameters or not any(getattr(value, "is_paired", False) for value in part.values())

@@ -1,13 +1,16 @@
-"""The judge of all statements: is the mean of one quantity at most that of another, at every step and worker?
+"""Decide whether the mean of one quantity is at most the mean of another, at every step and for every worker.
 
-`compare` decides, for the library's statements, users' statements and recorded runs. Each place has its own allowance
-for rounding. If the runs cover all paths, the mean is the expectation and nothing else is allowed.
+`compare` makes this decision for the library's statements, users' statements and
+recorded runs. A *place* is one entry that is compared, such as one step and worker.
+Each place has its own allowance for rounding. If the runs cover all paths, their mean
+is the exact expectation, and rounding is the only allowance.
 
-**The interval rule**, for a sample. measured - claimed is computed within each run, so that noise common to both sides
-cancels. Its mean gets a confidence interval at every place, see `half_widths`.
+**The interval rule** applies to sampled runs. The difference measured - claimed is
+computed within each run, so that noise common to both sides cancels. Its mean gets a
+confidence interval at every place, see `half_widths`.
 
-    violated    an interval lies above 0. Where tails may be heavy, a test of `evidence` has to show the excess instead
-    holds       none does, and none reaches beyond `TOLERANCE` of the sides
+    violated    an interval lies above 0. If tails may be heavy, the test in `evidence` must show the excess instead
+    holds       no interval lies above 0, and none extends beyond `TOLERANCE` times the size of the sides
     undecided   anything else
 
 Constants in the claim (M, σ) must not be estimated from the tested runs. They must be exact, certified, or from other
@@ -25,7 +28,7 @@ ROUNDING = 1e-10
 """Allowed rounding error of a float64 result, relative to the largest number that it was computed from."""
 
 LAST_DIGITS = 2.0**-46
-"""The error that a small place can inherit from the largest one, relative to that: 64 units in the last place."""
+"""Error that a small entry can inherit from the largest entry, relative to the largest: 64 units in the last place."""
 
 CONFIDENCE = 0.01
 """Probability of rejecting a true statement, over all its comparisons."""
@@ -34,7 +37,7 @@ TOLERANCE = 0.1
 """A sample supports a claim only if it rules out a violation by this fraction of the sides."""
 
 MIN_RUNS = 8
-"""Fewer sampled runs give no interval: they may well agree by chance."""
+"""Minimum number of sampled runs for a confidence interval. Fewer runs could easily agree by chance."""
 
 PRECISION = 1e-3
 """The relative precision of a ratio that is reported."""
@@ -56,10 +59,13 @@ class Comparison(NamedTuple):
     holds: bool
     is_vacuous: bool
     ratios: tuple[float | None, ...] = ()
-    """measured / claimed at the worst place of every step; None where it is undefined, () without steps. For a negative
-    bound it is claimed / measured."""
+    """measured / claimed at the worst place of every step, or claimed / measured for a negative bound.
+
+    An entry is None where the ratio is undefined, and the tuple is empty if there are
+    no steps.
+    """
     undecided: str = ""
-    """Why a sample neither supports the claim nor refutes it; otherwise ""."""
+    """The reason why a sample neither supports nor refutes the claim, or "" if the claim is decided."""
     resolution: float | None = None
     """See `record.Check`."""
     num_hidden: int = 0
@@ -89,8 +95,9 @@ def standard_error(values: np.ndarray) -> np.ndarray:
 def half_widths(errors: np.ndarray, num_runs: int) -> np.ndarray:
     """Return the half-widths of confidence intervals that cover all means at once, from their standard errors.
 
-    They are `band` standard errors (Bonferroni; the Gaussian tail is below exp(-z²/2)), or Student's quantile if that
-    is larger, as it is for few runs. Below `MIN_RUNS` they are infinite.
+    A half-width is `band` standard errors (Bonferroni correction; the Gaussian tail is
+    below exp(-z²/2)). Student's t quantile is used instead if it is larger, as it is
+    for few runs. With fewer than `MIN_RUNS` runs, the half-widths are infinite.
     """
     from scipy.special import stdtrit  # slow to import, and most comparisons are exact
 
@@ -100,7 +107,7 @@ def half_widths(errors: np.ndarray, num_runs: int) -> np.ndarray:
 
 
 Test = Callable[[np.ndarray, np.ndarray], np.ndarray]
-"""Says where a sample refutes E left <= limit: left float[S, places], limits float[places] -> bool[places]."""
+"""Returns where a sample refutes E left <= limit: left float[S, places], limits float[places] -> bool[places]."""
 
 
 @np.errstate(all="ignore")
@@ -116,17 +123,22 @@ def compare(
     counts: Any = True,
     axes: Sequence[str],
 ) -> Comparison:
-    """Judge E left <= E right at every place at which both are finite, and at which rounding does not hide both.
+    """Judge E left <= E right at every place where both sides are finite and at least one exceeds the rounding error.
 
     Args:
         left: float[S, ...], a row for each run.
         right: the same shape, or one that broadcasts to it.
-        is_exact: the mean of the rows is the expectation. Otherwise they are independent runs.
-        rounding: float[...] >= 0, by how much rounding can change E left - E right at each place.
+        is_exact: True if the mean of the rows is the exact expectation, False if the
+            rows are independent sampled runs.
+        rounding: float[...] >= 0. The largest change in E left - E right that rounding
+            can cause at each place.
         relative_rounding: >= 0, a further allowance as a fraction of the larger side at each place.
-        has_light_tails: means of a sample are close to Gaussian, so that an interval can refute the claim.
-        test: what can refute it otherwise. With None nothing can, and any excess of a sample is undecided.
-        counts: bool[...], False where both sides are identical. Unless it is violated, such a place is not reported.
+        has_light_tails: True if sample means are close to Gaussian, so that a
+            confidence interval can refute the claim.
+        test: refutes the claim if tails are not light. If it is None, such a sample
+            cannot refute the claim, and any excess is undecided.
+        counts: bool[...], False where both sides are identical. Such a place is
+            reported only if it is violated.
         axes: names of the places' axes.
     """
     left, right = np.broadcast_arrays(np.asarray(left, float), np.asarray(right, float))
@@ -195,14 +207,15 @@ def at_most(
     scale: float = 0.0,
     axes: Sequence[str] = ("t", "i"),
 ) -> Comparison:
-    """Test E measured <= E claimed by `compare`, for sides in float64 with light tails. A NaN is a violation.
+    """Test E measured <= E claimed with `compare`, for float64 sides with light tails. A NaN is a violation.
 
     Args:
         measured: float[s, ...], one row for each run, one column for each place (step, worker).
         claimed: the same shape, or one number.
         is_exact: the rows are all possible runs, equally likely; otherwise they are a sample.
-        scale: the largest number that either side was computed from by cancellation. Rounding is relative to it, and to
-            the sides at each place. With 0, an excess within `LAST_DIGITS` of the largest place is undecided.
+        scale: the largest magnitude that cancels when either side is computed. The
+            rounding allowance is relative to it, and to the sides at each place. If it
+            is 0, an excess within `LAST_DIGITS` of the largest place is undecided.
         axes: names of the places' axes.
     """
     measured = np.asarray(measured, np.float64)
@@ -235,7 +248,7 @@ def at_most(
 
 
 def ratios_of(measured: np.ndarray, claimed: np.ndarray) -> np.ndarray:
-    """Return measured / claimed; if claimed < 0, that of the same claim in the form -claimed <= -measured."""
+    """Return measured / claimed. If claimed < 0, return the ratio of the equivalent claim -claimed <= -measured."""
     inverted = np.where(measured < 0, claimed / measured, np.inf)
     return np.where(claimed < 0, inverted, measured / claimed)
 
@@ -248,7 +261,8 @@ def equal(
     Args:
         left: float[...].
         right: float[...], the same shape.
-        scale: as in `at_most`. Rounding is also relative to the largest entry of each step, the axis "t".
+        scale: as in `at_most`. The rounding allowance is also relative to the largest
+            entry of each step, where steps are along the axis "t".
         axes: names of the axes.
 
     Returns:
@@ -283,7 +297,7 @@ def same_mean(
 def _compare_for_equality(
     left: np.ndarray, right: np.ndarray, scale: float, axes: Sequence[str], *, is_exact: bool
 ) -> Comparison:
-    """Judge E left = E right for [S, ...]. The entries of a step form one array, whose size is that of the largest."""
+    """Judge E left = E right for [S, ...]. All entries of a step are judged relative to that step's largest entry."""
     if not left.size:
         return _NOTHING
     difference = np.abs((left - right).mean(axis=0))

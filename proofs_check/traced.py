@@ -1,7 +1,8 @@
-"""Read facts about all runs of a function from its traced program, without running it.
+"""Infer facts that hold for all inputs of a function from its jaxpr, without running the function.
 
-Each entry of each array gets a level, such as its degree as a polynomial in the arguments. An operation that is not
-known here gets the worst level, so a fact can be missed, but not invented.
+Each entry of each array gets an integer level, such as its degree as a polynomial in
+the arguments. An unknown operation gets the worst level, so the analysis can miss a
+fact but never reports a false one.
 """
 
 from collections.abc import Callable, Sequence
@@ -17,7 +18,7 @@ from elastic_jax._engine.jax_internals import JaxprEqn
 from elastic_jax._engine.jaxprs import called_program, parts_of_scan
 
 ANY = 3
-"""The degree of what is not a polynomial of degree 0, 1 or 2."""
+"""The degree assigned to anything that is not a polynomial of degree 0, 1 or 2."""
 
 ENTRYWISE = frozenset(
     (
@@ -43,17 +44,17 @@ _CHOOSERS = {
     "scatter": slice(1, 2),
     "scatter-add": slice(1, 2),
 }
-"""{operation: its operands that choose among the entries of the others}."""
+"""{operation: slice of the operands that are indices or predicates, which select entries of the other operands}."""
 
 Levels = Any
 """An integer array that broadcasts to the shape of the array that it describes."""
 
 
 class Reading(NamedTuple):
-    """A kind of levels."""
+    """The rules of one analysis, such as degrees or signs: how results and constants get their levels."""
 
     of_result: Callable[[JaxprEqn, list[Levels]], Levels]
-    """The levels of an operation's results, from those of its operands."""
+    """Computes the levels of an operation's results from the levels of its operands."""
     of_constant: Callable[[Any], int] = lambda _: 0
 
 
@@ -61,18 +62,20 @@ def degrees(function: Callable[..., Any], arguments: Sequence[Any], degrees: Seq
     """Return the degree of each result as a polynomial: 0 if it is independent of the arguments, 1, 2 or `ANY`.
 
     Args:
-        function: traceable, from trees of arrays to a tree of arrays.
+        function: a traceable function from trees of arrays to a tree of arrays.
         arguments: trees of arrays; only their shapes and types matter.
-        degrees: that of each argument, 0 to `ANY`. An integer array gives one to each entry of an array.
+        degrees: the degree of each argument, from 0 to `ANY`. An integer array gives
+            each entry of an array its own degree.
 
     Returns:
-        The tree of the results, with the largest degree among the entries of each.
+        A tree like the result of `function`. Each leaf is the largest degree of any
+        entry of that array.
     """
     return _trace_levels(function, arguments, degrees, Reading(_degree_rule))
 
 
 def are_nonnegative(function: Callable[..., Any], *arguments: Any) -> Any:
-    """Return the tree of the results, with True for each that is never negative, for any arguments of these shapes."""
+    """Return a tree like the function's result, with True for each leaf that is never negative at these shapes."""
     levels = _trace_levels(function, arguments, [ANY] * len(arguments), Reading(_sign_rule, _sign_of_constant))
     return jax.tree.map(lambda level: not level, levels)
 
@@ -101,7 +104,7 @@ def _degree_rule(equation: JaxprEqn, levels: list[Levels]) -> Levels:
         if power > 0:
             return np.minimum(sum(levels) * min(power, ANY), ANY)
 
-    # indices and divisors must be constant for the result to be a polynomial; in any other operation, all operands
+    # the result is a polynomial only if indices and divisors are constant; other operations need all operands constant
     if name in _CHOOSERS:
         levels = levels[_CHOOSERS[name]]
     elif name == "div":
@@ -110,7 +113,7 @@ def _degree_rule(equation: JaxprEqn, levels: list[Levels]) -> Levels:
 
 
 def _sign_rule(equation: JaxprEqn, levels: list[Levels]) -> Levels:
-    """Return 0 for what is never negative."""
+    """Return level 0 for results that are never negative."""
     name = equation.primitive.name
     operands = equation.invars
     is_square = name in ("mul", "dot_general") and operands[0] is operands[1]
@@ -207,7 +210,7 @@ _MOVES: dict[str, Callable[..., Sequence[Levels]]] = {
         (levels[0] if dimensions is None else levels[0].transpose(dimensions)).reshape(new_sizes)
     ],
 }
-"""Operations that only move entries, and so their levels: x_0 is known in an array of all x_t."""
+"""Operations that only rearrange entries. Levels move with them, so x_0 keeps its level in an array of all x_t."""
 
 
 def _entrywise_max(levels: Sequence[Levels]) -> Levels:

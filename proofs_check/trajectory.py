@@ -1,9 +1,10 @@
-"""Runs of any algorithm, laid out for measurement: many sample sequences under one schedule, float64.
+"""Run any algorithm many times under one schedule with different samples, and store the runs as float64 arrays.
 
-`every_path` runs a variant over *all* sequences of coins of a problem with two samples: expectations are then
-exact. `sampled` runs it over seeds on any `base.Problem`. In both, the key of a step is the pair [schedule,
-samples] that `base.split_key` takes: the schedule is one for all runs and independent of the samples
-(oblivious).
+`every_path` runs a variant on a problem with two samples, over *all* sequences of the
+coin tosses that choose the sample. Expectations are then exact. `sampled` runs a
+variant with many seeds on any `base.Problem`. In both, the key of a step is the pair
+[schedule, samples] that `base.split_key` takes. All runs share the schedule, which is
+independent of the samples (oblivious).
 """
 
 import functools
@@ -27,13 +28,13 @@ from elastic_jax.laws.quick_keys import quick_key
 from proofs_check import two_samples
 
 FEW_STEPS = 45_000
-"""Up to this number of steps over all runs, programs are compiled without optimisation."""
+"""Programs are compiled without optimisation if all runs together have at most this many steps."""
 
 BLOCK = 1024
 """Number of points of a sampled run that are evaluated at once."""
 
 KEPT_PROGRAMS = 24
-"""Number of runs between two calls of `jax.clear_caches`. Most have a program of their own, of about 20 MB."""
+"""Number of runs between two calls of `jax.clear_caches`. Most runs compile their own program, of about 20 MB."""
 _run_counter = itertools.count(1)
 
 UNUSED: dict[str, Any] = dict.fromkeys(("losses", "bits_sent", "elapsed", "num_failures"), ())
@@ -41,11 +42,11 @@ UNUSED: dict[str, Any] = dict.fromkeys(("losses", "bits_sent", "elapsed", "num_f
 
 
 class UnknownError(LookupError):
-    """A run does not have a value that a side reads."""
+    """Raised when a side of a claim reads a value that the run does not have."""
 
 
 class Trajectory(NamedTuple):
-    """S runs of T steps with k active workers; parameters are laid out flat, [d]."""
+    """S runs of T steps with k active workers. Parameters are flattened to [d]."""
 
     params: np.ndarray
     """float64[S, T + 1, d], parameter units. x_t."""
@@ -78,9 +79,9 @@ class Trajectory(NamedTuple):
     view_slopes: np.ndarray
     """float64[S, T, k, d]. ∇f(v_t^i)."""
     is_exact: bool
-    """True if the S runs are all possible ones, equally likely, with the coins of the first step varying slowest."""
+    """True if the S runs are all possible runs and equally likely. The coins of the first step vary slowest."""
     num_layers: int = 1
-    """Number of equally large leaves that the parameters of an exact run have."""
+    """Number of equal-sized leaves that the parameters of an exact run are split into."""
     has_own_schedules: bool = False
     """True if each run has its own schedule, so that means are over schedules too."""
 
@@ -160,13 +161,13 @@ def has_each_once(workers: np.ndarray) -> bool:
 def every_path(
     algorithm: Algorithm, objectives: Mapping[str, two_samples.Objective], *, max_tosses: int, num_layers: int = 1
 ) -> dict[str, Trajectory]:
-    """Run an algorithm built with `two_samples.oracle` over all sequences of coins; returns {objective: trajectory}.
+    """Run an algorithm over all sequences of coin tosses, and return {objective: trajectory}.
 
     Args:
-        algorithm: any.
-        objectives: run together in one program.
-        max_tosses: a run has as many steps as fit in this many coins, one for each active worker and step;
-            the number of runs is 2 to the number of coins.
+        algorithm: any algorithm built with `two_samples.oracle`.
+        objectives: {name: objective}. All objectives run together in one program.
+        max_tosses: maximum number of coin tosses in a run. Each step takes one toss per
+            active worker, and a run has as many steps as fit. There are 2^tosses runs.
         num_layers: number of equally large leaves that the parameters are split into; the trajectory stores them flat.
     """
     _clear_caches_periodically()
@@ -203,13 +204,13 @@ def sampled(
     seed: int = 0,
     has_own_schedules: bool = False,
 ) -> Trajectory:
-    """Run an algorithm over seeds of the samples.
+    """Run an algorithm once for each of `num_seeds` sample seeds.
 
     Args:
         algorithm: built with `problem.oracle`.
-        problem: any; its parameters may be a tree.
+        problem: any problem; its parameters may be a tree.
         num_steps: T >= 1.
-        num_seeds: S >= 200 for the Gaussian approximation of means.
+        num_seeds: S. Use at least 200, so that means are approximately Gaussian.
         seed: determines the schedule and the samples.
         has_own_schedules: give each run its own schedule, so that means are over schedules too.
     """
@@ -241,7 +242,7 @@ def run_key(seed: int = 0, *, is_exact: bool) -> Array:
     """Return the keys of the schedule and of the samples, key[2], to reproduce the schedule of a run.
 
     Args:
-        seed: as given to `every_path` or `sampled`.
+        seed: as given to `sampled`; `every_path` always uses 0.
         is_exact: True for runs of `every_path`, False for runs of `sampled`, which all share this schedule.
     """
     return _root_keys(seed, is_exact=is_exact)[:2]
@@ -272,18 +273,22 @@ def for_each_key(
 
 
 class Seen(NamedTuple):
-    """The data kept from each step."""
+    """The values that are recorded in each step of a run."""
 
     params: PyTree
     info: Info
-    """Without the fields in `UNUSED`."""
+    """The step's `Info`, without the fields in `UNUSED`."""
     memories: PyTree
     local_params: PyTree
     other_params: PyTree
 
 
 def roll(keys: Array, params: PyTree, data: PyTree, coins: Array | None, *, algorithm: Algorithm) -> Seen:
-    """Run T steps. `keys` is key[T + 1, 2], the last for the start; `coins` [T, n] or None are part of the data."""
+    """Run T steps from `params`, and return the recorded values.
+
+    `keys` is key[T + 1, 2]; the last pair initialises the state. If `coins`, [T, n], is
+    not None, step t receives (data, coins[t]) as its data.
+    """
     return roll_on(algorithm.init(keys[-1, 0], params), keys, data, coins, algorithm=algorithm)
 
 
@@ -297,7 +302,7 @@ def _with_cached_traces(algorithm: Algorithm) -> Algorithm:
 
 
 def roll_on(state: Any, keys: Array, data: PyTree, coins: Array | None, *, algorithm: Algorithm) -> Seen:
-    """Run T steps from a state, with the other arguments of `roll`.
+    """Run T steps from `state`. The other arguments are as in `roll`.
 
     For a batch of runs, all leaves of the state must have the batch axes. Otherwise JAX traces the loop repeatedly to
     find out which leaves have them.
@@ -347,14 +352,14 @@ _roll_many_steps = jit_fast_compile(
 
 @partial(jax.jit, static_argnames="num_steps")
 def step_keys(key_schedule: Array, keys_samples: Array, *, num_steps: int) -> Array:
-    """Return the pair of keys for each step, key[S, T + 1, 2]; separate from the runs, so that it compiles once."""
+    """Return the key pair of each step, key[S, T + 1, 2]. This is a separate program, so it compiles only once."""
     pairs = jnp.stack([jnp.broadcast_to(key_schedule, keys_samples.shape), keys_samples], axis=1)
     over_steps = jax.vmap(base.step_key, (None, 0))
     return jax.vmap(over_steps, (0, None))(pairs, jnp.arange(num_steps + 1, dtype=jnp.int32))
 
 
 def keys_of_runs(key: Array, num_runs: int, num_steps: int, *, has_own_schedules: bool) -> Array:
-    """Return `step_keys` of runs with different samples, from a `run_key`."""
+    """Return the `step_keys` for `num_runs` runs with different samples. `key` is the result of `run_key`."""
     with float64_on_cpu():
         schedules, samples = (split_key(part, number=num_runs) for part in key)
         return step_keys(schedules if has_own_schedules else key[0], samples, num_steps=num_steps)
@@ -376,10 +381,10 @@ def _to_float64(tree: PyTree) -> PyTree:
 
 @functools.cache
 def num_active(algorithm: Algorithm, num_layers: int = 1) -> int:
-    """Return k of an algorithm built with `two_samples.oracle`, from shapes alone; cached, because tracing is slow.
+    """Return k, the number of gradients per step, from shapes alone. The result is cached because tracing is slow.
 
     Args:
-        algorithm: any.
+        algorithm: any algorithm built with `two_samples.oracle`.
         num_layers: number of leaves that the parameters are split into.
     """
     with float64_on_cpu():
@@ -430,13 +435,13 @@ def _merge_leading_axes(tree: PyTree, lead: int) -> PyTree:
 
 
 def _flatten_on_host(tree: PyTree, lead: int) -> np.ndarray:
-    """Leaves [lead axes, ...] -> [lead axes, d]."""
+    """Flatten and concatenate the leaves of a tree in NumPy: [lead axes, ...] -> float64[lead axes, d]."""
     leaves = [np.asarray(leaf, np.float64) for leaf in jax.tree.leaves(tree)]
     return np.concatenate([leaf.reshape(*leaf.shape[:lead], -1) for leaf in leaves], axis=-1)
 
 
 def laid_out(seen: Seen, values: np.ndarray, slopes: np.ndarray, *, is_exact: bool, num_layers: int = 1) -> Trajectory:
-    """Build a `Trajectory`; `values` [N] and `slopes` [N, d] are those at all x_t, followed by those at all views."""
+    """Build a `Trajectory`. `values` [N] and `slopes` [N, d] hold f and ∇f at all x_t, and then at all views."""
     params = _flatten_on_host(seen.params, 2)
     views = _flatten_on_host(seen.info.views, 3)
     grads = _flatten_on_host(seen.info.grads, 3)

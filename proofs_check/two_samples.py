@@ -78,7 +78,7 @@ def objective(params: Array, coefficients: Coefficients) -> Array:
 
 
 def objectives() -> Mapping[str, Objective]:
-    """Return {name: objective}. On each objective some statement is tight or can fail."""
+    """Return {name: objective}. Each objective is chosen so that some statement is tight on it, or can fail on it."""
     return {
         # ∇f(x) - ∇f(v) = L (x - v): the descent of theorem 2.1 is an equality
         "isotropic": _build_objective(curvature=(2.0,) * NUM_COORDINATES),
@@ -106,8 +106,9 @@ def _build_objective(
 ) -> Objective:
     """Build an objective with its exact constants.
 
-    log cosh has curvature in (0, 1] and slope in (-1, 1); x² / (1 + x²) has curvature in [-1/2, 2] and slope
-    at most 3√3/8 in magnitude. All three powers have their minimum, 0, at 0.
+    log cosh has curvature in (0, 1] and slope in (-1, 1); x² / (1 + x²) has curvature
+    in [-1/2, 2] and slope at most 3√3/8 in magnitude. Both terms and the quadratic term
+    have their minimum, 0, at 0.
     """
     h = np.array(curvature)
     b = np.array(offset)

@@ -1,4 +1,4 @@
-"""Runs recorded with the whole state of every step, for statements about what a variant stores.
+"""Record runs with the full state at every step, for statements about what a variant stores.
 
     case = watched.record("my_sgd, 4 runs", algorithm, starts, keys, data)
     case.runs.duals     # float64[S, T + 1, n, d]
@@ -27,14 +27,14 @@ from proofs_check.claims import Bug, Bugs, Claim, Plant, Recording
 
 
 class Watched(SimpleNamespace):
-    """S runs of T steps, of which statements read every value by its name.
+    """S runs of T steps. Statements read each recorded value as an attribute.
 
         params              float64[S, T + 1, ...]. x_t
         duals, tables, ...  [S, T + 1, ...]. Every field of the state, before each step and after the last one
         views, grads, ...   [S, T, ...]. Every field of `base.Info`
         momentum, ...       the arguments that the algorithm declares
 
-    `keys` are those that `record` was given.
+    `keys` holds the keys that were passed to `record`.
     """
 
 
@@ -48,15 +48,17 @@ def record(
     fields: Mapping[str, np.ndarray] | None = None,
     **known: Any,
 ) -> Recording:
-    """Run an algorithm whose parameters are one array.
+    """Run an algorithm whose parameters are a single array, and record its state and `Info` at every step.
 
     Args:
-        setting: description for the record.
-        algorithm: any.
+        setting: description of the setting, as it appears in the `Check`.
+        algorithm: the algorithm to run.
         starts: float[S, ...]. x_0 of each run.
-        keys: key[S, T + 1], such as `keys` returns, or pairs of keys, [S, T + 1, 2]; the last is for the initial state.
+        keys: key[S, T + 1], as `keys` returns them, or key pairs, [S, T + 1, 2]. The
+            last key of each run initialises the state.
         data: leaves [S, T, ...], the data of each step; see `repeated`.
-        fields: {name: [S, ...]}: fields of the initial state to replace, if it has them.
+        fields: {name: [S, ...]}. Values that replace fields of the initial state. Names
+            that the state does not have are ignored.
         **known: further values that statements read.
     """
     with float64_on_cpu():
@@ -75,48 +77,48 @@ def keys(*, num_runs: int, num_steps: int) -> Array:
 
 
 def repeated(data: PyTree, keys: Array) -> PyTree:
-    """Return the same data for each step of each run, as `record` takes them."""
+    """Broadcast `data` to every step of every run, [S, T, ...], as `record` expects."""
     leading_shape = keys.shape[0], keys.shape[1] - 1
     return jax.tree.map(lambda leaf: np.broadcast_to(leaf, (*leading_shape, *np.shape(leaf))), data)
 
 
 def given_grads(keys: Array, views: PyTree, data: PyTree, workers: Array) -> tuple[Array, PyTree]:
-    """An oracle whose gradients are the workers' rows of `data`, at any view."""
+    """Oracle that returns each worker's row of `data` as its gradient, regardless of the view."""
     del keys, views
     return jnp.zeros(len(workers)), pytrees.take(data, workers)
 
 
 def normal_rows(keys: Array, views: Array) -> Array:
-    """Return standard normal numbers like `views`, a row from each key."""
+    """Return standard normal noise with the shape and dtype of `views`, using one key per row."""
     return jax.vmap(partial(jax.random.normal, shape=views.shape[1:], dtype=views.dtype))(keys)
 
 
 def constant_grads(value: float, keys: Array, views: PyTree, data: PyTree, workers: Array) -> tuple[Array, PyTree]:
-    """With `value` bound, an oracle whose gradients have it in every entry."""
+    """Return gradients with every entry equal to `value`. Bind `value` with `partial` to get an oracle."""
     del keys, data
     return jnp.zeros(len(workers)), jax.tree.map(lambda leaf: jnp.full_like(leaf, value), views)
 
 
 counting_grads = partial(constant_grads, -1.0)
-"""An oracle with which x counts the updates, if the step size is 1."""
+"""Oracle whose gradients are all -1. With a step size of 1, x then counts the updates."""
 
 
 def unchanged(algorithm: Algorithm) -> Algorithm:
-    """Return the algorithm without a bug."""
+    """Return the algorithm unchanged. This is the `plant` that plants no bug."""
     return algorithm
 
 
 def believing(case: Recording, **values: Any) -> Recording:
-    """Return the same runs with other values of some names, usually as a bug."""
+    """Return the same runs with the given attributes replaced, usually to plant a bug."""
     return case._replace(runs=Watched(**vars(case.runs) | values))
 
 
 def in_all(
     found: Callable[..., Iterator[Recording]], plants: Mapping[str, Plant], claims: Sequence[Claim | str] | None = None
 ) -> Bugs:
-    """Yield each bug of {name: plant}, planted in all cases that `found(plant=plant)` yields.
+    """Yield a bug for each entry of {name: plant} and each case that `found(plant=plant)` yields.
 
-    "{setting}" in a name is replaced by that of the case.
+    "{setting}" in a name is replaced by the case's setting.
     """
     for name, plant in plants.items():
         for case in found(plant=plant):
