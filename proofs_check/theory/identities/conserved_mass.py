@@ -2,10 +2,11 @@
 
 Setting
     Any variant whose updates are -α G (plain SGD, nothing lost permanently), where G_s^j enters x with the weight
-    w_s^j: 1/n in parallel steps, 1 in single steps, 0 for a gradient that is left out. The reasons why its views differ
-    from x_t are read from its state (see `view_gaps`): views are late, reads miss parts of a shared memory, messages
-    are undelivered, or updates are unsent, alone or together with one of the others; or workers have their own
-    parameters. A variant with any other reason is skipped, because the identity does not cover it.
+    w_s^j: 1/n in parallel steps, 1 in single steps, 0 for a gradient that is left out. The variant's state declares why
+    its views differ from x_t (see `view_gaps`). The identity covers late views, reads that miss parts of a shared
+    memory, and undelivered messages. It covers unsent updates, either alone or combined with one of these three. It
+    also covers workers that have their own parameters. A variant with any other reason is skipped, because the identity
+    does not cover it.
 
 Statement (EC:I11, equality)
     x_0 - α Σ_{s<t} Σ_j w_s^j G_s^j  =  applied_t^i + pending_t^i + memory_t        for all t and i, in every run.
@@ -20,11 +21,11 @@ Statement (EC:I11, equality)
         applied_t^i = x_t^i,    pending_t^i = Σ_j w^j x_t^j + (1 - Σ_j w^j) z_t - x_t^i     what averaging would add.
 
 Why
-    A message is what a worker has to send minus what it keeps: m = u + e - e'. In the sum over s < t every memory but
-    the last cancels. Worker i has not applied the messages sent after its read. Averaging with a doubly stochastic
-    matrix preserves the mean. With e = 0 this is EC:I2, with s = 0 it is EC:I7, and with both it is the identity for
-    asynchronous error feedback over ordered channels. The left side is the sum of the gradients. It does not use the
-    x_t that the variant computes, which EC:I1 checks.
+    A message is what a worker has to send minus what it keeps: m = u + e - e'. In the sum over s < t, every memory
+    except the last cancels. Worker i has not applied the messages sent after its read. Averaging with a doubly
+    stochastic matrix preserves the mean. With e = 0 this is EC:I2, and with s = 0 it is EC:I7. With both memories and
+    delays it is the identity for asynchronous error feedback over ordered channels. The left side is the sum of the
+    gradients. It does not use the x_t that the variant computes, which EC:I1 checks.
 
 Source
     Nadiradze, Markov, Chatterjee, Kungurtsev, Alistarh, Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled),
@@ -54,7 +55,7 @@ ACCOUNTS = (
     {view_gaps.UNDELIVERED, view_gaps.SUBSTITUTED, view_gaps.UNSENT},
     {view_gaps.UNMIXED, view_gaps.ANCHORED},
 )
-"""Sets of reasons that the identity covers together."""
+"""The combinations of `view_gaps` reasons that the identity covers."""
 
 
 def has_account(case: Case) -> Hypothesis:

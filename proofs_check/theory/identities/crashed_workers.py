@@ -1,9 +1,9 @@
 """EC:I4. After crashes a view permanently misses the last messages of dead workers that its worker did not receive.
 
 Setting
-    Variants of plain SGD whose workers may die (`crashes`), without substitution. Miss_t^i contains the messages (s, j)
-    of workers j that died in a step s < t, if the living worker i did not receive them but another survivor of that
-    step did. The set is computed from the recorded crashes alone (`missing_messages`).
+    Variants of plain SGD whose workers may die (`crashes`), without substitution. Miss_t^i contains message (s, j) if
+    worker j died in step s < t, and the living worker i did not receive the message but another survivor of that step
+    did. The set is computed from the recorded crashes alone (`missing_messages`).
 
 Statement (EC:I4, equality)
     x_t - v_t^i = -(α/n) Σ_{(s,j) in Miss_t^i} G_s^j                    for all t and living i, in every run,
@@ -63,7 +63,7 @@ CLAIMS = (
 
 
 def bugs() -> Bugs:
-    """Plant received messages that lose a tenth, a budget understated by one, and a lost message that arrives."""
+    """Plant received messages scaled by 0.9, a crash budget understated by one, and a lost message that arrives."""
     case = next(case for case in tried() if missing_messages.of(case).any())
     algorithm = planted.scaled(case.algorithm, field="received_params", factor=0.9)
     shrunk = cases.rerun(case, algorithm, "rational", max_tosses=9)

@@ -1,8 +1,9 @@
 """EC:I10. With barriers over layers, a view is missing the layers that had not arrived when the last barrier opened.
 
 Setting
-    Variants whose barriers wait for layers of the mean over all workers; P_t^i selects the layers that are late for
-    worker i in round t. They are computed again by applying the barrier's rule to the recorded updates.
+    Variants whose barriers wait for individual layers of the mean update over all workers. P_t^i selects the layers
+    that are late for worker i in round t. These layers are recomputed by applying the barrier's rule to the recorded
+    updates.
 
 Statement (EC:I10, equality)
     norm-bounded:      x_{t+1} - v_{t+1}^i = -α P_t^i ḡ_t,                        ḡ_t = (1/n) Σ_j G_t^j,
@@ -48,7 +49,7 @@ def late(run: Run, substitute: Array) -> Array:
 
 
 def _claim(mistaken: bool) -> Claim:
-    """Return the claim. If `mistaken`, it includes substitutes exactly where there are none, as a bug."""
+    """Return the claim. If `mistaken`, plant a bug: assume substitution exactly when the variant does not use it."""
     return Claim("at every step", "equality", gaps, lambda run: late(run, run.substitute != mistaken), ("plain",))
 
 
@@ -56,7 +57,7 @@ CLAIMS = (_claim(False),)
 
 
 def bugs() -> Bugs:
-    """Plant received updates that lose a tenth, and in each setting the other form of the scheduler."""
+    """Plant received updates scaled by 0.9, and test each setting against the other scheduler's identity."""
     first, *others = tried()
     shrunk = cases.rerun(first, planted.scaled(first.algorithm, field="received_params", factor=0.9), "rational")
     yield Bug("what is received loses a tenth", shrunk)

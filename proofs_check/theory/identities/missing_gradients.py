@@ -10,8 +10,9 @@ Statement (EC:I2, equality)
     single messages:  x_t - v_t^i = -(α/n) Σ_{(r,j) in Miss_t^i} G_r^j.
 
 Why
-    v_t^i = x_{t-s}, and EC:I1 at t and at t - s. Here x_t is the sum of the gradients and is not read from the state. A
-    view that is one step older than declared is missing one more step, as is one whose messages are one step later.
+    Use v_t^i = x_{t-s}, and apply EC:I1 at t and at t - s. Here x_t is the sum of the gradients and is not read from
+    the state. If a view is one step older than declared, or its messages arrive one step later, it is missing the
+    gradients of one more step.
 
 Source
     Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled), Table 1, rows on bounded asynchrony.

@@ -48,7 +48,7 @@ tried = claims.tried("rational", seeds=("nonconvex_logistic",), applies_to=has_p
 
 
 def pending(run: Run) -> Array:
-    """Return (1/n) Σ_j of what j generated since its last message reached i: [T, n, d]."""
+    """Return the mean over senders j of the updates that j generated since its last message reached i: [T, n, d]."""
 
     def advance(waiting: Array, step: tuple[Array, Array]) -> tuple[Array, Array]:
         delivered, updates = step
@@ -62,7 +62,7 @@ CLAIMS = (Claim("at every step", "equality", gaps, pending, ("plain", "oblivious
 
 
 def bugs() -> Bugs:
-    """Plant pending messages that lose a half, and dropped messages that are lost permanently."""
+    """Plant pending messages that are halved in every step, and dropped messages that are lost permanently."""
     case = next(case for case in tried() if missing_messages.of(case).any())
     forgetful = cases.rerun(case, planted.scaled(case.algorithm, field="pendings", factor=0.5), "rational")
     lost = cases.first("rational", loses_for_ever)

@@ -56,7 +56,7 @@ CLAIMS = (Claim("at every view", "equality", product, polarised, scale=scale),)
 
 
 def bugs() -> Bugs:
-    """Plant a missing view error, one of the wrong sign, and gradients of another step."""
+    """Plant a right side that omits the term ‖a - b‖²/2, flips its sign, or uses the gradients of another step."""
     case = cases.first_with_distances("rational")
     later = replace(CLAIMS[0], right=lambda run: _polarization_terms(run, jnp.roll(run.view_slopes, -1, axis=0)))
     yield Bug("the error of the view left out", case, [CLAIMS[0].without(error)])

@@ -2,8 +2,8 @@
 
 Setting
     Every registered variant, with the arguments (and the number n of workers) that it declares as its `SGD_LIMIT`. A
-    variant without one is skipped. All sequences of coins. Gradients at x are g(x, ξ) = ∇f(x) + ξ b, with a constant
-    vector b and a coin ξ = ±1, written out in NumPy here.
+    variant without one is skipped. Gradients at x are g(x, ξ) = ∇f(x) + ξ b, with a constant vector b and a coin toss
+    ξ = ±1. The check covers all sequences of coin tosses. The reference loop and its gradients are written in NumPy.
 
 Statement (EC:I16, equality)
     the same coins:      x_t is that of  x_{t+1} = x_t - α (1/n) Σ_i g(x_t, ξ_t^i)  for all t, in every run,
@@ -42,11 +42,11 @@ OBJECTIVES = ("quadratic", "log_cosh", "rational")
 
 
 class Both(NamedTuple):
-    """Runs of a variant, and the loop with the same coins."""
+    """The runs of a variant, and the runs of the NumPy reference loop with the same coin tosses."""
 
     run: Trajectory
     alone: np.ndarray
-    """float64[S, T + 1, d]. x_t of the loop."""
+    """float64[S, T + 1, d]. x_t of the reference loop."""
     step_size: float
 
 
@@ -102,7 +102,7 @@ def _run_at_sgd_limit(name: str) -> Iterator[Recording]:
 
 
 def _pair_with_reference(case: Case, objective: str) -> Recording:
-    """Run the loop on an objective of `two_samples` with the coins of a case."""
+    """Pair a case with the reference loop, run on an objective of `two_samples` with the same coin tosses."""
     run = case.trajectory
     problem = two_samples.objectives()[objective]
     coins = np.asarray(trajectory.all_coins(run.num_steps, run.num_active, run.num_active))
@@ -115,7 +115,7 @@ def synchronous(start: np.ndarray, coefficients: Coefficients, coins: np.ndarray
 
     Args:
         start: float[d]. x_0.
-        coefficients: of the objective.
+        coefficients: the coefficients of the objective.
         coins: float[S, T, n] in {-1, +1}. ξ_t^i.
         step_size: α.
 

@@ -35,7 +35,7 @@ CLAIMS = (Claim("at every step", "equality", gaps, messages, ("plain",)),)
 
 
 def bugs() -> Bugs:
-    """Plant a right side without substitutes in each setting."""
+    """Plant, in each setting, a right side that omits the substitutes."""
     for case in tried():
         if case.trajectory.is_exact:
             yield Bug(f"{case.setting}: stand-ins left out", case).leaving_out("substitute")

@@ -8,10 +8,10 @@ Statement (EC:I6, equality)
     x_t - v_t = -α Σ_{s=t-τ}^{t-1} D_{t,s} G_s                                      for all t, in every run.
 
 Why
-    Write s is -α G_s, complete. v_t is the sum of all writes except for what D hides of the last τ. D is drawn again
-    here from the schedule's key, with the read model that the variant declares, and the gradients are the recorded
-    ones. So a read that misses a write of age τ + 1, or that sees a hidden coordinate, is detected. x_t is the sum of
-    the gradients.
+    Write s is the whole update -α G_s. v_t is the sum of all writes, except for the coordinates of the last τ writes
+    that D hides. The check redraws D from the schedule's key, with the read model that the variant declares, and the
+    gradients are the recorded ones. So a read that misses a write of age τ + 1, or that sees a hidden coordinate, is
+    detected. x_t is the sum of the gradients.
 
 Source
     Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled), Table 1, row on shared memory.
@@ -40,13 +40,17 @@ tried = claims.tried("rational", applies_to=writes_are_unseen)
 
 
 def by_age(written: Array, num_ages: int) -> Array:
-    """Arrange writes by age, [..., T, d] -> [..., T, τ, d]: at step t and age a the write of step t - a, or 0."""
+    """Arrange writes by age, [..., T, d] -> [..., T, τ, d].
+
+    The entry for step t and age a = 1, ..., τ is the write of step t - a, or 0 if
+    t < a.
+    """
     steps = np.arange(written.shape[-2])[:, None] - 1 - np.arange(num_ages)
     return jnp.where(steps[..., None] >= 0, written[..., np.maximum(steps, 0), :], 0)
 
 
 def _redraw_unseen_mask(case: Case) -> np.ndarray:
-    """Draw the unseen coordinates again, bool[S or 1, T, τ, d]; they differ between runs if the model is adaptive."""
+    """Redraw the mask of unseen coordinates, bool[S or 1, T, τ, d]. It differs between runs for an adaptive model."""
     run = case.trajectory
     model = case.arguments["reads"]
     written = run.updates[:, :, 0]

@@ -11,9 +11,9 @@ Statement (EC:I8, equality)
     with u = -α G and the messages m_s^j = u_s^j + e_s^j - e_{s+1}^j. The source stores gradients, ε = -e.
 
 Why
-    Mass is conserved: the updates of j up to t were sent in messages or are in e_t^j. On ordered channels the missing
-    messages of j are those of a, ..., t - 1, whose sum telescopes to e_a^j + Σ u_s^j - e_t^j. On other channels the
-    first form fails, so it is skipped there. Here x_t is the sum of the gradients.
+    Mass is conserved: the updates of worker j up to step t were sent in messages or are in e_t^j. On ordered channels
+    the missing messages of j are those of steps a, ..., t - 1, whose sum telescopes to e_a^j + Σ u_s^j - e_t^j. On
+    other channels the first form fails, so it is skipped there. Here x_t is the sum of the gradients.
 
 Source
     Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled), Table 1, rows on asynchrony and on
@@ -51,7 +51,7 @@ def is_ordered(case: Case) -> Hypothesis:
 
 
 def since_first(run: Run) -> Array:
-    """Return (1/n) Σ_j of the memory of j when it sent its first late message, plus its updates since."""
+    """Return the mean over senders j of j's memory when it sent its first late message, plus j's updates since then."""
     late = jnp.moveaxis(run.missing, 2, 3)  # [t, i, j, s]
     first = jnp.where(late.any(axis=3), jnp.argmax(late, axis=3), run.t[:, None, None])
     total = jnp.cumsum(run.updates, axis=0) - run.updates  # before each step

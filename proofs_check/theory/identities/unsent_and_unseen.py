@@ -2,7 +2,7 @@
 
 Setting
     Variants whose views are missing parts of the last τ writes to a shared memory and what compression held back, but
-    nothing else (see `view_gaps`): one gradient a step, and one memory e^i per process.
+    nothing else (see `view_gaps`). Each step has one gradient, and each process has one error-feedback memory e^i.
 
 Statement (EC:I9, equality)
     x_t - v_t = + Σ_i e_t^i + Σ_{s=t-τ}^{t-1} D_{t,s} w_s                           for all t, in every run.
@@ -11,7 +11,8 @@ Statement (EC:I9, equality)
 
 Why
     Every update was written or is in the memory of its process: x_t = m_t + Σ_i e_t^i. v_t is m_t without the hidden
-    parts of the last writes, as in EC:I6. Here x_t is the sum of the gradients, and D is drawn again.
+    parts of the last writes, as in EC:I6. Here x_t is the sum of the gradients, and D is redrawn from the schedule's
+    key.
 
 Source
     Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled), Table 1, rows on shared memory and on

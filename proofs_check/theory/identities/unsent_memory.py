@@ -10,8 +10,9 @@ Statement (EC:I7, equality)
     gradients, ε = -e, and writes x_t - v_t = -(1/n) Σ_j ε_t^j.
 
 Why
-    Every update was either sent, and is in v, or is in a memory: summed over workers, mass is conserved. Here x_t is
-    the sum of the gradients. It is not read from the state, because `global_params` adds the memories by definition.
+    Every update has either been sent, and is then in v, or is still in a memory. So mass is conserved in the sum over
+    workers. Here x_t is the sum of the gradients. It is not read from the state, because `global_params` adds the
+    memories by definition.
 
 Source
     Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled), the row on compression with error
@@ -49,7 +50,7 @@ CLAIMS = (Claim("at every step", "equality", gaps, held_back, ("plain",)),)
 
 
 step_size_twice = partial(planted.scaled, field="memories", factor=cases.STEP_SIZE)
-"""The bug that the memories are multiplied by α once more."""
+"""Plant a bug that multiplies the memories by α a second time."""
 
 
 def bugs() -> Bugs:

@@ -9,7 +9,7 @@ Statement (EC:P5, tight)
     all gradients are equal and all of the last τ writes are unseen.
 
 Why
-    EC:I6, ‖D G‖ <= ‖G‖ for a diagonal D of 0 and 1, and the triangle inequality.
+    Apply the triangle inequality to EC:I6, and use ‖D G‖ <= ‖G‖ for a diagonal matrix D with entries 0 and 1.
 
 Source
     Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled), Table 1, row on shared memory; proved
