@@ -1,7 +1,8 @@
 """CH:I2. Without compression, gossip between estimates is ordinary gossip with the matrix γ W + (1 - γ) I.
 
 Setting
-    Variants whose state has estimates x̂^i, with the identity compressor. Plain SGD; W symmetric.
+    Variants whose state has estimates x̂^i, with the identity compressor. The optimiser is plain SGD, and W is
+    symmetric.
 
 Statement (CH:I2, equality), row by row and step by step, in every run
     quantising first, γ = 1:    X_{t+1} = W (X_t + U_t): adapt, then combine;
@@ -9,8 +10,9 @@ Statement (CH:I2, equality), row by row and step by step, in every run
     slower:                     the same with γ W + (1 - γ) I for W.
 
 Why
-    Quantising first, x̂_{t+1} = x_t + u_t, and h + γ (W - I) h is W_γ h. Mixing first, x̂_t = x_t since the step
-    before, so that x + u + γ (W - I) x is W_γ x + u. The right sides are written out without the library.
+    If quantising comes first, x̂_{t+1} = x_t + u_t, and h + γ (W - I) h is W_γ h. If mixing comes first, the previous
+    step has already set x̂_t = x_t, so x + u + γ (W - I) x is W_γ x + u. The right sides are computed without the
+    library.
 
 Source
     Koloskova, Stich, Jaggi, ICML 2019, arXiv 1902.00340 (recalled), where CHOCO-SGD generalises D-PSGD; proved above.
@@ -42,7 +44,7 @@ PARTS: Mapping[str, Parts] = {
 
 
 def tried(forms: Iterable[str] = PARTS) -> Iterator[Recording]:
-    """Run every variant with estimates, in both orders."""
+    """Run every variant whose state has `estimates`, both with quantising first and with mixing first."""
     for form in forms:
         for case in runs.with_gradients("estimates", PARTS[form]):
             yield case.claiming(form)
@@ -60,7 +62,7 @@ CLAIMS = [Claim(form, "equality", lambda run: run.local_params[:, 1:], mixed_row
 
 
 def bugs() -> Bugs:
-    """Plant each order where the other one is claimed, and a wrong γ."""
+    """Plant the wrong order of quantising and mixing in each form, and a wrong γ."""
     for form in ("quantising first", "mixing first"):
         case = next(tried([form]))
         reversed_order = watched.believing(case, quantize_first=not case.runs.quantize_first)

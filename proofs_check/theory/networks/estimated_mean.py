@@ -1,8 +1,8 @@
 """CH:I1. Gossip with compressed messages preserves the mean of the workers, whatever compression loses.
 
 Setting
-    Variants of plain SGD whose state has estimates x̂^i of the workers' parameters, of which all copies are equal. W is
-    symmetric; any compressor, any γ, either order.
+    Variants of plain SGD whose state has estimates x̂^i of the workers' parameters. All copies of an estimate are
+    equal, and W is symmetric. The compressor and γ are arbitrary, and either quantising or mixing may come first.
 
 Statement (CH:I1, equality)
     (1/n) Σ_i x_{t+1}^i = (1/n) Σ_i x_t^i + (1/n) Σ_i u_t^i                 for all t, in every run,
@@ -48,7 +48,7 @@ PARTS: Parts = {
 
 
 def tried(parts: Parts = PARTS, *, plant: Plant = watched.unchanged) -> Iterator[Recording]:
-    """Run every variant with estimates, with and without gradients."""
+    """Run every variant whose state has `estimates`, with and without gradients."""
     for case in runs.with_gradients("estimates", parts, plant=plant):
         yield case.claiming("at every step")
     for case in runs.far_apart(parts, plant=plant):
@@ -61,12 +61,12 @@ def means(run: Watched) -> np.ndarray:
 
 
 def new_means(run: Watched) -> np.ndarray:
-    """Return (1/n) Σ_i x_{t+1}^i for all t, followed by x_t."""
+    """Return (1/n) Σ_i x_{t+1}^i for all t, concatenated along t with the global parameters x_t."""
     return np.concatenate([means(run)[:, 1:], run.params], axis=1)
 
 
 def moved_means(run: Watched) -> np.ndarray:
-    """Return (1/n) Σ_i x_t^i + (1/n) Σ_i u_t^i for all t, followed by the same without updates."""
+    """Return (1/n) Σ_i x_t^i + (1/n) Σ_i u_t^i for all t, concatenated along t with (1/n) Σ_i x_t^i."""
     return np.concatenate([means(run)[:, :-1] + run.updates.mean(axis=2), means(run)], axis=1)
 
 
@@ -77,6 +77,6 @@ CLAIMS = (
 
 
 def bugs() -> Bugs:
-    """Plant receivers that decode another value than senders assume."""
+    """Plant receivers that decode a different value from the one that senders assume."""
     for case in tried({"top-k": TOP_K}, plant=planted.differing_copies):
         yield Bug("receivers decode half of a message", case)

@@ -1,9 +1,10 @@
 """CH:P1. For a small enough γ, gossip with compressed messages makes the rows converge to their mean.
 
 Setting
-    Variants whose state has estimates X̂, without gradients: rows X start far apart, and estimates at 0. W is
-    symmetric, ρ = 1 - ‖W - J‖₂, β = ‖I - W‖₂; C is a contraction, E‖C(w) - w‖² <= (1 - δ) ‖w‖². If quantising comes
-    first, E_t = X_t - X̂_{t+1}, which the mixing of step t uses; if mixing comes first, E_t = X_t - X̂_t.
+    Variants whose state has estimates X̂, run without gradients. The rows of X, which are the workers' parameters,
+    start far apart, and the estimates start at 0. W is symmetric, ρ = 1 - ‖W - J‖₂, β = ‖I - W‖₂; C is a contraction,
+    E‖C(w) - w‖² <= (1 - δ) ‖w‖². If quantising comes first, E_t = X_t - X̂_{t+1}, which the mixing of step t uses; if
+    mixing comes first, E_t = X_t - X̂_t.
 
 Statement (CH:P1)
     rows (tight):       ‖X_{t+1} - X̄‖ <= (1 - γ ρ) ‖X_t - X̄‖ + γ β ‖E_t‖           for all t, every run and γ in (0, 1];
@@ -17,8 +18,9 @@ Statement (CH:P1)
 Why
     X_{t+1} - X̄ = (I + γ (W - I)) (X_t - X̄) - γ (W - I) E_t, and on rows of mean 0 the first matrix has eigenvalues
     1 - γ (1 - λ), at most 1 - γ ρ in modulus. X_{t+1} minus the estimate before its correction is (I - γ (W - I))
-    E_t + γ (W - I) (X_t - X̄), of whose square C leaves the share 1 - δ. With (a + b)² <= (1 + c) a² + (1 + 1/c) b²,
-    c = γ ρ/2 for the rows and δ/2 for the estimates, both squares together shrink by the larger of
+    E_t + γ (W - I) (X_t - X̄), and C leaves the fraction 1 - δ of its squared norm. Use
+    (a + b)² <= (1 + c) a² + (1 + 1/c) b², with c = γ ρ/2 for the rows and δ/2 for the estimates. The sum of the two
+    squared norms then shrinks by the larger of the factors
         (1 - γ ρ)² (1 + γ ρ/2) + (1 - δ) γ² β² (1 + 2/δ),   γ² β² (1 + 2/(γ ρ)) + (1 - δ) (1 + γ β)² (1 + δ/2).
     The first form is attained by the eigenvector of λ₂ if nothing is lost and |λ_n| <= λ₂.
 
@@ -51,7 +53,7 @@ NAME = "consensus of compressed gossip"
 NUM_COORDINATES = 8
 NUM_STEPS = 60
 NUM_SEEDS = 256
-"""Number of seeds for messages if the compressor is random."""
+"""Number of seeds if the compressor is random."""
 
 PARTS: Mapping[str, tuple[Compressor, Callable[[int], Topology], int]] = {
     "everything sent, ring": (compressors.identity(), topologies.ring, 8),
@@ -62,7 +64,7 @@ PARTS: Mapping[str, tuple[Compressor, Callable[[int], Topology], int]] = {
     "signs, hypercube": (compressors.scaled_sign(), topologies.hypercube, 8),
     "contracted ternary, ring": (compressors.contracted(compressors.terngrad()), topologies.ring, 5),
 }
-"""{label: C, graph, n}."""
+"""{label: (compressor C, graph, number of workers n)}."""
 
 
 class Known(NamedTuple):
@@ -76,20 +78,20 @@ class Known(NamedTuple):
 
     @property
     def proved(self) -> Any:
-        """γ*."""
+        """γ*, the consensus step size for which the form "decay" is proved."""
         rho, beta, delta = self
         return rho * delta / (16 * rho + rho**2 + 4 * beta**2 + 2 * rho * beta**2 - 8 * rho * delta)
 
     @property
     def pathwise(self) -> float:
-        """Half of the γ below which the powers of M tend to 0, at most 1."""
+        """Half of the threshold on γ below which the powers of M tend to 0, capped at 1."""
         rho, beta, delta = self
         s = (1 - delta) ** 0.5
         return 1.0 if s == 0 else min(1.0, rho * (1 - s) / (2 * s * beta * (rho + beta)))
 
 
 def known(label: str, num_workers: int | None = None) -> Known:
-    """Return the constants of a part, with its own number of workers by default."""
+    """Return the constants for an entry of `PARTS`. `num_workers` overrides the entry's number of workers."""
     compressor, graph, n = PARTS[label]
     topology = graph(num_workers or n)
     delta = compressor.contraction_factor(np.zeros(NUM_COORDINATES))
@@ -122,14 +124,14 @@ def tried() -> Iterator[Recording]:
 def recorded(
     label: str, size: float, *claims: str, compressor: Compressor | None = None, begin: np.ndarray | None = None
 ) -> Iterator[Recording]:
-    """Run every variant with estimates without gradients, in both orders.
+    """Run every variant whose state has `estimates`, without gradients, with quantising first and with mixing first.
 
     Args:
-        label: of `PARTS`.
-        size: γ.
+        label: a key of `PARTS`.
+        size: the consensus step size γ.
         *claims: names of the claims to test.
-        compressor: used instead of that of the part.
-        begin: float[n, 8]. X_0; by default independent normals around 2.
+        compressor: overrides the compressor in `PARTS`.
+        begin: float[n, 8]. X_0; by default, independent normal entries with mean 2.
     """
     default_compressor, graph, n = PARTS[label]
     compressor = default_compressor if compressor is None else compressor
@@ -187,7 +189,7 @@ def decayed(run: Watched) -> np.ndarray:
 
 
 def share_of_contraction(run: Watched) -> np.ndarray:
-    """Return ρ² δ/82 as a fraction of the contraction in the proof, because both are small."""
+    """Return ρ² δ/82 divided by the contraction in the proof. The ratio is compared because both numbers are small."""
     rho, beta, delta = run.known
     gamma = run.known.proved
     c = gamma * rho / 2

@@ -1,4 +1,4 @@
-"""Planted bugs in pushes and estimates: each function returns the given algorithm with one mistake.
+"""Planted bugs in push-sum and in compressed gossip: each function returns the given algorithm with one mistake.
 
 The arguments that the algorithm declares do not change.
 """

@@ -1,8 +1,9 @@
 """PS:I1. Pushing preserves the sums of the numerators and of the weights, and weights stay positive.
 
 Setting
-    Variants whose state has push weights. P_t is column-stochastic with a positive diagonal, constant or drawn, and
-    messages arrive d >= 0 steps late. Any optimiser; here plain SGD. Weights start at 1.
+    Variants whose state has push weights. P_t is a constant or random column-stochastic matrix with a positive
+    diagonal. Messages arrive d >= 0 steps late. The optimiser is arbitrary; the check uses plain SGD. Weights start at
+    1.
 
 Statement (PS:I1)
     weights (equality):     Σ_i w_t^i + in flight = n;
@@ -50,27 +51,27 @@ tried = partial(runs.with_gradients, "push_weights", PARTS)
 
 
 def total_weight(run: Watched) -> np.ndarray:
-    """Return Σ_i w_t^i + in flight."""
+    """Return Σ_i w_t^i plus the weights in flight."""
     return run.push_weights.sum(axis=2) + (run.message_weights.sum(axis=(2, 3)) if run.delay else 0.0)
 
 
 def total(run: Watched) -> np.ndarray:
-    """Return Σ_i x_t^i + in flight."""
+    """Return Σ_i x_t^i plus the numerators in flight."""
     return run.pushed_params.sum(axis=2) + (run.messages.sum(axis=(2, 3)) if run.delay else 0.0)
 
 
 def new_totals(run: Watched) -> np.ndarray:
-    """Return Σ_i x_{t+1}^i + in flight for all t, followed by n x_t."""
+    """Return `total` at step t + 1 for all t, concatenated along t with n x_t."""
     return np.concatenate([total(run)[:, 1:], run.num_workers * run.params], axis=1)
 
 
 def moved_totals(run: Watched) -> np.ndarray:
-    """Return Σ_i x_t^i + in flight + Σ_i u_t^i for all t, followed by the same without updates."""
+    """Return `total` at step t plus Σ_i u_t^i for all t, concatenated along t with `total` itself."""
     return np.concatenate([total(run)[:, :-1] + run.updates.sum(axis=2), total(run)], axis=1)
 
 
 def pushed_weights(run: Watched) -> np.ndarray:
-    """Recompute the weights from matrices that are drawn again, with a list of sent weights for the delay."""
+    """Recompute the push weights from the redrawn matrices. A list of the sent weights models the delay."""
     matrices = runs.drawn(run)
     diagonals = np.einsum("stii->sti", matrices)
     weights = [np.ones_like(diagonals[:, 0])]
@@ -103,7 +104,7 @@ CLAIMS = (
 
 
 def bugs() -> Bugs:
-    """Plant weights that are not pushed, losses of a tenth, and a P whose rows sum to 1 instead of its columns."""
+    """Plant weights that are not pushed, pushes that lose a tenth, and a P whose rows sum to 1, not its columns."""
     weights, sums, pushes, views, positive = CLAIMS
     plants: Mapping[str, tuple[Plant, str, tuple[Claim, ...]]] = {
         "weights are not pushed": (planted.weights_stay, "uneven", (pushes,)),

@@ -1,7 +1,8 @@
-"""Runs of variants whose workers push, or gossip between estimates, recorded with all their states, over seeds.
+"""Record the full state of push-sum variants and of variants that gossip between estimates, for several seeds.
 
-Variants are selected by the fields of their state: `push_weights` or `estimates`. Gradients are those of a problem of
-the library or all zero, and rows may start anywhere.
+Variants are selected by a field of their state: `push_weights` or `estimates`.
+Gradients either come from one of the library's problems or are all zero. The workers'
+parameters may start anywhere.
 """
 
 from collections.abc import Callable, Iterator
@@ -54,13 +55,13 @@ def far_apart(
     begin: np.ndarray | None = None,
     plant: Plant = watched.unchanged,
 ) -> Iterator[Recording]:
-    """Run every variant with estimates without gradients; workers start far apart, and estimates at 0.
+    """Run every variant whose state has `estimates`, without gradients. Workers start far apart, and estimates at 0.
 
     Args:
         parts: {label: arguments of `build`}.
         num_steps: T.
-        num_seeds: S, each with separate messages.
-        begin: float[n, d]. X_0; by default independent normals around 2.
+        num_seeds: S. Each seed has its own random messages.
+        begin: float[n, d]. X_0; by default, independent normal entries with mean 2.
         plant: plants a bug in each algorithm.
     """
     begin = rows.far_apart(cases.NUM_WORKERS_SAMPLED) if begin is None else begin
@@ -83,7 +84,7 @@ def scale(run: Watched) -> float:
 
 
 def drawn(run: Watched) -> np.ndarray:
-    """Draw the shares of each step again from the keys of the schedules: float64[S, T, n, n]."""
+    """Redraw the share matrix P_t of each step from the schedule keys: float64[S, T, n, n]."""
     with float64_on_cpu():
         return np.asarray(_draw_matrices(run.keys[:, :-1, 0], matrix=run.shares.matrix), np.float64)
 
