@@ -1,8 +1,9 @@
 """EC:P10. When a worker continues, its view contains what the barrier's rule requires.
 
 Setting
-    Variants whose workers continue at a barrier whose rule bounds norms. The late part is read from the views and not
-    from the barrier: it is x_{t+1} - v_{t+1}^i, in the layers in which the two differ.
+    Variants with a barrier that lets a worker continue once the norm of the late part is small enough. The check reads
+    the late part from the views, not from the barrier: it is x_{t+1} - v_{t+1}^i, in the layers in which the two
+    differ.
 
 Statement (EC:P10)
     of all (upper):  ‖x_{t+1} - v_{t+1}^i‖ <= β ‖x_{t+1} - x_t‖                     for the rule of the missing norm,
@@ -10,7 +11,8 @@ Statement (EC:P10)
                      (1 - β) √m for the rule of sums over m layers,                 for all t and i, in every run.
 
 Why
-    By definition of the rules. (1 - β) Σ_l a_l <= (1 - β) √m ‖u‖ by the Cauchy-Schwarz inequality.
+    Both forms follow from the definitions of the rules. (1 - β) Σ_l a_l <= (1 - β) √m ‖u‖ by the Cauchy-Schwarz
+    inequality.
 
 Source
     Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled), the norm-bounded scheduler; the rule
@@ -91,7 +93,7 @@ CLAIMS = tuple(
 
 
 def bugs() -> Bugs:
-    """Plant half of the fraction that each rule allows."""
+    """Plant, for each rule, a bound with only half of the late fraction that the rule allows."""
     for case in tried():
         if "on rational" in case.setting:
             yield Bug(f"{case.setting}: half of what the rule promises", case, misread={"fraction_late": 0.5})

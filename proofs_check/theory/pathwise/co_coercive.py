@@ -10,7 +10,7 @@ Statement (EC:P3, tight)
     Attained if f is a quadratic with all curvatures L.
 
 Why
-    f* <= f(v - ∇f(v) / L) <= f(v) - ‖∇f(v)‖² / (2 L): the descent lemma (EC:P1) for a hypothetical step.
+    f* <= f(v - ∇f(v) / L) <= f(v) - ‖∇f(v)‖² / (2 L), by the descent lemma (EC:P1) applied to a hypothetical step.
 
 Source
     Nesterov, Lectures on Convex Optimization, 2018 (recalled), section 2.1; the step from ‖∇f(v)‖² to f(v) - f* of the

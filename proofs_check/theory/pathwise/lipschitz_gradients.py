@@ -45,7 +45,7 @@ CLAIMS = (Claim("at every view", "tight", left, right, in_every_run=True, scale=
 
 
 def bugs() -> Bugs:
-    """Plant an L that is too small by a factor of 2, and views at which the gradients were not computed."""
+    """Plant an L that is too small by a factor of 2, and reported views that are not where gradients were computed."""
     case = cases.first_with_distances("isotropic")
     run = case.trajectory
     halfway = case.seeing(views=(run.views + run.params[:, :-1, None]) / 2)

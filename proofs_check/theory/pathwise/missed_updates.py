@@ -1,9 +1,10 @@
 """EC:P11. With any optimiser, a view is at most as far from x as the updates that it misses are long.
 
 Setting
-    A variant with a route, see `elastic_jax.routes`. What its views miss is kept in accounts z_t^r, which start at 0:
-    x_t - v_t^i = Σ_r c_t^{ir} z_t^r. Step t adds b_t^r to an account, and then leaves at most the share ρ_t^r of its
-    length. The updates may be any; the check uses AdamW with a cosine schedule where a variant takes an optimiser.
+    A variant with a route, see `elastic_jax.routes`. The updates that its views are missing are tracked in accounts
+    z_t^r, which start at 0: x_t - v_t^i = Σ_r c_t^{ir} z_t^r. Step t adds b_t^r to an account, and then keeps at most
+    the fraction ρ_t^r of the account's norm. The updates are arbitrary. If a variant takes an optimiser, the check uses
+    AdamW with a cosine schedule.
 
 Statement (EC:P11, tight)
     ‖x_t - v_t^i‖ <= Σ_r |c_t^{ir}| D_t^r         for all t and i, in every run,
@@ -12,7 +13,7 @@ Statement (EC:P11, tight)
 
 Why
     If ‖z_t‖ <= D_t, then ‖z_{t+1}‖ <= ρ_t (‖z_t‖ + ‖b_t‖) <= D_{t+1}. Apply the triangle inequality to the sum over r.
-    A view that misses only some coordinates of an account is no farther.
+    A view that misses only some coordinates of an account satisfies the same bound.
 
 Source
     Ours, proved above. For plain SGD with late messages or stale reads, see EC:P4.
@@ -50,7 +51,7 @@ CLAIMS = (
 
 
 def tried(*, plant: Plant = watched.unchanged, having: str = "num_workers") -> Iterator[Recording]:
-    """Yield a run on noisy quadratics of every variant with a route, and with the argument `having`."""
+    """Yield one run on noisy quadratics for every variant that has a route and whose `build` takes `having`."""
     modules = settings.variants()
     names = [
         name for name, _ in settings.builds(having) if isinstance(declarations.read(modules[name]).route, _route.Route)
@@ -69,7 +70,7 @@ def tried(*, plant: Plant = watched.unchanged, having: str = "num_workers") -> I
 
 
 def _scan_distances_and_bounds(algorithm: base.Algorithm, route: _route.Route) -> Any:
-    """Return both sides, float64[T, k]."""
+    """Return the distances of the views from x_t and their bounds, each float64[T, k]."""
     data = problem.quadratics(algorithm.num_workers)
     key = jax.random.key(0)
 

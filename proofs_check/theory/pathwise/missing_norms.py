@@ -11,7 +11,7 @@ Statement (EC:P4, tight)
     Attained if all gradients are equal, and if a single message is missing.
 
 Why
-    The triangle inequality on EC:I2 and EC:I3.
+    Apply the triangle inequality to EC:I2 and EC:I3.
 
 Source
     Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled): the first step in the proof of each
@@ -82,7 +82,7 @@ CLAIMS = tuple(
 
 
 def bugs() -> Bugs:
-    """Plant messages and reads one step later than declared, on equal gradients, and missing messages counted half."""
+    """Plant messages and reads one step later than declared, on equal gradients, and a bound that is halved."""
     yield Bug("messages one step later than declared", missing_messages.later("linear"))
     yield Bug("views one step older than declared", cases.with_bug(planted.older_views, reads_are_stale, "linear"))
     substituted = cases.exact(("rational",), applies_to=missing_messages.is_substituted)

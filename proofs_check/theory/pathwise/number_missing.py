@@ -1,8 +1,9 @@
 """EC:P8. At most K messages are missing from a view, and staleness does not exceed the declared delay.
 
 Setting
-    Variants whose views are missing single messages, or are late, within declared limits: K from
-    `missing_messages.most`, τ from the delay model. If a clock does not limit the staleness, nothing is claimed.
+    Variants whose views are missing single messages, or are late, within declared limits. K comes from
+    `missing_messages.most`, and τ comes from the delay model. If a clock does not limit the staleness, nothing is
+    claimed.
 
 Statement (EC:P8)
     number (tight):   |Miss_t^i| <= K                                               for all t and i, in every run,
@@ -10,7 +11,7 @@ Statement (EC:P8)
 
 Why
     By the rules of the schedule: messages of n - 1 senders are at most τ steps late, at most f workers die, or at most
-    f messages are lost. A delay of 0 means none.
+    f messages are lost. A delay of 0 means that a message is not late.
 
 Source
     Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled), the assumptions behind Table 1.

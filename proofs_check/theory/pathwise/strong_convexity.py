@@ -50,7 +50,7 @@ CLAIMS = (
 
 
 def bugs() -> Bugs:
-    """Plant a c that is too large by a tenth where it is attained, a wrong x*, and a non-convex objective."""
+    """Plant a c that is 10 % too large where the bound is tight, a wrong x*, and a non-convex objective."""
     case = cases.first("isotropic")
     yield Bug("c overstated by a tenth", case.believing(strong_convexity=1.1 * case.known("strong_convexity")[0]))
     yield Bug("x* beside the minimum", case.believing(optimum=np.ones(case.trajectory.params.shape[-1])))
