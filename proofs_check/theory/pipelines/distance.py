@@ -10,8 +10,8 @@ Statement (PL:E1, tight)
     Attained without prediction, if all gradients are equal.
 
 Why
-    PL:I1: leaf ℓ is missing τ_ℓ updates, each at most α M_ℓ long in L², and one more is predicted p τ_ℓ times. The
-    second bound is the one that a variant declares (EC:X1).
+    By PL:I1, leaf ℓ is missing τ_ℓ updates, each with an L² norm of at most α M_ℓ. Prediction adds one more update,
+    multiplied by p τ_ℓ. The second bound is the one that a variant declares (EC:X1).
 
 Source
     Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled), Table 1, for one delay; proved above.

@@ -1,9 +1,9 @@
 """PL:I2. Late leaves are the same as late gradients, and weight prediction is the same as error feedback.
 
 Setting
-    Variants whose `build` takes a delay τ_ℓ for each leaf, and a strength p of weight prediction. Non-linear gradients
-    that depend on all leaves, with noise; SGD with momentum, which turns the gradient g(v_t, ξ_t) into the update u_t.
-    w_t and z_t are computed by loops in NumPy.
+    Variants whose `build` takes a delay τ_ℓ for each leaf, and a strength p of weight prediction. The gradients are
+    noisy and non-linear, and depend on all leaves. The optimiser is SGD with momentum, which turns the gradient
+    g(v_t, ξ_t) into the update u_t. w_t and z_t are computed by loops in NumPy.
 
 Statement (PL:I2, equality), for all t and ℓ
     late gradients (p = 0):  v_t = w_t, where w_{t+1,ℓ} = w_{t,ℓ} + the update from the gradient at w_{t - τ_ℓ}:
@@ -12,8 +12,8 @@ Statement (PL:I2, equality), for all t and ℓ
 
 Why
     Both sides of the first equation have applied the gradients of steps 0, ..., t - 1 - τ_ℓ to leaf ℓ, so they are
-    equal by induction. For the second, z_t = x_t + τ (x_t - x_{t-1}): the difference of two successive ones is
-    u_t + τ u_t - τ u_{t-1}.
+    equal by induction. For the second equation, take z_t = x_t + τ (x_t - x_{t-1}). The difference between two
+    successive z_t is u_t + τ u_t - τ u_{t-1}.
 
 Source
     Public experiments on delayed gradients, github.com/marin-community/marin, issue 6431 (read), for late gradients;
@@ -52,7 +52,7 @@ PREDICTIONS = {LATE: 0.0, FEEDBACK: 1.0}
 
 
 def tried() -> Iterator[Recording]:
-    """Yield both forms for every variant with such delays."""
+    """Yield runs for both forms, for every variant that takes per-leaf delays and weight prediction."""
     for form in PREDICTIONS:
         yield from _record_runs(form)
 
@@ -132,7 +132,7 @@ CLAIMS = (_matches_loop_claim(LATE, late_gradients), _matches_loop_claim(FEEDBAC
 
 
 def bugs() -> Bugs:
-    """Plant delays of τ + 1 in both, and compare each method with the loop of the other one."""
+    """Plant delays of τ + 1 in both forms, and compare each form's run with the other form's NumPy loop."""
     for form in PREDICTIONS:
         for case in _record_runs(form, plant=planted.later_leaves):
             yield Bug(f"{form}: leaves one step later than declared", case)

@@ -63,7 +63,7 @@ CLAIMS = (Claim("by leaf", "equality", gaps, since_read, ("plain",)),)
 
 
 def bugs() -> Bugs:
-    """Plant delays of τ + 1 where τ is declared, and steps that are predicted too far."""
+    """Plant delays of τ + 1 where τ is declared, and weight prediction that is not declared."""
     plants = {
         "leaves one step later than declared": planted.later_leaves,
         "prediction that is not declared": planted.undeclared_prediction,
