@@ -1,10 +1,11 @@
 """EC:X3. A step multiplies E‖x_t - x*‖² by at most 1 - α c/2, up to noise and the squared distance of the views.
 
 Setting
-    x_{t+1} = x_t - α Σ_i w_t^i G_t^i in single steps (m = 1) or parallel ones (m = n), see `rates.steps`; gradients at
-    views v_t^i, unbiased given the past, of variance at most σ², those of one step independent; identical workers; f
-    c-strongly convex, or convex, with L-Lipschitz gradients and a minimiser x*. D_t = E‖x_t - x*‖²; d_t² and g_t are
-    the means of ‖x_t - v_t^i‖² and of f(v_t^i) - f* over the gradients heard; η = α |I_t| / m.
+    x_{t+1} = x_t - α Σ_i w_t^i G_t^i in single steps (m = 1) or parallel ones (m = n), see `rates.steps`. Gradients are
+    computed at views v_t^i. They are unbiased given the past, have variance at most σ², and are independent within a
+    step. Workers are identical. f is c-strongly convex or just convex, and has L-Lipschitz gradients and a minimiser
+    x*. D_t = E‖x_t - x*‖². d_t² and g_t are the means of ‖x_t - v_t^i‖² and of f(v_t^i) - f* over the gradients that
+    arrive. η = α |I_t| / m.
 
 Statement (EC:X3)
     sharp (tight), |I_t| = m, α <= 1/(4L):
@@ -18,14 +19,16 @@ Statement (EC:X3)
     Sharp and convex are equalities in the first step from x_0 = x*.
 
 Why
-    EC:I13 with y = x*, in expectation given the past: D_{t+1} = D_t - 2 η E⟨ḡ_t, x_t - x*⟩ + η² E‖ḡ_t‖² + noise, where
-    ḡ_t is the mean of ∇f(v_t^i), and ‖ḡ‖² <= mean ‖∇f(v^i)‖² <= 2 L g by EC:P3. For each view, with v for v_t^i:
+    Take the expectation of EC:I13 with y = x*, given the past:
+    D_{t+1} = D_t - 2 η E⟨ḡ_t, x_t - x*⟩ + η² E‖ḡ_t‖² + noise, where ḡ_t is the mean of ∇f(v_t^i), and
+    ‖ḡ‖² <= mean ‖∇f(v^i)‖² <= 2 L g by EC:P3. For each view, with v for v_t^i:
     ⟨∇f(v), v - x*⟩ >= f(v) - f* + (c/2) ‖v - x*‖², |⟨∇f(v), x_t - v⟩| <= (f(v) - f*)/2 + L ‖x_t - v‖², and
-    ‖v - x*‖² >= ‖x_t - x*‖²/2 - ‖x_t - v‖². So -2 η ⟨ḡ, x - x*⟩ <= -η g + 2 η L d² - (η c/2) ‖x - x*‖² + η c d², where
-    c <= L, and η² ‖ḡ‖² <= (η/2) g for η <= 1/(4L). Without the terms in c this is "convex".
-    Paper: ⟨∇f(x), x - x*⟩ >= c ‖x - x*‖² and Young's inequality, 2 η |⟨ḡ - ∇f(x), x - x*⟩| <= (η c/2) ‖x - x*‖² +
-    (2 η/c) L² d². Single: α² ‖G‖² in three, 3 α² L² <= α c, leaves 1 - 2 α c + α c/2 + α c. Parallel: η² ‖ḡ‖² <=
-    2 η² L² ‖x - x*‖² + 2 η² L² d², 2 η² L² <= η c/4, leaves 1 - 5 η c/4 <= 1 - 5 α c/8.
+    ‖v - x*‖² >= ‖x_t - x*‖²/2 - ‖x_t - v‖². So -2 η ⟨ḡ, x - x*⟩ <= -η g + 2 η L d² - (η c/2) ‖x - x*‖² + η c d²,
+    where c <= L, and η² ‖ḡ‖² <= (η/2) g for η <= 1/(4L).
+    Without the terms in c this is "convex". For the paper's forms, use ⟨∇f(x), x - x*⟩ >= c ‖x - x*‖² and Young's
+    inequality, 2 η |⟨ḡ - ∇f(x), x - x*⟩| <= (η c/2) ‖x - x*‖² + (2 η/c) L² d². For single steps, split α² ‖G‖² into
+    three terms and use 3 α² L² <= α c. This leaves the factor 1 - 2 α c + α c/2 + α c. For parallel steps, use
+    η² ‖ḡ‖² <= 2 η² L² ‖x - x*‖² + 2 η² L² d² and 2 η² L² <= η c/4. This leaves the factor 1 - 5 η c/4 <= 1 - 5 α c/8.
 
 Source
     Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled), the strongly convex theorems
@@ -56,23 +59,23 @@ def before(run: Run) -> Array:
 
 
 def after_and_gain(run: Run) -> Array:
-    """Return the squared distance after the step plus the gain at the views, if all gradients are heard."""
+    """Return `after` plus (α/2) g_t, the left side of "sharp", in which all gradients arrive."""
     return after(run) + run.step_size / 2 * steps.mean_heard(run, run.view_values - run.lowest)
 
 
 def after_and_part_of_gain(run: Run) -> Array:
-    """Return the same sum if only some gradients are heard."""
+    """Return `after` plus (η/2) g_t, the left side of "convex", in which some gradients may be lost."""
     return after(run) + run.step_size * steps.fractions(run) / 2 * steps.mean_heard(run, run.view_values - run.lowest)
 
 
 def sharp(run: Run) -> Array:
-    """Return the contracted D_t plus the errors."""
+    """Return the right side of "sharp": (1 - α c/2) D_t plus the terms for noise and for the distance of the views."""
     a = run.step_size
     return (1 - a * run.c / 2) * before(run) + noise(run) + 3 * a * run.L * steps.distances_sq(run)
 
 
 def convex(run: Run) -> Array:
-    """Return D_t plus the errors."""
+    """Return the right side of "convex": D_t plus the terms for noise and for the distance of the views."""
     return before(run) + noise(run) + 2 * run.step_size * steps.fractions(run) * run.L * steps.distances_sq(run)
 
 
@@ -87,7 +90,7 @@ def paper(run: Run) -> Array:
 
 
 def paper_errors(run: Run) -> Array:
-    """Return what the paper's recursion adds to the contracted D_t."""
+    """Return the error terms that the paper's recursion adds to (1 - α c/2) D_t."""
     a = run.step_size
     L = run.L
     drift, noise = (3, 3) if run.is_single else (2, 1)

@@ -17,13 +17,16 @@ PROBLEM = "round quadratic"
 
 
 def prescribed(m: int, least: float, applies_to: Callable[[Algorithm], bool], overstated: float) -> Iterator[Case]:
-    """Yield the defaults over seeds, with the shortest horizon that the final form allows and its prescribed step size.
+    """Yield sampled cases with the shortest horizon that the final form allows, and with its prescribed step size.
+
+    The variants use their default arguments.
 
     Args:
         m: number of gradients per step.
-        least: T / log(T m) is at least `least` · L²/c².
-        applies_to: selects by what an algorithm declares.
-        overstated: factor of c in the claims; above 1 it is a bug.
+        least: the horizon T must satisfy T / log(T m) >= `least` · L²/c².
+        applies_to: returns whether to include an algorithm, based on its declared
+            arguments.
+        overstated: factor by which the claims multiply c; a value above 1 plants a bug.
     """
     L, c = cases.sampled_constants(PROBLEM, "smoothness", "strong_convexity")
     T = next(T for T in itertools.count(3) if T / np.log(T * m) >= least * (L / c) ** 2)
@@ -43,12 +46,12 @@ def last_distance_sq(run: Run) -> Array:
 
 
 def mean_gap(run: Run) -> Array:
-    """Return (1/T) Σ_{t<T} of the mean of f(v_t^i) - f* over the gradients heard."""
+    """Return the mean of f(v_t^i) - f* over the gradients that arrive, averaged over t < T."""
     return jnp.mean(steps.mean_heard(run, run.view_values - run.lowest))
 
 
 def measured_constant_sq(run: Run) -> Array:
-    """Return the mean of the B_t², weighted by powers of 1 - α c/2 into the past."""
+    """Return the weighted mean of the B_t², where step t has a weight proportional to (1 - α c/2)^{T-1-t}."""
     powers = (1 - run.step_size * run.c / 2) ** run.t[::-1]
     return steps.distances_sq(run) @ (powers / powers.sum()) / run.step_size**2
 

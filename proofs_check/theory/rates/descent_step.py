@@ -1,10 +1,10 @@
 """EC:X2. A step lowers f by (α/2) ‖∇f(x_t)‖² on average, up to noise and the squared distance of the views.
 
 Setting
-    x_{t+1} = x_t - α Σ_i w_t^i G_t^i in single steps (m = 1) or parallel ones (m = n, |I_t| >= n/2 heard), see
-    `rates.steps`; gradients at views v_t^i, unbiased given the past, of variance at most σ², those of one step
-    independent; identical workers; f with L-Lipschitz gradients, convex or not. η = α |I_t| / m, and ḡ_t and d_t² are
-    the means of ∇f(v_t^i) and of ‖x_t - v_t^i‖² over the gradients heard.
+    x_{t+1} = x_t - α Σ_i w_t^i G_t^i in single steps (m = 1) or parallel ones (m = n, |I_t| >= n/2 arrive), see
+    `rates.steps`. Gradients are computed at views v_t^i. They are unbiased given the past, have variance at most σ²,
+    and are independent within a step. Workers are identical. f has L-Lipschitz gradients and need not be convex.
+    η = α |I_t| / m, and ḡ_t and d_t² are the means of ∇f(v_t^i) and of ‖x_t - v_t^i‖² over the gradients that arrive.
 
 Statement (EC:X2)
     sharp (tight), α <= 1/L:
@@ -17,11 +17,12 @@ Statement (EC:X2)
     Sharp is an equality if f is a quadratic with all curvatures L and the views of a step agree.
 
 Why
-    EC:P1 with E[Σ_i w^i G^i | past] = (η/α) ḡ_t. Sharp: E‖Σ_i w^i G^i‖² = (η/α)² ‖ḡ‖² + Σ_i (w^i)² E‖ξ^i‖², since
-    the noises are orthogonal to each other and to the past; EC:I12 with ∇f(x_t) and ḡ_t; and ‖∇f(x_t) - ḡ_t‖² <=
-    L² d_t² by Jensen's inequality and EC:P2. Paper, single: -⟨∇f(x), ∇f(v)⟩ <= -‖∇f(x)‖²/2 + L² d²/2, and ‖G‖² in
-    three, 3 ‖ξ‖² + 3 L² d² + 3 ‖∇f(x)‖², where 3 α L/2 <= 1/4. Paper, parallel: ‖ḡ‖² <= 2 ‖∇f(x)‖² + 2 L² d² leaves
-    η/2 - L η² >= 3 η/8 >= α/8 of the gain, and η <= α elsewhere.
+    Start from EC:P1 with E[Σ_i w^i G^i | past] = (η/α) ḡ_t. For the sharp form,
+    E‖Σ_i w^i G^i‖² = (η/α)² ‖ḡ‖² + Σ_i (w^i)² E‖ξ^i‖², since the noises are orthogonal to each other and to the past.
+    Then apply EC:I12 to ∇f(x_t) and ḡ_t, and use ‖∇f(x_t) - ḡ_t‖² <= L² d_t², which follows from Jensen's inequality
+    and EC:P2. For the paper's form with single steps, use -⟨∇f(x), ∇f(v)⟩ <= -‖∇f(x)‖²/2 + L² d²/2, and bound ‖G‖² by
+    the three terms 3 ‖ξ‖² + 3 L² d² + 3 ‖∇f(x)‖², where 3 α L/2 <= 1/4. For parallel steps,
+    ‖ḡ‖² <= 2 ‖∇f(x)‖² + 2 L² d² leaves η/2 - L η² >= 3 η/8 >= α/8 of the gain, and the other terms use η <= α.
 
 Source
     Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled), the proofs of the two non-convex
@@ -49,25 +50,25 @@ def change(run: Run) -> Array:
 
 
 def left_of_descent(run: Run) -> Array:
-    """Return the descent without its error terms."""
+    """Return the left side of "sharp": the change in f plus the two terms with squared gradient norms."""
     a = run.step_size * steps.fractions(run)
     gain_at_views = a / 2 * (1 - a * run.L) * norms_sq(steps.mean_heard(run, run.view_slopes))
     return change(run) + a / 2 * norms_sq(run.slopes[:-1]) + gain_at_views
 
 
 def errors(run: Run) -> Array:
-    """Return (a L²/2) d_t² + (α² L / (2 m²)) Σ ‖ξ_t^i‖²."""
+    """Return (η L²/2) d_t² + (α² L / (2 m²)) Σ ‖ξ_t^i‖²."""
     a = run.step_size * steps.fractions(run)
     return a * run.L**2 / 2 * steps.distances_sq(run) + run.step_size**2 * run.L / 2 * steps.noises_sq(run)
 
 
 def gain_kept(run: Run) -> Array:
-    """Return the part of the gain that the paper keeps."""
+    """Return the left side of "paper": (α/4) ‖∇f(x_t)‖² for single steps, and (α/8) ‖∇f(x_t)‖² for parallel steps."""
     return run.step_size / (4 if run.is_single else 8) * norms_sq(run.slopes[:-1])
 
 
 def paper(run: Run) -> Array:
-    """Return the descent plus its error terms, with the paper's constants."""
+    """Return the right side of "paper": the decrease in f plus the error terms."""
     a = run.step_size
     L = run.L
     drift, noise = (3 / 2, 3 / 2) if run.is_single else (1.0, 1 / 2)

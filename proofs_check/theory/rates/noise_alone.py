@@ -1,8 +1,9 @@
 """EC:E1'. Without a bound M on gradients a constant B does not exist, but convergence only needs the noise σ².
 
 Setting
-    Plain SGD, unbiased gradients of variance at most σ², identical workers, f smooth and bounded below, an oblivious
-    schedule. No bound M on gradients is used: the descent absorbs the sum of E‖x_t - v_t‖² over the run.
+    Plain SGD with identical workers and a schedule that does not depend on the samples. Gradients are unbiased, with
+    variance at most σ². f is smooth and bounded below. No bound M on gradients is used: the descent absorbs the sum of
+    E‖x_t - v_t‖² over the run.
 
 Statement (EC:E1', upper), S = (1/T) Σ_{t<T} E‖∇f(x_t)‖²
     late messages:   S <= 4 (f(x_0) - f*) / (α T) + 8 α² L² K σ² / n² + 2 α L σ² / n,   α <= min(1/L, n / (4 L K)),
@@ -12,10 +13,10 @@ Statement (EC:E1', upper), S = (1/T) Σ_{t<T} E‖∇f(x_t)‖²
     or partly. b(γ) = √γ / (1 - √γ) for a contraction with a memory, in synchronous rounds.
 
 Why
-    The missing part is a sum of noises, which are orthogonal to each other, and of gradients ∇f(v_s^j), for which the
-    Cauchy-Schwarz inequality gives a factor K (τ, or b by Young's inequality for convolutions). Summed over t each
-    gradient is counted at most K (τ) times; the term -(α/2)(1 - αL) E‖∇f(v)‖² of the descent, EC:X2, absorbs them for
-    the required step sizes.
+    The part that a view is missing is a sum of noise terms and of gradients ∇f(v_s^j). The noise terms are orthogonal
+    to each other. For the gradients, the Cauchy-Schwarz inequality gives a factor K (τ, or b by Young's inequality for
+    convolutions). In the sum over t, each gradient is counted at most K (τ) times. For the required step sizes, the
+    term -(α/2)(1 - αL) E‖∇f(v)‖² in the descent inequality EC:X2 absorbs these gradients.
 
 Source
     Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled), Table 1, has the noise-dependent rows
@@ -37,7 +38,7 @@ ID = "EC:E1'"
 NAME = "rate with unbounded gradients"
 
 STEP_SIZE = 0.01
-"""α: below every cap here; the cap for error feedback is the smallest."""
+"""α, below every step-size limit in the statement. The limit for error feedback is the smallest."""
 
 
 def _applies_to(algorithm: Algorithm) -> bool:
@@ -50,14 +51,14 @@ def _applies_to(algorithm: Algorithm) -> bool:
 
 
 def _claim_name(algorithm: Algorithm) -> str:
-    """Return the name of the claim about an algorithm."""
+    """Return the name of the form that applies to an algorithm."""
     if reads_are_stale(algorithm) or writes_are_unseen(algorithm):
         return "single steps"
     return "late messages" if missing_messages.are_known(algorithm) else "error feedback"
 
 
 def _max_unseen_age(case: Case) -> int:
-    """Return τ, the number of last gradients that may be unseen, as declared or as in this schedule."""
+    """Return τ, the number of recent gradients that may be unseen: the read model's limit, or the largest staleness."""
     arguments = case.arguments
     return int(arguments["reads"].max_delay) if "reads" in arguments else int(case.trajectory.staleness.max())
 
@@ -127,7 +128,7 @@ CLAIMS = (
 
 
 def bugs() -> Bugs:
-    """Plant a fiftieth of each bound, and α above the cap."""
+    """Plant each bound divided by 50, and α above the step-size limit."""
     quadratic = list(cases.exact(("quadratic",), step_size=STEP_SIZE, applies_to=_applies_to))
     for claim in CLAIMS:
         case = next(case for case in quadratic if claim.applies_to(case.algorithm))

@@ -12,7 +12,7 @@ def mean_slope_sq(run: Run) -> Array:
 
 
 def measured_constant_sq(run: Run) -> Array:
-    """Return mean_t B_t² of one run; the measured value is its mean over runs."""
+    """Return mean_t B_t² for one run. The measured B² is the mean of this value over runs."""
     return jnp.mean(steps.distances_sq(run)) / run.step_size**2
 
 
@@ -25,7 +25,10 @@ def sharp_bound(run: Run, constant_sq: Array) -> Array:
 
 
 def paper_bound(run: Run, constant_sq: Array, last: Array) -> Array:
-    """Return 4 (f(x_0) - f) / (α T) + (2 α² L² + 6 α³ L³) B² + 6 α L σ², f = `last`; if parallel 8, 4, 8, 4 / n."""
+    """Return 4 (f(x_0) - f) / (α T) + (2 α² L² + 6 α³ L³) B² + 6 α L σ², with f = `last`.
+
+    For parallel steps, the constants 4, 2, 6 and 6 become 8, 4, 8 and 4 / n.
+    """
     a = run.step_size
     L = run.L
     gain = (run.values[0] - last) / (a * run.num_steps)

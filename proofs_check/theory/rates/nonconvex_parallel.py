@@ -1,10 +1,11 @@
 """EC:T2.2. For non-convex f and n gradients per step, the mean ‖∇f(x_t)‖² is O(1/(α T) + α σ²/n + α² B²).
 
 Setting
-    x_{t+1} = x_t - (α/n) Σ_{i in I_t} G_t^i with gradients at views v_t^i, unbiased given the past, independent of each
-    other, of variance at most σ²; identical workers; |I_t| >= n/2, the divisor is n; f has L-Lipschitz gradients and is
-    bounded below by f*. E‖x_t - v_t^i‖² <= α² B², B as the variant promises it a priori, or B² the mean of the B_t² =
-    mean_{i in I_t} E‖x_t - v_t^i‖² / α² as measured. q = 1 if |I_t| = n throughout and q = 2 otherwise.
+    x_{t+1} = x_t - (α/n) Σ_{i in I_t} G_t^i with gradients at views v_t^i. The gradients are unbiased given the past,
+    are independent of each other, and have variance at most σ². Workers are identical. |I_t| >= n/2 gradients arrive,
+    and the divisor is always n. f has L-Lipschitz gradients and is bounded below by f*. E‖x_t - v_t^i‖² <= α² B², where
+    either B is the constant that the variant promises a priori, or B² is the mean of the measured
+    B_t² = mean_{i in I_t} E‖x_t - v_t^i‖² / α². q = 1 if |I_t| = n throughout and q = 2 otherwise.
 
 Statement (EC:T2.2, upper)
     sharp, α <= 1/L:
@@ -13,13 +14,13 @@ Statement (EC:T2.2, upper)
         (1/T) Σ_{t<T} E‖∇f(x_t)‖² <= 8 (f(x_0) - f*) / (α T) + 4 α² L² B² + 4 α L σ²/n + 8 α³ L³ B²,
     our constants, α = √(n/T) and T >= 64 L² n, that is α <= 1/(8L):
         (1/T) Σ_{t<T} E‖∇f(x_t)‖² <= 8 (f(x_0) - f*) / √(T n) + 4 L² B² n/T + 4 L σ²/√(T n) + 8 L³ B² (n/T)^{3/2}.
-    With B_t measured and any α they are EC:X7; for single steps they are EC:X2. Each is tested with all gradients
-    heard, and with up to half of them missing.
+    EC:X7 states these bounds with measured B_t and any α, and EC:X2 states them for one step. Each form is tested with
+    all gradients arriving, and with up to half of them missing.
 
 Why
-    EC:X2 summed over t < T: sharp without the gain at the views and with a_t >= α/2, which costs the factor q; the
-    others with f(x_T) >= f*; E‖x_t - v_t^i‖² <= α² B². The mean over t is at least the minimum over t, which the paper
-    states.
+    Sum EC:X2 over t < T, and use E‖x_t - v_t^i‖² <= α² B². The sharp form drops the gain at the views and uses
+    a_t >= α/2 (see `rates.steps`), which costs the factor q. The other forms use f(x_T) >= f*. The paper bounds the
+    minimum over t, which is at most the mean over t.
 
 Source
     Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled), the non-convex theorem for parallel
@@ -79,7 +80,7 @@ CLAIMS = [
 
 
 def prescribed() -> Iterator[Case]:
-    """Yield the defaults over seeds, with the step size that the theorem prescribes for their horizon."""
+    """Yield sampled cases of variants with default arguments, at the step size prescribed for their horizon."""
     step_size = (cases.NUM_WORKERS_SAMPLED / cases.NUM_STEPS) ** 0.5
     return cases.sampled(("nonconvex_logistic",), step_size=step_size, applies_to=cases.takes_all)
 
@@ -92,7 +93,7 @@ def tried() -> Iterator[Case]:
 
 
 def bugs() -> Bugs:
-    """Plant bounds without the starting point or noise, an adaptive schedule, and step sizes that are not allowed."""
+    """Plant bounds that omit the initial gap or the noise, an adaptive schedule, and disallowed step sizes."""
     case = cases.first("isotropic", cases.takes_all)
     planned = next(prescribed())
     adaptive = next(cases.dropping(("at_optimum",), is_adaptive=True))

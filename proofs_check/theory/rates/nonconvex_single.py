@@ -1,9 +1,10 @@
 """EC:T2.1. For non-convex f and one gradient per step, the mean ‖∇f(x_t)‖² is O(1/(α T) + α σ² + α² B²).
 
 Setting
-    x_{t+1} = x_t - α G_t with one gradient at a view v_t, unbiased given the past and of variance at most σ²;
-    identical workers; f has L-Lipschitz gradients and is bounded below by f*. E‖x_t - v_t‖² <= α² B², B as the variant
-    promises it a priori, or B² the mean of the B_t² = E‖x_t - v_t‖² / α² as measured.
+    x_{t+1} = x_t - α G_t with one gradient at a view v_t. The gradient is unbiased given the past and has variance at
+    most σ². Workers are identical. f has L-Lipschitz gradients and is bounded below by f*. E‖x_t - v_t‖² <= α² B²,
+    where either B is the constant that the variant promises a priori, or B² is the mean of the measured
+    B_t² = E‖x_t - v_t‖² / α².
 
 Statement (EC:T2.1, upper)
     sharp, α <= 1/L:
@@ -12,11 +13,11 @@ Statement (EC:T2.1, upper)
         (1/T) Σ_{t<T} E‖∇f(x_t)‖² <= 4 (f(x_0) - f*) / (α T) + 2 α² L² B² + 6 α L σ² + 6 α³ L³ B²,
     paper as recalled, α = 1/√T and T >= 36 L², that is α <= 1/(6L):
         (1/T) Σ_{t<T} E‖∇f(x_t)‖² <= 4 (f(x_0) - f*) / √T + 2 L² B²/T + 6 L σ²/√T + 6 L³ B²/T^{3/2}.
-    With B_t measured and any α they are EC:X7; for single steps they are EC:X2.
+    EC:X7 states these bounds with measured B_t and any α, and EC:X2 states them for one step.
 
 Why
-    EC:X2 summed over t < T: sharp without the gain at the views, paper with f(x_T) >= f*; E‖x_t - v_t‖² <= α² B². The
-    mean over t is at least the minimum over t, which the paper states.
+    Sum EC:X2 over t < T, and use E‖x_t - v_t‖² <= α² B². The sharp form drops the gain at the views. The paper's forms
+    use f(x_T) >= f*. The paper bounds the minimum over t, which is at most the mean over t.
 
 Source
     Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled), the non-convex theorem for single
@@ -71,7 +72,7 @@ CLAIMS = [
 
 
 def prescribed() -> Iterator[Case]:
-    """Yield the defaults over seeds, with the step size that the theorem prescribes for their horizon."""
+    """Yield sampled cases of variants with default arguments, at the step size prescribed for their horizon."""
     return cases.sampled(("nonconvex_logistic",), step_size=cases.NUM_STEPS**-0.5, applies_to=cases.takes_one)
 
 
@@ -83,7 +84,7 @@ def tried() -> Iterator[Case]:
 
 
 def bugs() -> Bugs:
-    """Plant bounds without the starting point or noise, and step sizes that are not allowed or not prescribed."""
+    """Plant bounds that omit the initial gap or the noise, and step sizes that are not allowed or not prescribed."""
     isotropic = cases.exact(("isotropic",), applies_to=cases.takes_one)
     case = steps.first_with_single_steps(case for case in isotropic if case.has_bound().holds)
     planned = steps.first_with_single_steps(prescribed())

@@ -1,8 +1,10 @@
-"""Common terms of the rates, for both single and parallel steps.
+"""Terms that the convergence rates share, for both single and parallel steps.
 
-Both are x_{t+1} = x_t - α Σ_i w_t^i G_t^i, with w = 1 for the only gradient of a single step, and w = 1/n for each
-gradient of a parallel step that arrives ("is heard"), I_t, for any |I_t|. With m = 1 or n, a_t = α Σ_i w_t^i is α |I_t|
-/ m, and means over the gradients heard have the weights w.
+Both kinds of step are x_{t+1} = x_t - α Σ_i w_t^i G_t^i. A single step has one
+gradient, with weight w = 1, and m = 1. In a parallel step m = n, and each gradient that
+arrives ("is heard") has weight w = 1/n, however many arrive. I_t is the set of
+gradients that arrive. The effective step size is a_t = α Σ_i w_t^i = α |I_t| / m. Means
+over the gradients that arrive are weighted by w.
 """
 
 from collections.abc import Callable, Iterable
@@ -15,29 +17,29 @@ from proofs_check.claims import Array, Assumption, Claim, Run, Side, below
 from proofs_check.record import Hypothesis
 
 MODEL = ("model", "oblivious", "unbiased", "identical")
-"""Assumptions about a run with any number of gradients per step."""
+"""Assumptions that all rates share, for any number of gradients per step."""
 
 
 Name = Callable[[Case], str]
 
 
 def by_number(name: str) -> Name:
-    """Return a function that names a form with "single" or "parallel" steps."""
+    """Return a function that appends "single" or "parallel" to a form's name, depending on the case."""
     return lambda case: f"{name}, {'single' if case.is_single else 'parallel'}"
 
 
 def by_kind(name: str) -> Name:
-    """Return a function that names a form with the kind of steps and, if parallel, the share of gradients heard."""
+    """Return a function that appends "single" or "parallel" to a form's name, and `heard(case)` if parallel."""
     return lambda case: f"{name}, single" if case.is_single else f"{name}, parallel, {heard(case)}"
 
 
 def named(name: str) -> Name:
-    """Return a function that names a form and, for parallel steps, adds the share of gradients heard."""
+    """Return a function that appends `heard(case)` to a form's name if the case has parallel steps."""
     return lambda case: name if case.is_single else f"{name}, {heard(case)}"
 
 
 def heard(case: Case) -> str:
-    """Return the share of gradients of a parallel step that enter x."""
+    """Return the label "all heard" if every gradient of a parallel step enters x, and "half heard" otherwise."""
     return "all heard" if case.trajectory.weights.all() else "half heard"
 
 
@@ -64,11 +66,11 @@ sharp_convex = below("1/(4L)", lambda run: 1 / (4 * run.L))
 SHARP_CONTRACTION: tuple[Assumption, ...] = ("all heard", "strongly convex", sharp_convex)
 """Further assumptions of the sharp forms in which the distance to the optimum shrinks."""
 ROUGH_CONTRACTION: tuple[Assumption, ...] = ("half heard", "strongly convex", rough_convex)
-"""The same for the paper's forms."""
+"""Further assumptions of the paper's forms in which the distance to the optimum shrinks."""
 
 
 def claim(name: str | Name, left: Side, right: Side, *assumes: Assumption, kind: str = "upper") -> Claim:
-    """Return the claim that holds for `MODEL` and further assumptions."""
+    """Return a claim that assumes `MODEL` and `assumes`."""
     return Claim(name, kind, left, right, (*MODEL, *assumes))
 
 
@@ -84,7 +86,7 @@ def fractions(run: Run) -> Array:
 
 
 def mean_heard(run: Run, values: Array) -> Array:
-    """Return the mean over the gradients heard: [T, k, ...] -> [T, ...]."""
+    """Return the mean over the gradients that arrive: [T, k, ...] -> [T, ...]."""
     return jnp.einsum("tk,tk...->t...", run.weights / fractions(run)[:, None], values)
 
 
@@ -94,17 +96,17 @@ def noises_sq(run: Run) -> Array:
 
 
 def distances_sq(run: Run) -> Array:
-    """Return the mean of ‖x_t - v_t^i‖² over the gradients heard, [T]: the measured α² B_t²."""
+    """Return the mean of ‖x_t - v_t^i‖² over the gradients that arrive, [T]. This is the measured α² B_t²."""
     return mean_heard(run, run.distances_sq)
 
 
 def penalty(run: Run) -> Array:
-    """Return q: 1 if all gradients are heard, 2 if half of them may be missing, because then a_t >= α / 2."""
+    """Return q: 1 if all gradients arrive, and 2 if up to half may be missing, because then only a_t >= α / 2 holds."""
     return jnp.where(jnp.all(fractions(run) > 1 - 1e-6), 1.0, 2.0)
 
 
 def with_moment_of_other_seeds(case: Case, problem: str) -> Case:
-    """Return a sampled case with M² = max E‖G_t^i‖² from other samples and another schedule.
+    """Return a sampled case whose M² = max E‖G_t^i‖² is estimated from different samples and a different schedule.
 
     If there is no global bound, this gives the promised B without using the tested runs.
 

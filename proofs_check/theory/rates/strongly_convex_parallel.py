@@ -1,11 +1,12 @@
 """EC:T2.4. For strongly convex f and n gradients per step, E‖x_T - x*‖² is O((1 - α c/2)^T + α σ²/n + α² B²).
 
 Setting
-    x_{t+1} = x_t - (α/n) Σ_{i in I_t} G_t^i with gradients at views v_t^i, unbiased given the past, independent of each
-    other, of variance at most σ²; identical workers; f is c-strongly convex with L-Lipschitz gradients.
-    D_t = E‖x_t - x*‖². E‖x_t - v_t^i‖² <= α² B², B is the variant's a-priori promise, with M² from the run if it covers
-    all paths, and from other seeds otherwise; or B² is the mean of the measured B_t² = mean_{i in I_t} E‖x_t - v_t^i‖²
-    / α², with weights that shrink by 1 - α c/2 per step into the past. q = 1 if |I_t| = n throughout, else q = 2.
+    x_{t+1} = x_t - (α/n) Σ_{i in I_t} G_t^i with gradients at views v_t^i. The gradients are unbiased given the past,
+    are independent of each other, and have variance at most σ². Workers are identical. f is c-strongly convex with
+    L-Lipschitz gradients. D_t = E‖x_t - x*‖². E‖x_t - v_t^i‖² <= α² B², where B is either promised or measured. The
+    variant's a-priori B takes M² from the run if the run covers all paths, and from other seeds otherwise. The measured
+    B² is the mean of the B_t² = mean_{i in I_t} E‖x_t - v_t^i‖² / α², with weights that shrink by 1 - α c/2
+    per step into the past. q = 1 if |I_t| = n throughout, else q = 2.
 
 Statement (EC:T2.4, upper)
     sharp, |I_t| = n, α <= 1/(4L):
@@ -16,12 +17,13 @@ Statement (EC:T2.4, upper)
         D_T <= D_0/(T n) + 16 l² L² B²/(c⁴ T²) + 4 l σ²/(c² T n) + 32 l³ L² B²/(c⁴ T³),
     convex, c = 0 allowed, |I_t| >= n/2, α <= 1/(4L), the left side at the views:
         (1/T) Σ_{t<T} mean_{i in I_t} E[f(v_t^i) - f*] <= q [2 D_0 / (α T) + 2 α σ²/n + 4 α² L B²].
-    With B_t measured and any α they are EC:X7; for single steps they are EC:X3. Those for |I_t| >= n/2 are tested with
-    all gradients heard, and with up to half of them missing.
+    EC:X7 states these bounds with measured B_t and any α, and EC:X3 states them for one step. The forms for
+    |I_t| >= n/2 are tested with all gradients arriving, and with up to half of them missing.
 
 Why
-    EC:X3 unrolled, mean_i E‖x_t - v_t^i‖² <= α² B², Σ_t (1 - α c/2)^{T-1-t} <= 2/(α c), and (1 - α c/2)^T <= exp(-l)
-    for the prescribed α. Convex: EC:X3's form with c = 0 summed over t, D_T >= 0; a_t >= α/2 costs the factor q.
+    Unroll EC:X3. Then use mean_i E‖x_t - v_t^i‖² <= α² B², Σ_t (1 - α c/2)^{T-1-t} <= 2/(α c), and
+    (1 - α c/2)^T <= exp(-l) for the prescribed α. For the convex form, sum the form of EC:X3 with c = 0 over t, and use
+    D_T >= 0. The bound a_t >= α/2 (see `rates.steps`) costs the factor q.
 
 Source
     Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled), the strongly convex theorem for
@@ -109,7 +111,7 @@ CLAIMS = [
 
 
 def prescribed(*, overstated: float = 1.0) -> Iterator[Case]:
-    """Yield the defaults over seeds, with the prescribed horizon and step size for `overstated` · c."""
+    """Yield sampled cases with default arguments, and the horizon and step size prescribed for `overstated` · c."""
     return convex.prescribed(cases.NUM_WORKERS_SAMPLED, 16, cases.takes_all, overstated)
 
 
@@ -121,7 +123,7 @@ def tried() -> Iterator[Case]:
 
 
 def bugs() -> Bugs:
-    """Plant bounds without the starting point, a c that is too large, and violated hypotheses."""
+    """Plant bounds that omit the initial distance, a c that is too large, and violated hypotheses."""
     case = cases.first("isotropic", cases.takes_all)
     nonconvex = cases.first("rational", cases.takes_all)
     yield Bug("the starting point left out", case, CLAIMS[:3]).leaving_out("params", "optimum")

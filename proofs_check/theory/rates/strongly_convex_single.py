@@ -1,10 +1,11 @@
 """EC:T2.3. For strongly convex f and one gradient per step, E‖x_T - x*‖² is O((1 - α c/2)^T + α σ² + α² B²).
 
 Setting
-    x_{t+1} = x_t - α G_t with one gradient at a view v_t, unbiased given the past and of variance at most σ²; identical
-    workers; f is c-strongly convex with L-Lipschitz gradients. D_t = E‖x_t - x*‖². E‖x_t - v_t‖² <= α² B², B is the
-    variant's a-priori promise, with M² from the run if it covers all paths, and from other seeds otherwise; or B² is
-    the mean of the measured B_t² = E‖x_t - v_t‖² / α², with weights that shrink by 1 - α c/2 per step into the past.
+    x_{t+1} = x_t - α G_t with one gradient at a view v_t. The gradient is unbiased given the past and has variance at
+    most σ². Workers are identical. f is c-strongly convex with L-Lipschitz gradients. D_t = E‖x_t - x*‖².
+    E‖x_t - v_t‖² <= α² B², where B is either promised or measured. The variant's a-priori B takes M² from the run if
+    the run covers all paths, and from other seeds otherwise. The measured B² is the mean of the
+    B_t² = E‖x_t - v_t‖² / α², with weights that shrink by 1 - α c/2 per step into the past.
 
 Statement (EC:T2.3, upper)
     sharp, α <= 1/(4L):
@@ -15,11 +16,11 @@ Statement (EC:T2.3, upper)
         D_T <= D_0/T + 16 l² L² B²/(c⁴ T²) + 12 l σ²/(c² T) + 48 l³ L² B²/(c⁴ T³),
     convex, c = 0 allowed, α <= 1/(4L), the left side at the views:
         (1/T) Σ_{t<T} E[f(v_t) - f*] <= 2 D_0 / (α T) + 2 α σ² + 4 α² L B².
-    With B_t measured and any α they are EC:X7; for single steps they are EC:X3.
+    EC:X7 states these bounds with measured B_t and any α, and EC:X3 states them for one step.
 
 Why
-    EC:X3 unrolled, E‖x_t - v_t‖² <= α² B², Σ_t (1 - α c/2)^{T-1-t} <= 2/(α c), and (1 - α c/2)^T <= exp(-l) for the
-    prescribed α. Convex: EC:X3's form with c = 0 summed over t, D_T >= 0.
+    Unroll EC:X3. Then use E‖x_t - v_t‖² <= α² B², Σ_t (1 - α c/2)^{T-1-t} <= 2/(α c), and (1 - α c/2)^T <= exp(-l) for
+    the prescribed α. For the convex form, sum the form of EC:X3 with c = 0 over t, and use D_T >= 0.
 
 Source
     Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled), the strongly convex theorem for
@@ -100,7 +101,7 @@ CLAIMS = [
 
 
 def prescribed(*, overstated: float = 1.0) -> Iterator[Case]:
-    """Yield the defaults over seeds, with the prescribed horizon and step size for `overstated` · c."""
+    """Yield sampled cases with default arguments, and the horizon and step size prescribed for `overstated` · c."""
     return convex.prescribed(1, 6, cases.takes_one, overstated)
 
 
@@ -112,7 +113,7 @@ def tried() -> Iterator[Case]:
 
 
 def bugs() -> Bugs:
-    """Plant bounds without the starting point and B, a c that is too large, and violated hypotheses."""
+    """Plant bounds that omit the initial distance and B, a c that is too large, and violated hypotheses."""
     isotropic = cases.exact(("isotropic",), applies_to=cases.takes_one)
     case = steps.first_with_single_steps(case for case in isotropic if case.has_bound().holds)
     yield Bug("the starting point and B left out", case, CLAIMS[:3]).leaving_out("params", "optimum", "constant")

@@ -1,11 +1,11 @@
 """EC:X7. The convergence theorems hold with the measured distances of the views instead of a promised constant B.
 
 Setting
-    x_{t+1} = x_t - α Σ_i w_t^i G_t^i in single steps (m = 1) or parallel ones (m = n, |I_t| >= n/2 heard), see
-    `rates.steps`; gradients at views v_t^i, unbiased given the past, of variance at most σ², those of one step
-    independent; identical workers; f with L-Lipschitz gradients. B_t² is the mean of E‖x_t - v_t^i‖² / α² over the
-    gradients heard, as measured, so this tests the theorem itself and not a promised B. D_t = E‖x_t - x*‖². q = 1 if
-    |I_t| = m in all steps, and 2 otherwise.
+    x_{t+1} = x_t - α Σ_i w_t^i G_t^i in single steps (m = 1) or parallel ones (m = n, |I_t| >= n/2 arrive), see
+    `rates.steps`. Gradients are computed at views v_t^i. They are unbiased given the past, have variance at most σ²,
+    and are independent within a step. Workers are identical. f has L-Lipschitz gradients. B_t² is the measured mean of
+    E‖x_t - v_t^i‖² / α² over the gradients that arrive, so this tests the theorem itself and not a promised B.
+    D_t = E‖x_t - x*‖². q = 1 if |I_t| = m in all steps, and 2 otherwise.
 
 Statement (EC:X7, upper)
     gradients, sharp, α <= 1/L:
@@ -20,13 +20,13 @@ Statement (EC:X7, upper)
         D_T <= (1 - α c/2)^T D_0 + Σ_t (1 - α c/2)^{T-1-t} ((2 α L²/c + 3 α² L²) α² B_t² + 3 α² σ²),
     distance, our constants, parallel, α <= c/(8L²):
         D_T <= (1 - α c/2)^T D_0 + Σ_t (1 - α c/2)^{T-1-t} ((2 α L²/c + 2 α² L²) α² B_t² + α² σ²/n),
-    gaps, f convex, c = 0 allowed, α <= 1/(4L), g_t the mean of f(v_t^i) - f* over the gradients heard:
+    gaps, f convex, c = 0 allowed, α <= 1/(4L), g_t the mean of f(v_t^i) - f* over the gradients that arrive:
         (1/T) Σ E g_t <= q [2 (D_0 - D_T) / (α T) + 2 α σ²/m + 4 α² L mean_t B_t²].
 
 Why
-    The sums over t < T of EC:X2 and EC:X3, without the gain at the views, with E‖ξ_t^i‖² <= σ². With half of the
-    gradients, a_t >= α/2 in the gain and a_t <= α in the errors: q = 2. The left sides are means over t, which are not
-    smaller than the minima that the papers state.
+    Sum EC:X2 and EC:X3 over t < T, drop the gain at the views, and use E‖ξ_t^i‖² <= σ². If only half of the gradients
+    arrive, use a_t >= α/2 in the gain and a_t <= α in the error terms, which gives q = 2. The left sides are means over
+    t, which are not smaller than the minima that the papers state.
 
 Source
     Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled), the four convergence theorems for
@@ -49,17 +49,17 @@ OWN_CONSTANTS = "parallel"
 
 
 def sharp_slopes(run: Run) -> Array:
-    """Return the sum of EC:X2 without the gain at the views."""
+    """Return the right side of "gradients, sharp": EC:X2 summed over t, without the gain at the views."""
     return nonconvex.sharp_bound(run, nonconvex.measured_constant_sq(run))
 
 
 def paper_slopes(run: Run) -> Array:
-    """Return the same sum with the constants of the paper's proof."""
+    """Return the right side of "gradients, paper": EC:X2 summed over t, with the constants of the paper's proof."""
     return nonconvex.paper_bound(run, nonconvex.measured_constant_sq(run), run.values[-1])
 
 
 def sharp_distance(run: Run) -> Array:
-    """Return the contracted D_0 plus α² σ²/m + 3 α L d_t² of each step, contracted by the later steps."""
+    """Return (1 - α c/2)^T D_0 plus each step's error α² σ²/m + 3 α L d_t², discounted by (1 - α c/2)^{T-1-t}."""
     a = run.step_size
     return _unroll_recursion(
         run, a**2 * run.variance / steps.num_averaged(run) + 3 * a * run.L * steps.distances_sq(run)
@@ -67,7 +67,7 @@ def sharp_distance(run: Run) -> Array:
 
 
 def paper_distance(run: Run) -> Array:
-    """Return the same sum with the constants of the paper's proof."""
+    """Return the right side of "distance, paper": EC:X3 unrolled, with the constants of the paper's proof."""
     return _unroll_recursion(run, contraction_step.paper_errors(run))
 
 
@@ -106,7 +106,7 @@ def tried() -> Iterator[Case]:
 
 
 def bugs() -> Bugs:
-    """Plant sums without the starting point, α above every cap, and a non-convex objective."""
+    """Plant bounds that omit the initial term, α above every step-size limit, and a non-convex objective."""
     for applies_to in (cases.takes_one, cases.takes_all):
         # with older views their error terms would hide the missing starting point
         case = next(

@@ -35,9 +35,9 @@ from proofs_check.theory.rates import steps
 ID = "EC:X8"
 NAME = "rate with a schedule"
 PEAK = 0.5
-"""The largest α_t, which is 1/L for the objectives that are tried."""
+"""The largest α_t, which is 1/L for the tested objectives."""
 STEP_SIZES = PEAK * np.array([0.5, 1.0, 0.875, 0.75, 0.125])
-"""α_t of a run over all paths."""
+"""The step size α_t of each step of an exact run."""
 
 
 def left(run: Run) -> Array:
@@ -70,7 +70,7 @@ CLAIMS = (Claim("gradients", "upper", left, right, ASSUMED),)
 
 
 def tried(names: tuple[str, ...] = ("isotropic", "at_optimum", "log_cosh", "rational")) -> Iterator[Case]:
-    """Yield every setting with parallel steps, over all paths; the step size of a case is the largest one."""
+    """Yield exact cases for every setting with parallel steps. The `step_size` of each case is the largest α_t."""
     schedule: Any = _step_size_at
     parallel = (setting for setting in settings.every() if cases.takes_all(cases.built(setting)))
     for setting in cases.subset(parallel, number=2):
