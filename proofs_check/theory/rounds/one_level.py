@@ -1,8 +1,9 @@
 """RO:I2. Two levels of which one averages are DiLoCo.
 
 Setting
-    Variants whose workers meet in G groups every H₁ steps, and all groups after H₂ of these meetings, with an optimiser
-    in each level; different workers with noisy gradients. One optimiser has step size ε and Nesterov momentum β.
+    Variants with two levels: workers synchronise within G groups every H₁ steps, and all groups synchronise after every
+    H₂ of these group rounds. Each level has its own optimiser. One optimiser has step size ε and Nesterov momentum β.
+    Workers have different objectives and noisy gradients.
 
 Statement (RO:I2, equality), in every run, at the end of each round
     groups average:     x is z for H₂ = 1,
@@ -11,8 +12,8 @@ Statement (RO:I2, equality), in every run, at the end of each round
         Δ_r = -(1/n) Σ_i Σ_{t in round r} u_t^i,    m_r = β m_{r-1} + Δ_r,    z_{r+1} = z_r - ε (Δ_r + β m_r).
 
 Why
-    If groups average, each changes by the mean move of its workers, and the mean over equal groups is -Δ_r. With one
-    group, its own optimiser gets Δ_r, and the outer level replaces w by the result.
+    If the groups simply average, each group's parameters change by the mean displacement of its workers, and the mean
+    over equal groups is -Δ_r. With one group, its own optimiser gets Δ_r, and the outer level replaces w by the result.
 
 Source
     Douillard et al., DiLoCo, 2023, arXiv 2311.08105 (read), for z; proved above.
@@ -73,7 +74,7 @@ CLAIMS = tuple(Claim(form, "equality", runs.results, diloco, axes=("round",)) fo
 
 
 def bugs() -> Bugs:
-    """Plant groups that move only half of the way to their mean, and an outer level that does."""
+    """Plant an averaging level that moves only halfway to the mean: first the groups, then the outer level."""
     averaging = {"groups average": "group_optimizer", "one group": "outer_optimizer"}
     for form, level in averaging.items():
         for case in tried(plant=partial(with_arguments, **{level: optax.sgd(0.5)}), forms=[form]):

@@ -1,16 +1,17 @@
 """RO:I1. A round ends at the mean of the workers that were present from its start to its end.
 
 Setting
-    Variants whose workers may leave and return (`members`), with rounds of H local steps that end with an average;
-    different workers with noisy gradients. A_r are the workers that are present in every step of round r.
+    Variants whose workers may leave and return (`members`), with rounds of H local steps that end with an average.
+    Workers have different objectives and noisy gradients. A_r is the set of workers that are present in every step of
+    round r.
 
 Statement (RO:I1, equality), in every run
     the result:  x_{(r+1) H} = x_{r H} + (1/|A_r|) Σ_{i in A_r} Σ_{t in round r} u_t^i, or x_{r H} if |A_r| < m;
     the others:  if a worker is never present, the others take the steps of a run without it.
 
 Why
-    All workers of A_r start from z = x_{r H}, and their own steps are all that moves them, so their mean is the right
-    side. A worker that returns starts from z, too, but has taken fewer steps; with it, the mean would be shorter. If
+    All workers of A_r start from z = x_{r H}, and only their own steps move them, so their mean is the right side. A
+    worker that returns starts from z, too, but has taken fewer steps, so including it would shorten the mean step. If
     too few workers remain, all start again from z.
 
 Source
@@ -51,7 +52,7 @@ def leaving(*, plant: Plant = watched.unchanged) -> Iterator[Recording]:
 
 
 def beside_others(*, plant: Plant = watched.unchanged) -> Iterator[Recording]:
-    """Run every variant without its last worker, which is absent in one run and does not exist in the other."""
+    """Run every variant twice: once with its last worker always absent, and once built with one worker fewer."""
     for name, build in settings.builds("members", "min_members"):
         views = runs.run("", plant(runs.built(build, members=members.trace(WITHOUT_ONE)))).runs.views[:, :, :-1]
         expected = runs.run("", runs.built(build, num_workers=runs.NUM_WORKERS - 1)).runs.views
@@ -66,7 +67,7 @@ def beside_others(*, plant: Plant = watched.unchanged) -> Iterator[Recording]:
 
 
 def means_of_present(run: Watched) -> np.ndarray:
-    """Return x_0 and the mean moves of A_r so far, from the recorded updates and numbers of the workers."""
+    """Return x_0 plus the cumulative mean displacement of the workers in A_r, from the recorded updates and workers."""
     shape = len(run.params), runs.NUM_ROUNDS, runs.PERIOD, run.num_workers
     are_present = np.all(run.workers.reshape(shape) >= 0, axis=2)
     moves = run.updates.reshape(*shape, -1).sum(axis=2)
@@ -95,7 +96,7 @@ _include_absent_workers = partial(with_arguments, members=members.trace([[True] 
 
 
 def bugs() -> Bugs:
-    """Plant workers that count too early, a lost round that is kept, and an absent worker that takes part."""
+    """Plant workers counted as soon as they return, a round kept with too few workers, and absent workers included."""
     yield from watched.in_all(
         leaving,
         {

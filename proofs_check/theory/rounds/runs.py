@@ -1,4 +1,4 @@
-"""Runs with rounds of local steps: different workers with noisy gradients, recorded with every update."""
+"""Record every update of runs with rounds of local steps. Workers have different objectives and noisy gradients."""
 
 import inspect
 from collections.abc import Callable, Mapping
@@ -38,7 +38,7 @@ def built(build: Callable[..., Algorithm], **given: Any) -> Algorithm:
 
 
 def run(setting: str, algorithm: Algorithm) -> Recording:
-    """Run an algorithm with different workers and noise."""
+    """Run an algorithm with a different objective for each worker and with noisy gradients, and record every step."""
     random = np.random.default_rng(0)
     n = algorithm.num_workers
     num_steps = PERIOD * NUM_ROUNDS

@@ -1,17 +1,19 @@
 """RO:E1. With averages in two levels, views stay within a known distance of the global parameters.
 
 Setting
-    n workers in G equal groups, plain SGD, gradients of norm at most M. Each group averages every H₁ steps, and all
-    workers average every H₁ H₂ steps: variants with such groups, and those that mix rows by these matrices.
+    n workers in G equal groups run plain SGD with gradients of norm at most M. Each group averages every H₁ steps, and
+    all workers average every H₁ H₂ steps. The statement covers variants with such groups, and variants that mix the
+    workers' parameters with the equivalent matrices.
 
 Statement (RO:E1, tight), in every run
     ‖x_t - v_t^i‖ <= α M (2 (1 - 1/G) (H₁ H₂ - H₁) + 2 (1 - 1/n) (H₁ - 1))          for all t and i.
 
 Why
-    x_t - v_t^i = -α Σ_s Σ_j (1/n - a_ij(s)) g_s^j, where a_ij is the weight of a gradient in the row of worker i. Until
-    its group averages a_ij = [i = j], and Σ_j |1/n - a_ij| = 2 (1 - 1/n), for at most H₁ - 1 steps. Then a_ij = G/n in
-    the own group and 0 in others, and the sum is 2 (1 - 1/G), for at most H₁ H₂ - H₁ steps. Once all workers have
-    averaged, it is 0. Gradients with the signs of the weights attain the bound in the last step before that.
+    x_t - v_t^i = -α Σ_s Σ_j (1/n - a_ij(s)) g_s^j, where a_ij is the weight of a gradient in the parameters of worker
+    i. Until the worker's group averages, a_ij = [i = j], and Σ_j |1/n - a_ij| = 2 (1 - 1/n), for at most H₁ - 1 steps.
+    Then a_ij = G/n in the worker's own group and 0 in the other groups, and the sum is 2 (1 - 1/G), for at most
+    H₁ H₂ - H₁ steps. Once all workers have averaged, the sum is 0. Gradients with the same signs as these weights
+    attain the bound in the last step before all workers average.
 
 Source
     Wang, Joshi, Cooperative SGD, JMLR 2021, arXiv 1808.07576 (read), for hierarchical averaging; proved above.
@@ -39,7 +41,7 @@ SIZES = ((3, 6, 3, 4), (2, 4, 2, 3), (1, 3, 4, 2))
 def tried(*, late: int = 1) -> Iterator[Recording]:
     """Run each setting twice: first to find the weight of each gradient in x_t - v_t^0, then with the worst signs.
 
-    With `late` > 1, a bug, groups exchange so many times less often than declared.
+    `late` > 1 plants a bug: groups exchange `late` times less often than declared.
     """
     for sizes in cases.subset(SIZES, number=2):
         num_groups, n, period, every = sizes
@@ -63,7 +65,7 @@ def _build_two_level_variants(num_groups: int, n: int, period: int, every: int) 
 
 
 def _run_with_gradients(setting: str, algorithm: Algorithm, grads: np.ndarray, **known: Any) -> Recording:
-    """Run with the gradients float64[1, T, n, d], whatever the views."""
+    """Run with the given gradients, float64[1, T, n, d], regardless of the views."""
     keys = watched.keys(num_runs=1, num_steps=grads.shape[1])
     return watched.record(setting, algorithm, np.zeros((1, grads.shape[-1])), keys, grads, **known)
 
