@@ -3,9 +3,10 @@
 Setting
     x_{t+1} = x_t - (α/K) Σ_k g(v_t^k), with independent gradients that are unbiased given the past and have a variance
     of at most σ² + M_G ‖∇f(v)‖²; f has L-Lipschitz gradients; χ = M_G/K + 1. G_t = E‖∇f(x_t)‖², V_t = (1/K) Σ_k
-    E‖∇f(v_t^k)‖², γ_t = (1/K) Σ_k E‖∇f(x_t) - ∇f(v_t^k)‖²/G_t, known exactly for exponential times; p₀ of SG:P1.
-    Times need not be bounded or exponential: with shifted exponential and Pareto times, γ_t is the upper end of its
-    confidence interval over other seeds, and async rules get p₀ = 0, also in place of the 1/n of SG:T1 and SG:T2.
+    E‖∇f(v_t^k)‖², γ_t = (1/K) Σ_k E‖∇f(x_t) - ∇f(v_t^k)‖²/G_t. For exponential compute times, γ_t is known exactly. p₀
+    is the share of fresh gradients, as in SG:P1. Compute times need not be bounded or exponential. With shifted
+    exponential and Pareto times, γ_t is the upper end of a confidence interval estimated from other seeds, and async
+    rules use p₀ = 0. This 0 also replaces the 1/n in SG:T1 and SG:T2.
 
 Statement (SG:P2), for every t
     norms kept (tight), any α:
@@ -18,9 +19,9 @@ Statement (SG:P2), for every t
     these views are also x_t; the last one needs α at its limit.
 
 Why
-    The descent lemma; 2 ⟨∇f(x), ∇f(v)⟩ = ‖∇f(x)‖² + ‖∇f(v)‖² - ‖∇f(x) - ∇f(v)‖²; the mean of K gradients has an
-    expected squared norm of at most σ²/K + (M_G/K + 1) V_t, since noises are independent and ‖·‖² of a mean is at most
-    the mean of ‖·‖². With 1 - α L χ >= 0, V_t >= p₀ G_t.
+    Start from the descent lemma, and use 2 ⟨∇f(x), ∇f(v)⟩ = ‖∇f(x)‖² + ‖∇f(v)‖² - ‖∇f(x) - ∇f(v)‖². The mean of K
+    gradients has an expected squared norm of at most σ²/K + (M_G/K + 1) V_t, since noises are independent and ‖·‖² of a
+    mean is at most the mean of ‖·‖². If 1 - α L χ >= 0, apply V_t >= p₀ G_t.
 
 Source
     Dutta, Joshi, Ghosh, Dube, Nagpurkar, Slow and Stale Gradients, AISTATS 2018, arXiv 1803.01113 (read), the proof of
@@ -42,19 +43,19 @@ tried = runs.tried
 
 
 def norms_kept(levels: Levels) -> np.ndarray:
-    """Return the bound with the measured norms at views."""
+    """Return the right side of "norms kept", which uses the measured gradient norms at the views."""
     setting = levels.setting
     gain = levels.slopes_sq[:, :-1] - levels.differences_sq + (1 - setting.share) * levels.view_slopes_sq
     return levels.values[:, :-1] - setting.step_size / 2 * gain + setting.noise_floor
 
 
 def any_step(levels: Levels) -> np.ndarray:
-    """Return the bound with p₀ (1 - α L χ)."""
+    """Return the right side of "any step", which has the term p₀ (1 - α L χ)."""
     return _descent_bound(levels, levels.setting.sure_share * (1 - levels.setting.share))
 
 
 def paper(levels: Levels) -> np.ndarray:
-    """Return the bound with p₀/2."""
+    """Return the right side of "paper, corrected limit", which has the term p₀/2."""
     return _descent_bound(levels, levels.setting.sure_share / 2)
 
 
@@ -86,6 +87,6 @@ def bugs() -> Bugs:
 
 
 def _term_missing_in_paper(levels: Levels) -> np.ndarray:
-    """Return (α²/2) L (1 - 1/K) V_t, by which the bound is lower with χ = (M_G + 1)/K."""
+    """Return (α²/2) L (1 - 1/K) V_t, the amount by which χ = (M_G + 1)/K lowers the bound."""
     setting = levels.setting
     return setting.step_size**2 / 2 * setting.smoothness * (1 - 1 / setting.num_awaited) * levels.view_slopes_sq

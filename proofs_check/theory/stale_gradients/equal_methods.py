@@ -1,8 +1,9 @@
 """SG:I2. For special arguments, servers that wait for K gradients coincide: K-async with K = n is synchronous SGD.
 
 Setting
-    Two variants on the same noisy, non-linear gradients, with the same keys. "Recorded" means that the times of all
-    gradients come from a table, so that both variants use the same ones. In the other cases their draws already agree.
+    Two variants run on the same noisy, non-linear gradients, with the same keys. "Recorded" means that the times of all
+    gradients come from a table, so that both variants use the same ones. In the other cases, both variants already draw
+    the same random times.
 
 Statement (SG:I2, equality), in every run, for every t: parameters, ages of views, and seconds if both have a clock
     K = n:      K-async = K-sync = synchronous SGD,
@@ -19,9 +20,9 @@ Statement (SG:I2, equality), in every run, for every t: parameters, ages of view
 
 Why
     These methods differ only in which workers the server waits for, which it stops, and when workers read. For these
-    arguments all three agree. With R = 1 and stops, the first gradient makes all others too late, and all workers start
-    again at x_{t+1}. Without stops, late gradients arrive, are left out, and their workers start again at x_t, as in
-    Rennala.
+    arguments, the two methods agree in all three respects. With R = 1 and stops, the first gradient makes all others
+    too late, and all workers start again at x_{t+1}. Without stops, late gradients arrive, are left out, and their
+    workers start again at x_t, as in Rennala.
 
 Source
     Dutta, Joshi, Ghosh, Dube, Nagpurkar, Slow and Stale Gradients, AISTATS 2018, arXiv 1803.01113 (read), for K = n and
@@ -68,11 +69,11 @@ class Pair(NamedTuple):
     left: str
     right: str
     clock: Clock | None = None
-    """Clock of both; None if their own draws agree."""
+    """The clock that both variants use; None if their default clocks already draw the same times."""
     is_replayed: bool = False
-    """True to record each schedule as a table and run that."""
+    """True to record each schedule as a table and replay that table."""
     is_silent: bool = False
-    """True to compare without noise, and only parameters."""
+    """True to run without gradient noise and compare only the parameters."""
 
 
 PURE = "scheduled_sgd schedule=pure"
@@ -151,7 +152,7 @@ def _run_method(method: str, clock: Clock | None, is_replayed: bool, is_silent: 
 
 
 def applied_params(both: Sequence[Watched], place: int) -> np.ndarray:
-    """Return x_{t+1} of the steps that apply a gradient, as many as both variants have."""
+    """Return x_{t+1} of `both[place]` for the steps that apply a gradient, truncated to the pair's shortest run."""
     is_applied = [(run.weights > 0).any(axis=2) for run in both]
     num_applied = min(int(mask.sum(axis=1).min()) for mask in is_applied)
     rows = zip(both[place].params[:, 1:], is_applied[place], strict=True)
@@ -159,7 +160,7 @@ def applied_params(both: Sequence[Watched], place: int) -> np.ndarray:
 
 
 def ages(run: Watched) -> np.ndarray:
-    """Return staleness plus 1, so that fresh gradients are not vacuous, the largest first."""
+    """Return staleness plus 1, sorted in descending order. The 1 keeps the comparison from being vacuous at age 0."""
     return 1 - np.sort(-run.staleness)
 
 

@@ -2,8 +2,9 @@
 
 Setting
     K-sync, K-batch-sync, K-async and K-batch-async SGD with n workers on a quadratic. Gradients have the variance
-    σ² + M_G ‖∇f‖², and times are exponential. The claimed values come from a linear recursion for the (n + 1)² second
-    moments of x and of the n workers' views, written out in NumPy over all possible rounds.
+    σ² + M_G ‖∇f‖², and compute times are exponential. The claimed values come from a linear recursion for the (n + 1)²
+    second moments of x and of the n workers' views. The recursion is written in NumPy and averages over all possible
+    rounds.
 
 Statement (SG:I1, equality), over schedules and samples
     parameters:     E(f(x_t) - f*) and E‖∇f(x_t)‖² are those of the recursion       for every t,
@@ -50,7 +51,7 @@ def parameters(levels: Levels) -> np.ndarray:
 
 
 def views(levels: Levels) -> np.ndarray:
-    """Return the means over t of both quantities at views."""
+    """Return the means over t of (1/K) Σ_k ‖∇f(v_t^k)‖² and of (1/K) Σ_k ‖∇f(x_t) - ∇f(v_t^k)‖²."""
     return np.stack([levels.view_slopes_sq.mean(axis=1), levels.differences_sq.mean(axis=1)], axis=1)
 
 

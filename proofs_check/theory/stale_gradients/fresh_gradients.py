@@ -1,8 +1,9 @@
 """SG:P1. The mean ‖∇f‖² at the views is at least p₀ times that at x_t, with p₀ the share of fresh gradients.
 
 Setting
-    A server that waits for K gradients of n workers, and ∇f at the views v_t^k, some of which are x_t itself. Exact
-    means of quadratics with exponential times, and runs of the variants.
+    A server waits for K gradients from n workers. ∇f is evaluated at the views v_t^k, and a gradient is fresh if its
+    view is x_t itself. The check uses exact means on quadratics with exponential compute times, and sampled runs of the
+    variants.
 
 Statement (SG:P1)
     average (tight):    p₀ E‖∇f(x_t)‖² <= (1/K) Σ_k E‖∇f(v_t^k)‖²  for exponential times, p₀ as in SG:I1,
@@ -14,9 +15,9 @@ Why
     Given the past, the next gradient is fresh with probability at least p₀, and is then computed at x_t, which is
     known. The other gradients are dropped from the sum. The probability must be conditional: otherwise x_t could carry
     information about which worker arrives. For K > 1 the bound holds on average over the K gradients: slots are sorted
-    by worker, and a single slot may be fresh less often. New shorter than used: the worker that read last has a
-    remaining time that is stochastically no longer than that of any other, so it arrives next with probability at least
-    1/n.
+    by worker, and a single slot may be fresh less often. If new times are shorter than used ones, the worker that read
+    last has a remaining time that is stochastically no longer than that of any other worker, so it arrives next with
+    probability at least 1/n.
 
 Source
     Dutta, Joshi, Ghosh, Dube, Nagpurkar, Slow and Stale Gradients, AISTATS 2018, arXiv 1803.01113 (read), the lemma on
@@ -36,11 +37,11 @@ ID = "SG:P1"
 NAME = "gradient norms at stale views"
 
 SETTING = settings.QUADRATICS["asynchronous, from the optimum"]
-"""Gradients at old views are small here."""
+"""A setting that starts at the optimum, so that gradients at old views are small."""
 
 
 def tried() -> Iterator[Recording]:
-    """Yield all quadratics, with exact means and in runs, and two other clocks for K = 1."""
+    """Yield all quadratics, both as exact means and as sampled runs, and two non-exponential clocks with K = 1."""
     yield from runs.with_exponential_times()
     for clock in (settings.HYPEREXPONENTIAL, settings.SHIFTED):
         yield runs.sampled(SETTING._replace(clock=clock)).recorded()
@@ -67,7 +68,7 @@ def is_exponential(levels: Levels) -> Hypothesis:
 
 
 def is_shorter(levels: Levels) -> Hypothesis:
-    """Check that times are exponential, or K = 1 and new times are shorter than used ones."""
+    """Check that times are exponential, or that K = 1 and the time distribution is new-shorter-than-used."""
     clock = levels.setting.clock
     num_awaited = levels.setting.num_awaited
     holds = clock == settings.EXPONENTIAL or (num_awaited == 1 and bool(clock.is_new_shorter))
@@ -81,7 +82,7 @@ CLAIMS = (
 
 
 def bugs() -> Bugs:
-    """Plant the p₀ of K-async for K-batch-async, and 1/n for new times longer than used and for workers in turn."""
+    """Plant K-async's p₀ in K-batch-async, and p₀ = 1/n for new-longer-than-used times and for constant times."""
     batch = SETTING._replace(num_awaited=3)
     for levels in (runs.exact(batch), runs.sampled(batch)):
         believed = levels._replace(setting=batch._replace(variant="k_async_sgd"))

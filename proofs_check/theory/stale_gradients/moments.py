@@ -1,13 +1,14 @@
 """Exact second moments of a run on a quadratic with exponential times, by a linear recursion without sampling.
 
-With exponential times the next worker to arrive is uniformly random, independently of the past. In each coordinate of
-f = ½ Σ_c λ_c x_c², a round maps z = (x, s^1, ..., s^n), the parameters and what the workers have read, by a random
+With exponential times the next worker to arrive is uniformly random, independently of
+the past. In each coordinate of f = ½ Σ_c λ_c x_c², let z = (x, s^1, ..., s^n) hold the
+parameters and the value that each worker last read. A round multiplies z by a random
 matrix, and adds noise to the entries that become x_{t+1}:
 
     E z z^T  <-  mean over the outcomes o of a round of  T_o (E z z^T) T_o^T + ν_o u_o u_o^T,
 
-where ν_o is α² times the variance of the mean of K gradients and u_o marks these entries. This module does not use the
-library's algorithms.
+where ν_o is α² times the variance of the mean of K gradients, and u_o marks the entries
+that become x_{t+1}. This module does not use the library's algorithms.
 """
 
 import itertools
@@ -34,13 +35,14 @@ def outcomes(variant: str, num_workers: int, num_awaited: int) -> Iterator[tuple
     """Yield all possible rounds, which are equally likely.
 
     Args:
-        variant: one of the four of `Setting`.
+        variant: one of the four variants that `Setting.variant` allows.
         num_workers: n.
         num_awaited: K.
 
     Yields:
-        The entries of z at which the K gradients are computed, and for each entry of z the one that it becomes: 0 is
-        x_t, i is what worker i has read, and n + 1 is x_{t+1}.
+        Two sequences of indices: the entries of z at which the K gradients are
+        computed, and the source of each entry of the next z. Index 0 is x_t, index i is
+        the value that worker i last read, and index n + 1 is x_{t+1}.
     """
     workers = range(1, num_workers + 1)
     new = num_workers + 1
@@ -58,7 +60,7 @@ def outcomes(variant: str, num_workers: int, num_awaited: int) -> Iterator[tuple
 
 
 def run(setting: Setting, *, num_steps: int) -> Moments:
-    """Return the second moments of x and of the views, of a quadratic with exponential times."""
+    """Return the second moments of x and of the views, for a quadratic objective with exponential compute times."""
     rounds = outcomes(setting.variant, setting.num_workers, setting.num_awaited)
     views, next_entries = map(np.array, zip(*rounds, strict=True))
     basis = np.eye(setting.num_workers + 2)

@@ -1,9 +1,9 @@
 """SG:T2. For non-convex f, a server that waits for K of n workers reaches a mean ‖∇f(x_t)‖² of O(1/(α T) + α σ²/K).
 
 Setting
-    As in SG:P2, with a fixed α and f >= f*. γ is the largest γ_t, exact for quadratics under exponential times; on the
-    non-convex f = Σ x_c²/(1 + x_c²) it is the upper end of its confidence band over other seeds. γ <= 1 is assumed, and
-    runs in which it fails are skipped. χ = M_G/K + 1.
+    As in SG:P2, with a fixed α and f >= f*. γ is the largest γ_t. It is exact for quadratics with exponential compute
+    times. For the non-convex f = Σ x_c²/(1 + x_c²), it is the upper end of a confidence band estimated from other
+    seeds. γ <= 1 is assumed, and runs in which it fails are skipped. χ = M_G/K + 1.
 
 Statement (SG:T2, upper), for every T >= 1
     (1/T) Σ_{t<T} E‖∇f(x_t)‖² <= 2 (f(x_0) - f*)/(α γ' T) + α L σ²/(K γ')       with
@@ -47,7 +47,7 @@ NONCONVEX = tuple(
 
 
 def tried() -> Iterator[Recording]:
-    """Yield quadratics with exact means, and non-convex objectives in runs."""
+    """Yield exact means for quadratics, and sampled runs for non-convex objectives."""
     for setting in cases.subset([*(QUADRATICS[label] for label in LABELS), *NONCONVEX], number=2):
         yield (runs.with_other_seeds(setting) if setting.rational else runs.exact(setting)).recorded()
     yield from runs.with_other_clocks([NONCONVEX[2], NONCONVEX[0], NONCONVEX[3]])

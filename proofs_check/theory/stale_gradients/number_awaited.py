@@ -1,10 +1,10 @@
 """SG:X2. The lower the loss F, the more gradients to wait for: K grows like 1/√F if an update takes time linear in K.
 
 Setting
-    A window of t seconds, in which an update of K gradients takes T(K) seconds. By SG:T2 with T = t/T(K) updates,
-    γ' = 1 and f* = 0, u(K) = 2 F T(K)/(α t) + α L σ²/K bounds the mean squared gradient norm in the window. K is real,
-    in [1, n]. The constants are such that K₀ is optimal at F₀. d is the derivative of T. H_n = 1 + 1/2 + ... + 1/n, and
-    the gamma and digamma functions extend E X_{K:n} and H to real K.
+    Consider a window of t seconds that starts at the loss F. An update with K gradients takes T(K) seconds. By SG:T2
+    with T = t/T(K) updates, γ' = 1 and f* = 0, u(K) = 2 F T(K)/(α t) + α L σ²/K bounds the mean squared gradient norm
+    in the window. K is real, in [1, n]. The constants are such that K₀ is optimal at F₀. d is the derivative of T.
+    H_n = 1 + 1/2 + ... + 1/n, and the gamma and digamma functions extend E X_{K:n} and H to real K.
 
 Statement (SG:X2)
     linear (upper):         K = K₀ √(F₀/F)                                          if T(K) = s K + s₀,
@@ -25,8 +25,8 @@ Why
     with uniform times. The constant s₀, which does not depend on K, has no effect. H_n - H_{n-K} is E X_{K:n} for
     exponential times; log(n/(n - K)) and the power are the limits for many workers of exponential and Pareto times.
     With y = n - K, d is ψ'(y + 1) in "harmonic" and 1/y in "logarithm". Their quotient is y ψ'(y + 1) = ∫ exp(-s)
-    h(s/y) ds with h(t) = t/(exp(t) - 1). It lies between y/(y + 1) and 1, and decreases in K because h decreases. Both
-    rules start at K₀. So the root of "harmonic" satisfies K²/y >= c and K²/(y + 1) <= c.
+    h(s/y) ds with h(t) = t/(exp(t) - 1). This quotient lies between y/(y + 1) and 1, and decreases in K because h
+    decreases. Both rules start at K₀. So the root of "harmonic" satisfies K²/y >= c and K²/(y + 1) <= c.
 
 Source
     Dutta, Joshi, Ghosh, Dube, Nagpurkar, Slow and Stale Gradients II, arXiv 2003.10579 (second hand), AdaSync, for the
@@ -51,15 +51,15 @@ ID = "SG:X2"
 NAME = "choice of K"
 
 Times = Callable[[Any, int], Any]
-"""`times(K, n)`: T(K), seconds of an update."""
+"""`times(K, n)` returns T(K), the duration of an update in seconds."""
 Growth = Callable[[float, float, int], float]
-"""`growth(K₀, F₀/F, n)`: K."""
+"""`growth(K₀, F₀/F, n)` returns K."""
 
 NUMBERS = (8, 40)
 SETTINGS = tuple(itertools.product((1.0, 2.0, 3.5), (1.0, 1.5, 4.0, 30.0), NUMBERS))
-"""K₀, F₀/F and n."""
+"""The tested triples (K₀, F₀/F, n)."""
 SHAPE = 2.0
-"""a of Pareto times."""
+"""The shape parameter a of the Pareto distribution of compute times."""
 
 
 TIMES: Mapping[str, Times] = {
@@ -82,7 +82,7 @@ def _linear_growth(start: float, fallen: float, num_workers: int) -> float:
 
 
 def _logarithm_growth(start: float, fallen: float, num_workers: int, *, more: int = 0) -> float:
-    """Return K for logarithmic times; the root uses `more` workers more than c does."""
+    """Return K for logarithmic T(K). The square root uses n + `more` workers, while c uses n."""
     c = start**2 / (num_workers - start) * fallen
     return float((-c + np.sqrt(c**2 + 4 * c * (num_workers + more))) / 2)
 
@@ -111,7 +111,7 @@ _pareto_growth = partial(_solve_for_k, slope=_pareto_slope)
 
 
 class Rule(NamedTuple):
-    """A rule for the growth of K, and the times for which it is optimal."""
+    """A rule for increasing K as the loss falls, and the update time T(K) for which the rule is optimal."""
 
     name: str
     """Name of the form."""
@@ -119,9 +119,9 @@ class Rule(NamedTuple):
     grown: Any = None
     """A `Growth`, or None."""
     clock: Any = None
-    """Clock of which T(K) is E X_{K:n}, or None."""
+    """The clock whose E X_{K:n} equals T(K), or None."""
     library: Any = None
-    """Clock and server rule for which the library uses this rule, or None."""
+    """The (clock, server rule) for which `schedules.growth` uses this rule, or None."""
 
 
 RULES = (
@@ -161,7 +161,7 @@ def _map_over_settings(measure: Callable[..., Any]) -> np.ndarray:
 
 
 def at_best(rule: Rule) -> np.ndarray:
-    """Return u at the K of the rule."""
+    """Return u(K) at the K that the rule chooses."""
     return _map_over_settings(
         lambda start, fallen, n: [
             bound(rule.times, min(rule.grown(start, fallen, n), n * (1 - 1e-9)), start, fallen, n)
@@ -177,7 +177,7 @@ def at_others(rule: Rule) -> np.ndarray:
 
 
 def at_neighbours(rule: Rule) -> np.ndarray:
-    """Return the smaller u of the two whole neighbours of the real K."""
+    """Return the smaller u(K) of the two integers next to the rule's real-valued K."""
 
     def measure(start: float, fallen: float, n: int) -> np.ndarray:
         below = np.floor(rule.grown(start, fallen, n))
@@ -187,7 +187,7 @@ def at_neighbours(rule: Rule) -> np.ndarray:
 
 
 def at_whole(rule: Rule) -> np.ndarray:
-    """Return the smallest u of all whole K < n."""
+    """Return the minimum of u(K) over all integers K < n."""
     return _map_over_settings(lambda start, fallen, n: bound(rule.times, np.arange(1.0, n), start, fallen, n).min())
 
 
@@ -197,12 +197,12 @@ def at_whole_by_formula(rule: Rule) -> np.ndarray:
 
 
 def mean_of_kth(rule: Rule) -> np.ndarray:
-    """Return E X_{K:n} of the clock for the same K."""
+    """Return the clock's E X_{K:n} for K = 1, ..., n - 1."""
     return np.array([[clocks.mean_of_kth(rule.clock, k, n) for n in NUMBERS for k in range(1, n)]])
 
 
 def of_library(rule: Rule) -> np.ndarray:
-    """Return the library's K for whole K₀."""
+    """Return the K that `schedules.growth` chooses, with K₀ truncated to an integer."""
     clock, server_rule = rule.library
 
     def measure(start: float, fallen: float, n: int) -> Array:
@@ -213,7 +213,7 @@ def of_library(rule: Rule) -> np.ndarray:
 
 
 def rounded(rule: Rule, *, up_from: float = 0.5) -> np.ndarray:
-    """Return the rule's K for whole K₀, rounded up from this fraction."""
+    """Return the rule's K, with K₀ truncated to an integer. K is rounded up if its fractional part is >= `up_from`."""
     return _map_over_settings(
         lambda start, fallen, n: np.clip(np.floor(rule.grown(int(start), fallen, n) + 1 - up_from), int(start), n)
     )
@@ -224,7 +224,7 @@ def _growth_as_side(growth: Growth) -> Callable[[Any], np.ndarray]:
 
 
 def _harmonic_between(low: Growth, high: Growth) -> Recording:
-    """Return the case that the K for harmonic times is between those of two rules."""
+    """Return a case that claims that the K for harmonic times lies between the K of `low` and the K of `high`."""
     too_few = Claim("too few", "upper", _growth_as_side(low), _growth_as_side(_harmonic_growth))
     not_by_much = Claim("not by much", "upper", _growth_as_side(_harmonic_growth), _growth_as_side(high))
     return Recording("harmonic", None, is_exact=True, claims=(too_few, not_by_much))
@@ -239,7 +239,7 @@ CLAIMS = (
 
 
 def bugs() -> Bugs:
-    """Plant a missing root, F and F₀ exchanged, other times, n + 1 for n, the exponent 1/a, and a wrong K."""
+    """Plant a missing square root, swapped F and F₀, a wrong T(K), n + 1 for n, the exponent 1/a, and a wrong K."""
     slower = partial(_solve_for_k, slope=lambda k, n: (n - k) ** (-1 / SHAPE))
     for name, times, growth in (
         ("no root is taken", "linear", lambda k, fallen, n: min(k * fallen, float(n))),

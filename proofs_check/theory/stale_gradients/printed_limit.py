@@ -14,8 +14,8 @@ Statement (SG:X1), for every t, in every run
 
 Why
     x_{t+1} = (1 - α L) x_t. The mean of K equal gradients has the norm of one of them, so its ‖·‖² is bounded by
-    1 · V_t and not by V_t/K. The source's inequality for it has the 1, but the limit derived from it does not. At
-    α = 1/(2 L): (1 - 1/2)² = 1 - (1/2)(3/2).
+    1 · V_t and not by V_t/K. The source's inequality for this mean has the factor 1, but the step-size limit that the
+    source derives from it does not. At α = 1/(2 L): (1 - 1/2)² = 1 - (1/2)(3/2).
 
 Source
     Dutta, Joshi, Ghosh, Dube, Nagpurkar, Slow and Stale Gradients, AISTATS 2018, arXiv 1803.01113 (read), the theorem
@@ -38,11 +38,11 @@ ID = "SG:X1"
 NAME = "step size limit of K-async"
 
 CORRECTED = 1 / 2
-"""α L at the corrected limit; at the printed one it is K/2."""
+"""The value of α L at the corrected limit. At the printed limit, α L is K/2."""
 
 
 def growth(levels: Levels) -> np.ndarray:
-    """Return (f(x_t) - f*)/(f(x_0) - f*) relative to (1 - K/2)^{2 t}, since rounding errors grow with it."""
+    """Return (f(x_t) - f*)/(f(x_0) - f*) divided by (1 - K/2)^{2 t}, since rounding errors grow with that factor."""
     powers = (1 - levels.setting.num_awaited / 2) ** (2 * np.arange(levels.values.shape[1]))
     return levels.values / levels.values[:, :1] / powers
 
@@ -65,14 +65,14 @@ CLAIMS = (
 
 
 def tried() -> Iterator[Recording]:
-    """Yield two variants, each with three numbers of workers, at both limits; nothing grows for K = 3."""
+    """Yield two variants, each with three numbers of workers, at both limits. For K = 3, f does not grow."""
     for variant, n in itertools.product(("k_sync_sgd", "k_async_sgd"), (5, 8, 3)):
         yield _run_without_noise(variant, n, n / 2).claiming(*CLAIMS[:2])
         yield _run_without_noise(variant, n, CORRECTED).claiming(*CLAIMS[2:])
 
 
 def bugs() -> Bugs:
-    """Plant each limit where the other one belongs, and a K for which nothing grows."""
+    """Plant each step-size limit in the claims about the other limit, and a K for which f does not grow."""
     yield Bug(
         "the corrected limit instead of the printed", _run_without_noise("k_async_sgd", 8, CORRECTED, 8 / 2), CLAIMS[:2]
     )

@@ -1,7 +1,8 @@
-"""The quantities in the theorems on stale gradients: exact means of quadratics, and runs of the variants.
+"""Compute the quantities in the theorems on stale gradients, as exact means on quadratics or from sampled runs.
 
-With q = 0 and exponential times all means follow from a linear recursion (`moments`), which also gives γ and p₀ without
-any run. Each run has its own schedule.
+With q = 0 and exponential compute times, all means follow from a linear recursion
+(`moments`), which also gives γ and p₀ without any run. Each sampled run has its own
+schedule.
 """
 
 import functools
@@ -27,7 +28,7 @@ from proofs_check.trajectory import Trajectory, norms_sq
 
 NUM_SEEDS = 6000
 MORE_SEEDS = 24_000
-"""For quadratics on which less than a third of the gradients are fresh, whose share is harder to estimate."""
+"""Number of seeds for quadratics with under a third of fresh gradients, where that share is harder to estimate."""
 NUM_STEPS = 40
 
 
@@ -54,7 +55,7 @@ class Levels(NamedTuple):
         return float(self.gammas.max())
 
     def recorded(self, more: str = "") -> Recording:
-        """Return the case to test claims in."""
+        """Return these quantities as a `Recording` to test claims on. `more` is appended to its description."""
         num_runs, num_steps = self.view_slopes_sq.shape
         description = "exact means" if num_runs == 1 else f"{num_runs} runs"
         return Recording(f"{self.setting}, {description}{more}", self, num_runs, num_steps, is_exact=num_runs == 1)
@@ -80,7 +81,7 @@ def exact(setting: Setting) -> Levels:
 
 @_stash.cache
 def sampled(setting: Setting, plant: Plant | None = None, **given: int) -> Levels:
-    """Run the variant of a setting, with the arguments of `run`. γ is that of a quadratic with exponential times."""
+    """Sample runs of a setting; `given` is passed to `run`. γ is exact for the quadratic with exponential times."""
     history = run(setting, plant, **given)
     return Levels(
         setting=setting,
@@ -102,7 +103,7 @@ def run(
     num_steps: int = NUM_STEPS,
     **given: Any,
 ) -> Trajectory:
-    """Run the variant of a setting over seeds; `given` are further arguments of its `build`."""
+    """Run a setting's variant with many seeds. `given` holds further arguments of its `build`."""
     algorithm = built(setting, num_awaited=setting.num_awaited, clock=setting.clock, **given)
     is_rare = setting in QUADRATICS.values() and setting.fresh_share < 1 / 3
     return trajectory.sampled(
@@ -124,7 +125,7 @@ def watch(text: str, algorithm: Algorithm, setting: Setting, *, num_runs: int, n
 
 @functools.cache
 def built(setting: Setting, **given: Any) -> Algorithm:
-    """Build the variant of a setting; `given` are all arguments of its `build` that not every variant has."""
+    """Build a setting's variant. `given` holds all arguments of its `build` that are specific to the variant."""
     with float64_on_cpu():
         return algorithms.variants()[setting.variant].build(
             problem(setting).oracle, num_workers=setting.num_workers, step_size=setting.step_size, **given
@@ -167,9 +168,10 @@ def gradients(
 
 
 def with_other_seeds(setting: Setting) -> Levels:
-    """Run a setting, with γ_t the upper end of its band: the largest numerator over the least denominator.
+    """Sample runs of a setting, and estimate γ_t from a second, independent set of seeds.
 
-    It is estimated from other seeds.
+    γ_t is the upper end of its confidence band: the upper confidence limit of the
+    numerator divided by the lower confidence limit of the denominator.
     """
     levels, other_levels = (sampled(setting, seed=seed) for seed in (0, 1))
     gaps = other_levels.differences_sq
@@ -188,14 +190,14 @@ def with_other_clocks(several: Sequence[Setting]) -> Iterator[Recording]:
 
 
 def with_exponential_times() -> Iterator[Recording]:
-    """Yield all quadratics with exponential times, with exact means and in runs."""
+    """Yield all quadratics with exponential times, both as exact means and as sampled runs."""
     for setting in cases.subset(QUADRATICS.values(), number=2):
         yield exact(setting).recorded()
         yield sampled(setting).recorded()
 
 
 def tried() -> Iterator[Recording]:
-    """Yield the quadratics with exponential times, and one of each kind of server with other times."""
+    """Yield the quadratics with exponential times, and one setting per kind of server with non-exponential times."""
     yield from with_exponential_times()
     yield from with_other_clocks(
         [QUADRATICS[label] for label in ("K-async", "K-sync", "asynchronous", "K-batch-async")]
@@ -213,7 +215,7 @@ def is_slow(levels: Levels) -> Hypothesis:
 
 
 def is_twice_as_fast(levels: Levels) -> Hypothesis:
-    """Check that α is at most twice that limit."""
+    """Check that α is at most twice the step-size limit of the theorems."""
     return _is_below(levels.setting.share, 1.0, "1/(L (M_G/K + 1))")
 
 

@@ -1,4 +1,4 @@
-"""Settings of the theorems on stale gradients: a variant with an objective of known constants and its clock.
+"""Settings for the theorems on stale gradients: a variant, an objective with known constants, and a clock.
 
     f(x) = Σ_c [½ λ_c x_c² + q x_c²/(1 + x_c²)],        f* = 0, L = max λ + 2 q
     g(v) = (1 + √M_G ξ) ∇f(v) + σ z/√d,                 ξ = ±1 for each coordinate, z gaussian
@@ -20,7 +20,7 @@ HYPEREXPONENTIAL = clocks.hyperexponential((0.25, 4.0), (0.7, 0.3))
 CONSTANT = clocks.constant()
 """Clocks that are memoryless, new longer than used, new shorter than used, and constant (workers take turns)."""
 OTHER_CLOCKS = {"shifted exponential": SHIFTED, "Pareto": clocks.pareto(2.0)}
-"""Unbounded times that are not exponential; the second have no variance."""
+"""Clocks with unbounded, non-exponential times. The Pareto times have infinite variance."""
 
 
 class Setting(NamedTuple):
@@ -31,15 +31,15 @@ class Setting(NamedTuple):
     num_workers: int
     num_awaited: int
     share: float
-    """The step size as a share of 1/(L χ), which is twice the limit of the theorem: α L χ."""
+    """α L χ: the step size as a fraction of 1/(L χ). The theorem's step-size limit is a share of 1/2."""
     curvature: tuple[float, ...] = (1.0, 0.8)
-    """λ."""
+    """λ: the curvature of the quadratic term in each coordinate."""
     rational: float = 0.0
-    """q."""
+    """q: the weight of the non-convex term."""
     noise: float = 1.0
-    """σ."""
+    """σ: the size of the additive gradient noise."""
     growth: float = 0.5
-    """M_G."""
+    """M_G: the factor by which the gradient variance grows with ‖∇f‖²."""
     start: tuple[float, ...] = (1.0, -2.0)
     """x_0."""
     clock: Clock = EXPONENTIAL
@@ -56,7 +56,7 @@ class Setting(NamedTuple):
 
     @property
     def convexity(self) -> float:
-        """The c of 2 c (f - f*) <= ‖∇f‖²."""
+        """The constant c in 2 c (f - f*) <= ‖∇f‖²."""
         return min(self.curvature)
 
     @property
@@ -80,7 +80,7 @@ class Setting(NamedTuple):
 
     @property
     def sure_share(self) -> float:
-        """The p₀ of the theorems: with stale gradients and times that are not exponential 0, which is always valid."""
+        """The p₀ that the theorems use. For async rules with non-exponential times it is 0, which is always valid."""
         return self.fresh_share if self.is_synchronous or self.clock is EXPONENTIAL else 0.0
 
     @property

@@ -2,11 +2,11 @@
 
 Setting
     As in SG:P2, with a fixed α, and 2 c (f - f*) <= ‖∇f‖², c > 0. γ is the largest γ_t of the run; the
-    theorem assumes γ <= 1, and runs in which that fails are skipped. σ² and M_G are those of one gradient: the paper's,
-    divided by its batch size m. χ = M_G/K + 1, E = α L σ²/(2 c γ' K).
+    theorem assumes γ <= 1, and runs in which that fails are skipped. σ² and M_G describe one gradient: they are the
+    paper's constants divided by its batch size m. χ = M_G/K + 1, and the error floor is Ω = α L σ²/(2 c γ' K).
 
 Statement (SG:T1), for every t >= 1
-    E f(x_t) - f* <= E + (1 - α c γ')^t (f(x_0) - f* - E)       with
+    E f(x_t) - f* <= Ω + (1 - α c γ')^t (f(x_0) - f* - Ω)       with
     paper, corrected limit (upper), α <= 1/(2 L χ):     γ' = 1 for sync rules, else γ' = 1 - γ + 1/(2 n),
     average (tight), α <= 1/(2 L χ):                    γ' = 1 - γ + p₀/2, p₀ of SG:I1; 3/2 for sync rules,
     any step (tight), α <= 1/(L χ):                     γ' = 1 - γ + p₀ (1 - α L χ); 2 - α L χ for sync rules,
@@ -43,7 +43,7 @@ def after(levels: Levels) -> np.ndarray:
 
 
 def unrolled(levels: Levels, rate: float) -> np.ndarray:
-    """Return E + (1 - α c γ')^t (f(x_0) - f* - E) for t >= 1."""
+    """Return Ω + (1 - α c γ')^t (f(x_0) - f* - Ω) for t >= 1, with γ' = `rate`."""
     setting = levels.setting
     shrink = 1 - setting.step_size * setting.convexity * rate
     floor = setting.noise_floor / (1 - shrink)
@@ -56,14 +56,14 @@ def after_near(levels: Levels) -> np.ndarray:
 
 
 def step_by_step(levels: Levels) -> np.ndarray:
-    """Return the bound for these steps."""
+    """Return the one-step bound on f(x_{t+1}) - f* for the steps with γ_t <= 1."""
     setting = levels.setting
     shrink = 1 - setting.step_size * setting.convexity * (1 - levels.gammas + setting.sure_share / 2)
     return (shrink * levels.values[:, :-1] + setting.noise_floor)[:, levels.gammas <= 1]
 
 
 def is_near_at_times(levels: Levels) -> Hypothesis:
-    """Check that there are such steps."""
+    """Check that at least one step has γ_t <= 1."""
     return Hypothesis("γ_t <= 1 at times", bool((levels.gammas <= 1).any()))
 
 

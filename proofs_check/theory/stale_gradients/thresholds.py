@@ -2,8 +2,8 @@
 
 Setting
     Ringmaster ASGD with a threshold R, and delay-adaptive SGD with a threshold M. δ_t is the number of gradients
-    applied since the view of step t was read. It is recomputed from `Info`: A_t - A_{t - s_t}, A_t the number of
-    weights above 0 before step t and s_t the staleness in steps.
+    applied since the view of step t was read. It is recomputed from `Info` as A_t - A_{t - s_t}, where A_t is the
+    number of weights above 0 before step t, and s_t is the staleness in steps.
 
 Statement (SG:I3), in integers, for every t, in every run
     largest delay (tight):      δ_t <= R - 1 for applied gradients; R if the threshold is not strict,
@@ -14,8 +14,9 @@ Statement (SG:I3), in integers, for every t, in every run
                                 are dropped.
 
 Why
-    By definition of the algorithms. δ counts updates, not steps: a step that leaves its gradient out does not move x.
-    With stops, a worker is stopped as soon as its gradient would be R updates late, so no later gradient arrives.
+    All forms follow from the definitions of the algorithms. δ counts updates, not steps: a step that leaves its
+    gradient out does not move x. With stops, a worker is stopped as soon as its gradient would be R updates late, so no
+    later gradient arrives.
 
 Source
     Maranjyan, Tyurin, Richtárik, Ringmaster ASGD, ICML 2025, arXiv 2501.16168 (second hand), although some descriptions
@@ -59,7 +60,7 @@ SETTINGS: Mapping[str, Mapping[str, Any]] = {
     },
     "M = 3, drop, K = 3": {"threshold": 3, "rule": "drop", "schedule": schedules.pure(NUM_WORKERS, num_awaited=3)},
 }
-"""{label: arguments} of Ringmaster ASGD, and of delay-adaptive SGD where there is a rule."""
+"""{label: arguments of `build`}. Entries with a "rule" are for delay-adaptive SGD, the others for Ringmaster ASGD."""
 
 
 def tried() -> Iterator[Recording]:
@@ -90,7 +91,7 @@ def delays(run: Watched) -> np.ndarray:
 
 
 def largest_delay(run: Watched) -> int:
-    """Return the largest δ_t of applied gradients by the rule."""
+    """Return the largest δ_t that the threshold allows for an applied gradient."""
     return run.given["threshold"] - run.given.get("is_strict", True)
 
 
@@ -101,7 +102,7 @@ def views(run: Watched) -> np.ndarray:
 
 
 def weights(run: Watched) -> np.ndarray:
-    """Return the weights by the rule."""
+    """Return the weight that the delay-adaptive rule prescribes for each gradient."""
     ages = run.staleness
     threshold = run.given["threshold"]
     shares = threshold / np.maximum(threshold, ages) if run.given["rule"] == "proportional" else ages <= threshold
@@ -114,7 +115,7 @@ def leaves_out(run: Watched) -> Hypothesis:
 
 
 def stops(run: Watched) -> Hypothesis:
-    """Check that workers are stopped whose gradient would be too late."""
+    """Check that a worker is stopped if its gradient would be too late."""
     return Hypothesis("who would be too late is stopped", run.given.get("stops", False), "no worker is")
 
 

@@ -1,9 +1,9 @@
 """SG:T3. With steps that shrink with the distance of the view, K-async SGD needs no bound on staleness.
 
 Setting
-    K-async and K-batch-async SGD with `staleness_compensation` = C: x_{t+1} = x_t - (1/K) Σ_k α_t^k g(v_t^k). Noise as
-    in SG:P2, exponential times, χ = M_G/K + 1, p₀ of SG:I1, 2 c (f - f*) <= ‖∇f‖². γ is arbitrary. ᾱ_t is the mean of
-    the α_t^k over k.
+    K-async and K-batch-async SGD with `staleness_compensation` = C: x_{t+1} = x_t - (1/K) Σ_k α_t^k g(v_t^k). The noise
+    is as in SG:P2, and compute times are exponential. χ = M_G/K + 1, p₀ is as in SG:I1, and 2 c (f - f*) <= ‖∇f‖². γ is
+    arbitrary. ᾱ_t is the mean of the α_t^k over k.
 
 Statement (SG:T3)
     rule (equality):        α_t^k = min(C/‖x_t - v_t^k‖², α), and α if v_t^k = x_t       in every run,
@@ -59,11 +59,11 @@ SETTINGS: Mapping[str, tuple[Setting, float]] = {
     "K-batch-async": (Setting("k_batch_async_sgd", 6, 2, 0.5), 0.01),
     "K-batch-async, not convex": (Setting("k_batch_async_sgd", 4, 2, 0.5, curvature=(0.0, 0.0), rational=1.0), 0.02),
 }
-"""{label: (setting, C)}, with steps that are often or rarely reduced."""
+"""{label: (setting, C)}. The compensation reduces the step size often in some settings and rarely in others."""
 
 
 class Compensated(NamedTuple):
-    """A setting with its C and its runs."""
+    """A setting, its compensation constant C (`limit`), and its runs (`found`)."""
 
     setting: Setting
     limit: float
@@ -85,7 +85,7 @@ class Compensated(NamedTuple):
         return self.setting.noise_floor / self.setting.step_size**2 * (self.step_sizes**2).mean(axis=2)
 
     def recorded(self) -> Recording:
-        """Return the case to test claims in."""
+        """Return these runs as a `Recording` to test claims on."""
         num_runs = self.found.num_runs
         return Recording(f"{self.setting}, C = {self.limit:g}, {num_runs} runs", self, num_runs, self.found.num_steps)
 
@@ -116,7 +116,7 @@ def after(seen: Compensated) -> np.ndarray:
 
 
 def norms_kept(seen: Compensated) -> np.ndarray:
-    """Return the bound with the measured norms at views."""
+    """Return the right side of "norms kept", which uses the measured gradient norms at the views."""
     run = seen.found
     setting = seen.setting
     alphas = seen.step_sizes
@@ -127,14 +127,14 @@ def norms_kept(seen: Compensated) -> np.ndarray:
 
 
 def recursion(seen: Compensated) -> np.ndarray:
-    """Return the bound with ᾱ_t + p₀ α/2."""
+    """Return the right side of "recursion", which contracts by c (ᾱ_t + p₀ α/2)."""
     means = seen.step_sizes.mean(axis=2)
     setting = seen.setting
     return _contraction_bound(seen, means + setting.fresh_share * setting.step_size / 2)
 
 
 def paper(seen: Compensated) -> np.ndarray:
-    """Return the bound with ᾱ_t (1 + p₀/2)."""
+    """Return the right side of "paper", which contracts by ᾱ_t (1 + p₀/2) c."""
     return _contraction_bound(seen, seen.step_sizes.mean(axis=2) * (1 + seen.setting.fresh_share / 2))
 
 
@@ -176,7 +176,7 @@ CLAIMS = (
 
 
 class NotSquared(Compensation):
-    """A bug: ‖x - v‖ instead of its square."""
+    """A buggy compensation that uses ‖x - v‖ instead of its square."""
 
     def shares(self, distances_sq: Array) -> Array:
         """Return min(C/‖x - v‖, α)/α."""
@@ -187,7 +187,7 @@ class Inverted(Compensation):
     """A bug: fresh gradients are treated as infinitely distant."""
 
     def shares(self, distances_sq: Array) -> Array:
-        """Return the right shares, but 0 where the distance is 0."""
+        """Return the correct step-size factors, except for 0 where the distance is 0."""
         return jnp.where(distances_sq == 0, 0.0, super().shares(distances_sq))
 
 
