@@ -11,10 +11,10 @@ Statement (LS:X3, equality)
     without limit, and the second tends to 0.
 
 Why
-    Given K = k > 0, U_l is uniform among the sets of k workers. For draws without replacement, the mean of u over U_l
-    has the mean ū and the variance (s²/k)(n - k)/(n - 1). The corrected step divides it by 1 - p_l and occurs with
-    probability 1 - p_l, so ‖ū‖² keeps one of the two factors. The uncorrected step is (1/n) Σ_i b_i u^i, with
-    independent coins b_i of mean P and variance P (1 - P).
+    Given K = k > 0, U_l is uniform among the sets of k workers. This is sampling without replacement, so the mean of u
+    over U_l has expectation ū and variance (s²/k)(n - k)/(n - 1). The corrected step divides this mean by 1 - p_l and
+    occurs with probability 1 - p_l, so ‖ū‖² keeps one of the two factors. The uncorrected step is (1/n) Σ_i b_i u^i,
+    with independent Bernoulli variables b_i of mean P and variance P (1 - P).
 
 Source
     Draws without replacement are textbook; proved above.
@@ -53,7 +53,7 @@ def uncorrected(chance: float, mean_sq: float, variance: float) -> float:
 
 
 def of_layers(price: Callable[[float, float, float], float]) -> Callable[[Round], np.ndarray]:
-    """Return the function that gives `price(P, ‖ū‖², s²)` of each layer."""
+    """Return a side of a claim that evaluates `price(P, ‖ū‖², s²)` for each layer."""
 
     def right(run: Round) -> np.ndarray:
         chances = rounds.layers(rounds.chance(run.timing)[0])
@@ -74,14 +74,14 @@ CORRECTED, UNCORRECTED = CLAIMS = tuple(
 
 
 def tried() -> Iterator[Recording]:
-    """Yield both rules, with uniform depths and with deadlines from clocks."""
+    """Yield the corrected and the uncorrected rule, with uniform depths and with deadlines from clocks."""
     for claim in CLAIMS:
         for case in rounds.every(is_corrected=claim is CORRECTED, with_draws=False):
             yield case.claiming(claim)
 
 
 def bugs() -> Bugs:
-    """Plant each rule where the other one is claimed."""
+    """Test the corrected rule against the formula of the uncorrected rule, and vice versa."""
     for claim, other in ((CORRECTED, UNCORRECTED), (UNCORRECTED, CORRECTED)):
         for case in rounds.every(is_corrected=claim is CORRECTED, timings=rounds.CUT, with_draws=False):
             yield Bug(f"{claim.name}, and taken for the other", case, [other])

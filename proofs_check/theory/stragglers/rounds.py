@@ -1,8 +1,11 @@
-"""One round with a deadline, over all possible depths or over many draws.
+"""Run one round with a deadline, either for all possible depths or for many random draws of the depths.
 
-This applies to every variant whose `build` takes a deadline. Parameters have three layers of different sizes, and each
-worker has its own gradient. The step is that of the variant. To cover all depths, its deadline is replaced by one that
-returns them one after the other, and each is weighted with its probability under the distribution of times.
+A worker's depth is the number of layers that it has back-propagated through when the
+deadline passes. This module applies to every variant whose `build` takes a deadline.
+The parameters have three layers of different sizes, and each worker has its own
+gradient. The round uses the variant's own step. To cover all depths, the variant's
+deadline is replaced by one that enumerates them. Each combination of depths is then
+weighted by its probability under the distribution of compute times.
 """
 
 import itertools
@@ -33,11 +36,11 @@ SECONDS = 0.8
 
 
 class Timing(NamedTuple):
-    """A deadline, and the probabilities of each worker's depth, derived independently of it."""
+    """A deadline, and the distribution of each worker's depth, derived without using the deadline's code."""
 
     deadline: deadlines.Deadline
     depths: np.ndarray
-    """float64[n, L + 1]: the probabilities of 0, 1, ..., L."""
+    """float64[n, L + 1]. The probability of each depth 0, 1, ..., L, for each worker."""
 
 
 def _timing_from_clock(
@@ -45,7 +48,11 @@ def _timing_from_clock(
     clock: clocks.Clock,
     speeds: tuple[float, ...] = (1.0,) * NUM_WORKERS,
 ) -> Timing:
-    """Return the timing of a clock. The last k layers take k/L of a gradient, so X/speed <= L · seconds/k reaches k."""
+    """Return the `Timing` of a clock whose compute time X has the distribution function `cdf`.
+
+    The last k layers take k/L of the time of a gradient. So a worker reaches depth k if
+    X/speed <= L · seconds/k.
+    """
     limits = SECONDS * NUM_LAYERS / np.arange(1, NUM_LAYERS + 1)
     at_least = np.stack([np.append(1.0, cdf(limits * speed)) for speed in speeds])
     exactly = -np.diff(at_least, append=0.0)
@@ -75,28 +82,28 @@ CUT = {label: TIMINGS[label] for label in ("uniform depths", "exponential times"
 """Timings with which some workers do not reach all layers, for planted bugs."""
 ENTRIES = ("number",)
 UNLIKE = _timing_from_clock(_exponential_cdf, clocks.exponential(), (1.0, 2.0, 4.0))
-"""Workers with different speeds."""
+"""A timing in which workers have different speeds."""
 
 
 _random = np.random.default_rng(0)
 START, GRADS = _random.standard_normal(sum(SIZES)), _random.standard_normal((NUM_WORKERS, sum(SIZES)))
-"""float64[d] and float64[n, d]. x and g^i."""
+"""The starting point x, float64[d], and the workers' gradients g^i, float64[n, d]."""
 MOVES = -STEP_SIZE * GRADS
 """float64[n, d]. w^i - x, for all layers."""
 
 
 class Round(NamedTuple):
-    """One step of a variant, from one point."""
+    """The outcomes of one step of a variant, all from the same starting point."""
 
     timing: Timing
     given: deadlines.Deadline
-    """The variant's deadline: that of the timing, or one with a bug."""
+    """The deadline passed to the variant: `timing.deadline`, or a version of it with a planted bug."""
     moved: np.ndarray
     """float64[S, d]. x⁺ - x."""
     probabilities: np.ndarray
-    """float64[S]. Probability of each depth, or equal weights for draws."""
+    """float64[S]. The probability of each combination of depths, or equal weights for random draws."""
     depths: np.ndarray
-    """int64[S, n]. All possible depths; empty for draws."""
+    """int64[S, n]. All possible combinations of depths; empty for random draws."""
 
     @property
     def is_exact(self) -> bool:
@@ -116,8 +123,8 @@ def every(
     Args:
         is_corrected: passed to `build`.
         timings: {label: timing}.
-        with_draws: False yields only those over all depths.
-        change: returns the deadline to pass to the variant, given the right one.
+        with_draws: if False, yield only the exact rounds, which cover all depths.
+        change: maps the correct deadline to the deadline that is passed to the variant.
     """
     for name, build in settings.builds("deadline", "is_corrected"):
         make = partial(
@@ -131,7 +138,7 @@ def every(
 
 
 def forms(right: Side, *assumes: Assumption) -> tuple[Claim, Claim]:
-    """Return the claim that E x⁺ - x is `right`, exactly over all depths and to statistical error over draws."""
+    """Return two claims that E x⁺ - x equals `right`: exactly over all depths, and statistically over random draws."""
 
     def expected(run: Round) -> np.ndarray:
         return (run.probabilities @ run.moved)[None]
@@ -153,7 +160,7 @@ def chance(timing: Timing) -> np.ndarray:
 
 
 def are_alike(run: Round) -> Hypothesis:
-    """Check that all workers have the same probabilities."""
+    """Check that all workers have the same distribution of depths."""
     alike = bool(np.all(run.timing.depths == run.timing.depths[0]))
     return Hypothesis("workers alike", alike, f"chances of whole gradients {run.timing.depths[:, -1]}")
 
@@ -189,6 +196,6 @@ def _take_one_step(key: Array, number: Array, params: PyTree, data: PyTree, *, a
 
 
 def _look_up_depths(key: Array, step: Array, num_workers: int, num_layers: int, *, depths: np.ndarray) -> Any:
-    """Return the depths for the step count."""
+    """Return row `step` of `depths`, so that the step count selects a combination of depths."""
     del key, num_workers, num_layers
     return jnp.asarray(depths, jnp.int32)[step], jnp.zeros((), jnp.float32)

@@ -47,6 +47,6 @@ tried = partial(rounds.every, is_corrected=False, timings={**rounds.TIMINGS, "di
 
 
 def bugs() -> Bugs:
-    """Plant the rule of the paper, which is unbiased."""
+    """Plant the paper's corrected rule, which is unbiased, in place of the uncorrected rule."""
     for case in rounds.every(is_corrected=True, timings=rounds.CUT):
         yield Bug("the mean over those who reached a layer, over 1 - p", case)

@@ -1,8 +1,9 @@
 """LS:X1. Corrected for layers that no worker reaches, a round with a deadline equals a full round in expectation.
 
 Setting
-    n i.i.d. workers and L layers. At a deadline worker i has the gradient of its last k^i layers. U_l is the set of
-    workers that have reached layer l, and p_l = P(U_l is empty). x is the starting point of the round, w^i = x - α g^i.
+    n i.i.d. workers and L layers. When the deadline passes, worker i has computed the gradient of its last k^i layers;
+    k^i is its depth. U_l is the set of workers that have reached layer l, and p_l = P(U_l is empty). x is the starting
+    point of the round, w^i = x - α g^i.
 
 Statement (LS:X1, equality)
     x_l⁺ = x_l + 1/(1 - p_l) · (the mean over U_l of w_l^i - x_l), x_l where U_l is empty:
@@ -11,8 +12,8 @@ Statement (LS:X1, equality)
     none reaches it: p_l = Π_i P(i is not in U_l)                   is what the deadline declares.
 
 Why
-    Given that U_l is not empty, all workers have the same probability to be in it, so the expected mean over U_l is the
-    mean over all workers. U_l is not empty with probability 1 - p_l, and the correction divides by that.
+    Given that U_l is not empty, all workers have the same probability of being in it, so the expected mean over U_l is
+    the mean over all workers. U_l is not empty with probability 1 - p_l, and the correction divides by that.
 
 Source
     Lang, Cohen, Shlezinger, Stragglers-Aware Low-Latency Synchronous Federated Learning via Layer-Wise Model Updates,
@@ -35,14 +36,14 @@ tried = partial(rounds.every, is_corrected=True)
 
 
 def reached(run: Round) -> np.ndarray:
-    """Return the probability that any worker reaches a layer, from all depths, [1, L]."""
+    """Return the probability that at least one worker reaches each layer, summed over all depths, [1, L]."""
     layers = np.arange(rounds.NUM_LAYERS)
     is_empty = np.all(run.depths[:, :, None] < rounds.NUM_LAYERS - layers, axis=1)
     return (run.probabilities @ ~is_empty)[None]
 
 
 def declared(run: Round) -> np.ndarray:
-    """Return the same probability as the variant's deadline declares it."""
+    """Return the probability that at least one worker reaches each layer, as the variant's deadline declares it."""
     return deadlines.prob_any_reaches(run.given, rounds.NUM_WORKERS, rounds.NUM_LAYERS)
 
 
