@@ -1,9 +1,10 @@
 """SW:T1. At the mean of a swarm, the mean ‖∇f‖² is O(n/(α H T) + (α H M L r/λ₂)² + α L H M²/n).
 
 Setting
-    Workers that meet in pairs along the edges of a graph of n workers, all of degree r, one edge at a time, blocking, H
-    steps each before a meeting. The f_i have L-Lipschitz gradients, and may differ; E‖g‖² <= M²; f >= f*. T meetings,
-    x_t the mean before each.
+    n workers meet in pairs along the edges of a graph in which every worker has degree r. Meetings are blocking and use
+    one edge at a time. Each of the two workers takes H steps before a meeting. The f_i have L-Lipschitz gradients and
+    may differ. E‖g‖² <= M², and f >= f*. There are T meetings, and x_t is the mean of the workers' parameters before
+    meeting t.
 
 Statement (SW:T1)
     Γ measured (upper):     (1/T) Σ_t E‖∇f(x_t)‖² <= n (f(x_0) - f*)/(α H T) + (2 L²/n) (1/T) Σ_t E Γ_t
@@ -106,7 +107,7 @@ CLAIMS = (
 
 
 def tried(plant: Plant = turns.unchanged) -> Iterator[Recording]:
-    """Yield workers with different targets and bounded, noisy gradients."""
+    """Yield runs in which workers have different targets and bounded, noisy gradients."""
     for label, arguments in cases.subset(SETTINGS.items()):
         setting = f", {label}, {NUM_SEEDS} seeds"
         num_steps = NUM_TURNS * arguments["local_steps"]

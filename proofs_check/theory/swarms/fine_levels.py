@@ -1,9 +1,9 @@
 """SW:Q2. After K turns, a swarm that is quantised in cells of side s is within K s/4 of the exact one.
 
 Setting
-    Workers that meet in pairs and exchange parameters through the lattice quantiser with cells of side s. No two
-    workers are farther apart than it allows. Gradients do not depend on views, so both swarms take the same steps. x̃^i
-    are the parameters in the exact swarm, and K is the number of turns so far.
+    Workers meet in pairs and exchange parameters through the lattice quantiser with cells of side s. No two workers are
+    farther apart than the quantiser allows. Gradients do not depend on views, so the quantised swarm and the exact
+    swarm take the same steps. x̃^i are the parameters in the exact swarm, and K is the number of turns so far.
 
 Statement (SW:Q2)
     rows (upper):       ‖x^i - x̃^i‖_∞ <= K s/4                                          for every worker, in every run;
@@ -11,8 +11,8 @@ Statement (SW:Q2)
 
 Why
     A meeting replaces x^i by (x^i + Q(x^j))/2, where each entry of Q(x^j) is off by at most s/2. This adds at most s/4
-    to the error of the average of both rows, which is at most the larger of their two errors. Workers that do not meet
-    move by the same steps in both swarms. Each shift is uniform on a cell, so Q is unbiased.
+    to the error of the two workers' average. The error of that average is at most the larger of their two errors.
+    Workers that do not meet move by the same steps in both swarms. Each shift is uniform on a cell, so Q is unbiased.
 
 Source
     Nadiradze, Sabour, Davies, Li, Alistarh, SwarmSGD, NeurIPS 2021, arXiv 1910.12308 (recalled), the quantised
@@ -59,12 +59,12 @@ def errors(runs: Swarms) -> np.ndarray:
 
 
 def quarters_of_cells(runs: Swarms) -> np.ndarray:
-    """Return K s/4, [1, K, 1]; s is always that of `DISTANCE` and `NUM_LEVELS`."""
+    """Return the bound K s/4, [1, K, 1]. The cell side s always comes from `DISTANCE` and `NUM_LEVELS`."""
     return np.arange(1, runs[0].after.shape[1] + 1)[None, :, None] * 2 * DISTANCE / (NUM_LEVELS - 1) / 4
 
 
 def are_near(runs: Swarms) -> Hypothesis:
-    """Check that the quantiser allows all distances between workers of the exact swarm."""
+    """Check that all distances between workers of the exact swarm are within the quantiser's range."""
     before = runs[1].before
     max_distance = np.abs(before[:, :, :, None] - before[:, :, None]).max()
     return Hypothesis(
@@ -96,7 +96,7 @@ def tried(quantizer: Compressor = RIGHT) -> Iterator[Recording]:
 
 
 def bugs() -> Bugs:
-    """Plant a distance that is 1000 times too small, levels that are 64 times as coarse, and a biased receiver."""
+    """Plant a quantiser range that is 1000 times too small, levels 64 times as coarse, and a biased decoder."""
     short_range = compressors.lattice(NUM_LEVELS, distance=DISTANCE / 1000)
     coarse = compressors.lattice(NUM_LEVELS // 64, distance=DISTANCE)
     four_levels = compressors.lattice(4, distance=DISTANCE)

@@ -1,9 +1,10 @@
 """SW:Q1. A nearby receiver decodes a lattice quantiser correctly, with an error that does not depend on any norm.
 
 Setting
-    A message x of 18 numbers from 10⁻³ to 10³. The receiver y is at the boundary, |x - y| = y_∞, in half of them, and
-    nearer in the others. There are q levels. Rounding is to the nearest, with cells of side s = 2 y_∞/(q - 1), or
-    random, with s = 2 y_∞/(q - 2). Both ends derive the lattice's shift from the same key. z is what y decodes.
+    The message x has 18 entries with magnitudes from 10⁻³ to 10³. In half of the entries, the receiver's vector y is at
+    the boundary of the quantiser's range, |x - y| = y_∞. In the other entries it is nearer. There are q levels.
+    Rounding is either to the nearest point, with cells of side s = 2 y_∞/(q - 1), or random, with s = 2 y_∞/(q - 2).
+    Sender and receiver derive the lattice's random shift from the same key. z is the value that the receiver y decodes.
 
 Statement (SW:Q1)
     at the boundary (upper):     |z - x| <= s/2 to the nearest, <= s at random              for every shift,
@@ -50,7 +51,7 @@ NAME = "lattice quantiser"
 
 NUM_DRAWS = 24576
 DISTANCE = 0.25
-"""y_∞."""
+"""y_∞: the largest distance between message and receiver in any entry."""
 SHORT = 0.8
 """Side of the cells that are too small, in units of s."""
 PERIODS = 2000
@@ -59,12 +60,12 @@ NUM_AT_BOUNDARY = 9
 
 
 class Lattice(NamedTuple):
-    """A quantiser."""
+    """The configuration of a lattice quantiser under test."""
 
     num_levels: int
     rounding: str
     distance: float = DISTANCE
-    """The distance that it is made for; any but y_∞ is a bug."""
+    """The distance that the quantiser is built for. Any value other than y_∞ plants a bug."""
     plant: Callable[[Compressor], Compressor] = lambda right: right
     """Plants a bug."""
 
@@ -85,7 +86,7 @@ class Lattice(NamedTuple):
 
 
 def _message_and_receiver() -> tuple[np.ndarray, np.ndarray]:
-    """Return x and y, float64[18] each, on a grid on which y_∞ is exact; the first nine entries are y_∞ apart."""
+    """Return x and y, each float64[18]. Their first nine entries are y_∞ apart, on a grid that makes this exact."""
     sizes = np.round(np.logspace(-3, 3, NUM_ENTRIES) * 2**20) / 2**20
     indices = np.arange(NUM_ENTRIES)
     y = np.where(indices % 2 == 0, sizes, -sizes)
@@ -107,7 +108,7 @@ def _decode_over_shifts(
     Args:
         lattice: the quantiser.
         position: position of the receiver on the line from x, at 0, to y, at 1.
-        far: added to both ends.
+        far: offset that is added to both the message and the receiver.
         short: side of the cells, in units of s.
     """
     with float64_on_cpu():
@@ -137,22 +138,22 @@ def errors(lattice: Lattice) -> np.ndarray:
 
 
 def far_errors(lattice: Lattice) -> np.ndarray:
-    """Return z - x for both ends moved by 2000 q s."""
+    """Return z - x when both the message and the receiver are moved by 2000 q s."""
     return _decode_over_shifts(lattice, far=lattice.far)[0] - (X + lattice.far)
 
 
 def at_other_receivers(lattice: Lattice) -> np.ndarray:
-    """Return z at y and half way between, [S, 2, d]."""
+    """Return z as decoded by a receiver at y and by a receiver halfway between x and y, [S, 2, d]."""
     return np.stack([_decode_over_shifts(lattice, position=position)[0] for position in (1.0, 0.5)], axis=1)
 
 
 def variance(lattice: Lattice) -> float:
-    """Return s²/12, or s²/6 at random."""
+    """Return s²/12 for rounding to the nearest point, or s²/6 for random rounding."""
     return lattice.side**2 / (6 if lattice.is_random else 12)
 
 
 def off_by(lattice: Lattice) -> np.ndarray:
-    """Return by how many periods the point that y decodes is off, for cells of side 0.8 s."""
+    """Return the decoding error of receiver y in lattice periods, for cells of side 0.8 s."""
     by_y, by_x = (_decode_over_shifts(lattice, position=position, short=SHORT)[0] for position in (1.0, 0.0))
     return (by_y - by_x) / (lattice.num_levels * SHORT * lattice.side)
 
@@ -227,7 +228,7 @@ def tried() -> Iterator[Recording]:
 
 
 def bugs() -> Bugs:
-    """Plant unshared shifts, wrong reference points, wrong cells and rounding, levels of a norm, and a wrong count."""
+    """Plant unshared shifts, wrong reference points, wrong cells and rounding, norm-based levels, and a wrong count."""
     nearest = functools.partial(Lattice, 4, "nearest")
     both = ("at the boundary", "one point")
     at_random = compressors.lattice(4, distance=DISTANCE, rounding="stochastic")

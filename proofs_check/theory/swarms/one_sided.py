@@ -1,9 +1,9 @@
 """SW:I3. If only one worker of a pair averages, the mean moves; it is preserved only in expectation.
 
 Setting
-    n rows X without gradients. Worker i reads a partner's row and averages, while the partner does not change. The
-    code of SwarmSGD's authors has such one-sided reads, both in September 2019 and in June 2020. They are planted in
-    every variant whose workers meet in pairs.
+    The n rows of X are the workers' parameters, and all gradients are zero. Worker i reads a partner's row and averages
+    it with its own, while the partner does not change. The code of SwarmSGD's authors has such one-sided reads, both in
+    September 2019 and in June 2020. The check plants one-sided reads in every variant whose workers meet in pairs.
 
 Statement (SW:I3, equality)
     of a meeting:   x' = x + (x^j - x^i)/(2n)                                           for every meeting, in every run;
@@ -45,7 +45,7 @@ def half_of_the_gap(run: Turns) -> np.ndarray:
 
 
 def first_move(run: Turns) -> np.ndarray:
-    """Return x' - x in the first meeting, in which both ends are equally likely to read."""
+    """Return x' - x in the first meeting, in which both workers of the pair are equally likely to be the reader."""
     return moved(run)[:, 0]
 
 
@@ -63,7 +63,7 @@ def tried(plant: Plant = planted.one_sided) -> Iterator[Recording]:
 
 
 def bugs() -> Bugs:
-    """Plant two-sided meetings, a reader that copies its partner, and a reader that is always the smaller number."""
+    """Plant two-sided meetings, a reader that copies its partner, and a reader that always has the lower index."""
     for claim, plant, bug in (
         (CLAIMS[0], turns.unchanged, "both average"),
         (CLAIMS[0], partial(planted.one_sided, share=1.0), "the reader takes all of its partner's row"),

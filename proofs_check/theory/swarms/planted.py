@@ -20,9 +20,9 @@ def one_sided(step: Taken, *, share: float = 0.5, is_ordered: bool = False) -> A
     """Let one worker of a pair move a fraction `share` of the way to the other's row, while the other does not change.
 
     Args:
-        step: any.
-        share: fraction of the way.
-        is_ordered: whether the worker with the smaller number always reads.
+        step: the step to change.
+        share: the fraction of the distance that the reading worker moves.
+        is_ordered: True if the worker with the lower index is always the reader.
     """
     params = _params_before_meeting(step)
     workers = step.state.next_workers
@@ -60,7 +60,7 @@ def more_steps(step: Taken, *, factor: int) -> Any:
 
 @bug
 def nothing_lags(step: Taken) -> Any:
-    """Replace the last batch by zero."""
+    """Zero the last batch of updates before each step, so that the lagged form drops nothing."""
     new_state, info = step.again(step.state._replace(last_batches=jnp.zeros_like(step.state.last_batches)))
     is_due = jnp.max(step.state.remaining_steps) == 1
     last_batches = jnp.where(is_due, new_state.last_batches, step.state.last_batches)

@@ -1,9 +1,10 @@
 """SW:E1. The squared distance of a swarm from its mean is at most (16 r²/λ₂² + 4 r/λ₂) n (α H M)² on average.
 
 Setting
-    Workers that meet in pairs along the edges of a graph, one edge at a time, blocking. Each takes H steps before a
-    meeting, or a geometric number h with mean H; E‖g‖² <= M². r is the largest degree, m the number of edges, λ₂ that
-    of the Laplacian, p = λ₂/(2 m). Here all gradients push along the slowest direction of the graph.
+    Workers meet in pairs along the edges of a graph. Meetings are blocking and use one edge at a time. Before a
+    meeting, each worker takes H steps, or a geometrically distributed number h with mean H. E‖g‖² <= M². r is the
+    largest degree, m is the number of edges, λ₂ is the second-smallest eigenvalue of the Laplacian, and p = λ₂/(2 m).
+    In the check, all gradients push along the slowest direction of the graph.
 
 Statement (SW:E1, upper), for all meetings, on average over schedules and samples
     fixed point:    E Γ <= ((b + (b² + 4 p c)^½)/(2 p))², b = 2 α h M (2 r/m)^½, c = (2 - 4/n) (α h M)², where h² is
@@ -12,10 +13,11 @@ Statement (SW:E1, upper), for all meetings, on average over schedules and sample
     of the paper as recalled:   E Γ <= (80 r²/λ₂² + 40 r/λ₂) n (α H M)²                 if all degrees are r.
 
 Why
-    SW:I1 with E ½ ‖D_i - D_j‖² >= p Γ, E‖D_i + D_j‖² <= (2 r/m) Γ, E‖U^i + U^j‖² <= (2 α h M)² and Cauchy-Schwarz:
-    G = (E Γ)^½ has G'² <= (1 - p) G² + b G + c, which stays below its larger fixed point. With b G <= p G²/2 + b²/(2 p)
-    that is at most b²/p² + 2 c/p, which gives the closed form for m = r n/2. The recalled constants are larger for all
-    graphs and for both fixed and geometric numbers of steps: 80 >= 2 · 16, 40 >= 2 · 4 and h² <= 2 H².
+    Combine SW:I1 with E ½ ‖D_i - D_j‖² >= p Γ, E‖D_i + D_j‖² <= (2 r/m) Γ, E‖U^i + U^j‖² <= (2 α h M)² and
+    Cauchy-Schwarz. Then G = (E Γ)^½ satisfies G'² <= (1 - p) G² + b G + c, so it stays below the larger fixed point of
+    this recursion. With b G <= p G²/2 + b²/(2 p), the squared fixed point is at most b²/p² + 2 c/p, which gives the
+    closed form for m = r n/2. The recalled constants are larger for all graphs and for both fixed and geometric numbers
+    of steps: 80 >= 2 · 16, 40 >= 2 · 4 and h² <= 2 H².
 
 Source
     Nadiradze, Sabour, Davies, Li, Alistarh, SwarmSGD, the version of 2020, arXiv 1910.12308 (recalled), its lemma on Γ
@@ -62,7 +64,7 @@ def mean_square(run: Turns) -> int:
 
 
 def fixed_point(run: Turns, gap: float | None = None) -> float:
-    """Return the larger fixed point of the recursion for (E Γ)^½, squared; M = 1 and λ₂ is `gap`, if it is given."""
+    """Return the square of the larger fixed point of the recursion for (E Γ)^½, with M = 1. `gap` overrides λ₂."""
     m = len(topologies.edges(run.declared["topology"]))
     moved_sq = STEP_SIZE**2 * mean_square(run)
     p = (run.gap if gap is None else gap) / (2 * m)
@@ -72,13 +74,13 @@ def fixed_point(run: Turns, gap: float | None = None) -> float:
 
 
 def closed_form(run: Turns) -> float:
-    """Return the bound with r and λ₂."""
+    """Return the closed-form bound (16 r²/λ₂² + 4 r/λ₂) n (α h M)², with M = 1."""
     ratio = run.degree / run.gap
     return (16 * ratio**2 + 4 * ratio) * NUM_WORKERS * STEP_SIZE**2 * mean_square(run)
 
 
 def of_the_paper(run: Turns) -> float:
-    """Return the same form with the paper's constants, and H for h."""
+    """Return the closed-form bound with the paper's constants, and with H instead of h."""
     ratio = run.degree / run.gap
     return (80 * ratio**2 + 40 * ratio) * NUM_WORKERS * (STEP_SIZE * run.declared["local_steps"]) ** 2
 
@@ -111,7 +113,7 @@ CLAIMS = (
 
 
 def tried(settings: Parts = SETTINGS, plant: Plant = turns.unchanged) -> Iterator[Recording]:
-    """Yield workers that gradients of norm 1 push apart along the slowest direction of the graph."""
+    """Yield runs in which gradients of norm 1 push the workers apart along the graph's slowest direction."""
     for label, arguments in cases.subset(settings.items()):
         setting = f", {label}, {NUM_SEEDS} seeds"
         data = np.where(turns.slowest(arguments["topology"]) >= 0, 1.0, -1.0)
@@ -119,7 +121,7 @@ def tried(settings: Parts = SETTINGS, plant: Plant = turns.unchanged) -> Iterato
 
 
 def bugs() -> Bugs:
-    """Plant meetings without effect, more steps than declared, and a gap that is not the Laplacian's."""
+    """Plant meetings without effect, more steps than declared, and a spectral gap from W instead of the Laplacian."""
 
     def with_gap_of_mixing(run: Turns) -> float:  # as if W were I - (D - A)/(r n)
         eigenvalues = np.linalg.eigvalsh(run.declared["topology"].mixing_matrix)

@@ -1,8 +1,9 @@
 """SW:P1. Averaging a random pair of neighbours shrinks the squared distance between workers by 1 - λ₂/(2 m) on average.
 
 Setting
-    Workers that meet in pairs, blocking, without gradients. Either one of the m edges of a graph is drawn uniformly, or
-    one of the matchings that its edges are split into. λ₂ is that of the graph's Laplacian D - A, r the degree.
+    Workers meet in pairs. Meetings are blocking, and all gradients are zero. Each meeting draws uniformly either one of
+    the graph's m edges or one of the matchings that partition its edges. λ₂ is the second-smallest eigenvalue of the
+    graph's Laplacian D - A, and r is the degree.
 
 Statement (SW:P1)
     one edge (upper):       E Γ' <= (1 - λ₂/(2 m)) Γ from any rows; λ₂/(2 m) = λ₂/(r n) if all degrees are r;
@@ -11,9 +12,9 @@ Statement (SW:P1)
     matchings (upper):      E Γ' <= (1 - λ₂/(2 c)) Γ, c the number of matchings.
 
 Why
-    Averaging a pair reduces Γ by ½ ‖x^i - x^j‖² (SW:I1). Over the edges E ½ ‖x^i - x^j‖² = (1/2m) tr Xᵀ (D - A) X, at
-    least λ₂ Γ/(2 m), with equality along the eigenvector; on a complete graph all other eigenvalues are λ₂ = n. Each
-    edge is in one of the c matchings.
+    Averaging a pair reduces Γ by ½ ‖x^i - x^j‖² (SW:I1). In expectation over the edges,
+    E ½ ‖x^i - x^j‖² = (1/2m) tr Xᵀ (D - A) X. This is at least λ₂ Γ/(2 m), with equality along the eigenvector of λ₂.
+    On a complete graph all other eigenvalues are λ₂ = n. Each edge is in one of the c matchings.
 
 Source
     Boyd, Ghosh, Prabhakar, Shah, Randomized Gossip Algorithms, 2006 (recalled); SwarmSGD, arXiv 1910.12308 (recalled),
@@ -64,7 +65,7 @@ CLAIMS = (SLOWEST, ONE_EDGE, MATCHINGS, COMPLETE)
 
 
 def meetings(claim: Claim, label: str, **given: Any) -> Iterator[Recording]:
-    """Yield many first meetings on a graph, without gradients."""
+    """Yield the first meeting of many independent runs on a graph, without gradients."""
     if claim is COMPLETE:
         start = np.random.default_rng(1).standard_normal((NUM_WORKERS, 3))
     else:
@@ -78,7 +79,7 @@ def meetings(claim: Claim, label: str, **given: Any) -> Iterator[Recording]:
 
 
 def tried() -> Iterator[Recording]:
-    """Yield graphs with different degrees and gaps."""
+    """Yield graphs with different degrees and spectral gaps."""
     for label in cases.subset(GRAPHS):
         for claim in CLAIMS[:3]:
             yield from meetings(claim, label)
@@ -86,7 +87,7 @@ def tried() -> Iterator[Recording]:
 
 
 def bugs() -> Bugs:
-    """Plant λ₂ of W instead of the Laplacian's, one-sided meetings, and workers that go half of the way."""
+    """Plant λ₂ of W instead of the Laplacian's, one-sided meetings, and workers that move halfway to their mean."""
     ring = GRAPHS["a ring"]
     one_sided = "one of the two averages"
     wrong_contraction = float(np.linalg.eigvalsh(ring.mixing_matrix)[-2]) / (2 * len(topologies.edges(ring)))

@@ -48,7 +48,7 @@ PARTS: Parts = {
     "lagged": {"mode": "lagged"},
     "lagged, in parallel": {"mode": "lagged", "parallel": True},
 }
-"""{label: arguments that are passed to each `build` that takes all of them}."""
+"""{label: arguments of `build`}."""
 
 
 class Turns(NamedTuple):
@@ -63,7 +63,7 @@ class Turns(NamedTuple):
     steps: np.ndarray
     """float64[S, K, n, d]. U^i: the sum of each worker's updates in the turn."""
     lost: np.ndarray
-    """float64[S, K, n, d]. What the lagged form drops in this meeting: half of the last batch of both workers."""
+    """float64[S, K, n, d]. The part that the lagged form drops in this meeting: half of each partner's last batch."""
     partners: np.ndarray
     """int32[S, K, n]. The worker that each one met, or itself if it met none."""
     num_steps: np.ndarray
@@ -91,7 +91,7 @@ class Turns(NamedTuple):
 
 
 def every(parts: Parts = PARTS, *, plant: Plant = unchanged) -> Iterator[Recording]:
-    """Yield the cases of all parts, with different targets for the workers and bounded, non-linear gradients.
+    """Yield a case for each of `parts`. Workers have different targets and bounded, non-linear gradients.
 
     Args:
         parts: {label: arguments of `build`}.
@@ -198,7 +198,7 @@ def is_exact(run: Turns) -> Hypothesis:
 def _scan_turns(
     key: Array, start: Array, data: Array, *, algorithm: Algorithm, num_steps: int
 ) -> tuple[tuple[Array, ...], Array]:
-    """Return the arrays of `Turns` up to each step, and whether the turn ends with it."""
+    """Return, for each step, the arrays of `Turns` for the current turn so far, and whether the step ends the turn."""
     all_workers = jnp.arange(algorithm.num_workers, dtype=jnp.int32)
     no_steps = jnp.zeros_like(start), jnp.zeros_like(all_workers)
 
