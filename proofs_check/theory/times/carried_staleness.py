@@ -1,8 +1,8 @@
 """TI:I2. The views of an algorithm are as old as its schedule says, and total staleness is conserved.
 
 Setting
-    Every variant that has a schedule, on n workers, plain SGD. All gradients are -1 and α = 1, so that x_t = t: the
-    value of a view is the number of updates before it was read.
+    Every variant that has a schedule, run with n workers and plain SGD. All gradients are -1 and α = 1, so that
+    x_t = t: the value of a view is the number of updates before it was read.
 
 Statement (TI:I2)
     views (equality):       x_t - v_t^k is the declared staleness of gradient k of update t, and its staleness in the
@@ -59,7 +59,7 @@ FULL_WEIGHT = {"threshold": 10 * NUM_STEPS, "staleness_exponent": 0.0}
 """Arguments with which old gradients keep their full weight, for the algorithms that declare them."""
 
 KEPT = ("snapshots", "downloaded_params")
-"""State fields that hold the views of jobs in flight."""
+"""Names of the state fields that hold the views of jobs in flight."""
 
 
 class Seen(NamedTuple):
@@ -80,7 +80,7 @@ class Seen(NamedTuple):
     seconds: Array
     """float32[S, T]. From the schedule, run separately."""
     num_each: int = 0
-    """A."""
+    """A: the amount by which the total age grows in each update, see TI:I1."""
 
     @property
     def ages(self) -> np.ndarray:
@@ -89,12 +89,12 @@ class Seen(NamedTuple):
 
 
 def declared_ages(seen: Seen) -> np.ndarray:
-    """Return the staleness + 1 that the algorithm declares, and that of the schedule, [S, 2, T, K]."""
+    """Return staleness + 1 as the algorithm declares it and as the schedule gives it, stacked to [S, 2, T, K]."""
     return np.stack([seen.staleness + 1, np.arange(NUM_STEPS)[:, None] - seen.read_steps + 1], axis=1)
 
 
 def all_ages(seen: Seen) -> np.ndarray:
-    """Return Σ_{came} (x_t - v + 1) + Σ_{out} (x_J - s)."""
+    """Return the total age of applied gradients and jobs in flight, Σ_{came} (x_t - v + 1) + Σ_{out} (x_J - s)."""
     return np.cumsum(seen.ages.sum(axis=2), axis=1) + (seen.params[:, 1:, None] - seen.kept).sum(axis=2)
 
 
@@ -124,7 +124,7 @@ def algorithms() -> dict[str, Algorithm]:
 
 
 def run(label: str, algorithm: Algorithm, plant: Plant = watched.unchanged) -> Recording:
-    """Run an algorithm, with a bug, and its schedule alone."""
+    """Run an algorithm, with the bug of `plant` if any, and run its schedule separately with the same keys."""
     schedule = cases.declared(algorithm)["schedule"]
     seen = trajectory.for_each_key(
         partial(_scan_with_schedule, algorithm=plant(algorithm), schedule=schedule), NUM_SEEDS
@@ -182,7 +182,11 @@ def _scan_with_schedule(key: Array, *, algorithm: Algorithm, schedule: Schedule)
 
 
 def _total_age_per_update(schedule: Schedule) -> int:
-    """Return A. If workers can arrive twice and the server does not assign jobs, only the K-th reads x_{t+1}."""
+    """Return A, the amount by which the total age grows in each update.
+
+    If a worker can arrive twice in one update and the server does not assign jobs, only
+    the K-th arrival reads x_{t+1}.
+    """
     if not schedule.num_slots:
         return schedule.num_awaited
     is_assigned = "num_jobs" in schedule.init.keywords  # type: ignore[attr-defined]

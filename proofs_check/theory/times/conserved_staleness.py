@@ -1,9 +1,9 @@
 """TI:I1. Staleness is conserved: the ages of applied gradients and of jobs in flight have a fixed sum.
 
 Setting
-    n workers, and any schedule of a server that waits for K gradients, or that assigns c jobs and waits for b. Gradient
-    m is computed at x_{r_m} and enters update t = a_m with staleness a_m - r_m. A job that is out (in flight) after J
-    updates has age J - r_m. Times are arbitrary, recorded ones included.
+    There are n workers. The server either waits for K gradients, or assigns c jobs and waits for b of them. Its
+    schedule is arbitrary. Gradient m is computed at x_{r_m} and enters update t = a_m with staleness a_m - r_m. A job
+    that is out (in flight) after J updates has age J - r_m. Compute times are arbitrary, and may be recorded.
 
 Statement (TI:I1)
     ages of jobs (equality):    Σ_{came} (a - r + 1) + Σ_{left out} (a - r) + Σ_{out} (J - r) = J A for every J, in
@@ -18,13 +18,14 @@ Statement (TI:I1)
     long run (lower):   after 1500 updates it is at least 98 % of that, if times have a finite variance.
 
 Why
-    Job m is out, or enters, while the model is x_t for t = r_m, ..., a_m: for a - r + 1 updates, or J - r if it is
-    still out. So the left side counts, over t < J, the jobs that enter update t and those that were started at x_t or
-    before and are still out after it. `k_async`: the n - K others are still out, and the K start again at x_{t+1}.
-    `k_batch_async`: after update t all n workers have a job, and only the worker that completed the update has one at
-    x_{t+1}; so n - 1 are still out. `k_sync`, `k_batch_sync`: none is. c jobs: c - b are, and b enter. `k_batch_fresh`:
-    as `k_batch_async`, but gradients that arrive in round t and were started before x_t are left out: they were out for
-    t = r, ..., a - 1. For the mean, drop the ages of jobs that are out or left out, subtract J K and divide by J K.
+    Job m is in flight, or enters an update, while the model is x_t for t = r_m, ..., a_m: for a - r + 1 updates, or
+    J - r if it is still out. So the left side counts, over t < J, the jobs that enter update t and those that were
+    started at x_t or before and are still out after it. In `k_async`, the n - K other workers are still out, and the K
+    that arrived start again at x_{t+1}. In `k_batch_async`, after update t all n workers have a job, and only the
+    worker that completed the update has one at x_{t+1}; so n - 1 are still out. In `k_sync` and `k_batch_sync`, no job
+    is still out. With c assigned jobs, c - b are still out and b enter. `k_batch_fresh` is like `k_batch_async`, but
+    gradients that arrive in round t and were started before x_t are left out: they were out for t = r, ..., a - 1. For
+    the mean, drop the ages of jobs that are out or left out, subtract J K and divide by J K.
 
 Source
     Derived above. The rules are those of Dutta, Joshi, Ghosh, Dube, Nagpurkar, Slow and Stale Gradients, AISTATS 2018,
@@ -52,7 +53,7 @@ NAME = "conservation of staleness"
 NUM_ROUNDS = 150
 NUM_SEEDS = 2
 TIMES = ("exponential", "Pareto", "hyper-exponential", "constant", "unlike")
-"""Names for `machine.tables`."""
+"""Names of the distributions of compute times, passed to `machine.tables`."""
 
 RULES: Mapping[str, tuple[str, int, Mapping[str, int]]] = {
     "k_sync, K = 3": ("k_sync", 3, {}),
@@ -71,13 +72,13 @@ RULES: Mapping[str, tuple[str, int, Mapping[str, int]]] = {
     "shuffled, b = 3": ("shuffled", 3, {}),
     "shuffled_once, b = 2": ("shuffled_once", 2, {}),
 }
-"""{label: (rule, K or b, c where it is not n)}."""
+"""{label: (rule, K or b, further arguments)}. The further arguments set the number of jobs c if it is not n."""
 
 LONG = (("k_async", 1), ("k_async", 3), ("k_batch_async", 1), ("k_batch_async", 3))
 
 
 def num_each(run: Run) -> int:
-    """Return A; c of a replayed schedule is its number of slots."""
+    """Return A, the amount by which the total age grows in each update."""
     if run.rule in ("k_sync", "k_batch_sync"):
         return run.num_awaited
     if run.rule in ("k_batch_async", "k_batch_fresh"):
@@ -86,7 +87,7 @@ def num_each(run: Run) -> int:
 
 
 def num_jobs(run: Run) -> int:
-    """Return c. For a replayed schedule this is the number of slots."""
+    """Return the number of jobs c. For a replayed schedule this is the number of slots."""
     return run.out.shape[2] or 1 + int(run.kept_slots.max())
 
 
@@ -96,7 +97,7 @@ def updates(run: Run) -> np.ndarray:
 
 
 def all_ages(run: Run) -> np.ndarray:
-    """Return J A."""
+    """Return J A, the claimed total age after each update J."""
     return num_each(run) * updates(run)
 
 
@@ -106,7 +107,7 @@ def came(run: Run) -> np.ndarray:
 
 
 def with_jobs(run: Run) -> np.ndarray:
-    """Return the ages of the gradients that came or were left out, and of the jobs that are out."""
+    """Return the total age of the gradients that were applied or discarded, and of the jobs in flight."""
     in_flight_ages = (updates(run)[:, None] - run.out[:, 1:]).sum(axis=2)
     if run.rule != "k_batch_fresh":
         return came(run) + in_flight_ages
@@ -117,7 +118,7 @@ def with_jobs(run: Run) -> np.ndarray:
 
 
 def with_slots(run: Run) -> np.ndarray:
-    """Return the ages of the gradients that came, and of the x that the slots hold."""
+    """Return the total age of the applied gradients and of the parameters that are stored in the slots."""
     num_runs, num_rounds = run.elapsed.shape
     slot_steps = np.zeros((num_runs, num_jobs(run)), np.int64)
     slot_ages = np.zeros((num_runs, num_rounds), np.int64)
@@ -139,7 +140,7 @@ def limit(run: Run) -> float:
 
 
 def has_slots(run: Run) -> bool:
-    """Return whether the rule keeps parameters for jobs."""
+    """Return whether the rule stores the parameters that jobs in flight have read."""
     return run.rule in ("k_async", "k_batch_async", "pure", "random", "shuffled", "shuffled_once")
 
 
@@ -205,7 +206,7 @@ def tried() -> Iterator[Recording]:
 
 
 def bugs() -> Bugs:
-    """Plant workers that do not rest, an old read by the last worker, uncancelled stragglers, and ages off by one."""
+    """Plant workers that do not wait, an old read by the last worker, uncancelled stragglers, and ages off by one."""
     for case in recorded(planted.one_older):
         yield Bug(f"ages are one too large, {case.setting}", case)
     for label, plant, bug in (

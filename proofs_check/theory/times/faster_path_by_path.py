@@ -1,7 +1,8 @@
 """TI:R2. Waiting for the first K gradients is never slower than waiting for K distinct workers, on every path.
 
 Setting
-    n workers and a server that waits for K gradients. Times are arbitrary. Two rules are compared on the same times.
+    A server waits for K gradients from n workers. Compute times are arbitrary. Two rules are compared on the same
+    times.
 
 Statement (TI:R2)
     one update, sync (upper):   T of K-batch-sync <= T of K-sync, if both start the update with the same times;
@@ -14,11 +15,11 @@ Statement (TI:R2)
 Why
     One update: the K workers that the slower rule waits for deliver a gradient under the other rule too, at the same
     moments. Further gradients, from workers that start again at once, can only make the K-th arrival earlier. All
-    updates: in K-batch-async no worker rests, so worker i delivers its k-th gradient after the sum of its first k
-    times. In K-async it rests in between and delivers at that moment or later. So at any moment K-batch-async has
-    received at least as many gradients. If times do not depend on when they are drawn, they also do not depend on when
-    the server updates or with which gradients. With cancelled jobs (K-sync) this holds for single updates only: the
-    gradient numbers of the two rules diverge.
+    updates: in K-batch-async no worker is ever idle, so worker i delivers its k-th gradient after the sum of its first
+    k times. In K-async the worker is idle between gradients, and delivers at that moment or later. So at any moment
+    K-batch-async has received at least as many gradients. If times do not depend on when they are drawn, they also do
+    not depend on when the server updates or with which gradients. With cancelled jobs (K-sync) this holds for single
+    updates only: the gradient numbers of the two rules diverge.
 
 Source
     Dutta, Joshi, Ghosh, Dube, Nagpurkar, Slow and Stale Gradients, AISTATS 2018, arXiv 1803.01113 (read), state it for
@@ -46,18 +47,22 @@ NAME = "batch variants are faster"
 NUM_ROUNDS = 200
 NUM_SEEDS = 4
 TIMES = ("exponential", "shifted exponential", "uniform", "Pareto", "hyper-exponential", "constant", "unlike")
-"""Names for `machine.tables`, whose times are whole ticks, so that sums are exact."""
+"""Names of distributions for `machine.tables`. Its times are whole numbers of ticks, so their sums are exact."""
 
 
 @functools.cache
 def times() -> np.ndarray:
-    """Return the times of all runs by worker and gradient."""
+    """Return the compute times of all runs, indexed by run, worker and gradient number."""
     return machine.tables(TIMES, num_numbers=60, num_seeds=NUM_SEEDS)
 
 
 @functools.cache
 def side_by_side(plant: Plant, kind: str) -> tuple[np.ndarray, np.ndarray]:
-    """Return seconds per update, [S, J], of K-batch-(a)sync and K-(a)sync, both from the state of the latter."""
+    """Return the seconds per update, [S, J], of K-batch-(a)sync and of K-(a)sync.
+
+    Both rules start each update from the state of K-(a)sync. `kind` is "sync" or
+    "async".
+    """
 
     def run_table(rows: Array) -> tuple[Array, Array]:
         clock = machine.by_number(rows)
@@ -77,12 +82,12 @@ def side_by_side(plant: Plant, kind: str) -> tuple[np.ndarray, np.ndarray]:
 
 @functools.cache
 def moments(rule: str, num_awaited: int, plant: Plant = machine.right) -> np.ndarray:
-    """Return S_J, [S, J]."""
+    """Return S_J, the time at which update J completes, [S, J]."""
     return np.cumsum(machine.on_tables(rule, num_awaited, times(), NUM_ROUNDS, plant).elapsed, axis=1)
 
 
 def form(name: str, kind: str) -> Claim:
-    """Return the claim about the sides of this name, which holds in every run."""
+    """Return a claim that compares the two arrays in `sides[name]` in every run."""
     return Claim(
         name, kind, lambda sides: sides[name][0], lambda sides: sides[name][1], in_every_run=True, axes=("J - 1",)
     )
@@ -97,7 +102,7 @@ CLAIMS = (
 
 
 def case(plant: Plant) -> Recording:
-    """Return both sides of all claims on all distributions of times, with a bug in K-batch-(a)sync."""
+    """Return both sides of all claims on all distributions of times, with `plant` applied to K-batch-(a)sync."""
     setting = f"K = {NUM_AWAITED} of {NUM_WORKERS}, times: {', '.join(TIMES)}, {NUM_SEEDS} of each"
     update_times = moments("k_batch_async", NUM_AWAITED, plant)
     arrival_times = moments("k_batch_async", 1)
@@ -116,7 +121,7 @@ def tried() -> list[Recording]:
 
 
 def bugs() -> Bugs:
-    """Plant one awaited gradient too many, workers that rest, and workers slower than the table says."""
+    """Plant a server that waits for K + 1 gradients, idle workers, and workers that are slower than the table says."""
     yield Bug("K + 1 are awaited", case(planted.one_more))
     yield Bug("who is done rests until the update", case(planted.as_k_async), ["arrivals"])
     yield Bug("gradients take longer than the table says", case(planted.slowed), ["all updates", "arrivals"])

@@ -2,7 +2,8 @@
 
 Setting
     K-async on n workers whose times are i.i.d. without ties; K = 1 is asynchronous SGD. A gradient is fresh if its
-    worker read x_t. New longer than used: P(X > u + t | X > t) <= P(X > u) for all u, t; new shorter: >=.
+    worker read x_t. The compute time X is "new longer than used" if P(X > u + t | X > t) <= P(X > u) for all u, t. It
+    is "new shorter than used" if the same holds with >=.
 
 Statement (TI:S2)
     exponential (equality):     in each update after the first, a share of K/n of the K gradients is fresh on average;
@@ -13,8 +14,9 @@ Why
     A gradient is fresh if its worker was among the K of the previous update and is among the first K again. Given the
     past, these K workers start with times distributed like X. The residual times of the n - K others are independent
     and, if new is longer than used, stochastically smaller than X: they can be coupled to larger times distributed like
-    X. Larger times of the others can only bring more of the K to the front, and with n i.i.d. times each worker is
-    among the first K with probability K/n: K²/n of the K on average. Exponential times satisfy both conditions.
+    X. If the other workers take longer, the number of these K workers that finish among the first K cannot fall. With
+    n i.i.d. times, each worker is among the first K with probability K/n, so on average K²/n of the K gradients are
+    fresh. Exponential times satisfy both conditions.
 
 Source
     Dutta, Joshi, Ghosh, Dube, Nagpurkar, Slow and Stale Gradients, AISTATS 2018, arXiv 1803.01113 (read), lemma 8,
@@ -50,13 +52,13 @@ CLAIMS = machine.by_clock(("exponential", "new longer", "new shorter"), share_of
 
 
 def tried() -> Iterator[Recording]:
-    """Yield clocks of both kinds, with K = 1 and K = 3."""
+    """Yield K-async with new-longer-than-used and new-shorter-than-used clocks, for K = 1 and K = 3."""
     for clock, num_awaited in cases.subset([(clock, k) for clock in CLOCKS for k in (1, 3)], number=3):
         yield machine.case("k_async", num_awaited, clock)
 
 
 def bugs() -> Bugs:
-    """Plant workers that do not rest, and ages that are off by one."""
+    """Plant finished workers that do not wait for the update, and ages that are off by one."""
     for clock, plant, bug in (
         ("exponential", planted.resting_begins, "who is done does not rest, but begins at the old x"),
         ("exponential", planted.read_late, "ages are one too small"),

@@ -1,4 +1,4 @@
-"""Schedules run round by round without any parameters, to test the statements on time and staleness.
+"""Run schedules round by round, without any model parameters, to test the statements on time and staleness.
 
 A run records the jobs that are out (in flight) before each round and after the last. A bug is planted in the schedule
 itself; the rule and the clock that the `Run` declares do not change.
@@ -22,13 +22,13 @@ from proofs_check import _stash, trajectory
 from proofs_check.claims import Claim, Recording, Side
 
 NUM_WORKERS = 5
-"""n."""
+"""The number of workers n."""
 NUM_AWAITED = 3
-"""K."""
+"""The number of gradients K that the server waits for."""
 NUM_SEEDS = 48
 NUM_ROUNDS = 1500
 TICKS = 64
-"""Ticks per second. Times are whole ticks where their sums must be exact."""
+"""Ticks per second. Times are rounded to whole ticks wherever their sums must be exact."""
 MOST_TICKS = 1 << 16
 
 CLOCKS: Mapping[str, Clock] = {
@@ -46,7 +46,11 @@ Plant = Callable[[Schedule], Schedule]
 
 
 class Run(NamedTuple):
-    """S runs of J rounds of a schedule with K gradients each and c jobs out."""
+    """S runs of a schedule, each with J rounds of K gradients and with c jobs in flight.
+
+    The fields from `workers` to `elapsed` are those of `schedules.Round`, stacked over
+    runs and rounds.
+    """
 
     workers: np.ndarray
     """int64[S, J, K]."""
@@ -63,11 +67,11 @@ class Run(NamedTuple):
     elapsed: np.ndarray
     """float64[S, J], seconds."""
     out: np.ndarray
-    """int64[S, J + 1, c]. The number of the x that each job in flight was started at."""
+    """int64[S, J + 1, c]. For each job in flight, the step s of the parameters x_s that the job started from."""
     numbers: np.ndarray
     """int64[S, J + 1, n]. Number of gradients that each worker has started."""
     remaining: np.ndarray
-    """float64[S, J + 1, c], seconds."""
+    """float64[S, J + 1, c], seconds. The remaining compute time of each job in flight."""
     rule: str = ""
     """Name of the declared rule in `schedules`."""
     clock: Clock = CLOCKS["exponential"]
@@ -80,12 +84,12 @@ class Run(NamedTuple):
 
     @property
     def staleness(self) -> np.ndarray:
-        """int64[S, J, K]. t - s."""
+        """int64[S, J, K]. The staleness t - s of a gradient that was computed at x_s and enters update t."""
         return np.arange(self.workers.shape[1])[:, None] - self.read_steps
 
 
 def right(schedule: Schedule) -> Schedule:
-    """Return the schedule without a bug."""
+    """Return the schedule unchanged. This is the `plant` that plants no bug."""
     return schedule
 
 
@@ -105,16 +109,16 @@ def case(rule: str, num_awaited: int, clock: str, plant: Plant = right) -> Recor
 
 
 def recording(setting: str, run: Run) -> Recording:
-    """Return the case of a run."""
+    """Wrap a `Run` in a `Recording` to test claims on."""
     return Recording(setting, run, *run.elapsed.shape)
 
 
 def by_clock(names: tuple[str, str, str], left: Side, right: Side) -> tuple[Claim, ...]:
-    """Return the forms of a claim on K-async: for exponential times, and for new times longer or shorter than used.
+    """Return three claims on K-async: for exponential, new-longer-than-used and new-shorter-than-used times.
 
     Args:
-        names: of the equality, the upper bound and the lower bound.
-        left: its expectation is bounded.
+        names: the names of the equality, the upper bound and the lower bound.
+        left: the quantity whose expectation is bounded.
         right: the bound, which exponential times attain.
     """
 
@@ -144,7 +148,7 @@ def roll(schedule: Schedule, num_rounds: int, num_seeds: int = 1) -> Run:
 def on_tables(
     rule: str, num_awaited: int, times: np.ndarray, num_rounds: int, plant: Plant = right, **given: int
 ) -> Run:
-    """Run a rule on each table of times, as those of `tables`, with the bug of `plant`."""
+    """Run a rule once for each table of compute times in `times` (see `tables`), with the bug of `plant`."""
 
     def schedule(table: Array) -> Schedule:
         return plant(make(rule, num_awaited, by_number(table), **given))
@@ -201,7 +205,7 @@ def tables(names: tuple[str, ...], *, num_numbers: int, num_seeds: int) -> np.nd
 
     Args:
         names: labels of `CLOCKS`, "constant", or "unlike": exponential times of workers with speeds from 1 to 16.
-        num_numbers: m.
+        num_numbers: m, the number of times per worker.
         num_seeds: S.
     """
     speeds = tuple(2.0**worker for worker in range(NUM_WORKERS))

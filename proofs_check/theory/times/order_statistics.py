@@ -2,7 +2,8 @@
 
 Setting
     n workers start together and their times are independent. X_{K:n} is the K-th smallest time. `clocks.mean_of_kth`
-    returns its mean, in closed form or by quadrature. Each clock also has draws and declares P(X > t).
+    returns its mean, in closed form or by quadrature. Each clock can also draw random times, and declares its survival
+    function P(X > t).
 
 Statement (TI:M1)
     survival (upper):   `mean_of_kth` differs from ∫ P(fewer than K are done by t) dt, with the P(X > t) that the clock
@@ -15,12 +16,12 @@ Statement (TI:M1)
                         horizon adds at least log 2 times the scale to ∫ P(X_{K:n} > t) dt, without end.
 
 Why
-    E X = ∫ P(X > t) dt for X >= 0, and X_{K:n} > t if fewer than K of n workers have finished by t, which are
-    independent events. The K-th smallest time is the m-th largest, m = n - K + 1. Inclusion and exclusion over the sets
-    A of workers that are all late at t gives the coefficients above. The min over A of exponential times is
-    exponential, and rates add; (Σ_j p_j e^{-t/μ_j})^m and (1 + t)^m e^{-m t} are sums of at least m + 1 terms that are
-    integrated one by one. X_{K:n} > t if m = n - K + 1 given workers are late: P(X_{K:n} > t) >= (t/s)^{-a m}, with s
-    the scale. Its integral from T to 2 T >= 2 s is at least s log 2 if a m <= 1.
+    E X = ∫ P(X > t) dt for X >= 0, and X_{K:n} > t if fewer than K of n workers have finished by t. Workers finish
+    independently of each other. The K-th smallest time is the m-th largest, m = n - K + 1. Inclusion-exclusion over the
+    sets A of workers that are all late at t gives the coefficients above. The min over A of exponential times is
+    exponential, and the rates add. (Σ_j p_j e^{-t/μ_j})^m and (1 + t)^m e^{-m t} are sums of at least m + 1 terms that
+    are integrated one by one. X_{K:n} > t if m = n - K + 1 given workers are late: P(X_{K:n} > t) >= (t/s)^{-a m}, with
+    s the scale. Its integral from T to 2 T >= 2 s is at least s log 2 if a m <= 1.
 
 Source
     Textbook results; Dutta, Joshi, Ghosh, Dube, Nagpurkar, Slow and Stale Gradients, AISTATS 2018, arXiv 1803.01113
@@ -73,11 +74,11 @@ CLOCKS: Mapping[str, Clock] = {
 PLACES = ("place of (n, K)",)
 
 SHAPES = {"Pareto": 2.5, "Pareto, heavy": 0.7}
-"""a. X_{K:n} has a finite variance if a (n - K + 1) > 2, and a finite mean if it is above 1."""
+"""{clock: Pareto shape a}. X_{K:n} has a finite variance if a (n - K + 1) > 2, and a finite mean if it is above 1."""
 
 
 class Times(NamedTuple):
-    """The times of one clock."""
+    """A clock under test, with its label."""
 
     name: str
     """Label in `CLOCKS`."""
@@ -86,7 +87,7 @@ class Times(NamedTuple):
 
     @property
     def sizes(self) -> tuple[int, ...]:
-        """All values of n."""
+        """The numbers of workers n to test."""
         return SIZES if self.clock.num_workers is None else (self.clock.num_workers,)
 
     def places(self, moment: int = 0) -> list[tuple[int, int]]:
@@ -96,7 +97,7 @@ class Times(NamedTuple):
 
 
 def means(times: Times, moment: int) -> np.ndarray:
-    """Return `mean_of_kth` of all places with a finite moment of this order."""
+    """Return `mean_of_kth` for every (n, K) at which X_{K:n} has a finite moment of order `moment`."""
     return np.array([_cached_mean_of_kth(times.clock, k, n) for n, k in times.places(moment)])
 
 
@@ -111,7 +112,7 @@ def by_survival(times: Times, num_workers: int, k: int) -> float:
 
 @functools.cache
 def _survival_quadrature(clock: Clock, num_workers: int) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Return the start of each piece, P(X > t) of each worker at Gauss nodes [pieces, nodes, n], and their weights.
+    """Return the start of each piece, each worker's P(X > t) at Gauss nodes [pieces, nodes, n], and the node weights.
 
     Pieces end at powers of 2 from 2^-60 to 2^150 and wherever P(X > t) of one of `CLOCKS` has a kink or a jump.
     """
@@ -136,7 +137,7 @@ def fewer(late: np.ndarray, k: int) -> np.ndarray:
 
 
 def by_minima(times: Times, num_workers: int, k: int) -> float:
-    """Return the sum over all sets of at least n - K + 1 workers."""
+    """Return E X_{K:n} by inclusion-exclusion: a signed sum of mean minima over sets of at least n - K + 1 workers."""
     minima = MINIMA[times.name]
     least = num_workers - k + 1
     return math.fsum(
@@ -162,11 +163,11 @@ MINIMA: Mapping[str, Callable[[tuple[int, ...]], float]] = {
     "gamma": _min_gamma,
     "unlike, exponential": lambda workers: 2.0 / math.fsum(SPEEDS[worker] for worker in workers),
 }
-"""{clock: function that returns the mean minimum over some workers}."""
+"""{clock: function that returns the expected minimum time of a given set of workers}."""
 
 
 def draws(times: Times) -> np.ndarray:
-    """Return the K-th smallest of n draws, [N, places]."""
+    """Return N samples of the K-th smallest of n times, for every (n, K) with a finite variance: [N, places]."""
 
     def sorted_draws(key: Array, workers: Array) -> Array:
         return jnp.sort(times.clock.draw(key, workers, jnp.zeros_like(workers)))
@@ -178,17 +179,21 @@ def draws(times: Times) -> np.ndarray:
 
 
 def largest(times: Times) -> np.ndarray:
-    """Return the size of draws, for rounding errors."""
+    """Return the scale of the draws' rounding errors: 1e4 times their mean."""
     return 1e4 * means(times, 2)
 
 
 def is_endless(times: Times) -> bool:
-    """Return whether the mean is infinite for some places."""
+    """Return whether E X_{K:n} is infinite for some (n, K)."""
     return len(times.places(1)) < len(times.places())
 
 
 def doublings(times: Times) -> np.ndarray:
-    """Return what each doubling from 2 to 2^30 seconds adds, [1, places, 29]; 0 if the library's mean is finite."""
+    """Return how much each doubling of the horizon, from 2 to 2^30 seconds, adds to ∫ P(X_{K:n} > t) dt.
+
+    The shape is [1, places, 29], with one place for each (n, K) whose mean is infinite.
+    Entries are 0 where the library reports a finite mean.
+    """
     added = []
     for n, k in sorted({*times.places()} - {*times.places(1)}):
         starts, late, weights = _survival_quadrature(times.clock, n)
@@ -198,7 +203,7 @@ def doublings(times: Times) -> np.ndarray:
 
 
 def is_off_by(integral: Callable[[Times, int, int], float], name: str, **given: Any) -> Claim:
-    """Return the claim that `mean_of_kth` differs from `integral(times, n, K)` by at most 1e-8 of it."""
+    """Return the claim that `mean_of_kth` matches `integral(times, n, K)` with a relative error of at most 1e-8."""
 
     def error(times: Times) -> np.ndarray:
         return np.abs(means(times, 1) / [integral(times, n, k) for n, k in times.places(1)] - 1)[None]
@@ -215,7 +220,7 @@ CLAIMS = (
 
 
 def both(name: str, clock: Clock) -> tuple[Recording, Recording]:
-    """Return the case of a clock without draws, and the one with them."""
+    """Return two cases for a clock: one for the exact claims, and one for the claim about its random draws."""
     times = Times(name, clock)
     setting = f"{name}, n = {', '.join(map(str, times.sizes))}"
     exact = Recording(setting, times, is_exact=True, claims=["survival", "minima", "infinite"])

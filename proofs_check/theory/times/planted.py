@@ -19,8 +19,8 @@ def bug(change: Callable[[Any, Array, Any, Round], tuple[Any, Round]]) -> Callab
     """Turn a function that changes the result of a round into one that plants this bug in a schedule.
 
     Args:
-        change: takes the state before the round, t, the correct new state and the correct round, and returns the
-            last two with the bug.
+        change: takes the state before the round, t, the correct new state and the
+            correct round. It returns the new state and the round with the bug.
     """
 
     @functools.wraps(change)
@@ -35,7 +35,7 @@ def bug(change: Callable[[Any, Array, Any, Round], tuple[Any, Round]]) -> Callab
 
 @bug
 def resting_begins(state: Any, t: Array, new: Any, this_round: Round) -> tuple[Any, Round]:
-    """In K-async, let a finished worker start its next gradient at once, at the old x, instead of resting."""
+    """In K-async, let a finished worker start its next gradient at once, at the old x, instead of waiting."""
     rested = jnp.where(_has_finished(state, this_round), this_round.elapsed - state.jobs.remaining_times, 0.0)
     remaining = jnp.maximum(new.jobs.remaining_times - rested, 0.0)
     reads = jnp.where(rested > 0, t, new.read_steps)
@@ -83,7 +83,7 @@ def as_k_sync(schedule: Schedule) -> Schedule:
 
 
 def as_k_async(schedule: Schedule) -> Schedule:
-    """Apply the K-async rule instead: a finished worker rests until the update."""
+    """Apply the K-async rule instead: a finished worker is idle until the update."""
     return schedules.k_async(schedule.num_workers, schedule.num_awaited, clock=_clock(schedule))
 
 

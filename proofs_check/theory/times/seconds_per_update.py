@@ -1,9 +1,9 @@
 """TI:R1. In the long run, an update takes E X_{K:n} seconds for K-sync SGD, and K E X/n for K-batch-async SGD.
 
 Setting
-    n workers with i.i.d. times distributed like X, and a server that waits for K gradients. T_j is the number of
-    seconds between updates j - 1 and j, and S_J = T_1 + ... + T_J. New longer than used:
-    P(X > u + t | X > t) <= P(X > u); new shorter: >=.
+    n workers have i.i.d. compute times distributed like X, and the server waits for K gradients. T_j is the number of
+    seconds between updates j - 1 and j, and S_J = T_1 + ... + T_J. X is "new longer than used" if
+    P(X > u + t | X > t) <= P(X > u), and "new shorter than used" if the same holds with >=.
 
 Statement (TI:R1)
     K-sync (equality):          E T_j = E X_{K:n};
@@ -21,12 +21,12 @@ Statement (TI:R1)
 Why
     K-sync: all workers start together. K-batch-sync: the next arrival among n exponential times is exponential with
     mean E X/n, whenever the workers started. K-async: K workers start again. The residual times of the n - K others are
-    independent of theirs, and stochastically smaller than X if new is longer than used, larger if it is shorter. The
-    K-th smallest of all is increasing in each of them. K-batch-async: n workers are busy for S_J seconds, and the work
-    that they have started is the work done plus the work left: n S_J + Σ R_i = the sum of n + J K times. Each time is
-    drawn when its gradient starts, independently of the past, and their number is fixed: the mean is (n + J K) E X. R
-    has a bounded mean if X has a finite variance. The last form: K = n in the first, K = 1 in the others, and
-    E X_{n:n} = H_n E X.
+    independent of the times of these K workers, and stochastically smaller than X if new is longer than used, larger if
+    it is shorter. The K-th smallest time is increasing in each of the times. K-batch-async: n workers are busy for S_J
+    seconds, and the work that they have started is the work done plus the work left: n S_J + Σ R_i = the sum of n + J K
+    times. Each time is drawn when its gradient starts, independently of the past, and the number of times is fixed, so
+    the mean of the sum is (n + J K) E X. R has a bounded mean if X has a finite variance. For the last form, set K = n
+    in the first form and K = 1 in the others, and use E X_{n:n} = H_n E X.
 
 Source
     Dutta, Joshi, Ghosh, Dube, Nagpurkar, Slow and Stale Gradients, AISTATS 2018, arXiv 1803.01113 (read), lemmas 3, 4
@@ -74,12 +74,12 @@ def mean_time(run: Run) -> float:
 
 
 def relative_error(run: Run) -> np.ndarray:
-    """Return by which fraction the mean over all runs differs from the closed form, [1, 1]."""
+    """Return the relative difference between the mean over all runs and the closed form, [1, 1]."""
     return np.abs(seconds(run).mean(keepdims=True) / closed_form(run) - 1)
 
 
 def places(run: Run) -> np.ndarray:
-    """Return J after a tenth, half and all of the updates."""
+    """Return the three values of J to test: a tenth, half and all of the updates."""
     return run.elapsed.shape[1] // np.array([10, 2, 1])
 
 
@@ -94,12 +94,12 @@ def started(run: Run) -> np.ndarray:
 
 
 def of(rule: str) -> Callable[[Run], bool]:
-    """Return the function that selects the runs of a rule."""
+    """Return a predicate that accepts the runs of this rule."""
     return lambda run: run.rule == rule
 
 
 def is_close(run: Run) -> bool:
-    """Return whether the closed form holds, if only in the long run."""
+    """Return whether the closed form holds for this run's rule and clock, at least in the long run."""
     return run.rule != "k_async" or run.clock.order == "uniform"
 
 
@@ -134,7 +134,7 @@ def against_one(rule: str, plant: Plant = machine.right) -> Recording:
 
 
 def tried() -> Iterator[Recording]:
-    """Yield every rule on clocks of both kinds."""
+    """Yield every rule with its `CLOCKS`, and the comparisons of K = n with K = 1."""
     settings = [(rule, 3, clock) for rule, clocks in CLOCKS.items() for clock in clocks]
     settings.append(("k_batch_async", 1, "exponential"))
     yield from (machine.case(*setting) for setting in cases.subset(settings, number=3))
@@ -142,7 +142,7 @@ def tried() -> Iterator[Recording]:
 
 
 def bugs() -> Bugs:
-    """Plant uncancelled stragglers, workers that wrongly rest or do not rest, and wrong speeds."""
+    """Plant uncancelled stragglers, workers that wrongly wait or do not wait for the update, and wrong speeds."""
     for rule, clock, plant, noticed_by, bug in (
         ("k_sync", "shifted exponential", planted.not_stopped, CLAIMS[:-1], "late workers are not stopped"),
         ("k_async", "exponential", planted.resting_begins, CLAIMS[:-1], "who is done does not rest"),

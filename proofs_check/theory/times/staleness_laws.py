@@ -1,7 +1,7 @@
 """TI:S1. Staleness has a geometric distribution for exponential compute times; it is periodic if all times are equal.
 
 Setting
-    n workers and a server that waits for K gradients. s is the staleness of a gradient in update t. Compute times are
+    A server waits for K gradients from n workers. s is the staleness of a gradient in update t. Compute times are
     exponential, or all equal.
 
 Statement (TI:S1)
@@ -40,15 +40,15 @@ ID = "TI:S1"
 NAME = "distribution of staleness"
 
 RAREST = 0.002
-"""Rarer ages are not counted: their counts are too small for a normal approximation."""
+"""Ages with a lower probability are not counted, because their counts are too small for a normal approximation."""
 GEOMETRIC = (("k_async", 1), ("k_batch_async", 1), ("pure", 1), ("k_async", 3))
-"""(rule, K)."""
+"""The pairs (rule, K) whose staleness has a geometric distribution."""
 AGES = np.arange(1, 5)
 """Values of m."""
 
 
 def ages(run: Run) -> np.ndarray:
-    """Return the ages that are counted for this K."""
+    """Return the ages whose probability is at least `RAREST` for this run's K."""
     chance = run.num_awaited / NUM_WORKERS
     return np.arange(1 + int(np.log(RAREST / chance) / np.log(1 - chance)))
 
@@ -67,7 +67,10 @@ def geometric(run: Run) -> np.ndarray:
 
 
 def in_order(run: Run, alone: Run) -> np.ndarray:
-    """Return the staleness of each update's gradients in order of arrival: int64[S, J, K]."""
+    """Return the staleness of each update's gradients in order of arrival: int64[S, J, K].
+
+    `alone` is a run with K = 1 on the same compute times, which gives the order.
+    """
     num_runs, num_rounds, k = run.workers.shape
     arrived = alone.workers[:, : num_rounds * k, 0].reshape(num_runs, num_rounds, k)
     order = np.argsort(arrived, axis=2, kind="stable")  # a round lists its gradients sorted by worker
@@ -79,7 +82,7 @@ def in_order(run: Run, alone: Run) -> np.ndarray:
 
 
 def shares_of_older(runs: tuple[Run, Run]) -> np.ndarray:
-    """Return how often the k-th gradient has at least age m, [S, k, m], in updates after the largest m."""
+    """Return how often the k-th gradient has staleness >= m, [S, k, m]. The first max(m) updates are skipped."""
     staleness = in_order(*runs)[:, AGES[-1] :]
     return np.stack([(staleness >= age).mean(axis=1) for age in AGES], axis=2)
 
@@ -91,7 +94,7 @@ def chance_of_older(runs: tuple[Run, Run]) -> np.ndarray:
 
 
 def in_turn(run: Run) -> np.ndarray:
-    """Return t - ⌊(a - n + 1)/K⌋ for a >= n, and t before that, [1, J, K]; a round is sorted by worker."""
+    """Return t - ⌊(a - n + 1)/K⌋ for a >= n, and t before that, [1, J, K], with each round sorted by worker."""
     num_rounds, k = run.workers.shape[1:]
     arrivals = np.arange(num_rounds * k).reshape(num_rounds, k)
     updates = np.arange(num_rounds)[:, None]
@@ -112,14 +115,14 @@ CLAIMS = (
 
 
 def exponential(rule: str, num_awaited: int, plant: Plant = machine.right) -> Recording:
-    """Return the runs of a rule that takes workers in random order."""
+    """Return the runs of a rule with exponential times, so that workers arrive in random order."""
     return machine.case(rule, num_awaited, "exponential", plant).claiming(*CLAIMS[:1])
 
 
 def of_kth(plant: Plant = machine.right) -> Recording:
-    """Return the runs of K-batch-async for K gradients, and those for one, on the same times.
+    """Return the runs of K-batch-async with K gradients per update and with one, on the same compute times.
 
-    Arrivals do not depend on K (TI:R2), and for K = 1 they are in order.
+    Arrivals do not depend on K (TI:R2), and the run with K = 1 lists them in order.
     """
     drawn = np.random.default_rng(0).exponential(size=(NUM_SEEDS, NUM_WORKERS, 2000))
     times = np.ceil(machine.TICKS**2 * drawn)
@@ -137,14 +140,14 @@ def equal_times(num_awaited: int, plant: Plant = machine.right) -> Recording:
 
 
 def tried() -> Iterator[Recording]:
-    """Yield exponential and equal times, for some K above n."""
+    """Yield runs with exponential times and with equal times. The equal times include some K > n."""
     yield from (exponential(*setting) for setting in cases.subset(GEOMETRIC))
     yield of_kth()
     yield from map(equal_times, cases.subset(range(1, 9), number=2))
 
 
 def bugs() -> Bugs:
-    """Plant ages that are off by one, workers that do not rest, an old read by the last worker, and a faster worker."""
+    """Plant ages that are off by one, workers that do not wait, an old read by the last worker, and a faster worker."""
     for (rule, num_awaited), plant, bug in (
         (GEOMETRIC[0], planted.one_older, "ages are one too large"),
         (GEOMETRIC[2], planted.read_late, "ages are one too small"),
