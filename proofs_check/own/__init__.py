@@ -1,4 +1,4 @@
-r"""Statements of one's own: a file with a class of functions, methods, and the two sides of an inequality.
+r"""User-defined statements: a file with a function class, methods, and the two sides of an inequality.
 
     \"\"\"Gradients that are τ steps old cost gradient descent nothing on smooth convex functions.\"\"\"
 
@@ -14,7 +14,9 @@ r"""Statements of one's own: a file with a class of functions, methods, and the 
     def right(run):
         return run.start_distance_sq / (4 * run.step_size * run.num_steps + 2)
 
-The claim is E left <= E right for every function of the class and every method. `statements.load` reads the file,
-`runs.Run` has what both sides can read, and `functions` has families of functions with known constants.
-`checks.outcome` compares both sides on random functions of the class, see also `proofs_check.worst_cases`.
+The claim is E left <= E right for every function of the class and every method.
+`statements.load` reads the file, `runs.Run` holds the values that both sides can read,
+and `functions` defines families of functions with known constants. `checks.outcome`
+compares both sides on random functions of the class. See also
+`proofs_check.worst_cases`.
 """

@@ -1,4 +1,4 @@
-"""By how much rounding can change the sides of a statement, at each place and on each problem."""
+"""Estimate how much rounding can change the sides of a statement, for each entry and each problem."""
 
 from functools import partial
 
@@ -14,9 +14,9 @@ from proofs_check.own.paths import Paths
 from proofs_check.own.statements import Method, Statement
 
 NUM_SALTS = 8
-"""Number of times that a problem runs again with other last digits."""
+"""Number of times that a problem is rerun with perturbed last digits."""
 NUM_ROWS = 64
-"""Number of the runs of an expectation that run again: those with the largest sides, and as many others."""
+"""Number of runs with the largest sides that are rerun. The same number of other runs is rerun too."""
 
 
 def errors(
@@ -31,18 +31,20 @@ def errors(
     seeds: np.ndarray | None = None,
     is_rough: bool = False,
 ) -> np.ndarray:
-    """Return how far `rounding.shaken` moves E left and E right together, float[m, ...]; inf if they are lost.
+    """Return how far `rounding.shaken` moves E left plus how far it moves E right, float[m, ...].
+
+    The result is inf where the change is not finite.
 
     Args:
-        statement: as `evaluation.of_members` takes it, like the next four.
+        statement: the statement. This and the next four arguments are as in `evaluation.of_members`.
         method: one of its methods.
-        family: that of the members.
-        members: leaves [m, ...].
+        family: the function family of the members.
+        members: a batch of problems, with leaves [m, ...].
         chosen: the S runs.
-        found: what `evaluation.of_members` returns for them, [m, S, ...].
-        seed: as there.
-        seeds: as there.
-        is_rough: take fewer runs and digits, to choose among problems rather than to judge one.
+        found: the sides that `evaluation.of_members` returns for these runs, [m, S, ...].
+        seed: as in `evaluation.of_members`.
+        seeds: as in `evaluation.of_members`.
+        is_rough: use fewer runs and perturbations. This is enough to rank problems, but not to judge one.
     """
     rows, weights = _representative_runs(found, NUM_ROWS // 16 if is_rough else NUM_ROWS)
     problems = np.arange(len(rows))[:, None]
@@ -61,7 +63,7 @@ def errors(
 
 
 def _representative_runs(sides: Sides, number: int) -> tuple[np.ndarray, np.ndarray]:
-    """Return the runs that stand for all, int[m, R], and their weights in the mean, float[R]."""
+    """Return the indices of representative runs, int[m, R], and their weights in the mean, float[R]."""
     num_problems, num_runs = sides.left.shape[:2]
     if num_runs <= 2 * number:
         return np.tile(np.arange(num_runs), (num_problems, 1)), np.full(num_runs, 1 / num_runs)

@@ -33,7 +33,7 @@ def assumptions(statement: Statement, method: Method) -> list[Hypothesis]:
 
 
 class _Numbers:
-    """The part of a run that `assume` can read: constants, and the arguments of its method."""
+    """A restricted run for `assume`, which exposes only the constants and the arguments of the method."""
 
     def __init__(self, statement: Statement, method: Method, known: Mapping[str, Any]) -> None:
         self._statement = statement
@@ -43,7 +43,7 @@ class _Numbers:
 
     @property
     def num_steps(self) -> int:
-        """T."""
+        """Number of steps, T."""
         return evaluation.paths_of(self._statement, self._method).num_steps
 
     def __getattr__(self, name: str) -> Any:

@@ -1,4 +1,4 @@
-"""Call the functions of a statement file, and report their errors in a line that names the cause."""
+"""Call the functions of a statement file, and report each error in one line that names the cause."""
 
 import traceback
 from collections.abc import Callable
@@ -22,8 +22,8 @@ def sides(left: Callable[[Any], Any], right: Callable[[Any], Any], run: Any) -> 
     """Return both sides of one run as float arrays of the same shape.
 
     Raises:
-        UnknownError: the run does not have what a side reads.
-        ValueError: a side raises an error or returns something else than numbers, or their shapes do not fit.
+        UnknownError: a side reads a value that the run does not have.
+        ValueError: a side raises an error or does not return numbers, or the shapes of the two sides do not match.
     """
     values = [_evaluate_side("left(run)", left, run), _evaluate_side("right(run)", right, run)]
     shapes = [value.shape for value in values]
@@ -73,7 +73,7 @@ def _describe_error(error: Exception) -> str:
 
 
 class _Outline:
-    """A run with zeros instead of its arrays."""
+    """A stand-in for a run, with every JAX array replaced by NumPy zeros."""
 
     def __init__(self, run: Any) -> None:
         self._run = run
@@ -84,11 +84,11 @@ class _Outline:
 
 
 def _check_indices(call: str, side: Callable[[Any], Any], run: Any) -> None:
-    """Raise a `ValueError` for an index out of range, which NumPy reports and JAX replaces by the last one."""
+    """Raise a `ValueError` if a side uses an out-of-range index, which NumPy reports but JAX silently clamps."""
     try:
         with np.errstate(all="ignore"):
             side(_Outline(run))
     except IndexError as error:
         raise ValueError(f"{call} fails{_error_location(side, error)}: {error}") from error
-    except Exception:  # it needs what only JAX's arrays have
+    except Exception:  # the side needs features of JAX arrays
         return

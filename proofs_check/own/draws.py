@@ -1,14 +1,16 @@
-"""Follow each random number through the traced program of a run: note how it is used, or give it a chosen value.
+"""Follow each random number through the jaxpr of a run, to record how it is used or to give it a chosen value.
 
-A number is known by its *identity*, which `marked_keys.identities` derives from its key and its place. So a key that is
-used twice, or by several workers, gives one number and not two. These uses have few outcomes:
+A number is tracked by its *identity*, which `marked_keys.identities` derives from its
+key and its position. A key that is used twice, or by several workers, therefore gives
+one number and not two. The following uses have only a few outcomes:
 
     below       a uniform number is compared with a threshold, which may depend on the run
     integer     `jax.random.randint`
     order       uniform numbers are compared with each other, or sorted, as for a permutation
-    top         only the places of the k largest are used; "subset" if their order does not matter either
+    top         only the positions of the k largest are used; "subset" if their order does not matter either
 
-Anything else, such as the logarithm of an exponential number, is "other".
+Any other use, such as the logarithm that gives an exponential random number, has the
+kind "other".
 """
 
 from __future__ import annotations
@@ -43,16 +45,16 @@ class Use:
 
     kind: str = field(metadata={"static": True})
     identities: Any
-    """int64[N], or [N, m] for rows that are ordered; 0 for numbers of keys without the number of an outcome."""
+    """int64[N], or [N, m] for rows that are ordered. 0 for numbers drawn from keys without an outcome number."""
     limits: Any = None
-    """float64[N]: thresholds, for a uniform number in [0, 1). Or int64[N]: how many integers are possible."""
+    """Either float64[N] thresholds for uniform numbers in [0, 1), or int64[N] counts of possible integers."""
     is_needed: Any = None
     """bool[N]. False where a mask hides the result of a comparison."""
     k: int = field(default=0, metadata={"static": True})
 
 
 class Cells(NamedTuple):
-    """The interval of [0, 1) in which each of D numbers is in one outcome."""
+    """For one outcome, the subinterval of [0, 1) that contains each of D random numbers."""
 
     identities: Array
     """int64[D]."""
@@ -61,13 +63,14 @@ class Cells(NamedTuple):
     high: Array
     """float64[D]. Equal to `low` for a number that is chosen before the run."""
     digits: Array
-    """int64[D]. They choose a part whenever thresholds of the run divide the interval; -1 if none do."""
+    """int64[D]. The digits select a subinterval whenever run-dependent thresholds split the cell; -1 if none do."""
 
 
 def uses(run: Callable[..., Any], flag: Array, *arguments: Any) -> list[Use]:
     """Return the uses of all random numbers that the results of `run(*arguments)` depend on.
 
-    In the traced program all that depends on a random number depends on `flag`, bool[]; its value is ignored.
+    In the traced program, every value that depends on a random number also depends on
+    `flag`, bool[]. The value of `flag` is ignored.
     """
     walk = _Walk(flag=flag)
     _trace_and_walk(run, arguments, walk)
@@ -75,9 +78,10 @@ def uses(run: Callable[..., Any], flag: Array, *arguments: Any) -> list[Use]:
 
 
 def within(cells: Cells, most_shared: int, run: Callable[..., Any], *arguments: Any) -> tuple[Any, Cells]:
-    """Return `run(*arguments)` with the random numbers in their cells, and the cells as its thresholds leave them.
+    """Return `run(*arguments)` with each random number inside its cell, and the cells after the run has split them.
 
-    `most_shared` is the largest number of thresholds of the run that one operation compares one number with.
+    `most_shared` is the largest number of run-dependent thresholds that a single
+    operation compares one number with.
     """
     walk = _Walk(cells=cells, most_shared=most_shared)
     return _trace_and_walk(run, arguments, walk), walk.cells
@@ -92,7 +96,7 @@ def _trace_and_walk(run: Callable[..., Any], arguments: Sequence[Any], walk: _Wa
 
 
 class _Uniform(NamedTuple):
-    """An array of numbers low + span · u, with u uniform in [0, 1), of which nothing has been computed yet."""
+    """An array of numbers low + span · u, with u uniform in [0, 1), that has not entered any computation yet."""
 
     values: Array
     identities: Array
@@ -102,7 +106,7 @@ class _Uniform(NamedTuple):
 
 @dataclass
 class _Walk:
-    """Evaluates a program. With a `flag` it collects uses; with `cells` it chooses the numbers."""
+    """A jaxpr interpreter. With a `flag` it collects uses; with `cells` it substitutes chosen random numbers."""
 
     flag: Any = None
     cells: Any = None
@@ -137,7 +141,7 @@ class _Walk:
         return outputs
 
     def as_array(self, operand: Any) -> Any:
-        """Return an operand as an array. Uniform numbers then have all their outcomes."""
+        """Return an operand as a plain array. For uniform numbers, this is recorded as a use of kind "other"."""
         if not isinstance(operand, _Uniform):
             return operand
         self._record_use(Use("other", operand.identities))
@@ -259,7 +263,7 @@ class _Walk:
         return self._substitute_midpoints(uniform.identities, uniform.values, lambda u: uniform.low + uniform.span * u)
 
     def _substitute_midpoints(self, identities: Array, actual: Array, transform: Callable[[Array], Array]) -> Array:
-        """Return `transform` of the middle of its cell for each number that has one, and `actual` for the others."""
+        """Return `transform` of the cell's midpoint for each number that has a cell, and `actual` for the others."""
         if self.cells is None:
             return actual
         matches = identities[..., None] == self.cells.identities
@@ -269,7 +273,7 @@ class _Walk:
         return jnp.where(matches.any(axis=-1), values.astype(actual.dtype), actual)
 
     def _evaluate_body(self, closed: Any, cells: Any, arguments: Sequence[Any]) -> tuple[Any, list[Any], list[Use]]:
-        """Return the cells, the results and the uses of the body of a loop, or of a branch."""
+        """Evaluate a loop body or a branch, and return its cells, results and uses."""
         walk = replace(self, cells=cells, uses=[])
         results = list(map(walk.as_array, walk.evaluate(closed, arguments)))
         return walk.cells, results, walk.uses
@@ -289,7 +293,7 @@ class _Walk:
         return [*last, *outputs]
 
     def _cond(self, equation: JaxprEqn, operands: list[Any]) -> list[Any]:
-        """The uses in branches that are not taken have the identity 0."""
+        """Evaluate a `cond`. Uses in branches that are not taken get the identity 0."""
         branches = [functools.partial(self._evaluate_body, branch) for branch in equation.params["branches"]]
         shapes = [[] if self.flag is None else jax.eval_shape(branch, None, operands[1:])[2] for branch in branches]
 
@@ -305,7 +309,10 @@ class _Walk:
 
 
 def _split_cells(cells: Cells, max_cuts: int, identities: Array, limits: Array) -> Cells:
-    """Divide each cell at the thresholds of its number, [N] each, and keep the part that its next digit names."""
+    """Split each cell at the thresholds of its number, and keep the part that its next digit selects.
+
+    `identities` and `limits` have shape [N].
+    """
     low = cells.low[:, None]
     high = cells.high[:, None]
     matches = (cells.identities[:, None] == identities) & (cells.digits[:, None] >= 0)
@@ -321,21 +328,21 @@ def _is_key(atom: Any) -> bool:
 
 
 def _consumes_keys(equation: JaxprEqn) -> bool:
-    """Return whether an operation, or one within it, computes anything but keys from keys."""
+    """Return whether an operation, or one nested in it, turns keys into something other than keys."""
     if inner := list(jaxprs.jaxprs_in_params(equation.params)):
         return any(_consumes_keys(operation) for program in inner for operation in program.eqns)
     return any(map(_is_key, equation.invars)) and not all(map(_is_key, equation.outvars))
 
 
 def _sampler_name(equation: JaxprEqn) -> str:
-    """Return "random_bits", "_uniform" or "_randint" for these operations of `jax.random`, and else ""."""
+    """Return "random_bits", "_uniform" or "_randint" for these operations of `jax.random`, and "" otherwise."""
     name = jaxprs.random_function(equation) or equation.primitive.name
     is_known = name == "random_bits" or (name in ("_uniform", "_randint") and len(equation.invars) == 3)
     return name if is_known and _is_key(equation.invars[0]) else ""
 
 
 def _readers(program: Jaxpr, variable: Any) -> list[JaxprEqn | None]:
-    """Return the operations that read a variable, and None if it is a result of the program."""
+    """Return the operations that read a variable, plus a None entry if the variable is an output of the program."""
     readers: list[JaxprEqn | None] = [
         equation for equation in program.eqns if any(atom is variable for atom in equation.invars)
     ]
@@ -345,7 +352,7 @@ def _readers(program: Jaxpr, variable: Any) -> list[JaxprEqn | None]:
 
 
 def _ordering_use(equation: JaxprEqn, program: Jaxpr) -> tuple[str, int] | None:
-    """Return the kind of use and the axis, if an operation reads nothing but the order of its first operand."""
+    """Return the kind of use and the axis if an operation reads only the order of its first operand, else None."""
     name = equation.primitive.name
     params = equation.params
     if name in ("argmax", "argmin"):
@@ -360,7 +367,7 @@ def _ordering_use(equation: JaxprEqn, program: Jaxpr) -> tuple[str, int] | None:
 
 
 def _only_scatters_constant(program: Jaxpr, indices: Any) -> bool:
-    """Return whether indices [..., k] are used for nothing but `array.at[indices].set(one number)`."""
+    """Return whether indices [..., k] are used only in `array.at[indices].set(one number)`."""
     derived = {indices}
     constant = set()
     column = (*indices.aval.shape, 1)

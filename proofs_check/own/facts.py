@@ -15,14 +15,17 @@ from proofs_check.own.functions import Member
 from proofs_check.own.statements import Method, Statement
 
 NUM_COMPARED = 8
-"""Number of random problems on which both sides must be equal for a place not to count."""
+"""Number of random problems on which both sides must agree before an entry is ignored as an identity."""
 
 
 @functools.cache
 def is_one_sided(statement: Statement, method: Method) -> bool:
-    """Return whether `evidence.compared` can test a sample: the program shows that left >= 0 and right is not random.
+    """Return whether the traced program shows that left >= 0 and that right is not random.
 
-    Not with a second moment of functions, since a sample does not show that a problem keeps to it.
+    `evidence.compared` needs both facts to test a sample.
+
+    The result is False for a function class with a second-moment bound, since a sample
+    cannot show that a problem satisfies that bound.
     """
     if statement.has_function and statement.constants.grad_second_moment is not None:
         return False
@@ -39,7 +42,7 @@ def is_one_sided(statement: Statement, method: Method) -> bool:
 def _sides_on_any_function(
     statement: Statement, method: Method, member: Member, keys: Array, signs: Array
 ) -> tuple[Array, Array]:
-    """Return both sides of a run on functions of which only f >= f* is known."""
+    """Return both sides of a run on placeholder functions whose only known property is f >= f*."""
     family = members.family(statement)
     family = family if family.evaluate is None else evaluation.ANY_FUNCTIONS
     first_step_member = member if family.evaluate else member._replace(function=member.function[:1])
@@ -64,7 +67,11 @@ def _sides_on_any_function(
 
 @functools.cache
 def counting(statement: Statement, method: Method) -> np.ndarray:
-    """Return bool[...], False at the places where both sides are identical, as in f(x_0) <= f(x_0), unless all are."""
+    """Return a mask, bool[...], of the entries of a statement that are worth comparing.
+
+    The mask is False where both sides are identical, as in f(x_0) <= f(x_0). If they
+    are identical everywhere, it is all True.
+    """
     paths = evaluation.paths_of(statement, method)
     batch = members.random(statement, paths.num_steps, NUM_COMPARED)
     sides = evaluation.of_members(statement, method, members.family(statement), batch, paths)
@@ -73,6 +80,6 @@ def counting(statement: Statement, method: Method) -> np.ndarray:
 
 
 def differing(left: Any, right: Any) -> np.ndarray:
-    """Return the places, bool[...], where both sides differ on some problem: float[m, ...] each."""
+    """Return a mask, bool[...], of the entries where the sides, float[m, ...] each, differ on some problem."""
     with np.errstate(invalid="ignore"):
         return np.asarray((abs(left - right) > 1e-9 * abs(right)).any(axis=0))

@@ -22,7 +22,7 @@ from proofs_check.function_families import (
 from proofs_check.trajectory import sum_of_squares
 
 DIM = 4
-"""d, the number of parameters, of a statement without DIMENSION."""
+"""Number of parameters, d, for a statement that does not set DIMENSION."""
 
 
 class Ridges(NamedTuple):
@@ -48,7 +48,7 @@ class Ridges(NamedTuple):
 
 
 class SkewedRidges(NamedTuple):
-    """The fields of `Ridges`, and the skew of the noise that is added to their gradients; see `noise`."""
+    """The fields of `Ridges`, plus the skew of the gradient noise; see `noise`."""
 
     convexity: Array
     directions: Array
@@ -57,11 +57,11 @@ class SkewedRidges(NamedTuple):
     tilts: Array
     lowest: Array
     probability: Array
-    """float[], in (0, 1). p, the probability of the value in the direction of b."""
+    """float[], in (0, 1). p, the probability that the noise points in the direction of b."""
 
 
 KNOTS = np.array([-1.0, 0.0, 1.0])
-"""The first knots of each ridge function, in units of its scale; those with more heights have others at 2, 3, ..."""
+"""The first knots of each ridge function, in units of its scale. More heights add knots at 2, 3, ..."""
 
 
 def _intervals(number: int) -> tuple[np.ndarray, np.ndarray]:
@@ -102,7 +102,7 @@ SKEWED = Family("ridge functions with skewed noise", _evaluate_ridges)
 def scaled(member: Member, factor: Any) -> Member:
     """Return the problem f_s(x) = s² f(x/s) with start s x_0 and noise s b, whose gradients are s times as large.
 
-    Its constants L and c are the same, ζ² and σ² are s² times as large.
+    The constants L and c are unchanged. ζ² and σ² are multiplied by s².
     """
     scaled_fields = {
         name: factor**power * getattr(member.function, name)
@@ -119,7 +119,7 @@ _POWERS = {"scales": 1, "centres": 1, "tilts": 1, "offsets": 2, "lowest": 2}
 
 
 def _ridge_minimum(heights: Array) -> Array:
-    """Return min φ for heights [K + 1] whose outer ones are positive.
+    """Return min φ for heights [K + 1], the first and last of which must be positive.
 
     φ is quadratic between knots, so its minimum is at a knot, or where φ' vanishes within an interval.
     """
@@ -145,7 +145,7 @@ def ridges(
     heterogeneity: float | Array,
     scales: Array | None = None,
 ) -> Ridges:
-    """Return ridge functions with the given constants from any arrays of the right shapes.
+    """Project arbitrary arrays of the right shapes onto ridge functions with the given constants.
 
     Args:
         raw_directions: float[r, d], r <= d if f need not be convex. They are scaled, or made orthogonal.
@@ -179,4 +179,4 @@ def ridges(
 
 
 FAMILIES: dict[Family, Any] = {RIDGES: Ridges, SKEWED: SkewedRidges, GRADIENTS: None}
-"""{family: the type of its functions, a named tuple, or None for an array}, for problems that are saved."""
+"""{family: the named tuple type of its functions, or None for an array}. Used for saved problems."""

@@ -1,20 +1,22 @@
-"""Keys that draw the numbers of `quick_keys`, and carry a mark that all keys derived from them inherit.
+"""PRNG keys that draw the same numbers as `quick_keys`, and carry a mark that all derived keys inherit.
 
-With the mark 0 nothing changes. The mark of a *mode* makes many random numbers extreme, so that events which
-have a probability of 10⁻³ or 10⁻⁹ are common. A mode knows nothing about delays, drops or crashes: it changes the bits
-that all distributions are computed from. Any pattern of bits is possible, so every result is one that the ordinary
-generator can give.
+The mark 0 changes nothing. The mark of a *mode* makes many random numbers extreme, so
+that events with a probability of 10⁻³ or 10⁻⁹ become common. A mode knows nothing about
+delays, drops or crashes: it changes the random bits that all distributions are computed
+from. Any bit pattern is possible, so the ordinary generator could also have produced
+every result.
 
 A mode is a combination of:
 
     side        uniform numbers are near 0, near 1, or near either
-    rate        1/2, all, 1/8 or 1/32 of them are
+    rate        1/2, all, 1/8 or 1/32 of the numbers are extreme
     depth       they are as near as their dtype allows, or at any order of magnitude from there to 1/2
-    grouping    the choice is made for each number, for each place of an array (such as a worker) in all draws, or
+    grouping    the choice is made for each number, for each position of an array (such as a worker) in all draws, or
                 for each draw as a whole
 
-The extreme numbers of one draw differ from each other, because ties have the probability 0 in theory; so at most one
-of them is exactly 0. One key in 32 stays ordinary in every mode, so that rejection loops end.
+The extreme numbers of one draw are distinct, because ties have probability 0 in theory.
+At most one of them is therefore exactly 0. One key in 32 stays ordinary in every mode,
+so that rejection loops terminate.
 
 Keys of a second type are marked with the number of an outcome, which `outcomes` reads. They draw ordinary numbers.
 """
@@ -32,17 +34,17 @@ from elastic_jax._engine.jax_internals import define_prng_impl
 from elastic_jax.laws.quick_keys import quick_key, quick_keys
 
 NUM_MODES = 3 * 4 * 2 * 3
-"""Sides, rates, depths and groupings; the first varies fastest."""
+"""Number of combinations of side, rate, depth and grouping. The side varies fastest."""
 _SHIFT = 24
-"""A mark has 1 + the number of its mode above this many bits, and any number below them."""
+"""A mark stores 1 + its mode number above this many bits. The lower bits hold an arbitrary number."""
 _RATES = np.array([16, 32, 4, 1], np.uint32)
-"""In units of 1/32."""
+"""Fraction of the numbers that are extreme, in units of 1/32."""
 _SPARE = {8: 0, 16: 6, 32: 9, 64: 12}
 """{bits of a draw: the number of its lowest bits that a uniform number does not use}."""
 
 
 def marked(keys: Array, marks: Any, *, are_numbered: bool = False) -> Array:
-    """Return keys of `quick_keys`, key[...], with marks, uint32[...].
+    """Attach marks, uint32[...], to keys of `quick_keys`, key[...].
 
     A mark is 0 or a `mode`. With `are_numbered` it may also be 1 + the number of an outcome, below 2^24.
     """
@@ -50,24 +52,29 @@ def marked(keys: Array, marks: Any, *, are_numbered: bool = False) -> Array:
 
 
 def mode(number: Array) -> Array:
-    """Return the mark of mode `number` mod `NUM_MODES`, for int64[] >= 0; larger numbers choose other places."""
+    """Return the mark of mode `number` mod `NUM_MODES`.
+
+    `number` is int64[] >= 0. Larger numbers with the same mode make other array
+    positions extreme.
+    """
     return (((number % NUM_MODES + 1) << _SHIFT) | (number % (1 << _SHIFT))).astype(jnp.uint32)
 
 
 def is_numbered(dtype: Any) -> bool:
-    """Return whether this is the type of keys that can have the number of an outcome."""
+    """Return whether `dtype` is the key type that can carry an outcome number."""
     return str(dtype) == "key<numbered>"
 
 
 def outcome(keys: Array) -> Array:
-    """Return the number of the outcome that some of the keys have: key[...] -> int64[]."""
+    """Return the outcome number that at least some of the keys carry: key[...] -> int64[]."""
     return jnp.max(_outcome_marks(keys)).astype(jnp.int64) - 1
 
 
 def identities(keys: Array, shape: tuple[int, ...]) -> Array:
-    """Return a name for each number that keys draw, key[...] -> int64[..., *shape]; 0 for keys without an outcome.
+    """Return an id for each number that the keys draw: key[...] -> int64[..., *shape].
 
-    It is 1 + the first 32 bits of the number, so it is the same wherever and in whatever shape a key is used.
+    The id is 1 + the first 32 bits of the number, so it does not depend on where or
+    with what shape a key is used. It is 0 for keys without an outcome number.
     """
     words = jax.random.key_data(keys).reshape(-1, 2)
     bits = jax.vmap(lambda key: jax.random.bits(_unmarked_key(key), shape, jnp.uint32))(words).reshape(
@@ -92,7 +99,10 @@ def _prng_impl(are_numbered: bool) -> Any:
 
 
 def _attach_marks(words: Array, marks: Any) -> Array:
-    """uint32[..., 1] -> [..., 2]. Without a mark both words are equal, so the last one is that of `quick_keys`, too."""
+    """Append a second word that encodes the mark: uint32[..., 1] -> [..., 2].
+
+    Without a mark both words are equal, so the last word also matches `quick_keys`.
+    """
     return jnp.concatenate([words, words ^ jnp.asarray(marks, jnp.uint32)[..., None]], axis=-1)
 
 

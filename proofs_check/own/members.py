@@ -17,10 +17,10 @@ MOST_DIRECTIONS = 16
 """The largest d in which a function has a ridge direction for each parameter, and noise that depends on x."""
 
 FARTHEST = 15
-"""Problems are tried from 10^-15 to 10^15 times their usual size."""
+"""Problems are rescaled by factors from 10^-15 to 10^15."""
 
 NUM_WAVY = 18
-"""Number of intervals of a ridge function that need not be convex: the worst ones have a wave for each step."""
+"""Number of intervals of a non-convex ridge function. The worst cases have one wave per step."""
 
 NUM_KINDS = 4
 """Number of kinds of random members, see `raw`."""
@@ -36,9 +36,10 @@ def family(statement: Statement) -> Family:
 def random(statement: Statement, num_steps: int, number: int, *, seed: int = 0) -> Member:
     """Return a batch of random members, leaves [number, ...].
 
-    A quarter of them are quadratics of the largest curvature, and a quarter are linear far from the optimum (Huber
-    functions), or have waves there if f need not be convex. These are the worst cases of gradient descent. Starts are
-    near and far, on a logarithmic scale.
+    A quarter of the members are quadratics with the largest curvature. Another quarter
+    are linear far from the optimum (Huber functions), or oscillate there if f need not
+    be convex. These are the worst cases of gradient descent. The distance from the
+    start to the optimum is drawn on a logarithmic scale.
     """
     generator = np.random.default_rng(seed)
     with claims.as_numpy():
@@ -47,10 +48,11 @@ def random(statement: Statement, num_steps: int, number: int, *, seed: int = 0) 
 
 
 def raw(statement: Statement, num_steps: int, generator: np.random.Generator, kind: int) -> dict[str, Any]:
-    """Draw the free arrays of a member, from which `constrained` makes one.
+    """Draw the unconstrained arrays that `constrained` turns into a member.
 
-    The rest of `kind` / 4 is 0 for a quadratic, 1 for a Huber function, or waves around it if f need not be
-    convex, and 2 or 3 for any function.
+    `kind` mod 4 selects the function: 0 for a quadratic, 1 for a Huber function, and 2
+    or 3 for an arbitrary function. If f need not be convex, the Huber function has
+    waves added.
     """
     n = statement.num_workers
     d = statement.dim
@@ -121,10 +123,13 @@ def _odds(statement: Statement) -> float:
 def unusual(
     statement: Statement, num_steps: int, generator: np.random.Generator, kind: int, *, decades: float = 0.0
 ) -> dict[str, Any]:
-    """Like `raw`, with what random arrays never are: sparse or flat, one worker against all, of little curvature.
+    """Like `raw`, but with structure that random arrays never have.
 
-    The problem is 10^`decades` times as large as usual. Gradients of limited size only become smaller, so beyond that
-    limit their start grows.
+    Examples are sparse or flat vectors, one worker that opposes all others, and very
+    small curvature.
+
+    The problem is scaled by 10^`decades`. Gradients with a bounded norm can only be
+    scaled down, so above that bound only the start grows.
     """
     free = raw(statement, num_steps, generator, kind)
     n = statement.num_workers
@@ -153,7 +158,7 @@ def unusual(
 
 
 def _draw_unit_vector(size: int, generator: np.random.Generator) -> np.ndarray:
-    """Return a unit vector, float[size]: one entry, equal ones, alternating ones, two levels, a power law, or any."""
+    """Draw a unit vector, float[size]: one-hot, constant, alternating, two-level, power-law or Gaussian."""
     indices = np.arange(size)
     num_high = np.floor(size ** generator.random())
     shapes = (
@@ -171,16 +176,17 @@ def _draw_unit_vector(size: int, generator: np.random.Generator) -> np.ndarray:
 
 
 def heterogeneity(statement: Statement) -> float | None:
-    """Return the limit of (1/n) Σ_i ‖∇f_i(x*)‖²; None if there is none."""
+    """Return the upper bound on (1/n) Σ_i ‖∇f_i(x*)‖²; None if the statement does not set one."""
     limits = statement.constants.heterogeneity, statement.constants.heterogeneity_at_optimum
     return min((limit for limit in limits if limit is not None), default=None)
 
 
 def constrained(statement: Statement, variables: dict[str, Any]) -> Member:
-    """Return the member with these free arrays, projected onto the class. Differentiable.
+    """Project the unconstrained arrays onto the function class, and return the member. Differentiable.
 
-    With a second moment M², the gradients at the start respect it. Those of the whole run depend on the method.
-    Skewed noise then shares M² with ∇f, and can have less than the variance σ².
+    If the class has a second-moment bound M², the gradients at the start satisfy it.
+    Whether later gradients do depends on the method. Skewed noise then shares M² with
+    ∇f, so its variance can be less than σ².
     """
     constants = statement.constants
     free = {name: jnp.asarray(value) for name, value in variables.items()}

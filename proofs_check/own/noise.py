@@ -1,13 +1,15 @@
-"""Noise with two values, mean 0 and the variance ‖b‖², drawn independently for each worker and step.
+"""Two-point noise with mean 0 and variance ‖b‖², drawn independently for each worker and step.
 
     +√((1 - p)/p) b   with the probability p
     -√(p/(1 - p)) b   with the probability 1 - p
 
-With p = 1/2 it is the symmetric ± b. Any other p makes it skewed, and belongs to a member of `functions.SKEWED`.
+With p = 1/2 the noise is the symmetric ± b. Any other p makes it skewed. Members of
+`functions.SKEWED` store their own p.
 
-The coins of a run come from `paths.Paths.signs` and do not depend on p, so that one program serves every p. Signs in
-{-1, 1} list all outcomes, and `weight` gives each run its probability. Integers are random bits, which `multiples`
-compares with p, so that the runs are a plain sample.
+The coin flips of a run come from `paths.Paths.signs` and do not depend on p, so one
+compiled program serves every p. If the coins are signs in {-1, 1}, the runs enumerate
+all outcomes, and `weight` gives each run its probability. If the coins are integers,
+they are random bits that `multiples` compares with p, so the runs are a plain sample.
 """
 
 from typing import Any, NamedTuple
@@ -21,18 +23,18 @@ from proofs_check.own import functions
 from proofs_check.own.functions import Member
 
 RAREST = 1e-6
-"""The smallest probability of a value that a search tries, if it takes all paths."""
+"""The smallest probability of a noise value that a search tries when it enumerates all paths."""
 RAREST_SAMPLED = 0.02
-"""The same if it takes samples. A sample that misses a rarer value would cast doubt on true claims."""
+"""Like `RAREST`, but for sampled runs. A sample that misses a rarer value would cast doubt on true claims."""
 NUM_LEVELS = 2**53
 """Random bits are integers below this number, so that float64 holds them exactly."""
 MOST_PRINTED = 4
-"""The largest d in which both values are printed in full."""
+"""The largest d for which both noise values are printed in full."""
 SYMMETRIC = "symmetric noise ± b"
 
 
 def is_skewed(member: Member) -> bool:
-    """Return whether a problem has its own p."""
+    """Return whether a problem has skewed noise, with its own probability p."""
     return isinstance(member.function, functions.SkewedRidges)
 
 
@@ -47,8 +49,9 @@ def multiples(member: Member, signs: Array) -> Array:
 def weight(member: Member, signs: Array) -> Array:
     """Return the weight of a run with skewed noise in a plain mean, for its independent coins [T, c]. Differentiable.
 
-    Among all 2^(T c) runs, it is their number times the probability of this one. In a sample it is 1, and has the
-    derivative of the logarithm of that probability, which an ascent needs to follow p.
+    If all 2^(T c) runs are enumerated, the weight is their number times the probability
+    of this run. In a sample the weight is 1, and its derivative is the derivative of
+    the run's log-probability. Gradient ascent needs this to optimise p.
     """
     p = member.function.probability
     probabilities = jnp.where(_is_first(p, signs), p, 1 - p)
@@ -67,14 +70,14 @@ def _is_first(p: Array, signs: Array) -> Array:
 
 
 class Law(NamedTuple):
-    """The noise of a problem at its start."""
+    """The noise distribution of a problem at x_0."""
 
     values: np.ndarray
-    """float[2, d], gradient units. The rarer one is first."""
+    """float[2, d], gradient units. The two noise values, the rarer one first."""
     probabilities: np.ndarray
     """float[2]."""
     depends_on_x: bool
-    """True if both values have other directions at other points. Their norms and probabilities are the same."""
+    """True if the direction of the noise values changes with x. Their norms and probabilities do not."""
 
     def as_text(self) -> str:
         """Return both values and their probabilities, to six digits."""
@@ -92,18 +95,18 @@ class Law(NamedTuple):
         return f"{' and '.join(outcomes)}{unit}{turning}"
 
     def as_data(self) -> dict[str, Any]:
-        """Return its fields for JSON."""
+        """Return the fields as a dict that can be written as JSON."""
         return {name: np.asarray(value).tolist() for name, value in self._asdict().items()}
 
 
 def vector_text(vector: Any) -> str:
-    """Return float[d] to six digits, in parentheses if d > 1."""
+    """Format a vector, float[d], to six digits, in parentheses if d > 1."""
     entries = ", ".join(f"{entry + 0.0:.6g}" for entry in vector)
     return entries if len(vector) == 1 else f"({entries})"
 
 
 def law(member: Member) -> Law | None:
-    """Return the noise that the runs of a problem have at x_0; None if its gradients are exact."""
+    """Return the noise distribution of a problem at x_0; None if its gradients are exact."""
     if not np.any(member.noise):
         return None
     p = float(member.function.probability) if is_skewed(member) else 0.5

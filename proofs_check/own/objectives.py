@@ -44,7 +44,7 @@ def joined(ridges: Member, objectives: Member) -> Member:
     padded_ridges = pytrees.take(ridges.function, np.pad(range(num_ridges), (0, num_objectives)))
     padded_objectives = pytrees.take(objectives.function, np.pad(range(num_objectives), (num_ridges, 0)))
 
-    if ridges.noise.ndim == 3:  # it may depend on x, and that of the objectives does not
+    if ridges.noise.ndim == 3:  # this noise may depend on x; the objectives' noise does not
         constant: Any = np.zeros((num_objectives, *ridges.noise.shape[1:]))
         constant[:, 0] = objectives.noise
         objectives = objectives._replace(noise=constant)
@@ -55,7 +55,10 @@ def joined(ridges: Member, objectives: Member) -> Member:
 
 
 def of_class(statement: Statement) -> tuple[Member, list[str]] | None:
-    """Return those with a minimum that are in the class, as a batch, and their names; None if there are none."""
+    """Return the library's objectives that have a minimum and lie in the statement's class.
+
+    The result is a batch of members and their names, or None if no objective qualifies.
+    """
     L = statement.constants.smoothness
     c = statement.constants.strong_convexity
     if L is None or statement.dim != two_samples.NUM_COORDINATES:

@@ -1,7 +1,8 @@
-"""All outcomes of the few random numbers of a run, with their probabilities.
+"""Enumerate all outcomes of a run that has few random numbers, with their probabilities.
 
-`draws` says how each number is used. Numbers that are ordered among each other form a group, and every other number is
-a group of its own. Groups are independent, so an outcome is a digit for each group:
+`draws` records how each number is used. Numbers that are ranked against each other form
+a group, and every other number is a group of its own. Groups are independent, so an
+outcome consists of one digit per group:
 
     m different fixed thresholds        m + 1 intervals, each with its length as its probability
     thresholds that depend on the run   the same, but the run itself divides the interval, see `draws.Cells`
@@ -28,11 +29,15 @@ from proofs_check.own import draws, marked_keys
 from proofs_check.own.draws import Use
 
 MOST_NUMBERS = 4096
-"""The outcomes of more random numbers are not counted, although most of them might have only one."""
+"""Runs with more random numbers than this are not enumerated, even if most numbers have only one outcome."""
 
 
 class Outcomes(NamedTuple):
-    """The outcomes of D numbers. Number j has the digit `outcome // strides[j] % radices[j]`, which names a row."""
+    """The outcomes of D random numbers.
+
+    Number j has the digit `outcome // strides[j] % radices[j]`, which indexes a row of
+    `values` and `probabilities`.
+    """
 
     number: int
     identities: np.ndarray
@@ -40,14 +45,14 @@ class Outcomes(NamedTuple):
     strides: np.ndarray
     radices: np.ndarray
     values: np.ndarray
-    """float64[R, D]. Its value in (0, 1) for each digit; NaN if the run divides its interval."""
+    """float64[R, D]. The value in (0, 1) of each number for each digit; NaN if the run splits its interval."""
     probabilities: np.ndarray
-    """float64[R, D]. That of a digit stands with the first number of its group; all other entries are 1."""
+    """float64[R, D]. The probability of each digit, stored at the first number of its group. Other entries are 1."""
     most_shared: int
-    """As `draws.within` takes it."""
+    """The argument `most_shared` of `draws.within`."""
 
     def run(self, run: Callable[[Array], Any], keys: Array) -> tuple[Any, Array]:
-        """Return `run(keys)` in the outcome whose number the keys have, and its probability. Differentiable."""
+        """Return `run(keys)` for the outcome that the keys are marked with, and its probability. Differentiable."""
         digits = marked_keys.outcome(keys) // self.strides % self.radices
         indices = (digits, np.arange(len(self.identities)))
         is_open = np.isnan(self.values[0])
@@ -62,7 +67,7 @@ class Outcomes(NamedTuple):
 
 
 class _Group(NamedTuple):
-    """m numbers with r outcomes."""
+    """A group of m random numbers with r joint outcomes."""
 
     identities: Sequence[int]
     values: Any
@@ -73,13 +78,14 @@ class _Group(NamedTuple):
 
 
 class _TooManyError(Exception):
-    """The outcomes are too many, or not known before the run."""
+    """Raised if there are too many outcomes, or if they are not known before the run."""
 
 
 def of(run: Callable[[Array, Any], Any], keys: Array, inputs: Any, *, most: int) -> Outcomes | None:
     """Return the outcomes of `run(keys, inputs)`, for all `inputs` of these shapes; None if there are over `most`.
 
-    Only those keys count that `marked_keys.marked` has given the number of an outcome.
+    Only keys that `marked_keys.marked` has marked with an outcome number are
+    considered.
     """
     groups = []
     num_outcomes = 1
@@ -110,7 +116,7 @@ def _check_count(number: int, most: int) -> int:
 
 
 def _find_uses(run: Callable[[Array, Any], Any], keys: Array, inputs: Any) -> list[Use]:
-    """Return the uses in NumPy's arrays; `limits` and `is_needed` are None where they depend on the run."""
+    """Return the uses as NumPy arrays. `limits` and `is_needed` are None where they depend on the run."""
     collect_uses = jax.jit(partial(draws.uses, run))
     arguments = (jnp.asarray(True), keys, inputs)
     degrees = traced.degrees(collect_uses, arguments, (traced.ANY, 0, traced.ANY))
@@ -124,7 +130,7 @@ def _find_uses(run: Callable[[Array, Any], Any], keys: Array, inputs: Any) -> li
 
 
 def _independent_groups(uses: Sequence[Use], most: int) -> Iterator[_Group]:
-    """Yield independent groups of all numbers."""
+    """Partition all random numbers into independent groups, and yield the groups."""
     kinds: dict[int, str] = {}
     for use in uses:
         kind = "order" if use.kind in ("top", "subset") else use.kind
@@ -164,7 +170,7 @@ def _threshold_groups(uses: Sequence[Use], most: int) -> Iterator[_Group]:
 
 
 def _undo_float32_rounding(limit: float) -> float:
-    """Return 0.001 for the float32 that is nearest to it, and 1/3 for that of 1/3: a claim has these numbers."""
+    """Recover a simple number such as 0.001 or 1/3 from its nearest float32, since claims use the exact number."""
     single = np.float32(limit)
     if float(single) != limit:
         return limit

@@ -1,4 +1,4 @@
-"""Over which runs the expectation of a statement is taken: one, all outcomes of its coins and draws, or seeds."""
+"""Choose the runs that an expectation is taken over: one run, all outcomes of the random draws, or sampled seeds."""
 
 from functools import partial
 from typing import Any, NamedTuple
@@ -14,24 +14,24 @@ from proofs_check.own import marked_keys, noise
 from proofs_check.own.statements import Statement
 
 NUM_STEPS = 8
-"""T of statements that do not set NUM_STEPS."""
+"""The default number of steps, T, for statements that do not set NUM_STEPS."""
 NUM_STEPS_OF_GRADIENTS = 40
-"""The same for statements about any gradients of limited size, whose sums take longer to approach their limit."""
+"""The default T for statements about arbitrary bounded gradients, whose sums take longer to approach their limit."""
 MAX_TOSSES = 10
-"""The default T of a statement with noise has at most this many coins, if it can."""
+"""If possible, the default T of a statement with noise is chosen so that a run has at most this many coin flips."""
 MOST_SEARCHED = 2**MAX_TOSSES
-"""Up to this number of paths a search takes all of them; beyond it, seeds."""
+"""A search enumerates all paths if there are at most this many. Otherwise it samples seeds."""
 MOST_JUDGED = 2**16
-"""The same for the judgement of one problem."""
+"""Like `MOST_SEARCHED`, but for judging a single problem."""
 NUM_SEEDS = 256
 RARE = 2**62 + 2**61
 """Seeds from this one on give schedules in which rare events are common. `--seed` ends at 2^62."""
 NUM_RARE = marked_keys.NUM_MODES
-"""This many consecutive seeds from `RARE` on have every kind of rare schedule once."""
+"""This many consecutive seeds, starting at `RARE`, cover every kind of rare schedule once."""
 
 
 class Paths(NamedTuple):
-    """The runs of a method."""
+    """The set of runs that a method's expectations are taken over."""
 
     num_steps: int
     num_runs: int
@@ -43,12 +43,15 @@ class Paths(NamedTuple):
     has_own_schedules: bool
     """True if the runs differ in their schedules, so that means are over schedules too."""
     num_outcomes: int = 1
-    """Number of outcomes of the draws of an exact expectation; each has all sequences of coins, in consecutive runs.
-    They are not equally likely: `evaluation.sides` weights them."""
+    """Number of outcomes of the random draws in an exact expectation.
+
+    Each outcome is paired with all coin sequences, in consecutive runs. The outcomes
+    are not equally likely, so `evaluation.sides` weights them.
+    """
     has_jax_keys: bool = False
-    """True for the keys of `jax.random.key`, as in worst cases of declared bounds; not if outcomes are numbered."""
+    """True to use `jax.random.key` keys, as the worst cases of declared bounds do. Ignored for numbered outcomes."""
     batch: int = 0
-    """Samples of different batches are independent, and have the same schedule unless they have their own."""
+    """Index of the batch. Batches have independent samples, and share a schedule unless `has_own_schedules`."""
     has_skewed_noise: bool = False
     """True if the values of the noise are not equally likely, so that a sample needs random bits instead of signs."""
 
@@ -113,13 +116,15 @@ def _keys_for_seeds(paths: Paths, seeds: Array, batch: Array) -> Array:
 
 @partial(jax.jit, static_argnames=("num_steps", "has_samples"))
 def numbered_keys(num_steps: int, numbers: Array, schedule: Array | None = None, *, has_samples: bool = True) -> Array:
-    """Return the keys of outcomes: int[S] -> key[S, T + 1, 2]. They do not have a seed, since no number is random.
+    """Return keys marked with outcome numbers: int[S] -> key[S, T + 1, 2].
+
+    There is no seed, since the outcome determines every number.
 
     Args:
         num_steps: T.
-        numbers: of the outcomes.
-        schedule: the key of the one schedule; None if the outcomes are those of the schedule, too.
-        has_samples: False if they are those of the schedule alone.
+        numbers: the outcome numbers.
+        schedule: the key of the shared schedule; None if the outcomes also enumerate the schedule.
+        has_samples: False if the outcomes enumerate only the schedule.
     """
     roots = jnp.broadcast_to(jax.random.split(quick_key(0))[:, None], (2, len(numbers)))
     schedules, samples = marked_keys.marked(
@@ -129,10 +134,10 @@ def numbered_keys(num_steps: int, numbers: Array, schedule: Array | None = None,
 
 
 def horizon(statement: Statement, num_active: int, *, is_random: bool) -> int:
-    """Return T.
+    """Return the number of steps, T, that a statement is run for.
 
     Args:
-        statement: with its variance, its number of steps, and whether it averages over schedules.
+        statement: gives the variance, the number of steps, and whether to average over schedules.
         num_active: k, the number of gradients in a step.
         is_random: whether a run depends on random numbers other than the noise and the schedule, for example
             those of a compressor.
@@ -164,12 +169,12 @@ def of(
     """Return the runs that a statement needs.
 
     Args:
-        statement: with its variance and its number of workers.
+        statement: gives the variance and the number of workers.
         num_active: k, the number of gradients in a step.
         num_steps: T.
-        num_outcomes: of all draws that the expectation is over, without the noise; None if they are not few.
-        has_own_schedules: whether it is over schedules.
-        most: the largest number of paths; beyond it, seeds.
+        num_outcomes: the number of outcomes of all draws in the expectation, except the noise; None if too many.
+        has_own_schedules: whether the expectation is also over schedules.
+        most: the largest number of paths to enumerate. With more paths, seeds are sampled.
     """
     coins = coins_per_step(statement, num_active)
     num_sequences = 2 ** (num_steps * coins) if statement.constants.grad_variance else 1

@@ -22,7 +22,7 @@ Evaluate = Callable[[Array], tuple[Array, Array]]
 
 
 class Functions(NamedTuple):
-    """The functions of a run. A search replaces them by its own, whose values it is free to choose."""
+    """The objective functions of a run. A search substitutes functions whose values it is free to choose."""
 
     mean: Evaluate
     """f, the mean of the f_i."""
@@ -42,7 +42,7 @@ class Run(claims.Run):
         updates, weights    [T, k, d], [T, k]   x_{t+1} = x_t + Σ_i w_t^i u_t^i, for most methods
         staleness, workers  int[T, k]       age of each view in steps, and the active workers
         local_params        [T, n, d]       x_t^i before step t, where workers have their own parameters
-        memories            [T, n, d]       what compressors hold back
+        memories            [T, n, d]       error-feedback memories of the compressors
         values, slopes      [T + 1], [T + 1, d]     f(x_t) and ∇f(x_t)
         view_values, view_slopes    [T, k], [T, k, d]   f_i(v_t^i) and ∇f_i(v_t^i)
         distances_sq        [T, k]          ‖x_t - v_t^i‖²
@@ -54,15 +54,16 @@ class Run(claims.Run):
         num_steps, num_workers, step_size   T, n and α
         L, c, variance      CONSTANTS.smoothness, .strong_convexity and .grad_variance, also under these names
         second_moment, heterogeneity        M² and ζ²
-        constant            B, as the variant promises it for these constants: E‖x_t - v_t^i‖² <= α² B²
+        constant            the B that the variant guarantees for these constants: E‖x_t - v_t^i‖² <= α² B²
 
-    `value(x)` is f(x) for any point x, such as a mean of the x_t. `given` has the arguments in METHODS. Arguments of a
-    variant that are numbers are attributes too, such as `run.period`, and so are further numbers in METHODS. A method
-    without a value that a side reads is skipped.
+    `value(x)` is f(x) for any point x, such as a mean of the x_t. `given` has the
+    arguments in METHODS. Arguments of a variant that are numbers are attributes too,
+    such as `run.period`, and so are further numbers in METHODS. A method is skipped if
+    a side reads a value that the method does not have.
     """
 
     def __init__(self, read: Callable[[str], Any], mean: Evaluate, given: Mapping[str, Any]) -> None:
-        """Make a run whose values `read(name)` returns."""
+        """Create a run that looks up its values with `read(name)`."""
         super().__init__(read)
         self._mean = mean
         self.given = given
@@ -88,7 +89,7 @@ class Run(claims.Run):
 
 
 def of(seen: Seen, statement: Statement, method: Method, algorithm: Algorithm, functions: Functions) -> Run:
-    """Return one run of `trajectory.roll`, leaves [T, ...], for the sides of a statement."""
+    """Wrap one result of `trajectory.roll`, leaves [T, ...], as the `Run` that the sides of a statement read."""
     info = seen.info
     views = flat(info.views, 2)
     params = flat(seen.params, 1)
@@ -169,11 +170,11 @@ LETTERS = {
     "mu": "c",
     "B": "constant",
 }
-"""{letter of papers: the name of its value}, for errors."""
+"""{symbol used in papers: attribute name}, for suggestions in error messages."""
 
 
 def check_name(name: str, statement: Statement) -> None:
-    """Raise an `AttributeError`, with the closest name, if no run of a statement can have this one."""
+    """Raise an `AttributeError` that suggests the closest name if no run of the statement can have `name`."""
     attributes = {name for name in dir(Run) if not name.startswith("_")}
     known = {
         *ARRAYS,
