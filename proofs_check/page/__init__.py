@@ -31,7 +31,7 @@ COUNTED = {
     "vacuous": "vacuous: could not fail",
     "skipped": "skipped: a hypothesis fails",
 }
-"""{verdict: what the page says below the number of comparisons that have it}."""
+"""{verdict: the caption below the number of comparisons with that verdict}."""
 CONTENTS = """<section aria-labelledby="what_they_say"><h2 id="what_they_say">What the statements say</h2>
 <nav class="{}" aria-label="statements">{}</nav></section>"""
 REPOSITORY = Path(__file__).parents[2]
@@ -120,7 +120,7 @@ def render(
 
 
 def _render_verdict_counts(outcomes: Sequence[Outcome], num_own: int) -> str:
-    """Return the number of statements with each verdict. Buttons show only those; the style sheet does it."""
+    """Return the number of statements with each verdict, as radio buttons that filter the page through CSS."""
     total = num_own if num_own == len(outcomes) else len(proofs_check.statements()) + num_own
     counts = Counter(map(status, outcomes))
     share = f"{len(outcomes)}" if len(outcomes) == total else f"{len(outcomes)} of {total}"

@@ -26,7 +26,7 @@ class Source(NamedTuple):
     file: str
     """The path to show."""
     link: str = ""
-    """Where `file` leads to; "" if the page does not link to it."""
+    """The link target for `file`; "" if the page does not link to it."""
     code: str = ""
     """Code to show with the text, for statements whose docstring does not have the formula."""
     counterexample: str = ""
@@ -94,7 +94,7 @@ def article(outcome: Outcome, by_id: Mapping[str, Outcome], source: Source) -> s
 
 
 def _render_finding(outcome: Outcome, source: Source) -> str:
-    """Say where a statement is violated, why it is undecided, or that a user's statement is not proved."""
+    """Report where a statement is violated, why it is undecided, or that a user's statement is not proved."""
     verdict = status(outcome)
     if verdict == "holds" and source.is_own:
         return f"<p>{report.NO_PROOF} <code>elastic-jax tighten</code> searches for the worst case.</p>"

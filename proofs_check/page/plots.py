@@ -1,4 +1,4 @@
-"""Small SVG plots to embed in the page. Its style sheet sets their colours, in the light and in the dark theme."""
+"""Small SVG plots to embed in the page. The page's style sheet sets their colours for the light and dark themes."""
 
 import math
 from collections.abc import Sequence
@@ -12,14 +12,14 @@ from proofs_check.record import Check
 WIDTH = 300
 HEIGHT = 150
 LEFT, RIGHT, TOP, BOTTOM = 52, 8, 12, 26
-"""Margins in user units, with the labels of the axes."""
+"""Margins in SVG user units, which hold the axis labels."""
 
 LOOSE = 0.2
 """If no ratio is above this, the axis is logarithmic, because small ratios look like 0 on a linear one."""
 FAR = 5.0
 """If a ratio is above this, the axis is labelled at its ends."""
 VERY_FAR = 100.0
-"""If a ratio is above this, the axis is logarithmic, so that 1 stays apart from 0."""
+"""If a ratio is above this, the axis is logarithmic, so that 1 can be distinguished from 0."""
 DECADES = 5
 """The most decades that a logarithmic axis shows below the largest ratio, or below 1."""
 
@@ -76,7 +76,7 @@ def sides(curves: np.ndarray, marked: int, label: str, *, floor: float | None) -
     Args:
         curves: float[2, N], N >= 2. The measured value and the claimed bound; NaN leaves a gap.
         marked: the step of the violation.
-        label: of the horizontal axis.
+        label: the label of the horizontal axis.
         floor: > 0 for a logarithmic axis, at whose lower end smaller values are drawn; None for a linear one.
     """
     is_log = floor is not None
@@ -131,7 +131,7 @@ def _render_frame(ticks: Sequence[tuple[float, str]], last: int, label: str) -> 
 
 
 class _Axis:
-    """The axes of a plot, with the height of each ratio."""
+    """The axes of a plot, which map each ratio to a vertical position."""
 
     def __init__(self, largest: float, last: int, values: Sequence[float]) -> None:
         """Choose the scale for the `largest` ratio, the `last` step and all ratios in `values`."""

@@ -15,7 +15,7 @@ STATUSES = {
     "absent": "not tried here",
 }
 WITHOUT_PROOF = "holds where tried"
-"""The wording of "holds" for a statement of one's own, which comes without a proof."""
+"""The label that replaces "holds" for a user-defined statement, which has no proof."""
 
 
 def status(outcome: Outcome) -> str:

@@ -21,7 +21,7 @@ def _parse_row(line: str) -> Row:
 
 
 def _parse_table(name: str, title: str, text: str) -> Table:
-    """Read one section, and offer it under the name of the module that it once had."""
+    """Parse one section of `bounds.md`, and also register the table under its former module name."""
     lead, *sections = text.strip().split("\n\n### ")
     about, symbols = lead.split("\n\n")
     parts = []

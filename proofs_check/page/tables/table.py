@@ -1,4 +1,4 @@
-"""Types for tables of bounds. They hold text alone; measured numbers come from the records of the named statements."""
+"""Types for tables of bounds. They hold only text; measured numbers come from the checks of the named statements."""
 
 from typing import NamedTuple
 
