@@ -1,4 +1,4 @@
-"""A recorded run with the names that the two sides of a statement read, see `proofs_check.own.runs.Run`."""
+"""Expose a recorded run under the names that the sides of a statement read; see `proofs_check.own.runs.Run`."""
 
 from collections.abc import Callable
 from functools import cached_property
@@ -21,10 +21,11 @@ SHORT = {"L": "smoothness", "c": "strong_convexity", "variance": "grad_variance"
 
 
 class RecordedRun(runs.Run):
-    """One recorded run. Arrays that the file does not have raise `claims.UnknownError`, with the reason.
+    """One recorded run. Reading an array that is not in the file raises `claims.UnknownError` with the reason.
 
-    Besides the arrays of `Recording`, any other array of the file can be read by its name. Those that are one number
-    are also in `given`, as the arguments of a variant are.
+    Besides the arrays of `Recording`, any other array in the file can be read by name.
+    Arrays with a single element also appear in `given`, like the arguments of a
+    variant.
     """
 
     def __init__(self, steps: Steps, noise: Noise | str) -> None:
@@ -32,7 +33,7 @@ class RecordedRun(runs.Run):
 
         Args:
             steps: the steps of the run.
-            noise: as `recorded.measure_noise` returns it, for σ² and ζ² that the file does not have.
+            noise: the result of `recorded.measure_noise`. It supplies σ² and ζ² if the file does not.
         """
         scalars = {name: value.item() for name, value in steps.run.others.items() if value.size == 1}
         super().__init__(self._find, _raise_no_function, _Given(scalars))
@@ -41,16 +42,16 @@ class RecordedRun(runs.Run):
         self.names_read: set[str] = set()
         """The long names of the arrays and constants that have been read."""
         self.estimates_read: set[str] = set()
-        """The names of the estimates among them."""
+        """The names in `names_read` whose values were estimated."""
 
     @property
     def num_steps(self) -> int:
-        """T."""
+        """Number of steps, T."""
         return self._steps.run.num_steps
 
     @property
     def is_single(self) -> bool:
-        """Whether each step has one gradient."""
+        """True if each step has exactly one gradient."""
         return self._steps.num_active == 1
 
     @cached_property
@@ -88,7 +89,7 @@ class RecordedRun(runs.Run):
 
 
 class _Given(dict[str, Any]):
-    """Arguments of the method, as far as the file has them."""
+    """The arguments of the method that are stored in the file."""
 
     def __missing__(self, name: str) -> Any:
         raise claims.UnknownError(f"the run does not have the array {name!r}")
@@ -114,7 +115,7 @@ def _read_step_size(steps: Steps) -> float:
 
 
 def _read_smoothness(steps: Steps) -> float:
-    """Return the largest curvature of the run, since that at x_0 is often much smaller."""
+    """Return the largest curvature during the run, since the curvature at x_0 is often much smaller."""
     return float(required(steps, "smoothness").max())
 
 

@@ -36,11 +36,11 @@ class Bound(NamedTuple):
     claimed: float | None
     """The right side; None if it was skipped."""
     measured: float | None
-    """The left side in this run; None if the file does not have what it needs."""
+    """The left side in this run; None if the file lacks the arrays to compute it."""
     conditions: str
-    """Assumptions of the theorem that a single run cannot show."""
+    """Assumptions of the theorem that a single run cannot verify."""
     reason: str
-    """Why it was skipped."""
+    """The reason why the bound was skipped."""
 
     def as_text(self) -> str:
         """Return the bound as a sentence."""
@@ -59,10 +59,10 @@ class Form(NamedTuple):
     left: Callable[[Any], Any]
     right: Callable[[Any], Any]
     divisor: int
-    """α <= 1/(divisor · L)."""
+    """The form requires α <= 1/(divisor · L)."""
 
     def skipped(self, reason: str) -> Bound:
-        """Return the result for a run to which it does not apply."""
+        """Return a skipped `Bound`, for a run to which this form does not apply."""
         return Bound(self.id, self.what, None, None, "", reason)
 
 
@@ -106,7 +106,7 @@ def _evaluate_bound(steps: Steps, noise: Noise | str, form: Form) -> Bound:
 
 
 def conditions(smoothness: float, *, num_active: int, has_same_data: bool = False) -> str:
-    """Return what a theorem assumes beyond what was measured, to follow an "if"."""
+    """Return the theorem's assumptions that were not measured, as a clause to follow "if"."""
     function = "f" if num_active == 1 else "the f_i of every worker"
     bounded = f"the curvature of {function} is at most L = {smoothness:.3g}"
     if has_same_data:

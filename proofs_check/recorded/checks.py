@@ -23,20 +23,20 @@ from proofs_check.trajectory import max_norm, norm, norms
 
 
 class Sides(NamedTuple):
-    """Both sides in one step; for an equality, the residual and the largest error from rounding."""
+    """The two sides of a check in one step. For an equality, they are the residual and the largest rounding error."""
 
     measured: float
     claimed: float
     rounding: float = 0.0
-    """The largest excess over an inequality that rounding explains."""
+    """The largest violation of an inequality that rounding can explain."""
     effect: float = 0.0
-    """The size of what an equality is about, such as the update."""
+    """The magnitude of the quantity that an equality tests, such as the update."""
     coarsest: float = 0.0
     """The largest rounding error of any entry, if it is larger than `claimed`."""
 
 
 LEFT_OUT = Sides(0.0, 0.0)
-"""A step in which nothing could have failed."""
+"""The placeholder for a step in which the check could not have failed."""
 
 Measure = Callable[[Steps, int], Sides]
 """`measure(steps, t)`."""
@@ -65,7 +65,7 @@ def outcomes(steps: Steps, *, setting: str = "the recorded run") -> list[Outcome
 
 
 def _applicable_statements(steps: Steps) -> Iterator[tuple[str, str, str, list[str], Measure]]:
-    """Return (id, form, kind, missing arrays, measure) for each statement that concerns the run."""
+    """Yield (id, form, kind, missing arrays, measure) for each statement that applies to the run."""
     run = steps.run
     missing_updates = [] if steps.has_updates else ["updates"]
     if run.mixing is not None:
@@ -112,7 +112,7 @@ def _common_hypotheses(steps: Steps) -> Iterator[Hypothesis]:
 
 
 def _specific_hypotheses(steps: Steps, measure: Measure) -> Iterator[Hypothesis]:
-    """Yield the further hypotheses of single bounds."""
+    """Yield the additional hypotheses that only some bounds need."""
     run = steps.run
     if measure is _is_within_ages and run.memories is not None:
         yield Hypothesis("equal weights", not np.ptp(run.weights), "x_t includes the memories with one weight")
@@ -129,7 +129,10 @@ def _specific_hypotheses(steps: Steps, measure: Measure) -> Iterator[Hypothesis]
 def _judge_statement(
     steps: Steps, measure: Measure, names: tuple[str, str, str, str], hypotheses: list[Hypothesis]
 ) -> Check:
-    """Return the record with this id, form, kind and setting, and with the number of steps that it covers."""
+    """Judge one statement, and return its check with the number of steps that it covers.
+
+    `names` is (id, form, kind, setting).
+    """
     sides = functools.cache(lambda: steps.over(lambda t: measure(steps, t)).T)
     check = record.judge(*names, hypotheses, lambda: _compare_sides(steps, *sides()[:3]), steps=steps.run.num_steps)
     if check.verdict == "skipped":
@@ -156,20 +159,23 @@ def _compare_sides(steps: Steps, measured: np.ndarray, claimed: np.ndarray, roun
 
 
 def _equality_sides(errors: np.ndarray, allowed: np.ndarray, effects: np.ndarray) -> Sides:
-    """Return the sides of an equality. It tests nothing if rounding hides the `effects` that it is about."""
+    """Return the sides of an equality, or `LEFT_OUT` if it holds but rounding hides the `effects` that it tests."""
     sides = Sides(*worst(errors, allowed), effect=max_norm(effects), coarsest=float(np.max(allowed)))
     return LEFT_OUT if sides.measured <= sides.claimed and np.all(np.abs(effects) <= allowed) else sides
 
 
 def _worst_worker_sides(measured: np.ndarray, claimed: np.ndarray, rounding: np.ndarray) -> Sides:
-    """Return the worker with the largest excess beyond rounding or, if there is none, the largest measured value."""
+    """Return the sides of the worker that exceeds its bound the most, after allowing for rounding.
+
+    If no worker exceeds its bound, use the worker with the largest measured value.
+    """
     excess = measured - claimed - rounding
     worker = int(np.argmax(excess if np.any(excess > 0) else measured))
     return Sides(float(measured[worker]), float(claimed[worker]), float(rounding[worker]))
 
 
 def _moves_by_updates(steps: Steps, t: int) -> Sides:
-    """x_{t+1} + Σ_i w^i e_{t+1}^i = x_t + Σ_i w^i (e_t^i + u_t^i) + shift, with e = 0 without memories."""
+    """Check x_{t+1} + Σ_i w^i e_{t+1}^i = x_t + Σ_i w^i (e_t^i + u_t^i) + shift, with e = 0 without memories."""
     old = steps.params(t)
     new = steps.params(t + 1)
     weights = steps.weights(t)[:, None]
@@ -194,7 +200,7 @@ def _active_memories(steps: Steps, t: int) -> tuple[np.ndarray, np.ndarray]:
 
 
 def _memory_contracts(steps: Steps, t: int) -> Sides:
-    """‖e_{t+1}^i‖ <= √γ ‖e_t^i + u_t^i‖ for the worker closest to violating it; γ = 1 if it is not given."""
+    """Check ‖e_{t+1}^i‖ <= √γ ‖e_t^i + u_t^i‖ for the worker closest to violating it; γ = 1 if it is not given."""
     before, after = _active_memories(steps, t)
     updates = steps.updates(t)
     contraction = steps.run.contraction_factor
@@ -205,7 +211,7 @@ def _memory_contracts(steps: Steps, t: int) -> Sides:
 
 
 def _view_has_age(steps: Steps, t: int) -> Sides:
-    """v_t^i = x_{t-s}, where s is the staleness in the file."""
+    """Check v_t^i = x_{t-s}, where s is the staleness in the file."""
     run = steps.run
     assert run.staleness is not None
     ages = run.staleness[t]
@@ -225,7 +231,7 @@ def _view_has_age(steps: Steps, t: int) -> Sides:
 
 
 def _is_within_ages(steps: Steps, t: int) -> Sides:
-    """‖x_t - v_t^i‖ <= Σ_{r=t-s}^{t-1} α_r M, plus what the memories held back in step t - s, and the shifts since."""
+    """Check ‖x_t - v_t^i‖ <= Σ_{r=t-s}^{t-1} α_r M, plus the memories at step t - s and the shifts since then."""
     run = steps.run
     assert run.staleness is not None
     ages = np.clip(run.staleness[t], 0, t)
@@ -242,7 +248,7 @@ def _is_within_ages(steps: Steps, t: int) -> Sides:
 
 
 def _view_has_writes(steps: Steps, t: int) -> Sides:
-    """v_t = x_{t-s} + Σ_r D_{t,r} w_r, over the writes that the read overlapped; see `shared_memory`."""
+    """Check v_t = x_{t-s} + Σ_r D_{t,r} w_r, summed over the writes that overlap the read; see `shared_memory`."""
     read = steps.shared_reads[t]
     sides = Sides(*read.error)
     write = norm(steps.weights(t) @ steps.updates(t))
@@ -250,13 +256,13 @@ def _view_has_writes(steps: Steps, t: int) -> Sides:
 
 
 def _is_within_window(steps: Steps, t: int) -> Sides:
-    """‖x_t - v_t‖ <= Σ_r ‖w_r‖, over the τ writes that may be unseen."""
+    """Check ‖x_t - v_t‖ <= Σ_r ‖w_r‖, summed over the τ writes that the read may have missed."""
     read = steps.shared_reads[t]
     return Sides(read.distance, read.window, read.slack)
 
 
 def _is_within_writes(steps: Steps, t: int) -> Sides:
-    """‖x_t - v_t‖ <= α τ M, with the τ of this read; it implies the recalled √d τ M with the largest τ."""
+    """Check ‖x_t - v_t‖ <= α τ M with the τ of this read. This implies the recalled √d τ M with the largest τ."""
     read = steps.shared_reads[t]
     return Sides(read.distance, read.num_unseen * steps.longest_update, read.slack)
 
@@ -269,7 +275,10 @@ def _memory_constant(steps: Steps) -> float:
 
 
 def _is_within_memories(steps: Steps, t: int) -> Sides:
-    """‖x_t - v_t‖ <= b(γ) α M, where x_t - v_t is the mean of the memories; n/k times that if workers take turns."""
+    """Check ‖x_t - v_t‖ <= b(γ) α M, where x_t - v_t is the mean of the memories.
+
+    If workers take turns, the bound is multiplied by n/k.
+    """
     memories = steps.run.memories
     factor = _memory_constant(steps)
     assert memories is not None
@@ -287,7 +296,7 @@ def _distance_tolerance(steps: Steps, t: int) -> float:
 
 
 def _is_mean(steps: Steps, t: int) -> Sides:
-    """x_t = (1/n) Σ_i x_t^i."""
+    """Check x_t = (1/n) Σ_i x_t^i."""
     rows = steps.rows(t)
     params = steps.params(t)
     allowed = steps.rounding(params=params, views=np.abs(rows).mean(axis=0))
@@ -295,7 +304,7 @@ def _is_mean(steps: Steps, t: int) -> Sides:
 
 
 def _keeps_mean(steps: Steps, t: int) -> Sides:
-    """x_{t+1} = x_t + (1/n) Σ_i u_t^i, where x is the mean of all workers."""
+    """Check x_{t+1} = x_t + (1/n) Σ_i u_t^i, where x is the mean over all workers."""
     old = steps.params(t)
     new = steps.params(t + 1)
     rows = steps.rows(t)
@@ -310,7 +319,7 @@ def _mixing_error(steps: Steps, t: int, sizes: np.ndarray) -> np.ndarray:
 
 
 def _is_mixed(steps: Steps, t: int) -> Sides:
-    """X_{t+1} = W_t (X_t + U_t), or W_t X_t + U_t in every step; see `Steps.combines_first`."""
+    """Check X_{t+1} = W_t (X_t + U_t), or W_t X_t + U_t if `Steps.combines_first`. All steps use the same form."""
     if t + 1 == steps.run.num_steps:  # the file does not have X_T
         return LEFT_OUT
     with_updates, without_updates, sizes = steps.mixed(t)
@@ -319,7 +328,10 @@ def _is_mixed(steps: Steps, t: int) -> Sides:
 
 
 def _spread_contracts(steps: Steps, t: int) -> Sides:
-    """‖(I - J) X_{t+1}‖ <= ζ ‖(I - J) X_t‖ + y ‖(I - J) U_t‖, ζ = ‖W_t - J‖; y = ζ, or 1 if mixing comes first."""
+    """Check ‖(I - J) X_{t+1}‖ <= ζ ‖(I - J) X_t‖ + y ‖(I - J) U_t‖, with ζ = ‖W_t - J‖.
+
+    y = ζ, or 1 if mixing comes first.
+    """
     if t + 1 == steps.run.num_steps:  # the file does not have X_T
         return LEFT_OUT
     matrix = row_of(steps.run.mixing, t)

@@ -21,7 +21,10 @@ class Measured(NamedTuple):
     where: int
     """The step with this maximum."""
     growth: float | None
-    """The maximum in the last quarter of the steps / that in the second quarter; None if the latter is 0, or T < 8."""
+    """Ratio of the maximum in the last quarter of the run to the maximum in the second quarter.
+
+    None if the latter is 0, or T < 8.
+    """
     by_step: tuple[float, ...]
     """The maximum over workers in every step, to four digits."""
     has_step_size: bool
@@ -29,9 +32,10 @@ class Measured(NamedTuple):
 
 
 def measure(steps: Steps) -> Measured | None:
-    """Measure B and its growth. Return None without views, staleness and memories.
+    """Measure B and its growth. Return None if the run has none of views, staleness and memories.
 
-    Distances that are not finite are left out, and the growth is that before the first of them.
+    Non-finite distances are ignored. The growth is measured on the steps before the
+    first non-finite distance.
     """
     run = steps.run
     if run.views is None and run.staleness is None and run.memories is None:

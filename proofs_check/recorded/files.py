@@ -1,4 +1,4 @@
-"""Read a recorded run from a file, and report arrays that do not fit.
+"""Read a recorded run from a file, and report arrays that are inconsistent with each other.
 
 A run has T steps, in each of which k of n workers send an update. Parameters are a vector of d numbers; if they have
 more axes, these are flattened.
@@ -18,7 +18,7 @@ from elastic_jax._io import files
 
 
 class Recording(NamedTuple):
-    """The arrays of a run, or None if they are not in the file. Float arrays keep their dtype until they are used."""
+    """The arrays of a run. Missing arrays are None. Float arrays keep their dtype until they are used."""
 
     params: np.ndarray
     """[T + 1, d], parameter units. x_0, ..., x_T: the parameters on the server, or the mean of all workers."""
@@ -47,7 +47,7 @@ class Recording(NamedTuple):
     smoothness: np.ndarray | None = None
     """[T], gradient / parameter units. Largest curvature ‖∇²f(x_t)‖ that was measured; its maximum is taken as L."""
     values: np.ndarray | None = None
-    """[T + 1]. f(x_t) on all training data; statements of one's own take f* to be 0."""
+    """[T + 1]. f(x_t) on all training data. User-defined statements assume f* = 0."""
     slopes: np.ndarray | None = None
     """[T + 1, d], gradient units. ∇f(x_t) on all training data."""
     grad_variance: float | None = None
@@ -59,12 +59,15 @@ class Recording(NamedTuple):
     ignored: tuple[str, ...] = ()
     """Names of other arrays in the file, which are not used."""
     others: Mapping[str, np.ndarray] = MappingProxyType({})
-    """These arrays, which statements of one's own can read."""
+    """The arrays named in `ignored`, which user-defined statements can read."""
     overlapped_writes: np.ndarray | None = None
-    """int[T], in [0, staleness]. Shared memory without locks: the read of step t has all writes before t - staleness,
-    any entries of this many further ones, and nothing else."""
+    """int[T], in [0, staleness]. Number of writes that overlap the read of step t, in lock-free shared memory.
+
+    The read contains all writes before t - staleness, arbitrary entries of this many
+    further writes, and nothing else.
+    """
     write_collided: np.ndarray | None = None
-    """int[T], 0 or 1. Whether another write was in progress during that of step t, so that entries can be lost."""
+    """int[T], 0 or 1. 1 if another write was in progress during the write of step t, so that entries can be lost."""
 
     @property
     def num_steps(self) -> int:
@@ -96,7 +99,7 @@ AXES = {
 }
 """The axes of each array. Axes T, or T and k, can be omitted if all steps have the same values."""
 WITHOUT_LOCKS = ("overlapped_writes", "write_collided")
-"""Arrays of runs on a shared memory. Stored runs may have arrays of their own with similar names."""
+"""Arrays of lock-free shared-memory runs. A stored run may have unrelated arrays with similar names."""
 WHOLE = ("workers", "staleness", *WITHOUT_LOCKS)
 """Arrays that must have integer values."""
 
@@ -136,7 +139,7 @@ def _read_array(saved: Any, name: str, path: Path) -> np.ndarray:
 
 
 def row_of(array: np.ndarray | None, t: Any) -> np.ndarray:
-    """Return `array[t]` in float64, of an array that the run is known to have."""
+    """Return `array[t]` in float64. The array must not be None."""
     assert array is not None
     return array[t].astype(np.float64)
 
@@ -169,7 +172,7 @@ def of_arrays(arrays: dict[str, Any], *, name: str = "the run") -> Recording:
 
 
 def _check_shared_memory(run: Recording, name: str) -> None:
-    """Raise a ValueError if the arrays about reads and writes without locks do not fit the others."""
+    """Raise a ValueError if the arrays that describe lock-free reads and writes are inconsistent with the others."""
     overlaps = run.overlapped_writes
     if overlaps is None:
         if run.write_collided is not None:

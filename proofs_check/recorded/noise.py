@@ -4,7 +4,7 @@ With d_t^i = g_t^i - (1/n) Σ_j g_t^j, and s the step before t in which all work
 
     ζ² = mean over t of (1/n) Σ_i ⟨d_s^i, d_t^i⟩,    σ² = mean over t of 1/(n - 1) Σ_i ‖d_t^i‖² - ζ² n/(n - 1)
 
-`elastic_jax._metrics.noise` has the proof, and what biases them.
+See `elastic_jax._metrics.noise` for the proof and for what biases the estimates.
 """
 
 from typing import NamedTuple
@@ -18,13 +18,13 @@ from proofs_check.recorded.steps import Steps
 from proofs_check.trajectory import max_norm
 
 NUM_BLOCKS = 10
-"""Number of equal parts of the run whose means give the bands."""
+"""Number of equal blocks of the run whose means give the confidence intervals."""
 EQUAL = "all workers have the same gradient in every step"
-"""Why σ² and ζ² are unknown if gradients were recorded after they were averaged."""
+"""The reason reported for unknown σ² and ζ² if gradients were recorded after averaging."""
 
 
 class Noise(NamedTuple):
-    """Result of `measure_noise`, with bands of 95 %."""
+    """Result of `measure_noise`, with 95 % confidence intervals."""
 
     grad_variance: Band
     """σ², gradient units squared."""
@@ -35,7 +35,7 @@ class Noise(NamedTuple):
 
 
 def measure_noise(steps: Steps) -> Noise | str:
-    """Estimate σ² and ζ². Return why that is impossible for the arrays of this run, if it is."""
+    """Estimate σ² and ζ². If the arrays of the run do not allow this, return the reason as a string."""
     run = steps.run
     if run.grads is None:
         return "the run does not have the array 'grads'"
@@ -71,7 +71,8 @@ def measure_noise(steps: Steps) -> Noise | str:
 def num_equal_steps(steps: Steps) -> int:
     """Return the number of steps in which several workers all have exactly the same gradient, as after an all-reduce.
 
-    It is 0 if the file gives σ² = 0, since the gradients are then equal if the data are.
+    The result is 0 if the file gives σ² = 0, since workers with the same data then have
+    equal gradients anyway.
     """
     grads = steps.run.grads
     if grads is None or steps.num_active < 2 or steps.run.grad_variance == 0:
@@ -89,16 +90,16 @@ def _has_common_view(steps: Steps, t: int) -> bool:
 
 
 def _batch_means_band(values: np.ndarray) -> Band:
-    """Return the mean of all values, with the band of the means of `NUM_BLOCKS` parts."""
+    """Return the mean of all values, with a confidence interval from the means of `NUM_BLOCKS` blocks."""
     band = bands.of_mean(np.array([block.mean() for block in np.array_split(values, NUM_BLOCKS)]))
     offset = values.mean() - band.middle  # blocks may differ by one value in length
     return Band(*(end + offset for end in band))
 
 
 def has_exact_gradients(steps: Steps) -> bool:
-    """Return whether the file says that σ² = 0, or shows it: in every step the mean gradient is ∇f(x_t).
+    """Return whether the file states σ² = 0, or the mean gradient equals ∇f(x_t) in every step.
 
-    An estimate of σ² near 0 does not show it, since workers may share their noise.
+    An estimate of σ² near 0 is not enough, since workers may have the same noise.
     """
     run = steps.run
     if run.grad_variance is not None or run.grads is None or run.slopes is None:

@@ -1,7 +1,7 @@
-"""Compare both sides of a statement of one's own on the arrays of a recorded run.
+"""Compare both sides of a user-defined statement on the arrays of a recorded run.
 
-Constants such as L are those of the run, not `CONSTANTS`. That the run is one of METHODS, on a function of the class,
-is taken on trust.
+Constants such as L come from the run, not from `CONSTANTS`. The check assumes, and
+cannot verify, that the run is one of METHODS on a function of the class.
 """
 
 import time
@@ -23,10 +23,12 @@ _ADDS_UP = "the rounding errors of all steps together can explain the excess"
 
 
 def outcome(statement: Statement, steps: Steps, noise: Noise | str, *, setting: str) -> Outcome:
-    """Compare both sides wherever they are finite. The record is skipped, with the name, if an array is missing.
+    """Compare both sides wherever they are finite. If an array is missing, the check is skipped and names it.
 
-    Statements are about means over runs. An excess beyond rounding only violates one if this run is the only possible
-    one for its problem, and its constants are known. Otherwise the record is undecided, with both numbers.
+    Statements are about means over runs. An excess beyond rounding therefore counts as
+    a violation only if this run is the only possible run for its problem and its
+    constants are known. Otherwise the verdict is undecided, and both numbers are
+    reported.
 
     Args:
         statement: as `own.statements.load` returns it.
@@ -68,7 +70,7 @@ def _judge_statement(statement: Statement, steps: Steps, noise: Noise | str, set
 
 
 def _hypotheses(statement: Statement, steps: Steps, run: RecordedRun) -> list[Hypothesis]:
-    """Return what `assume` and DIMENSION ask for."""
+    """Return the hypotheses that `assume` and DIMENSION impose."""
     conditions = statement.assume(run) if statement.assume else {}
     if not isinstance(conditions, Mapping):
         raise TypeError(f"assume(run) returned {conditions!r}; it must return a mapping such as {{'α <= 1/L': True}}")
@@ -80,7 +82,7 @@ def _hypotheses(statement: Statement, steps: Steps, run: RecordedRun) -> list[Hy
 
 
 def _describe_coverage(statement: Statement, steps: Steps, run: RecordedRun) -> str:
-    """Return the sizes of the run, and what is taken on trust."""
+    """Describe the sizes of the run and the assumptions that are not verified."""
     text = f"one run with {steps.sizes}, taken to be one of METHODS"
     if statement.has_function:
         text += " on a function of the class"

@@ -1,8 +1,9 @@
-"""Measure what the rounding errors of a recorded run can do to the sides of a statement.
+"""Estimate how much the rounding errors of a recorded run can change the sides of a statement.
 
-The sides are computed again from arrays that are changed by their rounding errors, with several patterns of signs. An
-error δ in x_t also changes what is computed from x_t: f by about ‖∇f‖ δ, and gradients by up to L δ. So f(x_t) stops
-falling near x*, however precisely it is stored. This is an estimate, not a bound.
+The sides are recomputed from arrays that are perturbed by their rounding errors, with
+several sign patterns. An error δ in x_t also changes what is computed from x_t: f by
+about ‖∇f‖ δ, and gradients by up to L δ. So f(x_t) stops decreasing near x*, however
+precisely it is stored. The result is an estimate, not a bound.
 """
 
 from functools import cached_property
@@ -20,17 +21,17 @@ from proofs_check.recorded.steps import Steps
 from proofs_check.trajectory import norms
 
 NUM_PATTERNS = 6
-"""Patterns of signs. In the first two all are equal, in the others they are random."""
+"""Number of sign patterns. The first two are all +1 and all -1, and the others are random."""
 
 _DERIVED_FROM_PARAMS = ("values", "slopes", "grads", "updates")
 """Arrays that are computed from parameters."""
 
 
 def rounding(statement: Statement, steps: Steps, noise: Noise | str, *, adds_up: bool = False) -> np.ndarray:
-    """Return by how much rounding can change left - right at each place: float[...] >= 0.
+    """Return how much rounding can change each entry of left - right: float[...] >= 0.
 
     Args:
-        statement: with its sides.
+        statement: the statement whose sides are evaluated.
         steps: the steps of the run.
         noise: as `recorded.measure_noise` returns it.
         adds_up: include the errors of all earlier steps in x_t, as if they all had the same sign.
@@ -45,7 +46,7 @@ def rounding(statement: Statement, steps: Steps, noise: Noise | str, *, adds_up:
 
 
 class _Shaken(RecordedRun):
-    """The run with every array of floats changed by its rounding error."""
+    """The recorded run with every float array perturbed by its rounding error."""
 
     def __init__(self, steps: Steps, noise: Noise | str, pattern: int, *, adds_up: bool, has_function: bool) -> None:
         super().__init__(steps, noise)
@@ -79,7 +80,7 @@ class _Shaken(RecordedRun):
         changed: np.ndarray = values + self._signs(values.shape) * errors
         if name not in ("params", "views"):
             return changed
-        # the same for x_t and its views, along or against the way that x has come
+        # the same for x_t and its views, along or against the direction in which x has moved
         away = np.where(self._params[-1] < self._params[0], -1.0, 1.0)
         drift = self._signs(away.shape) * away * self._drift
         return changed + (drift if name == "params" else drift[:-1, None])
@@ -100,7 +101,7 @@ class _Shaken(RecordedRun):
         return np.cumsum(errors, axis=0) - errors[0]
 
     def _propagated_error(self, name: str, values: np.ndarray) -> np.ndarray:
-        """Return the error that x_t passes on to the array in each step, using the array's steepest slope so far."""
+        """Return the error that the array inherits from x_t in each step, using the array's steepest slope so far."""
         errors = norms(self._steps.rounding(params=self._params) + self._drift)[: len(values)]
         changes = norms(np.diff(values.reshape(len(values), -1), axis=0))
         moves = norms(np.diff(self._params[: len(values)], axis=0))

@@ -1,4 +1,4 @@
-"""Follow a shared memory through a recorded run without locks (Hogwild), and explain each read by the writes.
+"""Reconstruct the shared memory of a recorded lock-free (Hogwild) run, and explain each read by the writes.
 
 Writes w_0, w_1, ... are numbered in the order in which they began. With s = `staleness` and o = `overlapped_writes` of
 step t, all writes before t - s had ended when the read began, and none from t - s + o on had begun when it ended:
@@ -7,11 +7,12 @@ step t, all writes before t - s had ended when the read began, and none from t -
 
 This is EC:I6 with τ = s, and it implies ‖x_t - v_t‖ <= Σ_{r=t-s}^{t-1} ‖w_r‖ <= α s M: EC:P5 and EC:E3.
 
-Departure from arXiv 2001.05918 (recalled), which assumes that adding to a number is atomic: if two processes add to it
-at once, one of the terms can be lost. So each entry of a write with `write_collided` is either in the memory for good,
-or never. The next read with o = 0 shows which, and from then on x is without the lost entries, as in
-`shared_memory_sgd` with a compressor and no error feedback. Until that read the write may be partly unseen, and counts
-in τ.
+Departure from arXiv 2001.05918 (recalled), which assumes that adding to a number is
+atomic: if two processes add to it at once, one of the terms can be lost. So each entry
+of a write with `write_collided` is either stored permanently or lost. The next read
+with o = 0 shows which, and from then on x excludes the lost entries, as in
+`shared_memory_sgd` with a compressor and no error feedback. Until that read the write
+may be partly unseen, and counts in τ.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from proofs_check.recorded.files import Recording
 from proofs_check.trajectory import norm
 
 MOST_TRIED = 6
-"""Number of doubtful writes up to which all their subsets are tried. With more, D may have any entries in [0, 1]."""
+"""Up to this many uncertain writes, all subsets are tried. With more, D may have any entries in [0, 1]."""
 
 
 class Read(NamedTuple):
@@ -42,7 +43,7 @@ class Read(NamedTuple):
     num_unseen: int
     """τ: the number of writes that may be partly unseen."""
     window: float
-    """The sum of their norms."""
+    """The sum of the norms of these writes."""
     num_lost: int
     """The number of entries in which this read is the first to show that a write was lost."""
 
@@ -51,7 +52,7 @@ def follow(run: Recording, write: Callable[[int], np.ndarray], *, eps: float, al
     """Yield the reads of all steps, in the order in which they began.
 
     Args:
-        run: with `views`, `staleness` and `overlapped_writes`.
+        run: a recording with `views`, `staleness` and `overlapped_writes`.
         write: `write(r)` is w_r, float64[d].
         eps: the precision of the shared memory.
         allowance: roundings per number to allow for, in addition to one for each write.
@@ -94,31 +95,31 @@ def follow(run: Recording, write: Callable[[int], np.ndarray], *, eps: float, al
 
 
 class _UncertainWrites(NamedTuple):
-    """Terms of which a view may have any entries."""
+    """A set of terms, each of whose entries may or may not be part of a view."""
 
     terms: tuple[np.ndarray, ...]
-    """The last `MOST_TRIED` of them."""
+    """The last `MOST_TRIED` terms."""
     number: int
     length: float
-    """The sum of their norms."""
+    """The sum of the norms of all terms."""
     low: np.ndarray
-    """The smallest sum of some of them, in each entry."""
+    """The smallest subset sum of the terms, in each entry."""
     high: np.ndarray
 
     @staticmethod
     def empty(size: int) -> _UncertainWrites:
-        """Return no terms, for vectors of this size."""
+        """Return an empty set of terms, for vectors of this size."""
         return _UncertainWrites((), 0, 0.0, np.zeros(size), np.zeros(size))
 
     def plus(self, term: np.ndarray) -> _UncertainWrites:
-        """Return these terms and one more."""
+        """Return a copy with one more term."""
         low = self.low + np.minimum(term, 0)
         high = self.high + np.maximum(term, 0)
         length = self.length + norm(term)
         return _UncertainWrites((*self.terms, term)[-MOST_TRIED:], self.number + 1, length, low, high)
 
     def nearest(self, wanted: np.ndarray) -> np.ndarray:
-        """Return the sum of some of the terms that is nearest to `wanted`, separately in each entry."""
+        """Return the subset sum of the terms that is nearest to `wanted`, separately in each entry."""
         if self.number > MOST_TRIED:
             return np.clip(wanted, self.low, self.high)
         best = np.zeros_like(wanted)

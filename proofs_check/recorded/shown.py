@@ -30,7 +30,7 @@ def lines(run: Recording, measured: Measured | None) -> list[str]:
 
 
 def coverage(steps: Steps, checks: Sequence[Check], own: Sequence[Check] = ()) -> list[str]:
-    """Return what the verdicts are about; `own` are the records of statements of one's own, with a sentence each."""
+    """Return sentences on what the verdicts cover. Each check in `own`, of a user-defined statement, adds one."""
     sentences = [f"These verdicts are about this run alone: {steps.sizes}, in {steps.limits('params').dtype.name}."]
     sentences += [f"{check.id} is undecided: {check.reason}." for check in checks if check.verdict == "undecided"]
     return sentences + [f"{check.id} covers {check.covers}." for check in own if check.verdict != "skipped"]
@@ -82,7 +82,7 @@ def warnings(steps: Steps, checks: Sequence[Check]) -> list[str]:
 
 
 def describe_equal_grads(num_equal: int, num_steps: int, hidden: str) -> str:
-    """Return the warning about gradients that seem to be averaged, and so do not show what is `hidden`."""
+    """Return the warning that the gradients seem to be averaged already, so they do not reveal `hidden`."""
     return (
         f"all workers have the same gradient in {num_equal} of {num_steps} steps. If `grads` were recorded after they "
         f"were averaged, as p.grad is after backward() in DistributedDataParallel, they do not show {hidden}. Record "
@@ -140,7 +140,7 @@ def lead(
 ) -> str:
     """Return all sentences as HTML, with a plot of B against the step.
 
-    `found` is the result of `warnings`, and `covered` that of `coverage`.
+    `found` is the result of `warnings`, and `covered` is the result of `coverage`.
     """
     sentences = [*covered, *lines(run, measured), *(noise_lines(noise, bounds) if noise else ()), *warning_lines(found)]
     paragraphs = "".join(f"<p>{escape(sentence)}</p>" for sentence in sentences)

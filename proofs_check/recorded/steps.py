@@ -16,16 +16,16 @@ PRECISIONS = (jnp.bfloat16, np.float16, np.float32, np.float64)
 ALLOWANCE = 8
 """Roundings per number to allow for, in addition to one for each term of a sum."""
 FEW = 8
-"""An array with at most this many magnitudes, such as signs times α, does not show its precision."""
+"""The precision of an array with at most this many distinct magnitudes, such as signs times α, is not inferred."""
 LARGEST = 1e145
 """Squared norms of larger numbers can overflow in float64."""
 
 _SOURCES = {"updates": ("updates", "weights"), "grads": ("grads", "step_size", "weights"), "views": ("views", "mixing")}
-"""{name: the arrays whose rounding errors are in its terms}."""
+"""{name: the arrays whose rounding errors affect a term of that name}."""
 
 
 def shifts_of(run: Recording) -> np.ndarray | None:
-    """Return `shift`, [T, d], by which x moves besides the updates; None if no array of this name fits."""
+    """Return `shift`, [T, d], the change of x in addition to the updates; None if the file has no usable `shift`."""
     shifts = run.others.get("shift")
     if shifts is None or shifts.dtype.kind != "f" or shifts.shape[:1] != (run.num_steps,) or run.mixing is not None:
         return None
@@ -47,7 +47,7 @@ def _coarsest_exact_finfo(*arrays: np.ndarray) -> Any:
 
 
 def infer_finfo(values: Any) -> Any:
-    """Return `finfo` of the dtype in which one array was computed, as far as it shows that."""
+    """Return `finfo` of the dtype in which an array was computed, as far as its values reveal it."""
     array = np.asarray(values)
     sample = array.flat[np.linspace(0, array.size - 1, 1009).astype(int)].astype(np.float64)
     if len(np.unique(np.abs(sample))) > FEW:
@@ -56,14 +56,14 @@ def infer_finfo(values: Any) -> Any:
 
 
 class SharedRead(NamedTuple):
-    """A `shared_memory.Read` in single numbers."""
+    """A `shared_memory.Read` summarised as scalars."""
 
     error: tuple[float, float]
-    """The largest error compared with what rounding explains, see `worst`."""
+    """(error, allowed rounding error) of the worst entry; see `worst`."""
     distance: float
     """‖x_t - v_t‖."""
     slack: float
-    """Its largest rounding error."""
+    """The largest rounding error of `distance`."""
     num_unseen: int
     window: float
     num_lost: int
@@ -92,7 +92,8 @@ class Steps:
     def rounding(self, **terms: Any) -> np.ndarray:
         """Return the largest rounding error in each entry of a sum; each term is named after the array it comes from.
 
-        An array that is coarser than the run gets only what a sum of k terms needs, or it would hide mistakes.
+        An array with lower precision than the run gets only the tolerance that a sum of
+        k terms needs. A larger tolerance would hide bugs.
         """
         total = np.zeros(())
         roundings = ALLOWANCE + self.num_active
@@ -104,15 +105,16 @@ class Steps:
 
     @cached_property
     def first_overflow(self) -> int:
-        """The first step that explains infinite or undefined numbers after it; T if there is none.
+        """The first step that can explain later infinite or NaN values; T if there is none.
 
-        In this step an update is not finite, or its sum with x may overflow. Without updates, x is not finite.
+        In this step an update is not finite, or adding it to x may overflow. If the run
+        has no updates, it is the first step in which x is not finite.
         """
         largest = min(LARGEST, *(float(self.limits(name).max) / 4 for name in ("params", "views", "memories")))
 
         def size(t: int) -> Any:
             sizes = np.abs(self.params(t))
-            if self.has_updates:  # then a NaN in x_t, t > 0, comes from nowhere
+            if self.has_updates:  # then a NaN in x_t, t > 0, is a bug and not an overflow
                 sizes = (np.nan_to_num(sizes, posinf=0) if t else sizes) + np.abs(self.updates(t)).sum(axis=0)
             return sizes.max(initial=0.0)
 
@@ -130,7 +132,7 @@ class Steps:
 
     @property
     def num_workers(self) -> int:
-        """Return n, as far as the arrays show it."""
+        """Return the number of workers n, as far as the arrays reveal it."""
         run = self.run
         stacked = [array.shape[axis] for array, axis in ((run.memories, 1), (run.mixing, 2)) if array is not None]
         return max(self.num_active, int(run.workers.max()) + 1, *stacked)
@@ -146,7 +148,7 @@ class Steps:
         return -row_of(self.run.step_size, t) * row_of(self.run.grads, t)
 
     def shift(self, t: int) -> np.ndarray:
-        """Return the move of x besides the updates, such as an outer step: [d]."""
+        """Return the change of x in addition to the updates, such as an outer step: [d]."""
         shifts = shifts_of(self.run)
         return np.zeros(self.run.params.shape[1]) if shifts is None else row_of(shifts, t)
 
@@ -163,7 +165,7 @@ class Steps:
         return row_of(self.run.params, np.maximum(t - self.run.staleness[t], 0))
 
     def rows(self, t: int) -> np.ndarray:
-        """Return the parameters of all workers, ordered by worker: [n, d]. Only for runs whose views are these."""
+        """Return the parameters of all workers, ordered by worker: [n, d]. The run's views must be these parameters."""
         views = self.views(t)
         assert views is not None
         return views[np.argsort(self.run.workers[t])]
@@ -203,7 +205,7 @@ class Steps:
 
     @property
     def num_lost(self) -> int:
-        """Return how often reads of a shared memory show that an entry has lost a write."""
+        """Return the number of entries of writes that the reads of a shared memory show to be lost."""
         return sum(read.num_lost for read in self.shared_reads.values())
 
     def mixed(self, t: int) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
@@ -216,7 +218,7 @@ class Steps:
 
     @cached_property
     def combines_first(self) -> bool:
-        """Return whether updates are added after mixing, W X + U, or before, W (X + U): what fits the run better."""
+        """Return True if W X + U (updates added after mixing) fits the run better than W (X + U)."""
 
         def errors(t: int) -> Any:
             if t + 1 == self.run.num_steps:
@@ -250,7 +252,7 @@ def largest_finite(values: np.ndarray) -> float:
 
 
 def worst(errors: np.ndarray, allowed: np.ndarray) -> tuple[float, float]:
-    """Return the difference that is largest compared with its rounding error, and that error. (NaN, 0) for NaN."""
+    """Return the absolute error and the allowed error of the worst entry; (NaN, 0) if an error is not finite."""
     allowed = np.broadcast_to(allowed, errors.shape).ravel()
     errors = np.abs(errors).ravel()
     if not np.isfinite(errors).all():
