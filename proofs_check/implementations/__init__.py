@@ -1,9 +1,10 @@
 """Check that a training job, in any framework, takes the same steps as a variant.
 
-No check needs the model. Of a job that `Recorder` has watched, the exchange is fitted
-and compared with the variant's. Recorded gradients are fed to the variant, whose views
-are compared with the recorded views. Training cannot amplify rounding errors there,
-because the recorded gradients do not depend on the replayed views.
+None of the checks needs the model. For a job that `Recorder` has watched, the exchange
+between workers is fitted and compared with the variant's exchange. Recorded gradients
+are fed to the variant, whose views are compared with the recorded views. Training
+cannot amplify rounding errors in this replay, because the recorded gradients do not
+depend on the replayed views.
 """
 
 from collections.abc import Callable, Mapping

@@ -1,4 +1,4 @@
-"""Make a method's optimisers and schedules work as a job's do: with masks by name, in float64, or skipping steps."""
+"""Adapt a method's optimisers and schedules to match a job's: masks by name, float64 schedules, skipped steps."""
 
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
@@ -22,12 +22,12 @@ def bound(algorithm: Algorithm) -> dict[str, Any]:
 
 
 def optimizers(algorithm: Algorithm) -> dict[str, Optimizer]:
-    """Return the optimisers by the names of their arguments. The workers' own is `optimizer`."""
+    """Return {argument name: optimiser}. The workers' local optimiser is under `optimizer`."""
     return {name: value for name, value in bound(algorithm).items() if isinstance(value, optax.GradientTransformation)}
 
 
 def rebind(algorithm: Algorithm, **changes: Any) -> Algorithm:
-    """Return the algorithm with other values of those arguments that are bound to its functions."""
+    """Return the algorithm with new values for arguments that are bound to its `init` and `step`."""
 
     def change(function: Any) -> Any:
         return partial(function, **{name: changes[name] for name in changes.keys() & getattr(function, "keywords", ())})
@@ -36,9 +36,10 @@ def rebind(algorithm: Algorithm, **changes: Any) -> Algorithm:
 
 
 def accept_dicts(algorithm: Algorithm, zeros: PyTree) -> Algorithm:
-    """Return the algorithm with optimisers that take `zeros`, also if their masks or labels are plain dicts.
+    """Return the algorithm with optimisers that accept `zeros`, even if their masks or labels are plain dicts.
 
-    The parameters are an `OrderedDict`, since fragments follow their order, and JAX does not match that with a dict.
+    The parameters are an `OrderedDict`, since fragments follow their order. JAX treats
+    an `OrderedDict` and a dict as different pytree structures.
     """
     changes = {}
     for name, optimizer in optimizers(algorithm).items():
@@ -70,7 +71,8 @@ def name_optimizers_with_moments(algorithm: Algorithm, zeros: PyTree) -> set[str
 def with_float64_schedules(algorithm: Algorithm, zeros: PyTree) -> Algorithm | None:
     """Return the algorithm with schedules that are computed as in Python, or None if it has no schedule.
 
-    JAX divides a count of 32 bits in float32, whose error is relative to the peak of a warm-up, not to its value.
+    JAX divides a 32-bit step count in float32. The resulting error is relative to the
+    peak of a warm-up, not to its current value.
     """
 
     def widen(count: Any) -> Any:
@@ -90,7 +92,7 @@ def with_float64_schedules(algorithm: Algorithm, zeros: PyTree) -> Algorithm | N
 
 
 def one_step_ahead(optimizer: Optimizer) -> Optimizer:
-    """Return the optimiser with the values that its schedules have one step later."""
+    """Return the optimiser with its schedules advanced by one step."""
 
     def update(grads: PyTree, state: PyTree, params: PyTree = None, **extra: Any) -> Any:
         updates, state = optimizer.update(grads, _map_clocks(lambda count: count + 1, state), params, **extra)
@@ -100,7 +102,10 @@ def one_step_ahead(optimizer: Optimizer) -> Optimizer:
 
 
 def skipping(optimizer: Optimizer, *, advances_schedule: bool) -> Optimizer:
-    """Return the optimiser that leaves its parameters and its state alone if a gradient is not finite."""
+    """Wrap the optimiser so that it leaves parameters and state unchanged if a gradient is not finite.
+
+    With `advances_schedule`, the step counts of its schedules still advance.
+    """
 
     def update(grads: PyTree, state: PyTree, params: PyTree = None, **extra: Any) -> Any:
         is_finite = jnp.all(jnp.array([jnp.isfinite(leaf).all() for leaf in jax.tree.leaves(grads)]))
@@ -112,7 +117,7 @@ def skipping(optimizer: Optimizer, *, advances_schedule: bool) -> Optimizer:
 
 
 def _map_clocks(function: Callable[[Any], Any], state: PyTree) -> PyTree:
-    """Apply a function to the counts of schedules. Counts that correct a bias, such as Adam's, stay."""
+    """Apply a function to the step counts of schedules. Bias-correction counts, such as Adam's, are unchanged."""
     marked = stacked.at_step(state, jnp.int32(0))
     return jax.tree.map(lambda leaf, mark: leaf if mark is leaf else function(leaf), state, marked)
 

@@ -18,7 +18,7 @@ class Stop(NamedTuple):
     views: np.ndarray
     """[k, d], as recorded."""
     worst: tuple[int, int]
-    """The row and the entry whose difference is largest for its allowance."""
+    """The row and the entry with the largest ratio of difference to tolerance."""
 
 
 class Comparison(NamedTuple):
@@ -40,7 +40,11 @@ class Comparison(NamedTuple):
 
 
 def compare(job: Job, replay: Replay, *, of_updates: bool = False) -> Comparison:
-    """Replay a job until a step differs. With `of_updates`, its rows are updates, of which none can be missing."""
+    """Replay a job until a step differs.
+
+    With `of_updates`, the recorded rows are updates instead of gradients, and none can
+    be missing.
+    """
     curves, resolutions = [], []
     num_averaged = 0
     gaps = Gaps(job, replay.precision.views, is_compressed=replay.is_compressed)

@@ -18,16 +18,16 @@ class Finding:
     lines: list[str]
     """The answer; the last line has the verdict."""
     curves: np.ndarray
-    """float[steps, 2], parameter units: the difference that is largest for its allowance, and that allowance."""
+    """float[steps, 2], parameter units. The difference and tolerance of the entry where their ratio is largest."""
     first_differing_step: int | None = None
     difference: dict[str, Any] | None = None
-    """{worker, parameter, recorded, expected} in that step."""
+    """{worker, parameter, recorded, expected} in the first differing step."""
     instead: str | None = None
-    """The near miss with which all steps agree."""
+    """A description of a slightly different method with which all steps agree, if one was found."""
     steps_needed: int | None = None
-    """The length of a recording that shows the first exchange, if this one is shorter."""
+    """The number of steps needed to reach the first exchange, if the recording is shorter than that."""
     resolution: float | None = None
-    """The typical allowance of a step, relative to its largest move of an entry."""
+    """The typical tolerance of a step, relative to the largest change of an entry in that step."""
     warnings: list[str] = field(default_factory=list)
 
     def __repr__(self) -> str:
@@ -38,7 +38,7 @@ class Finding:
         return {each.name: getattr(self, each.name) for each in fields(self) if each.name != "curves"}
 
     def write_page(self, path: str | Path) -> None:
-        """Write an HTML page with the answer, and a plot of the difference under its allowance."""
+        """Write an HTML page with the answer and a plot of the difference and its tolerance."""
         from elastic_jax import figures  # Matplotlib is slow to import
 
         with figures.paper():

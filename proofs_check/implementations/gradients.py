@@ -27,11 +27,11 @@ from proofs_check.recorded.steps import infer_finfo
 
 FLOAT32 = float(np.finfo(np.float32).eps)
 LONGEST_WAIT = 10_000
-"""Steps beyond the recording in which the first exchange is looked for."""
+"""Number of steps past the end of the recording that are searched for the first exchange."""
 LOSS_SCALE = 100
 """Gradients of this size, or moves this many times too small, suggest a loss scale."""
 NUM_LISTED = 4
-"""The number of names or steps that a list shows."""
+"""Maximum number of names or steps that a message lists."""
 USE_WATCH = "`Recorder.watch` records such a job"
 USE_ROUNDS = "`Recorder.record_round` records such a job"
 
@@ -39,8 +39,9 @@ USE_ROUNDS = "`Recorder.record_round` records such a job"
 def check(job: jobs.Job, build: Callable[..., Algorithm], *, of_updates: bool = False) -> Finding:
     """Return whether a job takes the steps of the method that `build` makes from an oracle.
 
-    With `of_updates`, the job's rows are the workers' updates instead of their gradients, and `build` has
-    `optax.sgd(1)` as their optimiser. Nothing is then said about gradients or about that optimiser.
+    With `of_updates`, the job's rows are the workers' updates instead of their
+    gradients, and `build` uses `optax.sgd(1)` as the workers' optimiser. The result
+    then says nothing about gradients or about that optimiser.
     """
     with float64_on_cpu(), jax.numpy_dtype_promotion("standard"), np.errstate(all="ignore"):
         checker = _Checker(job, build, of_updates=of_updates)
@@ -85,7 +86,7 @@ class _Checker:
         self.job, self.replay = self.comparison.job, self.comparison.replay
 
     def find(self) -> Finding:
-        """Return the verdict, after the lines that say how the recording was read."""
+        """Return the finding, preceded by lines that say how the recording was interpreted."""
         curves, resolutions, stop = self.comparison.curves, self.comparison.resolutions, self.comparison.stop
         resolution = float(np.median(resolutions)) if resolutions else None
         warnings = list(self.job.warnings)
@@ -97,7 +98,7 @@ class _Checker:
 
     @cached_property
     def steps_needed(self) -> int | None:
-        """The length of a recording in which one worker's gradient reaches another, if it does so soon enough."""
+        """Number of steps until one worker's gradient reaches another worker; None if that takes too long to find."""
         zeros = np.zeros_like(next(self.job.read())[1], float)
         pushes = np.where(np.arange(len(zeros))[:, None] == 0, 1.0, zeros)  # of the first worker alone
         probe = self.replay.steps(repeat((zeros, pushes), self.job.num_steps + LONGEST_WAIT))
@@ -134,7 +135,7 @@ class _Checker:
         return lines
 
     def _name_lacking(self) -> str:
-        """Return the tensors that were set aside although they take part in training."""
+        """List the tensors that were excluded from the comparison although they are trained."""
         gaps = self.comparison.gaps
         return _list(self.job.name_tensors(gaps.is_set_aside & ~gaps.is_unused))
 
@@ -234,7 +235,7 @@ class _Checker:
         return (self.steps_needed or 0) - 1
 
     def _find_unequal_steps(self, t: int) -> str | None:
-        """Return what shows that step t of one worker is not in the round of step t of another."""
+        """Return evidence that the workers' steps t belong to different rounds, as text; None if there is none."""
         are_unequal = len(set(self.job.lengths)) > 1
         # Without rounds, equal parameters in different steps are stale views.
         if (are_unequal or "period" in adapters.bound(self.replay.algorithm)) and (
@@ -277,7 +278,7 @@ class _Checker:
         return Finding("differs", lines, np.empty(0), t, difference, instead)
 
     def _is_first_use(self, t: int) -> bool:
-        """Return whether step t is the first to show the state of the workers' optimiser, or of an outer one."""
+        """Return whether step t is the first one that depends on the state of the inner or the outer optimiser."""
         algorithm = self.replay.algorithm
         remembering = adapters.name_optimizers_with_moments(algorithm, self.job.zeros())
         # If the workers keep their moments, step 1 has shown that the start is fresh.
@@ -290,7 +291,7 @@ class _Checker:
         return bool(np.max(np.abs(grads)) > LOSS_SCALE or 0 < LOSS_SCALE * move < stop.step.move)
 
     def _feels_missing_gradients(self, stop: Stop) -> bool:
-        """Return whether other updates of the entries that are set aside would change the remaining views."""
+        """Return whether different updates of the excluded entries would change the views of the other entries."""
         is_set_aside = self.comparison.gaps.is_set_aside
         optimizer = adapters.optimizers(self.replay.algorithm).get("optimizer")
         if optimizer is None or not is_set_aside.any():
@@ -309,7 +310,7 @@ class _Checker:
         return self._reaches_others(t, step, np.resize([False, True], step.expected.shape[1]))
 
     def _couples_tensors(self, t: int, step: Compared) -> bool:
-        """A single tensor stands in for several, by its entries."""
+        """Return whether the method couples tensors. If there is only one tensor, test its entries instead."""
         first, *others = self.job.zeros().values()
         if not others:
             return self._couples_entries(t, step)
@@ -322,7 +323,11 @@ class _Checker:
         return not np.allclose(changed[1].expected[:, ~is_huge], step.expected[:, ~is_huge], rtol=1e-12, atol=0)
 
     def _is_near_tie(self, t: int, step: Compared) -> bool:
-        """Return whether changes of the last digits, in the 8 steps before, move all differing entries as far."""
+        """Return whether rounding can explain the difference in step t, as at a near tie in top-k.
+
+        The last digits are perturbed in the 8 preceding steps. Every differing entry
+        must then move by at least half of its difference.
+        """
         start = max(t - 8, 1)
         carry = _last(self.replay.steps(islice(self.job.read(), start)))[0]
         recent = list(islice(self.job.read(), start - 1, t + 1))
@@ -343,7 +348,7 @@ class _Checker:
         return bool(is_explained.all())
 
     def _replay(self, algorithm: Algorithm) -> Replay:
-        """Return the replay of a changed method, which reads the recording as this one does."""
+        """Return the replay of a modified method, with the same interpretation of the recording."""
         replay = Replay(algorithm, self.job.zeros(), self.replay.precision, jit_fast_compile)
         return replay if self.replay.counts_void_steps else replay.without_void_steps()
 
@@ -391,7 +396,7 @@ def _list_steps(steps: Sequence[int]) -> str:
 
 
 def _list_skips(skips: np.ndarray) -> str:
-    """Take bool[T, k]."""
+    """Describe the skipped steps and their workers, given as bool[T, k]."""
     workers = np.flatnonzero(skips.any(0)).tolist()
     who = "all workers" if len(workers) == skips.shape[1] else f"worker{'s' * (len(workers) > 1)} {_list(workers)}"
     is_alike = len({column.tobytes() for column in skips.T[workers]}) == 1

@@ -25,32 +25,35 @@ class Job(NamedTuple):
     shapes: dict[str, tuple[int, ...]]
     """{parameter: its whole shape}."""
     entries: dict[str, list[int] | None] | None
-    """{parameter: the flat indices of its sample, None for all}; None if the file does not say."""
+    """{parameter: the flat indices of its sampled entries, or None for all}; None if the file does not say."""
     read: Callable[[], Iterator[tuple[np.ndarray, ...]]]
     """Yields the views and the gradients of each step, [k, d]."""
     warnings: tuple[str, ...] = ()
     first_missing: dict[str, int] | None = None
-    """{parameter: the first step in which a worker has no gradient for it}; None if the file has only zeros then."""
+    """{parameter: the first step in which a worker has no gradient for it}.
+
+    None if the file format stores missing gradients as plain zeros.
+    """
     left_out: tuple[str, ...] = ()
-    """The tensors that only some steps have."""
+    """The tensors that are recorded in only some of the steps."""
     is_shard: bool = False
     """True if workers are split over ranks, and only their first shard is read."""
     restarts: tuple[int, ...] = ()
-    """The steps with which a restarted job continues."""
+    """The steps at which the job resumed after a restart."""
     lengths: tuple[int, ...] = ()
-    """The number of steps in each worker's own file, of which `read` yields those that all have."""
+    """The number of steps in each worker's file. `read` yields only the steps that all workers have."""
     find_misalignment: Callable[[], str | None] = lambda: None
-    """Returns two workers that have the same parameters in different steps, in words."""
+    """Returns a description of two workers that have the same parameters in different steps, or None."""
     with_earlier_jobs: Callable[[], Iterator["Job"]] = lambda: iter(())
-    """Yields this job after one, two and more of the earlier jobs in its folder, which it may continue."""
+    """Yields this job prefixed with one, two or more earlier jobs from its folder, which it may have resumed."""
 
     @property
     def is_sample(self) -> bool:
-        """True if entries are known to be left out."""
+        """True if the recording is known to contain only some of the entries."""
         return self.is_shard or any((self.entries or {}).values())
 
     def zeros(self) -> Any:
-        """Return parameters with the recorded entries. A sample keeps the number of axes, which masks may ask for."""
+        """Return zero parameters with the recorded entries. A sample keeps its number of axes, which masks may test."""
 
         def shape(name: str, whole: tuple[int, ...]) -> tuple[int, ...]:
             places = (self.entries or {}).get(name)
@@ -69,7 +72,7 @@ class Job(NamedTuple):
         raise IndexError(index)
 
     def name_tensors(self, mask: np.ndarray) -> list[str]:
-        """Return the tensors that have an entry in a mask, bool[d]; or the entries, if the file has no tensors."""
+        """Name the tensors that have an entry in a mask, bool[d]. If the file has no tensors, name the entries."""
         if self.entries is None:
             shape = self.shapes["parameter"]
             return [f"parameter{position}" for position in np.argwhere(mask.reshape(shape)).tolist()]
@@ -78,7 +81,7 @@ class Job(NamedTuple):
 
 
 def load(source: str | Path | Mapping[str, Any]) -> Job:
-    """Open the folder of `Recorder`, or one of its files; a file of `numpy.savez`; or arrays by name."""
+    """Open a `Recorder` folder or file, a file written by `numpy.savez`, or a mapping from names to arrays."""
     if isinstance(source, Mapping):
         arrays = {name: np.asarray(source[name]) for name in ARRAYS if name in source}
         shapes = {name: array.shape for name, array in arrays.items()}
@@ -205,7 +208,11 @@ def _of_records(ranks: Sequence[Sequence[rank_files.Record]], restarts: tuple[in
 
 
 def _find_misalignment(workers: Iterable[Iterable[np.ndarray]]) -> str | None:
-    """Take the views of each worker. Only a view's first step counts, since a skipped step repeats it."""
+    """Describe two workers that have the same view in different steps; None if there are none.
+
+    `workers` yields the views of each worker. Only the first step with a given view
+    counts, since a skipped step repeats the view.
+    """
     seen: dict[bytes, tuple[int, int]] = {}
     for worker, views in enumerate(workers):
         steps: dict[bytes, int] = {}
@@ -221,7 +228,10 @@ def _find_misalignment(workers: Iterable[Iterable[np.ndarray]]) -> str | None:
 
 
 def _find_earlier_job(ranks: list[list[rank_files.Record]], numbers: list[int]) -> list[list[rank_files.Record]] | None:
-    """Return the records of the ranks `numbers` in the job before, if it ends nearer to this one than it begins.
+    """Return the previous job's records for the ranks `numbers`, or None if this job does not seem to resume it.
+
+    The previous job qualifies if its last parameters are closer to this job's first
+    parameters than its first ones are.
 
     A job that stops right after a checkpoint has not recorded those parameters, so only a replay can join the two.
     """

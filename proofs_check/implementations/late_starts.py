@@ -1,4 +1,4 @@
-"""Recognise a recording that begins in the middle of a job, from a state that it does not hold."""
+"""Recognise a recording that starts in the middle of a job, from a state that was not recorded."""
 
 from itertools import islice, pairwise
 
@@ -8,14 +8,14 @@ from proofs_check.implementations import adapters
 from proofs_check.implementations.comparison import Comparison
 
 UPHILL = 0.03
-"""The share of entries that must move with their gradient. No fresh optimiser moves any, so this is only a margin."""
+"""Fraction of entries that must move uphill. A fresh optimiser moves none uphill, so this is only a margin."""
 
 
 def find_sign(comparison: Comparison, first_exchange: int) -> str | None:
-    """Return what shows that the first difference comes from an earlier state, or None.
+    """Return evidence that the first difference comes from an earlier state, as text; None if there is none.
 
     Args:
-        comparison: one that has stopped at a difference.
+        comparison: a comparison that has stopped at a difference.
         first_exchange: the first step whose views depend on another worker.
     """
     job, t = comparison.job, comparison.num_agreeing
@@ -31,7 +31,7 @@ def find_sign(comparison: Comparison, first_exchange: int) -> str | None:
 
 
 def _starts_within_a_round(comparison: Comparison, first_exchange: int) -> bool:
-    """Return whether the workers are as close as local steps leave them. Different seeds put them far apart."""
+    """Return whether the workers start only a few local steps apart. Different seeds would put them far apart."""
     job = comparison.job
     recorded = list(islice(job.read(), 8))
     views = [rows.astype(float) for rows, _ in recorded]
@@ -44,9 +44,10 @@ def _starts_within_a_round(comparison: Comparison, first_exchange: int) -> bool:
 
 
 def _moves_uphill(comparison: Comparison) -> bool:
-    """Return whether some entries, but not all, move in the direction that every gradient and a decay oppose.
+    """Return whether some entries, but not all, move in the direction that every gradient and weight decay oppose.
 
-    No step size, decay or mixing makes a new optimiser do that. Muon and low-rank messages do it only in matrices.
+    A fresh optimiser cannot do that, whatever the step size, decay or mixing. Muon and
+    low-rank messages can, but only in matrices.
     """
     job, stop = comparison.job, comparison.stop
     assert stop is not None

@@ -1,7 +1,9 @@
-"""Set aside the entries whose differences come from a missing gradient.
+"""Exclude from the comparison the entries whose differences come from a missing gradient.
 
-PyTorch's optimisers skip a parameter whose gradient is None, with its decay, its momentum and its count. A recording
-has zeros there, with which the method moves on. Such a parameter is compared until it differs, and not afterwards.
+PyTorch's optimisers skip a parameter whose gradient is None, including its weight
+decay, momentum and step count. The recording has zeros there, and the replayed method
+takes a step with them. Such a parameter is compared until it first differs, and is set
+aside from then on.
 """
 
 import numpy as np
@@ -11,10 +13,10 @@ from proofs_check.implementations.replay import Compared
 
 
 class Gaps:
-    """The evidence of the steps so far about missing gradients. All masks are bool[d], or bool[k, d]."""
+    """Tracks the evidence for missing gradients in the steps so far. All masks are bool[d] or bool[k, d]."""
 
     def __init__(self, job: Job, eps: float, *, is_compressed: bool) -> None:
-        """Take the precision of the views, and whether the method's messages are compressed."""
+        """Start tracking. `eps` is the precision of the views; `is_compressed` refers to the method's messages."""
         self._job = job
         self._rounding = (8 + job.num_rows) * eps
         self._is_compressed = is_compressed
@@ -22,9 +24,9 @@ class Gaps:
         self._tensors = np.repeat(np.arange(len(sizes)), sizes)
         self._last: tuple[np.ndarray, np.ndarray] | None = None
         self._had_gradient = np.zeros((job.num_rows, sum(sizes)), bool)
-        """Before the last step."""
+        """True for entries that had a nonzero gradient before the last step."""
         self._is_active = np.zeros(sum(sizes), bool)
-        """The entry has had a gradient, or has moved."""
+        """True for entries that have had a gradient or have moved."""
         self.is_set_aside = np.zeros(sum(sizes), bool)
 
     @property
@@ -33,7 +35,7 @@ class Gaps:
         return self.is_set_aside & ~self._spread(self._is_active)
 
     def see(self, t: int, views: np.ndarray, grads: np.ndarray, step: Compared) -> Compared:
-        """Take note of step t, and return it without the differences of the entries that are set aside."""
+        """Process step t, and return it with zero differences in the entries that are set aside."""
         views = views.astype(float)
         if self._last is not None:
             last_views, last_grads = self._last
@@ -48,12 +50,12 @@ class Gaps:
         return step._replace(changes=np.where(self.is_set_aside, 0.0, step.changes))
 
     def is_noted(self, t: int) -> np.ndarray:
-        """Return the entries of which the recording says that a gradient was missing before step t."""
+        """Return a mask of the entries for which the recording notes a missing gradient before step t."""
         firsts = self._job.first_missing or {}
         return np.array([firsts.get(name, t) < t for name in self._job.shapes])[self._tensors]
 
     def _guess(self, is_off: np.ndarray, is_still: np.ndarray, is_zero: np.ndarray) -> bool:
-        """Return whether zeros stand for missing gradients, in a recording that does not tell them apart.
+        """Return whether zeros stand for missing gradients, in a recording that does not distinguish the two.
 
         Zeros are also ordinary gradients, so they count only if they explain every difference in the step.
         """
@@ -68,5 +70,5 @@ class Gaps:
         return not self._is_compressed and not is_suspect.all() and bool(is_suspect[is_off.any(0)].all())
 
     def _spread(self, mask: np.ndarray) -> np.ndarray:
-        """Extend a mask to whole tensors, if the recording says where they begin."""
+        """Extend a mask to whole tensors, if the recording stores the tensor boundaries."""
         return mask if self._job.entries is None else np.isin(self._tensors, self._tensors[mask])

@@ -1,4 +1,4 @@
-"""Methods that differ from a given one by one usual mistake. They are made from its bound arguments."""
+"""Near misses: methods that differ from a given one by one common mistake, built from its bound arguments."""
 
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -28,14 +28,14 @@ def candidates(
     *,
     of_updates: bool = False,
 ) -> Candidates:
-    """Yield what a job may do instead, as a sentence and a method, the simplest first.
+    """Yield what a job may be doing instead, as pairs of a description and a method, the simplest first.
 
     Args:
         algorithm: the method that was asked for.
-        zeros: parameters like the job's.
+        zeros: zeros with the structure of the job's parameters.
         first: the first step whose views differ.
-        miss_of: returns by how much the recorded views of that step exceed those of a method.
-        of_updates: the workers' own optimiser only passes recorded updates on, so it has no mistake.
+        miss_of: maps a method to the recorded views of that step minus the method's views.
+        of_updates: True if the workers' optimiser only forwards recorded updates, so that it is not varied.
     """
     bound, optimizers = adapters.bound(algorithm), adapters.optimizers(algorithm)
     if of_updates:
@@ -120,7 +120,7 @@ def _other_optimizers(optimizer: Optimizer, n: int, *, is_outer: bool) -> Iterat
 def _scaled(
     optimizer: Optimizer, size: float = 1, decay: float = 1, more_decay: float = 0, *, of_grads: float = 1
 ) -> Optimizer:
-    """Return the optimiser with factors on its step size and its weight decay, and with a further decay."""
+    """Return the optimiser with its step size and weight decay scaled, and with additional decay `more_decay`."""
 
     def update(grads: Any, state: Any, params: Any) -> Any:
         updates, state = optimizer.update(stacked.scale(of_grads, grads), state, stacked.scale(decay, params))
@@ -153,7 +153,7 @@ def _fitted_optimizers(algorithm: Algorithm, name: str, miss_of: Callable[[Algor
 
 
 def _step_with_opt_states(step: Any, optimizer: Optimizer, how: str, key: Any, state: Any, data: Any) -> Any:
-    """Take a step; if it sends, reset or average every field that holds the states of the workers' optimisers."""
+    """Take a step. If it communicates, reset or average every field that holds the workers' optimiser states."""
     state, info = step(key, state, data)
     fresh = stacked.at_step(stacked.init_optimizers(optimizer, info.views), state.num_steps)
 

@@ -1,4 +1,4 @@
-"""Write an answer about a job, and its figure, as one HTML page."""
+"""Write a report on a job, with its figure, as one HTML page."""
 
 import io
 from collections.abc import Iterable
@@ -12,7 +12,7 @@ STYLE = "body{font-family:sans-serif;max-width:45em;margin:2em auto;overflow-wra
 
 
 def write(path: str | Path, title: str, lines: Iterable[str], figure: Any) -> None:
-    """Write a paragraph for each line, and below them a figure of Matplotlib."""
+    """Write a page with one paragraph per line, followed by a Matplotlib figure."""
     figure.savefig(drawing := io.StringIO(), format="svg")
     head = f'<!doctype html><html lang="en"><meta charset="utf-8"><title>{title}</title><style>{STYLE}</style>'
     body = "".join(f"<p>{escape(line)}</p>" for line in lines)

@@ -1,4 +1,4 @@
-"""The files that `Recorder` writes, of both formats: where each record is, and which entries its rows have."""
+"""Index the files that `Recorder` writes, in both formats: the position of each record and the layout of its rows."""
 
 import json
 import math
@@ -14,9 +14,13 @@ import numpy as np
 from elastic_jax._io import files
 
 NAME = re.compile(r".*\.rec(\.\d+)?")
-"""A rank's file. A number marks the file of an earlier job."""
+"""The name of a rank's file. A numeric suffix marks a file from an earlier job."""
 NOUNS = {"grads": "step", "step": "step", "round": "round"}
-"""{kind of record: what it counts}. The kinds are those of `record`; `watch` and `record_step`; `record_round`."""
+"""{kind of record: what it counts}.
+
+`record` writes "grads", `watch` and `record_step` write "step", and `record_round`
+writes "round".
+"""
 
 
 class Tensor(NamedTuple):
@@ -25,15 +29,15 @@ class Tensor(NamedTuple):
     shape: tuple[int, ...]
     dtype: str
     entries: list[int] | None
-    """The flat indices of the sample, None for all."""
+    """The flat indices of the sampled entries; None if all are recorded."""
     role: str = "parameter"
-    """Or "buffer", or "unheld" for a parameter that the watched optimiser does not have."""
+    """One of "parameter", "buffer", or "unheld" for a parameter that the watched optimiser does not hold."""
     shard: tuple[int, ...] = ()
-    """The place of this part, if the tensor is split over ranks."""
+    """The position of this shard, if the tensor is split over ranks."""
 
     @property
     def num_entries(self) -> int:
-        """The size of the sample."""
+        """Number of recorded entries."""
         return math.prod(self.shape) if self.entries is None else len(self.entries)
 
 
@@ -41,7 +45,7 @@ class Layout:
     """The tensors in a row, in order."""
 
     def __init__(self, tensors: dict[str, Tensor], dtype: str) -> None:
-        """Take the dtype of the numbers in the file."""
+        """Lay out the tensors. `dtype` is the dtype of the numbers in the file."""
         self.tensors = tensors
         self.dtype = np.dtype(dtype)
         ends = np.cumsum([0, *(tensor.num_entries for tensor in tensors.values())]).tolist()
@@ -62,7 +66,7 @@ class Record(NamedTuple):
     offset: int
     layout: Layout
     notes: dict[str, Any]
-    """Its line of JSON. `rows` is the number of rows, and `marks` are hashes of the first ones."""
+    """The record's JSON line. `rows` is the number of rows, and `marks` holds hashes of the first rows."""
 
     def read(self, first: int = 0, stop: int | None = None) -> np.ndarray:
         """Return the rows `first` to `stop`, [rows, layout.size]."""
@@ -75,7 +79,7 @@ class Record(NamedTuple):
 
 @dataclass
 class RankFile:
-    """The contents of a rank's file, without its numbers."""
+    """The index of a rank's file: everything except the recorded arrays."""
 
     path: Path
     rank: int
@@ -83,7 +87,7 @@ class RankFile:
     records: dict[str, list[Record]] = field(default_factory=lambda: defaultdict(list))
     """{kind: its records}."""
     checkpoints: dict[str, int] = field(default_factory=dict)
-    """{the hash of the parameters when the optimiser's state was saved: the number of steps before}."""
+    """{hash of the parameters when the optimiser state was saved: number of steps taken by then}."""
     warnings: list[str] = field(default_factory=list)
 
 
@@ -92,13 +96,13 @@ class Recording(NamedTuple):
 
     kind: str
     num_workers: int
-    """The number that the job has given: of ranks, or of clients."""
+    """The number of ranks, or of clients, that the job declared."""
     ranks: list[list[Record]]
-    """The records of each rank; of the server alone for rounds."""
+    """The records of each rank. For rounds, only the server has records."""
     restarts: list[int]
-    """The records with which a restarted job continues, if the files of earlier jobs come first."""
+    """Indices of the records at which the job resumed, if records of earlier jobs were prepended."""
     has_unrelated_files: bool
-    """True if the folder has files of an earlier job that this one could not be shown to continue."""
+    """True if the folder has files of an earlier job, with no evidence that this job resumed it."""
     warnings: list[str]
 
 
@@ -109,9 +113,10 @@ def is_recording(source: str | Path) -> bool:
 
 
 def load(source: str | Path, kinds: Sequence[str] = tuple(NOUNS)) -> Recording:
-    """Open a folder of `Recorder`, or one of its files, for the first of `kinds` that it has, or else for any.
+    """Open a `Recorder` folder or file, and read the first of `kinds` that it contains, or else any kind.
 
-    A job that starts at parameters which an earlier job in the folder has reached continues that job's records.
+    If the job starts from parameters that an earlier job in the folder reached, the
+    earlier job's records are prepended.
     """
     path = files.expand_path(source)
     folder = path if path.is_dir() else path.parent
@@ -147,7 +152,7 @@ def load(source: str | Path, kinds: Sequence[str] = tuple(NOUNS)) -> Recording:
 
 
 def load_for_method(source: str | Path, arguments: Collection[str]) -> Recording:
-    """Open a recording for a method with arguments of these names. Gradients come first if it has an optimiser."""
+    """Open a recording for a method with these argument names. Gradients are preferred if it has an optimiser."""
     has_optimizer = "optimizer" in arguments or "step_size" in arguments
     return load(source, ("grads",) if has_optimizer else ("step", "round"))
 
@@ -198,7 +203,7 @@ def _check_ranks(folder: Path, found: list[RankFile], kind: str) -> list[RankFil
 
 
 def _find_heads(paths: list[Path], ranks: list[list[Record]], kind: str) -> list[list[Record]] | None:
-    """Return the records of an earlier job up to where `ranks` begin, or None if that job never got there."""
+    """Return the records of an earlier job up to where `ranks` begin; None if that job never reached this point."""
     heads = []
     for path, records in zip(paths, ranks, strict=True):
         try:
@@ -235,7 +240,7 @@ def _read_file(path: Path) -> RankFile:
 
 
 def _parse(line: bytes) -> dict[str, Any]:
-    """Return a line of JSON, or {} if it is cut off or damaged."""
+    """Parse a line of JSON. Return {} if it is truncated or damaged."""
     try:
         content = json.loads(line)
     except ValueError:
@@ -244,7 +249,7 @@ def _parse(line: bytes) -> dict[str, Any]:
 
 
 def _index_format_1(contents: RankFile, header: dict[str, Any], start: int) -> None:
-    """Format 1 has only gradients: after the header, two rows for each step."""
+    """Index a file of format 1, which has only gradient records: a header, then two rows for each step."""
     dtype = np.dtype(header["dtype"])
     tensors = {
         name: Tensor(tuple(shape), dtype.name, header["entries"][name]) for name, shape in header["shapes"].items()

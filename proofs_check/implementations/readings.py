@@ -1,8 +1,9 @@
-"""Find the reading of a recording with which most steps agree.
+"""Find the interpretation ("reading") of a recording under which the most steps agree.
 
-A correct job leaves open what its gradients do not say: whether it computes schedules in float32 or in float64, whether
-its gradients hold the proximal term, and what it does with a step that overflows. Unlike a near miss, none of these is
-a mistake.
+The recorded gradients of a correct job leave three things open: whether it computes
+schedules in float32 or in float64, whether its gradients include the proximal term, and
+what it does in a step that overflows. Unlike a near miss, none of these choices is a
+mistake.
 """
 
 from collections.abc import Iterator
@@ -24,23 +25,27 @@ ADVANCED, HELD, UNCOUNTED, ZEROED = WAYS = (
     "such a step does not count for the schedule or the period",
     "the optimiser gets zeros instead",
 )
-"""The things that a job may do in a step whose gradient overflows."""
+"""The ways in which a job may handle a step whose gradient overflows."""
 LONGEST_LAST_SKIP = 2
-"""A worker that stands still until the recording ends has stopped, if that is longer than this and all its skips."""
+"""Limit on the skipped steps at the end of a recording.
+
+A worker that stands still until the end counts as stopped if it does so for more steps
+than this, and for more than all its earlier skips together.
+"""
 LONGEST_FIRST_SKIP = 64
-"""The steps at the start among which a step of size 0 is looked for."""
+"""Number of initial steps that are searched for a step with step size 0."""
 
 
 class Reading(NamedTuple):
-    """A comparison, and what it assumes."""
+    """A comparison, with the assumptions under which it was made."""
 
     comparison: Comparison
     lacks_proximal: bool = False
-    """The method does not add its proximal term to the gradients."""
+    """True if the replay omits the proximal term, because the recorded gradients are assumed to include it."""
     skips: np.ndarray = np.zeros((0, 0), bool)
     """bool[T, k]. The steps that each worker has skipped."""
     unproven: np.ndarray = np.zeros((0, 0), bool)
-    """bool[T, k]. Those of `skips` in which the recorded gradient is finite."""
+    """bool[T, k]. The skipped steps in which the recorded gradient is finite."""
     way: str = ADVANCED
 
     @property
@@ -109,9 +114,10 @@ def _other_readings(plain: Comparison) -> Iterator[Reading]:
 
 
 def _find_signs(job: Job) -> tuple[np.ndarray, np.ndarray]:
-    """Return where a worker has survived a gradient that is not finite, and where it seems not to step; bool[T, k].
+    """Return two masks, bool[T, k]: where a worker survived a non-finite gradient, and where it seems not to step.
 
-    A sample may miss the entries that overflow. Clipping by an infinite norm makes zeros of the others.
+    A sample may miss the entries that overflow. Clipping by an infinite norm turns the
+    other entries into zeros.
     """
     overflows, is_still = np.zeros((2, job.num_steps, job.num_rows), bool)
     for t, ((views, grads), (later, _)) in enumerate(pairwise(job.read())):
@@ -126,7 +132,8 @@ def _find_signs(job: Job) -> tuple[np.ndarray, np.ndarray]:
 def _likely_skips(overflows: np.ndarray, is_still: np.ndarray, t: int) -> list[np.ndarray]:
     """Return the skips that may explain a difference in step t.
 
-    A worker also stands still where its step size is 0, and then its optimiser does take the gradient.
+    A worker also stands still if its step size is 0. In that case its optimiser does
+    process the gradient.
     """
     steps, workers = np.arange(len(overflows))[:, None], np.arange(overflows.shape[1])
     found = [overflows, overflows | (is_still & (steps >= t - 1))]
@@ -141,7 +148,7 @@ def _likely_skips(overflows: np.ndarray, is_still: np.ndarray, t: int) -> list[n
 def _compare_with_skips(
     job: Job, replay: Replay, skips: np.ndarray, way: str, is_still: np.ndarray
 ) -> tuple[Comparison, np.ndarray]:
-    """Return the comparison and its skips, with a few more where an exchange in the same step leaves no sign."""
+    """Return the comparison and its skips, adding a few skips that an exchange in the same step has hidden."""
     first = compare(_with_skips(job, skips, way), replay)
     comparison, more = first, skips.copy()
     for _ in range(2 + job.num_steps // 100):
@@ -154,7 +161,7 @@ def _compare_with_skips(
 
 
 def _find_hidden_skip(comparison: Comparison, is_still: np.ndarray) -> np.ndarray | None:
-    """Return one worker or all, bool[k], whose skipping of the step before the stop would explain it."""
+    """Return a mask, bool[k], of one worker or all workers whose skipping of the previous step explains the stop."""
     job, replay, t = comparison.job, comparison.replay, comparison.num_agreeing
     if comparison.stop is None or t == 0 or is_still[t - 1].any():
         return None
@@ -170,7 +177,10 @@ def _find_hidden_skip(comparison: Comparison, is_still: np.ndarray) -> np.ndarra
 
 
 def _is_confirmed(reading: Reading) -> bool:
-    """Return whether an ordinary step agrees after the first skip that no overflow proves, or the recording ends."""
+    """Return whether the skips that no overflow explains are confirmed by an ordinary step that agrees.
+
+    That step must come after the first such skip, unless the whole recording agrees.
+    """
     t = reading.comparison.num_agreeing
     if not reading.unproven[:t].any():
         return True

@@ -1,14 +1,17 @@
-"""Take a method's steps on recorded gradients in float64, and compare its views with the recorded ones.
+"""Replay a method on recorded gradients in float64, and compare its views with the recorded ones.
 
-With e_t = recorded views - the method's, step t agrees if |e_t - e_{t-1}| is within its allowance in every entry. So
-rounding errors of earlier steps do not add up, and a late step is checked as precisely as an early one.
+Let e_t be the recorded views minus the method's views. Step t agrees if every entry of
+|e_t - e_{t-1}| is within its allowance. Rounding errors of earlier steps therefore do
+not accumulate, and a late step is checked as precisely as an early one.
 
     allowance = (1 + staleness) ((8 + k) ε |v| + ρ m)       the job's rounding in one step
-              + |change in the distance of a twin|          what the method makes of earlier ones
+              + |change in the distance of a twin|          the effect of earlier rounding errors
 
-ε is the precision of the views, and m the largest move of an entry in the step. ρ = 512 ε is that of an update, since
-Adam divides by 1 - β₂ᵗ. Twins are replays whose gradients and workers' own parameters get the worst rounding in each
-step: all up, all down, or in turn. Averaging releases such errors at once, and an outer momentum enlarges them.
+ε is the precision of the views, and m is the largest change of an entry in the step.
+ρ = 512 ε is the precision of an update, since Adam divides by 1 - β₂ᵗ. Twins are
+replays whose gradients and local parameters get the worst rounding in each step: all
+up, all down, or alternating. Averaging releases such errors all at once, and outer
+momentum amplifies them.
 """
 
 import copy
@@ -28,9 +31,13 @@ from elastic_jax._methods.start import init_key
 from elastic_jax.base import Algorithm, PyTree
 
 TWINS = np.array([[0.0, 0.0], [1, 1], [-1, -1], [1, -1]])
-"""The direction of the rounding in even and in odd rows: of the method itself, and of its twins."""
+"""The rounding direction in even and odd rows: first for the method itself, then for each twin."""
 JUMP = 0.01
-"""A twin that moves by more than this share of the largest move has taken another choice, which excuses nothing."""
+"""Cap on a twin's part of the allowance, as a fraction of the largest move.
+
+A twin that jumps further has made a different discrete choice, which does not excuse a
+difference.
+"""
 
 
 class Precision(NamedTuple):
@@ -39,7 +46,7 @@ class Precision(NamedTuple):
     views: float
     updates: float
     grads: float
-    """The rounding of gradients for the recording alone, or in their sum; 0 with a compressor."""
+    """The error from rounding gradients only for the recording, or from summing them; 0 with a compressor."""
 
 
 class Carry(NamedTuple):
@@ -65,20 +72,20 @@ class Compared(NamedTuple):
 
     @property
     def is_off(self) -> np.ndarray:
-        """bool[k, d], also for NaN."""
+        """bool[k, d]. True where the difference exceeds its allowance or is NaN."""
         return ~(np.abs(self.changes) <= self.allowed)
 
 
 class Replay:
-    """The compiled steps of an algorithm with `given.oracle`, for parameters like `zeros`; use it in float64."""
+    """The compiled steps of an algorithm built on `given.oracle`, for parameters like `zeros`. Requires float64."""
 
     def __init__(self, algorithm: Algorithm, zeros: PyTree, precision: Precision, jit: Callable[..., Any] = jax.jit):
-        """Compile by `jit`, on first use."""
+        """Wrap the steps with `jit`. They are compiled on first use."""
         self.algorithm = algorithm
         self.precision = precision
         self.is_compressed = is_compressed(algorithm)
         self.counts_void_steps = True
-        """If False, a step in which all gradients are NaN leaves the method where it was."""
+        """If False, a step in which all gradients are NaN leaves the method's state unchanged."""
         self._unravel = ravel_pytree(zeros)[1]
         self._start = jit(self._first_carry)
         self._advance = jit(self._compare_step)
@@ -96,7 +103,7 @@ class Replay:
             yield carry, Compared(*map(np.asarray, compared))
 
     def without_void_steps(self) -> "Replay":
-        """Return a replay with the same compiled steps that does not count void steps."""
+        """Return a replay that shares the compiled steps, but ignores steps in which all gradients are NaN."""
         other = copy.copy(self)
         other.counts_void_steps = False
         return other

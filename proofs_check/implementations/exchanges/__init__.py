@@ -1,7 +1,8 @@
-"""Say what the workers of a watched job exchange, by fitting what lies between two steps of their optimisers.
+"""Infer what the workers of a watched job exchange, by fitting what happens between two optimiser steps.
 
-`recordings` reads the job, and `channels` presents its parameters, gradients or rounds as what workers send and
-receive. `timetables` finds when each tensor is exchanged, and `groups` how, by the fits of `mixing` and `outer`.
-`description` collects the results, which `words`, `methods` and `page` present, and `verdicts` holds against a
-method.
+`recordings` reads the job. `channels` presents its parameters, gradients or rounds as
+rows that workers send and receive. `timetables` finds when each tensor is exchanged,
+and `groups` finds how, using the fits in `mixing` and `outer`. `description` collects
+the results, `words`, `methods` and `page` present them, and `verdicts` compares them
+with a method.
 """

@@ -14,10 +14,11 @@ Slot = list[Record]
 
 
 def line_up(workers: Sequence[Sequence[list[Record]]]) -> tuple[list[list[Slot]], list[str]]:
-    """Return [worker][step], equally long, and warnings.
+    """Return the aligned records, [worker][step], with the same length for all workers, and a list of warnings.
 
-    Workers that begin a step with equal parameters are in the same step. A worker that gets there in fewer steps than
-    the others is given idle steps, whose notes have `is_idle`.
+    Workers that begin a step with equal parameters are in the same step. A worker that
+    gets there in fewer steps than the others is padded with idle steps, whose notes
+    have `is_idle`.
 
     Args:
         workers: [worker][its rank][record].
@@ -46,7 +47,8 @@ def line_up(workers: Sequence[Sequence[list[Record]]]) -> tuple[list[list[Slot]]
 def _without_extra_passes(records: list[Record]) -> list[Record]:
     """Leave out backward passes that were not meant as steps.
 
-    Those are a trial before the first step, and passes that come with every step, as in SAM or a GAN.
+    These are trial passes before the first step, and extra passes in every step, as in
+    SAM or a GAN.
     """
     are_skipped = [bool(record.notes.get("is_skipped")) for record in records]
     num_followed = sum(first and not second for first, second in pairwise(are_skipped))
@@ -60,10 +62,11 @@ def _without_extra_passes(records: list[Record]) -> list[Record]:
 
 
 def _find_meetings(steps: Sequence[Sequence[Slot]]) -> list[list[int]]:
-    """Return the step of each worker, whenever all begin a step with the same parameters.
+    """Return each worker's step index at every point where all workers begin a step with the same parameters.
 
-    Rounding can bring workers to the same parameters in different steps. So they count as out of step only where one
-    of them has got there by an exchange.
+    Rounding can bring workers to the same parameters in different steps. They therefore
+    count as out of step only if one of them reached these parameters through an
+    exchange.
     """
     starts, ends = ([[_mark(slot, row) for slot in slots] for slots in steps] for row in (0, 1))
     places: list[dict[Any, list[int]]] = [defaultdict(list) for _ in steps]
@@ -72,7 +75,7 @@ def _find_meetings(steps: Sequence[Sequence[Slot]]) -> list[list[int]]:
             own[mark].append(t)
 
     def go_on(num_steps: int, mark: tuple[str, ...]) -> list[int] | None:
-        """Return where all workers are so many steps after their last meeting, if they have this mark there."""
+        """Return each worker's step `num_steps` after the last meeting if all have the hash `mark` there, else None."""
         meeting = [then + num_steps for then in meetings[-1]]
         return meeting if all(own[now : now + 1] == [mark] for own, now in zip(starts, meeting, strict=True)) else None
 
@@ -91,7 +94,7 @@ def _find_meetings(steps: Sequence[Sequence[Slot]]) -> list[list[int]]:
 
 
 def _find_next(steps: list[int], t: int) -> list[int]:
-    """Return the first of some ascending steps that is after t, or none."""
+    """Return a list with the first of the ascending `steps` after t; empty if there is none."""
     place = bisect(steps, t)
     return steps[place : place + 1]
 

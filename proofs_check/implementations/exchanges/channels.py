@@ -9,7 +9,7 @@ from proofs_check.implementations.exchanges.tensors import Tensors
 
 
 class Exchange(NamedTuple):
-    """k rows are sent, and m received."""
+    """One exchange, in which k rows are sent and m rows are received."""
 
     sent: np.ndarray
     """[k, d]."""
@@ -21,7 +21,7 @@ class Exchange(NamedTuple):
     """[k]. The senders' shares of the examples, if they are known."""
 
     def take(self, columns: np.ndarray | slice) -> "Exchange":
-        """Return the exchange of some entries."""
+        """Return the exchange restricted to the given columns."""
         return Exchange(self.sent[:, columns], self.received[:, columns], self.rounding[columns], self.shares)
 
 
@@ -33,7 +33,7 @@ class Channel(Protocol):
     """True if each receiver may multiply what it gets by a factor."""
 
     def read(self, t: int, previous: int) -> Exchange:
-        """Return the exchange of step t. `previous` is the step of the one before, or -1."""
+        """Return the exchange of step t. `previous` is the step of the previous exchange, or -1."""
 
 
 class Parameters:
@@ -42,12 +42,16 @@ class Parameters:
     is_scaled = False
 
     def __init__(self, steps: Steps) -> None:
-        """Read from these steps."""
+        """Create a channel that reads from `steps`."""
         self.steps = steps
         self.tensors = steps.tensors
 
     def read(self, t: int, previous: int) -> Exchange:
-        """Return the exchange after step t. Its rounding includes the round's start, which a job may subtract."""
+        """Return the exchange after step t.
+
+        Its rounding error also accounts for the start of the round, which a job may
+        subtract.
+        """
         sent, received = self.sent(t), self.start(t + 1)
         sizes = _largest(sent, received, self.start(previous + 1))
         return Exchange(sent, received, self.tensors.rounding(sizes, len(sent)))
@@ -67,7 +71,7 @@ class EarlierParameters:
     is_scaled = False
 
     def __init__(self, steps: Steps) -> None:
-        """Read from these steps."""
+        """Create a channel that reads from `steps`."""
         self.steps = steps
         self.tensors = steps.tensors
 
@@ -79,20 +83,21 @@ class EarlierParameters:
 
 
 class Gradients:
-    """Worker i sends its own gradient, and receives the one that its optimiser gets."""
+    """Worker i sends its local gradient, and receives the gradient that is passed to its optimiser."""
 
     is_scaled = True
 
     def __init__(self, steps: Steps) -> None:
-        """Read from these steps."""
+        """Create a channel that reads from `steps`."""
         self.steps = steps
         self.tensors = steps.tensors
 
     def read(self, t: int, previous: int) -> Exchange:  # noqa: ARG002
         """Return the exchange before step t.
 
-        The job may sum terms that cancel, such as micro-batches or a hook's error feedback. So rounding is relative
-        to the largest entry of a tensor, and allows for 8 more terms, or for 128 of float32.
+        The job may sum terms that cancel, such as micro-batches or a hook's error
+        feedback. The rounding error is therefore taken relative to the largest entry of
+        a tensor. It allows for 8 extra terms, or for 128 terms in float32.
         """
         applied, own = self.steps.grads(t)  # type: ignore[misc]
         sizes = self.tensors.per_column(self.tensors.max(_largest(own)))
@@ -101,12 +106,12 @@ class Gradients:
 
 
 class Models:
-    """The clients of a round send their models, and the server's result is what they receive."""
+    """The clients of a round send their models, and receive the server's new model."""
 
     is_scaled = False
 
     def __init__(self, rounds: Rounds) -> None:
-        """Read from these rounds."""
+        """Create a channel that reads from `rounds`."""
         self.rounds = rounds
         self.tensors = rounds.tensors
 
@@ -122,12 +127,12 @@ class Models:
 
 
 class Changes:
-    """The clients of a round send their changes, and the server's change is what they receive."""
+    """The clients of a round send their model changes, and receive the change of the server's model."""
 
     is_scaled = False
 
     def __init__(self, rounds: Rounds) -> None:
-        """Read from these rounds."""
+        """Create a channel that reads from `rounds`."""
         self.models = Models(rounds)
         self.tensors = rounds.tensors
 

@@ -1,4 +1,4 @@
-"""Fit all exchanges of a job, and measure its step sizes and the distance of its workers."""
+"""Fit all exchanges of a job, and measure its step sizes and the distance between its workers."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
@@ -13,20 +13,20 @@ from proofs_check.implementations.exchanges.groups import Group
 from proofs_check.implementations.exchanges.recordings import Rounds, Steps
 
 Progress = Callable[[str, int, int], None]
-"""Gets what is being done, and the number of its steps that are done, and of all."""
+"""A progress callback: `progress(activity, steps done, total steps)`."""
 
 
 class Factor(NamedTuple):
-    """The factor from the mixed own gradients to the applied ones, over all steps."""
+    """The ratio of the applied gradients to the mixed local gradients, over all steps."""
 
     low: float
     high: float
     num_terms: int
     """The number of gradients that a worker mixes."""
     after_backward: str | None
-    """ "mean" or "sum" if that is what `backward()` leaves in every step."""
+    """Set to "mean" or "sum" if `backward()` produces that reduction in every step, otherwise None."""
     reading: str
-    """ "one" if it is always 1; otherwise "mean", "sum", or "unknown" if they cannot be told apart."""
+    """Set to "one" if the factor is always 1; otherwise "mean", "sum", or "unknown" if the data cannot decide."""
 
     @property
     def divides_twice(self) -> bool:
@@ -35,33 +35,33 @@ class Factor(NamedTuple):
 
     @property
     def may_be_sum(self) -> bool:
-        """True if something speaks for a sum."""
+        """True if there is evidence that the gradients are summed."""
         return self.reading == "sum" or (self.reading == "unknown" and (self.high > 1 or self.after_backward == "sum"))
 
 
 @dataclass(frozen=True, eq=False)
 class Description:
-    """The exchanges and the course of a job with T steps, or rounds."""
+    """The exchanges and the trajectory statistics of a job with T steps or rounds."""
 
     job: Steps | Rounds
     course: timetables.Course
     parameters: list[Group]
     """The groups of all tensors that ever change or differ between workers. Large, trained ones come first."""
     gradients: list[Group] = field(default_factory=list)
-    """Likewise for gradients. Empty if the workers' own gradients were not seen, or are equal."""
+    """The groups of gradients. Empty if the workers' local gradients were not recorded, or are all equal."""
     factor: Factor | None = None
     changes_grads_later: bool = False
-    """True if the gradients were fitted as the backward pass has left them, since the job changes them afterwards."""
+    """True if the gradients were fitted as they were right after `backward()`, since the job changes them later."""
     num_seen_grads: int = 0
-    """The number of steps with finite own gradients of all workers."""
+    """Number of steps in which all workers have finite local gradients."""
     num_equal_grads: int = 0
-    """The number of those in which they are equal."""
+    """Number of those steps in which all local gradients are equal."""
     restarts: Sequence[int] = ()
     warnings: Sequence[str] = ()
 
     @property
     def num_steps(self) -> int:
-        """T. It ends before the first step whose parameters are not finite."""
+        """Number of steps T, up to the first step whose parameters are not finite."""
         return len(self.course.distances_sq)
 
     @property
@@ -72,12 +72,12 @@ class Description:
 
     @property
     def prior_steps(self) -> int | None:
-        """The number of steps before the recording, as far as the optimiser shows it; None if some, uncounted."""
+        """Number of steps before the recording, according to the optimiser state; None if nonzero but unknown."""
         return next(iter(self.find_notes("prior_steps")), 0)
 
     @property
     def begins_late(self) -> bool:
-        """True if the optimiser has taken earlier steps; without an optimiser to ask, if the workers start unequal."""
+        """True if the optimiser took steps before the recording; if that is not noted, if the workers start unequal."""
         return self.prior_steps != 0 if self.find_notes("prior_steps") else not self.course.starts_equal
 
     @property
@@ -94,7 +94,7 @@ class Description:
 
     @property
     def step_sizes(self) -> np.ndarray:
-        """float[T, n, parameter groups]; NaN where a worker has not noted one."""
+        """float[T, n, parameter groups]. The recorded step sizes; NaN where a worker did not record one."""
         notes = self.job.notes[: self.num_steps] if isinstance(self.job, Steps) else []
         num_groups = max(map(len, self.find_notes("step_sizes")), default=0)
         sizes = np.full((len(notes), self.job.num_workers, num_groups), np.nan)
@@ -109,7 +109,7 @@ class Description:
         return [noted[key] for workers in notes for noted in workers if key in noted]
 
     def find_steps(self, *keys: str) -> dict[int, list[int]]:
-        """Return {step: the workers for which one of some notes is true}."""
+        """Return {step: the workers for which any of the notes `keys` is true}."""
         notes = self.job.notes[: self.num_steps] if isinstance(self.job, Steps) else []
         found = ([i for i, noted in enumerate(workers) if any(map(noted.get, keys))] for workers in notes)
         return {t: workers for t, workers in enumerate(found) if workers}
@@ -132,7 +132,7 @@ def describe(recording: rank_files.Recording, progress: Progress = lambda *_: No
 
 
 def fit(job: Steps | Rounds, progress: Progress = lambda *_: None) -> Description:
-    """Describe steps or rounds."""
+    """Fit the exchanges of a loaded job, and return its description."""
     reading, fitting = partial(progress, "Reading parameters"), partial(progress, "Fitting parameters")
     with np.errstate(invalid="ignore", over="ignore"):
         if isinstance(job, Rounds):
@@ -157,13 +157,13 @@ def _sort(found: list[Group], job: Steps | Rounds) -> list[Group]:
 
 
 def _find_always_equal(evidence: timetables.Evidence, course: timetables.Course, is_buffer: np.ndarray) -> np.ndarray:
-    """Return bool[K] for the tensors that would fit any mixing, and must not be counted with those that show one."""
+    """Return a mask, bool[K], of the tensors that fit any mixing. They must be kept apart from those that show one."""
     is_blind = ~np.any(evidence.moved | evidence.kept, axis=0)
     return is_blind & (course.is_shared | is_blind[~is_buffer].all())
 
 
 def _add_gradients(description: Description, steps: Steps, progress: Progress) -> Description:
-    """Fit the gradients that the optimisers get; if no mixing fits, those that the backward pass has left."""
+    """Fit the gradients that the optimisers receive. If no mixing fits, try those from right after `backward()`."""
     found = _fit_gradients(description, steps, progress)
     if (
         steps.reduced_grads
@@ -193,7 +193,7 @@ def _fit_gradients(description: Description, steps: Steps, progress: Progress) -
 
 
 def _read_factor(group: Group, steps: Steps) -> Factor | None:
-    """Tell a sum from a mean. Clipping and loss scaling only shrink gradients, and do so after the backward pass."""
+    """Distinguish a sum from a mean. Clipping and loss scaling only shrink gradients, and only after `backward()`."""
     fitted = [r for r, matrix in enumerate(group.matrices) if matrix is not None]
     if not fitted:
         return None

@@ -18,11 +18,11 @@ class Outcome:
     """The findings of a comparison."""
 
     differences: list[tuple[int, str]] = field(default_factory=list)
-    """The first step whose parameters each difference changes, or its round; and what it is."""
+    """(first step or round whose parameters are affected, description) of each difference."""
     doubts: list[str] = field(default_factory=list)
     """Reasons why the job cannot pass."""
     unchecked: list[str] = field(default_factory=list)
-    """The things that a job that passes has not shown."""
+    """Aspects that were not checked, even if the job passes."""
     lines: list[str] = field(default_factory=list)
     has_seen_exchange: bool = False
     is_unexplained: bool = False
@@ -30,7 +30,7 @@ class Outcome:
     steps_needed: int | None = None
 
     def add(self, other: "Outcome") -> None:
-        """Take over the findings about another group."""
+        """Merge in the findings about another group."""
         self.differences += other.differences
         self.doubts += other.doubts
         self.unchecked += [each for each in other.unchecked if each not in self.unchecked]
@@ -39,7 +39,7 @@ class Outcome:
 
 
 def between_steps(job: Description, method: Description) -> Outcome:
-    """Compare a job with as many steps of a method. Each group of the job may be any of the method's fragments."""
+    """Compare a job with the same number of steps of a method. Each group of the job may match any fragment."""
     if _averages_elsewhere(job, method) or _averages_elsewhere(method, job):
         reason = "one of the job and the method exchanges gradients, and the other updates"
         return Outcome(doubts=[f"{reason}; those are the same only for a linear optimiser, such as SGD"])
@@ -83,7 +83,7 @@ def between_rounds(description: Description, job: Rounds, server: Group, shares:
 
 
 def _averages_elsewhere(first: Description, second: Description) -> bool:
-    """Return whether both keep their workers equal: the first by gradients, the second by the mean of its updates."""
+    """Return whether both keep their workers equal: `first` through gradients, `second` by averaging updates."""
     if not (first.gradients and first.gradients[0].steps and len(first.trained) == len(second.trained) == 1):
         return False
     (by_gradients,), (by_updates,) = first.trained, second.trained
@@ -96,7 +96,7 @@ def _averages_elsewhere(first: Description, second: Description) -> bool:
 
 
 def _as_before_step(group: Group) -> Group:
-    """Count an exchange between a backward pass and its step in that step, as D-PSGD does."""
+    """Attribute an exchange between a backward pass and its optimiser step to that step, as D-PSGD does."""
     is_blind, is_equal = np.append(True, group.is_blind[:-1]), np.zeros_like(group.is_equal)
     steps, unexplained, undetermined = (
         [t + 1 for t in each] for each in (group.steps, group.unexplained, group.undetermined)
@@ -139,7 +139,7 @@ def _compare_parameters(group: Group, other: Group, job: Description) -> Outcome
 def _test_undetermined(
     group: Group, other: Group, channel: Parameters | Models, *, delay: int
 ) -> list[tuple[int, str]]:
-    """Return the first exchange that rules out the method's matrix, although it does not determine the job's."""
+    """Return the first undetermined exchange whose data still rule out the method's matrix."""
     if group.is_inside or group.mixes_earlier or other.mixes_earlier:
         return []
     expected = dict(zip(other.steps, other.matrices, strict=False))
@@ -154,7 +154,7 @@ def _test_undetermined(
 
 
 def _doubt_if_coarse(group: Group, other: Group, job: Description, *, is_late: bool) -> Group:
-    """Take a group as undetermined if the method's outer step is within its rounding, though no fit has found it."""
+    """Mark a group as undetermined if no outer step was fitted, but the method's matches it within rounding."""
     if group.outer or not other.outer or not group.steps or not set(group.steps) <= set(other.steps):
         return group
     if isinstance(job.job, Rounds):
@@ -214,7 +214,7 @@ def _compare_timetables(group: Group, other: Group, what: str) -> list[tuple[int
 
 
 def _compare_rules(group: Group, other: Group, n: int, *, is_late: bool, delay: int) -> Outcome:
-    """Compare the exchanges that both have. `delay` is 1 if an exchange first changes the next step."""
+    """Compare the exchanges that job and method share. `delay` is 1 if an exchange first affects the next step."""
     expected = dict(zip(other.steps, other.matrices or [None] * len(other.steps), strict=True))
     undetermined = set(group.undetermined)
     common = [t for t in group.steps if t in expected and t not in undetermined]

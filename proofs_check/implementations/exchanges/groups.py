@@ -1,7 +1,8 @@
 """Group the tensors of a job by how they are exchanged.
 
-All tensors with one timetable are fitted together, on a few exchanges. If nothing fits, halves of them are tried. What
-fits is then tested on all exchanges and tensors, and the tensors that it does not explain are fitted in their turn.
+All tensors with the same exchange schedule are fitted together, on a few exchanges. If
+nothing fits, the set is split in halves. A rule that fits is then tested on all
+exchanges and tensors. The tensors that it does not explain are fitted next.
 """
 
 from collections.abc import Iterator, Sequence
@@ -24,17 +25,21 @@ from proofs_check.implementations.exchanges.outer import Outer
 from proofs_check.implementations.exchanges.timetables import Evidence, Progress
 
 NUM_PROBED = 8
-"""The number of exchanges on which a rule is looked for."""
+"""Number of exchanges that are used to search for a rule."""
 MOST_TRIALS = 24
-"""The number of subsets of a group's tensors that are tried."""
+"""Maximum number of subsets of a group's tensors that are tried."""
 COARSEST_OF_SUBSET = 0.01
-"""Among many subsets, one that is mostly rounding would fit some rule by chance. So its rule must be more certain."""
+"""The largest uncertainty allowed for a rule that is fitted to a subset.
+
+It is stricter than usual: among many subsets, one that is mostly rounding noise would
+fit some rule by chance.
+"""
 FINE = 1e-3
-"""A mixing that is this certain leaves no room for an outer step."""
+"""If a mixing fits with at most this uncertainty, no outer step is tried."""
 MOST_RULES = 6
-"""The number of rules for one timetable. Further tensors are unexplained."""
+"""Maximum number of rules for one exchange schedule. Tensors that remain count as unexplained."""
 NUM_REMEMBERED = 16
-"""The number of recent matrices that are tried on a step that does not determine its own."""
+"""Number of recent matrices that are tried on a step whose data do not determine a matrix."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -42,35 +47,35 @@ class Group:
     """Tensors that are exchanged in the same way, in R of T steps."""
 
     numbers: np.ndarray
-    """The tensors, in ascending order."""
+    """The indices of the tensors, in ascending order."""
     steps: list[int]
     is_blind: np.ndarray
-    """bool[T]. The step could not show an exchange, since the workers are equal anyway or a gradient is missing."""
+    """bool[T]. True if the step could not show an exchange: the workers are equal anyway, or a gradient is missing."""
     is_equal: np.ndarray
-    """bool[T]. The workers have the same values after the step."""
+    """bool[T]. True if the workers have the same values after the step."""
     matrices: list[np.ndarray | None] = field(default_factory=list)
-    """The mixing of each exchange, [m, k]. Equal matrices are one object. Empty with an outer step."""
+    """The mixing matrix of each exchange, [m, k]. Equal matrices are the same object. Empty with an outer step."""
     errors: list[float] = field(default_factory=list)
     """The uncertainty of each matrix's weights."""
     factors: list[np.ndarray] = field(default_factory=list)
     """The factors [m] on the mixed rows, in each exchange."""
     outer: Outer | None = None
     unexplained: list[int] = field(default_factory=list)
-    """The steps that nothing fits."""
+    """The steps that no rule fits."""
     undetermined: list[int] = field(default_factory=list)
-    """The steps that too much fits."""
+    """The steps whose data do not single out one rule."""
     distance_from_mean: float | None = None
     """The median of `mixing.distance_from_mean` over some unexplained steps."""
     begins_late: bool = False
-    """The first rounds fit the outer step only if the job has begun before the recording."""
+    """True if the first rounds fit the outer step only by assuming that the job began before the recording."""
     mixes_earlier: bool = False
-    """The parameters from before the step are mixed, as in D-PSGD."""
+    """True if the parameters from before the step are mixed, as in D-PSGD."""
     is_inside: bool = False
-    """The workers become equal within the optimiser's step."""
+    """True if the workers become equal inside the optimiser's step."""
     is_local: bool = False
-    """The workers are equal before and after each change, so it may need no message, as in Lookahead."""
+    """True if the workers are equal before and after each change, so it may need no communication, as in Lookahead."""
     mixes_changes: bool = False
-    """The server adds a weighted sum of the clients' changes to its model, as in FedNova."""
+    """True if the server adds a weighted sum of the clients' changes to its model, as in FedNova."""
 
     @property
     def is_explained(self) -> bool:
@@ -94,7 +99,7 @@ class _Rule(NamedTuple):
 
 
 def explain(channel: Channel, evidence: Evidence, numbers: np.ndarray, progress: Progress) -> list[Group]:
-    """Return the groups of some tensors. Those of one role that no rule fits are one group."""
+    """Group the tensors `numbers` by their exchange rule. Tensors that no rule fits form one group per role."""
     groups: list[Group] = []
     rest: list[int] = []
     for members in timetables.split(evidence, numbers):
@@ -121,7 +126,7 @@ def explain(channel: Channel, evidence: Evidence, numbers: np.ndarray, progress:
 
 
 def _describe_rest(channel: Channel, group: Group, progress: Progress) -> Group:
-    """Find the single steps that a mixing explains, for tensors without a rule."""
+    """For tensors without a rule, find the individual steps that a mixing explains."""
     group = _apply_mixings(_Rule(channel, group.numbers, None, [], np.inf), group, progress, keeps_all=True)
     probed = group.steps[:NUM_PROBED]
     if not isinstance(channel, Parameters | Models) or not set(probed) & set(group.unexplained):
@@ -141,7 +146,11 @@ def _begin_group(evidence: Evidence, numbers: np.ndarray) -> Group:
 
 
 def _add(groups: list[Group], group: Group, evidence: Evidence) -> None:
-    """Add a group, or join it to its twin. A rule from coarse tensors is too inexact to admit precise ones."""
+    """Add a group, or merge it with an existing group that has the same rule.
+
+    Such twins arise because a rule fitted to low-precision tensors is too inexact for
+    high-precision ones.
+    """
     if twin := next((each for each in groups if _are_twins(each, group)), None):
         groups.remove(twin)
         group = replace(min(group, twin, key=_mean_error), numbers=np.union1d(group.numbers, twin.numbers))
@@ -173,7 +182,7 @@ def _are_twins(first: Group, second: Group) -> bool:
 
 
 def _search(channel: Channel, group: Group) -> _Rule | None:
-    """Return a rule for some tensors of a group, from its first exchanges or else its last."""
+    """Return a rule that fits some tensors of a group, using its first exchanges or else its last ones."""
     pairs = list(zip(group.steps, [-1, *group.steps], strict=False))
     for probed in dict.fromkeys((tuple(pairs[:NUM_PROBED]), tuple(pairs[-NUM_PROBED:]))):
         if rule := _try(channel, probed, group.numbers, is_thorough=True)[0]:
@@ -201,7 +210,7 @@ def _search(channel: Channel, group: Group) -> _Rule | None:
 def _try(
     channel: Channel, probed: Sequence[tuple[int, int]], numbers: np.ndarray, *, is_thorough: bool
 ) -> tuple[_Rule | None, np.ndarray]:
-    """Return a rule that fits all of some tensors in the probed exchanges, and how badly a mixing fits each."""
+    """Return a rule that fits all tensors `numbers` in the probed exchanges, and each tensor's misfit to a mixing."""
     columns = channel.tensors.columns(numbers)
     matrices, error, misfits = _try_mixings(channel, probed, columns)
     per_column = np.zeros(len(channel.tensors.eps))
@@ -226,9 +235,9 @@ def _try(
 def _try_mixings(
     channel: Channel, probed: Sequence[tuple[int, int]], columns: np.ndarray | slice
 ) -> tuple[list[np.ndarray], float, np.ndarray]:
-    """Return the matrices that the probed exchanges determine, their least uncertainty, and the last misfits.
+    """Return the matrices that the probed exchanges determine, their smallest uncertainty, and the last misfits.
 
-    There are no matrices if one of the exchanges fits none.
+    The list of matrices is empty if any exchange fits no matrix.
     """
     exchanges, fits = [], []
     for t, previous in probed:
@@ -323,7 +332,7 @@ class _Matrices:
         self._errors: dict[int, float] = {}
 
     def widen(self, error: float) -> float:
-        """Add what no number of entries averages out: the job has rounded its weights, in float32 at best."""
+        """Add the error from the job's rounding of its weights (float32 at best), which more entries do not reduce."""
         return error + max(self._eps, 2.0**-23)
 
     def recent(self, exchange: Exchange) -> list[np.ndarray]:

@@ -1,4 +1,4 @@
-"""Recognise mixing matrices: means of some workers, graphs by their names, and cycles."""
+"""Recognise mixing matrices: means over subsets of workers, named graphs, and cycles of matrices."""
 
 import contextlib
 from collections import Counter
@@ -19,7 +19,7 @@ GRAPHS = {
     "exponential": "the exponential graph",
     "star": "a star",
 }
-"""{a function of `topologies`: its graph in words}."""
+"""{name of a function in `topologies`: a description of its graph}."""
 LONGEST_CYCLE = 64
 
 
@@ -30,7 +30,7 @@ def count(matrices: Sequence[np.ndarray | None]) -> list[tuple[np.ndarray, int]]
 
 
 def find_cycle(matrices: Sequence[np.ndarray | None]) -> list[np.ndarray] | None:
-    """Return the matrices that are used in turn, at least twice each unless there is only one."""
+    """Return the cycle of matrices that repeats, or None. A cycle of several matrices must occur at least twice."""
     known = [matrix for matrix in matrices if matrix is not None]
     keys = list(map(id, known))
     lengths = range(1, min(max(len(keys) // 2, 1), LONGEST_CYCLE) + 1) if len(known) == len(matrices) > 0 else ()
@@ -38,7 +38,7 @@ def find_cycle(matrices: Sequence[np.ndarray | None]) -> list[np.ndarray] | None
 
 
 def find_parties(matrix: np.ndarray, error: float) -> list[list[int]] | None:
-    """Return the sets of two or more workers that each take their plain mean, if all others keep their values."""
+    """Return the sets of two or more workers that average among themselves, if all others keep their values."""
     parties = sorted({tuple(np.flatnonzero(row).tolist()) for row in matrix})
     expected = np.zeros_like(matrix)
     for party in parties:
@@ -57,13 +57,13 @@ def keeps_mean(matrix: np.ndarray, error: float) -> bool:
 
 
 def spectral_gap(matrices: Sequence[np.ndarray]) -> float:
-    """Return 1 - |λ₂| of the product of some matrices, where λ₂ is the eigenvalue of the second largest modulus."""
+    """Return 1 - |λ₂| for the product of the matrices, where λ₂ is the eigenvalue with the second largest modulus."""
     moduli = np.sort(np.abs(np.linalg.eigvals(reduce(lambda product, matrix: matrix @ product, matrices))))
     return max(round(float(1 - moduli[-2]), 6), 0.0)
 
 
 def name_graph(matrix: np.ndarray, error: float) -> tuple[str, str | None] | None:
-    """Return the library's name for a matrix's graph, and the call that makes it if the weights are the default."""
+    """Return the library's name for a matrix's graph, and the call that builds it if it has the default weights."""
     n = len(matrix)
     has_edge = (matrix != 0) & ~np.eye(n, dtype=bool)
     sides = max(side for side in range(1, int(n**0.5) + 1) if n % side == 0)
@@ -78,7 +78,7 @@ def name_graph(matrix: np.ndarray, error: float) -> tuple[str, str | None] | Non
 
 
 def compare_weights(group: Group, rounds: Rounds) -> Iterator[tuple[int, np.ndarray, bool, bool]]:
-    """Yield each round that is fitted, the weights of its clients [k], and whether they are by size, and equal."""
+    """Yield (round, client weights [k], whether they are by size, whether they are equal) for each fitted round."""
     for r, matrix, error in zip(group.steps, group.matrices, group.errors, strict=True):
         if matrix is not None:
             row, sizes = matrix[0], rounds.sizes[r]
@@ -87,7 +87,7 @@ def compare_weights(group: Group, rounds: Rounds) -> Iterator[tuple[int, np.ndar
 
 
 def name_weights(group: Group, rounds: Rounds) -> str | None:
-    """Return "sizes" if the server weights its clients by size in all rounds that are fitted, or "equal", or None."""
+    """Return "sizes" or "equal" if the server weights its clients that way in all fitted rounds, otherwise None."""
     _, _, are_by_size, are_equal = zip(*compare_weights(group, rounds), strict=True)
     return "sizes" if all(are_by_size) else "equal" if all(are_equal) else None
 

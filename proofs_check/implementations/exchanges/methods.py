@@ -1,4 +1,4 @@
-"""Name the library's method, and its arguments, whose exchange is the one that was fitted."""
+"""Find the library method, and its arguments, whose exchange matches the fitted one."""
 
 import json
 import shlex
@@ -14,7 +14,7 @@ from proofs_check.implementations.exchanges.recordings import Rounds
 from proofs_check.implementations.exchanges.timetables import Period
 
 LONGEST_ARGUMENT = 400
-"""The most characters of a value that is printed."""
+"""Maximum length, in characters, of an argument that is printed in full."""
 Arguments = dict[str, object]
 
 
@@ -59,7 +59,7 @@ def find(description: Description) -> Method | None:
 
 
 def _find_gradient_sharing(description: Description) -> Arguments | None:
-    """Return the arguments of `local_sgd` for the exchange of gradients, or None if it has none that fit."""
+    """Return the arguments of `local_sgd` that reproduce the exchange of gradients; None if no arguments do."""
     if not any(group.steps for group in description.gradients):
         return {}
     group, factor = description.gradients[0], description.factor
@@ -83,7 +83,7 @@ def _find_gradient_sharing(description: Description) -> Arguments | None:
 
 
 def _find_outer(groups: list[Group], periods: list[Period], description: Description) -> Method | None:
-    """Return DiLoCo, whose fragment f of F is sent ⌊f H / F⌋ steps into a round."""
+    """Return DiLoCo with matching arguments, or None. Its fragment f of F is sent ⌊f H / F⌋ steps into a round."""
     found, (first, length), count = groups[0].outer, min(periods), len(groups)
     if not found or found.form.weights != "equal":
         return None
@@ -151,7 +151,7 @@ def _name_mixing(cycle: np.ndarray, error: float) -> str:
 
 
 def _without_defaults(arguments: Mapping[str, tuple[object, object]]) -> Arguments:
-    """Take {name: (value, default)}."""
+    """Turn {name: (value, default)} into {name: value}, leaving out values that equal their default."""
     return {name: value for name, (value, default) in arguments.items() if value != default}
 
 

@@ -2,8 +2,10 @@
 
     r^i = c_i Σ_j W_ij s^j          s^j is sent, r^i received; c_i = 1 unless the channel is scaled
 
-Least squares weighs each entry by its rounding error. A matrix fits if every residual is within rounding. It is
-determined if rounding cannot change a weight by more than `COARSEST`, and if spare entries confirm it.
+The least-squares fit weights each entry by the inverse of its rounding error. A matrix
+fits if every residual is within rounding. It is determined if rounding cannot change a
+weight by more than `COARSEST`, and if the entries beyond the number of unknowns confirm
+it.
 """
 
 import functools
@@ -17,16 +19,16 @@ from proofs_check.implementations.exchanges.channels import Exchange
 COARSEST = 0.05
 """The largest uncertainty of a weight, a momentum or a relative step size that counts as determined."""
 CHANCE = 1e-4
-"""The largest probability that unrelated numbers would fit as well."""
+"""The largest acceptable probability that unrelated numbers would fit equally well."""
 TYPICAL_ERROR = 0.3
 """Rounding errors have at most this root mean square, relative to their bound."""
 LARGEST_DENOMINATOR = 64
 MANY = 64
-"""For more senders, least squares is too slow to be tried without enough entries."""
+"""With more senders than this, least squares is slow, and is skipped if there are too few entries."""
 
 
 class Fit(NamedTuple):
-    """A matrix for an exchange of d entries."""
+    """A mixing matrix fitted to an exchange of d entries."""
 
     matrix: np.ndarray
     """W, [m, k]."""
@@ -43,8 +45,9 @@ def fit(
 ) -> Fit:
     """Fit a matrix to the entries `core`, and test it on all.
 
-    If least squares does not find one, the usual means and the `known` matrices are tried. They have no free weight,
-    so fewer entries confirm them, and a few tensors that differ do not spoil them.
+    If least squares does not find a matrix, the usual means and the `known` matrices
+    are tried. They have no free weights, so fewer entries are enough to confirm them,
+    and a few tensors that differ do not spoil the fit.
     """
     part = exchange.take(core)
     signal = np.ptp(part.sent, axis=0) / part.rounding
@@ -94,14 +97,14 @@ def _guess(
 
 
 def usual_means(exchange: Exchange) -> list[np.ndarray]:
-    """Return the matrices of the mean by the senders' sizes, if these are known, and of the plain mean."""
+    """Return the matrices of the size-weighted mean, if the senders' sizes are known, and of the plain mean."""
     shape = len(exchange.received), len(exchange.sent)
     by_size = [] if exchange.shares is None else [np.broadcast_to(exchange.shares, shape)]
     return [*by_size, np.full(shape, 1 / shape[1])]
 
 
 def simplify(weights: np.ndarray, error: float) -> np.ndarray:
-    """Return simple fractions that are within `error` of some weights, or else the weights without their noise at 0."""
+    """Round weights to simple fractions within `error`. If there are none, only set the weights near 0 to 0."""
     for denominator in range(1, LARGEST_DENOMINATOR + 1):
         fractions = np.round(weights * denominator) / denominator
         if denominator > 1 and denominator * error > 0.25:  # any number is that close to such a fraction
@@ -121,9 +124,10 @@ def distance_from_mean(exchange: Exchange, *, is_scaled: bool) -> float:
 
 
 def _fit_distinct_senders(exchange: Exchange, core: np.ndarray | slice) -> Fit | None:
-    """Fit an exchange in which some workers send the same, as idle ones do.
+    """Fit an exchange in which some workers send identical rows, as idle workers do.
 
-    The data show only their total weight. It must be 0, or else belong to the only one of them whose values change.
+    The data determine only the total weight of such workers. It must either be 0, or
+    belong to the only one of them whose values change.
     """
     sent, received = exchange.sent[:, core], exchange.received[:, core]
     kinds = [row.tobytes() for row in sent]
@@ -145,9 +149,10 @@ def _fit_distinct_senders(exchange: Exchange, core: np.ndarray | slice) -> Fit |
 
 
 def _solve(exchange: Exchange, is_used: np.ndarray) -> tuple[np.ndarray, float]:
-    """Return the matrix of least squares, and the largest uncertainty of its weights relative to their sum.
+    """Return the least-squares matrix, and the largest uncertainty of its weights relative to their sum.
 
-    Workers are close to each other, so the unknowns multiply their mean and their deviations from it.
+    The workers' rows are close to each other, so the problem is solved in terms of
+    their mean and their deviations from it.
     """
     rotation = _rotation(len(exchange.sent))
     weights = is_used / exchange.rounding
@@ -187,6 +192,6 @@ def _test(exchange: Exchange, matrix: np.ndarray, factors: np.ndarray, error: fl
 
 
 def _is_confirmed(signal: np.ndarray, *, num_unknowns: int) -> bool:
-    """Return whether the entries would hardly fit by chance. Each unknown can be chosen to fit one of them."""
+    """Return whether the entries are unlikely to fit by chance. Each unknown can be chosen to fit one entry."""
     spare = np.sort(signal[signal > 1])[::-1][num_unknowns:]
     return bool(np.log(spare[:64]).sum() >= -np.log(CHANCE))

@@ -5,8 +5,8 @@
     s_r = β s_{r-1} + η Δ_r                                 with plain momentum β and step size η
     s_r = β s_{r-1} + η ((1 + β) Δ_r - β Δ_{r-1})           with Nesterov momentum
 
-Workers continue from z_r, or from b y^i + (1 - b) z_r if they merge it with their own parameters. With an overlap D,
-y_r is from D steps before that.
+Workers resume from z_r, or from b y^i + (1 - b) z_r if they merge it with their own parameters. With an overlap D,
+y_r is taken D steps earlier.
 
 The first round shows only the factor η or η (1 + β). Two rounds fit both kinds of momentum; it takes three to
 tell them apart.
@@ -23,18 +23,18 @@ from proofs_check.implementations.exchanges.channels import Exchange, Models, Pa
 
 LONGEST_OVERLAP = 16
 FEWEST_ENTRIES = 6
-"""Three times the number of unknowns."""
+"""Minimum number of entries for a fit: three times the number of unknowns."""
 IN_FLOAT32 = 1e-7
-"""The error of a number that the job keeps in float32."""
+"""The rounding error of a number that the job stores in float32."""
 UNKNOWN_ROUNDS = 2
-"""The first rounds of a recording that begins in the middle of a job depend on what came before."""
+"""Number of initial rounds that depend on unrecorded state, if the recording begins in the middle of a job."""
 
 
 class Form(NamedTuple):
-    """The way in which the change of a round is formed, and its result reaches the workers."""
+    """How the mean change of a round is formed, and how the result reaches the workers."""
 
     weights: str | tuple[float, ...] = "equal"
-    """p: "equal"; "sizes"; the numbers; or "own" if each worker uses only its own change."""
+    """p: "equal", "sizes", a tuple of weights, or "own" if each worker uses only its own change."""
     merge: float = 0.0
     overlap: int = 0
 
@@ -47,7 +47,7 @@ class Optimizer(NamedTuple):
     is_nesterov: bool
 
     def coefficients(self) -> np.ndarray:
-        """Return the factors of Δ_r, Δ_{r-1}, s_{r-1} and s_r, whose sum is 0."""
+        """Return the coefficients with which Δ_r, Δ_{r-1}, s_{r-1} and s_r sum to 0."""
         ahead = self.momentum * self.is_nesterov
         return np.array([self.step_size * (1 + ahead), -self.step_size * ahead, self.momentum, -1])
 
@@ -57,14 +57,14 @@ class Outer(NamedTuple):
 
     form: Form
     optimizers: list[Optimizer]
-    """All that fit. Without any, the rounds show only the factor in `fitted`."""
+    """All optimisers that fit. If it is empty, the rounds determine only the factor in `fitted`."""
     fitted: Optimizer
     error: float
-    """The uncertainty of β, and the relative one of η."""
+    """The absolute uncertainty of β, which is also the relative uncertainty of η."""
 
     @property
     def is_mixing(self) -> bool:
-        """True if the step may just as well go to the workers' mean."""
+        """True if the outer step cannot be distinguished from plain averaging."""
         is_bare = abs(self.fitted.step_size - 1) <= 2 * self.error and abs(self.fitted.momentum) <= 2 * self.error
         return is_bare and not self.form.overlap
 
@@ -79,7 +79,7 @@ class _Estimate(NamedTuple):
 
 
 class Equation(NamedTuple):
-    """One round."""
+    """The terms of the outer-step equation in one round, with their rounding error."""
 
     terms: np.ndarray
     """Δ_r, Δ_{r-1}, s_{r-1} and s_r, [4, m, d]."""
@@ -89,13 +89,13 @@ class Equation(NamedTuple):
 def fit(
     channel: Parameters | Models, steps: Sequence[int], previous: int, columns: np.ndarray | slice, *, is_thorough: bool
 ) -> Outer | None:
-    """Return an outer step that explains some entries in consecutive rounds, or None.
+    """Return an outer step that explains the entries `columns` in consecutive rounds, or None.
 
     Args:
-        channel: the job.
+        channel: the job's exchanges.
         steps: the steps after which the rounds end.
         previous: the step after which the round before them ends, or -1.
-        columns: the entries.
+        columns: the entries to fit.
         is_thorough: also try unequal weights and overlaps, which take longer.
     """
     for form in _list_forms(channel, steps, previous, columns, is_thorough=is_thorough):
@@ -108,7 +108,7 @@ def fit(
 
 
 def may_fit(channel: Parameters | Models, steps: Sequence[int], columns: np.ndarray | slice) -> bool:
-    """Return whether some outer step is within rounding in the first rounds, even if they do not determine it."""
+    """Return whether some outer step fits the first rounds within rounding, even if they do not determine it."""
     rounds = list(equations(channel, steps, -1, columns, Form("sizes")))
     triangle = _triangulate(np.hstack([(each.terms / each.rounding)[:, 0] for each in rounds]))
     optimizers = (_minimize(triangle, is_nesterov=kind).optimizer for kind in (False, True))
@@ -118,7 +118,7 @@ def may_fit(channel: Parameters | Models, steps: Sequence[int], columns: np.ndar
 def holds(
     channel: Parameters | Models, steps: Sequence[int], columns: np.ndarray | slice, known: Outer, *, is_late: bool
 ) -> bool:
-    """Return whether a given outer step is within rounding in all rounds that the recording shows whole."""
+    """Return whether the outer step `known` fits, within rounding, all rounds that are fully recorded."""
     rounds = islice(equations(channel, steps, -1, columns, known.form), UNKNOWN_ROUNDS * is_late, None)
     return all(np.all(misfits(each, known.fitted) <= 1) for each in rounds)
 
@@ -157,7 +157,7 @@ def misfits(equation: Equation, optimizer: Optimizer) -> np.ndarray:
 def _read_rounds(
     channel: Parameters | Models, steps: Sequence[int], previous: int, columns: np.ndarray | slice, form: Form
 ) -> Iterator[tuple[np.ndarray, np.ndarray, np.ndarray, np.ndarray | None]]:
-    """Yield y_r - z_{r-1} [k, d], s_r [m, d], the rounding error [d] and the shares by size [k] of each round."""
+    """Yield y_r - z_{r-1} [k, d], s_r [m, d], the rounding error [d] and the size-based weights [k] of each round."""
     anchors = channel.start(previous + 1)[:, columns]
     for t in steps:
         exchange = channel.read(t, previous).take(columns)
@@ -202,7 +202,7 @@ def _list_forms(
 
 
 def _fit_merge(exchange: Exchange) -> float | None:
-    """Return b in [0, 1) if the workers' deviations from their mean are multiplied by it."""
+    """Return the factor b in [0, 1) by which the exchange scales the workers' deviations from their mean, or None."""
     sent, received = ((rows - rows.mean(0)) / exchange.rounding for rows in (exchange.sent, exchange.received))
     if not (norm := np.linalg.norm(sent)):
         return None
@@ -213,7 +213,7 @@ def _fit_merge(exchange: Exchange) -> float | None:
 def _fit_weights(
     channel: Parameters | Models, steps: Sequence[int], previous: int, columns: np.ndarray | slice
 ) -> Iterator[Form]:
-    """Yield the weights p that least squares gives for the last round, with any factors for the round before it."""
+    """Yield a form with the least-squares weights p of the last round. The previous round gets free coefficients."""
     *earlier, (changes, move, rounding, _) = _read_rounds(channel, steps, previous, columns, Form())
     memory = [*earlier[-1][0], earlier[-1][1][0]] if earlier else []
     terms = np.array([*changes, *memory]) / rounding
@@ -224,7 +224,7 @@ def _fit_weights(
 
 
 def _fit_optimizers(rounds: Sequence[Equation], form: Form) -> Outer | None:
-    """Return the optimisers that fit all rounds, or None if none does or the rounds are lost in rounding."""
+    """Return the optimisers that fit all rounds; None if none fits, or if rounding dominates the rounds."""
     rows = slice(None if form.weights == "own" else 1)  # otherwise the workers repeat one equation
     terms = np.hstack([(each.terms[:, rows] / each.rounding).reshape(4, -1) for each in rounds])
     terms = terms[:, np.abs(terms[[0, 2]]).max(0) > 2]  # small terms are mostly rounding, which would bias the fit
@@ -267,7 +267,7 @@ def _triangulate(terms: np.ndarray) -> np.ndarray:
 
 
 def _minimize(triangle: np.ndarray, *, is_nesterov: bool) -> _Estimate:
-    """Minimise ‖R coefficients‖ by the method of Gauss and Newton, from the best of some β."""
+    """Minimise ‖R coefficients‖ by Gauss-Newton, starting from the best β on a grid."""
     momenta = np.linspace(0, 1, 21)
     slopes = triangle[:, :2] @ np.array([1 + is_nesterov * momenta, -1.0 * is_nesterov * momenta])
     targets = triangle[:, 3:] - triangle[:, 2:3] * momenta

@@ -1,4 +1,4 @@
-"""Draw a description: when workers exchange, the matrix, the step sizes and the distance."""
+"""Plot a job's description: the exchange times, the mixing matrix, the step sizes and the workers' distance."""
 
 from pathlib import Path
 from typing import Any
@@ -13,13 +13,13 @@ from proofs_check.implementations.exchanges.groups import Group
 from proofs_check.implementations.exchanges.recordings import Rounds
 
 MOST_LABELLED = 8
-"""The most workers whose weights are written into the matrix."""
+"""The largest number of workers for which the weights are printed in the matrix plot."""
 MOST_VECTORS = 2000
-"""The most marks of a row that are drawn one by one. More become an image."""
+"""Maximum number of marks in a row that are drawn as vector graphics. Longer rows are rasterised."""
 
 
 def write(description: Description, lines: list[str], path: str | Path) -> None:
-    """Write an HTML page with some lines and the figure."""
+    """Write an HTML page with `lines` and the figure."""
     with figures.paper():
         figure, axes = figures.panels(2, 2, height=5.4)
         for draw, axis in zip(
@@ -73,7 +73,7 @@ def _draw_matrix(axis: Any, description: Description) -> None:
 
 
 def _find_matrix(group: Group, description: Description) -> tuple[np.ndarray, str] | None:
-    """Return the matrix that shows a group's exchange best, and its title with a gap for the kind of tensors."""
+    """Return the matrix that best represents a group's exchange, and a title with `{}` for the kind of tensors."""
     job, n = description.job, description.job.num_workers
     weights = group.outer.form.weights if group.outer else None
     counted = matrices.count(group.matrices)

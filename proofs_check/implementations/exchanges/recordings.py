@@ -13,7 +13,7 @@ from proofs_check.implementations.exchanges.tensors import PRECISIONS, Tensor, T
 from proofs_check.implementations.rank_files import Layout, Record
 
 CACHED_BYTES = 2**28
-"""The most that is kept in memory of the steps that were read last."""
+"""Memory limit, in bytes, for the cache of recently read steps."""
 
 
 class Steps(NamedTuple):
@@ -21,15 +21,15 @@ class Steps(NamedTuple):
 
     tensors: Tensors
     notes: list[list[dict[str, Any]]]
-    """[step][worker]: what the recorder has noted."""
+    """[step][worker]: the recorder's notes."""
     params: Callable[[int], np.ndarray]
     """Returns the parameters before and after a step, [2, n, d]."""
     grads: Callable[[int], np.ndarray | None]
-    """Returns the applied and the own gradients of a step, [2, n, d], if all workers have both."""
+    """Returns the applied and the local gradients of a step, [2, n, d]; None unless all workers have both."""
     num_shards: int = 1
     """The number of ranks that a worker is split over."""
     reduced_grads: Callable[[int], np.ndarray | None] | None = None
-    """Like `grads`, with the gradients that the backward pass has left in place of the applied ones."""
+    """Like `grads`, but with the gradients from right after the backward pass instead of the applied ones."""
 
     @property
     def num_workers(self) -> int:
@@ -45,15 +45,15 @@ class Rounds(NamedTuple):
     clients: list[list[int] | None]
     """The clients of each round, None if the job has not named them."""
     sizes: list[np.ndarray]
-    """float[k] for each round."""
+    """The sizes of the clients in each round, float[k]."""
     rows: Callable[[int], np.ndarray]
     """Returns the start, the result and the clients' models of a round, [2 + k, d]."""
     lacks_starts: bool
-    """True if the job has recorded each result in place of its start. Round 0 then has no start."""
+    """True if the job recorded each round's result as its start too. The start of round 0 is then unknown."""
     labels: list[int | str]
     """The job's name for each client that it has named."""
     jumps: list[int]
-    """The rounds that do not start at the result of the round before."""
+    """The rounds that do not start from the result of the previous round."""
 
 
 def load(recording: rank_files.Recording) -> tuple[Steps | Rounds, list[str]]:
@@ -146,7 +146,7 @@ def _load_rounds(recording: rank_files.Recording) -> tuple[Rounds, list[str]]:
 
 
 class _Reader:
-    """Reads those tensors that all of some records have."""
+    """Reads the tensors that all of the given records have in common."""
 
     def __init__(self, records: Iterable[Record]) -> None:
         layouts = list(dict.fromkeys(record.layout for record in records))
@@ -177,7 +177,7 @@ class _Reader:
 
 
 def _merge_shards(shards: Sequence[_Reader]) -> tuple[Tensors, np.ndarray]:
-    """Return the tensors of a worker, and the order that puts the entries of each next to each other."""
+    """Return the tensors of a worker, and the permutation that makes the entries of each tensor contiguous."""
     merged: dict[str, Tensor] = {}
     for shard in shards:
         for name, part in shard.tensors.items():

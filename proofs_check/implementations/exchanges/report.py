@@ -1,4 +1,4 @@
-"""A description as a few lines, and as plain data."""
+"""Format a job's description as a few lines of text, and as plain data."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -12,15 +12,15 @@ from proofs_check.implementations.exchanges.groups import Group
 from proofs_check.implementations.exchanges.recordings import Rounds, Steps
 
 MOST_GROUPS = 8
-"""The most groups that get a line."""
+"""Maximum number of groups that get their own line."""
 MOST_TURNS = 6
-"""The most points of the step size's course that are printed."""
+"""Maximum number of points of the step-size schedule that are printed."""
 MOST_WEIGHTS = 2**22
-"""The most numbers in the `mixings` of a group."""
+"""Maximum number of weights in the `mixings` of a group."""
 
 
 def as_lines(description: Description, *, names_method: bool = True) -> list[str]:
-    """Return the whole description. If the factor on the gradients is not 1, the last line says what that means."""
+    """Return the whole description as lines. If the gradient factor is not 1, the last line interprets it."""
     method, factor = methods.find(description), description.factor
     return [
         _describe_size(description),
@@ -69,7 +69,7 @@ def describe_exchanges(description: Description) -> Iterator[str]:
 
 
 def interpret_factor(factor: Factor) -> str:
-    """Return whether gradients are added or averaged, if their factor is not always 1."""
+    """Return a sentence on whether gradients are summed or averaged, for a factor that is not always 1."""
     n = factor.num_terms
     if factor.reading == "sum":
         return f"The gradients are a sum, not a mean. That is the same only if the job divides its loss by {n}."
@@ -116,7 +116,7 @@ def as_data(description: Description) -> dict[str, Any]:
 
 
 def spread_out(row: np.ndarray, clients: list[int], num_workers: int) -> np.ndarray:
-    """Return the weights of a round's k clients, [1, k], as weights of all n, [n]."""
+    """Scatter the weights of a round's k clients, [1, k], into a vector over all n clients, [n]."""
     return np.bincount(clients, row[0], num_workers)
 
 
@@ -237,7 +237,7 @@ def _describe_clients(description: Description, rounds: Rounds) -> Iterator[str]
 
 
 def _describe_step_sizes(sizes: np.ndarray) -> Iterator[str]:
-    """Yield the course of the step size, by its turning points."""
+    """Yield a description of the step-size schedule, in terms of its turning points."""
     if not np.isfinite(sizes).any():
         return
     highest, lowest = np.fmax.reduce(sizes, axis=1), np.fmin.reduce(sizes, axis=1)

@@ -1,4 +1,7 @@
-"""Hold the rounds of a federated job against a method's server, whose rule is the method with a period of one step."""
+"""Compare the rounds of a federated job with a method's server.
+
+The server's rule is found by running the method with a period of one step.
+"""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -15,7 +18,7 @@ from proofs_check.implementations.exchanges.differences import Outcome
 from proofs_check.implementations.exchanges.recordings import Rounds
 
 NUM_CLIENTS = 3
-"""The number of clients on which the method's server is watched."""
+"""Number of clients with which the method's server is simulated."""
 
 
 def compare(
@@ -25,7 +28,7 @@ def compare(
     build: Callable[..., Algorithm],
     arguments: dict[str, Any],
 ) -> Outcome:
-    """Compare the server's results. `algorithm` is what `build` makes of `arguments`."""
+    """Compare the job's server results with the method's. `algorithm` is `build` applied to `arguments`."""
     bound = base.hyper_parameters(algorithm)
     if arguments.get("worker_weights") is not None:
         weights = np.array(bound["worker_weights"], float)

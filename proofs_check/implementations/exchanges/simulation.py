@@ -20,9 +20,9 @@ from proofs_check.implementations.exchanges.recordings import Steps
 from proofs_check.implementations.exchanges.tensors import Tensor, Tensors
 
 MOST_BYTES = 2**30
-"""The most memory for the steps of a method."""
+"""Memory limit, in bytes, for the simulated steps of a method."""
 SMALLEST_SIDE = 10
-"""The tensors are matrices that are large enough for a method of low rank to compress."""
+"""Minimum side of the simulated matrices, which must be large enough for a low-rank method to compress."""
 
 
 class _Applied(NamedTuple):
@@ -34,7 +34,7 @@ def _remember_grads(grads: PyTree, _state: _Applied, _params: PyTree = None) -> 
 
 
 SPY = optax.GradientTransformation(lambda params: _Applied(stacked.zeros(params)), _remember_grads)
-"""SGD with step size 1, whose state shows the gradient that it has got."""
+"""SGD with step size 1, whose state stores the gradient that it received."""
 
 
 class Simulation(NamedTuple):
@@ -42,12 +42,12 @@ class Simulation(NamedTuple):
 
     tensors: Tensors
     rows: np.ndarray
-    """[T, 3, n, d]: the views, the gradients that the optimisers get, and the workers' own gradients."""
+    """[T, 3, n, d]: the views, the gradients that the optimisers receive, and the workers' local gradients."""
     is_random: bool
-    """True if another key gives other steps."""
+    """True if a different key gives different steps."""
 
     def take(self, first: int, num_steps: int) -> Steps:
-        """Return some consecutive steps."""
+        """Return `num_steps` consecutive steps, starting at `first`."""
         rows = self.rows[first : first + num_steps]
         notes: list[list[dict[str, Any]]] = [[{}] * rows.shape[2]] * len(rows)
         return Steps(
@@ -61,7 +61,7 @@ def simulate(build: Callable[..., Algorithm], num_workers: int, names: list[str]
     Args:
         build: makes the method from an oracle, with `SPY` as its optimiser.
         num_workers: n.
-        names: the tensors. Each gets enough entries to determine an n × n matrix.
+        names: the names of the tensors. Each gets enough entries to determine an n × n matrix.
         num_steps: the number of steps.
 
     Raises:
@@ -107,7 +107,7 @@ def simulate(build: Callable[..., Algorithm], num_workers: int, names: list[str]
 
 
 def _find_applied(algorithm: Algorithm, state: PyTree, num_workers: int) -> PyTree:
-    """Return the gradients that the workers' optimisers have got, [n, ...]. They may share one optimiser."""
+    """Return the gradients that the workers' optimisers received, [n, ...]. The workers may share one optimiser."""
     nodes = jax.tree.leaves(state, is_leaf=lambda node: isinstance(node, _Applied))
     spied = [node.grads for node in nodes if isinstance(node, _Applied)]
     shapes = {leaf.shape[:-2] for leaf in jax.tree.leaves(spied)}

@@ -1,4 +1,4 @@
-"""Which columns of a row belong to which tensor, and how precise they are."""
+"""Map the columns of a row to tensors, and track the precision of each tensor."""
 
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -21,18 +21,18 @@ class Tensor(NamedTuple):
 
     name: str
     role: str
-    """ "parameter", "buffer", or "unheld" for a parameter that the watched optimiser does not have."""
+    """One of "parameter", "buffer", or "unheld" for a parameter that the watched optimiser does not hold."""
     dtype: str
     shape: tuple[int, ...]
     size: int
     num_entries: int
     """The size of the sample, >= 1."""
     entries: list[int] | None
-    """The flat indices of the sample, None for all; of the first shard if there are several."""
+    """The flat indices of the sampled entries, or None for all. With several shards, they refer to the first."""
 
 
 class Tensors:
-    """K tensors, whose d sampled entries follow each other in a row."""
+    """K tensors, whose d sampled entries are concatenated in one row."""
 
     def __init__(self, listed: Sequence[Tensor]) -> None:
         """Find the columns of each tensor."""
@@ -45,15 +45,15 @@ class Tensors:
         return len(self.listed)
 
     def names(self, numbers: Sequence[int] | np.ndarray) -> list[str]:
-        """Return the names of some tensors."""
+        """Return the names of the tensors with these indices."""
         return [self.listed[number].name for number in numbers]
 
     def have_role(self, *roles: str) -> np.ndarray:
-        """Return bool[K]."""
+        """Return a mask, bool[K], of the tensors that have one of these roles."""
         return np.array([tensor.role in roles for tensor in self.listed])
 
     def columns(self, numbers: np.ndarray) -> np.ndarray | slice:
-        """Return the index that takes some tensors, in ascending order, from a row."""
+        """Return the index that selects the tensors `numbers`, in ascending order, from a row."""
         if len(numbers) == len(self):
             return slice(None)
         return np.flatnonzero(self.per_column(np.isin(np.arange(len(self)), numbers)))
@@ -71,9 +71,10 @@ class Tensors:
         return np.add.reduceat(values, self.starts, axis=-1, dtype=np.float64)
 
     def with_dtypes_of(self, rows: np.ndarray) -> "Tensors":
-        """Return the tensors with the dtypes that some rows [m, d] were rounded to, if they were converted afterwards.
+        """Return the tensors with the lower-precision dtypes that `rows`, [m, d], had before they were converted.
 
-        A tensor has such a dtype if that holds all its values, and many of the job's values need the dtype's last bit.
+        A tensor gets such a dtype if the dtype represents all its values exactly, and
+        many of the job's values use the dtype's last bit.
         """
         listed = self.listed
         for name in ("float32", "float16", "bfloat16"):
@@ -89,6 +90,7 @@ class Tensors:
     def rounding(self, sizes: np.ndarray, num_terms: int) -> np.ndarray:
         """Return the largest rounding error [d] of a weighted mean of numbers that are at most `sizes` [d].
 
-        Each of its additions and products errs by up to ε/2. The other 2 ε allow for taking differences first.
+        Each addition and product contributes an error of up to ε/2. The remaining 2 ε
+        allow for taking differences first.
         """
         return (2 + num_terms / 2) * (self.eps * sizes + self.tiny)

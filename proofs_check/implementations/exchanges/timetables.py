@@ -1,7 +1,8 @@
-"""In which steps each tensor is exchanged.
+"""Find the steps in which each tensor is exchanged.
 
-A step shows that a tensor is exchanged if the tensor changes, and that it is not if the workers differ and keep their
-values. Workers that are equal anyway show neither.
+A tensor that changes between two steps was exchanged. A tensor that differs between
+workers and keeps its values was not. If the workers are equal anyway, the step gives no
+evidence.
 """
 
 import math
@@ -13,38 +14,38 @@ import numpy as np
 from proofs_check.implementations.exchanges.recordings import Rounds, Steps
 
 SEVERAL = 4
-"""So many entries do not become equal on all workers by chance."""
+"""This many entries do not become equal on all workers by chance."""
 RESTORED = 2.0**-19
-"""The error of a value in float32 that was changed and then restored, relative to the largest in its tensor."""
+"""Error of a float32 value that was changed and then restored, relative to the largest value in its tensor."""
 
 Progress = Callable[[int, int], None]
-"""Gets the number of steps that are done, and of all."""
+"""A progress callback: `progress(steps done, total steps)`."""
 
 
 class Evidence(NamedTuple):
-    """The evidence of each of T steps about each of K tensors, all bool[T, K]."""
+    """The evidence that each of T steps gives about each of K tensors. All fields are bool[T, K]."""
 
     moved: np.ndarray
     kept: np.ndarray
     equal: np.ndarray
-    """The workers have the same values afterwards."""
+    """True if the workers have the same values after the step."""
     inside: np.ndarray
-    """They have become equal within the optimiser's step."""
+    """True if the workers became equal inside the optimiser's step."""
     alike: np.ndarray
-    """They have the very same values before, too, so a change needs no message."""
+    """True if the workers have identical values both before and after, so that a change needs no communication."""
 
 
 class Course(NamedTuple):
-    """The parameters over T steps."""
+    """Statistics of the parameters over T steps."""
 
     distances_sq: np.ndarray
     """float[T]. (1/n) Σ_i ‖v^i - v̄‖², estimated from the sample."""
     updates_sq: np.ndarray
-    """float[T]. (1/n) Σ_i ‖y^i - v^i‖², likewise."""
+    """float[T]. (1/n) Σ_i ‖y^i - v^i‖², estimated from the sample."""
     is_constant: np.ndarray
-    """bool[K]. The tensor has one value in all workers and steps."""
+    """bool[K]. True if the tensor has the same value in all workers and steps."""
     is_shared: np.ndarray
-    """bool[K]. The workers have the very same values in each step."""
+    """bool[K]. True if all workers have identical values in every step."""
     starts_equal: bool
 
 
@@ -106,9 +107,10 @@ def scan_parameters(steps: Steps, progress: Progress) -> tuple[Evidence, Course]
 
 
 def scan_gradients(steps: Steps, num_steps: int, progress: Progress) -> tuple[Evidence, np.ndarray, np.ndarray]:
-    """Compare each worker's own gradient with the applied one, which may be a multiple of it without any exchange.
+    """Compare each worker's local gradient with the applied one. A mere rescaling does not count as an exchange.
 
-    Also return two bool[T]: whether a step has finite gradients of all workers, and whether their own ones are equal.
+    Besides the evidence, return two masks, bool[T]: the steps in which all workers have
+    finite gradients, and the steps in which their local gradients are equal.
     """
     tensors = steps.tensors
     evidence = _no_evidence(num_steps, len(tensors))
@@ -179,7 +181,10 @@ def split(evidence: Evidence, numbers: np.ndarray) -> list[np.ndarray]:
 
 
 def find_period(steps: list[int], is_blind: np.ndarray) -> Period | None:
-    """Return the period of some exchanges, if each further one that it has falls in a step that could not show it."""
+    """Return the period of the exchanges in `steps`, or None if they are not periodic.
+
+    An exchange that is due may be absent from `steps` only where `is_blind` is True.
+    """
     if not steps:
         return None
     length = math.gcd(*np.diff(steps).tolist()) or steps[0] + 1

@@ -14,7 +14,7 @@ from proofs_check.implementations.exchanges.differences import CHANGED_GRADIENTS
 from proofs_check.implementations.exchanges.recordings import Steps
 
 Read = Callable[[int], tuple[np.ndarray, np.ndarray]]
-"""Returns the parameters before a step, and by how much the workers' own optimisers reduce them, both [n, d]."""
+"""Returns the parameters before a step, and the amount that the local optimisers subtract from them; both [n, d]."""
 
 
 def replay_steps(description: Description, job: Steps, build: Callable[..., Algorithm], outcome: Outcome) -> Outcome:
@@ -36,7 +36,7 @@ def replay_steps(description: Description, job: Steps, build: Callable[..., Algo
 
 
 def replay(description: Description, build: Callable[..., Algorithm], read: Read, num_steps: int) -> Outcome:
-    """Compare the parameters of a job's trained tensors with those that a method makes of its updates."""
+    """Compare a job's trained parameters with the parameters that a method computes from the job's updates."""
     tensors = description.job.tensors
     numbers = np.flatnonzero(tensors.have_role("parameter") & ~description.course.is_constant)
     listed = [tensors.listed[number] for number in numbers]

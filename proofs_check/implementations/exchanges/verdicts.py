@@ -1,4 +1,4 @@
-"""Hold the exchange of a watched job against a method's.
+"""Compare the exchange of a watched job with a method's exchange.
 
 The method is watched too, and the two descriptions are compared. If the method's own exchange is neither a mixing nor
 an outer step, as with compression, the job's updates are replayed through it instead.
@@ -117,7 +117,7 @@ def _as_unexplained(method: Description) -> Description:
 
 
 def _list_places(description: Description, method: Description) -> list[int]:
-    """Return the steps of the method at which a recording that begins in the middle of a round could begin."""
+    """Return the candidate steps of the method at which a recording that starts mid-round could begin."""
     seen = [group.steps[0] for group in description.trained if group.steps]
     return sorted(t - min(seen) for group in method.parameters for t in group.steps if seen and t > min(seen))[:8]
 
@@ -160,7 +160,7 @@ def _conclude(description: Description, name: str, outcome: Outcome) -> Verdict:
 
 
 def _list_caveats(description: Description) -> list[str]:
-    """Return what a reader of the last line alone would miss."""
+    """Return the caveats to add to the verdict line, for users who read only that line."""
     factor = description.factor
     caveats = []
     if factor and factor.divides_twice:

@@ -1,4 +1,4 @@
-"""Say when and how a group of tensors is exchanged."""
+"""Describe in words when and how a group of tensors is exchanged."""
 
 from collections.abc import Iterable, Sequence
 
@@ -10,7 +10,7 @@ from proofs_check.implementations.exchanges.groups import Group
 from proofs_check.implementations.exchanges.recordings import Rounds, Steps
 
 MOST_LISTED = 8
-"""The most steps, workers or weights in a list."""
+"""Maximum number of steps, workers or weights in a list."""
 NEAR_MEAN = 0.05
 
 
@@ -111,7 +111,7 @@ def _describe_timetable(group: Group, noun: str, preposition: str) -> str:
 
 
 def is_near_mean(group: Group) -> bool:
-    """Return whether the exchanges that are unexplained come close to the mean."""
+    """Return whether the unexplained exchanges are close to the mean."""
     return group.distance_from_mean is not None and group.distance_from_mean <= NEAR_MEAN
 
 
