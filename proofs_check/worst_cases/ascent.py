@@ -1,14 +1,17 @@
 """Improve the worst problems of a scan by gradient ascent.
 
-The height of a problem is E left / E right, see `evaluation.closeness`. JAX differentiates it through all steps of the
-run, with respect to the function, its noise and the start; or to the gradients themselves, for statements about any
-gradients of limited size. This takes every statement and method: with noise, random compressors, averages over
-schedules, adaptive step sizes, and sides that read f at any point.
+The height of a problem is E left / E right; see `evaluation.closeness`. JAX
+differentiates it through all steps of the run, with respect to the function, its noise
+and the start. For statements about arbitrary bounded gradients, it differentiates with
+respect to the gradients themselves. This works for every statement and method,
+including noise, random compressors, averages over schedules, adaptive step sizes, and
+sides that read f at any point.
 
-Half of the ascents follow the highest place of the sides. The others follow one place each, since a place where the
-claim is true and tight would hide one where it is false.
+Half of the ascents maximise the highest entry ("place") of the ratio. The others
+maximise one entry each, since an entry where the claim is true and tight would hide one
+where it is false.
 
-The result can be less than the worst case, for example with momentum.
+The result can fall short of the worst case, for example with momentum.
 """
 
 from functools import partial
@@ -32,22 +35,22 @@ from proofs_check.worst_cases.climbing import FAST, Variables, climb, highest_fi
 from proofs_check.worst_cases.scans import Scan
 
 BATCH = 64
-"""Number of runs for each ascent step, if expectations need more: a random part of all paths, or fresh seeds."""
+"""Number of runs per ascent step if the expectation needs more. They are a random subset of paths, or fresh seeds."""
 NUM_BATCHES = 16
-"""Number of batches of seeds that the steps go through, too many for gradients to fit their schedules."""
+"""Number of seed batches that the ascent cycles through: enough that it cannot overfit their schedules."""
 WORK = 40_000_000
-"""The number of entries in all gradients of all ascent steps, beyond which there are fewer of them."""
+"""Budget for the total number of gradient entries in all ascent steps. Larger problems get fewer steps."""
 
 
 class Sizes(NamedTuple):
     """The size of a search."""
 
     num_screened: int | None = None
-    """Number of random problems, each with its own schedule, that are run once; None as in `scans.scan`."""
+    """Number of random problems, each with its own schedule, that are run once; None lets `scans.scan` choose."""
     num_climbed: int = 8
-    """Number of the worst of them that are improved by gradient ascent."""
+    """Number of the worst screened problems that are improved by gradient ascent."""
     num_ascents: int = 200
-    """Number of ascent steps from each of them."""
+    """Number of ascent steps for each of these problems."""
 
 
 def search(statement: Statement, method: Method, *, sizes: Sizes | None = None, seed: int = 0) -> Found | str:
@@ -56,13 +59,14 @@ def search(statement: Statement, method: Method, *, sizes: Sizes | None = None, 
     Args:
         statement: as `statements.load` returns it.
         method: one of its methods.
-        sizes: the size of the search; all numbers >= 1, and `num_climbed` <= `num_screened`. None for one that takes
-            about 10 s.
-        seed: >= 0, of the random problems and their schedules.
+        sizes: the size of the search; all numbers >= 1, and `num_climbed` <= `num_screened`. None for a search
+            that takes about 10 s.
+        seed: >= 0, the seed of the random problems and their schedules.
 
     Returns:
-        What was found. Its ratio is that of a new run, with new samples if expectations are estimated. Or a text, if a
-        side reads what these problems do not have.
+        The worst problem found. Its ratio is measured in a fresh run, with new samples
+        if expectations are estimated. If a side reads a value that these problems do
+        not have, a string with the reason is returned instead.
     """
     paths = evaluation.paths_of(statement, method)
     family = members.family(statement)
@@ -109,7 +113,7 @@ def _default_sizes(statement: Statement, paths: Paths) -> Sizes:
 
 
 def _choose_starts(scanned: Scan, num_starts: int) -> tuple[np.ndarray, np.ndarray]:
-    """Return the problems to start from, int[number], and the places that each follows, bool[number, places]."""
+    """Return the starting problems, int[num_starts], and the entries that each maximises, bool[num_starts, places]."""
     heights = scanned.heights
     problems = np.arange(len(heights))
     places = np.flatnonzero(np.isfinite(heights).any(axis=0))
@@ -140,14 +144,15 @@ def _choose_starts(scanned: Scan, num_starts: int) -> tuple[np.ndarray, np.ndarr
 
 
 def height(statement: Statement, sides: Sides, counts: Any = True) -> Array:
-    """Return the largest E left / E right among the places that count, as `scans.reduced` returns it."""
+    """Return the largest E left / E right among the entries that `counts` selects, adjusted by `scans.reduced`."""
     return scans.reduced(statement, evaluation.closeness(sides, counts), sides.second_moment)
 
 
 def measured(statement: Statement, method: Method, family: Family, member: Member, seed: int) -> Found | str:
-    """Run a problem again. If its gradients exceed the second moment of the statement, make it smaller until they fit.
+    """Rerun a problem, scaling it down until its gradients satisfy the statement's second-moment bound.
 
-    Return a text if they do not: the gradients of adaptive methods need not become smaller with the problem.
+    Return the reason as a string if they never do. The gradients of adaptive methods
+    need not shrink with the problem.
     """
     limit = statement.constants.grad_second_moment
     way = f"gradient ascent over {family.name}"

@@ -6,9 +6,10 @@
     x_{t+c} = x_t                    for the whole state, see `cycles`; x_0 is the start of the cycle
     F(x_0) - inf F <= 1
 
-Any L-smooth F has ‖∇F‖² <= 2 L (F - inf F), so a stall can have 2 (L - δ) at most. A search that finds nothing proves
-nothing. A cycle that it finds is a stall if a new run on real functions of the class closes it to `CLOSED`, and
-`lasting` finds no later step at which the method acts differently.
+Any L-smooth F has ‖∇F‖² <= 2 L (F - inf F), so the ‖∇F‖² of a stall is at most 2
+(L - δ). A search that finds nothing proves nothing. A cycle counts as a stall if a
+fresh run on actual functions of the class closes it to within `CLOSED`, and `lasting`
+finds no later step at which the method behaves differently.
 """
 
 from functools import partial
@@ -39,7 +40,7 @@ NUM_REPEATS = 50
 """Number of cycles in a new run."""
 
 LENGTHS = range(2, 5)
-"""Steps of the cycles that are tried for methods without rounds."""
+"""The cycle lengths, in steps, that are tried for methods without rounds."""
 
 SAME = 1e-3
 """In a new run a cycle repeats as long as x_{t+c} is this close to x_t, relative to the extent of the cycle."""
@@ -58,12 +59,15 @@ class Stall(NamedTuple):
     point: np.ndarray
     """float64[d]. x_t after an averaging, if there is one."""
     length: int
-    """c, steps."""
+    """The cycle length c, in steps."""
     num_repeats: int | None
-    """Number of cycles, at most `NUM_REPEATS`, for which a new run from `point` stays there; fewer if rounding errors
-    grow. None if a run has to start elsewhere, because the method remembers more than x_t."""
+    """Number of cycles, at most `NUM_REPEATS`, for which a fresh run from `point` stays in the cycle.
+
+    It is smaller if rounding errors grow. It is None if a run has to start elsewhere,
+    because the method has more state than x_t.
+    """
     radius: float | None
-    """In this case, starts that were tried up to this distance run into a cycle as well, see `stalls.Stall`."""
+    """If a run has to start elsewhere: starts tried up to this distance also end in a cycle; see `stalls.Stall`."""
     instance: Instance
     """The functions and x_0, to be saved by `saved`."""
 
@@ -71,12 +75,13 @@ class Stall(NamedTuple):
 def search(statement: Statement, method: Method, *, seed: int = 0) -> Stall | NoStall:
     """Search for functions on which `method` stalls with a large ‖∇f‖²; return the reason as text if none is found.
 
-    Cycles have the length of a round. If workers always agree or never do, `LENGTHS` are tried in turn.
+    Cycles are one round long. If the workers always agree, or never do, each of
+    `LENGTHS` is tried.
 
     Args:
         statement: only its `constants`, `num_workers` and `dim` matter.
         method: one of its methods, linear in its gradients.
-        seed: >= 0, of the starts.
+        seed: >= 0, the seed of the starting points.
     """
     function_class = class_of(statement)
     if isinstance(function_class, str):
@@ -109,7 +114,7 @@ def search(statement: Statement, method: Method, *, seed: int = 0) -> Stall | No
 
 
 def covers(statement: Statement) -> str:
-    """Return what the result of `search` is about."""
+    """Describe the sizes and functions that a result of `search` covers."""
     function_class = class_of(statement)
     dim = min(steepest.DIM, statement.dim)
     sizes = f"n = {statement.num_workers}, d = {statement.dim}"
@@ -121,7 +126,7 @@ def covers(statement: Statement) -> str:
 
 
 def class_of(statement: Statement) -> Class | str:
-    """Return F(c + δ, L - δ) for F, such that every f_i is in the class of a statement; the reason if there is none."""
+    """Return the class F(c + δ, L - δ) for F that puts every f_i in the statement's class, or why there is none."""
     constants = statement.constants
     δ = constants.hessian_heterogeneity
     if not statement.has_function:
@@ -141,10 +146,11 @@ def class_of(statement: Statement) -> Class | str:
 
 
 def run_again(statement: Statement, method: Method, chosen: Class, cycle: Cycle, data: Data) -> Stall | NoStall:
-    """Run the method on functions through the points of a cycle, and measure where it ends.
+    """Run the method on functions that interpolate the points of a cycle, and measure where it ends.
 
-    It starts at the first point. If its state in the cycle is more than this point, it has to come from elsewhere, and
-    `stalls.search` finds a start.
+    The run starts at the first point. If the method's state in the cycle holds more
+    than this point, the run has to enter the cycle from elsewhere, and `stalls.search`
+    finds a start.
     """
     algorithm = evaluation.algorithm(statement, method, SIMILAR)
     length = cycle.length
@@ -189,7 +195,7 @@ def run_again(statement: Statement, method: Method, chosen: Class, cycle: Cycle,
 
 
 def _padded_instance(statement: Statement, method: Method, member: Member) -> Instance:
-    """Return the problem in the statement's dimension. It is in the same class, and further coordinates stay at 0."""
+    """Pad the problem to the statement's dimension. It stays in the same class, and the new coordinates stay at 0."""
     pad = partial(_pad_to_dimension, dim=statement.dim)
     function = member.function
     function = function._replace(mean_centres=pad(function.mean_centres), centres=pad(function.centres))
@@ -204,7 +210,7 @@ def _pad_to_dimension(points: Any, dim: int) -> Any:
 def _run_on_interpolants(
     data: Data, *, chosen: Class, algorithm: Algorithm, length: int
 ) -> tuple[Member, Array, Array, Array]:
-    """Return functions through the points, x_t float64[NUM_REPEATS c + 1, d], and f - f* and ∇f at x_0."""
+    """Return the interpolating functions, x_t as float64[NUM_REPEATS c + 1, d], and f - f* and ∇f at x_0."""
     mean = interpolation.through(data.points, data.slopes[0], data.values[0], chosen.smoothness, chosen.convexity)
     δ = chosen.dissimilarity or chosen.smoothness  # h needs a class, even if no worker has it
     difference = interpolation.through(data.points, data.slopes[1], data.values[1], δ, -δ)

@@ -1,4 +1,4 @@
-"""The gradient ascent of all searches."""
+"""The gradient ascent that all searches share."""
 
 from collections.abc import Callable
 from functools import partial
@@ -15,10 +15,10 @@ from elastic_jax._core import pytrees
 from elastic_jax._engine.xla import QUICK
 
 Variables = dict[str, Any]
-"""The free arrays of a search, by name, such as those of `members.raw`."""
+"""The unconstrained arrays of a search, by name, such as the result of `members.raw`."""
 
 FAST: dict[str, Any] = {**QUICK, "xla_backend_optimization_level": 1}
-"""Options for programs whose steps run hundreds of times."""
+"""Compiler options for programs whose steps run hundreds of times."""
 
 
 def climb(
@@ -29,12 +29,13 @@ def climb(
     Args:
         height_of: `height_of(variables, inputs) -> float[]`, differentiable.
         starts: leaves [m, ...].
-        inputs: leaves [B, m, ...]; ascent step number s has those of batch s mod B.
+        inputs: leaves [B, m, ...]; ascent step s uses batch s mod B.
         num_ascents: the number of steps, >= 1.
 
     Returns:
-        The variables that are reached, [m, ...], and the mean of their last heights over all batches, [m]. With one
-        batch they are the best ones on the way, since a step can leave a kink or cross a jump.
+        The final variables, [m, ...], and the mean of their last heights over all
+        batches, [m]. With a single batch, the best iterate is returned instead, since
+        a step can leave a kink or cross a jump.
     """
     num_batches = stacked.num_rows(inputs)
     # steps become small, so that the ascent settles on kinks of the maximum over t
@@ -56,5 +57,5 @@ def climb(
 
 
 def highest_first(heights: Any) -> np.ndarray:
-    """Return the indices that sort by falling height; equal ones keep their order."""
+    """Return the indices that sort by decreasing height. Ties keep their order."""
     return np.argsort(-np.asarray(heights), kind="stable")

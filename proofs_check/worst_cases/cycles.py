@@ -1,11 +1,14 @@
-"""List the points of a cycle of any method that is linear in its gradients, with the condition that closes it.
+"""Express the points of a cycle, and the condition that closes it, for any method that is linear in its gradients.
 
-Let the gradients of a run repeat after c steps: ∇f_j(p_q) of worker j at the point p_q. After many cycles the method
-has forgotten its start, and each view is x_0, where the cycle starts, plus a sum of these gradients:
+Suppose that the gradients of a run repeat after c steps, and let ∇f_j(p_q) be the
+gradient of worker j at the point p_q. After many cycles the method has forgotten its
+start. Each view is then x_0, the start of the cycle, plus a weighted sum of these
+gradients:
 
     v_t^i = x_0 + Σ_{q, j} w_t^i(q, j) ∇f_j(p_q)
 
-The ledger of a long run tells the weights. The cycle is closed if v_{t+c}^i = v_t^i, which is linear in the gradients.
+The weights are read from the `ledger` of a long run. The cycle is closed if
+v_{t+c}^i = v_t^i, which is linear in the gradients.
 """
 
 from typing import NamedTuple
@@ -20,10 +23,10 @@ from proofs_check.worst_cases import lasting, ledger
 from proofs_check.worst_cases.ledger import Ledger
 
 NUM_STEPS = 48
-"""Steps in which the length of a method's rounds is looked for."""
+"""Number of steps that are run to detect the length of a method's rounds."""
 
 FADING = 240
-"""Steps after which a method has forgotten its start. A momentum of 0.9 leaves 10⁻¹¹ of it."""
+"""Number of steps after which a method must have forgotten its start. A momentum of 0.9 leaves 10⁻¹¹ of it."""
 
 ROUNDING = 1e-9
 """Weights are equal if they differ by at most this fraction of the largest."""
@@ -33,19 +36,19 @@ class Cycle(NamedTuple):
     """The P points of a cycle in terms of the gradients of n workers at these points."""
 
     weights: np.ndarray
-    """float64[P, n, P], parameter / gradient units. In p - x_0, the weight of worker j's gradient at q."""
+    """float64[P, n, P], parameter / gradient units. Entry [p, j, q] is the weight of ∇f_j(q) in p - x_0."""
     closing: np.ndarray
     """float64[m, n, P], parameter / gradient units. The cycle is closed if these m sums of gradients are 0."""
     first: int
-    """Number of the point x_0, where the cycle starts."""
+    """Index of the point x_0, where the cycle starts."""
     length: int
-    """c, steps."""
+    """The cycle length c, in steps."""
     has_memory: bool
-    """True if the state at the start of the cycle is more than x_0, such as a momentum."""
+    """True if the state at the start of the cycle holds more than x_0, such as momentum."""
 
 
 def round_length(algorithm: Algorithm) -> int | str:
-    """Return the steps from one averaging of all workers to the next; 1 if they always agree, or never.
+    """Return the number of steps between two averagings of all workers; 1 if they always agree, or never do.
 
     Args:
         algorithm: built with `ledger.oracle`.
@@ -67,7 +70,7 @@ def round_length(algorithm: Algorithm) -> int | str:
 
 
 def of(algorithm: Algorithm, length: int) -> Cycle | str:
-    """Return the cycle of c = `length` >= 1 steps; the reason as text if the method does not fit.
+    """Return the cycle of c = `length` >= 1 steps, or a string that says why the method is not suitable.
 
     Args:
         algorithm: built with `ledger.oracle`.

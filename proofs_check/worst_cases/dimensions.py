@@ -1,4 +1,4 @@
-"""The dimensions in which a statement is attacked, and what the fractions of compressors mean there."""
+"""Choose the dimensions in which a statement is attacked, and check which fraction compressors keep in them."""
 
 import math
 from collections.abc import Iterator, Mapping
@@ -16,13 +16,14 @@ LARGE = 1000
 MODERATE = 100
 """The large dimension is a multiple of `LARGE`, or of `MODERATE` if that would take more than `WORK`."""
 WORK = 500_000
-"""The number of entries in the gradients of all runs on one problem."""
+"""Budget for the total number of gradient entries in all runs on one problem."""
 
 
 def others(statement: Statement, method: Method) -> list[int]:
-    """Return the further d to try: a large one and 1 for "any", a large one without DIMENSION, and else none.
+    """Return the other dimensions to try: a large d and 1 for "any", a large d without DIMENSION, otherwise none.
 
-    In the large one, the compressors of the method keep exactly their fractions, if d <= 10,000 allows that.
+    The large d is chosen so that the method's compressors keep exactly their fractions,
+    if d <= 10,000 allows that.
     """
     if isinstance(statement.dimension, int):
         return []
@@ -38,7 +39,7 @@ def others(statement: Statement, method: Method) -> list[int]:
 
 
 def remarks(statement: Statement, method: Method) -> Iterator[str]:
-    """Yield a sentence for each compressor that does not keep its fraction in the only dimension of a statement."""
+    """Yield a remark for each compressor that cannot keep exactly its fraction in the statement's fixed dimension."""
     size = statement.dim // _num_layers(statement, method)
     if statement.dimension == "any":
         return
@@ -56,7 +57,7 @@ def _num_layers(statement: Statement, method: Method) -> int:
 
 
 def _compressor_fractions(method: Method) -> list[tuple[str, float]]:
-    """Return the name and the fraction of each compressor among the arguments, also inside other parts."""
+    """Return the name and the fraction of each compressor in the method's arguments, including nested ones."""
 
     def find_fractions(record: Any) -> Iterator[tuple[str, float]]:
         if isinstance(record, Mapping):

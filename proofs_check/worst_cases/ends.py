@@ -2,16 +2,19 @@
 
     x_{t+p} = x_t for all t >= T     a cycle, with the smallest such p; a point is a cycle with p = 1
 
-A run that converges slowly seems to stand still, too. But over p steps it moves by about α p ‖∇f‖, and a cycle by
-nothing, up to rounding and to what is left of its convergence. So x_{t+p} counts as x_t if
+A run that converges slowly also seems to stand still. But over p steps it moves by
+about α p ‖∇f‖, whereas a cycle does not move at all, up to rounding and its remaining
+convergence. So x_{t+p} counts as equal to x_t if
 
     ‖x_{t+p} - x_t‖ <= 10⁻⁶ α ‖∇f‖,        α = Σ w ‖u‖ / Σ w ‖g‖ over the last steps
 
-This only proposes a cycle, since a zigzag or tiny outer steps can converge more slowly still. To confirm it, the run
-continues until x_t repeats up to rounding, over all cycles in its last steps together.
+This test only proposes a cycle, since a zigzag or tiny outer steps can converge even
+more slowly. To confirm the cycle, the run continues until x_t repeats up to rounding,
+across all cycles in its last steps.
 
-Of a cycle, those points count at which workers come together: after each averaging in a local method. If workers always
-have the same parameters, or never, all points count.
+Only the points of a cycle at which the workers synchronise are counted, such as the
+point after each averaging in a local method. If the workers always have the same
+parameters, or never do, all points count.
 """
 
 from collections.abc import Callable
@@ -33,7 +36,7 @@ STATIONARY = 1e-10
 """∇f counts as 0 where ‖∇f‖² is at most this fraction of its largest value at the starts."""
 
 CLOSED = 1e-6
-"""The largest ‖x_{t+p} - x_t‖ in a cycle, relative to a step of ∇f."""
+"""The largest ‖x_{t+p} - x_t‖ in a cycle, relative to the length of a gradient step."""
 
 ROUNDING = 1e-15
 """Rounding error of a parameter, relative to the largest one."""
@@ -46,7 +49,7 @@ class Cycle(NamedTuple):
     """A cycle of x_t where ∇f is not zero."""
 
     points: np.ndarray
-    """float64[p, d], parameter units. x_t over one cycle, first the point that counts with the smallest ‖∇f‖²."""
+    """float64[p, d], parameter units. x_t over one cycle, starting at the counted point with the smallest ‖∇f‖²."""
     grad_norm_sq: float
     """‖∇f‖² at the first point, gradient units squared."""
     value: float
@@ -54,18 +57,18 @@ class Cycle(NamedTuple):
 
 
 class Ends(NamedTuple):
-    """The ends of K runs."""
+    """Where and how each of K runs ends."""
 
     places: np.ndarray
     """float64[K, d], parameter units. The last x_t; not finite if the run diverges."""
     cycles: tuple[Cycle | None, ...]
     """For each run, its cycle if ∇f is not zero there."""
     has_settled: np.ndarray
-    """bool[K]. Whether the run diverges, repeats a cycle, or stays where ∇f is zero."""
+    """bool[K]. True if the run diverges, repeats a cycle, or stays where ∇f is zero."""
     states: Any = None
     """The last states, leaves [K, ...]."""
     num_steps: int = 0
-    """The number of steps before them."""
+    """Number of steps taken to reach `states`."""
 
 
 class Seen(NamedTuple):
@@ -106,7 +109,7 @@ def run(
         num_steps: rounded up to a multiple of 2 `longest_cycle`.
         longest_cycle: the largest p that is recognised.
         smallest: ∇f counts as 0 where ‖∇f‖² is at most this.
-        is_strict: a cycle has to close up to rounding.
+        is_strict: if True, a cycle has to close to within rounding.
     """
     states = _init(jnp.asarray(starts), algorithm=algorithm, unravel=unravel)
     window = 2 * longest_cycle
@@ -153,13 +156,13 @@ def _detect_cycle(history: Seen, *, smallest: float, is_strict: bool) -> tuple[b
 
 
 def _counted_steps(agree: np.ndarray) -> np.ndarray:
-    """Return the steps, bool[W], in which workers come together; else those in which they agree; else all."""
+    """Return the steps that count, bool[W]: where workers start to agree, or else where they agree, or else all."""
     starts_to_agree = agree & ~np.concatenate([[True], agree[:-1]])
     return next((steps for steps in (starts_to_agree, agree) if steps.any()), np.ones_like(agree))
 
 
 def period(points: np.ndarray, tolerance: float) -> int:
-    """Return the smallest p <= W/2 with ‖x_{t+p} - x_t‖ <= `tolerance` for all t, or 0: float64[W, d]."""
+    """Return the smallest p <= W/2 with ‖x_{t+p} - x_t‖ <= `tolerance` for all t, or 0. `points` is float64[W, d]."""
     half = len(points) // 2
     # compare first where x_t moves most, since it may rest during a long part of a cycle
     fastest = int(np.argmax(norms(np.diff(points[: half + 1], axis=0))))

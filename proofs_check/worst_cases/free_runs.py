@@ -1,8 +1,9 @@
-"""Run a method on free values and gradients, with the conditions for functions of the class to have them.
+"""Run a method with function values and gradients as free variables, and state when the class can realise them.
 
-All workers share one f if their functions are equal, or if ζ² limits their difference. In the latter case f_i(x) = f(x)
-+ ⟨b_i, x⟩ with Σ_i b_i = 0 and (1/n) Σ_i ‖b_i‖² <= ζ². Otherwise each worker has a function of its own, and (1/n) Σ_i
-‖∇f_i(x*)‖² may have a limit. x* = 0 and f* = 0.
+All workers share one f if their functions are equal, or if ζ² bounds their difference.
+In the latter case f_i(x) = f(x) + ⟨b_i, x⟩ with Σ_i b_i = 0 and (1/n) Σ_i ‖b_i‖² <= ζ².
+Otherwise each worker has its own function, and (1/n) Σ_i ‖∇f_i(x*)‖² may be bounded.
+Throughout, x* = 0 and f* = 0.
 """
 
 from __future__ import annotations
@@ -25,14 +26,14 @@ Numbers: TypeAlias = Array | np.ndarray
 
 
 class Variables(NamedTuple):
-    """The free numbers, in units with L = 1."""
+    """The free variables, in units with L = 1."""
 
     start: Numbers
     """float[d]. x_0."""
     slopes: Numbers
-    """float[m, d]. The gradients of `Layout`."""
+    """float[m, d]. The gradients, one for each row of the `Layout`."""
     values: Numbers
-    """float[m]. The values."""
+    """float[m]. The function values, one for each row of the `Layout`."""
     tilts: Numbers
     """float[n - 1, d]. ∇f_i(x*) of all workers but the last, since their sum is 0; float[0, d] if all are 0."""
 
@@ -52,7 +53,7 @@ class Problem(NamedTuple):
     """int[T, k]. The active workers."""
     layout: Layout
     places: np.ndarray
-    """int[places]. Those of the flat sides at which something is claimed."""
+    """int[places]. Indices of the entries of the flattened sides at which something is claimed."""
 
 
 class Data(NamedTuple):
@@ -69,7 +70,7 @@ class Outcome(NamedTuple):
     start: Array
     """float[d]. x_0."""
     left: Array
-    """float[places], as `right`: the places of `Problem`."""
+    """float[places]. The left side at `Problem.places`. `right` has the same shape."""
     right: Array
     functions: tuple[Data, ...]
     """The data of f, or of each f_i."""
@@ -95,13 +96,13 @@ def has_tilts(statement: Statement) -> bool:
 
 
 def limit(statement: Statement) -> float:
-    """Return the largest (1/n) Σ_i ‖∇f_i(x*)‖²."""
+    """Return the upper bound on (1/n) Σ_i ‖∇f_i(x*)‖², or infinity if there is none."""
     heterogeneity = members.heterogeneity(statement)
     return np.inf if heterogeneity is None else heterogeneity
 
 
 def run(problem: Problem, variables: Variables, change: Change) -> Outcome:
-    """Run the method on the gradients, and evaluate the sides on the values; `change` is that of `kinks.call`."""
+    """Run the method on the free gradients, and evaluate the sides on the free values; `change` is as in `kinks`."""
     statement = problem.statement
     layout = problem.layout
     L, c = statement.curvatures

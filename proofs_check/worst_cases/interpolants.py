@@ -1,4 +1,4 @@
-"""Problems whose functions go through given points, one function for all workers or one for each."""
+"""Problems whose functions interpolate given points, with one function for all workers or one for each."""
 
 from collections.abc import Sequence
 from typing import Any, NamedTuple
@@ -33,8 +33,9 @@ class Interpolants(NamedTuple):
 def of(functions: Sequence[Interpolant], tilts: Array) -> Interpolants:
     """Return the problem with these functions, whose mean is smallest at x* = 0 if it is convex.
 
-    Points that a search found are exact only to its tolerance, and so is ∇f(0) = 0. A tilt that is added for all
-    workers makes it exact and leaves f in its class. If f is not convex, x* can be elsewhere.
+    The points that a search finds are exact only to its tolerance, and so is ∇f(0) = 0.
+    Adding the same linear term to all workers makes ∇f(0) = 0 exact and keeps f in its
+    class. If f is not convex, x* can be elsewhere.
 
     Args:
         functions: h_i with equal L and c, one for each worker or one for all; only one if they are not convex.
@@ -57,7 +58,7 @@ def of(functions: Sequence[Interpolant], tilts: Array) -> Interpolants:
 
 
 def limited(function: Interpolants, limit: float) -> Interpolants:
-    """Return the problem with smaller tilts if (1/n) Σ_i ‖∇f_i(0) - ∇f(0)‖² exceeds a limit; f stays the same."""
+    """Shrink the tilts so that (1/n) Σ_i ‖∇f_i(0) - ∇f(0)‖² is at most `limit`. The mean f stays the same."""
     slopes = jnp.stack(
         [_evaluate_jitted(function, jnp.array(i), function.centres[0, 0] * 0)[1] for i in range(len(function.tilts))]
     )
@@ -88,4 +89,4 @@ _lowest_jitted = jit_fast_compile(interpolation.lowest)
 
 INTERPOLANTS = Family("functions through points", _evaluate)
 FAMILIES: dict[Family, Any] = {INTERPOLANTS: Interpolants}
-"""As `functions.FAMILIES`."""
+"""Like `functions.FAMILIES`, for interpolants."""

@@ -1,4 +1,4 @@
-"""Functions of a class through given points: when one exists, what it is, and its minimum.
+"""Interpolate given points by a function of a class: when such a function exists, its formula, and its minimum.
 
 F(c, L) is the class of L-smooth f for which h(x) = f(x) - c‖x‖²/2 is convex: strongly convex functions for c > 0,
 convex ones for c = 0, and all L-smooth ones for c = -L. With M = L - c, h is convex and M-smooth.
@@ -71,7 +71,7 @@ def conditions(points: Array, slopes: Array, values: Array, smoothness: float, c
 
 
 def through(points: Array, slopes: Array, values: Array, smoothness: float, convexity: float) -> Interpolant:
-    """Return the function (2) of given points; it has their values and gradients if all `conditions` are >= 0.
+    """Return the interpolant (2) of the points. It matches their values and gradients if all `conditions` are >= 0.
 
     If a condition is violated, the function is still in F(c, L), but lower than f_i at some points. The arguments are
     those of `conditions`.
@@ -85,10 +85,11 @@ def through(points: Array, slopes: Array, values: Array, smoothness: float, conv
 def value(function: Interpolant, point: Array) -> Array:
     """Return f(x), float[]; its derivatives are exact.
 
-    The optimal weights are constant for the derivative, since those of the minimum in (2) with respect to w are zero.
+    The optimal weights are treated as constants when differentiating, since the
+    derivatives of the minimum in (2) with respect to w are zero.
 
     Args:
-        function: any.
+        function: any interpolant.
         point: x, float[d], parameter units.
     """
     curvature = function.smoothness - function.convexity

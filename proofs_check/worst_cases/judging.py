@@ -1,4 +1,4 @@
-"""Judge a problem that a search proposes, in a new run and by the rules of `evidence`."""
+"""Judge a problem that a search proposes, by rerunning it and applying the rules of `evidence`."""
 
 import functools
 import time
@@ -19,11 +19,15 @@ from proofs_check.worst_cases.saved import Instance
 
 MOST_SEEDS = 2**17
 WORK = 200_000_000
-"""A sample that exceeds the claim grows until it refutes it, has `MOST_SEEDS` runs, or this many gradient entries."""
+"""Budget for the number of gradient entries in a sample.
+
+A sample that exceeds the claim grows until it refutes the claim, has `MOST_SEEDS` runs,
+or reaches this budget.
+"""
 
 
 def judged(statement: Statement, instance: Instance, setting: str, tests: Sequence[Hypothesis] = ()) -> Check:
-    """Run an instance, in its own dimension, and return its record. `tests` are further hypotheses."""
+    """Run an instance in its own dimension, and return its check. `tests` are additional hypotheses."""
     sides = saved.run(statement, instance)
     statement = saved.sized(statement, instance)
     method = saved.method_of(statement, instance)
@@ -57,7 +61,7 @@ def _needs_more_seeds(check: Check) -> bool:
 
 
 def outcome(statement: Statement, files: Sequence[Path]) -> Outcome:
-    """Check a statement on saved problems alone."""
+    """Check a statement on saved problems only."""
     started_at = time.perf_counter()
     records = []
     for file in files:

@@ -1,7 +1,8 @@
-"""Change the results of the minima and maxima that a function takes.
+"""Intercept the minima and maxima that a function computes, and replace their results.
 
-A solver that follows gradients gets stuck where a minimum changes from one of its operands to another. It does not if
-the minimum is a variable m with the constraints m <= each operand.
+A gradient-based solver gets stuck where a minimum switches from one operand to another.
+That does not happen if the minimum is a variable m with the constraints m <= each
+operand.
 """
 
 from collections.abc import Callable, Sequence
@@ -16,18 +17,20 @@ from elastic_jax._engine.jaxprs import bind
 from proofs_check import rewritten
 
 MAX_SIZE = 64
-"""Largest number of entries in a result that is changed."""
+"""Maximum number of entries in a result that is replaced."""
 SIGNS = {"min": -1, "reduce_min": -1, "max": 1, "reduce_max": 1}
 
 Change = Callable[[int, Sequence[Array], Array], Array]
-"""`change(sign, operands, result)` returns what to use instead of the result. The sign is 1 for maxima and -1 for
-minima. The operands broadcast with the result."""
+"""`change(sign, operands, result)` returns the value to use instead of the result.
+
+The sign is 1 for maxima and -1 for minima. The operands broadcast with the result.
+"""
 
 
 def call(function: Callable[[], Any], change: Change) -> Any:
     """Return `function()`, a tree of arrays, in which `change` replaces the results of minima and maxima.
 
-    Those inside loops and branches stay as they are.
+    Minima and maxima inside loops and branches are not replaced.
     """
 
     def rule(equation: JaxprEqn, operands: list[Any]) -> list[Any]:

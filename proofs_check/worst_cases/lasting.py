@@ -1,12 +1,14 @@
 """Find out whether a cycle that a run repeats for a while can end later.
 
-A method can leave it because of a rare draw, or because a part of its state keeps changing: a step count on which
-the step size depends, or a memory that fills up. Draws are read from the traced program. The state s_t is followed to
-a stride P over which each entry repeats or changes steadily, and then put forward:
+A method can leave a cycle because of a rare draw, or because part of its state keeps
+changing: a step count that the step size depends on, or a memory that fills up. Draws
+are detected in the traced program. For the state s_t, the check finds a stride P over
+which each entry repeats or changes at a constant rate, and then extrapolates:
 
     s_{t + m P} = s_t + m (s_t - s_{t-P})
 
-From each of these states x has to do the same as from s_t. This tries steps up to `LAST_STEP`, but not all of them.
+From each extrapolated state, x has to follow the same path as from s_t. This tests
+steps up to `LAST_STEP`, but not all of them.
 """
 
 from functools import partial
@@ -27,7 +29,7 @@ from proofs_check import traced
 from proofs_check.trajectory import max_norm
 
 LAST_STEP = 10**9
-"""The state is put forward to the powers of 2 up to this step, to this one, and to integer arguments of the method."""
+"""The state is extrapolated to this step, to each power of 2 below it, and to the method's integer arguments."""
 
 STEADY = 1e-9
 """An entry of the state repeats if it changes by less than this fraction of the largest in its array."""
@@ -36,7 +38,7 @@ LEAVES = "x_t leaves it"
 
 
 def is_random(algorithm: Algorithm, params: Params, data: PyTree) -> bool:
-    """Return whether x_t or a view can depend on a key in any step, by the traced program of the method."""
+    """Return whether x_t or a view can depend on a PRNG key in any step, according to the traced program."""
 
     def run(key: Array) -> Params:
         def advance(state: Any, _: None) -> tuple[Any, Params]:
@@ -51,14 +53,14 @@ def is_random(algorithm: Algorithm, params: Params, data: PyTree) -> bool:
 def doubt(
     algorithm: Algorithm, data: PyTree, state: Any, *, step: int, length: int, window: int, is_closed: bool = True
 ) -> str:
-    """Return why a cycle of a method without draws may end; "" if it continues at all steps that are tried.
+    """Return why a cycle of a deterministic method may end; "" if it continues at all steps that are tested.
 
     Args:
         algorithm: any variant.
         data: the data of its steps.
-        state: in the cycle.
+        state: a state in the cycle.
         step: the number of steps before this state.
-        length: p, steps.
+        length: the cycle length p, in steps.
         window: >= 2 p, the steps that are run from each state. The stride is at most half of it.
         is_closed: False if the cycle is only known to a few digits; only integers in the state are followed then.
     """
@@ -113,7 +115,7 @@ def _extrapolate(leaf: Array, change: Any, num_strides: int) -> Array | None:
 
 
 def _target_steps(algorithm: Algorithm) -> list[int]:
-    """Return the steps around which a cycle is tried. An argument such as a long period acts only at its own step."""
+    """Return the steps around which a cycle is tested. An argument such as a long period acts only at its own step."""
     integer_arguments = [
         value for value in jax.tree.leaves(dict(base.hyper_parameters(algorithm))) if isinstance(value, int)
     ]

@@ -1,10 +1,10 @@
-"""The weight of every gradient in x_t and in each view, read from one run.
+"""The ledger of a run: the weight of every gradient in x_t and in each view.
 
     x_t   = a_t   x_0 + Σ_{s, j} w_t(s, j)   g_s^j        g_s^j: the gradient in slot j of step s
     v_t^i = a_t^i x_0 + Σ_{s, j} w_t^i(s, j) g_s^j
 
 The traced program of a run shows whether x_t and the views are linear in x_0 and the gradients. No number of runs can
-show that, since a threshold can lie beyond all of them. The variant then runs once with different unit vectors as x_0
+show that, since a threshold can lie beyond all of them. The variant then runs once with distinct unit vectors as x_0
 and g_s^j, so that the coordinates of x_t are its weights. A second run, on random vectors, shows whether all
 coordinates have the same weights: two linear maps that agree on random vectors are equal, with probability 1.
 
@@ -64,11 +64,11 @@ class Ledger(NamedTuple):
 
     @property
     def tree_distances(self) -> np.ndarray | None:
-        r"""int64[number of applied gradients]. The tree distance of x_t and the view of the gradient applied to it.
+        r"""int64[number of applied gradients]. Tree distance between x_t and the view of the gradient applied to it.
 
         Points are the nodes of a tree, and applying a gradient g leads from x to its child x - α g. Let A and B be the
-        gradients on the paths from x_0 to x_t and to v_t. If those that both have come first, the paths part after
-        A ∩ B, and the distance is the number of edges from there to the further one: max(|A \ B|, |B \ A|). It is
+        gradients on the paths from x_0 to x_t and to v_t. If their common gradients come first, the paths split after
+        A ∩ B, and the distance is the number of edges from there to the farther point: max(|A \ B|, |B \ A|). It is
         the staleness if every step applies a gradient, and less if some are discarded.
 
         The theory of Birch SGD, arXiv 2505.09218 (second hand), bounds the number of steps by the largest tree
@@ -104,7 +104,7 @@ class Ledger(NamedTuple):
 def oracle(keys: Array, views: PyTree, data: tuple[PyTree, Array], workers: Array) -> tuple[Array, PyTree]:
     """Return the gradient `data[1][j]`, float[d], for slot j, in each layer of the parameters.
 
-    `record` takes algorithms that are built with this oracle.
+    `record` requires algorithms that are built with this oracle.
     """
     del keys
     rows = _take_slots_jitted(data[1], workers)
@@ -128,7 +128,7 @@ def record(
     num_layers: int = 1,
     is_tested: bool = True,
 ) -> Ledger | str:
-    """Run an algorithm and return its ledger, or the reason why it has none as text.
+    """Run an algorithm and return its ledger, or a string that says why it does not have one.
 
     Args:
         algorithm: built with `oracle`.
@@ -136,7 +136,7 @@ def record(
         seed: the seed of the schedule, see `step_keys`.
         keys: the keys of the steps, key[T + 1, 2], instead of those of `seed`.
         num_layers: number of leaves of the parameters, for variants that treat them separately.
-        is_tested: False to skip the second run, for more schedules of an algorithm that has passed this test.
+        is_tested: False to skip the second run, if the algorithm has passed this test with another schedule.
 
     Raises:
         ValueError: the algorithm is built with another oracle.
@@ -234,7 +234,7 @@ def _count_oracle_calls(program: jax_internals.Jaxpr) -> float:
 
 @functools.lru_cache(maxsize=8)
 def _probe_vectors(number: int) -> tuple[np.ndarray, np.ndarray]:
-    """Return the unit vectors, and random vectors of norm 0.1 to 1, as rows: float64[number, number] both."""
+    """Return the unit vectors, and random vectors of norm 0.1 to 1, as rows of two float64[number, number] arrays."""
     generator = np.random.default_rng(0)
     random_vectors = generator.standard_normal((number, number))
     norms = np.linalg.norm(random_vectors, axis=1, keepdims=True)

@@ -1,12 +1,13 @@
-"""Measure whether a function belongs to its class, and how low it gets.
+"""Test numerically whether a function belongs to its class, and how low its values go.
 
 f is L-smooth, and f - c‖x‖²/2 convex, if and only if for all x and y
 
     c <= 2 (f(y) - f(x) - ⟨∇f(x), y - x⟩) / ‖y - x‖² <= L.
 
-`measure` computes this curvature between many pairs of points, with NumPy and without knowing how f was found. Half of
-the points are near the given ones, and half between them. Each has two partners, in the directions of the smallest and
-the largest eigenvalue of the Hessian, where a wrong c or L shows.
+`measure` computes this curvature for many pairs of points, in NumPy and independently
+of how f was found. Half of the points are near the given ones, and half lie between
+them. Each point is paired with two others, along the eigenvectors of the Hessian's
+smallest and largest eigenvalue, where a wrong c or L would show.
 """
 
 from collections.abc import Callable
@@ -21,20 +22,20 @@ TOLERANCE = 1e-6
 """Largest relative excess that counts as rounding."""
 NUM_SAMPLES = 64
 MOST_DIRECTIONS = 16
-"""In more dimensions, Hessians are measured in this many, those in which the points are largest."""
+"""In higher dimensions, Hessians are measured only in this many directions, those with the largest extent."""
 DISTANCE = 1e-3
 """Smallest distance in a pair, relative to the extent of the points; rounding errors of f are divided by its square."""
 
 
 class Measured(NamedTuple):
-    """Properties of a function that `measure` sees."""
+    """The properties of a function that `measure` observes."""
 
     least: float
     """The smallest curvature between two points."""
     most: float
     """The largest curvature between two points."""
     reachable: float
-    """A value that f reaches or undercuts if it is smooth."""
+    """An upper bound on the minimum of f, provided that f is smooth."""
     extent: float
     """The largest distance of the given points from their mean."""
 
@@ -64,7 +65,7 @@ def measure(evaluate: Evaluate, given: np.ndarray, *, smoothness: float) -> Meas
 
 
 def _sample_points(points: np.ndarray, extent: float, generator: np.random.Generator) -> np.ndarray:
-    """Return points near the given ones and between them, in turn."""
+    """Return points that alternate between lying near the given ones and lying between them."""
     first, second = points[generator.integers(len(points), size=(2, NUM_SAMPLES))]
     near = generator.standard_normal(first.shape) * extent * 10 ** generator.uniform(-3, 0, (NUM_SAMPLES, 1))
     between = generator.random((NUM_SAMPLES, 1)) * (second - first)
@@ -72,7 +73,7 @@ def _sample_points(points: np.ndarray, extent: float, generator: np.random.Gener
 
 
 def _extreme_curvature_partners(evaluate: Evaluate, starts: np.ndarray, distance: float) -> np.ndarray:
-    """Return two partners of each point, in the directions in which the slopes change least and most."""
+    """Return two neighbours of each point, in the directions in which the gradient changes least and most."""
     num_points, dim = starts.shape
     basis = np.linalg.svd(starts, full_matrices=False)[2][:MOST_DIRECTIONS] if dim > MOST_DIRECTIONS else np.eye(dim)
     perturbed = (starts[:, None] + distance * basis).reshape(-1, dim)

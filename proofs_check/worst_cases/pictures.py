@@ -23,7 +23,7 @@ LINE = 0.15
 PLOTS = 2.2
 """Height of the plots, inches."""
 MOST_LINES = 8
-"""Lines of one text, such as the code of a side; the rest is cut off."""
+"""Maximum number of lines in one text, such as the code of a side. The rest is cut off."""
 RED = "#B4232F"
 _CODE = {"family": ["DejaVu Sans Mono", "DejaVu Sans"], "size": 7}
 
@@ -32,7 +32,7 @@ Line = tuple[str, dict[str, Any]]
 
 
 def draw(case: Case, path: Path, *, headline: str) -> list[Path]:
-    """Save `figure` as PNG and PDF, `path` with their suffixes; return both paths."""
+    """Save `figure` as PNG and PDF, at `path` with the matching suffix. Return both paths."""
     with figures.paper(), warnings.catch_warnings():
         warnings.filterwarnings("ignore", "no installed font has")  # the terminal shows the user's text as well
         return figures.save_twice(figure(case, headline=headline), path)
@@ -41,9 +41,11 @@ def draw(case: Case, path: Path, *, headline: str) -> list[Path]:
 def figure(case: Case, *, headline: str) -> Figure:
     """Return the figure of a worst case.
 
-    From the top: `headline`, a sentence with the verdict; the claim and the code of both sides; their expectations at
-    each step, or as two bars, with the place of the record marked; then f on the line through x_0 and the optimum,
-    or the last x_t where that is unknown; and the gradients of the worst run.
+    From top to bottom, the figure shows `headline`, a sentence with the verdict; the
+    claim and the code of both sides; the expectations of both sides; f along a line;
+    and the gradients of the worst run. The expectations are drawn against the step, or
+    as two bars, and the entry that the check refers to is marked. The line passes
+    through x_0 and the optimum, or through the last x_t if the optimum is unknown.
     """
     table = case.gradients(most_rows=12, most_columns=8)
     header = _header_lines(case, headline)
@@ -85,7 +87,7 @@ def _footer_lines(case: Case, table: Gradients) -> list[Line]:
 
 
 def _draw_text(axis: Axes, lines: list[Line]) -> None:
-    """Fill a panel with text, from the left edge of the figure. Dollars and backslashes stay what they are."""
+    """Fill a panel with text, starting at the left edge of the figure. Dollars and backslashes are shown literally."""
     axis.set_axis_off()
     transform = blended_transform_factory(axis.figure.transSubfigure, axis.transAxes)
     for number, (line, style) in enumerate(lines):

@@ -1,9 +1,10 @@
-"""Search over all functions of a class for the worst case of a method, through the points that a run visits.
+"""Search all functions of a class for the worst case of a method, by optimising over the points that a run visits.
 
-The variables are x_0 and the values and gradients of the functions, wherever the run or the statement evaluates them.
-The constraints say that functions of the class have these values and gradients, see `interpolation`. Starts are the
-data of runs on random functions, and `quotients` improves them. The result is a function, on which the method runs
-again.
+The variables are x_0 and the values and gradients of the functions, wherever the run or
+the statement evaluates them. The constraints require that functions of the class have
+these values and gradients; see `interpolation`. The search starts from runs on random
+functions, and `quotients` improves these starts. The result is a function, on which the
+method is rerun.
 """
 
 from collections.abc import Iterator
@@ -22,15 +23,18 @@ from proofs_check.worst_cases.interpolants import INTERPOLANTS
 from proofs_check.worst_cases.queries import Queries
 
 MAX_POINTS = 48
-"""Largest number of points of a function; the number of conditions is its square."""
+"""Maximum number of points per function. The number of conditions is the square of the number of points."""
 NUM_RANDOM = 64
 """Number of random functions from which the starts are chosen."""
 NOISE = 1e-2
-"""Relative size of random changes to a start, without which special functions such as quadratics are stationary."""
+"""Relative size of the random perturbation of a start.
+
+Without it, special functions such as quadratics are stationary points of the search.
+"""
 DISTANCES = (1.0, 1.0, 30.0)
-"""Scales of the starts, relative to that where left / right changes, if it depends on the scale."""
+"""Scale of each start, relative to the scale at which left / right changes, if the ratio depends on the scale."""
 AGREEMENT = 1e-4
-"""Relative difference of two results at which no further start is tried."""
+"""No further start is tried once the two best results agree to this relative difference."""
 
 
 def search(statement: Statement, method: Method, *, seed: int = 0) -> Found | str:
@@ -39,7 +43,7 @@ def search(statement: Statement, method: Method, *, seed: int = 0) -> Found | st
     Args:
         statement: as `statements.load` returns it.
         method: one of its methods.
-        seed: of the schedule and the random functions.
+        seed: the seed of the schedule and the random functions.
     """
     if not statement.has_function:
         return "the statement is about gradients, not about functions"
@@ -94,7 +98,7 @@ def search(statement: Statement, method: Method, *, seed: int = 0) -> Found | st
 
 
 def _starts(problem: Problem, random_runs: Queries) -> Iterator[Variables]:
-    """Yield the data of the worst random functions: of the general ones, the Huber functions and the quadratics."""
+    """Yield a start from the worst random function of each kind: general, Huber and quadratic."""
     heights = np.nan_to_num(random_runs.ratios.max(axis=1), nan=-np.inf, posinf=-np.inf)
     kinds = np.arange(len(heights)) % 4
     for group in ((2, 3), (1,), (0,)):
@@ -103,7 +107,7 @@ def _starts(problem: Problem, random_runs: Queries) -> Iterator[Variables]:
 
 
 def _perturbed_start(problem: Problem, random_runs: Queries, number: int) -> Variables:
-    """Return the values and gradients of a random function, slightly changed."""
+    """Return the values and gradients of a random function, slightly perturbed."""
     L, c = problem.statement.curvatures
     layout = problem.layout
     start, tilts, points, values, slopes = (array[number] for array in random_runs[:5])
@@ -136,7 +140,7 @@ def _perturbed_start(problem: Problem, random_runs: Queries, number: int) -> Var
 
 
 def _run_on_interpolants(problem: Problem, outcome: Outcome, seed: int) -> Found:
-    """Run the method on functions through the points that were found."""
+    """Run the method on functions that interpolate the points that were found."""
     functions = [interpolation.through(*data, *problem.statement.curvatures) for data in outcome.functions]
     zeros = jnp.zeros_like(outcome.start)
     limit = free_runs.limit(problem.statement)

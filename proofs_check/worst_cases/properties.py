@@ -1,8 +1,9 @@
 """Check that a worst case belongs to the class of functions that its statement is about.
 
-Smoothness, convexity, the minimum and ζ² are measured on the functions themselves, without knowing how they were found,
-at the points of a run and around them; the mean and the variance of the noise are sums over its two values. A worst
-case that fails one refutes nothing.
+Smoothness, convexity, the minimum and ζ² are measured on the functions themselves,
+independently of how they were found, at and around the points of a run. The mean and
+the variance of the noise are sums over its two values. A worst case that fails any of
+these tests refutes nothing.
 """
 
 from functools import partial
@@ -22,11 +23,11 @@ from proofs_check.worst_cases.membership import TOLERANCE
 from proofs_check.worst_cases.saved import Instance
 
 MOST_WORKERS = 4
-"""Number of workers whose f_i are measured one by one."""
+"""Maximum number of workers whose f_i are measured individually."""
 
 
 def of_class(statement: Statement, instance: Instance) -> list[Hypothesis]:
-    """Return the properties of a problem's functions; [] for gradients without functions."""
+    """Test a problem's functions against the class, and return the results; [] if it has gradients but no functions."""
     family = instance.family
     member = instance.member
     constants = statement.constants
@@ -77,7 +78,7 @@ def of_class(statement: Statement, instance: Instance) -> list[Hypothesis]:
 
 
 def _of_skewed_noise(statement: Statement, law: noise.Law) -> list[Hypothesis]:
-    """Return the conditions that ± b meets by its construction."""
+    """Test skewed noise for the properties that the noise ± b has by construction."""
     rarer = law.probabilities[0]
     mean = np.linalg.norm(law.probabilities @ law.values)
     size = law.probabilities @ np.linalg.norm(law.values, axis=1)

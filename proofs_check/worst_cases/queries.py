@@ -1,8 +1,9 @@
 """Find out at which points a run, and the two sides of a statement, evaluate their functions.
 
-Many of these points are the same: a view is often some x_t, and workers with equal parameters have equal views. Points
-that coincide in runs on several random functions always do. The same point must be one variable of a search, since
-conditions for two equal points leave no room to move.
+Many of these points are the same: a view is often some x_t, and workers with equal
+parameters have equal views. Points that coincide in runs on several random functions
+always coincide. A search must treat them as one variable, since the conditions for two
+equal points leave no room to move.
 """
 
 from functools import partial
@@ -23,7 +24,7 @@ EQUAL = 1e-9
 
 
 class Queries(NamedTuple):
-    """Runs on S random functions. P points are evaluated: the T k views, and then those that the sides ask for."""
+    """Runs on S random functions, each with P evaluated points: the T k views, then the points that the sides query."""
 
     start: np.ndarray
     """float64[S, d]. x_0."""
@@ -38,11 +39,11 @@ class Queries(NamedTuple):
     workers: np.ndarray
     """int[S, T, k]. The active workers, equal in all runs."""
     ratios: np.ndarray
-    """float64[S, places]. Left / right at every place of the sides."""
+    """float64[S, places]. left / right for every entry of the sides."""
 
     @property
     def num_views(self) -> int:
-        """T k."""
+        """Number of views, T k."""
         return int(self.workers[0].size)
 
 
@@ -73,21 +74,21 @@ def random(statement: Statement, method: Method, keys: Array, signs: Array, *, n
 class Layout(NamedTuple):
     """The m variables of a search: values and gradients of K functions at U distinct points.
 
-    Row m + i is that of function i at x* = 0, where f* = 0.
+    Row m + i belongs to function i at x* = 0, where f* = 0.
     """
 
     distinct: np.ndarray
-    """int[U]. A place of each distinct point among all P points."""
+    """int[U]. For each distinct point, its index among all P points."""
     functions: tuple[np.ndarray, ...]
-    """int[m_i] for each function: the distinct points of its rows."""
+    """For each function, int[m_i]: the index of the distinct point in each of its rows."""
     of_views: np.ndarray
     """int[T, n]. The row of each worker's gradient in each step."""
     of_asked: np.ndarray
-    """int[K, P - T k]. The rows of the points that the sides ask for."""
+    """int[K, P - T k]. The rows of the points that the sides query."""
 
     @property
     def num_rows(self) -> int:
-        """Number m of rows."""
+        """Number of rows, m."""
         return sum(map(len, self.functions))
 
 
@@ -95,9 +96,9 @@ def lay_out(queries: Queries, num_functions: int, is_needed: np.ndarray | None =
     """Return the variables for K = 1 function, or one for each worker.
 
     Args:
-        queries: of random functions, without the first two of every four, for which several points can be x*.
+        queries: runs on random functions. Points are merged only if they coincide in all runs.
         num_functions: K.
-        is_needed: bool[m] for the rows of the layout without this argument; the others are left out.
+        is_needed: bool[m], the rows to keep of the layout that is returned without this argument.
     """
     points = queries.points
     _, num_steps, num_active = queries.workers.shape

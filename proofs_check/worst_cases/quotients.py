@@ -4,8 +4,9 @@ JAX differentiates the run, through the variant's own `step`, and SciPy's SLSQP 
 
     maximise left - q right   subject to the conditions of `free_runs`, and a limit for right
 
-for q = left / right of the last solution, until q no longer grows. The solution for each q is bounded where the
-quotient itself is not, since SLSQP passes through points that violate the conditions.
+for q = left / right of the last solution, until q no longer grows. SLSQP passes through
+points that violate the conditions. The quotient itself is unbounded there, but the
+problem for each q stays bounded.
 """
 
 from collections.abc import Callable, Sequence
@@ -25,23 +26,23 @@ from proofs_check.worst_cases import free_runs
 from proofs_check.worst_cases.free_runs import Outcome, Problem, Variables
 
 NUM_ROUNDS = 8
-"""Largest number of values of q from each start."""
+"""Maximum number of values of q for each start."""
 NUM_ITERATIONS = 200
 """Largest number of iterations of SLSQP for each q."""
 GROWTH = 1.5
-"""Limit of the right side, relative to its last value. It is squared whenever a solution reaches it."""
+"""Upper limit on the right side, relative to its last value. This factor is squared whenever a solution reaches it."""
 TOLERANCE = 1e-8
-"""Change of the objective at which SLSQP ends, in its unit."""
+"""SLSQP stops when the scaled objective changes by less than this."""
 SETTLED = 1e-5
 """Relative growth at which q counts as constant."""
 UNDERSTATED = 0.5
 """The first q, relative to left / right at the start."""
 MAX_FAILURES = 1
-"""Number of solutions with a larger violation, from each start, after which the next start is tried."""
+"""Number of solutions that may exceed `VIOLATION` before the search moves on to the next start."""
 VIOLATION = 1e-7
 """Largest violation of a condition, for L = 1, in a solution that is accepted."""
 HOPELESS = 1e-2
-"""Violation from which SLSQP does not start again."""
+"""SLSQP is not restarted from a solution whose violation is larger than this."""
 
 
 class Kink(NamedTuple):
@@ -50,14 +51,14 @@ class Kink(NamedTuple):
     sign: int
     """1 for a maximum, -1 for a minimum."""
     is_free: bool
-    """True if it is a variable, because left / right grows towards the kink, where SLSQP would get stuck."""
+    """True if it is replaced by a variable, because left / right grows towards the kink and SLSQP would get stuck."""
 
 
 class Structure(NamedTuple):
     """Properties of the sides of a statement."""
 
     is_needed: np.ndarray
-    """bool[m]. The rows of the layout that they depend on."""
+    """bool[m]. The rows of the layout that the sides depend on."""
     kinks: list[Kink]
     has_scale: bool
     """True if left / right depends on the scale of x_0 and f."""
@@ -69,11 +70,11 @@ class Numbers(NamedTuple):
     quotient: float
     """q."""
     limit: float
-    """The largest right side."""
+    """The upper limit on the right side."""
     scale: float
     """Unit of the objective."""
     place: int
-    """The place of the sides."""
+    """Index of the entry of the sides that is maximised."""
     length: float
     """Unit of the variables: ‖x_0‖ at the start. SLSQP fails if they are large."""
     extrema: list[Array]
@@ -81,12 +82,12 @@ class Numbers(NamedTuple):
 
 
 def height(outcome: Outcome) -> float:
-    """Return the largest left / right over all places."""
+    """Return the largest entry of left / right."""
     return float(_ratios(outcome).max())
 
 
 def examine(problem: Problem, variables: Variables) -> Structure:
-    """Find out on what the sides depend, from runs on changed data of a random function."""
+    """Find out what the sides depend on, by perturbing the data of a random function and rerunning."""
     signs: list[int] = []
 
     def record_sign(sign: int, operands: Sequence[Array], result: Array) -> Array:
@@ -121,10 +122,10 @@ def examine(problem: Problem, variables: Variables) -> Structure:
 
 
 def climber(problem: Problem, kinks: Sequence[Kink]) -> Callable[[Variables, float], Outcome | None]:
-    """Return the function that finds the largest left / right near a start, or None if SLSQP fails.
+    """Return `climb(start, distance)`, which maximises left / right near a start, or returns None if SLSQP fails.
 
-    Its second argument is the distance of the start from where left / right depends on the scale, 1 for there. Its
-    programs are compiled once for all starts.
+    If left / right depends on the scale, the start is rescaled to `distance` times the
+    scale at which the ratio changes. The programs are compiled once for all starts.
     """
     run = jit_fast_compile(partial(_run_with_extrema, problem))
 
@@ -204,20 +205,20 @@ def _oriented_sides(outcome: Outcome) -> tuple[Array, Array]:
 
 
 def _ratios(outcome: Outcome) -> np.ndarray:
-    """Return left / right at all places; -inf where it is not a number."""
+    """Return left / right for all entries; -inf where it is not a number."""
     left, right = map(np.asarray, _oriented_sides(outcome))
     with np.errstate(all="ignore"):
         return np.nan_to_num(left / (right + 1e-12 * abs(left)), nan=-np.inf, posinf=-np.inf)
 
 
 def _scaled_copies(variables: Variables) -> list[Variables]:
-    """Return the data in scales with ‖x_0‖ from 1e-3 to 1e3; it is 1 in the middle."""
+    """Return copies of the data, rescaled to ‖x_0‖ from 1e-3 to 1e3. The middle copy has ‖x_0‖ = 1."""
     length = norm(variables.start)
     return [variables.times(scale / length) for scale in 10.0 ** np.arange(-3, 3.1, 0.25)]
 
 
 def _plateau_edge(heights: Sequence[float]) -> int | None:
-    """Return the first scale next to which left / right falls; None if it is the same in all scales."""
+    """Return the index of the first scale next to which left / right drops; None if it is the same at all scales."""
     is_high = np.array(heights) >= (1 - 1e-3) * max(heights)
     is_edge = is_high[1:-1] & ~(is_high[:-2] & is_high[2:])
     return 1 + int(is_edge.argmax()) if is_edge.any() else None
@@ -226,7 +227,7 @@ def _plateau_edge(heights: Sequence[float]) -> int | None:
 def _objective_and_margins(
     problem: Problem, kinks: Sequence[Kink], variables: Variables, free: Sequence[Array], numbers: Numbers
 ) -> Array:
-    """Return left - q right, in its unit, and then everything that must be >= 0."""
+    """Return the scaled objective left - q right, followed by all quantities that must be >= 0."""
     extrema = zip(free, numbers.extrema, strict=True)
     remaining_kinks = iter(kinks)
     margins: list[Array] = []

@@ -1,7 +1,8 @@
-"""The rates that the library states, as statements to attack: how tight is each?
+"""The library's convergence rates, as statements to attack in order to measure how tight each one is.
 
-`RATES` names for each rate a claim of `proofs_check.theory`, a method to which it applies, and the constants of the
-functions. Step sizes are the largest that the claim allows. Bounds with a promised B have that of the run's own M².
+For each rate, `RATES` lists a claim of `proofs_check.theory`, a method to which it
+applies, and the constants of the functions. The step sizes are the largest that the
+claim allows. Bounds that use a variant's guaranteed B compute it from the run's own M².
 """
 
 import functools
@@ -28,19 +29,22 @@ from proofs_check.theory.rates.nonconvex import mean_slope_sq
 
 
 class Rate(NamedTuple):
-    """A claim of the theory, and where it is attacked."""
+    """A claim of the theory, with the setting in which it is attacked."""
 
     id: str
     """The id of its statement."""
     form: int | str
-    """Its place in CLAIMS, or its name if `left` and `right` are given."""
+    """Its index in CLAIMS, or its name if `left` and `right` are given."""
     variant: str
     given: Mapping[str, Any]
     constants: Constants
     num_workers: int = 2
     num_steps: int | None = None
     left: Side | None = None
-    """The sides for a `runs.Run`, of statements that are checked in another way; else those of the claim."""
+    """The left side as a function of a `runs.Run`, for statements that are checked in another way.
+
+    If it is None, the sides of the claim are used. The same holds for `right`.
+    """
     right: Side | None = None
     averages_schedules: bool = False
     known: Mapping[str, float] = {}
@@ -52,7 +56,7 @@ class Rate(NamedTuple):
 
 
 class Named(claims.Run):
-    """A run with the names that claims of the theory read in addition to those of statements of one's own."""
+    """A run that also has the names that the theory's claims read, beyond those of user-defined statements."""
 
     def __init__(self, run: runs.Run, declared: Callable[[str], Any]) -> None:
         """`declared(name)` returns a value that the arguments of the method declare, or None."""
@@ -70,7 +74,7 @@ class Named(claims.Run):
 
 @functools.cache  # what is found out about a method, such as its number of gradients, is kept with its statement
 def statement(rate: Rate) -> Statement:
-    """Return a rate as a statement of one's own, with a single method."""
+    """Return a rate as a `Statement` with a single method."""
     method = Method(f"{rate.variant}, n = {rate.num_workers}", algorithms.variant(rate.variant), rate.given)
     left = rate.left
     right = rate.right
@@ -98,7 +102,7 @@ def statement(rate: Rate) -> Statement:
 
 
 def form(rate: Rate) -> str:
-    """Return the name of a rate's form, as proofs call it where all gradients arrive."""
+    """Return the name of a rate's form, as the proof reports show it when all gradients arrive."""
     if isinstance(rate.form, str):
         return rate.form
     name = proofs_check.statement(rate.id).CLAIMS[rate.form].name
@@ -136,7 +140,7 @@ def _no_oracle(*_: Any) -> Any:
 _FUNCTION_CLASS_NAMES = frozenset(
     ("variance", "second_moment", "L", "c", "optimum", "lowest", "step_size", "num_workers", "heterogeneity")
 )
-"""Names that a run of one's own has from its class of functions."""
+"""Names that the run of a user-defined statement gets from its class of functions."""
 
 # The sides of statements that the library checks on exact means or on whole states.
 
@@ -184,7 +188,7 @@ def swarm(run: runs.Run) -> Array:
 
 
 def swarm_measured(run: runs.Run) -> Array:
-    """Return the same with (2 L²/n) (1/T) Σ_t Γ_t + 2 α² M² L² for the middle term."""
+    """Return the bound of `swarm` with (2 L²/n) (1/T) Σ_t Γ_t + 2 α² M² L² as the middle term."""
     drift = 2 * run.step_size**2 * run.second_moment * run.L**2
     return fallen(run) + 2 * run.L**2 / run.num_workers * spread(run).mean() + drift
 
@@ -218,7 +222,7 @@ def _prescribed_step_size(num_steps: int, num_gradients: int = 1) -> float:
 def _rates_for_claims(
     id: str, variant: str, arguments: Mapping[str, Any], *forms: tuple[int, float, Constants]
 ) -> list[Rate]:
-    """Return a rate for each (place in CLAIMS, α, class of functions)."""
+    """Return a rate for each (index in CLAIMS, α, class of functions)."""
     return [
         Rate(id, form, variant, {**arguments, "step_size": step_size}, constants)
         for form, step_size, constants in forms
@@ -343,4 +347,4 @@ RATES = (
         "SW:T1", "Γ measured", "swarm_sgd", _PAIRS, _BOUNDED, num_steps=16, left=mean_slope_sq, right=swarm_measured
     ),
 )
-"""The rates, each with exact gradients unless it averages over schedules."""
+"""The rates. Each has exact gradients unless its constants include a `grad_variance`."""

@@ -1,4 +1,4 @@
-"""The counterexample to a statement of one's own: the inequality with both values, where it fails, the gradients."""
+"""Render a counterexample to a user-defined statement: the inequality with values, where it fails, the gradients."""
 
 from html import escape
 
@@ -11,11 +11,11 @@ from proofs_check.worst_cases.shown import Case
 
 MOST_ROWS = 20
 MOST_COLUMNS = 8
-"""The size of the table of gradients."""
+"""Maximum size of the table of gradients."""
 
 
 def section(case: Case) -> str:
-    """Return a counterexample as HTML; its record has to be violated."""
+    """Return a counterexample as HTML. The verdict of its check must be "violated"."""
     check = case.check
     plot = ""
     curves = case.curves()
@@ -34,7 +34,7 @@ def section(case: Case) -> str:
 
 
 def _inequality_html(case: Case) -> str:
-    """Return the code of both sides with the claimed sign, above their values with the sign that was found."""
+    """Return the code of both sides with the claimed inequality, above their values with the observed one."""
     statement = case.statement
     measured, claimed = report.apart(case.check.measured, case.check.claimed)
     mean = ", mean over runs" if case.check.seeds > 1 else ""

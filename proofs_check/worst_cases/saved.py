@@ -29,7 +29,7 @@ from proofs_check.worst_cases import interpolants
 
 FORMAT = 1
 NUM_SEEDS = 4096
-"""Number of runs of an instance if its expectations are estimated: a worst case has to stand out from their error."""
+"""Number of runs of an instance whose expectations are estimated. A worst case must exceed the sampling error."""
 
 
 class Instance(NamedTuple):
@@ -46,7 +46,7 @@ class Instance(NamedTuple):
     delays: np.ndarray | None = None
     """int32[T, n], steps. The delays that replace random ones of the method; None for those of the seed."""
     has_jax_keys: bool = False
-    """As in `paths.Paths`."""
+    """True to use `jax.random.key` keys; see `paths.Paths`."""
     notes: Mapping[str, Any] = MappingProxyType({})
     """Numbers that are saved with it, such as the step size and the ratio of a declared bound."""
 
@@ -60,7 +60,7 @@ def families() -> dict[str, tuple[Family, Any]]:
 
 
 def path_of(statement: str, method: str, folder: Path) -> Path:
-    """Return the path of the instance for a method: the letters and digits of both names."""
+    """Return the path of a method's instance. The file name consists of the letters and digits of both names."""
     words = "".join(letter if letter.isalnum() else " " for letter in f"{statement} {method}").split()
     return folder / f"{'_'.join(words)}.npz"
 
@@ -154,7 +154,7 @@ def paths_of(statement: Statement, instance: Instance) -> Paths:
 
 
 def batches(statement: Statement, instance: Instance, num_seeds: int = NUM_SEEDS) -> list[Paths]:
-    """Return all paths, or batches of samples that no search has seen: searches use the first two."""
+    """Return all paths, or else batches of samples that no search has seen. Searches use the first two batches."""
     run_paths = paths_of(statement, instance)
     numbers = range(2, 2 + num_seeds // paths.NUM_SEEDS)
     return (
@@ -184,7 +184,7 @@ def skewed(statement: Statement, method: Method) -> Statement:
 
 
 def run(statement: Statement, instance: Instance, *, num_seeds: int = NUM_SEEDS) -> Sides:
-    """Run a method again on a saved problem; both sides in all runs, [S, ...]."""
+    """Rerun a method on a saved problem, and return both sides in all runs, [S, ...]."""
     problem = sized(statement, instance), method_of(statement, instance), instance.family
     batch = pytrees.stack_on_host([instance.member])
     parts = [
@@ -203,7 +203,7 @@ def first_run(statement: Statement, instance: Instance) -> np.ndarray:
 def first_steps(statement: Statement, instance: Instance, skip: int = 0) -> tuple[np.ndarray, ...]:
     """Return x_t [T + 1, d], the gradients [T, k, d], their workers and their staleness [T, k] in the first run.
 
-    `skip` runs of the first of `batches` are left out before it.
+    With `skip`, use the run with that index in the first of the `batches` instead.
     """
     run_paths = batches(statement, instance)[0]
     statement = sized(statement, instance)
@@ -224,7 +224,7 @@ def _record_steps(
 
 
 def find_moved_name(module: str, name: str) -> Any:
-    """Find `outcome` at its former place; the module that has it imports this one."""
+    """Resolve `outcome` under its former module. The import is lazy, since `judging` imports this module."""
     if name != "outcome":
         raise AttributeError(f"module {module!r} has no attribute {name!r}")
     return importlib.import_module("proofs_check.worst_cases.judging").outcome

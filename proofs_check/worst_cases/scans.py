@@ -1,8 +1,9 @@
-"""Try a method on many random problems: usual and unusual ones, at near and far scales, on common and rare schedules.
+"""Run a method on many random problems: typical and unusual, at many scales, on common and rare schedules.
 
-A threshold at 10⁴, or a crash with a probability of 10⁻⁶, does not have a slope that an ascent could follow from afar.
-So the other searches start from what a scan finds. Far from the usual scale, a ratio can be nothing but rounding, so
-all ratios here are reduced by what rounding can explain.
+A threshold at 10⁴, or a crash with probability 10⁻⁶, gives no gradient that an ascent
+could follow from far away. The other searches therefore start from what a scan finds.
+Far from the usual scale a ratio can be pure rounding error, so all ratios here are
+reduced by what rounding can explain.
 """
 
 import functools
@@ -27,48 +28,55 @@ from proofs_check.worst_cases.climbing import Variables
 MOST_PROBLEMS = 1024
 FEWEST_PROBLEMS = 48
 WORK = 12_000_000
-"""The number of entries in all gradients of a scan, which decides how many problems it has."""
+"""Budget for the total number of gradient entries in a scan, which determines its number of problems."""
 NEARER = 1e-4
 """A problem that is ten times further from the usual scale must be this much worse to be chosen."""
 
 
 class Scan(NamedTuple):
-    """m random problems. The first half are usual and the others unusual, of which three quarters are at all scales."""
+    """A scan of m random problems.
+
+    The first half are typical and the rest are unusual. Three quarters of the unusual
+    ones are spread over all scales.
+    """
 
     variables: Variables
-    """Their free arrays, [m, ...]."""
+    """The unconstrained arrays of the problems, [m, ...]."""
     members: Member
-    """Leaves [m, ...]."""
+    """The problems, with leaves [m, ...]."""
     seeds: np.ndarray
-    """int64[m], of their schedules."""
+    """int64[m]. The seeds of the schedules."""
     decades: np.ndarray
-    """float[m]. Each is 10^decades times as large as usual."""
+    """float[m]. Each problem is scaled by 10^decades."""
     ratios: np.ndarray
-    """float[m, ...], as `measure` returns them."""
+    """float[m, ...]. The ratios that `measure` returns."""
     counts: np.ndarray
-    """bool[...], False at the places where both sides are identical."""
+    """bool[...]. False for the entries where both sides are identical."""
 
     @property
     def heights(self) -> np.ndarray:
-        """float[m, places]. The ratios by which to choose; -inf at places that do not count, if any do."""
+        """float[m, places]. The ratios used to rank problems; -inf for entries that do not count, unless none count."""
         counts = self.counts if self.counts.any() else True
         return preferring_near(np.where(counts, self.ratios, -np.inf).reshape(len(self.seeds), -1), self.decades)
 
     @property
     def worst(self) -> int:
-        """The number of the worst problem."""
+        """Index of the worst problem."""
         return int(self.heights.max(axis=1).argmax())
 
 
 def work(statement: Statement, chosen: Paths) -> int:
-    """Return the number of entries in the gradients of all runs on one problem, and twice those of its function."""
+    """Return the cost of one problem: the gradient entries of all its runs, plus twice the entries of its function."""
     function_work = 2 * members.MOST_DIRECTIONS if statement.has_function else 0
     return (chosen.num_runs * chosen.num_steps * statement.num_workers + function_work) * statement.dim
 
 
 @functools.lru_cache(maxsize=4)  # several searches start from it
 def scan(statement: Statement, method: Method, seed: int = 0, number: int | None = None) -> Scan | str:
-    """Run a method on `number` random problems, by default as many as take a few seconds; or say why it cannot."""
+    """Run a method on `number` random problems, by default as many as take a few seconds.
+
+    Return the reason as a string if the method cannot be scanned.
+    """
     run_paths = evaluation.paths_of(statement, method)
     family = members.family(statement)
     number = number or int(np.clip(WORK // work(statement, run_paths), FEWEST_PROBLEMS, MOST_PROBLEMS))
@@ -98,9 +106,11 @@ def scan(statement: Statement, method: Method, seed: int = 0, number: int | None
 def measure(
     statement: Statement, method: Method, family: Family, batch: Member, chosen: Paths, seeds: np.ndarray
 ) -> np.ndarray:
-    """Return the smallest E left / E right that rounding allows, float[m, ...], for members [m, ...] and int64[m].
+    """Return the smallest E left / E right that rounding allows, float[m, ...], for m members and their seeds.
 
-    It is -inf where a side is not finite, or both are rounding errors. See `reduced` for a second moment.
+    `batch` has leaves [m, ...], and `seeds` is int64[m]. The ratio is -inf where a side
+    is not finite, or where both sides are only rounding errors. See `reduced` for the
+    effect of a second-moment bound.
     """
     sides = evaluation.of_members(statement, method, family, batch, chosen, seeds=seeds)
     errors = accuracy.errors(statement, method, family, batch, chosen, sides, seeds=seeds, is_rough=True)
@@ -117,7 +127,7 @@ def _reduced_ratios(statement: Statement, left: Array, right: Array, second_mome
 
 
 def reduced(statement: Statement, ratios: Array, second_moment: Array) -> Array:
-    """Return the ratios of a problem, made smaller if the gradients of its runs exceed a given second moment."""
+    """Return the ratios of a problem, penalised if its gradients exceed the statement's second-moment bound."""
     limit = statement.constants.grad_second_moment
     # the power makes the height fall beyond the limit, if sides are at most quadratic in the gradients
     excess = 1.0 if limit is None else jnp.maximum(1.0, second_moment / (limit * (1 + 1e-9))) ** 4
@@ -125,7 +135,7 @@ def reduced(statement: Statement, ratios: Array, second_moment: Array) -> Array:
 
 
 def preferring_near(heights: np.ndarray, decades: np.ndarray) -> np.ndarray:
-    """Return heights float[m, ...] that are slightly lower for problems that are far from the usual scale, float[m]."""
+    """Slightly lower the heights, float[m, ...], of problems many `decades`, float[m], from the usual scale."""
     return (heights.T * (1 - NEARER * np.sign(heights.T) * abs(decades))).T
 
 
@@ -141,12 +151,12 @@ def _constrain_batch(statement: Statement, variables: Variables) -> Member:
 
 
 def rows(tree: Any, chosen: Any) -> Any:
-    """Return some rows of every leaf."""
+    """Index every leaf with `chosen`, and return NumPy arrays."""
     return jax.tree.map(lambda leaf: np.asarray(leaf[chosen]), tree)
 
 
 def measured(statement: Statement, method: Method, family: Family, member: Member, seed: int, way: str) -> Found:
-    """Run one problem, and return it with its largest ratio among the places that count."""
+    """Run one problem, and return it with its largest ratio among the entries that count."""
     run_paths = evaluation.paths_of(statement, method)._replace(batch=1)
     sides = evaluation.of_members(statement, method, family, rows(member, None), run_paths, seed=seed)
     with claims.as_numpy():
@@ -155,7 +165,7 @@ def measured(statement: Statement, method: Method, family: Family, member: Membe
 
 
 def rescaled(statement: Statement, method: Method, found: Found) -> Found | None:
-    """Return a problem at the scale at which it is worst; None if that is its own, or if its class has a scale."""
+    """Rescale a problem to where it is worst. Return None if it is already there, or if its class fixes a scale."""
     constants = statement.constants
     limits = constants.grad_variance, constants.heterogeneity, constants.heterogeneity_at_optimum
     if any(limits) or constants.grad_second_moment is not None or found.delays is not None:

@@ -2,9 +2,10 @@
 
 A statement about `delays.uniform(2)` is about every table of delays in {0, 1, 2}, unless it averages over schedules.
 With few steps `search` tries all tables. Otherwise it starts from constants, saw-tooths and random tables, and changes
-two entries at a time: the best tables are often not reachable through changes of one.
+two entries at a time: the best tables often cannot be reached by changing single entries.
 
-The worst function depends on the delays, so that `climbing.climb` searches for it again with each table.
+The worst function depends on the delays, so `climbing.climb` searches for it again with
+each table.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ NUM_ASCENTS = 100
 NUM_ROUNDS = 10
 """Rounds of mutations, if not all tables are tried."""
 MAX_RUNS = 1024
-"""The most runs in an ascent step. All tables are tried if there are no more than this, times the runs of each."""
+"""Maximum number of runs per ascent step. All tables are tried if tables times runs per table is at most this."""
 NUM_MEMBERS = 64
 """Number of random problems on which each table is tried first."""
 
@@ -59,11 +60,12 @@ def search(statement: Statement, method: Method, *, seed: int = 0) -> Scheduled 
     Args:
         statement: as `statements.load` returns it.
         method: one of its methods.
-        seed: >= 0, of the random problems and tables.
+        seed: >= 0, the seed of the random problems and tables.
 
     Returns:
-        What was found. Its ratio is that of a new run with `delays.trace`. Or a text, if the method does not have
-        delays to choose, or a side reads what random functions do not have.
+        The worst delays and problem found. The ratio is measured in a fresh run with
+        `delays.trace`. If the method has no delays to choose, or a side reads a value
+        that random functions do not have, a string with the reason is returned instead.
     """
     paths = evaluation.paths_of(statement, method)
     family = members.family(statement)
@@ -118,21 +120,21 @@ def search(statement: Statement, method: Method, *, seed: int = 0) -> Scheduled 
 
 
 class _Population(NamedTuple):
-    """Tables of delays int32[m, T, n], with the variables [m, ...] and the height [m] that ascent reaches with each."""
+    """Tables of delays, int32[m, T, n], with the variables [m, ...] and heights [m] that gradient ascent reaches."""
 
     tables: np.ndarray
     variables: Variables
     heights: np.ndarray
 
     def merge(self, other: _Population, number: int) -> _Population:
-        """Return the `number` highest of both, the highest first."""
+        """Return the `number` highest members of both populations, in decreasing order."""
         both = pytrees.concatenate_on_host((self, other))
         highest = highest_first(np.nan_to_num(both.heights, nan=-np.inf))[:number]
         return scans.rows(both, highest)
 
 
 class _Problem(NamedTuple):
-    """The static arguments of programs."""
+    """The static arguments of the compiled functions."""
 
     statement: Statement
     method: Method
@@ -152,7 +154,7 @@ class _Problem(NamedTuple):
         )
 
     def build(self, table: Array) -> Algorithm:
-        """Build the algorithm with a table that may be traced, which `delays.trace` does not take."""
+        """Build the algorithm with a table that may be a tracer, which `delays.trace` does not accept."""
 
         def draw(key: Array, step: Array, workers: Array) -> Array:
             del key
@@ -181,7 +183,7 @@ def _screen(tables: Array, starts: Variables, keys: Array, signs: Array, *, prob
 def _climb(
     starts: Variables, tables: Array, keys: Array, signs: Array, *, problem: _Problem, num_ascents: int
 ) -> tuple[Variables, Array]:
-    """Improve a start [m, ...] for each table [m, T, n]; `keys` key[B, S, T + 1, 2] and `signs` are for all."""
+    """Improve one start [m, ...] per table [m, T, n]. All tables share `keys`, key[B, S, T + 1, 2], and `signs`."""
 
     def height_of(variables: Variables, inputs: tuple[Array, Array, Array]) -> Array:
         return problem.height(variables, *inputs)
@@ -218,7 +220,7 @@ def _all_tables(allowed: np.ndarray, shape: tuple[int, int]) -> np.ndarray:
 def _initial_tables(
     allowed: np.ndarray, shape: tuple[int, int], generator: np.random.Generator, number: int
 ) -> np.ndarray:
-    """Return constants, saw-tooths and random tables, int32[number, T, n]."""
+    """Return constant, saw-tooth and random tables of delays, int32[number, T, n]."""
     tables = allowed[generator.integers(len(allowed), size=(number, *shape))]
     steps = np.arange(shape[0])[:, None]
     regular = [np.full(shape, delay) for delay in allowed[::-1]]

@@ -1,4 +1,4 @@
-"""A worst case for pages and figures: the inequality, both sides at each step, and the gradients."""
+"""Prepare a worst case for pages and figures: the inequality, both sides at each step, and the gradients."""
 
 from __future__ import annotations
 
@@ -25,22 +25,22 @@ from proofs_check.worst_cases import saved
 from proofs_check.worst_cases.saved import Instance
 
 MOST_WORKERS = 4
-"""The largest number of gradients of one step in a table."""
+"""Maximum number of gradients per step in a table."""
 WIDE = 30.0
-"""Sides that reach this many times their value at the marked place get a logarithmic axis, or it would look like 0."""
+"""The axis is logarithmic if a side reaches this many times the marked value, which would otherwise look like 0."""
 DEPTH = 1e-3
-"""A logarithmic axis reaches down to this fraction of the smaller side at the marked place, and not to rounding."""
+"""A logarithmic axis ends at this fraction of the smaller marked side, instead of reaching down to rounding."""
 
 
 class Gradients(NamedTuple):
     """A table of gradients, shortened if there are many."""
 
     steps: np.ndarray
-    """int[r]. t of each row."""
+    """int[r]. The step t of each row."""
     workers: np.ndarray
-    """int[r]. The worker that computed it."""
+    """int[r]. The worker that computed each gradient."""
     ages: np.ndarray
-    """int[r], steps. The staleness of its view."""
+    """int[r], steps. The staleness of each gradient's view."""
     coordinates: np.ndarray
     """int[c]. The coordinates that are shown."""
     entries: np.ndarray
@@ -57,19 +57,19 @@ class Gradients(NamedTuple):
 
 
 class Case(NamedTuple):
-    """A problem with its record, both sides, and the run in which left / right is largest at `place`."""
+    """A problem with its check, both sides, and the run in which left / right is largest at `place`."""
 
     statement: Statement
     instance: Instance
     check: Check
     left: np.ndarray
-    """E left at every place: [], [T] or [T, k]. Places that are left out are infinite or NaN."""
+    """E left, with shape [], [T] or [T, k]. Entries that are left out are infinite or NaN."""
     right: np.ndarray
     """E right, with the same shape."""
     params: np.ndarray
     """float[T + 1, d]. x_t."""
     grads: np.ndarray
-    """float[T, k, d]. The gradients that the method got."""
+    """float[T, k, d]. The gradients that the method received."""
     workers: np.ndarray
     """int[T, k]. The workers that computed them; negative for an empty slot."""
     staleness: np.ndarray
@@ -79,7 +79,7 @@ class Case(NamedTuple):
 
     @property
     def place(self) -> tuple[int, ...]:
-        """The index of the entry of both sides that the record is about; 0 on axes that it does not name."""
+        """Index of the entry that the check refers to; 0 on the axes that the check does not name."""
         return _parse_place(self.check, self.left.ndim)
 
     @property
@@ -116,7 +116,7 @@ class Case(NamedTuple):
         return self._replace(file=file)
 
     def gradients(self, *, most_rows: int, most_columns: int) -> Gradients:
-        """Return the gradients of the first steps and of those up to `place`, in their largest coordinates."""
+        """Tabulate the gradients of the first steps and of the steps up to `place`, in their largest coordinates."""
         num_steps, num_active, dim = self.grads.shape
         place = (*self.place, None, None)
         slots = np.arange(min(num_active, MOST_WORKERS))
@@ -158,8 +158,8 @@ def case(statement: Statement, instance: Instance, check: Check, sides: tuple[An
     Args:
         statement: as `statements.load` returns it.
         instance: the problem.
-        check: its record.
-        sides: the left and the right side in the runs of the record, [S, ...]; None if these are those of `saved.run`.
+        check: the problem's check.
+        sides: both sides in the runs of the check, [S, ...]; None to get them from `saved.run`.
     """
     rerun = partial(saved.run, statement, instance, num_seeds=max(check.seeds, saved.NUM_SEEDS))
     with np.errstate(invalid="ignore", over="ignore"):  # places that are left out
@@ -193,7 +193,7 @@ def _parse_place(check: Check, ndim: int) -> tuple[int, ...]:
 
 
 def of_problem(statement: Statement, problem: Problem, check: Check) -> Case:
-    """Return the case of a problem that `prove` tried, with the record that it got."""
+    """Return the case for a problem that `prove` tried, with its check."""
     family = problem.family
     member = pytrees.take(problem.batch, problem.place)
     if family is objectives.EITHER and not member.function[-1]:  # a random function, in the family that can be saved
@@ -203,7 +203,7 @@ def of_problem(statement: Statement, problem: Problem, check: Check) -> Case:
 
 
 def code(side: Callable[[Any], Any], name: str) -> str:
-    """Return the code of a side: the expression that it returns if it does no more, otherwise its definition.
+    """Return the code of a side: the returned expression if that is its whole body, otherwise its definition.
 
     A side without a source, such as a `functools.partial`, is shown as a call of `name`.
     """

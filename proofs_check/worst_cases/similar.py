@@ -1,4 +1,4 @@
-"""Functions of similar workers: f_i = F + s_i h, with F and h given by points that they go through.
+"""Functions of similar workers: f_i = F + s_i h, where F and h interpolate given points.
 
 h is δ-smooth and |s_i| <= 1, so ∇f_i - ∇F is δ-Lipschitz. Half of the workers have s_i = 1, and as many have s_i = -1;
 if n is odd, the last has s_i = 0. So F is the mean of the f_i. If F is in F(c + δ, L - δ) of `interpolation`, every f_i
@@ -17,7 +17,7 @@ from proofs_check.worst_cases.interpolation import Interpolant
 
 
 class Similar(NamedTuple):
-    """F + s_i h - lowest; `mean_...` are the fields of the `interpolation.Interpolant` F, and the others those of h."""
+    """F + s_i h - lowest. The `mean_...` fields define the `interpolation.Interpolant` F; the next four define h."""
 
     mean_smoothness: Array
     mean_convexity: Array

@@ -35,7 +35,7 @@ class _ActiveSet(NamedTuple):
     violation: Array
     """float[]. By how much the constraint p is violated."""
     is_added: Array
-    """bool[]. Whether the last p has been added, so that `entering` is a new one."""
+    """bool[]. True if the last p has been added, so that `entering` is a new constraint."""
     num_changes: Array
     """int[]."""
 

@@ -1,7 +1,8 @@
-"""Try a problem with other probabilities of its skewed noise, and make a counterexample easy to check by hand.
+"""Try other probabilities for a problem's skewed noise, and simplify a counterexample so it can be checked by hand.
 
-An ascent cannot follow p across a jump, such as that of a sign. It also ends at a p with many digits, and at noise
-whose direction depends on x even if the counterexample does not need that.
+Gradient ascent cannot move p across a discontinuity, such as that of a sign function.
+It also ends at a p with many digits, and with noise whose direction depends on x even
+if the counterexample does not need that.
 """
 
 import numpy as np
@@ -13,13 +14,13 @@ from proofs_check.own.statements import Method, Statement
 from proofs_check.worst_cases import Found, ascent, saved, scans
 
 ROUND = (0.4, 0.3, 0.25, *(digit / 10**power for power in range(1, 7) for digit in (2, 1, 0.5)))
-"""Probabilities of the rarer value, from the largest down."""
+"""Round probabilities to try for the rarer value, in decreasing order."""
 KEPT = 0.9
 """A simpler counterexample is chosen if it keeps this fraction of the largest excess."""
 
 
 def simplified(statement: Statement, method: Method, found: Found) -> Found | None:
-    """Return a problem with the simplest noise that violates a claim about as much, or else with the worst p.
+    """Return the problem with the simplest noise that violates the claim about as much, or else with the worst p.
 
     Return None if the statement is not searched with skewed noise, or if no other noise is better.
     """

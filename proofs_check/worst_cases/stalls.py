@@ -1,9 +1,10 @@
 """Find a start from which a method stalls: x_t ends at a point, or in a cycle, where ∇f is not zero.
 
     x_{t+p} = x_t for all t >= T     the cycle; p is the smallest such number
-    ‖∇f(x_t)‖² > 0                   for every t of the cycle at which workers come together, see `ends`
+    ‖∇f(x_t)‖² > 0                   for every t of the cycle at which workers synchronise, see `ends`
 
-Local methods leave a fixed point and return to it in every round. It is a cycle here, and p is the length of a round.
+Local methods leave a fixed point and return to it in every round. Such a point counts
+as a cycle here, and p is the length of a round.
 
 The starts that stall can form a band that is too thin for random starts to hit. Such a band often separates starts that
 end in different places. So the search bisects between two of these, a and b:
@@ -14,8 +15,9 @@ end in different places. So the search bisects between two of these, a and b:
 The band stays between a and b until m is in it. A band that has the same end on both sides is not found in this way,
 and a search that finds nothing proves nothing.
 
-The search only proposes a cycle. It is a stall if the method is not random, a longer run closes it up to rounding, and
-it continues at the later steps that `lasting` tries. Otherwise the result is undecided.
+The search only proposes a cycle. It is a stall if the method is not random, a longer
+run closes it to within rounding, and it continues at the later steps that `lasting`
+tries. Otherwise the result is undecided.
 """
 
 from __future__ import annotations
@@ -48,10 +50,10 @@ FAR = 1000
 UNSETTLED = "no run has settled"
 
 RESOLVED = 4e-16
-"""Two starts this close, relative to their largest entry, have nothing between them."""
+"""Two starts this close, relative to their largest entry, cannot be bisected further."""
 
 LONGER = 10
-"""A run that confirms a cycle has up to this many times the steps of the others."""
+"""A run that confirms a cycle is up to this many times as long as the other runs."""
 
 MOST_DOUBTS = 3
 """The search ends after this many cycles that it could not confirm."""
@@ -78,19 +80,22 @@ class Stall(NamedTuple):
     start: Params
     """[...], parameter units. x_0."""
     point: Params
-    """[...], parameter units. The point of the cycle with the smallest ‖∇f‖², among those where workers come
-    together."""
+    """[...], parameter units. The point of the cycle with the smallest ‖∇f‖² among those where workers synchronise."""
     cycle: Params
     """[p, ...], parameter units. x_t over one cycle, from `point` on."""
     length: int
-    """p >= 1, steps."""
+    """The cycle length p >= 1, in steps."""
     grad_norm_sq: float
     """‖∇f‖² at `point`, gradient units squared."""
     value: float
     """f at `point`."""
     radius: float
-    """Starts that were tried up to this distance from `start` also run into a cycle: one in a random direction for each
-    of `num_starts` distances. 0 if the nearest does not, as on the ridge between two basins."""
+    """Distance from `start` up to which the tested starts also end in a cycle.
+
+    One start in a random direction is tested at each of `num_starts` distances. The
+    radius is 0 if the nearest one does not end in a cycle, as on the ridge between two
+    basins.
+    """
     num_runs: int
     """Number of starts that were run."""
 
@@ -113,13 +118,14 @@ def search(
         data: the data of its steps; for `objective(params, worker)` this is `jnp.arange(num_workers)`.
         low: [...], the lower corner of the box.
         high: [...], the upper corner, > `low` in every entry.
-        num_starts: >= 2, random starts, and pairs of them to bisect between.
-        num_steps: >= 1, the most steps of a run; one that confirms a cycle has `LONGER` times as many.
+        num_starts: >= 2, the number of random starts, and of pairs to bisect between.
+        num_steps: >= 1, the maximum steps per run. A run that confirms a cycle has `LONGER` times as many.
         longest_cycle: >= 1, steps. Longer cycles are not recognised; for a local method, at least its period.
-        seed: >= 0, of the starts.
+        seed: >= 0, the seed of the starts.
 
     Raises:
-        TypeError, ValueError: naming the argument, its value and its range; or if two keys give different gradients.
+        TypeError, ValueError: an argument is invalid, or two keys give different
+        gradients. For an argument, the message gives its name, value and range.
 
     Example:
         >>> import jax.numpy as jnp
@@ -196,7 +202,7 @@ def search(
 
 
 def _confirm_cycle(run: partial[ends.Ends], start: np.ndarray, proposed: Cycle) -> Cycle | NoStall | None:
-    """Return the cycle that a run from `start` keeps, or the reason to doubt it; None if it ends without one."""
+    """Return the cycle that a run from `start` stays in, or the reason to doubt it; None if the run has no cycle."""
     algorithm, data = run.args
     options = run.keywords
     if lasting.is_random(algorithm, options["unravel"](jnp.asarray(start)), data):
@@ -217,7 +223,7 @@ def _confirm_cycle(run: partial[ends.Ends], start: np.ndarray, proposed: Cycle) 
 
 
 def undecided(grad_norm_sq: float, doubt: str) -> NoStall:
-    """Return the result for a cycle with this ‖∇f‖² that may end."""
+    """Return an undecided result for a cycle with this ‖∇f‖², with `doubt` as the reason why it may end."""
     return NoStall(f"a run seems to stay in a cycle with ‖∇f‖² = {grad_norm_sq:.3g}, but {doubt}", "undecided")
 
 
@@ -232,14 +238,14 @@ def _basin_radius(
 
 
 def covers(statement: Statement) -> str:
-    """Return what the result of `of_statement` is about."""
+    """Describe the objective, sizes and starts that a result of `of_statement` covers."""
     low, high = (np.asarray(corner, float) for corner in statement.starts or ((), ()))
     box = " and ".join(map(as_text, (low, high)))
     return f"the file's objective with n = {statement.num_workers}, d = {low.size}, and starts between {box}"
 
 
 def as_text(point: Any) -> str:
-    """Return the entries of a point, with dots for those after the eighth."""
+    """Format the first eight entries of a point, followed by "..." if there are more."""
     entries = [f"{entry:.6g}" for entry in np.ravel(point)[:8]]
     if np.size(point) > 8:
         entries.append("...")
@@ -249,7 +255,8 @@ def as_text(point: Any) -> str:
 def of_statement(statement: Statement, method: Method, *, seed: int = 0) -> Stall | NoStall:
     """Search for a stall of one of a statement's methods on its `objective`, from its `starts`.
 
-    If no run settles, or one leaves its cycle later, runs are tried that are ten times as long.
+    If no run settles, or a run leaves its cycle later, the search is repeated with runs
+    that are ten times as long.
     """
     if statement.objective is None or statement.starts is None:
         raise ValueError(
@@ -277,22 +284,22 @@ def of_statement(statement: Statement, method: Method, *, seed: int = 0) -> Stal
 
 
 class Pairs(NamedTuple):
-    """Pairs of starts, between which a stall may be."""
+    """Pairs of starts that may have a stall between them."""
 
     starts: np.ndarray
     """float64[2, K, d], parameter units."""
     places: np.ndarray
-    """float64[2, K, d], parameter units. The ends of their runs."""
+    """float64[2, K, d], parameter units. The end points of their runs."""
 
     def are_apart(self, smallest: float) -> bool:
-        """Return whether in any pair the ends are farther apart than `smallest`, and other starts are in between."""
+        """Return whether any pair can still be bisected and has end points more than `smallest` apart."""
         closest = RESOLVED * max_norm(self.starts)
         is_resolved = np.ptp(self.starts, axis=0).max(axis=-1) <= closest
         return bool(np.any(~is_resolved & (norms(self.places[0] - self.places[1]) > smallest)))
 
 
 def _pair_starts(starts: np.ndarray, end_points: np.ndarray, generator: np.random.Generator) -> Pairs:
-    """Give each start float64[K, d] the one among eight others whose end is farthest away."""
+    """Pair each start, float64[K, d], with the one of eight random others whose end point is farthest from its own."""
     others = generator.integers(len(starts), size=(8, len(starts)))
     farthest = np.argmax(norms(end_points[others] - end_points), axis=0)
     partners = others[farthest, np.arange(len(starts))]
@@ -300,7 +307,7 @@ def _pair_starts(starts: np.ndarray, end_points: np.ndarray, generator: np.rando
 
 
 def _bisect_pairs(pairs: Pairs, middles: np.ndarray, end_points: np.ndarray) -> Pairs:
-    """Replace the start of each pair whose end is closer to that of the middle."""
+    """In each pair, replace by the midpoint the start whose end point is closer to the midpoint's end point."""
     distances = norms(pairs.places - end_points)
     is_closer = np.stack([distances[0] <= distances[1], distances[0] > distances[1]])[..., None]
     return Pairs(np.where(is_closer, middles, pairs.starts), np.where(is_closer, end_points, pairs.places))
@@ -309,7 +316,7 @@ def _bisect_pairs(pairs: Pairs, middles: np.ndarray, end_points: np.ndarray) -> 
 def _unravel_stall(
     start: np.ndarray, cycle: Cycle, unravel: Callable[[Array], Params], *, radius: float, num_runs: int
 ) -> Stall:
-    """Lay out the parameters as the method has them."""
+    """Build the `Stall`, with the flat vectors converted to the method's parameter structure."""
     points = jax.device_get(jax.vmap(unravel)(jnp.asarray(cycle.points)))
     return Stall(
         start=jax.device_get(unravel(jnp.asarray(start))),
@@ -324,7 +331,7 @@ def _unravel_stall(
 
 
 def _flatten_box(low: Params, high: Params) -> tuple[np.ndarray, np.ndarray, Callable[[Array], Params]]:
-    """Return both corners of the box as float64[d], and the function that lays out [d] as they are."""
+    """Return both corners of the box as float64[d], and the function that restores their structure from [d]."""
     low = arguments.float_params("low", low)
     high = arguments.float_params("high", high)
     arguments.like("high", high, low, "low")

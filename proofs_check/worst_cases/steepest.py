@@ -1,11 +1,12 @@
-"""Search for the functions of a class that have the largest slope at the start of a closed cycle.
+"""Search for the functions of a class that have the largest gradient at the start of a closed cycle.
 
     maximise ‖∇F(x_0)‖²    over the values and gradients of F and h at the P points of a `cycles.Cycle`
     subject to             the conditions of `interpolation` for F in F(c, L) and h in F(-δ, δ)
                            F(x_0) - inf F <= 1
 
-Worker i has F + s_i h. The points are sums of gradients, and the cycle is closed if others of these sums are 0: so the
-variables are coordinates of the gradients in the null space of these equations.
+Worker i has the function F + s_i h. The points are weighted sums of gradients, and the
+cycle is closed if certain other such sums are 0. The variables are therefore the
+coordinates of the gradients in the null space of these equations.
 """
 
 from collections.abc import Callable
@@ -23,16 +24,16 @@ from proofs_check.worst_cases import interpolation, similar
 from proofs_check.worst_cases.cycles import Cycle
 
 DIM = 3
-"""d. Stalls with d = 4 were not steeper, and those with d = 2 up to 1 % less steep."""
+"""The dimension d. Stalls with d = 4 were not steeper, and those with d = 2 were up to 1 % less steep."""
 
 NUM_STARTS = 4
-"""Largest number of random gradients from which SciPy's SLSQP starts. It stops when it reaches a maximum twice."""
+"""Maximum number of random starts for SciPy's SLSQP. The search stops once it reaches the same maximum twice."""
 
 SMALLEST = 1e-3
 """A maximum below this, relative to L, is 0 up to rounding: x_0 is stationary."""
 
 SAME = 1e-4
-"""Relative difference of equal maxima."""
+"""Two maxima count as equal up to this relative difference."""
 
 
 class Class(NamedTuple):
@@ -65,9 +66,9 @@ class Layout(NamedTuple):
     weights: np.ndarray
     """float64[P, 2 P]. The points, as sums of ∇F and ∇h."""
     basis: np.ndarray
-    """float64[2 P, r]. The gradients with which the cycle is closed."""
+    """float64[2 P, r]. A basis of the gradients that close the cycle."""
     first: int
-    """Number of x_0."""
+    """Index of x_0 among the points."""
     dim: int = DIM
     """d."""
 
@@ -77,7 +78,7 @@ class Layout(NamedTuple):
         return self.basis.shape[1] * self.dim + self.basis.shape[0]
 
     def data(self, variables: Array) -> Data:
-        """Lay out float64[num_variables]."""
+        """Unpack the flat variables, float64[num_variables], into the data of the cycle."""
         num_points = self.weights.shape[0]
         rank = self.basis.shape[1]
         slopes = jnp.asarray(self.basis) @ variables[: rank * self.dim].reshape(rank, self.dim)
@@ -92,7 +93,7 @@ class Layout(NamedTuple):
 
 
 def search(cycle: Cycle, chosen: Class, generator: np.random.Generator, *, dim: int = DIM) -> Data | None:
-    """Return the data in d = `dim` with the largest slope; None if it is 0 from every start."""
+    """Return the data in d = `dim` with the largest gradient at x_0; None if it is 0 from every start."""
     from scipy.optimize import minimize
 
     layout = _layout(cycle, has_difference=chosen.dissimilarity > 0)._replace(dim=dim)

@@ -1,7 +1,8 @@
-"""The worst cases that were found for the library's own rates, stored to be run again.
+"""Stored worst cases for the library's own rates, which can be rerun.
 
-`python -m proofs_check.worst_cases.stored` searches again for all of them, or for the statements that it is given, and
-keeps what comes closer to the bound. `make docs` writes their table.
+`python -m proofs_check.worst_cases.stored` repeats the search for all rates, or for the
+statements given as arguments, and keeps whichever case is closer to the bound.
+`make docs` writes their table.
 """
 
 import sys
@@ -26,10 +27,10 @@ class Closest(NamedTuple):
     form: str
     method: str
     check: Check
-    """The record of a new run on it."""
+    """The check from a fresh run on this worst case."""
     path: Path
     limit: float | None = None
-    """The upper limit that the search has checked, if any."""
+    """The upper bound that the search verified, if any."""
 
     @property
     def is_exact(self) -> bool:
@@ -50,7 +51,7 @@ def closest(rate: Rate) -> Closest | None:
 
 
 def search(rate: Rate, *, seed: int = 0) -> str:
-    """Search for the worst case of a rate, store it if it is closer than the stored one, and return a line on it."""
+    """Search for the worst case of a rate, store it if it beats the stored one, and return a summary line."""
     stored = closest(rate)
     statement = rates.statement(rate)
     [method] = statement.methods.values()
@@ -75,12 +76,12 @@ def search(rate: Rate, *, seed: int = 0) -> str:
 
 
 def _ascii_path(path: Path) -> Path:
-    """Spell out the letter of a form's name, since tools such as `git ls-files | xargs` fail on it."""
+    """Spell out Γ in a file name, since tools such as `git ls-files | xargs` fail on it."""
     return path.with_name(path.name.replace("Γ", "Gamma"))
 
 
 def main(ids: Sequence[str]) -> None:
-    """Search for the rates of these statements, or of all."""
+    """Search for the worst cases of the rates with these statement ids, or of all rates."""
     for rate in rates.RATES:
         if not ids or rate.id in ids:
             print(search(rate), flush=True)

@@ -1,8 +1,10 @@
 """The free variables of a worst case: x_0, the gradients and the values of one or several functions.
 
-`forms` has a vector for each gradient that a run uses. Many of them are the same variable, because a method asks the
-same function twice at the same point, or all workers share a function. `lay_out` finds the variables, and writes what a
-run reads as sums of them. x* = 0 and f* = 0.
+`forms` has a vector for each gradient that a run uses. Many of them are the same
+variable, because a method evaluates the same function twice at the same point, or
+because all workers share a function. `lay_out` finds the distinct variables, and writes
+every quantity that a run reads as a linear combination of them. Throughout, x* = 0 and
+f* = 0.
 """
 
 from collections.abc import Sequence
@@ -18,14 +20,14 @@ EQUAL = 1e-13
 
 
 class Evaluation(NamedTuple):
-    """A function at a point."""
+    """One evaluation of a function: the point, the gradient and the value."""
 
     point: np.ndarray
     """float64[l]. The weights of the free vectors in the point."""
     slope: np.ndarray
-    """float64[l]. Their weights in the gradient."""
+    """float64[l]. The weights of the free vectors in the gradient."""
     value: int | None
-    """The place of the value among the free values; None if it is 0."""
+    """Index of the value among the free values; None if the value is 0."""
 
 
 class Layout(NamedTuple):
@@ -36,21 +38,21 @@ class Layout(NamedTuple):
     tilts: np.ndarray
     """float64[n, l]. b_i: f_i is the function plus ⟨b_i, x⟩."""
     vectors: np.ndarray
-    """float64[m, l]. V of `Forms`."""
+    """float64[m, l]. The vectors V of `Forms`, in terms of the free vectors."""
     products: np.ndarray
-    """float64[p, l, l]. F of `Forms` is a sum of inner products with these weights,"""
+    """float64[p, l, l]. The weights of the inner products of free vectors in the values F of `Forms`."""
     values: np.ndarray
-    """float64[p, v]. and of free values with these."""
+    """float64[p, v]. The weights of the free values in F, which are added to the inner products."""
 
     def form(self, form: Form) -> Form:
-        """Return a form of V and F as one of the free variables."""
+        """Rewrite a form in V and F as a form in the free variables."""
         value_terms = np.einsum("e,eij->ij", form.linear, self.products)
         quadratic = self.vectors.T @ form.quadratic @ self.vectors + value_terms
         return Form(quadratic, form.linear @ self.values, form.constant)
 
 
 def lay_out(found: Forms, of_forms: Sequence[Form], constants: Constants, num_workers: int) -> Layout:
-    """Return the variables that some forms depend on, for the class of functions of a statement."""
+    """Return the variables that `of_forms` depend on, for the function class of a statement."""
     needed = np.flatnonzero(_needed_evaluations(found, of_forms))
     is_tilted = num_workers > 1 and bool(constants.heterogeneity)
     num_functions = 1 if num_workers == 1 or constants.heterogeneity is not None else num_workers

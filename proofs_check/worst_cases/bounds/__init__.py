@@ -1,9 +1,12 @@
 """Search for the worst cases of the bounds that variants declare.
 
-`instances.statement` states the bound of a setting. `search.best(kind, setting)` searches for the gradients, or the
-noise, and the schedule for which ‖x_t - v_t^i‖² comes closest to it. If the variant is linear in its gradients,
-`ledger` gives the worst ones for each schedule, and `exact` compares schedules. `verdicts.judged` says what an instance
-shows. The library's own are saved in `FOUND`; `hardest` runs them as further cases whenever statements are proved.
+`instances.statement` turns the bound of a setting into a statement.
+`search.best(kind, setting)` searches for the gradients or the noise, and the schedule,
+for which ‖x_t - v_t^i‖² comes closest to the bound. If the variant is linear in its
+gradients, `ledger` gives the worst gradients for each schedule, and `exact` compares
+schedules. `verdicts.judged` gives the verdict on an instance. The worst cases of the
+library's own variants are saved in `FOUND`, and `hardest` runs them as additional cases
+whenever statements are proved.
 
 Settings whose bound is an average over random schedules are excluded, because a single schedule can exceed it.
 """

@@ -1,7 +1,8 @@
 """Exact worst-case gradients of a setting, from the ledgers of many schedules.
 
-They exist if the variant is linear in its gradients; see `ledger`. `search` climbs to the worst case of all others.
-The ledger of a setting that has only one schedule is an upper limit for all of its runs.
+They exist if the variant is linear in its gradients; see `ledger`. For all other
+variants, `search` uses gradient ascent. If a setting has only one schedule, its ledger
+gives an upper bound for all of its runs.
 """
 
 from collections.abc import Sequence
@@ -21,7 +22,7 @@ from proofs_check.worst_cases.bounds.instances import Instance
 from proofs_check.worst_cases.ledger import Ledger
 
 KIND = "gradients"
-"""The kind of instances that ledgers are about."""
+"""The kind of instances that ledgers apply to."""
 
 
 class Worst(NamedTuple):
@@ -47,7 +48,7 @@ def worst(algorithm: Algorithm, seeds: Sequence[int]) -> Worst | str:
 
 
 def instance(setting: str, step_size: float, found: Worst) -> Instance | None:
-    """Return the instance with the worst gradients, after running it; None if they are not gradients of workers.
+    """Run and return the instance with the worst gradients; None if an instance cannot represent them.
 
     An instance has one gradient for each worker and step, which is not enough if a worker computes two gradients in a
     step that need different signs.
@@ -95,7 +96,7 @@ def limit(instance: Instance) -> float | tuple[str, ...]:
 
 
 def _ledger_predicts_run(algorithm: Algorithm, weights: Ledger) -> bool:
-    """Return whether a ledger, which is recorded with d = 1 + T k, predicts a random run in the d of instances."""
+    """Return whether a ledger, recorded with d = 1 + T k, predicts a random run in the dimension that instances use."""
     kind = kinds.KINDS[KIND]
     shape = (kinds.NUM_STEPS, kinds.NUM_WORKERS, kinds.NUM_COORDINATES)
     gradients = np.random.default_rng(0).uniform(-1, 1, shape) / kinds.NUM_COORDINATES

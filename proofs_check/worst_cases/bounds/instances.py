@@ -1,4 +1,4 @@
-"""The declared bound of a setting as a statement, and its worst cases: saved, loaded and run again."""
+"""Turn the declared bound of a setting into a statement, and save, load and rerun its worst cases."""
 
 import functools
 from collections.abc import Mapping
@@ -52,9 +52,9 @@ class Instance(NamedTuple):
     variables: Mapping[str, np.ndarray]
     """The arrays that were optimised by the search; see `kinds`."""
     largest_tree_distance: int | None = None
-    """The largest `Ledger.tree_distances` of the schedule, gradients; None where it is None."""
+    """The largest `Ledger.tree_distances` of the schedule, counted in gradients; None if they are not defined."""
     mean_tree_distance: float | None = None
-    """Their mean, gradients."""
+    """The mean of those tree distances, counted in gradients."""
 
     def as_saved(self) -> saved.Instance:
         """Return it as an instance of `statement(kind, setting, step_size)`, with the other fields as notes."""
@@ -109,7 +109,7 @@ def replay(instance: Instance) -> float:
 
 
 def measured(instance: Instance) -> Instance:
-    """Run an instance again, and return it with its largest ratio; with another place only if that is worse."""
+    """Rerun an instance, and return it with its largest ratio. Its step and worker change only if others are worse."""
     ratios = _ratios(instance)
     step = instance.step
     worker = instance.worker

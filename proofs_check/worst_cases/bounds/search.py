@@ -1,9 +1,10 @@
 """Search for worst-case instances: screen many random starts, then improve the best ones by gradient ascent.
 
-The objective is the maximum of E‖x_t - v_t^i‖² over steps and workers, as a function of all variables of an instance.
-`climbing.climb` differentiates it through all steps of the run. Each start has its own random schedule, so that
-screening also searches over delays, crashes, drops and incomplete reads. The search only proposes an instance: its
-ratio is that of a new run, and `verdicts` says what follows from it.
+The objective is the maximum of E‖x_t - v_t^i‖² over steps and workers, as a function of
+all variables of an instance. `climbing.climb` differentiates it through all steps of
+the run. Each start has its own random schedule, so that screening also searches over
+delays, crashes, drops and incomplete reads. The search only proposes an instance. Its
+ratio is measured in a fresh run, and `verdicts` judges it.
 """
 
 from collections.abc import Iterator
@@ -52,7 +53,7 @@ SIZES = Sizes()
 
 
 def settings(kind: str) -> Iterator[str]:
-    """Return the settings whose variant declares a positive bound for the constants of this kind."""
+    """Yield the settings whose variant declares a positive bound for the constants of this kind."""
     spec = KINDS[arguments.one_of("kind", kind, KINDS)]
     with float64_on_cpu():
         for setting in instances.tried():
@@ -65,7 +66,7 @@ def best(kind: str, setting: str, *, sizes: Sizes = SIZES, seed: int = 0) -> Ins
     """Return the instance that comes closest to the bound of a setting.
 
     For the kind "gradients", the worst gradients are exact for each schedule if the variant is linear in them; see
-    `exact`. Otherwise they are found by gradient ascent. Those of `kinds.uneven_sequences` are tried as well.
+    `exact`. Otherwise they are found by gradient ascent. The gradients of `kinds.uneven_sequences` are tried as well.
 
     Return the reason as text if the bound is an average over schedules, or if every view is x_t with so few workers.
 
@@ -92,7 +93,7 @@ def best(kind: str, setting: str, *, sizes: Sizes = SIZES, seed: int = 0) -> Ins
 
 
 def _worst_uneven(setting: str, seed: int) -> Instance:
-    """Return the worst of `kinds.uneven_sequences` for one schedule; the steps of an ascent are too coarse for them."""
+    """Return the worst of `kinds.uneven_sequences` for one schedule. Ascent steps are too coarse to find them."""
     with float64_on_cpu():
         step_size = _largest_step_size(exact.KIND, setting)
     candidates = [
@@ -103,7 +104,7 @@ def _worst_uneven(setting: str, seed: int) -> Instance:
 
 
 def _search(kind: str, setting: str, sizes: Sizes, seed: int) -> Instance | str:
-    """Return the exact worst instance or that of an ascent, or the reason why there is none."""
+    """Return the exact worst instance, or else the result of gradient ascent, or the reason why there is none."""
     spec = KINDS[kind]
     with float64_on_cpu():
         step_size = _largest_step_size(kind, setting)

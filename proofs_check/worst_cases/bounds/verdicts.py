@@ -14,13 +14,13 @@ class Judged(NamedTuple):
     """An instance with its verdict."""
 
     instance: Instance
-    """With the ratio of a new run."""
+    """The instance, with its ratio measured in a fresh run."""
     verdict: str
-    """One of those of `evidence.verdict`."""
+    """The verdict, as returned by `evidence.verdict`."""
     reason: str
     """Why it is undecided or skipped; otherwise empty."""
     limit: float | None
-    """No gradients give a larger ratio, for the T, n and d of the instance; None if that is unknown."""
+    """An upper bound on the ratio over all gradients, for the instance's T, n and d; None if unknown."""
     not_exact: tuple[str, ...]
     """The reasons why the limit is unknown."""
     covers: dict[str, Any]
@@ -28,12 +28,12 @@ class Judged(NamedTuple):
 
     @property
     def is_exact(self) -> bool:
-        """True if the ratio is the largest of all, to three digits."""
+        """True if the ratio equals the worst-case ratio to three digits."""
         return evidence.is_exact(self.instance.ratio, self.limit)
 
 
 def judged(instance: Instance) -> Judged:
-    """Run an instance again, and return what it shows."""
+    """Rerun an instance, and return its verdict."""
     instance = exact.with_tree_distances(instances.measured(instance))
     statement, problem = instances.problem(instance)
     case = instances.rerun(instance)
