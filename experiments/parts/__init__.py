@@ -1,1 +1,1 @@
-"""Shared parts of experiments: their records and tables, models of time and of floors, and training runs."""
+"""Shared parts of the experiments: storage, tables, models of run time and error floors, and training runs."""

@@ -18,7 +18,7 @@ from experiments.parts import catalogue, papers, settings
 from experiments.parts.judging import FAILS, HOLDS, NOT_REACHED, OURS, UNDECIDED, Claim as Claim
 
 SMOKE = "smoke"
-"""The size that is too small to judge anything."""
+"""The name of the size that is too small to judge any claim."""
 
 
 @dataclass(frozen=True)
@@ -33,11 +33,11 @@ class Answer:
     commit: str = field(default_factory=provenance.commit)
     versions: dict[str, str] = field(default_factory=provenance.versions)
     table: str = ""
-    """In Markdown."""
+    """The table of results, in Markdown."""
     changes: dict[str, Any] = field(default_factory=dict)
-    """{field: value} where the configuration is not that of the size."""
+    """{field: value} for the fields that differ from the configuration of the size."""
     known_to_fail: tuple[int, ...] = ()
-    """The places of the claims that fail in the stored run, too."""
+    """Indices of the failing claims that also fail in the stored run."""
     words: str = ""
     """The answer to the question."""
 
@@ -53,9 +53,10 @@ class Answer:
         *,
         is_earlier: bool = False,
     ) -> Answer:
-        """Make the answer of a run that was asked for with `config`, and compare it with the stored one.
+        """Build the answer of a run that was requested with `config`, and compare it with the stored answer.
 
-        If the folder has continued with an earlier set-up, `is_earlier`, the stored answer is not its own.
+        `is_earlier` means that the folder resumed with an earlier set-up, so the stored
+        answer does not apply to it.
         """
         name, script = script_of(question)
         changes = changes_of(question, size, config)
@@ -102,7 +103,7 @@ class Answer:
         (run_dir / "answer.json").write_text(texts.as_json(self.as_json()), encoding="utf-8")
 
     def tell(self, console: Console, run_dir: Path, *, data: str = "points") -> None:
-        """Print the claims, the place of all files, and the answer; `data` is the word for the points of the figure."""
+        """Print the claims, the location of the files, and the answer. `data` is the word for the figure's points."""
         for index, claim in enumerate(self.claims):
             note = "; known to fail at size small" if index in self.known_to_fail else ""
             console.print(f"not judged  {claim.figures}" if self.size == SMOKE else claim.line + note)
@@ -122,13 +123,13 @@ class Answer:
 
 
 def changes_of(question: str, size: str, config: Any) -> dict[str, Any]:
-    """Return {field: value} where `config` differs from that size of the experiment with this question."""
+    """Return {field: value} where `config` differs from the given size of the experiment with this question."""
     original = getattr(script_of(question)[1], "SIZES", {}).get(size)
     return {} if original is None else settings.differences(config, original)
 
 
 def counts_for_paper(question: str, changes: dict[str, Any]) -> bool:
-    """Return whether nothing was changed, except for a path whose name is in the script's `PAPER_CORPUS`."""
+    """Return whether the run still tests the paper: its only changes are paths named in the script's `PAPER_CORPUS`."""
     corpus = getattr(script_of(question)[1], "PAPER_CORPUS", {})
     return all(corpus.get(name) == Path(str(value)).name for name, value in changes.items())
 

@@ -1,8 +1,9 @@
-"""Run SGD on schedules that assign jobs, for many step sizes and seeds in one program.
+"""Run SGD with schedules that assign gradient jobs to workers, for many step sizes and seeds in one program.
 
-Examples are sorted by label and cut into chunks of equal size, one per worker, so that most workers see one label only.
-A seed is one order within the labels, one schedule and one choice of samples. All step sizes and rules share it, so
-that rules are compared in pairs.
+Examples are sorted by label and cut into chunks of equal size, one per worker, so most
+workers see only one label. A seed determines the order of the examples within each
+label, the schedule and the samples. All step sizes and rules share the seed, so
+comparisons between rules are paired.
 """
 
 from collections.abc import Callable
@@ -27,7 +28,7 @@ LAWS: dict[str, Callable[[], clocks.Clock]] = {
     "exponential": partial(clocks.exponential, 1.0),
     "Pareto": partial(clocks.pareto, 1.5, 1 / 3),
 }
-"""Distributions of the time of a gradient, with mean 1; the variance of the last is infinite."""
+"""Distributions of the compute time of a gradient, each with mean 1. The last has infinite variance."""
 RULES: dict[str, Callable[..., schedules.Schedule]] = {
     "pure": schedules.pure,
     "random": schedules.random,
@@ -35,27 +36,27 @@ RULES: dict[str, Callable[..., schedules.Schedule]] = {
     "shuffled once": schedules.shuffled_once,
 }
 ALL = 0
-"""Value for the size of a mini-batch that means all examples of a worker."""
+"""The batch size that stands for all examples of a worker."""
 
 
 class Chunks(NamedTuple):
-    """A problem with S orders of its examples."""
+    """A problem with S orderings of its examples."""
 
     problem: base.Problem
-    """The problem with the data of the first order."""
+    """The problem, with the data of the first ordering."""
     data: base.PyTree
-    """Data of the problem for each order: [S, ...]."""
+    """The data of the problem for each ordering: [S, ...]."""
 
 
 class Traced(NamedTuple):
-    """S seeds with A step sizes, at m points."""
+    """The measurements of S seeds and A step sizes at m points."""
 
     norms_sq: np.ndarray
     """[S, A, m], gradient units squared: ‖∇f(x_t)‖²."""
     seconds: np.ndarray
-    """[S, m], simulated: when x_t is computed."""
+    """[S, m], simulated seconds: the time at which x_t is computed."""
     delays: np.ndarray
-    """int[S, 3], updates: of gradients received, their sum and the largest; and the sum of those still out."""
+    """int[S, 3], in updates: the total and largest delay of received gradients, and the total of those in flight."""
 
 
 def speeds(num_workers: int) -> tuple[float, ...]:
@@ -71,7 +72,7 @@ def schedule(rule: str, law: str, *, num_workers: int, num_awaited: int) -> sche
 
 @lru_cache(maxsize=1)  # rules, clocks and numbers awaited share them, and all of them may not fit into memory
 def chunks(dataset: str, *, num_workers: int, batch_size: int, reg: float, num_seeds: int, seed: int) -> Chunks:
-    """Build non-convex logistic regression on a data set; more than two classes are reduced to their parity."""
+    """Build non-convex logistic regression on a data set. With more than two classes, labels are taken modulo 2."""
     loaded = data.load(dataset)
     num_examples = len(loaded.train_targets) // num_workers * num_workers
     examples = (loaded.train_inputs[:num_examples], loaded.train_targets[:num_examples] % 2)
@@ -100,12 +101,12 @@ def trace(
     """Run SGD on a schedule, for all seeds of `found` and all step sizes.
 
     Args:
-        found: the problem with S orders.
+        found: the problem, with S orderings of its examples.
         own: the schedule.
-        step_sizes: [A], of an update, the mean of the gradients awaited.
-        num_steps: updates, a multiple of `every`.
-        every: updates between two points.
-        seed: of schedules and samples.
+        step_sizes: [A], the step sizes of an update, which averages the awaited gradients.
+        num_steps: the number of updates, a multiple of `every`.
+        every: the number of updates between two measurements.
+        seed: the seed of the schedules and samples.
     """
     problem = sweeps.sweepable(found.problem)
     n = problem.num_workers
@@ -153,9 +154,10 @@ def tail(traced: Traced, share: float) -> np.ndarray:
 
 
 def tail_until(traced: Traced, span: float, share: float, num_moments: int) -> np.ndarray:
-    """Average ‖∇f‖² over the last `share` of the seconds from 0 to `span`, at `num_moments` times: float[S, A].
+    """Average ‖∇f‖² at `num_moments` times in the last `share` of the first `span` seconds: float[S, A].
 
-    At each time the last point before it counts, or the first point if there is none before.
+    Each time uses the last measurement before it, or the first measurement if there is
+    no earlier one.
     """
     moments = np.linspace((1 - share) * span, span, num_moments)
     return np.stack(
@@ -170,8 +172,8 @@ def biased(found: Chunks, weights: np.ndarray) -> np.ndarray:
     """Return ‖∇f‖² at the point with Σ w_i ∇f_i = 0 that descent reaches: float[S], gradient units squared.
 
     Args:
-        found: the problem with S orders, whose gradients use all examples of a worker.
-        weights: [n], which sum to 1.
+        found: the problem, with S orderings. Its gradients must use all examples of a worker.
+        weights: [n], the weights w_i, which sum to 1.
     """
     problem = found.problem
     n = problem.num_workers

@@ -1,15 +1,17 @@
 """Model the time of workers that average periodically, and compare two curves of loss over time.
 
-The unit of time is the compute time of a step. Each worker has one link, which sends one message after the other. Each
-message takes a latency, and sending all parameters takes a transfer time. A ring all-reduce averages all workers with
-2 (n - 1) messages of 1/n of the parameters each. An exchange with both neighbours on a ring takes two messages of all
-parameters, whose latencies overlap:
+The unit of time is the compute time of a step. Each worker has one link, which sends
+one message at a time. Each message has a latency, and sending all parameters takes the
+transfer time. A ring all-reduce averages all workers with 2 (n - 1) messages of 1/n of
+the parameters each. An exchange with both neighbours on a ring takes two messages of
+all parameters, whose latencies overlap:
 
     all-reduce      2 (n - 1) latency + 2 (n - 1) / n transfer
     exchange        latency + 2 transfer
 
-Workers do not compute in the meantime: x_t exists after t steps and ⌊t / τ⌋ communications. An exchange saves latency
-but not transfer: without latency it takes n / (n - 1) times as long as an all-reduce.
+Workers do not compute in the meantime: x_t is available after t steps and ⌊t / τ⌋
+communications. An exchange saves latency but not transfer: without latency it takes
+n / (n - 1) times as long as an all-reduce.
 """
 
 from typing import NamedTuple
@@ -21,13 +23,16 @@ class Link(NamedTuple):
     """The link of each worker; the unit is the compute time of a step."""
 
     latency: float
-    """>= 0, of a message."""
+    """The latency of a message, >= 0."""
     transfer: float
-    """>= 0, of all parameters."""
+    """The time to transfer all parameters, >= 0."""
 
 
 def link(ratio: float, latency_share: float, *, num_workers: int) -> Link:
-    """Return the link on which an all-reduce takes `ratio`, of which `latency_share` in [0, 1] is latency; n >= 2."""
+    """Return the link on which an all-reduce takes time `ratio`, for n >= 2 workers.
+
+    `latency_share`, in [0, 1], is the fraction of that time that is latency.
+    """
     num_messages = 2 * (num_workers - 1)
     return Link(ratio * latency_share / num_messages, ratio * (1 - latency_share) * num_workers / num_messages)
 
@@ -44,7 +49,7 @@ def exchange(link: Link) -> float:
 
 
 def seconds(num_steps: np.ndarray, period: int, communication: float) -> np.ndarray:
-    """Return when x_t exists, for numbers of steps t."""
+    """Return the time at which x_t is available, for each t in `num_steps`."""
     return num_steps + np.asarray(num_steps) // period * communication
 
 
@@ -59,8 +64,8 @@ def crossing(first: np.ndarray, second: np.ndarray) -> float:
     """Return the time after which the second curve stays below the first.
 
     Args:
-        first: [2, m], times, which increase, and losses > 0; log loss is linear between two of them.
-        second: [2, k], likewise.
+        first: [2, m], increasing times and losses > 0. The log of the loss is interpolated linearly.
+        second: [2, k], in the same format.
 
     Returns:
         The last common time at which the first curve does not have the greater loss; ∞ if that is the end, 0 if there

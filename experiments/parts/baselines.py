@@ -1,4 +1,4 @@
-"""Check that the baseline of a comparison has learnt: networks that only guess are all equally accurate."""
+"""Check that the baseline of a comparison has learnt, since networks that only guess are all equally accurate."""
 
 import warnings
 from collections.abc import Callable, Iterable
@@ -11,9 +11,9 @@ from experiments.parts import jobs
 from experiments.parts.judging import Claim, at_least, claim
 
 LEARNT = 30.0
-"""Accuracy in per cent that shows that a network has learnt; guessing one of ten classes reaches a third of it."""
+"""Accuracy, in per cent, that shows that a network has learnt. Guessing among ten classes reaches a third of it."""
 SHORTFALL = 5.0
-"""Points by which a baseline may miss the published accuracy, which is of one worker with its own schedule."""
+"""Percentage points by which a baseline may miss the published accuracy, which is for one worker and its schedule."""
 
 
 def each(function: Callable[[Any], jobs.Value], settings: Iterable[Any], *, first: Any) -> list[jobs.Value]:
@@ -30,7 +30,7 @@ def least_accuracy(published: float | None) -> float:
 
 
 def claim_learnt(name: str, accuracies: np.ndarray, published: float | None, level: float = bands.LEVEL) -> Claim:
-    """Judge the test accuracies [S] of a baseline, in per cent, by the published one; without one, by `LEARNT`."""
+    """Judge a baseline's test accuracies [S], in per cent, against the published accuracy, or else against `LEARNT`."""
     return claim(
         f"{name}: accuracy of x (%)",
         bands.of_accuracy(accuracies, level),
@@ -40,7 +40,7 @@ def claim_learnt(name: str, accuracies: np.ndarray, published: float | None, lev
 
 
 def warn_if_behind(name: str, accuracies: np.ndarray, published: float | None) -> None:
-    """Warn if a baseline's test accuracies [S], in per cent, are far below the published one, before others train."""
+    """Warn, before the other methods train, if a baseline's test accuracies [S] (%) are far below the published one."""
     if published is not None and not dry_run.recorder() and not accuracies.mean() >= least_accuracy(published):
         warnings.warn(
             f"the baseline, {name}, has reached {accuracies.mean():.1f} % where {published:g} % is published, so "

@@ -28,7 +28,7 @@ def read() -> dict[str, dict[str, Any]]:
 
 
 def of_answers(answers: Mapping[str, Mapping[str, Any]]) -> dict[str, dict[str, Any]]:
-    """Return the catalogue for these stored answers, with the dry runs that it has."""
+    """Return the catalogue for these stored answers, keeping the existing dry-run estimates."""
     previous = read()
     return {
         name: {
@@ -51,7 +51,7 @@ def downloads(name: str) -> list[str]:
 
 
 def write(entries: Mapping[str, Mapping[str, Any]]) -> None:
-    """Write a line for each experiment."""
+    """Write the catalogue file, with one line for each experiment."""
     lines = (f"{json.dumps(name)}: {json.dumps(entry, ensure_ascii=False)}" for name, entry in entries.items())
     FILE.write_text("{\n" + ",\n".join(lines) + "\n}\n", encoding="utf-8")
 
@@ -63,7 +63,7 @@ def checksum(name: str) -> str:
 
 
 def plan(name: str) -> dict[str, Any]:
-    """Return the entry `paper` of an experiment, from a dry run."""
+    """Return an experiment's `paper` entry, estimated by a dry run."""
     from elastic_jax import dry_run
 
     script = experiments.experiment(name)
@@ -73,7 +73,7 @@ def plan(name: str) -> dict[str, Any]:
 
 
 def cost_of_paper(entry: Mapping[str, Any]) -> tuple[str, str]:
-    """Return hours and GB of size paper, in words."""
+    """Return the hours and the GB that size paper needs, formatted as text."""
     planned = entry["paper"]
     if not planned:
         return "–", "–"

@@ -1,7 +1,7 @@
 """Classes that consist of several clusters: the toy problem of Liu et al., 2024, arXiv 2401.09135 (second hand).
 
 An example is z = c_k + 0.5 ε, with ε standard gaussian and c_k one of K unit vectors in random directions. The clusters
-are dealt to the classes in equal numbers. Source: the notebook of google-deepmind/asyncdiloco.
+are divided equally among the classes. Source: the notebook of google-deepmind/asyncdiloco.
 """
 
 import numpy as np
@@ -9,13 +9,13 @@ import numpy as np
 from elastic_jax import data
 
 SPREAD = 0.5
-"""Standard deviation of a coordinate within a cluster; the distance of centres is about √2."""
+"""Standard deviation of a coordinate within a cluster. The distance between centres is about √2."""
 
 
 def build(
     *, num_examples: int, num_test: int, dim: int = 512, num_classes: int = 4, clusters_per_class: int = 8, seed: int
 ) -> data.Dataset:
-    """Return float32[m, dim] inputs with their classes, and more of them for testing."""
+    """Return a data set of float32[m, dim] inputs and their classes, with `num_test` more examples for testing."""
     random = np.random.default_rng(seed)
     centres = random.standard_normal((num_classes * clusters_per_class, dim), np.float32)
     centres /= np.linalg.norm(centres, axis=1, keepdims=True)

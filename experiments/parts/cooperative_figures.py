@@ -1,11 +1,13 @@
 """Train VGG-16 as in the figures of Cooperative SGD, and compare the curves with the published ones.
 
-Wang, Joshi, Cooperative SGD, JMLR 22(213), 2021, arXiv 1808.07576 (read). published/cooperative_sgd.csv has values from
-the vector drawings of https://jmlr.org/papers/v22/20-147.html, which is licensed under CC BY 4.0. Losses are our means
-of the drawn points over x ± `half_window`, which is ten epochs. Each curve is taken to be a single run.
+Wang, Joshi, Cooperative SGD, JMLR 22(213), 2021, arXiv 1808.07576 (read).
+published/cooperative_sgd.csv has values from the vector drawings of
+https://jmlr.org/papers/v22/20-147.html, which is licensed under CC BY 4.0. Losses are
+means that we took of the drawn points over x ± `half_window`, which is ten epochs. Each
+curve is taken to be a single run.
 
     3b, 4a, 5a, 5b, 6   x: epoch, from 0;  y: training loss of the workers
-    4b                  x: epoch;  y: its difference to the loss of the anchor
+    4b                  x: epoch;  y: its difference from the loss of the anchor
     5c, 5d              x: minutes;  y: training loss
     5e, 5f              x: minutes of the whole run;  y: test accuracy at its end, %
 
@@ -49,16 +51,19 @@ AS_PUBLISHED: dict[str, Any] = {
     "batch_size": 128,
     "network_step_size": 0.4,
 }
-"""Fields of `Network` in the size paper."""
+"""The fields of `Network` for size paper."""
 STRETCHES = (range(90, 100), range(190, 200))
-"""The epochs that are judged: those before the first drop, and the last ones."""
+"""The epochs that are judged: the ten before the first drop of the step size, and the last ten."""
 TOLERANCE = 0.4
-"""Tolerance of ln(loss), a factor of 1.5. The paper's own runs differ by a factor of 1.4: before the first drop,
-synchronous SGD has a loss of 0.066 in figure 3b, and of 0.094 in figure 6."""
+"""Tolerance of ln(loss), which is a factor of 1.5.
+
+The paper's own runs differ by a factor of 1.4: before the first drop, synchronous SGD
+has a loss of 0.066 in figure 3b, and of 0.094 in figure 6.
+"""
 POINTS = 1.0
 """Tolerance of a test accuracy, in percentage points; the six published ones are within 0.7."""
 ACCURACIES = {"5a": "5e", "5b": "5f"}
-"""{figure: the one with the test accuracies of its runs}."""
+"""{figure: the figure that shows the test accuracies of the same runs}."""
 
 Run = tuple[Way, float]
 """A method, and the step size of a worker before the first drop."""
@@ -72,13 +77,13 @@ class Network(images.Images):
     """The network: cnn, a small one at a constant step size; or vgg, VGG-16 with `channels` in its stages, trained by
     epochs and compared with the paper's figures."""
     num_network_workers: int = 8
-    """Workers that train the network."""
+    """Number of workers that train the network."""
     batch_size: int = 4
     """Examples in a mini-batch of one worker."""
     network_step_size: float = 0.1
-    """α of the network: the effective one for cnn, that of a worker before the first drop for vgg."""
+    """Step size α of the network: the effective one for cnn, a worker's initial one for vgg."""
     num_network_seeds: int = 5
-    """Runs of each method on the network."""
+    """Number of runs of each method on the network."""
     num_epochs: int = 200
     """For vgg: passes of all workers together over the training data."""
     drops: tuple[int, ...] = (100, 150)
@@ -97,7 +102,7 @@ class Network(images.Images):
 
 
 def train(config: Network, shown: Mapping[str, Sequence[Run]], run_dir: Path) -> list[Result]:
-    """Return a result for each curve of {figure: its runs}, with a `loss` [S, E] for each epoch."""
+    """Train each run of {figure: its runs}, and return one result per curve, with the per-epoch `loss` [S, E]."""
     n = config.num_network_workers
     dataset = config.load()
     problem = vgg.build(
@@ -143,7 +148,11 @@ def curve_name(way: Way, num_workers: int) -> str:
 def trainer(
     config: Network, problem: base.Problem, way: Way, step_size: float, epoch_length: int
 ) -> Callable[[int], record.Arrays]:
-    """Return `train(seed) -> {workers, and anchor if there is one: float[E], losses; accuracy: float[], %, at x}`."""
+    """Return `train(seed)`, which trains one seed and returns a dict of measurements.
+
+    "workers", and "anchor" if the method has one, are the losses in each epoch,
+    float[E]. "accuracy" is the test accuracy at x in %, float[].
+    """
     num_steps = epoch_length * arguments.positive_integer("num_epochs", config.num_epochs)
     losses = {"workers": metrics.loss(1)}
     if way.family == "elastic":
@@ -162,7 +171,7 @@ def trainer(
 
 
 def optimizer(config: Network, step_size: float, epoch_length: int) -> optax.GradientTransformation:
-    """Return the SGD of a worker, for epochs of so many steps."""
+    """Return a worker's SGD optimiser, for epochs of `epoch_length` steps."""
     schedule = optax.piecewise_constant_schedule(step_size, {epoch * epoch_length: 0.1 for epoch in config.drops})
     return optax.chain(optax.add_decayed_weights(config.weight_decay), optax.sgd(schedule, config.momentum or None))
 
@@ -181,7 +190,7 @@ def their_curve(figure: str, name: str) -> published.Curve | None:
 
 
 def compared(results: Results) -> Results:
-    """Return our value [S] and the published one for each curve and stretch of epochs that both have."""
+    """Return our values [S] and the published value for each curve and range of epochs that both cover."""
     rows = []
     for row in results:
         labels = {name: row[name] for name in ("figure", "curve", "family")}
@@ -208,7 +217,7 @@ def compared(results: Results) -> Results:
 
 @listed
 def claims(results: Results) -> Iterator[Claim]:
-    """Judge that the values of each figure are the published ones, and that its outermost curves are in their order."""
+    """Judge whether each figure's values match the published ones, and its outermost curves have the same order."""
     for (figure, value), rows in compared(results).groups("figure", "value"):
         name = f"figure {figure}, {value}"
         if figure in ACCURACIES.values():
@@ -229,7 +238,7 @@ def claims(results: Results) -> Iterator[Claim]:
 
 
 def table(results: Results, config: Network) -> list[tables.Titled]:
-    """Show our values next to the published ones; nothing if there are none."""
+    """Return a table of our values next to the published ones; [] if there are none."""
     lines = [
         {name: row[name] for name in ("figure", "curve", "value")}
         | {"ours": bands.of_metric(row["value"], row["ours"]), "published": row["published"]}

@@ -1,4 +1,4 @@
-"""Save the figure of an experiment in the style that was asked for, under its question and a caption."""
+"""Save an experiment's figure in the requested style, with its question and a caption as the heading."""
 
 import json
 import re
@@ -30,7 +30,7 @@ LINE_INCHES = 0.14
 
 
 def styled(style: str, font: str) -> AbstractContextManager[None]:
-    """Give the figures of experiments in this context a style and a font of `figures.paper`."""
+    """Return a context in which experiments draw their figures with this style and font of `figures.paper`."""
     return jobs.assigned(_look, (style, font))
 
 
@@ -39,7 +39,8 @@ def save(
 ) -> list[Path]:
     """Draw a figure under a title, by default the question, and save it as PNG and PDF.
 
-    After a change, its panels are not called figures of a paper.
+    If the configuration was changed, references to a paper's figures are removed from
+    the panel titles.
     """
     style, font = _look.get()
     changes = answer.changes_of(question, size, config)
@@ -58,7 +59,7 @@ def save(
 
 
 def _describe_set_up(config: Any, size: str, changes: Mapping[str, Any]) -> Iterator[str]:
-    """Yield sentences about the data, the workers, and whatever makes this run an unusual one."""
+    """Yield sentences about the data, the workers, and anything that is unusual about this run."""
     if size == "smoke":
         yield "A smoke test, too short to answer this."
     fields = {name.rpartition(".")[2]: field.value for name, field in settings.of(config).items()}
@@ -75,7 +76,7 @@ def _describe_set_up(config: Any, size: str, changes: Mapping[str, Any]) -> Iter
 def _add_heading(figure: Figure, title: str, caption: str) -> int:
     """Put a title above the figure, and a caption in smaller type below that; return their number of lines."""
     caption = figures.plain_text(caption)
-    # the layout only makes room for the title, so that ends with an empty line for each of the caption's
+    # the layout only makes room for the title, so pad the title with an empty line for each caption line
     padded_title = figures.plain_text(title) + "\n" * len(caption.splitlines())
     heading = figure.suptitle(padded_title, fontsize="medium")
     figure.add_artist(

@@ -1,6 +1,7 @@
-"""Open the folders of 0.1.0 whose set-up has been replaced since.
+"""Open run folders from version 0.1.0 whose set-up has since been replaced.
 
-Their pieces answer another question than today's, so they cannot be continued. They are shown, and left as they are.
+Their pieces answer a different question than the current set-up, so they cannot be
+resumed. They are displayed and left unchanged.
 """
 
 import json

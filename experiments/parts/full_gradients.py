@@ -1,7 +1,8 @@
 """Measure a run against the sequence that applies every gradient in full: x_{t+1} = x_t - α Σ_i w_i g_i.
 
-An algorithm also omits lost gradients from its own global parameters, so its views look consistent with them. Compared
-with this sequence, the missing gradients become visible.
+An algorithm leaves lost gradients out of its own global parameters too, so its views
+look consistent with those parameters. Comparing the views with this sequence makes the
+missing gradients visible.
 """
 
 from functools import partial
@@ -16,7 +17,7 @@ from elastic_jax.base import Algorithm, Constants, Info, Params, PyTree
 
 
 class State(NamedTuple):
-    """State of a run, and of the sequence of full gradients."""
+    """The state of a run, together with the sequence that applies every gradient in full."""
 
     inner: Any
     """State of the algorithm itself."""

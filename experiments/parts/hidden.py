@@ -1,4 +1,4 @@
-"""Say in the title of a panel which of its curves lie under others."""
+"""Note in a panel's title which of its curves are hidden behind others."""
 
 import textwrap
 
@@ -7,7 +7,7 @@ from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
 NEAR = 0.005
-"""Share of a panel's height within which one line covers another."""
+"""One line covers another if they are within this fraction of the panel's height."""
 
 
 def tell(figure: Figure) -> Figure:
@@ -32,7 +32,7 @@ def tell(figure: Figure) -> Figure:
 
 
 def _legend_label(line: Line2D, curves: list[Line2D]) -> str:
-    """Return the label of a line, or else that of one with the same look, which may be in another panel."""
+    """Return the label of a line, or else the label of a line with the same style, which may be in another panel."""
     style = line.get_color(), line.get_linestyle()
     same_style = [curve for curve in curves if (curve.get_color(), curve.get_linestyle()) == style]
     labels = (str(curve.get_label()) for curve in (line, *same_style))
@@ -40,14 +40,14 @@ def _legend_label(line: Line2D, curves: list[Line2D]) -> str:
 
 
 def _panel_coordinates(line: Line2D) -> np.ndarray:
-    """Return float[m, 2], the finite points as shares of the panel."""
+    """Return the finite points of a line in axes coordinates, float[m, 2]."""
     assert line.axes is not None
     points = (line.get_transform() - line.axes.transAxes).transform(np.asarray(line.get_xydata(), float))
     return points[np.isfinite(points).all(axis=1)]
 
 
 def _covers(upper: Line2D, lower: Line2D) -> bool:
-    """Return whether a line is near another all along, and leaves no gaps in which that one shows."""
+    """Return whether `upper` stays close to all of `lower`, with no gaps through which `lower` shows."""
     x, y = _panel_coordinates(upper).T
     lower_x, lower_y = _panel_coordinates(lower).T
     if upper.get_linestyle() not in ("-", lower.get_linestyle()) or upper.get_color() == lower.get_color():

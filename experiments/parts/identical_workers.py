@@ -68,7 +68,7 @@ def logistic(*, num_workers: int, **sizes: Any) -> Problem:
 
 
 def side_by_side(built: Mapping[str, Problem]) -> Problem:
-    """Combine problems with equally many workers; parameters and data are {name: ...}, constants are unknown."""
+    """Combine problems with the same number of workers. Parameters and data are {name: ...}; constants are unknown."""
 
     def oracle(keys: Array, views: PyTree, data: PyTree, workers: Array, /) -> tuple[Array, PyTree]:
         outputs = {name: problem.oracle(keys, views[name], data[name], workers) for name, problem in built.items()}

@@ -1,7 +1,8 @@
-"""Give synchronous and asynchronous local steps the same inner optimisers: new in every round, with a falling rate.
+"""Give synchronous and asynchronous local steps the same inner optimiser: reset every round, with a decaying rate.
 
-`fedbuff_sgd` starts a new optimiser for each job, which counts only the steps of the job, and `outer_optimizer_sgd`
-keeps one for the whole run. With `renewed` and `scheduled`, they do not differ in this.
+`fedbuff_sgd` starts a new optimiser for each job, which counts only that job's steps.
+`outer_optimizer_sgd` keeps one optimiser for the whole run. `renewed` and `scheduled`
+remove this difference.
 """
 
 from collections.abc import Callable
@@ -17,7 +18,7 @@ from elastic_jax.base import Algorithm, Info, PyTree
 
 
 def renewed(optimizer: optax.GradientTransformation, period: int) -> optax.GradientTransformation:
-    """Return the same optimiser, whose state is reset after every `period` steps."""
+    """Wrap an optimiser so that its state is reset every `period` steps."""
 
     def init(params: PyTree) -> tuple[Array, PyTree]:
         return jnp.int32(0), optimizer.init(params)
@@ -37,7 +38,7 @@ def renewed(optimizer: optax.GradientTransformation, period: int) -> optax.Gradi
 
 
 def scheduled(build: Callable[[Array], Algorithm]) -> Algorithm:
-    """Return the algorithm whose step t is that of `build(t)`, which has the same state for every t."""
+    """Return an algorithm that takes step t with `build(t)`. The structure of the state must not depend on t."""
     return build(jnp.int32(0))._replace(step=partial(_step, build=build))
 
 

@@ -1,12 +1,14 @@
 """Let several jobs share the pieces of one experiment, without a scheduler.
 
-Every job runs the whole script. A piece that another job holds, or that `--only` leaves out, raises `Pending`. `each`
-then skips to its next item, and returns when that job has finished the piece or has died.
+Every job runs the whole script. A piece that another job holds, or that `--only`
+excludes, raises `Pending`. `each` then moves on to its next item, and comes back to the
+piece when the other job has finished it or has died.
 
     rows = jobs.each(measure_one, config.methods, config.periods)
 
-A piece that needs another one, such as the result of a search, asks for it while it is computed. So its name is known
-in advance, and `--only` computes what it needs.
+A piece that depends on another piece, such as the result of a search, requests it
+during its own computation. Its name is therefore known in advance, and `--only` also
+computes its dependencies.
 """
 
 import itertools
@@ -41,16 +43,16 @@ class Options(NamedTuple):
     """The flags of `elastic-jax reproduce` that may differ between the jobs of one folder."""
 
     only: Sequence[str] = ("*",)
-    """Patterns for the names of the pieces to compute; without any, the folder is only read."""
+    """Patterns for the names of the pieces to compute. If there are none, the folder is only read."""
     checkpoint_minutes: float = 10.0
     seed_strategy: str = "auto"
 
 
 class Pending(Exception):  # noqa: N818  (it is not an error)
-    """Pieces are missing that this job cannot compute now."""
+    """Raised if pieces are missing that this job cannot compute now."""
 
     def __init__(self, taken: Iterable[Path] = (), left: Iterable[Path] = ()) -> None:
-        """Note the files of the pieces that other jobs have `taken`, and of those that `--only` has `left` out."""
+        """Store the files of the pieces that other jobs have `taken`, and of those that `--only` has `left` out."""
         self.taken = list(taken)
         self.left = list(left)
 
@@ -61,7 +63,7 @@ class Work:
 
     folder: Path
     started_at: float
-    """Time of its start, plus the seconds of the pieces that it has asked for, minus those of its earlier starts."""
+    """The start time, adjusted so that the elapsed time excludes nested pieces and includes earlier attempts."""
     num_runs: int = 0
 
 
@@ -73,7 +75,7 @@ _pass_number = ContextVar("pass_number", default=0)
 
 @contextmanager
 def assigned(variable: ContextVar[Any], value: Any) -> Iterator[None]:
-    """Give a context variable a value within this context."""
+    """Set a context variable to `value` for the duration of the context."""
     token = variable.set(value)
     try:
         yield
@@ -82,13 +84,15 @@ def assigned(variable: ContextVar[Any], value: Any) -> Iterator[None]:
 
 
 def each(function: Callable[..., Value], *axes: Iterable[Any], has_one_program: bool = False) -> list[Value]:
-    """Return `function(*item)` for each item of the product of the axes; an item is called again while it is pending.
+    """Return `function(*item)` for each item in the product of the axes, retrying the items that are pending.
 
-    Only the outermost call waits for other jobs, when nothing else is left to do. With `has_one_program`, all items
-    run the same compiled program. A second job would compile it again, so it joins in only after its other work.
+    Only the outermost call waits for other jobs, and only when it has nothing else to
+    do. `has_one_program` says that all items run the same compiled program. A second
+    job would have to compile it again, so it helps with these items only after its
+    other work.
 
     Raises:
-        Pending: after all other items, with the missing pieces of all.
+        Pending: after all other items are done. It lists the missing pieces of all items.
     """
     items = list(itertools.product(*axes))
     values: dict[int, Value] = {}
@@ -120,7 +124,7 @@ def each(function: Callable[..., Value], *axes: Iterable[Any], has_one_program: 
 
 
 def concatenate(function: Callable[..., Iterable[Value]], *axes: Iterable[Any]) -> list[Value]:
-    """Return `each` as one list, for a function that returns several results."""
+    """Like `each`, but concatenate the results, for a function that returns several."""
     return list(itertools.chain(*each(function, *axes)))
 
 
@@ -143,13 +147,13 @@ def _wait_for_any(pending: dict[int, Pending]) -> list[int]:
 
 
 def is_taken(piece: Path) -> bool:
-    """Return whether a living job holds the piece with this file."""
+    """Return whether a running job holds the lock on this piece."""
     with ExitStack() as locks:
         return not _try_lock(piece, locks)
 
 
 def _try_lock(piece: Path, locks: ExitStack) -> bool:
-    """Lock a piece unless it is finished; return False if it is taken. Process 0 decides for all of its job."""
+    """Lock a piece unless it is finished; return False if another job holds it. Process 0 decides for its whole job."""
     mesh = processes.get_default_mesh()
     is_free = True
     if processes.writes(mesh) and not piece.exists():
@@ -164,10 +168,10 @@ def _try_lock(piece: Path, locks: ExitStack) -> bool:
 
 
 def compute_once(piece: Path, write: Callable[[Work], None]) -> None:
-    """Call `write` to make the file of a piece, unless it exists; then remove the piece's checkpoints.
+    """Call `write` to create the file of a piece, unless it exists. Then remove the piece's checkpoints.
 
     Raises:
-        Pending: another job holds the piece, or `--only` leaves it out and no other piece is asking for it.
+        Pending: another job holds the piece, or `--only` leaves it out and no other piece depends on it.
     """
     mesh = processes.get_default_mesh()
     parent_work = _work.get()
@@ -197,7 +201,7 @@ def exists(path: Path) -> bool:
 
 
 def run_options() -> dict[str, Any]:
-    """Return arguments of `run.run` for the next run of this piece, whose runs must always have the same order."""
+    """Return the arguments of `run.run` for this piece's next run. A piece must always start its runs in one order."""
     work = _work.get()
     if work is None:
         return {}
@@ -213,7 +217,7 @@ def run_options() -> dict[str, Any]:
 
 @contextmanager
 def take_turn(run_dir: Path) -> Iterator[None]:
-    """Hold the lock of the whole folder, after waiting for it."""
+    """Wait for the lock on the whole folder, and hold it for the duration of the context."""
     with ExitStack() as locks:
         while True:
             try:
@@ -232,10 +236,13 @@ def answer_time(run_dir: Path) -> int | None:
 
 @contextmanager
 def result_folder(run_dir: Path, at_start: int | None) -> Iterator[Path]:
-    """Yield where to write the result: a temporary folder if another job has written it since this `answer_time`.
+    """Yield the folder to write the result to.
+
+    This is `run_dir`, or a temporary folder if another job has written the result since
+    `at_start`, a value of `answer_time`.
 
     Raises:
-        Pending: the folder is only read.
+        Pending: this job only reads the folder.
     """
     if not options.get().only:
         raise Pending
@@ -244,7 +251,7 @@ def result_folder(run_dir: Path, at_start: int | None) -> Iterator[Path]:
 
 
 def warn_of_weak_locks(run_dir: Path) -> None:
-    """Warn if the storage cannot lock, or if Linux lists it as locking only within one machine."""
+    """Warn if the file system does not support locks, or if Linux reports that its locks are local to one machine."""
     if not files.has_flock(run_dir):
         warnings.warn(
             f"the storage of {run_dir} cannot lock files, so the end of a killed job is not noticed: others wait for "

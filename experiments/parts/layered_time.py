@@ -8,9 +8,9 @@ can be sent as soon as it is computed, and the link carries one layer at a time.
     elastic         starts when the backward pass is finished and the required number of layers of this round, and
                     all layers of the previous round, have arrived; it does not wait after that
 
-Plain and elastic send layers in the order in which they are computed. In that order the layer that is needed first
-arrives last, and the cross-barrier gains nothing. It is meant for a link that sends, of the layers that are ready, the
-one that is needed first.
+Plain and elastic send layers in the order in which they are computed. In that order the
+layer that is needed first arrives last, and the cross-barrier gains nothing. It is
+meant for a link that always picks the ready layer that is needed first.
 
 Source: Nadiradze et al., Elastic Consistency, AAAI 2021, arXiv 2001.05918 (recalled), for the elastic scheduler; Peng
 et al., ByteScheduler, SOSP 2019 (recalled), for the cross-barrier and its order.
@@ -23,14 +23,14 @@ import numpy as np
 
 
 class Layers(NamedTuple):
-    """Seconds of each layer, first to last, float[m]."""
+    """The times of each layer in seconds, from the first layer to the last. Each field is float[m]."""
 
     forward: np.ndarray
-    """>= 0, to compute the layer."""
+    """Time to compute the layer, >= 0."""
     backward: np.ndarray
-    """>= 0, to compute its gradient."""
+    """Time to compute the layer's gradient, >= 0."""
     link: np.ndarray
-    """>= 0, to send its gradient to all workers and receive the mean."""
+    """Time to send the layer's gradient to all workers and receive the mean, >= 0."""
 
 
 def plain(layers: Layers) -> float:
@@ -43,7 +43,7 @@ def cross_barrier(layers: Layers, *, needed_first: bool = True) -> float:
     """Return the seconds of an iteration whose forward pass waits in each layer only for that layer.
 
     Args:
-        layers: the seconds.
+        layers: the times of each layer.
         needed_first: if true, the link sends the ready layer that is needed first; else in the order computed.
     """
     computed_at = made_at(layers)
@@ -58,8 +58,8 @@ def elastic(layers: Layers, num_awaited: Sequence[int]) -> np.ndarray:
     """Return the seconds of each of T iterations that wait for the first `num_awaited` layers of their round: float[T].
 
     Args:
-        layers: the seconds.
-        num_awaited: int[T], each in [0, m]: number of layers of the round that must have arrived; m is plain.
+        layers: the times of each layer.
+        num_awaited: int[T], each in [0, m]: number of layers of the round that must have arrived; m gives `plain`.
     """
     start = 0.0
     link_free = 0.0
@@ -84,8 +84,8 @@ def arrivals(layers: Layers, made: np.ndarray, *, link_free: float = 0.0, needed
     """Return when each layer has arrived, float[m]; the link is never idle while a computed layer is unsent.
 
     Args:
-        layers: the seconds.
-        made: float[m], when each gradient is computed; the last layer first.
+        layers: the times of each layer.
+        made: float[m], when each gradient is computed. The last layer's is computed first.
         link_free: when the link has sent all earlier messages.
         needed_first: as in `cross_barrier`; a layer that is being sent is not interrupted.
     """

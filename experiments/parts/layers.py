@@ -1,8 +1,9 @@
 """List the layers of a network in the order in which the forward pass uses them, with their costs.
 
-A layer is one leaf of the parameters, which is sent as one message. The order of leaves in the tree says nothing about
-the network, so the order is read off the program of the forward pass. So is the number of operations: each equation
-counts for the layer whose parameters it uses, or else for the last layer before it.
+A layer is one leaf of the parameters, and is sent as one message. The order of leaves
+in the pytree says nothing about the network, so the order is read from the jaxpr of the
+forward pass. The operation counts come from the jaxpr too: each equation is charged to
+the layer whose parameters it uses, or else to the most recent layer.
 """
 
 import math
@@ -24,11 +25,11 @@ class Costs(NamedTuple):
     elements: np.ndarray
     """int64[m], number of parameters."""
     operations: np.ndarray
-    """int64[m], of one forward pass: two for each multiplication and addition, one for each entry of anything else."""
+    """int64[m], operations in one forward pass: two per multiply-add, and one per output entry of other operations."""
 
 
 def measure(function: Callable[..., Any], params: Params, *inputs: Any) -> Costs:
-    """Measure the costs of `function(params, *inputs)`, for which shapes suffice; it must use every leaf."""
+    """Measure the costs of `function(params, *inputs)`, which must use every leaf. Only shapes are needed."""
     leaves = jax.tree.leaves(params)
     jaxpr = jax.make_jaxpr(function)(params, *inputs).jaxpr
     leaf_indices = dict(zip(jaxpr.invars, range(len(leaves)), strict=False))

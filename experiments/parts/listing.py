@@ -1,4 +1,4 @@
-"""Show the experiments of papers with their costs, and the fields of one experiment, in the terminal."""
+"""Print the experiments of each paper with their costs, and the configuration fields of one experiment."""
 
 from collections.abc import Sequence
 from typing import Any

@@ -8,7 +8,7 @@ gradients. Worker i, which begins at f_i, has its gradient at a_i = f_i + C_i, a
     all-reduce, local SGD   when all have H gradients, and 2 (n - 1) messages of 1/n have gone round: max_j a_j + A
     D-PSGD on a ring        max(a_{i-1}, a_i, a_{i+1}) + latency + 2 transfer
     D-PSGD, one peer        max(a_i, a_{i+d}) + m, d = 1, 2, 4, ... in turn: it has sent and received
-    SGP, one peer           max(a_i, arrival of the message of i + d): it continues while its own is sent
+    SGP, one peer           max(a_i, arrival of the message of i + d): it continues while its message is sent
 
 and in pairs, which do not have rounds (`asking`, `waiting`):
 
@@ -36,14 +36,14 @@ from elastic_jax import clocks
 from experiments.parts import averaging_time
 
 BLOCK = 4096
-"""Random numbers drawn at once."""
+"""Number of random numbers that are drawn at once."""
 
 
 class Compute(NamedTuple):
-    """The time of a gradient."""
+    """The distribution of the compute time of a gradient."""
 
     mean: float
-    """c > 0, seconds."""
+    """The mean time c > 0, in seconds."""
     randomness: float
     """r, in [0, 1]: the share of c that is exponential."""
 
@@ -59,18 +59,18 @@ class Span(NamedTuple):
     """The measured batches, which follow a warm-up."""
 
     warm_up: int
-    """>= 0, batches."""
+    """Number of warm-up batches, >= 0."""
     batches: int
-    """>= 1, after them."""
+    """Number of measured batches after the warm-up, >= 1."""
 
     def turns(self, num_steps: int) -> tuple[int, int]:
-        """Return the measured range [first, end) of turns, which have `num_steps` gradients per worker, rounded up."""
+        """Return the measured range [first, end) in turns of `num_steps` gradients per worker, rounded up."""
         first = -(-self.warm_up // num_steps)
         return first, first - (-self.batches // num_steps)
 
 
 class Timed(NamedTuple):
-    """The result of one simulation in pairs."""
+    """The result of simulating a method in which workers meet in pairs."""
 
     seconds: float
     """Seconds per batch."""
@@ -94,7 +94,7 @@ class Rounds(NamedTuple):
     seeds: int
 
     def together(self, period: int = 1) -> np.ndarray:
-        """Simulate workers that all average every `period` steps, 1 for large batches."""
+        """Simulate workers that all average every `period` steps. A period of 1 is large-batch SGD."""
         slowest = [self._draw(period).max(axis=1) for _ in range(*self.span.turns(period))]
         return (np.mean(slowest, axis=0) + averaging_time.all_reduce(self.link, num_workers=self.num_workers)) / period
 
@@ -154,16 +154,17 @@ def asking(
     span: Span,
     is_exclusive: bool = True,
 ) -> Timed:
-    """Simulate workers that ask each other after `num_steps` gradients.
+    """Simulate workers that request an exchange with a random peer after every `num_steps` gradients.
 
     Args:
-        random: for compute times and for the worker that is asked.
-        compute: of a gradient.
+        random: the generator for compute times and for the worker that is asked.
+        compute: the compute time of a gradient.
         exchange: m, seconds >= 0.
         num_workers: n >= 2.
         num_steps: k >= 1.
-        span: what is measured.
-        is_exclusive: if false, a worker answers any number at once, and workers wait only for their own exchange.
+        span: the batches that are measured.
+        is_exclusive: if false, a worker answers any number of requests at once, and
+            workers wait only for their own exchange.
     """
     times = _stream_draws(lambda: compute.draw(random, num_steps, (BLOCK,)))
     others = _stream_draws(lambda: random.integers(num_workers - 1, size=BLOCK))
@@ -200,15 +201,15 @@ def asking(
 def waiting(
     random: np.random.Generator, compute: Compute, exchange: float, *, num_workers: int, num_steps: int, span: Span
 ) -> Timed:
-    """Simulate workers that meet after `num_steps` gradients each; the first to have them waits for the other.
+    """Simulate workers that meet in pairs after `num_steps` gradients each. The first to finish waits for the other.
 
     Args:
-        random: for compute times and for the worker that is picked.
-        compute: of a gradient.
+        random: the generator for compute times and for the worker that is picked.
+        compute: the compute time of a gradient.
         exchange: m, seconds >= 0.
         num_workers: n >= 2, even, so that there is always a partner.
         num_steps: H >= 1.
-        span: what is measured.
+        span: the batches that are measured.
 
     Raises:
         ValueError: if the number of workers is odd.
@@ -254,7 +255,10 @@ _Handler = Callable[[float, int, int], None]
 def _simulate_events(
     events: list[Any], after_steps: _Handler, after_meeting: _Handler, span: Span, num_steps: int
 ) -> Timed:
-    """Handle events (time, worker, partner; -1: it computes) in order; at first there is one for each worker."""
+    """Process events (time, worker, partner) in order of time, starting with one event for each worker.
+
+    A partner of -1 marks the end of a worker's computation.
+    """
     num_workers = len(events)
     heapq.heapify(events)
     first, last = (num_workers * turn for turn in span.turns(num_steps))
@@ -293,11 +297,14 @@ def slowest_of(num_workers: int, num_steps: int) -> float:
 
 
 def without_waiting(compute: Compute, exchange: float, *, num_steps: int) -> float:
-    """Return the time of `asking` without waiting for a third worker: c + m/k, for every n; else a lower bound."""
+    """Return c + m/k, the time per batch of `asking` for any n if no worker waits for a third one.
+
+    With such waiting, it is a lower bound.
+    """
     return compute.mean + exchange / num_steps
 
 
 def _stream_draws(draw: Callable[[], np.ndarray]) -> Iterator[Any]:
-    """Yield the numbers of one block after the other."""
+    """Yield random numbers one at a time, drawing them in blocks."""
     while True:
         yield from draw().tolist()

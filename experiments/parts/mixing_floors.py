@@ -5,11 +5,13 @@ b_i and then auxiliary rows without curvature, follow
 
     X_{t+1} = W_t (X_t - α (a (X_t - b) + noise)),    W_t = W_k if t + 1 = (k + 1) H, else I
 
-with noise of variance s in each worker's row. With an additional row of ones, Y = (X, 1), this is linear, so S =
-E Y Yᵀ follows a linear recursion. One step turns S into D S Dᵀ + α² s P, where D has 1 - α a_i on its diagonal and
-α a_i b_i in its last column, and P = diag(1, ..., 1, 0, ...). A mixing turns it into E W_k S W_kᵀ, a sum over all
-values of W_k. S contains the moment of x, the mean of all rows, and that of the workers, the mean of S_ii. With a fixed
-W and all b_i = 0 there is one solution with a period of H steps.
+with noise of variance s in each worker's row. With an additional row of ones, Y = (X,
+1), this is linear, so S = E Y Yᵀ follows a linear recursion. One step turns S into D S
+Dᵀ + α² s P, where D has 1 - α a_i on its diagonal and α a_i b_i in its last column, and
+P = diag(1, ..., 1, 0, ...). A mixing turns it into E W_k S W_kᵀ, a sum over all values
+of W_k. S contains the second moment of x, the mean of all rows. It also contains the
+workers' second moment, the mean of S_ii. With a fixed W and all b_i = 0 there is one
+solution with a period of H steps.
 
 Without curvature, x drifts away, but distances from it stay bounded. In units of α² s / 2 the mean over workers and a
 period of E (x^i - x)² is
@@ -41,13 +43,13 @@ class Mixed(NamedTuple):
     curvatures: np.ndarray
     """float64[n, d], > 0."""
     variances: np.ndarray
-    """float64[d], gradient units squared: of the noise in each coordinate."""
+    """float64[d], gradient units squared: the variance of the noise in each coordinate."""
     cycle: tuple[Draws, ...]
     """The distributions of W_0, W_1, ..., used in turn; r >= n."""
     period: int
     """H >= 1, steps; the first mixing is after step H."""
     step_size: float
-    """α > 0, of each worker."""
+    """The step size α > 0 of each worker."""
     centres: np.ndarray | float = 0.0
     """float64[n, d], parameter units: b_i, with Σ_i a_i b_i = 0."""
 
@@ -66,7 +68,7 @@ def quadratic(config: Any, *, curvature_spread: float = 0.0, centre_spread: floa
 
 
 def of_quadratic(problem: base.Problem, cycle: tuple[Draws, ...], *, period: int, step_size: float) -> Mixed:
-    """Describe a `problems.quadratic`, moved so that its minimum is 0; its noise is the same in all coordinates."""
+    """Convert a `problems.quadratic` to a `Mixed`, shifted so its minimum is 0. All coordinates have the same noise."""
     curvatures, centres = (np.asarray(problem.data[name], np.float64) for name in ("curvatures", "centres"))
     dim = curvatures.shape[1]
     variance = problem.constants.grad_variance or 0.0
@@ -119,7 +121,7 @@ def num_messages(cycle: tuple[Draws, ...]) -> float:
 
 
 def stationary(mixed: Mixed) -> Moments:
-    """Return the means over a period of the periodic solution, [d], for a fixed W and equal minima.
+    """Return the moments of the periodic solution, averaged over one period, [d]. Requires a fixed W and equal minima.
 
     Raises:
         ValueError: if a coordinate is unstable, so that there is no such solution.
@@ -160,7 +162,7 @@ def _network_error(zeta_sq: float, period: int) -> float:
 
 
 def network_error(matrix: np.ndarray, period: int, *, num_workers: int) -> float:
-    """Return the same with the noise in its actual modes: the mean over workers without curvature."""
+    """Return N with the noise in its actual modes, as the mean over workers in the case without curvature."""
     deviation = matrix - 1 / len(matrix)
     centred = np.eye(len(matrix)) - 1 / len(matrix)
     noise = centred[:, :num_workers] @ centred[:num_workers]
@@ -182,7 +184,7 @@ def _recursion_matrices(mixed: Mixed) -> tuple[np.ndarray, np.ndarray]:
 
 
 def _propagate_moments(mixed: Mixed, moments: np.ndarray, num_steps: int) -> Moments:
-    """Follow the recursion from S_0 [d, r + 1, r + 1], which is right after a mixing or at the start."""
+    """Iterate the recursion from S_0, [d, r + 1, r + 1], the moments at the start or right after a mixing."""
     decays, noise = _recursion_matrices(mixed)
     cycle = [
         [(probability, linalg.block_diag(matrix, 1)) for probability, matrix in outcomes] for outcomes in mixed.cycle

@@ -1,4 +1,4 @@
-"""Compute the noise floor of SGD with late gradients: the stationary mean of ‖∇f(x)‖², exact on quadratics.
+"""Compute the noise floor of SGD with delayed gradients: the stationary mean of ‖∇f(x)‖², exact on quadratics.
 
 On a quadratic whose workers have independent noise with the same covariance, coordinates along the curvatures a are
 independent. For every method here the global parameters follow a linear recursion with noise of variance α² s / n, s
@@ -8,11 +8,13 @@ the variance of one gradient in this coordinate:
     τ steps late        x_{t+1} = x_t - α a (x_t / n + (1 - 1/n) x_{t-τ}) + noise
     late, stand-ins     x_{t+1} = x_t - α a x_t + noise
 
-The second recursion holds because a worker has its own gradients at once, and the missing ones of the others sum to
-(x_{t-τ} - x_t) / α. The third holds because the errors of the stand-ins cancel in the mean over workers. So late
-messages cost a factor that depends on the late fraction 1 - 1/n: it is 1 for one worker, and soon nearly constant in n.
-A server that applies one gradient per step, with α / n and exponential times, has the moments of `server_variance`.
-Near a minimum every smooth f is such a quadratic, with its Hessian and the covariance of its gradients.
+The second recursion holds because a worker has its own gradients immediately, and the
+missing gradients of the other workers sum to (x_{t-τ} - x_t) / α. The third holds
+because the errors of the stand-ins cancel in the mean over workers. So late messages
+cost a factor that depends on the late fraction 1 - 1/n: it is 1 for one worker, and
+soon nearly constant in n. A server that applies one gradient per step, with α / n and
+exponential times, has the moments of `server_variance`. Near a minimum every smooth f
+is such a quadratic, with its Hessian and the covariance of its gradients.
 """
 
 import jax
@@ -25,7 +27,7 @@ from elastic_jax.base import Problem
 from elastic_jax.problems import finite_sum
 
 Coordinates = tuple[np.ndarray, np.ndarray]
-"""Curvatures a [d] and variances s [d] of one gradient along their directions."""
+"""The curvatures a [d], and the variances s [d] of one gradient along the corresponding eigendirections."""
 
 
 def late(coordinates: Coordinates, *, num_workers: int, step_size: float, delay: int) -> float:
@@ -55,7 +57,7 @@ def server(coordinates: Coordinates, *, num_workers: int, step_size: float) -> f
 
 
 def server_variance(curvatures: np.ndarray, variances: np.ndarray, num_workers: int, step: float) -> np.ndarray:
-    """Return E x² at the server, [d], for steps h: x' = x - h (a v_I + noise), v_I' = x', I a random worker.
+    """Return E x² at the server, [d], for step size h: x' = x - h (a v_I + noise), v_I' = x', I a random worker.
 
     With P = E x² = E v_i², C = E x v_i, F = E v_i v_j in the stationary state, F = C / (1 + h a),
     C = P / n + (1 - 1/n) F and 2 h a C = h² (a² P + s).
@@ -66,7 +68,7 @@ def server_variance(curvatures: np.ndarray, variances: np.ndarray, num_workers: 
 
 
 def of_quadratic(problem: Problem) -> Coordinates:
-    """Return the coordinates of a `problems.quadratic` with equal workers; its noise is the same in each of them."""
+    """Return the coordinates of a `problems.quadratic` with identical workers. All coordinates have the same noise."""
     curvatures = np.asarray(problem.data["curvatures"][0], np.float64)
     variance = problem.constants.grad_variance
     assert variance is not None

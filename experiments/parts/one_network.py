@@ -1,7 +1,9 @@
 """Train one network on many splits of its examples with a single compiled program.
 
-A run on another split only has other data. Each seed has its own split and its own random numbers. Measurements at x do
-not depend on the split: they are losses on all examples, with equal weights, and on held-out ones.
+Runs on different splits differ only in their data. Each seed has its own split and its
+own random numbers. The measurements at x are defined independently of the split: they
+are the loss on all training examples, equally weighted, and the loss on held-out
+examples.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -29,7 +31,7 @@ class Network(NamedTuple):
     """A small convolutional network and its data set."""
 
     problem: base.Problem
-    """The problem, with shards of all examples that are alike."""
+    """The problem, with all examples split into i.i.d. shards."""
     dataset: data.Dataset
     batch_size: int
 
@@ -65,9 +67,10 @@ def train(
     seed: int,
     number: int,
 ) -> record.Arrays:
-    """Train seed `number` on its shards; return {metric: float64[m, ...]}, named by leaf for trees, and `PARAMS`.
+    """Train seed `number` on its shards, and return {metric: float64[m, ...]} plus `PARAMS`.
 
-    The program is compiled once per `algorithm` and `measured`, so pass the same objects again.
+    A metric that is a dict gets one entry per key. The program is compiled once per
+    `algorithm` and `measured`, so pass the same objects again.
     """
     result = runs.train(
         algorithm,
@@ -118,12 +121,12 @@ def train_on_splits(
 
 
 def copies_sent(every: int) -> metrics.Metric:
-    """Return the bits that all workers sent in the steps 0, ..., t, over those of all parameters: float[]."""
+    """Return a metric for the bits that all workers sent in steps 0, ..., t, in copies of the parameters: float[]."""
     return metrics.metric(metrics.Total(_copies_sent), every)
 
 
 def sent_by_each(every: int, *, num_workers: int) -> metrics.Metric:
-    """Return the same for each worker, which is exact if whole copies are sent: float32[n]."""
+    """Return a metric like `copies_sent`, but per worker: float32[n]. It is exact if whole copies are sent."""
     return metrics.metric(metrics.Running(partial(jnp.zeros, num_workers, jnp.float32), _sent_by_each), every)
 
 
@@ -136,7 +139,7 @@ def _sent_by_each(carried: Array, moment: metrics.Moment) -> Array:
 
 
 def views(every: int) -> metrics.Metric:
-    """Return the parameters of each active worker as a vector: float[k, d]."""
+    """Return a metric for the parameters of each active worker, flattened: float[k, d]."""
     return metrics.metric(_views, every)
 
 
@@ -149,9 +152,11 @@ def _as_vector(params: base.Params) -> Array:
 
 
 def judged(network: Network, found: record.Arrays) -> record.Arrays:
-    """Return {train_loss, test_loss, test_accuracy: float[]} at x; of_workers: float[k], accuracies at the last views.
+    """Evaluate a trained network at x and at the last views.
 
-    The training loss is that of all examples, with equal weights. All runs share the compiled program.
+    The result has train_loss, test_loss and test_accuracy at x, float[] each, and
+    of_workers, the accuracies at the last views, float[k]. The training loss weights
+    all examples equally. All runs share the compiled program.
     """
     problem = network.problem
     params = _unravel_params(network, found[PARAMS])
@@ -169,7 +174,7 @@ def _unravel_params(network: Network, vector: np.ndarray) -> base.Params:
 
 
 def dissimilarity(network: Network, vector: np.ndarray, shards: base.Shards) -> np.ndarray:
-    """Return (1/n) Σ_i ‖∇f_i - ∇f‖² and ‖∇f‖² at `vector`, one of `PARAMS`: float64[2], gradient units squared."""
+    """Return (1/n) Σ_i ‖∇f_i - ∇f‖² and ‖∇f‖² at the flat parameters `vector`: float64[2], gradient units squared."""
     params = _unravel_params(network, vector)
     objective = network.problem.objective
     grads = np.stack(

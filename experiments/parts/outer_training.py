@@ -1,4 +1,4 @@
-"""Train one network with many methods: data-parallel, locally, and with outer optimisers.
+"""Train one network with many methods: data-parallel training, local steps, and outer optimisers.
 
 Learning rates, splits and seeds are arguments of the compiled program, so that one program serves all runs of a method.
 Data-parallel training takes one AdamW step on the mean gradient of all workers: an outer AdamW with H = 1 whose inner
@@ -32,7 +32,7 @@ class Outer(NamedTuple):
     make: Callable[[Any], optax.GradientTransformation]
     """Builds the optimiser from its learning rate."""
     rate: float
-    """Initial learning rate of the search; the published one, if there is one."""
+    """The learning rate at which the search starts. It is the published rate, if there is one."""
 
 
 OUTER: Mapping[str, Outer] = {
@@ -40,10 +40,13 @@ OUTER: Mapping[str, Outer] = {
     "SlowMo": Outer(partial(optax.sgd, momentum=0.7), 1.0),
     "Adam": Outer(partial(optax.adam, b1=0.9, b2=0.99, eps=1e-3), 0.03),
 }
-"""DiLoCo's; SlowMo's α and β; FedAdam's moments and ε, Reddi et al., ICLR 2021, arXiv 2003.00295 (second hand)."""
+"""The outer optimisers: DiLoCo's, SlowMo with its α and β, and Adam with FedAdam's moments and ε.
+
+FedAdam is from Reddi et al., ICLR 2021, arXiv 2003.00295 (second hand).
+"""
 
 STATES = ("states averaged", "states reset")
-"""Alternatives to keeping the inner states when workers average."""
+"""Alternatives to keeping the inner optimisers' states when workers average."""
 FRAGMENTS = "in fragments"
 LATE = "in fragments, late"
 FOUR_BITS = "in fragments, late, 4 bits"
@@ -69,12 +72,12 @@ class Setting(NamedTuple):
 
     @property
     def title(self) -> str:
-        """Name in tables."""
+        """The name to show in tables."""
         return ", ".join(filter(None, (self.method, self.variant)))
 
     @property
     def name(self) -> str:
-        """Name in files."""
+        """The name to use in file names."""
         return record.piece_name(f"{self.title} {self.period}")
 
 
@@ -86,7 +89,7 @@ class Sizes(Images):
     channels: tuple[int, ...] = (8, 16, 32)
     num_examples: int | None = 20_000
     num_test: int = 2000
-    """Held-out images for results; the search for learning rates uses as many others."""
+    """Number of held-out images for the results; the learning-rate search uses as many others."""
     num_workers: int = 8
     batch_size: int = 8
     num_steps: int = 500
@@ -97,12 +100,12 @@ class Sizes(Images):
 
 
 class Trained(NamedTuple):
-    """One run."""
+    """The measurements of one run."""
 
     loss: float
-    """Loss at x after the last step, on the images for results."""
+    """Loss at x after the last step, on the held-out images for the results."""
     search_loss: float
-    """The same on the images for the search."""
+    """Loss at x after the last step, on the held-out images for the learning-rate search."""
     losses: np.ndarray
     """float64[T]: mean training loss of workers at their own parameters."""
     copies: np.ndarray
@@ -110,7 +113,7 @@ class Trained(NamedTuple):
 
 
 class Trainer:
-    """Runs of settings, on splits of seeds."""
+    """Trains the network, for any setting, data split and seed."""
 
     def __init__(self, sizes: Sizes, alphas: tuple[float, ...], *, num_seeds: int, seed: int) -> None:
         """Load and split the data."""

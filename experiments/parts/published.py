@@ -1,4 +1,4 @@
-"""Read the points of a paper's figures, draw them over our own, and judge whether its runs could be ours.
+"""Read the points of a paper's figures, draw them over ours, and judge whether its runs are consistent with ours.
 
 Slow and Stale Gradients Can Win the Race, Dutta, Joshi, Ghosh, Dube, Nagpurkar, AISTATS 2018, arXiv 1803.01113 (read):
 
@@ -38,12 +38,12 @@ class Curve(NamedTuple):
     half_window: np.ndarray
     y: np.ndarray
     error: np.ndarray
-    """The error of reading, in the unit of y."""
+    """The error from reading the figure, in the unit of y."""
 
 
 @cache
 def curve(figure: int | str, name: str, path: Path = FILE) -> Curve:
-    """Return one curve of a file."""
+    """Load one curve from a CSV file of published points."""
     with path.open(encoding="utf-8") as file:
         rows = [row for row in csv.DictReader(file) if (row["figure"], row["curve"]) == (str(figure), name)]
     if not rows:
@@ -52,7 +52,7 @@ def curve(figure: int | str, name: str, path: Path = FILE) -> Curve:
 
 
 def at(theirs: Curve, positions: Sequence[float]) -> Curve:
-    """Select the points at some of their x."""
+    """Select the points whose x is in `positions`."""
     return Curve(*(column[np.isin(theirs.x, positions)] for column in theirs))
 
 
@@ -62,7 +62,7 @@ def in_logarithms(theirs: Curve) -> Curve:
 
 
 def ours(positions: np.ndarray, values: np.ndarray, theirs: Curve) -> np.ndarray:
-    """Read our values [m] at ascending positions [m] in the same way as the paper's: float[k]; NaN beyond our ends."""
+    """Sample our values [m], at ascending positions [m], like the paper's points: float[k]; NaN outside our range."""
     readings = np.interp(theirs.x, positions, values, left=np.nan, right=np.nan)
     for index, (x, half_window) in enumerate(zip(theirs.x, theirs.half_window, strict=True)):
         in_window = (positions >= x - half_window) & (positions <= x + half_window)
@@ -72,9 +72,10 @@ def ours(positions: np.ndarray, values: np.ndarray, theirs: Curve) -> np.ndarray
 
 
 def claim(text: str, runs: np.ndarray, theirs: Curve) -> Claim:
-    """Judge whether the paper's run could be one of ours: as close to our runs [S, k] as another seed, on average.
+    """Judge whether the paper's run is, on average, as close to our runs [S, k] as another seed would be.
 
-    The band contains the mean over points of another run with a probability of 95 %, minus the mean of the paper's.
+    The band is a 95 % prediction interval for another run's mean over the points, minus
+    the mean of the paper's points.
     """
     is_finite = np.isfinite(runs).all(axis=0)
     distances = (runs[:, is_finite] - theirs.y[is_finite]).mean(axis=1)
@@ -96,7 +97,7 @@ def claim(text: str, runs: np.ndarray, theirs: Curve) -> Claim:
 
 
 def claim_curves(text: str, positions: np.ndarray, values: np.ndarray, theirs: Curve) -> Claim:
-    """Judge whether the paper's curve could be one of ours: values [S, m] at positions [S, m] or [1, m]."""
+    """Judge whether the paper's curve could be one of our runs: values [S, m] at positions [S, m] or [1, m]."""
     if curves.ends_before(positions, theirs.x.min()).any():
         return Claim.exact(text, NOT_REACHED, np.nan, holds=True, source=PAPER, id="published")
     runs = zip(np.broadcast_to(positions, values.shape), values, strict=True)
@@ -104,7 +105,7 @@ def claim_curves(text: str, positions: np.ndarray, values: np.ndarray, theirs: C
 
 
 def draw(axis: Axes, theirs: Curve, *, color: str, marker: str = "o") -> None:
-    """Draw hollow marks, with a single entry in the legend for all."""
+    """Draw published points as hollow markers. All curves share one legend entry."""
     plot_hollow = partial(axis.plot, linestyle="", marker=marker, markersize=4, markerfacecolor="none")
     plot_hollow(theirs.x, theirs.y, markeredgecolor=color)
     if "published" not in axis.get_legend_handles_labels()[1]:

@@ -1,4 +1,4 @@
-"""Estimate ratios over paired seeds, with bands."""
+"""Estimate ratios over paired seeds, with confidence intervals."""
 
 import numpy as np
 
@@ -7,7 +7,7 @@ from elastic_jax.bands import LEVEL, Band
 
 
 def of_means(first: np.ndarray, second: np.ndarray | float = 1.0, level: float = LEVEL) -> Band:
-    """Estimate the mean over seeds of `first` over that of `second`, both positive: [S, ...], [S, ...] -> [...].
+    """Estimate mean(`first`) / mean(`second`) over seeds, for positive values: [S, ...], [S, ...] -> [...].
 
     Without `second`, estimate the mean itself, with a band for a logarithmic axis.
     """
@@ -18,7 +18,7 @@ def of_means(first: np.ndarray, second: np.ndarray | float = 1.0, level: float =
 
 
 def signed(first: np.ndarray, second: np.ndarray, level: float = LEVEL) -> Band:
-    """Estimate the mean over seeds of `first`, of any sign, over that of `second`: [S], [S] -> []."""
+    """Estimate mean(`first`) / mean(`second`) over seeds, where `first` may have any sign: [S], [S] -> []."""
     return bands.of_any(_ratio, np.stack([first, second], axis=1), level)
 
 

@@ -1,7 +1,7 @@
 """Store finished pieces of work in the run folder, so that an interrupted experiment can be resumed.
 
 The folder holds the configuration, which must be the same when it is opened again, and one file for each finished
-piece. A piece is written completely or not at all. Only the number of seeds may grow; `jobs` shares out the pieces.
+piece. A piece is written completely or not at all. Only the number of seeds may grow; `jobs` distributes the pieces.
 """
 
 import json
@@ -31,7 +31,10 @@ CONFIG = "config.json"
 INPUTS = "inputs.json"
 PIECES = "pieces"
 EXTENDED = "extended"
-"""File among the pieces of a folder whose seeds have grown: the end of the names of pieces that depend on all seeds."""
+"""Name of a file among the pieces, written when a folder gets more seeds.
+
+It holds the suffix for the names of pieces that depend on all seeds.
+"""
 SECONDS = "_seconds"
 
 Config = TypeVar("Config")
@@ -42,18 +45,20 @@ _is_reading: ContextVar[bool] = ContextVar("is_reading", default=False)
 
 
 def added_field(default: Value) -> Value:
-    """Return a field of a `Config` whose default is its value `FORMERLY`: older folders keep that at every size."""
+    """Return a `Config` field whose default is also its `FORMERLY` value, which older folders keep at every size."""
     return field(default=default, metadata={FORMERLY: default})
 
 
 def open_folder(run_dir: Path, config: Config, *, size: str) -> Config:
-    """Create the folder and write `config`, a dataclass; raise `ValueError` if it holds results of another one.
+    """Create the folder and write the dataclass `config`. Raise `ValueError` if it holds another config's results.
 
-    Fields that are missing in a stored record are taken to have had their defaults, or their values `FORMERLY`.
+    A field that is missing from the stored configuration is assumed to have had its
+    `FORMERLY` value, or else its default.
 
     Returns:
-        The configuration to run with: `config`, except that a folder with a value `FORMERLY`, or with an earlier set-up
-        of its size, keeps it, with a warning. Earlier set-ups are those of `set_ups`.
+        The configuration to run with. This is `config`, unless the folder was started
+        with a `FORMERLY` value or with an earlier set-up of its size (see `set_ups`).
+        The folder then keeps that value or set-up, with a warning.
     """
     files.check_local("run_dir", run_dir)
     config, _ = _reconcile(run_dir, config, size)  # before anything is written to what may be a foreign folder
@@ -94,19 +99,19 @@ def _invalidate_seed_dependent_pieces(run_dir: Path) -> None:
 
 
 def piece_name(title: str) -> str:
-    """Return a name for files: the words of a title, without commas, joined by underscores."""
+    """Turn a title into a file name, by removing commas and joining its words with underscores."""
     return "_".join(title.replace(",", "").split())
 
 
 def current_name(run_dir: Path, name: str) -> str:
-    """Return the name of something that must be computed again whenever the folder gets more seeds."""
+    """Return `name` with the folder's current suffix, so that it is recomputed whenever the folder gets more seeds."""
     path = run_dir / PIECES / EXTENDED
     return name + path.read_text(encoding="utf-8") if files.is_visible(path) else name
 
 
 @contextmanager
 def watching_inputs(run_dir: Path) -> Iterator[None]:
-    """Warn if a file that an earlier start has read has changed; record the user's files that are read within."""
+    """Warn if an input file has changed since an earlier start, and record the user's files read in this context."""
     path = run_dir / INPUTS
     try:
         checksums: dict[str, str] = dict(json.loads(path.read_text(encoding="utf-8"))) if path.exists() else {}
@@ -131,7 +136,7 @@ def watching_inputs(run_dir: Path) -> Iterator[None]:
 
 
 def only_reading() -> AbstractContextManager[None]:
-    """Make a missing piece a `ValueError`, instead of computing it."""
+    """Return a context in which a missing piece raises a `ValueError` instead of being computed."""
     return jobs.assigned(_is_reading, True)
 
 
@@ -139,14 +144,14 @@ def kept(run_dir: Path, name: str, compute: Compute, *, is_lasting: bool = False
     """Return `compute()`, or read it from the folder if this or another job has computed it.
 
     Args:
-        run_dir: of the experiment.
-        name: of the piece.
+        run_dir: the experiment's run folder.
+        name: the name of the piece.
         compute: returns {name: array}. Its runs through `experiments.parts.runs` resume from checkpoints.
         is_lasting: whether the piece stays valid if the folder gets more seeds.
 
     Raises:
         ValueError: if the stored file is damaged, or this process does not see it.
-        jobs.Pending: see `jobs.each`. Outside of that, this waits for a job that holds the piece.
+        jobs.Pending: see `jobs.each`. Outside of `jobs.each`, this function waits for a job that holds the piece.
     """
     path = run_dir / PIECES / f"{name if is_lasting else current_name(run_dir, name)}.npz"
     if _is_reading.get() and not path.exists():
@@ -183,7 +188,7 @@ def read(path: Path) -> Arrays:
 
 
 def kept_seeds(run_dir: Path, name: str, num_seeds: int, compute: Callable[[int], Mapping[str, np.ndarray]]) -> Arrays:
-    """Return `compute(number)` of all seeds, stacked: [S, ...]. Each seed is a piece of its own, NAME_0, NAME_1, ..."""
+    """Return `compute(number)` for all seeds, stacked: [S, ...]. Each seed is its own piece: NAME_0, NAME_1, ..."""
 
     def load_or_compute_seed(number: int) -> Arrays:
         return kept(run_dir, f"{name}_{number}", partial(compute, number), is_lasting=True)
@@ -192,17 +197,17 @@ def kept_seeds(run_dir: Path, name: str, num_seeds: int, compute: Callable[[int]
 
 
 def stack(pieces: Sequence[Mapping[str, Any]]) -> Arrays:
-    """Return the arrays of several pieces with a new first axis."""
+    """Stack the arrays of several pieces along a new first axis."""
     return {key: np.stack([piece[key] for piece in pieces]) for key in pieces[0]}
 
 
 def read_undivided(run_dir: Path, name: str) -> Arrays | None:
-    """Return a piece that an earlier version has stored, and that is now divided into several; None without it."""
+    """Return a piece that an earlier version stored whole and that is now split into several; None if it is absent."""
     return kept(run_dir, name, dict) if jobs.exists(run_dir / PIECES / f"{current_name(run_dir, name)}.npz") else None
 
 
 def seconds(run_dir: Path) -> float:
-    """Return the seconds that all pieces of the folder took together, without the last work of killed jobs."""
+    """Return the total seconds spent on the folder's pieces. The unsaved time of killed jobs is not counted."""
     total = 0.0
     for path in sorted((run_dir / PIECES).glob("*.npz")):
         with np.load(path) as stored:

@@ -1,4 +1,4 @@
-"""Logistic regression with full gradients on the sets of LIBSVM, and the values that were published for it.
+"""Full-gradient logistic regression on the LIBSVM data sets, and the values that were published for it.
 
 Files in `experiments/published`; the column `figure` is the data set:
 
@@ -37,7 +37,7 @@ NO_POINTS = Curve(*np.zeros((4, 0)))
 
 
 def examples(dataset: str) -> tuple[np.ndarray, np.ndarray]:
-    """Return features float64[N, d] and labels in {0, 1} in the order of the file; other classes by their parity."""
+    """Return features float64[N, d] and labels in {0, 1}, in file order. Other class labels are taken modulo 2."""
     loaded = data.load(dataset, with_test=False)
     if loaded.num_classes < 2:
         raise ValueError(f"dataset = {dataset!r} has {loaded.num_classes} classes; it must have at least 2")
@@ -66,13 +66,13 @@ def repeat(
 
 
 def job_clock(steps: int) -> clocks.Clock:
-    """Return a clock on which `steps` gradients in a row take one half-normal time: the first takes all of it."""
+    """Return a clock on which `steps` consecutive gradients take one half-normal time, all charged to the first."""
     job = clocks.half_normal()
     return job._replace(draw=lambda key, who, numbers: jnp.where(numbers % steps == 0, job.draw(key, who, numbers), 0))
 
 
 def coins(key: jax.Array, *, mean_period: float, num_steps: int, num_seeds: int) -> jax.Array:
-    """Return key[1 + S, T] for the steps of `scaffnew_sgd`: first with the coins of ProxSkip's authors, then S runs.
+    """Return step keys for `scaffnew_sgd`, key[1 + S, T]: one run with the ProxSkip authors' coin flips, then S runs.
 
     Their rounds have `default_rng(42).geometric(1/H)` steps. Gradients are full, so a key only decides the coin.
     """
@@ -88,7 +88,7 @@ def coins(key: jax.Array, *, mean_period: float, num_steps: int, num_seeds: int)
 
 
 def points(source: str, dataset: str, name: str, *, until: float = np.inf) -> Curve:
-    """Return the published points of a curve whose windows end by x = `until`; none for an unknown curve."""
+    """Return the published points of a curve whose windows end by x = `until`. An unknown curve has no points."""
     with contextlib.suppress(KeyError):
         theirs = published.curve(dataset, name, published.FILE.with_name(f"{source}.csv"))
         return Curve(*(column[theirs.x + theirs.half_window <= until] for column in theirs))
@@ -96,12 +96,12 @@ def points(source: str, dataset: str, name: str, *, until: float = np.inf) -> Cu
 
 
 def ours(positions: np.ndarray, values: np.ndarray, theirs: Curve) -> np.ndarray:
-    """Read our values [S, m] at positions [m] as theirs were read, on a logarithmic axis: float[S, k]."""
+    """Sample our values [S, m], at positions [m], like the published points, on a logarithmic axis: float[S, k]."""
     return np.exp([published.ours(positions, np.log(positive(run)), theirs) for run in values])
 
 
 def positive(values: np.ndarray) -> np.ndarray:
-    """Raise values of f - f* to the rounding error of f, below which they may be 0 or negative."""
+    """Clip values of f - f* from below at the rounding error of f, since smaller values may be 0 or negative."""
     return np.asarray(np.maximum(values, 1e-16))
 
 
@@ -116,7 +116,7 @@ def within(share: float) -> Rule:
 
 
 def claim_spread(text: str, values: np.ndarray, theirs: float, *, id: str = "published") -> Claim:
-    """Judge whether a published value could be one more of our values [S]; the band is that of one run's ratio."""
+    """Judge whether a published value could be another draw of our values [S]. The band is for one run's ratio."""
     expected = "1, within the 95 % band of one run"
     if not np.isfinite(values).all():  # a run has diverged, or has not reached its goal
         return Claim.exact(text, expected, np.nan, holds=False, source=PAPER, id=id)

@@ -17,7 +17,7 @@ class Relaxation:
     variant: str
     """One of `algorithms`."""
     arguments: dict[str, Any]
-    """Arguments of `build` other than the oracle, the workers and the step size."""
+    """Arguments of `build` other than the oracle, the number of workers and the step size."""
     grows: bool = False
     """True if no constant B exists."""
     is_single_step: bool = False
@@ -25,17 +25,17 @@ class Relaxation:
     loses: bool = False
     """True if it loses gradients, and so is measured against the sequence of full gradients."""
     needs_variance: bool = False
-    """True if the paper's bound is in σ, and requires a step size that is small for L, which is unknown here."""
+    """True if the paper's bound is in terms of σ. It then needs a step size that is small for L, which is unknown."""
 
     def build(self, oracle: Oracle, *, num_workers: int, step_size: float) -> Algorithm:
-        """Build the algorithm; `step_size` is that of a step of all workers."""
+        """Build the algorithm. `step_size` is the step size for one step of all workers."""
         size = self.step_size(step_size, num_workers)
         build = algorithms.variant(self.variant).build
         algorithm: Algorithm = build(oracle, num_workers=num_workers, step_size=size, **self.arguments)
         return full_gradients.tracked(algorithm, step_size=size) if self.loses else algorithm
 
     def step_size(self, step_size: float, num_workers: int) -> float:
-        """Return α of one step."""
+        """Return the α of one step of this variant."""
         return step_size / num_workers if self.is_single_step else step_size
 
     def bound_by_variance(self, variance: float, algorithm: Algorithm) -> float | None:

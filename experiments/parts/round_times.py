@@ -1,8 +1,9 @@
 """Simulate when workers that meet periodically finish their steps.
 
-Each worker computes one gradient after the other, and has its own link. In a step t with a message
+Each worker computes one gradient at a time, and has its own link. A step t with a
+message works as follows:
 
-    all together    it is sent when the last worker has finished the step; a ring all-reduce of n workers moves
+    all together    the message is sent when the last worker has finished the step; a ring all-reduce of n workers moves
                     2 (n - 1)/n times as much over each link; workers continue for D steps before they need it
     in pairs        two workers, drawn at random, wait for each other, and send at the same time
 
@@ -18,7 +19,7 @@ from experiments.parts import averaging_time
 
 
 def gradients(clock: clocks.Clock, *, num_steps: int, num_workers: int, seed: int) -> np.ndarray:
-    """Return the seconds of each gradient of each worker: float64[T, n]."""
+    """Draw the compute time of each gradient of each worker, in seconds: float64[T, n]."""
     numbers, workers = jnp.indices((num_steps, num_workers), jnp.int32).reshape(2, -1)
     seconds = clock.draw(jax.random.key(seed), workers, numbers)
     return np.asarray(seconds, np.float64).reshape(num_steps, num_workers)
@@ -28,8 +29,8 @@ def together(computing: np.ndarray, sending: np.ndarray, *, overlap: int = 0) ->
     """Return when each step is finished, averaged over workers: float64[T].
 
     Args:
-        computing: [T, n], seconds of the gradients.
-        sending: [T], seconds that a worker needs to send the messages of this step to one other.
+        computing: [T, n], the compute time of each gradient, in seconds.
+        sending: [T], seconds that a worker needs to send the messages of this step to one other worker.
         overlap: D >= 0, steps that are computed while a message is sent.
     """
     num_steps, num_workers = computing.shape
@@ -51,7 +52,7 @@ def together(computing: np.ndarray, sending: np.ndarray, *, overlap: int = 0) ->
 
 
 def in_pairs(computing: np.ndarray, sending: np.ndarray, *, seed: int) -> np.ndarray:
-    """Return the same if workers meet in pairs; if their number is odd, one is left out."""
+    """Like `together`, but workers meet in random pairs. If their number is odd, one is left out."""
     num_steps, num_workers = computing.shape
     rng = np.random.default_rng(seed)
     finish_times = np.zeros(num_workers)

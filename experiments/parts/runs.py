@@ -11,13 +11,13 @@ from elastic_jax._core import pytrees
 from experiments.parts import jobs, sweeps
 
 CHEAP = {"check": "every_step"}
-"""Argument of runs whose steps cost next to nothing: it saves compiling another program."""
+"""An option for runs with very cheap steps, which avoids compiling a second program."""
 Runs = Callable[[float, int, int], run.Result]
-"""`runs(step size, key, number of seeds)`; all of them have one compiled program."""
+"""`runs(step size, key, number of seeds)`. All calls share one compiled program."""
 
 
 def train(algorithm: base.Algorithm, params: base.Params, data: base.PyTree, **options: Any) -> run.Result:
-    """Call `run.run`; within a piece, the run has a folder from which it resumes."""
+    """Call `run.run`. Inside a piece, the run gets a checkpoint folder from which it can resume."""
     return run.run(algorithm, params, data, **jobs.run_options() | options)
 
 
@@ -37,7 +37,7 @@ def of_one(algorithm: base.Algorithm, problem: base.Problem, number: int, *, see
 
 
 def at_step_sizes(algorithm: base.Algorithm, problem: base.Problem, config: Any, **others: Any) -> Runs:
-    """Return the runs of an algorithm built for `sweeps.sweepable(problem)`; those that diverge go on to the end."""
+    """Return the `Runs` of an algorithm built for `sweeps.sweepable(problem)`. Runs that diverge are not stopped."""
 
     def runs(step_size: float, key: int, num_seeds: int) -> run.Result:
         swept = problem._replace(data=sweeps.with_step_size(problem, step_size))
@@ -60,5 +60,5 @@ def start(problem: base.Problem, seed: int = 0) -> base.Params:
 
 
 def key_of(seed: int, number: int) -> jax.Array:
-    """Return the key of run `number`, of the runs that derive from `seed`."""
+    """Return the PRNG key of run `number`, derived from `seed`."""
     return run.seed_key(jax.random.key(seed), number)

@@ -13,14 +13,14 @@ from elastic_jax import algorithms, barriers, clocks, compressors, crashes, dela
 from elastic_jax.base import Algorithm, Oracle
 
 LATE = 2
-"""τ in sweeps of another parameter."""
+"""The delay τ that is used while another parameter is swept."""
 KEPT = 0.1
-"""1 - γ of top-k in sweeps of another parameter."""
+"""The fraction 1 - γ that top-k keeps while another parameter is swept."""
 
 
 @dataclass(frozen=True)
 class Sweep:
-    """One relaxation at growing strength."""
+    """A sweep over the strength of one relaxation."""
 
     name: str
     title: str
@@ -32,13 +32,13 @@ class Sweep:
     variant: str
     """One of `algorithms`."""
     arguments: Callable[[Any], dict[str, Any]]
-    """Returns, at a value, the arguments of its `build` other than the oracle, the workers and the step size."""
+    """Maps a value to the arguments of `build`, except the oracle, the number of workers and the step size."""
     paper: Callable[[float, int], float] | None = None
-    """`paper(value, d)` returns the paper's constant over M, if it differs."""
+    """`paper(value, d)` returns the paper's constant divided by M. None if it equals the declared one."""
     is_over_workers: bool = False
     """True if the parameter is n."""
     is_linear: bool = False
-    """True if equal gradients attain the law, and independent ones its square root."""
+    """True if equal gradients attain the law, and independent gradients attain its square root."""
     looks: bool = False
     """True if the schedule depends on norms, so that problems cannot be combined."""
 
@@ -192,5 +192,5 @@ def _error_feedback(kept: float) -> dict[str, Any]:
 
 
 def _memory_law(value: float, _: int) -> float:
-    """√((2 - γ) γ / (1 - γ)³)."""
+    """Return the paper's constant for error feedback, √((2 - γ) γ / (1 - γ)³), for `value` = 1 - γ."""
     return float(((1 + value) * (1 - value) / value**3) ** 0.5)

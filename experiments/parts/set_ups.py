@@ -1,9 +1,9 @@
-"""Choose the configuration with which a stored folder continues, after the set-up of its size has changed.
+"""Choose the configuration with which a stored folder resumes after the set-up of its size has changed.
 
     python -m experiments.parts.set_ups NAME SIZE       stores the current set-up; run it before you change one
 
 `set_ups.jsonl` has a line for each earlier set-up: the experiment's module, and the content of its config.json.
-Some scripts have a further one, as `EARLIER_SMALL` or `Config.replaced()`.
+Some scripts define one more, as `EARLIER_SMALL` or `Config.replaced()`.
 """
 
 import json
@@ -20,9 +20,9 @@ from experiments.parts import settings
 
 FILE = Path(__file__).parents[1] / "set_ups.jsonl"
 FORMERLY = "formerly"
-"""Key in the metadata of a field that corrects a result: the value with which folders without the field were made."""
+"""Metadata key for a field that corrects a result. It holds the value used by folders that predate the field."""
 FORMER_SMOKE = "former_smoke"
-"""Key in the metadata of a field: a value that size smoke had before, with which its folders continue."""
+"""Metadata key for a field's earlier value at size smoke, with which existing smoke folders resume."""
 
 Config = TypeVar("Config")
 Values = dict[str, Any]
@@ -30,10 +30,10 @@ Values = dict[str, Any]
 
 
 def reconcile(path: Path, config: Config, size: str) -> tuple[Config, bool]:
-    """Return the configuration with which the folder of this config.json continues, and whether it gets more seeds.
+    """Return the configuration with which the folder of this config.json resumes, and whether it gets more seeds.
 
     Raises:
-        ValueError: the file is damaged, or has a configuration that no version of this request had.
+        ValueError: the file is damaged, or its configuration matches neither this request nor an earlier version of it.
     """
     former = _former_values(config, size)
     former_json = json.loads(json.dumps(former))
@@ -78,12 +78,12 @@ def reconcile(path: Path, config: Config, size: str) -> tuple[Config, bool]:
 
 
 def describe(config: Any, size: str) -> Any:
-    """Return a configuration as it is read from its file."""
+    """Return a configuration as plain data, as it would be read back from its JSON file."""
     return json.loads(json.dumps({"size": size, **asdict(config)}))
 
 
 def restored(like: Any, stored: Any) -> Any:
-    """Return the content of config.json as a configuration with the dataclasses of `like`."""
+    """Convert the content of config.json to a configuration with the same dataclasses as `like`."""
     if isinstance(stored, list):
         return tuple(restored(None, item) for item in stored)
     if not isinstance(stored, dict) or not is_dataclass(like):
@@ -94,7 +94,7 @@ def restored(like: Any, stored: Any) -> Any:
 
 
 def _earlier_set_ups(config: Any, size: str) -> Iterator[Any]:
-    """Yield what the same request meant in earlier versions: each of their set-ups, with the changes of `--set`."""
+    """Yield what the same request meant in earlier versions: each earlier set-up, with the `--set` changes applied."""
     name = type(config).__module__
     script: Any = sys.modules.get(name)
     for module, stored in map(json.loads, FILE.read_text(encoding="utf-8").splitlines()):
@@ -107,7 +107,7 @@ def _earlier_set_ups(config: Any, size: str) -> Iterator[Any]:
 
 
 def _former_values(config: Any, size: str, prefix: str = "") -> dict[str, Any]:
-    """Return {field: the value that it had}, from the metadata of all fields."""
+    """Return {field: its former value}, from the metadata of all fields."""
     keys = (FORMERLY, FORMER_SMOKE) if size == "smoke" else (FORMERLY,)
     former: dict[str, Any] = {}
     for field in fields(config):

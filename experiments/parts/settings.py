@@ -1,4 +1,4 @@
-"""The fields of an experiment's configuration: show them, change them by `NAME=VALUE`, and tell what was changed."""
+"""List the fields of an experiment's configuration, change them with `NAME=VALUE`, and report what was changed."""
 
 import dataclasses
 import difflib
@@ -69,11 +69,11 @@ USUAL = {
     "optimizers": "The optimisers that are compared.",
     "problems": "The objectives that are minimised.",
 }
-"""Meanings of the fields that many experiments have, for those without a docstring or with only a symbol in it."""
+"""Help texts for common fields, used if a field has no docstring or its docstring is only a symbol."""
 CHOICES = "choices"
-"""Key in the metadata of a list of names: a function that returns the valid ones, if its default omits some."""
+"""Metadata key for a field that lists names: a function that returns the valid names, if the default omits some."""
 LONGEST_LABEL = 40
-"""Characters of the changes in the name of a folder."""
+"""Maximum number of characters that describe the changes in a folder's name."""
 
 
 class Field(NamedTuple):
@@ -81,11 +81,11 @@ class Field(NamedTuple):
 
     value: Any
     kind: Any
-    """Its type."""
+    """The field's type."""
     owner: type
-    """The dataclass that has it."""
+    """The dataclass that the field belongs to."""
     choices: tuple[str, ...] = ()
-    """For a list of methods, graphs and the like, the names that it may have."""
+    """The valid names, for a field that lists methods, graphs or the like."""
 
 
 def of(config: Any, prefix: str = "") -> dict[str, Field]:
@@ -108,15 +108,16 @@ def _choices(field: dataclasses.Field[Any], value: tuple[str, ...]) -> tuple[str
 
 
 def changed(config: Config, given: Sequence[str]) -> Config:
-    """Return the configuration with other values.
+    """Return the configuration with the given assignments applied.
 
     Args:
-        config: of one size.
-        given: each NAME=VALUE. The last part of a nested name is enough if only one field has it. A list is written
-            4,8 and a list of pairs a:1,b:2.
+        config: the configuration of one size.
+        given: NAME=VALUE strings. The last part of a nested name is enough if only one field has it. A list is
+            written 4,8 and a list of pairs a:1,b:2.
 
     Raises:
-        ValueError: naming the field, the value and what it must be; for an unknown name, the closest one.
+        ValueError: an assignment is invalid. The message names the field, the value and
+            what it must be. For an unknown name, it suggests the closest one.
     """
     fields = of(config)
     seen = set()
@@ -143,21 +144,21 @@ def differences(config: Any, original: Any) -> dict[str, Any]:
 
 
 def with_values(config: Config, values: Mapping[str, Any]) -> Config:
-    """Return `config` with {name: value}, whose names are those of `of`."""
+    """Return `config` with {name: value} applied. The names are as returned by `of`."""
     for name, value in values.items():
         config = _replace_nested_field(config, name, value)
     return config
 
 
 def as_text(value: Any, separators: str = ",:") -> str:
-    """Return a value as `changed` reads it."""
+    """Format a value in the syntax that `changed` parses."""
     if isinstance(value, tuple | list):
         return separators[0].join(as_text(item, separators[1:]) for item in value)
     return f"{value:.12g}" if isinstance(value, float) else str(value)
 
 
 def label(changes: Mapping[str, Any]) -> str:
-    """Return the end of a folder's name, which differs for other changes, and for another content of a named file."""
+    """Return a suffix for the folder's name that identifies the changes and the content of any file they name."""
     if not changes:
         return ""
     text = ",".join(f"{name.rpartition('.')[2]}={as_text(value)}" for name, value in changes.items())
@@ -197,7 +198,7 @@ def lines(sizes: Mapping[str, Any]) -> Iterator[tuple[str, ...]]:
 
 
 def _quote_names_with_commas(value: Any) -> Any:
-    """Put the names of a list that have a comma in quotes."""
+    """Put quotes around the names in a list that contain a comma."""
     if not isinstance(value, tuple):
         return value
     return tuple(f"'{item}'" if isinstance(item, str) and "," in item else item for item in value)

@@ -2,7 +2,7 @@
 
     z = M x,    ∇f_i(x_i) = -(Mᵀ σ(-z))_i / m_i + λ x_i
 
-x is all workers' parameters, one after the other; the block-diagonal M has a row s aᵀ for each example. Only 4 % of the
+x is the concatenation of all workers' parameters; the block-diagonal M has a row s aᵀ for each example. Only 4 % of the
 features of w8a are not 0, and on a CPU the product costs little more for eight runs under `jax.vmap` than for one.
 """
 
@@ -32,7 +32,7 @@ class Blocks(NamedTuple):
 
 
 def of(problem: Problem, *, reg: float) -> Problem:
-    """Return a binary `problems.logistic` with this `reg` in sparse form: its oracle must be asked for all workers."""
+    """Convert a binary `problems.logistic` with this `reg` to sparse form. Call its oracle for all workers at once."""
     features = finite_sum.shard_features(problem.data)
     signs = 2 * np.asarray(problem.data.examples[1]) - 1
     blocks = [
@@ -67,6 +67,6 @@ def _of_one(params: Array, data: Blocks) -> tuple[Array, Array]:
 
 @_of_one.def_vmap
 def _mapped(size: int, is_mapped: Any, params: Array, data: Blocks) -> tuple[tuple[Array, Array], tuple[bool, bool]]:
-    """Make seeds the columns of one product; JAX's own rule would repeat the matrices for each."""
+    """Batch seeds as the columns of one product. JAX's default rule would repeat the matrices for each seed."""
     del size, is_mapped
     return _batched_losses_and_grads(params, data), (True, True)

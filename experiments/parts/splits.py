@@ -16,16 +16,16 @@ from elastic_jax.problems import finite_sum, logistic
 from experiments.parts import arrangements, record
 
 IID = np.inf
-"""The α of a Dirichlet split whose shards are alike."""
+"""The Dirichlet α that stands for an i.i.d. split."""
 KEPT_BYTES = 2**31
-"""Largest size of shards that stay in memory after they are read, bytes."""
+"""Memory limit, in bytes, for the cache of shards that have been read."""
 
 
 class Splits(Sequence[base.Shards]):
-    """The shards of several seeds. They are created when they are read, because all together may exceed the memory."""
+    """The shards of several seeds. They are built on demand, because together they may not fit into memory."""
 
     def __init__(self, examples: tuple[np.ndarray, ...], parts: Sequence[list[np.ndarray]], length: int) -> None:
-        """Take arrays [m, ...], and the numbers of each worker's examples for each seed; `length` >= all sizes."""
+        """Store the examples [m, ...] and each worker's example indices for each seed. `length` >= all shard sizes."""
         self._examples = examples
         self._parts = parts
         self._length = length
@@ -81,7 +81,7 @@ def build(
 
 
 def regression(config: Any, alphas: Sequence[float], batch_size: int) -> tuple[base.Problem, dict[float, Splits]]:
-    """Return logistic regression on `config.dataset`, and its splits: those reported, then those for step sizes."""
+    """Return logistic regression on `config.dataset` and its splits: first those for results, then those for tuning."""
     dataset = data.load(config.dataset)
     problem = logistic.build(num_workers=config.num_workers, dataset=dataset, reg=config.reg, batch_size=batch_size)
     loaded = finite_sum.examples(dataset, num_examples=1, dim=1, num_classes=2, seed=0)

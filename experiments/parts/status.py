@@ -1,4 +1,4 @@
-"""Show which pieces of an experiment are done, running and left, with their values so far."""
+"""Show which pieces of an experiment are done, running or still to do, with their values so far."""
 
 from collections import Counter
 from collections.abc import Iterable
@@ -12,7 +12,7 @@ from elastic_jax.run._storage.measurements import BINARY
 from experiments.parts import jobs, record
 
 MOST_SHOWN = 4
-"""Numbers of an array that are shown; of a longer one, only the last."""
+"""Arrays with up to this many numbers are shown in full. For longer arrays, only the last number is shown."""
 
 
 def show(run_dir: Path, left: Iterable[Path]) -> list[dict[str, Any]]:
@@ -48,7 +48,7 @@ def _describe(piece: Path) -> dict[str, Any]:
 
 
 def _summarize(path: Path) -> str:
-    """Return the real numbers of a file in short; nothing if a job has just removed it."""
+    """Return a short summary of the float arrays in a file; "" if a job has just removed it."""
     if not path.exists():
         return ""
     texts = []

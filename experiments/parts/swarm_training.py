@@ -1,13 +1,15 @@
-"""Train an image network with n workers by any method, and measure their mean x and one of them.
+"""Train an image classifier on n workers with any method, and evaluate both their mean x and a single worker.
 
 Each worker uses SGD with momentum. All methods share one rule for its step size in the worker's step t of T:
 
     α_t = α (n b/b₀)^p min((t + 1)/(w T), (1 + cos(π t/T))/2)
 
-It rises over the share w of a run and then falls as a cosine. n workers with b examples each use n b in a round, α is
-the step size for b₀ examples, and p = 1 is the linear scaling of Goyal et al., arXiv 1706.02677 (recalled). A worker's
-step enters x with the weight 1/n in every method, so the same α is fair for all. This includes methods that apply
-single gradients, which take n steps for each step of the others.
+The step size rises over the fraction w of a run and then follows a cosine decay. n
+workers with b examples each use n b examples in a round, α is the step size for b₀
+examples, and p = 1 is the linear scaling of Goyal et al., arXiv 1706.02677 (recalled).
+A worker's step enters x with the weight 1/n in every method, so the same α is fair for
+all. This includes methods that apply single gradients, which take n steps for each step
+of the others.
 """
 
 import warnings
@@ -37,7 +39,11 @@ ACCURACIES = {
     "accuracy": "x, at the end",
     "accuracy_of_node": "one node, at the end",
 }
-"""{name in results: name in tables}. Half-way, while step sizes are large, is midway between two averagings."""
+"""{name in results: name in tables}.
+
+The half-way measurement is taken midway between two averagings, while step sizes are
+still large.
+"""
 
 
 @dataclass(frozen=True)
@@ -53,14 +59,14 @@ class Network(images.Images):
     batch_size: int = 8
     """b, examples per worker."""
     step_size: float = 0.02
-    """α, the highest, for `reference_batch` examples in a round."""
+    """α, the peak step size for `reference_batch` examples in a round."""
     reference_batch: int = 64
     """b₀, examples in a round for which the step size is α."""
     scaling: float = 0.5
     """p: the step size grows with this power of the examples in a round."""
     momentum: float = 0.9
     warm_up: float = 0.1
-    """w > 0: the share of a run over which the step size rises."""
+    """w > 0: the fraction of a run that is warm-up."""
     weight_decay: float = 0.0
     is_augmented: bool = False
     is_bfloat16: bool = False
@@ -70,13 +76,13 @@ class Network(images.Images):
 
 
 TINY = Network(**images.TINY, num_examples=1000, num_test=300, batch_size=4, step_size=0.02)
-"""The network in the size smoke."""
+"""The network for size smoke."""
 WHOLE = Network(dataset="fashion_mnist", channels=(8, 16), num_examples=60_000, step_size=0.1, scaling=0.0)
-"""The network in the size small."""
+"""The network for size small."""
 RESIDUAL = Network(
     **recipe.CIFAR, reduce=1, batch_size=16, step_size=0.1, reference_batch=128, scaling=1.0, is_bfloat16=True
 )
-"""The network in the size paper."""
+"""The network for size paper."""
 
 
 class Program(NamedTuple):
@@ -88,7 +94,7 @@ class Program(NamedTuple):
     num_steps: int
     """Steps of the algorithm."""
     half_way: int
-    """Step at which the run is half-way."""
+    """The step at which the half-way measurement is taken."""
     measured: Mapping[str, metrics.Metric]
 
 
@@ -102,7 +108,7 @@ class Comparison:
     alpha: float = 0.3
     """Concentration of the Dirichlet distribution by which each class is split among the workers."""
     num_validation: int = 5000
-    """Training images that are held out to judge step sizes."""
+    """Number of training images that are held out to choose step sizes."""
     num_search_seeds: int = 2
     num_seeds: int = 8
     seed: int = 0
@@ -138,7 +144,7 @@ class Comparison:
 def search(
     config: Any, problem: base.Problem, made: Callable[..., Program], run_dir: Path, name: str
 ) -> dict[float, float]:
-    """Return {step size: cost on separate seeds} for the programs `made(problem, highest=...)`.
+    """Search the step size of the programs `made(problem, highest=...)` on separate seeds; return {step size: cost}.
 
     The cost is the final validation error of x, or without a validation split the final training loss.
     """
@@ -167,7 +173,7 @@ def build_problem(network: Network, num_validation: int = 0, **shards: Any) -> b
 
 
 def num_turns(network: Network, *, epochs: float, num_workers: int, local_steps: int) -> int:
-    """Return the number of turns, of `local_steps` steps per worker each, that make about `epochs` epochs."""
+    """Return how many turns, each of `local_steps` steps per worker, add up to about `epochs` epochs."""
     examples = num_workers * network.batch_size * local_steps
     return max(1, round(epochs * network.num_examples / examples))
 
@@ -190,7 +196,7 @@ def build(
 ) -> Program:
     """Build a variant whose workers train for `epochs`, rounded to whole turns of `local_steps`.
 
-    Their highest step size is `highest`, by default that of the rule.
+    The peak step size is `highest`, by default `highest_step_size`.
     """
     turns = num_turns(network, epochs=epochs, num_workers=problem.num_workers, local_steps=local_steps)
     num_rounds = turns * local_steps
@@ -236,9 +242,10 @@ def train(problem: base.Problem, program: Program, *, seed: int, number: int) ->
     Wrongly decoded messages are counted without a warning. Runs that diverge continue to the end.
 
     Returns:
-        {losses, bits: [T]: the mean loss of the active workers, and the bits that a worker has sent so far, in the
-        mean; accuracies, test_losses: [2, 2], half-way and at the end, at `PLACES`; num_failures: []},
-        NaN for what is not finite.
+        A dict in which non-finite values are NaN. `losses`, [T], is the mean loss of
+        the active workers. `bits`, [T], is the mean number of bits that a worker has
+        sent so far. `accuracies` and `test_losses`, [2, 2], are measured half-way and
+        at the end, at `PLACES`. `num_failures` is a scalar.
     """
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", ".* messages were decoded wrongly", RuntimeWarning)
@@ -273,7 +280,7 @@ def bits_of_copy(problem: base.Problem) -> int:
 
 
 def ends(values: np.ndarray, names: Iterable[str] = ACCURACIES) -> record.Arrays:
-    """Return measurements [S, 2, 2] of `train` under their names, [S] each."""
+    """Split measurements [S, 2, 2] from `train` into {name: [S]}."""
     return dict(zip(names, values.reshape(len(values), -1).T, strict=True))
 
 

@@ -22,11 +22,11 @@ from elastic_jax.data import for_validation as for_validation
 from experiments.parts import arrangements, record
 
 Cost = Callable[[Array, Info], Array]
-"""Adds what a step has spent to a total, float32[]."""
+"""`cost(total, info)` adds the cost of a step to a running total, float32[]."""
 
 
 Tracer = Callable[[PyTree, Array, int], tuple[Array, ...]]
-"""A program of (data, step sizes [A], number of the run)."""
+"""A compiled function of (data, step sizes [A], run number)."""
 
 
 class PowersOfTwo:
@@ -41,7 +41,7 @@ class PowersOfTwo:
 
 
 def sweepable(problem: Problem) -> Problem:
-    """Return `problem` with gradients α g; its data are those of `with_step_size`, its constants unknown."""
+    """Return `problem` with gradients α g. It takes its data from `with_step_size`, and its constants are unknown."""
 
     def oracle(keys: Array, views: PyTree, data: PyTree, workers: Array, /) -> tuple[Array, PyTree]:
         inner_data, step_sizes = data
@@ -71,8 +71,9 @@ def tracer(
 ) -> Tracer:
     """Return one program for all runs and step sizes of a variant's `build`, on a linear model that starts at 0.
 
-    It returns [A, m] for each of `values(model, data)`, then for the total of each of `costs`.
-    `grid` has the first steps of the m blocks after which they are measured.
+    The program returns an [A, m] array for each result of `values(model, data)`, and
+    then one for the running total of each of `costs`. They are measured after each of m
+    blocks of steps, whose first steps are in `grid`.
     """
     algorithm = build(sweepable(problem).oracle, num_workers=problem.num_workers, step_size=1.0)
     params = jnp.zeros(arrangements.param_shapes(problem).shape, jnp.float32)
@@ -96,11 +97,11 @@ def tracer(
 
 
 def search(cost: Callable[[float], float], start: float) -> dict[float, float]:
-    """Double or halve the step size until the lowest cost has a higher one on either side: {step size: cost}.
+    """Double or halve the step size until the lowest cost lies between two higher ones. Return {step size: cost}.
 
     Args:
         cost: function of the step size; not finite if the run diverges.
-        start: > 0; its cost is finite, or that of half of it is.
+        start: the first step size, > 0. The cost must be finite at `start` or at half of it.
     """
     costs = {start: _finite_or_inf(cost(start))}
     best = start
@@ -116,7 +117,7 @@ def search(cost: Callable[[float], float], start: float) -> dict[float, float]:
 
 
 def kept_search(run_dir: Path, name: str, cost: Callable[[float], float], start: float) -> dict[float, float]:
-    """Run `search`, or read its result from the run folder; each trial is a piece, too."""
+    """Run `search`, or read its result from the run folder. Each trial is also stored as a piece."""
 
     def run_search() -> record.Arrays:
         costs = search(partial(kept_trial, run_dir, name, cost), start)

@@ -1,7 +1,8 @@
-"""Measure training at given simulated seconds, whether a step is an update or the arrival of a gradient.
+"""Measure training at given simulated times, for algorithms whose step is an update or the arrival of a gradient.
 
-Seeds run one after the other, so that a condition within a step executes only the branch that is taken. `follow` has
-a loop of its own, for steps that take microseconds; `trainer` uses the library's, which saves checkpoints.
+Seeds run sequentially, so that a conditional within a step executes only the branch
+that is taken. `follow` has its own loop, for steps that take microseconds. `trainer`
+uses the library's loop, which saves checkpoints.
 """
 
 from collections.abc import Callable
@@ -27,14 +28,14 @@ class Course(NamedTuple):
     losses: np.ndarray
     """float64[S, m]: f(x) on all training data, at each of the times."""
     accuracies: np.ndarray
-    """float64[S, m]: on the test examples."""
+    """float64[S, m]: the accuracy on the test examples."""
     grads: np.ndarray
     """float64[S, m]: gradients that were computed and used so far."""
     awaited: np.ndarray
-    """float64[S, m]: mean number of gradients per update since the measurement before; 0 at the start."""
+    """float64[S, m]: mean number of gradients per update since the previous measurement; 0 at the start."""
 
     def as_result(self, times: np.ndarray) -> Result:
-        """Return the measurements for a list of results."""
+        """Return the measurements as a `Result`."""
         return {
             "seconds": times[None],
             "loss": self.losses,
@@ -50,7 +51,7 @@ class _Carried(NamedTuple):
     state: PyTree
     step: Array
     seconds: Array
-    """Seconds since the measurement before; a sum over the whole run would lose digits."""
+    """Seconds since the previous measurement. A sum over the whole run would lose precision."""
     counts: Array
     """int32[2]: gradients and updates so far."""
     before: tuple[Params, Array]
@@ -62,7 +63,8 @@ def follow(
 ) -> Course:
     """Run all seeds from `params` [...], each with its key [S].
 
-    x is measured after the last step that has ended by each of `times` [m]; they ascend from 0.
+    For each of `times` [m], x is measured after the last step that has ended by then.
+    The times ascend from 0.
     """
     start = _start(keys.unrolled(seed_keys), params, algorithm=algorithm)
     intervals = jnp.asarray(np.diff(times), jnp.float32)
@@ -81,7 +83,10 @@ def follow(
 def trainer(
     algorithm: Algorithm, problem: Problem, times: np.ndarray, expected_steps: int
 ) -> Callable[[Params, Array], Course]:
-    """Return `train(params, key)`: `follow` for one seed, without its axis. A dry run counts `expected_steps`."""
+    """Return `train(params, key)`, which is like `follow` for one seed and has no seed axis.
+
+    A dry run assumes that training takes `expected_steps` steps.
+    """
     # the start is due in the first step, and nothing after the last time
     stretches = jnp.asarray([0, *np.diff(times), np.inf], jnp.float32)
 

@@ -1,7 +1,8 @@
 """Measure training against simulated seconds, for all seeds of one algorithm at once.
 
-Updates of different algorithms take different times. So each algorithm is measured after its own numbers of updates,
-evenly spaced in the logarithm, and every seed has its own seconds.
+Updates take different times in different algorithms. Each algorithm is therefore
+measured after its own numbers of updates, evenly spaced on a log scale, and every seed
+has its own measurement times.
 """
 
 from dataclasses import dataclass
@@ -36,12 +37,12 @@ class Path(NamedTuple):
     errors: np.ndarray
     """float64[S, m]: share of the test examples that are classified wrongly."""
     shares: np.ndarray
-    """float64[S, m]: the mean α_k/α of the updates since the measurement before; 1 at the start."""
+    """float64[S, m]: the mean α_k/α of the updates since the previous measurement; 1 at the start."""
     test_losses: np.ndarray
     """float64[S, m]: the same as `losses` on the test examples."""
 
     def as_result(self) -> Result:
-        """Return the measurements for a list of results."""
+        """Return the measurements as a `Result`."""
         names = ("seconds", "loss", "test_error", "step_share", "test_loss")
         return {"updates": self.steps[None], **dict(zip(names, self[1:], strict=True))}
 
@@ -63,7 +64,7 @@ class Softmax:
     seed: int = 0
 
     def problem(self, dataset: data.Dataset) -> Problem:
-        """Build the problem, with an intercept; its test loss has the penalty, like its objective."""
+        """Build the problem, with an intercept. Its test loss includes the l2 penalty, like its objective."""
         problem = logistic.build(
             num_workers=self.num_workers,
             dataset=dataset,
@@ -81,7 +82,7 @@ class Softmax:
         return problem._replace(evaluate=evaluate)
 
     def server(self, variant: str, oracle: Oracle, *, seconds: float, **others: Any) -> Algorithm:
-        """Build a variant whose workers need exponential times for a gradient, with this mean."""
+        """Build a variant whose workers have exponential compute times with a mean of `seconds` per gradient."""
         arguments = {"num_workers": self.num_workers, "clock": clocks.exponential(seconds), **others}
         return algorithms.variant(variant).build(oracle, **arguments)
 
@@ -158,7 +159,8 @@ def _measure(state: PyTree, *, data: PyTree, algorithm: Algorithm, objective: An
 def at(seconds: np.ndarray, values: np.ndarray, times: np.ndarray) -> np.ndarray:
     """Interpolate values [S, m], measured at seconds [S, m], at `times` [k] > 0, linearly in log seconds: [S, k].
 
-    Until the first measurement after the start, the value is that of the start. Beyond a run's end it is NaN.
+    Before the first measurement after the start, the result is the initial value.
+    Beyond a run's end it is NaN.
     """
     between = curves.at(np.log(seconds[:, 1:]), values[:, 1:], np.log(times))
     return np.where(times < seconds[:, 1:2], values[:, :1], between)
@@ -173,7 +175,7 @@ def overtaking(means: np.ndarray, *, times: np.ndarray) -> float:
 
 
 def reaching(means: np.ndarray, *, times: np.ndarray, goals: np.ndarray) -> float:
-    """Return the mean ratio of the times that two curves [2, k] take to each of `goals`, first over second.
+    """Return the mean over `goals` of the time that the first of two curves [2, k] needs, divided by the second's.
 
     The mean is geometric. It is ∞ if one of the curves does not reach one of the goals.
     """

@@ -1,7 +1,8 @@
-"""Local, gossip and elastic averaging under one roof, at one effective step size.
+"""A common interface to local SGD, gossip and elastic averaging, at the same effective step size.
 
-The mean of n workers and v auxiliary rows moves by α n / (n + v) times the mean gradient. Methods are comparable where
-that is the same, so that workers with an anchor have a step size greater by (n + 1) / n.
+The mean of n workers and v auxiliary rows moves by α n / (n + v) times the mean
+gradient. Methods are comparable if this effective step size is the same, so workers
+with an anchor use a step size that is (n + 1) / n times as large.
 """
 
 import math
@@ -26,20 +27,20 @@ class Way:
     topology: str = ""
     """A name that `topology` takes, for gossip."""
     pull: float = 1.0
-    """For elastic averaging: a over 2 / (n + 2)."""
+    """For elastic averaging: the pull a, in units of 2 / (n + 2)."""
     zeta: float | None = None
     """For gossip, instead of a topology: ζ of `ring_with`."""
 
     @property
     def title(self) -> str:
-        """Name in tables."""
+        """The name to show in tables."""
         graph = self.topology or f"ζ = {self.zeta}"
         part = {"local": "", "gossip": f", {graph}", "elastic": f", a = {self.pull:g} a*"}[self.family]
         return f"{self.family}{part}, τ = {self.period}"
 
     @property
     def name(self) -> str:
-        """Name in files."""
+        """The name to use in file names."""
         part = {"local": "", "gossip": f"_{self.topology or self.zeta}", "elastic": f"_{self.pull:g}"}[self.family]
         return f"{self.family}{part}_{self.period}"
 
@@ -70,7 +71,7 @@ class Way:
         return self.build_with(oracle, num_workers, step_size=self.step_size(effective, num_workers))
 
     def build_with(self, oracle: Oracle, num_workers: int, **others: Any) -> Algorithm:
-        """Build the algorithm with a `step_size` or an `optimizer` for each worker, also if there is an anchor."""
+        """Build the algorithm with this `step_size` or `optimizer` for each worker, even if there is an anchor."""
         if self.family == "gossip":
             others["mixing"] = mixings.constant(self.graph(num_workers))
         if self.family == "elastic":

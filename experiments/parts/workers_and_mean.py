@@ -1,7 +1,7 @@
-"""Measure mixing workers and their mean on the same samples.
+"""Evaluate the workers and their mean on the same samples.
 
 Workers compute gradients at their own parameters, but the theory is about x, the mean of all rows. The difference
-between the two losses is the cost of workers that differ.
+between the two losses is the cost of the workers' disagreement.
 """
 
 from functools import partial
@@ -14,12 +14,15 @@ from elastic_jax import base, metrics, stacked
 
 
 def losses(problem: base.Problem, every: int) -> metrics.Metric:
-    """Return the mean loss at the workers' own parameters and at x, both on the samples of this step: float[2]."""
+    """Return a metric for the mean loss at the workers' parameters and at x, both on this step's samples: float[2]."""
     return metrics.metric(partial(_losses, problem=problem), every)
 
 
 def grad_norms_sq(problem: base.Problem, every: int) -> metrics.Metric:
-    """Return (1/n) Σ_i ‖∇f(x^i)‖² and ‖∇f(x)‖² on all training data, with all workers active: float[2]."""
+    """Return a metric for (1/n) Σ_i ‖∇f(x^i)‖² and ‖∇f(x)‖² on all training data: float[2].
+
+    All workers must be active.
+    """
     return metrics.metric(partial(_grad_norms_sq, problem=problem), every)
 
 
