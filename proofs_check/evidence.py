@@ -14,7 +14,20 @@ is a nonnegative supermartingale, so the probability that it ever exceeds K is a
 1/K (Ville's inequality). A mean cannot be tested without a one-sided bound such as
 left >= 0: a run that is too rare to be sampled could move the mean anywhere.
 
-docs/own_statement.md has the conditions for an upper limit, and docs/verdicts.md the allowance for rounding.
+docs/verdicts.md has the allowance for rounding.
+
+An upper limit has these conditions:
+
+- The traced program reads no random key and is linear in the gradients. Its sides are
+  quadratic in parameters and gradients, and linear in values of f. One of them is a sum
+  of squares and values of f, so that the bound is never negative. These facts are read
+  from the program, since a test could miss a branch that no run takes.
+- `grad_variance` and `grad_second_moment` are not given. `heterogeneity` is 0, or is
+  not given and f is convex. The run has at most 48 gradients, and the sides 16 entries.
+- The solver reports success on the problem in units with L = 1. Its multipliers are
+  then added up again in float64, and any shortfall is charged to the limit, for
+  problems up to 100 times as large as the worst case. With fast contractions the solver
+  is too inaccurate to give a limit.
 """
 
 from collections.abc import Sequence

@@ -15,6 +15,8 @@ COPIES = {
     "NOTATION.md": "reference/notation.md",
     "CONTRIBUTING.md": "reference/contributing.md",
     "CHANGELOG.md": "reference/changelog.md",
+    "elastic_jax/README.md": "reference/map_of_elastic_jax.md",
+    "proofs_check/README.md": "reference/map_of_proofs_check.md",
     "README.md": "index.md",
     "docs/notebooks": "notebooks/consistency.md",
 }

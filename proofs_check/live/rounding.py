@@ -21,6 +21,11 @@ check uses count.
 Squared norms are sums over d numbers, computed in blocks. Their relative error is at
 most λ √d eps, with λ = 8 (Higham and Mary, A new approach to probabilistic rounding
 error analysis, 2019).
+
+An entry gets the allowance of the largest update in its leaf if that is more than its
+own. All entries get the allowance of their leaf's largest where entries are mixed, as
+by Muon, PowerSGD or a clipped outer step, and in states with a large table of rows. An
+equality's smallest detectable error holds for at least 90 % of the compared entries.
 """
 
 from collections.abc import Mapping, Sequence

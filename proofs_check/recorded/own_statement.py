@@ -2,6 +2,16 @@
 
 Constants such as L come from the run, not from `CONSTANTS`. The check assumes, and
 cannot verify, that the run is one of METHODS on a function of the class.
+
+An excess is undecided in these cases:
+
+- The statement has a `grad_variance`, `AVERAGES_SCHEDULES`, or a method with a random
+  compressor. Only `prove` and `tighten` take the mean.
+- It is about exact gradients, and the file shows this neither by `grad_variance=0` nor
+  by `slopes` that equal the mean of `grads`.
+- A side reads an estimate of σ² or ζ², or a gradient is longer than the file's M.
+- The run's L, c or M² is outside of `CONSTANTS`, and the statement does not read it.
+- The rounding errors of all steps together can explain it.
 """
 
 import time

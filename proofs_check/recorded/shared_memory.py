@@ -13,6 +13,10 @@ of a write with `write_collided` is either stored permanently or lost. The next 
 with o = 0 shows which, and from then on x excludes the lost entries, as in
 `shared_memory_sgd` with a compressor and no error feedback. Until that read the write
 may be partly unseen, and counts in τ.
+
+A collided write counts among the unseen ones until a read that overlaps no write shows
+what is left of it. From then on, x is without the lost entries. If more than six writes
+are in doubt, the view only has to lie between the smallest and the largest sum of them.
 """
 
 from __future__ import annotations

@@ -18,6 +18,11 @@ and a search that finds nothing proves nothing.
 The search only proposes a cycle. It is a stall if the method is not random, a longer
 run closes it to within rounding, and it continues at the later steps that `lasting`
 tries. Otherwise the result is undecided.
+
+The longer run has up to ten times the length, and must close the cycle to 10⁻¹² of the
+size of x. A run that starts in a cycle from the class must close it to 10⁻⁶ of its
+extent. A step along ∇f must be at least 10⁻⁹ of the largest parameter; otherwise the
+run counts as not settled.
 """
 
 from __future__ import annotations

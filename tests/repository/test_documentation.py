@@ -25,7 +25,7 @@ ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text(encoding="utf-8")
 CHOICE = (ROOT / "docs/choose.md").read_text(encoding="utf-8")
 VARIANTS = (ROOT / "docs/variants.md").read_text(encoding="utf-8")
-PAGES = [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), ROOT / "experiments/README.md"]
+PAGES = [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), *ROOT.glob("*/README.md")]
 
 
 def test_the_table_from_the_source_files_agrees_with_the_modules():
@@ -52,9 +52,7 @@ def example_of(page: str, number: int) -> list[str]:
     return re.findall(r"```(?:python)?\n(.*?)```", example, flags=re.DOTALL)
 
 
-@pytest.mark.parametrize(
-    ("page", "number", "max_lines"), [("README.md", 1, 10), ("docs/concepts.md", 1, 10)]
-)
+@pytest.mark.parametrize(("page", "number", "max_lines"), [("README.md", 1, 10), ("docs/concepts.md", 1, 10)])
 def test_an_example_prints_the_documented_output(page, number, max_lines, tmp_path):
     """The code runs unchanged in a new process."""
     code, shown = example_of(page, number)

@@ -15,9 +15,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.ci]
 ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text(encoding="utf-8")
 BLOCKS = re.findall(r"^```sh\n(.*?)^```", README, re.DOTALL | re.MULTILINE)
-OUTPUTS = dict(
-    zip(("check run", "--prove", "check ./"), re.findall(r"^```text\n(.*?)^```", README, re.S | re.M), strict=True)
-)
+OUTPUTS = dict(zip(("check run", "--prove"), re.findall(r"^```text\n(.*?)^```", README, re.S | re.M), strict=True))
 """{part of a command: the lines of its output that the README shows}."""
 FINDS_A_FAULT = ("tighten",)
 """Commands that the README shows with a false claim, so that their exit status is 1."""

@@ -2,6 +2,11 @@
 
 The method is watched too, and the two descriptions are compared. If the method's own exchange is neither a mixing nor
 an outer step, as with compression, the job's updates are replayed through it instead.
+
+If no fit explains the method itself, the job's updates are replayed through it.
+Gradients that no mixing fits are undecided if the workers stay equal. Changes that
+equal workers all make alike, as in Lookahead, are not judged. In federated rounds, all
+float tensors count.
 """
 
 from collections.abc import Callable
