@@ -14,7 +14,7 @@ INTRODUCTION = """# How tight the rates are
 
 How much smaller could a convergence rate be? For each rate that the library states, this table has the worst case that
 a search has found: a function of the class, a start and a schedule on which the measured value comes closest to the
-claimed bound. A ratio is **exact** if [a checked upper bound](../own_statement.md#verdicts) shows that no problem
+claimed bound. A ratio is **exact** if [a checked upper bound](../own_statement.md#exact-ratios) shows that no problem
 gives more, for this method and these T and n. Any other ratio is only the largest that was found. At 1 the bound is
 attained, so its constants cannot be improved. You can search for the worst case of
 [a rate of your own](../own_statement.md)

@@ -70,7 +70,7 @@ FINDINGS = {
     "run_time_by_period": "Simulated run times, fitted to two periods, give the published time of the third",
     "slow_and_stale_time": "Not waiting for the slowest of P workers saves more than a factor of P per update",
     "speed_up_in_n": "Late messages cost a constant factor of the linear speed-up",
-    "swarm_against_others": "At equal epochs, a swarm of 8 is within a point of large batches, and a swarm of 32 is not",
+    "swarm_against_others": "At equal epochs, a swarm of 8 is within a point of large batches, but not one of 32",
     "swarm_all_at_once": "With all four relaxations, the error floor of a swarm still falls with the step size",
     "swarm_spread": "The spread of a swarm stays below a quarter of its bound",
     "swarm_time_per_batch": "The time per batch grows with the workers for an all-reduce, but not in a swarm",
