@@ -41,7 +41,7 @@ _WARNED: WeakSet[Any] = WeakSet()
 
 @dataclass(frozen=True)
 class Declarations:
-    """What a module declares. Each field has the name of its declaration in lower case."""
+    """The declarations of a module. Each field has the name of one, in lower case."""
 
     sgd_limit: Mapping[str, Any] | None
     route: Route | str

@@ -172,7 +172,7 @@ class Case:
 
     @property
     def declarations(self) -> declarations.Declarations:
-        """What the module declares."""
+        """The declarations of the module."""
         return declarations.read(self.module)
 
     @property

@@ -25,7 +25,7 @@ class Observed(NamedTuple):
 
     observer: Observer | None
     records: PyTree
-    """What the observer has recorded; () for a state that was made without one."""
+    """The observer's records; () for a state that was made without one."""
     num_steps: int
     state: PyTree
     """The variant's state."""

@@ -69,7 +69,7 @@ def extra_metrics(
 
 
 class Measured(NamedTuple):
-    """What is known of a checked run, whether `run.run` or a user's own loop has made it.
+    """The outcome of a checked run, of `run.run` or of a user's own loop.
 
     The fields are as in `run.Result`.
     """
