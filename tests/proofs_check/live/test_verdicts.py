@@ -13,7 +13,7 @@ from elastic_jax import algorithms, base, compressors, delays
 from elastic_jax.laws import settings
 from proofs_check import live
 from proofs_check.live import carried, rounding, steps, sums
-from proofs_check.live.answer import Answer
+from proofs_check.live.answer import Answer, Measured
 from proofs_check.live.summary import of_run
 from proofs_check.live.variant import Variant
 from proofs_check.live.verdict import Verdict, verdict
@@ -117,8 +117,8 @@ def answer(name="local", given=(), words=(), smoothness=None, steps=STEPS, objec
     history = {live.NAME: (steps, {"largest_grad": np.ones(len(steps)), "sums": totals})}
     if objective:
         history["objective"] = steps[[0, -1]], np.array(objective)
-    result = SimpleNamespace(history=history, final={}, divergence=None, num_steps=steps[-1] + 1)
-    return Answer(variant, result, verdicts_of({"route": "holds", **dict(words)}), 0.3, base.Constants(smoothness))
+    measured = Measured(state=None, params=None, history=history, num_steps=steps[-1] + 1)
+    return Answer(variant, measured, verdicts_of({"route": "holds", **dict(words)}), 0.3, base.Constants(smoothness))
 
 
 @pytest.mark.parametrize(
@@ -179,7 +179,8 @@ def test_a_summary_has_the_worst_seed_and_no_bound_without_a_route(name, bound):
         "largest_grad": np.array([[1.0, 9], [4, 4]]),
         "sums": {name: np.ones((2, 2)) for name in sums.NAMES},
     }
-    result = SimpleNamespace(history={live.NAME: (np.arange(2), values)}, divergence=None, num_steps=2)
+    history = {live.NAME: (np.arange(2), values)}
+    result = SimpleNamespace(state=None, params=None, history=history, final={}, divergence=None, num_steps=2)
     found = of_run(algorithm, np.zeros(3), result, verdicts_of({"route": "skipped"}))
     np.testing.assert_allclose(found.distances, [[0, np.nan], [0.2, 0.5]])
     assert (found.constant, found.bound, found.distance_in_updates) == pytest.approx((5, bound, 1))
