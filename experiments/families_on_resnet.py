@@ -39,14 +39,14 @@ from experiments.parts.recipe import CIFAR
 
 QUESTION = question_of(__doc__)
 ANSWER = (
-    "Local SGD, gossip and 8-bit messages end within a point of DDP, in one seed. Two asynchronous runs end 2 points "
-    "behind, but so does DDP with their step size and momentum; a third, without error feedback, is 5 behind. All "
-    "views stay within their bounds."
+    "In one seed, local SGD, gossip and 8-bit messages end within a point of DDP, and a swarm 1.6 points behind. The "
+    "asynchronous runs end 2 to 5 points behind, but DDP with their step size and momentum loses 2 as well. All views "
+    "stay within their bounds."
 )
 CAPTION = (
-    "Top 10 %: a shared memory with sparse writes. The control has the step size and momentum of the asynchronous "
-    "runs. x is the global model, and v a worker's view of it. The bound adds up the updates that a view misses. It "
-    "is not α²B², and no convergence theorem here covers momentum."
+    "Top 10 % and 30 %: a shared memory with sparse writes. The control has the step size and momentum of the "
+    "asynchronous runs. x is the global model, and v a worker's view of it. The bound adds up the updates that a view "
+    "misses. It is not α²B², and no convergence theorem here covers momentum."
 )
 
 DDP = "DDP"
@@ -243,7 +243,8 @@ def plot(results: Results, _: Config) -> Figure:
 
     for row in results:
         point = row["gigabytes"][0, -1], row["accuracy"]
-        offset = -11 if row["method"] == CONTROL else 5
+        is_below = row["method"] == CONTROL or row["method"].startswith("top")  # so that the labels do not overlap
+        offset = -11 if is_below else 5
         left.plot(*point, "o", color=color_of(row))
         left.annotate(row["method"], point, (0, offset), textcoords="offset points", ha="center", size="small")
     left.set(xlabel="gigabytes sent by all workers", ylabel="final test accuracy (%), one seed", xscale="log")

@@ -52,7 +52,7 @@ FINDINGS = {
     "error_floors": "Rare averaging raises the workers' error more than the error of their mean",
     "error_runtime_trade_off": "On a quadratic, long periods lead at first, and short ones at the end",
     "families_on_digits": "All families learn equally fast, with very different traffic, and stay within their bounds",
-    "families_on_resnet": "With equal step size and momentum, five of six methods end within a point of DDP",
+    "families_on_resnet": "With equal step size and momentum, six of eight methods end within a point of DDP",
     "fedbuff_local_steps": "With more local steps, FedBuff starts faster and stalls higher",
     "gossip_with_an_anchor": "An anchor helps gossip a little, but less than the same traffic on the ring",
     "heterogeneous_shards": "On heterogeneous shards, the rarer the communication, the larger the loss",

@@ -100,6 +100,7 @@ class Paper(NamedTuple):
 OWN = "our own"
 OUR_BOUNDS = "our own, against the bounds that we prove, some of which are sharper than the paper's"
 SMALL = "much smaller models, trained for a short time"
+RESNET = "ResNet-20 on CIFAR-10, with 4 workers, 15 epochs and one seed"
 SCALED = "the paper's protocol, with a 25th of its steps and a much smaller model and batch"
 
 
@@ -217,6 +218,14 @@ PAPERS = (
                 finding="error feedback helps in all 26 settings; its smallest gain, at top 30 %, is below one point",
             ),
             Adapted(
+                "Error feedback need not help on a deep CNN",
+                "families_on_resnet",
+                "^top 30 % without: accuracy minus that of DDP control",
+                RESNET,
+                finding="at top 30 %, a run without error feedback ends within a point of DDP with the same settings; "
+                "at top 10 %, error feedback gains 3 points",
+            ),
+            Adapted(
                 "The elastic scheduler saves time at the same accuracy (AAAI version)",
                 "elastic_scheduler",
                 "that of (plain|the control)",
@@ -275,8 +284,9 @@ PAPERS = (
         "SwarmSGD",
         "https://arxiv.org/abs/1910.12308",
         "recalled",
-        "Nothing is compared with its published values; on our small models, a swarm of 8 is within a point of large "
-        "batches at equal epochs, and a swarm of 32 is 2 points behind.",
+        "Nothing is compared with its published values. With all four relaxations, a swarm of 4 ends 1.6 points behind "
+        "DDP on ResNet-20, in one seed. On our small models, a swarm of 8 is within a point of large batches at equal "
+        "epochs, and a swarm of 32 is 2 points behind.",
         (
             Adapted("Workers stay together", "swarm_spread", "Γ / bound", OWN),
             Adapted(
@@ -308,6 +318,13 @@ PAPERS = (
                 "swarm_all_at_once",
                 "exponent of α",
                 "a quadratic of our choice, and our limit of 0.8 for the exponent",
+            ),
+            Adapted(
+                "As accurate as DDP with all four relaxations at once",
+                "families_on_resnet",
+                "^swarm: accuracy",
+                RESNET,
+                finding="1.6 points behind with equally many gradients",
             ),
             Adapted(
                 "A transformer translates as well as with large batches",
