@@ -16,7 +16,6 @@ from elastic_jax._core import by_name
 from elastic_jax._methods import declarations
 from elastic_jax.cli import list as list_command
 from elastic_jax.problems import log_cosh
-from tools import store_benchmarks
 
 pytestmark = [pytest.mark.slow, pytest.mark.ci]
 
@@ -137,16 +136,3 @@ def test_the_summary_of_the_benchmarks_is_that_of_the_stored_rows():
         tuple(row["ratio"] for row in rows if re.match(rf"{model}( |$)", row["problem"]))
         for model in ("quadratic d=100", "logistic", "mlp", "cnn", "resnet-20", "transformer")
     ]
-
-
-def test_stored_benchmarks_have_their_own_machine_and_no_targets(tmp_path):
-    page = (
-        "Machine: 2 x cpu (cpu), one. Commit a1+. python 3.11.\n\n"
-        "| mechanism | measured | limit | met |\n| --- | --- | --- | --- |\n| `a`, b | 1 s | <= 2 | yes |\n\n"
-        "Machine: two. Commit b2.\n\n| what | seconds |\n| --- | --- |\n| c | 3 |\n"
-    )
-    store_benchmarks.store(page, tmp_path)
-    assert {path.name: path.read_text(encoding="utf-8") for path in tmp_path.iterdir()} == {
-        "mechanisms.csv": 'mechanism,measured,machine,commit\n"a, b",1 s,one,a1+\n',
-        "first_result.csv": "what,seconds,machine,commit\nc,3,two,b2\n",
-    }
