@@ -39,7 +39,8 @@ ANSWER = (
 )
 CAPTION = (
     "An update waits for K gradients; K-sync then stops the other workers, and K-async lets them continue. exp(1): "
-    "compute times are exponential, with a mean of 1 s."
+    "compute times are exponential, with a mean of 1 s. The curves omit seeds that end at guessing; the differences "
+    "include them."
 )
 CLOCKS: Mapping[str, clocks.Clock] = {
     "exponential": clocks.exponential(),
@@ -323,22 +324,40 @@ def label(row: Result) -> str:
     return ADASYNC if row["K"] == ADASYNC else f"K = {row['K']}"
 
 
+def has_learnt(row: Result) -> np.ndarray:
+    """Return which seeds end well above guessing, bool[S]; all of them if fewer than two do."""
+    is_above = np.asarray(100 * row["accuracy"][:, -1] >= baselines.LEARNT)
+    return is_above if is_above.sum() >= 2 else np.ones_like(is_above)
+
+
 def plot(results: Results, config: Config) -> Figure:
     """Draw training loss and test error over time, and what AdaSync gains: a row for each clock and server."""
     groups = results.by("clock", "waiting")
-    figure, axes = figures.panels(len(groups), 3, height=1.8 * len(groups) + 0.6, sharex="col")
+    figure, axes = figures.panels(len(groups), 3, height=1.9 * len(groups) + 0.8, sharex="col")
     for (left, middle, right), ((clock, waiting), rows) in zip(axes, groups.items(), strict=True):
-        looks = [*figures.CURVES[: len(config.fixed)], {"color": "black", "marker": "o"}]  # the last is AdaSync
+        looks = [*figures.CURVES[: len(config.fixed)], {"color": "black"}]  # the last is AdaSync
+        notes = []
         for row, look in zip(rows, looks, strict=True):
             seconds = row["seconds"][0, 1:]
-            figures.draw(left, seconds, bands.of_mean(row["loss"][:, 1:]), label=label(row), **look)
-            figures.draw(middle, seconds, bands.of_accuracy(100 * (1 - row["accuracy"][:, 1:])), **look)
-        left.set(title=f"{WAITING[waiting]}, {TITLES[clock]}", xlabel="simulated seconds", ylabel="training loss")
-        middle.set(xlabel="simulated seconds", ylabel="test error (%)")
+            shown = has_learnt(row)  # the band of a run that has diverged would hide all curves
+            figures.draw(left, seconds, bands.of_mean(row["loss"][shown, 1:]), label=label(row), **look)
+            figures.draw(middle, seconds, bands.of_accuracy(100 * (1 - row["accuracy"][shown, 1:])), **look)
+            if not shown.all():
+                notes.append(f"{label(row)}: {shown.sum()} of {len(shown)} seeds")
+        left.set(title=f"{WAITING[waiting]}, {TITLES[clock]}", ylabel="training loss")
+        middle.set(ylabel="test error (%)")
+        for axis in (left, middle):
+            axis.set(xlabel="simulated seconds", xscale="log")
+            figures.plain_decades(axis, which="x")
+            axis.text(0.97, 0.97, "\n".join(notes), transform=axis.transAxes, ha="right", va="top", size="small")
+
         names = map(label, rows.rows[:-1])
         colors = [look["color"] for look in looks[:-1]]
         text = "mean accuracy, AdaSync\nminus fixed K (points)"
         panels.differences(right, gains(rows, config.fixed, config), names, text, color=colors)
+
+    means = np.concatenate([gains(rows, config.fixed, config).mean(axis=0) for rows in groups.values()])
+    axes[0, -1].set_xlim(min(means.min(), 0) - 2 * POINT, max(means.max(), 0) + 2 * POINT)
     figures.legend(figure, axes, columns=len(config.fixed) + 2)
     return figure
 

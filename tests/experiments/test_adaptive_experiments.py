@@ -142,6 +142,13 @@ class TestAdaSync:
         assert adasync_against_fixed.over_time(np.array([9.0, 0, 1, 1]), self.CONFIG) == pytest.approx(100 * 7 / 8)
 
 
+@pytest.mark.parametrize(
+    ("final", "shown"), [((0.6, 0.1, 0.5), [True, False, True]), ((0.1, 0.1, 0.5), [True, True, True])]
+)
+def test_curves_omit_seeds_that_end_at_guessing_if_two_others_remain(final, shown):
+    assert adasync_against_fixed.has_learnt({"accuracy": np.array(final)[:, None]}).tolist() == shown
+
+
 def test_adasync_begins_with_the_best_k(tmp_path, monkeypatch):
     """The loss over all times decides, on separate seeds; a single candidate needs no search."""
     (tmp_path / "pieces").mkdir()
