@@ -1,21 +1,23 @@
 """Is AdaSync, which waits for more gradients as the loss falls, always as good as the best fixed K?
 
-Test accuracy against simulated seconds for AdaSync, arXiv 2003.10579 (second hand). Compute times are exponential with
+Loss and test error over simulated time for AdaSync, arXiv 2003.10579 (second hand). Compute times are exponential with
 a mean of 1 s; size `paper` adds the same plus 1 s, and Pareto times with shape 2. 8 workers train with a fixed number K
 of gradients per update, or with a K that follows the loss (`schedules.growing`), which is measured once per window.
 AdaSync starts from the K of `starts` that is best on a validation split and separate seeds. All runs have the same
 start; their mini-batches and compute times differ, since each method draws them in another order.
 
-The model is a convolutional network, with plain SGD. Size `small` uses Fashion-MNIST, whose loss falls fast enough for
-K to double in a few epochs; size `paper` uses CIFAR-10. 8 workers, mini-batches of 32, the step size of 0.12 and the
-comparison with K = 2, 4 and 8 are the paper's according to a reader who implemented it. Its abstract, which was read,
-claims a better trade-off between error and run time; we measure that by the mean accuracy over time.
+The model is a convolutional network on CIFAR-10, with plain SGD. 8 workers, mini-batches of 32, the step size of 0.12
+and the comparison with K = 2, 4 and 8 are the paper's according to a reader who implemented it. Its abstract, which was
+read, claims a better trade-off between error and run time; we measure that by the means over time.
+
+The length of size `small` comes from a pilot with another seed and fixed K alone. It is the first multiple of 1,000 s
+in whose last quarter K = 4 or 8 has a lower mean training loss than K = 1 and 2, with both ways of waiting.
 """
 
 import itertools
 import math
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import cache, partial
 from pathlib import Path
 
@@ -37,7 +39,8 @@ ANSWER = (
 )
 CAPTION = (
     "An update waits for K gradients; K-sync then stops the other workers, and K-async lets them continue. exp(1): "
-    "compute times are exponential, with a mean of 1 s."
+    "compute times are exponential, with a mean of 1 s. The curves omit seeds that end at guessing; the differences "
+    "include them."
 )
 CLOCKS: Mapping[str, clocks.Clock] = {
     "exponential": clocks.exponential(),
@@ -49,6 +52,8 @@ WAITING = {"k_sync": "K-sync", "k_async": "K-async"}
 ADASYNC = "AdaSync"
 COMPARED = (2, 4, 8)
 """Fixed K that the paper compares with, according to a reader."""
+SMALL_K = (1, 2)
+"""A run has reached the error floor of these K if a larger one has overtaken them."""
 
 
 @dataclass(frozen=True)
@@ -118,22 +123,21 @@ SIZES: Mapping[str, Config] = {
         num_times=12,
         num_seeds=3,
     ),
-    "small": replace(
-        EARLIER_SMALL,
-        dataset="fashion_mnist",
-        num_examples=60_000,
+    "small": Config(
+        reduce=1,
+        num_examples=50_000,
         num_test=10_000,
-        fixed=(1, 2, 3, 4, 8),
+        channels=(8, 16, 32),
+        batch_size=32,
+        step_size=0.12,
         clocks=("exponential",),
-        window=30.0,
-        horizon=900.0,
-        first=50.0,
-        num_times=16,
-        num_seeds=20,
-        seed=100,
-        starts=(2, 4),
+        horizon=6000.0,
+        first=100.0,
+        num_times=20,
+        seed=200,
+        starts=(1, 2, 4),
         num_validation=5000,
-        num_measured=2048,
+        num_measured=5000,
     ),
     "paper": Config(
         reduce=1,
@@ -234,10 +238,15 @@ def trainer(
     return lambda key: train(runs.start(problem, config.seed), key)._asdict()
 
 
+def mean_over_time(curves: np.ndarray, config: Config) -> np.ndarray:
+    """Return the mean from the first measurement to the end, in which each second counts equally: [..., m] -> [...]."""
+    middles = (curves[..., 1:-1] + curves[..., 2:]) / 2
+    return np.asarray(np.average(middles, axis=-1, weights=np.diff(times_of(config)[1:])))
+
+
 def over_time(accuracies: np.ndarray, config: Config) -> np.ndarray:
-    """Return the mean accuracy from the first measurement to the end, in per cent: [..., m] -> [...]."""
-    middles = (accuracies[..., 1:-1] + accuracies[..., 2:]) / 2
-    return np.asarray(100 * np.average(middles, axis=-1, weights=np.diff(times_of(config)[1:])))
+    """Return the mean accuracy over time, in per cent: [..., m] -> [...]."""
+    return 100 * mean_over_time(accuracies, config)
 
 
 def gains(own: Results, fixed: tuple[int, ...], config: Config) -> np.ndarray:
@@ -247,7 +256,10 @@ def gains(own: Results, fixed: tuple[int, ...], config: Config) -> np.ndarray:
 
 @listed
 def claims(results: Results, config: Config) -> Iterator[Claim]:
-    """Judge that AdaSync beats each K of `COMPARED`, is within a point of every fixed K, and increases K."""
+    """Judge that AdaSync beats each K of `COMPARED`, is within a point of every fixed K, and increases K.
+
+    A further claim says that the runs are long enough: a larger K ends with a lower loss than each of `SMALL_K`.
+    """
     for (clock, waiting), rows in results.groups("clock", "waiting"):
         name = f"{WAITING[waiting]}, {TITLES[clock]}"
         adasync = rows.only(K=ADASYNC)
@@ -270,6 +282,20 @@ def claims(results: Results, config: Config) -> Iterator[Claim]:
             id="accuracy_against_all",
         )
         yield claim(f"{name}: final K", adasync["awaited"][:, -1], above(adasync["start"]), id="k_grows")
+        excess = mean_over_time(adasync["loss"][:, None] - rows.where(K=COMPARED)["loss"], config)
+        yield claim(
+            among.replace("accuracy", "training loss"),
+            excess,
+            between(None, 0),
+            compared,
+            source=PAPER,
+            id="loss_against_compared",
+        )
+        small, large = rows.where(K=SMALL_K), rows.without(K=(*SMALL_K, ADASYNC))
+        if small and large:
+            best = min(large, key=lambda row: row["loss"][:, -1].mean())
+            text = f"{name}: final training loss of K = {{}} minus that of {label(best)}"
+            yield claim(text, small["loss"][..., -1] - best["loss"][:, -1:], above(0), small["K"], id="floor_reached")
     baseline = results.where(K=max(config.fixed)).rows[0]
     yield baselines.claim_learnt(label(baseline), 100 * baseline["accuracy"][:, -1], None)
 
@@ -283,6 +309,7 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
             "last K": row["awaited"][:, -1].mean(),
             "gradients": row["gradients"][:, -1].mean(),
             "final training loss": row["loss"][:, -1],
+            "mean loss over time": mean_over_time(row["loss"], config),
             "final accuracy": 100 * row["accuracy"][:, -1],
             "mean accuracy over time": over_time(row["accuracy"], config),
         }
@@ -297,20 +324,40 @@ def label(row: Result) -> str:
     return ADASYNC if row["K"] == ADASYNC else f"K = {row['K']}"
 
 
+def has_learnt(row: Result) -> np.ndarray:
+    """Return which seeds end well above guessing, bool[S]; all of them if fewer than two do."""
+    is_above = np.asarray(100 * row["accuracy"][:, -1] >= baselines.LEARNT)
+    return is_above if is_above.sum() >= 2 else np.ones_like(is_above)
+
+
 def plot(results: Results, config: Config) -> Figure:
-    """Draw test accuracy against time, and what AdaSync gains over each fixed K: a row for each clock and server."""
+    """Draw training loss and test error over time, and what AdaSync gains: a row for each clock and server."""
     groups = results.by("clock", "waiting")
-    figure, axes = figures.panels(len(groups), 2, height=1.8 * len(groups) + 0.6, sharex="col")
-    for (left, right), ((clock, waiting), rows) in zip(axes, groups.items(), strict=True):
-        looks = [*figures.CURVES[: len(config.fixed)], {"color": "black", "marker": "o"}]  # the last is AdaSync
+    figure, axes = figures.panels(len(groups), 3, height=1.9 * len(groups) + 0.8, sharex="col")
+    for (left, middle, right), ((clock, waiting), rows) in zip(axes, groups.items(), strict=True):
+        looks = [*figures.CURVES[: len(config.fixed)], {"color": "black"}]  # the last is AdaSync
+        notes = []
         for row, look in zip(rows, looks, strict=True):
-            band = bands.of_accuracy(100 * row["accuracy"][:, 1:])
-            figures.draw(left, row["seconds"][0, 1:], band, label=label(row), **look)
-        left.set(title=f"{WAITING[waiting]}, {TITLES[clock]}", xlabel="simulated seconds", ylabel="test accuracy (%)")
+            seconds = row["seconds"][0, 1:]
+            shown = has_learnt(row)  # the band of a run that has diverged would hide all curves
+            figures.draw(left, seconds, bands.of_mean(row["loss"][shown, 1:]), label=label(row), **look)
+            figures.draw(middle, seconds, bands.of_accuracy(100 * (1 - row["accuracy"][shown, 1:])), **look)
+            if not shown.all():
+                notes.append(f"{label(row)}: {shown.sum()} of {len(shown)} seeds")
+        left.set(title=f"{WAITING[waiting]}, {TITLES[clock]}", ylabel="training loss")
+        middle.set(ylabel="test error (%)")
+        for axis in (left, middle):
+            axis.set(xlabel="simulated seconds", xscale="log")
+            figures.plain_decades(axis, which="x")
+            axis.text(0.97, 0.97, "\n".join(notes), transform=axis.transAxes, ha="right", va="top", size="small")
+
         names = map(label, rows.rows[:-1])
         colors = [look["color"] for look in looks[:-1]]
-        text = "mean accuracy, AdaSync minus fixed K (points)"
+        text = "mean accuracy, AdaSync\nminus fixed K (points)"
         panels.differences(right, gains(rows, config.fixed, config), names, text, color=colors)
+
+    means = np.concatenate([gains(rows, config.fixed, config).mean(axis=0) for rows in groups.values()])
+    axes[0, -1].set_xlim(min(means.min(), 0) - 2 * POINT, max(means.max(), 0) + 2 * POINT)
     figures.legend(figure, axes, columns=len(config.fixed) + 2)
     return figure
 

@@ -188,7 +188,7 @@ PAPERS = (
                 "The best trade-off between error and run time",
                 "adasync_against_fixed",
                 "mean over times; the best of",
-                "a small CNN, for three epochs of Fashion-MNIST, and a first K of at least 2",
+                "a CNN of our choice on CIFAR-10, with simulated compute times",
             ),
         ),
         authors="Dutta Wang Joshi",

@@ -116,13 +116,37 @@ class TestAdaSync:
         found = {1: 0.6, 2: 0.5, adasync_against_fixed.ADASYNC: accuracy + np.array([[0.0], [0.001], [-0.001]])}
         labels = {"clock": "exponential", "waiting": "k_async", "start": 1}
         rows = [{**labels, "K": k, **course(np.zeros((3, 4)) + own, awaited)} for k, own in found.items()]
-        *compared, learnt = adasync_against_fixed.claims(Results(rows), self.CONFIG)
+        *compared, _, learnt = adasync_against_fixed.claims(Results(rows), self.CONFIG)
         assert [claim.verdict for claim in compared] == verdicts.split()
         assert is_met(learnt)
+
+    @pytest.mark.parametrize(
+        ("losses", "verdicts"),
+        [
+            ((0.9, 0.6, 0.5, 0.7, 0.4), ["holds", "holds"]),
+            ((0.9, 0.6, 0.7, 0.5, 0.55), ["fails", "holds"]),
+            ((0.9, 0.6, 0.7, 0.8, 0.4), ["holds", "fails"]),
+            ((0.3, 0.6, 0.5, 0.7, 0.4), ["holds", "fails"]),
+        ],
+    )
+    def test_its_loss_is_compared_and_both_small_k_must_be_overtaken(self, losses, verdicts):
+        config = adasync_against_fixed.Config(first=1.0, horizon=9.0, num_times=3)
+        labels = {"clock": "exponential", "waiting": "k_async", "start": 1}
+        settings = zip((*config.fixed, adasync_against_fixed.ADASYNC), losses, strict=True)
+        rows = [{**labels, "K": k, **course(np.full((3, 4), loss))} for k, loss in settings]
+        claims = adasync_against_fixed.claims(Results(rows), config)
+        assert [claim.verdict for claim in claims if "training loss" in claim.claim] == verdicts
 
     def test_each_second_counts_equally(self):
         """The times are 0, 1, 3 and 9."""
         assert adasync_against_fixed.over_time(np.array([9.0, 0, 1, 1]), self.CONFIG) == pytest.approx(100 * 7 / 8)
+
+
+@pytest.mark.parametrize(
+    ("final", "shown"), [((0.6, 0.1, 0.5), [True, False, True]), ((0.1, 0.1, 0.5), [True, True, True])]
+)
+def test_curves_omit_seeds_that_end_at_guessing_if_two_others_remain(final, shown):
+    assert adasync_against_fixed.has_learnt({"accuracy": np.array(final)[:, None]}).tolist() == shown
 
 
 def test_adasync_begins_with_the_best_k(tmp_path, monkeypatch):
