@@ -216,8 +216,6 @@ class Comparison(NamedTuple):
     first: str
     second: str
     rule: Rule
-    id: str
-    """The id of its claim."""
 
     def gain(self, results: Results) -> np.ndarray:
         """Return the loss of the first minus that of the second, [S]: > 0 if the second is better."""
@@ -225,56 +223,41 @@ class Comparison(NamedTuple):
 
 
 NO_GAIN = at_most(0, "low")
-COMPARISONS = (
+CLAIM_IDS = {
     Comparison(
-        "published weights: asynchronous, not synchronous", "synchronous", "asynchronous", above(0), "published_weights"
-    ),
-    Comparison("synchronous: ε = 2, not 1", "synchronous", "synchronous, ε = 2", above(0), "larger_outer_step"),
+        "published weights: asynchronous, not synchronous", "synchronous", "asynchronous", above(0)
+    ): "published_weights",
+    Comparison("synchronous: ε = 2, not 1", "synchronous", "synchronous, ε = 2", above(0)): "larger_outer_step",
     Comparison(
-        "ε = 1: asynchronous, not synchronous", "synchronous", "asynchronous, ε = 1", NO_GAIN, "does_not_end_lower"
-    ),
+        "ε = 1: asynchronous, not synchronous", "synchronous", "asynchronous, ε = 1", NO_GAIN
+    ): "does_not_end_lower",
     Comparison(
-        "ε = 2: asynchronous, not synchronous", "synchronous, ε = 2", "asynchronous", NO_GAIN, "does_not_end_lower"
-    ),
+        "ε = 2: asynchronous, not synchronous", "synchronous, ε = 2", "asynchronous", NO_GAIN
+    ): "does_not_end_lower",
     Comparison(
-        "ε = 4: asynchronous, not synchronous",
-        "synchronous, ε = 4",
-        "asynchronous, ε = 4",
-        NO_GAIN,
-        "does_not_end_lower",
-    ),
+        "ε = 4: asynchronous, not synchronous", "synchronous, ε = 4", "asynchronous, ε = 4", NO_GAIN
+    ): "does_not_end_lower",
     Comparison(
-        "ε = 2: one job after the other, not synchronous",
-        "synchronous, ε = 2",
-        "one after the other",
-        above(0),
-        "newest_start",
-    ),
+        "ε = 2: one job after the other, not synchronous", "synchronous, ε = 2", "one after the other", above(0)
+    ): "newest_start",
     Comparison(
-        "ε = 2: asynchronous, not one job after the other", "one after the other", "asynchronous", NO_GAIN, "staleness"
-    ),
+        "ε = 2: asynchronous, not one job after the other", "one after the other", "asynchronous", NO_GAIN
+    ): "staleness",
     Comparison(
-        "asynchronous: fewer steps on slow workers",
-        "asynchronous",
-        "asynchronous, steps by speed",
-        above(0),
-        "fewer_steps",
-    ),
+        "asynchronous: fewer steps on slow workers", "asynchronous", "asynchronous, steps by speed", above(0)
+    ): "fewer_steps",
     Comparison(
         "constant inner rate: asynchronous, not synchronous",
         "synchronous, constant rate",
         "asynchronous, constant rate",
         above(0),
-        "ends_lower",
-    ),
+    ): "ends_lower",
     Comparison(
-        "10 × inner rate: asynchronous, not synchronous",
-        "synchronous, 10 × rate",
-        "asynchronous, 10 × rate",
-        NO_GAIN,
-        "does_not_end_lower",
-    ),
-)
+        "10 × inner rate: asynchronous, not synchronous", "synchronous, 10 × rate", "asynchronous, 10 × rate", NO_GAIN
+    ): "does_not_end_lower",
+}
+"""{comparison: the id of its claim}."""
+COMPARISONS = tuple(CLAIM_IDS)
 
 
 def compared(results: Results) -> list[Comparison]:
@@ -287,9 +270,8 @@ def compared(results: Results) -> list[Comparison]:
 def claims(results: Results, _: Config) -> Iterator[Claim]:
     """Judge each comparison, and that updates of different workers are nearly orthogonal."""
     for comparison in compared(results):
-        yield claim(
-            f"decrease of the loss, {comparison.text}", comparison.gain(results), comparison.rule, id=comparison.id
-        )
+        text = f"decrease of the loss, {comparison.text}"
+        yield claim(text, comparison.gain(results), comparison.rule, id=CLAIM_IDS[comparison])
     cosine = results.only(name="synchronous")["update_cosine"]
     yield claim("cosine between two workers' changes", cosine, below(0.2), id="orthogonal")
 

@@ -349,7 +349,7 @@ def most_claim(more: Result, less: Result) -> Claim:
     return claim(text, band, faster(f"{expected:.3g}"), source=PAPER, id="variable_times")
 
 
-def order_claim(times: str, ways: Results, slower: str, faster: str, *, id: str) -> Claim:
+def order_claim(times: str, ways: Results, slower: str, faster: str, *, id: str = "") -> Claim:
     """Judge that one takes longer than the other; `ways` leaves out the K at which they are the same."""
     slow, fast = (ways.where(line=line) for line in (slower, faster))
     ratio = ratios.of_means(slow["seconds"], fast["seconds"], bands.simultaneous(len(slow)))

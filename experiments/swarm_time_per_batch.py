@@ -359,7 +359,9 @@ def growth(own: Results, config: Config, level: float = bands.LEVEL) -> bands.Ba
     return ratios.of_means(most, reference, level)
 
 
-def quotient_claim(text: str, slower: Results, faster: Results, least: float, *, end: End = "low", id: str) -> Claim:
+def quotient_claim(
+    text: str, slower: Results, faster: Results, least: float, *, end: End = "low", id: str = ""
+) -> Claim:
     """Judge that one method takes at least `least` times as long as another in all settings."""
     band = ratios.of_means(slower["seconds"], faster["seconds"], bands.simultaneous(len(slower)))
     return claim(text, band, at_least(least, end), slower["setting"], id=id)

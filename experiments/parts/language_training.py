@@ -82,7 +82,7 @@ class Way(NamedTuple):
     outer_rate: float | None = None
     """The outer learning rate at which the search starts; None without an outer optimiser."""
     meets: str = "together"
-    """How workers synchronise: all "together", in "pairs", or through a "server"."""
+    """Workers synchronise all "together", in "pairs", or through a "server"."""
     overlap: int = 0
     """Number of steps that are computed while a message is in flight."""
     is_constant: bool = False

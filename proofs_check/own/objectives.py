@@ -55,7 +55,7 @@ def joined(ridges: Member, objectives: Member) -> Member:
 
 
 def of_class(statement: Statement) -> tuple[Member, list[str]] | None:
-    """Return the library's objectives that have a minimum and lie in the statement's class.
+    """Return the library's objectives that have a minimum and are in the statement's class.
 
     The result is a batch of members and their names, or None if no objective qualifies.
     """

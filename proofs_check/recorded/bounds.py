@@ -36,7 +36,7 @@ class Bound(NamedTuple):
     claimed: float | None
     """The right side; None if it was skipped."""
     measured: float | None
-    """The left side in this run; None if the file lacks the arrays to compute it."""
+    """The left side in this run; None if the arrays to compute it are missing from the file."""
     conditions: str
     """Assumptions of the theorem that a single run cannot verify."""
     reason: str

@@ -128,7 +128,7 @@ SGD_LIMIT: Mapping[str, Any] = {"period": 1}
 """With these arguments of `build`, the variant equals synchronous SGD."""
 
 ROUTE = routes.local
-"""How updates reach the views. `train --prove` checks every step against this route.
+"""The route from updates to views. `train --prove` checks every step against it.
 
 If your updates travel differently, change or delete this line.
 """

@@ -114,7 +114,7 @@ If your method never does, delete this line.
 """
 
 ROUTE = routes.fresh
-"""How updates reach the views. `train --prove` checks every step against this route.
+"""The route from updates to views. `train --prove` checks every step against it.
 
 If your updates travel differently, change or delete this line.
 """

@@ -31,7 +31,7 @@ UNKNOWN_ROUNDS = 2
 
 
 class Form(NamedTuple):
-    """How the mean change of a round is formed, and how the result reaches the workers."""
+    """The weights in the mean change of a round, and the way that the result reaches the workers."""
 
     weights: str | tuple[float, ...] = "equal"
     """p: "equal", "sizes", a tuple of weights, or "own" if each worker uses only its own change."""
