@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+import csv
 import inspect
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from types import ModuleType
 
 import formulas
 
 import proofs_check
-from proofs_check import listing
+from proofs_check import listing, report
 from proofs_check.page import articles
 from proofs_check.page.words import file_of
 
@@ -19,6 +20,8 @@ PAGE = Path(__file__).parents[1] / "statements.md"
 TIGHTNESS = PAGE.with_suffix("") / "tightness.md"
 """The page that `rates` writes."""
 FOLDER = PAGE.with_suffix("")
+VERDICTS = PAGE.parent / "measurements/verdicts.csv"
+"""The file that `python -m tools.store_verdicts` writes."""
 ID = re.compile(r"(?<![\[\w])[A-Z]{2}:[A-Z]+\d+(?:\.\d)?'?(?!\])")
 INTRODUCTION = """# Statements of the theory
 
@@ -26,9 +29,10 @@ INTRODUCTION = """# Statements of the theory
 code whose first letters [stand for its source](json.md#ids-of-statements). In the terminal,
 `elastic-jax prove --list staleness` finds those about a word, a family or a paper, such as SwarmSGD;
 `elastic-jax prove --list EC:E2` shows the bound for stale reads with its proof, and `elastic-jax prove EC:E2` checks it
-([how to read the result](proof_page.md)).
+([how to read the result](proof_page.md)). The table shows the [verdicts](verdicts.md#statements) of
+[a stored run](measurements/verdicts.csv).
 
-| family | about | statements |
+| family | about | statements and verdicts |
 |---|---|---|
 {families}
 
@@ -69,19 +73,24 @@ def write() -> None:
 
 def pages() -> dict[Path, str]:
     """Return {file: Markdown} of the overview and of each family."""
+    with VERDICTS.open(encoding="utf-8", newline="") as file:
+        stored = {row["id"]: row for row in csv.DictReader(file)}
+    if missing := [id for id in proofs_check.statements() if id not in stored]:
+        raise ValueError(f"no verdict is stored; run `python -m tools.store_verdicts {' '.join(missing)}`")
+
     rows, written = [], {}
     for family, members in proofs_check.families().items():
         title = family.replace("_", " ").capitalize()
         about = _prose(inspect.cleandoc(getattr(proofs_check.theory, family).__doc__ or ""))
         # with the anchors of statements.md#eci1, which other documents may link to
-        links = (f'<span id="{_code(id)}"></span>{link(id, "statements/")}' for id in members)
+        links = (f'<span id="{_code(id)}"></span>{link(id, "statements/")}: {stored[id]["verdict"]}' for id in members)
         rows.append(f"| [{title}](statements/{family}.md) | {about} | {'<br>'.join(links)} |")
         head = f"# {title}\n\n{about} See also [the symbols](../statements.md#symbols).\n"
-        written[FOLDER / f"{family}.md"] = head + "".join(map(_entry, members.values()))
+        written[FOLDER / f"{family}.md"] = head + "".join(_entry(members[id], stored[id]) for id in members)
     return {PAGE: INTRODUCTION.format(number=len(proofs_check.statements()), families="\n".join(rows)), **written}
 
 
-def _entry(module: ModuleType) -> str:
+def _entry(module: ModuleType, stored: Mapping[str, str]) -> str:
     _, parts = articles.sections(inspect.cleandoc(module.__doc__ or ""))
     setting, statement, _, source = (part.body for part in parts)
     source = re.sub(r"\sabove\b", " in the code", source)
@@ -93,12 +102,20 @@ def _entry(module: ModuleType) -> str:
             _prose(listing.sentence(module)),
             *([_prose(condition[0].upper() + condition[1:]) + ":"] if condition else []),
             "\n".join(f"- {form}" for form in forms) if len(forms) > 1 else forms[0],
+            _verdict(stored),
             f"<details><summary>Setting and source: {', '.join(listing.marks(module))}</summary>",
             *map(_prose, setting.split("\n\n")),
             f"{_prose(source)} [Code](../../{file_of(module.__name__)})",
             "</details>\n",
         ]
     )
+
+
+def _verdict(stored: Mapping[str, str]) -> str:
+    """Return a statement's stored verdict, with the numbers of comparisons and planted bugs behind it."""
+    counts = ", ".join(f"{verdict} in {stored[verdict]}" for verdict in report.ORDER if stored[verdict] != "0")
+    bugs = f"{stored['caught']} of {stored['planted bugs']}"
+    return f"Verdict: **{stored['verdict']}**. Comparisons: {counts}. Planted bugs caught: {bugs}."
 
 
 def _prose(text: str) -> str:

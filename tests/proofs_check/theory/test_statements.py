@@ -24,6 +24,7 @@ from elastic_jax.laws import runs, settings
 from elastic_jax.laws.cases import Case
 from proofs_check import cases, claims, page, record, report, statistics
 from proofs_check.page.words import status
+from tools import store_verdicts
 
 STATEMENTS = proofs_check.statements()
 
@@ -97,6 +98,25 @@ def test_a_statement_holds_wherever_its_hypotheses_do(id, checks):
     named = {claim.name for claim in getattr(proofs_check.statement(id), "CLAIMS", ()) if isinstance(claim.name, str)}
     for name in named | {c.name for c in found}:
         assert any(c.verdict == "holds" for c in found if c.name == name), name
+
+
+@pytest.mark.proofs
+@pytest.mark.parametrize("id", STATEMENTS)
+def test_the_stored_verdict_is_the_current_one(id, outcome_of):
+    assert store_verdicts.read()[id]["verdict"] == status(outcome_of(id)), "run `python -m tools.store_verdicts`"
+
+
+def test_storing_a_verdict_replaces_only_its_own_row(tmp_path):
+    def outcome(id, right, is_caught):
+        check = record.judge(id, "", "upper", "here", [], lambda: _used_up(right), seeds=1, is_exact=True, steps=1)
+        check = check._replace(control_tripped=is_caught)
+        return report.Outcome(id, [check], [check], 0.0)
+
+    path = tmp_path / "verdicts.csv"
+    store_verdicts.store([outcome("EC:I2", 0.5, True), outcome("EC:I1", 0.5, True)], path)
+    store_verdicts.store([outcome("EC:I2", 2.0, True), outcome("EC:I3", 0.5, False)], path)
+    found = [(id, row["verdict"], row["holds"], row["caught"]) for id, row in store_verdicts.read(path).items()]
+    assert found == [("EC:I1", "holds", "1", "1"), ("EC:I2", "violated", "0", "1"), ("EC:I3", "untested", "1", "0")]
 
 
 @pytest.mark.proofs
