@@ -34,8 +34,8 @@ from experiments.parts.judging import PAPER, POINT, Claim, above, between, claim
 
 QUESTION = question_of(__doc__)
 ANSWER = (
-    "Not from every start: growing from K = 2 to 4, it is 0.7 to 1.2 points less accurate than a fixed K = 2. From "
-    "K = 1 it is about as good as the best fixed K. Synchronous SGD is over 6 points behind."
+    "Undecided: on CIFAR-10, five seeds cannot tell it from the best fixed K. Its mean accuracy over time is 0.0 to "
+    "0.3 points higher, give or take a point. Synchronous SGD is about 4 points behind."
 )
 CAPTION = (
     "An update waits for K gradients; K-sync then stops the other workers, and K-async lets them continue. exp(1): "

@@ -35,7 +35,7 @@ COLUMNS = {
 }
 """{experiment: what `read_points` cannot tell from its CSV file}."""
 FINDINGS = {
-    "adasync_against_fixed": "In short runs, AdaSync from K = 2 is less accurate than a fixed K = 2",
+    "adasync_against_fixed": "Five seeds cannot tell AdaSync from the best fixed K; synchronous SGD learns more slowly",
     "asynchronous_methods_in_time": "Ringmaster with stops reaches the target first, though not always significantly",
     "asynchronous_outer_steps": "Asynchronous local SGD gains mainly by its larger outer step",
     "corrections_at_equal_bits": "Corrections pay off if the workers' data differ, and not on IID data",

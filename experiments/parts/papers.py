@@ -180,9 +180,8 @@ PAPERS = (
         "AdaSync",
         "https://arxiv.org/abs/2003.10579",
         "second hand",
-        "In this later version, K grows during training; in our short runs that is less accurate than the best "
-        "fixed K, "
-        "but they exclude the best start, K = 1, and end before the noise floor.",
+        "In this later version, K grows during training. On CIFAR-10, five seeds cannot tell that from the best fixed "
+        "K, so we neither confirm nor refute its better trade-off. Both learn faster than synchronous SGD.",
         (
             Adapted(
                 "The best trade-off between error and run time",
