@@ -68,7 +68,7 @@ if TYPE_CHECKING:
     )
     from elastic_jax.own_loop import as_optax as as_optax
 
-__version__ = "0.5.0"
+__version__ = "0.6.0"
 """Programs that were written against a released version keep working: nothing that was offered is taken away."""
 
 _sys.meta_path.insert(0, _Finder())
