@@ -113,7 +113,8 @@ def _entry(module: ModuleType, stored: Mapping[str, str]) -> str:
 
 def _verdict(stored: Mapping[str, str]) -> str:
     """Return a statement's stored verdict, with the numbers of comparisons and planted bugs behind it."""
-    counts = ", ".join(f"{verdict} in {stored[verdict]}" for verdict in report.ORDER if stored[verdict] != "0")
+    counts = ", ".join(f"{stored[verdict]} {verdict}" for verdict in report.ORDER if stored[verdict] != "0")
+    counts = counts if stored["holds"] == "1" else counts.replace("holds", "hold")
     bugs = f"{stored['caught']} of {stored['planted bugs']}"
     return f"Verdict: **{stored['verdict']}**. Comparisons: {counts}. Planted bugs caught: {bugs}."
 
