@@ -49,10 +49,11 @@ def of_train(command):
         mock.patch.object(Train, "mesh", return_value=mesh),
         mock.patch.object(gpu_compiler, "compile_for", wraps=gpu_compiler.compile_for) as spy,
     ):
-        problem, algorithm, params, _, start, _ = _runs.prepare(flags)
-        given = {name: start.keywords[name] for name in ("mesh", "metrics", "seeds")} | {"chip": "H100"}
+        prepared = _runs.prepare(flags)
+        algorithm, params, data = prepared.algorithm, prepared.params, prepared.problem.data
+        given = {name: prepared.start.keywords[name] for name in ("mesh", "metrics", "seeds")} | {"chip": "H100"}
         counts, text = counted(
-            lambda options: _footprint.compile_loop(algorithm, params, problem.data, options=options, **given),
+            lambda options: _footprint.compile_loop(algorithm, params, data, options=options, **given),
             depth=lambda: 1 + bool(spy.call_args.args[1].args[0].apart),
         )
     counts["share"] = counts["copied"] / _footprint.bytes_per_device([spy.call_args.args[2][0].state], mesh)
