@@ -159,5 +159,5 @@ def every(parts: Parts = PARTS) -> list[Setting]:
 
 
 def _has_channels(part: Mapping[str, Any], parameters: Mapping[str, Any]) -> bool:
-    """Return False if the part has per-channel delays but the variant has no channels (no `fifo` in `build`)."""
+    """Return False if the part has per-channel delays but the variant's `build` does not take `fifo`."""
     return "fifo" in parameters or not any(getattr(value, "is_paired", False) for value in part.values())
