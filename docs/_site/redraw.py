@@ -9,6 +9,7 @@ Long curves are stored with fewer points than their run has drawn.
 from __future__ import annotations
 
 import csv
+import gzip
 import itertools
 import json
 import shutil
@@ -88,16 +89,23 @@ def redraw(name: str, target: Path) -> None:
     size = answer["size"]
     config = script.SIZES[size]
     with tempfile.TemporaryDirectory() as scratch:
+        points = unpack_points(name, Path(scratch))
         if hasattr(script, "draw_folder"):
-            shutil.copyfile(FOLDER / f"{name}.csv", Path(scratch, "metrics.csv"))
             write_largest_distances(answer["table"], config.step_size, Path(scratch, "distances.csv"))
             plot = partial(script.draw_folder, config, Path(scratch))
         else:
-            plot = partial(script.plot, read_points(FOLDER / f"{name}.csv", **COLUMNS.get(name, {})), config)
+            plot = partial(script.plot, read_points(points, **COLUMNS.get(name, {})), config)
         drawing.save(
             plot, Path(scratch, "figure.png"), question=script.QUESTION, size=size, config=config, title=FINDINGS[name]
         )
         shutil.copyfile(Path(scratch, "figure.png"), target)
+
+
+def unpack_points(name: str, folder: Path) -> Path:
+    """Write an experiment's stored points into a folder, under the name that `draw_folder` reads."""
+    path = folder / "metrics.csv"
+    path.write_bytes(gzip.decompress((FOLDER / f"{name}.csv.gz").read_bytes()))
+    return path
 
 
 def write_largest_distances(table: str, step_size: float, path: Path) -> None:

@@ -3,10 +3,11 @@
     python -m experiments.parts.pages                       writes all of them
     python -m experiments.parts.pages NAME=FOLDER ...       after taking the results of these runs
 
-NAME.json, NAME.csv and NAME.png are a run's answer, points and figure. The text between the two marks of a page is
+NAME.json, NAME.csv.gz and NAME.png are a run's answer, points and figure. The text between the two marks of a page is
 written by hand and kept. smoke/NAME.csv has the points of size smoke from the same code.
 """
 
+import gzip
 import json
 import re
 import shutil
@@ -49,14 +50,15 @@ def take(root: Path, name: str, run_dir: Path) -> None:
     folder = root / "docs" / "experiments"
     answer = _read_json(run_dir, "answer")
     points = "metrics.csv" if (run_dir / "metrics.csv").exists() else "points.csv"
-    files = {"answer.json": f"{name}.json", points: f"{name}.csv", "figure.png": f"{name}.png"}
     if answer["size"] == "smoke":
         commit = _read_json(folder, name)["commit"]
         if answer["commit"] != commit:
             raise ValueError(f"{run_dir} is from commit {answer['commit']}; it must be from the result's, {commit}")
-        files = {points: f"smoke/{name}.csv"}
-    for source, target in files.items():
-        shutil.copyfile(run_dir / source, folder / target)
+        shutil.copyfile(run_dir / points, folder / "smoke" / f"{name}.csv")
+        return
+    shutil.copyfile(run_dir / "answer.json", folder / f"{name}.json")
+    (folder / f"{name}.csv.gz").write_bytes(gzip.compress((run_dir / points).read_bytes(), mtime=0))
+    shutil.copyfile(run_dir / "figure.png", folder / f"{name}.png")
 
 
 def _read_json(folder: Path, name: str) -> dict[str, Any]:
@@ -138,7 +140,7 @@ def _describe_provenance(name: str, answer: dict[str, Any]) -> str:
     code = f"commit {answer['commit']}, which is later than version {versions.pop('elastic-jax')}"
     packages = ", ".join(f"{package} {version}" for package, version in versions.items())
     environment = f"{answer['machine'].removeprefix('1 x cpu (cpu), ')}, at {code}, with {packages}"
-    files = f"[Every point]({name}.csv), [the answer]({name}.json) and [the script](../../experiments/{name}.py)"
+    files = f"[Every point]({name}.csv.gz), [the answer]({name}.json) and [the script](../../experiments/{name}.py)"
     duration = (
         f"{answer['seconds'] / 60:.0f} minutes" if answer["seconds"] >= 90 else f"{answer['seconds']:.0f} seconds"
     )

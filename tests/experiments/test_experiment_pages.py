@@ -1,5 +1,6 @@
 """The pages of experiments and papers match the stored answers."""
 
+import gzip
 import json
 import shutil
 from pathlib import Path
@@ -134,6 +135,7 @@ def test_words_stay_and_results_are_new(tmp_path):
     (run_dir / "figure.png").write_bytes(b"")
     pages.take(tmp_path, "swarm_spread", run_dir)
     assert json.loads((docs / "swarm_spread.json").read_text())["claims"] == [CLAIM]
+    assert gzip.decompress((docs / "swarm_spread.csv.gz").read_bytes()) == b"a,b\n"
     before = (docs / "swarm_spread.md").read_text(encoding="utf-8")
     text = pages.page("swarm_spread", found, before)
     begin, end = pages.MARKS

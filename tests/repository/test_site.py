@@ -213,8 +213,8 @@ def test_stored_points_are_read_as_they_were_saved(tmp_path):
 
 
 @pytest.mark.slow
-def test_delays_of_stages_can_be_drawn_alone():
-    results = redraw.read_points(redraw.FOLDER / "pipeline_delay.csv", texts=["delay"])
+def test_delays_of_stages_can_be_drawn_alone(tmp_path):
+    results = redraw.read_points(redraw.unpack_points("pipeline_delay", tmp_path), texts=["delay"])
     config = replace(pipeline_delay.SIZES["small"], delays=(pipeline_delay.STAGES,))
     figure = pipeline_delay.plot(results.where(delay=("0", pipeline_delay.STAGES)), config)
     assert any(line.get_marker() == "o" for line in figure.axes[0].lines)
