@@ -37,7 +37,9 @@ from elastic_jax._engine.switch import (
 
 if TYPE_CHECKING:
     from elastic_jax._engine import (
+        attention as attention,
         batching as batching,
+        choices as choices,
         constant_propagation as constant_propagation,
         convolutions as convolutions,
         forward_pass as forward_pass,
@@ -48,6 +50,7 @@ if TYPE_CHECKING:
         oracle_calls as oracle_calls,
         rows_read as rows_read,
         shuffles as shuffles,
+        stacked_layers as stacked_layers,
         threefry as threefry,
     )
 

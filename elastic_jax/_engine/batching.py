@@ -10,11 +10,14 @@ Gain: 4 times, for a step of DiLoCo with top 5 %, a period of 25 and four seeds 
 """
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import jax
+import numpy as np
 from jax import Array
 
+from elastic_jax._core import pytrees
 from elastic_jax._engine.jax_internals import ClosedJaxpr, Jaxpr, JaxprEqn
 from elastic_jax._engine.jaxprs import bind, called_program, jaxprs_in_params, parts_of_scan, walk
 
@@ -88,11 +91,12 @@ def _follow_equation(equation: JaxprEqn, differs: list[bool]) -> Flow:
     return Flow([any(differs) or bool(equation.effects) or "callback" in name] * num_results, [])
 
 
-def vmap(function: Callable[..., Any], is_shared: Sequence[bool]) -> Callable[..., Any]:
+def vmap(function: Callable[..., Any], is_shared: Sequence[bool], at_once: int | None = None) -> Callable[..., Any]:
     """Return `jax.vmap(function)`, with the shared leaves left unbatched.
 
     Arguments and results are [S, ...]. `is_shared` has an entry for each leaf of the
-    arguments. For a shared leaf, `function` gets the first lane's value.
+    arguments. For a shared leaf, `function` gets the first lane's value. With
+    `at_once`, the lanes are computed in groups of that size, which saves memory.
     """
 
     def call(*args: Any) -> Any:
@@ -102,7 +106,13 @@ def vmap(function: Callable[..., Any], is_shared: Sequence[bool]) -> Callable[..
         batched = jax.vmap(lambda flat: function(*jax.tree.unflatten(treedef, flat)), (axes,), axis_size=len(leaves[0]))
         return batched(operands)
 
-    return call
+    def call_in_groups(size: int, *args: Any) -> Any:
+        num_lanes = len(jax.tree.leaves(args)[0])
+        lanes = np.minimum(np.arange(-(-num_lanes // size) * size), num_lanes - 1)  # the last fills its group
+        results = jax.lax.map(lambda group: call(*pytrees.take(args, group)), lanes.reshape(-1, size))
+        return jax.tree.map(lambda leaf: leaf.reshape(len(lanes), *leaf.shape[2:])[:num_lanes], results)
+
+    return call if at_once is None else partial(call_in_groups, at_once)
 
 
 def with_separate_schedule_key(step: Callable[..., Any]) -> Callable[..., Any]:

@@ -28,11 +28,9 @@ becomes a matrix product, whose patches are slices of the inputs. That was 1.9 t
 times as fast on an AMD EPYC. `narrow_convolutions` has faster forms for the following
 layers.
 
-The rewrite works on the jaxpr. Each `conv_general_dilated` becomes a transpose, one or
-more convolutions, and a transpose, with the same strides, padding, dilations, precision
-and result type. All other equations are unchanged (in `jit`, `scan`, `while`, `cond`,
-`checkpoint`, `custom_jvp`, `custom_vjp`, `shard_map`, ...). So control flow,
-rematerialisation, effects and custom derivative rules are unchanged too.
+The rewrite works on the jaxpr, see `rewriting`. Each `conv_general_dilated` becomes a
+transpose, one or more convolutions, and a transpose, with the same strides, padding,
+dilations, precision and result type.
 
 The order of transformations matters: differentiate and vmap first, then canonicalise.
 Differentiating a canonicalised function is correct, but gives permuted convolutions
@@ -52,9 +50,9 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax._core import platforms
-from elastic_jax._engine import narrow_convolutions, switch
-from elastic_jax._engine.jax_internals import ClosedJaxpr, Jaxpr, JaxprEqn, eval_jaxpr
-from elastic_jax._engine.jaxprs import count, equations, jaxprs_in_params
+from elastic_jax._engine import narrow_convolutions, rewriting, switch
+from elastic_jax._engine.jax_internals import JaxprEqn
+from elastic_jax._engine.jaxprs import count, equations
 
 CONVOLUTION = "conv_general_dilated"
 MAX_PARTS = 64
@@ -107,7 +105,7 @@ def has_convolution(function: Callable[..., Any], *args: Any) -> bool:
     Returns:
         True if the function's jaxpr has a `conv_general_dilated`.
     """
-    return _convolves(jax.make_jaxpr(function)(*args).jaxpr)
+    return count(jax.make_jaxpr(function)(*args).jaxpr, CONVOLUTION) > 0
 
 
 def count_equations(function: Callable[..., Any], *args: Any) -> int:
@@ -128,83 +126,13 @@ def count_equations(function: Callable[..., Any], *args: Any) -> int:
 def _call_canonical(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     if not platforms.is_cpu() or not switch.is_on():
         return function(*args, **kwargs)
-    closed, shapes = jax.make_jaxpr(function, return_shape=True)(*args, **kwargs)
-    if not _convolves(closed.jaxpr) or not switch.is_available("fast convolutions"):
-        return function(*args, **kwargs)
-    # jnp.asarray keeps the weak type of a Python scalar, with which the jaxpr was traced
-    inputs = [jnp.asarray(leaf) for leaf in jax.tree.leaves((args, kwargs))]
-    outputs = eval_jaxpr(_rewrite(closed.jaxpr), closed.consts, *inputs)
-    return jax.tree.unflatten(jax.tree.structure(shapes), outputs)
+    return rewriting.call({CONVOLUTION: _canonical_form}, function, *args, **kwargs)
 
 
-def _convolves(jaxpr: Jaxpr) -> bool:
-    return count(jaxpr, CONVOLUTION) > 0
-
-
-def _rewrite(value: Any) -> Any:
-    """Rewrite the convolutions in a jaxpr, or in a parameter of an equation.
-
-    Other values are returned unchanged.
-    """
-    if isinstance(value, Jaxpr):  # must come first: JAX 0.11 and later have one class for both kinds
-        return value.replace(eqns=[_rewrite_equation(equation) for equation in value.eqns])
-    if isinstance(value, ClosedJaxpr):
-        return value.replace(jaxpr=_rewrite(value.jaxpr))
-    if isinstance(value, tuple):  # the branches of cond; named, the four functions of custom_linear_solve
-        parts = tuple(_rewrite(part) for part in value)
-        return type(value)(*parts) if hasattr(value, "_fields") else parts
-    return value
-
-
-def _rewrite_equation(equation: JaxprEqn) -> JaxprEqn:
-    if equation.primitive.name == CONVOLUTION:
-        kernel: Any = equation.invars[1].aval
-        # A sharding of the result refers to the old order, so a convolution with a sharded result is not rewritten.
-        # Gradients inside a shard_map have one that shards nothing.
-        sharding = equation.params.get("out_sharding")
-        is_sharded = sharding is not None and any(axes is not None for axes in sharding.spec)
-        avals = [atom.aval for atom in (*equation.invars, *equation.outvars)]
-        is_done = _is_canonical(kernel.shape, **equation.params) and not _choose_form(*avals, **equation.params)
-        if is_sharded or is_done:
-            return equation
-        return _as_call(equation, partial(_convolve, **equation.params))
-    if not any(map(_convolves, jaxprs_in_params(equation.params))):
-        return equation
-    if equation.primitive.name == "shard_map":
-        return _as_call(equation, _rewrite_shard_map(**equation.params))
-    return equation.replace(params={name: _rewrite(value) for name, value in equation.params.items()})
-
-
-def _as_call(equation: JaxprEqn, function: Callable[..., Any]) -> JaxprEqn:
-    """Replace an equation by a call of the jitted `function`.
-
-    The call is again a single equation, and XLA inlines it.
-    """
-    avals = [atom.aval for atom in equation.invars]
-    (call,) = jax.make_jaxpr(jax.jit(function))(*avals).eqns
-    return equation.replace(primitive=call.primitive, params=call.params)
-
-
-def _rewrite_shard_map(
-    *,
-    jaxpr: Jaxpr,
-    mesh: Any,
-    in_specs: Any,
-    out_specs: Any,
-    newly_manual_axes: Any,
-    check_vma: bool,
-    **_: Any,
-) -> Callable[..., Any]:
-    # Inside a shard_map the type of an array names the mesh axes along which it varies, but only while the shard_map is
-    # traced. So its jaxpr has to be rewritten during tracing.
-    return jax.shard_map(
-        lambda *shards: tuple(eval_jaxpr(_rewrite(jaxpr), (), *shards)),
-        mesh=mesh,
-        in_specs=in_specs,
-        out_specs=out_specs,
-        axis_names=newly_manual_axes,
-        check_vma=check_vma,
-    )
+def _canonical_form(equation: JaxprEqn) -> Callable[..., Array] | None:
+    avals: list[Any] = [atom.aval for atom in (*equation.invars, *equation.outvars)]
+    is_done = _is_canonical(avals[1].shape, **equation.params) and not _choose_form(*avals, **equation.params)
+    return None if is_done else partial(_convolve, **equation.params)
 
 
 def _channels_last(num_dims: int) -> lax.ConvDimensionNumbers:

@@ -25,7 +25,7 @@ import numpy as np
 from jax import Array, lax
 
 from elastic_jax._core import layouts, platforms
-from elastic_jax._engine import switch
+from elastic_jax._engine import choices, switch
 from elastic_jax._engine.jax_internals import Tracer
 from elastic_jax._engine.jaxprs import equations
 
@@ -44,18 +44,21 @@ copying into a stack.
 """
 
 
-def map_leaves(function: Callable[..., Any], *lists: Sequence[Array]) -> list[Any]:
+def map_leaves(function: Callable[..., Any], *lists: Sequence[Array], may_batch: bool = False) -> list[Any]:
     """Return `function(index, *leaves)` for each index of equally long lists of leaves.
 
     Args:
         function: a function that returns arrays. Its `index` is an integer or int32[],
             which it may use to index an array.
         *lists: the lists of the function's other arguments.
+        may_batch: whether the function gives the same results under `vmap`.
     """
     operands = list(zip(*lists, strict=True))
     groups: dict[Any, list[int]] = {}
     for index, leaves in enumerate(operands):
         groups.setdefault(tuple(map(jax.typeof, leaves)), []).append(index)
+    if may_batch and choices.current().stacks_leaves and layouts.mesh_of(operands) is None:
+        return _map_batched(function, operands, list(groups.values()))
     if len(groups) == len(operands) or not _should_share_kernels():
         return [function(index, *leaves) for index, leaves in enumerate(operands)]
 
@@ -73,6 +76,16 @@ def map_leaves(function: Callable[..., Any], *lists: Sequence[Array]) -> list[An
         else:
             for index, opaque_index in zip(indices, _opaque_indices(indices), strict=True):
                 results[index] = function(opaque_index, *operands[index])
+    return [results[index] for index in range(len(operands))]
+
+
+def _map_batched(function: Callable[..., Any], operands: list[Any], groups: list[list[int]]) -> list[Any]:
+    """Return `map_leaves`, with one batched call for each group of equal shapes."""
+    results = {}
+    for indices in groups:
+        stacks = jax.tree.map(lambda *leaves: jnp.stack(leaves), *(operands[index] for index in indices))
+        rows = jax.vmap(function)(np.array(indices, np.int32), *stacks)
+        results |= {index: jax.tree.map(partial(_take_row, place), rows) for place, index in enumerate(indices)}
     return [results[index] for index in range(len(operands))]
 
 

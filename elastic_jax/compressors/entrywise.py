@@ -642,7 +642,7 @@ def largest(magnitudes: Array, k: int) -> Array:
     """
     d = magnitudes.size
     if platforms.is_gpu():  # for k > 16 its top-k is a full sort, which is cheap only for short vectors
-        is_top_k_faster = k <= 16 or d <= 4096
+        is_top_k_faster = k <= 16 or d <= _engine.choices.current().longest_sorted
     else:  # above LARGE, both are equally fast at k/d = 0.7 to 1.3 %, depending on the processor
         is_top_k_faster = d <= LARGE or k <= d // 200
     return by_indices(magnitudes, k) if is_top_k_faster else by_digits(magnitudes, k)

@@ -19,6 +19,7 @@ from __future__ import annotations
 import statistics
 import timeit
 from collections.abc import Callable
+from contextlib import nullcontext
 from functools import partial
 from typing import Any, NamedTuple, TypeGuard
 
@@ -28,7 +29,7 @@ from jax import Array
 from jax.sharding import Mesh
 
 from elastic_jax import _engine, devices, stacked
-from elastic_jax._core import arguments, descriptions, frozen_weights, layouts
+from elastic_jax._core import arguments, descriptions, frozen_weights, layouts, platforms
 from elastic_jax._core.tracing import call_alone
 from elastic_jax._engine import packing
 from elastic_jax.base import Oracle, Params, PyTree
@@ -483,7 +484,10 @@ def _evaluate(
     if mesh is not None:
         return on_mesh.spread(evaluate, draw, mesh, keys, views, data, workers)
     rows = (views, *draw(keys, data, workers))
-    return evaluate(rows) if num_devices == 1 else strategies.pmap(evaluate, rows, num_devices)
+    if num_devices > 1:
+        return strategies.pmap(evaluate, rows, num_devices)
+    with _engine.attention.in_gradient(True) if platforms.is_gpu() else nullcontext():
+        return evaluate(rows)
 
 
 def _num_devices(k: int, data: PyTree, strategy: str, mesh: Mesh | None) -> int:

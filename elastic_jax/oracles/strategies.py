@@ -157,7 +157,7 @@ def evaluate(
     """
     resolved = resolve(partial(function, **shared), rows, strategy=strategy, chunk=chunk, is_spread=is_spread)
     # traced once for all workers, because JAX caches the trace of a jitted function
-    function = jax.jit(function, inline=True)
+    function = jax.jit(_engine.stacked_layers.rewrite(function), inline=True)
 
     # `sequential_vmap` may call this after the present trace has ended, so it must not close over traced arrays
     def mapped(*arguments: PyTree) -> Any:

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from elastic_jax.problems import (
         cnn as cnn,
         language_model as language_model,
+        lenet as lenet,
         log_cosh as log_cosh,
         logistic as logistic,
         mlp as mlp,

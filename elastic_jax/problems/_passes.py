@@ -181,8 +181,22 @@ def measure_in_blocks(
         values = _check_weighted_shapes(_engine.convolutions.canonicalize(measure)(prepared, block), n * width)
         return jax.tree.map(lambda value: stacked.wide(value).reshape(n, width), values)
 
-    blocks = lax.map(measure_block, jnp.arange(0, m, width, dtype=jnp.int32))
+    at_once = 1 if mesh is not None else _blocks_at_once(measure_block, -(-m // width))
+    if at_once == 1:
+        blocks = lax.map(measure_block, jnp.arange(0, m, width, dtype=jnp.int32))
+    else:  # whole groups, so that the measure is compiled once
+        end = m + -m % (at_once * width)
+        blocks = lax.map(measure_block, jnp.arange(0, end, width, dtype=jnp.int32), batch_size=at_once)
     return jax.tree.map(lambda value: jnp.moveaxis(value, 0, 1).reshape(n, -1)[:, :m], blocks)
+
+
+def _blocks_at_once(measure_block: Callable[[Array], Any], num_blocks: int) -> int:
+    """Return how many blocks to measure together, since one leaves an accelerator idle."""
+    if not (room := _engine.choices.current().evaluated_bytes):
+        return 1
+    largest = _engine.jaxprs.largest_bytes(jax.make_jaxpr(measure_block)(jnp.int32(0)).jaxpr)
+    num_groups = -(-num_blocks // max(1, room // max(1, largest)))
+    return -(-num_blocks // num_groups)
 
 
 def spread(measure_rows: Callable[[PyTree], PyTree], examples: PyTree, mesh: AbstractMesh) -> PyTree:

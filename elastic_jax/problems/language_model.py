@@ -31,7 +31,7 @@ from flax import linen as nn
 from jax import Array
 from jax.sharding import Mesh
 
-from elastic_jax import base, data, devices
+from elastic_jax import _engine, base, data, devices
 from elastic_jax._core import arguments, descriptions, layouts
 from elastic_jax.base import Params, PyTree
 from elastic_jax.oracles.on_mesh import by_example
@@ -160,7 +160,7 @@ class Attention(nn.Module):
         if self.is_rotary:
             queries = rotated(queries)
             keys = rotated(keys)
-        attended = jax.nn.dot_product_attention(queries, keys, values, is_causal=True)
+        attended = _engine.attention.causal(queries, keys, values)
         return nn.DenseGeneral(width, axis=(-2, -1), use_bias=False, dtype=self.dtype, name="out")(attended)
 
 

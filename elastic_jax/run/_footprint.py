@@ -32,7 +32,7 @@ from elastic_jax import _engine, base, devices, dry_run, keys, oracles, stacked
 from elastic_jax._core import arguments, frozen_weights, layouts, platforms
 from elastic_jax._core.tracing import or_usual_keys
 from elastic_jax._engine import collectives, packing
-from elastic_jax._engine.xla import large_array_options
+from elastic_jax._engine.xla import large_array_options, loop_options as xla_loop_options
 from elastic_jax._io import units
 from elastic_jax.base import Algorithm, Params, PyTree
 from elastic_jax.metrics import Metric
@@ -217,11 +217,12 @@ def compile_loop(
         data = frozen_weights.attach(jax.tree.map(by_worker, frozen_weights.detach(data)), frozen)
 
     not_donated = key, data, *[np.int32(0)] * 3, np.True_  # the last four are `begin`, `end`, `last` and `may_stop`
+    options = {**(xla_loop_options() if mesh is None else {}), **(options or {})}
     if chip is not None:
         loop = partial(_program.advance, program)
-        return _engine.gpu_compiler.compile_for(chip, loop, (core, rows), not_donated, mesh, options or {})
+        return _engine.gpu_compiler.compile_for(chip, loop, (core, rows), not_donated, mesh, options)
     lowered = _program.compiled(program).lower(core, rows, *not_donated)
-    return lowered.compile(dict(options) if options else None)
+    return lowered.compile(options or None)
 
 
 def _with_sharding(leaf: jax.ShapeDtypeStruct, sharding: NamedSharding) -> jax.ShapeDtypeStruct:

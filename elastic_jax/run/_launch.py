@@ -38,7 +38,7 @@ from elastic_jax._core import (
     tied,
 )
 from elastic_jax._core.tracing import or_usual_keys, traced_once
-from elastic_jax._engine import packing
+from elastic_jax._engine import packing, xla
 from elastic_jax._engine.jaxprs import selects_between_key_types
 from elastic_jax._io import files
 from elastic_jax._methods import declarations, idle_training
@@ -365,6 +365,8 @@ def _lay_out(
     may_stop = options.on_divergence != "continue"
     computes_losses = may_stop and (is_plain or not checks_per_chunk)
     program = Program(algorithm, metrics, False, computes_losses, mesh, is_plain=is_plain)
+    if mesh is None:
+        program = program._replace(options=tuple(xla.loop_options().items()))
     key, state, step_shapes = _trace_step(program, options.key, start, feed.data)
 
     # lanes in one batch, or in a loop
@@ -384,9 +386,15 @@ def _lay_out(
             seeds=options.seeds,
             share_schedule=options.share_schedule,
         )
+        is_grouped = _engine.choices.current().groups_lanes
+        room = lanes
+        if (strategy == "auto" and fastest == "vmap") or (strategy == "vmap" and is_grouped):
+            room = _lanes_that_fit(program, key, state, feed.data, state_bytes)
         if strategy == "auto":
-            is_batched = fastest == "vmap" and _batch_fits(program, key, state, feed.data, lanes, state_bytes)
-            strategy = "vmap" if is_batched else "loop"
+            strategy = "vmap" if fastest == "vmap" and room >= (min(2, lanes) if is_grouped else lanes) else "loop"
+        if strategy == "vmap" and room < lanes:
+            num_groups = -(-lanes // max(1, room))
+            program = program._replace(lanes_at_once=-(-lanes // num_groups))
 
     # memory for a step
     gradient_bytes = (lanes if strategy == "vmap" else 1) * step_shapes.workers.size * stacked.num_bytes(params)
@@ -516,15 +524,15 @@ def _stored_strategy(folder: Path | None) -> str | None:
     return strategy if strategy in ("vmap", "loop") else None
 
 
-def _batch_fits(program: Program, key: Array, state: PyTree, data: PyTree, num_lanes: int, state_bytes: int) -> bool:
-    """Return whether the device has room for a step of all lanes at once.
+def _lanes_that_fit(program: Program, key: Array, state: PyTree, data: PyTree, state_bytes: int) -> int:
+    """Return how many lanes can take a step at once, beside the states of all.
 
     In a dry run, the device is the accelerator that the run is planned for.
     """
     step = costs.of(jax.make_jaxpr(partial(_program.measured_step, program))(key, state, data))
     recorder = dry_run.recorder()
     limit = recorder.accelerator.usable_memory if recorder else limits.device_memory().num_bytes
-    return state_bytes + stacked.num_bytes(data) + num_lanes * step.memory <= BATCH_SHARE * limit
+    return int((BATCH_SHARE * limit - state_bytes - stacked.num_bytes(data)) // max(1, step.memory))
 
 
 # 3. Warn before the first step. A dry run ends here.

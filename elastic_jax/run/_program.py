@@ -63,6 +63,10 @@ class Program(NamedTuple):
     """The equal values of a batch, from `_seeds.plan`; None: nothing is known to be equal."""
     is_plain: bool = False
     """True if the engine is off, so that the loop takes `_reference.step`."""
+    options: tuple[tuple[str, Any], ...] = ()
+    """Options of XLA, see `xla.loop_options`."""
+    lanes_at_once: int | None = None
+    """The number of a batch's seeds that take a step together; None: all."""
 
 
 def check_metrics(metrics: Mapping[str, Metric]) -> Mapping[str, Metric]:
@@ -92,7 +96,9 @@ def step(program: Program, keys: Array, num_steps: Array, state: PyTree, data: P
         one_step = _engine.batching.with_separate_schedule_key(one_step)
         key_arguments = [keys, keys]
         is_shared = [True, False]
-    batched_step = _engine.batching.vmap(lambda *inputs: one_step(*inputs, data), [*is_shared, *shared.state])
+    batched_step = _engine.batching.vmap(
+        lambda *inputs: one_step(*inputs, data), [*is_shared, *shared.state], program.lanes_at_once
+    )
     return batched_step(*key_arguments, state)
 
 
@@ -458,7 +464,7 @@ def compiled(program: Program) -> Wrapped:
     return jax.jit(
         partial(advance, program),
         donate_argnums=(0, 1),
-        compiler_options={} if program.is_plain else in_place_options(),
+        compiler_options={} if program.is_plain else in_place_options() | dict(program.options),
     )
 
 
@@ -565,7 +571,7 @@ def _measure_and_step(
         one_step = prune_function(one_step)
         measure = prune_function(measure)
     if not separate_metrics:
-        return one_step(carry)
+        return _several_steps(program, one_step, partial(_should_continue, program, end, may_stop), carry)
 
     t = core.num_steps
     is_any_due = jnp.any(jnp.stack([is_due(metric, t, last) for _, metric in separate_metrics]))
@@ -576,7 +582,20 @@ def _measure_and_step(
     for _, metric in separate_metrics:
         # the step at which this metric is next due, written so that it cannot overflow
         next_due = t + jnp.minimum(next_due - t, metric.every - _remainder(t, metric.every))
-    return lax.while_loop(partial(_should_continue, program, next_due, may_stop), one_step, (core, rows))
+    goes_on = partial(_should_continue, program, next_due, may_stop)
+    return lax.while_loop(goes_on, partial(_several_steps, program, one_step, goes_on), (core, rows))
+
+
+def _several_steps(
+    program: Program, one_step: Callable[[Carry], Carry], goes_on: Callable[[Carry], Array], carry: Carry
+) -> Carry:
+    """Take the steps between two tests of the loop. A condition in a CUDA graph needs no test by the host."""
+    number = _engine.choices.current().steps_per_test
+    if number == 1 or program.mesh is not None:
+        return one_step(carry)
+    return lax.fori_loop(
+        0, number, lambda _, carry: stacked.if_due(goes_on(carry), one_step, lambda c: c, carry), carry
+    )
 
 
 def _measure_separately(

@@ -16,9 +16,10 @@ import jax
 import thunks
 import tyro
 
-from elastic_jax import devices
+from elastic_jax import _engine, devices
 from elastic_jax._core import platforms
 from elastic_jax._engine import gpu_compiler, jax_internals
+from elastic_jax.benchmarks import rows
 from elastic_jax.cli import _runs
 from elastic_jax.cli.train import Train
 from elastic_jax.run import _footprint
@@ -60,8 +61,18 @@ def of_train(command):
     return counts, text
 
 
+def of_row(row, chosen, problem, options):
+    """Return the same for the arguments of `speed.of_row`, on an H200."""
+    is_batched = row.seeds > 1 and options.get("seed_strategy") != "loop"
+    with platforms.tracing_for("gpu"), _engine.switched(options.get("engine")), _engine.choices.trying(**chosen):
+        built, algorithm = rows.build(row, **problem)
+        params = jax.eval_shape(built.init, jax.random.key(0))
+        given = {"seeds": row.seeds if is_batched else None, "chip": "H200"}
+        return counted(lambda dump: _footprint.compile_loop(algorithm, params, built.data, options=dump, **given))
+
+
 def as_text(counts):
-    names = ("kernels", "launches", "waits", "copied", "share", "sorted", "memory")
+    names = ("kernels", "launches", "waits", "computed", "copied", "share", "sorted", "memory")
     return ", ".join(f"{name} {counts[name]:.4g}" for name in names)
 
 

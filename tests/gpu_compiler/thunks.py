@@ -62,13 +62,16 @@ class Tally:
 
     def of_step(self, thunks, depth):
         """Return the counts of one pass through the loop of steps, which is inside `depth` - 1 other loops."""
+        in_graph = False
         for _ in range(depth):
+            if not any(each.kind == "While" for each in thunks):  # the whole loop is in a CUDA graph
+                thunks, in_graph = max(thunks, key=Thunk.size).parts[0], True
             # a loop for a separate metric only tests a flag, for which it needs no thunk
             loops = (each for each in thunks if each.kind == "While")
             loop = max(loops, key=lambda each: (bool(each.parts[0]), each.size()))
             thunks = loop.parts[1]
         is_known = hlo_text.trip_count(self.named[loop.name]) is not None
-        return self.of_all(thunks) if is_known else self.of_all([loop, *thunks])
+        return self.of_all(thunks if is_known else [loop, *thunks], in_graph)
 
     def of_all(self, thunks, in_graph=False):
         return sum((self.of(each, in_graph) for each in thunks), Counter())

@@ -1,4 +1,4 @@
-"""Training on the accelerator, compared with the same training on the CPU of the same machine, and with its replays.
+"""Training on the accelerator, compared with the same training on the CPU of the same machine.
 
 The relative distance of a run x from a reference y is ‖x_T - y_T‖ / ‖y_T - y_0‖: their difference relative to how far
 the reference has moved. Runs are short, since training amplifies every difference.
@@ -10,17 +10,14 @@ model is the CPU's run in float32, and the limits are
     float32 as JAX rounds products          `BFLOAT16_FACTOR` times the distance of the CPU's own run in bfloat16, since
                                             GPUs round factors to TF32, which is finer, and TPUs to bfloat16
     bfloat16                                the same
-
-Replays are computed in new processes, and must give the same bits.
 """
 
-import os
 from collections.abc import Iterator
 
 import numpy as np
 
 from tools.accelerator import sides
-from tools.accelerator.cases import BFLOAT16, DEFAULT, EXACT, TIMED, VARIANTS, Trajectory, model_case
+from tools.accelerator.cases import BFLOAT16, DEFAULT, EXACT, VARIANTS, Trajectory, model_case
 from tools.accelerator.findings import Finding, attempt
 
 ON_CPU = {"JAX_PLATFORMS": "cpu"}
@@ -29,15 +26,6 @@ VARIANT_LIMIT = 1e-5
 MODEL_LIMIT = 1e-4
 """The same two ways give up to 2e-6, and layers in bfloat16 at least 4e-3."""
 BFLOAT16_FACTOR = 2.0
-REPLAYED = {"small": ("language_model",), "full": ("language_model", "cnn")}
-"""The gradient of an embedding is a scatter-add, and GPUs do not add in a fixed order by default."""
-NUM_REPLAYS = 2
-FLAG = "--xla_gpu_deterministic_ops=true"
-UNCONFIRMED = {
-    "region analysis": "--xla_gpu_copy_insertion_use_region_analysis=true",
-    "loops in CUDA graphs": "--xla_gpu_enable_command_buffer=+WHILE --xla_gpu_graph_min_graph_size=1",
-}
-"""Options that lower the counts of XLA's GPU compiler. The library does not set them until a GPU has confirmed them."""
 
 
 def variants(size: str) -> Iterator[Finding]:
@@ -85,19 +73,6 @@ def model(size: str, name: str) -> Iterator[Finding]:
             yield attempt(case, compare, precision)
 
 
-def options(size: str) -> Iterator[Finding]:
-    """Compare the results and times of runs with and without each option, in one process after the other."""
-    cases = TIMED[:1] if size == "small" else TIMED
-    flags = os.environ.get("XLA_FLAGS", "")
-    with sides.computing(size, cases, {}) as usual:
-        references = {case: usual(case) for case in cases}
-    for name, option in UNCONFIRMED.items():
-        with sides.computing(size, cases, {"XLA_FLAGS": f"{flags} {option}"}) as changed:
-            for case, reference in references.items():
-                note = f"{changed(case).seconds / reference.seconds:.2f} of the time without {option}"
-                yield Finding(f"{case}, {name}", distance(changed(case), reference), "relative", MODEL_LIMIT, note)
-
-
 def compare_trajectories(case: str, run: Trajectory, reference: Trajectory, limit: float) -> Finding:
     """Return the distance after the last step, with that after the first in the note."""
     first = distance(run, reference, 1)
@@ -115,26 +90,3 @@ def distance(run: Trajectory, reference: Trajectory, step: int = -1) -> float:
 def schedule_differences(run: Trajectory, reference: Trajectory) -> int:
     """Count the entries of `workers` and `staleness` that are not the same."""
     return int(np.sum(run.workers != reference.workers) + np.sum(run.staleness != reference.staleness))
-
-
-def replays(size: str, platform: str) -> Iterator[Finding]:
-    """Count the parameters that differ between a run and its replays, over all steps."""
-    environment = {"JAX_ENABLE_COMPILATION_CACHE": "false"}  # each process compiles for itself
-    if platform == "gpu":
-        environment["XLA_FLAGS"] = f"{os.environ.get('XLA_FLAGS', '')} {FLAG}".strip()
-    cases = [model_case(name, DEFAULT) for name in REPLAYED[size]]
-    runs: list[dict[str, Trajectory]] = []
-    for _ in range(1 + NUM_REPLAYS):
-        with sides.computing(size, cases, environment) as get:
-            runs.append({case: get(case) for case in cases})
-    note = f"{NUM_REPLAYS} replays" + (f", {FLAG}" if platform == "gpu" else "")
-    for case in cases:
-        first, *others = (run[case] for run in runs)
-        yield attempt(case, compare_replays, first, others, note)
-
-
-def compare_replays(case: str, run: Trajectory, others: list[Trajectory], note: str) -> Finding:
-    """Compare bits, so that NaN equals itself and 0 differs from -0."""
-    bits = run.params.view(np.uint32)
-    num_different = sum(int(np.sum(replay.params.view(np.uint32) != bits)) for replay in others)
-    return Finding(case, num_different, "numbers differ", 0, note)

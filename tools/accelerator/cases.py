@@ -17,8 +17,6 @@ VARIANTS = (
     "pairs, a matching",
 )
 """Names in `benchmarks.relaxed.CASES`, each of another variant."""
-TIMED = ("local_sgd", "outer_optimizer_sgd", "asynchronous_sgd")
-"""Variants that train an MLP in the loop of `run.run`; their record has only x_0 and x_T."""
 
 # Precisions of a model.
 EXACT = "float32"
@@ -28,7 +26,7 @@ BFLOAT16 = "bfloat16"
 
 
 def model_case(name: str, precision: str) -> str:
-    """Return the case of a model ("cnn", "resnet" or "language_model") in one of these precisions."""
+    """Return the case of a model ("cnn", "lenet", "resnet" or "language_model") in one of these precisions."""
     return f"{name}, {precision}"
 
 
@@ -41,5 +39,3 @@ class Trajectory(NamedTuple):
     """int32[T, k]: active workers."""
     staleness: np.ndarray
     """int32[T, k], steps."""
-    seconds: float = 0.0
-    """Duration of all steps, without compiling; 0 if they were not timed."""

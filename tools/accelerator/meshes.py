@@ -33,9 +33,9 @@ PEAK_LIMIT = 1.5
 """Beside the loop, a device holds its part of the starting point and of the result."""
 
 
-def two_axes(size: str, platform: str) -> Iterator[Finding]:
+def two_axes(size: str) -> Iterator[Finding]:
     """Measure the memory first, since the peak of a process cannot be reset; then compare the variants."""
-    if platform == "cpu":
+    if size == "small":
         devices.request_cpu_devices(NUM_VIRTUAL)
     num_devices = 2 ** (jax.device_count().bit_length() - 1)
     if num_devices == 1:

@@ -1,7 +1,6 @@
 """Compute short runs and record every step, to compare devices or processes."""
 
 from collections.abc import Mapping
-from functools import partial
 from typing import Any
 
 import jax
@@ -10,16 +9,17 @@ import numpy as np
 from jax import Array, lax
 from jax.flatten_util import ravel_pytree
 
-from elastic_jax import algorithms, base, data, problems, run
+from elastic_jax import algorithms, base, data, problems
 from elastic_jax._engine import xla
 from elastic_jax.algorithms import local_sgd
 from elastic_jax.benchmarks import relaxed, timing
 from elastic_jax.problems import language_model, quadratic
-from tools.accelerator.cases import BFLOAT16, EXACT, TIMED, Trajectory
+from tools.accelerator.cases import BFLOAT16, EXACT, Trajectory
 
 MODELS: Mapping[str, Mapping[str, Mapping[str, Any]]] = {
     "cnn": {"small": {}, "full": {"channels": (16, 32, 64)}},
     "language_model": {"small": {}, "full": language_model.SIZES["small"]},
+    "lenet": {"small": {}, "full": {}},
     "resnet": {"small": {"depth": 8}, "full": {"depth": 20}},
 }
 """{problem: {size: arguments of its `build`}}."""
@@ -37,11 +37,9 @@ def follow(case: str, size: str) -> Trajectory:
     """Compute a case on the default device.
 
     Args:
-        case: one of `cases.VARIANTS` or `cases.TIMED`, or as `cases.model_case` names it.
+        case: one of `cases.VARIANTS`, or as `cases.model_case` names it.
         size: of models, "small" or "full"; small ones are compiled quickly and run slowly.
     """
-    if case in TIMED:
-        return _time_variant(case, size)
     if case in relaxed.CASES:
         variant, parts = relaxed.CASES[case]
         problem = quadratic.build(num_workers=relaxed.NUM_WORKERS, dim=1000)
@@ -53,19 +51,6 @@ def follow(case: str, size: str) -> Trajectory:
     algorithm = local_sgd.build(problem.oracle, num_workers=problem.num_workers, step_size=0.05)
     with jax.default_matmul_precision("highest" if precision == EXACT else "default"):
         return _record_steps(algorithm, problem, MODEL_STEPS, size)
-
-
-def _time_variant(variant: str, size: str) -> Trajectory:
-    problem = problems.problem("mlp").build(num_workers=8, widths=(8,) if size == "small" else (2048, 2048))
-    algorithm = algorithms.variant(variant).build(problem.oracle, num_workers=8)
-    key = jax.random.key(0)
-    start = problem.init(key)
-    train = partial(run.run, algorithm, start, problem.data, key=key, progress=False)
-    with jax.default_matmul_precision("highest"):
-        results = [train(num_steps=VARIANT_STEPS) for _ in range(5)]
-    ends = np.stack([flatten(start), flatten(results[0].params)])
-    unknown = np.zeros((0, 0), np.int32)
-    return Trajectory(ends, unknown, unknown, float(np.median([result.seconds for result in results])))
 
 
 def _build_model(name: str, size: str, *, is_bfloat16: bool) -> base.Problem:

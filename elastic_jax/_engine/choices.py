@@ -1,0 +1,64 @@
+"""The engine's choices for each platform, in one table.
+
+All choices give the same results, up to rounding. `make accelerator` races the
+alternatives, and docs/benchmarks.md has the times behind the row of the GPU.
+"""
+
+from contextlib import AbstractContextManager
+from typing import Any, NamedTuple
+
+import jax
+
+from elastic_jax._core import platforms
+from elastic_jax._engine import switch
+
+
+class Choices(NamedTuple):
+    """How a platform computes. The defaults leave a program as JAX traces it."""
+
+    convolutions: str = "mapped"
+    """The form of the workers' convolutions, see `stacked_layers.FORMS`."""
+    narrow_convolutions: str | None = None
+    """Another form for those whose channels are not a multiple of 8."""
+    pools_by_comparing: bool = False
+    """Whether the gradient of max pooling is computed without a scatter."""
+    steps_per_test: int = 1
+    """Steps between two tests of the loop."""
+    loop_options: tuple[tuple[str, Any], ...] = ()
+    """Options of XLA for the loop of a run, such as what its CUDA graphs take."""
+    groups_lanes: bool = False
+    """Whether seeds that do not all fit into memory step in groups, and not one by one."""
+    stacks_leaves: bool = False
+    """Whether leaves of equal shape are compressed together."""
+    longest_sorted: int = 4096
+    """Longest vector whose top k a GPU finds by XLA's top-k, and not by radix selection."""
+    evaluated_bytes: int = 0
+    """Size up to which the largest array of an evaluation grows by taking several blocks at once."""
+    attention: str = "xla"
+    """The `implementation` of `jax.nn.dot_product_attention`, where the device has it."""
+
+
+IN_GRAPHS = ("FUSION", "CUBLAS", "CUBLASLT", "CUDNN", "CUSTOM_CALL", "CONDITIONAL", "DYNAMIC_SLICE_FUSION")
+"""Kinds of operations that XLA puts into CUDA graphs by default."""
+PLAIN = Choices()
+TABLE = {
+    "cpu": PLAIN,
+    "gpu": Choices(convolutions="summed", groups_lanes=True),
+    "tpu": PLAIN,
+}
+
+_tried: Any = jax.make_user_context(())
+
+
+def current() -> Choices:
+    """Return the choices for the program that is being traced."""
+    return TABLE.get(platforms.current(), PLAIN)._replace(**dict(_tried.value)) if switch.is_on() else PLAIN
+
+
+def trying(**changes: Any) -> AbstractContextManager[None]:
+    """Return a context in which this thread's programs differ from the table by `changes`.
+
+    JAX caches such programs separately.
+    """
+    PLAIN._replace(**changes)  # raises an error for an unknown name
+    return _tried(tuple(sorted((dict(_tried.value) | changes).items())))

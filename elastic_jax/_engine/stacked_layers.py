@@ -1,0 +1,187 @@
+"""Give the layers of one worker forms that stay fast on a GPU when `vmap` stacks them.
+
+    gradients = jax.vmap(rewrite(jax.value_and_grad(loss)))  # differentiate first, vmap last
+
+The rewrite works on the traced gradient, so it serves any model. It also serves a later
+`vmap` over seeds. `choices` says which forms are used.
+"""
+
+import itertools
+import math
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import Array, lax
+
+from elastic_jax._engine import choices, rewriting
+from elastic_jax._engine.convolutions import CONVOLUTION
+from elastic_jax._engine.jax_internals import JaxprEqn
+
+Form = Callable[..., Array]
+
+ALIGNED = 8
+"""Tensor cores read this many channels at a time."""
+MAX_OFFSETS = 49
+"""Most pixels of a filter whose convolution becomes a product. Each is a slice to compile."""
+
+
+def rewrite(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Return the differentiated `function` of one worker, with the chosen forms."""
+    chosen = choices.current()
+    rules: dict[str, Any] = {}
+    if chosen.convolutions != "mapped":
+        rules[CONVOLUTION] = partial(_convolution, chosen)
+    if chosen.pools_by_comparing:
+        rules["select_and_scatter_add"] = _pooling_gradient
+    return partial(rewriting.call, rules, function) if rules else function
+
+
+def _convolution(chosen: choices.Choices, equation: JaxprEqn) -> Form | None:
+    settings = equation.params
+    if settings["feature_group_count"] != 1 or settings["batch_group_count"] != 1:
+        return None
+    numbers = settings["dimension_numbers"]
+    shape: Any = equation.outvars[0].aval if _is_of_filter(numbers) else equation.invars[1].aval
+    axes = numbers.out_spec if _is_of_filter(numbers) else numbers.rhs_spec
+    is_narrow = any(shape.shape[axis] % ALIGNED for axis in axes[:2])
+    form = (is_narrow and chosen.narrow_convolutions) or chosen.convolutions
+    if form == "patches" and math.prod(shape.shape[axis] for axis in axes[2:]) > MAX_OFFSETS:
+        form = "summed"
+    return partial(FORMS[form], **settings)
+
+
+def _is_of_filter(numbers: lax.ConvDimensionNumbers) -> bool:
+    """Return whether a convolution is the gradient of a filter, which sums over the examples.
+
+    JAX writes it with the axes of examples and channels exchanged. A wrong answer costs only time.
+    """
+    return numbers.lhs_spec[0] > numbers.lhs_spec[1]
+
+
+def _as_summed(lhs: Array, rhs: Array, **settings: Any) -> Array:
+    """Convolve so that `vmap` gives what differentiating the sum of the workers' losses gives.
+
+    JAX stacks any convolution as groups of channels. For a filter's gradient, XLA then runs
+    a forward convolution whose window is the whole image. It calls cuDNN's routine for that
+    gradient only if the workers are groups of the batch.
+    """
+    convolve = partial(lax.conv_general_dilated, **settings)
+    numbers = settings["dimension_numbers"]
+    if not _is_of_filter(numbers):
+        return convolve(lhs, rhs)
+
+    def stacked(k: int, are_stacked: Sequence[bool], lhs: Array, rhs: Array) -> tuple[Array, bool]:
+        if not all(are_stacked):
+            return jax.vmap(convolve, [0 if is_stacked else None for is_stacked in are_stacked])(lhs, rhs), True
+        result = convolve(_fold(lhs, numbers.lhs_spec[0]), _fold(rhs, numbers.rhs_spec[0]), batch_group_count=k)
+        axis = numbers.out_spec[1]
+        return jnp.moveaxis(result.reshape(*result.shape[:axis], k, -1, *result.shape[axis + 1 :]), axis, 0), True
+
+    single = jax.custom_batching.custom_vmap(lambda lhs, rhs: convolve(lhs, rhs))
+    single.def_vmap(stacked)
+    return single(lhs, rhs)
+
+
+def _fold(rows: Array, axis: int) -> Array:
+    """Merge the workers [k, ...] into an axis of their rows, as its outer part."""
+    return lax.collapse(jnp.moveaxis(rows, 0, axis), axis, axis + 2)
+
+
+def _as_padded(lhs: Array, rhs: Array, **settings: Any) -> Array:
+    """Convolve with channels of zeros added, which XLA does not do for groups."""
+    numbers = settings["dimension_numbers"]
+    shape = jax.eval_shape(partial(lax.conv_general_dilated, **settings), lhs, rhs).shape
+
+    def pad(array: Array, axes: Sequence[int]) -> Array:
+        return jnp.pad(array, [(0, -size % ALIGNED if axis in axes else 0) for axis, size in enumerate(array.shape)])
+
+    if _is_of_filter(numbers):
+        result = _as_summed(pad(lhs, numbers.lhs_spec[:1]), pad(rhs, numbers.rhs_spec[:1]), **settings)
+    else:
+        result = _as_summed(pad(lhs, numbers.lhs_spec[1:2]), pad(rhs, numbers.rhs_spec[:2]), **settings)
+    return lax.slice(result, [0] * len(shape), shape)
+
+
+def _as_patches(
+    lhs: Array,
+    rhs: Array,
+    *,
+    window_strides: Sequence[int],
+    padding: Sequence[tuple[int, int]],
+    lhs_dilation: Sequence[int],
+    rhs_dilation: Sequence[int],
+    dimension_numbers: lax.ConvDimensionNumbers,
+    precision: Any,
+    preferred_element_type: Any,
+    **_: Any,
+) -> Array:
+    """Convolve as one matrix product with the patches of the images; `vmap` makes it a batched one."""
+    is_of_filter = _is_of_filter(dimension_numbers)
+    batch, channels, *space = dimension_numbers.lhs_spec
+    images = lhs.transpose((channels, *space, batch) if is_of_filter else (batch, *space, channels))
+    borders = [(low, high, dilation - 1) for (low, high), dilation in zip(padding, lhs_dilation, strict=True)]
+    images = lax.pad(images, images.dtype.type(0), [(0, 0, 0), *borders, (0, 0, 0)])
+    outputs, inputs, *space = dimension_numbers.rhs_spec
+    window = [rhs.shape[axis] for axis in space]
+    sizes = [
+        (side - (size - 1) * dilation - 1) // stride + 1
+        for side, size, dilation, stride in zip(images.shape[1:-1], window, rhs_dilation, window_strides, strict=True)
+    ]
+    multiply = partial(jnp.tensordot, precision=precision, preferred_element_type=preferred_element_type)
+    if is_of_filter:  # the same patches as in the forward pass, so XLA makes them only once
+        patches = _patches(images, sizes, window_strides, window, rhs_dilation)
+        result = multiply(patches, rhs.transpose(inputs, *space, outputs), (tuple(range(lhs.ndim - 1)),) * 2)
+        result = jnp.moveaxis(result.reshape(*sizes, images.shape[-1], -1), -2, 0)
+    else:
+        patches = _patches(images, window, rhs_dilation, sizes, window_strides)
+        result = multiply(patches, rhs.transpose(*space, inputs, outputs).reshape(patches.shape[-1], -1), 1)
+    batch, channels, *space = dimension_numbers.out_spec
+    return result.transpose(np.argsort((batch, *space, channels)))
+
+
+def _patches(
+    images: Array, window: Sequence[int], dilations: Sequence[int], sizes: Sequence[int], strides: Sequence[int]
+) -> Array:
+    """Return the pixels under each window: [b, *space, c] -> [b, *sizes, pixels of the window · c]."""
+    slices = []
+    for offsets in itertools.product(*map(range, window)):
+        starts = np.multiply(offsets, dilations)
+        limits = starts + (np.subtract(sizes, 1)) * strides + 1
+        slices.append(lax.slice(images, (0, *starts, 0), (len(images), *limits, images.shape[-1]), (1, *strides, 1)))
+    return lax.concatenate(slices, images.ndim - 1)
+
+
+FORMS: dict[str, Form] = {"summed": _as_summed, "padded": _as_padded, "patches": _as_patches}
+
+
+def _pooling_gradient(equation: JaxprEqn) -> Form | None:
+    """Return a form for max pooling whose windows tile the images."""
+    settings = equation.params
+    window = settings["window_dimensions"]
+    images: Any = equation.invars[1].aval
+    tiles = window == settings["window_strides"] and not any(np.mod(images.shape, window))
+    is_plain = settings["select_prim"].name == "ge" and not np.any(settings["padding"])
+    return partial(_route_to_largest, window=window) if tiles and is_plain and math.prod(window) <= 16 else None
+
+
+def _route_to_largest(cotangents: Array, images: Array, *, window: Sequence[int]) -> Array:
+    """Give each window's cotangent to the first of its largest pixels, without a scatter."""
+    tiled = images.reshape([size for pair in zip(cotangents.shape, window, strict=True) for size in pair])
+    inner = tuple(range(1, tiled.ndim, 2))
+
+    def pixel(offsets: Sequence[int]) -> Array:
+        return tiled[tuple(part for offset in offsets for part in (slice(None), offset))]
+
+    first, *others = map(pixel, itertools.product(*map(range, window)))
+    largest, place = first, jnp.zeros(first.shape, jnp.int8)
+    for index, values in enumerate(others, 1):
+        is_kept = largest >= values
+        largest, place = jnp.where(is_kept, largest, values), jnp.where(is_kept, place, np.int8(index))
+    places = jnp.expand_dims(np.arange(math.prod(window), dtype=np.int8).reshape(window), range(0, tiled.ndim, 2))
+    return jnp.where(jnp.expand_dims(place, inner) == places, jnp.expand_dims(cotangents, inner), 0).reshape(
+        images.shape
+    )

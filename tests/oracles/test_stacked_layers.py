@@ -1,0 +1,107 @@
+"""The forms that a GPU gives to the workers' layers compute what JAX computes."""
+
+import flax.linen as nn
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+from jax import lax
+
+from elastic_jax import _engine, oracles
+from elastic_jax._core import platforms
+from elastic_jax._engine import choices, jaxprs, stacked_layers
+
+FORMS = pytest.mark.parametrize("form", stacked_layers.FORMS)
+CONVOLUTIONS = {
+    "strided": ((2, 7, 6, 3), (3, 3, 3, 5), {"window_strides": (2, 2), "padding": "SAME"}),
+    "dilated": ((2, 9, 8, 1), (2, 3, 1, 8), {"window_strides": (1, 2), "padding": "VALID", "rhs_dilation": (2, 1)}),
+    "transposed": (
+        (2, 4, 4, 2),
+        (3, 3, 2, 3),
+        {"window_strides": (1, 1), "padding": [(2, 1), (0, -1)], "lhs_dilation": (2, 2)},
+    ),
+    "channels first": (
+        (2, 3, 9),
+        (4, 3, 3),
+        {"window_strides": (2,), "padding": "SAME", "dimension_numbers": ("NCH", "OIH", "NCH")},
+    ),
+    "depthwise": ((2, 5, 5, 4), (3, 3, 1, 4), {"window_strides": (1, 1), "padding": "SAME", "feature_group_count": 4}),
+}
+
+
+def normal(seed, *shape):
+    return np.random.default_rng(seed).normal(size=shape)
+
+
+def assert_rewritten_equals_plain(function, arguments, **chosen):
+    """Compare under a `vmap` over workers, inside one over seeds that share their last argument."""
+
+    def stacked(rewrite):
+        return jax.jit(jax.vmap(jax.vmap(rewrite(function)), (0, None)))(*arguments)
+
+    with choices.trying(**chosen):
+        found = stacked(stacked_layers.rewrite)
+    jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, atol=1e-10), found, stacked(lambda same: same))
+
+
+@FORMS
+@pytest.mark.parametrize("case", CONVOLUTIONS)
+def test_a_form_gives_both_gradients_of_a_convolution(form, case):
+    images, kernel, settings = CONVOLUTIONS[case]
+
+    def loss(kernel, images):
+        given = {"dimension_numbers": ("NHWC", "HWIO", "NHWC"), **settings}
+        return jnp.sin(lax.conv_general_dilated(images, kernel, **given)).sum()
+
+    arguments = normal(0, 2, 3, *kernel), normal(1, 3, *images)
+    assert_rewritten_equals_plain(jax.value_and_grad(loss, (0, 1)), arguments, convolutions=form)
+
+
+@pytest.mark.parametrize(("side", "window", "stride"), [(6, 2, 2), (6, 3, 3), (7, 2, 2), (7, 3, 2)])
+def test_pooling_gives_a_tie_to_the_same_pixel(side, window, stride):
+    def loss(images, weights):
+        return jnp.sin(weights * nn.max_pool(images, (window, window), (stride, stride))).sum()
+
+    arguments = np.round(normal(0, 2, 3, 2, side, side, 2)), normal(1, 3)
+    assert_rewritten_equals_plain(jax.grad(loss), arguments, pools_by_comparing=True)
+
+
+class Net(nn.Module):
+    @nn.compact
+    def __call__(self, images):
+        hidden = nn.BatchNorm(use_running_average=False)(nn.remat(nn.Conv)(8, (3, 3))(images))
+        hidden = nn.max_pool(nn.Dropout(0.3, deterministic=False)(nn.relu(hidden)), (2, 2), (2, 2))
+        return nn.Conv(8, (3, 3), 2)(hidden)
+
+
+def users_gradients():
+    """Return the call of an oracle whose model has batch statistics and dropout."""
+
+    def loss(params, images, key):
+        return jnp.sin(Net().apply({"params": params}, images, rngs={"dropout": key}, mutable=True)[0]).mean()
+
+    images, keys = normal(0, 3, 4, 8, 8, 3), jax.random.split(jax.random.key(0), 3)
+    with jax.numpy_dtype_promotion("standard"):
+        views = jax.vmap(Net().init)(keys, images)["params"]
+    views = jax.tree.map(lambda leaf: leaf.astype(images.dtype), views)
+    return lambda: oracles.from_loss(loss, takes_key=True)(keys, views, images, jnp.arange(3))
+
+
+@FORMS
+def test_a_users_model_gets_the_gradients_of_the_plain_loop(form):
+    gradients = users_gradients()
+    with jax.numpy_dtype_promotion("standard"), jax.numpy_rank_promotion("allow"):
+        with platforms.tracing_for("gpu"), choices.trying(convolutions=form, pools_by_comparing=True):
+            found = jax.jit(gradients)()
+        with _engine.switched(False):
+            expected = jax.jit(gradients)()
+    jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, atol=1e-10), found, expected)
+
+
+@pytest.mark.parametrize(("is_on", "expected"), [(True, 2), (False, 0)])
+def test_the_workers_of_a_filters_gradient_are_groups_of_the_batch(is_on, expected):
+    gradients = users_gradients()
+    with platforms.tracing_for("gpu"), _engine.switched(is_on), choices.trying(narrow_convolutions=None):
+        with jax.numpy_dtype_promotion("standard"), jax.numpy_rank_promotion("allow"):
+            program = jax.make_jaxpr(gradients)().jaxpr
+    assert sum(each.params.get("batch_group_count") == 3 for each in jaxprs.equations(program)) == expected

@@ -1,0 +1,2 @@
+def stored_jobs(device: str) -> set[str]:
+    return set()
