@@ -38,6 +38,9 @@ This limits a folder to 32,768 small files.
 """
 SUFFIX = "-cache"
 """Suffix of every entry."""
+XLA_CACHES = "JAX_PERSISTENT_CACHE_ENABLE_XLA_CACHES"
+"""JAX's variable that says which of XLA's own caches are kept beside the programs."""
+_held_locks: list[object] = []
 
 
 class UnsafeFolderError(PermissionError):
@@ -78,6 +81,28 @@ def keep_by_default() -> None:
     os.environ["JAX_COMPILATION_CACHE_DIR"] = str(folder)
     # also keep small programs, since a run has dozens
     os.environ.setdefault("JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS", "0")
+    if XLA_CACHES not in os.environ and _claim_autotuning(folder):
+        os.environ[XLA_CACHES] = "xla_gpu_per_fusion_autotune_cache_dir"
+
+
+def _claim_autotuning(folder: Path) -> bool:
+    """Return whether this process may keep which kernels were fastest on a GPU.
+
+    Processes that write these results at the same time are reported to crash. So only
+    the one that holds a lock does, and none under Slurm, whose nodes may not see each
+    other's locks.
+    """
+    import filelock
+
+    if "SLURM_JOB_ID" in os.environ:
+        return False
+    lock = filelock.FileLock(folder.with_name(f"{folder.name}.autotuning"), timeout=0)
+    try:
+        lock.acquire()
+    except (OSError, NotImplementedError):  # it is held, or this file system has no locks
+        return False
+    _held_locks.append(lock)
+    return True
 
 
 def prepare_folder(parent: Path) -> Path:

@@ -81,7 +81,7 @@ def map_leaves(function: Callable[..., Any], *lists: Sequence[Array], may_batch:
 
 def _map_batched(function: Callable[..., Any], operands: list[Any], groups: list[list[int]]) -> list[Any]:
     """Return `map_leaves`, with one batched call for each group of equal shapes."""
-    results = {}
+    results: dict[int, Any] = {}
     for indices in groups:
         stacks = jax.tree.map(lambda *leaves: jnp.stack(leaves), *(operands[index] for index in indices))
         rows = jax.vmap(function)(np.array(indices, np.int32), *stacks)

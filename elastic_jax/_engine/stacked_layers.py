@@ -69,7 +69,7 @@ def _as_summed(lhs: Array, rhs: Array, **settings: Any) -> Array:
     a forward convolution whose window is the whole image. It calls cuDNN's routine for that
     gradient only if the workers are groups of the batch.
     """
-    convolve = partial(lax.conv_general_dilated, **settings)
+    convolve: Form = partial(lax.conv_general_dilated, **settings)
     numbers = settings["dimension_numbers"]
     if not _is_of_filter(numbers):
         return convolve(lhs, rhs)

@@ -16,6 +16,7 @@ What the rows measure:
 """
 
 import multiprocessing
+import re
 import sys
 import tempfile
 import time
@@ -109,7 +110,7 @@ class Row(NamedTuple):
     is_met: bool
 
 
-def choose(name: str, words: Sequence[str]) -> list[Case]:
+def choose(name: str, words: Sequence[str], cases: Sequence[Any]) -> list[Any]:
     """Return the cases whose names contain one of the words, ignoring letter case.
 
     Without words, return all cases.
@@ -119,10 +120,10 @@ def choose(name: str, words: Sequence[str]) -> list[Case]:
             `name`.
     """
     for word in words:
-        if not any(word.lower() in case.name.lower() for case in CASES):
-            subjects = ", ".join(dict.fromkeys(case.name.partition(":")[0] for case in CASES))
+        if not any(word.lower() in case.name.lower() for case in cases):
+            subjects = ", ".join(dict.fromkeys(re.split("[:,]", case.name)[0] for case in cases))
             raise ValueError(f"{name} = {word!r} is in the name of no case; the names begin with {subjects}")
-    return [case for case in CASES if any(word.lower() in case.name.lower() for word in words or ("",))]
+    return [case for case in cases if any(word.lower() in case.name.lower() for word in words or ("",))]
 
 
 def measure(case: Case, num_rounds: int) -> Row:

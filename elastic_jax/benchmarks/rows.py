@@ -178,3 +178,22 @@ def copy_rate(size: str, pace: timing.Pace) -> float:
 def floor_seconds(one_model_seconds: float, num_state_bytes: int, bytes_per_second: float) -> float:
     """Return the floor of a row, from the time of `as_one_model`, its `state_bytes` and the `copy_rate`."""
     return one_model_seconds + 2 * num_state_bytes / bytes_per_second
+
+
+class Timed(NamedTuple):
+    """The median time of a row's step, and its ratio to the floor."""
+
+    name: str
+    size: str
+    step_ms: float
+    floor_ms: float
+    ratio: float
+    compile_s: float
+
+
+def measure(row: Row, num_rounds: int) -> Timed:
+    """Time a row and its floor, in `num_rounds` >= 1 rounds each."""
+    pace, one_model = (timing.Pace(num_rounds).of(training(work)) for work in (row, row.as_one_model()))
+    floor = floor_seconds(one_model.seconds_per_step, state_bytes(row), copy_rate(row.size, timing.Pace(num_rounds)))
+    step = pace.seconds_per_step
+    return Timed(row.name, row.size, 1e3 * step, 1e3 * floor, step / floor, pace.compile_seconds)

@@ -104,9 +104,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     # A benchmark would report the time to load a program as the time to compile it.
     if not (isinstance(command, Bench) or (isinstance(command, Distributed) and command.is_multiprocess())):
         compilation_cache.keep_by_default()
-    # Each job of an array would write XLA's autotuning results to the same folder in the cache, which is reported to
-    # crash jobs. Compiled programs are still cached.
-    os.environ.setdefault("JAX_PERSISTENT_CACHE_ENABLE_XLA_CACHES", "none")
+    os.environ.setdefault(compilation_cache.XLA_CACHES, "none")  # unless this process has the folder to itself
     _warn_of_two_plugins()
     gc.set_threshold(100_000)  # JAX makes many objects but few cycles; looking for them can take a tenth of a short run
     atexit.register(gc.freeze)  # otherwise Python spends time at exit looking for cycles in JAX's objects

@@ -22,7 +22,7 @@ from elastic_jax import algorithms, devices
 from elastic_jax._core import arguments
 from elastic_jax._reports import provenance
 from elastic_jax._reports.console import page
-from elastic_jax.benchmarks import _cliffs, _first_results, grid, peers, rates, relaxed, workloads
+from elastic_jax.benchmarks import _cliffs, _first_results, grid, peers, rates, relaxed, rows as main_job, workloads
 from elastic_jax.benchmarks.peers import _commands
 from elastic_jax.cli.bench import GRID_COLUMNS, INTERRUPTED, RATE_COLUMNS, Bench, Failure
 from elastic_jax.cli.flags import check_layout
@@ -35,11 +35,13 @@ FOLDER = Path(".peers")
 COLUMNS = ("work", "compared with", "elastic_jax (ms)", "the other (ms)", "times as fast")
 _SECTIONS = {
     "cliffs": ("Performance cliffs", "elastic-jax bench --cliffs"),
+    "rows": ("The main job", "elastic-jax bench --rows"),
     "peers": ("Beside other libraries", "make bench-peers"),
     "commands": ("Whole commands against PyTorch", "make bench-peers"),
     "first result": ("The first result", "elastic-jax bench --first-result"),
 }
 _COMMAND_COLUMNS = ("work", "steps", "`train` (s)", "PyTorch (s)", "times as long")
+_ROW_COLUMNS = ("row", "step (ms)", "floor (ms)", "ratio", "compile (s)")
 _WAIT_COLUMNS = ("what", "seconds", "relative to the import")
 _CLIFF_COLUMNS = ("what is run", "against", "measured", "ratio", "limit", "met")
 
@@ -50,10 +52,19 @@ def bench(flags: Bench) -> tuple[dict[str, Any], int]:
     The status is 1 if a promised limit is missed or a measurement failed.
     """
     rounds = arguments.positive_integer("--rounds", flags.rounds)
-    if flags.cliffs is not None and (flags.peers or flags.first_result):
-        raise ValueError(f"--cliffs is given with {'--peers' if flags.peers else '--first-result'}; give one of them")
+    modes = {
+        "--rows": flags.rows is not None,
+        "--cliffs": flags.cliffs is not None,
+        "--peers": flags.peers,
+        "--first-result": flags.first_result,
+    }
+    given = [flag for flag, is_given in modes.items() if is_given]
+    if len(given) > 1:
+        raise ValueError(f"{given[0]} is given with {given[1]}; give one of them")
 
-    if flags.peers:
+    if flags.rows is not None:
+        measure = _bench_rows
+    elif flags.peers:
         measure = _bench_peers
     elif flags.first_result:
         measure = _bench_first_result
@@ -135,7 +146,7 @@ def _bench_steps(flags: Bench, rounds: int, failures: list[Failure]) -> tuple[di
 
 def _bench_cliffs(flags: Bench, rounds: int, failures: list[Failure]) -> tuple[dict[str, Any], bool]:
     """Time common jobs, each against a baseline job that needs as much work."""
-    cases = {case.name: case for case in _cliffs.choose("--cliffs", flags.cliffs or ())}
+    cases = {case.name: case for case in _cliffs.choose("--cliffs", flags.cliffs or (), _cliffs.CASES)}
     rows = list[_cliffs.Row]()
 
     def measure(name: str) -> None:
@@ -153,6 +164,28 @@ def _bench_cliffs(flags: Bench, rounds: int, failures: list[Failure]) -> tuple[d
         )
         _write_section(flags, "cliffs", about, markdown_table(_CLIFF_COLUMNS, cells))
     return {"cliffs": [row._asdict() for row in rows]}, any(missed)
+
+
+def _bench_rows(flags: Bench, rounds: int, failures: list[Failure]) -> tuple[dict[str, Any], bool]:
+    """Time the rows for accelerators against their floors."""
+    size = "small" if jax.default_backend() == "cpu" else "full"
+    chosen = {row.name: row.at(size) for row in _cliffs.choose("--rows", flags.rows or (), main_job.ROWS)}
+    timed = list[main_job.Timed]()
+    _measure_each(
+        "rows",
+        [(name,) for name in chosen],
+        lambda name: timed.append(main_job.measure(chosen[name], rounds)),
+        failures,
+    )
+    cells = [
+        (row.name, f"{row.step_ms:.3g}", f"{row.floor_ms:.3g}", f"{row.ratio:.2f}", f"{row.compile_s:.0f}")
+        for row in timed
+    ]
+    if timed:
+        page().print(_table(f"a step of `run.run`, at {size} size", _ROW_COLUMNS, cells))
+        about = f"Made by `elastic-jax bench --rows --markdown FILE`, at {size} size; medians of {rounds}."
+        _write_section(flags, "rows", about, markdown_table(_ROW_COLUMNS, cells))
+    return {"accelerator": [row._asdict() for row in timed]}, False
 
 
 def _bench_peers(flags: Bench, rounds: int, failures: list[Failure]) -> tuple[dict[str, Any], bool]:

@@ -82,6 +82,7 @@ class Bench:
     is_met}], ...}. With --peers: {"peers": [{work, peer, ours_ms, theirs_ms, ratio}],
     "commands": [{work, num_steps, ours_seconds, theirs_seconds, ratio}], ...}.
     With --first-result: {"first_result": [{what, seconds, ratio}], ...}.
+    With --rows: {"accelerator": [{name, size, step_ms, floor_ms, ratio, compile_s}], ...}.
     """
     peers: bool = False
     """Time FedJAX, DrJAX, decent-bench and PyTorch instead.
@@ -99,6 +100,13 @@ class Bench:
     Each case is compared with a job that needs as much work. This takes about eight
     minutes. Give words, such as seeds or scaffold, to measure only the cases whose
     names contain one of them.
+    """
+    rows: Annotated[tuple[str, ...] | None, tyro.conf.arg(metavar="[WORD ...]")] = field(default=None, kw_only=True)
+    """Instead, time ResNet-20, VGG-11, LeNet and GPT-2 at the sizes of an accelerator.
+
+    Each row is compared with its floor, one model on as many examples. Give words, such
+    as LeNet or swarm, to measure only the rows whose names contain one of them. On a
+    CPU the sizes are small, which only shows that the rows run.
     """
 
     def execute(self) -> tuple[dict[str, Any], int]:

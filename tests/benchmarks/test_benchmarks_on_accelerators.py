@@ -13,6 +13,7 @@ from pathlib import Path
 import jax
 import numpy as np
 import pytest
+from tools.accelerator.parts import Part
 
 from elastic_jax import devices, run
 from elastic_jax.benchmarks.relaxed import CASES
@@ -29,7 +30,6 @@ from tools.accelerator import (
     trajectories,
 )
 from tools.accelerator.cases import BFLOAT16, EXACT, VARIANTS, Trajectory, model_case
-from tools.accelerator.parts import Part
 
 pytestmark = pytest.mark.slow
 

@@ -10,7 +10,9 @@ import socket
 import subprocess
 import sys
 from functools import partial
+from pathlib import Path
 
+import filelock
 import jax
 import numpy as np
 import optax
@@ -98,12 +100,22 @@ print(bool(build.debug_options.xla_gpu_per_fusion_autotune_cache_dir))
 """
 
 
-@pytest.mark.parametrize("variable", ["XDG_CACHE_HOME", "JAX_COMPILATION_CACHE_DIR"])
-def test_commands_share_an_autotuning_folder_only_on_request(variable, tmp_path):
-    environment = {name: value for name, value in os.environ.items() if "CACHE" not in name} | {variable: str(tmp_path)}
-    for request in ({}, {"JAX_PERSISTENT_CACHE_ENABLE_XLA_CACHES": "all"}):
-        printed = subprocess.check_output([sys.executable, "-c", AUTOTUNING], env=environment | request, text=True)
-        assert printed.split()[-1] == str(bool(request))
+def test_one_command_at_a_time_keeps_its_autotuning(tmp_path):
+    inherited = {name: value for name, value in os.environ.items() if "CACHE" not in name}
+
+    def keeps(**variables):
+        environment = inherited | {"XDG_CACHE_HOME": str(tmp_path), **variables}
+        return subprocess.check_output([sys.executable, "-c", AUTOTUNING], env=environment, text=True).endswith(
+            "True\n"
+        )
+
+    assert keeps()
+    assert not keeps(SLURM_JOB_ID="1")
+    assert not keeps(JAX_COMPILATION_CACHE_DIR=str(tmp_path / "own"))
+    [folder] = filter(Path.is_dir, tmp_path.glob("elastic_jax/compiled/*"))
+    with filelock.FileLock(f"{folder}.autotuning"):
+        assert not keeps()
+        assert keeps(JAX_PERSISTENT_CACHE_ENABLE_XLA_CACHES="all")
 
 
 def test_two_cuda_plugins_are_named(tmp_path, monkeypatch):

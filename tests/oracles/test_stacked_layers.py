@@ -101,7 +101,11 @@ def test_a_users_model_gets_the_gradients_of_the_plain_loop(form):
 @pytest.mark.parametrize(("is_on", "expected"), [(True, 2), (False, 0)])
 def test_the_workers_of_a_filters_gradient_are_groups_of_the_batch(is_on, expected):
     gradients = users_gradients()
-    with platforms.tracing_for("gpu"), _engine.switched(is_on), choices.trying(narrow_convolutions=None):
-        with jax.numpy_dtype_promotion("standard"), jax.numpy_rank_promotion("allow"):
-            program = jax.make_jaxpr(gradients)().jaxpr
+    with (
+        platforms.tracing_for("gpu"),
+        _engine.switched(is_on),
+        choices.trying(narrow_convolutions=None),
+        jax.numpy_dtype_promotion("standard"),
+    ):
+        program = jax.make_jaxpr(gradients)().jaxpr
     assert sum(each.params.get("batch_group_count") == 3 for each in jaxprs.equations(program)) == expected

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from elastic_jax._core import cpus
 from elastic_jax._io import texts
-from tools.accelerator import archive, jobs, pack, scheduler, store
+from tools.accelerator import archive, jobs, pack, samples, scheduler, store
 from tools.accelerator.job import Job
 
 MINUTES = 9.0
@@ -71,6 +71,7 @@ def work(folder: Path, patterns: Sequence[str] | None, seconds: float, scratch: 
     due = select(queue, patterns) if patterns else [job for job in queue if job.name not in done]
 
     def report(outcome: scheduler.Outcome) -> None:
+        outcome.findings.extend(samples.compare(outcome.name, outcome.findings, results.jobs))
         outcomes.append(outcome)
         results.add(outcome)
         _show(outcome)
@@ -108,7 +109,8 @@ def _show(outcome: scheduler.Outcome) -> None:
         value = "" if finding.value is None else f"{finding.value:.3g} {finding.unit}"
         limit = "" if finding.limit is None else f"limit {finding.limit:.3g}"
         result = ", ".join(filter(None, (value, limit, finding.note)))
-        print(texts.visible(f"  {verdict}{finding.case}: {result}"), flush=True)
+        if result:
+            print(texts.visible(f"  {verdict}{finding.case}: {result}"), flush=True)
 
 
 if __name__ == "__main__":

@@ -68,7 +68,7 @@ RACES: Mapping[Row, tuple[str, ...]] = {
     LENET: (*_FORMS, "pooling by comparing", *_LAUNCHES),
     Row("LeNet", "FedAvg", 100, 50, 16): ("summed", "patches", "narrow padded"),
 }
-"""{row: its candidates}. The results of all are compared with those of the first."""
+"""{row: its candidates}."""
 
 EVALUATED = Row("ResNet-20", "local SGD", 16, 256)
 EVALUATIONS = {"one block": {"evaluated_bytes": 0}, "256 MiB of blocks": {"evaluated_bytes": 2**28}}

@@ -16,6 +16,7 @@ from elastic_jax._engine import choices
 from elastic_jax.benchmarks import rows, timing
 from tools.accelerator import job
 from tools.accelerator.findings import Finding
+from tools.accelerator.samples import SAMPLE
 
 STEP, COMPILING = "a step", "compiling"
 NUM_SAMPLED = 8
@@ -63,7 +64,7 @@ def of_row(
         np.ravel(new - old)[:: max(1, new.size // NUM_SAMPLED)][:NUM_SAMPLED]
         for new, old in zip(*map(jax.tree.leaves, jax.device_get((result.params, train.args[1]))), strict=True)
     ]
-    yield Finding("sample of the result", details={"moved": np.concatenate(moved).tolist()})
+    yield Finding(SAMPLE, details={"work": row.name, "moved": np.concatenate(moved).tolist()})
 
 
 def _profile(train: Callable[..., run.Result]) -> run.Result:
@@ -109,7 +110,7 @@ def of_evaluation(row: rows.Row, chosen: Mapping[str, Any]) -> Iterator[Finding]
         problem, _ = rows.build(row)
         objective = partial(problem.objective, problem.init(jax.random.key(0)), problem.data)
         yield from timed(row.size, lambda pace: pace.of_calls(objective))
-        yield Finding("sample of the result", details={"moved": [float(objective())]})
+        yield Finding(SAMPLE, details={"work": "evaluation", "moved": [float(objective())]})
 
 
 def of_copy(size: str) -> Iterator[Finding]:

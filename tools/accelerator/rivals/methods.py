@@ -89,7 +89,13 @@ class TopK(LocalSGD):
         return (self.params + self.memories).mean(1)
 
 
-class Server(LocalSGD):
+class _Asynchronous(LocalSGD):
+    def views(self, workers: Tensor) -> Tensor:
+        """Return the rows of the active workers."""
+        return self.params.index_select(1, workers)
+
+
+class Server(_Asynchronous):
     """A parameter server; `params` are what the workers have last read."""
 
     period = 0
@@ -99,10 +105,6 @@ class Server(LocalSGD):
         super().__init__(params, shapes)
         self.served = params[:, :1].clone()
         self.momenta = torch.zeros_like(self.served)
-
-    def views(self, workers: Tensor) -> Tensor:
-        """Return the rows of the active workers."""
-        return self.params.index_select(1, workers)
 
     def update(self, grads: Tensor, workers: Tensor) -> None:
         """Apply the gradient, and let its worker read."""
@@ -114,11 +116,10 @@ class Server(LocalSGD):
         return self.served[:, 0]
 
 
-class Swarm(LocalSGD):
+class Swarm(_Asynchronous):
     """Two workers take two steps, and average."""
 
     period = 2
-    views = Server.views
 
     def update(self, grads: Tensor, workers: Tensor) -> None:
         """Step on the pair's rows."""
