@@ -36,7 +36,8 @@ APART = optimized or proofs or realdata or smoke or paper or slurm
 
 .PHONY: help install install-docs demo test test-all test-ci test-slow test-optimized test-proofs test-smoke
 .PHONY: test-wheel test-lowest test-site test-pytorch test-gpu-compiler test-paper test-slurm check-all check-release
-.PHONY: install-peers test-peers resnet-in-pytorch peers-table lint types prove bench bench-peers bench-recorder bench-jobs data test-data docs site outputs accelerator clean
+.PHONY: install-peers test-peers resnet-in-pytorch peers-table lint types prove bench bench-peers bench-recorder bench-jobs data test-data docs site outputs clean
+.PHONY: accelerator accelerator-pack accelerator-store
 
 help:  ## what can be made
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
@@ -183,8 +184,14 @@ data: install  ## fetch MNIST, Fashion-MNIST, CIFAR-10, the help pages and the d
 test-data: install  ## tests on the fetched data sets
 	ELASTIC_JAX_DATA=$(DATA_ROOT) $(BIN)/python -m pytest -q -m realdata $(call marked,realdata) $(ARGS)
 
-accelerator:  ## ten minutes on a GPU or TPU, installing nothing: make accelerator PYTHON=python3 OUT=folder
+accelerator:  ## nine minutes of the queue for a GPU or TPU, installing nothing: make accelerator PYTHON=python3 OUT=folder
 	PYTHONPATH="$(CURDIR)" $(PYTHON) -m tools.accelerator "$(OUT)" $(ARGS)
+
+accelerator-pack: install  ## one file with all that the queue needs on a machine without a network
+	ELASTIC_JAX_DATA=$(DATA_ROOT) $(BIN)/python -m tools.accelerator.pack $(ARGS)
+
+accelerator-store: install  ## merge the queue's archive from OUT into docs/measurements, and rewrite the manual's tables
+	$(BIN)/python -m tools.accelerator.store "$(OUT)/accelerator.zip"
 
 docs: install  ## update the lists of offered names, and the generated tables and pages of docs/
 	$(BIN)/python tests/offered.py
@@ -204,4 +211,4 @@ outputs: test-site  ## execute the guides, and store their outputs in the pages 
 clean:  ## remove what was made
 	rm -rf docs/reference docs/_site/static/proofs.html
 	find docs docs/notebooks -maxdepth 1 -name '*.py' ! -name conf.py -delete
-	rm -rf $(VENV) .peers runs site dist build .pytest_cache .mypy_cache .ruff_cache .hypothesis
+	rm -rf $(VENV) .pack .peers runs site dist build .pytest_cache .mypy_cache .ruff_cache .hypothesis

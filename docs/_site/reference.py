@@ -28,6 +28,7 @@ TOPICS: dict[str, tuple[str, ...]] = {
         ),
         *("problems.logistic", "problems.nonconvex_logistic", "problems.log_cosh", "problems.mlp", "problems.cnn"),
         *(
+            "problems.lenet",
             "problems.resnet",
             "problems.wide_resnet",
             "problems.vgg",

@@ -20,8 +20,14 @@ class Choices(NamedTuple):
     """The form of the workers' convolutions, see `stacked_layers.FORMS`."""
     narrow_convolutions: str | None = None
     """Another form for those whose channels are not a multiple of 8."""
+    wide_convolutions: str | None = None
+    """Another form for those whose filters are about as large as their patches."""
     pools_by_comparing: bool = False
     """Whether the gradient of max pooling is computed without a scatter."""
+    multiplies_matrices: bool = False
+    """Whether the factors of a dense layer's gradient are first reshaped to matrices."""
+    picks_by_comparing: bool = False
+    """Whether the loss of a language model picks its targets' logits without a gather."""
     steps_per_test: int = 1
     """Steps between two tests of the loop."""
     loop_options: tuple[tuple[str, Any], ...] = ()

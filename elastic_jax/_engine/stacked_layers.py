@@ -6,17 +6,18 @@ The rewrite works on the traced gradient, so it serves any model. It also serves
 `vmap` over seeds. `choices` says which forms are used.
 """
 
-import itertools
+import functools
 import math
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
+from elastic_jax._core.products import wide
 from elastic_jax._engine import choices, rewriting
 from elastic_jax._engine.convolutions import CONVOLUTION
 from elastic_jax._engine.jax_internals import JaxprEqn
@@ -25,6 +26,8 @@ Form = Callable[..., Array]
 
 ALIGNED = 8
 """Tensor cores read this many channels at a time."""
+PIXELS_PER_CHANNEL = 4
+"""A layer is wide if a worker's batch has at most so many pixels for each channel."""
 MAX_OFFSETS = 49
 """Most pixels of a filter whose convolution becomes a product. Each is a slice to compile."""
 
@@ -37,6 +40,8 @@ def rewrite(function: Callable[..., Any]) -> Callable[..., Any]:
         rules[CONVOLUTION] = partial(_convolution, chosen)
     if chosen.pools_by_comparing:
         rules["select_and_scatter_add"] = _pooling_gradient
+    if chosen.multiplies_matrices:
+        rules["dot_general"] = _product
     return partial(rewriting.call, rules, function) if rules else function
 
 
@@ -45,13 +50,21 @@ def _convolution(chosen: choices.Choices, equation: JaxprEqn) -> Form | None:
     if settings["feature_group_count"] != 1 or settings["batch_group_count"] != 1:
         return None
     numbers = settings["dimension_numbers"]
-    shape: Any = equation.outvars[0].aval if _is_of_filter(numbers) else equation.invars[1].aval
-    axes = numbers.out_spec if _is_of_filter(numbers) else numbers.rhs_spec
-    is_narrow = any(shape.shape[axis] % ALIGNED for axis in axes[:2])
-    form = (is_narrow and chosen.narrow_convolutions) or chosen.convolutions
-    if form == "patches" and math.prod(shape.shape[axis] for axis in axes[2:]) > MAX_OFFSETS:
-        form = "summed"
-    return partial(FORMS[form], **settings)
+    lhs, rhs, result = (cast(Any, atom.aval).shape for atom in (*equation.invars, *equation.outvars))
+    if _is_of_filter(numbers):
+        sizes = [result[axis] for axis in numbers.out_spec]
+        num_pixels = math.prod(lhs) // lhs[numbers.lhs_spec[0]]
+    else:
+        sizes = [rhs[axis] for axis in numbers.rhs_spec]
+        num_pixels = math.prod(lhs) // lhs[numbers.lhs_spec[1]]
+    channels, window = sizes[:2], sizes[2:]
+
+    form = chosen.convolutions
+    if any(size % ALIGNED for size in channels):
+        form = chosen.narrow_convolutions or form
+    elif num_pixels <= PIXELS_PER_CHANNEL * max(channels):
+        form = chosen.wide_convolutions or form
+    return partial(FORMS["summed" if form == "patches" and math.prod(window) > MAX_OFFSETS else form], **settings)
 
 
 def _is_of_filter(numbers: lax.ConvDimensionNumbers) -> bool:
@@ -124,21 +137,35 @@ def _as_patches(
     batch, channels, *space = dimension_numbers.lhs_spec
     images = lhs.transpose((channels, *space, batch) if is_of_filter else (batch, *space, channels))
     borders = [(low, high, dilation - 1) for (low, high), dilation in zip(padding, lhs_dilation, strict=True)]
-    images = lax.pad(images, images.dtype.type(0), [(0, 0, 0), *borders, (0, 0, 0)])
+
+    def pad(images: Array) -> Array:
+        return lax.pad(images, images.dtype.type(0), [(0, 0, 0), *borders, (0, 0, 0)])
+
     outputs, inputs, *space = dimension_numbers.rhs_spec
     window = [rhs.shape[axis] for axis in space]
-    sizes = [
-        (side - (size - 1) * dilation - 1) // stride + 1
-        for side, size, dilation, stride in zip(images.shape[1:-1], window, rhs_dilation, window_strides, strict=True)
-    ]
-    multiply = partial(jnp.tensordot, precision=precision, preferred_element_type=preferred_element_type)
+    spans = np.subtract(jax.eval_shape(pad, images).shape[1:-1], np.subtract(window, 1) * rhs_dilation)
+    sizes = ((spans - 1) // window_strides + 1).tolist()
+    multiply = partial(_multiply_matrices, precision=precision, preferred_element_type=preferred_element_type)
+
     if is_of_filter:  # the same patches as in the forward pass, so XLA makes them only once
-        patches = _patches(images, sizes, window_strides, window, rhs_dilation)
-        result = multiply(patches, rhs.transpose(inputs, *space, outputs), (tuple(range(lhs.ndim - 1)),) * 2)
+        patches = _patches(pad(images), sizes, window_strides, window, rhs_dilation)
+        result = multiply(patches, rhs.transpose(inputs, *space, outputs), lhs.ndim - 1, (True, True))
         result = jnp.moveaxis(result.reshape(*sizes, images.shape[-1], -1), -2, 0)
+    elif inputs == rhs.ndim - 1:
+        # The gradient of the inputs. JAX has reversed the filter; undoing that lets the product read it in place.
+        kernel = lax.rev(rhs, space).transpose(*space, outputs, inputs)
+        products = multiply(images, kernel.reshape(-1, kernel.shape[-1]), 1, (False, False))
+        parts = jnp.split(products, math.prod(window), -1)[::-1]
+        shifted = (
+            _shifted(pad(part), starts, sizes, window_strides)
+            for part, starts in zip(parts, _starts(window, rhs_dilation), strict=True)
+        )
+        result = functools.reduce(lax.add, map(wide, shifted)).astype(products.dtype)
     else:
-        patches = _patches(images, window, rhs_dilation, sizes, window_strides)
-        result = multiply(patches, rhs.transpose(*space, inputs, outputs).reshape(patches.shape[-1], -1), 1)
+        patches = _patches(pad(images), window, rhs_dilation, sizes, window_strides)
+        result = multiply(
+            patches, rhs.transpose(*space, inputs, outputs).reshape(patches.shape[-1], -1), 1, (False, True)
+        )
     batch, channels, *space = dimension_numbers.out_spec
     return result.transpose(np.argsort((batch, *space, channels)))
 
@@ -147,15 +174,45 @@ def _patches(
     images: Array, window: Sequence[int], dilations: Sequence[int], sizes: Sequence[int], strides: Sequence[int]
 ) -> Array:
     """Return the pixels under each window: [b, *space, c] -> [b, *sizes, pixels of the window · c]."""
-    slices = []
-    for offsets in itertools.product(*map(range, window)):
-        starts = np.multiply(offsets, dilations)
-        limits = starts + (np.subtract(sizes, 1)) * strides + 1
-        slices.append(lax.slice(images, (0, *starts, 0), (len(images), *limits, images.shape[-1]), (1, *strides, 1)))
-    return lax.concatenate(slices, images.ndim - 1)
+    return jnp.concatenate([_shifted(images, starts, sizes, strides) for starts in _starts(window, dilations)], -1)
+
+
+def _starts(window: Sequence[int], dilations: Sequence[int]) -> list[np.ndarray]:
+    return [np.multiply(offsets, dilations) for offsets in np.ndindex(*window)]
+
+
+def _shifted(images: Array, starts: np.ndarray, sizes: Sequence[int], strides: Sequence[int]) -> Array:
+    """Return the pixel at `starts` of each window: [b, *space, c] -> [b, *sizes, c]."""
+    limits = starts + np.subtract(sizes, 1) * strides + 1
+    return lax.slice(images, (0, *starts, 0), (len(images), *limits, images.shape[-1]), (1, *strides, 1))
 
 
 FORMS: dict[str, Form] = {"summed": _as_summed, "padded": _as_padded, "patches": _as_patches}
+
+
+def _product(equation: JaxprEqn) -> Form | None:
+    """Return a form for a product over several leading axes, as in the gradient of a dense layer."""
+    (lhs_axes, rhs_axes), batch_axes = equation.params["dimension_numbers"]
+    if any(batch_axes) or len(lhs_axes) < 2 or not tuple(lhs_axes) == tuple(rhs_axes) == tuple(range(len(lhs_axes))):
+        return None
+    settings = {name: equation.params[name] for name in ("precision", "preferred_element_type")}
+    return partial(_multiply_matrices, num_summed=len(lhs_axes), are_leading=(True, True), **settings)
+
+
+def _multiply_matrices(
+    lhs: Array, rhs: Array, num_summed: int, are_leading: tuple[bool, bool], **settings: Any
+) -> Array:
+    """Sum over the first or last `num_summed` axes of each factor, as a product of two matrices.
+
+    With more axes, XLA writes a transposed copy of a factor.
+    """
+    matrices, shape = [], []
+    for factor, is_leading in zip((lhs, rhs), are_leading, strict=True):
+        cut = num_summed if is_leading else factor.ndim - num_summed
+        matrices.append(factor.reshape(math.prod(factor.shape[:cut]), math.prod(factor.shape[cut:])))
+        shape += factor.shape[cut:] if is_leading else factor.shape[:cut]
+    summed = tuple((0,) if is_leading else (1,) for is_leading in are_leading)
+    return lax.dot_general(*matrices, (summed, ((), ())), **settings).reshape(shape)
 
 
 def _pooling_gradient(equation: JaxprEqn) -> Form | None:
@@ -176,7 +233,7 @@ def _route_to_largest(cotangents: Array, images: Array, *, window: Sequence[int]
     def pixel(offsets: Sequence[int]) -> Array:
         return tiled[tuple(part for offset in offsets for part in (slice(None), offset))]
 
-    first, *others = map(pixel, itertools.product(*map(range, window)))
+    first, *others = map(pixel, np.ndindex(*window))
     largest, place = first, jnp.zeros(first.shape, jnp.int8)
     for index, values in enumerate(others, 1):
         is_kept = largest >= values

@@ -36,7 +36,7 @@ import numpy as np
 from flax import linen as nn
 from jax import Array, lax
 
-from elastic_jax import base, data
+from elastic_jax import _engine, base, data
 from elastic_jax._core import arguments, descriptions
 from elastic_jax.base import Params, PyTree
 from elastic_jax.problems import _gradients, flax_modules, sequences, supervised
@@ -166,10 +166,15 @@ def of_tokens(logits: Array, targets: Array, *, label_smoothing: float, tokens_p
 
     Both are sums over the target's tokens, divided by c = `tokens_per_target`.
     """
-    # As a matrix: otherwise XLA on a CPU transposes the gradient entry by entry, which can take half of a step.
-    log_probabilities = jax.nn.log_softmax(lax.collapse(logits, 0, 2)).reshape(logits.shape)
-    target_log_probs = jnp.take_along_axis(log_probabilities, targets[..., None], axis=-1)[..., 0]
-    losses = -(1 - label_smoothing) * target_log_probs - label_smoothing * jnp.mean(log_probabilities, axis=-1)
+    if _engine.choices.current().picks_by_comparing:  # the gradient of a gather is written out, as large as the logits
+        is_target = lax.broadcasted_iota(targets.dtype, logits.shape, 2) == targets[..., None]
+        shares = jnp.where(is_target, 1 - label_smoothing, 0) + label_smoothing / logits.shape[-1]
+        losses = jax.nn.logsumexp(logits, axis=-1) - jnp.sum(shares.astype(logits.dtype) * logits, axis=-1)
+    else:
+        # As a matrix: otherwise XLA on a CPU transposes the gradient entry by entry, which can take half of a step.
+        log_probabilities = jax.nn.log_softmax(lax.collapse(logits, 0, 2)).reshape(logits.shape)
+        target_log_probs = jnp.take_along_axis(log_probabilities, targets[..., None], axis=-1)[..., 0]
+        losses = -(1 - label_smoothing) * target_log_probs - label_smoothing * jnp.mean(log_probabilities, axis=-1)
     is_right = jnp.argmax(logits, axis=-1).astype(targets.dtype) == targets
     weights = (targets != PADDING).astype(logits.dtype) / tokens_per_target
     return {

@@ -1,11 +1,10 @@
-"""The accelerator report shows every fault, survives parts that fail, and needs few packages."""
+"""The jobs of `make accelerator` show every fault, and need few packages."""
 
 import json
 import os
 import re
 import subprocess
 import sys
-import time
 import zipfile
 from importlib import metadata
 from pathlib import Path
@@ -13,119 +12,14 @@ from pathlib import Path
 import jax
 import numpy as np
 import pytest
-from tools.accelerator.parts import Part
 
 from elastic_jax import devices, run
 from elastic_jax.benchmarks.relaxed import CASES
 from elastic_jax.oracles import on_mesh
-from tools.accelerator import (
-    __main__ as program,
-    agreement,
-    estimates,
-    features,
-    findings,
-    meshes,
-    parts,
-    report,
-    trajectories,
-)
+from tools.accelerator import agreement, archive, commands, features, findings, jobs, meshes, trajectories
 from tools.accelerator.cases import BFLOAT16, EXACT, VARIANTS, Trajectory, model_case
 
 pytestmark = pytest.mark.slow
-
-
-PLANTED = """
-import os, subprocess, sys, time
-from tools.accelerator.findings import Finding
-
-def device(platform):
-    yield Finding("device", details={"platform": platform, "machine": "a machine", "commit": "abc", "versions": {}})
-
-def good(size):
-    yield Finding(f"good {size}", 1.0, "s", 2.0)
-
-def crashes():
-    yield Finding("before the crash", 1.0, "s", 2.0)
-    print("out of memory", file=sys.stderr, flush=True)
-    os.abort()
-
-def hangs(file):
-    child = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(600)"])
-    open(file, "w").write(str(child.pid))
-    yield Finding("before it hangs", 1.0, "s", 2.0)
-    time.sleep(600)
-
-def beyond():
-    yield Finding("too slow", 3.0, "s", 2.0)
-"""
-
-
-@pytest.fixture
-def planted(tmp_path, monkeypatch):
-    """Return a function that creates parts from `PLANTED`, which behave as their names say."""
-    (tmp_path / "planted.py").write_text(PLANTED)
-    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
-
-    def part(function, *arguments, weight=1.0):
-        return Part(function, weight, "planted", function, arguments)
-
-    return part
-
-
-def test_a_part_that_crashes_loses_only_its_own_results(tmp_path, planted, capsys):
-    out = report.Report(tmp_path / "out")
-    chosen = [planted("device", "gpu"), planted("crashes"), planted("beyond"), planted("good", "{size}")]
-    program.measure(out, chosen, 400.0)
-    assert out.misses == ["crashes: remaining cases", "beyond: too slow"]
-    written = json.loads(out.files[0].read_text())
-    assert written["is_complete"]
-    assert written["machine"] == "a machine"
-    assert [each["case"] for each in written["findings"]] == [
-        "device",
-        "before the crash",
-        "remaining cases",
-        "too slow",
-        "good full",
-    ]
-    assert written["findings"][2]["note"] == "killed by SIGABRT: out of memory"
-    assert "| beyond | too slow | 3 s | 2 | **NO** |  |" in out.files[1].read_text()
-    assert "NO  too slow: 3 s, limit 2" in capsys.readouterr().out
-
-
-def test_a_part_that_hangs_is_stopped_with_its_child_processes(tmp_path, planted):
-    """The other parts get their share of the time."""
-    file, out = tmp_path / "pid", report.Report(tmp_path / "out")
-    chosen = [planted("device", "cpu", weight=10), planted("hangs", str(file)), planted("good", "{size}", weight=10)]
-    program.measure(out, chosen, 110.0)
-    assert out.misses == ["hangs: remaining cases"]
-    found = {each["case"]: each["note"] for each in json.loads(out.files[0].read_text())["findings"]}
-    assert re.fullmatch(r"stopped after \d+ s", found["remaining cases"])
-    assert {"before it hangs", "good small"} <= set(found)
-    assert not is_running(int(file.read_text()))
-
-
-def is_running(pid):
-    """Check that a process is running; one that ended may still be listed, as a zombie."""
-    stat = Path(f"/proc/{pid}/stat")
-    return stat.exists() and stat.read_text().rpartition(")")[2].split()[0] != "Z"
-
-
-def test_an_incomplete_line_is_read_later(tmp_path):
-    file = tmp_path / "findings"
-    file.write_text('{"case": "first"}\n{"case": "sec')
-    with file.open() as lines:
-        assert [each.case for each in parts._read_new_findings(lines)] == ["first"]
-        with file.open("a") as rest:
-            rest.write('ond"}\n')
-        assert [each.case for each in parts._read_new_findings(lines)] == ["second"]
-
-
-def test_without_a_device_no_other_part_runs(tmp_path, planted, capsys):
-    out = report.Report(tmp_path / "out")
-    program.measure(out, [planted("crashes"), planted("good", "{size}")], 100.0)
-    assert out.misses == ["crashes: remaining cases"]
-    assert not json.loads(out.files[0].read_text())["is_complete"]
-    assert "JAX does not start here" in capsys.readouterr().out
 
 
 def trajectory(**changes):
@@ -190,16 +84,11 @@ def test_a_step_that_violates_a_check_is_noticed():
     assert found.note
 
 
-@pytest.mark.usefixtures("as_users_run")
-def test_a_checkpoint_that_changes_the_state_is_noticed(monkeypatch):
-    save = run.Checkpoints.save
-
-    def save_changed(self, num_steps, tree, *rest, **options):
-        changed = jax.tree.map(lambda leaf: 1.01 * leaf if leaf.ndim == 3 else leaf, tree)
-        save(self, num_steps, changed, *rest, **options)
-
-    monkeypatch.setattr(run.Checkpoints, "save", save_changed)
-    assert features.resume("planted").is_met is False
+def test_a_resumed_run_that_differs_in_one_bit_is_reported(monkeypatch):
+    params = np.float32([0, 1, 2])
+    ends = {"whole": params, "same": params.copy(), "other": np.float32([0, 1, np.nextafter(params[2], 3, dtype="f4")])}
+    monkeypatch.setattr(run, "load_params", ends.get)
+    assert [commands.count_different("whole", name) for name in ("same", "other")] == [0, 1]
 
 
 @pytest.mark.usefixtures("as_users_run")
@@ -214,7 +103,7 @@ def test_pmap_works_on_one_device_and_wrong_updates_are_noticed(monkeypatch):
 
 def test_one_device_shares_no_worker(monkeypatch):
     monkeypatch.setattr(jax, "device_count", lambda: 1)
-    (found,) = meshes.two_axes("full", "gpu")
+    (found,) = meshes.two_axes("full")
     assert (found.is_met, found.note) == (None, "not measured: there is only one device")
 
 
@@ -224,29 +113,8 @@ def test_another_schedule_is_counted():
     assert agreement.schedule_differences(late, trajectory()) == 1
 
 
-def test_a_replay_that_differs_in_one_bit_is_reported():
-    params = trajectory().params.copy()
-    params[2, 0] = np.nextafter(params[2, 0], np.float32(2))
-    assert agreement.compare_replays("same", trajectory(), [trajectory()] * 2, "").is_met
-    other = agreement.compare_replays("other", trajectory(), [trajectory(), trajectory(params=params)], "")
-    assert (other.value, other.is_met) == (1, False)
-
-
 def test_the_comparison_covers_ten_variants():
     assert len({CASES[label][0] for label in VARIANTS}) == 10
-
-
-def test_a_pace_excludes_the_first_chunk(monkeypatch):
-    now = iter([100.0, 101.0, 102.0])
-    monkeypatch.setattr(time, "perf_counter", lambda: next(now))
-    pace = estimates.Pace(2.0)
-    pace(5, {})
-    pace(15, {})
-    with pytest.raises(estimates.Measured):
-        pace(25, {})
-    assert pace.seconds_per_step == 0.1
-    with pytest.raises(ValueError, match="not timed"):
-        estimates.Pace(1.0).seconds_per_step  # noqa: B018
 
 
 def test_an_error_is_reported_as_a_finding():
@@ -296,22 +164,26 @@ def few_packages(tmp_path):
         for module, homes in metadata.packages_distributions().items()
         if not kept & {re.sub(r"[-_.]+", "-", home.lower()) for home in homes} and "elastic-jax" not in homes
     }
-    assert {"tyro", "filelock", "pytest"} <= blocked
+    assert {"tyro", "pytest"} <= blocked
     assert not {"jax", "rich", "numpy"} & blocked
     (tmp_path / "sitecustomize.py").write_text(BLOCK.format(names=blocked))
     return {**os.environ, "PYTHONPATH": str(tmp_path), "JAX_PLATFORMS": "cpu"}
 
 
-def test_all_parts_run_on_a_cpu_with_few_packages(tmp_path, few_packages):
-    """`make accelerator` runs the same program."""
-    command = [sys.executable, "-m", program.__package__, str(tmp_path / "out"), "--minutes", "60"]
+@pytest.mark.ci
+def test_a_short_rehearsal_needs_few_packages(tmp_path, few_packages):
+    """A job of each kind that needs no command. On a CPU, `make accelerator` rehearses all."""
+    patterns = ["right: as_optax", "row: LeNet, FedAvg, 10 × 64", "race: LeNet*64: summed", "race: evaluation*"]
+    command = [sys.executable, "-m", "tools.accelerator", str(tmp_path / "out"), "--only", *patterns]
     ran = subprocess.run(command, env=few_packages, capture_output=True, text=True, check=False)
-    written = json.loads((tmp_path / "out/accelerator.json").read_text())
-    assert [each for each in written["findings"] if each["is_met"] is False] == [], ran.stdout
-    assert ran.returncode == 0, ran.stderr
-    assert written["is_complete"]
-    assert {each["part"] for each in written["findings"]} == {part.name for part in parts.PARTS}
-    assert "the CPU is compared with itself" in (tmp_path / "out/accelerator.md").read_text()
+    assert ran.returncode == 0, ran.stdout + ran.stderr
+    records, _ = archive.read(tmp_path / "out" / archive.NAME)
+    assert len(records) == 6
+    assert set(records) <= {"device", *(job.name for job in jobs.queue("small"))}
+    assert {record["size"] for record in records.values()} == {"small"}
+    assert (
+        sum(each["case"] == "distance from another form" for job in records.values() for each in job["findings"]) == 2
+    )
 
 
 def test_the_notebook_leaves_one_file_at_size_smoke(tmp_path, monkeypatch):
@@ -327,7 +199,7 @@ def test_the_notebook_leaves_one_file_at_size_smoke(tmp_path, monkeypatch):
     nbclient.execute(notebook, cwd=str(tmp_path))
     assert "image/png" in cells["figure"].outputs[-1]["data"]
     with zipfile.ZipFile(tmp_path / "elastic_jax_report.zip") as archive:
-        assert {"log.txt", "accelerator.json", "smoke/answer.json", "smoke/figure.png"} <= set(archive.namelist())
+        assert {"log.txt", "accelerator.zip", "smoke/answer.json", "smoke/figure.png"} <= set(archive.namelist())
 
 
 @pytest.mark.parametrize(("gpus", "is_pinned"), [("GPU 0: Tesla P100-PCIE-16GB", True), ("GPU 0: Tesla T4", False)])

@@ -414,8 +414,10 @@ def test_convolutions_are_rewritten_in_every_control_flow_construct(place: str, 
 
 def test_a_convolution_that_is_not_rewritten_is_noticed(arguments: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """Negative control: the tests notice a rewriter that skips the branches of `cond`."""
-    rewrite = convolutions._rewrite
-    monkeypatch.setattr(convolutions, "_rewrite", lambda x: x if isinstance(x, tuple) else rewrite(x))
+    rewrite = convolutions.rewriting._rewrite
+    monkeypatch.setattr(
+        convolutions.rewriting, "_rewrite", lambda rules, x: x if isinstance(x, tuple) else rewrite(rules, x)
+    )
     assert_canonicalizes(in_scan, *arguments)
     found = convolutions_of(canonicalize(in_switch_in_scan), *arguments)
     left = [each for each in found if not is_canonical(each)]

@@ -6,10 +6,12 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 from jax import lax
+from trees import assert_close
 
 from elastic_jax import _engine, oracles
 from elastic_jax._core import platforms
 from elastic_jax._engine import choices, jaxprs, stacked_layers
+from elastic_jax.problems import transformer
 
 FORMS = pytest.mark.parametrize("form", stacked_layers.FORMS)
 CONVOLUTIONS = {
@@ -41,7 +43,7 @@ def assert_rewritten_equals_plain(function, arguments, **chosen):
 
     with choices.trying(**chosen):
         found = stacked(stacked_layers.rewrite)
-    jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, atol=1e-10), found, stacked(lambda same: same))
+    assert_close(found, stacked(lambda same: same), atol=1e-10)
 
 
 @FORMS
@@ -95,7 +97,7 @@ def test_a_users_model_gets_the_gradients_of_the_plain_loop(form):
             found = jax.jit(gradients)()
         with _engine.switched(False):
             expected = jax.jit(gradients)()
-    jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, atol=1e-10), found, expected)
+    assert_close(found, expected, atol=1e-10)
 
 
 @pytest.mark.parametrize(("is_on", "expected"), [(True, 2), (False, 0)])
@@ -109,3 +111,27 @@ def test_the_workers_of_a_filters_gradient_are_groups_of_the_batch(is_on, expect
     ):
         program = jax.make_jaxpr(gradients)().jaxpr
     assert sum(each.params.get("batch_group_count") == 3 for each in jaxprs.equations(program)) == expected
+
+
+@pytest.mark.parametrize("smoothing", [0.0, 0.1])
+def test_targets_that_are_picked_by_comparing_give_the_same_loss(smoothing):
+    logits, targets = normal(0, 2, 3, 7), np.int32([[4, 6, 0], [5, 1, 2]])
+
+    def loss(logits):
+        return transformer.of_tokens(logits, targets, label_smoothing=smoothing, tokens_per_target=2.5)["loss"].sum()
+
+    with choices.trying(picks_by_comparing=True):
+        found = jax.value_and_grad(loss)(logits)
+    assert_close(found, jax.value_and_grad(loss)(logits), atol=1e-12)
+
+
+def test_the_gradient_of_a_dense_layer_is_a_product_of_matrices():
+    def loss(kernel, tokens):
+        return jnp.sin(jnp.tensordot(tokens, kernel, 1)).sum()
+
+    arguments = normal(0, 2, 3, 4, 2, 5), normal(1, 3, 6, 7, 4)
+    assert_rewritten_equals_plain(jax.grad(loss), arguments, multiplies_matrices=True)
+    with choices.trying(multiplies_matrices=True):
+        program = jax.make_jaxpr(stacked_layers.rewrite(jax.grad(loss)))(arguments[0][0, 0], arguments[1][0])
+    *_, last = (each for each in jaxprs.equations(program.jaxpr) if each.primitive.name == "dot_general")
+    assert [factor.aval.ndim for factor in last.invars] == [2, 2]

@@ -185,7 +185,7 @@ def test_wrong_arguments_are_named(wrong, message):
 
 @pytest.mark.parametrize(
     "name",
-    ["mlp", "cnn", "resnet", "wide_resnet", "vgg", "transformer"],
+    ["mlp", "cnn", "lenet", "resnet", "wide_resnet", "vgg", "transformer"],
 )
 def test_every_model_builds_on_defaults(name):
     """Given only the number of workers, the problem's parts have matching shapes. Nothing is executed."""
@@ -719,3 +719,13 @@ def test_losses_agree_with_pytorch():
     images, labels = resnet_in_pytorch.noise(len(LOSSES))
     params = resnet_in_pytorch.initial(8, images.shape[2:])
     assert_allclose(resnet_in_pytorch.by_us(params, images, labels, depth=8), LOSSES, rtol=1e-3)
+
+
+@pytest.mark.parametrize(("shape", "expected"), [((28, 28, 1), 44_426), ((32, 32, 3), 62_006)])
+def test_lenet_has_the_parameters_of_its_layers(shape, expected):
+    """For MNIST: 156 + 2,416 + 30,840 + 10,164 + 850."""
+    images, labels = np.zeros((40, *shape), np.uint8), np.arange(40, dtype=np.int32) % 10
+    problem = problems.problem("lenet").build(
+        num_workers=1, dataset=data.Dataset("", images, labels, images, labels, 10)
+    )
+    assert stacked.num_elements(jax.eval_shape(problem.init, jax.random.key(0))) == expected

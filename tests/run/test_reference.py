@@ -19,12 +19,12 @@ from trees import assert_close, assert_same
 
 from elastic_jax import _engine, algorithms, compressors, data, devices, metrics, oracles, problems, run, stacked
 from elastic_jax._core import platforms, usual_names
-from elastic_jax._engine import convolutions, kernels, shuffles, threefry, xla
+from elastic_jax._engine import batching, choices, convolutions, kernels, shuffles, stacked_layers, threefry, xla
 from elastic_jax.algorithms import synchronous_sgd
 from elastic_jax.data.feeding import Batches
 from elastic_jax.oracles import strategies
-from elastic_jax.problems import _means, supervised
-from elastic_jax.run import _loop, _program, _reference, _seeds
+from elastic_jax.problems import _means, _passes, supervised
+from elastic_jax.run import _launch, _loop, _program, _reference, _seeds
 
 T, M = 7, 640
 DRAW = np.random.default_rng(0)
@@ -252,6 +252,50 @@ def test_a_bug_in_a_trick_is_noticed_and_the_switch_avoids_it(trick, monkeypatch
     with pytest.raises(AssertionError, match=r"Not equal to tolerance|Arrays are not equal"):
         assert_agree(job.by_run(key), expected)
     assert_agree(job.by_run(key, engine=False), expected)
+
+
+def reverses_lanes(function, is_shared, at_once=None, vmap=batching.vmap):
+    batched = vmap(function, is_shared, at_once)
+    return batched if at_once is None else lambda *given: jax.tree.map(lambda leaf: leaf[::-1], batched(*given))
+
+
+def reverses_blocks(function, starts, batch_size=None, plain=lax.map):
+    return plain(function, starts if batch_size is None else starts // 2, batch_size=batch_size)
+
+
+ON_A_GPU = {
+    "gradients of filters": (
+        Job("local_sgd", model=convolving, seeds=2),
+        {"narrow_convolutions": None},
+        changed(stacked_layers, "_fold", lambda x: 1.001 * x),
+    ),
+    "groups of seeds": (Job("parameter_server_sgd", seeds=3), {}, (batching, "vmap", reverses_lanes)),
+    "stacked leaves": (
+        Job("ef_sgd", SPARSE, num_layers=3),
+        {"stacks_leaves": True},
+        changed(kernels, "_map_batched", lambda leaves: leaves[::-1]),
+    ),
+    "blocks of evaluation": (SYNCHRONOUS, {"evaluated_bytes": 2**28}, (_passes.lax, "map", reverses_blocks)),
+    "several steps": (
+        Job("gossip_sgd", chunk=5),
+        {"steps_per_test": 3},
+        (_program, "_several_steps", lambda _, step, __, carry: step(step(carry))),
+    ),
+}
+
+
+@pytest.mark.usefixtures("without_programs")
+@pytest.mark.parametrize("trick", ON_A_GPU)
+def test_a_choice_of_a_gpu_gives_the_reference_and_its_bug_is_noticed(trick, monkeypatch):
+    (job, chosen, bug), key = ON_A_GPU[trick], jax.random.key(0)
+    monkeypatch.setattr(_launch, "_lanes_that_fit", lambda *_: 2)
+    expected = job.by_reference(key)
+    with platforms.tracing_for("gpu"), choices.trying(**chosen):
+        assert_agree(job.by_run(key), expected)
+        jax.clear_caches()
+        monkeypatch.setattr(*bug)
+        with pytest.raises(AssertionError):
+            assert_agree(job.by_run(key), expected)
 
 
 @pytest.mark.ci

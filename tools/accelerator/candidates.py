@@ -36,6 +36,7 @@ CANDIDATES = {
     "patches": Candidate({"convolutions": "patches"}),
     "narrow patches": Candidate({"narrow_convolutions": "patches"}),
     "narrow padded": Candidate({"narrow_convolutions": "padded"}),
+    "wide patches": Candidate({"wide_convolutions": "patches"}),
     "workers in turn": Candidate(problem={"strategy": "map"}),
     "workers unrolled": Candidate(_graphs("CONVOLUTION", mode="CONCURRENT"), {"strategy": "unrolled", "chunk": 4}),
     "pooling by comparing": Candidate({"pools_by_comparing": True}),
@@ -49,15 +50,24 @@ CANDIDATES = {
     "stacked leaves, top-k by sorting": Candidate({"stacks_leaves": True, "longest_sorted": 2**31}),
     "seeds in turn": Candidate(options={"seed_strategy": "loop"}),
     "cuDNN's attention": Candidate({"attention": "cudnn"}),
-    "cuDNN's attention, workers in turn": Candidate({"attention": "cudnn"}, {"strategy": "map"}),
+    "cuDNN's attention, targets by comparing": Candidate({"attention": "cudnn", "picks_by_comparing": True}),
+    "cuDNN's attention, targets by comparing, matrices": Candidate(
+        {"attention": "cudnn", "picks_by_comparing": True, "multiplies_matrices": True}
+    ),
+    "patches, pooling by comparing": Candidate({"convolutions": "patches", "pools_by_comparing": True}),
 }
 
 _FORMS = ("summed", "mapped", "patches", "narrow padded", "workers in turn")
 _LAUNCHES = ("graphs with convolutions", "graphs with loops", "concurrent graphs", "8 steps for each test")
 RACES: Mapping[Row, tuple[str, ...]] = {
     RESNET: (*_FORMS, "narrow patches", "workers unrolled", *_LAUNCHES, "concurrent regions"),
-    GPT: ("summed", "cuDNN's attention", "cuDNN's attention, workers in turn"),
-    VGG: (*_FORMS, "narrow patches", "pooling by comparing"),
+    GPT: (
+        "summed",
+        "cuDNN's attention",
+        "cuDNN's attention, targets by comparing",
+        "cuDNN's attention, targets by comparing, matrices",
+    ),
+    VGG: (*_FORMS, "narrow patches", "wide patches", "pooling by comparing"),
     RESNET._replace(method="top 1 %"): (
         "summed",
         "top-k by sorting",
@@ -66,7 +76,7 @@ RACES: Mapping[Row, tuple[str, ...]] = {
     ),
     RESNET._replace(method="server", seeds=8): ("summed", "seeds in turn"),
     LENET: (*_FORMS, "pooling by comparing", *_LAUNCHES),
-    Row("LeNet", "FedAvg", 100, 50, 16): ("summed", "patches", "narrow padded"),
+    Row("LeNet", "FedAvg", 100, 50, 16): ("summed", "patches", "narrow padded", "patches, pooling by comparing"),
 }
 """{row: its candidates}."""
 

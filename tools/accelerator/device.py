@@ -11,6 +11,9 @@ from elastic_jax._reports import provenance
 from tools.accelerator import pack
 from tools.accelerator.findings import Finding
 
+GPU_FACTOR = 1.2
+"""JAX lets one process have 75 % of a GPU's memory. All jobs together may have 90 %."""
+
 
 def about() -> Iterator[Finding]:
     """Yield one finding without a value, whose details say where all other findings come from."""
@@ -18,7 +21,9 @@ def about() -> Iterator[Finding]:
     details = {
         "platform": jax.default_backend(),
         "device": jax.devices()[0].device_kind,
-        "gigabytes": min(limits.device_memory().num_bytes, 1e12) / 1e9,
+        "gigabytes": min(limits.device_memory().num_bytes, 1e12)
+        / 1e9
+        * (1 if jax.default_backend() != "gpu" else GPU_FACTOR),
         "machine": machine,
         "commit": pack.commit() or provenance.commit(),
         "versions": provenance.versions()

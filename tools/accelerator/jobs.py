@@ -54,7 +54,7 @@ def _timing(name: str, row: Row, size: str, candidate: candidates.Candidate = DE
 
 
 def _gigabytes(row: Row) -> float:
-    return {"GPT-2": 45, "VGG-11": 4}.get(row.model, 2 + row.num_examples / 5000)
+    return {"GPT-2": 40, "VGG-11": 4}.get(row.model, 2 + row.num_examples / 5000)
 
 
 def _race(size: str) -> Iterator[Job]:
