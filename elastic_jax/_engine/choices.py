@@ -4,7 +4,7 @@ All choices give the same results, up to rounding. `make accelerator` races the
 alternatives, and docs/benchmarks.md has the times behind the row of the GPU.
 """
 
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, NamedTuple
 
 import jax
@@ -68,3 +68,8 @@ def trying(**changes: Any) -> AbstractContextManager[None]:
     """
     PLAIN._replace(**changes)  # raises an error for an unknown name
     return _tried(tuple(sorted((dict(_tried.value) | changes).items())))
+
+
+def plain() -> AbstractContextManager[None]:
+    """Return a context in which a traced program does not depend on the table."""
+    return nullcontext() if current() == PLAIN else trying(**PLAIN._asdict())

@@ -206,13 +206,15 @@ def _multiply_matrices(
 
     With more axes, XLA writes a transposed copy of a factor.
     """
-    matrices, shape = [], []
+    matrices = []
+    shape: list[int] = []
     for factor, is_leading in zip((lhs, rhs), are_leading, strict=True):
         cut = num_summed if is_leading else factor.ndim - num_summed
         matrices.append(factor.reshape(math.prod(factor.shape[:cut]), math.prod(factor.shape[cut:])))
         shape += factor.shape[cut:] if is_leading else factor.shape[:cut]
-    summed = tuple((0,) if is_leading else (1,) for is_leading in are_leading)
-    return lax.dot_general(*matrices, (summed, ((), ())), **settings).reshape(shape)
+    return jnp.tensordot(*matrices, axes=[0 if is_leading else 1 for is_leading in are_leading], **settings).reshape(
+        shape
+    )
 
 
 def _pooling_gradient(equation: JaxprEqn) -> Form | None:

@@ -132,10 +132,10 @@ ROWS = (
 
 
 def dataset(row: Row) -> data.Dataset:
-    """Return random examples, four batches for each worker."""
+    """Return random examples, a period of batches for each worker."""
     model = MODELS[row.size][row.model]
     random = np.random.default_rng(0)
-    count = 4 * row.num_workers * row.batch_size
+    count = PERIOD * row.num_workers * row.batch_size
     if len(model.shape) == 1:
         tokens = stand_ins.tokens((count, model.shape[0] + 1), model.num_classes)
         inputs, targets = tokens[:, :-1], tokens[:, 1:]

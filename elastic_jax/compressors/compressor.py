@@ -256,8 +256,8 @@ def _encode_leaves(key: Array, message: PyTree, *, compress: Callable[[Array, Ar
     leaves, treedef = jax.tree.flatten(message)
     key_of = (lambda _: key) if len(leaves) == 1 else _engine.kernels.leaf_keys(key, len(leaves))
     # some generators draw other numbers under `vmap`
-    is_threefry = "threefry" in str(jax.random.key_impl(key))
-    parts = _engine.kernels.map_leaves(compress_leaf, leaves, may_batch=is_threefry)
+    may_batch = len(leaves) > 1 and "threefry" in str(jax.random.key_impl(key))
+    parts = _engine.kernels.map_leaves(compress_leaf, leaves, may_batch=may_batch)
 
     previous = None
     for index, leaf in enumerate(leaves):

@@ -8,7 +8,8 @@
 
 On the CPU, convolutions are rewritten after the function is mapped over the workers
 (see `convolutions`). The rewrite removes grouped convolutions, and layouts that are
-slow inside loops.
+slow inside loops. On a GPU, layers are rewritten before it is mapped (see
+`stacked_layers`).
 """
 
 from __future__ import annotations

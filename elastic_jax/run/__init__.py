@@ -121,9 +121,10 @@ def run(
             "loop" in these cases: (1) with a mesh or a loader for each seed; (2) with
             `rbg` keys, from which JAX draws different numbers under "vmap"; (3) if a
             condition that depends on the seed guards much work, since "vmap" runs both
-            branches; (4) if the batch would not fit into memory; (5) on the CPU, if the
-            step has convolutions or a large state; (6) if the engine is off. A stored
-            run keeps the strategy with which it began.
+            branches; (4) if the batch would not fit into memory, although a GPU steps
+            in groups if two seeds fit; (5) on the CPU, if the step has convolutions or
+            a large state; (6) if the engine is off. A stored run keeps the strategy
+            with which it began.
         metrics: {name: metric}, with metrics from the module `metrics`.
         chunk: the number of steps before the host gets control again, >= 1. With None,
             a chunk takes about 0.3 s at first, and grows to 3 s within five minutes.

@@ -79,7 +79,9 @@ def plan(
     lanes = num_lanes or 1
     total_cost = lane_cost.times(lanes)
     if strategy == "vmap":
-        total_cost = total_cost._replace(num_operations=lane_cost.num_operations, memory=lanes * lane_cost.memory)
+        at_once = program.lanes_at_once or lanes
+        num_operations = lane_cost.num_operations * -(-lanes // at_once)
+        total_cost = total_cost._replace(num_operations=num_operations, memory=at_once * lane_cost.memory)
 
     # memory: an estimate, unless the loop is compiled for a mesh or a GPU
     memory_bytes = stacked.num_bytes(state) * lanes + stacked.num_bytes(data) + total_cost.memory
@@ -89,11 +91,17 @@ def plan(
     mesh = program.mesh
     num_batched = lanes if strategy == "vmap" else None
     # without the program, so that runs that differ only in a step size share a compilation
-    loop_key = name, mesh, num_batched, step_cost, tuple(metric_costs.items()), tuple(leaves)
+    loop_key = name, mesh, num_batched, program.lanes_at_once, step_cost, tuple(metric_costs.items()), tuple(leaves)
     if (mesh is not None or recorder.chip) and loop_key not in recorder.known:
         start = params if point is None else (point, params)
         recorder.known[loop_key] = _footprint.loop_footprint(
-            program.algorithm, start, data, mesh=mesh, metrics=dict(program.metrics), seeds=num_batched
+            program.algorithm,
+            start,
+            data,
+            mesh=mesh,
+            metrics=dict(program.metrics),
+            seeds=num_batched,
+            lanes_at_once=program.lanes_at_once,
         )
     if mesh is None and recorder.chip:
         memory_bytes = recorder.known[loop_key].memory + (0 if num_batched else lanes - 1) * stacked.num_bytes(state)

@@ -185,12 +185,14 @@ def compile_loop(
     metrics: Mapping[str, Metric] | None = None,
     options: Mapping[str, Any] | None = None,
     seeds: int | None = None,
+    lanes_at_once: int | None = None,
     chip: str | None = None,
 ) -> Compiled:
     """Compile the loop of `run.run` with the XLA `options`.
 
     Only the shapes of `params` and `data` matter. With `seeds`, the result is the loop
-    of the strategy "vmap". The strategy "loop" uses the loop without seeds.
+    of the strategy "vmap", in groups of `lanes_at_once`. The strategy "loop" uses the
+    loop without seeds.
 
     With a `chip` from `gpu_compiler`, the loop is compiled for that kind of GPU instead
     of the available devices.
@@ -204,7 +206,9 @@ def compile_loop(
     program = program._replace(apart=_program.separately_evaluated(program, key, state, data, is_small=is_small))
     if seeds is not None:
         program = program._replace(
-            is_batched=True, shared=_seeds.plan(algorithm, key, params, data, seeds=seeds).shared
+            is_batched=True,
+            lanes_at_once=lanes_at_once,
+            shared=_seeds.plan(algorithm, key, params, data, seeds=seeds).shared,
         )
         key, state = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct((seeds, *leaf.shape), leaf.dtype), (key, state))
 

@@ -9,6 +9,7 @@ a single such object.
 
 from __future__ import annotations
 
+import math
 import sys
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -386,15 +387,12 @@ def _lay_out(
             seeds=options.seeds,
             share_schedule=options.share_schedule,
         )
-        is_grouped = _engine.choices.current().groups_lanes
-        room = lanes
-        if (strategy == "auto" and fastest == "vmap") or (strategy == "vmap" and is_grouped):
-            room = _lanes_that_fit(program, key, state, feed.data, state_bytes)
-        if strategy == "auto":
-            strategy = "vmap" if fastest == "vmap" and room >= (min(2, lanes) if is_grouped else lanes) else "loop"
-        if strategy == "vmap" and room < lanes:
-            num_groups = -(-lanes // max(1, room))
-            program = program._replace(lanes_at_once=-(-lanes // num_groups))
+        if strategy == "auto" and fastest == "loop":
+            strategy = "loop"
+        elif strategy == "auto" or _engine.choices.current().groups_lanes:
+            at_once = _lanes_at_once(program, key, state, feed.data, lanes, state_bytes)
+            strategy = "loop" if strategy == "auto" and not at_once else "vmap"
+            program = program._replace(lanes_at_once=at_once if 0 < at_once < lanes else None)
 
     # memory for a step
     gradient_bytes = (lanes if strategy == "vmap" else 1) * step_shapes.workers.size * stacked.num_bytes(params)
@@ -524,15 +522,23 @@ def _stored_strategy(folder: Path | None) -> str | None:
     return strategy if strategy in ("vmap", "loop") else None
 
 
-def _lanes_that_fit(program: Program, key: Array, state: PyTree, data: PyTree, state_bytes: int) -> int:
-    """Return how many lanes can take a step at once, beside the states of all.
+def _lanes_at_once(program: Program, key: Array, state: PyTree, data: PyTree, num_lanes: int, state_bytes: int) -> int:
+    """Return how many lanes of a batch have room for a step at once; 0 if a batch does not fit.
 
     In a dry run, the device is the accelerator that the run is planned for.
     """
     step = costs.of(jax.make_jaxpr(partial(_program.measured_step, program))(key, state, data))
     recorder = dry_run.recorder()
     limit = recorder.accelerator.usable_memory if recorder else limits.device_memory().num_bytes
-    return int((BATCH_SHARE * limit - state_bytes - stacked.num_bytes(data)) // max(1, step.memory))
+    room = BATCH_SHARE * limit - state_bytes - stacked.num_bytes(data)
+    if num_lanes * step.memory <= room:
+        return num_lanes
+    if not _engine.choices.current().groups_lanes:
+        return 0
+    # groups collect the results of their steps beside the old states
+    room -= num_lanes * stacked.num_bytes(jax.eval_shape(traced_once(program.algorithm), key, state, data))
+    largest = int(room // max(1, step.memory))
+    return math.ceil(num_lanes / math.ceil(num_lanes / largest)) if largest > 1 else 0
 
 
 # 3. Warn before the first step. A dry run ends here.

@@ -108,7 +108,8 @@ def _map_over_seeds(program: Program, measure: Callable[..., PyTree], carried: P
     if not program.is_batched or shared is None:
         return jax.vmap(measure) if program.is_batched else measure
     is_carry_shared = [False] * len(jax.tree.leaves(carried))
-    return _engine.batching.vmap(measure, [*is_carry_shared, shared.key, *shared.state, *shared.state, *shared.info])
+    is_shared = [*is_carry_shared, shared.key, *shared.state, *shared.state, *shared.info]
+    return _engine.batching.vmap(measure, is_shared, program.lanes_at_once)
 
 
 class Shapes(NamedTuple):

@@ -14,7 +14,7 @@ Let S be 64 KiB, or 8 KiB times the number of lanes if that is more. "auto" choo
 loop:
 
 - with a mesh, with keys of `rbg`, and if a batch would need more than 80 % of the
-  memory;
+  memory. On a GPU, such a batch instead steps in groups that fit, if two lanes do;
 - if conditions or loops that depend on the seed guard more than S bytes of reads and
   writes. On an accelerator the limit is 64 MiB, which is estimated and not measured;
 - on a CPU, if the step has convolutions, or the state of one run exceeds S bytes.

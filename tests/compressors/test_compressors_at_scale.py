@@ -274,7 +274,7 @@ def assert_as_leaf_by_leaf(function, monkeypatch, *arguments):
     actual = jax.jit(partial(function))(*arguments)
     monkeypatch.setattr(kernels, "leaf_keys", lambda key, _: partial(jax.random.fold_in, key))
     monkeypatch.setattr(
-        kernels, "map_leaves", lambda one, *lists: [one(*each) for each in zip(range(99), *lists, strict=False)]
+        kernels, "map_leaves", lambda one, *lists, **_: [one(*each) for each in zip(range(99), *lists, strict=False)]
     )
     assert_close(actual, jax.jit(partial(function))(*arguments), atol=1e-11)
 
@@ -322,7 +322,7 @@ def test_equal_leaves_on_a_mesh_are_not_gathered(name, devices_per_worker):
 
 @pytest.mark.slow
 def test_outside_of_a_program_a_function_gets_numbers():
-    assert kernels.map_leaves(lambda place, leaf: place + float(leaf), [jnp.ones(())] * 20) == list(range(1, 21))
+    assert kernels.map_leaves(lambda place, leaf, **_: place + float(leaf), [jnp.ones(())] * 20) == list(range(1, 21))
 
 
 def _loss(layers, batch):

@@ -10,14 +10,14 @@ from elastic_jax.benchmarks import rows
 
 torch = pytest.importorskip("torch")
 
-from tools.accelerator.rivals import methods, models, training  # noqa: E402
+from tools.accelerator.rivals import methods, models, simulators, training  # noqa: E402
 
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.usefixtures("as_users_run"),
     pytest.mark.filterwarnings("ignore:There is a performance drop"),
 ]
-NUM_STEPS = 2 * rows.PERIOD + 1
+NUM_STEPS = 2 * rows.PERIOD
 WORKS = {(row.model, row.method): row.at("small")._replace(seeds=1, is_bfloat16=False) for row in rows.ROWS}
 
 
@@ -25,11 +25,13 @@ def flat(params):
     return models.flatten(traverse_util.flatten_dict(jax.device_get(params), sep="/"))[0]
 
 
-def ours(row):
+def ours(row, batches=None):
     """Return the start, the end and the active workers of a run in which each worker repeats one batch."""
     problem, algorithm = rows.build(row, batch_size=None)
     dataset = rows.dataset(row)
-    batches = [leaf.reshape(row.num_workers, -1, *leaf.shape[1:])[:, : row.batch_size] for leaf in dataset[1:3]]
+    batches = batches or [
+        leaf.reshape(row.num_workers, -1, *leaf.shape[1:])[:, : row.batch_size] for leaf in dataset[1:3]
+    ]
     key = jax.random.key(0)
     start = problem.init(key)
     state, step, schedule = algorithm.init(key, start), jax.jit(algorithm.step), []
@@ -43,9 +45,9 @@ def distance(row, start, end, schedule, *, is_mapped, seeds=1):
     """Return how far the rival ends from us, relative to how far we have moved."""
     rival = training.Training(row._replace(seeds=seeds), start, is_mapped=is_mapped, is_compiled=False)
     rival.schedule = torch.tensor(schedule).long()
-    rival.draw = lambda workers: (4 * row.batch_size * workers[:, None] + torch.arange(row.batch_size)).repeat(
-        seeds, 1, 1
-    )
+    rival.draw = lambda workers: (
+        rows.PERIOD * row.batch_size * workers[:, None] + torch.arange(row.batch_size)
+    ).repeat(seeds, 1, 1)
     for _ in range(NUM_STEPS):
         rival.step()
     return float((rival.method.global_params() - end).norm(dim=1).max() / (end - flat(start)).norm())
@@ -63,6 +65,26 @@ def test_a_rival_that_leaves_out_work_is_noticed(monkeypatch):
     monkeypatch.setattr(methods.FedAvg, "exchange", methods.LocalSGD.exchange)
     row = WORKS["LeNet", "FedAvg"]
     assert distance(row, *ours(row), is_mapped=False) > 0.1
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::SyntaxWarning")
+@pytest.mark.parametrize(("simulator", "package"), [("FedJAX", "fedjax"), ("pfl-research", "pfl")])
+def test_a_simulator_ends_where_we_do(simulator, package):
+    """Each worker has copies of one example, so the order of its batches does not matter."""
+    pytest.importorskip(package)
+    row = WORKS["LeNet", "FedAvg"]
+    shards = [
+        np.repeat(leaf[: row.num_workers, None], rows.PERIOD * row.batch_size, 1) for leaf in rows.dataset(row)[1:3]
+    ]
+    start, end, _ = ours(row, shards)
+
+    def watch(num_steps, params):
+        if num_steps == NUM_STEPS:
+            raise StopIteration(params if torch.is_tensor(params) else flat(params))
+
+    with pytest.raises(StopIteration) as stopped:
+        simulators.SIMULATORS[simulator](row, start, shards, watch)
+    assert (stopped.value.value - end).norm() < 1e-3 * (end - flat(start)).norm()
 
 
 class Products(torch.overrides.TorchFunctionMode):
@@ -93,5 +115,5 @@ def test_a_rival_multiplies_in_our_precision(row):
     ]
     rival = training.Training(row, start, is_mapped=False, is_compiled=False)
     with Products() as seen:
-        rival._loss(flat(start), rival.inputs[:2], rival.targets[:2])
+        rival.loss(flat(start), rival.inputs[:2], rival.targets[:2])
     assert seen.dtypes == [each.invars[0].aval.dtype.name for each in products]

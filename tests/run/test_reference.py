@@ -5,6 +5,7 @@ import json
 import random
 from functools import partial
 from itertools import islice
+from types import SimpleNamespace
 from typing import NamedTuple
 
 import jax
@@ -288,7 +289,7 @@ ON_A_GPU = {
 @pytest.mark.parametrize("trick", ON_A_GPU)
 def test_a_choice_of_a_gpu_gives_the_reference_and_its_bug_is_noticed(trick, monkeypatch):
     (job, chosen, bug), key = ON_A_GPU[trick], jax.random.key(0)
-    monkeypatch.setattr(_launch, "_lanes_that_fit", lambda *_: 2)
+    monkeypatch.setattr(_launch, "_lanes_at_once", lambda *_: 2)
     expected = job.by_reference(key)
     with platforms.tracing_for("gpu"), choices.trying(**chosen):
         assert_agree(job.by_run(key), expected)
@@ -364,6 +365,32 @@ def test_a_key_in_the_state_resumes_with_either_setting(is_on_at_first, is_on_la
     start(num_steps=2, run_dir=tmp_path, engine=is_on_at_first)
     found = start(num_steps=4, run_dir=tmp_path, engine=is_on_later)
     assert_close(found.params, start(num_steps=4).params, **ROUNDING)
+
+
+def test_the_choices_of_a_gpu_are_no_part_of_a_run(tmp_path):
+    """Any warning would be an error."""
+    job, key = RESUMED["convolutions"], jax.random.key(0)
+    with platforms.tracing_for("gpu"):
+        with choices.trying(**choices.PLAIN._asdict()):
+            job.by_run(key, run_dir=tmp_path, num_steps=1)
+        assert_close(job.by_run(key, run_dir=tmp_path)[0], job.by_run(key)[0], **ROUNDING)
+
+
+@pytest.mark.parametrize(
+    ("platform", "room", "expected"),
+    [("gpu", 20, 7), ("gpu", 6.5, 4), ("gpu", 3.5, 3), ("gpu", 1.5, 0), ("cpu", 6.5, 0)],
+)
+def test_as_many_seeds_step_at_once_as_fit(platform, room, expected, monkeypatch):
+    """`room` counts the steps that fit; groups are made equal."""
+    algorithm, params, feed, _, _ = SYNCHRONOUS.parts()
+    key = jax.random.key(0)
+    monkeypatch.setattr(_launch.costs, "of", lambda _: SimpleNamespace(memory=1e9))
+    monkeypatch.setattr(
+        _launch.limits, "device_memory", lambda: SimpleNamespace(num_bytes=1e9 * room / _launch.BATCH_SHARE)
+    )
+    program = _program.Program(algorithm, (), False, True, None)
+    with platforms.tracing_for(platform):
+        assert _launch._lanes_at_once(program, key, algorithm.init(key, params), feed, 7, 0) == expected
 
 
 def is_on_in_a_step():

@@ -5,7 +5,7 @@ from importlib.util import find_spec
 
 from elastic_jax.benchmarks import rows
 from elastic_jax.benchmarks.rows import Row
-from tools.accelerator import candidates, commands
+from tools.accelerator import candidates, commands, pack
 from tools.accelerator.job import Job
 
 DEVICE = Job("device", 40, ".device:about")
@@ -16,6 +16,8 @@ SECONDS = {"ResNet-20": 60, "VGG-11": 45, "LeNet": 30, "GPT-2": 70, "WRN-16-4": 
 """{model: planned seconds of a job that times it}."""
 RIVALS = {"in turn, eager": (False, False), "in turn, compiled": (False, True), "vmap, compiled": (True, True)}
 """{form of PyTorch: whether it is mapped, and whether it is compiled}."""
+SIMULATORS = {"FedJAX": ("fedjax", {}), "pfl-research": ("pfl", ON_CPU)}
+"""{simulator: its package, and the environment of its jobs}."""
 UNRACED = (Row("WRN-16-4", "local SGD", 16, 32), Row("CNN", "gossip", 16, 32))
 """Networks that are not in the race, on which the table of choices is confirmed."""
 
@@ -95,6 +97,12 @@ def _rivals(size: str) -> Iterator[Job]:
                     arguments,
                     ON_CPU,
                     _gigabytes(row),
+                )
+    for simulator, (package, environment) in SIMULATORS.items():
+        if find_spec(package) or (pack.SIMULATORS / package).exists():
+            for row in (row for row in rows.ROWS if row.method == "FedAvg" and row.seeds == 1):
+                yield Job(
+                    f"{simulator}: {row.name}", 25, ".rivals.simulators:of_row", (row.at(size), simulator), environment
                 )
 
 

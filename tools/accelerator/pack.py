@@ -20,6 +20,14 @@ ROOT = Path(__file__).parents[2]
 FOLDER = ROOT / ".pack"
 MISSING = ("tyro", "docstring-parser", "typeguard")
 """The packages that images for deep learning lack. All are pure Python."""
+SIMULATORS = FOLDER / "simulators"
+SIMULATOR_WHEELS = (
+    "fedjax==0.0.17 dm-haiku==0.0.17 jmp==0.0.4 "
+    "pfl==0.6.0 dp-accounting==0.5.1 prv-accountant==0.2.0 dm-tree==0.1.10 multiprocess==0.70.19 dill==0.4.1"
+)
+"""FedJAX and pfl-research, with what they need beyond such an image."""
+TARGET = "--only-binary=:all: --python-version 3.12 --platform manylinux_2_28_x86_64"
+"""The machine for which these are packed; the rest of the pack suits any."""
 MAX_BYTES = 64 * 2**20
 
 
@@ -36,6 +44,9 @@ def main() -> None:
     requirements = [f"{package}=={metadata.version(package)}" for package in MISSING]
     install = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--no-compile"]
     subprocess.run([*install, "--target", FOLDER / "site", *requirements], check=True)
+    subprocess.run([*install, "--target", SIMULATORS, *TARGET.split(), *SIMULATOR_WHEELS.split()], check=True)
+    for unused in (SIMULATORS / "build", *SIMULATORS.glob("*/tests")):
+        shutil.rmtree(unused)
     (FOLDER / "data" / name).mkdir(parents=True)
     for path in fetch(name).glob("*-ubyte*"):
         content = path.read_bytes() if path.suffix == ".gz" else gzip.compress(path.read_bytes(), 6, mtime=0)

@@ -61,6 +61,13 @@ def _rows(values: Values) -> Iterator[tuple[str, ...]]:
             yield row.name, _number(ours), *(_ratio(ours, other) for other in others), f"{compiling:.0f}"
 
 
+def _simulators(values: Values) -> Iterator[tuple[str, ...]]:
+    for row in rows.ROWS:
+        others = [values.get((f"{simulator}: {row.name}", STEP)) for simulator in jobs.SIMULATORS]
+        if any(others):
+            yield row.name, *(_number(other) for other in (values.get((f"row: {row.name}", STEP)), *others))
+
+
 def _race(values: Values) -> Iterator[tuple[str, ...]]:
     races: dict[str, dict[str, float]] = {}
     for (job, case), value in values.items():
@@ -81,6 +88,7 @@ def _costs(values: Values) -> Iterator[tuple[str, ...]]:
 
 TABLES: Mapping[str, tuple[tuple[str, ...], Callable[[Values], Iterator[tuple[str, ...]]]]] = {
     "rows": (("a step (ms)", "÷ floor", *(f"÷ PyTorch {form}" for form in jobs.RIVALS), "compiling (s)"), _rows),
+    "simulators": (("a step (ms)", *(f"in {simulator}" for simulator in jobs.SIMULATORS)), _simulators),
     "race": (("a step of each candidate (ms)",), _race),
     "costs": (("a step (ms)", "÷ default"), _costs),
 }

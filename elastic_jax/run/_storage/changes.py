@@ -59,7 +59,7 @@ def function_checksums(
     algorithm = program.algorithm
     data = packing.shapes(data)
     jax_version = f"jax {jax.__version__}"
-    with jax.disable_jit(False):
+    with jax.disable_jit(False), _engine.choices.plain():
         key = keys.unrolled(key)  # as the run has traced its functions
         traced, state = jax.make_jaxpr(algorithm.init, return_shape=True)(init_key(key), start)
         programs = {
@@ -132,7 +132,7 @@ def operations_checksum(function: Callable[..., Any], *arguments: Any) -> str:
         function: the function, which is traced but not run.
         *arguments: the function's arguments; `jax.ShapeDtypeStruct`s are enough.
     """
-    with jax.disable_jit(False):  # also while the user debugs with JIT disabled
+    with jax.disable_jit(False), _engine.choices.plain():  # also while the user debugs with JIT disabled
         program = jax.make_jaxpr(function)(*arguments)
     versions = {name: provenance.versions()[name] for name in VERSIONS} | {
         "elastic_jax.optimizers": _sources_checksum()

@@ -56,7 +56,7 @@ class Training:
             torch.compile, dynamic=False, backend="inductor" if self.device.type == "cuda" else "aot_eager"
         )
         optimize: Callable[..., Any] = compiled if is_compiled else lambda function: function
-        self._of_workers = optimize(torch.func.vmap(torch.func.grad(self._loss)) if is_mapped else self._loss)
+        self._of_workers = optimize(torch.func.vmap(torch.func.grad(self.loss)) if is_mapped else self.loss)
         self._update = optimize(self.method.update)
         has_streams = is_compiled and not is_mapped and self.device.type == "cuda"
         self._streams = [torch.cuda.Stream() for _ in range(min(row.num_active, MAX_STREAMS) * has_streams)]
@@ -117,7 +117,8 @@ class Training:
             torch.cuda.current_stream().wait_stream(stream)
         return grads
 
-    def _loss(self, flat: Tensor, inputs: Tensor, targets: Tensor) -> Tensor:
+    def loss(self, flat: Tensor, inputs: Tensor, targets: Tensor) -> Tensor:
+        """Return one worker's loss on a batch."""
         dtype = torch.bfloat16 if self.row.is_bfloat16 else torch.float32
         classify = models.CLASSIFIERS.get(rows.MODELS[self.row.size][self.row.model].problem)
         if classify is None:
@@ -130,13 +131,18 @@ class Training:
         )
 
 
-def of_row(row: rows.Row, is_mapped: bool, is_compiled: bool) -> Iterator[Finding]:
-    """Time a row in one form."""
+def configure() -> None:
+    """Give PyTorch its fastest settings."""
     torch.backends.cudnn.benchmark = True
     torch.set_float32_matmul_precision("high" if torch.cuda.is_available() else "highest")
     torch.set_num_threads(1)
     # Otherwise the compiler gives up channels last when it meets a grouped convolution.
     torch._inductor.config.force_layout_optimization = True
+
+
+def of_row(row: rows.Row, is_mapped: bool, is_compiled: bool) -> Iterator[Finding]:
+    """Time a row in one form."""
+    configure()
     start = rows.build(row)[0].init(jax.random.key(0))
     training = Training(row, start, is_mapped=is_mapped, is_compiled=is_compiled)
     before = training.method.global_params().clone()
