@@ -39,7 +39,7 @@ This limits a folder to 32,768 small files.
 SUFFIX = "-cache"
 """Suffix of every entry."""
 XLA_CACHES = "JAX_PERSISTENT_CACHE_ENABLE_XLA_CACHES"
-"""JAX's variable that says which of XLA's own caches are kept beside the programs."""
+"""JAX's variable that says which of XLA's own caches are kept alongside the programs."""
 _held_locks: list[object] = []
 
 
@@ -99,7 +99,7 @@ def _claim_autotuning(folder: Path) -> bool:
     lock = filelock.FileLock(folder.with_name(f"{folder.name}.autotuning"), timeout=0)
     try:
         lock.acquire()
-    except (OSError, NotImplementedError):  # it is held, or this file system has no locks
+    except (OSError, NotImplementedError):  # it is held, or this file system does not support locks
         return False
     _held_locks.append(lock)
     return True

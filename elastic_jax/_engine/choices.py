@@ -14,7 +14,7 @@ from elastic_jax._engine import switch
 
 
 class Choices(NamedTuple):
-    """How a platform computes. The defaults leave a program as JAX traces it."""
+    """The forms that a platform uses. The defaults leave a program as JAX traces it."""
 
     convolutions: str = "mapped"
     """The form of the workers' convolutions, see `stacked_layers.FORMS`."""
@@ -23,19 +23,19 @@ class Choices(NamedTuple):
     wide_convolutions: str | None = None
     """Another form for those whose filters are about as large as their patches."""
     pools_by_comparing: bool = False
-    """Whether the gradient of max pooling is computed without a scatter."""
+    """True if the gradient of max pooling is computed without a scatter."""
     multiplies_matrices: bool = False
-    """Whether the factors of a dense layer's gradient are first reshaped to matrices."""
+    """True if the factors of a dense layer's gradient are first reshaped to matrices."""
     picks_by_comparing: bool = False
-    """Whether the loss of a language model picks its targets' logits without a gather."""
+    """True if the loss of a language model picks its targets' logits without a gather."""
     steps_per_test: int = 1
     """Steps between two tests of the loop."""
     loop_options: tuple[tuple[str, Any], ...] = ()
     """Options of XLA for the loop of a run, such as what its CUDA graphs take."""
     groups_lanes: bool = False
-    """Whether seeds that do not all fit into memory step in groups, and not one by one."""
+    """True if seeds that do not all fit into memory step in groups, and not one by one."""
     stacks_leaves: bool = False
-    """Whether leaves of equal shape are compressed together."""
+    """True if leaves of equal shape are compressed together."""
     longest_sorted: int = 4096
     """Longest vector whose top k a GPU finds by XLA's top-k, and not by radix selection."""
     evaluated_bytes: int = 0

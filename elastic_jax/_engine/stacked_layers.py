@@ -212,9 +212,8 @@ def _multiply_matrices(
         cut = num_summed if is_leading else factor.ndim - num_summed
         matrices.append(factor.reshape(math.prod(factor.shape[:cut]), math.prod(factor.shape[cut:])))
         shape += factor.shape[cut:] if is_leading else factor.shape[:cut]
-    return jnp.tensordot(*matrices, axes=[0 if is_leading else 1 for is_leading in are_leading], **settings).reshape(
-        shape
-    )
+    axes = [0 if is_leading else 1 for is_leading in are_leading]
+    return jnp.tensordot(matrices[0], matrices[1], axes, **settings).reshape(shape)
 
 
 def _pooling_gradient(equation: JaxprEqn) -> Form | None:

@@ -33,7 +33,7 @@ class Model(NamedTuple):
 
     problem: str
     shape: tuple[int, ...]
-    """Of an image, or (tokens of a window,)."""
+    """The shape of an image, or (tokens of a window,)."""
     num_classes: int
     arguments: Mapping[str, Any] = {}
 

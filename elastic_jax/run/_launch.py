@@ -535,7 +535,7 @@ def _lanes_at_once(program: Program, key: Array, state: PyTree, data: PyTree, nu
         return num_lanes
     if not _engine.choices.current().groups_lanes:
         return 0
-    # groups collect the results of their steps beside the old states
+    # groups collect the results of their steps in addition to the old states
     room -= num_lanes * stacked.num_bytes(jax.eval_shape(traced_once(program.algorithm), key, state, data))
     largest = int(room // max(1, step.memory))
     return math.ceil(num_lanes / math.ceil(num_lanes / largest)) if largest > 1 else 0

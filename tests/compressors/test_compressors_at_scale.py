@@ -322,7 +322,7 @@ def test_equal_leaves_on_a_mesh_are_not_gathered(name, devices_per_worker):
 
 @pytest.mark.slow
 def test_outside_of_a_program_a_function_gets_numbers():
-    assert kernels.map_leaves(lambda place, leaf, **_: place + float(leaf), [jnp.ones(())] * 20) == list(range(1, 21))
+    assert kernels.map_leaves(lambda place, leaf: place + float(leaf), [jnp.ones(())] * 20) == list(range(1, 21))
 
 
 def _loss(layers, batch):

@@ -3,7 +3,7 @@
     python -m tools.accelerator FOLDER
 
 `jobs` lists the jobs, `scheduler` runs each in a process of its own, and `archive` keeps their findings. `store` merges
-an archive into the manual, and `pack` prepares a machine that has no network.
+an archive into the manual, and `pack` prepares a machine without a network.
 
 -----------------  ---------------------------------------------------------------------------------------  ------------
 job                measured                                                                                 limit

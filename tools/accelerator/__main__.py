@@ -1,4 +1,4 @@
-"""Run the jobs that have no stored result for this kind of device."""
+"""Run the jobs whose results are not yet stored for this kind of device."""
 
 import argparse
 import os
@@ -97,7 +97,7 @@ def _environment(scratch: Path) -> dict[str, str]:
         "JAX_TRACEBACK_FILTERING": "off",  # so that the error is the last line
         "XLA_PYTHON_CLIENT_PREALLOCATE": "false",  # or the first job would take 75 % of the memory
     }
-    # Where the installed packages have no bytecode, each job would compile them again.
+    # Where the installed packages come without bytecode, each job would compile them again.
     bytecode = {"PYTHONDONTWRITEBYTECODE": ""}
     return defaults | dict(os.environ) | pack.environment() | bytecode
 

@@ -1,4 +1,4 @@
-"""What the race chooses from. Each candidate changes `START`, so its time does not depend on the table of choices."""
+"""The candidates of the race. Each changes `START`, so its time does not depend on the table of choices."""
 
 from collections.abc import Mapping
 from typing import Any, NamedTuple

@@ -1,4 +1,4 @@
-"""What users try first: the checks of `--prove`, and `as_optax` under `pmap`.
+"""The features that users try first: the checks of `--prove`, and `as_optax` under `pmap`.
 
 The checks follow small networks in the device's default precision, as they do for users,
 since its rounding could raise a false alarm.

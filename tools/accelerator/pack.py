@@ -19,7 +19,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 FOLDER = ROOT / ".pack"
 MISSING = ("tyro", "docstring-parser", "typeguard")
-"""The packages that images for deep learning lack. All are pure Python."""
+"""The packages that are missing from images for deep learning. All are pure Python."""
 SIMULATORS = FOLDER / "simulators"
 SIMULATOR_WHEELS = (
     "fedjax==0.0.17 dm-haiku==0.0.17 jmp==0.0.4 "

@@ -26,7 +26,7 @@ OUT_OF_TIME = "the call ran out of time"
 
 
 class Outcome(NamedTuple):
-    """What a job has found. If it failed, its last finding gives the reason."""
+    """The findings of a job. If it failed, the last one gives the reason."""
 
     name: str
     findings: list[Finding]
@@ -36,7 +36,7 @@ class Outcome(NamedTuple):
 
 
 class Limits(NamedTuple):
-    """What the jobs of a call may use together."""
+    """The resources that the jobs of a call share."""
 
     seconds: float
     num_processes: int

@@ -13,7 +13,7 @@ from torch.nn import functional
 
 Leaves = Mapping[str, Tensor]
 EPSILON = 1e-6
-"""That of flax's normalisations."""
+"""The ε of flax's normalisations."""
 
 
 def flatten(leaves: Mapping[str, np.ndarray]) -> tuple[Tensor, dict[str, tuple[int, ...]]]:
