@@ -18,7 +18,7 @@ With the engine, a run:
   them all;
 - rewrites convolutions on the CPU, and chooses how the workers' gradients are
   evaluated;
-- gives layers the forms that are fastest on a GPU, as the table in `choices` says;
+- gives layers other forms on a GPU, as the table in `choices` says;
 - compiles one kernel for all leaves of a shape;
 - batches seeds and computes once what they share, or runs them in threads;
 - reads shards without padding, and only the active workers' rows of `data.batches`;

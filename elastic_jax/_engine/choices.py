@@ -1,7 +1,7 @@
 """The engine's choices for each platform, in one table.
 
 All choices give the same results, up to rounding. `make accelerator` races the
-alternatives, and docs/benchmarks.md has the times behind the row of the GPU.
+alternatives. The GPU's row rests on the counts of its compiler, and not on times.
 """
 
 from contextlib import AbstractContextManager, nullcontext
@@ -44,8 +44,6 @@ class Choices(NamedTuple):
     """The `implementation` of `jax.nn.dot_product_attention`, where the device has it."""
 
 
-IN_GRAPHS = ("FUSION", "CUBLAS", "CUBLASLT", "CUDNN", "CUSTOM_CALL", "CONDITIONAL", "DYNAMIC_SLICE_FUSION")
-"""Kinds of operations that XLA puts into CUDA graphs by default."""
 PLAIN = Choices()
 TABLE = {
     "cpu": PLAIN,

@@ -96,7 +96,10 @@ def _as_summed(lhs: Array, rhs: Array, **settings: Any) -> Array:
 
     single = jax.custom_batching.custom_vmap(lambda lhs, rhs: convolve(lhs, rhs))
     single.def_vmap(stacked)
-    return single(lhs, rhs)
+    # JAX cannot transpose a function with its own rule for `vmap`, so a further derivative takes the plain one
+    differentiable = jax.custom_jvp(lambda lhs, rhs: single(lhs, rhs))
+    differentiable.defjvp(partial(jax.jvp, convolve))
+    return differentiable(lhs, rhs)
 
 
 def _fold(rows: Array, axis: int) -> Array:

@@ -135,3 +135,22 @@ def test_the_gradient_of_a_dense_layer_is_a_product_of_matrices():
         program = jax.make_jaxpr(stacked_layers.rewrite(jax.grad(loss)))(arguments[0][0, 0], arguments[1][0])
     *_, last = (each for each in jaxprs.equations(program.jaxpr) if each.primitive.name == "dot_general")
     assert [factor.aval.ndim for factor in last.invars] == [2, 2]
+
+
+@pytest.mark.parametrize("strategy", ["vmap", "map"])
+def test_a_gradient_can_be_differentiated_again(strategy):
+    """As for a hypergradient through a step."""
+
+    def loss(kernel, images):
+        return jnp.sin(lax.conv(images, kernel, (1, 1), "VALID")).sum()
+
+    def norm(views):
+        keys = jax.random.split(jax.random.key(0), 2)
+        oracle = oracles.from_loss(loss, strategy=strategy)
+        return jnp.sum(oracle(keys, views, normal(0, 2, 3, 8, 4, 4), jnp.arange(2))[1] ** 2)
+
+    views = normal(1, 2, 8, 8, 2, 2)
+    with platforms.tracing_for("gpu"):
+        found = jax.jit(jax.grad(norm))(views)
+    with _engine.switched(False):
+        assert_close(found, jax.jit(jax.grad(norm))(views), rtol=1e-9)

@@ -367,6 +367,15 @@ def test_a_key_in_the_state_resumes_with_either_setting(is_on_at_first, is_on_la
     assert_close(found.params, start(num_steps=4).params, **ROUNDING)
 
 
+@pytest.mark.parametrize("devices_per_worker", [1, 2])
+@pytest.mark.parametrize("name", ["local_sgd", "parameter_server_sgd"])
+def test_the_convolutions_of_a_gpu_give_the_reference_on_a_mesh(name, devices_per_worker):
+    job, key = Job(name, model=convolving, devices_per_worker=devices_per_worker), jax.random.key(0)
+    with platforms.tracing_for("gpu"):
+        found = job.by_run(key)
+    assert_agree(found, job.by_reference(key))
+
+
 def test_the_choices_of_a_gpu_are_no_part_of_a_run(tmp_path):
     """Any warning would be an error."""
     job, key = RESUMED["convolutions"], jax.random.key(0)

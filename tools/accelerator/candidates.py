@@ -7,6 +7,8 @@ from elastic_jax._engine import choices
 from elastic_jax.benchmarks.rows import GPT, LENET, RESNET, VGG, Row
 
 START = choices.PLAIN._replace(convolutions="summed", groups_lanes=True)
+IN_GRAPHS = ("FUSION", "CUBLAS", "CUBLASLT", "CUDNN", "CUSTOM_CALL", "CONDITIONAL", "DYNAMIC_SLICE_FUSION")
+"""Kinds of operations in all candidates' CUDA graphs. Unlike XLA_FLAGS, a program's options take only a whole list."""
 
 
 class Candidate(NamedTuple):
@@ -22,7 +24,7 @@ class Candidate(NamedTuple):
 
 def _graphs(*kinds: str, mode: str | None = None) -> dict[str, Any]:
     options = {
-        "xla_gpu_enable_command_buffer": ",".join((*choices.IN_GRAPHS, *kinds)),
+        "xla_gpu_enable_command_buffer": ",".join((*IN_GRAPHS, *kinds)),
         "xla_gpu_graph_min_graph_size": 1,
     }
     return {

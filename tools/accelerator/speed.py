@@ -72,7 +72,7 @@ def _profile(train: Callable[..., run.Result]) -> run.Result:
     with tempfile.TemporaryDirectory() as folder, ExitStack() as tracing, ExitStack() as alone:
 
         def watch(num_steps: int, _seen: object) -> None:
-            if num_steps == rows.PERIOD and jax.default_backend() != "cpu":
+            if num_steps == rows.PERIOD:
                 tracing.enter_context(jax.profiler.trace(folder))
                 alone.enter_context(job.alone())
             else:
