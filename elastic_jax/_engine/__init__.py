@@ -30,6 +30,7 @@ With the engine, a run:
 from typing import TYPE_CHECKING
 
 from elastic_jax._core import registry
+from elastic_jax._engine import choices as choices
 from elastic_jax._engine.switch import (
     is_available as is_available,
     is_on as is_on,
@@ -40,7 +41,6 @@ if TYPE_CHECKING:
     from elastic_jax._engine import (
         attention as attention,
         batching as batching,
-        choices as choices,
         constant_propagation as constant_propagation,
         convolutions as convolutions,
         forward_pass as forward_pass,

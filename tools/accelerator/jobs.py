@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from importlib.util import find_spec
 
+from elastic_jax._engine import choices
 from elastic_jax.benchmarks import rows
 from elastic_jax.benchmarks.rows import Row
 from tools.accelerator import candidates, commands, pack
@@ -50,7 +51,7 @@ def _right(size: str, has_torch: bool) -> Iterator[Job]:
 
 
 def _timing(name: str, row: Row, size: str, candidate: candidates.Candidate = DEFAULTS) -> Job:
-    has_scores = row.model == "GPT-2" and candidate.chosen.get("attention") == "xla"
+    has_scores = row.model == "GPT-2" and candidate.chosen.get("attention", choices.TABLE["gpu"].attention) == "xla"
     gigabytes = 72 if has_scores else _gigabytes(row)
     return Job(name, SECONDS[row.model], ".speed:of_row", (row.at(size), *candidate), gigabytes=gigabytes)
 
