@@ -64,7 +64,10 @@ def _convolution(chosen: choices.Choices, equation: JaxprEqn) -> Form | None:
         form = chosen.narrow_convolutions or form
     elif num_pixels <= PIXELS_PER_CHANNEL * max(channels):
         form = chosen.wide_convolutions or form
-    return partial(FORMS["summed" if form == "patches" and math.prod(window) > MAX_OFFSETS else form], **settings)
+    if form == "patches" and math.prod(window) > MAX_OFFSETS:
+        form = "summed"
+    is_unchanged = form == "summed" and not _is_of_filter(numbers)
+    return None if is_unchanged else partial(FORMS[form], **settings)
 
 
 def _is_of_filter(numbers: lax.ConvDimensionNumbers) -> bool:
