@@ -19,7 +19,7 @@ from rich.progress import track
 from rich.table import Table
 
 from elastic_jax import algorithms, devices
-from elastic_jax._core import arguments
+from elastic_jax._core import arguments, platforms
 from elastic_jax._reports import provenance
 from elastic_jax._reports.console import page
 from elastic_jax.benchmarks import _cliffs, _first_results, grid, peers, rates, relaxed, rows as main_job, workloads
@@ -168,7 +168,7 @@ def _bench_cliffs(flags: Bench, rounds: int, failures: list[Failure]) -> tuple[d
 
 def _bench_rows(flags: Bench, rounds: int, failures: list[Failure]) -> tuple[dict[str, Any], bool]:
     """Time the rows for accelerators against their floors."""
-    size = "small" if jax.default_backend() == "cpu" else "full"
+    size = "small" if platforms.is_default_cpu() else "full"
     chosen = {row.name: row.at(size) for row in _cliffs.choose("--rows", flags.rows or (), main_job.ROWS)}
     timed = list[main_job.Timed]()
     _measure_each(

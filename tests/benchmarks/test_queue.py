@@ -1,11 +1,13 @@
 """The queue of `make accelerator` times one job at a time, survives jobs that fail, and stores no rehearsal."""
 
+import json
 import os
 import re
 import time
 from pathlib import Path
 
 import pytest
+from commands import exit_status
 
 from elastic_jax.benchmarks import rows, timing
 from tools.accelerator import __main__ as program, archive, jobs, pack, samples, scheduler, store, tables
@@ -247,3 +249,13 @@ def test_the_manual_has_the_tables_of_the_stored_results():
     assert store.page() == (pack.ROOT / store.PAGE).read_text(encoding="utf-8"), (
         "run `python -m tools.accelerator.store`"
     )
+
+
+@pytest.mark.usefixtures("as_users_run")
+def test_bench_times_a_row_against_its_floor(tmp_path):
+    file = tmp_path / "rows.json"
+    assert exit_status("bench", "--rows", "100 × 50, 16", "--rounds", 1, "--json", file) == 0
+    [row] = json.loads(file.read_bytes())["accelerator"]
+    assert (row["name"], row["size"]) == ("LeNet, FedAvg, 4 × 2, 2 seeds", "small")
+    assert row["ratio"] == pytest.approx(row["step_ms"] / row["floor_ms"])
+    assert exit_status("bench", "--rows", "no such row") == exit_status("bench", "--rows", "--peers") == 2
