@@ -25,7 +25,6 @@ from elastic_jax._io import files
 from elastic_jax.run import _peers
 from elastic_jax.run._scratch import Scratch
 from elastic_jax.run._storage import changes, optimizer_trials, run_records
-from experiments import how_many_to_wait_for
 from experiments.parts import jobs
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("as_users_run")]
@@ -131,7 +130,7 @@ def test_two_cuda_plugins_are_named(tmp_path, monkeypatch):
 
 
 def test_reproduce_names_its_device_and_warns_of_size_paper_on_a_cpu(tmp_path, monkeypatch, capsys):
-    monkeypatch.setattr(how_many_to_wait_for, "main", lambda *_, **__: sys.exit(0))
+    monkeypatch.setenv("ELASTIC_JAX_DATA", str(tmp_path / "no data"))  # so that each command ends before it trains
     reproduce = partial(exit_status, "reproduce", "how_many_to_wait_for", "--run-dir", tmp_path, "--size")
     reproduce("small")
     assert " x cpu" in capsys.readouterr().out
