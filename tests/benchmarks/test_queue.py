@@ -94,10 +94,16 @@ def notes(found):
     return {outcome.name: {each.case: each.note for each in outcome.findings} for outcome in found}
 
 
-def is_running(pid):
-    """Check that a process is running; one that ended may still be listed, as a zombie."""
-    stat = Path(f"/proc/{pid}/stat")
-    return stat.exists() and stat.read_text().rpartition(")")[2].split()[0] != "Z"
+def ends(pid):
+    """Wait for a killed process, which needs a core to end, and may then still be listed as a zombie."""
+    for _ in range(600):
+        try:
+            if Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z":
+                return True
+        except (FileNotFoundError, ProcessLookupError):
+            return True
+        time.sleep(0.1)
+    return False
 
 
 def test_a_job_that_is_timed_pauses_the_others(tmp_path):
@@ -116,14 +122,14 @@ def test_a_job_that_crashes_keeps_what_it_found(tmp_path):
     }
 
 
-@pytest.mark.parametrize(("is_alone", "seconds"), [(False, 1), (True, 100)])
+@pytest.mark.parametrize(("is_alone", "seconds"), [(False, 2), (True, 100)])
 def test_a_job_that_hangs_is_stopped_with_its_children(is_alone, seconds, tmp_path):
     file = tmp_path / "pid"
     found = notes(outcomes(tmp_path, [planted("hangs", str(file), is_alone, seconds=seconds), planted("good")]))
     assert list(found["hangs"]) == ["before it hangs", "remaining cases"]
-    assert re.fullmatch(r"stopped after \d s", found["hangs"]["remaining cases"])
+    assert re.fullmatch(r"stopped after \d+ s", found["hangs"]["remaining cases"])
     assert found["good"] == {"good": ""}
-    assert not is_running(int(file.read_text()))
+    assert ends(int(file.read_text()))
 
 
 def test_a_call_ends_in_time_and_starts_no_job_that_cannot(tmp_path):
