@@ -81,12 +81,18 @@ def keep_by_default() -> None:
     os.environ["JAX_COMPILATION_CACHE_DIR"] = str(folder)
     # also keep small programs, since a run has dozens
     os.environ.setdefault("JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS", "0")
-    if XLA_CACHES not in os.environ and _claim_autotuning(folder):
-        os.environ[XLA_CACHES] = "xla_gpu_per_fusion_autotune_cache_dir"
+    if XLA_CACHES not in os.environ:
+        _claim_autotuning(folder)
 
 
-def _claim_autotuning(folder: Path) -> bool:
-    """Return whether this process may keep which kernels were fastest on a GPU.
+def guard_autotuning() -> None:
+    """Keep XLA from storing which kernels were fastest on a GPU, unless this process has claimed that."""
+    if not _held_locks:
+        os.environ.setdefault(XLA_CACHES, "none")
+
+
+def _claim_autotuning(folder: Path) -> None:
+    """Try to become the process that stores the results of autotuning, as JAX does by default.
 
     Processes that write these results at the same time are reported to crash. So only
     the one that holds a lock does, and none under Slurm, whose nodes may not see each
@@ -95,14 +101,11 @@ def _claim_autotuning(folder: Path) -> bool:
     import filelock
 
     if "SLURM_JOB_ID" in os.environ:
-        return False
+        return
     lock = filelock.FileLock(folder.with_name(f"{folder.name}.autotuning"), timeout=0)
-    try:
+    with contextlib.suppress(OSError, NotImplementedError):  # it is held, or this file system does not support locks
         lock.acquire()
-    except (OSError, NotImplementedError):  # it is held, or this file system does not support locks
-        return False
-    _held_locks.append(lock)
-    return True
+        _held_locks.append(lock)
 
 
 def prepare_folder(parent: Path) -> Path:

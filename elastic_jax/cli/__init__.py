@@ -104,7 +104,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     # A benchmark would report the time to load a program as the time to compile it.
     if not (isinstance(command, Bench) or (isinstance(command, Distributed) and command.is_multiprocess())):
         compilation_cache.keep_by_default()
-    os.environ.setdefault(compilation_cache.XLA_CACHES, "none")  # unless this process has the folder to itself
+    compilation_cache.guard_autotuning()
     _warn_of_two_plugins()
     gc.set_threshold(100_000)  # JAX makes many objects but few cycles; looking for them can take a tenth of a short run
     atexit.register(gc.freeze)  # otherwise Python spends time at exit looking for cycles in JAX's objects
