@@ -81,6 +81,11 @@ def _rows(size: str) -> Iterator[Job]:
     yield Job("floor: copy", 30, ".speed:of_copy", (size,))
     for row in dict.fromkeys(row.as_one_model() for row in rows.ROWS):
         yield _timing(f"floor: {row.name}", row, size)
+    for count in (1, 4, 16):
+        row = rows.RESNET._replace(num_workers=count).at(size)
+        yield Job(f"part: ResNet-20, {count} × 32, gradients alone", 50, ".speed:of_gradients", (row,))
+    server = rows.RESNET._replace(method="server")
+    yield Job(f"part: {server.name}, without gradients", 30, ".speed:without_gradients", (server.at(size),))
     yield Job("estimates of dry runs", 80, ".estimates:check_estimates", (size,))
 
 

@@ -9,9 +9,10 @@ from pathlib import Path
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 
-from elastic_jax import run
+from elastic_jax import oracles, run, stacked
 from elastic_jax._engine import choices
 from elastic_jax.benchmarks import rows, timing
 from tools.accelerator import job
@@ -23,6 +24,8 @@ NUM_SAMPLED = 8
 """Entries of each leaf by which the results of candidates are compared."""
 NUM_SHOWN = 45
 """Lines of a profile."""
+NUM_LOOPED = 8
+"""Gradients of each worker in one call of `of_gradients`."""
 
 
 def new_pace(size: str, alone: Callable[[], AbstractContextManager[Any]] = job.alone) -> timing.Pace:
@@ -111,6 +114,30 @@ def of_evaluation(row: rows.Row, chosen: Mapping[str, Any]) -> Iterator[Finding]
         objective = partial(problem.objective, problem.init(jax.random.key(0)), problem.data)
         yield from timed(row.size, lambda pace: pace.of_calls(objective))
         yield Finding(SAMPLE, details={"work": "evaluation", "moved": [float(objective())]})
+
+
+def of_gradients(row: rows.Row) -> Iterator[Finding]:
+    """Time one gradient for each worker of a row, each at a view of its own, in a compiled loop."""
+    problem, _ = rows.build(row)
+    key, workers = jax.random.key(0), np.arange(row.num_workers, dtype=np.int32)
+
+    @jax.jit
+    def loop(views: Any, data: Any) -> Any:
+        def step(views: Any, keys: jax.Array) -> tuple[Any, None]:
+            _, grads = problem.oracle(keys, views, data, jnp.asarray(workers))
+            return jax.tree.map(lambda v, g: v - rows.STEP_SIZE * g, views, grads), None
+
+        return jax.lax.scan(step, views, jax.random.split(key, (NUM_LOOPED, row.num_workers)))[0]
+
+    call = partial(loop, stacked.broadcast(problem.init(key), row.num_workers), jax.device_put(problem.data))
+    yield Finding(STEP, 1e3 * new_pace(row.size).of_calls(call).seconds_per_step / NUM_LOOPED, "ms")
+
+
+def without_gradients(row: rows.Row) -> Iterator[Finding]:
+    """Time a row in which each gradient is that of ½‖x‖², and so costs nothing."""
+    method = rows.METHODS[row.method](oracles.from_grad(lambda params, _: params), num_workers=row.num_workers)
+    train = rows.training(row)
+    yield from timed(row.size, lambda pace: pace.of(partial(run.run, method, train.args[1], (), **train.keywords)))
 
 
 def of_copy(size: str) -> Iterator[Finding]:

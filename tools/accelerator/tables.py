@@ -84,6 +84,8 @@ def _costs(values: Values) -> Iterator[tuple[str, ...]]:
         kind, _, row = job.partition(": ")
         if kind in labels and case == STEP:
             yield f"{row}, {labels[kind]}", _number(value), _ratio(value, values.get((f"row: {row}", STEP)))
+        elif kind == "part" and case == STEP:
+            yield row, _number(value), MISSING
 
 
 TABLES: Mapping[str, tuple[tuple[str, ...], Callable[[Values], Iterator[tuple[str, ...]]]]] = {
