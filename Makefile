@@ -63,7 +63,7 @@ test: install  ## the quick tests: every variant's equations, the parts, verdict
 test-all: install  ## the quick and the slow tests, and the proofs; of one folder with ARGS=tests/run
 	$(WITH_PAGE) $(QUICK) $(PYTEST) -m 'not (optimized or realdata or smoke or paper or slurm)' $(ARGS)
 
-test-ci: install  ## the slow tests of `.ci/run`: stored runs, offered names, the laws, users' files, the manual
+test-ci: install  ## the slow tests of `.ci/run`: stored runs, the laws, users' files, the manual
 	$(QUICK) $(PYTEST) -m 'slow and ci and not ($(APART))' $(ARGS)
 
 test-slow: install  ## the tests that are too slow for `make test`, without the proofs
@@ -193,8 +193,7 @@ accelerator-pack: install  ## one file with all that the queue needs on a machin
 accelerator-store: install  ## merge the queue's archive from OUT into docs/measurements, and rewrite the manual's tables
 	$(BIN)/python -m tools.accelerator.store "$(OUT)/accelerator.zip"
 
-docs: install  ## update the lists of offered names, and the generated tables and pages of docs/
-	$(BIN)/python tests/offered.py
+docs: install  ## update the generated tables and pages of docs/
 	$(BIN)/elastic-jax list --write-tables
 	$(BIN)/python -m experiments.parts.pages
 	$(BIN)/python docs/_site/statements.py

@@ -19,7 +19,6 @@ import sys as _sys
 from typing import TYPE_CHECKING
 
 from elastic_jax import _namespaces
-from elastic_jax._compat.moved import Finder as _Finder
 
 if TYPE_CHECKING:
     from elastic_jax import (
@@ -69,8 +68,6 @@ if TYPE_CHECKING:
     from elastic_jax.own_loop import as_optax as as_optax
 
 __version__ = "0.6.0"
-"""Programs that were written against a released version keep working: nothing that was offered is taken away."""
 
-_sys.meta_path.insert(0, _Finder())
 _namespaces.import_on_demand(__name__)
 _namespaces.hide_imports(_sys.modules[__name__])

@@ -100,10 +100,6 @@ class Clock(NamedTuple):
             return times
         return jnp.round(times / self.unit) * self.unit
 
-    def settled(self, times: Array, message_seconds: float | Array = 0.0) -> Array:
-        """Call `snap_to_unit`: an alias for programs of earlier versions."""
-        return self.snap_to_unit(times, message_seconds)
-
     def staleness_second_moment(
         self, num_workers: int, *, num_awaited: int = 1, rule: str = "k_batch_async"
     ) -> float | None:

@@ -20,8 +20,6 @@ from typing import Any, NamedTuple
 from elastic_jax._engine import jaxpr_cost
 from elastic_jax._engine.jax_internals import ClosedJaxpr
 from elastic_jax._engine.jaxpr_cost import (
-    KEEPS_MEANS as KEEPS_MEANS,
-    UNFUSED as UNFUSED,
     clear as clear,
 )
 

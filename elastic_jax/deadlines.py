@@ -138,10 +138,6 @@ def prob_any_reaches(deadline: Deadline, num_workers: int, num_layers: int) -> n
     return any_reaches
 
 
-somebody = prob_any_reaches
-"""Alias of `prob_any_reaches`, for programs of earlier versions."""
-
-
 def reached(depths: Array, num_layers: int) -> Array:
     """Return which layers each worker has reached: bool[n, L], first layer first.
 

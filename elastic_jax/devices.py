@@ -97,10 +97,6 @@ def use_float64_on_cpu() -> None:
         jax.config.update("jax_platforms", "cpu")
 
 
-start_exactly = use_float64_on_cpu
-"""Former name of `use_float64_on_cpu`."""
-
-
 def make_mesh(num_devices: int | None = None, *, devices_per_worker: int = 1) -> Mesh:
     """Return a mesh with the axis `workers`, over which workers are split.
 

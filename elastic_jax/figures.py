@@ -80,8 +80,6 @@ Neighbouring curves differ in both, so that they can be distinguished in grey pr
 
 DIGIT_WIDTH = 0.06
 """Width of one digit of a tick label, as a fraction of the panel's width."""
-ROOM = DIGIT_WIDTH
-"""Former name of `DIGIT_WIDTH`."""
 
 STYLE: Any = {
     "font.size": 7.5,

@@ -35,8 +35,6 @@ class Invariant:
     """{role in the check: name of an argument of `build`}."""
     text: str = ""
     """The wording in the report, for checks that do not have a fixed wording."""
-    inferred_from: str = ""
-    """The name from which the invariant was guessed, if `INVARIANTS` is missing."""
 
 
 class Views(Invariant):

@@ -5,8 +5,6 @@ They give the same random numbers, bit for bit.
 
 from __future__ import annotations
 
-from typing import Any
-
 import jax
 from jax import Array
 
@@ -42,10 +40,3 @@ def unrolled(key: Array, *, for_init: bool = False) -> Array:
         generator = _engine.threefry.UNROLLED_FOR_INIT if for_init else _engine.threefry.UNROLLED
         return jax.random.wrap_key_data(jax.random.key_data(key), impl=generator)
     return key
-
-
-def __getattr__(name: str) -> Any:
-    """Return a constant of the generator, which is defined when it is first needed."""
-    if name in ("DTYPES", "KEY_PARITY", "ROTATIONS", "UNROLLED", "UNROLLED_FOR_INIT"):
-        return getattr(_engine.threefry, name)
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

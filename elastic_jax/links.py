@@ -376,10 +376,6 @@ def round_trip_seconds(given: Link, params: Any) -> float:
     return float(given.seconds(2 * 8 * stacked.num_bytes(params), 2))
 
 
-there_and_back = round_trip_seconds
-"""Alias of `round_trip_seconds`, for programs of earlier versions."""
-
-
 def _array_namespace(value: Numbers) -> Any:
     """Return `jnp` or `np` for `value`, so that plain numbers use float64."""
     return jnp if isinstance(value, jax.Array) else np

@@ -56,10 +56,6 @@ class PeerLostError(RuntimeError):
     """Communication has failed, for example because another process has ended."""
 
 
-Lost = PeerLostError
-"""Former name of `PeerLostError`."""
-
-
 def start(coordinator: str | None = None, *, num_processes: int | None = None, process: int | None = None) -> None:
     """Connect this process to the others, before anything asks JAX for a device.
 
@@ -170,10 +166,6 @@ def get_default_mesh(num_workers: int | None = None) -> Mesh | None:
     return mesh
 
 
-usual_mesh = get_default_mesh
-"""Former name of `get_default_mesh`."""
-
-
 def writes(mesh: Mesh | None) -> bool:
     """Return whether this process writes a run's files and shows its progress.
 
@@ -229,10 +221,6 @@ def abort_at_exit() -> None:
 
     sys.excepthook = report_and_leave  # runs before Python waits for threads, some of which wait for other processes
     atexit.register(leave)
-
-
-give_up = abort_at_exit
-"""Former name of `abort_at_exit`."""
 
 
 def has_given_up() -> bool:

@@ -365,10 +365,6 @@ def all_to_all(num_workers: int) -> Shares:
     return _cyclic_shares(matrices)._replace(push=_push_to_everybody, num_messages=num_messages, is_all_reduce=True)
 
 
-everybody = all_to_all
-"""Alias of `all_to_all`, for programs of earlier versions."""
-
-
 def _cyclic_shares(matrices: np.ndarray) -> Shares:
     return Shares(
         partial(_push_in_turn, matrices=matrices),

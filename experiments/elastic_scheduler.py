@@ -43,7 +43,7 @@ from experiments.parts import (
     tables,
 )
 from experiments.parts.experiment import Result, Results, experiment, question_of
-from experiments.parts.images import Images, reduced as reduced
+from experiments.parts.images import Images
 from experiments.parts.judging import OURS, PAPER, POINT, Claim, between, claim_each, listed
 from experiments.parts.layered_time import Layers
 

@@ -290,10 +290,6 @@ def crossings(results: Results, config: Config) -> Results:
     return Results(rows)
 
 
-band_of_time = bands.of_time
-"""The name by which other programs call it."""
-
-
 @listed
 def claims(results: Results, config: Config) -> Iterator[Claim]:
     """Judge that losses and crossings are as expected, and that on the network long periods lead only early."""

@@ -25,7 +25,6 @@ from matplotlib.figure import Figure
 from elastic_jax import bands, base, compressors, figures, links
 from elastic_jax._reports.console import report
 from experiments.parts import averaging_time, baselines, jobs, panels, record, swarm_training, tables
-from experiments.parts.baselines import LEARNT as LEARNT
 from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.judging import OURS, PAPER, Claim, at_least, below, claim, listed
 from experiments.parts.swarm_training import ACCURACIES, PLACES, RESIDUAL, TINY, Network, Program

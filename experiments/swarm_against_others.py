@@ -26,7 +26,6 @@ from matplotlib.figure import Figure
 from elastic_jax import bands, base, figures, mixings, topologies
 from elastic_jax._reports.console import report
 from experiments.parts import baselines, jobs, panels, record, swarm_training, sweeps, tables
-from experiments.parts.baselines import LEARNT as LEARNT
 from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.judging import OURS, PAPER, Claim, between, claim, listed
 from experiments.parts.swarm_training import ACCURACIES, RESIDUAL, TINY, WHOLE, Network, Program

@@ -2,10 +2,10 @@
 
 A statement is a module with an `ID` and a docstring with the headings Setting,
 Statement, Why and Source. Its left and right sides are functions of one run, see
-`claims`. Every registered statement has two functions: `check() -> list[Check]` returns
-one record for each setting, and `control() -> list[Check]` returns the records of
-planted bugs that the statement must detect. Statements that are not about runs define
-these functions themselves. To register a statement, import it in its family's
+`claims`. `claims.checks(module)` returns one record for each setting, and
+`claims.controls(module)` the records of planted bugs that the statement must detect. A
+statement without claims defines `check()` and `control()`, which return these records.
+To register a statement, import it in its family's
 `__init__`. `report.prove` runs the registered statements.
 
 `check_run(algorithm, params, data, num_steps=..., key=...)` says whether a run of your own is elastically consistent.
@@ -13,16 +13,14 @@ these functions themselves. To register a statement, import it in its family's
 `checked(tx)` does what `check_run` does in your own loop, for a transformation of `elastic_jax.as_optax`.
 """
 
-import importlib
 import pkgutil
 import re
 import sys
 from types import ModuleType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from elastic_jax import _namespaces
 from elastic_jax._core import arguments
-from elastic_jax._methods import view_gaps as view_gaps
 from proofs_check.theory import (
     assignments,
     compression,
@@ -62,10 +60,6 @@ FAMILIES = (
     *(cooperative, cooperative_rates, networks, swarms),
     *(times, assignments, stale_gradients, stragglers, finite_sums, duals, corrected, rounds),
 )
-
-for _family in FAMILIES:  # so that `import proofs_check.identities` works too
-    sys.modules.setdefault(f"{__name__}.{_family.__name__.rpartition('.')[2]}", _family)
-lacks = sys.modules[f"{__name__}.lacks"] = sys.modules[f"{__name__}.view_gaps"] = view_gaps  # its former places
 
 ABOUT_METHODS = (
     *(assignments, stale_gradients),
@@ -107,15 +101,6 @@ def statement(id: str) -> ModuleType:
     return known[arguments.one_of("id", id, known, listed_by="elastic-jax prove --list")]
 
 
-_namespaces.import_on_demand(__name__)
-_on_demand = globals()["__getattr__"]
-
-
-def __getattr__(name: str) -> Any:
-    """Import the tools lazily, since they import this package. `tightness` is the old name of `worst_cases.bounds`."""
-    return importlib.import_module(f"{__name__}.worst_cases.bounds") if name == "tightness" else _on_demand(name)
-
-
 def _is_statement(value: object) -> bool:
     return isinstance(value, ModuleType) and hasattr(value, "ID")
 
@@ -125,8 +110,5 @@ def _natural_sort_key(module: ModuleType) -> list[tuple[int, str]]:
     return [(int(part), "") if part.isdigit() else (0, part) for part in re.split(r"(\d+)", module.ID)]
 
 
-from proofs_check import claims  # noqa: E402  # the statements import it, too, and come first
-
-for _module in statements().values():
-    claims.add_functions(_module)
+_namespaces.import_on_demand(__name__)
 _namespaces.hide_imports(sys.modules[__name__])

@@ -24,7 +24,7 @@ from elastic_jax import algorithms, devices
 from elastic_jax._core import arguments
 from elastic_jax._io import texts
 from elastic_jax._reports import provenance, terms
-from proofs_check import cases, listing, record, settings
+from proofs_check import cases, claims, listing, record, settings
 from proofs_check.function_families import Family, Member
 from proofs_check.record import Check
 
@@ -115,10 +115,10 @@ def outcome(id: str, *, is_quick: bool = False, algorithm: str | None = None) ->
     module = proofs_check.statement(id)
     started_at = time.perf_counter()
     has_bugs = not is_quick and algorithm is None
-    controls = module.control() if has_bugs else []
+    controls = claims.controls(module) if has_bugs else []
     noticed = bool(controls) and all(control.control_tripped for control in controls) if has_bugs else None
     with cases.sizes(is_quick=is_quick):
-        records = module.check() if algorithm is None else _check_variant(module, algorithm)
+        records = claims.checks(module) if algorithm is None else _check_variant(module, algorithm)
     checks = [check._replace(control_tripped=noticed) for check in records]
     return Outcome(id, checks, controls, time.perf_counter() - started_at)
 
@@ -129,7 +129,7 @@ def _check_variant(module: ModuleType, algorithm: str) -> list[Check]:
         is_registered = algorithms.variants().get(name) is algorithms.variant(algorithms.underlying(algorithm))
         specific_prefixes = tuple(f"{family.__name__}." for family in proofs_check.ABOUT_METHODS)
         if is_registered or not f"{module.__name__}.".startswith(specific_prefixes):
-            return [check for check in module.check() if re.match(rf"{name}\b", check.setting)]
+            return [check for check in claims.checks(module) if re.match(rf"{name}\b", check.setting)]
     return []
 
 

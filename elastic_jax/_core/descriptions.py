@@ -27,6 +27,8 @@ For a larger array, only the dtype and the shape are recorded.
 """
 UNRECORDED = {"Compressor": ("gathers",), "Schedule": ("num_recorded_rounds",)}
 """Fields of parts that do not change a result, and that older records do not have."""
+_SIGNATURES: dict[str, inspect.Signature] = {}
+"""{recorded name: signature} of the constructors that have been imported."""
 
 
 @overload
@@ -48,7 +50,7 @@ def part(constructor: Any = None, *, name: str | None = None) -> Any:
     if constructor is None:
         return functools.partial(part, name=name)
     recorded = name or f"{constructor.__module__}.{constructor.__name__}"
-    signature = inspect.signature(constructor)
+    signature = _SIGNATURES[recorded] = inspect.signature(constructor)
 
     @functools.wraps(constructor)
     def call(*args: Any, **keywords: Any) -> Any:
@@ -65,7 +67,7 @@ def part(constructor: Any = None, *, name: str | None = None) -> Any:
 def problem(build: Callable[Given, Made]) -> Callable[Given, Made]:
     """Decorate the `build` of a problem: its oracle remembers the call, without the data."""
     name = f"{build.__module__.removeprefix(f'{LIBRARY}.')}.{build.__name__}"
-    signature = inspect.signature(build)
+    signature = _SIGNATURES[name] = inspect.signature(build)
 
     @functools.wraps(build)
     def call(*args: Any, **keywords: Any) -> Any:
@@ -88,6 +90,12 @@ def bind_arguments(signature: inspect.Signature, args: tuple[Any, ...], keywords
     bound = signature.bind(*args, **keywords)
     bound.apply_defaults()
     return dict(bound.arguments)
+
+
+def defaults_of(name: str) -> dict[str, Any]:
+    """Return the defaults of a constructor, by its recorded name; {} if it is unknown."""
+    parameters = _SIGNATURES.get(name, inspect.Signature()).parameters.values()
+    return {each.name: each.default for each in parameters if each.default is not each.empty}
 
 
 def is_plain_call(instance: Any) -> bool:

@@ -27,7 +27,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from elastic_jax._io import files, numerals, text_blocks, texts, units
+from elastic_jax._io import files, numerals, text_blocks, units
 
 SEPARATORS = (",", ";", "\t")
 SMALLEST, LARGEST = (float(limit) for limit in (np.finfo(np.float32).tiny, np.finfo(np.float32).max))
@@ -504,51 +504,3 @@ def _is_value(cell: str, column: Column) -> bool:
 def _is_counting_sequence(cells: list[str]) -> bool:
     """Return whether cells are 0, 1, 2, ... or 1, 2, 3, ..."""
     return any(cells == [str(low + index) for index in range(len(cells))] for low in (0, 1))
-
-
-# Functions that earlier releases offered.
-
-
-def rows(path: str | os.PathLike[str]) -> list[tuple[int, list[str]]]:
-    """Return (line number, cells) for all lines except comments and empty ones."""
-    return list(Table(path).rows())
-
-
-def read_lines(
-    path: str | os.PathLike[str], columns: tuple[str, ...], *, optional: str | None = None
-) -> list[tuple[int, tuple[str, ...]]]:
-    """Return (line number, cells) for each line, with decimal points in numbers.
-
-    The cells come from `columns`, and from the column `optional` if it exists.
-    """
-    table = Table(path, f"the columns {columns}")
-    located = table.find(*(Column((name,), is_optional=name == optional) for name in (*columns, optional) if name))
-    cells = (
-        (line, [(row + [""] * len(table.headings))[column.places[0]] for column in located])
-        for line, row in table.rows()
-    )
-    return [(line, tuple(re.sub(r"^([+-]?\d*),(?=\d)", r"\1.", cell) for cell in row)) for line, row in cells]
-
-
-def as_worker(path: object, number: int, cell: str, num_workers: int | None) -> int:
-    """Return the number of a worker, in [0, num_workers)."""
-    return int(_parse_cell(worker_column(num_workers), path, number, cell))
-
-
-def as_seconds(path: object, number: int, cell: str, *, low: float = 0.0, above: float | None = None) -> float:
-    """Return a finite number >= `low`, and > `above`, that float32 can represent."""
-    if above is not None:
-        low = max(low, math.nextafter(above, LARGEST))
-    return _parse_cell(Column(("seconds",), low=low), path, number, cell)
-
-
-def as_step(path: object, number: int, cell: str, last: int) -> int:
-    """Return the number of an update, in [0, last]."""
-    return int(_parse_cell(Column(("read",), int, 0, last), path, number, cell))
-
-
-def _parse_cell(column: Column, path: object, line: int, cell: str) -> float:
-    value = texts.number(cell)
-    if column.is_wrong(np.float64(value)):
-        raise column.error(path, line, column.names[0], cell)
-    return value

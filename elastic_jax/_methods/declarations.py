@@ -26,6 +26,8 @@ from elastic_jax.routes._following import arguments_of, fit
 from elastic_jax.routes._route import Route
 
 NO_ROUTE = "the variant does not declare a route"
+NO_INVARIANTS = "memories, corrections, periods and limits of the method (declare `INVARIANTS`)"
+"""What is not checked of a module without that declaration."""
 SCHEDULED = ("workers", "staleness", "elapsed", "weights", "bits_sent")
 """The fields of `Info` that describe the schedule."""
 
@@ -47,7 +49,7 @@ class Declarations:
     route: Route | str
     """The route, or the reason why there is none."""
     invariants: tuple[Any, ...] | None
-    """None if the module does not declare any; they are then inferred from names."""
+    """None if the module has no `INVARIANTS`."""
     cooperative: tuple[Any, ...]
     exact: tuple[Mapping[str, Any], ...]
     adaptive: Mapping[str, str | None]

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any
 
-from elastic_jax._compat.undeclared import infer_invariants
 from elastic_jax._methods import declarations
 from elastic_jax.base import Algorithm
 from elastic_jax.invariants import Invariant
@@ -15,13 +14,11 @@ from elastic_jax.routes import Route
 class DeclaredInvariants:
     """A variant's `INVARIANTS`, with the values of the arguments that they name."""
 
-    def __init__(self, algorithm: Algorithm, state: Any, reasons: frozenset[str], arguments: Mapping[str, Any]) -> None:
-        """Bind the declared invariants, or infer them if the module declares none.
+    def __init__(self, algorithm: Algorithm, arguments: Mapping[str, Any]) -> None:
+        """Bind the declared invariants.
 
         Args:
             algorithm: an algorithm that the variant has built.
-            state: the shapes of the algorithm's state.
-            reasons: the reasons why the views differ from x_t, from `view_gaps`.
             arguments: the algorithm's arguments, as {name: value}.
 
         Raises:
@@ -29,9 +26,7 @@ class DeclaredInvariants:
         """
         declared = declarations.of(algorithm)
         declared.check_invariants(algorithm.name)
-        entries: Sequence[Invariant | Route] = declared.valid_invariants
-        if declared.invariants is None:
-            entries = infer_invariants(state, reasons, arguments, declared.route)
+        entries = declared.valid_invariants
 
         self.arguments = arguments
         self.equations = [entry for entry in entries if isinstance(entry, Route)]
@@ -64,16 +59,3 @@ class DeclaredInvariants:
         """
         invariant = self.first("compressed_updates")
         return None if self.argument(invariant, "error_feedback") else self.argument(invariant, "compressor")
-
-
-def describe_guess(invariant: Invariant) -> str:
-    """Return a note that a check was inferred from a name, and how to prevent that.
-
-    The note is "" if the invariant was declared.
-    """
-    if not invariant.inferred_from:
-        return ""
-    return (
-        f"this check was inferred from the name `{invariant.inferred_from}`; if it does not fit your method, rename "
-        "that, or declare `INVARIANTS = ()` in the module"
-    )

@@ -190,12 +190,12 @@ class Check:
 
 
 def _warnings(findings: Sequence[Finding]) -> list[str]:
-    """Return the first warning of each law: a loose bound, or a guess that fails."""
+    """Return the first warning of each law, such as of a loose bound."""
     from elastic_jax import laws
 
     texts: dict[str, str] = {}
     for law, _, case, verdict, reason in findings:
-        if (verdict == laws.HOLDS and reason) or reason.startswith(laws.WRONG_GUESS):
+        if verdict == laws.HOLDS and reason:
             texts.setdefault(law, f"Warning: for {case}, {reason}.")
     return list(texts.values())
 

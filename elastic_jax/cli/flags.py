@@ -185,9 +185,6 @@ class Distributed(Devices):
         asked = self.distributed or (self.coordinator, self.num_processes, self.process) != (None, None, None)
         return asked and not self._is_dry_run()
 
-    is_in_company = is_multiprocess
-    """Alias for programs of earlier versions."""
-
     @contextmanager
     def joined(self) -> Iterator[bool]:
         """Connect to any other processes; yield whether this one prints and writes."""

@@ -11,7 +11,7 @@ import time
 from dataclasses import dataclass
 from itertools import chain
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any  # noqa: F401  # a release offered the first as a name of this module
+from typing import Any
 
 import tyro
 

@@ -8,11 +8,8 @@ from typing import Annotated, Any
 
 import tyro
 
-from elastic_jax._compat.moved import former_names
 from elastic_jax.cli._help import OptionalFile
 from elastic_jax.cli.flags import Distributed, DryRun, Engine, Flags
-
-__getattr__ = former_names(__name__)
 
 
 @dataclass(frozen=True)

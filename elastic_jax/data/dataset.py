@@ -172,10 +172,6 @@ def fetch_hint(name: str, root: Path) -> str:
     return f"get it with: elastic-jax data fetch {name} --root {shlex.quote(str(root))}"
 
 
-remedy = fetch_hint
-"""An alias of `fetch_hint`, for programs written for earlier versions."""
-
-
 def find_folder(name: str, root: Path, folders: Iterable[str], is_here: Callable[[Path], bool]) -> Path:
     """Return the first folder that contains the data set.
 

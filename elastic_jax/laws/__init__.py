@@ -90,7 +90,6 @@ from elastic_jax.laws.cases import (
 )
 from elastic_jax.laws.runs import (
     DoesNotApply as DoesNotApply,
-    WrongGuessError,
 )
 from elastic_jax.laws.settings import STEP_SIZE as STEP_SIZE
 
@@ -101,11 +100,6 @@ RUNS = "runs"
 """The `Finding.law` for a case that raises an error when it is built or takes a step.
 
 Such a case has only this one finding.
-"""
-WRONG_GUESS = "a guessed invariant does not hold"
-"""The beginning of `Finding.reason` if a check that was inferred from a name fails.
-
-Such a law does not apply, and `elastic-jax check` prints a warning.
 """
 
 
@@ -222,9 +216,6 @@ def _check_law(law: Callable[[Case], Any], case: Case, refusal: str | None = Non
     except DoesNotApply as error:
         verdict = UNMET
         reason = str(error)
-    except WrongGuessError as error:
-        verdict = UNMET
-        reason = f"{WRONG_GUESS}: {error}"
     except AssertionError as error:
         verdict = BROKEN
         reason = str(error)

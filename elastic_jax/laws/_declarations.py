@@ -59,31 +59,15 @@ def law_live_checks(case: Case) -> None:
 
     If the variant declares its optimiser states, the updates must also be those of its
     optimiser.
-
-    Raises:
-        WrongGuessError: the only checks that fail were inferred from names.
     """
     # imported late, since `proofs_check` imports this package
     from proofs_check.live.chosen import for_laws
-    from proofs_check.live.verdict import describe_violations, guess_in
+    from proofs_check.live.verdict import describe_violations
 
-    checks = for_laws(case.build(), settings.params())
-    try:
-        verdicts = _judge(case, checks)
-    except Exception as error:  # a field may have the name that a guess is made from, but another shape
-        guesses = [check.reason for check in checks if check.measure and check.reason]
-        if not guesses:
-            raise
-        verdicts = _judge(case, [check for check in checks if not check.reason])
-        if all(each.verdict != "violated" for each in verdicts):
-            raise runs.WrongGuessError(f"a check raises {type(error).__name__}; {guesses[0]}") from error
-
-    violated = [each for each in verdicts if each.verdict == "violated"]
-    if certain := [each for each in violated if not guess_in(each)]:
+    verdicts = _judge(case, for_laws(case.build(), settings.params()))
+    if violated := [each for each in verdicts if each.verdict == "violated"]:
         hint = "correct the step, or change or delete the declaration if your method is another"
-        raise AssertionError(f"{describe_violations(certain)}; {hint}")
-    if violated:
-        raise runs.WrongGuessError(describe_violations(violated))
+        raise AssertionError(f"{describe_violations(violated)}; {hint}")
 
 
 def _judge(case: Case, checks: Sequence[Check]) -> list[Verdict]:

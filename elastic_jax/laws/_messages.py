@@ -9,7 +9,6 @@ import numpy as np
 
 from elastic_jax import base, compressors, periods
 from elastic_jax._methods import cuts, roles, view_gaps
-from elastic_jax._methods.declared_invariants import describe_guess
 from elastic_jax.delays import DelayModel
 from elastic_jax.laws import cost, dependence, runs, settings, traffic
 from elastic_jax.laws._global_step import split_layers
@@ -188,16 +187,15 @@ def law_period(case: Case) -> None:
         if not changes and np.sum(num_taken > needed) < min(2, case.num_workers):
             raise DoesNotApply(f"fewer than two workers take more than {needed.min()} of the {runs.NUM_STEPS} steps")
 
-    advice = describe_guess(rounds) or "if workers also exchange in between, delete `rounds` from `INVARIANTS`"
-    error = runs.WrongGuessError if rounds.inferred_from else AssertionError
     if off_schedule:
-        raise error(
+        raise AssertionError(
             f"others become visible to (worker, after its steps) {off_schedule[:4]}, which are not {expected}; "
             "in between, a view may move only by the worker's `updates` in `base.info`, "
-            f"and by a constant from a field marked `Learnt[...]`; {advice}"
+            "and by a constant from a field marked `Learnt[...]`; "
+            "if workers also exchange in between, delete `rounds` from `INVARIANTS`"
         )
     if not (changes or case.num_workers == 1 or argument("merge") == 1):
-        raise error("; ".join(filter(None, ["workers never learn of each other", describe_guess(rounds)])))
+        raise AssertionError("workers never learn of each other")
 
 
 def _steps_with_change(moves: np.ndarray, *, allow_drift: bool) -> list[int]:

@@ -63,6 +63,8 @@ def _of_views(stepped: list[Case], held: Held) -> Iterator[str]:
 
 def _of_declarations(default: Case, tried: list[Case], held: Held) -> Iterator[str]:
     """Yield the declarations that no case has tested."""
+    if default.declarations.invariants is None:
+        yield declarations.NO_INVARIANTS
     tested = _tested_invariants(tried)
     by_laws = {
         "own_grads": True,  # it only switches a law off

@@ -38,7 +38,7 @@ from elastic_jax import (
     topologies,
 )
 from elastic_jax._core import arguments, hints
-from elastic_jax._methods import declarations, roles, view_gaps
+from elastic_jax._methods import declarations, roles
 from elastic_jax._methods.declared_invariants import DeclaredInvariants
 from elastic_jax.laws import settings
 from elastic_jax.laws.settings import NUM_WORKERS
@@ -219,8 +219,7 @@ class Case:
         parameters = inspect.signature(self.module.build).parameters.values()
         defaults = {each.name: each.default for each in parameters if each.default is not each.empty}
         values = defaults | base.hyper_parameters(algorithm) | dict(self.arguments)
-        reasons = view_gaps.with_params(algorithm, settings.params())
-        return DeclaredInvariants(algorithm, self.state_shapes, reasons, values)
+        return DeclaredInvariants(algorithm, values)
 
     @property
     def message_compressors(self) -> list[compressors.Compressor]:

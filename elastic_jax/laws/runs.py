@@ -33,10 +33,6 @@ class DoesNotApply(Exception):  # noqa: N818  # not an error, but the reason why
     """Raised if a law asks for more than the variant promises with its arguments."""
 
 
-class WrongGuessError(AssertionError):
-    """Raised if a case breaks an invariant that was only inferred from a name."""
-
-
 class Run(NamedTuple):
     """The results of a batch of runs, as NumPy arrays [batch, step, ...].
 

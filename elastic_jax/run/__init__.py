@@ -29,7 +29,6 @@ from jax import Array
 from jax.sharding import Mesh
 
 from elastic_jax import _engine
-from elastic_jax._compat.moved import former_names
 from elastic_jax._core import arguments, platforms
 from elastic_jax.base import Algorithm, Params, PyTree
 from elastic_jax.metrics import Metric
@@ -62,8 +61,6 @@ from elastic_jax.run._storage.run_folder import (
 )
 from elastic_jax.run._sweeps import sweep as sweep
 from elastic_jax.run._updates import num_updates as num_updates
-
-__getattr__ = former_names(__name__)
 
 
 def run(

@@ -63,7 +63,6 @@ from elastic_jax.run._program import (
 )
 from elastic_jax.run._results import Result, record_divergence, record_final
 from elastic_jax.run._scratch import Scratch
-from elastic_jax.run._seeds import NOT_BATCHED as NOT_BATCHED
 from elastic_jax.run._start import is_function
 from elastic_jax.run._storage import changes, model, run_folder, run_records
 from elastic_jax.run._storage.checkpointing import Checkpoints, check_renaming

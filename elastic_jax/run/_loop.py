@@ -33,7 +33,7 @@ from elastic_jax.metrics import Running
 from elastic_jax.run import _outcome, _program, _reading
 from elastic_jax.run._feed import Feed
 from elastic_jax.run._program import LoopCarry, Program
-from elastic_jax.run._reading import NUM_AHEAD as NUM_AHEAD
+from elastic_jax.run._reading import NUM_AHEAD
 from elastic_jax.run._results import Divergence
 from elastic_jax.run._storage.measurements import History
 

@@ -18,7 +18,7 @@ from jax.stages import Wrapped
 
 from elastic_jax import _engine, base, devices, stacked
 from elastic_jax._core import arguments, arrays, limits, pytrees, skips
-from elastic_jax._core.tracing import traced_once as traced_once
+from elastic_jax._core.tracing import traced_once
 from elastic_jax._engine.jaxprs import prune_function
 from elastic_jax._engine.xla import in_place_options, jit_fast_compile
 from elastic_jax.base import Algorithm, Info, Params, PyTree

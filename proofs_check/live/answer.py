@@ -17,7 +17,6 @@ import numpy as np
 from elastic_jax import bands, metrics
 from elastic_jax._core import descriptions, skips
 from elastic_jax._methods import declarations, view_gaps
-from elastic_jax._methods.declared_invariants import describe_guess
 from elastic_jax.base import Algorithm, Constants, Params, Problem, PyTree
 from elastic_jax.drops import DropModel
 from elastic_jax.run import _doubts
@@ -240,7 +239,7 @@ class Answer:
                 yield "This method keeps gradients, so those steps were skipped as a whole, and not checked."
 
     def _describe_limits(self) -> Iterator[str]:
-        """Yield what was taken on trust, misspelt, or inferred from names."""
+        """Yield what was taken on trust, misspelt, or not declared."""
         has_shifts = self.sums["num_shifts"].any() if "num_shifts" in self.sums else True
         yield trusted.describe(self.variant, self.verdicts, has_unchecked_shift=bool(has_shifts))
         yield from coverage.describe_sample(self.variant)
@@ -248,15 +247,9 @@ class Answer:
             yield from coverage.describe_hidden(self.variant, self.measured.params, self.verdicts)
         yield from self.limits
         yield from declarations.find_mistakes(self.variant.algorithm, self.variant.state)
-
-        guessed = [each for each in self.variant.invariants.entries if each.inferred_from]
-        reasons = " ".join(check.reason for check in self.verdicts if check.verdict != "skipped")
-        names = dict.fromkeys(f"`{each.inferred_from}`" for each in guessed if describe_guess(each) in reasons)
-        if names:
-            yield (
-                f"Checks were inferred from the name{'s' * (len(names) > 1)} {', '.join(names)}. If they do not fit "
-                "your method, rename that, or declare `INVARIANTS = ()` in the module."
-            )
+        is_users = not descriptions.is_ours(getattr(self.variant.module, "build", None))
+        if is_users and self.variant.declarations.invariants is None:
+            yield f"Not checked: {declarations.NO_INVARIANTS}."
 
     def _why_unchecked(self) -> str:
         """Return why the check of the route or of the views was skipped, or ""."""

@@ -40,7 +40,7 @@ class Check(NamedTuple):
     measure: Callable[[Step], Comparison] | None = None
     """The function that compares both sides in a step; None if the check is skipped."""
     reason: str = ""
-    """Why the check is skipped, or else the name from which it was inferred, if any."""
+    """Why the check is skipped."""
     plan: Plan | None = None
     """The large tables of the variant, if it has any."""
     num_workers: int = 1

@@ -17,7 +17,6 @@ import numpy as np
 from elastic_jax import base, metrics, stacked
 from elastic_jax._core import arguments
 from elastic_jax._methods import declarations, roles, view_gaps
-from elastic_jax._methods.declared_invariants import describe_guess
 from elastic_jax.barriers import Barrier
 from elastic_jax.base import Algorithm, Params, Problem
 from elastic_jax.crashes import CrashModel
@@ -68,7 +67,7 @@ def for_laws(algorithm: Algorithm, params: Params) -> tuple[Check, ...]:
     checks = _checks_of(variant, None)
     states = next((check for check in checks if check.id == "optimizers" and check.measure), None)
     is_lossy = fraction_lost(variant.invariants.lossy_compressor(), params)[0] > 0
-    if states is None or states.reason or is_lossy or algorithm.update_rule is not None:
+    if states is None or is_lossy or algorithm.update_rule is not None:
         return checks
     measure = replace(cast(Measure, states.measure), compare=optimizers.has_optimizer_updates, namesakes=())
     return (*checks, states._replace(what="the updates are those of the optimiser", measure=measure))
@@ -107,14 +106,11 @@ def _checks_of(variant: Variant, problem: Problem | None) -> tuple[Check, ...]:
 
 
 def _with_roles(check: Check, variant: Variant, invariant: Invariant | None, more: Mapping[str, None] = {}) -> Check:
-    """Make a check read the fields that an invariant names.
-
-    If the invariant was inferred from a name, the check's `reason` says so.
-    """
+    """Make a check read the fields that an invariant names."""
     if check.measure is None or invariant is None:
         return check
     measure = Measure(check.measure, variant, {**more, **variant.roles_in(invariant)}, invariant)
-    return check._replace(measure=measure, reason=describe_guess(invariant))
+    return check._replace(measure=measure)
 
 
 def _plan_large_tables(variant: Variant, problem: Problem | None) -> Plan | None:
@@ -261,7 +257,7 @@ def _declared_checks(variant: Variant, *kinds: str) -> Iterator[Check]:
         unknown = [name for name in invariant.arguments.values() if name not in variant.declared]
         if missing := [name for name in names if not hasattr(variant.state, name)]:
             yield Check(invariant.kind, f"of {names[0]}", reason=f"the state has no field `{missing[0]}`")
-        elif unknown and not invariant.inferred_from:
+        elif unknown:
             yield Check(invariant.kind, f"of {names[0]}", reason=f"the variant has no argument `{unknown[0]}`")
         elif roles.has_arrays(variant.state, names[0]) and (check := _check_of(variant, invariant)):
             yield _with_roles(check, variant, invariant)
@@ -294,10 +290,6 @@ def _check_of(variant: Variant, invariant: Invariant) -> Check | None:
         return Check("EC:P8", "no more missing than the budget", partial(steps.has_few_missing, most=int(most)))
     lost, reason = fraction_lost(part, variant.params)
     if invariant.kind == "small_memories":
-        name = invariant.fields["memories"]
-        # in a state with annotations, memories that are not `Unsent` hold something other than updates
-        if invariant.inferred_from and name not in (*variant.reasons, *roles.marked(variant.state, base.Unsent)):
-            reason = f"`{name}` is not annotated Unsent[...]"
         reason = _why_memories_hold_more(variant) or reason
         return _skip_if(reason, "EC:P7", "‖e'‖² <= γ ‖e + u‖²", partial(steps.has_small_memories, lost=lost))
     compare = partial(steps.has_near_estimates, lost=lost, is_before_mixing=argument("before_mixing", True))

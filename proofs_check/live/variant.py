@@ -52,7 +52,7 @@ class Variant:
         self.state = jax.eval_shape(algorithm.init, jax.random.key(0), params)
         self.reasons = view_gaps.with_params(algorithm, params)
         self.declarations = declarations.read(self.module)
-        self.invariants = DeclaredInvariants(algorithm, self.state, self.reasons, self.declared)
+        self.invariants = DeclaredInvariants(algorithm, self.declared)
 
         step_size = self.declared.get("step_size")
         is_sgd = isinstance(step_size, float)

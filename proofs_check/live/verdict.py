@@ -105,8 +105,8 @@ def verdict(check: Check, record: Record | None, resolution: float = math.inf) -
 def describe_violation(found: Verdict) -> str:
     """Return one line about a violated check."""
     worst = "" if found.worst is None else f"; its worst ratio so far is {found.worst:.3g}, at step {found.worst_step}"
-    guess = f"; {found.reason}" if found.reason else ""
-    return f"{found.statement} is violated at step {found.first_violated}: {found.what}{worst}{guess}"
+    place = f"; {found.reason}" if found.reason else ""
+    return f"{found.statement} is violated at step {found.first_violated}: {found.what}{worst}{place}"
 
 
 def describe_violations(found: Sequence[Verdict]) -> str:
@@ -116,12 +116,7 @@ def describe_violations(found: Sequence[Verdict]) -> str:
     for check in in_order:
         claim = ", ".join(filter(None, [check.what, places.find_in(check.reason)]))
         steps.append(f"in step {check.first_violated}, {check.statement} is violated: {claim}")
-    return "; ".join(dict.fromkeys([*steps, *filter(None, map(guess_in, found))]))
-
-
-def guess_in(found: Verdict) -> str:
-    """Return the part of a violation's reason that says from what its check was inferred."""
-    return found.reason.removeprefix(places.find_in(found.reason)).removeprefix("; ")
+    return "; ".join(dict.fromkeys(steps))
 
 
 def table(found: Sequence[Verdict]) -> Table:

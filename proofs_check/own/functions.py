@@ -17,7 +17,6 @@ from proofs_check.function_families import (
     noises as noises,
     of_workers as of_workers,
     oracle as oracle,
-    stacked_rows as stacked_rows,
 )
 from proofs_check.trajectory import sum_of_squares
 

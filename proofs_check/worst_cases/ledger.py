@@ -31,7 +31,7 @@ from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax._engine import jax_internals, jaxprs, xla
 from elastic_jax.base import Algorithm, PyTree
 from proofs_check import traced, trajectory
-from proofs_check.kinds import step_keys as step_keys
+from proofs_check.kinds import step_keys
 from proofs_check.trajectory import max_norm
 
 ROUNDING = 1e-9

@@ -90,6 +90,3 @@ def _of_skewed_noise(statement: Statement, law: noise.Law) -> list[Hypothesis]:
 
 
 _evaluate_workers = jit_fast_compile(functions.of_workers, static_argnames="family")
-
-
-__getattr__ = partial(saved.find_moved_name, __name__)

@@ -1,6 +1,5 @@
 """Save the function, start, noise and schedule on which a statement comes closest to failing, and run them again."""
 
-import importlib
 import json
 import zipfile
 from collections.abc import Callable, Mapping
@@ -221,13 +220,3 @@ def _record_steps(
 ) -> tuple[Array, ...]:
     rollout = evaluation.roll(statement, method, family, member, keys, signs)
     return flat(rollout.params, 1), flat(rollout.info.grads, 2), rollout.info.workers, rollout.info.staleness
-
-
-def find_moved_name(module: str, name: str) -> Any:
-    """Resolve `outcome` under its former module. The import is lazy, since `judging` imports this module."""
-    if name != "outcome":
-        raise AttributeError(f"module {module!r} has no attribute {name!r}")
-    return importlib.import_module("proofs_check.worst_cases.judging").outcome
-
-
-__getattr__ = partial(find_moved_name, __name__)

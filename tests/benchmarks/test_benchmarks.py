@@ -10,9 +10,9 @@ import sys
 import time
 from pathlib import Path
 
+import documented
 import jax
 import numpy as np
-import offered
 import optax
 import pytest
 from commands import exit_status
@@ -44,7 +44,7 @@ def test_the_record_of_a_small_benchmark(tmp_path):
     argv = ["bench", "--workloads", "quadratic d=100", "--num-workers", "4", "--num-devices", "1", "--rounds", "1"]
     exit_status(*argv, "--no-rates", "--no-relaxed", "--json", file, "--markdown", tmp_path / "bench.md")
     written = json.loads(file.read_text())
-    assert offered.lacking("bench", written) == []
+    assert documented.lacking("bench", written) == []
     row, larger = written["rows"]
     assert larger["problem"] == "quadratic d=10000"
     assert row["state_bytes"] == row["formula_bytes"] == 4 + 4 * 100 * 8
@@ -218,7 +218,7 @@ def test_the_table_of_peers_replaces_itself_and_survives_other_benchmarks(tmp_pa
             f"| a ring | itself | 1 | {ratio} | {ratio} |"
         ]
     assert [line for line in file.read_text().splitlines() if "a job" in line] == ["| a job | 60 | 3.0 | 2.0 | 1.50 |"]
-    assert offered.lacking("bench --peers", json.loads(record.read_text())) == []
+    assert documented.lacking("bench --peers", json.loads(record.read_text())) == []
     exit_status("bench", "--workloads", "none", "--no-rates", "--no-relaxed", "--markdown", file)
     assert "a ring" in _benchmarks.read_parts(file)["peers"]
 
@@ -259,7 +259,7 @@ def test_a_first_result_is_timed_from_start_to_end_next_to_the_import(tmp_path, 
     page.write_text("# Benchmarks\n\nOthers.\n")
     assert exit_status("bench", "--first-result", "--rounds", "1", "--markdown", page, "--json", record) == 0
     found = json.loads(record.read_text())
-    assert offered.lacking("bench --first-result", found) == []
+    assert documented.lacking("bench --first-result", found) == []
     imported, first, again = found["first_result"]
     assert 0.5 < imported["seconds"] < again["seconds"] < first["seconds"]
     assert first["ratio"] == pytest.approx(first["seconds"] / imported["seconds"])

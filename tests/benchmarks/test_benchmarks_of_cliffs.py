@@ -3,7 +3,7 @@
 import json
 import time
 
-import offered
+import documented
 import pytest
 from commands import exit_status
 
@@ -68,7 +68,7 @@ def test_the_record_of_small_cases(tmp_path, monkeypatch):
     words = "metric", "data.batches: `federated", "AdaSync", "Dirichlet(0.01)", "peak memory"
     status, record = bench(tmp_path, "--cliffs", *words, "--rounds", 1)
     assert record["failures"] == []
-    assert offered.lacking("bench --cliffs", record) == []
+    assert documented.lacking("bench --cliffs", record) == []
     assert sorted(row["unit"] for row in record["cliffs"]) == ["MB", "MB", "ms", "ms", "ms", "ms"]
     assert status == any(row["value"] / row["baseline"] > row["limit"] for row in record["cliffs"])
 

@@ -10,7 +10,7 @@ import warnings
 from pathlib import Path
 from types import SimpleNamespace
 
-import offered
+import documented
 import optax
 import pytest
 from commands import exit_status
@@ -71,7 +71,7 @@ def test_list_writes_every_registered_variant(tmp_path):
     file = tmp_path / "list.json"
     assert exit_status("list", "--json", str(file)) == 0
     written = json.loads(file.read_text())
-    assert offered.lacking("list", written) == []
+    assert documented.lacking("list", written) == []
     assert [row["name"] for row in written["variants"]] == list(algorithms.variants())
 
 
@@ -88,7 +88,7 @@ def test_train_writes_its_record_and_resumes_in_the_same_folder(tmp_path):
     first, second, whole = (tmp_path / name for name in ("first.json", "second.json", "whole.json"))
     assert exit_status(*train(tmp_path / "run", "--json", str(first), steps=20)) == 0
     record = json.loads(first.read_text())
-    assert offered.lacking("train", record) == []
+    assert documented.lacking("train", record) == []
     assert record["final"]["num_steps"] == 20
     assert record["config"]["set"] == ["period=5"]
     assert record["metrics"]["objective"]["steps"][-1] == 19
@@ -149,7 +149,7 @@ def test_train_checks_every_step_and_fails_on_a_violation(tmp_path, monkeypatch,
     file = tmp_path / "record.json"
     assert exit_status(*train(tmp_path / "run", "--prove", "--json", str(file), steps=30)) == 0
     record = json.loads(file.read_text())
-    assert offered.lacking("train --prove", record) == []
+    assert documented.lacking("train --prove", record) == []
     proofs = {row["id"]: row for row in record["proofs"]}
     assert {"EC:I1", "EC:I11", "EC:P1", "EC:P4", "EC:P8"} <= set(proofs)
     assert {row["verdict"] for row in proofs.values()} == {"holds", "skipped"}
@@ -205,7 +205,7 @@ def test_a_diverging_run_ends_with_status_1_and_says_where(tmp_path, capsys):
 def test_data_list_shows_where_each_set_is(tmp_path):
     file = tmp_path / "list.json"
     assert exit_status("data", "list", "--root", str(tmp_path), "--json", str(file)) == 0
-    assert offered.lacking("data list", json.loads(file.read_text())) == []
+    assert documented.lacking("data list", json.loads(file.read_text())) == []
     sets = json.loads(file.read_text())["data_sets"]
     assert [row["name"] for row in sets] == list(data.names())
     assert {row["path"] for row in sets} == {None}
@@ -221,7 +221,7 @@ def test_data_fetch_passes_its_flags_on_and_writes_the_path_of_the_set(tmp_path,
     assert asked == [("mnist", {"root": tmp_path, "source": "packages"})]
     written = json.loads(file.read_text())
     assert written == {"name": "mnist", "path": str(tmp_path / "mnist")}
-    assert offered.lacking("data fetch", written) == []
+    assert documented.lacking("data fetch", written) == []
 
 
 @pytest.mark.slow
@@ -243,7 +243,7 @@ def test_tighten_saves_instances_and_replays_them(tmp_path, monkeypatch):
     words = ("delayed_sgd", "constant", "--folder", str(tmp_path / "found"), "--json", str(tmp_path / "found.json"))
     assert exit_status("tighten", *words) == 0
     written = json.loads((tmp_path / "found.json").read_text())
-    assert offered.lacking("tighten", written) == []
+    assert documented.lacking("tighten", written) == []
     [once] = written["instances"]
     assert (once["setting"], once["is_tight"]) == ("delayed_sgd (a constant delay)", True)
     monkeypatch.setattr("proofs_check.worst_cases.bounds.search.best", None)

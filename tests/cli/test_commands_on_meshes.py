@@ -7,9 +7,9 @@ import subprocess
 import sys
 from pathlib import Path
 
+import documented
 import jax
 import numpy as np
-import offered
 import pytest
 from commands import exit_status
 
@@ -79,7 +79,7 @@ def test_a_run_is_resumed_with_another_layout_and_ends_as_on_one_device(capsys):
     alone = written(f"{TRAIN} --run-dir alone")
     begun = written(f"{TRAIN.replace('steps 6', 'steps 3')} {SHARED} --run-dir shared")
     assert begun["layout"] == {"num_devices": 4, "devices_per_worker": 2, "num_processes": 1}
-    assert offered.lacking("train", begun) == []
+    assert documented.lacking("train", begun) == []
     assert "4 devices in 2 groups of 2, with 1 worker in a group: a device holds" in capsys.readouterr().out
     with pytest.warns(UserWarning, match="continues with other versions or devices"):
         ended = written(f"{TRAIN} --num-devices 4 --devices-per-worker 4 --run-dir shared")
@@ -162,7 +162,7 @@ def test_steps_are_timed_with_shared_workers(monkeypatch):
 def test_a_dry_run_counts_the_states_that_a_device_holds_and_writes_no_folder(command, num_held, capsys):
     record = written(f"{command} {SHARED} --checkpoint-every 2 --dry-run")
     assert os.listdir() == ["result.json"]
-    assert offered.lacking("train --dry-run", record) == []
+    assert documented.lacking("train --dry-run", record) == []
     copies = 3 if command.startswith("train") else 1  # with the outer parameters and their momentum
     for program in record["programs"]:
         assert program["name"].endswith("_sgd")

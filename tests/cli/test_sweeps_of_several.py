@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from commands import exit_status
-from offered import lacking
+from documented import lacking
 
 from elastic_jax import problems, run
 from elastic_jax.cli import _sweeps

@@ -6,7 +6,7 @@ import pytest
 import proofs_check
 from elastic_jax import algorithms, laws
 from elastic_jax.laws.cases import Case
-from proofs_check import settings
+from proofs_check import claims, settings
 from proofs_check.worst_cases.bounds import search, verdicts
 
 pytestmark = pytest.mark.slow
@@ -82,7 +82,7 @@ def test_check(variant):
 
 def test_prove(variant):
     with settings.only(str(variant)):
-        checks = proofs_check.statement("EC:X1").check()
+        checks = claims.checks(proofs_check.statement("EC:X1"))
     found = [check.verdict for check in checks if check.name == "for any gradients"]
     assert found == ["holds" if variant.stem == "correct" else "violated"]
 
@@ -99,6 +99,8 @@ def test_one_random_run_does_not_refute_a_bound_on_the_mean(tmp_path):
     path = tmp_path / "rare_steps.py"
     path.write_text(SOURCE.format(condition="sizes < 0", factor=factor), encoding="utf-8")
     with settings.only(str(path)):
-        (found,) = (check for check in proofs_check.statement("EC:X1").check() if check.name == "for any gradients")
+        (found,) = (
+            check for check in claims.checks(proofs_check.statement("EC:X1")) if check.name == "for any gradients"
+        )
     assert found.verdict == "skipped"
     assert "one random run" in found.reason

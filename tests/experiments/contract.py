@@ -3,7 +3,7 @@
 import dataclasses
 import json
 
-import offered
+import documented
 import pytest
 
 from experiments.parts import record
@@ -22,7 +22,7 @@ def checked(script, config, folder, *, size="tiny", least_figure_bytes=30_000):
 
 def check_files(script, answer, folder, least_figure_bytes):
     written = json.loads((folder / "answer.json").read_text(encoding="utf-8"))
-    assert offered.lacking("reproduce", written) == []
+    assert documented.lacking("reproduce", written) == []
     assert (written["question"], written["size"]) == (script.QUESTION, answer.size)
     assert [each["claim"] for each in written["claims"]] == list(dict.fromkeys(each.claim for each in answer.claims))
     assert json.loads((folder / record.CONFIG).read_text(encoding="utf-8"))["size"] == answer.size

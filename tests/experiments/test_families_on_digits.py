@@ -2,8 +2,8 @@
 
 import json
 
+import documented
 import numpy as np
-import offered
 import pytest
 
 from experiments import families_on_digits
@@ -68,7 +68,7 @@ def test_the_record_has_what_is_needed_to_repeat_it(tmp_path):
     answer = Answer("why?", "smoke", families_on_digits.claims([row()], families_on_digits.Config()), 1.0)
     answer.save(tmp_path)
     written = json.loads((tmp_path / "answer.json").read_text())
-    assert offered.lacking("reproduce", written) == []
+    assert documented.lacking("reproduce", written) == []
     assert written["versions"]["jax"]
 
 

@@ -5,8 +5,8 @@ import json
 import re
 from pathlib import Path
 
+import documented
 import numpy as np
-import offered
 import pytest
 from commands import exit_status
 from matplotlib import pyplot
@@ -43,7 +43,7 @@ def test_a_paper_lists_its_experiments_with_the_main_one_first(name, tmp_path, c
 
 def test_the_list_has_every_experiment(tmp_path):
     found = listed(tmp_path, "--list")
-    assert offered.lacking("reproduce --list", found) == []
+    assert documented.lacking("reproduce --list", found) == []
     assert {each["name"] for paper in found["papers"] for each in paper["experiments"]} == {*experiments.names()}
     for paper in papers.PAPERS:
         assert papers.find(paper.title) == [paper]

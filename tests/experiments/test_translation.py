@@ -7,10 +7,10 @@ import json
 from types import SimpleNamespace
 
 import contract
+import documented
 import jax
 import jax.numpy as jnp
 import numpy as np
-import offered
 import pytest
 from claim_rules import is_met
 from numpy.testing import assert_array_equal
@@ -301,7 +301,7 @@ def test_a_run_is_kept_and_shows_what_it_translates(tmp_path, monkeypatch, users
     """The second run trains nothing; the answer contains sentences, references and translations."""
     answer = contract.checked(translation, TINY, tmp_path / "run")
     written = json.loads((tmp_path / "run/answer.json").read_text(encoding="utf-8"))
-    assert offered.lacking("reproduce translation", written) == []
+    assert documented.lacking("reproduce translation", written) == []
     assert len(written["samples"]) == 2
     source, reference = (written["samples"][0][side] for side in ("source", "reference"))
     assert source.split() == reference.split()[::-1]

@@ -219,37 +219,14 @@ def test_slips_that_a_short_run_of_train_would_show_are_caught(old, new, case, c
 
 
 @pytest.mark.slow
-def test_a_guessed_invariant_only_warns(copy, tmp_path, capsys):
+def test_a_file_without_invariants_is_told_what_was_not_checked(copy, tmp_path, capsys):
+    """Its field `duals` does not add up to 0, which nothing declares."""
     status, output, _ = command(copy("local", *WITH_DUALS, DECLARATION, ""), tmp_path, capsys)
     assert status == 0
-    assert re.search(r"Warning: .* a guessed invariant does not hold: in step 0, CM:I1 .* the name `duals`", output)
-
-
-@pytest.mark.slow
-def test_a_guess_that_cannot_be_computed_only_warns(copy):
-    module = copy(
-        "local",
-        *WITH_DUALS,
-        DECLARATION,
-        "",
-        "stacked.zeros(local_params),",
-        "jnp.zeros(3),",
-        "stacked.add(state.duals, grads)",
-        "state.duals",
-    )
-    (finding, *_) = findings(module, laws.law_live_checks)
-    assert finding.verdict == laws.UNMET
-    assert finding.reason.startswith(f"{laws.WRONG_GUESS}: a check raises")
+    assert declarations.NO_INVARIANTS in output
 
 
 ALWAYS_MIXES = ("lambda rows: rows,", "average,")
-
-
-@pytest.mark.slow
-def test_a_guessed_period_only_warns(copy):
-    found = {each.case: each for each in findings(copy("local", *ALWAYS_MIXES, DECLARATION, ""), laws.law_period)}
-    assert found["copy(period=3)"].verdict == laws.UNMET
-    assert found["copy(period=3)"].reason.startswith(laws.WRONG_GUESS)
 
 
 @pytest.mark.slow

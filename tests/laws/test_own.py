@@ -10,8 +10,8 @@ from importlib import metadata
 from pathlib import Path
 from types import SimpleNamespace
 
+import documented
 import jax.numpy as jnp
-import offered
 import pytest
 from commands import exit_status
 
@@ -63,7 +63,7 @@ def test_a_bug_in_a_file_is_reported_with_the_broken_law(right, wrong, law, tmp_
     (tmp_path / f"{name}.py").write_text(text.replace(right, wrong), encoding="utf-8")
     assert exit_status("check", tmp_path / f"{name}.py", "--json", tmp_path / "found.json") == 1
     found = json.loads((tmp_path / "found.json").read_text())
-    assert offered.lacking("check", found) == []
+    assert documented.lacking("check", found) == []
     assert law in {each["law"] for each in found["findings"] if each["verdict"] == "broken"}
     *_, remark, last = capsys.readouterr().out.splitlines()
     assert "test your equations" in remark
@@ -107,15 +107,6 @@ def test_a_loose_bound_passes_with_a_warning(tmp_path, capsys):
     status, output = check_template("local", "return (2 * (1", "return (200 * (1", tmp_path / "loose_sgd.py", capsys)
     assert status == 0
     assert "Warning: for loose_sgd, the bound is loose" in output
-
-
-def test_a_period_that_was_inferred_from_its_name_says_so(tmp_path):
-    """The planted method also mixes in every step, which its file does not declare."""
-    text = (EXAMPLES / "local.py").read_text(encoding="utf-8").replace("INVARIANTS = ", "_ = ")
-    path = tmp_path / "mixing_sgd.py"
-    path.write_text(text.replace("lambda rows: rows,", "average,"), encoding="utf-8")
-    with pytest.raises(AssertionError, match=r"inferred from the name `period`.* rename"):
-        laws.law_period(laws.Case("", algorithms.variant(str(path)), {"period": 3}))
 
 
 def test_a_file_trains_like_a_registered_variant(tmp_path):
@@ -382,7 +373,7 @@ def test_new_starts_from_the_method_that_is_asked_for(tmp_path, monkeypatch, cap
     assert {path.stem for path in EXAMPLES.glob("[!_]*.py")} == KINDS.keys()
     assert exit_status("new", "my_sgd", "--json", "new.json") == 0
     written = json.loads(Path("new.json").read_text())
-    assert offered.lacking("new", written) == []
+    assert documented.lacking("new", written) == []
     assert Path(written["path"]).read_text(encoding="utf-8") == Path("my_synchronous_sgd.py").read_text("utf-8")
     assert exit_status("new", "my_sgd") == 2
     assert "my_sgd.py already exists" in capsys.readouterr().err

@@ -2,10 +2,10 @@
 
 import json
 
+import documented
 import jax
 import jax.numpy as jnp
 import numpy as np
-import offered
 import pytest
 from commands import exit_status
 
@@ -149,7 +149,7 @@ def dry_run_of(tmp_path, name, size, *flags):
 def test_a_dry_run_of_an_experiment(tmp_path, capsys):
     record, status = dry_run_of(tmp_path, "families_on_digits", "smoke", "--accelerator", "tpu-v5e")
     assert not status
-    assert offered.lacking("reproduce --dry-run", record) == []
+    assert documented.lacking("reproduce --dry-run", record) == []
     assert {"synchronous_sgd", "local_sgd", "gossip_sgd"} <= {need["name"] for need in record["programs"]}
     assert record["hours"] > 0
     assert "on one TPU v5e" in capsys.readouterr().out

@@ -6,8 +6,8 @@ import json
 import re
 from pathlib import Path
 
+import documented
 import numpy as np
-import offered
 import pytest
 from commands import exit_status
 from matplotlib import pyplot as plt
@@ -310,7 +310,7 @@ def test_warnings_name_what_is_implausible_or_decides_and_nothing_else(plan, fla
     assert all(f"  {each['text']}" in lines for each in record["assumed"])
     assert lines[-1] == record["decision"]["sentence"]
     assert f"limited by {limit}" in lines[-1]
-    assert offered.lacking("plan", record) == []
+    assert documented.lacking("plan", record) == []
 
 
 def test_the_printed_constants_give_the_printed_time(plan):

@@ -27,26 +27,19 @@ pytestmark = [
 ]
 
 
-def assert_keeps_its_checks(name, commits=STORED):
-    cases = {case.name: case for case in stored_checks.cases_of(name, MODULES[name])}
-    releases = {commit: STORED[commit].get(name, {}) for commit in commits}
-    for label in sorted({label for release in releases.values() for label in release}):
-        found = stored_checks.describe(cases[label])
-        kept = [[id, key, "" if "inferred from" in reason else reason] for id, key, reason in found["checks"]]
-        for commit, release in releases.items():
-            if stored := release.get(label):
-                newer = ADDED_SINCE[commit] | (NEWER_IN_TEMPLATES if name in TEMPLATES else set())
-                older = [check for check in kept if check[0] not in newer]
-                assert older == stored["checks"], (commit, label)
-                assert found["tables"] == stored["tables"], (commit, label)
-        yield found
-
-
 @pytest.mark.ci
 @pytest.mark.parametrize("name", NAMES)
 def test_a_variant_declares_the_checks_that_it_had(name):
-    for found in assert_keeps_its_checks(name):
-        assert "inferred" not in str(found)
+    cases = {case.name: case for case in stored_checks.cases_of(name, MODULES[name])}
+    releases = {commit: STORED[commit].get(name, {}) for commit in STORED}
+    for label in sorted({label for release in releases.values() for label in release}):
+        found = stored_checks.describe(cases[label])
+        for commit, release in releases.items():
+            if stored := release.get(label):
+                newer = ADDED_SINCE[commit] | (NEWER_IN_TEMPLATES if name in TEMPLATES else set())
+                older = [check for check in found["checks"] if check[0] not in newer]
+                assert older == stored["checks"], (commit, label)
+                assert found["tables"] == stored["tables"], (commit, label)
 
 
 @pytest.mark.ci
@@ -56,10 +49,3 @@ def test_a_checked_loop_of_a_template_keeps_its_records(name):
     records = jax.eval_shape(tx.init, tx.replicate(stored_checks.PARAMS)).observed["records"]
     stored = STORED["381392c"][name][f"{name}(optimizer=adam)"]["checks"]
     assert records["resolutions"].keys() == {label for id, label, reason in stored if not reason and id != "gradients"}
-
-
-@pytest.mark.parametrize("name", STORED["9eb5528"])
-def test_a_file_without_invariants_keeps_its_checks(name, monkeypatch):
-    """Only the checks of 0.4.0 are inferred from names; later ones have to be declared."""
-    monkeypatch.delattr(MODULES[name], "INVARIANTS")
-    assert list(assert_keeps_its_checks(name, ["9eb5528"]))

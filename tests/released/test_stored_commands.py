@@ -9,7 +9,7 @@ import tempfile
 from pathlib import Path
 from unittest import mock
 
-import offered
+import documented
 import pytest
 import stored_commands
 from archives import AS_DATA
@@ -75,7 +75,7 @@ def flags_without_a_folder(names):
     used = {
         (words[0], word) for words in ([*COMMANDS[name].split(), "--num-steps"] for name in names) for word in words
     }
-    flags = [each for each in offered.flags() if each[0] in ("train", "sweep") and each[1] not in WITHOUT_EFFECT]
+    flags = [each for each in documented.flags() if each[0] in ("train", "sweep") and each[1] not in WITHOUT_EFFECT]
     return [f"{command} --{flag}" for command, flag in flags if (command, f"--{flag}") not in used]
 
 

@@ -6,7 +6,7 @@ import tarfile
 from dataclasses import replace
 from pathlib import Path
 
-import offered
+import documented
 import pytest
 from archives import AS_DATA
 from commands import exit_status
@@ -61,7 +61,7 @@ def shown(folder, capsys):
     assert exit_status("reproduce", folder.name, "--smoke", "--run-dir", folder, "--json", written) == 0
     assert content(folder) == before
     text, found = " ".join(capsys.readouterr().out.split()), json.loads(written.read_text())
-    assert offered.lacking("reproduce", found) == []
+    assert documented.lacking("reproduce", found) == []
     assert ", ".join(sorted(path.stem for path in folder.glob("pieces/*"))) in text
     assert "give another --run-dir" in text
     return text, found

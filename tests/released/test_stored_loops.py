@@ -9,14 +9,17 @@ import numpy as np
 import orbax.checkpoint as ocp
 import pytest
 import stored_loops
+import trajectories
 from archives import AS_DATA
 from flax import serialization
 from stored_loops import RECORDED_STEPS, RECORDINGS, STATES
 from trees import assert_close, assert_same
 
+from elastic_jax import presets
+
 ARCHIVES = sorted((Path(__file__).parents[1] / "stored").glob("loops_*.tar.xz"))
 
-pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.usefixtures("as_users_run")]
+pytestmark = [pytest.mark.slow, pytest.mark.ci]
 
 
 def folders(kind):
@@ -59,6 +62,7 @@ def assert_gives(state, expected):
     assert_close(results, expected, rtol=1e-4, atol=1e-5)  # machines round differently
 
 
+@pytest.mark.usefixtures("as_users_run")
 @pytest.mark.parametrize("saver", ["flax", "orbax"])
 @pytest.mark.parametrize(("archive", "name"), folders("states"))
 def test_a_saved_state_is_restored_and_continued(archive, name, saver, unpacked):
@@ -74,6 +78,7 @@ def test_a_saved_state_is_restored_and_continued(archive, name, saver, unpacked)
     assert_gives(stored_loops.train(state, stored_loops.FURTHER_STEPS), expected["continued"])
 
 
+@pytest.mark.usefixtures("as_users_run")
 @pytest.mark.parametrize(("archive", "name"), folders("recordings"))
 def test_a_recording_is_read_whole_and_judged_as_before(archive, name, unpacked, tmp_path):
     folder = unpacked / archive / "recordings" / name
@@ -91,3 +96,16 @@ def test_a_recording_is_read_whole_and_judged_as_before(archive, name, unpacked,
             f"all {RECORDED_STEPS - (name == 'killed')} {'rounds' if name == 'rounds' else 'steps'}"
             in finding["lines"][-1]
         )
+
+
+@pytest.mark.parametrize("make", [presets.fedavg, presets.fedadam])
+def test_the_changelog_upgrades_a_state_of_fedavg_that_flax_has_saved(make):
+    """Version 0.2.0 had all fields but the last."""
+    algorithm = make(trajectories.QUADRATIC, num_workers=2, period=2)
+    template, *_, state = trajectories.follow(algorithm, np.eye(2), 2, np.zeros(2))[0]
+    fields = serialization.to_state_dict(state)
+    del fields["last_average"]
+    names = {"template": template, "saved": serialization.msgpack_serialize(fields)}
+    changelog = (Path(__file__).parents[2] / "CHANGELOG.md").read_text(encoding="utf-8")
+    exec(changelog.partition("### Named tuples")[2].split("```")[1].removeprefix("python"), names)
+    assert_close(names["state"], state, rtol=1e-12)

@@ -8,7 +8,7 @@ import pkgutil
 import subprocess
 import sys
 
-import offered
+import documented
 import pytest
 
 import elastic_jax
@@ -67,8 +67,7 @@ def test_each_command_imports_only_what_it_needs(tmp_path):
         f"call({('train ' + flags)!r})",
         "elastic_jax.algorithms.gossip_sgd.build(print, num_workers=8)",
     )
-    moved = {"elastic_jax._compat", "elastic_jax._compat.moved"}
-    assert package == {"elastic_jax", "elastic_jax._namespaces", *moved}
+    assert package == {"elastic_jax", "elastic_jax._namespaces"}
     assert variants == {
         "elastic_jax.algorithms",
         "elastic_jax._core",
@@ -162,12 +161,11 @@ def test_the_package_offers_and_maps_its_public_modules():
 
 
 def test_dir_shows_what_a_module_offers_and_not_what_it_imports():
-    promised = {line.partition("(")[0] for line in offered.FILE.read_text(encoding="utf-8").splitlines()}
-    for name in offered.modules():
+    for name in documented.modules():
         module = importlib.import_module(name)
         shown = set(dir(module))
         own = {each for each, value in vars(module).items() if getattr(value, "__module__", "") == name}
-        assert shown >= {each for each in own if f"{name}.{each}" in promised}, name
+        assert shown >= {each for each in own if not each.startswith("_")}, name
         assert not shown & {"annotations", "jax", "jnp", "np", "partial", "Any", "Array", "arguments"}, name
         assert not [each for each in shown if each.startswith("_") and not each.startswith("__")], name
     assert {"diloco", "ddp"} <= set(dir(elastic_jax.presets))
@@ -185,3 +183,22 @@ def test_a_size_far_past_its_limit_is_refused_without_jax():
     lines = [f"{plan} --num-workers 4 --period 8,100000000", f"{plan} --num-workers 10000000"]
     lines += ["train --algorithm local_sgd --problem quadratic --set period=10000000000"]
     assert not any("jax" in names for names in imported(*(f"call({line!r})" for line in lines)))
+
+
+REPRODUCE = """
+import experiments
+from elastic_jax._core import registry
+with registry.bundled_package("experiments") as own:
+    from experiments import how_b_scales
+    print(own.experiment("how_b_scales").QUESTION == how_b_scales.QUESTION)
+import experiments as again
+print(again is experiments, again.MINE, hasattr(again, "how_b_scales"))
+"""
+
+
+def test_a_users_package_does_not_hide_the_projects_own(tmp_path):
+    """Many research repositories have a folder named `experiments`."""
+    (tmp_path / "experiments").mkdir()
+    (tmp_path / "experiments/__init__.py").write_text("MINE = 'mine'\n")
+    ran = subprocess.run([sys.executable, "-c", REPRODUCE], capture_output=True, text=True, cwd=tmp_path, check=False)
+    assert ran.stdout == "True\nTrue mine False\n", ran.stderr

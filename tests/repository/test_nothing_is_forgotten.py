@@ -6,16 +6,10 @@
 import inspect
 from pathlib import Path
 
-import offered
-
 from elastic_jax import algorithms
 from elastic_jax.cli import list as list_command
 from proofs_check import _other_arguments, settings
 from proofs_check.theory import finite_sums
-
-
-def test_every_offered_name_is_listed():
-    assert [line for lines in offered.unlisted().values() for line in lines] == [], "run `make docs`"
 
 
 def test_the_tables_of_variants_and_presets_are_up_to_date():

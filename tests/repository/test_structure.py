@@ -49,13 +49,11 @@ PROOFS = (
 )
 """The layers of `proofs_check`: the judge, runs, the theory, output, searches, and checks of real runs."""
 LEVELS = {
-    "_compat.moved": -1,
     "_namespaces": -1,
     **dict.fromkeys(("_core", "_engine", "_io", "_reports", "keys"), 0),
     **dict.fromkeys(("base", "stacked"), 1),
     **dict.fromkeys(("_core.frozen_weights", "_engine.forward_pass", "_engine.packing"), 2),
     **dict.fromkeys(PARTS.split(), 2),
-    "_compat.undeclared": 2,
     "algorithms": 3,
     "_core.by_name": 4,
     **dict.fromkeys(("laws.cases", "laws.quick_keys", "laws.settings"), 5),

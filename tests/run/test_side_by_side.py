@@ -12,7 +12,6 @@ from trees import assert_same_run
 from elastic_jax import algorithms, run
 from elastic_jax._reports import console
 from elastic_jax.algorithms import gossip_sgd, local_sgd, synchronous_sgd
-from experiments.parts import overlap
 
 pytestmark = pytest.mark.slow
 
@@ -112,7 +111,3 @@ def test_data_from_the_host_are_fed_in_order():
 
     for module, result in zip([local_sgd, gossip_sgd], run.side_by_side(train, [local_sgd, gossip_sgd]), strict=True):
         assert_same_run(result, train(module))
-
-
-def test_the_former_name_works():
-    assert overlap.in_pairs(abs, [-1, 2, -3]) == [1, 2, 3]

@@ -70,11 +70,6 @@ class Meetings(NamedTuple):
         """
         return self.num_active == self.num_workers
 
-    @property
-    def is_everybody(self) -> bool:
-        """`all_active`, for programs of earlier versions."""
-        return self.all_active
-
     def covers(self, num_workers: int, staleness: int) -> bool:
         """Return whether `spread` holds for every schedule, not only on average."""
         del num_workers, staleness

@@ -52,7 +52,6 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from elastic_jax import processes, stacked
 from elastic_jax._compat.old_checkpoints import are_as_saved, match_format_1_leaves, match_rearranged_leaves
 from elastic_jax._core import arrays, checksums, platforms
-from elastic_jax._core.checksums import is_split as is_split
 from elastic_jax._io import files
 from elastic_jax._methods import declarations
 from elastic_jax.base import PyTree

@@ -1,19 +1,15 @@
 """Compare a run's record with an earlier one, possibly from another library version."""
 
-import importlib
-import inspect
 import itertools
 import json
 import math
 import os
 import re
-import sys
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from elastic_jax._compat import moved
 from elastic_jax._compat.format_1 import RENAMED
-from elastic_jax._core.descriptions import as_record
+from elastic_jax._core.descriptions import as_record, defaults_of
 from elastic_jax._io import assignments
 from elastic_jax.run._storage.changes import are_comparable
 
@@ -118,21 +114,7 @@ def _constructor_defaults(part: Any) -> dict[str, Any]:
 
     `part` is the recorded name of the constructor, such as "delays.uniform".
     """
-    module, _, name = str(part).rpartition(".")
-    try:
-        try:
-            home = importlib.import_module(moved.present(module))
-        except ImportError:
-            home = sys.modules[module]  # a user's problem, which has been loaded
-        constructor = getattr(home, name)
-        parameters = inspect.signature(constructor).parameters.values()
-    except (KeyError, AttributeError, TypeError, ValueError):
-        return {}
-    return {
-        parameter.name: json.loads(json.dumps(as_record(parameter.default), default=repr))
-        for parameter in parameters
-        if parameter.default is not parameter.empty
-    }
+    return dict(json.loads(json.dumps(as_record(defaults_of(str(part))), default=repr)))
 
 
 def _format_entry(values: Mapping[str, Any], name: str) -> str:

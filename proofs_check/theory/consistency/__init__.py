@@ -19,5 +19,3 @@ from proofs_check.theory.consistency import (
     unsent_and_unseen as unsent_and_unseen,
     variance_bounded_scheduler as variance_bounded_scheduler,
 )
-
-declared_bound = definition  # its released name

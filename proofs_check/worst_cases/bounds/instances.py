@@ -14,19 +14,15 @@ from proofs_check import cases, kinds, settings
 from proofs_check.cases import Case
 from proofs_check.hardest import (
     FOUND as FOUND,
-    PARTS as PARTS,
     as_case,
     build as build,
     setting_of as setting_of,
-    stored,
     tried as tried,
 )
 from proofs_check.kinds import KINDS, Kind
 from proofs_check.own.statements import Method, Statement
 from proofs_check.settings import Setting
 from proofs_check.worst_cases import ledger, saved
-
-hardest = stored
 
 STEP_SIZE = cases.STEP_SIZE
 """α for bounds that hold for any step size."""

@@ -1,4 +1,4 @@
-"""Declarations decide what is checked, and names do not; a file without declarations is told what was guessed."""
+"""Declarations decide what is checked, and names do not; a file without declarations is told what was not checked."""
 
 import ast
 import inspect
@@ -16,6 +16,7 @@ from marks import slow_except
 
 from elastic_jax import algorithms, base, invariants, laws, oracles, routes, stacked
 from elastic_jax._core import by_name
+from elastic_jax._methods import declarations
 from proofs_check import live
 
 pytestmark = [pytest.mark.usefixtures("as_users_run"), pytest.mark.filterwarnings("ignore::UserWarning")]
@@ -179,24 +180,15 @@ def test_an_argument_with_the_name_of_a_part_is_not_taken_for_one(argument, is_d
 
 @pytest.mark.slow
 @pytest.mark.ci
-def test_a_verdict_that_was_inferred_from_a_name_says_so(monkeypatch):
+@pytest.mark.parametrize("is_declared", [True, False])
+def test_no_check_follows_from_a_name_and_missing_invariants_are_reported(is_declared, monkeypatch):
+    """These `duals` do not add up to 0."""
     source = re.sub(r"\bvelocities\b", "duals", source_of("decentlam_sgd"))
-    assert live.exit_status(check(build(module_from(source, monkeypatch))).verdicts) == 0
-
-    summary = check(build(module_from(re.sub(r"(?m)^INVARIANTS = .*", "", source), monkeypatch)))
-    (violated,) = (each for each in summary.verdicts if each.verdict == "violated")
-    assert "inferred from the name `duals`" in live.verdict.describe_violation(violated)
-    assert "inferred from the name `duals`. If they do not fit your method, rename that, or declare" in words(summary)
-    assert "`ROUTE = routes.local` in its module" in words(summary)
-
-
-def test_memories_of_gradients_are_not_taken_for_updates_by_their_name(monkeypatch):
-    """The check is skipped and not left out, so that a stored run finds its record."""
-    source = re.sub(
-        r"(?s)INVARIANTS = \(.*?\n\)", "", source_of("data_parallel_sgd").replace("grad_memories", "memories")
+    summary = check(
+        build(module_from(source if is_declared else re.sub(r"(?m)^INVARIANTS = .*", "", source), monkeypatch))
     )
-    checks = live.checks(build(module_from(source, monkeypatch), *TOP.split()), PARAMS)
-    assert [each.reason for each in checks if each.id == "EC:P7"] == ["`memories` is not annotated Unsent[...]"]
+    assert live.exit_status(summary.verdicts) == 0
+    assert (declarations.NO_INVARIANTS in words(summary)) != is_declared
 
 
 @pytest.mark.slow

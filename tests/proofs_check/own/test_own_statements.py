@@ -6,10 +6,10 @@ import shutil
 from pathlib import Path
 from types import SimpleNamespace
 
+import documented
 import jax
 import jax.numpy as jnp
 import numpy as np
-import offered
 import pytest
 from commands import exit_status
 
@@ -300,7 +300,7 @@ def test_an_index_out_of_range_is_refused():
     assert left.shape == right.shape == (9,)
 
 
-def documented(text: str) -> set[str]:
+def names_in_table(text: str) -> set[str]:
     """Return the names of the table in the docstring of `Run`."""
     rows = re.findall(r"^        (\w[\w, ]*?)  +\S", text, re.MULTILINE)
     return {name for row in rows for name in row.replace(",", " ").split()}
@@ -311,7 +311,7 @@ def test_the_documentation_lists_what_a_run_has():
     table = page.partition("## What a run has")[2].partition("\n## ")[0]
     rows = [row.split("|")[1] for row in table.splitlines() if row.startswith("| `")]
     names = {name.partition("(")[0] for row in rows for name in re.findall(r"`([^`]+)`", row)}
-    assert names - {"value", "given"} == documented(runs.Run.__doc__)
+    assert names - {"value", "given"} == names_in_table(runs.Run.__doc__)
     statement = SimpleNamespace(names_of_methods=frozenset())
     for name in names:
         runs.check_name(name, statement)
@@ -372,5 +372,5 @@ def test_prove_prints_what_is_false_and_what_is_skipped(write, capsys):
     assert "`elastic-jax tighten ./partly.py` searches for the clearest counterexample" in printed
     written = json.loads(Path("found.json").read_text(encoding="utf-8"))
     assert {each["id"] for each in written["statements"]} == {"partly"}
-    assert offered.lacking("prove", written) == []
+    assert documented.lacking("prove", written) == []
     assert "Gradient descent converges." in Path("found.html").read_text(encoding="utf-8")

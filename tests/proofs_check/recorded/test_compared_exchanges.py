@@ -3,9 +3,9 @@
 import functools
 import re
 
+import documented
 import jax.numpy as jnp
 import numpy as np
-import offered
 import optax
 import pytest
 import watched_jobs as jobs
@@ -58,7 +58,7 @@ def test_the_method_that_is_named_passes(tmp_path, make, method):
     found = jobs.check(folder, "--strict", "--algorithm", named["name"], "--set", *named["set"])
     assert (found["status"], found["verdict"]) == (0, "agrees"), found["text"]
     assert UNCHECKED in found["lines"][-1]
-    assert offered.lacking("check run.npz --algorithm", found | {"difference": None}) == []
+    assert documented.lacking("check run.npz --algorithm", found | {"difference": None}) == []
 
 
 @pytest.mark.parametrize(

@@ -3,9 +3,9 @@
 import re
 import tracemalloc
 
+import documented
 import jax.numpy as jnp
 import numpy as np
-import offered
 import pytest
 import watched_jobs as jobs
 from commands import exit_status
@@ -41,7 +41,7 @@ def test_diloco_in_each_dtype(describe, dtype):
     group = only_group(found)
     assert (group["steps"], group["mixings"], group["outer"]) == ([7, 15, 23, 31], None, DILOCO)
     assert "every 8 steps, an outer step of size 0.7, with Nesterov momentum 0.9." in found["text"]
-    assert offered.lacking("check run", found) == []
+    assert documented.lacking("check run", found) == []
 
 
 @pytest.mark.parametrize(("dtype", "saved_as"), [(jnp.bfloat16, "f4"), (np.float16, "f4"), (np.float32, "f8")])

@@ -8,11 +8,11 @@ import sys
 import tracemalloc
 from pathlib import Path
 
+import documented
 import flax
 import jax
 import jax.numpy as jnp
 import numpy as np
-import offered
 import optax
 import pytest
 from commands import exit_status
@@ -230,7 +230,7 @@ def test_the_command_names_the_step_the_worker_and_the_parameter(tmp_path, capsy
         found = json.loads((tmp_path / "j").read_text())
         assert found["first_differing_step"] == 7
         assert found["difference"] | {"expected": 0} == {"worker": 2, "parameter": name, "recorded": 0.5, "expected": 0}
-        assert offered.lacking("check run.npz --algorithm", found) == []
+        assert documented.lacking("check run.npz --algorithm", found) == []
     assert "<svg" in (tmp_path / "run.html").read_text(encoding="utf-8")
     assert exit_status("check", tmp_path / "good") == exit_status("check", tmp_path / "run.npz", *FLAGS[2:]) == 2
 

@@ -2,9 +2,9 @@
 
 import json
 
+import documented
 import ml_dtypes
 import numpy as np
-import offered
 import pytest
 
 from elastic_jax import cli
@@ -206,7 +206,7 @@ def test_the_command_reads_a_file_and_writes_a_page(tmp_path, capsys):
     assert "Ignored arrays with unknown names: note" in output.out
     assert "is not a complete file of numpy.savez" in output.err
     written = json.loads((tmp_path / "right.json").read_text())
-    assert offered.lacking("check run.npz", written) == []
+    assert documented.lacking("check run.npz", written) == []
     page = (tmp_path / "wrong.html").read_text(encoding="utf-8")
     assert 'href="#EC-I2"' in page
     assert "VIOLATED" in page

@@ -2,10 +2,10 @@
 
 import json
 
+import documented
 import jax
 import jax.numpy as jnp
 import numpy as np
-import offered
 import pytest
 
 from elastic_jax import cli, oracles, reads
@@ -196,7 +196,7 @@ def test_the_command_names_the_cause_if_overlaps_are_missing(tmp_path, monkeypat
             cli.main(["check", "run.npz", "--json", "run.json", "--html", "run.html"])
         assert stopped.value.code == status
         written, page = ((tmp_path / name).read_text(encoding="utf-8") for name in ("run.json", "run.html"))
-        assert offered.lacking("check run.npz", json.loads(written)) == []
+        assert documented.lacking("check run.npz", json.loads(written)) == []
         for output in (capsys.readouterr().out, written, page):
             assert ("without locks (Hogwild)" in output) == bool(status)
         run.pop("overlapped_writes", None)

@@ -11,11 +11,11 @@ import sys
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
+import documented
 import filelock
 import jax
 import jax.numpy as jnp
 import numpy as np
-import offered
 import pytest
 
 import proofs_check
@@ -351,7 +351,7 @@ def test_prove_reports_what_it_found():
     outcome = report.outcome("EC:I7")
     found = outcome.checks
     written = json.loads(json.dumps(report.as_data([outcome], seconds=outcome.seconds)))
-    assert offered.lacking("prove", written) == []
+    assert documented.lacking("prove", written) == []
     written = written["statements"]
     assert len(written) == len(found)
     assert set(written[0]) == set(record.Check._fields)

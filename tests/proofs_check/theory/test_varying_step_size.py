@@ -5,7 +5,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from proofs_check import settings
+from proofs_check import claims, settings
 from proofs_check.theory.rates import varying_step_size
 
 pytestmark = pytest.mark.slow
@@ -20,4 +20,4 @@ def test_every_step_has_another_step_size():
 
 def test_a_variant_that_takes_no_schedule_is_skipped():
     with settings.only(str(Path(__file__).parents[2] / "laws" / "majority_vote_sgd.py")):
-        assert {check.verdict for check in varying_step_size.check()} == {"skipped"}
+        assert {check.verdict for check in claims.checks(varying_step_size)} == {"skipped"}

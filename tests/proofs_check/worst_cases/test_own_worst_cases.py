@@ -2,14 +2,13 @@
 
 import ast
 import json
-import subprocess
 import sys
 from pathlib import Path
 from types import ModuleType
 
+import documented
 import jax
 import numpy as np
-import offered
 import pytest
 from commands import exit_status
 
@@ -71,7 +70,7 @@ def test_worst_cases_are_saved_drawn_and_run_again(tmp_path, monkeypatch, capsys
     assert exit_status("tighten", "./attacked.py", "--folder", "found", "--json", "found.json") == 1
     printed = " ".join(capsys.readouterr().out.split())
     written = json.loads(Path("found.json").read_text(encoding="utf-8"))
-    assert offered.lacking("tighten ./my_theorem.py", written) == []
+    assert documented.lacking("tighten ./my_theorem.py", written) == []
     near, far, assumed = written["methods"]
     assert near["verdict"] == "not refuted"  # at x_0, for a quadratic of the largest curvature
     assert near["ratio"] == pytest.approx(1)
@@ -128,25 +127,3 @@ def test_statements_of_ones_own_do_not_import_the_search():
     found = {path.name: of_the_search(path.read_text("utf-8")) for path in Path(own.__file__).parent.glob("*.py")}
     assert "evaluation.py" in found
     assert {name: names for name, names in found.items() if names} == {}
-
-
-FORMER = """
-import proofs_check
-assert proofs_check.tightness.search.best and proofs_check.tightness.ledger.record and proofs_check.tightness.hardest
-from proofs_check.own import saved
-from proofs_check.tightness import FOUND, exact, instances, kinds, ledger, search
-from proofs_check.tightness.instances import Instance, load, replay
-from proofs_check.tightness.kinds import KINDS, num_layers, step_keys
-from proofs_check.tightness.ledger import Ledger
-from proofs_check.tightness.search import TIGHT, Sizes, best, settings
-from proofs_check import worst_cases
-assert saved is worst_cases.saved and ledger is worst_cases.ledger and Instance is worst_cases.bounds.instances.Instance
-assert saved.outcome.__name__ == "outcome"
-"""
-
-
-@pytest.mark.ci
-def test_former_names_work_and_name_the_present_ones():
-    ran = subprocess.run([sys.executable, "-c", FORMER], capture_output=True, text=True, check=False)
-    assert ran.returncode == 0, ran.stderr
-    assert "proofs_check.own.saved has moved to proofs_check.worst_cases.saved" in ran.stderr

@@ -7,10 +7,10 @@ import sys
 from dataclasses import replace
 from pathlib import Path
 
+import documented
 import jax
 import jax.numpy as jnp
 import numpy as np
-import offered
 import optax
 import pytest
 from commands import exit_status
@@ -202,7 +202,7 @@ def test_tighten_refutes_sign_sgd_and_keeps_the_search_with_symmetric_noise(tmp_
     status, data = written("tighten", "./any/sign_step.py")
     [skewed] = data["methods"]
     assert (status, skewed["verdict"]) == (1, "exceeded")
-    assert offered.lacking("tighten ./my_theorem.py", data) == []
+    assert documented.lacking("tighten ./my_theorem.py", data) == []
     assert Path(symmetric["file"]).read_bytes() == stored
     with np.load(skewed["file"]) as file:
         values, probabilities, start = file["noise.values"], file["noise.probabilities"], file["start"]
