@@ -31,5 +31,4 @@ from proofs_check.worst_cases.bounds import (
 )
 from proofs_check.worst_cases.bounds.instances import (
     FOUND as FOUND,
-    hardest as hardest,
 )
