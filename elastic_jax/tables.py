@@ -52,19 +52,13 @@ class Column(NamedTuple):
     Such a number is written with ≈, two digits and no band. If any cell is rough, CSV
     files end with a column of these flags.
     """
-
-
-class _TrailingColumn(Column):
-    """A column that comes last in CSV files, so older columns keep their places."""
-
-
-class _Note(_TrailingColumn):
-    """A column that is shown as a line below the table if all its cells are equal."""
+    is_note: bool = False
+    """True if the column is shown as a line below the table when all its cells are equal."""
 
 
 def _split_off_notes(columns: Sequence[Column]) -> tuple[list[Column], list[str]]:
     """Return the columns of the table, and the lines of text that go below it."""
-    notes = {c.heading: c.cells[0] for c in columns if isinstance(c, _Note) and len(set(c.cells)) == 1}
+    notes = {c.heading: c.cells[0] for c in columns if c.is_note and len(set(c.cells)) == 1}
     return [c for c in columns if c.heading not in notes], [f"{heading} {text}" for heading, text in notes.items()]
 
 
@@ -115,27 +109,23 @@ def save_csv(columns: Sequence[Column], path: Path) -> None:
     An estimate gets two more columns, for the ends of its band. None and NaN become
     empty cells. Text that a spreadsheet would run as a formula gets an apostrophe.
     """
-    main_columns: list[list[object]] = []
-    trailing_columns: list[list[object]] = []
+    written: list[list[object]] = []
     for column in columns:
-        target = trailing_columns if isinstance(column, _TrailingColumn) else main_columns
         heading = texts.escape_formula(column.plain_heading or column.heading)
         if any(isinstance(cell, Band) for cell in column.cells):
             estimates = [map(float, cell) if isinstance(cell, Band) else (cell, None, None) for cell in column.cells]
             for name, ends in zip(("", " low", " high"), zip(*estimates, strict=True), strict=True):
-                target.append([heading + name, *ends])
+                written.append([heading + name, *ends])
         else:
-            target.append([heading, *column.cells])
-    main_columns += [
+            written.append([heading, *column.cells])
+    written += [
         [texts.escape_formula(f"{c.plain_heading or c.heading} is rough"), *c.is_rough]
         for c in columns
         if any(c.is_rough)
     ]
 
     with files.expand_path(path).open("w", newline="", encoding="utf-8", errors="backslashreplace") as file:
-        csv.writer(file).writerows(
-            [_format_csv_cell(cell) for cell in line] for line in zip(*main_columns, *trailing_columns, strict=True)
-        )
+        csv.writer(file).writerows([_format_csv_cell(cell) for cell in line] for line in zip(*written, strict=True))
 
 
 FORMS: dict[str, Callable[[Sequence[Column]], str]] = {".tex": as_latex, ".md": as_markdown}

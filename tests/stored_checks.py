@@ -27,6 +27,7 @@ NEWER = set()
 NEWER_IN_TEMPLATES = {"optimizers"}
 """Ids of the checks that the templates have declared since 0.5.0."""
 ADDED_SINCE = {
+    "eecf642": NEWER,
     "381392c": NEWER,
     "9eb5528": NEWER
     | {"gradients", "mixing", "all_reduce", "outer_step", "outer_steps", "server_step", "corrected_round"},

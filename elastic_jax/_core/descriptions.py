@@ -25,8 +25,6 @@ LARGEST = 2**20
 
 For a larger array, only the dtype and the shape are recorded.
 """
-UNRECORDED = {"Compressor": ("gathers",), "Schedule": ("num_recorded_rounds",)}
-"""Fields of parts that do not change a result, and that older records do not have."""
 _SIGNATURES: dict[str, inspect.Signature] = {}
 """{recorded name: signature} of the constructors that have been imported."""
 
@@ -143,8 +141,7 @@ def as_record(value: Any, describe: Callable[[Any], Any] | None = None) -> Any:
         arguments = {str(number): item for number, item in enumerate(value.args)} | value.keywords
         return record(value.func) | {name: record(item) for name, item in arguments.items()}
     if hasattr(value, "_asdict"):
-        left_out = UNRECORDED.get(type(value).__name__, ())
-        return {name: record(item) for name, item in _recorded_fields(value).items() if name not in left_out}
+        return {name: record(item) for name, item in _recorded_fields(value).items()}
     if isinstance(value, Mapping):
         return {str(name): record(item) for name, item in value.items()}
     if isinstance(value, (list, tuple)):

@@ -148,7 +148,7 @@ class Compare(Look):
             for name in convergence_metrics
         ]
         if tuned_by:
-            extra_columns.append(tables._Note("tuned by", [tuned_by] * len(rows)))
+            extra_columns.append(tables.Column("tuned by", [tuned_by] * len(rows), is_note=True))
         page().print(tables.as_rich(comparisons.table(rows, x=self.x) + extra_columns))
         columns = comparisons.table(rows, x=self.x, has_settings=not self.label, only=self.columns)
         if not self.columns:
@@ -222,7 +222,7 @@ def _row_record(row: Row) -> dict[str, Any]:
     """Return a row for JSON."""
     from elastic_jax.cli.flags import of_band
 
-    accuracy = row.values.get("test_accuracy", getattr(row, "test_accuracy", None))
+    accuracy = row.values.get("test_accuracy", row.test_accuracy)
     return {
         "name": row.name,
         "settings": row.settings,
@@ -244,7 +244,7 @@ def _row_record(row: Row) -> dict[str, Any]:
         "num_seeds": row.num_seeds,
         "remarks": list(row.remarks),
         "test_accuracy": accuracy and of_band(accuracy),
-        "seeds_share": getattr(row, "seeds_share", ""),
+        "seeds_share": row.seeds_share,
     }
 
 

@@ -8,10 +8,11 @@ from typing import Any
 
 import numpy as np
 
-from elastic_jax._compat.format_1 import strip_entries
+from elastic_jax._migrations import spellings
 from elastic_jax.run import _doubts
 from elastic_jax.run._results import StoredRun
 from elastic_jax.run._storage import comparison, run_records
+from elastic_jax.run._storage.run_records import strip_entries
 
 _SEED_ENTRIES = {"seed", "seeds", "num_seeds", "seed_strategy", "mesh"}
 """Entries that may differ at any depth of two records."""
@@ -48,7 +49,8 @@ def pool_seeds(runs: Mapping[str, StoredRun]) -> dict[str, StoredRun]:
 
 def _differ_only_in_seeds(run: StoredRun, other: StoredRun) -> bool:
     has_other_split = _split_seed(run) != _split_seed(other)
-    return not any(comparison.differences(_without_seeds(run, has_other_split), _without_seeds(other, has_other_split)))
+    one, another = spellings.aligned(*(_without_seeds(each, has_other_split) for each in (run, other)))
+    return not any(comparison.differences(*spellings.aligned(another, one)))  # either may be the older one
 
 
 def _split_seed(run: StoredRun) -> list[Any]:
@@ -59,7 +61,7 @@ def _split_seed(run: StoredRun) -> list[Any]:
 
 def _without_seeds(run: StoredRun, has_other_split: bool) -> dict[str, Any]:
     """Return the record of a run without its seeds, and without what follows from them."""
-    record = run_records.identifying_entries(run.config) if "asked" in run.config else run.config
+    record = run_records.identifying_entries(run.config)
     record = run_records.drop_entries(record, ("key", "backend", "num_devices", "devices_per_worker"))
     record["params"] = _doubts._recorded_problem(run)["shapes"]
     if not has_other_split:

@@ -16,7 +16,7 @@ from elastic_jax.comparisons import _runs, _settings
 from elastic_jax.comparisons._runs import AXES, COSTS
 from elastic_jax.run import _doubts
 from elastic_jax.run._results import AFTER_SAMPLED, SAMPLED, StoredRun
-from elastic_jax.tables import Column, _Note, _TrailingColumn
+from elastic_jax.tables import Column
 
 
 class Row(NamedTuple):
@@ -74,11 +74,10 @@ class Row(NamedTuple):
     """
     remarks: tuple[str, ...] = ()
     """Warnings, worded to follow the run's name, such as "diverged at step 12"."""
-
-
-class _Row(Row):
-    seeds_share: str
-    test_accuracy: Band | None
+    seeds_share: str = ""
+    """What the run's seeds have in common, such as "the start"; "" for one seed."""
+    test_accuracy: Band | None = None
+    """The last test accuracy, if it was measured and is not among `values`."""
 
 
 def compare(
@@ -127,6 +126,8 @@ def compare(
         totals = {total: run.along(total, np.array([num_steps])) for total, *_ in AXES.values() if total}
         values = {metric: _runs.final_band(run, metric) for metric in metrics}
         amounts = [(metric, *spent) for spent in after for metric in metrics]
+        num_seeds = len(_runs.metric_curve(run, metrics[0])[1])
+        has_accuracy = run.name_of("test_accuracy") not in (None, *map(run.name_of, metrics))
         row = Row(
             name=name,
             settings={key: settings[name].get(key, "") for key in differing},
@@ -148,17 +149,14 @@ def compare(
             undefined=frozenset(
                 metric for metric, value in values.items() if np.isnan(value.middle) and _runs.is_finite(run)
             ),
-            num_seeds=len(_runs.metric_curve(run, metrics[0])[1]),
+            num_seeds=num_seeds,
             rough_after={key: between for key in amounts if (between := _runs.rough_value(run, *key))},
             unfinished=_describe_unfinished(run, metrics),
+            seeds_share=_doubts.shared_by_seeds(run.config) if num_seeds > 1 and "data" in run.config else "",
+            test_accuracy=_runs.final_band(run, "test_accuracy") if has_accuracy else None,
         )
-        row = _Row(
-            *row._replace(remarks=tuple(filter(None, [other_problem, weightings.get(name), *_remarks(row, run)])))
-        )
-        row.seeds_share = _doubts.shared_by_seeds(run.config) if row.num_seeds > 1 and "data" in run.config else ""
-        has_accuracy = run.name_of("test_accuracy") not in (None, *map(run.name_of, metrics))
-        row.test_accuracy = _runs.final_band(run, "test_accuracy") if has_accuracy else None
-        rows.append(row)
+        remarks = [other_problem, weightings.get(name), *_remarks(row, run)]
+        rows.append(row._replace(remarks=tuple(filter(None, remarks))))
     return rows
 
 
@@ -252,12 +250,11 @@ def table(
     if len({row.num_seeds for row in rows}) > 1:
         columns.append(Column("seeds", [row.num_seeds for row in rows]))
     columns.append(Column("unfinished", [row.unfinished or "" for row in rows]))
-    columns.append(
-        _TrailingColumn("test_accuracy", [getattr(row, "test_accuracy", None) for row in rows], undefined="diverged")
-    )
-    columns.append(_Note("seeds share", [getattr(row, "seeds_share", "") for row in rows]))
+    columns.append(Column("test_accuracy", [row.test_accuracy for row in rows], undefined="diverged"))
+    columns.append(Column("seeds share", [row.seeds_share for row in rows], is_note=True))
     if any(weighting.NO_RANKING in remark for row in rows for remark in row.remarks):
-        columns.append(_Note("objectives", ["give no ranking: the methods minimise different functions"] * len(rows)))
+        note = "give no ranking: the methods minimise different functions"
+        columns.append(Column("objectives", [note] * len(rows), is_note=True))
 
     filled = [column for column in columns if any(cell not in (None, "") for cell in column.cells)]
     named = {column.plain_heading or column.heading: column for column in filled}
@@ -274,7 +271,7 @@ def without_equal(columns: Sequence[Column]) -> list[Column]:
         for column in columns
         if len(column.cells) < 2
         or column.heading == "unfinished"
-        or isinstance(column, _Note)
+        or column.is_note
         or any(isinstance(cell, Band) for cell in column.cells)
         or any(cell != column.cells[0] for cell in column.cells)
     ]

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from elastic_jax import algorithms, bands
+from elastic_jax import bands
 from elastic_jax._core import arguments
 from elastic_jax._metrics import crossings, weighting
 from elastic_jax.bands import Band
@@ -140,10 +140,6 @@ def convergence_metrics(runs: Mapping[str, StoredRun]) -> list[str]:
 
 def objective_weights(run: StoredRun) -> np.ndarray | None:
     """Return the weights of the workers in what a run minimises; None if they are equal."""
-    recorded = run.config.get("arguments", {})
-    name = recorded.get("variant")
-    if name in algorithms._variant_packages():  # earlier versions recorded only the arguments
-        return weighting.declared_weights(algorithms.variant(name), recorded)
     weights = run.config.get("objective_weights")
     return weights and np.array(weights)
 

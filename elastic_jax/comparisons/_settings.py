@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 import zlib
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from elastic_jax._core import by_name, closures
 from elastic_jax._reports import abridged
 
 _OF_DATA = ("problem", "data", "target", "prepare", "drop", "regression", "num_workers", "x64")
@@ -89,11 +87,6 @@ def step_size(config: Mapping[str, Any]) -> str:
     if isinstance(recorded, (int, float)):
         return f"{recorded:g}"
     parts = config.get("optimizers", {}).get("optimizer")
-    texts = [text for text in flags.get("set", []) if text.startswith("optimizer=")]
-    if parts is None and texts:  # an earlier version has recorded only the flag
-        with contextlib.suppress(ValueError, TypeError):  # today's optax may not have this optimiser
-            parts = closures.transforms(by_name.assignments(texts, flag="--set")["optimizer"])
-
     full_text = ", ".join(dict.fromkeys(_describe_rates(parts or [])))
     schedules = [part for part in parts or [] if part["part"].endswith("schedule") and "init_value" in part]
     if not schedules:

@@ -21,7 +21,7 @@ from elastic_jax._io.csv_tables import Column, Table
 from elastic_jax._reports.console import print_line
 from elastic_jax.data import _columns, _preparation
 from elastic_jax.data._columns import Survey
-from elastic_jax.data.dataset import Dataset, as_float32, from_parts, tell_classes, with_workers
+from elastic_jax.data.dataset import Dataset, as_float32, from_parts, tell_classes
 
 TARGET = Column(("target", "label", "labels", "class", "y"))
 WORKER = Column(("worker", "client", "worker_id", "client_id"), np.int64, -(2**53), 2**53, is_optional=True)
@@ -110,7 +110,7 @@ def load_path(
         test_inputs=inputs[split.test_inputs],
         classes=words[split.classes] if has_names else split.classes,
     )
-    return with_workers(dataset, split.workers, target_name=predicted.heading)
+    return dataset._replace(workers=split.workers, target_name=predicted.heading)
 
 
 def _assign_roles(

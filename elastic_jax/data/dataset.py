@@ -53,40 +53,10 @@ class Dataset(NamedTuple):
 
     None if the file uses the same labels.
     """
-
-    @property
-    def workers(self) -> np.ndarray | None:
-        """int[m]. The worker that owns each training example, if the file says so.
-
-        `_replace` drops this information.
-        """
-        return getattr(self, "_workers", None)
-
-    @property
-    def target_name(self) -> str | None:
-        """The heading of the column to predict, for a table that was just loaded."""
-        return getattr(self, "_target_name", None)
-
-
-class _Owned(Dataset):
-    """A data set that also stores its owners and the name of its target.
-
-    A named tuple cannot take new attributes, but its subclass can.
-    """
-
-    _workers: np.ndarray | None
-    _target_name: str | None
-
-
-def with_workers(
-    dataset: Dataset, workers: np.ndarray | None, rows: Any = slice(None), *, target_name: str | None = None
-) -> Dataset:
-    """Return the data set with `workers[rows]` as its `workers`, and this `target_name`."""
-    if workers is not None or target_name:
-        dataset = _Owned(*dataset)
-        dataset._workers = None if workers is None else workers[rows]
-        dataset._target_name = target_name
-    return dataset
+    workers: np.ndarray | None = None
+    """int[m]. The worker that owns each training example, if the file says so."""
+    target_name: str | None = None
+    """The heading of the predicted column, if the data set is a table."""
 
 
 def for_validation(dataset: Dataset, num_validation: int | None = None) -> Dataset:
@@ -111,8 +81,13 @@ def for_validation(dataset: Dataset, num_validation: int | None = None) -> Datas
 
     order = np.random.default_rng(0).permutation(len(inputs))
     held_out, rest = np.split(order, [min(num_requested, len(inputs) // 5)])
-    split = Dataset(dataset.name, inputs[rest], targets[rest], inputs[held_out], targets[held_out], *dataset[5:])
-    return with_workers(split, dataset.workers, rest)
+    return dataset._replace(
+        train_inputs=inputs[rest],
+        train_targets=targets[rest],
+        test_inputs=inputs[held_out],
+        test_targets=targets[held_out],
+        workers=None if dataset.workers is None else dataset.workers[rest],
+    )
 
 
 def check(dataset: Any) -> Dataset:
@@ -136,9 +111,14 @@ def check(dataset: Any) -> Dataset:
             )
         if dataset.num_classes > 1 and targets.ndim == 1:
             _check_classes(f"dataset.{part}_targets", targets, dataset.num_classes)
+    if dataset.workers is not None and np.shape(dataset.workers) != dataset.train_inputs.shape[:1]:
+        raise ValueError(
+            f"dataset.workers has shape {list(np.shape(dataset.workers))}; it must have an owner for each of the "
+            f"{len(dataset.train_inputs)} training examples, or be None"
+        )
 
     is_native = all(array.dtype.isnative for array in dataset[1:5])
-    return dataset if is_native else with_workers(Dataset(*map(to_native_byte_order, dataset)), dataset.workers)
+    return dataset if is_native else Dataset(*map(to_native_byte_order, dataset))
 
 
 def _check_classes(name: str, targets: np.ndarray, num_classes: int) -> None:
@@ -298,10 +278,10 @@ def from_parts(
 
     if not has_classes:
         train_numbers, test_numbers = (as_float32(f"{name}: the target", values) for values in targets)
-        return with_workers(Dataset(name, inputs[0], train_numbers, inputs[1], test_numbers, 0), workers)
+        return Dataset(name, inputs[0], train_numbers, inputs[1], test_numbers, 0, workers=workers)
     labels = np.unique(all_targets)
     train_labels, test_labels = (np.searchsorted(labels, values).astype(np.int32) for values in targets)
-    return with_workers(Dataset(name, inputs[0], train_labels, inputs[1], test_labels, len(labels), labels), workers)
+    return Dataset(name, inputs[0], train_labels, inputs[1], test_labels, len(labels), labels, workers)
 
 
 def as_float32(what: str, values: np.ndarray) -> np.ndarray:

@@ -109,7 +109,9 @@ def from_loss(
         [[-1.0], [-3.0]]
     """
     arguments.function("loss", loss, "(params, batch) -> float[]")
-    worker_fn = one_worker.OfLoss(one_worker.from_loss, loss=loss, **_microbatch_keywords(num_microbatches, batch_size))
+    worker_fn = one_worker.OfLoss(
+        one_worker.from_loss, loss=loss, num_microbatches=_check_microbatches(num_microbatches, batch_size)
+    )
     return _build(worker_fn, batch_size, takes_key, strategy, chunk, mesh)
 
 
@@ -146,7 +148,7 @@ def from_value_and_grad(
     worker_fn = partial(
         one_worker.from_value_and_grad,
         value_and_grad=value_and_grad,
-        **_microbatch_keywords(num_microbatches, batch_size),
+        num_microbatches=_check_microbatches(num_microbatches, batch_size),
     )
     return _build(worker_fn, batch_size, takes_key, strategy, chunk, mesh)
 
@@ -182,7 +184,9 @@ def from_grad(
         TypeError, ValueError: in the same cases as `from_loss`.
     """
     arguments.function("grad", grad, "(params, batch) -> gradient")
-    worker_fn = partial(one_worker.from_grad, grad=grad, **_microbatch_keywords(num_microbatches, batch_size))
+    worker_fn = partial(
+        one_worker.from_grad, grad=grad, num_microbatches=_check_microbatches(num_microbatches, batch_size)
+    )
     return _build(worker_fn, batch_size, takes_key, strategy, chunk, mesh)
 
 
@@ -409,15 +413,11 @@ def _median_seconds(evaluate: Callable[[], Any]) -> float:
     return statistics.median(timeit.repeat(lambda: jax.block_until_ready(evaluate()), number=1, repeat=7))
 
 
-def _microbatch_keywords(num_microbatches: int, batch_size: int | None) -> dict[str, Any]:
-    """Check `num_microbatches`, and return it as a keyword for `one_worker`.
-
-    The value 1 is left out, because old run records list every bound argument.
-    """
+def _check_microbatches(num_microbatches: int, batch_size: int | None) -> int:
     num_microbatches = arguments.positive_integer("num_microbatches", num_microbatches)
     if batch_size is not None:
         microbatches.check_size(num_microbatches, arguments.positive_integer("batch_size", batch_size))
-    return {} if num_microbatches == 1 else {"num_microbatches": num_microbatches}
+    return num_microbatches
 
 
 def _build(

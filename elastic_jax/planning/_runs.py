@@ -82,7 +82,7 @@ def _recover_method(
 ) -> tuple[_methods.Method, list[str]]:
     """Return the method of a run, and the names of its arguments that `bound` replaces."""
     flags = stored.config.get("config", {})
-    recorded = stored.config.get("asked", stored.config).get("arguments", {})
+    recorded = stored.config.get("asked", {}).get("arguments", {})
     is_from_cli = isinstance(flags, dict) and {"algorithm", "set", "num_workers"} <= flags.keys()
     if not is_from_cli and not (isinstance(recorded, dict) and recorded.get("variant") in algorithms.variants()):
         raise ValueError(
@@ -143,9 +143,6 @@ def _recorded_arguments(
 
     Arguments in `overrides` are left out.
     """
-    schedule = recorded.get("schedule")
-    if isinstance(schedule, dict) and "num_awaited" in schedule:  # earlier versions record only what `build` has made
-        recorded = {"num_awaited": schedule["num_awaited"], **recorded}
     # an argument that today's records have is missing only if it was added later, and then had its default
     added = base.hyper_parameters(method.build(_simulation.oracle, num_workers=4)).keys() - recorded.keys()
     arguments: dict[str, Any] = {}

@@ -25,7 +25,6 @@ from jax import Array
 from jax.sharding import Mesh
 
 from elastic_jax import _engine, base, costs, devices, dry_run, keys, oracles, processes, stacked
-from elastic_jax._compat import old_rules
 from elastic_jax._core import (
     arguments,
     arrays,
@@ -64,7 +63,7 @@ from elastic_jax.run._program import (
 from elastic_jax.run._results import Result, record_divergence, record_final
 from elastic_jax.run._scratch import Scratch
 from elastic_jax.run._start import is_function
-from elastic_jax.run._storage import changes, model, run_folder, run_records
+from elastic_jax.run._storage import changes, model, run_folder
 from elastic_jax.run._storage.checkpointing import Checkpoints, check_renaming
 from elastic_jax.run._storage.measurements import Binary, History, stored_labels
 from elastic_jax.run._storage.run_records import Records
@@ -168,16 +167,12 @@ def launch(
     starts = starting_points(params, options.key, options.seeds, options.share_schedule)
     param_shapes = pytrees.shapes(starts[0])
 
-    # 2. lay out, by the rules that a stored run began with; a sweep has applied them to its `build`
-    rules = old_rules.load_legacy_arguments(None if options.scratch else options.run_dir, described or algorithm)
-    executed = algorithm if described else old_rules.legacy_algorithm(algorithm, rules)
-    variant = described or executed
-    layout = _lay_out(executed, variant, param_shapes, data, points, options)
+    # 2. lay out
+    variant = described or algorithm
+    layout = _lay_out(algorithm, variant, param_shapes, data, points, options)
 
     # 3. warn
     declarations.warn_of_mistakes(variant)
-    if described is None:
-        old_rules.warn_if_rules_differ(options.run_dir, algorithm, rules, starts[0], layout.feed.data)
     _gathering.warn_if_compressors_gather(variant, starts[0], layout.program.mesh)
     is_too_short = _warn_first(idle_training.short_run_warnings(variant, param_shapes, options.num_steps))
     if recorder := dry_run.recorder():
@@ -186,7 +181,7 @@ def launch(
         _advise_more_devices(cpus.num_useful_devices(layout.shapes.workers.size))
 
     # 4. open the folder, 5. create the loop, 6. train
-    with _open_run_folder(layout, variant, starts, points, options, rules) as checkpoints:
+    with _open_run_folder(layout, variant, starts, points, options) as checkpoints:
         loop = _create_loop(layout, starts, points, options, is_resumed=bool(checkpoints and checkpoints.steps()))
         if checkpoints:
             _restore_checkpoint(loop, checkpoints, options)
@@ -586,7 +581,6 @@ def _open_run_folder(
     starts: Sequence[Params],
     points: Sequence[PyTree],
     options: Options,
-    rules: Mapping[str, Any],
 ) -> Iterator[Checkpoints | None]:
     """Lock the run folder, and yield its checkpoints.
 
@@ -620,7 +614,6 @@ def _open_run_folder(
         "per_gradient": feed.per_gradient(oracle),
         **({"own_starts": True} if starts[1:] else {}),
         **({"own_loaders": True} if feed.is_by_seed else {}),
-        **({run_records.OLD_RULES: rules} if rules else {}),
     }
     if (weights := weighting.weights_of(described)) is not None:
         settings["objective_weights"] = weights.tolist()
@@ -642,7 +635,9 @@ def _open_run_folder(
                 stacklevel=1,
             )
 
-    records = Records(described, program.metrics, params, options.config, options.config_defaults, settings, checksums)
+    records = Records(
+        described, program.metrics, params, options.config, options.config_defaults, settings, checksums, feed.data
+    )
     # describing the functions can take longer than a short run, and the owner of a scratch folder knows them
     short_record = {"config": options.config, "variant": described.name, **settings}
     with (

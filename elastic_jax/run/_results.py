@@ -18,6 +18,7 @@ from elastic_jax import bands, optimizers
 from elastic_jax._core import arguments, descriptions
 from elastic_jax._io import texts
 from elastic_jax._methods import stored
+from elastic_jax._migrations import records
 from elastic_jax.base import Params, PyTree
 from elastic_jax.run._storage import measurements, run_folder
 from elastic_jax.run._storage.measurements import Curves
@@ -342,13 +343,6 @@ SAMPLED = "sampled_objective"
 so they are never compared with those of `objective`."""
 AFTER_SAMPLED = ("objective", "weighted_objective")
 """Metrics that a run with `SAMPLED` measures only once, in a row with the step T."""
-FUNCTIONS = {
-    "loss": "_loss",
-    "objective": "_objective",
-    "total_bits": "_bits_sent",
-    "total_seconds": "_elapsed",
-}
-"""Function names by which format 1 records these metrics."""
 
 
 class StoredRun(NamedTuple):
@@ -356,7 +350,7 @@ class StoredRun(NamedTuple):
 
     folder: Path
     config: dict[str, Any]
-    """The settings that determine the results: `run` in config.json."""
+    """The settings that determine the results: `run` in config.json, in today's format."""
     history: Curves
     """The measurements, {metric: (steps int64[m], values float64[S, m, e])}.
 
@@ -404,11 +398,6 @@ class StoredRun(NamedTuple):
             return match
         for name, measure in self.config.get("measures", {}).items():
             if measure.get("part") == f"metrics.{metric}" and name in self.history:
-                return str(name)
-        for name, recorded in self.config.get("metrics", {}).items():
-            measure = recorded.get("measure")
-            function_name = measure.get("function", measure.get("per_step")) if isinstance(measure, dict) else measure
-            if function_name == FUNCTIONS.get(metric, "") and name in self.history:
                 return str(name)
         return None
 
@@ -507,4 +496,4 @@ def read(folder: Path | str) -> StoredRun:
 
     curves = measurements.curves(table)
     curves = measurements.of_file(table) if curves is None else curves
-    return StoredRun(path, record, curves, _read_final(path, curves))
+    return StoredRun(path, records.upgraded(record), curves, _read_final(path, curves))

@@ -30,11 +30,11 @@ from jax import Array
 from jax.sharding import Mesh
 
 from elastic_jax import _engine, base, devices, dry_run, processes
-from elastic_jax._compat import old_rules
 from elastic_jax._core import arguments, descriptions, limits, platforms, pytrees
 from elastic_jax._io import files
 from elastic_jax._methods.stored import Swept as Swept
 from elastic_jax._metrics import weighting
+from elastic_jax._migrations.commands import METRICS_SEE_VARIANT, sees_variant
 from elastic_jax.base import Algorithm, Info, Params, PyTree
 from elastic_jax.metrics import Metric
 from elastic_jax.run._feed import is_host_fed
@@ -51,13 +51,6 @@ Kind = tuple[str, ...]
 
 POINTS = "points.json"
 """File of a sweep: {folder of a program: the values of each of its points, as text}."""
-METRICS_SEE_VARIANT = "metrics_see_variant"
-"""Key in a program's record that says that its metrics see the variant.
-
-The metrics then know the variant's arguments and its communication. A stored program
-without this key continues without that knowledge, because the shapes of its checkpoints
-depend on it.
-"""
 MAX_WIDENINGS = 8
 """Largest number of times that a grid is widened."""
 
@@ -176,13 +169,6 @@ def sweep(
     arguments.keys("key", key)
     init = params
     (params,) = starting_points(params, key)
-    first_folder = None if run_dir is None else run_dir / "0"
-    if rules := old_rules.load_legacy_arguments(
-        first_folder, points[0].algorithm
-    ):  # added points must be comparable, too
-        old_rules.warn_if_rules_differ(first_folder, points[0].algorithm, rules, params, data)
-        build = partial(_build_with_old_rules, build, rules)
-        points = _grid_points(build, grid)
 
     dtypes = {leaf.dtype for leaf in jax.tree.leaves(params)}
     # as data, a number gets a dtype, which could change that of parameters with another one
@@ -203,8 +189,7 @@ def sweep(
         fixed = {name: value for name, value in first.values.items() if name not in traced}
         compiled.add((kind, len(group)))
         program_dir = None if run_dir is None else run_dir / folder
-        stored = run_folder.read_run_record(program_dir)
-        is_told = stored is None or METRICS_SEE_VARIANT in (stored.get("config") or {})
+        is_told = sees_variant(run_folder.read_run_record(program_dir))
         algorithm = _swept_algorithm(partial(build, **fixed), first.algorithm, is_told=is_told)
         # points that are added later use the same object, and with it the compiled program
         algorithm = algorithms.setdefault((kind, is_told), algorithm)
@@ -312,10 +297,6 @@ def _grid_points(build: Build, grid: Grid) -> list[Point]:
         values = {name: value for name, (_, value) in zip(grid, choice, strict=True)}
         points.append(Point(labels, values, build(**values)))
     return points
-
-
-def _build_with_old_rules(build: Build, rules: Mapping[str, Any], /, **point: Any) -> Algorithm:
-    return old_rules.legacy_algorithm(build(**point), rules)
 
 
 def _group_by_program(points: Iterable[Point], traced: Sequence[str]) -> dict[Kind, list[Point]]:

@@ -12,6 +12,7 @@ from typing import Any, BinaryIO, NamedTuple
 import numpy as np
 
 from elastic_jax._io import files
+from elastic_jax._migrations import recordings
 
 NAME = re.compile(r".*\.rec(\.\d+)?")
 """The name of a rank's file. A numeric suffix marks a file from an earlier job."""
@@ -230,10 +231,8 @@ def _read_file(path: Path) -> RankFile:
             raise ValueError(f"{path} is cut off in its first line, or not a file of this version's `Recorder`")
         try:
             contents = RankFile(path, int(header["rank"]), int(header["num_workers"]))
-            if header["format"] == 1:
-                _index_format_1(contents, header, file.tell())
-            else:
-                _index_format_2(contents, file)
+            lines = map(_parse, iter(file.readline, b""))
+            _index(contents, file, recordings.lines_of_format_1(header, file) if header["format"] == 1 else lines)
         except (KeyError, TypeError, AttributeError) as error:
             raise ValueError(f"{path} is damaged: a line does not include {error}") from error
     return contents
@@ -248,26 +247,11 @@ def _parse(line: bytes) -> dict[str, Any]:
     return content if isinstance(content, dict) and line.endswith(b"\n") else {}
 
 
-def _index_format_1(contents: RankFile, header: dict[str, Any], start: int) -> None:
-    """Index a file of format 1, which has only gradient records: a header, then two rows for each step."""
-    dtype = np.dtype(header["dtype"])
-    tensors = {
-        name: Tensor(tuple(shape), dtype.name, header["entries"][name]) for name, shape in header["shapes"].items()
-    }
-    layout = Layout(tensors, header["dtype"])
-    size = 2 * layout.size * dtype.itemsize
-    length, rest = divmod(contents.path.stat().st_size - start, size)
-    notes = {"rows": 2}
-    contents.records["grads"] = [Record(contents.path, start + t * size, layout, notes) for t in range(length)]
-    if rest:
-        contents.warnings.append(f"{contents.path.name} is cut off within step {length}.")
-
-
-def _index_format_2(contents: RankFile, file: BinaryIO) -> None:
+def _index(contents: RankFile, file: BinaryIO, lines: Iterator[dict[str, Any]]) -> None:
     layouts: dict[str, Layout] = {}
     end = contents.path.stat().st_size
     kind = "step"
-    for notes in _lines(file):
+    for notes in lines:
         if notes.get("kind") == "checkpoint":
             contents.checkpoints.setdefault(notes["mark"], len(contents.records["step"]))
             continue
@@ -286,10 +270,6 @@ def _index_format_2(contents: RankFile, file: BinaryIO) -> None:
             return
         contents.records[kind].append(Record(contents.path, file.tell(), layouts[kind], notes))
         file.seek(size, 1)
-
-
-def _lines(file: BinaryIO) -> Iterator[dict[str, Any]]:
-    return map(_parse, iter(file.readline, b""))
 
 
 def _as_tensor(listed: dict[str, Any]) -> Tensor:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, cast
 
@@ -23,13 +23,11 @@ import optax
 from jax import Array
 
 from elastic_jax import base, stacked
-from elastic_jax._compat import loop_results
 from elastic_jax._core import arguments, arrays, opt_states, pytrees
 from elastic_jax._methods.idle_training import MAX_UNMOVED_FRACTION
 from elastic_jax.base import Algorithm, PyTree
 from elastic_jax.own_loop import Transformation, _observing
 from elastic_jax.routes._route import squared_length, squared_lengths
-from elastic_jax.run import Result
 from elastic_jax.run._start import init_metric_carry, moment_of
 from proofs_check import live
 from proofs_check.live import carried, entries, lockstep, magnitudes, summary
@@ -90,22 +88,7 @@ class Checked(Transformation):
         if any(check.plan for check in checks):
             limits.append("Idle rows of large tables are checked in turn, so recent damage to one may not show yet.")
         verdicts = live.verdicts(checks, values)
-        findings = summary.findings(self.algorithm, params, measured, verdicts, limits=limits, all_entries=all_entries)
-        return _LoopSummary(measured=measured, **findings)
-
-
-@dataclass(frozen=True, repr=False, eq=False, kw_only=True)
-class _LoopSummary(live.Summary):
-    """The report on a user's own loop, which has measurements in place of a `Result`."""
-
-    measured: Measured
-    result: Result = field(init=False)
-
-    def __getattr__(self, name: str) -> Result:
-        if name != "result":
-            raise AttributeError(f"'Summary' object has no attribute {name!r}")
-        measured = self.measured
-        return loop_results.as_result(measured.state, measured.params, measured.history, measured.num_steps)
+        return summary.of_measured(self.algorithm, params, measured, verdicts, limits=limits, all_entries=all_entries)
 
 
 def _describe_outer_skips(opt_state: PyTree) -> Iterator[str]:

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import textwrap
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import jax
 import numpy as np
@@ -53,7 +53,8 @@ class Summary:
     them.
     """
 
-    result: Result
+    result: Result | None
+    """The result of the run; None for your own loop."""
     verdicts: Sequence[Verdict]
     steps: np.ndarray
     """int64[m]. The measured steps."""
@@ -210,13 +211,13 @@ def of_run(
     *,
     all_entries: bool = False,
 ) -> Summary:
-    """Return the summary of a run that was measured with `live.metric`; see `findings`."""
+    """Return the summary of a run that was measured with `live.metric`; see `of_measured`."""
     has_diverged = result.divergence is not None
     measured = Measured(result.state, result.params, result.history, result.num_steps, result.final, has_diverged)
-    return Summary(result, **findings(algorithm, params, measured, verdicts, problem, all_entries=all_entries))
+    return replace(of_measured(algorithm, params, measured, verdicts, problem, all_entries=all_entries), result=result)
 
 
-def findings(
+def of_measured(
     algorithm: Algorithm,
     params: Params,
     measured: Measured,
@@ -225,8 +226,8 @@ def findings(
     *,
     limits: Sequence[str] = (),
     all_entries: bool = False,
-) -> dict[str, Any]:
-    """Return all fields of a `Summary` except `result`.
+) -> Summary:
+    """Return the summary of measured steps, without a `result`.
 
     Only the shapes of `params` matter. `limits` are caveats to print with the summary.
     `all_entries` is the argument with which the checks were chosen.
@@ -256,12 +257,4 @@ def findings(
         reason = ""
         moments = np.asarray(values["largest_grad"], float).reshape(-1, len(steps)).max(axis=0)
         bounds = np.sqrt(bound * moments) / step_size
-    return {
-        "verdicts": verdicts,
-        "steps": steps,
-        "distances": distances,
-        "step_size": step_size,
-        "bounds": bounds,
-        "reason": reason,
-        "answer": answer,
-    }
+    return Summary(None, verdicts, steps, distances, step_size, bounds, reason, answer)

@@ -171,8 +171,9 @@ def test_a_stored_run_keeps_its_order(name, tmp_path):
 
     after(3, tmp_path, leaf_order="names")
     without_the_argument(tmp_path)
-    with pytest.warns(UserWarning, match="old rule, leaf_order='names'"):
-        resumed = after(9, tmp_path)
+    with pytest.raises(run.ConfigMismatch, match="give leaf_order='names'"):
+        after(9, tmp_path)
+    resumed = after(9, tmp_path, leaf_order="names")
     jax.tree.map(np.testing.assert_array_equal, resumed, after(9, None, leaf_order="names"))
     after(9, None)
 

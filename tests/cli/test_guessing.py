@@ -130,14 +130,15 @@ def test_new_runs_have_an_intercept_and_resume_with_it(words):
     ("words", "more"),
     [("sweep --algorithm DDP --over reg=0.01,0.1", ",1.0"), ("sweep --final-seeds 1 --algorithm DDP,local_sgd", "")],
 )
-def test_a_stored_sweep_stays_without_an_intercept_in_all_its_parts(words, more, monkeypatch):
+def test_a_sweep_that_began_without_an_intercept_goes_on_only_if_the_call_says_so(words, more, monkeypatch, capsys):
     write(RARE)
     flags = "--problem logistic --prepare --num-steps 8"
     with monkeypatch.context() as earlier_version:
         earlier_version.setattr("elastic_jax.cli._guessing.default_intercept", lambda *_: {})
         command(f"{words} {flags}")
-    with pytest.warns(UserWarning, match="old rule, intercept=False"):
-        command(f"{words}{more} {flags}")
+    assert exit_status(*f"{words}{more} {flags} --data own.csv --run-dir run".split()) == 2
+    assert "intercept=False" in capsys.readouterr().err
+    command(f"{words}{more} {flags} --problem-set intercept=False")
     assert set(intercepts()) == {False}
 
 

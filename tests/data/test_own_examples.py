@@ -112,5 +112,7 @@ def test_no_worker_loses_all_its_examples_to_the_test_part(load):
 def test_examples_keep_their_owners_in_another_byte_order():
     inputs = np.arange(4, dtype=np.dtype("f4").newbyteorder()).reshape(4, 1)
     labels = np.array([0, 1, 0, 1])
-    owned = data.dataset.with_workers(data.Dataset("mine", inputs, labels, inputs, labels, 2), np.array([0, 0, 1, 1]))
-    np.testing.assert_array_equal(data.check(owned).workers, [0, 0, 1, 1])
+    owned = data.Dataset("mine", inputs, labels, inputs, labels, 2, workers=np.array([0, 0, 1, 1]))
+    np.testing.assert_array_equal(data.check(owned._replace(name="renamed")).workers, [0, 0, 1, 1])
+    with pytest.raises(ValueError, match=r"dataset\.workers has shape \[4\]"):
+        data.check(owned._replace(train_inputs=inputs[:3], train_targets=labels[:3]))

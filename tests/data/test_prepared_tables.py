@@ -35,7 +35,7 @@ def test_columns_are_prepared_on_the_training_part(load, gap, capsys):
     np.testing.assert_allclose(dataset.test_inputs[:, 0], ([1000, 60] - ages.mean()) / ages.std(), rtol=1e-6)
     assert dataset.train_inputs[:2, 1:].tolist() == [[1, 0], [0, 1]]
     assert dataset.test_inputs[:, 1:].tolist() == [[0, 0], [1, 0]]
-    assert (dataset.test_targets.tolist(), dataset.target_name, len(dataset)) == ([2, 4.5], "Fare (£)", 7)
+    assert (dataset.test_targets.tolist(), dataset.target_name) == ([2, 4.5], "Fare (£)")
     assert capsys.readouterr().out.splitlines()[1:] == [
         "  Fare (£): predicted",
         "  No: left out: it counts the lines",

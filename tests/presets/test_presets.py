@@ -221,7 +221,7 @@ def as_before_the_correction(folder):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_sweep", [False, True])
-def test_a_stored_run_of_demo_goes_on_by_its_old_rule_and_says_so_each_time(is_sweep, tmp_path):
+def test_a_stored_run_of_demo_goes_on_only_if_the_call_names_its_old_rule(is_sweep, tmp_path):
     targets = np.random.default_rng(0).standard_normal((4, 6))
 
     def after(num_steps, folder, **rule):
@@ -235,9 +235,11 @@ def test_a_stored_run_of_demo_goes_on_by_its_old_rule_and_says_so_each_time(is_s
     with pytest.raises(run.ConfigMismatch, match="mean_over"):  # this run has asked for it
         after(6, tmp_path)
     as_before_the_correction(tmp_path)
-    for num_steps in (6, 9):
-        with pytest.warns(UserWarning, match="old rule, mean_over='workers'"):
-            after(num_steps, tmp_path)
+    before = {path: path.read_bytes() for path in tmp_path.rglob("config.json")}
+    with pytest.raises(run.ConfigMismatch, match="give mean_over='workers'"):
+        after(6, tmp_path)
+    assert [run.read(path.parent).config["arguments"]["mean_over"] for path in before] == ["workers"]
+    assert {path: path.read_bytes() for path in before} == before
     with warnings.catch_warnings(action="error"):
         resumed = after(12, tmp_path, mean_over="workers")
     np.testing.assert_array_equal(resumed, after(12, None, mean_over="workers"))

@@ -36,7 +36,9 @@ def test_a_variant_declares_the_checks_that_it_had(name):
         found = stored_checks.describe(cases[label])
         for commit, release in releases.items():
             if stored := release.get(label):
-                newer = ADDED_SINCE[commit] | (NEWER_IN_TEMPLATES if name in TEMPLATES else set())
+                newer = ADDED_SINCE[commit] | (
+                    NEWER_IN_TEMPLATES if name in TEMPLATES and commit != "eecf642" else set()
+                )
                 older = [check for check in found["checks"] if check[0] not in newer]
                 assert older == stored["checks"], (commit, label)
                 assert found["tables"] == stored["tables"], (commit, label)

@@ -9,15 +9,17 @@ import tempfile
 from pathlib import Path
 from unittest import mock
 
+import archives
 import documented
 import pytest
 import stored_commands
-from archives import AS_DATA
+from archives import AS_DATA, STORED
 from commands import exit_status
 from stored_checks import ADDED_SINCE
 from stored_commands import COMMANDS
 from trees import assert_close
 
+from elastic_jax import comparisons, run
 from elastic_jax.run._storage.checkpointing import Checkpoints
 
 END = 60
@@ -44,7 +46,7 @@ OLD_RULES = {
         for name in ("prepared table", "sweep of a prepared table")
     },
 }
-"""{(archive, name): flags with which a new run has the rule of the stored one}."""
+"""{(archive, name): flags that name the stored run's old rule}."""
 SAME_CHECKS = {"1ab8a01": "381392c"}
 """{commit of an archive: an earlier commit with the same checks}."""
 OF_ROUTES = {"route", "optimizers", "EC:P11"}
@@ -61,14 +63,8 @@ pytestmark = [
 ]
 
 
-def folders():
-    """Yield (archive, name) of all stored folders."""
-    for path in sorted((Path(__file__).parents[1] / "stored").glob("commands_*.tar.xz")):
-        with tarfile.open(path) as archive:
-            yield from ((path, name) for name in archive.getnames() if "/" not in name)
-
-
-FOLDERS = sorted(folders(), key=lambda folder: folder[1])
+ARCHIVES = sorted(STORED.glob("commands_*.tar.xz"))
+FOLDERS = archives.distinct(ARCHIVES)
 
 
 def flags_without_a_folder(names):
@@ -85,13 +81,23 @@ def test_every_flag_that_changes_a_folder_is_in_a_stored_one():
     names = {name for _, name in FOLDERS}
     assert flags_without_a_folder(names) == []
     assert names == COMMANDS.keys()
-    assert flags_without_a_folder(names - {"diagnostics", "table", "prepared table"}) == [
-        "train --target",
-        "train --prepare",
-        "train --drop",
-        "train --own-starts",
-        "train --measure",
-    ]
+    assert "train --prepare" in flags_without_a_folder(names - {"prepared table"})
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("archive", ARCHIVES, ids=lambda path: path.name)
+def test_every_stored_run_of_a_command_opens_and_stays_as_it_is(archive, tmp_path):
+    with tarfile.open(archive) as packed:
+        packed.extractall(tmp_path, **AS_DATA)
+    files = {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()}
+    folders = [path.parent for path in files if path.name == "metrics.csv"]
+    for folder in folders:
+        stored = run.read(folder)
+        assert stored.history[stored.name_of("loss")][0][-1] >= stored_commands.STORED_STEPS - 1, folder
+        if "points" not in stored.config["config"]:  # a sweep's programs are compared by the sweep
+            assert len(comparisons.compare({"run": stored})) == 1
+    assert folders or any(tmp_path.glob("*/pieces/*.npz"))
+    assert {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()} == files
 
 
 def results(name, *flags):
@@ -129,7 +135,7 @@ def uninterrupted(name, set_up, *flags):
     [pytest.param(*each, marks=pytest.mark.ci if each[1] in IN_CI else ()) for each in FOLDERS],
     ids=lambda value: str(getattr(value, "name", value)),
 )
-def test_a_stored_folder_is_resumed(archive, name, tmp_path, monkeypatch):
+def test_a_stored_folder_is_resumed(archive, name, tmp_path, monkeypatch, capsys):
     """Every stored checkpoint and piece is used, not computed again."""
     old_rule = OLD_RULES.get((archive.name, name), ())
     set_up = archive if COMMANDS[name].startswith("reproduce") else None
@@ -146,8 +152,11 @@ def test_a_stored_folder_is_resumed(archive, name, tmp_path, monkeypatch):
         return found
 
     monkeypatch.setattr(Checkpoints, "restore", watched)
-    with pytest.warns(UserWarning, match="old rule") if old_rule else contextlib.nullcontext():
-        found = results(name)
+    if old_rule:
+        stored_commands.write_own_files()
+        assert exit_status(*stored_commands.words(name, END)) == 2
+        assert old_rule[-1].partition("=")[0] + "=" in capsys.readouterr().err
+    found = results(name, *old_rule)
     assert checkpoints or pieces
     assert restored == checkpoints
     assert {path: path.read_bytes() for path in pieces} == pieces

@@ -11,28 +11,26 @@ import sys
 import tarfile
 from pathlib import Path
 
+import archives
 import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
 import stored_runs
-from archives import AS_DATA
+from archives import AS_DATA, STORED
 from stored_runs import HALF
 from trees import assert_close
 
 import elastic_jax
 from elastic_jax import algorithms, clocks, compressors, delays, mixings, oracles, run, topologies  # noqa: F401
-from elastic_jax._compat import format_1, old_rules
 from elastic_jax._core import descriptions
+from elastic_jax._migrations import resuming, spellings
 from elastic_jax.run._storage import comparison
 
 HOME = Path(elastic_jax.__file__).parent
-STORED = Path(__file__).parents[1] / "stored"
-ARCHIVES = ("format_2", "runs_10e4aca", "runs_1b35f98", "runs_9eb5528", "runs_381392c")
+ARCHIVES = [STORED / "format_2.tar.xz", *sorted(STORED.glob("runs_*.tar.xz"))]
 FOLDERS = [("format_1", name) for name in stored_runs.PARTS]
-for kind in ARCHIVES:
-    with tarfile.open(STORED / f"{kind}.tar.xz") as packed:
-        FOLDERS += [(kind, name) for name in packed.getnames() if "/" not in name]
+FOLDERS += [(path.name.removesuffix(".tar.xz"), name) for path, name in archives.distinct(ARCHIVES)]
 FOLDERS.sort(key=lambda folder: folder[1])  # runs of one name share their program
 END = 20
 
@@ -47,7 +45,8 @@ pytestmark = [
 @pytest.fixture(scope="module")
 def unpacked(tmp_path_factory):
     """Return {archive: folder with its runs}."""
-    folders = {kind: tmp_path_factory.mktemp(kind) for kind in ARCHIVES}
+    kinds = [path.name.removesuffix(".tar.xz") for path in ARCHIVES]
+    folders = {kind: tmp_path_factory.mktemp(kind) for kind in kinds}
     for kind, folder in folders.items():
         with tarfile.open(STORED / f"{kind}.tar.xz") as archive:
             archive.extractall(folder, **AS_DATA)
@@ -63,18 +62,35 @@ def uninterrupted(name):
     return stored_runs.start(name, END)
 
 
-@pytest.mark.filterwarnings("ignore:.*continues by its old rule")
+@pytest.mark.parametrize("kind", ["format_1", *(path.name.removesuffix(".tar.xz") for path in ARCHIVES)])
+def test_every_stored_run_opens_and_stays_as_it_is(kind, unpacked):
+    files = {path: path.read_bytes() for path in unpacked[kind].rglob("*") if path.is_file()}
+    for folder in unpacked[kind].iterdir():
+        steps, distances = run.read(folder).history["distance"]
+        assert steps.tolist() == list(range(stored_runs.STORED_STEPS)), folder.name
+        assert np.isfinite(distances).all(), folder.name
+        if (folder / "params.npz").exists():
+            assert run.load_params(folder).keys() == stored_runs.PARAMS.keys(), folder.name
+    assert {path: path.read_bytes() for path in unpacked[kind].rglob("*") if path.is_file()} == files
+
+
+OLD_RULES = {
+    ("runs_10e4aca", "demo_sgd"): {"mean_over": "workers"},
+    ("format_2", "layerwise_straggler_sgd"): {"leaf_order": "names"},
+}
+"""{(archive, name): the arguments of the old rule} of the runs whose program has been corrected since."""
+
+
 @pytest.mark.parametrize(("kind", "name"), FOLDERS)
 def test_a_stored_run_can_be_resumed(kind, name, tmp_path, unpacked):
     folder = copied(name, tmp_path, unpacked[kind])
-    algorithm = stored_runs.algorithm_of(name)
-    rules = old_rules.load_legacy_arguments(folder, algorithm)
-    whole = (
-        stored_runs.start(name, END, algorithm=old_rules.legacy_algorithm(algorithm, rules))
-        if rules
-        else uninterrupted(name)
-    )
-    found = stored_runs.start(name, END, folder)
+    if rules := OLD_RULES.get((kind, name)):
+        with pytest.raises(run.ConfigMismatch, match=f"give {next(iter(rules))}="):
+            stored_runs.start(name, END, folder)
+        algorithm = stored_runs.build(name, stored_runs.CASES[name][0] | rules)
+        found, whole = (stored_runs.start(name, END, each, algorithm=algorithm) for each in (folder, None))
+    else:
+        found, whole = stored_runs.start(name, END, folder), uninterrupted(name)
     if HALF in name:  # earlier versions rounded more often, so their results differ
         leaves, others = (jax.tree.leaves((result.state, result.params)) for result in (found, whole))
         for one, other in zip(leaves, others, strict=True):
@@ -148,10 +164,11 @@ def test_functions_in_records_of_format_1_are_known():
     """A private function can be renamed if `RENAMED` contains its former name."""
 
     def recorded(part):
-        return format_1.format_1_record(part) if hasattr(part, "global_params") else descriptions.as_data(part)
+        return resuming.format_1_record(part) if hasattr(part, "global_params") else descriptions.as_data(part)
 
     now = {text: json.loads(json.dumps(recorded(eval(text)), default=repr)) for text in PARTS}
-    assert [found for text in PARTS for found in comparison.differences(PARTS[text], now[text], text, now[text])] == []
+    pairs = {text: spellings.aligned(PARTS[text], now[text]) for text in PARTS}
+    assert [found for text in PARTS for found in comparison.differences(*pairs[text], text, now[text])] == []
 
 
 def test_the_result_of_a_search_may_differ_between_processors():
@@ -179,7 +196,7 @@ def later_version(tmp_path):
     package = Path(shutil.copytree(HOME, tmp_path / "later/elastic_jax", ignore=shutil.ignore_patterns("__pycache__")))
     edited(package / "cli/train.py", ("^    prove: bool = False$", "    more: int = 3\n    prove: bool = False"))
     edited(package / "delays.py", (r"\b_inverse\b", "_from_thresholds"))
-    edited(package / "_compat/format_1.py", ("^RENAMED = {$", r'\g<0>\n    "_inverse": ("_from_thresholds",),'))
+    edited(package / "_migrations/spellings.py", ("^RENAMED = {$", r'\g<0>\n    "_inverse": ("_from_thresholds",),'))
     edited(
         package / "algorithms/local/local_sgd.py",
         ("^class State.*$", r'ADDED = {"num_more": lambda state: state.num_steps + 7}\n\n\n\g<0>'),

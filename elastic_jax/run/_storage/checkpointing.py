@@ -5,14 +5,8 @@ moment. The next process removes any partly written checkpoint.
 
 Each leaf is stored under its path in the tree. Reading needs a template, which
 determines the named tuples, empty subtrees, typed keys and placement on devices. The
-metadata hold the checksums and the format:
-
-- Format 1 has no checksums, and a number before each path, as in
-  '003.[0].state.params'.
-- Format 2 has one checksum per leaf, which does not depend on the devices and processes
-  that hold the leaf.
-- Format 3 is read but not written. A leaf that was split over processes has one
-  checksum per worker.
+metadata hold the format, and one checksum per leaf, which does not depend on the devices
+and processes that hold the leaf.
 
 A checkpoint does not depend on the mesh, and no array is gathered for it. On an
 accelerator, saving copies the process's share to the host, and the run continues while
@@ -50,10 +44,10 @@ from jax import Array
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from elastic_jax import processes, stacked
-from elastic_jax._compat.old_checkpoints import are_as_saved, match_format_1_leaves, match_rearranged_leaves
 from elastic_jax._core import arrays, checksums, platforms
 from elastic_jax._io import files
 from elastic_jax._methods import declarations
+from elastic_jax._migrations import checkpoints as migrations
 from elastic_jax.base import PyTree
 from elastic_jax.run._storage.run_folder import NewerFormat
 
@@ -272,8 +266,11 @@ class Checkpoints:
         self._manager.reload()
 
     def notes(self, num_steps: int) -> dict[str, Any]:
-        """Return the notes of this step's checkpoint; empty for earlier versions."""
-        return dict((self._manager.metadata(num_steps).custom_metadata or {}).get("notes", {}))
+        """Return the notes of this step's checkpoint."""
+        return dict(self._metadata(num_steps)["notes"])
+
+    def _metadata(self, num_steps: int) -> dict[str, Any]:
+        return migrations.upgraded(self._manager.metadata(num_steps).custom_metadata or {})
 
     def wait(self) -> None:
         """Wait until every checkpoint is complete; a failed write raises `OSError`."""
@@ -337,20 +334,13 @@ class Checkpoints:
         import orbax.checkpoint as ocp
 
         files.is_visible(self.folder / str(num_steps), wait=not processes.writes(self._mesh))
-        metadata = self._manager.metadata(num_steps).custom_metadata or {}
-        saved_format = metadata.get("format", 1)
-        if saved_format > FORMAT:
-            raise NewerFormat(f"checkpoint {num_steps} in {self.folder}", saved_format, FORMAT)
+        metadata = self._metadata(num_steps)
+        if metadata["format"] > FORMAT:
+            raise NewerFormat(f"checkpoint {num_steps} in {self.folder}", metadata["format"], FORMAT)
         saved = self._manager.item_metadata(num_steps).tree
         template, create = template if isinstance(template, Deferred) else (template, None)
         wanted = leaves_by_path(template)
-
-        # find the path in the template for each saved leaf
-        if saved_format == 1:
-            paths = match_format_1_leaves(saved, template, wanted)
-        else:
-            paths = {name: name for name in saved if name in wanted}
-        paths |= match_rearranged_leaves(saved, paths, wanted)
+        paths = migrations.paths_of(saved, metadata["format"], template, wanted)
 
         if create is not None and (missing := wanted.keys() - paths.values()):
             wanted |= {name: leaf for name, leaf in leaves_by_path(create()).items() if name in missing}
@@ -358,10 +348,7 @@ class Checkpoints:
 
         # read all leaves in their saved dtypes, those with a path to the devices of the template
         like = {name: _restore_target(leaf, wanted.get(paths.get(name, ""))) for name, leaf in saved.items()}
-        # Version 0.2 saved fast keys under a name that orbax cannot look up, so only their data are read.
-        is_raw = self._saves_alone or any(
-            _FAST_KEY_DTYPE in checksum for checksum in metadata.get("checksums", {}).values()
-        )
+        is_raw = self._saves_alone or metadata["has_raw_keys"]
         args = restore_args(like) if is_raw else ocp.args.StandardRestore(like)
         # A device may have to unpack a whole leaf for its piece. Unlike the manager, a handler waits for no process.
         reader = self._handler(_max_bytes_in_flight(list(map(stacked.num_bytes, like.values()))), is_raw=is_raw)
@@ -410,17 +397,12 @@ def _max_bytes_in_flight(sizes: list[int]) -> int:
 
 def _find_damaged_leaves(leaves: Mapping[str, Any], metadata: Mapping[str, Any]) -> list[str]:
     """Return the names of the leaves that do not match their saved checksums."""
-    whole = {
-        name: name in leaves
-        and set(checksums.checksum_copies(_with_usual_keys(leaves[name])))
-        == {saved.replace(_FAST_KEY_DTYPE, "key<fry>")}
-        for name, saved in metadata.get("checksums", {}).items()
-    }
-    by_worker = {
-        name: name in leaves and are_as_saved(leaves[name], saved)
-        for name, saved in metadata.get("checksums_of_workers", {}).items()
-    }
-    return [name for name, is_intact in (whole | by_worker).items() if not is_intact]
+    damaged = [
+        name
+        for name, saved in metadata["checksums"].items()
+        if name not in leaves or set(checksums.checksum_copies(_with_usual_keys(leaves[name]))) != {saved}
+    ]
+    return damaged + migrations.damaged_by_worker(leaves, metadata)
 
 
 def _restore_target(saved: Any, wanted: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Compare a run's record with an earlier one, possibly from another library version."""
+"""Compare the records of two runs."""
 
 import itertools
 import json
@@ -8,9 +8,7 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from elastic_jax._compat.format_1 import RENAMED
 from elastic_jax._core.descriptions import as_record, defaults_of
-from elastic_jax._io import assignments
 from elastic_jax.run._storage.changes import are_comparable
 
 PROBE_TOLERANCE = 1e-4
@@ -19,15 +17,13 @@ _TRIAL = re.compile(r"\.trial(_of_\w+)?\[")
 """Matches the path of a recorded trial update."""
 _ROUNDED_TRIALS = {"trial", "trial_of_steps", "trial_of_sizes"}
 """Trial updates in the default precision of the device."""
-_NEWER_ENTRIES = {"trial_of_steps", "trial_of_sizes", "trial_of_products", "program"}
-"""Entries that the first records of optimisers do not have; they have only "trial"."""
 ROUNDING = 1e-14
 """Relative tolerance for numbers that are computed from the user's arguments.
 
 They may have been computed on another machine.
 """
 _SOLVED = re.compile(r"\.((mix|matrix|num_messages)\.|mixing_matrix\[|contraction$)")
-"""Matches the path of a number of a mixing in format 1.
+"""Matches the path of a number of a mixing.
 
 Such a number may come from a search, a solver or an eigenvalue.
 """
@@ -73,12 +69,12 @@ def differences(old: Any, new: Any, path: str = "", defaults: Any = None) -> Ite
 
 
 def _ignored_entries(old: dict[str, Any], new: dict[str, Any]) -> set[str]:
-    """Return the entries missing from an optimiser's old record, or superseded."""
+    """Return the entries of an optimiser's record that a more exact one supersedes."""
     if "trial_of_steps" in old and old.get("program", "") == new.get("program"):
-        return _ROUNDED_TRIALS | _NEWER_ENTRIES
+        return _ROUNDED_TRIALS | {"trial_of_products"}
     if "trial_of_products" in old:
         return _ROUNDED_TRIALS if "trial_of_products" in new else {"trial_of_products"}
-    return _NEWER_ENTRIES - old.keys() if "trial" in old else set()
+    return set()
 
 
 def _is_same(old: Any, new: Any, path: str) -> bool:
@@ -89,24 +85,10 @@ def _is_same(old: Any, new: Any, path: str) -> bool:
             return math.isclose(old, new, rel_tol=PROBE_TOLERANCE, abs_tol=1e-12)
         return math.isclose(old, new, rel_tol=SOLVED_ROUNDING if _SOLVED.search(path) else ROUNDING)
     if not (isinstance(old, str) and isinstance(new, str)):
-        return _was_parsed_differently(old, new)
+        return False
     if path in ("config.algorithm", "config.problem", "config.data", "config.clock"):  # such as ./p.py and p.py
         return os.path.realpath(os.path.expanduser(old)) == os.path.realpath(os.path.expanduser(new))
-    if path.endswith(".program"):
-        return not are_comparable(old, new)
-    if path.startswith("data["):  # several processes of earlier versions recorded keys without their kind
-        return old == re.sub(r"key<\w+> ", "", new)
-    return new in RENAMED.get(old, ())
-
-
-def _was_parsed_differently(old: Any, new: Any) -> bool:
-    """Return whether two values are the same NAME=VALUE, parsed by different versions.
-
-    An earlier version may have read the text as another type with the same meaning.
-    """
-    if new is True:  # every text was true
-        return isinstance(old, str) and assignments.FLAGS.get(old.lower(), False)
-    return (old, new) == ("none", None) or (type(old) in (int, float) and new in (old, str(old), [old]))
+    return path.endswith(".program") and not are_comparable(old, new)
 
 
 def _constructor_defaults(part: Any) -> dict[str, Any]:

@@ -8,8 +8,7 @@ RUN_DIR/checkpoints/    see `checkpointing`
 RUN_DIR/lock            held by the process that writes to the folder
 
 A run is identified by what the user asked for: the entry "asked" and the other
-settings. Folders without "asked" only have descriptions of the library's internals, see
-`_compat.old_records`. Format 1, which version 0.1 wrote, does not have a "format" key.
+settings. `_migrations` reads the records of earlier versions.
 """
 
 import json
@@ -27,23 +26,15 @@ import jax
 from jax.sharding import Mesh
 
 from elastic_jax import processes
-from elastic_jax._compat import old_records
-from elastic_jax._compat.format_1 import strip_entries
-from elastic_jax._core import arguments, checksums, descriptions
+from elastic_jax._core import arguments, checksums
 from elastic_jax._engine import packing
 from elastic_jax._io import files
+from elastic_jax._migrations import resuming
 from elastic_jax._reports import provenance
 from elastic_jax.base import PyTree
 from elastic_jax.run._storage import changes
 from elastic_jax.run._storage.comparison import differences
-from elastic_jax.run._storage.run_records import (
-    MAY_CHANGE,
-    Plain,
-    Records,
-    drop_entries,
-    identifying_entries,
-    to_plain_data,
-)
+from elastic_jax.run._storage.run_records import Records, to_plain_data, without_changeable
 
 FORMAT = 2
 CONFIG = "config.json"
@@ -63,6 +54,19 @@ class ConfigMismatch(ValueError):  # noqa: N818  (it names what was found)
 
     The message names each difference.
     """
+
+
+class OldRule(ConfigMismatch):
+    """A run began by a rule that has been corrected since, and the call does not name that rule."""
+
+    def __init__(self, folder: Path, old_values: Mapping[str, Any]) -> None:
+        """Say how to go on with the run in `folder`, or with the correction."""
+        given = " ".join(f"{name}={value!r}" for name, value in old_values.items())
+        flag = "--problem-set" if "intercept" in old_values else "--set"
+        super().__init__(
+            f"{folder} was begun by an earlier version, with a rule that has been corrected since. To go on by the old "
+            f"rule, give {given}, on the command line with {flag}; for the corrected one, use another folder"
+        )
 
 
 class NewerFormat(ValueError):  # noqa: N818  (it names what was found)
@@ -150,8 +154,8 @@ def open_folder(folder: Path, config: Records | Mapping[str, Any]) -> None:
 
     Args:
         folder: the run folder, which is created if it does not exist.
-        config: the records of the run, or plain data. Only the settings in `MAY_CHANGE`
-            may differ from the earlier start.
+        config: the records of the run, or plain data. Only the settings in
+            `run_records.MAY_CHANGE` may differ from the earlier start.
 
     Raises:
         ConfigMismatch: the configurations differ. The message names each value that
@@ -160,19 +164,19 @@ def open_folder(folder: Path, config: Records | Mapping[str, Any]) -> None:
         ValueError: the stored configuration cannot be read.
     """
     folder.mkdir(parents=True, exist_ok=True)
-    records = config if isinstance(config, Records) else Plain(config)
+    run = config.whole() if isinstance(config, Records) else dict(config)
     path = folder / CONFIG
     environment = {"commit": provenance.commit(), "machine": provenance.machine(), "versions": provenance.versions()}
-    if users_files := _users_files(records.config):
+    if users_files := _users_files(config.config if isinstance(config, Records) else config):
         environment["files"] = users_files
-    record: dict[str, Any] = {"format": FORMAT, "run": records.whole(FORMAT), "environment": environment}
+    record: dict[str, Any] = {"format": FORMAT, "run": run, "environment": environment}
 
     stored = read_config(path)
-    sums = records.checksums if isinstance(records, Records) else {}
+    sums = config.checksums if isinstance(config, Records) else {}
     old_sums = {} if stored is None else stored.get("checksums", {})
     record["checksums"] = changes.merge_checksums(old_sums, sums)
     if stored is not None:
-        _check_same_config(folder, stored, record, records)
+        _check_same_config(folder, stored, record, config)
         _report_changed_checksums(folder, changes.find_changes(old_sums, sums), stored["environment"], environment)
         earlier = stored.get("earlier_environments", [])
         if stored["environment"] != environment:
@@ -191,33 +195,16 @@ def _users_files(config: Mapping[str, Any]) -> dict[str, str]:
     return {path.name: files.checksum(path) for path in paths if path.is_file()}
 
 
-def _differences(stored: Mapping[str, Any], run: Mapping[str, Any], records: Records | Plain) -> list[str]:
-    """Return how a stored configuration differs from `run`, the record of `records`."""
-    old = stored["run"]
-    new = to_plain_data(run)
-    stored_format = stored.get("format", 1)
-    if isinstance(records, Records):
-        if "asked" in old:
-            old, new = map(identifying_entries, (old, new))
-        else:
-            old, new = old_records.comparable_records(old, new, stored_format, records)
-    old, new = (strip_entries(drop_entries(record, (*MAY_CHANGE, "backend")), {"mesh"}) for record in (old, new))
-    if not list(differences(old, new)):
-        return []
-    return _drop_repeated(differences(old, new, defaults=to_plain_data(records.defaults(stored_format))))
-
-
 def _check_same_config(
-    folder: Path, stored: Mapping[str, Any], record: Mapping[str, Any], records: Records | Plain
+    folder: Path, stored: Mapping[str, Any], record: Mapping[str, Any], records: Records | Mapping[str, Any]
 ) -> None:
-    mismatches = _differences(stored, record["run"], records)
-    if mismatches and "checksums" not in stored and isinstance(records, Records):
-        # earlier versions knew an algorithm only by its functions, which the user may have wrapped
-        bare = records.algorithm._replace(variant=None, arguments=descriptions.Arguments())
-        for algorithm in (bare._replace(asked=descriptions.Arguments()), bare):
-            earlier = records._replace(algorithm=algorithm)
-            mismatches = min(mismatches, _differences(stored, earlier.whole(FORMAT), earlier), key=len)
-    if not mismatches:
+    if isinstance(records, Records):
+        mismatches, old_values = resuming.obstacles(stored, records, record["run"])
+        if old_values:
+            raise OldRule(folder, old_values)
+    else:
+        mismatches = list(differences(*map(without_changeable, (stored["run"], to_plain_data(records)))))
+    if not (mismatches := _drop_repeated(mismatches)):
         return
 
     lines = "\n  ".join(mismatches)

@@ -16,7 +16,7 @@ object. The record has these entries instead:
 
 import inspect
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from types import MappingProxyType
 from typing import Any, NamedTuple
@@ -24,11 +24,9 @@ from typing import Any, NamedTuple
 import optax
 
 from elastic_jax import base
-from elastic_jax._compat.format_1 import format_1_record
 from elastic_jax._core import closures, descriptions
 from elastic_jax._core.descriptions import as_record
-from elastic_jax._methods import declarations
-from elastic_jax.base import Algorithm, Params, Problem
+from elastic_jax.base import Algorithm, Params, Problem, PyTree
 from elastic_jax.metrics import Metric
 from elastic_jax.run._storage.optimizer_trials import probe_optimizer
 
@@ -38,14 +36,9 @@ CPU_DEVICES = "cpu_devices"
 """Entry among the flags of `train`, if the command has chosen the devices."""
 MAY_CHANGE = (EXTENDABLE, "num_devices", "devices_per_worker", CPU_DEVICES)
 """Settings that may differ when a run is resumed; another mesh changes only rounding."""
-OLD_RULES = "old_rules"
-"""Entry with the arguments with which a run of an earlier version continues.
-
-See `_compat.old_rules`.
-"""
 DERIVED = ("per_gradient", "objective_weights")
 """Entries that follow from the others, and that `comparisons` reads."""
-SHOWN = ("algorithm", "arguments", "measures", "metrics", "optimizers", *DERIVED, OLD_RULES)
+SHOWN = ("algorithm", "arguments", "measures", "metrics", "optimizers", *DERIVED)
 """Entries that are recorded only for readers.
 
 They show the values bound in the algorithm and its metrics, and the settings of its
@@ -53,26 +46,6 @@ optimisers.
 """
 _ONLY_WARN = frozenset({"own_optimizers"})
 """Arguments of `build` that do not affect the results."""
-
-
-class Plain(NamedTuple):
-    """A configuration that is recorded and compared as it is."""
-
-    config: Mapping[str, Any]
-
-    def compared(self, number: int) -> dict[str, Any]:
-        """Return the configuration, which is the same in every format."""
-        del number
-        return dict(self.config)
-
-    def whole(self, number: int) -> dict[str, Any]:
-        """Return the configuration, which is the same in every format."""
-        return self.compared(number)
-
-    def defaults(self, number: int) -> dict[str, Any]:
-        """Return no defaults, so a key missing from an old record is a difference."""
-        del number
-        return {}
 
 
 def identifying_entries(run: Mapping[str, Any]) -> dict[str, Any]:
@@ -86,6 +59,21 @@ def drop_entries(config: Mapping[str, Any], names: tuple[str, ...]) -> dict[str,
     if isinstance(remaining.get("config"), dict):
         remaining["config"] = {name: value for name, value in remaining["config"].items() if name not in MAY_CHANGE}
     return remaining
+
+
+def strip_entries(data: Any, names: Collection[str]) -> Any:
+    """Return plain data without the entries of these names, at any depth."""
+    if isinstance(data, dict):
+        exempt = {"group_size"} if "function" in data else set()  # an argument of a step, not the field of a link
+        return {
+            name: strip_entries(value, names) for name, value in data.items() if name not in names or name in exempt
+        }
+    return [strip_entries(value, names) for value in data] if isinstance(data, list) else data
+
+
+def without_changeable(run: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a record without what may differ when its run is resumed."""
+    return dict(strip_entries(drop_entries(run, (*MAY_CHANGE, "backend")), {"mesh"}))
 
 
 def to_plain_data(config: Mapping[str, Any]) -> dict[str, Any]:
@@ -108,22 +96,14 @@ class Records(NamedTuple):
     config_defaults: Mapping[str, Any]
     """Default values for keys of `config` that earlier records may not have."""
     settings: Mapping[str, Any]
-    """All other settings that determine the results; the same in all formats."""
+    """All other settings that determine the results."""
     checksums: Mapping[str, str] = MappingProxyType({})
     """Checksums of what the settings cannot show, see `changes`."""
+    data: PyTree = ()
+    """The data that a step gets; only their shapes matter."""
 
-    def compared(self, number: int) -> dict[str, Any]:
-        """Return the settings that a resumed run must keep, in format `number`."""
-        whole = self.whole(number)
-        return (
-            drop_entries(whole, ("asked", "arguments", "measures", "optimizers", *DERIVED))
-            if number == 1
-            else identifying_entries(whole)
-        )
-
-    def whole(self, number: int) -> dict[str, Any]:
-        """Return the complete record, which has the entries of every format."""
-        del number
+    def whole(self) -> dict[str, Any]:
+        """Return the complete record."""
         responses = _cached_probe(self.params)
         bound = base.hyper_parameters(self.algorithm)
         optimizers = {name: value for name, value in bound.items() if isinstance(value, optax.GradientTransformation)}
@@ -132,27 +112,11 @@ class Records(NamedTuple):
             "config": self.config,
             "asked": {"arguments": _record_build_call(self.algorithm, responses), "measures": measures},
             **self.settings,
-            "algorithm": format_1_record(self.algorithm),
+            "algorithm": descriptions.as_data(self.algorithm),
             "arguments": _record_arguments(self.algorithm, bound, responses),
             "measures": {name: as_record(metric) for name, metric in self.metrics},
             "metrics": {name: descriptions.as_data(metric) for name, metric in self.metrics},
             "optimizers": {name: closures.transforms(value) for name, value in optimizers.items()},
-        }
-
-    def defaults(self, number: int) -> dict[str, Any]:
-        """Return the values implied for missing entries in a record of this format."""
-        default = _with_default_arguments(self.algorithm)
-        algorithm_defaults: dict[str, Any] = {}
-        if default is not None and number == 1:
-            algorithm_defaults = {"algorithm": format_1_record(default)}
-        elif default is not None:
-            algorithm_defaults = {"arguments": of_algorithm(default, self.params)}
-        return {
-            "config": self.config_defaults,
-            **algorithm_defaults,
-            # format 1 does not record these; it was always written with these values
-            "matmul_precision": None,
-            "threefry_partitionable": True,
         }
 
 
@@ -219,18 +183,3 @@ def _cached_probe(params: Params) -> Describe:
         return cache[id(value)][1]
 
     return describe
-
-
-def _with_default_arguments(algorithm: Algorithm) -> Algorithm | None:
-    """Return the variant built with default arguments.
-
-    The result is None if the variant does not have a `build`, or if `build` requires
-    more arguments.
-    """
-    module = base.module_of(algorithm)
-    build = getattr(module, "build", None)
-    old_rules = declarations.read(module).corrected
-    try:
-        return build(base.oracle_of(algorithm), num_workers=algorithm.num_workers, **old_rules) if build else None
-    except (TypeError, ValueError):
-        return None

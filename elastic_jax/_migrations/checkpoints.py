@@ -1,7 +1,9 @@
 """Read the checkpoints of earlier versions.
 
-This module matches the names of their leaves, and handles the checksums of format 3,
-which has one checksum for each worker.
+- Format 1 has no checksums, and a number before each path, as in
+  '003.[0].state.params'.
+- In format 3, a leaf that was split over processes has one checksum for each worker.
+- Version 0.2 saved the engine's fast keys under a name that orbax cannot look up.
 """
 
 import re
@@ -9,14 +11,48 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 import jax
-from jax import Array
-from jax.sharding import Mesh
 
 from elastic_jax._core import checksums
 from elastic_jax.base import PyTree
 
+FAST_KEYS, USUAL_KEYS = "key<ufry>", "key<fry>"
 
-def match_format_1_leaves(saved: Mapping[str, Any], template: PyTree, present: Iterable[str]) -> dict[str, str]:
+
+def upgraded(metadata: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the metadata of a checkpoint with all of today's entries.
+
+    With "has_raw_keys", only the data of keys can be read.
+    """
+    sums = metadata.get("checksums", {})
+    return {
+        "format": 1,
+        "notes": {},
+        **metadata,
+        "checksums": {name: text.replace(FAST_KEYS, USUAL_KEYS) for name, text in sums.items()},
+        "has_raw_keys": any(FAST_KEYS in text for text in sums.values()),
+    }
+
+
+def paths_of(saved: Mapping[str, Any], number: int, template: PyTree, wanted: Mapping[str, Any]) -> dict[str, str]:
+    """Return {name of a saved leaf: its path among `wanted`}, for a checkpoint of format `number`."""
+    if number == 1:
+        paths = _match_format_1_leaves(saved, template, wanted)
+    else:
+        paths = {name: name for name in saved if name in wanted}
+    return paths | _match_rearranged_leaves(saved, paths, wanted)
+
+
+def damaged_by_worker(leaves: Mapping[str, Any], metadata: Mapping[str, Any]) -> list[str]:
+    """Return the leaves of format 3 that do not match their checksums; all processes must call this."""
+    return [
+        name
+        for name, saved in metadata.get("checksums_of_workers", {}).items()
+        if name not in leaves
+        or any(sums != saved["crc32"] for sums in checksums.checksum_rows(leaves[name], saved["axis"]))
+    ]
+
+
+def _match_format_1_leaves(saved: Mapping[str, Any], template: PyTree, present: Iterable[str]) -> dict[str, str]:
     """Return {name in a checkpoint: its path among `present`}.
 
     Leaves with the same name are matched in order.
@@ -34,7 +70,7 @@ def match_format_1_leaves(saved: Mapping[str, Any], template: PyTree, present: I
     return names
 
 
-def match_rearranged_leaves(
+def _match_rearranged_leaves(
     saved: Mapping[str, Any], names: Mapping[str, str], wanted: Mapping[str, Any]
 ) -> dict[str, str]:
     """Match the remaining leaves if the tree within a field of the state has changed.
@@ -68,21 +104,3 @@ def _natural_sort_key(name: str) -> list[str]:
 
 def _shape_and_dtype(leaf: Any) -> tuple[Any, ...]:
     return tuple(leaf.shape), str(leaf.dtype)
-
-
-def of_workers(leaf: Array, mesh: Mesh | None) -> dict[str, Any]:
-    """Return {"axis": worker axis, "crc32": [one per worker]} for a split array.
-
-    All processes must call this function.
-    """
-    del mesh
-    axis = next(axis for axis, size in enumerate(leaf.sharding.shard_shape(leaf.shape)) if size < leaf.shape[axis])
-    return {"axis": axis, "crc32": checksums.checksum_rows(leaf, axis)[0]}
-
-
-def are_as_saved(leaf: Array, saved: Mapping[str, Any]) -> bool:
-    """Return whether an array matches the checksums from `of_workers`.
-
-    If the array is split, all processes must call this function.
-    """
-    return all(sums == saved["crc32"] for sums in checksums.checksum_rows(leaf, saved["axis"]))

@@ -1,1 +1,0 @@
-"""Support the module names, records, checkpoints and rules of earlier versions."""
