@@ -23,7 +23,7 @@ QUICK = XLA_FLAGS="$$($(BIN)/python -c 'from elastic_jax._engine import xla; pri
 # uv compiles no modules. Where Python keeps none either, as in many containers, every start would compile all of them: so
 # those that most commands need are imported once.
 WRITE_BYTECODE = PYTHONDONTWRITEBYTECODE= $(BIN)/python -c \
-	'import flax.linen, matplotlib.pyplot, orbax.checkpoint, elastic_jax.cli._runs' && \
+	'import flax.linen, matplotlib.pyplot, orbax.checkpoint, elastic_jax.cli._training' && \
 	$(BIN)/python -m compileall -q elastic_jax experiments proofs_check
 
 PYTEST = $(KEPT) $(BIN)/python -m pytest -n 2 --dist worksteal -q

@@ -19,13 +19,15 @@ import re
 import typing
 import warnings
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
-from typing import Any, NamedTuple
+from functools import partial
+from typing import Any
 
 import jax
 import optax
 
 from elastic_jax import optimizers
 from elastic_jax._core import arguments, hints, opt_states
+from elastic_jax._core.opt_states import OfUpdates
 from elastic_jax._io import assignments as typed, units
 
 PARTS: Mapping[str, str] = {
@@ -103,17 +105,8 @@ _ARITHMETIC = {
 }
 
 
-class OfUpdates(NamedTuple):
-    """The text of an optimiser or a schedule that mentions `num_updates`.
-
-    Only the method knows that number, so the text is evaluated later.
-    """
-
-    text: str
-
-    def at(self, num_updates: int = 10**9) -> Any:
-        """Evaluate the text for `num_updates`. The default is a placeholder for checks."""
-        return _parse_value("optimizer", _NUM_UPDATES.sub(str(num_updates), self.text))
+def _parse_with_count(text: str, num_updates: int) -> Any:
+    return _parse_value("optimizer", _NUM_UPDATES.sub(str(num_updates), text))
 
 
 def assignments(texts: Iterable[str], *, flag: str, of: Sequence[Callable[..., Any]] = ()) -> dict[str, Any]:
@@ -211,7 +204,7 @@ def _parse_value(name: str, text: str) -> Any:
 
     if isinstance(node, ast.Call) and (PARTS.get(name) == "optax" or name == "step_size"):
         if _NUM_UPDATES.search(text):
-            return OfUpdates(text)
+            return OfUpdates(partial(_parse_with_count, text))
         return _construct_part(name if name in PARTS else "optimizer", node, text)
     if name in PARTS and (isinstance(node, ast.Call) or _constructor_name(PARTS[name], node)):
         return _construct_part(name, node, text)

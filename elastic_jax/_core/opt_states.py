@@ -367,3 +367,17 @@ def _count_until_first_update(
     with jax.ensure_compile_time_eval():
         params = jax.tree.unflatten(treedef, [jnp.zeros((1,) * leaf.ndim, leaf.dtype) for leaf in leaf_types])
         return int(lax.while_loop(is_waiting, accumulate, (optimizer.init(params), jnp.int32(0)))[1])
+
+
+class OfUpdates(NamedTuple):
+    """An optimiser or a schedule that depends on the number of its updates in a run.
+
+    That number differs between methods, so `run.tune` counts it for each:
+    `OfUpdates(lambda count: optax.adam(optax.linear_schedule(0.01, 0, count)))`.
+    """
+
+    make: Callable[[int], Any]
+
+    def at(self, num_updates: int = 10**9) -> Any:
+        """Return the value for `num_updates`. The default is a placeholder for checks."""
+        return self.make(num_updates)

@@ -5,6 +5,7 @@ resuming      the record of a run, for the comparison with the call that resumes
 spellings     entries that an earlier version wrote in another way, or not at all
 rules         runs that began before a variant or a default was corrected
 commands      what runs of `train` and `sweep` began without
+sweeps        the points of a sweep that has recorded only its flags
 checkpoints   the names and checksums of saved leaves
 recordings    the files of `Recorder`
 """

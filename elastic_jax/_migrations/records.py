@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from elastic_jax import algorithms
-from elastic_jax._core import by_name, closures
+from elastic_jax._core import closures
 from elastic_jax._methods import declarations
 from elastic_jax._metrics import weighting
 from elastic_jax._migrations import rules
@@ -56,7 +56,7 @@ def _measures(run: Mapping[str, Any]) -> dict[str, Any]:
         function = measure.get("function", measure.get("per_step")) if isinstance(measure, dict) else measure
         call = measures.get(name, {})
         if str(function) in METRICS and call.get("part", "metrics.metric") == "metrics.metric":
-            measures[name] = call | {"part": f"metrics.{METRICS[function]}"}
+            measures[name] = call | {"part": f"metrics.{METRICS[str(function)]}"}
     return measures
 
 
@@ -64,6 +64,8 @@ def _optimizers_of_flags(run: Mapping[str, Any]) -> dict[str, Any]:
     """Return the entry "optimizers" of a command that has recorded only `--set`."""
     texts = [text for text in (run.get("config") or {}).get("set", []) if text.startswith("optimizer=")]
     if texts and "optimizers" not in run:
+        from elastic_jax._core import by_name  # it imports all parts
+
         with contextlib.suppress(ValueError, TypeError):  # today's optax may not have this optimiser
             return {"optimizer": closures.transforms(by_name.assignments(texts, flag="--set")["optimizer"])}
     return {}

@@ -86,7 +86,7 @@ def _differences(config: Mapping[str, Any], records: Records, run: Mapping[str, 
         )
     else:
         old, new = _without_calls(old, new, records)
-    old, new = spellings.aligned(*map(run_records.without_changeable, (old, new)))
+    old, new = spellings.aligned(run_records.without_changeable(old), run_records.without_changeable(new))
     if not any(comparison.differences(old, new)):
         return []
 

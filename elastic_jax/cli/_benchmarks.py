@@ -8,11 +8,11 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from functools import partial
 from itertools import zip_longest
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 from rich.progress import track
@@ -24,7 +24,6 @@ from elastic_jax._reports import provenance
 from elastic_jax._reports.console import page
 from elastic_jax.benchmarks import _cliffs, _first_results, grid, peers, rates, relaxed, rows as main_job, workloads
 from elastic_jax.benchmarks.peers import _commands
-from elastic_jax.cli.bench import GRID_COLUMNS, INTERRUPTED, RATE_COLUMNS, Bench, Failure
 from elastic_jax.cli.flags import check_layout
 
 PART = re.compile(r"\n<!-- ([^:\n]+): begin .*?<!-- \1: end -->\n", re.DOTALL)
@@ -46,74 +45,89 @@ _WAIT_COLUMNS = ("what", "seconds", "relative to the import")
 _CLIFF_COLUMNS = ("what is run", "against", "measured", "ratio", "limit", "met")
 
 
-def bench(flags: Bench) -> tuple[dict[str, Any], int]:
-    """Print the tables, and return the record and the exit status.
+INTERRUPTED = "interrupted"
+GRID_COLUMNS = (
+    "algorithm",
+    "problem",
+    "n",
+    "devices",
+    "step (ms)",
+    "ideal (ms)",
+    "ratio",
+    "limit",
+    "compile (s)",
+    "state (bytes)",
+    "formula (bytes)",
+)
+RATE_COLUMNS = ("mechanism", "measured", "limit", "met")
 
-    The status is 1 if a promised limit is missed or a measurement failed.
-    """
-    rounds = arguments.positive_integer("--rounds", flags.rounds)
-    modes = {
-        "--rows": flags.rows is not None,
-        "--cliffs": flags.cliffs is not None,
-        "--peers": flags.peers,
-        "--first-result": flags.first_result,
-    }
-    given = [flag for flag, is_given in modes.items() if is_given]
-    if len(given) > 1:
-        raise ValueError(f"{given[0]} is given with {given[1]}; give one of them")
 
-    if flags.rows is not None:
-        measure = _bench_rows
-    elif flags.peers:
-        measure = _bench_peers
-    elif flags.first_result:
-        measure = _bench_first_result
-    else:
-        measure = _bench_steps if flags.cliffs is None else _bench_cliffs
-    failures = list[Failure]()
-    record, is_missed = measure(flags, rounds, failures)
+@dataclass(frozen=True)
+class Failure:
+    """A case that could not be measured, and why."""
 
-    for failure in failures:
+    case: str
+    error: str
+
+
+class Timing(NamedTuple):
+    """What all measurements of one command share."""
+
+    rounds: int
+    markdown: Path | None
+    """The page that gets the tables."""
+    failures: list[Failure]
+
+
+def finish(timing: Timing, record: dict[str, Any], is_missed: bool) -> tuple[dict[str, Any], int]:
+    """Print the failures; return the whole record, and status 1 if a limit is missed or a measurement failed."""
+    for failure in timing.failures:
         page().print(f"not measured: {failure.case}: {failure.error}", style="red")
-    record |= {
-        "failures": list(map(asdict, failures)),
-        "machine": provenance.machine(),
-        "commit": provenance.commit(),
-        "versions": provenance.versions(),
-    }
-    return record, int(is_missed or bool(failures))
+    about = {"machine": provenance.machine(), "commit": provenance.commit(), "versions": provenance.versions()}
+    return record | {"failures": list(map(asdict, timing.failures)), **about}, int(is_missed or bool(timing.failures))
 
 
-def _bench_steps(flags: Bench, rounds: int, failures: list[Failure]) -> tuple[dict[str, Any], bool]:
+def time_steps(
+    timing: Timing,
+    variants: Sequence[str],
+    worker_counts: Sequence[int],
+    prefixes: tuple[str, ...],
+    device_counts: Sequence[int],
+    devices_per_worker: int,
+    *,
+    has_relaxed: bool,
+    has_rates: bool,
+) -> tuple[dict[str, Any], bool]:
     """Time the steps of variants, relaxations and single mechanisms, and the cliffs."""
-    for name in flags.algorithms:
+    rounds, markdown, failures = timing
+    for name in variants:
         algorithms.variant(name)
-    for n in flags.num_workers:
+    for n in worker_counts:
         arguments.positive_integer("--num-workers", n)
-    workload_names = [name for name in workloads.WORKLOADS if not flags.workloads or name.startswith(flags.workloads)]
+    workload_names = [name for name in workloads.WORKLOADS if not prefixes or name.startswith(prefixes)]
     if not workload_names:
-        arguments.one_of("--workloads", flags.workloads[0], workloads.WORKLOADS)
-    per_worker = arguments.positive_integer("--devices-per-worker", flags.devices_per_worker)
-    counts = _device_counts(flags)
+        arguments.one_of("--workloads", prefixes[0], workloads.WORKLOADS)
+    per_worker = arguments.positive_integer("--devices-per-worker", devices_per_worker)
+    counts = _device_counts(device_counts, per_worker)
     for count in counts:
         check_layout(f"--num-devices = {count}", count, per_worker, None)
 
     cases = [
         (algorithm, workload, n, count)
         for workload in workload_names
-        for algorithm in flags.algorithms
-        for n in flags.num_workers
+        for algorithm in variants
+        for n in worker_counts
         for count in counts
         if n % (count // per_worker) == 0
     ]
-    relaxations = [(label, count) for label in relaxed.CASES for count in counts] if flags.relaxed else []
-    other_sections = "" if flags.markdown is None else "".join(read_parts(flags.markdown).values())
+    relaxations = [(label, count) for label in relaxed.CASES for count in counts] if has_relaxed else []
+    other_sections = "" if markdown is None else "".join(read_parts(markdown).values())
     mechanism_rates = list[rates.Rate]()
     rows = list[grid.Row]()
 
     def write_markdown() -> None:
-        if flags.markdown is not None:  # write after each measurement, in case the compiler aborts the process
-            flags.markdown.write_text(_markdown_page(rows, mechanism_rates) + other_sections, encoding="utf-8")
+        if markdown is not None:  # write after each measurement, in case the compiler aborts the process
+            markdown.write_text(_markdown_page(rows, mechanism_rates) + other_sections, encoding="utf-8")
 
     def measure_row(measure: Callable[..., grid.Row], *case: Any) -> None:
         attempt = partial(measure, *case, num_rounds=rounds, devices_per_worker=per_worker)
@@ -127,7 +141,7 @@ def _bench_steps(flags: Bench, rounds: int, failures: list[Failure]) -> tuple[di
         mechanism_rates.extend(rates.all_rates(rounds))
         write_markdown()
 
-    _measure_each("mechanisms", [()] if flags.rates else [], measure_rates, failures)
+    _measure_each("mechanisms", [()] if has_rates else [], measure_rates, failures)
     _measure_each("timing", cases, partial(measure_row, grid.measure), failures)
     _measure_each("relaxations", relaxations, partial(measure_row, relaxed.measure), failures)
 
@@ -140,13 +154,14 @@ def _bench_steps(flags: Bench, rounds: int, failures: list[Failure]) -> tuple[di
         page().print(_table("single mechanisms", RATE_COLUMNS, map(_rate_cells, mechanism_rates), missed_rates))
 
     record = {"rows": list(map(asdict, rows)), "rates": list(map(asdict, mechanism_rates))}
-    cliffs, is_missed = _bench_cliffs(flags, rounds, failures) if flags.rates else ({"cliffs": []}, False)
+    cliffs, is_missed = time_cliffs(timing, ()) if has_rates else ({"cliffs": []}, False)
     return record | cliffs, any(missed) or is_missed
 
 
-def _bench_cliffs(flags: Bench, rounds: int, failures: list[Failure]) -> tuple[dict[str, Any], bool]:
+def time_cliffs(timing: Timing, words: Sequence[str]) -> tuple[dict[str, Any], bool]:
     """Time common jobs, each against a baseline job that needs as much work."""
-    cases = {case.name: case for case in _cliffs.choose("--cliffs", flags.cliffs or (), _cliffs.CASES)}
+    rounds, markdown, failures = timing
+    cases = {case.name: case for case in _cliffs.choose("--cliffs", words, _cliffs.CASES)}
     rows = list[_cliffs.Row]()
 
     def measure(name: str) -> None:
@@ -157,19 +172,20 @@ def _bench_cliffs(flags: Bench, rounds: int, failures: list[Failure]) -> tuple[d
     missed = [not row.is_met for row in rows]
     if rows:
         page().print(_table("what people run, against a job that needs as much", _CLIFF_COLUMNS, cells, missed))
-        command = shlex.join(["elastic-jax", "bench", "--cliffs", *(flags.cliffs or ())])
+        command = shlex.join(["elastic-jax", "bench", "--cliffs", *words])
         about = (
             f"Made by `{command} --markdown FILE`: both sides are measured in turn; medians of {rounds}, "
             f"or of {min(rounds, _cliffs.MOST_PROCESSES)} for compiling and `plan`."
         )
-        _write_section(flags, "cliffs", about, markdown_table(_CLIFF_COLUMNS, cells))
+        _write_section(markdown, "cliffs", about, markdown_table(_CLIFF_COLUMNS, cells))
     return {"cliffs": [row._asdict() for row in rows]}, any(missed)
 
 
-def _bench_rows(flags: Bench, rounds: int, failures: list[Failure]) -> tuple[dict[str, Any], bool]:
+def time_rows(timing: Timing, words: Sequence[str]) -> tuple[dict[str, Any], bool]:
     """Time the rows for accelerators against their floors."""
+    rounds, markdown, failures = timing
     size = "small" if platforms.is_default_cpu() else "full"
-    chosen = {row.name: row.at(size) for row in _cliffs.choose("--rows", flags.rows or (), main_job.ROWS)}
+    chosen = {row.name: row.at(size) for row in _cliffs.choose("--rows", words, main_job.ROWS)}
     timed = list[main_job.Timed]()
     _measure_each(
         "rows",
@@ -184,12 +200,13 @@ def _bench_rows(flags: Bench, rounds: int, failures: list[Failure]) -> tuple[dic
     if timed:
         page().print(_table(f"a step of `run.run`, at {size} size", _ROW_COLUMNS, cells))
         about = f"Made by `elastic-jax bench --rows --markdown FILE`, at {size} size; medians of {rounds}."
-        _write_section(flags, "rows", about, markdown_table(_ROW_COLUMNS, cells))
+        _write_section(markdown, "rows", about, markdown_table(_ROW_COLUMNS, cells))
     return {"accelerator": [row._asdict() for row in timed]}, False
 
 
-def _bench_peers(flags: Bench, rounds: int, failures: list[Failure]) -> tuple[dict[str, Any], bool]:
+def time_peers(timing: Timing) -> tuple[dict[str, Any], bool]:
     """Time the same work in other libraries, each side in its own environment."""
+    rounds, markdown, failures = timing
     rows = list[peers.Row]()
     for comparison in track(peers.COMPARISONS, "timing", console=page()):
         try:
@@ -201,13 +218,14 @@ def _bench_peers(flags: Bench, rounds: int, failures: list[Failure]) -> tuple[di
     about = (
         "Made by `make bench-peers`: each side is a program in its own environment, and they compute in turn; medians."
     )
-    _write_section(flags, "peers", about, markdown_table(COLUMNS, cells))
-    commands = _bench_commands(flags, min(rounds, _commands.MOST_ROUNDS), failures)
+    _write_section(markdown, "peers", about, markdown_table(COLUMNS, cells))
+    commands = _time_commands(timing._replace(rounds=min(rounds, _commands.MOST_ROUNDS)))
     return {"peers": [row._asdict() for row in rows], "commands": [row._asdict() for row in commands]}, False
 
 
-def _bench_commands(flags: Bench, rounds: int, failures: list[Failure]) -> list[_commands.Row]:
+def _time_commands(timing: Timing) -> list[_commands.Row]:
     """Time whole commands against PyTorch, on the data sets that have been fetched."""
+    rounds, markdown, failures = timing
     rows = []
     for command in track(_commands.COMMANDS, "whole commands", console=page()):
         what = f"{command.work}, {command.num_steps} steps"
@@ -228,12 +246,13 @@ def _bench_commands(flags: Bench, rounds: int, failures: list[Failure]) -> list[
     if rows:
         page().print(_table("from start to exit", _COMMAND_COLUMNS, cells))
         about = f"Made by `make bench-peers`: from start to exit, with empty caches; medians of {rounds}, in turn."
-        _write_section(flags, "commands", about, markdown_table(_COMMAND_COLUMNS, cells))
+        _write_section(markdown, "commands", about, markdown_table(_COMMAND_COLUMNS, cells))
     return rows
 
 
-def _bench_first_result(flags: Bench, rounds: int, failures: list[Failure]) -> tuple[dict[str, Any], bool]:
+def time_first_result(timing: Timing) -> tuple[dict[str, Any], bool]:
     """Time whole commands, to see how long users wait for a first result."""
+    rounds, markdown, failures = timing
     waits = list[_first_results.Wait]()
     try:
         waits = _first_results.measure(rounds, track=partial(track, description="waiting", console=page()))
@@ -243,26 +262,26 @@ def _bench_first_result(flags: Bench, rounds: int, failures: list[Failure]) -> t
     if waits:
         page().print(_table("from the start of a command to its end", _WAIT_COLUMNS, cells))
         about = "Made by `elastic-jax bench --first-result --markdown FILE`: whole commands, from start to end"
-        _write_section(flags, "first result", f"{about}; medians of {rounds}.", markdown_table(_WAIT_COLUMNS, cells))
+        _write_section(markdown, "first result", f"{about}; medians of {rounds}.", markdown_table(_WAIT_COLUMNS, cells))
     return {"first_result": [wait._asdict() for wait in waits]}, False
 
 
-def _write_section(flags: Bench, name: str, about: str, table: Sequence[str]) -> None:
+def _write_section(markdown: Path | None, name: str, about: str, table: Sequence[str]) -> None:
     """Write a table with its method, machine and commit to the `--markdown` page."""
-    if flags.markdown is not None:
+    if markdown is not None:
         title, command = _SECTIONS[name]
         about += f" Machine: {provenance.machine()}, {provenance.cores()}. Commit {provenance.commit()}."
-        write_part(flags.markdown, name, command, [f"## {title}", "", about, "", *table])
+        write_part(markdown, name, command, [f"## {title}", "", about, "", *table])
 
 
-def _device_counts(flags: Bench) -> Sequence[int]:
-    if flags.num_devices:
-        wanted = [arguments.positive_integer("--num-devices", count) for count in flags.num_devices]
+def _device_counts(requested: Sequence[int], devices_per_worker: int) -> Sequence[int]:
+    if requested:
+        wanted = [arguments.positive_integer("--num-devices", count) for count in requested]
         if max(wanted) > 1:
             devices.request_cpu_devices(max(wanted))
         return wanted
-    devices.request_cpu_devices(max(2, flags.devices_per_worker))
-    return sorted({1, jax.device_count()}) if flags.devices_per_worker == 1 else [jax.device_count()]
+    devices.request_cpu_devices(max(2, devices_per_worker))
+    return sorted({1, jax.device_count()}) if devices_per_worker == 1 else [jax.device_count()]
 
 
 def _measure_each(

@@ -8,19 +8,16 @@ from __future__ import annotations
 
 import inspect
 import math
-from collections.abc import Iterable, Mapping
-from pathlib import Path
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
 from elastic_jax import problems
-from elastic_jax._compat import old_intercepts
 from elastic_jax._reports.console import print_line
 
 if TYPE_CHECKING:
     from elastic_jax.base import Problem
-    from elastic_jax.cli.flags import Flags
     from elastic_jax.data import Dataset
 
 LARGE_LOSS = 100
@@ -33,21 +30,19 @@ HARDLY = 0.05
 """Relative difference up to which an objective is hardly other than that of the guess."""
 
 
-def default_intercept(flags: Flags, given: Mapping[str, Any], folders: Iterable[Path]) -> dict[str, bool]:
+def default_intercept(problem_name: str, is_prepared: bool, given: Mapping[str, Any]) -> dict[str, bool]:
     """Return the argument that gives a linear problem on a prepared table an intercept.
 
-    The result is {} for other runs, if the user has `given` the argument, or if a run
-    in one of the `folders` began without it.
+    The result is {} for other runs, and if the user has `given` the argument.
     """
-    if not (flags.prepare and _is_linear(flags)) or "intercept" in given or old_intercepts.began_without(folders):
+    if not (is_prepared and _is_linear(problem_name)) or "intercept" in given:
         return {}
     print_line("The model has an intercept, since the features are centred; --problem-set intercept=False omits it")
     return {"intercept": True}
 
 
-def _is_linear(flags: Flags) -> bool:
-    is_ours = flags.problem in problems.names()
-    return is_ours and "intercept" in inspect.signature(problems.problem(flags.problem).build).parameters
+def _is_linear(name: str) -> bool:
+    return name in problems.names() and "intercept" in inspect.signature(problems.problem(name).build).parameters
 
 
 class Guess(NamedTuple):
@@ -83,7 +78,9 @@ def best_guess(problem_name: str, dataset: Dataset | None) -> Guess | None:
     return Guess("the most frequent class", "test_accuracy", accuracy, float(-shares @ np.log(shares)))
 
 
-def warn_if_worse(flags: Flags, problem: Problem, guess: Guess | None, final: Mapping[str, Any]) -> None:
+def warn_if_worse(
+    problem_name: str, is_prepared: bool, problem: Problem, guess: Guess | None, final: Mapping[str, Any]
+) -> None:
     """Print a warning if the `final` values, each [] or [S], are worse than the guess.
 
     There is one, too, if the targets' scale has kept `log_cosh` at the guess.
@@ -99,9 +96,9 @@ def warn_if_worse(flags: Flags, problem: Problem, guess: Guess | None, final: Ma
         return
 
     call: Mapping[str, Any] = getattr(problem.oracle, "made_by", ("", dict[str, Any]()))[1]
-    if _is_linear(flags) and not flags.prepare and objective > guess.train_loss:
+    if _is_linear(problem_name) and not is_prepared and objective > guess.train_loss:
         reason = "If the features are in raw units, --prepare standardises them; it also adds an intercept"
-    elif _is_linear(flags) and not call.get("intercept"):
+    elif _is_linear(problem_name) and not call.get("intercept"):
         reason = "It has no intercept; give --problem-set intercept=True and another --run-dir"
     elif is_stuck:
         reason = (

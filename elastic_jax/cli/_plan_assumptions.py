@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from elastic_jax import links, planning
 from elastic_jax._io import units
@@ -17,9 +17,6 @@ from elastic_jax.cli._plan_output import num_parameters
 from elastic_jax.links import Link
 from elastic_jax.planning._horizon import constructor_arguments
 from elastic_jax.planning._rows import broadcasts_buffers
-
-if TYPE_CHECKING:
-    from elastic_jax.cli.plan import Plan
 
 DECIDING = 0.25
 """Fraction of a method's time from which an assumed constant counts as decisive."""
@@ -57,10 +54,10 @@ class Assumption(NamedTuple):
     """For people: the value, where it comes from, and how to replace it."""
 
 
-def list_assumptions(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[Assumption]:
+def list_assumptions(inputs: Inputs, methods: Methods) -> Iterator[Assumption]:
     """Yield all that was assumed."""
-    yield from _link_assumptions(flags, inputs)
-    if flags.step_times is None:
+    yield from _link_assumptions(inputs)
+    if inputs.typed.step_times is None:
         yield Assumption(
             "step_time_spread",
             0.0,
@@ -70,7 +67,7 @@ def list_assumptions(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[
         yield Assumption("bits_per_number", 32, "32 bits per number; --bits-per-number 16 sends half precision")
     if inputs.params is None:
         yield Assumption("num_layers", 1, "the parameters are one vector; --model gives the layers of a model")
-    if not (inputs.periods or inputs.runs or flags.curves or "period" in inputs.bound):
+    if not (inputs.periods or inputs.runs or inputs.curves or "period" in inputs.bound):
         for row in methods.rows:
             if takes_period(row.algorithm):
                 yield Assumption(
@@ -98,20 +95,20 @@ def _group_remarks(methods: Methods) -> Iterator[tuple[str, list[str], str]]:
         yield remark, names, f"{subject}: {remark}"
 
 
-def _link_assumptions(flags: Plan, inputs: Inputs) -> Iterator[Assumption]:
+def _link_assumptions(inputs: Inputs) -> Iterator[Assumption]:
     link = inputs.link
     fit = inputs.calibration
     if not any(math.isfinite(level.bandwidth) for level in _levels(link)):
         yield Assumption("bandwidth", None, "unlimited bandwidth; --bandwidth or --calibrate gives that of your link")
-    if _assumes_tcp_latency(flags, inputs):
+    if _assumes_tcp_latency(inputs):
         yield Assumption(
             "latency",
             links.EFFECTIVE_LATENCY,
             f"a latency of {units.as_seconds(links.EFFECTIVE_LATENCY)} a hop, fitted to PyTorch over TCP on four "
-            f"machines; {_how_to_give_latency(flags)}",
+            f"machines; {_how_to_give_latency(inputs)}",
         )
-    elif flags.latency is None and not (fit and fit.is_latency_fitted) and not link.latency:
-        yield Assumption("latency", 0.0, f"no latency; {_how_to_give_latency(flags)}")
+    elif inputs.typed.latency is None and not (fit and fit.is_latency_fitted) and not link.latency:
+        yield Assumption("latency", 0.0, f"no latency; {_how_to_give_latency(inputs)}")
     for nominal, reached in _throughputs(link):
         lost = f"{1 - reached / nominal:.0%}" if reached < nominal else "none"
         yield Assumption(
@@ -122,7 +119,7 @@ def _link_assumptions(flags: Plan, inputs: Inputs) -> Iterator[Assumption]:
         )
 
     if link.takes_time:
-        if _is_ring_assumed(flags, link):
+        if _is_ring_assumed(inputs):
             hops = f", of {2 * (inputs.num_workers - 1)} hops among all workers" if link.inner is None else ""
             yield Assumption(
                 "all_reduce",
@@ -160,30 +157,30 @@ def _throughputs(link: Link) -> list[tuple[float, float]]:
     return [(constructor_arguments(level)["bandwidth"], level.bandwidth) for level in _tcp_levels(link)]
 
 
-def _assumes_tcp_latency(flags: Plan, inputs: Inputs) -> bool:
+def _assumes_tcp_latency(inputs: Inputs) -> bool:
     if inputs.calibration is not None:
-        return flags.latency is None and not inputs.calibration.is_latency_fitted and inputs.link.latency > 0
+        return inputs.typed.latency is None and not inputs.calibration.is_latency_fitted and inputs.link.latency > 0
     return any(constructor_arguments(level)["latency"] is None for level in _tcp_levels(inputs.link))
 
 
-def _how_to_give_latency(flags: Plan) -> str:
-    return "--latency or --calibrate gives yours" if flags.link is None else "give yours in --link"
+def _how_to_give_latency(inputs: Inputs) -> str:
+    return "--latency or --calibrate gives yours" if inputs.typed.link is None else "give yours in --link"
 
 
-def _is_ring_assumed(flags: Plan, link: Link) -> bool:
-    return link.all_reduce == "ring" and "all_reduce" not in (flags.link or "")
+def _is_ring_assumed(inputs: Inputs) -> bool:
+    return inputs.link.all_reduce == "ring" and "all_reduce" not in (inputs.typed.link or "")
 
 
-def warnings(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[str]:
+def warnings(inputs: Inputs, methods: Methods) -> Iterator[str]:
     """Yield warnings about unused inputs, likely wrong units and decisive assumptions."""
-    yield from unused_input_warnings(flags, inputs, methods)
-    yield from _implausible_value_warnings(flags, inputs)
+    yield from unused_input_warnings(inputs, methods)
+    yield from _implausible_value_warnings(inputs)
     if inputs.num_workers > 1:
-        yield from _decisive_assumption_warnings(flags, inputs, methods)
+        yield from _decisive_assumption_warnings(inputs, methods)
         yield from (text for remark, _, text in _group_remarks(methods) if _ONE_VECTOR_REMARK in remark)
 
 
-def unused_input_warnings(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[str]:
+def unused_input_warnings(inputs: Inputs, methods: Methods) -> Iterator[str]:
     """Yield a warning for each input that has no effect.
 
     Such inputs are not errors, since a script may give all methods the same flags.
@@ -191,9 +188,9 @@ def unused_input_warnings(flags: Plan, inputs: Inputs, methods: Methods) -> Iter
     variants = list(dict.fromkeys(row.algorithm for row in methods.rows))
     none_of = f"none of {', '.join(variants)}"
     has_period = any(map(takes_period, variants))
-    if flags.loss is not None and methods.to_loss is None:
+    if inputs.loss is not None and methods.to_loss is None:
         yield "--loss has no effect without the losses of the methods; give --runs or --curves, too"
-    if flags.num_steps is not None and methods.to_loss is not None:
+    if inputs.num_steps is not None and methods.to_loss is not None:
         yield "--num-steps has no effect, since --runs or --curves give the steps to a loss"
     if inputs.buffer_bytes and not any(map(broadcasts_buffers, variants)):
         yield f"--buffer-bytes has no effect, since {none_of} is a synchronous variant"
@@ -211,7 +208,7 @@ def unused_input_warnings(flags: Plan, inputs: Inputs, methods: Methods) -> Iter
             if takes_period(row.algorithm) and row.period not in inputs.periods:
                 yield f"--period has no effect on {row.algorithm}, which does not have a curve with such a period"
 
-    names = [text.partition("=")[0].replace("-", "_") for text in flags.set]
+    names = [text.partition("=")[0].replace("-", "_") for text in inputs.typed.settings]
     for name in dict.fromkeys(names):
         if name not in inputs.bound:
             yield f"--set {name}=... has no effect; {NOT_SET.get(name, '--period or --curves give the periods')}"
@@ -219,11 +216,11 @@ def unused_input_warnings(flags: Plan, inputs: Inputs, methods: Methods) -> Iter
             yield f"--set has {name} twice, and only the last one counts"
 
 
-def _decisive_assumption_warnings(flags: Plan, inputs: Inputs, methods: Methods) -> Iterator[str]:
+def _decisive_assumption_warnings(inputs: Inputs, methods: Methods) -> Iterator[str]:
     link = inputs.link
     fit = inputs.calibration
     n = inputs.num_workers
-    if not link.takes_time and flags.link is None and flags.latency is None:
+    if not link.takes_time and inputs.typed.link is None and inputs.typed.latency is None:
         yield "without --bandwidth, --link or --calibrate, messages take no time, whatever a method sends"
 
     named_rows = list(zip(methods.names, methods.rows, strict=True))
@@ -233,12 +230,12 @@ def _decisive_assumption_warnings(flags: Plan, inputs: Inputs, methods: Methods)
         is_measured = fit is not None and fit.num_workers == n  # then any algorithm gives the measured times
         # only a ring has as many hops in a round
         has_ring = row.latency_share * row.seconds_per_step * row.period > 1.5 * (n - 1) * link.latency
-        if _assumes_tcp_latency(flags, inputs):
+        if _assumes_tcp_latency(inputs):
             yield (
                 f"the assumed latency of {units.as_seconds(links.EFFECTIVE_LATENCY)} a hop decides the result: latency "
-                f"is {cost}. It was fitted to TCP, and fast networks need microseconds; {_how_to_give_latency(flags)}"
+                f"is {cost}. It was fitted to TCP, and fast networks need microseconds; {_how_to_give_latency(inputs)}"
             )
-        elif _is_ring_assumed(flags, link) and has_ring and not is_measured and n >= 16 and link.inner is None:
+        elif _is_ring_assumed(inputs) and has_ring and not is_measured and n >= 16 and link.inner is None:
             yield (
                 f"the assumed ring decides the result: the latency of its {2 * (n - 1)} hops is {cost}, and a tree "
                 f"has only {2 * math.ceil(math.log2(n))}"
@@ -254,29 +251,33 @@ def _decisive_assumption_warnings(flags: Plan, inputs: Inputs, methods: Methods)
 
     if fit is not None and fit.num_hosts == 1 and n > fit.num_workers:
         yield (
-            f"{flags.calibrate} was measured inside one machine with {fit.num_workers} ranks; if the {n} workers are "
-            "on several, measure between machines, whose link is usually much slower"
+            f"{inputs.typed.calibrate} was measured inside one machine with {fit.num_workers} ranks; if the {n} "
+            "workers are on several, measure between machines, whose link is usually much slower"
         )
 
 
-def _implausible_value_warnings(flags: Plan, inputs: Inputs) -> Iterator[str]:
+def _implausible_value_warnings(inputs: Inputs) -> Iterator[str]:
     """Yield warnings about values that are unrealistic for a cluster.
 
     Values that were typed with a unit are trusted.
     """
-    source = "--link" if flags.link is not None else flags.calibrate
+    source = "--link" if inputs.typed.link is not None else inputs.typed.calibrate
     nominal = {reached: bandwidth for bandwidth, reached in _throughputs(inputs.link)}
     for level in _levels(inputs.link):
         rate = nominal.get(level.bandwidth, level.bandwidth)
-        if math.isfinite(rate) and not _is_plausible(rate, PLAUSIBLE_BANDWIDTHS, flags.bandwidth):
+        if math.isfinite(rate) and not _is_plausible(rate, PLAUSIBLE_BANDWIDTHS, inputs.typed.bandwidth):
             yield (
                 f"{source or '--bandwidth'} gives a bandwidth of {units.as_bandwidth(rate)}, which is implausible; a "
                 "bare number is bits per second, so write the unit, as in 10Gbit"
             )
-        is_fitted = inputs.calibration is not None and flags.latency is None
-        if level.latency and not is_fitted and not _is_plausible(level.latency, PLAUSIBLE_LATENCIES, flags.latency):
+        is_fitted = inputs.calibration is not None and inputs.typed.latency is None
+        if (
+            level.latency
+            and not is_fitted
+            and not _is_plausible(level.latency, PLAUSIBLE_LATENCIES, inputs.typed.latency)
+        ):
             yield (
-                f"{'--latency' if flags.link is None else '--link'} gives a latency of "
+                f"{'--latency' if inputs.typed.link is None else '--link'} gives a latency of "
                 f"{units.as_seconds(level.latency)} a hop, which is implausible; a bare number is seconds, so write "
                 "the unit, as in 5ms or 5us"
             )
@@ -285,14 +286,19 @@ def _implausible_value_warnings(flags: Plan, inputs: Inputs) -> Iterator[str]:
 
     size = num_parameters(inputs)
     seconds = float(inputs.clock.means(inputs.num_workers).mean())
+    file = inputs.typed.step_times
     shortest, longest = PLAUSIBLE_STEPS
     if size < 1e9:
         longest /= 10
-    if not _is_plausible(seconds, (shortest, longest), flags.step_seconds):
-        remedy = "check the unit in its heading" if flags.step_times else "a bare number is seconds, so write the unit"
+    if not _is_plausible(seconds, (shortest, longest), inputs.typed.step_seconds):
+        remedy = (
+            "check the unit in its heading"
+            if inputs.typed.step_times
+            else "a bare number is seconds, so write the unit"
+        )
         yield (
-            f"{flags.step_times or '--step-seconds'} gives {units.as_seconds(seconds)} for a gradient of {size:,} "
-            f"parameters, which is implausible; {remedy}, as in {'step_time_ms' if flags.step_times else '250ms'}"
+            f"{file or '--step-seconds'} gives {units.as_seconds(seconds)} for a gradient of {size:,} "
+            f"parameters, which is implausible; {remedy}, as in {'step_time_ms' if file else '250ms'}"
         )
     if inputs.num_parameters is not None and size < FEWEST_PARAMETERS:
         yield f"--num-parameters {size} is implausibly few; millions and billions are written as in 124M and 7B"

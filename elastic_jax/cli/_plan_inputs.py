@@ -1,11 +1,12 @@
-"""Convert the flags of `elastic-jax plan` to numbers and parts."""
+"""The inputs of `elastic-jax plan` as numbers and parts, and how each is read from its text."""
 
 from __future__ import annotations
 
-import math
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
 
-from elastic_jax import clocks, links, planning
+from elastic_jax import clocks, links
 from elastic_jax._core import arguments, by_name
 from elastic_jax._io import files, units
 from elastic_jax.base import Params
@@ -13,11 +14,6 @@ from elastic_jax.clocks import Clock
 from elastic_jax.links import Link
 from elastic_jax.run import StoredRun
 
-if TYPE_CHECKING:
-    from elastic_jax.cli.plan import Plan
-
-EXCLUSIVE = (("bandwidth", "link"), ("bandwidth", "calibrate"), ("link", "calibrate"), ("latency", "link"))
-"""Pairs of flags that answer the same question."""
 NOT_SET = {
     "clock": "give --step-times or --step-seconds",
     "link": "give --link",
@@ -30,6 +26,19 @@ _MAX_MAGNITUDE = 1e12
 
 Within it, a simulation in float32 neither overflows nor gives 0.
 """
+
+
+class Typed(NamedTuple):
+    """How the cluster was described, for messages that name what to change; None if not given."""
+
+    step_times: Path | None
+    step_seconds: float | str | None
+    bandwidth: float | str | None
+    latency: float | str | None
+    link: str | None
+    calibrate: Path | None
+    settings: tuple[str, ...]
+    """The texts of `--set`."""
 
 
 class Inputs(NamedTuple):
@@ -49,6 +58,9 @@ class Inputs(NamedTuple):
     runs: dict[str, StoredRun]
     compute_share: float | None
     num_steps: int | None
+    curves: Path | None
+    loss: float | None
+    typed: Typed
 
     def settings(self) -> dict[str, Any]:
         """Return the arguments that `planning.plan` and its relatives share."""
@@ -56,108 +68,59 @@ class Inputs(NamedTuple):
         return {name: getattr(self, name) for name in names}
 
 
-def read(flags: Plan) -> Inputs:
-    """Check the flags against each other, and read the files that they name.
-
-    Raises:
-        TypeError, ValueError: naming the flag that is missing or wrong.
-    """
-    variants = list(dict.fromkeys(name.strip() for name in flags.algorithm.split(",") if name.strip()))
-    _check_flag_combination(flags, variants)
-    _parse_count("--num-workers", flags.num_workers, high=planning.MOST_WORKERS)
-
-    runs = _read_runs(flags)
-    clock = _read_clock(flags)
-    run_workers = [stored.config.get("algorithm", {}).get("num_workers") for stored in runs.values()]
-    num_workers = next((n for n in (flags.num_workers, clock.num_workers, *run_workers) if n is not None), None)
-    link, calibration = _read_link(flags, num_workers)
-    if num_workers is None:
-        if calibration is None:
-            raise ValueError("--num-workers is missing; give it, or --step-times FILE, whose workers are counted")
-        num_workers = calibration.num_workers
-
-    buffer_bytes = arguments.integer(
-        "--buffer-bytes", units.num_bytes("--buffer-bytes", flags.buffer_bytes), low=0, high=math.inf
-    )
-    share = units.share("--compute-share", flags.compute_share)
-    return Inputs(
-        num_workers=num_workers,
-        num_parameters=_parse_count("--num-parameters", flags.num_parameters, high=planning.MOST_PARAMETERS),
-        params=None if flags.model is None else planning.shapes_of(flags.model),
-        clock=clock,
-        link=link,
-        bound=_parse_variant_arguments(flags),
-        bits_per_number=flags.bits_per_number,
-        buffer_bytes=buffer_bytes,
-        calibration=calibration,
-        variants=variants,
-        periods=_parse_periods(flags.period),
-        runs=runs,
-        compute_share=None if share is None else arguments.real("--compute-share", share, above=0.0, below=1.0),
-        num_steps=_parse_count("--num-steps", flags.num_steps, high=planning.MOST_STEPS_OF_WORK),
-    )
-
-
-def _check_flag_combination(flags: Plan, variants: list[str]) -> None:
-    if (flags.num_parameters is None) == (flags.model is None):
-        raise ValueError("give the size of the model: either --num-parameters or --model")
-    if (flags.step_times is None) == (flags.step_seconds is None):
-        raise ValueError("give the time of a gradient: either --step-times FILE or --step-seconds SECONDS")
-    if bool(variants or flags.curves) == bool(flags.runs):
-        raise ValueError("give the methods to compare: either --algorithm, --curves or --runs")
-    for pair in EXCLUSIVE:
-        if all(getattr(flags, name) not in (None, ()) for name in pair):
-            raise ValueError(f"--{pair[0]} and --{pair[1]} are both given; give one of them")
-
-
-def _read_runs(flags: Plan) -> dict[str, StoredRun]:
-    if not flags.runs:
+def read_runs(folders: Sequence[Path]) -> dict[str, StoredRun]:
+    """Return the stored runs by name."""
+    if not folders:
         return {}
     from elastic_jax import comparisons  # which imports Matplotlib, and a refusal must be quick
 
-    return comparisons.read(flags.runs)
+    return comparisons.read(folders)
 
 
-def _read_clock(flags: Plan) -> Clock:
-    if flags.step_times is not None:
-        return clocks.from_csv(flags.step_times, num_workers=flags.num_workers)
-    seconds = units.seconds("--step-seconds", flags.step_seconds)
+def read_clock(typed: Typed, num_workers: int | None) -> Clock:
+    """Return the times of gradients."""
+    if typed.step_times is not None:
+        return clocks.from_csv(typed.step_times, num_workers=num_workers)
+    seconds = units.seconds("--step-seconds", typed.step_seconds)
     return clocks.constant(arguments.real("--step-seconds", seconds, low=1 / _MAX_MAGNITUDE, high=_MAX_MAGNITUDE))
 
 
-def _read_link(flags: Plan, num_workers: int | None) -> tuple[Link, links.Calibration | None]:
-    latency = units.seconds("--latency", flags.latency)
+def read_link(typed: Typed, num_workers: int | None) -> tuple[Link, links.Calibration | None]:
+    """Return the link, and the fit that gave it."""
+    latency = units.seconds("--latency", typed.latency)
     if latency is not None:
         latency = arguments.real("--latency", latency, low=0.0, high=_MAX_MAGNITUDE)
-    if flags.calibrate is not None:
-        calibration = links.calibrate(flags.calibrate, num_workers=num_workers, latency=latency)
+    if typed.calibrate is not None:
+        calibration = links.calibrate(typed.calibrate, num_workers=num_workers, latency=latency)
         return calibration.link, calibration
-    if flags.bandwidth is not None:
+    if typed.bandwidth is not None:
         bandwidth = arguments.real(
-            "--bandwidth", units.bandwidth("--bandwidth", flags.bandwidth), low=1 / _MAX_MAGNITUDE
+            "--bandwidth", units.bandwidth("--bandwidth", typed.bandwidth), low=1 / _MAX_MAGNITUDE
         )
         return links.over_tcp(bandwidth, latency), None
-    if flags.link is None:
+    if typed.link is None:
         return links.link(latency or 0.0), None
-    link = by_name.assignments([f"link={flags.link}"], flag="--link")["link"]
+    link = by_name.assignments([f"link={typed.link}"], flag="--link")["link"]
     return arguments.instance("--link", link, Link, "e.g. 'link(5us, 10Gbit)'"), None
 
 
-def _parse_variant_arguments(flags: Plan) -> dict[str, Any]:
+def parse_variant_arguments(settings: Sequence[str], *, has_periods: bool) -> dict[str, Any]:
     """Return the arguments of --set, without those that other flags decide."""
     bound: dict[str, Any] = {}
-    for text in flags.set:  # one at a time, since a plan has its own warning about repeated names
+    for text in settings:  # one at a time, since a plan has its own warning about repeated names
         bound |= by_name.assignments([text], flag="--set")
-    if flags.curves or (flags.period and not flags.runs):
+    if has_periods:
         bound.pop("period", None)
     return {name: value for name, value in bound.items() if name not in NOT_SET}
 
 
-def _parse_count(flag: str, value: int | str | None, *, high: int) -> int | None:
+def parse_count(flag: str, value: int | str | None, *, high: int) -> int | None:
+    """Return a number such as 124M, in [1, high]."""
     return None if value is None else arguments.integer(flag, units.count(flag, value), low=1, high=high)
 
 
-def _parse_periods(text: str) -> list[int]:
+def parse_periods(text: str) -> list[int]:
+    """Return the distinct numbers of a text such as 1,8,32."""
     parts = [part.strip() for part in text.split(",") if part.strip()]
     try:
         periods = [units.count("--period", part) for part in parts]

@@ -4,16 +4,13 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from elastic_jax import algorithms, planning
 from elastic_jax._core import arguments
 from elastic_jax.cli._plan_inputs import Inputs
 from elastic_jax.planning import Row, SmallestPeriod, ToLoss
 from elastic_jax.planning._decision import unique_names
-
-if TYPE_CHECKING:
-    from elastic_jax.cli.plan import Plan
 
 
 class Methods(NamedTuple):
@@ -28,18 +25,18 @@ class Methods(NamedTuple):
     """None for a method that does not take a period, and for all without --compute-share."""
 
 
-def predict(flags: Plan, inputs: Inputs) -> Methods:
-    """Simulate the methods that the flags choose.
+def predict(inputs: Inputs) -> Methods:
+    """Simulate the methods that the inputs name.
 
     Raises:
         ValueError: none of them takes an argument of --set, or a curve is missing.
     """
     if inputs.runs:
-        return _predict_for_runs(flags, inputs)
+        return _predict_for_runs(inputs)
     periods = dict.fromkeys(inputs.variants, inputs.periods)
-    if flags.curves is not None:
+    if inputs.curves is not None:
         # A variant without a curve for --period is left out; if it is named, it has its default.
-        measured = planning.periods_of_curves(flags.curves, inputs.variants, inputs.periods)
+        measured = planning.periods_of_curves(inputs.curves, inputs.variants, inputs.periods)
         periods = {
             name: values for name, values in measured.items() if values or inputs.variants or not takes_period(name)
         }
@@ -48,8 +45,8 @@ def predict(flags: Plan, inputs: Inputs) -> Methods:
     rows = planning.plan(list(periods), periods=with_period, has_shares=True, **inputs.settings())
 
     to_loss = None
-    if flags.curves is not None:
-        to_loss = planning.to_loss(rows, planning.curves_from_csv(flags.curves, rows), flags.loss)
+    if inputs.curves is not None:
+        to_loss = planning.to_loss(rows, planning.curves_from_csv(inputs.curves, rows), inputs.loss)
     share = inputs.compute_share
     smallest = {
         name: planning.period_for(share, name, **_variant_settings(name, inputs)) for name in with_period if share
@@ -67,7 +64,7 @@ def arguments_of(variant: str) -> list[str]:
     return list(inspect.signature(algorithms.variant(variant).build).parameters)
 
 
-def _predict_for_runs(flags: Plan, inputs: Inputs) -> Methods:
+def _predict_for_runs(inputs: Inputs) -> Methods:
     planned = planning.plan_runs(list(inputs.runs.values()), has_shares=True, **inputs.settings())
     rows = dict(zip(inputs.runs, planned, strict=True))
     if any(row.period in inputs.periods for row in planned):
@@ -81,7 +78,7 @@ def _predict_for_runs(flags: Plan, inputs: Inputs) -> Methods:
         else None
         for name, row in rows.items()
     ]
-    to_loss = planning.to_loss(list(rows.values()), [inputs.runs[name] for name in rows], flags.loss)
+    to_loss = planning.to_loss(list(rows.values()), [inputs.runs[name] for name in rows], inputs.loss)
     return Methods(list(rows.values()), list(rows), to_loss, smallest)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 from rich.table import Table
@@ -15,17 +15,14 @@ from elastic_jax.cli._plan_inputs import Inputs
 from elastic_jax.cli._plan_methods import Methods
 from elastic_jax.links import Link
 
-if TYPE_CHECKING:
-    from elastic_jax.cli.plan import Plan
-
 _MOST_LISTED = 16
 """Largest number of workers whose step times are all printed."""
 
 
-def describe_inputs(flags: Plan, inputs: Inputs) -> Iterator[str]:
+def describe_inputs(inputs: Inputs) -> Iterator[str]:
     """Yield lines that describe the workers, model and link, to reveal wrong units."""
     workers = units.as_count(inputs.num_workers, "worker")
-    if flags.step_times is None:
+    if inputs.typed.step_times is None:
         yield f"{workers}, step time {units.as_seconds(inputs.clock.means(1)[0])}"
     else:
         means = inputs.clock.means(inputs.num_workers)
@@ -37,7 +34,7 @@ def describe_inputs(flags: Plan, inputs: Inputs) -> Iterator[str]:
         yield f"{workers}, mean step times {times} {unit}"
     yield f"{num_parameters(inputs):,} parameters; link: {_describe_link(inputs.link)}"
     if inputs.calibration is not None:
-        yield f"{flags.calibrate}: {_describe_fit(inputs.calibration)}"
+        yield f"{inputs.typed.calibrate}: {_describe_fit(inputs.calibration)}"
 
 
 def num_parameters(inputs: Inputs) -> int:

@@ -17,6 +17,7 @@ from rich.text import Text
 
 from elastic_jax import algorithms
 from elastic_jax._core import by_name
+from elastic_jax._core.opt_states import OfUpdates
 from elastic_jax._io import texts, units
 from elastic_jax._reports.console import page
 from elastic_jax.cli import _statements
@@ -26,21 +27,20 @@ from proofs_check.implementations.exchanges import description, report as job_re
 from proofs_check.recorded import own_statement, shown
 
 if TYPE_CHECKING:
-    from elastic_jax.cli.check import Check
     from proofs_check import record
 
 
-def check(flags: Check) -> tuple[dict[str, Any], int]:
+def check(file: str, statements: Sequence[str], html: Path | None, *, is_strict: bool) -> tuple[dict[str, Any], int]:
     """Check the statements that the arrays of a run can test.
 
     Return plain data and the exit status.
     """
     started_at = time.perf_counter()
-    run = recorded.load(flags.what)
-    name = texts.visible(Path(flags.what).name)
-    sources, registered_ids = _statements.split_files_and_ids(flags.statement)
+    run = recorded.load(file)
+    name = texts.visible(Path(file).name)
+    sources, registered_ids = _statements.split_files_and_ids(statements)
     if registered_ids or any(source.instances for source in sources):
-        raise ValueError(f"--statement {' '.join(flags.statement)} has to be files with left(run) and right(run)")
+        raise ValueError(f"--statement {' '.join(statements)} has to be files with left(run) and right(run)")
     if sources:  # its sides can read any array
         run = run._replace(ignored=())
 
@@ -60,9 +60,9 @@ def check(flags: Check) -> tuple[dict[str, Any], int]:
     constants = [*shown.lines(run, measured), *shown.noise_lines(noise, bounds)]
     for line in [*covered, *constants, *shown.warning_lines(warnings)]:
         console.print(line)
-    if flags.html is not None:
+    if html is not None:
         lead = shown.lead(run, measured, name, noise, bounds, warnings, covered)
-        pages.write(outcomes, flags.html, seconds=seconds, lead=lead, own=_statements.sources(sources))
+        pages.write(outcomes, html, seconds=seconds, lead=lead, own=_statements.sources(sources))
 
     verdict = _verdict(name, checks, len(warnings))
     if verdict.startswith("Passed"):
@@ -71,23 +71,24 @@ def check(flags: Check) -> tuple[dict[str, Any], int]:
         )
     console.print(verdict, highlight=False, soft_wrap=True, style="bold")
     data = report.as_data(outcomes, seconds=seconds) | shown.noise_as_data(noise, bounds) | {"warnings": warnings}
-    status = report.exit_status(checks, is_one_variant=True) or int(flags.strict and verdict.startswith("Undecided"))
+    status = report.exit_status(checks, is_one_variant=True) or int(is_strict and verdict.startswith("Undecided"))
     return data | {"consistency_constant": None if measured is None else measured._asdict()}, status
 
 
-def check_job(flags: Check) -> tuple[dict[str, Any], int]:
-    """Compare a recorded job with `--algorithm`; return plain data and the exit status."""
-    name = str(flags.algorithm)
+def check_job(
+    file: str, name: str, settings: Sequence[str], html: Path | None, *, is_strict: bool
+) -> tuple[dict[str, Any], int]:
+    """Compare a recorded job with the method of this name; return plain data and the exit status."""
     build = algorithms.variant(name).build
-    bound = by_name.assignments(flags.set, flag="--set", of=[build])
+    bound = by_name.assignments(settings, flag="--set", of=[build])
 
     def call(arguments: dict[str, Any], oracle: Any, **fixed: Any) -> Any:
         return by_name.call(partial(build, oracle), arguments, what=name, **fixed)
 
-    recording = rank_files.load_for_method(flags.what, bound) if rank_files.is_recording(flags.what) else None
+    recording = rank_files.load_for_method(file, bound) if rank_files.is_recording(file) else None
     for key, value in bound.items():
-        if isinstance(value, by_name.OfUpdates):
-            bound[key] = value.at(len(recording.ranks[0]) if recording else jobs.load(flags.what).num_steps)
+        if isinstance(value, OfUpdates):
+            bound[key] = value.at(len(recording.ranks[0]) if recording else jobs.load(file).num_steps)
 
     console = page()
     finding: implementations.Finding
@@ -98,20 +99,20 @@ def check_job(flags: Check) -> tuple[dict[str, Any], int]:
             finding = verdicts.compare(described, lambda oracle, **arguments: call(arguments, oracle), bound, name)
     else:
         with console.status("Replaying the gradients"):
-            job = jobs.load(flags.what)
+            job = jobs.load(file)
             finding = gradients.check(job, partial(call, bound, num_workers=job.num_rows))
     console.print(Text(texts.visible(str(finding))), soft_wrap=True)
-    if flags.html is not None:
-        finding.write_page(flags.html)
-    return finding.as_data(), int(finding.verdict == "differs" or (flags.strict and finding.verdict == "undecided"))
+    if html is not None:
+        finding.write_page(html)
+    return finding.as_data(), int(finding.verdict == "differs" or (is_strict and finding.verdict == "undecided"))
 
 
-def describe_job(flags: Check) -> tuple[dict[str, Any], int]:
+def describe_job(file: str, html: Path | None) -> tuple[dict[str, Any], int]:
     """Say what the workers of a watched job exchange; return plain data and status 0."""
-    recording = rank_files.load(flags.what, ("step", "round"))
+    recording = rank_files.load(file, ("step", "round"))
     if recording.kind == "grads":
         raise ValueError(
-            f"{flags.what} needs --algorithm, the method to compare with, since it has gradients from `record`. A job "
+            f"{file} needs --algorithm, the method to compare with, since it has gradients from `record`. A job "
             "that is recorded by `watch`, `record_step` or `record_round` is described without it"
         )
     with _showing_progress() as progress:
@@ -119,10 +120,10 @@ def describe_job(flags: Check) -> tuple[dict[str, Any], int]:
     data = job_report.as_data(described)
     lines = [*shown.warning_lines(data["warnings"]), *data["lines"]]
     page().print(Text(texts.visible("\n".join(lines))), soft_wrap=True)
-    if flags.html is not None:
+    if html is not None:
         from proofs_check.implementations.exchanges import page as job_page  # Matplotlib is slow to import
 
-        job_page.write(described, lines, flags.html)
+        job_page.write(described, lines, html)
     return data, 0
 
 

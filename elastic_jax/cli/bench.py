@@ -10,31 +10,6 @@ import tyro
 
 from elastic_jax.cli._help import OptionalFile
 
-INTERRUPTED = "interrupted"
-
-GRID_COLUMNS = (
-    "algorithm",
-    "problem",
-    "n",
-    "devices",
-    "step (ms)",
-    "ideal (ms)",
-    "ratio",
-    "limit",
-    "compile (s)",
-    "state (bytes)",
-    "formula (bytes)",
-)
-RATE_COLUMNS = ("mechanism", "measured", "limit", "met")
-
-
-@dataclass(frozen=True)
-class Failure:
-    """A case that could not be measured, and why."""
-
-    case: str
-    error: str
-
 
 @dataclass(frozen=True)
 class Bench:
@@ -111,6 +86,29 @@ class Bench:
 
     def execute(self) -> tuple[dict[str, Any], int]:
         """Print the tables; return the record, and status 1 if a promised limit is missed."""
+        from elastic_jax._core import arguments
         from elastic_jax.cli import _benchmarks
 
-        return _benchmarks.bench(self)
+        timing = _benchmarks.Timing(arguments.positive_integer("--rounds", self.rounds), self.markdown, [])
+        modes = {
+            "--rows": self.rows is not None,
+            "--cliffs": self.cliffs is not None,
+            "--peers": self.peers,
+            "--first-result": self.first_result,
+        }
+        given = [flag for flag, is_given in modes.items() if is_given]
+        if len(given) > 1:
+            raise ValueError(f"{given[0]} is given with {given[1]}; give one of them")
+
+        if self.rows is not None:
+            measured = _benchmarks.time_rows(timing, self.rows)
+        elif self.cliffs is not None:
+            measured = _benchmarks.time_cliffs(timing, self.cliffs)
+        elif self.peers:
+            measured = _benchmarks.time_peers(timing)
+        elif self.first_result:
+            measured = _benchmarks.time_first_result(timing)
+        else:
+            sizes = self.algorithms, self.num_workers, self.workloads, self.num_devices, self.devices_per_worker
+            measured = _benchmarks.time_steps(timing, *sizes, has_relaxed=self.relaxed, has_rates=self.rates)
+        return _benchmarks.finish(timing, *measured)

@@ -102,8 +102,10 @@ class Check:
             from elastic_jax.cli import _recorded
 
             if self.algorithm is not None:
-                return _recorded.check_job(self)
-            return _recorded.describe_job(self) if is_of_recorder else _recorded.check(self)
+                return _recorded.check_job(self.what, self.algorithm, self.set, self.html, is_strict=self.strict)
+            if is_of_recorder:
+                return _recorded.describe_job(self.what, self.html)
+            return _recorded.check(self.what, self.statement, self.html, is_strict=self.strict)
         if self.strict:
             raise ValueError(f"--strict is for recorded runs, but {self.what} is not one")
         if self.statement:

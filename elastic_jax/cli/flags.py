@@ -23,6 +23,8 @@ if TYPE_CHECKING:
     from jax import Device
     from jax.sharding import Mesh
 
+    from elastic_jax.cli._inputs import Source
+
 
 Assignments = Annotated[tuple[str, ...], tyro.conf.arg(metavar="NAME=VALUE ...")]
 
@@ -291,27 +293,11 @@ def quit_with(status: int) -> NoReturn:
     sys.exit(status)
 
 
-PROOFS = "proofs"
-"""Name of the metric that --prove adds."""
 MAY_CHANGE = (
     *("json", "num_steps", "run_dir", "checkpoint_every", "root", "widen", "final_seeds", "dry_run", "accelerator"),
     *("no_engine", "details", "all_entries", "log", "style", "font", "x", "seed_strategy"),
     *NAMES,
 )
-
-
-def of_band(band: Sequence[Any]) -> dict[str, Any]:
-    """Return an estimate and the ends of its band for JSON: {value, low, high}."""
-    return {name: plain(end) for name, end in zip(("value", "low", "high"), band, strict=True)}
-
-
-def plain(values: Any) -> Any:
-    """Convert to numbers and lists for JSON; non-finite numbers become None."""
-    import numpy as np
-
-    array = np.asarray(values)
-    is_not_finite = (array != array) | (array == np.inf) | (array == -np.inf)  # `isfinite` refuses None and text
-    return np.where(is_not_finite, np.array(None), array).tolist()
 
 
 _PROBLEM = (
@@ -416,6 +402,39 @@ class Flags:
         object.__setattr__(
             self, "algorithm", re.sub(r"[^,]+", lambda name: algorithms.spelled(name[0]), self.algorithm)
         )
+
+    def source(self, *, regression: bool) -> Source:
+        """Return where the problem comes from."""
+        from elastic_jax.cli._inputs import Source
+
+        return Source(
+            self.problem, self.problem_set, self.data, self.root, regression, self.target, self.prepare, self.drop
+        )
+
+    def default_name(self, algorithm: str) -> str:
+        """Return ALGORITHM-PROBLEM-DATA-SEED, the default name of a run folder."""
+        data = [Path(self.data).name] if self.data else []
+        modules = [Path(name).name.removesuffix(".py") for name in (algorithm, self.problem)]
+        return "-".join([*modules, *data, str(self.seed)])
+
+    def check_ranges(self, measure: Sequence[str]) -> None:
+        """Raise a `ValueError` that names the flag if a number or a name of `--measure` is invalid."""
+        from elastic_jax import run
+        from elastic_jax._core import arguments
+        from elastic_jax.run import _usual
+
+        arguments.positive_integer("--num-workers", self.num_workers)
+        arguments.integer("--num-steps", self.num_steps, low=1, high=run.INIT - 1)
+        arguments.positive_integer("--measure-every", self.measure_every)
+        arguments.positive_integer("--num-seeds", self.num_seeds)
+        arguments.integer("--seed", self.seed, low=-(2**63), high=2**63 - 1)
+        for name in measure:
+            arguments.one_of("--measure", name, _usual.OF_GRADIENTS + _usual.OF_OBJECTIVE)
+
+    @property
+    def chosen_interval(self) -> int | None:
+        """`--measure-every`, if the user has given it."""
+        return None if isinstance(self.measure_every, DefaultInterval) else self.measure_every
 
     def config(self) -> dict[str, Any]:
         """Return the flags that define the run, and so cannot change when it resumes."""

@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import tyro
 
 from elastic_jax.cli._help import OptionalFile
 from elastic_jax.cli.flags import Assignments
+
+if TYPE_CHECKING:
+    from elastic_jax.cli._plan_inputs import Inputs
+
+EXCLUSIVE = (("bandwidth", "link"), ("bandwidth", "calibrate"), ("link", "calibrate"), ("latency", "link"))
+"""Pairs of flags that answer the same question."""
 
 NOT_TO_A_LOSS = (
     "These are seconds per step, not seconds to a loss: with a longer period, more steps are needed for the same loss. "
@@ -142,22 +149,22 @@ class Plan:
         """
         from elastic_jax import planning
         from elastic_jax._reports.console import counting_seconds, page, print_line
-        from elastic_jax.cli import _plan_assumptions, _plan_inputs, _plan_methods, _plan_output, _to_loss
+        from elastic_jax.cli import _plan_assumptions, _plan_methods, _plan_output, _to_loss
 
-        inputs = _plan_inputs.read(self)
-        for line in _plan_output.describe_inputs(self, inputs):
+        inputs = self.inputs()
+        for line in _plan_output.describe_inputs(inputs):
             print_line(line)
 
         with counting_seconds("simulating"):
-            methods = _plan_methods.predict(self, inputs)
+            methods = _plan_methods.predict(inputs)
         rows, names, to_loss, _ = methods
         page().print(_plan_output.table(methods, inputs))
         for line in _plan_output.explain_missing_periods(methods):
             print_line(line)
         print_line(_to_loss.report(dict(zip(names, to_loss, strict=True))) if to_loss else NOT_TO_A_LOSS)
 
-        assumptions = list(_plan_assumptions.list_assumptions(self, inputs, methods))
-        warnings = list(_plan_assumptions.warnings(self, inputs, methods))
+        assumptions = list(_plan_assumptions.list_assumptions(inputs, methods))
+        warnings = list(_plan_assumptions.warnings(inputs, methods))
         print_line("assumed:")
         for assumption in assumptions:
             print_line(f"  {assumption.text}")
@@ -180,3 +187,69 @@ class Plan:
             "figures": [str(file) for file in files],
         }
         return record, 0
+
+    def inputs(self) -> Inputs:
+        """Check the flags against each other, and read the files that they name.
+
+        Raises:
+            TypeError, ValueError: naming the flag that is missing or wrong.
+        """
+        from elastic_jax import planning
+        from elastic_jax._core import arguments
+        from elastic_jax._io import units
+        from elastic_jax.cli import _plan_inputs
+        from elastic_jax.cli._plan_inputs import parse_count
+
+        variants = list(dict.fromkeys(name.strip() for name in self.algorithm.split(",") if name.strip()))
+        self._check_combination(variants)
+        parse_count("--num-workers", self.num_workers, high=planning.MOST_WORKERS)
+
+        typed = _plan_inputs.Typed(
+            self.step_times, self.step_seconds, self.bandwidth, self.latency, self.link, self.calibrate, self.set
+        )
+        runs = _plan_inputs.read_runs(self.runs)
+        clock = _plan_inputs.read_clock(typed, self.num_workers)
+        run_workers = [stored.config.get("algorithm", {}).get("num_workers") for stored in runs.values()]
+        num_workers = next((n for n in (self.num_workers, clock.num_workers, *run_workers) if n is not None), None)
+        link, calibration = _plan_inputs.read_link(typed, num_workers)
+        if num_workers is None:
+            if calibration is None:
+                raise ValueError("--num-workers is missing; give it, or --step-times FILE, whose workers are counted")
+            num_workers = calibration.num_workers
+
+        buffer_bytes = arguments.integer(
+            "--buffer-bytes", units.num_bytes("--buffer-bytes", self.buffer_bytes), low=0, high=math.inf
+        )
+        share = units.share("--compute-share", self.compute_share)
+        return _plan_inputs.Inputs(
+            num_workers=num_workers,
+            num_parameters=parse_count("--num-parameters", self.num_parameters, high=planning.MOST_PARAMETERS),
+            params=None if self.model is None else planning.shapes_of(self.model),
+            clock=clock,
+            link=link,
+            bound=_plan_inputs.parse_variant_arguments(
+                self.set, has_periods=bool(self.curves or (self.period and not runs))
+            ),
+            bits_per_number=self.bits_per_number,
+            buffer_bytes=buffer_bytes,
+            calibration=calibration,
+            variants=variants,
+            periods=_plan_inputs.parse_periods(self.period),
+            runs=runs,
+            compute_share=None if share is None else arguments.real("--compute-share", share, above=0.0, below=1.0),
+            num_steps=parse_count("--num-steps", self.num_steps, high=planning.MOST_STEPS_OF_WORK),
+            curves=self.curves,
+            loss=self.loss,
+            typed=typed,
+        )
+
+    def _check_combination(self, variants: list[str]) -> None:
+        if (self.num_parameters is None) == (self.model is None):
+            raise ValueError("give the size of the model: either --num-parameters or --model")
+        if (self.step_times is None) == (self.step_seconds is None):
+            raise ValueError("give the time of a gradient: either --step-times FILE or --step-seconds SECONDS")
+        if bool(variants or self.curves) == bool(self.runs):
+            raise ValueError("give the methods to compare: either --algorithm, --curves or --runs")
+        for pair in EXCLUSIVE:
+            if all(getattr(self, name) not in (None, ()) for name in pair):
+                raise ValueError(f"--{pair[0]} and --{pair[1]} are both given; give one of them")

@@ -2,15 +2,25 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+import itertools
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field, fields, replace
+from functools import partial
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import tyro
 
 from elastic_jax.cli._help import OptionalFile
 from elastic_jax.cli.compare import Look
 from elastic_jax.cli.flags import Devices, DryRun, Engine, Flags
+from elastic_jax.cli.train import Train
+
+if TYPE_CHECKING:
+    from elastic_jax.cli._sweeps import Job
+
+_PASSED_ON = ("num_steps", "widen", "seed", "final_seeds", "own_starts", "seed_strategy", "measure", "checkpoint_every")
+"""Flags that are arguments of `run.tune` as they are."""
 
 
 class DefaultMetric(str):
@@ -121,6 +131,90 @@ class Sweep(Look, Engine, DryRun, Devices, Flags):
 
     def execute(self) -> tuple[dict[str, Any], int]:
         """Train; return all points, the best point, and any comparison of variants."""
-        from elastic_jax.cli import _studies
+        from elastic_jax._io import assignments
+        from elastic_jax.cli import _grids, _sweeps
+        from elastic_jax.run import _studies
 
-        return _studies.sweep(self)
+        assigned = [assignments.split(text)[0] for text in self.problem_set]
+        assigned += ["num_workers"] * (self.num_workers != Sweep.num_workers)
+        studied, over = _grids.split_off_study(self.over, self.algorithm, self.problem, assigned)
+        self._check()
+        run_dir = self._folder(studied)
+        settings = [dict(zip(studied, texts, strict=True)) for texts in itertools.product(*studied.values())]
+        jobs = {_studies.folder_of(run_dir, setting): self._job(setting, over) for setting in settings}
+        if self.dry_run:
+            return _sweeps.plan(jobs, self.accelerator)
+
+        config = self.config() | {"num_steps": self.num_steps}
+        if studied:
+            record, status = _sweeps.study(jobs, studied, run_dir, self.look(), self.x)
+        else:
+            _, record, status = _sweeps.sweep(jobs[run_dir], run_dir, self.look(), self.x)
+        return {"config": config, **record}, status
+
+    def _check(self) -> None:
+        """Refuse flags now that would otherwise fail after the training."""
+        from elastic_jax import comparisons, figures
+        from elastic_jax._core import arguments
+        from elastic_jax.run import _distances, _tuning
+
+        self.check_ranges(self.measure)
+        if self.final_seeds is not None:
+            arguments.positive_integer("--final-seeds", self.final_seeds)
+        arguments.one_of("--metric", self.metric, _tuning.METRICS)
+        if self.metric == "validation_accuracy" and self.data is None:
+            raise ValueError("--metric validation_accuracy needs --data, from which it holds examples out")
+        if "," not in self.algorithm and (self.measure or self.x or self.log):
+            raise ValueError("--measure, --x and --log are for the comparison of several variants")
+        with figures.paper(self.style, font=self.font):
+            arguments.one_of("--x", self.x or "steps", comparisons._runs.AXES)
+            arguments.one_of("--log", self.log or "none", comparisons.LOG)
+        if self.metric in _distances.LABELS and (self.widen or self.measure or self.x or self.log):
+            raise ValueError(f"--metric {self.metric} is not tuned; it takes no --widen, --measure, --x or --log")
+
+    def _folder(self, studied: Collection[str]) -> Path:
+        """Return `--run-dir`, or its default for a sweep over these arguments of the problem."""
+        from elastic_jax._core import arguments
+        from elastic_jax.run import _distances, _tuning
+
+        words = ["sweep", self.default_name("" if "," in self.algorithm else self.algorithm).removeprefix("-")]
+        if self.metric in (*_distances.LABELS, *_tuning.ACCURACIES):  # a sweep by the objective can have the same flags
+            words.append(self.metric)
+        words += ["over", *studied] if studied else []
+        return arguments.folder("--run-dir", self.run_dir or Path("runs") / "-".join(words))
+
+    def _job(self, setting: Mapping[str, str], over: tuple[str, ...]) -> Job:
+        """Return the sweep of one problem; `setting` is {} unless `--over` changes the problem."""
+        from elastic_jax._core import arguments, registry
+        from elastic_jax.cli import _grids, _sweeps
+        from elastic_jax.run import _distances
+        from elastic_jax.run._sweeps import can_widen, labelled_values
+
+        values = {name.removeprefix(_grids.PREFIX): text for name, text in setting.items()}
+        text = values.pop("num_workers", str(self.num_workers))
+        num_workers = arguments.worker_count(int(text) if text.isdecimal() else text)
+        is_alone = "," not in self.algorithm
+        if setting and is_alone:  # so that its grid has a point even if nothing is tuned
+            over = (*over, f"num_workers={num_workers}")
+        own = replace(self, num_workers=num_workers, problem_set=(*self.problem_set, *map("=".join, values.items())))
+        mesh = self.mesh(num_workers)
+
+        variants = _grids.by_variant(self.algorithm, self.step_size, self.set, over)
+        if is_alone:
+            variants = {registry.short_name(variant.algorithm): variant for variant in variants.values()}
+        shared = {field.name: getattr(own, field.name) for field in (*fields(Flags), *fields(Devices))}
+        of_train = Train(**shared, regression=self.regression).config()
+        config_of = partial(_grids.config_of, of_grid=own.config(), of_train=of_train)
+        methods = {}
+        for name, variant in variants.items():
+            method = _grids.method_of(variant, self.clock, self.link, num_workers, self.num_seeds)
+            methods[name] = method._replace(config=partial(config_of, variant=variant))
+        if self.widen and not any(can_widen(method.over) for method in methods.values()):
+            raise ValueError("--widen needs an argument with two or more real values, e.g. --over step_size=0.01,0.1")
+        if is_alone and self.metric not in _distances.LABELS:
+            labelled_values(method.over)  # refuses an empty grid
+
+        options = {name: getattr(self, name) for name in _PASSED_ON}
+        options["metric"] = None if isinstance(self.metric, DefaultMetric) else self.metric
+        options |= {"measure_every": self.chosen_interval, "config_defaults": Train.defaults() | self.defaults()}
+        return _sweeps.Job(own.source(regression=self.regression), num_workers, mesh, variants, methods, options)

@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import warnings
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import tyro
 
 from elastic_jax.cli._help import OptionalFile
 from elastic_jax.cli.flags import Distributed, DryRun, Engine, Flags
+
+if TYPE_CHECKING:
+    from elastic_jax.cli._guessing import Guess
+    from elastic_jax.cli._training import Prepared
 
 
 @dataclass(frozen=True)
@@ -76,6 +82,67 @@ class Train(Engine, DryRun, Distributed, Flags):
 
         The status is 1 if a statement is violated.
         """
-        from elastic_jax.cli import _runs
+        from elastic_jax import dry_run
+        from elastic_jax.cli import _guessing, _training
 
-        return _runs.train(self)
+        prepared, guess = self.prepared()
+        proofs = None
+        if self.prove:
+            proofs = _training.Proofs(prepared, self.measure_every, self.measure, self.details, self.all_entries)
+        for flag, is_given in {"--details": self.details, "--all-entries": self.all_entries}.items():
+            if is_given and not self.prove:
+                warnings.warn(f"{flag} has no effect without --prove", stacklevel=1)
+        start = _training.start_of(prepared, proofs)
+        if self.dry_run:
+            return dry_run.report(start, name=Path(self.algorithm).name, accelerator=self.accelerator)
+
+        result, remarks = _training.train(start, prepared)
+        record: dict[str, Any] = {"config": self.config() | {"num_steps": self.num_steps}}
+        record |= _training.report(prepared, result, remarks, self.data, self.measure)
+        _guessing.warn_if_worse(self.problem, self.prepare, prepared.problem, guess, record["final"])
+        if proofs is None:
+            return record, 0
+        verdicts, status = proofs.tell(result)
+        return record | {"proofs": verdicts, "bounds": proofs.bounds}, status
+
+    def prepared(self) -> tuple[Prepared, Guess | None]:
+        """Check the flags, and return the run that they name, with the guess that it should beat."""
+        from elastic_jax import run
+        from elastic_jax._core import arguments
+        from elastic_jax._reports.console import counting_seconds
+        from elastic_jax.cli import _guessing, _inputs, _training
+        from elastic_jax.run import _cores, _intervals
+        from elastic_jax.run._storage import run_folder
+
+        self.check_ranges(self.measure)
+        run_dir = arguments.folder("--run-dir", self.run_dir or Path("runs") / self.default_name(self.algorithm))
+        requested = {}
+        if not (self.num_devices or self.dry_run or self.is_multiprocess()):
+            requested = _cores.request_devices(self.num_workers, self.num_seeds, run_folder.read_run_record(run_dir))
+        bound, times = _inputs.variant_arguments(self.algorithm, self.set, self.clock, self.link, self.num_workers)
+        mesh = self.mesh(self.num_workers)
+        with counting_seconds("preparing the problem"):
+            source = self.source(regression=self.regression)
+            problem, dataset = _inputs.build_problem(source, self.num_workers, mesh, [self.algorithm])
+        bound |= _inputs.sizes_as_weights(self.algorithm, bound, problem, [run_dir])
+
+        prepared = _training.prepare(
+            run.Method(partial(_inputs.build_variant, self.algorithm, self.step_size), arguments=bound, times=times),
+            problem,
+            num_steps=self.num_steps,
+            run_dir=run_dir,
+            seed=self.seed,
+            own_starts=self.own_starts,
+            interval=_intervals.Interval.of("--measure-every", self.chosen_interval),
+            measure=self.measure,
+            mesh=mesh,
+            may_choose_mesh=bool(requested),
+            needs_whole_objective=self.prove and "curvature" in self.measure,  # the theorem needs f(x_0)
+            is_dry=self.dry_run,
+            seeds=None if self.num_seeds == 1 else self.num_seeds,
+            seed_strategy=self.seed_strategy,
+            checkpoint_every=self.checkpoint_every,
+            config=self.config() | requested,
+            config_defaults=self.defaults(),
+        )
+        return prepared, _guessing.best_guess(self.problem, dataset)

@@ -24,6 +24,7 @@ they have that, and otherwise by the loss.
 from __future__ import annotations
 
 from elastic_jax import figures
+from elastic_jax.comparisons._distances import draw_distances as draw_distances
 from elastic_jax.comparisons._figures import (
     LOG as LOG,
     MAX_PANELS as MAX_PANELS,
@@ -45,6 +46,11 @@ from elastic_jax.comparisons._runs import (
     Cost as Cost,
     read as read,
     shared_metric as shared_metric,
+)
+from elastic_jax.comparisons._studies import (
+    draw_study as draw_study,
+    study_rows as study_rows,
+    study_table as study_table,
 )
 
 STYLES = tuple((curve["color"], curve["linestyle"]) for curve in figures.CURVES)

@@ -49,7 +49,7 @@ def pool_seeds(runs: Mapping[str, StoredRun]) -> dict[str, StoredRun]:
 
 def _differ_only_in_seeds(run: StoredRun, other: StoredRun) -> bool:
     has_other_split = _split_seed(run) != _split_seed(other)
-    one, another = spellings.aligned(*(_without_seeds(each, has_other_split) for each in (run, other)))
+    one, another = spellings.aligned(_without_seeds(run, has_other_split), _without_seeds(other, has_other_split))
     return not any(comparison.differences(*spellings.aligned(another, one)))  # either may be the older one
 
 

@@ -30,6 +30,7 @@ from jax.sharding import Mesh
 
 from elastic_jax import _engine
 from elastic_jax._core import arguments, platforms
+from elastic_jax._core.opt_states import OfUpdates as OfUpdates
 from elastic_jax.base import Algorithm, Params, PyTree
 from elastic_jax.metrics import Metric
 from elastic_jax.run._footprint import (
@@ -59,7 +60,10 @@ from elastic_jax.run._storage.run_folder import (
     InUse as InUse,
     NewerFormat as NewerFormat,
 )
+from elastic_jax.run._studies import study as study
 from elastic_jax.run._sweeps import sweep as sweep
+from elastic_jax.run._tuned import Study as Study, Tuned as Tuned, Tuning as Tuning
+from elastic_jax.run._tuning import Method as Method, Stage as Stage, tune as tune
 from elastic_jax.run._updates import num_updates as num_updates
 
 

@@ -21,7 +21,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -165,7 +165,7 @@ def sweep(
             raise ValueError(f"widen = {widen!r} needs a name with two or more real numbers in over, e.g. [0.01, 0.1]")
     run_dir = None if run_dir is None else arguments.folder("run_dir", run_dir)
 
-    points = _grid_points(build, grid)
+    points = grid_points(build, grid)
     arguments.keys("key", key)
     init = params
     (params,) = starting_points(params, key)
@@ -184,7 +184,7 @@ def sweep(
     def run_program(program: Program) -> Result:
         """Run these points, which differ only in traced numbers, in one program."""
         folder, group, recorded = program
-        (kind,) = _group_by_program(group, traced)
+        (kind,) = group_by_program(group, traced)
         first = group[0]
         fixed = {name: value for name, value in first.values.items() if name not in traced}
         compiled.add((kind, len(group)))
@@ -252,7 +252,7 @@ def sweep(
             break
         tried = {point.texts for point in points}
         grid = wider
-        points = _grid_points(build, wider)
+        points = grid_points(build, wider)
         added = [point for point in points if point.texts not in tried]
         run_points(added, f"widening {widening}, program", is_first=False)
 
@@ -289,7 +289,7 @@ class Point(NamedTuple):
         return tuple(map(descriptions.as_text, self.labels.values()))
 
 
-def _grid_points(build: Build, grid: Grid) -> list[Point]:
+def grid_points(build: Build, grid: Grid) -> list[Point]:
     """Return every combination; the last name changes fastest."""
     points = []
     for choice in itertools.product(*grid.values()):
@@ -299,7 +299,7 @@ def _grid_points(build: Build, grid: Grid) -> list[Point]:
     return points
 
 
-def _group_by_program(points: Iterable[Point], traced: Sequence[str]) -> dict[Kind, list[Point]]:
+def group_by_program(points: Iterable[Point], traced: Sequence[str]) -> dict[Kind, list[Point]]:
     """Group points that differ only in traced numbers."""
     groups: dict[Kind, list[Point]] = {}
     for point in points:
@@ -350,7 +350,7 @@ def _assign_programs(
             recorded_grid = {"over": recorded["over"]} if "over" in recorded else {}
             programs.append(Program(folder, [remaining.pop(point_texts) for point_texts in texts], recorded_grid))
 
-    for number, group in enumerate(_group_by_program(points, traced).values()):
+    for number, group in enumerate(group_by_program(points, traced).values()):
         if new_points := [point for point in group if point.texts in remaining]:
             folder = str(number)
             texts = [point.texts for point in new_points]
@@ -364,7 +364,7 @@ def _assign_programs(
 def read_points(run_dir: Path) -> dict[str, list[tuple[str, ...]]]:
     """Return {folder of a program: the values of each point, as text}.
 
-    The result is empty for sweeps of earlier versions.
+    The result is empty if the sweep has no such file.
     """
     file = run_dir / POINTS
     stored = json.loads(file.read_text(encoding="utf-8")) if files.is_visible(file) else {}
@@ -381,24 +381,6 @@ def _add_program(run_dir: Path, program: Program) -> None:
     stored = read_points(run_dir)
     if program.folder not in stored:
         write_points(run_dir, stored | {program.folder: [point.texts for point in program.points]})
-
-
-def add_earlier_points(run_dir: Path, read: Callable[[Sequence[str]], Mapping[str, Any]]) -> None:
-    """Write the points of an earlier version's sweep, which recorded only `--over`.
-
-    Args:
-        run_dir: the folder of the sweep.
-        read: a function that converts the flags `--over` to the argument `over`.
-    """
-    first_record = run_folder.read_run_record(run_dir / "0") or {}
-    recorded = first_record.get("config") or {}
-    if (run_dir / POINTS).exists() or not recorded.get("over") or not recorded.get("points"):
-        return
-
-    grid = labelled_values(read(recorded["over"]))
-    points = _grid_points(cast(Build, lambda **_: None), grid)  # only their labels are needed
-    groups = _group_by_program(points, recorded["points"][0]).values()
-    write_points(run_dir, {str(number): [point.texts for point in group] for number, group in enumerate(groups)})
 
 
 # Grids that are widened.
@@ -554,6 +536,13 @@ def labelled_values(over: Any) -> Grid:
         else [(_to_python_scalar(value),) * 2 for value in values]
         for name, values in values_by_name.items()
     }
+
+
+def value_of(values: Any, label: Any) -> Any:
+    """Return the value that has this label among an entry of `over`, also if widening has added it."""
+    if not isinstance(values, Mapping):
+        return label
+    return values.read(label) if isinstance(values, Readable) and label not in values else values.get(label, label)
 
 
 def _length(values: Any) -> int:

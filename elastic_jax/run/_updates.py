@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable
-from typing import NamedTuple
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -13,7 +14,8 @@ import optax
 from jax import Array, lax
 
 from elastic_jax import base
-from elastic_jax._core import arguments
+from elastic_jax._core import arguments, opt_states
+from elastic_jax._core.opt_states import OfUpdates
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax._methods.idle_training import RESTARTS, find_counts, typical_count
 from elastic_jax.base import Algorithm, Params, PyTree
@@ -67,3 +69,30 @@ def num_updates(
         return max(1, typical_count(counts, num_steps))
     warnings.warn(RESTARTS.format(algorithm.name, name), stacklevel=2)
     return int(np.max(largest if counts else base.hyper_parameters(algorithm).get("local_steps", 1)))
+
+
+def with_num_updates(
+    build: Callable[..., Algorithm], params: Params, problem: base.Problem, num_steps: int | None
+) -> Callable[..., Algorithm]:
+    """Return a `build` that gives each `OfUpdates` its count; a placeholder if `num_steps` is None."""
+    counts: dict[str, int] = {}  # a sweep builds again while it is traced, when nothing can be counted
+
+    def with_placeholders(**bound: Any) -> Algorithm:
+        return build(**{name: value.at() if isinstance(value, OfUpdates) else value for name, value in bound.items()})
+
+    def resolve(name: str, bound: Mapping[str, Any], num_steps: int) -> Any:
+        others = {other: bound[other] for other in sorted(bound) if other != name}
+        key = repr((name, others))
+        if key not in counts:
+            optimizer_name = "optimizer" if name == "step_size" else name
+            counts[key] = num_updates(
+                partial(with_placeholders, **others), params, problem.data, num_steps=num_steps, name=optimizer_name
+            )
+        accumulated = 1 if name == "step_size" else opt_states.num_accumulated(bound[name].at(), params)
+        return bound[name].at(max(1, counts[key] // accumulated))
+
+    if num_steps is None:
+        return with_placeholders
+    return lambda **bound: build(
+        **bound | {name: resolve(name, bound, num_steps) for name in bound if isinstance(bound[name], OfUpdates)}
+    )

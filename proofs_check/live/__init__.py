@@ -96,6 +96,7 @@ from proofs_check.live.rate import (
     rate_terms as rate_terms,
 )
 from proofs_check.live.summary import (
+    RunSummary as RunSummary,
     Summary as Summary,
     of_run as _summary_of,
 )
@@ -264,7 +265,7 @@ def check_run(
     every: int = 10,
     all_entries: bool = False,
     **options: Any,
-) -> Summary:
+) -> RunSummary:
     """Run an algorithm, check every step, and report on its elastic consistency.
 
     Print the returned `Summary` to see the verdict on each check, how far the views are

@@ -20,10 +20,11 @@ from elastic_jax._methods import declarations, view_gaps
 from elastic_jax.base import Algorithm, Constants, Params, Problem, PyTree
 from elastic_jax.drops import DropModel
 from elastic_jax.run import _doubts
+from elastic_jax.run._distances import declared_distance
 from elastic_jax.run._scratch import Scratch
 from elastic_jax.run._storage import run_folder
 from proofs_check.live import carried, coverage, growth, places, routed, sums, theorem, trusted
-from proofs_check.live.variant import Variant, declared_distance, fraction_lost, is_out_of_reach, promised
+from proofs_check.live.variant import Variant, fraction_lost, is_out_of_reach, promised
 from proofs_check.live.verdict import Verdict
 
 COUNTED = {

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import textwrap
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -53,8 +53,6 @@ class Summary:
     them.
     """
 
-    result: Result | None
-    """The result of the run; None for your own loop."""
     verdicts: Sequence[Verdict]
     steps: np.ndarray
     """int64[m]. The measured steps."""
@@ -202,6 +200,13 @@ class Summary:
             (path / "proofs.json").write_text(texts.as_json(record), encoding="utf-8")
 
 
+@dataclass(frozen=True, repr=False, eq=False, kw_only=True)
+class RunSummary(Summary):
+    """The report on a run of the library's loop, with the run's result."""
+
+    result: Result
+
+
 def of_run(
     algorithm: Algorithm,
     params: Params,
@@ -210,11 +215,12 @@ def of_run(
     problem: Problem | None = None,
     *,
     all_entries: bool = False,
-) -> Summary:
+) -> RunSummary:
     """Return the summary of a run that was measured with `live.metric`; see `of_measured`."""
     has_diverged = result.divergence is not None
     measured = Measured(result.state, result.params, result.history, result.num_steps, result.final, has_diverged)
-    return replace(of_measured(algorithm, params, measured, verdicts, problem, all_entries=all_entries), result=result)
+    summary = of_measured(algorithm, params, measured, verdicts, problem, all_entries=all_entries)
+    return RunSummary(**vars(summary), result=result)
 
 
 def of_measured(
@@ -227,7 +233,7 @@ def of_measured(
     limits: Sequence[str] = (),
     all_entries: bool = False,
 ) -> Summary:
-    """Return the summary of measured steps, without a `result`.
+    """Return the summary of measured steps.
 
     Only the shapes of `params` matter. `limits` are caveats to print with the summary.
     `all_entries` is the argument with which the checks were chosen.
@@ -257,4 +263,4 @@ def of_measured(
         reason = ""
         moments = np.asarray(values["largest_grad"], float).reshape(-1, len(steps)).max(axis=0)
         bounds = np.sqrt(bound * moments) / step_size
-    return Summary(None, verdicts, steps, distances, step_size, bounds, reason, answer)
+    return Summary(verdicts, steps, distances, step_size, bounds, reason, answer)

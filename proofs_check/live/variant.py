@@ -4,7 +4,6 @@ The declarations are the variant's arguments, the fields of its state, its route
 invariants and its bound.
 """
 
-import contextlib
 import math
 from collections.abc import Iterator
 from dataclasses import replace
@@ -203,16 +202,3 @@ def is_out_of_reach(variant: Variant, num_steps: int) -> bool:
     if not isinstance(bound, float) or bound == 0:
         return False
     return bool(bound**0.5 >= variant.step_size * longest_distance(variant, num_steps) * (1 - 1e-9))
-
-
-def declared_distance(algorithm: Algorithm, params: Params, largest_grad: float, known: Constants) -> float | None:
-    """Return the square root of `consistency_bound` for M = `largest_grad`.
-
-    If M alone does not give a bound, the `known` constants are used too.
-    """
-    for constants in (Constants(), known):
-        with contextlib.suppress(TypeError):  # a user's bound may compute with a constant or step size that is None
-            bound = algorithm.consistency_bound(constants._replace(grad_second_moment=float(largest_grad) ** 2), params)
-            if bound is not None:
-                return math.sqrt(bound)
-    return None

@@ -7,8 +7,8 @@ import pytest
 from commands import exit_status
 
 from elastic_jax import comparisons, run
-from elastic_jax.cli import _runs
 from elastic_jax.cli.train import Train
+from elastic_jax.run import _usual
 
 pytestmark = pytest.mark.slow
 
@@ -44,16 +44,16 @@ def test_a_sweep_stores_the_drift(tmp_path):
 
 @pytest.mark.parametrize("name", ["swarm_sgd", "asynchronous_gossip_sgd", "asynchronous_elastic_averaging_sgd"])
 def test_the_mean_over_idle_workers_is_not_taken_more_often(name, tmp_path):
-    assert BETWEEN not in _runs.prepare(Train(name, "quadratic", run_dir=tmp_path)).start.keywords["metrics"]
+    assert BETWEEN not in Train(name, "quadratic", run_dir=tmp_path).prepared()[0].start.keywords["metrics"]
 
 
 @pytest.mark.parametrize("name", ["federated_averaging_sgd", "outer_optimizer_sgd", "fedbuff_sgd"])
 def test_other_methods_with_rounds_are_measured_between_them(name, tmp_path):
-    assert BETWEEN in _runs.prepare(Train(name, "quadratic", run_dir=tmp_path)).start.keywords["metrics"]
+    assert BETWEEN in Train(name, "quadratic", run_dir=tmp_path).prepared()[0].start.keywords["metrics"]
 
 
 @pytest.mark.parametrize("every", [2, 6, 10, 17, 100, 210, 2**31 - 2])
 def test_no_period_divides_both_intervals(every):
-    interval = _runs._coprime_interval(every)
+    interval = _usual._coprime_interval(every)
     assert math.gcd(interval, every) == 1
     assert every < interval < 2**31

@@ -12,8 +12,8 @@ import pytest
 from commands import exit_status
 
 from elastic_jax import base, comparisons, data, devices, oracles, planning, run
-from elastic_jax.cli import _final_pass, _intervals
 from elastic_jax.problems import _passes, mlp, resnet, supervised
+from elastic_jax.run import _final_pass, _intervals
 
 pytestmark = [pytest.mark.slow, pytest.mark.ci]
 
@@ -121,7 +121,7 @@ def test_pieces_and_samples_of_unequal_shards_with_weights(layout, monkeypatch):
 def test_only_models_that_reuse_their_parameters_get_small_blocks():
     sizes = []
     for problem in (mlp.build(num_workers=4), resnet.build(num_workers=4)):
-        intensity = _intervals.flops_per_parameter(problem, jax.eval_shape(problem.init, jax.random.key(0)))
+        intensity = _final_pass.flops_per_parameter(problem, jax.eval_shape(problem.init, jax.random.key(0)))
         sizes.append(_final_pass.with_fast_passes(problem, None, intensity).objective.keywords["block_size"])
     assert sizes[0] > 200
     assert sizes[1] < 32

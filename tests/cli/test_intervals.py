@@ -8,9 +8,8 @@ import pytest
 from commands import exit_status
 
 from elastic_jax import algorithms, data
-from elastic_jax.cli import _intervals
-from elastic_jax.cli.train import Train
 from elastic_jax.problems import mlp
+from elastic_jax.run import _intervals
 
 pytestmark = [pytest.mark.slow, pytest.mark.ci]
 
@@ -35,10 +34,12 @@ def test_the_share_by_a_count_of_examples(variant, images_per_step, epochs, tmp_
     dataset = data.Dataset("zeros", inputs, labels, inputs[:1], labels[:1], 2)
     problem = mlp.build(num_workers=4, dataset=dataset, batch_size=256, widths=(1024, 1024))
     algorithm = algorithms.variant(variant).build(problem.oracle, num_workers=4)
-    flags = Train(variant, "mlp", num_steps=epochs * len(inputs) // images_per_step)
+    num_steps = epochs * len(inputs) // images_per_step
     params = jax.eval_shape(problem.init, jax.random.key(0))
-    every = _intervals.choose_for_objective(flags, algorithm, params, problem, tmp_path)
-    passes = len(range(0, flags.num_steps, every)) + 2
+    every = _intervals.choose_for_objective(
+        _intervals.Interval.of("", None), num_steps, algorithm, params, problem, tmp_path
+    )
+    passes = len(range(0, num_steps, every)) + 2
     assert 0.08 < passes / (passes + 3 * epochs) <= 0.1  # a gradient takes three times the operations of a loss
 
 

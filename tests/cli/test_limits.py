@@ -45,7 +45,7 @@ from elastic_jax._core import by_name, hints, limits, sparse_matrices, usual_nam
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax._io import text_blocks
 from elastic_jax._metrics import timing
-from elastic_jax.cli import _runs
+from elastic_jax.cli import _training
 from elastic_jax.cli.flags import Distributed
 from elastic_jax.planning import _horizon, _rows
 from elastic_jax.problems import finite_sum, normalization, sequences
@@ -403,7 +403,7 @@ def test_ranges_of_a_sweep(name, capsys):
     "error", [MemoryError(), jax.errors.JaxRuntimeError("RESOURCE_EXHAUSTED: Out of memory\nmore")]
 )
 def test_what_no_estimate_foresaw_is_one_line_with_the_large_numbers(error, monkeypatch, capsys):
-    monkeypatch.setattr(_runs, "train", mock.Mock(side_effect=error))
+    monkeypatch.setattr(_training, "train", mock.Mock(side_effect=error))
     assert exit_status("train", *COMMANDS["train"][1], "--set", "step_size=0.00001", "max_delay=50000") == 2
     pattern = (
         r"elastic-jax: not enough memory for --set max_delay=50000(: .*memory)?; the limit is 1 GB \(of this test\)\n"

@@ -9,8 +9,7 @@ import pytest
 from commands import exit_status
 
 from elastic_jax._core import registry
-from elastic_jax.cli import _runs
-from elastic_jax.cli.train import Train
+from elastic_jax.cli import _inputs
 
 pytestmark = pytest.mark.slow
 
@@ -184,8 +183,8 @@ def targets(load, *assignments):
     np.savez("parcels.npz", x=np.ones((100, 1)), y=np.full(100, 1500.0))
     Path("parcels.py").write_text(IN_KILOGRAMS)
     write(f"{IN_KILOGRAMS}\n{load}\n{MEAN}")
-    flags = Train(algorithm="local_sgd", problem="./line.py", data="parcels.npz", problem_set=assignments)
-    return np.unique(_runs.problem_of(flags, 2, None, []).data.examples[1]).tolist()
+    source = _inputs.Source("./line.py", assignments, "parcels.npz")
+    return np.unique(_inputs.build_problem(source, 2, None)[0].data.examples[1]).tolist()
 
 
 @pytest.mark.parametrize("name", LOADS)

@@ -13,7 +13,7 @@ from commands import exit_status
 
 from elastic_jax import laws, oracles
 from elastic_jax._core import by_name, registry
-from elastic_jax.cli import _runs
+from elastic_jax.cli import _inputs
 from elastic_jax.laws.cases import Case
 from elastic_jax.laws.examples import synchronous
 from experiments.parts import settings
@@ -65,7 +65,7 @@ def test_federated_presets_weight_clients_by_their_examples(command, capsys):
 @pytest.mark.parametrize("command", COMMANDS)
 def test_a_stored_run_keeps_its_equal_weights(command, monkeypatch):
     with monkeypatch.context() as earlier:
-        earlier.setattr(_runs, "sizes_as_weights", lambda *_: {})
+        earlier.setattr(_inputs, "sizes_as_weights", lambda *_: {})
         assert final_x(*command) == 5
     with pytest.warns(UserWarning, match="begun with equal worker_weights"):
         assert final_x(*command) == 5

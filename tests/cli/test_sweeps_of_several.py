@@ -12,10 +12,8 @@ import pytest
 from commands import exit_status
 from documented import lacking
 
-from elastic_jax import problems, run
-from elastic_jax.cli import _sweeps
-from elastic_jax.cli.sweep import Sweep
-from elastic_jax.cli.train import Train
+from elastic_jax import algorithms, problems, run
+from elastic_jax.cli import _grids
 from elastic_jax.run import _loop
 
 pytestmark = pytest.mark.slow
@@ -53,14 +51,8 @@ def test_an_argument_with_a_prefix_replaces_that_for_all(tmp_path, monkeypatch):
     """A file of the user has the name of its module."""
     monkeypatch.chdir(tmp_path)
     Path("my_swept_sgd.py").write_text("def build(oracle, *, num_workers, step_size=0.1, rate=1): ...\n")
-    flags = Sweep(
-        "local_sgd,./my_swept_sgd.py",
-        "log_cosh",
-        step_size=0.5,
-        set=("local_sgd.period=8", "my_swept_sgd.rate=2"),
-        over=("seed=0:2", "my_swept_sgd.step_size=0.1,0.2"),
-    )
-    local, own = _sweeps._flags_by_variant(flags).values()
+    settings, over = ("local_sgd.period=8", "my_swept_sgd.rate=2"), ("seed=0:2", "my_swept_sgd.step_size=0.1,0.2")
+    local, own = _grids.by_variant("local_sgd,./my_swept_sgd.py", 0.5, settings, over).values()
     assert (local.algorithm, local.step_size, local.set, local.over) == ("local_sgd", 0.5, ("period=8",), ("seed=0:2",))
     assert (own.algorithm, own.step_size) == ("./my_swept_sgd.py", None)
     assert (own.set, own.over) == (("rate=2",), ("seed=0:2", "step_size=0.1,0.2"))
@@ -167,7 +159,12 @@ def test_another_best_point_replaces_the_run_of_the_former_one(tmp_path, monkeyp
 
 def test_a_variant_that_diverges_with_the_other_seeds_is_left_out(tmp_path, capsys):
     """Also if the command is started again."""
-    flags = Train("local_sgd", "quadratic", num_workers=2, num_steps=9, step_size=1e30, run_dir=tmp_path / "local_sgd")
+    methods = {
+        name: run.Method(algorithms.local_sgd.build, arguments={"step_size": size})
+        for name, size in {"local_sgd": 1e30, "calm": 0.1}.items()
+    }
     problem = problems.problem("quadratic").build(num_workers=2)
-    assert [_sweeps._try_final_run(flags, problem) for _ in range(2)] == [False, False]
+    for _ in range(2):
+        tuning = run.tune(methods, problem, num_steps=9, run_dir=tmp_path, announce=print)
+        assert list(tuning.folders) == ["calm"]
     assert capsys.readouterr().out.count("local_sgd is left out of the comparison") == 2

@@ -14,8 +14,7 @@ from trees import assert_close, assert_same
 from elastic_jax import base, costs, data, devices, metrics, oracles, problems, run, stacked
 from elastic_jax._engine.packing import Packed
 from elastic_jax.algorithms import federated_averaging_sgd, synchronous_sgd
-from elastic_jax.cli import _runs
-from elastic_jax.cli.train import Train
+from elastic_jax.cli import _inputs
 from elastic_jax.problems import finite_sum, supervised
 from elastic_jax.run._storage import run_folder
 
@@ -170,8 +169,7 @@ def test_shards_are_a_plain_named_tuple_unless_they_are_asked_for_without_paddin
 @pytest.mark.parametrize(("variant", "kind"), [("DiLoCo", Packed), ("laws.majority_vote_sgd", base.Shards)])
 def test_commands_leave_out_the_padding_unless_a_users_code_gets_the_data(variant, kind):
     given = ("num_examples=400", "split=dirichlet", "alpha=0.1", "batch_size=2")
-    flags = Train(algorithm=variant, problem="logistic", problem_set=given)
-    assert type(_runs.problem_of(flags, N, None, [variant]).data) is kind
+    assert type(_inputs.build_problem(_inputs.Source("logistic", given), N, None, [variant])[0].data) is kind
 
 
 def mapped_oracle(keys, views, shards, workers):

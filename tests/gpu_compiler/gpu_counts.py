@@ -20,7 +20,6 @@ from elastic_jax import _engine, devices
 from elastic_jax._core import platforms
 from elastic_jax._engine import gpu_compiler, jax_internals
 from elastic_jax.benchmarks import rows
-from elastic_jax.cli import _runs
 from elastic_jax.cli.train import Train
 from elastic_jax.run import _footprint
 
@@ -50,7 +49,7 @@ def of_train(command):
         mock.patch.object(Train, "mesh", return_value=mesh),
         mock.patch.object(gpu_compiler, "compile_for", wraps=gpu_compiler.compile_for) as spy,
     ):
-        prepared = _runs.prepare(flags)
+        prepared, _ = flags.prepared()
         algorithm, params, data = prepared.algorithm, prepared.params, prepared.problem.data
         given = {name: prepared.start.keywords[name] for name in ("mesh", "metrics", "seeds")} | {"chip": "H100"}
         counts, text = counted(

@@ -13,7 +13,7 @@ from commands import exit_status
 from matplotlib import pyplot as plt
 
 from elastic_jax import clocks, figures, links, planning
-from elastic_jax.cli import _plan_assumptions, _plan_inputs, _plan_methods
+from elastic_jax.cli import _plan_assumptions, _plan_methods, plan as plan_command
 from elastic_jax.cli.plan import Plan
 from elastic_jax.planning import Row, SmallestPeriod, ToLoss
 
@@ -157,9 +157,9 @@ def effect(monkeypatch):
         key = repr(sorted(given.items()))
         if key not in known:
             try:
-                inputs = _plan_inputs.read(flags := Plan(**given))
-                methods = _plan_methods.predict(flags, inputs)
-                unused = list(_plan_assumptions.unused_input_warnings(flags, inputs, methods))
+                inputs = Plan(**given).inputs()
+                methods = _plan_methods.predict(inputs)
+                unused = list(_plan_assumptions.unused_input_warnings(inputs, methods))
                 known[key] = repr((methods, inputs.num_steps if methods.to_loss is None else None, unused))
             except ValueError:
                 known[key] = None
@@ -192,7 +192,7 @@ def test_each_flag_has_an_effect_with_each_other_or_is_named(start, effect):
 @pytest.mark.usefixtures("runs")
 def test_an_ignored_flag_is_noticed(effect, monkeypatch):
     """Negative control."""
-    monkeypatch.setattr(_plan_inputs, "EXCLUSIVE", ())
+    monkeypatch.setattr(plan_command, "EXCLUSIVE", ())
     monkeypatch.setattr(_plan_assumptions, "unused_input_warnings", lambda *_: ())
     assert {("latency", "link"), ("num_steps", "curves")} <= set(ignored(STARTS["without a link"], effect))
 
@@ -273,7 +273,7 @@ def test_flags_with_units_equal_those_with_numbers():
     common = {"algorithm": "synchronous_sgd", "num_workers": 4}
     names = ("num_parameters", "bandwidth", "latency", "step_seconds", "buffer_bytes", "compute_share", "num_steps")
     written, plain = (
-        _plan_inputs.read(Plan(**common, **dict(zip(names, values, strict=True))))
+        Plan(**common, **dict(zip(names, values, strict=True))).inputs()
         for values in (
             ("7B", "1.5GB/s", "5us", "250ms", "4MiB", "90%", "1e6"),
             (7 * 10**9, 1.2e10, 5e-6, 0.25, 2**22, 0.9, 10**6),

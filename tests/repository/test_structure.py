@@ -117,9 +117,16 @@ def circles(files):
 
 
 def test_no_modules_import_each_other():
-    """Commands do, so that `--help` need not import JAX."""
-    files = {name: path for name, path in PROJECT.items() if not name.startswith("elastic_jax.cli")}
-    assert circles(files) == []
+    assert circles(PROJECT) == []
+
+
+def test_nothing_below_a_command_knows_its_flags():
+    """Not even for its types."""
+    commands = [path.stem for path in (HOME / "cli").glob("[!_]*.py") if "def execute" in path.read_text()]
+    assert {"train", "sweep", "plan"} <= set(commands)
+    importing = re.compile(rf"from elastic_jax\.cli\.({'|'.join(commands)}) import|\bflags: ")
+    helpers = [path for path in (HOME / "cli").glob("_[!_]*.py") if path.stem != "_help"]
+    assert [path.name for path in helpers if importing.search(path.read_text())] == []
 
 
 def test_a_circle_through_a_package_is_noticed(tmp_path):

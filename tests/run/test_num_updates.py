@@ -10,7 +10,7 @@ import pytest
 
 from elastic_jax import algorithms, oracles, run
 from elastic_jax._core import by_name, closures
-from elastic_jax.cli import _runs
+from elastic_jax.cli import _inputs
 from elastic_jax.problems import quadratic
 
 pytestmark = pytest.mark.usefixtures("as_users_run")
@@ -112,7 +112,7 @@ def test_only_a_schedule_that_has_ended_warns(optimizer, has_ended):
 )
 def test_flags_compute_with_num_updates(text, length):
     problem = quadratic.build(num_workers=4)
-    build = partial(_runs.build_variant, "shared_memory_sgd", {"num_workers": 4}, problem.oracle)
-    fitted = _runs.with_num_updates(build, problem.init(jax.random.key(0)), problem, T)
+    build = partial(_inputs.build_variant, "shared_memory_sgd", None, problem.oracle, num_workers=4)
+    fitted = run._updates.with_num_updates(build, problem.init(jax.random.key(0)), problem, T)
     (schedule,) = closures.schedules(fitted(**by_name.assignments([text], flag="--set")).arguments["optimizer"])
     assert schedule(length // 2) == -0.5

@@ -91,7 +91,7 @@ def test_a_sweep_is_widened_until_its_best_point_is_inside_and_resumes(tmp_path)
     assert [point["step_size"] for point in sweep.points] == sizes
     assert_measured(sweep, [by_hand(KEY, size) for size in sizes])
 
-    points = _sweeps._grid_points(build, _sweeps.labelled_values({"step_size": [*sizes, 0.5]}))
+    points = _sweeps.grid_points(build, _sweeps.labelled_values({"step_size": [*sizes, 0.5]}))
     programs = _sweeps._assign_programs(tmp_path, points, ["step_size"], is_first=True)
     found = [(len(program.points), (tmp_path / program.folder).exists()) for program in programs]
     assert found == [(2, True), (1, True), (1, True), (1, False)]

@@ -203,7 +203,7 @@ def _check_same_config(
         if old_values:
             raise OldRule(folder, old_values)
     else:
-        mismatches = list(differences(*map(without_changeable, (stored["run"], to_plain_data(records)))))
+        mismatches = list(differences(without_changeable(stored["run"]), without_changeable(to_plain_data(records))))
     if not (mismatches := _drop_repeated(mismatches)):
         return
 

@@ -1,6 +1,6 @@
 """A costly objective in a short run of `train`: a sample during the run, one pass after it.
 
-`_intervals` decides which runs these are. The pass gives the final values of `objective`
+The pass gives the final values of `objective`
 and `weighted_objective`, and their only rows, which have the step T.
 """
 
@@ -18,14 +18,16 @@ import numpy as np
 from jax import Array
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from elastic_jax import devices, metrics, processes, run
+from elastic_jax import devices, metrics, processes, stacked
 from elastic_jax._core import descriptions, frozen_weights, layouts, platforms, pytrees
 from elastic_jax._engine import packing
 from elastic_jax._metrics import weighting
 from elastic_jax._reports import console
 from elastic_jax.base import Algorithm, Params, Problem, PyTree, Shards
 from elastic_jax.problems import _passes, supervised
-from elastic_jax.run import _launch, _results
+from elastic_jax.run import _intervals, _launch, _results
+from elastic_jax.run._intervals import Interval, count_flops
+from elastic_jax.run._storage import run_folder
 
 SAMPLE_SIZE = 1024
 """Number of examples in the sample, rounded up to a multiple of the number of workers."""
@@ -38,6 +40,38 @@ For ResNet-20, the CNN and the language model, a pass takes 0.75 of its time wit
 """
 FLOPS_PER_PARAMETER = 512
 """Operations that a block takes at least for each parameter, since it reads all of them."""
+
+
+def choose_interval(
+    interval: Interval,
+    num_steps: int,
+    algorithm: Algorithm,
+    params: Params,
+    problem: Problem,
+    run_dir: Path,
+    rarely: int,
+) -> int | None:
+    """Return the number of steps between two measurements of the sampled objective.
+
+    The result is None if the run measures the whole objective, every `rarely` steps.
+    """
+    if (stored := run_folder.read_run_record(run_dir)) is not None:
+        every: int | None = stored.get("metrics", {}).get(_results.SAMPLED, {}).get("every")
+        return every
+    if interval.is_chosen or rarely <= num_steps or not is_possible(problem):
+        return None
+    if (1 + _intervals.NUM_AT_END) * count_flops(problem.objective, params, problem.data) <= _intervals.FEW_FLOPS:
+        return None
+    flops = count_flops(sample_objective(problem), params, sample_of(problem))
+    return _intervals.affordable(interval, num_steps, algorithm, params, problem, flops)
+
+
+def flops_per_parameter(problem: Problem, params: Params) -> float:
+    """Return the operations with which the objective measures one example, per parameter."""
+    sample = sample_of(problem)
+    num_examples = math.prod(jax.tree.leaves(sample.examples)[0].shape[:2])
+    flops = count_flops(sample_objective(problem), params, sample)
+    return flops / num_examples / max(1, stacked.num_elements(params))
 
 
 def is_possible(problem: Problem) -> bool:
@@ -148,8 +182,8 @@ def _sample(shards: Shards, size: int) -> Shards:
 
 
 def add_objective(
-    result: run.Result, problem: Problem, algorithm: Algorithm, mesh: Mesh | None, run_dir: Path
-) -> run.Result:
+    result: _results.Result, problem: Problem, algorithm: Algorithm, mesh: Mesh | None, run_dir: Path
+) -> _results.Result:
     """Measure the trained model on all examples, and add that to the result and its folder."""
     weightings: dict[str, np.ndarray | None] = {"objective": None}
     if weighting.differ(weights := weighting.weights_of(algorithm)):

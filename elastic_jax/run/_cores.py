@@ -19,24 +19,22 @@ from jax.sharding import Mesh
 
 from elastic_jax import _engine, base, costs, devices, oracles
 from elastic_jax._core import cpus, descriptions, limits, platforms
-from elastic_jax.cli.train import Train
 from elastic_jax.run._storage.run_records import CPU_DEVICES
 
 
-def request_devices(flags: Train, stored: Mapping[str, Any] | None) -> dict[str, Any]:
+def request_devices(num_workers: int, num_seeds: int, stored: Mapping[str, Any] | None) -> dict[str, Any]:
     """Request the devices that the run may use; return the entry for its record, or {}.
 
     Args:
-        flags: the flags of the command.
+        num_workers: the number of workers.
+        num_seeds: the number of runs.
         stored: the record of the run, if it has begun.
     """
-    if flags.num_devices or flags.dry_run or flags.is_multiprocess():
-        return {}
     if stored is not None:
         number = (stored.get("config") or {}).get(CPU_DEVICES, {}).get("requested", 1)
-    elif flags.num_seeds == 1 and _engine.is_on():  # seeds already share the cores
+    elif num_seeds == 1 and _engine.is_on():  # seeds already share the cores
         is_set = jax.config.values["jax_num_cpu_devices"] > 0 or "device_count" in os.environ.get("XLA_FLAGS", "")
-        number = 1 if is_set else cpus.num_useful_devices(flags.num_workers)
+        number = 1 if is_set else cpus.num_useful_devices(num_workers)
     else:
         number = 1
     if number == 1:
