@@ -19,7 +19,7 @@ time on separate seeds. B = K = n/4.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -35,6 +35,8 @@ from experiments.parts import averaging_time, jobs, record, runs, sweeps, tables
 from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.images import some
 from experiments.parts.judging import Claim, at_most, below, claim, listed
+from experiments.parts.labels import Labels
+from experiments.parts.settings import SPELLINGS
 
 QUESTION = question_of(__doc__)
 ANSWER = "Ringmaster with stops. If some workers are always slow, it is not significantly faster than asynchronous SGD."
@@ -55,6 +57,7 @@ CLOCKS: Mapping[str, Callable[[int], clocks.Clock]] = {
     "unequal workers": _unequal_speeds_clock,
     "heavy tails": lambda _: clocks.pareto(TAIL, (TAIL - 1) / TAIL),  # mean 1
 }
+LABELS = Labels({"alike": "i.i.d."})
 
 
 def _quarter(num_workers: int) -> int:
@@ -95,7 +98,7 @@ class Config:
     reg: float = 0.01
     """The coefficient of ‖x‖²/2."""
     methods: tuple[str, ...] = tuple(METHODS)
-    clocks: tuple[str, ...] = tuple(CLOCKS)
+    clocks: tuple[str, ...] = field(default=tuple(CLOCKS), metadata={SPELLINGS: LABELS.ids})
     goal: float = 0.6
     """Target loss; it must be above the minimum, which is 0.514 at size small."""
     step_sizes: tuple[float, ...] = (2**-7, 2**-6, 2**-5, 2**-4, 2**-3, 2**-2, 2**-1)
@@ -134,7 +137,7 @@ def measure(config: Config, run_dir: Path) -> Results:
     problem = build_problem(config)
 
     def measure_method(clock: str, method: str) -> Result:
-        report(f"{clock}: {method}")
+        report(f"{LABELS[clock]}: {method}")
         arrays = record.kept(run_dir, f"{clock}, {method}", partial(race, config, problem, clock, method))
         course = training_at_times.Course(*(arrays[name] for name in training_at_times.Course._fields))
         return {
@@ -219,13 +222,13 @@ def claims(results: Results, config: Config) -> Iterator[Claim]:
     for clock, rows in results.groups("clock"):
         times = [time_of(row, config) for row in rows]
         fastest = int(np.argmin([float(time.middle) for time in times]))
-        text = f"{clock}: seconds of the fastest, {rows['method'][fastest]}"
+        text = f"{LABELS[clock]}: seconds of the fastest, {rows['method'][fastest]}"
         yield claim(text, times[fastest], below(config.horizon), id="target_reached")
         compared = rows.where(method=COMPARED)
         for row in compared:
             losses = Results([row, rows.only(method=PLAIN)])["loss"]
             ratio = bands.of_time(partial(time_ratio, config=config), losses, bands.simultaneous(len(compared)))
-            text = f"{clock}: seconds of {row['method']} / {PLAIN}"
+            text = f"{LABELS[clock]}: seconds of {row['method']} / {PLAIN}"
             yield claim(text, ratio, at_most(1 + NEAR, "middle"), id="time_against_plain")
 
 
@@ -235,11 +238,13 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
     for method, rows in results.groups("method"):
         line: dict[str, Any] = {"": method}
         for row in rows:
-            line |= {row["clock"]: time_of(row, config), f"α, {row['clock']}": f"{row['step_size']:g}"}
+            clock = LABELS[row["clock"]]
+            line |= {clock: time_of(row, config), f"α, {clock}": f"{row['step_size']:g}"}
         accuracies = [f"{100 * row['accuracy'][:, -1].mean():.1f}" for row in rows]
         lines.append({**line, "final test accuracy (%)": ", ".join(accuracies)})
     caption = (
-        f"simulated seconds until the training loss is {config.goal:g}; bands over {config.num_seeds} seeds in brackets"
+        f"simulated seconds until the training loss is {config.goal:g}; "
+        f"intervals over {config.num_seeds} seeds in brackets"
     )
     return [tables.titled(lines, "The best step size of each", caption)]
 
@@ -251,7 +256,7 @@ def plot(results: Results, config: Config) -> Figure:
         for row, style in zip(rows, figures.CURVES, strict=False):
             figures.draw(axis, row["seconds"][0, 1:], bands.of_mean(row["loss"][:, 1:]), label=row["method"], **style)
         axis.axhline(config.goal, color=figures.GREY, linewidth=0.8, label="target loss")
-        axis.set(xscale="log", yscale="log", title=f"compute times: {clock}", xlabel="simulated seconds")
+        axis.set(xscale="log", yscale="log", title=f"compute times: {LABELS[clock]}", xlabel="simulated seconds")
     axes[0, 0].set_ylabel("training loss")
     figures.plain_decades(axes[0, 0])
     figures.legend(figure, axes, columns=4)

@@ -291,13 +291,14 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
         for row in results
     ]
     caption = (
-        "ε: how far n changes move x, in units of their mean; decrease: of the loss, from the first line; 95 % bands"
+        "ε: how far n changes move x, in units of their mean; decrease: of the loss, from the first line; "
+        "95 % confidence intervals"
     )
     names = ("update_cosine", "noise_cosine", "critical_batch_size")
     agreement = [{"": name.replace("_", " "), "mean over the run": plain[name]} for name in names]
     return [
         tables.over_seeds(lines, config.num_seeds, caption),
-        tables.titled(agreement, "Agreement of the workers in synchronous local SGD", "with 95 % bands"),
+        tables.titled(agreement, "Agreement of the workers in synchronous local SGD", "with 95 % confidence intervals"),
     ]
 
 

@@ -1,4 +1,4 @@
-"""Which method pays off if workers have different data, at equal bits and in equal time?
+"""Which method pays off if workers have non-IID data, at equal bits and in equal time?
 
 Eight workers train multinomial logistic regression on digits, on Dirichlet splits of the examples. Each method that
 corrects for non-IID data is compared with a method without the correction:

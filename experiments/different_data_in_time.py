@@ -1,4 +1,4 @@
-"""Which asynchronous method for different data, when the slow worker has most of the curvature?
+"""Which asynchronous method for non-IID data, when the slow worker has most of the curvature?
 
 Plain asynchronous SGD forgets a slow worker: it converges to the minimiser of Σ f_i/t_i, where t_i is the time that
 worker i takes for a gradient. Other methods give all f_i the same weight:
@@ -299,7 +299,7 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
     digits = f"at the best α, and at the one that is best if the slow worker is {config.trained[0]:g} times slower"
     return [
         tables.titled(stable, "Largest stable step size on quadratics", caption),
-        tables.titled(lines, f"{config.dataset}, {config.num_splits} splits", f"{digits}; 95 % bands"),
+        tables.titled(lines, f"{config.dataset}, {config.num_splits} splits", f"{digits}; 95 % confidence intervals"),
     ]
 
 

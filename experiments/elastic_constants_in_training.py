@@ -35,7 +35,7 @@ from experiments.parts import arrangements, curves, jobs, panels, record, relaxa
 from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.images import Images
 from experiments.parts.judging import OURS, PAPER, Claim, above, at_most, claim, listed
-from experiments.parts.relaxations import Relaxation
+from experiments.parts.relaxations import LABELS, Relaxation
 from experiments.parts.settings import CHOICES
 
 QUESTION = question_of(__doc__)
@@ -103,7 +103,7 @@ def measure(config: Config, run_dir: Path) -> Results:
         if relaxation is None:
             report(f"{SYNCHRONOUS}, for σ² and the loss")
             return {"relaxation": SYNCHRONOUS, "loss": curves.in_stretches(reference()["losses"], config.num_points)}
-        report(relaxation.title)
+        report(LABELS[relaxation.title])
         arrays = record.kept(run_dir, relaxation.name, partial(train, config, problem, relaxation, run_dir))
         return result(config, problem, relaxation, arrays, largest_mean(reference()["variances"]))
 
@@ -223,7 +223,7 @@ def claims(results: Results, _: Config) -> Iterator[Claim]:
     relaxed = results.rows[1:]
     level = bands.simultaneous(sum(row["B_sq"].shape[1] for row in relaxed if row["declared"] is not None))
     for row in relaxed:
-        name = row["relaxation"]
+        name = LABELS[row["relaxation"]]
         band = bands.of_positive(least_growth, quarters(row))
         rule, claim_id = (above(GROWTH), "grows") if row["grows"] else (at_most(GROWTH, "low"), "does_not_grow")
         yield claim(f"{name}: growth of B or of B / M, the smaller", band, rule, id=claim_id)
@@ -238,7 +238,7 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
     synchronous, *relaxed = results
     lines = [
         {
-            "": row["relaxation"],
+            "": LABELS[row["relaxation"]],
             "B": bands.of_root_mean(row["B_sq"].mean(axis=1)),
             "declared, M": row["declared"],
             "declared, σ": row["declared_by_variance"],
@@ -256,7 +256,7 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
         "loss, last quarter": curves.last_quarter(synchronous["loss"]),
     }
     lines.insert(0, dict.fromkeys(lines[0]) | control)
-    caption = "growth of B and of B / M: from the second to the last quarter of the run; 95 % bands"
+    caption = "growth of B and of B / M: from the second to the last quarter of the run; 95 % confidence intervals"
     return [tables.over_seeds(lines, config.num_seeds, caption)]
 
 
@@ -264,7 +264,7 @@ def plot(results: Results, _: Config) -> Figure:
     """Draw for each relaxation how close B comes to its bound, how it grows, and the final loss."""
     synchronous = results.rows[0]
     relaxed = results.without(relaxation=SYNCHRONOUS)
-    names = relaxed["relaxation"]
+    names = [LABELS[row["relaxation"]] for row in relaxed]
     closest = np.sqrt(relaxed["ratio_sq"].mean(axis=0).max(axis=1))
     growths = bands.Band(*np.transpose([bands.of_positive(growth, quarters(row)) for row in relaxed]))
     losses = bands.of_mean(np.stack([curves.last_quarter(row["loss"]) for row in relaxed], axis=1))

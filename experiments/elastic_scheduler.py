@@ -332,7 +332,10 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
                 "B": np.sqrt((trained["B"] ** 2).mean()),
             }
         )
-    caption = "time of an iteration in units of its compute time; ρ: time on the link in the same unit; 95 % bands"
+    caption = (
+        "time of an iteration in units of its compute time; ρ: time on the link in the same unit; "
+        "95 % confidence intervals"
+    )
     return [tables.over_seeds(lines, config.num_seeds, caption)]
 
 

@@ -348,7 +348,7 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
         {"": pair, "problem": problem, "loss": loss, **{f"ρ = {row['ρ']:g}": in_words(row) for row in rows}}
         for (pair, problem, loss), rows in crossings(results, config).groups("", "problem", "loss")
     ]
-    caption = "when the shorter period stays ahead, in compute times of a step; simultaneous bands; (expected)"
+    caption = "when the shorter period stays ahead, in compute times of a step; simultaneous intervals; (expected)"
     compared = cooperative_figures.table(results.where(problem=VGG), config)
     return [tables.titled(lines, "crossings", caption), *compared]
 

@@ -36,19 +36,22 @@ from matplotlib.figure import Figure
 
 from elastic_jax import algorithms, base, compressors, figures, metrics, problems, run
 from elastic_jax._io import files
-from elastic_jax._reports import terms
 from elastic_jax._reports.console import page
 from elastic_jax.problems import supervised
 from experiments.parts import drawing, jobs, record, runs, tables
 from experiments.parts.answer import Answer
 from experiments.parts.experiment import question_of
 from experiments.parts.judging import Claim, at_least
+from experiments.parts.labels import Labels
 
 QUESTION = question_of(__doc__)
 ANSWER = "All are equally accurate; local SGD sends a quarter of the bits, compression with error feedback a fifteenth."
 
 STEP_LENGTHS: Mapping[str, float] = {"demo_sgd": 1e-3}
 """{row: α} of methods that move every parameter by α, whatever the gradient; with SGD's α they learn nothing."""
+MEMORY = "memory"
+"""The end of the id of a row with compression."""
+LABELS = Labels({MEMORY: "error feedback"})
 
 
 @dataclass(frozen=True)
@@ -84,6 +87,7 @@ class Row(NamedTuple):
     """One line of the table: a setting and its measurements. Arrays have the seeds first."""
 
     label: str
+    """The row's id in the names of pieces and in the CSV files."""
     num_active: int
     step_size: float
     steps: np.ndarray
@@ -96,6 +100,12 @@ class Row(NamedTuple):
     accuracies: np.ndarray
     staleness: float
     second_moment: float
+
+    @property
+    def title(self) -> str:
+        """Return the row's name in the table, the claims and the figure."""
+        method, separator, addition = self.label.partition(" with ")
+        return method + separator + LABELS[addition]
 
     @property
     def constant(self) -> float:
@@ -166,7 +176,7 @@ def settings(config: Config) -> list[tuple[str, ModuleType, dict[str, Any]]]:
             chosen.append((name, module, {}))
             if {"compressor", "error_feedback"} <= set(inspect.signature(module.build).parameters):
                 compressed = {"compressor": compressors.top_k(config.kept_fraction), "error_feedback": True}
-                chosen.append((f"{name}, top {config.kept_fraction:.0%} with memory", module, compressed))
+                chosen.append((f"{name}, top {config.kept_fraction:.0%} with {MEMORY}", module, compressed))
     return chosen
 
 
@@ -241,7 +251,7 @@ def claims(rows: list[Row], config: Config) -> list[Claim]:
         ends = (accuracy, row.accuracies.min(), row.accuracies.max())
         judged.append(
             Claim.of_band(
-                f"{row.label}: test accuracy",
+                f"{row.title}: test accuracy",
                 f">= {goal}",
                 ends,
                 holds=accuracy >= goal,
@@ -252,7 +262,7 @@ def claims(rows: list[Row], config: Config) -> list[Claim]:
         if row.bounds is not None:
             ratio = np.divide(row.distances, row.bounds, out=np.zeros_like(row.distances), where=row.bounds > 0)
             is_below = np.all(row.distances <= row.bounds + 1e-6 * row.distances.max(initial=0.0))
-            text = f"{row.label}: measured distance / declared bound, at every step"
+            text = f"{row.title}: measured distance / declared bound, at every step"
             judged.append(
                 Claim.of_band(text, "<= 1", (ratio.max(), ratio.min(), ratio.max()), holds=is_below, id="within_bound")
             )
@@ -266,7 +276,7 @@ def cells(row: Row) -> list[str]:
     """Return one line of the table, with the columns `HEADINGS`."""
     num_steps = len(row.distance_steps)
     return [
-        row.label,
+        row.title,
         f"{row.accuracies.mean():.1%} ± {row.accuracies.std():.1%}",
         str(num_steps),
         str(num_steps * row.num_active),
@@ -304,10 +314,9 @@ def draw_folder(config: Config, run_dir: Path) -> Figure:
     """Draw the figure from the files of `save_metrics`."""
     rows = []
     curves, gaps = (_read_columns_by_label(run_dir / name) for name in ("metrics.csv", "distances.csv"))
-    for label, points in curves.items():
+    for (label, points), (distance_steps, distances, bounds) in zip(curves.items(), gaps.values(), strict=True):
         _, steps, gradients, bits, losses = points.reshape(len(points), config.num_seeds, -1)
         num_active = round(gradients.max() / max(1, steps.max()))
-        distance_steps, distances, bounds = gaps[label]
         step_size = STEP_LENGTHS.get(label, config.step_size) * num_active / config.num_workers
         declared = None if np.isnan(bounds).all() else bounds
         rows.append(
@@ -367,7 +376,7 @@ def draw(rows: list[Row], config: Config) -> Figure:
     by_bits.set(xlabel="Mbit sent by all workers", xscale="log", title="communication")
     constants.set(xscale="log", ylim=(len(rows) - 0.5, -0.5), title="elastic consistency: E‖x − v‖² ≤ α²B²")
     constants.set_xlabel("B, measured (●) and its bound (○), in units of the gradient")
-    constants.set_yticks(range(len(rows)), [terms.display_text(row.label) for row in rows])
+    constants.set_yticks(range(len(rows)), [row.title for row in rows])
     # leave room for the samples of the curves
     constants.tick_params(axis="y", length=0, pad=5 * matplotlib.rcParams["font.size"])
     figure.suptitle(f"CNN on digits, mean and range of {config.num_seeds} seeds.")

@@ -18,7 +18,7 @@ point mean nothing. Distances are root mean squares of ‖x - v‖, and their bo
 import itertools
 import math
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -30,12 +30,13 @@ from matplotlib.figure import Figure
 
 import proofs_check
 from elastic_jax import algorithms, base, compressors, figures, metrics, reads
-from elastic_jax._reports import terms
 from elastic_jax._reports.console import report
-from experiments.parts import arrangements, baselines, images, jobs, recipe, record, runs, sweeps
-from experiments.parts.experiment import Result, Results, experiment, question_of
+from experiments.parts import arrangements, baselines, images, jobs, recipe, record, runs, sweeps, tables
+from experiments.parts.experiment import Result, Results, experiment, question_of, whole_table
 from experiments.parts.judging import POINT, Claim, listed
+from experiments.parts.labels import Labels
 from experiments.parts.recipe import CIFAR
+from experiments.parts.settings import SPELLINGS
 
 QUESTION = question_of(__doc__)
 ANSWER = (
@@ -53,12 +54,13 @@ DDP = "DDP"
 CONTROL = "DDP control"
 SERVER = "asynchronous server"
 SWARM = "swarm"
+TOP_10 = "top 10 % without"
 TOP_30 = "top 30 % without"
 SHARED_MEMORY = {"compressor": compressors.top_k(0.1), "reads": reads.ages(4)}
 WITH_DELAYS: Mapping[str, tuple[str, dict[str, Any]]] = {
     SERVER: ("parameter_server_sgd", {}),
     "top 10 % with feedback": ("shared_memory_sgd", SHARED_MEMORY | {"error_feedback": True}),
-    "top 10 % without": ("shared_memory_sgd", SHARED_MEMORY),
+    TOP_10: ("shared_memory_sgd", SHARED_MEMORY),
     TOP_30: ("shared_memory_sgd", SHARED_MEMORY | {"compressor": compressors.top_k(0.3)}),
 }
 METHODS: Mapping[str, tuple[str, dict[str, Any]]] = {
@@ -71,6 +73,7 @@ METHODS: Mapping[str, tuple[str, dict[str, Any]]] = {
     CONTROL: ("ddp", {}),
 }
 """{name: (variant, its arguments)}."""
+LABELS = Labels({TOP_10: "top 10 % without feedback", TOP_30: "top 30 % without feedback"})
 
 
 @dataclass(frozen=True)
@@ -79,7 +82,7 @@ class Config:
 
     dataset: str = "cifar10"
     """Name of a data set in `data`; "digits" does not need a download."""
-    methods: tuple[str, ...] = tuple(METHODS)
+    methods: tuple[str, ...] = field(default=tuple(METHODS), metadata={SPELLINGS: LABELS.ids})
     num_workers: int = 4
     batch_size: int = 32
     epochs: float = 15.0
@@ -128,7 +131,7 @@ def measure(config: Config, run_dir: Path) -> Results:
     def measure_method(method: str) -> Result:
         name = "_".join(method.replace("%", "").split())
         piece = record.kept(run_dir, name, lambda: train(tune(config, method, run_dir, name), method))
-        report(f"{method}: {piece['accuracy']:.2f} %")
+        report(f"{LABELS[method]}: {piece['accuracy']:.2f} %")
         if method == DDP:
             baselines.warn_if_behind(DDP, piece["accuracy"], config.published_accuracy)
         return {"method": method} | {key: value[None] if value.ndim else value.item() for key, value in piece.items()}
@@ -215,7 +218,7 @@ def claims(results: Results, config: Config) -> Iterator[Claim]:
 
     def claim_level(method: str, baseline: str) -> Claim:
         gain = accuracy[method] - accuracy[baseline]
-        text = f"{method}: accuracy minus that of {baseline}"
+        text = f"{LABELS[method]}: accuracy minus that of {baseline}"
         claim_id = "against_control" if baseline == CONTROL else "against_ddp"
         return Claim.exact(text, f">= {-POINT:g}, in one seed", gain, holds=gain >= -POINT, id=claim_id)
 
@@ -223,12 +226,17 @@ def claims(results: Results, config: Config) -> Iterator[Claim]:
     yield Claim.compare(f"{DDP}: accuracy of x (%)", accuracy[DDP], ">=", least, id="learnt")
     for row in results:
         count = row["violated checks"]
-        yield Claim.exact(f"{row['method']}: violated checks", "0", count, holds=not count, id="checks")
+        yield Claim.exact(f"{LABELS[row['method']]}: violated checks", "0", count, holds=not count, id="checks")
         if row["method"] != DDP:
             yield claim_level(row["method"], DDP)
     for method in WITH_DELAYS:
         if {method, CONTROL} <= accuracy.keys():
             yield claim_level(method, CONTROL)
+
+
+def table(results: Results, config: Config) -> list[tables.Titled]:
+    """Show a line for each method."""
+    return whole_table(Results([{**row, "method": LABELS[row["method"]]} for row in results]), config)
 
 
 def plot(results: Results, _: Config) -> Figure:
@@ -246,11 +254,11 @@ def plot(results: Results, _: Config) -> Figure:
         is_below = row["method"] == CONTROL or row["method"].startswith("top")  # so that the labels do not overlap
         offset = -11 if is_below else 5
         left.plot(*point, "o", color=color_of(row))
-        left.annotate(row["method"], point, (0, offset), textcoords="offset points", ha="center", size="small")
+        left.annotate(LABELS[row["method"]], point, (0, offset), textcoords="offset points", ha="center", size="small")
     left.set(xlabel="gigabytes sent by all workers", ylabel="final test accuracy (%), one seed", xscale="log")
     left.margins(0.3, 0.12)
     figures.plain_decades(left, which="x")
-    names = [terms.display_text(row["method"]) for row in results]
+    names = [LABELS[row["method"]] for row in results]
     right.barh(names, results["bound in updates"], color="0.85", label="bound by missed updates")
     right.barh(names, results["distance in updates"], 0.4, color=list(map(color_of, results)))
     right.set_xlabel("distance ‖x − v‖, in updates")
@@ -259,4 +267,4 @@ def plot(results: Results, _: Config) -> Figure:
     return figure
 
 
-main = experiment(QUESTION, measure=measure, claims=claims, plot=plot)
+main = experiment(QUESTION, measure=measure, claims=claims, plot=plot, table=table)

@@ -146,7 +146,7 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
         }
         for update, steps, theirs, ours in compared(results, config)
     ] or [{"update": config.num_updates, "H": row["H"], "ours": row["gap"][:, -1]} for row in results]
-    return [tables.titled(lines, "f − f*", f"means over {config.num_seeds} seeds with 95 % bands")]
+    return [tables.titled(lines, "f − f*", f"means over {config.num_seeds} seeds with 95 % confidence intervals")]
 
 
 def plot(results: Results, config: Config) -> Figure:

@@ -314,7 +314,7 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
         }
         for row in results
     ]
-    caption = "final x; of workers: before the last step; bits: relative to the budget; 95 % bands"
+    caption = "final x; of workers: before the last step; bits: relative to the budget; 95 % confidence intervals"
     return [tables.over_seeds(lines, config.num_seeds, caption)]
 
 

@@ -34,6 +34,7 @@ from elastic_jax.bands import Band
 from experiments.parts import identical_workers, jobs, panels, record, runs, scaling_laws, tables
 from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.judging import OURS, PAPER, Claim, at_most, claim, listed, near_by_share
+from experiments.parts.labels import Labels
 from experiments.parts.scaling_laws import Sweep
 from experiments.parts.settings import CHOICES
 
@@ -49,6 +50,7 @@ AXES = {"τ": "delay τ (steps)", "1 − γ": "share that the compressor keeps, 
 SWEEPS = {sweep.name: sweep for sweep in scaling_laws.sweeps()}
 STEP_SIZE_SWEEPS = ("messages", "shared_memory", "memory")
 """Sweeps that also run with several step sizes. The figure shows only these; the table shows all sweeps."""
+LABELS = Labels({"shared_memory": "shared memory", "memory": "error feedback"})
 STEP_SIZE = "α"
 """The parameter of those runs."""
 ROUNDING = 1e-4
@@ -205,7 +207,7 @@ def claims(results: Results, _: Config) -> Iterator[Claim]:
             claim_id = "exponent_with_noise" if problem == "noise" else "exponent_with_equal_gradients"
             yield claim(text, band, near_by_share(expected, 0.05), id=claim_id)
     for relaxation, rows in results.where(parameter=STEP_SIZE).groups("relaxation"):
-        text = f"{relaxation.replace('_', ' ')}, logistic: exponent of E‖x − v‖² in α"
+        text = f"{LABELS[relaxation]}, logistic: exponent of E‖x − v‖² in α"
         yield claim(
             text,
             bands.of_slope(rows["value"], rows["distance_sq"]),
@@ -245,7 +247,10 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
             for name, rows in by_problem
         }
         lines.append(line | exponents | largest)
-    caption = "exponent of B in its law (1: the law), on each problem; the largest B measured / declared; 95 % bands"
+    caption = (
+        "exponent of B in its law (1: the law), on each problem; the largest B measured / declared; "
+        "95 % confidence intervals"
+    )
     return [tables.over_seeds(lines, config.num_seeds, caption)]
 
 

@@ -323,7 +323,7 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
         }
         for setting, row, *ends in zip(changes(results), results, *perplexities(results), strict=True)
     ]
-    caption = "held-out text; ratios to the unchanged run, with 95 % bands"
+    caption = "held-out text; ratios to the unchanged run, with 95 % confidence intervals"
     return [tables.over_seeds(lines, config.num_seeds, caption)]
 
 

@@ -19,7 +19,7 @@ does either show which method has the higher perplexity?
 """
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache, partial
 from pathlib import Path
 
@@ -32,6 +32,7 @@ from elastic_jax._reports.console import report
 from experiments.parts import curves, jobs, language_training, panels, ratios, record, round_times, sweeps, tables
 from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.judging import PAPER, Claim, Rule, above, at_most, below, claim, listed
+from experiments.parts.labels import Labels
 from experiments.parts.language_training import (
     ALIKE,
     ASYNCHRONOUS,
@@ -48,6 +49,7 @@ from experiments.parts.language_training import (
     Trained,
     Trainer,
 )
+from experiments.parts.settings import SPELLINGS
 
 QUESTION = question_of(__doc__)
 ANSWER = "Worse than data-parallel AdamW per token, better per second."
@@ -55,6 +57,7 @@ ANSWER = "Worse than data-parallel AdamW per token, better per second."
 PAPER_CORPUS = {"text": "c4.txt"}
 """The field and the name of the file by which `--set` gives the paper's own corpus."""
 LAWS = ("alike", "unequal", "heavy tails")
+LABELS = Labels({"alike": "equal workers"})
 SPREAD = 4.0
 """Ratio of the fastest to the slowest speed of unequal workers."""
 TOKENS = "tokens"
@@ -76,7 +79,7 @@ class Config(language_training.Sizes):
     """Held-out windows for results; the search for learning rates uses as many others."""
     ways: tuple[str, ...] = tuple(WAYS)
     """The methods that are compared, among them data-parallel AdamW and DiLoCo."""
-    laws: tuple[str, ...] = LAWS
+    laws: tuple[str, ...] = field(default=LAWS, metadata={SPELLINGS: LABELS.ids | {"i.i.d.": "alike"}})
     bandwidths: tuple[float, ...] = (1e9, 1e8)
     """Bits per second."""
     other_workers: tuple[int, ...] = (4, 16)
@@ -226,7 +229,7 @@ def published(config: Config) -> dict[str, tuple[list[Key], float, Rule]]:
         f"DiLoCo, {n} workers / a single worker": ([(diloco, ALIKE), (alone, ALIKE)], 15.08 / 16.23, below(1)),
         f"DiLoCo, {high} / {low} workers": ([(many, ALIKE), (few, ALIKE)], 15.02 / 15.23, below(1)),
         f"DiLoCo, H = {longer.period} / {config.period}": ([(longer, ALIKE), (diloco, ALIKE)], 1.029, above(1)),
-        "DiLoCo, different shards / alike": ([(diloco, DIFFERENT), (diloco, ALIKE)], 15.02 / 15.08, at_most(LITTLE)),
+        "DiLoCo, different shards / i.i.d.": ([(diloco, DIFFERENT), (diloco, ALIKE)], 15.02 / 15.08, at_most(LITTLE)),
     }
 
 
@@ -291,7 +294,7 @@ def claims(results: Results, config: Config) -> Iterator[Claim]:
             yield from budget_claims(results, config, way)
     if {ASYNCHRONOUS, DELAYED} <= set(config.ways):
         for budget in config.budgets[2:]:
-            text = f"{DELAYED} / {ASYNCHRONOUS}: perplexity in equal time, {in_words(budget)}"
+            text = f"{DELAYED} / {ASYNCHRONOUS}: perplexity in equal time, {label_of(budget)}"
             yield claim(
                 text, perplexity(results, config, (DELAYED, ASYNCHRONOUS), budget), below(1), id="delayed_nesterov"
             )
@@ -312,7 +315,7 @@ def budget_claims(results: Results, config: Config, way: str) -> list[Claim]:
     worst = max(time_budgets, key=lambda budget: float(band[budget].high))
     num_wins = sum(float(band[budget].high) < 1 for budget in time_budgets)
     prefix = f"{way} / {DATA_PARALLEL}: perplexity"
-    text = f"{prefix} in equal time, worst ({in_words(worst)}); below 1 in {num_wins} of {len(time_budgets)}"
+    text = f"{prefix} in equal time, worst ({label_of(worst)}); below 1 in {num_wins} of {len(time_budgets)}"
     return [
         claim(f"{prefix} at equal tokens", band[TOKENS], at_most(ALLOWED), id="equal_tokens"),
         claim(f"{prefix} at equal bits", band[BITS], below(1), id="equal_bits"),
@@ -339,11 +342,19 @@ def spread_claims(results: Results, config: Config) -> Iterator[Claim]:
 
 
 def in_words(budget: Budget) -> str:
-    """Return the name of a budget."""
+    """Return the id of a budget, which names its column in points.csv."""
     if not isinstance(budget, tuple):
         return budget
     law, bandwidth = budget
     return f"{law}, {bandwidth / 1e9:g} Gbit/s" if bandwidth >= 1e9 else f"{law}, {bandwidth / 1e6:g} Mbit/s"
+
+
+def label_of(budget: Budget) -> str:
+    """Return the name of a budget in tables, claims and figures."""
+    if not isinstance(budget, tuple):
+        return budget
+    law, bandwidth = budget
+    return in_words((LABELS[law], bandwidth))
 
 
 def table(results: Results, config: Config) -> list[tables.Titled]:
@@ -355,7 +366,7 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
         for budget in config.budgets:
             spent, limits = (of(results, config, method, budget)[in_words(budget)] for method in (way, DILOCO))
             value = np.exp(losses(results, config, way, budget).mean())
-            reached[in_words(budget)] = tables.unless_ended(value, curves.ends_before(spent, limits[:, -1:]))
+            reached[label_of(budget)] = tables.unless_ended(value, curves.ends_before(spent, limits[:, -1:]))
         measured = np.round((row["spread"] / row["update"]).mean(), 3)  # the mean of equal rows is rounded
         lines.append(
             {
@@ -396,7 +407,7 @@ def draw(axis: Axes, results: Results, config: Config, budget: Budget) -> None:
         is_visible[:-1] &= spent[1:] > spent[:-1]  # of several losses at the same cost, the last
         figures.draw(axis, spent[is_visible], ratios.geometric(row["loss"][:, is_visible]), label=way, **style)
     axis.axvline(limit, color=figures.GREY, linewidth=0.7, label="budget: what DiLoCo spends")
-    panels.logarithmic(axis, title={TOKENS: "computation", BITS: "communication"}.get(name, name))
+    panels.logarithmic(axis, title={TOKENS: "computation", BITS: "communication"}.get(name, label_of(budget)))
 
 
 main = experiment(QUESTION, measure=measure, claims=claims, plot=plot, table=table)

@@ -1,4 +1,4 @@
-"""What does an error memory on outer gradients save, and when does it hurt?
+"""What does error feedback on outer gradients save, and when does it hurt?
 
 Workers train a decoder-only transformer by DiLoCo: after H steps of AdamW, they send how far their parameters have
 moved. Here they send the largest 1/64 of these numbers, in two bits each, and each number is averaged over the workers
@@ -26,6 +26,7 @@ from elastic_jax.bands import Band
 from experiments.parts import jobs, language_training, panels, ratios, record, sweeps, tables
 from experiments.parts.experiment import Result, Results, experiment, question_of
 from experiments.parts.judging import Claim, above, below, claim
+from experiments.parts.labels import Labels
 from experiments.parts.language_training import ALIKE, DIFFERENT, LANGUAGES, MEDIUM, TINY, Rates, Setting, Trainer, Way
 
 QUESTION = question_of(__doc__)
@@ -44,9 +45,10 @@ DECAYING = "β = 0.95"
 KEPT = "β = 1"
 MEMORIES: Mapping[str, bool | float] = {NONE: False, DECAYING: 0.95, KEPT: True}
 """{name: `error_feedback`} of the compressed methods."""
+LABELS = Labels({NONE: "no error feedback"})
 PLAIN = "plain"
 NESTEROV = "Nesterov"
-SPLITS = {ALIKE: "alike data", DIFFERENT: "different languages"}
+SPLITS = {ALIKE: "i.i.d. data", DIFFERENT: "different languages"}
 MOMENTA: Mapping[str, float | None] = {PLAIN: None, NESTEROV: 0.9}
 """{outer optimiser: its momentum}."""
 EFFECTS = tuple((outer, memory) for outer in MOMENTA for memory in (DECAYING, KEPT))
@@ -108,7 +110,8 @@ def measure(config: Config, run_dir: Path) -> Results:
             return {"steps": trained.steps, "bits": bits, "loss": trained.losses}
 
         seeds = record.kept_seeds(run_dir, f"{split}_{piece(name)}", config.num_seeds, train)
-        report(f"{split}, {name}, rate {best_rate():g}: perplexity {np.exp(seeds['loss'][:, -1].mean()):.4g}")
+        perplexity = np.exp(seeds["loss"][:, -1].mean())
+        report(f"{split}, {outer}, {LABELS[memory]}, rate {best_rate():g}: perplexity {perplexity:.4g}")
         return {"split": split, "outer": outer, "memory": memory, "rate": best_rate(), **seeds}
 
     return Results(jobs.each(measure_method, (ALIKE, DIFFERENT), trainer.ways))
@@ -155,7 +158,7 @@ def saved(row: Result, full: Result) -> Band | str:
 
 def titles(config: Config) -> dict[str, str]:
     """Return the title of each split."""
-    return SPLITS if config.text == LANGUAGES else {**SPLITS, DIFFERENT: "different data"}
+    return SPLITS if config.text == LANGUAGES else {**SPLITS, DIFFERENT: "non-IID data"}
 
 
 def claims(results: Results, config: Config) -> list[Claim]:
@@ -163,7 +166,7 @@ def claims(results: Results, config: Config) -> list[Claim]:
     level = bands.simultaneous(len(SPLITS) * len(EFFECTS))
     return [
         claim(
-            f"{title}, {outer} outer steps: perplexity with {memory} / without memory",
+            f"{title}, {outer} outer steps: perplexity with {memory} / without error feedback",
             effect(results, split, outer, memory, level=level),
             (below(1) if outer == PLAIN else above(1)).simultaneous,
             id="helps" if outer == PLAIN else "harms",
@@ -180,7 +183,7 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
         lines = [
             {
                 "outer steps": row["outer"],
-                "error feedback": row["memory"],
+                "error feedback": LABELS[row["memory"]],
                 "rate": row["rate"],
                 "bits a parameter": row["bits"][:, -1].mean(),
                 "perplexity": np.exp(row["loss"][:, -1].mean()),
@@ -190,8 +193,8 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
             for row in rows
         ]
         caption = (
-            f"{config.num_seeds} seeds, 95 % bands; saves: how many times as many bits plain outer steps need for this "
-            "perplexity in 32 bits; ratio: to the perplexity without memory"
+            f"{config.num_seeds} seeds, 95 % confidence intervals; saves: how many times as many bits plain outer "
+            "steps need for this perplexity in 32 bits; ratio: to the perplexity without error feedback"
         )
         split_tables.append(tables.titled(lines, titles(config)[split], caption))
     return split_tables
@@ -208,7 +211,7 @@ def plot(results: Results, config: Config) -> Figure:
                 axis,
                 row["bits"][0, is_sent],
                 ratios.geometric(row["loss"][:, is_sent]),
-                label=row["memory"],
+                label=LABELS[row["memory"]],
                 **panels.LOOKS[index],
             )
         panels.logarithmic(axis, xlabel="bits sent for each parameter", title=titles(config)[split])

@@ -148,7 +148,7 @@ def result(config: Config, alpha: float, setting: Setting, rates: Rates, kept: r
 
 def split(alpha: float) -> str:
     """Return the name of a split."""
-    return "shards alike" if alpha == IID else f"Dirichlet {alpha:g}"
+    return "shards i.i.d." if alpha == IID else f"Dirichlet {alpha:g}"
 
 
 def settings(config: Config) -> list[Setting]:
@@ -290,7 +290,9 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
                     "gap closed": share,
                 }
             )
-    caption = "held-out loss after the last step; copies: of all parameters, sent by a worker; 95 % bands"
+    caption = (
+        "held-out loss after the last step; copies: of all parameters, sent by a worker; 95 % confidence intervals"
+    )
     return [tables.titled(lines, f"H = {config.period}", caption)]
 
 

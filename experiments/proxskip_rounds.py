@@ -136,9 +136,9 @@ def claims(results: Results, config: Config) -> Iterator[Claim]:
         "f − f* at the end / after three quarters of the rounds", fall, below(0.5), source=PAPER, id="still_falls"
     )
     for x, y, their_coins, _ in lines:
-        yield claim(f"round {x}, their coins: ours / published", their_coins / y, rule, source=PAPER, id="their_seed")
+        yield claim(f"round {x}, their seed: ours / published", their_coins / y, rule, source=PAPER, id="their_seed")
     for x, y, _, our_coins in lines:
-        yield regressions.claim_spread(f"round {x}, our coins: ours / published", our_coins, y)
+        yield regressions.claim_spread(f"round {x}, our seeds: ours / published", our_coins, y)
 
 
 def table(results: Results, config: Config) -> list[tables.Titled]:
@@ -148,9 +148,9 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
     cells = []
     for x, y, their_coins, our_coins in lines:
         theirs, *others = regressions.cells(y, our_coins, ".2e").values()
-        headings = "round", "published", "ours, their coins", "ours, our coins", "least", "most"
+        headings = "round", "published", "ours, their seed", "ours, our seeds", "least", "most"
         cells.append(dict(zip(headings, (x, theirs, f"{their_coins:.2e}", *others), strict=True)))
-    return [tables.titled(cells, "f − f*", f"our coins: geometric mean of {config.num_seeds} runs")]
+    return [tables.titled(cells, "f − f*", f"our seeds: geometric mean of {config.num_seeds} runs")]
 
 
 def plot(results: Results, config: Config) -> Figure:

@@ -254,7 +254,7 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
         }
         for row in results
     ]
-    caption = "held-out images; messages decoded wrongly, of all seeds; simulated seconds; 95 % bands"
+    caption = "held-out images; messages decoded wrongly, of all seeds; simulated seconds; 95 % confidence intervals"
     caption += "; one node at the end: before the last step and its communication"
     return [tables.over_seeds(lines, config.num_seeds, caption)]
 

@@ -394,7 +394,7 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
         {"": times, "way": way, **{f"K = {row['x']}": cell(bands.of_mean(row["seconds"]), row) for row in rows}}
         for (times, way), rows in results.where(figure=6, x=selected_ks).groups("times", "line")
     ]
-    caption = "95 % bands; in parentheses closed forms, which hold for long runs"
+    caption = "95 % confidence intervals; in parentheses closed forms, which hold for long runs"
     title = f"seconds of {config.num_updates} updates with {config.pool} workers"
     return [
         tables.titled(speed_ups, "time per update, sync / async", caption),

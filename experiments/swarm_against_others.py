@@ -267,7 +267,9 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
         }
         for row in results
     ]
-    caption = "held-out images, in per cent; copies: of all parameters, sent by a worker per step; 95 % bands"
+    caption = (
+        "held-out images, in per cent; copies: of all parameters, sent by a worker per step; 95 % confidence intervals"
+    )
     caption += "; one node at the end: before the last step and its communication"
     return [tables.over_seeds(lines, config.num_seeds, caption)]
 

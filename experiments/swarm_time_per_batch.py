@@ -424,7 +424,7 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
             line[f"n = {max_workers}, r = {share:g}"] = values if np.ptp(values) > ROUNDING else values.mean()
             line[f"/ n = {config.reference}, r = {share:g}"] = growth(group, config).middle[0]
         lines.append(line)
-    caption = "seconds per batch, and their ratio to those with fewer workers; 95 % bands"
+    caption = "seconds per batch, and their ratio to those with fewer workers; 95 % confidence intervals"
     return [tables.over_seeds(lines, config.num_seeds, caption)]
 
 

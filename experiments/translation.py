@@ -470,8 +470,8 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
         for row in trained
     ]
     lines.insert(0, {**dict.fromkeys(lines[0]), "": SOURCE, "BLEU of x": source["bleu"]})
-    caption = f"{config.num_seeds} seeds; held-out pages; copies: of all parameters, sent by a worker; 95 % bands"
-    caption += "; one worker: before the last step and its communication"
+    caption = f"{config.num_seeds} seeds; held-out pages; copies: of all parameters, sent by a worker"
+    caption += "; 95 % confidence intervals; one worker: before the last step and its communication"
     return [tables.titled(lines, load(config).dataset.name, caption)]
 
 

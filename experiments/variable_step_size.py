@@ -217,7 +217,9 @@ def table(results: Results, config: Config) -> list[tables.Titled]:
         }
         for step_size, rows in results.groups("step_size")
     ]
-    caption = "mean f of the second half over f(x_0); rises of f in between; mean step over α; 95 % bands"
+    caption = (
+        "mean f of the second half over f(x_0); rises of f in between; mean step over α; 95 % confidence intervals"
+    )
     return [tables.over_seeds(lines, config.num_seeds, caption)]
 
 

@@ -8,9 +8,43 @@ from rich.table import Table
 
 import proofs_check
 from elastic_jax._core.usual_names import MARK
-from elastic_jax._reports import terms
 
 _PAPER_LABELS = {"recalled": "paper as recalled", "second hand": "paper at second hand"}
+
+# Records, saved instances and JSON hold these ids, so they keep their spelling.
+FORM_LABELS = {
+    "all heard": "full participation",
+    "alike": "i.i.d.",
+    "stand-ins": "substituted gradients",
+    "the same coins": "the same seed",
+}
+"""{the name of a form, or one of its parts between commas: how it is shown}."""
+PART_LABELS = {
+    "top-k with memory": "top-k with error feedback",
+    "delays, top-k with memory": "delays, top-k with error feedback",
+    "delays out of order, top-k with memory": "delays out of order, top-k with error feedback",
+    "reads by size, top-k with memory": "reads by size, top-k with error feedback",
+    "shrunk messages with memory": "shrunk messages with error feedback",
+    "delays, shrunk messages with memory": "delays, shrunk messages with error feedback",
+    "oldest reads, shrunk messages with memory": "oldest reads, shrunk messages with error feedback",
+    "no memory": "no error feedback",
+    "delays, stand-ins": "delays, substituted gradients",
+    "a delay of one, stand-ins": "a delay of one, substituted gradients",
+    "delays, drops, stand-ins": "delays, drops, substituted gradients",
+    "a barrier for none, stand-ins": "a barrier for none, substituted gradients",
+    "a barrier over layers, stand-ins": "a barrier over layers, substituted gradients",
+    "a barrier for no layer, stand-ins": "a barrier for no layer, substituted gradients",
+    "crashes, stand-ins": "crashes, substituted gradients",
+    "drops, stand-ins": "drops, substituted gradients",
+    "drops for ever, a budget, stand-ins": "drops for ever, a budget, substituted gradients",
+}
+"""{a key of `settings.Parts`: how it is shown}."""
+PROBLEM_LABELS = {
+    "the hardest gradients that was found": "the hardest gradients found",
+    "the hardest noise of two that was found": "the hardest noise of two workers that was found",
+    "the hardest noise of three that was found": "the hardest noise of three workers that was found",
+}
+"""{the problem of a setting of `hardest`: how it is shown}."""
 
 
 def sentence(module: ModuleType) -> str:
@@ -42,12 +76,22 @@ def form(id: str, name: str) -> str:
     If `name` contains the statement's `OWN_CONSTANTS` word, "paper" is displayed as
     "our constants". The name that is stored in records does not change.
     """
-    name = terms.display_text(name) if ":" in id else name  # the id of a user's statement is the name of its file
+    if ":" in id:  # the id of a user's statement is the name of its file
+        name = ", ".join(FORM_LABELS.get(part, part) for part in name.split(", "))
     module = proofs_check.statements().get(id) if "paper" in name else None
     word = getattr(module, "OWN_CONSTANTS", "")
     if word and word in name:
         return name.replace("paper", "our constants")
     return name if module is None else name.replace("paper", _PAPER_LABELS.get(marks(module)[0], "paper"))
+
+
+def setting(name: str) -> str:
+    """Return the display name of a setting "variant (part) on problem", which may lack the part or the problem."""
+    method, on, problem = name.partition(" on ")
+    variant, opening, rest = method.partition(" (")
+    part, closing, remark = rest.partition(")")
+    method = variant + opening + PART_LABELS.get(part, part) + closing + remark
+    return method + on + PROBLEM_LABELS.get(problem, problem)
 
 
 def about(words: Iterable[str] = ()) -> dict[str, ModuleType]:

@@ -23,7 +23,7 @@ import proofs_check
 from elastic_jax import algorithms, devices
 from elastic_jax._core import arguments
 from elastic_jax._io import texts
-from elastic_jax._reports import provenance, terms
+from elastic_jax._reports import provenance
 from proofs_check import cases, claims, listing, record, settings
 from proofs_check.function_families import Family, Member
 from proofs_check.record import Check
@@ -277,9 +277,7 @@ def table(checks: Sequence[Check], *, is_recorded: bool = False) -> Table:
     for check in checks:
         groups.setdefault((check.id, check.name, check.kind), []).append(check)
     for (id, name, kind), members in sorted(groups.items(), key=lambda group: not is_violated(group[1])):
-        output.add_row(
-            listing.named(id), listing.form(id, name), KINDS[kind], *map(terms.display_text, _summary_cells(members))
-        )
+        output.add_row(listing.named(id), listing.form(id, name), KINDS[kind], *_summary_cells(members))
     return output
 
 
@@ -289,10 +287,10 @@ def _summary_cells(members: Sequence[Check]) -> tuple[str, ...]:
     noticed = {check.control_tripped for check in members}
     bugs = "noticed" if noticed == {True} else "MISSED"
     return (
-        members[0].setting if len(members) == 1 else str(len(members)),
+        listing.setting(members[0].setting) if len(members) == 1 else str(len(members)),
         counts(members),
         "" if tightest is None else closest_call_of(tightest),
-        "" if tightest is None else "; ".join(filter(None, (tightest.setting, tightest.where))),
+        "" if tightest is None else "; ".join(filter(None, (listing.setting(tightest.setting), tightest.where))),
         "not tried" if noticed == {None} else bugs,
     )
 

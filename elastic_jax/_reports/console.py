@@ -27,7 +27,6 @@ from rich.progress import (
 from rich.text import Text
 
 from elastic_jax._io import texts
-from elastic_jax._reports import terms
 
 SHOW_AFTER_SECONDS = 2.0
 """Seconds before a bar appears."""
@@ -70,8 +69,8 @@ def print_line(text: rich.console.RenderableType) -> None:
 
 
 def report(text: str) -> None:
-    """Print a line of an experiment's progress, in the field's terms."""
-    page().print(terms.display_text(text))
+    """Print a line of an experiment's progress."""
+    page().print(text)
 
 
 @contextmanager

@@ -13,7 +13,7 @@ from rich.console import Console
 
 import experiments
 from elastic_jax._io import texts
-from elastic_jax._reports import provenance, terms
+from elastic_jax._reports import provenance
 from experiments.parts import catalogue, papers, settings
 from experiments.parts.judging import FAILS, HOLDS, NOT_REACHED, OURS, UNDECIDED, Claim as Claim
 
@@ -118,7 +118,7 @@ class Answer:
         for paper in papers.of_experiment(script_of(self.question)[0]):
             if paper.caveat:
                 console.print(paper.caveat, highlight=False)
-        console.print(f"\n{terms.display_text(self.question)}", style="bold", highlight=False)
+        console.print(f"\n{self.question}", style="bold", highlight=False)
         console.print(self.words, highlight=False)
 
 

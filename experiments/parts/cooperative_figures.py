@@ -244,7 +244,7 @@ def table(results: Results, config: Network) -> list[tables.Titled]:
         | {"ours": bands.of_metric(row["value"], row["ours"]), "published": row["published"]}
         for row in compared(results)
     ]
-    caption = "compared with the figures of Cooperative SGD; 95 % bands"
+    caption = "compared with the figures of Cooperative SGD; 95 % confidence intervals"
     return [tables.titled(lines, f"VGG-16, {config.num_network_seeds} seeds", caption)] if lines else []
 
 
@@ -264,5 +264,7 @@ def plot(results: Results) -> Figure:
         axis.set_title(f"figure {name}: step size {curves['step size'][0]:g}")
         axis.legend()
         figures.plain_decades(axis)
-    figure.supxlabel("lines: ours, with 95 % bands; circles: published, means of ten epochs", fontsize="medium")
+    figure.supxlabel(
+        "lines: ours, with 95 % confidence intervals; circles: published, means of ten epochs", fontsize="medium"
+    )
     return figure

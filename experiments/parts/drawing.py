@@ -10,12 +10,11 @@ from pathlib import Path
 from typing import Any
 
 from matplotlib.figure import Figure
-from matplotlib.text import Annotation, Text
+from matplotlib.text import Annotation
 
 import experiments
 from elastic_jax import figures
 from elastic_jax._io import units
-from elastic_jax._reports import terms
 from experiments.parts import answer, catalogue, hidden, jobs, record, settings
 
 _look: ContextVar[tuple[str, str]] = ContextVar("look", default=("page", "sans"))
@@ -27,6 +26,16 @@ DATA_NAMES = {
 }
 LINE_INCHES = 0.14
 """Height of a line of the heading."""
+FORMER_QUESTIONS = {
+    "Which method pays off if workers have different data, at equal bits and in equal time?": (
+        "corrections_at_equal_bits"
+    ),
+    "Which asynchronous method for different data, when the slow worker has most of the curvature?": (
+        "different_data_in_time"
+    ),
+    "What does an error memory on outer gradients save, and when does it hurt?": "outer_error_memory",
+}
+"""{an earlier wording of a question: its experiment}. A folder names its experiment only by the question."""
 
 
 def styled(style: str, font: str) -> AbstractContextManager[None]:
@@ -49,10 +58,8 @@ def save(
         figure = hidden.tell(plot())
         for axis in figure.axes if changes else ():
             axis.set_title(re.sub(r"(?i),? ?\(?\bfigure \d+\w?\)?[:,]? ?", "", axis.get_title()))
-        for text in figure.findobj(Text):
-            text.set_text(terms.display_text(text.get_text()))
         sentences = figure.get_suptitle(), *_describe_set_up(config, size, changes), getattr(script, "CAPTION", "")
-        num_lines = _add_heading(figure, terms.display_text(title or question), " ".join(sentences).strip())
+        num_lines = _add_heading(figure, title or question, " ".join(sentences).strip())
         if figures.LAYOUTS[style].height is None:
             figure.set_figheight(figure.get_figheight() + LINE_INCHES * (num_lines - 1))
         return figures.save_twice(figure, path)
@@ -96,9 +103,8 @@ def redraw(run_dir: Path, path: Path) -> list[Path]:
     try:
         saved_answer, stored = (json.loads((run_dir / name).read_bytes()) for name in ("answer.json", record.CONFIG))
         size = stored["size"]
-        names = {entry["question"]: name for name, entry in catalogue.read().items()}
-        question = saved_answer["question"]
-        script = experiments.experiment(names[question])
+        names = FORMER_QUESTIONS | {entry["question"]: name for name, entry in catalogue.read().items()}
+        script = experiments.experiment(names[saved_answer["question"]])
         config = record.restored(script.SIZES.get(size, script.Config()), stored)
     except (ValueError, LookupError, TypeError) as error:
         raise ValueError(
@@ -110,4 +116,4 @@ def redraw(run_dir: Path, path: Path) -> list[Path]:
     else:
         with record.only_reading():
             plot = partial(script.plot, script.measure(config, run_dir), config)
-    return save(plot, path, question=question, size=size, config=config)
+    return save(plot, path, question=script.QUESTION, size=size, config=config)

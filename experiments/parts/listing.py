@@ -6,7 +6,6 @@ from typing import Any
 from rich.table import Table
 
 import experiments
-from elastic_jax._reports import terms
 from elastic_jax._reports.console import page
 from experiments.parts import catalogue, papers, settings
 
@@ -38,7 +37,7 @@ def show(chosen: Sequence[papers.Paper] = ()) -> dict[str, Any]:
                 | {cost: (entry["paper"] or {}).get(cost) for cost in ("hours", "memory_bytes")}
             )
             costs = "\n".join(entry["data"]) or "–", str(entry["minutes"] or "–"), *catalogue.cost_of_paper(entry)
-            table.add_row(label, "\n".join(rows) or terms.display_text(entry["question"]), *costs)
+            table.add_row(label, "\n".join(rows) or entry["question"], *costs)
         table.caption = next((paper.caveat for paper in papers.PAPERS if paper.title == title), "")
         page().print(table)
 
@@ -59,7 +58,7 @@ def show(chosen: Sequence[papers.Paper] = ()) -> dict[str, Any]:
 def show_fields(name: str) -> None:
     """Print the question of an experiment, its papers, and its configuration at each size."""
     script = experiments.experiment(name)
-    page().print(f"\n{name}: {terms.display_text(script.QUESTION)}", style="bold", highlight=False)
+    page().print(f"\n{name}: {script.QUESTION}", style="bold", highlight=False)
     for paper in papers.of_experiment(name):
         page().print(f"{paper.title} ({paper.link}): {'; '.join(paper.experiments[name])}", highlight=False)
         if paper.caveat:

@@ -18,7 +18,6 @@ from pathlib import Path
 from typing import Any
 
 import experiments
-from elastic_jax._reports import terms
 from experiments.parts import catalogue, judging, papers, tables
 from experiments.parts.answer import summarize_verdicts
 
@@ -83,16 +82,16 @@ def page(name: str, answer: dict[str, Any], before: str = "") -> str:
     claims = [judging.Claim(**claim) for claim in answer["claims"]]
     command = f"elastic-jax reproduce {name} --size {answer['size']}"
     parts = [
-        f"# {terms.display_text(script.QUESTION)}",
+        f"# {script.QUESTION}",
         f"**{script.ANSWER}**",
         _describe_sources(name),
         f"![{alt_text}]({name}.png)",
         caption[1] if caption else "",
         f"{begin}\n{prose}\n{end}",
         "## Results",
-        terms.display_text(answer["table"].strip()),
+        answer["table"].strip(),
         "## Claims",
-        papers.folded(summarize_verdicts(claims), terms.display_text(claims_table(name, answer["claims"]))),
+        papers.folded(summarize_verdicts(claims), claims_table(name, answer["claims"])),
         f"## Repeat it\n\n```\n{command}\n```\n\n{_describe_provenance(name, answer)}",
         _describe_size_paper(name),
     ]

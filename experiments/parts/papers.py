@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import experiments
-from elastic_jax._reports import terms
 from experiments.parts import judging, tables
 
 SAME = "the same"
@@ -219,7 +218,7 @@ PAPERS = (
             Adapted(
                 "Error feedback need not help on a deep CNN",
                 "families_on_resnet",
-                "^top 30 % without: accuracy minus that of DDP control",
+                "^top 30 % without.*: accuracy minus that of DDP control",
                 RESNET,
                 finding="at top 30 %, a run without error feedback ends within a point of DDP with the same settings; "
                 "at top 10 %, error feedback gains 3 points",
@@ -394,14 +393,14 @@ PAPERS = (
                 "proxskip_rounds",
                 "^f − f",
                 "the same, with the authors' seed (inferred); of the other methods only gradient descent",
-                "their coins",
+                r"^round \d+, their ",
             ),
             Adapted(
                 "Figure 1c with other seeds",
                 "proxskip_rounds",
-                "our coins",
+                r"^round \d+, our ",
                 "other random rounds of averaging",
-                "our coins",
+                r"^round \d+, our ",
             ),
         ),
         authors="Mishchenko",
@@ -552,7 +551,7 @@ def pages(answers: Answers) -> dict[str, str]:
         *(_section(paper, answers) for paper in PAPERS[NUM_MAIN:]),
     ]
     texts = {"papers.md": main, "other_papers.md": others, "experiments/README.md": _index(answers)}
-    return {file: terms.display_text("\n\n".join(parts)) + "\n" for file, parts in texts.items()}
+    return {file: "\n\n".join(parts) + "\n" for file, parts in texts.items()}
 
 
 def _index(answers: Answers) -> list[str]:

@@ -84,7 +84,7 @@ def claim(text: str, runs: np.ndarray, theirs: Curve) -> Claim:
     half_width = stats.t.ppf((1 + bands.LEVEL) / 2, num_seeds - 1) * distances.std(ddof=1) * (1 + 1 / num_seeds) ** 0.5
     middle = float(distances.mean())
     holds = abs(middle) <= half_width + error
-    expected = f"0, within one run's band and a reading error of {error:.2g}"
+    expected = f"0, within one run's interval and a reading error of {error:.2g}"
     return Claim.of_band(
         text,
         expected,

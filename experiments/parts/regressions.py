@@ -117,7 +117,7 @@ def within(share: float) -> Rule:
 
 def claim_spread(text: str, values: np.ndarray, theirs: float, *, id: str = "published") -> Claim:
     """Judge whether a published value could be another draw of our values [S]. The band is for one run's ratio."""
-    expected = "1, within the 95 % band of one run"
+    expected = "1, within the 95 % confidence interval of one run"
     if not np.isfinite(values).all():  # a run has diverged, or has not reached its goal
         return Claim.exact(text, expected, np.nan, holds=False, source=PAPER, id=id)
     logs = published.claim(text, np.log(values / theirs)[:, None], Curve(*np.zeros((4, 1))))

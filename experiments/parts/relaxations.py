@@ -6,6 +6,14 @@ from typing import Any
 from elastic_jax import algorithms, barriers, compressors, crashes, delays, drops, reads
 from elastic_jax.base import Algorithm, Constants, Oracle
 from experiments.parts import full_gradients
+from experiments.parts.labels import Labels
+
+LABELS = Labels(
+    {
+        "messages late, stand-ins": "messages late, substituted gradients",
+        "top 5 %, no memory": "top 5 %, no error feedback",
+    }
+)
 
 
 @dataclass(frozen=True)
@@ -14,6 +22,7 @@ class Relaxation:
 
     name: str
     title: str
+    """Its id in points.csv, which is shown through `LABELS`."""
     variant: str
     """One of `algorithms`."""
     arguments: dict[str, Any]

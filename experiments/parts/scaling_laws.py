@@ -71,7 +71,7 @@ def sweeps() -> tuple[Sweep, ...]:
         ),
         Sweep(
             "stand_ins",
-            "messages late, stand-ins",
+            "messages late, substituted gradients",
             "1.5 (n − 1) τ σ / n",
             "τ",
             (1, 2, 4, 8, 16),

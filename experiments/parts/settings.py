@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
 from elastic_jax._io import assignments
-from elastic_jax._reports import field_docs, terms
+from elastic_jax._reports import field_docs
 
 Config = TypeVar("Config")
 
@@ -72,6 +72,8 @@ USUAL = {
 """Help texts for common fields, used if a field has no docstring or its docstring is only a symbol."""
 CHOICES = "choices"
 """Metadata key for a field that lists names: a function that returns the valid names, if the default omits some."""
+SPELLINGS = "spellings"
+"""Metadata key for a field that lists names: {another spelling that `--set` accepts: the name}."""
 LONGEST_LABEL = 40
 """Maximum number of characters that describe the changes in a folder's name."""
 
@@ -84,8 +86,10 @@ class Field(NamedTuple):
     """The field's type."""
     owner: type
     """The dataclass that the field belongs to."""
-    choices: tuple[str, ...] = ()
+    choices: tuple[str, ...]
     """The valid names, for a field that lists methods, graphs or the like."""
+    spellings: Mapping[str, str]
+    """{another spelling: one of `choices`}."""
 
 
 def of(config: Any, prefix: str = "") -> dict[str, Field]:
@@ -98,7 +102,8 @@ def of(config: Any, prefix: str = "") -> dict[str, Field]:
             fields |= of(value, f"{prefix}{field.name}.")
         else:
             choices = _choices(field, value) if types[field.name] == tuple[str, ...] else ()
-            fields[prefix + field.name] = Field(value, types[field.name], type(config), choices)
+            spellings = field.metadata.get(SPELLINGS, {})
+            fields[prefix + field.name] = Field(value, types[field.name], type(config), choices, spellings)
     return fields
 
 
@@ -231,9 +236,8 @@ def _parse_and_validate(name: str, text: str, field: Field) -> Any:
         raise ValueError(
             f"--set {name}={text} is not valid; it must be {assignments.describe_type(field.kind)}"
         ) from None
-    if field.choices:  # a name may be given as tables and figures show it
-        spellings = {terms.display_text(choice): choice for choice in field.choices}
-        value = tuple(spellings.get(item, item) for item in value)
+    if field.spellings:  # a name may be given as tables and figures show it
+        value = tuple(field.spellings.get(item, item) for item in value)
 
     old, new = (item if isinstance(item, tuple) else (item,) for item in (field.value, value))
     if any(item in (math.inf, -math.inf) for item in new) and "alpha" not in name and math.inf not in old:

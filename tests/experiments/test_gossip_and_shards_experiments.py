@@ -315,7 +315,7 @@ class TestLocalAgainstGossip:
     def test_numbers_that_break_a_claim_are_noticed(self):
         assert self.judge(copies=1.1) == ["bits that a worker sends / its budget"]
         assert self.judge(factor=1.2) == ["distance / expected"]
-        assert "alike: loss at x / that of upload, farthest from 1" in self.fails(loss=1.05)
+        assert "i.i.d.: loss at x / that of upload, farthest from 1" in self.fails(loss=1.05)
         closer = self.judge(distances=0.8)
         assert "distance" in " ".join(closer)
         assert "loss at workers" in " ".join(closer)
@@ -387,7 +387,7 @@ class TestLocalAgainstGossip:
         monkeypatch.setattr(local_against_gossip, "floors", as_expected)
         monkeypatch.setattr(one_network, "train_on_splits", learnt)
         answer = local_against_gossip.main(config, size="small", run_dir=tmp_path)
-        assert not [name for name in failing(answer.claims) if "expected" in name or "alike: bits" in name]
+        assert not [name for name in failing(answer.claims) if "expected" in name or "i.i.d.: bits" in name]
         assert len(lines_of(tmp_path / "points.csv")) == 2 * 2 * 9 * SEEDS + 2 * 7 * 3
         assert (tmp_path / "figure.png").stat().st_size > 50_000
 

@@ -188,7 +188,7 @@ class TestClaims:
     )
     def test_bits_are_judged(self, variant, changed):
         found = points(ONE, changed={(NESTEROV, variant): changed})
-        assert failing(found) == [f"shards alike, {variant}"]
+        assert failing(found) == [f"shards i.i.d., {variant}"]
 
     def test_the_gap_closed_is_paired_by_seed(self):
         """It is 0 for averaging and 1 for synchronous training; differences between seeds do not widen the band."""

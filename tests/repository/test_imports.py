@@ -83,7 +83,6 @@ def test_each_command_imports_only_what_it_needs(tmp_path):
     assert listed == {
         "elastic_jax._core.cgroups",
         "elastic_jax._reports.console",
-        "elastic_jax._reports.terms",
         "elastic_jax._core.compilation_cache",
         "elastic_jax._core.limits",
     }
