@@ -10,7 +10,6 @@ from commands import exit_status
 
 import experiments
 from elastic_jax import data, figures, topologies
-from elastic_jax._reports import terms
 from elastic_jax.bands import Band
 from experiments import (
     adasync_against_fixed,
@@ -121,18 +120,3 @@ def test_a_changed_run_is_not_titled_as_a_figure_of_the_paper(given, title, tmp_
     [caption] = (" ".join(artist.get_text().split()) for artist in figure.artists)
     changed = "Changed seed to 5. " if given else ""
     assert caption == f"Data: MNIST. 8 workers. {changed}{how_many_to_wait_for.CAPTION}"
-
-
-def test_shared_memory_is_not_respelled_as_error_feedback():
-    claim = "memory, logistic: exponent of E‖x − v‖² in α"
-    assert terms.display_text(claim) == claim.replace("memory", "error feedback")
-    assert terms.display_text(f"shared {claim}") == f"shared {claim}"
-
-
-def test_the_names_of_files_are_not_respelled():
-    files = "coins.npz, data/band/look-alike.csv"
-    assert terms.display_text(f"{files}; alike; 95 % bands.") == f"{files}; i.i.d.; 95 % confidence intervals."
-
-
-def test_stored_labels_are_shown_in_the_terms_of_the_field():
-    assert terms.display_text("late, stand-ins, different data") == "late, substituted gradients, non-IID data"

@@ -159,7 +159,7 @@ def test_the_rule_of_every_stored_claim_with_a_band_is_understood():
     held = (each for answer in STORED.values() for each in answer["claims"] if each["holds"])
     by_text = (each for each in held if (each.get("least"), each.get("most")) == judging.NO_LIMITS)
     rules = {each["expected"] for each in by_text if each["low"] != each["high"]}
-    known = (judging.LIMIT, judging.VALUE, re.compile(r"within ± .*with the band|before the end"))
+    known = (judging.LIMIT, judging.VALUE, re.compile(r"within ± .*with the interval|before the end"))
     assert [rule for rule in rules if not any(form.match(rule) for form in known)] == []
 
 
