@@ -66,3 +66,16 @@ def test_a_few_cases_of_a_product_have_each_value():
     assert len(chosen) == 6
     assert set().union(*(cases[place] for place in chosen)) == set().union(*cases)
     assert [sum(f"dtype {dtype}" in cases[place] for place in chosen) for dtype in range(3)] == [2, 2, 2]
+
+
+def test_durations_are_stored_by_folder_and_function(run, tmp_path):
+    (tmp_path / "tests/busy").mkdir()
+    busy = "import pytest, time\n@pytest.mark.parametrize('case', [0, 1])\ndef test_busy(case):\n"
+    busy += "    end = time.process_time() + 0.2\n    while time.process_time() < end: pass\n"
+    (tmp_path / "tests/busy/test_two.py").write_text("def test_idle(): pass\n" + busy)
+    run("tests/busy")
+    assert not (tmp_path / "tests/durations").exists()
+    run("tests/busy", "--store-durations", "-p", "xdist", "-n", "1")
+    _, first, second = (line.split(",") for line in (tmp_path / "tests/durations/busy.csv").read_text().splitlines())
+    assert (first[1:], second[1:]) == (["2", "test_two.py::test_busy"], ["1", "test_two.py::test_idle"])
+    assert float(first[0]) >= 0.3
