@@ -15,11 +15,11 @@ To register a statement, import it in its family's
 
 import pkgutil
 import re
-import sys
 from types import ModuleType
 from typing import TYPE_CHECKING
 
-from elastic_jax import _namespaces
+import lazy_loader
+
 from elastic_jax._core import arguments
 from proofs_check.theory import (
     assignments,
@@ -51,6 +51,19 @@ if TYPE_CHECKING:
     from proofs_check.implementations import check_job as check_job
     from proofs_check.live import check_run as check_run
     from proofs_check.live.own_loop import checked as checked
+
+# The names above are repeated here, since a stub would hide the rest of this file from type checkers.
+__getattr__, _, _ON_DEMAND = lazy_loader.attach(
+    __name__,
+    ["live", "own", "recorded"],
+    {"implementations": ["check_job"], "live": ["check_run"], "live.own_loop": ["checked"]},
+)
+__all__ = ["ABOUT_METHODS", "FAMILIES", "families", "statement", "statements", *_ON_DEMAND]
+
+
+def __dir__() -> list[str]:
+    return __all__
+
 
 # A user's folder of this name stays importable. It comes last, since the commands need the modules of this one.
 __path__ = pkgutil.extend_path(__path__, __name__)
@@ -108,7 +121,3 @@ def _is_statement(value: object) -> bool:
 def _natural_sort_key(module: ModuleType) -> list[tuple[int, str]]:
     """Sort key that compares numbers as numbers: EC:I2 comes before EC:I10."""
     return [(int(part), "") if part.isdigit() else (0, part) for part in re.split(r"(\d+)", module.ID)]
-
-
-_namespaces.import_on_demand(__name__)
-_namespaces.hide_imports(sys.modules[__name__])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import importlib
 import inspect
 import operator
@@ -153,16 +154,22 @@ def _variant(name: str, module: ModuleType) -> str:
 def members(module: ModuleType) -> dict[str, str]:
     """{name: kind} of the functions and classes of a module; of `base` also of the marks for fields of a `State`."""
     kinds: dict[str, Any] = {"function": inspect.isfunction, "class": inspect.isclass}
-    shown = set(dir(module))
+    imported = _only_imported(module)
+    names = [name for name in getattr(module, "__all__", vars(module)) if name not in imported]
     found = {
         name: kind
-        for name, value in vars(module).items()
+        for name, value in ((name, getattr(module, name)) for name in names)
         for kind, is_kind in kinds.items()
         if is_kind(value) and name == value.__name__ and not name.startswith("_")  # no aliases
-        if name in shown
     }
     marks = [name for name, value in vars(module).items() if hasattr(value, "__metadata__")] if module is base else []
     return found | dict.fromkeys(marks, "data")
+
+
+def _only_imported(module: ModuleType) -> set[str]:
+    """Return the names that a module imports for its own use. `import x as x` offers x, as it does to type checkers."""
+    lines = [node for node in ast.parse(inspect.getsource(module)).body if isinstance(node, ast.ImportFrom)]
+    return {alias.asname or alias.name for line in lines for alias in line.names if alias.asname != alias.name}
 
 
 def _members(module: ModuleType) -> list[str]:

@@ -27,32 +27,9 @@ With the engine, a run:
 - sets options of XLA so that tables are written in place.
 """
 
-from typing import TYPE_CHECKING
+import lazy_loader
 
-from elastic_jax._core import registry
-from elastic_jax._engine import choices as choices
-from elastic_jax._engine.switch import (
-    is_available as is_available,
-    is_on as is_on,
-    switched as switched,
-)
+# These make contexts of JAX, which is not thread-safe, so they cannot wait for their first use.
+from elastic_jax._engine import choices as choices, switch as switch
 
-if TYPE_CHECKING:
-    from elastic_jax._engine import (
-        attention as attention,
-        batching as batching,
-        constant_propagation as constant_propagation,
-        convolutions as convolutions,
-        forward_pass as forward_pass,
-        gpu_compiler as gpu_compiler,
-        jaxprs as jaxprs,
-        kernels as kernels,
-        linearity as linearity,
-        oracle_calls as oracle_calls,
-        rows_read as rows_read,
-        shuffles as shuffles,
-        stacked_layers as stacked_layers,
-        threefry as threefry,
-    )
-
-registry.import_on_demand(__name__)
+__getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)

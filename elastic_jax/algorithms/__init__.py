@@ -1,7 +1,7 @@
 """All variants, one file each, in four families.
 
 `variants()` returns the registry that tests, tables and tools use. One line in a
-family's `__init__` registers a variant, which is imported when it is first used.
+family's `__init__.pyi` registers a variant, which is imported when it is first used.
 
 Where only one variant per family is shown, it is the family's first variant.
 """
@@ -12,6 +12,8 @@ import importlib
 import inspect
 from types import ModuleType
 from typing import TYPE_CHECKING
+
+import lazy_loader
 
 from elastic_jax._core import registry, usual_names
 from elastic_jax.algorithms import asynchronous, decentralized, local, synchronous
@@ -27,7 +29,14 @@ FAMILIES = (synchronous, asynchronous, local, decentralized)
 GROUP = "elastic_jax.algorithms"
 """The entry-point group in which installed packages register variants."""
 
-registry.import_on_demand(__name__, *(family.__name__ for family in FAMILIES))
+__getattr__, _, _VARIANTS = lazy_loader.attach(
+    __name__, submod_attrs={family.__name__.rpartition(".")[2]: registry.names(family.__name__) for family in FAMILIES}
+)
+__all__ = ["FAMILIES", "GROUP", "families", "spelled", "underlying", "variant", "variants", *_VARIANTS]
+
+
+def __dir__() -> list[str]:
+    return __all__
 
 
 def families() -> dict[str, dict[str, ModuleType]]:

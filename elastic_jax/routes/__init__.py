@@ -29,31 +29,6 @@ only during the run, and says nothing about a longer run.
 Source: ours.
 """
 
-from typing import TYPE_CHECKING
+import lazy_loader
 
-from elastic_jax._core import registry
-
-if TYPE_CHECKING:
-    from elastic_jax.routes._averaging import (
-        gossip as gossip,
-        local as local,
-        outer as outer,
-    )
-    from elastic_jax.routes._delays import (
-        delayed as delayed,
-        fresh as fresh,
-        scheduled as scheduled,
-        server as server,
-    )
-    from elastic_jax.routes._messages import error_feedback as error_feedback
-    from elastic_jax.routes._outer import outer_step as outer_step
-    from elastic_jax.routes._route import (
-        Accounts as Accounts,
-        Flow as Flow,
-        Route as Route,
-        Step as Step,
-        lengths as lengths,
-        route as route,
-    )
-
-registry.import_on_demand(__name__)
+__getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)

@@ -239,6 +239,5 @@ def test_tricks_are_imported_when_they_are_needed():
     program = "import sys; from elastic_jax import algorithms, run; algorithms.variants(); print(*sys.modules)"
     imported = subprocess.check_output([sys.executable, "-c", program], text=True).split()
     assert "elastic_jax._engine.switch" in imported
-    assert not {f"elastic_jax._engine.{name}" for name in {*registry.names("elastic_jax._engine")} - {"jaxprs"}} & {
-        *imported
-    }
+    tricks = {*registry.names("elastic_jax._engine")} - {"choices", "jaxprs"}
+    assert {f"elastic_jax._engine.{name}" for name in tricks}.isdisjoint(imported)

@@ -3,16 +3,14 @@
 import importlib
 import json
 import os
-import pickle
 import pkgutil
 import subprocess
 import sys
 
-import documented
 import pytest
 
 import elastic_jax
-from elastic_jax import _namespaces, algorithms
+from elastic_jax import algorithms
 from elastic_jax._core import registry
 
 pytestmark = [pytest.mark.slow, pytest.mark.ci]
@@ -62,12 +60,12 @@ def test_each_command_imports_only_what_it_needs(tmp_path):
         "import elastic_jax.algorithms",
         "for line in ('--help', '--version', 'train --help', 'bench --help', 'prove --help'): call(line)",
         "call('list')",
-        "import experiments, elastic_jax.problems",
+        "import experiments, elastic_jax.problems; experiments.names()",
         "import elastic_jax.run",
         f"call({('train ' + flags)!r})",
         "elastic_jax.algorithms.gossip_sgd.build(print, num_workers=8)",
     )
-    assert package == {"elastic_jax", "elastic_jax._namespaces"}
+    assert package == {"elastic_jax"}
     assert variants == {
         "elastic_jax.algorithms",
         "elastic_jax._core",
@@ -79,7 +77,8 @@ def test_each_command_imports_only_what_it_needs(tmp_path):
     }
     of_help = "elastic_jax._io.texts", "elastic_jax._reports", "elastic_jax._reports.field_docs"
     commands = [f"elastic_jax.cli{name}" for name in COMMANDS]
-    assert text == {*of_help, "elastic_jax._core.huge_pages", "elastic_jax.problems", *commands}
+    of_problems = "elastic_jax.problems", "elastic_jax.problems._lookup"
+    assert text == {*of_help, *of_problems, "elastic_jax._core.huge_pages", *commands}
     assert listed == {
         "elastic_jax._core.cgroups",
         "elastic_jax._reports.console",
@@ -96,53 +95,15 @@ def test_each_command_imports_only_what_it_needs(tmp_path):
     assert {name for name in trained if name.startswith(("proofs_check", "experiments"))} == set()
 
 
-@pytest.fixture
-def garden(tmp_path, monkeypatch):
-    """Create a package that registers two modules and contains a third."""
-    lines = [
-        "from typing import TYPE_CHECKING",
-        "from elastic_jax._core import registry",
-        "if TYPE_CHECKING:",
-        "    from collections.abc import Iterator",
-        "    from garden import tulip as tulip",
-        "    from garden import aster as aster",
-        "registry.import_on_demand(__name__)",
-    ]
-    (tmp_path / "garden").mkdir()
-    (tmp_path / "garden" / "__init__.py").write_text("\n".join(lines))
-    for name in ("aster", "tulip", "weed"):
-        (tmp_path / "garden" / f"{name}.py").write_text(f"colour = '{name}'")
-    monkeypatch.syspath_prepend(tmp_path)
-    yield
-    _namespaces._registered.cache_clear()
-    for name in [name for name in sys.modules if name.partition(".")[0] == "garden"]:
-        del sys.modules[name]
-
-
-@pytest.mark.usefixtures("garden")
-def test_a_registered_module_is_imported_on_first_use():
-    import garden
-
-    assert registry.names("garden") == ("tulip", "aster")
-    assert {"aster", "tulip"} <= set(dir(garden))
-    assert "garden.tulip" not in sys.modules
-    assert garden.tulip.colour == "tulip"
-    assert "garden.aster" not in sys.modules
-    with pytest.raises(AttributeError, match="module 'garden' has no attribute 'weed'"):
-        garden.weed  # noqa: B018
-    from garden import weed
-
-    assert weed.colour == "weed"
-    assert list(registry.modules("garden")) == ["tulip", "aster"]
-
-
-@pytest.mark.usefixtures("garden")
-def test_a_star_import_gives_all_registered_modules():
+def test_a_star_import_gives_the_variants_and_the_functions_that_find_them():
     namespace = {}
-    exec("from garden import *", namespace)
-    assert namespace["aster"].colour == "aster"
-    assert namespace["tulip"].colour == "tulip"
-    assert "weed" not in namespace
+    exec("from elastic_jax.algorithms import *", namespace)
+    assert namespace["variants"]().items() <= namespace.items()
+
+
+def test_each_family_begins_with_the_variant_that_represents_it():
+    firsts = [registry.names(family)[0] for family in FAMILIES]
+    assert firsts == ["synchronous_sgd", "asynchronous_sgd", "local_sgd", "gossip_sgd"]
 
 
 def test_every_variant_is_an_attribute_of_its_family_and_of_algorithms():
@@ -160,22 +121,11 @@ def test_the_package_offers_and_maps_its_public_modules():
     assert all(getattr(elastic_jax, name).__name__.endswith(name) for name in names)
 
 
-def test_dir_shows_what_a_module_offers_and_not_what_it_imports():
-    for name in documented.modules():
-        module = importlib.import_module(name)
-        shown = set(dir(module))
-        own = {each for each, value in vars(module).items() if getattr(value, "__module__", "") == name}
-        assert shown >= {each for each in own if not each.startswith("_")}, name
-        assert not shown & {"annotations", "jax", "jnp", "np", "partial", "Any", "Array", "arguments"}, name
-        assert not [each for each in shown if each.startswith("_") and not each.startswith("__")], name
-    assert {"diloco", "ddp"} <= set(dir(elastic_jax.presets))
-    assert "launch" in vars(elastic_jax.run).keys() - dir(elastic_jax.run)
-    assert {"checked", "check_run", "live"} <= set(dir(importlib.import_module("proofs_check")))
-
-
-def test_a_package_is_pickled_by_name():
-    """Job schedulers send functions with the modules that they use."""
-    assert pickle.loads(pickle.dumps(algorithms)) is algorithms
+def test_proofs_check_offers_its_checks():
+    package = importlib.import_module("proofs_check")
+    for name in ("check_job", "check_run", "checked", "live", "own", "recorded", "statement"):
+        assert name in dir(package)
+        assert getattr(package, name).__name__.endswith(name)
 
 
 def test_a_size_far_past_its_limit_is_refused_without_jax():

@@ -15,7 +15,7 @@ import networkx
 import pytest
 
 import elastic_jax
-from elastic_jax import _namespaces, algorithms
+from elastic_jax import algorithms
 from elastic_jax._methods import declarations
 
 pytestmark = [pytest.mark.slow, pytest.mark.ci]
@@ -49,7 +49,6 @@ PROOFS = (
 )
 """The layers of `proofs_check`: the judge, runs, the theory, output, searches, and checks of real runs."""
 LEVELS = {
-    "_namespaces": -1,
     **dict.fromkeys(("_core", "_engine", "_io", "_reports", "keys"), 0),
     **dict.fromkeys(("base", "stacked"), 1),
     **dict.fromkeys(("_core.frozen_weights", "_engine.forward_pass", "_engine.packing"), 2),
@@ -129,6 +128,13 @@ def test_a_circle_through_a_package_is_noticed(tmp_path):
     assert circles(files) == [set(files)]
 
 
+def on_demand(package):
+    """Return {name: its module within the package} for what the stub of a package lists."""
+    stub = PROJECT[package].with_suffix(".pyi")
+    lines = [node for node in nodes(stub) if isinstance(node, ast.ImportFrom)] if stub.exists() else []
+    return {alias.name: line.module or alias.name for line in lines for alias in line.names}
+
+
 def used(path):
     """Yield the modules that a file imports, and those that it loads on demand, as in `_engine.threefry`."""
     imports = set(imported(path))
@@ -136,9 +142,9 @@ def used(path):
     packages = {name.rpartition(".")[2]: name for name in imports if name in PROJECT}
     for node in nodes(path):
         if isinstance(node, ast.Attribute) and (package := packages.get(getattr(node.value, "id", None))):
-            home = _namespaces._registered(package).get(node.attr) if PROJECT[package].stem == "__init__" else None
+            home = on_demand(package).get(node.attr)
             if home:
-                yield f"{home}.{node.attr}" if home == package else home
+                yield f"{package}.{home}"
 
 
 def needed_by(module, files=PROJECT):

@@ -1,21 +1,6 @@
 """Synchronous methods: all workers compute their gradients in rounds."""
 
-from typing import TYPE_CHECKING
+import lazy_loader
 
-from elastic_jax._core import registry
-
-if TYPE_CHECKING:
-    from elastic_jax.algorithms.synchronous import synchronous_sgd as synchronous_sgd  # isort: skip, represents the family
-    from elastic_jax.algorithms.synchronous import (
-        crash_sgd as crash_sgd,
-        data_parallel_sgd as data_parallel_sgd,
-        demo_sgd as demo_sgd,
-        ef21_sgd as ef21_sgd,
-        elastic_scheduling_sgd as elastic_scheduling_sgd,
-        inexact_admm_sgd as inexact_admm_sgd,
-        layerwise_straggler_sgd as layerwise_straggler_sgd,
-        lossy_sgd as lossy_sgd,
-        power_sgd as power_sgd,
-    )
-
-registry.import_on_demand(__name__)
+__getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)
+__all__.sort(key=lambda name: name != "synchronous_sgd")  # the first variant represents the family

@@ -1,0 +1,15 @@
+from . import (
+    asynchronous_elastic_averaging_sgd as asynchronous_elastic_averaging_sgd,
+    clipped_local_sgd as clipped_local_sgd,
+    cocod_sgd as cocod_sgd,
+    cooperative_sgd as cooperative_sgd,
+    elastic_averaging_sgd as elastic_averaging_sgd,
+    federated_averaging_sgd as federated_averaging_sgd,
+    hierarchical_sgd as hierarchical_sgd,
+    local_sgd as local_sgd,
+    outer_optimizer_sgd as outer_optimizer_sgd,
+    overlap_local_sgd as overlap_local_sgd,
+    scaffnew_sgd as scaffnew_sgd,
+    scaffold_sgd as scaffold_sgd,
+    sparta_sgd as sparta_sgd,
+)
