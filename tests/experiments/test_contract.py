@@ -178,7 +178,7 @@ def test_yielded_claims_become_a_list():
 def test_scripts_do_not_import_scripts():
     """Code that two scripts need belongs in `experiments.parts`."""
     home, scripts = Path(experiments.__file__).parent, set(experiments.names())
-    assert {path.stem for path in home.glob("*.py")} == {"__init__", "answer", *scripts}
+    assert {path.stem for path in home.glob("*.py")} == {"__init__", "_lookup", *scripts}
     for path in home.rglob("*.py"):
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
             if isinstance(node, ast.ImportFrom) and path != home / "__init__.py":
