@@ -125,7 +125,10 @@ def test_an_error_is_reported_as_a_finding():
     assert (found.note, found.is_met) == ("ValueError: no such thing", False)
 
 
-ASSUMED = ("jax", "flax", "optax", "chex", "orbax-checkpoint", "scipy", "networkx", "scikit-learn", "matplotlib")
+ASSUMED = (
+    *("jax", "flax", "optax", "chex", "orbax-checkpoint", "scipy", "networkx", "scikit-learn", "matplotlib"),
+    *("pandas", "charset-normalizer", "lazy-loader"),
+)
 """Packages that the machine provides together with their dependencies."""
 BLOCK = """
 import sys

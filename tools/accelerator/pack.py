@@ -18,7 +18,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 FOLDER = ROOT / ".pack"
-MISSING = ("tyro", "docstring-parser", "typeguard")
+MISSING = ("tyro", "docstring-parser", "typeguard", "pylatexenc")
 """The packages that are missing from images for deep learning. All are pure Python."""
 SIMULATORS = FOLDER / "simulators"
 SIMULATOR_WHEELS = (
