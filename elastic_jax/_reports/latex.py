@@ -1,57 +1,13 @@
-"""Text for LaTeX that compiles with pdfLaTeX without packages, and shows every character."""
+"""Escape text for LaTeX, with pylatexenc and some rules for what it would get wrong in a table."""
 
-import itertools
 import re
 import unicodedata
 import warnings
+from collections.abc import Callable
+
+from pylatexenc.latexencode import RULE_REGEX, UnicodeToLatexConversionRule, UnicodeToLatexEncoder
 
 from elastic_jax._io import texts
-
-_SYMBOLS = (
-    "≤leq ≥geq ≠neq ≈approx ≃simeq ≅cong ≡equiv ∼sim ∝propto ≪ll ≫gg ±pm ∓mp ×times ÷div ·cdot ⋅cdot ∘circ ∗ast ⋆star "
-    "★star ⊕oplus ⊗otimes ⊙odot ∞infty ∇nabla ∂partial √surd ∑Sigma ∏Pi ∆Delta ∫int ∈in ∉notin ⊂subset ⊆subseteq "
-    "∪cup ∩cap ∅emptyset ∀forall ∃exists ∧wedge ∨vee ⊤top ⊥bot ‖| ⟨langle ⟩rangle ⌊lfloor ⌋rfloor ⌈lceil ⌉rceil →to "
-    "←leftarrow ↔leftrightarrow ↑uparrow ↓downarrow ⇒Rightarrow ⇐Leftarrow ⇔Leftrightarrow ↦mapsto ℓell µmu "
-    "ςvarsigma ϵepsilon ϑvartheta ϕphi ✓surd ✔surd ✗times ✘times"
-)
-"""Symbols of LaTeX's mathematics, each followed by its name."""
-_GREEK = (
-    "alpha beta gamma delta epsilon zeta eta theta iota kappa lamda mu nu xi pi rho sigma tau upsilon phi chi psi omega"
-)
-_GREEK_CAPITALS = "Gamma Delta Theta Lamda Xi Pi Sigma Upsilon Phi Psi Omega"
-_CODES = {
-    **{letter: letter for letter in map(chr, range(0x20, 0x180)) if letter.isprintable() and letter not in "ĦħĸĿŀŉŦŧſ"},
-    **{letter: letter for letter in "—‘’“”…•†‡‰€™"},
-    **{letter: f"{{\\fontencoding{{T1}}\\selectfont {letter}}}" for letter in "«»‹›„‚ÐÞðþĄąĐđĘęĮįŊŋŲųǪǫ˛"},
-    **{letter: f"\\{letter}" for letter in "#$%&_{}"},
-    "\\": "\\textbackslash{}",
-    "~": "\\textasciitilde{}",
-    "^": "\\textasciicircum{}",
-    "`": "\\textasciigrave{}",
-    "<": "\\textless{}",
-    ">": "\\textgreater{}",
-    "|": "\\textbar{}",
-    "–": "--",
-    '"': "''",
-    "−": "$-$",
-    "′": "$'$",
-    "\u200c": "{}",  # it prevents a ligature
-    "\u200d": "",  # a joiner and a choice of glyph, which are invisible
-    "\ufe0f": "",
-    **{word[0]: f"$\\{word[1:]}$" for word in _SYMBOLS.split()},
-    **dict(zip("ΑΒΕΖΗΙΚΜΝΟΡΤΧο", "ABEZHIKMNOPTXo", strict=True)),
-    **{
-        unicodedata.lookup(f"GREEK {kind} LETTER {name}"): f"$\\{name.replace('amda', 'ambda')}$"
-        for kind, names in (("SMALL", _GREEK), ("CAPITAL", _GREEK_CAPITALS))
-        for name in names.split()
-    },
-}
-"""{character: its code} for those that pdfLaTeX has in its standard fonts."""
-_ACCENTS = dict(zip("\u0300\u0301\u0302\u0303\u0304\u0306\u0307\u0308\u030c\u0323\u0326", "`'^~=u.\"vdc", strict=True))
-"""{combining accent: its command}."""
-_SCRIPTS = {"<super>": "\\textsuperscript", "<sub>": "\\textsubscript"}
-_LIGATURE = re.compile(r"(?<=-)(?=[-—])|(?<=,)(?=,)|(?<=[!?])(?=‘)")
-"""Places between characters that TeX would merge, as it makes a dash of --."""
 
 _FALLBACK_MACRO = r"""\providecommand{\unicodeletter}[2]{% the character U+#1, #2 in UTF-8; its number if it is missing
   \ifdefined\Umathchar \iffontchar\font"#1 \symbol{"#1}\else[U+#1]\fi
@@ -62,6 +18,45 @@ _FALLBACK_MACRO = r"""\providecommand{\unicodeletter}[2]{% the character U+#1, #
 XeLaTeX and LuaLaTeX have a character if their font has it. pdfLaTeX has it if a package
 has declared it.
 """
+_ACCENTS = {"\u0302": "^", "\u0303": "~", "\u0304": "=", "\u0307": "."}
+"""{combining accent: its command}, for symbols such as x̄ and ḡ."""
+_SCRIPTS = {"<super>": "\\textsuperscript", "<sub>": "\\textsubscript"}
+
+
+def _unknown(text: str) -> str:
+    """Return the code of a character that pylatexenc lacks, or of a letter with a combining accent."""
+    base, *accents = unicodedata.normalize("NFKD", text)
+    if script := _SCRIPTS.get(unicodedata.decomposition(text[0]).partition(" ")[0]):
+        return f"{script}{{{escape(unicodedata.normalize('NFKC', text))}}}"
+    if base.isascii() and base.isalpha() and len(accents) == 1 and accents[0] in _ACCENTS:
+        return f"\\{_ACCENTS[accents[0]]}{{{base}}}"
+    return f"\\unicodeletter{{{ord(text):04X}}}{{{text.encode().hex().upper()}}}"
+
+
+_RULES: dict[str, str | Callable[[re.Match[str]], str]] = {
+    # the \\ or the rule before a cell would take these for its argument
+    r"^[\[*]": r"{\g<0>}",
+    # TeX would show other characters, such as a dash for --
+    r"([-,])(?=\1)": r"\1{}",
+    r"\|": r"\\textbar{}",
+    "`": r"\\textasciigrave{}",
+    # tables write these for missing and for rough numbers, and join the second to the formula after it
+    "–": "--",
+    "≈": r"$\\approx$",
+    # pylatexenc's commands for these, and for Cyrillic, are errors in LaTeX's default font encoding
+    "[«»‹›„‚ÐÞðþĄąĐđĘęĮįŊŋŲųǪǫ˛]": r"{\\fontencoding{T1}\\selectfont \g<0>}",
+    "[\u0400-\u04ff]": lambda match: _unknown(match[0]),
+    f"[A-Za-z][{''.join(_ACCENTS)}]": lambda match: _unknown(match[0]),
+}
+"""{pattern: replacement}, which take precedence over the rules of pylatexenc."""
+_ENCODER = UnicodeToLatexEncoder(
+    conversion_rules=[
+        UnicodeToLatexConversionRule(RULE_REGEX, [(re.compile(pattern), code) for pattern, code in _RULES.items()]),
+        "defaults",
+    ],
+    unknown_char_policy=_unknown,
+    unknown_char_warning=False,
+)
 
 
 def escape(text: str) -> str:
@@ -69,18 +64,7 @@ def escape(text: str) -> str:
 
     Pass the finished code through `with_definitions`.
     """
-    letters = unicodedata.normalize("NFC", texts.visible(" ".join(text.split())))
-    code = ""
-    for script, run in itertools.groupby(re.findall(".[\u0300-\u036f]*", letters), _script_command):
-        if script:
-            code += f"{script}{{{escape(unicodedata.normalize('NFKC', ''.join(run)))}}}"
-            continue
-        for letter in map(_escape_letter, run):
-            if code and _LIGATURE.match(code[-1] + letter, 1):
-                code += "{}"
-            code += letter
-    # the \\ or the rule before a cell would take these for its argument
-    return re.sub(r"^[\[*]", r"{\g<0>}", code)
+    return _ENCODER.unicode_to_latex(texts.visible(" ".join(text.split())))
 
 
 def with_definitions(code: str) -> str:
@@ -98,20 +82,3 @@ def with_definitions(code: str) -> str:
         stacklevel=3,
     )
     return _FALLBACK_MACRO + code
-
-
-def _script_command(letter: str) -> str | None:
-    """Return the command for a superscript (³) or a subscript (₂), or else None."""
-    return None if letter in "™ªº" else _SCRIPTS.get(unicodedata.decomposition(letter[0]).partition(" ")[0])
-
-
-def _escape_letter(letter: str) -> str:
-    """Return the code of a character with the accents that follow it."""
-    if letter in _CODES:
-        return _CODES[letter]
-    base, *accents = list(unicodedata.normalize("NFD", letter))
-    if base.isascii() and base.isalpha() and len(accents) == 1 and accents[0] in _ACCENTS:
-        return f"\\{_ACCENTS[accents[0]]}{{{base}}}"
-    return "".join(
-        _CODES.get(char, f"\\unicodeletter{{{ord(char):04X}}}{{{char.encode().hex().upper()}}}") for char in letter
-    )

@@ -121,11 +121,11 @@ def test_csv_has_the_text_and_no_formula(tmp_path):
     [
         ("[ours]", "{[}ours]"),
         ("*best", "{*}best"),
-        ("10⁻³", r"10\textsuperscript{$-$3}"),
-        ("β₂ ≠ 1", r"$\beta$\textsubscript{2} $\neq$ 1"),
+        ("β₂ ≠ 1", r"\ensuremath{\beta}\ensuremath{_2} \ensuremath{\neq} 1"),
+        ("ḡᵀ", r"\={g}\textsuperscript{T}"),
         ("--lr", "-{}-lr"),
-        ("e\u0301 x\u0304", r"é \={x}"),
-        ("\x1b", r"\textbackslash{}x1b"),
+        ("e\u0301 x\u0304", r"\'e \={x}"),
+        ("\x1b", r"{\textbackslash}x1b"),
     ],
 )
 def test_latex_code(label, code):
