@@ -203,7 +203,7 @@ def test_tables_show_text_literally_in_every_form(tmp_path):
     latex = tables.save(columns, tmp_path / "new/t.tex").read_text()
     assert "\\begin{tabular}{@{}lrr@{}}\n\\toprule\nrun & loss & steps \\\\\n\\midrule" in latex
     assert "=1+1 & $0.39 \\pm 0.24$ & $1$ \\\\" in latex
-    assert "a\\_b \\& 50 \\% \\textbar{} $\\tau$ & $2.0 \\, [1.0, 4.0]$ & $2.5$ \\\\" in latex
+    assert "a\\_b \\& 50 \\% \\textbar{} \\ensuremath{\\tau} & $2.0 \\, [1.0, 4.0]$ & $2.5$ \\\\" in latex
     assert "-0.5 & -- & -- \\\\" in latex
     markdown = tables.save(columns, tmp_path / "t.md").read_text()
     assert "| a_b \\& 50 % \\| τ | 2 [1, 4] | 2.5 |" in markdown
