@@ -110,9 +110,6 @@ class Result(NamedTuple):
         without seeds. `entry` is the index of a number within its measurement, for
         example the worker. A metric that returns a tree has one name for each leaf,
         such as 'evaluate.test_accuracy'.
-
-        Raises:
-            ImportError: pandas is not installed.
         """
         return measurements.frame(measurements.of_history(self.history, has_seeds=self.seed_strategy is not None))
 

@@ -88,12 +88,6 @@ def test_a_frame_of_a_sweep_has_its_names(problem):
     np.testing.assert_array_equal(values, found.history["f"][1][2, 1])
 
 
-def test_a_frame_needs_pandas(problem, monkeypatch):
-    monkeypatch.setitem(sys.modules, "pandas", None)
-    with pytest.raises(ImportError, match=r"to_frame\(\) needs pandas: pip install pandas"):
-        start(problem).to_frame()
-
-
 @pytest.mark.parametrize("seeds", [None, 2])
 def test_all_measurements_are_reported_once(seeds, problem, tmp_path):
     """They are reported chunk by chunk, also in a resumed run, and together give the history."""

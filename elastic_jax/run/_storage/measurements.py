@@ -406,14 +406,9 @@ def frame(curves: Curves, points: Sequence[Mapping[str, Any]] = ({},)) -> pd.Dat
     Args:
         curves: all seeds of the first point, then all seeds of the second, and so on.
         points: {name: value} of each point of a sweep; each name becomes a column.
-
-    Raises:
-        ImportError: pandas is not installed.
     """
-    try:
-        import pandas as pd
-    except ImportError as error:
-        raise ImportError("to_frame() needs pandas: pip install pandas") from error
+    import pandas as pd  # slow to import and rarely needed
+
     parts = []
     for label, (steps, values) in curves.items():
         lanes, step_indices, entries = np.indices(values.shape).reshape(3, -1)
