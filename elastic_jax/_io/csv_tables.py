@@ -14,15 +14,14 @@ docs/input.md has the rules that all tables follow. These are refused as ambiguo
 - dates that could have the day or the month first.
 """
 
-import contextlib
 import csv
+import io
 import itertools
 import math
 import os
 import re
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -370,37 +369,46 @@ class Table:
     def _parse_fast(
         self, numbers: Sequence[int], lines: list[str], columns: Sequence[Column], signs: numerals.Signs
     ) -> list[np.ndarray] | None:
-        """Parse regular, valid lines with NumPy, or return None for other lines.
+        """Parse regular, valid lines with pandas, or return None for other lines.
 
-        This is ten times as fast as `_parse_cells`.
+        This is over ten times as fast as `_parse_cells`.
         """
         text = "\n".join(lines)
-        read = {index for column in columns for index in column.places}
-        if ' "' in text or any(column.kind is str for column in columns):
+        if "\0" in text or any(column.kind is str for column in columns):  # pandas ends a cell at a zero byte
             return None
 
-        has_commas = self.separator != "," and "," in text and "." not in text
-        with_points = text.replace(",", ".").split("\n") if has_commas else lines
-        dtype = [(str(index), "f8" if index in read else "U1") for index in range(len(self.headings))]
-        separator = self.separator
-        last = len(dtype) - 1
-        load = partial(np.loadtxt, dtype=dtype, comments=None, delimiter=separator.strip(" ") or None, quotechar='"')
+        import pandas as pd  # slow to import and rarely needed
 
-        with contextlib.suppress(ValueError):
-            try:
-                table: Any = load(with_points, ndmin=1)
-            except ValueError:  # the lines may have different lengths
-                stripped = (line.rstrip(separator) for line in with_points)
-                table = load((line + separator * (last - line.count(separator)) for line in stripped), ndmin=1)
-            values = [np.stack([table[str(index)] for index in column.places], axis=1) for column in columns]
-            if len(table) == len(lines) and not any(
-                np.any(column.is_wrong(matrix) | np.isinf(matrix))
-                for matrix, column in zip(values, columns, strict=True)
-            ):
-                rows = numerals.representative_rows(values)
-                self._parse_cells([numbers[row] for row in rows], [lines[row] for row in rows], columns, signs)
-                return None if signs.thousands else [matrix.ravel() for matrix in values]
-        return None
+        read = np.unique([index for column in columns for index in column.places])
+        width = len(self.headings)
+        indices = range(max(width, len(self.cells(lines[0]))))
+        # before 3.1, the default conversion can be wrong in the last digit; since then, the option is deprecated
+        is_exact = tuple(map(int, pd.__version__.split(".")[:2])) >= (3, 1)
+        try:
+            table = pd.read_csv(
+                io.StringIO(text),
+                sep=r"\s+" if self.separator == " " else self.separator,
+                decimal="," if self.separator != "," and "." not in text else ".",
+                names=indices,
+                dtype=dict.fromkeys(indices, np.dtype(object)) | dict.fromkeys(read.tolist(), np.dtype(np.float64)),
+                na_filter=False,
+                skipinitialspace=True,
+                low_memory=False,
+                **({} if is_exact else {"float_precision": "round_trip"}),
+            )
+        except ValueError:
+            return None
+
+        cells = table[read].to_numpy()
+        values = [cells[:, np.searchsorted(read, column.places)] for column in columns]
+        if len(table) != len(lines) or table.iloc[:, width:].to_numpy().any():
+            return None
+        for matrix, column in zip(values, columns, strict=True):
+            if np.any(column.is_wrong(matrix) | np.isinf(matrix)):
+                return None
+        rows = numerals.representative_rows(values)
+        self._parse_cells([numbers[row] for row in rows], [lines[row] for row in rows], columns, signs)
+        return None if signs.thousands else [matrix.ravel() for matrix in values]
 
 
 # Tables with a line for each step and a column for each worker.

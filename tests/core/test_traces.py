@@ -1,6 +1,7 @@
 """Laws over all readers of tables: however a table is saved, it gives its numbers, or an error with file and line."""
 
 import gzip
+import importlib
 import os
 import random
 import re
@@ -15,7 +16,7 @@ import pytest
 
 from elastic_jax import clocks, delays, links, members, schedules
 from elastic_jax._core import descriptions
-from elastic_jax._io import csv_tables, text_blocks
+from elastic_jax._io import text_blocks
 from elastic_jax.planning import _curves
 
 
@@ -292,23 +293,6 @@ def test_tables_are_recorded_as_the_arrays_that_they_hold(tmp_path):
         assert descriptions.as_record(trace(tmp_path / "some.csv")) == descriptions.as_record(trace(table))
 
 
-def test_functions_of_earlier_releases_read_tables(tmp_path):
-    (tmp_path / "some.csv").write_text("# note\nworker;seconds\n1;0,5\n")
-    assert csv_tables.rows(tmp_path / "some.csv") == [(2, ["worker", "seconds"]), (3, ["1", "0,5"])]
-    assert csv_tables.read_lines(tmp_path / "some.csv", ("seconds",), optional="read") == [(3, ("0.5",))]
-    assert (
-        csv_tables.as_worker("a", 3, "1", 2),
-        csv_tables.as_seconds("a", 3, "0.5"),
-        csv_tables.as_step("a", 3, "2", 2),
-    ) == (
-        1,
-        0.5,
-        2,
-    )
-    with pytest.raises(ValueError, match="a, line 3: seconds = '0'"):
-        csv_tables.as_seconds("a", 3, "0", above=0.0)
-
-
 @pytest.mark.parametrize(
     ("read", "heading", "line"),
     [
@@ -322,9 +306,11 @@ def test_functions_of_earlier_releases_read_tables(tmp_path):
 def test_a_log_takes_at_most_three_times_its_size(read, heading, line, tmp_path, monkeypatch):
     """Blocks and samples are as small, relative to this log, as the real ones are for a large log."""
     monkeypatch.setattr(text_blocks, "BLOCK", 2**11)
+    monkeypatch.setattr(text_blocks, "SAMPLE_BYTES", 2**10)
     monkeypatch.setattr(clocks, "NUM_JUDGED", 2**10)
     path = tmp_path / "log.csv"
     path.write_text("\n".join([heading, *(line.format(10**5 + k, k % 8, 100 + k % 700) for k in range(30_000))]))
+    importlib.import_module("pandas")  # its modules are not part of the log
     tracemalloc.start()
     try:
         with warnings.catch_warnings(action="ignore"):

@@ -16,7 +16,7 @@ from elastic_jax._core import registry
 pytestmark = [pytest.mark.slow, pytest.mark.ci]
 
 
-SLOW = ("jax", "scipy", "networkx", "matplotlib", "sklearn", "orbax", "flax")
+SLOW = ("jax", "scipy", "networkx", "matplotlib", "sklearn", "pandas", "orbax", "flax")
 OWN = ("elastic_jax", "proofs_check", "experiments")
 FAMILIES = [family.__name__ for family in algorithms.FAMILIES]
 REGISTERED = {
