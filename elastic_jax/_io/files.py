@@ -1,6 +1,5 @@
 """Handle users' paths, shared storage and checksums, and recognise non-text files."""
 
-import codecs
 import errno
 import os
 import re
@@ -40,11 +39,6 @@ _SIGNATURES = {
     b"\x28\xb5\x2f\xfd": "compressed by Zstandard; unpack it first",
 } | {b"\x80" + bytes([protocol]): "a pickle; pickle.load reads it, and runs what is in it" for protocol in range(2, 6)}
 """{first bytes of a file: description}."""
-_CONTROLS = re.compile(r"[\x01-\x08\x0e-\x1a\x1c-\x1f]")
-"""Characters that occur in UTF-16 bytes but not in text.
-
-\\x1b is allowed, because terminal colours begin with it.
-"""
 _LONGEST = 60
 """Largest number of characters that an error shows of a cell."""
 _ADDRESS = re.compile(r"(?:\w+::)*([a-z][a-z0-9+.-]+)://", re.IGNORECASE)
@@ -199,20 +193,6 @@ def kind(content: bytes) -> str | None:
             shape = list(struct.unpack_from(f">{num_axes}I", content, 4))
             return f"an IDX file with an array of shape {shape}; elastic_jax.data.idx.read reads it"
     return next((what for beginning, what in _SIGNATURES.items() if content.startswith(beginning)), None)
-
-
-def is_utf_16(head: bytes) -> bool:
-    """Return whether text without a byte-order mark is UTF-16.
-
-    It is if many bytes are zero, or if it has a zero byte and is not valid UTF-8 text.
-    """
-    if 4 * head.count(0) >= max(1, len(head)) or 0 not in head:
-        return 0 in head
-    try:
-        text = codecs.getincrementaldecoder("utf-8")().decode(head)
-    except UnicodeDecodeError:
-        return True
-    return _CONTROLS.search(text) is not None
 
 
 def brief(cell: object) -> str:

@@ -4,10 +4,10 @@ All encodings and compressions of `texts` are supported.
 """
 
 import io
-import warnings
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
+from typing import BinaryIO
 
 from elastic_jax._io import files, texts
 
@@ -15,6 +15,8 @@ MOST_BYTES = 2**30
 """Largest size of a file, unpacked."""
 BLOCK = 2**18
 """Number of characters that are read at once."""
+SAMPLE_BYTES = 2**16
+"""Number of bytes from which the encoding is determined."""
 LONGEST_LINE = 2**22
 """Largest number of characters in a line."""
 
@@ -28,35 +30,44 @@ class Blocks:
     def __init__(self, path: Path) -> None:
         """Raise a `ValueError` if the file is not text, damaged, or too large."""
         self.path = files.as_input(path)
-        self._is_damaged = False
         self._open = partial(texts.open_decompressed, path, texts.read_if_pipe(path, MOST_BYTES + 1))
         with self._open() as stream:
-            head = stream.read(100)
-            if kind := files.kind(head):
-                raise ValueError(f"{path} is not text but {kind}")
+            texts.check_is_text(path, stream.read(100))
+            sample = _sample(stream)
             stream.seek(MOST_BYTES)
             if stream.read(1):
                 raise ValueError(f"{path} is too large; it must have at most 1 GiB unpacked, so keep only a part of it")
-        self._encoding = texts.detect_encoding(head)
+        self._encoding = texts.encoding_of(path, sample)
 
     def __iter__(self) -> Iterator[str]:
         line = 1
-        errors = "replace" if self._encoding else "surrogateescape"
-        with self._open() as stream, io.TextIOWrapper(stream, self._encoding or "utf-8", errors) as file:
-            while text := file.read(BLOCK) + file.readline(LONGEST_LINE):
-                if len(text) - text.rfind("\n") > LONGEST_LINE:
+        with self._open() as stream, io.TextIOWrapper(stream, self._encoding) as file:
+            try:
+                while text := file.read(BLOCK) + file.readline(LONGEST_LINE):
                     line += text.count("\n")
-                    raise ValueError(
-                        f"{self.path}, line {line} is too long; it must have at most {LONGEST_LINE} characters"
-                    )
-                before_damage = text.partition("\ufffd")[0] if "\ufffd" in text and self._encoding else None
-                if not (self._encoding or text.isascii()):  # the line ends keep it from being taken for UTF-16
-                    text, _, before_damage = texts.decode_with_details(b"\n" * 100 + text.encode(errors=errors))
-                    text = text[100:]
-                    before_damage = before_damage and before_damage[100:]
-                if before_damage is not None and not self._is_damaged:
-                    self._is_damaged = True
-                    at = line + before_damage.count("\n")
-                    warnings.warn(f"{self.path}, line {at}: a character is damaged; it is read as \ufffd", stacklevel=2)
-                line += text.count("\n")
-                yield text.replace("\ufeff", "").removesuffix("\n") + "\n"  # files that were joined keep their marks
+                    if len(text) - text.rfind("\n") > LONGEST_LINE:
+                        raise ValueError(
+                            f"{self.path}, line {line} is too long; it must have at most {LONGEST_LINE} characters"
+                        )
+                    # files that were joined keep their byte-order marks
+                    yield text.replace("\ufeff", "").removesuffix("\n") + "\n"
+            except UnicodeDecodeError as error:
+                raise ValueError(
+                    f"{self.path} is damaged or changes its encoding after line {line - 1}; save it as UTF-8"
+                ) from error
+
+
+def _sample(stream: BinaryIO) -> bytes:
+    """Return the first piece of a file that is not ASCII, or else its beginning.
+
+    To decode a whole table at once would take several times its size in memory.
+    """
+    stream.seek(0)
+    first = piece = stream.read(SAMPLE_BYTES)
+    while piece and piece.isascii() and stream.tell() <= MOST_BYTES:
+        piece = stream.read(SAMPLE_BYTES)
+    # do not end within a character; those of UTF-16 have an even number of bytes
+    sample = bytearray(piece)
+    while not sample[-2:].isascii() and len(sample) < LONGEST_LINE and (pair := stream.read(2)):
+        sample += pair
+    return bytes(sample) or first

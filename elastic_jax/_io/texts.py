@@ -1,17 +1,16 @@
 r"""Read text files as editors, Windows and spreadsheets save them, and write JSON.
 
-Any common encoding and compression is supported.
+A text may be UTF-8, UTF-16 or Windows-1252, and compressed with gzip, bzip2 or xz.
 """
 
 import bz2
-import codecs
 import contextlib
 import gzip
 import io
 import json
 import lzma
+import math
 import re
-import warnings
 import zlib
 from collections.abc import Iterator
 from pathlib import Path
@@ -19,17 +18,13 @@ from typing import Any, BinaryIO
 
 from elastic_jax._io import files
 
-PACKED = {b"\x1f\x8b": gzip.decompress, b"BZh": bz2.decompress, b"\xfd7zXZ\x00": lzma.decompress}
-"""{first bytes of a compressed file: function that decompresses it}."""
-_OPENERS: dict[bytes, Any] = dict(zip(PACKED, (gzip.open, bz2.open, lzma.open), strict=True))
-MARKS = {
-    codecs.BOM_UTF8: "utf-8",
-    codecs.BOM_UTF32_LE: "utf-32-le",  # must come before UTF-16, whose mark is the beginning of this one
-    codecs.BOM_UTF32_BE: "utf-32-be",
-    codecs.BOM_UTF16_LE: "utf-16-le",
-    codecs.BOM_UTF16_BE: "utf-16-be",
-}
-_BEYOND_ASCII = bytes(range(128, 256))
+ENCODINGS = ("ascii", "utf_8", "utf_16", "utf_16_le", "utf_16_be", "cp1252")
+"""The encodings among which charset_normalizer chooses.
+
+With ASCII among them, it accepts plausible UTF-8 without trying the others.
+"""
+_OPENERS: dict[bytes, Any] = {b"\x1f\x8b": gzip.open, b"BZh": bz2.open, b"\xfd7zXZ\x00": lzma.open}
+"""{first bytes of a compressed file: function that opens it}."""
 NUMBER = re.compile(r"[+-]?(\d+(\.\d*)?|\.\d+)([eE][+-]?\d+)?", re.ASCII)
 """A number as programs write it; Python would also accept '1_5'."""
 _UNUSUAL = re.compile(r"[^ -~\n\t\xa0\u2000-\u200a\u200c\u200d\u202f\u3000]")
@@ -39,25 +34,40 @@ _UNUSUAL = re.compile(r"[^ -~\n\t\xa0\u2000-\u200a\u200c\u200d\u202f\u3000]")
 def read(path: Path) -> str:
     """Return the text of a file, with its original line ends.
 
-    If a character is damaged, a warning names the line.
-
     Raises:
         FileNotFoundError: if the file does not exist.
-        ValueError: if the file is compressed and damaged, or is in a known format other
-            than text.
+        ValueError: if the file is compressed and damaged, or is not text in one of
+            `ENCODINGS`.
     """
     content = unpacked(path)
-    if (kind := files.kind(content)) is not None:
-        raise ValueError(f"{path} is not text but {kind}")
-    text, encoding, damage = decode_with_details(content)
-    if damage is not None:
-        warnings.warn(
-            f"{path}, line {damage.count(chr(10)) + 1}: a character is damaged, as the text is {encoding.upper()} "
-            "otherwise; it is read as \ufffd, and so is every other one like it",
-            stacklevel=3,
-        )
+    check_is_text(path, content)
+    return decoded(path, content)
+
+
+def decoded(path: Path, content: bytes) -> str:
+    """Return the text in the unpacked `content` of the file `path`."""
+    text = content.decode(encoding_of(path, content))
     # files that were joined keep their byte-order marks, and `copy` of Windows ends them with Ctrl-Z
     return text.replace("\n\ufeff", "\n").replace("\r\ufeff", "\r").removeprefix("\ufeff").removesuffix("\x1a")
+
+
+def encoding_of(path: Path, content: bytes) -> str:
+    """Return the encoding of bytes from the file `path`; raise a `ValueError` if they have none."""
+    import charset_normalizer  # `--help` does not need it
+
+    # Tables and formulas look messy. Without a threshold they are not rejected, and in large chunks they pass as UTF-8.
+    match = charset_normalizer.from_bytes(
+        content, chunk_size=4096, threshold=math.inf, cp_isolation=list(ENCODINGS)
+    ).best()
+    if match is None:
+        raise ValueError(f"{path} is damaged, or is not UTF-8, UTF-16 or Windows-1252; save it as UTF-8")
+    return match.encoding
+
+
+def check_is_text(path: Path, head: bytes) -> None:
+    """Raise a `ValueError` if the first bytes of a file show a known format other than text."""
+    if kind := files.kind(head):
+        raise ValueError(f"{path} is not text but {kind}")
 
 
 def lines(text: str) -> list[str]:
@@ -99,50 +109,6 @@ def open_decompressed(path: Path, content: bytes | None) -> Iterator[BinaryIO]:
             if unpack is None:
                 raise
             raise ValueError(f"{path} is a damaged compressed file ({error}); get a new copy") from error
-
-
-def decoded(found: bytes) -> str:
-    """Decode UTF-8, UTF-16 or UTF-32, or else Windows' Western encoding.
-
-    A byte-order mark is optional. Damaged characters become U+FFFD.
-    """
-    return decode_with_details(found)[0]
-
-
-def detect_encoding(head: bytes) -> str | None:
-    """Return the encoding that the first 100 bytes of a text show.
-
-    The result is None for UTF-8 or Windows-1252 without a byte-order mark.
-    """
-    wide = "utf-16-le" if head[1::2].count(0) >= head[::2].count(0) else "utf-16-be"
-    return next((MARKS[mark] for mark in MARKS if head.startswith(mark)), wide if files.is_utf_16(head) else None)
-
-
-def decode_with_details(content: bytes) -> tuple[str, str, str | None]:
-    """Return the text, its encoding, and the text before the first damaged character.
-
-    The third result is None if no character is damaged.
-    """
-    mark = next((mark for mark in MARKS if content.startswith(mark)), b"")
-    encoding = detect_encoding(content[:100])
-    content = content.removeprefix(mark)
-    try:
-        return content.decode(encoding or "utf-8"), encoding or "utf-8", None
-    except UnicodeDecodeError as error:
-        text = content.decode(error.encoding, errors="replace")
-        if encoding is None and not _is_mostly_utf_8(content, text):
-            return content.decode("cp1252", errors="replace"), "cp1252", None
-        return text, error.encoding, content[: error.start].decode(error.encoding)
-
-
-def _is_mostly_utf_8(content: bytes, text: str) -> bool:
-    """Return whether more non-ASCII characters are valid than damaged.
-
-    In a Western encoding, hardly any of them would be valid UTF-8.
-    """
-    num_ascii = len(content.translate(None, _BEYOND_ASCII))
-    num_damaged = text.count("\ufffd")
-    return len(text) - num_ascii - num_damaged > num_damaged
 
 
 def number(text: str) -> float:

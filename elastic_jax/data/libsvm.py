@@ -1,6 +1,6 @@
 """Read text files in the format of LIBSVM and SVMlight.
 
-Each line is one example: `label index:value index:value ...`.
+Each line is one example: `label index:value index:value ...`, with ascending indices.
 
 Source: C.-C. Chang, C.-J. Lin, "LIBSVM: a library for support vector machines", ACM
 TIST 2011 (recalled), and the library's page of data sets. Values are not scaled.
@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import io
 import os
-import re
 import warnings
 from pathlib import Path
 from typing import Any
@@ -87,7 +86,7 @@ def load_path(
     Raises:
         FileNotFoundError: if the file does not exist.
         ValueError: if the file is not in this format, has features that are not finite,
-            or takes over 8 GiB as a dense array. A format error names the line.
+            or takes over 8 GiB as a dense array.
     """
     path = files.expand_path(path)
     test = _find_test_file(path) if test_path is None else files.expand_path(test_path, "test_path")
@@ -136,14 +135,10 @@ def _read_files(paths: list[Path], num_features: int | None, hint: str) -> tuple
             )
 
     try:
-        try:
-            streams = [io.BytesIO(text.replace(b"\r", b"\n")) for text in contents]  # only a line feed ends a comment
-            loaded = load_svmlight_files(streams, n_features=num_features)
-        except ValueError:  # not in strict format: rewrite it line by line
-            loaded = load_svmlight_files(
-                [io.BytesIO(_to_strict_format(file)) for file in paths], n_features=num_features
-            )
-    except (ValueError, OverflowError, OSError, EOFError) as error:
+        # scikit-learn reads only ASCII with line feeds
+        streams = [io.BytesIO(text.replace("\r", "\n").encode()) for text in map(texts.decoded, paths, contents)]
+        loaded = load_svmlight_files(streams, n_features=num_features)
+    except (ValueError, OverflowError) as error:
         raise _format_error(paths, error, hint) from error
 
     inputs = [_to_dense(matrix, file, hint) for matrix, file in zip(loaded[::2], paths, strict=True)]
@@ -156,29 +151,6 @@ def _read_files(paths: list[Path], num_features: int | None, hint: str) -> tuple
 
 def _format_error(paths: list[Path], error: Exception, hint: str) -> ValueError:
     return ValueError(f"{' or '.join(map(str, paths))} is truncated or not in LIBSVM format ({error}); {hint}")
-
-
-def _to_strict_format(path: Path) -> bytes:
-    """Return a file's text with sorted indices, and without blanks around colons."""
-    lines = []
-    for number, line in enumerate(texts.lines(texts.read(path)), 1):
-        cells = re.sub(r"\s*:\s*", ":", line.partition("#")[0]).split()
-        if not cells:
-            continue
-        if not np.isfinite(texts.number(cells[0])):
-            raise ValueError(f"{path}, line {number}: the target {files.brief(cells[0])} is not a number")
-        pairs = {}
-        for cell in cells[1:]:
-            index, _, value = cell.partition(":")
-            if index == "qid":
-                continue
-            if not index.isdecimal() or not np.isfinite(texts.number(value)) or int(index) in pairs:
-                raise ValueError(
-                    f"{path}, line {number}: {files.brief(cell)} is not INDEX:VALUE, or its index occurs twice"
-                )
-            pairs[int(index)] = value
-        lines.append(" ".join([cells[0], *(f"{index}:{pairs[index]}" for index in sorted(pairs))]))
-    return "\n".join(lines).encode()
 
 
 def _find_test_file(path: Path) -> Path | None:

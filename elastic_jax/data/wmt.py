@@ -125,7 +125,7 @@ def _find_markup_files(folder: Path, languages: tuple[str, str]) -> list[Files]:
     test_sets = [
         Files(path.name.partition(".")[0], path, path)
         for path in folder.rglob(f"*.{source}-{target}*.xml")
-        if path.name.startswith(_TESTS) and "<ref" in texts.decoded(texts.unpacked(path))  # others are for participants
+        if path.name.startswith(_TESTS) and "<ref" in texts.read(path)  # others are for participants
     ]
     for path in sorted(folder.rglob(f"{TEST}*-src.{source}.sgm")):
         stem = path.name.removesuffix(f"-src.{source}.sgm")

@@ -67,12 +67,12 @@ def read(reader, folder, content=None):
 
 def respelled(reader, rng):
     lines = list(READERS[reader][1])
-    encoding = rng.choice(["utf-8", "utf-8", "cp1252", "utf-16-le", "utf-16-be", "utf-32-le"])
+    encoding = rng.choice(["utf-8", "utf-8", "cp1252", "utf-16-le", "utf-16-be"])
     if reader != "WMT":  # its two files are matched line by line
         for _ in range(rng.randrange(4)):
             extra = rng.choice(["", "  ", "\t\t", *["# geändert"] * 3 * (reader in WITH_COMMENTS)])
             lines.insert(rng.randrange(len(lines)), extra)
-    if encoding == "utf-32-le" or (encoding != "cp1252" and rng.random() < 0.5):
+    if encoding != "cp1252" and rng.random() < 0.5:
         for place in {0, rng.randrange(len(lines))}:  # as in two files that were joined
             lines[place] = "\ufeff" + lines[place]
     text = rng.choice(["\n", "\r\n", "\r"]).join(lines + rng.choice([[], [""], ["", "", ""], ["\x1a"]]))
@@ -98,9 +98,8 @@ def test_every_reader_reports_damage(reader, tmp_path):
     content = "\n".join(READERS[reader][1]).encode("utf-8-sig")
     with pytest.raises(ValueError, match="damaged compressed file"):
         read(reader, tmp_path, gzip.compress(content)[:-12])
-    damaged = content + b"\n# \xff" if reader in WITH_COMMENTS else content.replace(b"Gr", b"G\xff", 1)
-    with pytest.warns(UserWarning, match=r"line \d+: a character is damaged"):
-        read(reader, tmp_path, damaged)
+    with pytest.raises(ValueError, match="is damaged, or is not UTF-8"):
+        read(reader, tmp_path, content + b"\x81" * (1 + len(content) % 2))  # an odd length is not UTF-16 either
 
 
 def test_the_output_of_nccl_tests_is_recorded_as_an_input(tmp_path):

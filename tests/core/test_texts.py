@@ -122,7 +122,7 @@ PLAIN = {
 
 @pytest.mark.parametrize("form", PLAIN.values(), ids=PLAIN)
 def test_tables_written_by_programs_are_read_quickly(form, tmp_path, monkeypatch):
-    """Reading millions of lines takes as long as in NumPy. The result is recorded in run folders."""
+    """Reading millions of lines takes little longer than in pandas. The result is recorded in run folders."""
     times, arrivals = (written(tmp_path / name, form(text)) for name, text in (("t", TIMES), ("a", ARRIVALS)))
 
     def found():
@@ -162,6 +162,8 @@ CELLS = st.sampled_from(
         "-0",
         "1.250",
         "980",
+        "True",
+        "1\x005",
     ]
 )
 ROWS = st.lists(
@@ -214,8 +216,6 @@ def test_a_spreadsheet_error_is_not_a_comment(error, tmp_path):
 
 
 LINES = {
-    "unsorted": lambda text: text.replace("1:0.5 3:3", "3:3 1:0.5"),
-    "blanks after colons": lambda text: text.replace(":", ": "),
     "points without a zero": lambda text: text.replace("0.5", ".50"),
     "comments": lambda text: text.replace("\n", " # one\n"),
     "tabs": lambda text: text.replace(" ", "\t"),
@@ -259,12 +259,30 @@ def test_a_test_file_without_targets_adds_no_class(tmp_path):
 
 
 @pytest.mark.parametrize("text", ["Straße und Weg", "улица и дорога", "通りと道\n", "σταθμός 4"])
-def test_encodings_are_recognised_without_a_byte_order_mark(text):
-    """Zero bytes indicate UTF-16, but a single stray one does not."""
+def test_encodings_are_recognised_without_a_byte_order_mark(text, tmp_path):
     for encoding in ("utf-8", "utf-16-le", "utf-16-be"):
-        assert texts.decoded(f"{text} {text}\n".encode(encoding)) == f"{text} {text}\n"
-    stray = f"{text} {text}\x00\n{text}"
-    assert texts.decoded(stray.encode()) == stray
+        assert texts.read(written(tmp_path / "some", f"{text} {text}\n".encode(encoding))) == f"{text} {text}\n"
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "cp1252", "utf-16", "utf-16-le"])
+@pytest.mark.parametrize("num_before", [0, 3, 20_000])
+def test_names_keep_their_letters_wherever_they_first_appear(encoding, num_before, tmp_path):
+    text = "x;label\r\n" + "1,5;Bonn\r\n" * num_before + "2,5;Köln\r\n3;Zürich\r\n" * (1 + num_before)
+    table = csv_tables.Table(written(tmp_path / "some.csv", text.encode(encoding)))
+    assert {row[1] for _, row in table.rows()} - {"label", "Bonn"} == {"Köln", "Zürich"}
+
+
+def test_a_table_that_changes_its_encoding_is_refused(tmp_path):
+    text = "worker,seconds,note\n" + "0,0.5,Gerät\n" * 30_000
+    with pytest.raises(ValueError, match=r"some.csv is damaged or changes its encoding after line \d+"):
+        clocks.from_csv(written(tmp_path / "some.csv", text.encode() + text.encode("cp1252")))
+
+
+def test_every_digit_of_a_number_counts(tmp_path):
+    seconds = np.random.default_rng(0).lognormal(0, 9, 1000).tolist()
+    path = written(tmp_path / "some.csv", "seconds\n" + "".join(f"{value!r}\n" for value in seconds))
+    table = csv_tables.Table(path)
+    assert table.read(table.find(csv_tables.Column(("seconds",))))[0].tolist() == seconds
 
 
 @pytest.mark.parametrize("text", ["1_5", "", "one", "1,5", "nan", "inf", "0x1", "1 5"])

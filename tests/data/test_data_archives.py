@@ -101,7 +101,6 @@ def test_missing_and_wrong_arrays_are_named(arrays, message, tmp_path):
     assert "own.npz" in str(caught.value)
 
 
-@pytest.mark.filterwarnings("ignore:.*a character is damaged")  # without its first byte, it is tried as LIBSVM text
 def test_a_damaged_file_is_named(tmp_path):
     """If any byte is changed, the file is refused or gives the same data."""
     path = tmp_path / "own.npz"

@@ -325,7 +325,8 @@ def test_libsvm_targets_that_are_not_labels_stay_numbers(tmp_path):
         ("", "0 examples|truncated or not in LIBSVM format"),
         ("1 1:nan\n", "not finite"),
         ("1 2000000000:1\n2 1:1\n", r"dense float32 are 14\.9 GiB, must be at most 8"),
-        ("1 2:1\n1 3:1 3:2\n", "line 2: '3:2' is not INDEX:VALUE, or its index occurs twice"),
+        ("1 2:1\n1 3:1 3:2\n", "not in LIBSVM format .*sorted and unique"),
+        ("1 3:1 2:1\n", "not in LIBSVM format .*sorted and unique"),
     ],
 )
 def test_damaged_libsvm_text_is_refused(tmp_path, text, message):

@@ -64,15 +64,6 @@ def test_common_encodings_and_line_ends_give_the_same_text(text, tmp_path):
         np.testing.assert_array_equal(found.train_inputs, expected.train_inputs, name)
 
 
-def test_a_damaged_character_does_not_change_the_encoding(text, tmp_path):
-    """A file that was cut within a character is still read as UTF-8, and a warning names the line."""
-    content = text.read_bytes()
-    (tmp_path / "cut.txt").write_bytes(content + "\nsmör".encode()[:-2])
-    with pytest.warns(UserWarning, match=r"cut.txt, line 3001: a character is damaged, as the text is UTF-8 otherwise"):
-        found = data.load_text(tmp_path / "cut.txt", num_subwords=40, length=10)
-    assert "café" in "".join(found.subwords.decode(found.dataset.train_inputs[:20]))
-
-
 @pytest.mark.parametrize("between", [" ", "海"], ids=["words", "without blanks"])
 def test_a_text_in_one_line_has_similar_tokens_to_the_same_text_in_many(between, text, tmp_path):
     """SentencePiece skips lines of more than 4,192 bytes, which would be the whole text."""
