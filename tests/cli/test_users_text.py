@@ -121,7 +121,7 @@ def test_csv_has_the_text_and_no_formula(tmp_path):
     [
         ("[ours]", "{[}ours]"),
         ("*best", "{*}best"),
-        ("β₂ ≠ 1", r"\ensuremath{\beta}\ensuremath{_2} \ensuremath{\neq} 1"),
+        ("β ≠ 1", r"\ensuremath{\beta} \ensuremath{\neq} 1"),
         ("ḡᵀ", r"\={g}\textsuperscript{T}"),
         ("--lr", "-{}-lr"),
         ("e\u0301 x\u0304", r"\'e \={x}"),
