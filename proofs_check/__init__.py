@@ -51,18 +51,17 @@ if TYPE_CHECKING:
     from proofs_check.implementations import check_job as check_job
     from proofs_check.live import check_run as check_run
     from proofs_check.live.own_loop import checked as checked
+else:
+    # The names above are repeated here, since a stub would hide the rest of this file from type checkers.
+    __getattr__, _, _ON_DEMAND = lazy_loader.attach(
+        __name__,
+        ["live", "own", "recorded"],
+        {"implementations": ["check_job"], "live": ["check_run"], "live.own_loop": ["checked"]},
+    )
+    __all__ = ["ABOUT_METHODS", "FAMILIES", "families", "statement", "statements", *_ON_DEMAND]
 
-# The names above are repeated here, since a stub would hide the rest of this file from type checkers.
-__getattr__, _, _ON_DEMAND = lazy_loader.attach(
-    __name__,
-    ["live", "own", "recorded"],
-    {"implementations": ["check_job"], "live": ["check_run"], "live.own_loop": ["checked"]},
-)
-__all__ = ["ABOUT_METHODS", "FAMILIES", "families", "statement", "statements", *_ON_DEMAND]
-
-
-def __dir__() -> list[str]:
-    return __all__
+    def __dir__() -> list[str]:
+        return __all__
 
 
 # A user's folder of this name stays importable. It comes last, since the commands need the modules of this one.

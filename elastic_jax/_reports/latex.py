@@ -25,7 +25,7 @@ _SCRIPTS = {"<super>": "\\textsuperscript", "<sub>": "\\textsubscript"}
 
 def _unknown(text: str) -> str:
     """Return the code of a character that pylatexenc lacks, or of a letter with a combining accent."""
-    base, *accents = unicodedata.normalize("NFKD", text)
+    base, *accents = list(unicodedata.normalize("NFKD", text))
     if script := _SCRIPTS.get(unicodedata.decomposition(text[0]).partition(" ")[0]):
         return f"{script}{{{escape(unicodedata.normalize('NFKC', text))}}}"
     if base.isascii() and base.isalpha() and len(accents) == 1 and accents[0] in _ACCENTS:

@@ -29,14 +29,15 @@ FAMILIES = (synchronous, asynchronous, local, decentralized)
 GROUP = "elastic_jax.algorithms"
 """The entry-point group in which installed packages register variants."""
 
-__getattr__, _, _VARIANTS = lazy_loader.attach(
-    __name__, submod_attrs={family.__name__.rpartition(".")[2]: registry.names(family.__name__) for family in FAMILIES}
-)
-__all__ = ["FAMILIES", "GROUP", "families", "spelled", "underlying", "variant", "variants", *_VARIANTS]
+if not TYPE_CHECKING:  # a type checker that sees `__getattr__` accepts any name
+    __getattr__, _, _VARIANTS = lazy_loader.attach(
+        __name__,
+        submod_attrs={family.__name__.rpartition(".")[2]: registry.names(family.__name__) for family in FAMILIES},
+    )
+    __all__ = ["FAMILIES", "GROUP", "families", "spelled", "underlying", "variant", "variants", *_VARIANTS]
 
-
-def __dir__() -> list[str]:
-    return __all__
+    def __dir__() -> list[str]:
+        return __all__
 
 
 def families() -> dict[str, dict[str, ModuleType]]:
