@@ -8,6 +8,8 @@ DATA_ROOT ?= $(or $(ELASTIC_JAX_DATA),$(HOME)/.cache/elastic_jax)
 OUT ?= runs/accelerator
 ARGS ?=
 PIP_ARGS ?=
+# Processes of the tests; each needs up to 3 GB of memory.
+JOBS ?= auto
 # uv installs in a tenth of pip's time.
 UV := $(shell command -v uv)
 INSTALL = $(if $(UV),$(UV) pip install --python $(BIN)/python,$(BIN)/python -m pip install --disable-pip-version-check) \
@@ -26,7 +28,7 @@ WRITE_BYTECODE = PYTHONDONTWRITEBYTECODE= $(BIN)/python -c \
 	'import flax.linen, matplotlib.pyplot, orbax.checkpoint, elastic_jax.cli._training' && \
 	$(BIN)/python -m compileall -q elastic_jax experiments proofs_check
 
-PYTEST = $(KEPT) $(BIN)/python -m pytest -n 2 --dist worksteal -q
+PYTEST = $(KEPT) $(BIN)/python -m pytest -n $(JOBS) --dist worksteal -q
 WITH_PAGE = PROOF_PAGE="$(CURDIR)/docs/_site/static/proofs.html"
 # The files with tests of a mark: to read all others takes a quarter of a minute.
 marked = $$(grep -rl --include='test_*.py' 'mark\.$(1)' tests)
@@ -34,7 +36,7 @@ WITHOUT_SLOW_FILES = $$(grep -rlE --include='test_*.py' '^(pytestmark = \[?|    
 # Marks of tests that have a target of their own.
 APART = optimized or proofs or realdata or smoke or paper or slurm
 
-.PHONY: help install install-docs demo test test-all test-ci test-slow test-optimized test-proofs test-smoke
+.PHONY: help install install-docs demo test test-all test-ci test-slow test-optimized test-proofs test-smoke durations
 .PHONY: test-wheel test-lowest test-site test-pytorch test-gpu-compiler test-paper test-slurm check-all check-release
 .PHONY: install-peers test-peers resnet-in-pytorch peers-table lint types prove bench bench-peers bench-recorder bench-jobs data test-data docs site outputs clean
 .PHONY: accelerator accelerator-pack accelerator-store
@@ -62,6 +64,9 @@ test: install  ## the quick tests: every variant's equations, the parts, verdict
 
 test-all: install  ## the quick and the slow tests, and the proofs; of one folder with ARGS=tests/run
 	$(WITH_PAGE) $(QUICK) $(PYTEST) -m 'not (optimized or realdata or smoke or paper or slurm)' $(ARGS)
+
+durations: install  ## the same with empty caches, and store each test's seconds in tests/durations
+	programs=$$(mktemp -d) && trap 'rm -rf "$$programs"' EXIT && $(MAKE) test-all PROGRAMS="$$programs/programs" ARGS="--store-durations $(ARGS)"
 
 test-ci: install  ## the slow tests of `.ci/run`: stored runs, the laws, users' files, the manual
 	$(QUICK) $(PYTEST) -m 'slow and ci and not ($(APART))' $(ARGS)

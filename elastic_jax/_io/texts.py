@@ -61,7 +61,15 @@ def encoding_of(path: Path, content: bytes) -> str:
     ).best()
     if match is None:
         raise ValueError(f"{path} is damaged, or is not UTF-8, UTF-16 or Windows-1252; save it as UTF-8")
-    return match.encoding
+    if match.encoding != "cp1252":
+        return match.encoding
+
+    # Nearly all bytes pass as Windows-1252, so UTF-8 that is short or damaged would be garbled in silence.
+    as_utf_8 = content.decode(errors="replace")
+    num_damaged = as_utf_8.count("\ufffd")
+    if 0 < 2 * num_damaged < len(as_utf_8) - len(as_utf_8.encode("ascii", "ignore")):
+        raise ValueError(f"{path} is UTF-8 with a damaged character, as in a file that was cut off; mend or remove that")
+    return "cp1252" if num_damaged else "utf_8"
 
 
 def check_is_text(path: Path, head: bytes) -> None:
