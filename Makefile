@@ -9,7 +9,7 @@ OUT ?= runs/accelerator
 ARGS ?=
 PIP_ARGS ?=
 # Processes of the tests; each needs up to 3 GB of memory.
-JOBS ?= auto
+JOBS ?= $$($(BIN)/python -c 'from elastic_jax._core import cpus; print(cpus.num_cores())')
 # uv installs in a tenth of pip's time.
 UV := $(shell command -v uv)
 INSTALL = $(if $(UV),$(UV) pip install --python $(BIN)/python,$(BIN)/python -m pip install --disable-pip-version-check) \

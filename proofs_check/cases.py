@@ -25,7 +25,7 @@ from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax._methods import view_gaps
 from elastic_jax.base import Algorithm, Constants, Problem
 from proofs_check import _stash, planted, settings, trajectory as trajectories, two_samples
-from proofs_check.record import Check, Comparison, Hypothesis, judge
+from proofs_check.record import Comparison, Hypothesis, Judgement, judge
 from proofs_check.trajectory import Trajectory
 
 STEP_SIZE = 0.0625
@@ -92,7 +92,7 @@ class Case(NamedTuple):
     """The runs of one setting, together with the constants of its problem."""
 
     setting: str
-    """Description of the setting, as it appears in the `Check`."""
+    """Description of the setting, as it appears in the `Judgement`."""
     algorithm: Algorithm
     trajectory: Trajectory
     constants: Constants
@@ -102,7 +102,7 @@ class Case(NamedTuple):
 
     def judge(
         self, id: str, name: str, kind: str, hypotheses: Sequence[Hypothesis], compare: Callable[[Case], Comparison]
-    ) -> Check:
+    ) -> Judgement:
         """Return the record of one statement in this case; see `record.judge`."""
         run = self.trajectory
         return judge(

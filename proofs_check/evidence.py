@@ -36,7 +36,7 @@ from typing import Any
 import numpy as np
 
 from proofs_check import statistics
-from proofs_check.record import Check
+from proofs_check.record import Judgement
 from proofs_check.statistics import Comparison
 
 MARGIN = 1e-6
@@ -102,7 +102,7 @@ def is_exact(ratio: float | None, limit: float | None) -> bool:
     return bool(abs(ratio - limit) <= PRECISION * limit < np.inf)
 
 
-def verdict(check: Check | None, limit: float | None) -> str:
+def verdict(check: Judgement | None, limit: float | None) -> str:
     """Return "exceeded", "undecided", "attained", "not refuted" or "skipped".
 
     Args:

@@ -26,7 +26,7 @@ from elastic_jax._io import texts
 from elastic_jax._reports import provenance
 from proofs_check import cases, claims, listing, record, settings
 from proofs_check.function_families import Family, Member
-from proofs_check.record import Check
+from proofs_check.record import Judgement
 
 _RATIOS = (
     '"4e-06 of rounding": both sides of an equality differ by this fraction of what rounding explains. '
@@ -59,7 +59,7 @@ Consecutive statements share compiled programs, which can take 300 MB each.
 """
 
 
-class Problem(NamedTuple):
+class TriedProblem(NamedTuple):
     """The problem on which one record of a user's statement was measured."""
 
     setting: str
@@ -79,16 +79,16 @@ class Outcome(NamedTuple):
     """The result of one statement."""
 
     id: str
-    checks: list[Check]
+    checks: list[Judgement]
     """One record per setting. Each record also says whether all planted bugs were detected."""
-    controls: list[Check]
+    controls: list[Judgement]
     """The records of the planted bugs."""
     seconds: float
-    problems: tuple[Problem, ...] = ()
+    problems: tuple[TriedProblem, ...] = ()
     """For a user's statement, the random problems on which it is violated."""
 
 
-def prove(ids: Iterable[str] | None = None, *, is_quick: bool = False, algorithm: str | None = None) -> list[Check]:
+def prove(ids: Iterable[str] | None = None, *, is_quick: bool = False, algorithm: str | None = None) -> list[Judgement]:
     """Run statements with their planted bugs and return their records.
 
     Args:
@@ -123,7 +123,7 @@ def outcome(id: str, *, is_quick: bool = False, algorithm: str | None = None) ->
     return Outcome(id, checks, controls, time.perf_counter() - started_at)
 
 
-def _check_variant(module: ModuleType, algorithm: str) -> list[Check]:
+def _check_variant(module: ModuleType, algorithm: str) -> list[Judgement]:
     """Return the records of a statement that are about a single variant."""
     with settings.only(algorithm) as name, suppress(settings.NoVariant):
         is_registered = algorithms.variants().get(name) is algorithms.variant(algorithms.underlying(algorithm))
@@ -216,12 +216,12 @@ def _start_process() -> None:
     gc.set_threshold(100_000, 50, 100)  # tracing makes many small objects, and few of them are cycles
 
 
-def is_violated(checks: Iterable[Check]) -> bool:
+def is_violated(checks: Iterable[Judgement]) -> bool:
     """Return whether any of the records is violated."""
     return any(check.verdict == "violated" for check in checks)
 
 
-def exit_status(checks: Sequence[Check], *, is_one_variant: bool = False) -> int:
+def exit_status(checks: Sequence[Judgement], *, is_one_variant: bool = False) -> int:
     """Return 1 if a statement is violated, no setting could test it, or a planted bug was missed; else 0.
 
     An undecided record is not a failure. For a single variant, return 1 only if a statement is violated.
@@ -253,7 +253,7 @@ def as_data(outcomes: Sequence[Outcome], *, seconds: float) -> dict[str, Any]:
     }
 
 
-def table(checks: Sequence[Check], *, is_recorded: bool = False) -> Table:
+def table(checks: Sequence[Judgement], *, is_recorded: bool = False) -> Table:
     """Return a table with one row per form of a statement, or per record. Its caption explains how to read it.
 
     Args:
@@ -273,7 +273,7 @@ def table(checks: Sequence[Check], *, is_recorded: bool = False) -> Table:
 
     headings = "statement", "form", "kind", "settings", "verdict", "closest call", "where", "planted bugs"
     output = new_table(*headings, caption=CAPTION)
-    groups: dict[tuple[str, ...], list[Check]] = {}
+    groups: dict[tuple[str, ...], list[Judgement]] = {}
     for check in checks:
         groups.setdefault((check.id, check.name, check.kind), []).append(check)
     for (id, name, kind), members in sorted(groups.items(), key=lambda group: not is_violated(group[1])):
@@ -281,7 +281,7 @@ def table(checks: Sequence[Check], *, is_recorded: bool = False) -> Table:
     return output
 
 
-def _summary_cells(members: Sequence[Check]) -> tuple[str, ...]:
+def _summary_cells(members: Sequence[Judgement]) -> tuple[str, ...]:
     """Return a row's cells: settings, verdicts, the tightest ratio, where it occurs, and whether bugs were detected."""
     tightest = closest(members)
     noticed = {check.control_tripped for check in members}
@@ -295,7 +295,7 @@ def _summary_cells(members: Sequence[Check]) -> tuple[str, ...]:
     )
 
 
-def summary(checks: Sequence[Check]) -> str:
+def summary(checks: Sequence[Judgement]) -> str:
     """Return the most frequent reasons for skipping a setting, and then the verdicts of all comparisons."""
     failed = Counter(hypothesis.name for check in checks for hypothesis in check.hypotheses if not hypothesis.holds)
     reasons = "; ".join(f"{name} ({count})" for name, count in failed.most_common(3))
@@ -303,7 +303,7 @@ def summary(checks: Sequence[Check]) -> str:
     return f"{skipped}Verdict: {counts(checks)}."
 
 
-def counts(checks: Sequence[Check]) -> str:
+def counts(checks: Sequence[Judgement]) -> str:
     """Count the settings per verdict, as in "violated in 1, holds in 33". For a single setting, return its verdict."""
     verdicts = Counter(check.verdict for check in checks)
     if len(checks) == 1:
@@ -311,7 +311,7 @@ def counts(checks: Sequence[Check]) -> str:
     return ", ".join(f"{verdict} in {verdicts[verdict]}" for verdict in ORDER if verdicts[verdict])
 
 
-def closest(checks: Sequence[Check]) -> Check | None:
+def closest(checks: Sequence[Judgement]) -> Judgement | None:
     """Return the worst violation, or else the record that comes closest to one; None if nothing was measured."""
     measured = (check for check in checks if check.ratio is not None)
     return max(measured, key=lambda check: (check.verdict == "violated", ratio_of(check)), default=None)
@@ -323,7 +323,7 @@ def apart(one: float | None, other: float | None) -> tuple[str, str]:
     return next((pair for pair in pairs if pair[0] != pair[1]), pairs[0])
 
 
-def ratio_text(check: Check) -> str:
+def ratio_text(check: Judgement) -> str:
     """Format a bound's ratio measured / claimed, marked as an estimate if it is sampled; "" if there is no ratio."""
     if check.ratio is None:
         return ""
@@ -331,7 +331,7 @@ def ratio_text(check: Check) -> str:
     return text.replace("inf", "∞") + ("" if check.is_exact else " (estimate)")
 
 
-def comparison(check: Check) -> str:
+def comparison(check: Judgement) -> str:
     """Describe how a record violates its bound: "at t = 4 the measured value 2.3 is above the claimed bound 2.1"."""
     measured, claimed = apart(check.measured, check.claimed)
     relation = "is below" if check.kind == "lower" else "is above"
@@ -340,7 +340,7 @@ def comparison(check: Check) -> str:
     return f"{at}the measured value {measured} {relation} the claimed bound {claimed}{estimates}"
 
 
-def violation(check: Check) -> str:
+def violation(check: Judgement) -> str:
     """Return a sentence with the setting and the place at which a record is violated, and both numbers."""
     if check.measured is None or check.claimed is None:
         return f"{check.id} is false for {check.setting}."
@@ -353,23 +353,23 @@ def violation(check: Check) -> str:
     )
 
 
-def doubt(check: Check) -> str:
+def doubt(check: Judgement) -> str:
     """Return a sentence that says why a record is undecided."""
     return f"{check.id} is undecided for {check.setting}: {check.reason}. {NO_ACCUSATION}"
 
 
-def covered(checks: Iterable[Check]) -> str:
+def covered(checks: Iterable[Judgement]) -> str:
     """Return the sizes that the records of a user's statement cover, such as "T = 8, n = 1, d = 4"; "" for others."""
     return "; ".join(dict.fromkeys(filter(None, (check.covers for check in checks))))
 
 
-def closest_call_of(check: Check) -> str:
+def closest_call_of(check: Judgement) -> str:
     """Return the `closeness` of a record, followed by the smallest violation that it would have detected."""
     is_shown = check.resolution is not None and math.isfinite(check.resolution) and check.verdict != "violated"
     return closeness(check) + (f"; would notice {check.resolution:.1g}" if is_shown else "")
 
 
-def closeness(check: Check) -> str:
+def closeness(check: Judgement) -> str:
     """Return the ratio of a record as text, with the quantity that it is a fraction of."""
     if check.kind == "equality" and check.slack is not None:
         return f"{ratio_of(check):.2g} of its interval"
@@ -381,7 +381,7 @@ def closeness(check: Check) -> str:
     return f"{ratio.replace('inf', '∞')} of bound{'' if check.is_exact else ' (estimate)'}"
 
 
-def ratio_of(check: Check) -> float:
+def ratio_of(check: Judgement) -> float:
     """Return the ratio of a record that has one."""
     assert check.ratio is not None
     return check.ratio

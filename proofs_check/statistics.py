@@ -67,9 +67,9 @@ class Comparison(NamedTuple):
     undecided: str = ""
     """The reason why a sample neither supports nor refutes the claim, or "" if the claim is decided."""
     resolution: float | None = None
-    """See `record.Check`."""
+    """See `record.Judgement`."""
     num_hidden: int = 0
-    """See `record.Check`."""
+    """See `record.Judgement`."""
 
     @property
     def is_undecided(self) -> bool:

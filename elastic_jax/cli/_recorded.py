@@ -139,7 +139,7 @@ def _showing_progress() -> Iterator[description.Progress]:
         yield progress
 
 
-def _verdict(name: str, checks: Sequence[record.Check], num_warnings: int) -> str:
+def _verdict(name: str, checks: Sequence[record.Judgement], num_warnings: int) -> str:
     """Return the last line: how many statements hold in a run, or which ones it violates."""
     violated, undecided, holding = (
         list(dict.fromkeys(check.id for check in checks if check.verdict == verdict))

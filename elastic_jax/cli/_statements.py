@@ -16,10 +16,10 @@ from proofs_check import report
 from proofs_check.own import checks as own_checks, statements
 from proofs_check.own.statements import Method, Statement
 from proofs_check.page.articles import Source
-from proofs_check.record import Check
+from proofs_check.record import Judgement
 from proofs_check.report import Outcome
 from proofs_check.worst_cases import judging, refutations, saved, shown
-from proofs_check.worst_cases.shown import Case
+from proofs_check.worst_cases.shown import ShownCase
 
 
 class StatementFile(NamedTuple):
@@ -111,7 +111,7 @@ def sources(
     return by_name
 
 
-def _counterexample(source: StatementFile, outcome: Outcome) -> Case | None:
+def _counterexample(source: StatementFile, outcome: Outcome) -> ShownCase | None:
     """Return the worst violation of a statement; None if there is none."""
     check = report.closest(outcome.checks)
     if check is None or check.verdict != "violated":
@@ -128,7 +128,7 @@ SIDES = "measured / claimed: the mean of left(run) over that of its bound, right
 CAPTION = f"{SIDES} vacuous: both sides are 0. planted bug: the same check has to fail if the bound is just too small."
 
 
-def show(console: Console, user_files: Iterable[StatementFile], checks: Sequence[Check]) -> None:
+def show(console: Console, user_files: Iterable[StatementFile], checks: Sequence[Judgement]) -> None:
     """Print a table and sentences for each of the user's statements."""
     for source in user_files:
         by_method = _group_by_method(source, checks)
@@ -138,7 +138,7 @@ def show(console: Console, user_files: Iterable[StatementFile], checks: Sequence
         console.print()
 
 
-def _table(source: StatementFile, by_method: dict[str, list[Check]]) -> Table:
+def _table(source: StatementFile, by_method: dict[str, list[Judgement]]) -> Table:
     """Return a table with a row for each method."""
     output = Table(
         "method",
@@ -163,16 +163,16 @@ def _table(source: StatementFile, by_method: dict[str, list[Check]]) -> Table:
     return output
 
 
-def _group_by_method(source: StatementFile, checks: Iterable[Check]) -> dict[str, list[Check]]:
+def _group_by_method(source: StatementFile, checks: Iterable[Judgement]) -> dict[str, list[Judgement]]:
     """Return a statement's records as {method: records}, violated methods first."""
-    by_method: dict[str, list[Check]] = {}
+    by_method: dict[str, list[Judgement]] = {}
     for check in checks:
         if check.id == source.statement.name:
             by_method.setdefault(check.name, []).append(check)
     return dict(sorted(by_method.items(), key=lambda pair: not report.is_violated(pair[1])))
 
 
-def _notes(source: StatementFile, by_method: dict[str, list[Check]]) -> Iterator[str]:
+def _notes(source: StatementFile, by_method: dict[str, list[Judgement]]) -> Iterator[str]:
     """Yield a sentence for each method that is violated, undecided or skipped.
 
     The sentence gives the reason. The last lines say what was covered, and name the

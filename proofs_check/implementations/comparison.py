@@ -21,7 +21,7 @@ class Stop(NamedTuple):
     """The row and the entry with the largest ratio of difference to tolerance."""
 
 
-class Comparison(NamedTuple):
+class ComparedSteps(NamedTuple):
     """The steps up to and including the one that stops the comparison."""
 
     job: Job
@@ -39,7 +39,7 @@ class Comparison(NamedTuple):
         return self.job.num_steps if self.stop is None else self.stop.t
 
 
-def compare(job: Job, replay: Replay, *, of_updates: bool = False) -> Comparison:
+def compare(job: Job, replay: Replay, *, of_updates: bool = False) -> ComparedSteps:
     """Replay a job until a step differs.
 
     With `of_updates`, the recorded rows are updates instead of gradients, and none can
@@ -61,4 +61,4 @@ def compare(job: Job, replay: Replay, *, of_updates: bool = False) -> Comparison
             break
         is_equal = (grads == grads[0]) | ~np.isfinite(grads)
         num_averaged += not of_updates and job.num_rows > 1 and bool(is_equal.all())
-    return Comparison(job, replay, curves, resolutions, num_averaged, gaps, stop)
+    return ComparedSteps(job, replay, curves, resolutions, num_averaged, gaps, stop)

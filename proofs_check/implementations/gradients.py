@@ -19,7 +19,7 @@ from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax._methods import cuts, given
 from elastic_jax.base import Algorithm
 from proofs_check.implementations import adapters, jobs, late_starts, near_misses, readings
-from proofs_check.implementations.comparison import Comparison, Stop, compare
+from proofs_check.implementations.comparison import ComparedSteps, Stop, compare
 from proofs_check.implementations.finding import Finding
 from proofs_check.implementations.replay import Compared, Precision, Replay, is_compressed
 from proofs_check.recorded import shown
@@ -81,7 +81,7 @@ class _Checker:
 
         replay = Replay(adapt(algorithm), job.zeros(), _infer_precision(job, is_compressed=is_compressed(algorithm)))
         plain = compare(job, replay, of_updates=of_updates)
-        self.reading = readings.Reading(plain) if of_updates else readings.find_best(plain)
+        self.reading = readings.AssumedComparison(plain) if of_updates else readings.find_best(plain)
         self.comparison = self.reading.comparison
         self.job, self.replay = self.comparison.job, self.comparison.replay
 
@@ -359,7 +359,7 @@ class _Checker:
             _, step = _last(self._replay(algorithm).steps(islice(self.job.read(), first + 1)))
             return np.where(self.comparison.gaps.is_set_aside, 0.0, step.changes)
 
-        def compare_with(algorithm: Algorithm) -> Comparison:
+        def compare_with(algorithm: Algorithm) -> ComparedSteps:
             return compare(self.job, self._replay(algorithm), of_updates=self.of_updates)
 
         def agrees(algorithm: Algorithm) -> bool:

@@ -159,7 +159,7 @@ def _of_ranks(path: Path) -> Job:
     return job._replace(with_earlier_jobs=with_earlier_jobs) if recording.has_unrelated_files else job
 
 
-def _of_records(ranks: Sequence[Sequence[rank_files.Record]], restarts: tuple[int, ...]) -> Job:
+def _of_records(ranks: Sequence[Sequence[rank_files.RankRecord]], restarts: tuple[int, ...]) -> Job:
     first = ranks[0][0]
     for other, *_ in ranks:
         for key, field in (("shapes", "shape"), ("entries", "entries")):
@@ -183,7 +183,7 @@ def _of_records(ranks: Sequence[Sequence[rank_files.Record]], restarts: tuple[in
         raise ValueError(f"no tensor in {first.path.parent} is recorded in all steps; use `Recorder.watch`")
     columns = {layout: layout.columns(list(tensors)) for layout in layouts}
 
-    def rows_of(record: rank_files.Record) -> np.ndarray:
+    def rows_of(record: rank_files.RankRecord) -> np.ndarray:
         return record.read()[:, columns[record.layout]]
 
     def read() -> Iterator[tuple[np.ndarray, ...]]:
@@ -227,7 +227,9 @@ def _find_misalignment(workers: Iterable[Iterable[np.ndarray]]) -> str | None:
     return None
 
 
-def _find_earlier_job(ranks: list[list[rank_files.Record]], numbers: list[int]) -> list[list[rank_files.Record]] | None:
+def _find_earlier_job(
+    ranks: list[list[rank_files.RankRecord]], numbers: list[int]
+) -> list[list[rank_files.RankRecord]] | None:
     """Return the previous job's records for the ranks `numbers`, or None if this job does not seem to resume it.
 
     The previous job qualifies if its last parameters are closer to this job's first

@@ -5,13 +5,13 @@ from itertools import islice, pairwise
 import numpy as np
 
 from proofs_check.implementations import adapters
-from proofs_check.implementations.comparison import Comparison
+from proofs_check.implementations.comparison import ComparedSteps
 
 UPHILL = 0.03
 """Fraction of entries that must move uphill. A fresh optimiser moves none uphill, so this is only a margin."""
 
 
-def find_sign(comparison: Comparison, first_exchange: int) -> str | None:
+def find_sign(comparison: ComparedSteps, first_exchange: int) -> str | None:
     """Return evidence that the first difference comes from an earlier state, as text; None if there is none.
 
     Args:
@@ -30,7 +30,7 @@ def find_sign(comparison: Comparison, first_exchange: int) -> str | None:
     return None
 
 
-def _starts_within_a_round(comparison: Comparison, first_exchange: int) -> bool:
+def _starts_within_a_round(comparison: ComparedSteps, first_exchange: int) -> bool:
     """Return whether the workers start only a few local steps apart. Different seeds would put them far apart."""
     job = comparison.job
     recorded = list(islice(job.read(), 8))
@@ -43,7 +43,7 @@ def _starts_within_a_round(comparison: Comparison, first_exchange: int) -> bool:
     return bool(spread <= min(max(first_exchange, 10) * move, 0.25 * np.linalg.norm(views[0])))
 
 
-def _moves_uphill(comparison: Comparison) -> bool:
+def _moves_uphill(comparison: ComparedSteps) -> bool:
     """Return whether some entries, but not all, move in the direction that every gradient and weight decay oppose.
 
     A fresh optimiser cannot do that, whatever the step size, decay or mixing. Muon and
@@ -61,7 +61,7 @@ def _moves_uphill(comparison: Comparison) -> bool:
     return bool(is_uphill.size and UPHILL < is_uphill.mean() < 1 - UPHILL)
 
 
-def _fades(comparison: Comparison) -> bool:
+def _fades(comparison: ComparedSteps) -> bool:
     """Return whether the first three differences of the workers' mean are a geometric sequence, within rounding."""
     is_checked = ~comparison.gaps.is_set_aside
     steps = (step for _, step in comparison.replay.steps(comparison.job.read()) if step.is_off[:, is_checked].any())

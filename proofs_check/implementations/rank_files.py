@@ -24,7 +24,7 @@ writes "round".
 """
 
 
-class Tensor(NamedTuple):
+class HeldTensor(NamedTuple):
     """The part of a tensor that a rank holds."""
 
     shape: tuple[int, ...]
@@ -42,10 +42,10 @@ class Tensor(NamedTuple):
         return math.prod(self.shape) if self.entries is None else len(self.entries)
 
 
-class Layout:
+class RowLayout:
     """The tensors in a row, in order."""
 
-    def __init__(self, tensors: dict[str, Tensor], dtype: str) -> None:
+    def __init__(self, tensors: dict[str, HeldTensor], dtype: str) -> None:
         """Lay out the tensors. `dtype` is the dtype of the numbers in the file."""
         self.tensors = tensors
         self.dtype = np.dtype(dtype)
@@ -60,12 +60,12 @@ class Layout:
         return np.array([column for name in names for column in self.spans[name]], int)
 
 
-class Record(NamedTuple):
+class RankRecord(NamedTuple):
     """One call of the recorder, or one watched step."""
 
     path: Path
     offset: int
-    layout: Layout
+    layout: RowLayout
     notes: dict[str, Any]
     """The record's JSON line. `rows` is the number of rows, and `marks` holds hashes of the first rows."""
 
@@ -85,20 +85,20 @@ class RankFile:
     path: Path
     rank: int
     num_workers: int
-    records: dict[str, list[Record]] = field(default_factory=lambda: defaultdict(list))
+    records: dict[str, list[RankRecord]] = field(default_factory=lambda: defaultdict(list))
     """{kind: its records}."""
     checkpoints: dict[str, int] = field(default_factory=dict)
     """{hash of the parameters when the optimiser state was saved: number of steps taken by then}."""
     warnings: list[str] = field(default_factory=list)
 
 
-class Recording(NamedTuple):
+class RankRecording(NamedTuple):
     """The records of one kind."""
 
     kind: str
     num_workers: int
     """The number of ranks, or of clients, that the job declared."""
-    ranks: list[list[Record]]
+    ranks: list[list[RankRecord]]
     """The records of each rank. For rounds, only the server has records."""
     restarts: list[int]
     """Indices of the records at which the job resumed, if records of earlier jobs were prepended."""
@@ -113,7 +113,7 @@ def is_recording(source: str | Path) -> bool:
     return any(path.glob("*.rec")) if path.is_dir() else bool(NAME.fullmatch(path.name))
 
 
-def load(source: str | Path, kinds: Sequence[str] = tuple(NOUNS)) -> Recording:
+def load(source: str | Path, kinds: Sequence[str] = tuple(NOUNS)) -> RankRecording:
     """Open a `Recorder` folder or file, and read the first of `kinds` that it contains, or else any kind.
 
     If the job starts from parameters that an earlier job in the folder reached, the
@@ -149,16 +149,16 @@ def load(source: str | Path, kinds: Sequence[str] = tuple(NOUNS)) -> Recording:
         else:
             unrelated.append(earlier[0].name)
     restarts = np.cumsum(lengths, dtype=int).tolist()
-    return Recording(kind, job[0].num_workers, ranks, restarts, bool(unrelated), warnings)
+    return RankRecording(kind, job[0].num_workers, ranks, restarts, bool(unrelated), warnings)
 
 
-def load_for_method(source: str | Path, arguments: Collection[str]) -> Recording:
+def load_for_method(source: str | Path, arguments: Collection[str]) -> RankRecording:
     """Open a recording for a method with these argument names. Gradients are preferred if it has an optimiser."""
     has_optimizer = "optimizer" in arguments or "step_size" in arguments
     return load(source, ("grads",) if has_optimizer else ("step", "round"))
 
 
-def group_by_worker(ranks: Sequence[Sequence[Record]]) -> list[list[int]]:
+def group_by_worker(ranks: Sequence[Sequence[RankRecord]]) -> list[list[int]]:
     """Return the ranks of each worker. Ranks that hold different shards of a model, as in FSDP, are one worker."""
     holders = defaultdict(list)
     for rank, records in enumerate(ranks):
@@ -203,7 +203,7 @@ def _check_ranks(folder: Path, found: list[RankFile], kind: str) -> list[RankFil
     return job
 
 
-def _find_heads(paths: list[Path], ranks: list[list[Record]], kind: str) -> list[list[Record]] | None:
+def _find_heads(paths: list[Path], ranks: list[list[RankRecord]], kind: str) -> list[list[RankRecord]] | None:
     """Return the records of an earlier job up to where `ranks` begin; None if that job never reached this point."""
     heads = []
     for path, records in zip(paths, ranks, strict=True):
@@ -248,7 +248,7 @@ def _parse(line: bytes) -> dict[str, Any]:
 
 
 def _index(contents: RankFile, file: BinaryIO, lines: Iterator[dict[str, Any]]) -> None:
-    layouts: dict[str, Layout] = {}
+    layouts: dict[str, RowLayout] = {}
     end = contents.path.stat().st_size
     kind = "step"
     for notes in lines:
@@ -260,7 +260,9 @@ def _index(contents: RankFile, file: BinaryIO, lines: Iterator[dict[str, Any]]) 
             continue
         kind = notes.get("kind", kind)
         if "tensors" in notes:
-            layouts[kind] = Layout({name: _as_tensor(each) for name, each in notes["tensors"].items()}, notes["dtype"])
+            layouts[kind] = RowLayout(
+                {name: _as_tensor(each) for name, each in notes["tensors"].items()}, notes["dtype"]
+            )
             continue
         size = notes["rows"] * layouts[kind].size * layouts[kind].dtype.itemsize if notes else None
         if size is None or not 0 <= size <= end - file.tell():
@@ -268,10 +270,10 @@ def _index(contents: RankFile, file: BinaryIO, lines: Iterator[dict[str, Any]]) 
                 f"{contents.path.name} is cut off within {NOUNS[kind]} {len(contents.records[kind])}."
             )
             return
-        contents.records[kind].append(Record(contents.path, file.tell(), layouts[kind], notes))
+        contents.records[kind].append(RankRecord(contents.path, file.tell(), layouts[kind], notes))
         file.seek(size, 1)
 
 
-def _as_tensor(listed: dict[str, Any]) -> Tensor:
+def _as_tensor(listed: dict[str, Any]) -> HeldTensor:
     role, shard = listed.get("role", "parameter"), tuple(listed.get("shard", ()))
-    return Tensor(tuple(listed["shape"]), listed["dtype"], listed["entries"], role, shard)
+    return HeldTensor(tuple(listed["shape"]), listed["dtype"], listed["entries"], role, shard)

@@ -15,7 +15,7 @@ import numpy as np
 
 from elastic_jax._engine.xla import jit_fast_compile
 from proofs_check.implementations import adapters
-from proofs_check.implementations.comparison import Comparison, compare
+from proofs_check.implementations.comparison import ComparedSteps, compare
 from proofs_check.implementations.jobs import Job
 from proofs_check.implementations.replay import Replay
 
@@ -36,10 +36,10 @@ LONGEST_FIRST_SKIP = 64
 """Number of initial steps that are searched for a step with step size 0."""
 
 
-class Reading(NamedTuple):
+class AssumedComparison(NamedTuple):
     """A comparison, with the assumptions under which it was made."""
 
-    comparison: Comparison
+    comparison: ComparedSteps
     lacks_proximal: bool = False
     """True if the replay omits the proximal term, because the recorded gradients are assumed to include it."""
     skips: np.ndarray = np.zeros((0, 0), bool)
@@ -55,9 +55,9 @@ class Reading(NamedTuple):
         return t - (int(self.skips[:t].all(1).sum()) if self.way == UNCOUNTED else 0)
 
 
-def find_best(plain: Comparison) -> Reading:
+def find_best(plain: ComparedSteps) -> AssumedComparison:
     """Return the first reading with which all steps agree, or else the one that gets furthest."""
-    best = Reading(plain)
+    best = AssumedComparison(plain)
     for reading in _other_readings(plain) if plain.stop and plain.stop.t else ():
         if reading.comparison.stop is None:
             return reading
@@ -65,7 +65,7 @@ def find_best(plain: Comparison) -> Reading:
     return best
 
 
-def _other_readings(plain: Comparison) -> Iterator[Reading]:
+def _other_readings(plain: ComparedSteps) -> Iterator[AssumedComparison]:
     job, algorithm = plain.job, plain.replay.algorithm
     precise = adapters.with_float64_schedules(algorithm, job.zeros())
     methods = [(each, False) for each in (algorithm, precise) if each is not None]
@@ -88,7 +88,7 @@ def _other_readings(plain: Comparison) -> Iterator[Reading]:
     for number, (_, lacks_proximal) in list(enumerate(methods))[1:]:
         comparison = compare(job, replay_of(number, ZEROED))
         stops[number] = comparison.num_agreeing
-        yield Reading(comparison, lacks_proximal)
+        yield AssumedComparison(comparison, lacks_proximal)
     if "optimizer" not in adapters.optimizers(algorithm):
         return
 
@@ -105,7 +105,7 @@ def _other_readings(plain: Comparison) -> Iterator[Reading]:
             if not is_possible[way]:
                 continue
             comparison, found = _compare_with_skips(job, replay_of(number, way), skips, way, is_still)
-            reading = Reading(comparison, lacks_proximal, found, found & ~overflows, way)
+            reading = AssumedComparison(comparison, lacks_proximal, found, found & ~overflows, way)
             if _is_confirmed(reading):
                 yield reading
                 if not skips.any() and found.any() and precise:  # the other ways were not worth compiling before
@@ -147,7 +147,7 @@ def _likely_skips(overflows: np.ndarray, is_still: np.ndarray, t: int) -> list[n
 
 def _compare_with_skips(
     job: Job, replay: Replay, skips: np.ndarray, way: str, is_still: np.ndarray
-) -> tuple[Comparison, np.ndarray]:
+) -> tuple[ComparedSteps, np.ndarray]:
     """Return the comparison and its skips, adding a few skips that an exchange in the same step has hidden."""
     first = compare(_with_skips(job, skips, way), replay)
     comparison, more = first, skips.copy()
@@ -160,7 +160,7 @@ def _compare_with_skips(
     return (comparison, more) if _find_hidden_skip(comparison, is_still) is None else (first, skips)
 
 
-def _find_hidden_skip(comparison: Comparison, is_still: np.ndarray) -> np.ndarray | None:
+def _find_hidden_skip(comparison: ComparedSteps, is_still: np.ndarray) -> np.ndarray | None:
     """Return a mask, bool[k], of one worker or all workers whose skipping of the previous step explains the stop."""
     job, replay, t = comparison.job, comparison.replay, comparison.num_agreeing
     if comparison.stop is None or t == 0 or is_still[t - 1].any():
@@ -176,7 +176,7 @@ def _find_hidden_skip(comparison: Comparison, is_still: np.ndarray) -> np.ndarra
     return None
 
 
-def _is_confirmed(reading: Reading) -> bool:
+def _is_confirmed(reading: AssumedComparison) -> bool:
     """Return whether the skips that no overflow explains are confirmed by an ordinary step that agrees.
 
     That step must come after the first such skip, unless the whole recording agrees.

@@ -68,7 +68,7 @@ def extra_metrics(
     return run_folder.drop_newer_metrics(added, run_dir, *added)
 
 
-class Measured(NamedTuple):
+class MeasuredRun(NamedTuple):
     """The outcome of a checked run, of `run.run` or of a user's own loop.
 
     The fields are as in `run.Result`.
@@ -88,7 +88,7 @@ class Answer:
     def __init__(
         self,
         variant: Variant,
-        measured: Measured,
+        measured: MeasuredRun,
         verdicts: Sequence[Verdict],
         largest: float,
         constants: Constants,

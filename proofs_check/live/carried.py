@@ -26,8 +26,8 @@ from elastic_jax.routes._route import squared_lengths
 from proofs_check import cases
 from proofs_check.live import entries, gradients, graphs, lockstep, places, rounding, routed, sums, tables
 from proofs_check.live.entry_mixing import Model
-from proofs_check.live.ledger import Ledger, Plan
-from proofs_check.live.rounding import Comparison, Step
+from proofs_check.live.ledger import Plan, TableLedger
+from proofs_check.live.rounding import Step, StepComparison
 from proofs_check.live.variant import Variant
 
 
@@ -37,7 +37,7 @@ class Check(NamedTuple):
     id: str
     what: str
     """The claim that is checked."""
-    measure: Callable[[Step], Comparison] | None = None
+    measure: Callable[[Step], StepComparison] | None = None
     """The function that compares both sides in a step; None if the check is skipped."""
     reason: str = ""
     """Why the check is skipped."""
@@ -62,23 +62,23 @@ class Measure:
     It calls a comparison with the arguments and the state fields of a variant.
     """
 
-    compare: Callable[[Step], Comparison]
+    compare: Callable[[Step], StepComparison]
     variant: Variant
     roles: Mapping[str, str | None] | None = None
     """{role: field}, if the comparison reads the fields of the states by their roles."""
     declaration: Any = None
     """The invariant or the equations that the comparison tests, if any."""
-    namesakes: tuple[Callable[[Step], Comparison], ...] = ()
+    namesakes: tuple[Callable[[Step], StepComparison], ...] = ()
     """The measures of other checks with the same label, which share this one's record."""
 
-    def __call__(self, step: Step) -> Comparison:
+    def __call__(self, step: Step) -> StepComparison:
         """Compare both sides in one step."""
         comparison = self._compare(step)
         if not self.namesakes:
             return comparison
         return rounding.worst(comparison, *(measure(step) for measure in self.namesakes))
 
-    def _compare(self, step: Step) -> Comparison:
+    def _compare(self, step: Step) -> StepComparison:
         # a resumed run keeps the order of the layers that it began with, which the checks could not know
         run_arguments = {} if step.algorithm is None else cases.declared(step.algorithm)
         layer_arguments: dict[str, Any] = {
@@ -164,7 +164,7 @@ class Record(NamedTuple):
     """int32[]. Number of steps in which the comparison could have failed."""
 
 
-Measures = Mapping[str, Callable[[Step], Comparison] | None]
+Measures = Mapping[str, Callable[[Step], StepComparison] | None]
 """{label: measure} for the checks of a run.
 
 The measure is None for a check that an earlier version of the library began and that is
@@ -186,7 +186,7 @@ DISTANCES = "distances_sq"
 The value is -1 for a worker that was not active.
 """
 RESOLUTIONS = "resolutions"
-"""Key of each check's finest `Comparison.resolution`.
+"""Key of each check's finest `StepComparison.resolution`.
 
 Runs of earlier versions have neither this key nor `DISTANCES`.
 """
@@ -351,7 +351,7 @@ def layout_of(
 def _record_step(
     carried: dict[str, PyTree],
     step: Step,
-    ledger: Ledger | None,
+    ledger: TableLedger | None,
     measures: Measures,
     t: Array,
     variant: Variant | None,
@@ -396,7 +396,7 @@ def _record_step(
     return new
 
 
-def _new_place(record: Record, comparison: Comparison | None) -> Any:
+def _new_place(record: Record, comparison: StepComparison | None) -> Any:
     """Return the place of a check's first violation if it is in this step, int32[]."""
     if comparison is None or rounding.PLACE not in comparison.notes:
         return places.NOWHERE
@@ -423,7 +423,7 @@ def read(carried: dict[str, PyTree]) -> dict[str, PyTree]:
     return {name: value for name, value in carried.items() if name not in (LEDGER, ACCOUNTS)}
 
 
-def _update_record(record: Record, comparison: Comparison, num_steps: Array) -> Record:
+def _update_record(record: Record, comparison: StepComparison, num_steps: Array) -> Record:
     # unlike a > b, ~(a <= b) is true for NaN
     is_worse = comparison.is_measured & ~(comparison.ratio <= record.worst) & ~jnp.isnan(record.worst)
     is_worse |= comparison.is_measured & (record.worst_step < 0)

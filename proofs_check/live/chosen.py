@@ -29,7 +29,7 @@ from elastic_jax.routes._following import fit
 from proofs_check.live import gradients, graphs, ledger, optimizers, rounding, routed, steps, views
 from proofs_check.live.carried import Check, Measure
 from proofs_check.live.ledger import Plan
-from proofs_check.live.rounding import Comparison, Step
+from proofs_check.live.rounding import Step, StepComparison
 from proofs_check.live.variant import Variant, fraction_lost, promised
 
 NEVER = {
@@ -172,7 +172,7 @@ def _num_active(variant: Variant, problem: Problem | None) -> int:
         return 1
 
 
-def _skip_if(reason: str, id: str, what: str, measure: Callable[[Step], Comparison]) -> Check:
+def _skip_if(reason: str, id: str, what: str, measure: Callable[[Step], StepComparison]) -> Check:
     """Return the check, skipped if there is a reason."""
     return Check(id, what, reason=reason) if reason else Check(id, what, measure)
 

@@ -25,7 +25,7 @@ from elastic_jax.base import Algorithm, Info, PyTree
 from elastic_jax.metrics import Moment
 from proofs_check.live import rounding
 from proofs_check.live.entry_mixing import Model
-from proofs_check.live.rounding import Comparison, Step
+from proofs_check.live.rounding import Step, StepComparison
 
 
 class _Call(NamedTuple):
@@ -39,7 +39,7 @@ class _Call(NamedTuple):
     """
 
 
-def are_at_views(step: Step, *, algorithm: Algorithm) -> Comparison:
+def are_at_views(step: Step, *, algorithm: Algorithm) -> StepComparison:
     """Check that g = g(v) in all used slots.
 
     Nothing is compared if the step does not call an oracle from `base.bind`.

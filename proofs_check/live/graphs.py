@@ -18,12 +18,12 @@ from elastic_jax.routes._matrices import keep_and_receive, multiply
 from elastic_jax.shares import Shares
 from elastic_jax.topologies import Topology
 from proofs_check.live import rounding
-from proofs_check.live.rounding import Comparison, Step
+from proofs_check.live.rounding import Step, StepComparison
 
 KINDS = Mixing, Shares, Topology
 
 
-def match_matrices(step: Step, *, graphs: Sequence[Mixing | Shares | Topology]) -> Comparison:
+def match_matrices(step: Step, *, graphs: Sequence[Mixing | Shares | Topology]) -> StepComparison:
     """Check that each of the `graphs` turns a test array X into W X.
 
     W is the matrix that the graph declares for this step.
@@ -31,7 +31,7 @@ def match_matrices(step: Step, *, graphs: Sequence[Mixing | Shares | Topology]) 
     return rounding.worst(*(_compare_with_matrix(step, graph) for graph in graphs))
 
 
-def _compare_with_matrix(step: Step, graph: Mixing | Shares | Topology) -> Comparison:
+def _compare_with_matrix(step: Step, graph: Mixing | Shares | Topology) -> StepComparison:
     draw = step.schedule_key, step.num_steps
     if isinstance(graph, Shares):
         rows = _test_rows(graph.num_workers)

@@ -53,7 +53,7 @@ class Plan(NamedTuple):
         return bool(self.summed)
 
 
-class Ledger(NamedTuple):
+class TableLedger(NamedTuple):
     """A summary of the large tables before a step."""
 
     is_known: Array
@@ -84,7 +84,7 @@ class Audit(NamedTuple):
     """The ledger before a step, and whether all rows are read after the step."""
 
     plan: Plan
-    ledger: Ledger
+    ledger: TableLedger
     is_due: Array
     """bool[], the same for all seeds. True if the sums over all rows are computed."""
     is_regular: Array
@@ -95,7 +95,9 @@ class Audit(NamedTuple):
     """
 
 
-ADDED = {name: attrgetter(name) for name in Ledger._fields} | {"is_known": lambda old: jnp.zeros_like(old.is_known)}
+ADDED = {name: attrgetter(name) for name in TableLedger._fields} | {
+    "is_known": lambda old: jnp.zeros_like(old.is_known)
+}
 """How to fill in a checkpoint that lacks a ledger; see `checkpointing.completed`."""
 
 

@@ -130,7 +130,7 @@ class _Scope:
 
 
 @dataclass(frozen=True)
-class _Rule:
+class _Recipe:
     """A recipe for the packed entries of a value from those of its operands."""
 
     kind: Hashable
@@ -260,7 +260,7 @@ class _Evaluator:
 
         groups = defaultdict(list)
         rules = [
-            self._rule(value.source, shape) if depth else _Rule(None)
+            self._rule(value.source, shape) if depth else _Recipe(None)
             for value, shape in zip(values, shapes, strict=True)
         ]
         for index, rule in enumerate(rules):
@@ -287,14 +287,14 @@ class _Evaluator:
         self.packed[key] = _in_order(parts, list(groups.values()), counts)
         return self.packed[key]
 
-    def _rule(self, value: _Value, shape: Shape) -> _Rule:
+    def _rule(self, value: _Value, shape: Shape) -> _Recipe:
         """Return the rule for a value of a leaf with this shape."""
         leading = leading_shape(value.aval, shape)
         own_shape = value.aval.shape[len(leading) :]
         if own_shape != shape:
-            return self._repeat(value, leading) if set(own_shape) <= {1} else _Rule(None)
+            return self._repeat(value, leading) if set(own_shape) <= {1} else _Recipe(None)
         if value.equation is None or value.equation.effects:
-            return _Rule(None)
+            return _Recipe(None)
 
         if value.name == "broadcast_in_dim":
             return self._broadcast_rule(value, shape)
@@ -305,7 +305,7 @@ class _Evaluator:
             return _operation_rule(value, shape, [value.operands[0], *branches], partial(_entrywise, lax.select_n))
         return _simple_rule(value, shape)
 
-    def _broadcast_rule(self, value: _Value, shape: Shape) -> _Rule:
+    def _broadcast_rule(self, value: _Value, shape: Shape) -> _Recipe:
         operand = value.operands[0]
         num_leading = value.aval.ndim - len(shape)
         lengths = dict(zip(value.equation.params["broadcast_dimensions"], operand.aval.shape, strict=True))
@@ -313,26 +313,26 @@ class _Evaluator:
         if set(spread[num_leading:]) <= {1}:
             return self._repeat(operand.source, spread[:num_leading])
         if tuple(lengths.get(axis) for axis in range(num_leading, value.aval.ndim)) != shape:
-            return _Rule(None)
+            return _Recipe(None)
 
         def apply(result: Shape, block: Array) -> Array:
             return jnp.broadcast_to(block.reshape(*spread[:num_leading], *result[-2:]), result)
 
         return _operation_rule(value, shape, [operand], apply, spread[:num_leading])
 
-    def _product_rule(self, value: _Value, shape: Shape) -> _Rule:
+    def _product_rule(self, value: _Value, shape: Shape) -> _Recipe:
         """Return the rule for weighted sums over leading axes."""
         weights, rows = value.operands
         (_, summed), (_, batch) = value.equation.params["dimension_numbers"]
         if not _has_only_leading(rows, shape, (*summed, *batch)):
-            return _Rule(None)
+            return _Recipe(None)
 
         def apply(_: Shape, block: Array) -> Array:
             return jnp.asarray(jaxprs.bind(value.equation, [self.whole(weights), block])[0])
 
         return _operation_rule(value, shape, [rows], apply, (_parameters(value), self._key(weights, MAX_KEY_DEPTH)))
 
-    def _repeat(self, value: _Value, leading: Shape) -> _Rule:
+    def _repeat(self, value: _Value, leading: Shape) -> _Recipe:
         """Return the rule for a factor of shape `leading` that all entries share."""
         while value.name in ("reshape", "broadcast_in_dim") and _keeps_entries(value):
             value = value.operands[0].source
@@ -341,7 +341,7 @@ class _Evaluator:
             return jnp.broadcast_to(jnp.reshape(self.whole(value), (*leading, 1, 1)), shape)
 
         is_zero = _is_number(value) and not np.any(value.array)
-        return _Rule(("repeat", leading, self._key(value, MAX_KEY_DEPTH)), (), apply, lambda _: is_zero)
+        return _Recipe(("repeat", leading, self._key(value, MAX_KEY_DEPTH)), (), apply, lambda _: is_zero)
 
     def _key(self, value: _Value, depth: int) -> Hashable:
         """Return a key that only equal values share. Each leaf has its own copy of a factor."""
@@ -358,7 +358,7 @@ class _Evaluator:
         return self.keys[value]
 
 
-def _simple_rule(value: _Value, shape: Shape) -> _Rule:
+def _simple_rule(value: _Value, shape: Shape) -> _Recipe:
     """Return the rule for an operation whose operands are all packed."""
     operands = value.operands
 
@@ -375,14 +375,14 @@ def _simple_rule(value: _Value, shape: Shape) -> _Rule:
         return _operation_rule(value, shape, operands, lambda result, block: block.reshape(result))
     if value.name == "reduce_sum" and _has_only_leading(operands[0], shape, value.equation.params["axes"]):
         return _operation_rule(value, shape, operands, lambda _, block: bind(block), _parameters(value))
-    return _Rule(None)
+    return _Recipe(None)
 
 
 def _operation_rule(
     value: _Value, shape: Shape, operands: Sequence[_Value], apply: Callable[..., Array], details: Hashable = None
-) -> _Rule:
+) -> _Recipe:
     types = tuple((leading_shape(operand.aval, shape), operand.aval.dtype) for operand in operands)
-    return _Rule((value.name, details, types), operands, apply, partial(_keeps_zero, value.name))
+    return _Recipe((value.name, details, types), operands, apply, partial(_keeps_zero, value.name))
 
 
 def _keeps_zero(name: str, are_zero: Sequence[bool]) -> bool:

@@ -22,10 +22,10 @@ from elastic_jax.barriers import Barrier
 from elastic_jax.base import PyTree
 from elastic_jax.crashes import CrashModel
 from proofs_check.live import rounding
-from proofs_check.live.rounding import Comparison, Step
+from proofs_check.live.rounding import Step, StepComparison
 
 
-def differs_by(step: Step, missing: PyTree | None, *, drift: Array | float = 0.0) -> Comparison:
+def differs_by(step: Step, missing: PyTree | None, *, drift: Array | float = 0.0) -> StepComparison:
     """Check that x_t - v_t^i = `missing` [k, ...] in every used slot. None means 0."""
     difference = jax.tree.map(lambda x, views: x[None] - views, step.params, step.info.views)
     num_terms = 0.0
@@ -49,7 +49,7 @@ def unapplied(state: Any, shares: Array) -> PyTree:
     return jax.tree.map(lambda rows, row: rows + row[None], total, stacked.worker_mean(state.memories))
 
 
-def pending(step: Step) -> Comparison:
+def pending(step: Step) -> StepComparison:
     """Check that the views are missing exactly the pending messages.
 
     x_t - v_t^i must be the mean of the pending messages to worker i, minus the mean of
@@ -71,7 +71,7 @@ def pending(step: Step) -> Comparison:
     return rounding.worst(differs_by(step, missing, drift=step.drift), rounding.close(step, errors))
 
 
-def in_flight(step: Step) -> Comparison:
+def in_flight(step: Step) -> StepComparison:
     """Check that the views are missing exactly the messages in flight.
 
     x_t - v_t^i must be 1/n times the sum of the messages that are due after this step,
@@ -93,7 +93,7 @@ def in_flight(step: Step) -> Comparison:
     return rounding.close(step, error, num_terms=step.num_terms, drift=step.drift)
 
 
-def unheard(step: Step, *, crashes: CrashModel) -> Comparison:
+def unheard(step: Step, *, crashes: CrashModel) -> StepComparison:
     """Check that the survivors are missing exactly the messages lost in crashes.
 
     For each survivor i, x - y^i must grow by the updates of crashing workers that i did
@@ -114,7 +114,7 @@ def unheard(step: Step, *, crashes: CrashModel) -> Comparison:
     return rounding.worst(_views_match_received(step), _gap_grows_by(step, added, is_survivor), has_right_survivors)
 
 
-def dropped(step: Step) -> Comparison:
+def dropped(step: Step) -> StepComparison:
     """Check that x - y^i grows by the updates that worker i loses in this step.
 
     An update is lost permanently where `num_missing` grows.
@@ -124,7 +124,7 @@ def dropped(step: Step) -> Comparison:
     return rounding.worst(_views_match_received(step), _gap_grows_by(step, added, jnp.ones(num_missing.shape[0], bool)))
 
 
-def late(step: Step, *, barrier: Barrier) -> Comparison:
+def late(step: Step, *, barrier: Barrier) -> StepComparison:
     """Check that the workers are missing exactly the updates late at the barrier.
 
     x_{t+1} - y_{t+1}^i must consist of the updates of this round that are late for
@@ -167,7 +167,7 @@ def _missing_updates(step: Step, is_missing: Array) -> PyTree:
     return stacked.weighted_sum(shares, rounding.only_used(step.info.workers, step.info.updates))
 
 
-def _gap_grows_by(step: Step, added: PyTree, applies_to: Array) -> Comparison:
+def _gap_grows_by(step: Step, added: PyTree, applies_to: Array) -> StepComparison:
     """Check that (x_{t+1} - y_{t+1}^i) - (x_t - y_t^i) = `added` [n, ...].
 
     Only the workers in `applies_to`, bool[n], are compared.
@@ -183,7 +183,7 @@ def _gap_grows_by(step: Step, added: PyTree, applies_to: Array) -> Comparison:
     return rounding.close(step, applicable, num_terms=step.num_terms)
 
 
-def _views_match_received(step: Step) -> Comparison:
+def _views_match_received(step: Step) -> StepComparison:
     """Check that v_t^i = y_t^i in every used slot: a view is what was received."""
     difference = stacked.subtract(step.info.views, step.state.received_params)
     return rounding.close(step, rounding.only_used(step.info.workers, difference))

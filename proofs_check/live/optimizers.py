@@ -14,10 +14,10 @@ from elastic_jax.routes._averaging import shares_among
 from elastic_jax.routes._following import move_of
 from elastic_jax.routes._timetable import ends_round, is_exchange
 from proofs_check.live import rounding
-from proofs_check.live.rounding import Comparison, Step
+from proofs_check.live.rounding import Step, StepComparison
 
 
-def has_declared_states(step: Step) -> Comparison:
+def has_declared_states(step: Step) -> StepComparison:
     """Check the optimiser state of each active worker, or the one that all share.
 
     The state must take one step of the optimiser. A worker's state must then be kept,
@@ -43,7 +43,7 @@ def has_declared_states(step: Step) -> Comparison:
     )
 
 
-def has_optimizer_updates(step: Step) -> Comparison:
+def has_optimizer_updates(step: Step) -> StepComparison:
     """Check that each update is its worker's optimiser's, or that a shared one moves x."""
     _, updates, _ = _step_optimizers(step)
     if _is_shared(step):

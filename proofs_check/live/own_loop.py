@@ -31,7 +31,7 @@ from elastic_jax.routes._route import squared_length, squared_lengths
 from elastic_jax.run._start import init_metric_carry, moment_of
 from proofs_check import live
 from proofs_check.live import carried, entries, lockstep, magnitudes, summary
-from proofs_check.live.answer import Measured
+from proofs_check.live.answer import MeasuredRun
 
 NUM_WINDOWS = 128
 _TEMPLATES = "elastic_jax.laws.examples."
@@ -82,7 +82,7 @@ class Checked(Transformation):
 
         all_entries = cast(_Observer, observer).all_entries
         checks = _checks(self.algorithm, params, all_entries)
-        measured = Measured(state, params, {live.NAME: (steps, values)}, num_steps)
+        measured = MeasuredRun(state, params, {live.NAME: (steps, values)}, num_steps)
         update_sq = float(values[carried.SUMS]["update_sq"].sum()) / num_steps
         limits = [UNSEEN, *_describe_outer_skips(opt_state), *_describe_rounding(self.algorithm, params, update_sq)]
         if any(check.plan for check in checks):

@@ -68,7 +68,7 @@ By Markov's inequality, at most this share has more than ten times the mean tole
 ENTRIES = "entries"
 """The key of a step's `Entries` in `Step.declared`."""
 PLACE = "place"
-"""The key in `Comparison.notes` of the first place that violates it; see `places`."""
+"""The key in `StepComparison.notes` of the first place that violates it; see `places`."""
 
 
 @dataclass(frozen=True)
@@ -84,7 +84,7 @@ class Entries:
     """The leaves of the parameters that the step has kept; None for all."""
 
 
-class Sizes(NamedTuple):
+class RoundingFields(NamedTuple):
     """The fields of a state that determine the rounding errors of a step."""
 
     kept: tuple[str, ...] = ()
@@ -97,7 +97,7 @@ class Sizes(NamedTuple):
     """Number of error memories e^i in the sum (1/k) Σ_i e^i, for k active workers."""
 
 
-NO_FIELDS = Sizes()
+NO_FIELDS = RoundingFields()
 
 
 class Step(NamedTuple):
@@ -156,7 +156,7 @@ class Step(NamedTuple):
         return base.split_key(self.key).schedule
 
 
-class Comparison(NamedTuple):
+class StepComparison(NamedTuple):
     """The result of comparing two sides of a statement in one step."""
 
     ratio: Array
@@ -191,7 +191,7 @@ def measure_step(
     drift: Array,
     audit: Audit | None = None,
     sizes: Sequence[PyTree] = (),
-    fields: Sizes = NO_FIELDS,
+    fields: RoundingFields = NO_FIELDS,
     blocks: Sequence[Block] | None = None,
     *,
     is_entrywise: bool = False,
@@ -310,7 +310,7 @@ def of_leaves(step: Step, indices: Sequence[int]) -> Step:
 
 def close(
     step: Step, difference: PyTree, *, num_terms: float = 0.0, drift: Array | float = 0.0, workers: Any = None
-) -> Comparison:
+) -> StepComparison:
     """Check an equality: in every compared entry, rounding must explain the difference.
 
     Args:
@@ -361,16 +361,16 @@ def close(
 
 def _locate(
     block: Block, errors: Array, allowed: Array, workers: Any, indices: Sequence[int] | None = None
-) -> Comparison:
+) -> StepComparison:
     """Compare the errors in a block with their tolerances. `indices` is as in `Entries`."""
     ratios = errors.astype(jnp.float32) / jnp.broadcast_to(allowed, errors.shape)
     leaves = block.leaf_of_entry if indices is None else np.array(indices)[block.leaf_of_entry]
     has_rows = errors.ndim > len(block.axes) and len(errors) == len(workers)
     ratio, place = places.first_violation(ratios, leaves, workers if has_rows else ())
-    return Comparison(ratio, jnp.ones((), bool), {PLACE: place})
+    return StepComparison(ratio, jnp.ones((), bool), {PLACE: place})
 
 
-def are_finite(step: Step, tree: PyTree, workers: Any = ()) -> Comparison:
+def are_finite(step: Step, tree: PyTree, workers: Any = ()) -> StepComparison:
     """Check that all entries of a tree like the parameters are finite, without sampling.
 
     With `workers`, int32[k], the tree is [k, ...], and unused slots are ignored.
@@ -384,7 +384,7 @@ def are_finite(step: Step, tree: PyTree, workers: Any = ()) -> Comparison:
     return worst(holds(np.True_), *comparisons)
 
 
-def at_most(step: Step, measured: Array, claimed: Array, *, scale: Array | float = 0.0) -> Comparison:
+def at_most(step: Step, measured: Array, claimed: Array, *, scale: Array | float = 0.0) -> StepComparison:
     """Check that `measured` <= `claimed` in every element, up to rounding.
 
     The two arrays hold squared norms or function values.
@@ -405,7 +405,7 @@ def at_most(step: Step, measured: Array, claimed: Array, *, scale: Array | float
     is_measured = is_finite & jnp.any((measured != 0) | (claimed != 0))
     workers = _slots(step)
     ratio, place = places.first_violation(ratios, places.NO_LEAF, workers if ratios.shape == (len(workers),) else ())
-    return Comparison(ratio, is_measured, {PLACE: place}, np.float32(relative))
+    return StepComparison(ratio, is_measured, {PLACE: place}, np.float32(relative))
 
 
 def _slots(step: Step) -> Any:
@@ -421,7 +421,7 @@ def same(
     params: PyTree = (),
     step: Step | None = None,
     workers: Any = (),
-) -> Comparison:
+) -> StepComparison:
     """Compare any two trees: integers exactly, floats up to rounding, keys not at all.
 
     Args:
@@ -447,7 +447,7 @@ def same(
         if arrays.has_float_dtype(leaf):
             errors, finite = _errors_and_operands(leaf, expected_leaf, *source_leaves)
             relative, allowed = _tolerance(errors.dtype, max_abs(*finite), num_terms, params)
-            comparisons.append(Comparison(largest_error(errors) / allowed, jnp.ones((), bool), resolution=relative))
+            comparisons.append(StepComparison(largest_error(errors) / allowed, jnp.ones((), bool), resolution=relative))
         elif not arrays.has_key_dtype(leaf):
             comparisons.append(holds(jnp.all(leaf == jnp.asarray(expected_leaf).astype(leaf.dtype))))
     return worst(*comparisons)
@@ -496,17 +496,17 @@ def _split_subtrees(step: Step | None, *trees: PyTree) -> tuple[list[Any], list[
     return subtrees, others
 
 
-def holds(is_so: Array | np.bool_) -> Comparison:
+def holds(is_so: Array | np.bool_) -> StepComparison:
     """Turn a condition, bool[], into a comparison: ratio 0 if true, else infinity."""
-    return Comparison(jnp.where(is_so, 0.0, jnp.inf).astype(jnp.float32), jnp.ones((), bool))
+    return StepComparison(jnp.where(is_so, 0.0, jnp.inf).astype(jnp.float32), jnp.ones((), bool))
 
 
-def with_note(comparison: Comparison, name: str, note: PyTree = ()) -> Comparison:
+def with_note(comparison: StepComparison, name: str, note: PyTree = ()) -> StepComparison:
     """Return the comparison with one more entry in its `notes`."""
     return comparison._replace(notes={**comparison.notes, name: note})
 
 
-def worst(*comparisons: Comparison) -> Comparison:
+def worst(*comparisons: StepComparison) -> StepComparison:
     """Combine comparisons that must all hold.
 
     The result has the largest ratio among the comparisons that could have failed. The
@@ -520,12 +520,12 @@ def worst(*comparisons: Comparison) -> Comparison:
             jnp.minimum, [jnp.where(each.is_measured, each.notes[PLACE], places.NOWHERE) for each in located]
         )
     is_measured = reduce(jnp.logical_or, [comparison.is_measured for comparison in comparisons])
-    return Comparison(
+    return StepComparison(
         maximum(ratios), is_measured, notes, maximum([comparison.resolution for comparison in comparisons])
     )
 
 
-def best(*comparisons: Comparison) -> Comparison:
+def best(*comparisons: StepComparison) -> StepComparison:
     """Combine comparisons of which at least one must hold.
 
     The result is the first comparison, with the smallest of all the ratios.

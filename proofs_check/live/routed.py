@@ -19,7 +19,7 @@ from elastic_jax.base import PyTree
 from elastic_jax.routes._following import arguments_of, follow, settle, use_slack
 from elastic_jax.routes._route import distances, length
 from proofs_check.live import rounding, steps, tables
-from proofs_check.live.rounding import Comparison, Step
+from proofs_check.live.rounding import Step, StepComparison
 from proofs_check.live.variant import Variant
 
 BOUND = "‖x - v‖ <= lengths of the updates that v misses"
@@ -51,7 +51,7 @@ def advance(step: Step, variant: Variant, accounts: PyTree) -> tuple[Step, PyTre
     return step._replace(declared={**step.declared, **results}), (exact, rounded)
 
 
-def is_within_accounts(step: Step, *, has_drift: bool) -> Comparison:
+def is_within_accounts(step: Step, *, has_drift: bool) -> StepComparison:
     """Check the route's bound, EC:P11: ‖x_t - v_t^i‖ <= Σ_r |c_t^ir| D_t^r.
 
     `has_drift` has the same meaning as in `steps.is_within`.
@@ -65,12 +65,12 @@ def is_within_accounts(step: Step, *, has_drift: bool) -> Comparison:
         return steps.is_within(step, step.bounds, unit, has_drift=has_drift, slack=slack)
 
 
-def follows_route(step: Step) -> Comparison:
+def follows_route(step: Step) -> StepComparison:
     """Check that the new state, the views and `Info` agree with the route."""
     return _compare_with_flow(step, step.flow)
 
 
-def follows_equations(step: Step, *, equations: routes.Route, variant: Variant) -> Comparison:
+def follows_equations(step: Step, *, equations: routes.Route, variant: Variant) -> StepComparison:
     """Check the new state and `Info` against equations in the variant's invariants."""
     return _compare_with_flow(step, _flow_of(step, equations, variant))
 
@@ -81,7 +81,7 @@ def _flow_of(step: Step, route: routes.Route, variant: Variant) -> routes.Flow:
     return follow(route, arguments, step.moment)
 
 
-def _compare_with_flow(step: Step, flow: routes.Flow) -> Comparison:
+def _compare_with_flow(step: Step, flow: routes.Flow) -> StepComparison:
     flow = use_slack(flow, step.new_state, step.info)
     info = dict(flow.info)
     shift = info.pop("shift", None)
@@ -106,7 +106,7 @@ def _compare_with_flow(step: Step, flow: routes.Flow) -> Comparison:
     return rounding.worst(rounding.holds(jnp.array(True)), *comparisons)
 
 
-def _compare_params(step: Step, actual: PyTree, expected: PyTree, workers: Any) -> Comparison:
+def _compare_params(step: Step, actual: PyTree, expected: PyTree, workers: Any) -> StepComparison:
     """Compare two trees like the parameters, in the precision of the parameters.
 
     Frozen leaves are left out, since they do not take the route. `workers` is as in
@@ -120,7 +120,7 @@ def _compare_params(step: Step, actual: PyTree, expected: PyTree, workers: Any) 
     )
 
 
-def _compare_rows(step: Step, field: str, indices: Array, rows: PyTree) -> Iterator[Comparison]:
+def _compare_rows(step: Step, field: str, indices: Array, rows: PyTree) -> Iterator[StepComparison]:
     """Check that the step writes `rows` at these indices of a table, and nothing else.
 
     The old rows at these indices must still be as they were last written.

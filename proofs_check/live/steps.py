@@ -1,6 +1,6 @@
 """Check how x moves in one step, the updates and memories, and the declared limits.
 
-Each check compares two sides within a step t and returns a `Comparison`. The checks of
+Each check compares two sides within a step t and returns a `StepComparison`. The checks of
 x_t - v_t^i are in the module `views`. The fields of the state are read by the roles
 that an invariant gives them; see `elastic_jax.invariants`.
 """
@@ -20,13 +20,13 @@ from elastic_jax.metrics import Measure
 from elastic_jax.routes._route import squared_length, squared_lengths
 from proofs_check.live import ledger, rounding, tables
 from proofs_check.live.messages import unapplied
-from proofs_check.live.rounding import Comparison, Step
+from proofs_check.live.rounding import Step, StepComparison
 
 NEAR = 1e-5
 """Tolerance for sums of weights. It covers the rounding of n · (1/n) in any dtype."""
 
 
-def is_finite(step: Step) -> Comparison:
+def is_finite(step: Step) -> StepComparison:
     """Check that x_t, x_{t+1} and the views in used slots are finite."""
     of_views = rounding.are_finite(step, step.info.views, step.info.workers)
     return rounding.worst(of_views, *(rounding.are_finite(step, params) for params in (step.params, step.new_params)))
@@ -40,7 +40,7 @@ def has_weights(
     can_be_less: bool = False,
     in_a_row: int = 1,
     is_of_present: bool = False,
-) -> Comparison:
+) -> StepComparison:
     """Check the weights of the updates.
 
     The weights must not be negative, must be 0 in unused slots, and must have the right
@@ -86,7 +86,7 @@ def has_weights(
     return rounding.holds(has_equal_weights & has_same_worker & jnp.all(is_worker & is_right))
 
 
-def has_ages(step: Step, *, max_delay: int | None) -> Comparison:
+def has_ages(step: Step, *, max_delay: int | None) -> StepComparison:
     """Check EC:P8 for ages: 0 <= staleness <= min(t, `max_delay`), in steps.
 
     Without `max_delay`, the limit is t.
@@ -96,7 +96,7 @@ def has_ages(step: Step, *, max_delay: int | None) -> Comparison:
     return rounding.holds(jnp.all((ages >= 0) & (ages <= limit)))
 
 
-def has_few_missing(step: Step, *, most: int) -> Comparison:
+def has_few_missing(step: Step, *, most: int) -> StepComparison:
     """Check EC:P8 for counts: at most `most` messages are missing from any view.
 
     If workers can crash, at most `most` workers may be dead instead.
@@ -106,7 +106,7 @@ def has_few_missing(step: Step, *, most: int) -> Comparison:
     return rounding.holds(jnp.max(totals) <= most)
 
 
-def moves_by_updates(step: Step, *, has_duals: bool = False) -> Comparison:
+def moves_by_updates(step: Step, *, has_duals: bool = False) -> StepComparison:
     """Check EC:I1: x_{t+1} - x_t = Σ_k w_k u_k + shift.
 
     `has_duals` says that the step relies on duals whose sum is 0. Rounding errors
@@ -118,7 +118,7 @@ def moves_by_updates(step: Step, *, has_duals: bool = False) -> Comparison:
     return rounding.close(step, difference, num_terms=step.num_terms, drift=drift)
 
 
-def is_plain(step: Step) -> Comparison:
+def is_plain(step: Step) -> StepComparison:
     """Check plain SGD, u = -α g, to a few eps of the largest update.
 
     The magnitude of x does not affect the tolerance.
@@ -128,7 +128,7 @@ def is_plain(step: Step) -> Comparison:
     return rounding.close(rounding.relative_to(step, updates), stacked.subtract(updates, expected))
 
 
-def is_by_layers(step: Step, *, deadline: Deadline, chances: np.ndarray | None) -> Comparison:
+def is_by_layers(step: Step, *, deadline: Deadline, chances: np.ndarray | None) -> StepComparison:
     """Check that u = -α g in the layers that a worker reaches before the deadline.
 
     In all other layers, u must be 0. The reached layers and the duration of the step
@@ -164,7 +164,7 @@ def is_by_layers(step: Step, *, deadline: Deadline, chances: np.ndarray | None) 
     )
 
 
-def has_learnt(step: Step) -> Comparison:
+def has_learnt(step: Step) -> StepComparison:
     """Check AD:I1: the new dual is the negative gradient, π_{t+1}^i = -g_t^i.
 
     The tolerance is a few eps of the largest dual.
@@ -173,7 +173,7 @@ def has_learnt(step: Step) -> Comparison:
     return rounding.close(rounding.relative_to(step, step.state.duals, step.new_state.duals), error)
 
 
-def has_balance(step: Step) -> Comparison:
+def has_balance(step: Step) -> StepComparison:
     """Check CM:I1: the workers' corrections cancel.
 
     The mean of the field `rows` [n, ...] must be 0. If there is a field `other`, the
@@ -183,7 +183,7 @@ def has_balance(step: Step) -> Comparison:
     multiplied by α, to compare them in parameter units.
     """
 
-    def compare() -> Comparison:
+    def compare() -> StepComparison:
         difference = stacked.worker_mean(step.new_state.rows)
         other = step.new_state.other
         if jax.tree.leaves(other):
@@ -195,7 +195,7 @@ def has_balance(step: Step) -> Comparison:
     return tables.audited(step, compare) if tables.is_large(step, "rows") else compare()
 
 
-def is_contracted(step: Step, *, lost: float) -> Comparison:
+def is_contracted(step: Step, *, lost: float) -> StepComparison:
     """Check EC:P6: ‖u + α g‖² <= γ ‖α g‖² for the compressed update u = C(-α g).
 
     This is the case without error feedback, in which the residual of C is lost.
@@ -205,7 +205,7 @@ def is_contracted(step: Step, *, lost: float) -> Comparison:
     return rounding.at_most(step, squared_lengths(residuals), lost * squared_lengths(uncompressed))
 
 
-def has_small_memories(step: Step, *, lost: float) -> Comparison:
+def has_small_memories(step: Step, *, lost: float) -> StepComparison:
     """Check EC:P7: ‖e_{t+1}‖² <= γ ‖e_t + u_t‖² for workers that sent a message.
 
     The error memories of the other workers must not change.
@@ -225,7 +225,7 @@ def has_small_memories(step: Step, *, lost: float) -> Comparison:
     )
 
 
-def has_near_estimates(step: Step, *, lost: float, is_before_mixing: bool) -> Comparison:
+def has_near_estimates(step: Step, *, lost: float, is_before_mixing: bool) -> StepComparison:
     """Check EC:P6: ‖x^i - x̂_{t+1}^i‖² <= γ ‖x^i - x̂_t^i‖².
 
     In words, the estimate x̂^i moves towards the parameters x^i of worker i. If the
@@ -240,7 +240,7 @@ def has_near_estimates(step: Step, *, lost: float, is_before_mixing: bool) -> Co
     return rounding.at_most(step, after, lost * before, scale=jnp.max(squared_lengths(rows)))
 
 
-def keeps_mass(step: Step) -> Comparison:
+def keeps_mass(step: Step) -> StepComparison:
     """Check EC:I11: no update is lost.
 
     Let y^i be the parameters with the updates that worker i has received. For every
@@ -253,7 +253,7 @@ def keeps_mass(step: Step) -> Comparison:
     return rounding.close(step, lost, num_terms=step.num_terms)
 
 
-def has_mean_of_tables(step: Step) -> Comparison:
+def has_mean_of_tables(step: Step) -> StepComparison:
     """Check FS:I1: `mean_grad` is the mean of all gradients in the tables.
 
     `mean_grad` must also change by the mean change of the tables. If the tables are
@@ -288,7 +288,7 @@ def has_mean_of_tables(step: Step) -> Comparison:
     return rounding.with_note(comparison, "mean_error", stacked.where(is_regular, error, old_ledger.mean_error))
 
 
-def is_bounded(step: Step, *, bound: float, has_drift: bool) -> Comparison:
+def is_bounded(step: Step, *, bound: float, has_drift: bool) -> StepComparison:
     """Check EC:X1: ‖x_t - v_t^i‖² <= `bound` · max ‖g‖².
 
     The maximum is over the run so far. `bound` is the variant's α² B² for M = 1.
@@ -308,7 +308,7 @@ def longest_update(step: Step) -> Array:
     return jnp.sqrt(jnp.max(squares).astype(jnp.float32))
 
 
-def is_within(step: Step, claimed: Array, unit: Array, *, has_drift: bool, slack: Any = 0.0) -> Comparison:
+def is_within(step: Step, claimed: Array, unit: Array, *, has_drift: bool, slack: Any = 0.0) -> StepComparison:
     """Check that ‖x_t - v_t^i‖ <= `claimed`, up to a few eps of ‖x_t‖.
 
     Args:
@@ -334,7 +334,7 @@ def is_within(step: Step, claimed: Array, unit: Array, *, has_drift: bool, slack
     return comparison._replace(resolution=comparison.resolution + (jnp.max(slack) / unit).astype(jnp.float32))
 
 
-def descends(step: Step, *, objective: Measure, smoothness: float) -> Comparison:
+def descends(step: Step, *, objective: Measure, smoothness: float) -> StepComparison:
     """Check EC:P1, the descent lemma, with f evaluated on all training data.
 
     The lemma says f(x_{t+1}) - f(x_t) - ⟨∇f(x_t), x_{t+1} - x_t⟩ <= (L/2)

@@ -19,7 +19,7 @@ from elastic_jax.base import Algorithm, Constants, Params, Problem
 from elastic_jax.run import Result
 from proofs_check import listing
 from proofs_check.live import carried, routed, theorem
-from proofs_check.live.answer import Answer, Measured
+from proofs_check.live.answer import Answer, MeasuredRun
 from proofs_check.live.variant import Variant, promised
 from proofs_check.live.verdict import Verdict, as_json
 
@@ -218,7 +218,7 @@ def of_run(
 ) -> RunSummary:
     """Return the summary of a run that was measured with `live.metric`; see `of_measured`."""
     has_diverged = result.divergence is not None
-    measured = Measured(result.state, result.params, result.history, result.num_steps, result.final, has_diverged)
+    measured = MeasuredRun(result.state, result.params, result.history, result.num_steps, result.final, has_diverged)
     summary = of_measured(algorithm, params, measured, verdicts, problem, all_entries=all_entries)
     return RunSummary(**vars(summary), result=result)
 
@@ -226,7 +226,7 @@ def of_run(
 def of_measured(
     algorithm: Algorithm,
     params: Params,
-    measured: Measured,
+    measured: MeasuredRun,
     verdicts: Sequence[Verdict],
     problem: Problem | None = None,
     *,

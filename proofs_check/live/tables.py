@@ -29,11 +29,11 @@ from elastic_jax.base import Params, PyTree
 from elastic_jax.metrics import Moment
 from proofs_check.live import ledger, magnitudes, rounding
 from proofs_check.live.entries import Block
-from proofs_check.live.ledger import Audit, Ledger, Plan
-from proofs_check.live.rounding import NO_FIELDS, Comparison, Sizes, Step
+from proofs_check.live.ledger import Audit, Plan, TableLedger
+from proofs_check.live.rounding import NO_FIELDS, RoundingFields, Step, StepComparison
 
 
-def ledger_of(plan: Plan, state: PyTree, has_route: bool = False) -> Ledger:
+def ledger_of(plan: Plan, state: PyTree, has_route: bool = False) -> TableLedger:
     """Compute the ledger of a state from all its rows."""
     fields = {*plan.written, *(plan.of_route if has_route else ())}
     fingerprints = {
@@ -43,7 +43,7 @@ def ledger_of(plan: Plan, state: PyTree, has_route: bool = False) -> Ledger:
     }
     params, sizes = _global_params_and_sizes(plan, state) if plan.has_mean else ((), [])
     error = ledger.mean_error(*(getattr(state, field) for field in plan.averaged)) if plan.averaged else ()
-    return Ledger(jnp.ones((), bool), fingerprints, params, sizes, error)
+    return TableLedger(jnp.ones((), bool), fingerprints, params, sizes, error)
 
 
 def _global_params_and_sizes(plan: Plan, state: PyTree) -> tuple[Params, list[Array]]:
@@ -66,13 +66,13 @@ _in_any_seed.def_vmap(lambda _size, _is_batched, is_so: (_in_any_seed(jnp.any(is
 
 def measure_step(
     plan: Plan,
-    old: Ledger,
+    old: TableLedger,
     moment: Moment,
     largest_grad: Array,
     drift: Array,
-    fields: Sizes = NO_FIELDS,
+    fields: RoundingFields = NO_FIELDS,
     blocks: Sequence[Block] | None = None,
-) -> tuple[Step, Ledger]:
+) -> tuple[Step, TableLedger]:
     """Measure a step like `rounding.measure_step`, without reading large tables.
 
     Also return the new ledger, which holds x_{t+1} if it carries x.
@@ -117,7 +117,7 @@ def workers_of(step: Step, field: str) -> Any:
     return np.arange(stacked.num_rows(rows), dtype=np.int32)
 
 
-def audited(step: Step, measure: Callable[[], Comparison]) -> Comparison:
+def audited(step: Step, measure: Callable[[], StepComparison]) -> StepComparison:
     """Make a comparison only in the steps that have an audit.
 
     The steps in between count as measured, because their errors remain in the sums.
@@ -126,13 +126,13 @@ def audited(step: Step, measure: Callable[[], Comparison]) -> Comparison:
     return lax.cond(step.audit.is_due, measure, lambda: rounding.close(step, stacked.zeros(step.sizes)))
 
 
-def is_mean(step: Step, mean: Callable[[PyTree], Params]) -> Comparison:
+def is_mean(step: Step, mean: Callable[[PyTree], Params]) -> StepComparison:
     """Check that x equals `mean(state)`, a sum over workers.
 
     The check is made before every step, or only in audits if the table is large.
     """
 
-    def compare(params: Params, state: PyTree) -> Comparison:
+    def compare(params: Params, state: PyTree) -> StepComparison:
         return rounding.close(step, stacked.subtract(params, mean(state)), num_terms=step.num_terms)
 
     if step.audit is None or not step.audit.plan.has_mean:
@@ -140,7 +140,7 @@ def is_mean(step: Step, mean: Callable[[PyTree], Params]) -> Comparison:
     return audited(step, partial(compare, step.new_params, step.new_state))
 
 
-def were_read(step: Step, field: str, indices: Array, rows: PyTree, is_used: Array | None = None) -> Comparison:
+def were_read(step: Step, field: str, indices: Array, rows: PyTree, is_used: Array | None = None) -> StepComparison:
     """Check that `rows` [k, ...] are the rows that a table held before the step.
 
     Args:
@@ -171,7 +171,7 @@ def were_read(step: Step, field: str, indices: Array, rows: PyTree, is_used: Arr
 
 def are_stored(
     step: Step, field: str, indices: Array, row: Callable[[Array], PyTree], *, is_ring: bool = False
-) -> Comparison:
+) -> StepComparison:
     """Check that the step writes these rows of a table, and changes no other row.
 
     Args:

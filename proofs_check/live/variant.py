@@ -23,7 +23,7 @@ from elastic_jax.routes._following import locate_fields
 from elastic_jax.routes._route import Route
 from proofs_check import cases
 from proofs_check.live import entries
-from proofs_check.live.rounding import Sizes
+from proofs_check.live.rounding import RoundingFields
 
 NEVER_ENDING = 10**9
 """A staleness, in steps, that tells pathwise bounds from bounds on average.
@@ -110,7 +110,7 @@ class Variant:
         return self.declared.get(self.declarations.in_a_row or "", 1)
 
     @property
-    def sizes(self) -> Sizes:
+    def sizes(self) -> RoundingFields:
         """The fields that determine rounding errors."""
         estimates = (each.fields["estimates"] for each in self.invariants.entries if each.kind == "near_estimates")
         stored = self.fields(
@@ -119,7 +119,7 @@ class Variant:
         kept = [*stored, *filter(None, estimates), *sorted(self.reasons - base.REASONS)]
         sent = self.fields("memories", "writes", "pendings", "messages", "stand_ins")
         memories = sum(self._num_rows("memories"))
-        return Sizes(tuple(kept), tuple(sent), sum(self._terms_of_sums()), memories)
+        return RoundingFields(tuple(kept), tuple(sent), sum(self._terms_of_sums()), memories)
 
     def _num_rows(self, *wanted: str) -> list[int]:
         return [stacked.num_rows(getattr(self.state, name)) for name in self.fields(*wanted) if self.is_stacked(name)]

@@ -31,7 +31,7 @@ from elastic_jax.shares import Shares
 from proofs_check.live import messages, rounding, tables
 from proofs_check.live.carried import Check
 from proofs_check.live.messages import differs_by
-from proofs_check.live.rounding import Comparison, Step
+from proofs_check.live.rounding import Step, StepComparison
 from proofs_check.live.variant import Variant
 
 DIFFERENCE = "difference between x and the views"
@@ -128,7 +128,7 @@ def _check_of_messages(variant: Variant, kind: str) -> Check:
     return Check(substitution_id or "EC:I2", "x - v grows by what was dropped", messages.dropped)
 
 
-def _past(step: Step) -> Comparison:
+def _past(step: Step) -> StepComparison:
     """Check that a view is the row of `history` that belongs to its staleness.
 
     The step must also store x_{t+1}, and change no other row.
@@ -143,7 +143,7 @@ def _past(step: Step) -> Comparison:
     return rounding.worst(tables.were_read(step, "history", slots, step.info.views), storage_check)
 
 
-def _compare_late_leaves(step: Step) -> Comparison:
+def _compare_late_leaves(step: Step) -> StepComparison:
     """Check that each leaf of a view is read from that leaf's ring buffer.
 
     If the state has `older_params`, the leaf is also extrapolated. The step must store
@@ -180,7 +180,7 @@ def _compare_late_leaves(step: Step) -> Comparison:
     return rounding.worst(rounding.close(step, errors), rounding.holds(has_right_ages), *comparisons)
 
 
-def _compare_with_snapshots(step: Step) -> Comparison:
+def _compare_with_snapshots(step: Step) -> StepComparison:
     """Check that a view is the x that its worker read `staleness` steps ago.
 
     Workers that read in this step must store x_{t+1}.
@@ -202,7 +202,7 @@ def _compare_with_snapshots(step: Step) -> Comparison:
 
 def _compare_with_schedule(
     step: Step, *, schedule: Schedule, link: links.Link, number: int | tuple[int, ...]
-) -> Comparison:
+) -> StepComparison:
     """Check that the workers, views, staleness and seconds match the schedule.
 
     The schedule is drawn again from the key of the step. Workers that read in this step
@@ -265,7 +265,7 @@ def _successive_views(first: Array, reached: Array, *, number: int) -> Array:
     return jnp.concatenate([first[:, None], rows[:, :-1]], axis=1).reshape(reached.shape)
 
 
-def _unsent(step: Step, *, variant: Variant) -> Comparison:
+def _unsent(step: Step, *, variant: Variant) -> StepComparison:
     """Check that x_t - v_t = (1/k) Σ_i e_t^i, for k active workers.
 
     Memories that do not have a row for each worker are added in full.
@@ -298,7 +298,7 @@ def _conventions(variant: Variant) -> list[float]:
     return factors if view_gaps.UNSENT in variant.reasons else [*factors, 0.0]  # x need not count unmarked ones
 
 
-def _compare_with_read_params(step: Step) -> Comparison:
+def _compare_with_read_params(step: Step) -> StepComparison:
     """Check that a view is the worker's row at the time when it began the gradient.
 
     x must be the mean of all current rows. Workers that finish a gradient in this step
@@ -312,12 +312,12 @@ def _compare_with_read_params(step: Step) -> Comparison:
     )
 
 
-def _is_mean(step: Step, mean: PyTree) -> Comparison:
+def _is_mean(step: Step, mean: PyTree) -> StepComparison:
     """Check that x_t = `mean`, a sum over workers that are all active."""
     return rounding.close(step, stacked.subtract(step.params, mean), num_terms=step.num_terms)
 
 
-def _unmixed(step: Step, *, variant: Variant) -> Comparison:
+def _unmixed(step: Step, *, variant: Variant) -> StepComparison:
     """Check that the views are the workers' rows, and that x is their weighted mean.
 
     The mean includes the workers' error memories, and has the same weights as the
@@ -356,7 +356,7 @@ def _unmixed(step: Step, *, variant: Variant) -> Comparison:
     return rounding.worst(rounding.close(step, errors), is_mean)
 
 
-def _compare_with_present_workers(step: Step) -> Comparison:
+def _compare_with_present_workers(step: Step) -> StepComparison:
     """Check the views and x when workers can leave and return.
 
     The views must be the rows of the workers that stay. x must be the mean of the rows
@@ -371,7 +371,7 @@ def _compare_with_present_workers(step: Step) -> Comparison:
     return rounding.worst(rounding.close(step, errors), _is_mean(step, mean))
 
 
-def _compare_push_sum(step: Step, *, shares: Shares) -> Comparison:
+def _compare_push_sum(step: Step, *, shares: Shares) -> StepComparison:
     """Check the views, x and the weights of push-sum.
 
     A view times its push-sum weight must be the worker's numerator. x must be the mean
@@ -407,7 +407,7 @@ def _compare_push_sum(step: Step, *, shares: Shares) -> Comparison:
     )
 
 
-def _compare_unseen_writes(step: Step, *, reads: ReadModel) -> Comparison:
+def _compare_unseen_writes(step: Step, *, reads: ReadModel) -> StepComparison:
     """Check that a view is missing exactly the writes that the read model hides.
 
     x_t - v_t must be the hidden part of the last τ writes, plus the sum of all error

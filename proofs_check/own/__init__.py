@@ -15,7 +15,7 @@ r"""User-defined statements: a file with a function class, methods, and the two 
         return run.start_distance_sq / (4 * run.step_size * run.num_steps + 2)
 
 The claim is E left <= E right for every function of the class and every method.
-`statements.load` reads the file, `runs.Run` holds the values that both sides can read,
+`statements.load` reads the file, `runs.FunctionRun` holds the values that both sides can read,
 and `functions` defines families of functions with known constants. `checks.outcome`
 compares both sides on random functions of the class. See also
 `proofs_check.worst_cases`.

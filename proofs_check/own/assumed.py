@@ -48,7 +48,7 @@ class _Numbers:
 
     def __getattr__(self, name: str) -> Any:
         runs.check_name(name, self._statement)
-        if name in runs.ARRAYS or hasattr(runs.Run, name):
+        if name in runs.ARRAYS or hasattr(runs.FunctionRun, name):
             raise AttributeError(f"run.{name} depends on the run; assume(run) can read constants and arguments")
         return runs.require_known(name, self._known.get(name))
 

@@ -32,7 +32,7 @@ class Functions(NamedTuple):
     """float[d]. x*, if it is known."""
 
 
-class Run(claims.Run):
+class FunctionRun(claims.Run):
     """One run of T steps with k gradients each, on one function. f* is 0, and parameters are laid out flat, [d].
 
     Arrays, in parameter or gradient units:
@@ -88,8 +88,8 @@ class Run(claims.Run):
         return claims.norms_sq(self.params[0] - self.optimum)
 
 
-def of(seen: Seen, statement: Statement, method: Method, algorithm: Algorithm, functions: Functions) -> Run:
-    """Wrap one result of `trajectory.roll`, leaves [T, ...], as the `Run` that the sides of a statement read."""
+def of(seen: Seen, statement: Statement, method: Method, algorithm: Algorithm, functions: Functions) -> FunctionRun:
+    """Wrap one result of `trajectory.roll`, leaves [T, ...], as the `FunctionRun` that the sides read."""
     info = seen.info
     views = flat(info.views, 2)
     params = flat(seen.params, 1)
@@ -118,7 +118,7 @@ def of(seen: Seen, statement: Statement, method: Method, algorithm: Algorithm, f
             return flat(info.shift, 1)
         return require_known(name, constants.get(name))
 
-    return Run(read, functions.mean, method.given)
+    return FunctionRun(read, functions.mean, method.given)
 
 
 def numbers(statement: Statement, method: Method, algorithm: Algorithm, params: Array) -> dict[str, Any]:
@@ -175,7 +175,7 @@ LETTERS = {
 
 def check_name(name: str, statement: Statement) -> None:
     """Raise an `AttributeError` that suggests the closest name if no run of the statement can have `name`."""
-    attributes = {name for name in dir(Run) if not name.startswith("_")}
+    attributes = {name for name in dir(FunctionRun) if not name.startswith("_")}
     known = {
         *ARRAYS,
         *Constants._fields,
@@ -194,6 +194,6 @@ def check_name(name: str, statement: Statement) -> None:
         raise AttributeError(f"a run does not have {name!r}; {hint}")
 
 
-def sides(statement: Statement, run: Run) -> tuple[Array, Array]:
+def sides(statement: Statement, run: FunctionRun) -> tuple[Array, Array]:
     """Return both sides of one run, with the same shape; see `calls.sides` for errors."""
     return calls.sides(statement.left, statement.right, run)

@@ -11,7 +11,7 @@ import proofs_check
 from proofs_check import listing, report
 from proofs_check.page import plots
 from proofs_check.page.words import WITHOUT_PROOF, anchor, badge, file_of, form_status, forms, place, status, typeset
-from proofs_check.record import Check
+from proofs_check.record import Judgement
 from proofs_check.report import Outcome
 
 HEADINGS = ("Setting", "Statement", "Why", "Source")
@@ -105,7 +105,7 @@ def _render_finding(outcome: Outcome, source: Source) -> str:
     return f'<p class="found {verdict}">{escape(describe(report.closest(checks) or checks[0]))}</p>'
 
 
-def _render_coverage(checks: Sequence[Check]) -> str:
+def _render_coverage(checks: Sequence[Judgement]) -> str:
     covered = report.covered(checks)
     return f'<p class="soft small">Tried for {escape(covered)}.</p>' if covered else ""
 
@@ -156,7 +156,7 @@ def _add_markup(text: str, by_id: Mapping[str, Outcome]) -> str:
     return re.sub(r"[A-Z]{2}:[A-Z]+[0-9]+(?:\.[0-9]+)?(?:&#x27;)?", link, "".join(pieces))
 
 
-def _render_figure(members: Sequence[Check]) -> str:
+def _render_figure(members: Sequence[Judgement]) -> str:
     """Return the figure for one form of the statement: verdict counts, the tightest setting, and the plot."""
     tightest = report.closest(members)
     state = form_status(members)
@@ -172,7 +172,7 @@ def _render_figure(members: Sequence[Check]) -> str:
     )
 
 
-def _render_bugs(controls: Sequence[Check]) -> str:
+def _render_bugs(controls: Sequence[Judgement]) -> str:
     items = "".join(
         f"<li>{escape(control.setting.removeprefix('planted: '))} "
         f"{badge('holds', 'noticed') if control.control_tripped else badge('violated', 'MISSED')}</li>"
@@ -181,7 +181,7 @@ def _render_bugs(controls: Sequence[Check]) -> str:
     return f'<h4>Planted bugs</h4><ul class="bugs small">{items or "<li>none were planted</li>"}</ul>'
 
 
-def _render_hypotheses(checks: Sequence[Check]) -> str:
+def _render_hypotheses(checks: Sequence[Judgement]) -> str:
     """List the hypotheses, and in how many settings each one holds."""
     tried = Counter(hypothesis.name for check in checks for hypothesis in check.hypotheses)
     holds = Counter(hypothesis.name for check in checks for hypothesis in check.hypotheses if hypothesis.holds)
@@ -192,7 +192,7 @@ def _render_hypotheses(checks: Sequence[Check]) -> str:
     return f"<details><summary>{len(tried)} {noun}</summary><ul>{items}</ul></details>"
 
 
-def _render_inconclusive(checks: Sequence[Check]) -> str:
+def _render_inconclusive(checks: Sequence[Judgement]) -> str:
     """List the settings that were undecided, skipped or vacuous, grouped by reason."""
     groups: dict[str, list[str]] = {}
     for check in checks:

@@ -7,7 +7,7 @@ from itertools import pairwise
 
 import numpy as np
 
-from proofs_check.record import Check
+from proofs_check.record import Judgement
 
 WIDTH = 300
 HEIGHT = 150
@@ -24,7 +24,7 @@ DECADES = 5
 """The most decades that a logarithmic axis shows below the largest ratio, or below 1."""
 
 
-def ratios(checks: Sequence[Check]) -> str:
+def ratios(checks: Sequence[Judgement]) -> str:
     """Plot measured / claimed against the step, with a line for each setting, or a point if there are no steps.
 
     Args:
@@ -169,14 +169,14 @@ class _Axis:
         return _render_frame([(self.y(ratio), text) for ratio, text in ticks], self.last, label) + claim
 
 
-def _ratio_points(check: Check) -> list[tuple[int, float]]:
+def _ratio_points(check: Judgement) -> list[tuple[int, float]]:
     """Return (step, ratio) for each step with a ratio; a single point at step 0 if the record has no steps."""
     if check.ratios:
         return [(step, ratio) for step, ratio in enumerate(check.ratios) if ratio is not None and math.isfinite(ratio)]
     return [(0, check.ratio)] if check.ratio is not None and math.isfinite(check.ratio) else []
 
 
-def _render_line(check: Check, points: Sequence[tuple[int, float]], axis: _Axis) -> str:
+def _render_line(check: Judgement, points: Sequence[tuple[int, float]], axis: _Axis) -> str:
     kind = "exact" if check.is_exact else "sampled"
     if check.verdict == "violated":
         kind = "violated"

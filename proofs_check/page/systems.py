@@ -8,7 +8,7 @@ from elastic_jax import algorithms
 from proofs_check import listing, report
 from proofs_check.page.tables import Row, Table
 from proofs_check.page.words import anchor, badge, file_of, form_status, forms, place, status
-from proofs_check.record import Check
+from proofs_check.record import Judgement
 from proofs_check.report import Outcome
 
 
@@ -60,7 +60,7 @@ def _render_row(row: Row, by_id: Mapping[str, Outcome], prefix: str) -> str:
     )
 
 
-def _render_ratio(name: str, members: Sequence[Check]) -> str:
+def _render_ratio(name: str, members: Sequence[Judgement]) -> str:
     """Return the line for one form of a bound: its largest ratio, as a bar and a number, and where it was measured."""
     tightest = report.closest(members)
     state = form_status(members)
@@ -87,7 +87,7 @@ def _render_ratio(name: str, members: Sequence[Check]) -> str:
     return f'<div class="measured"><span>{escape(name)}</span>{bar}<span class="number">{value}</span>{where}</div>'
 
 
-def _render_variant_links(checks: Sequence[Check], prefix: str) -> str:
+def _render_variant_links(checks: Sequence[Judgement], prefix: str) -> str:
     """Return links to the code of all variants in these settings."""
     variants = algorithms.variants()
     names = dict.fromkeys(check.setting.split(" ")[0] for check in checks)

@@ -4,7 +4,7 @@ import re
 from collections.abc import Sequence
 from html import escape
 
-from proofs_check.record import Check
+from proofs_check.record import Judgement
 from proofs_check.report import Outcome
 
 STATUSES = {
@@ -35,15 +35,15 @@ def status(outcome: Outcome) -> str:
     return "holds" if is_noticed else "untested"
 
 
-def form_status(checks: Sequence[Check]) -> str:
+def form_status(checks: Sequence[Judgement]) -> str:
     """Return the status of one form of a statement, without regard to planted bugs."""
     verdicts = {check.verdict for check in checks}
     return next((verdict for verdict in ("violated", "undecided", "holds") if verdict in verdicts), "untested")
 
 
-def forms(checks: Sequence[Check]) -> dict[tuple[str, str], list[Check]]:
+def forms(checks: Sequence[Judgement]) -> dict[tuple[str, str], list[Judgement]]:
     """Group the records of a statement by form: {(name, kind): records}, in their original order."""
-    groups: dict[tuple[str, str], list[Check]] = {}
+    groups: dict[tuple[str, str], list[Judgement]] = {}
     for check in checks:
         groups.setdefault((check.name, check.kind), []).append(check)
     return groups
@@ -54,7 +54,7 @@ def badge(status: str, text: str = "") -> str:
     return f'<span class="badge {status}">{text or STATUSES[status]}</span>'
 
 
-def place(check: Check) -> str:
+def place(check: Judgement) -> str:
     """Return where a record was measured: setting, step and worker."""
     return escape("; ".join(filter(None, (check.setting, check.where))))
 

@@ -15,7 +15,7 @@ from proofs_check.recorded.bounds import (
 from proofs_check.recorded.checks import outcomes as outcomes
 from proofs_check.recorded.constant import measure as measure
 from proofs_check.recorded.files import (
-    Recording as Recording,
+    RecordedArrays as RecordedArrays,
     load as load,
     of_arrays as of_arrays,
 )

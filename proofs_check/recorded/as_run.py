@@ -1,4 +1,4 @@
-"""Expose a recorded run under the names that the sides of a statement read; see `proofs_check.own.runs.Run`."""
+"""Expose a recorded run under the names that the sides of a statement read; see `proofs_check.own.runs`."""
 
 from collections.abc import Callable
 from functools import cached_property
@@ -20,7 +20,7 @@ SHORT = {"L": "smoothness", "c": "strong_convexity", "variance": "grad_variance"
 """Short names of the constants."""
 
 
-class RecordedRun(runs.Run):
+class RecordedRun(runs.FunctionRun):
     """One recorded run. Reading an array that is not in the file raises `claims.UnknownError` with the reason.
 
     Besides the arrays of `Recording`, any other array in the file can be read by name.

@@ -51,7 +51,7 @@ class Bound(NamedTuple):
         return f"{self.id}: {self.what} <= {self.claimed:.3g} if {self.conditions}. {estimate}{measured}"
 
 
-class Form(NamedTuple):
+class BoundForm(NamedTuple):
     """A form of EC:X7."""
 
     id: str
@@ -66,10 +66,10 @@ class Form(NamedTuple):
         return Bound(self.id, self.what, None, None, "", reason)
 
 
-GRADIENTS = Form("EC:X7 gradients", "mean ‖∇f(x_t)‖²", nonconvex.mean_slope_sq, telescoped.sharp_slopes, 1)
+GRADIENTS = BoundForm("EC:X7 gradients", "mean ‖∇f(x_t)‖²", nonconvex.mean_slope_sq, telescoped.sharp_slopes, 1)
 _CONVEX_FORMS = (
-    Form("EC:X7 distance", "‖x_T - x*‖²", convex.last_distance_sq, telescoped.sharp_distance, 4),
-    Form("EC:X7 gaps", "mean f(v_t) - f*", convex.mean_gap, telescoped.gaps, 4),
+    BoundForm("EC:X7 distance", "‖x_T - x*‖²", convex.last_distance_sq, telescoped.sharp_distance, 4),
+    BoundForm("EC:X7 gaps", "mean f(v_t) - f*", convex.mean_gap, telescoped.gaps, 4),
 )
 
 
@@ -85,7 +85,7 @@ def bounds(steps: Steps, noise: Noise | str) -> list[Bound]:
         return [_evaluate_bound(steps, noise, form) for form in forms]
 
 
-def _evaluate_bound(steps: Steps, noise: Noise | str, form: Form) -> Bound:
+def _evaluate_bound(steps: Steps, noise: Noise | str, form: BoundForm) -> Bound:
     run = RecordedRun(steps, noise)
     try:
         if reason := next(_violated_assumptions(steps, noise, run, form), ""):
@@ -114,7 +114,7 @@ def conditions(smoothness: float, *, num_active: int, has_same_data: bool = Fals
     return f"{bounded}, and gradients are unbiased with independent noise"
 
 
-def _violated_assumptions(steps: Steps, noise: Noise | str, run: RecordedRun, form: Form) -> Iterator[str]:
+def _violated_assumptions(steps: Steps, noise: Noise | str, run: RecordedRun, form: BoundForm) -> Iterator[str]:
     """Yield the assumptions of a theorem that do not hold in this run."""
     recorded = steps.run
     step_size = run.step_size

@@ -13,7 +13,7 @@ from typing import NamedTuple
 import numpy as np
 
 from proofs_check import evidence, record
-from proofs_check.record import Check, Comparison, Hypothesis
+from proofs_check.record import Comparison, Hypothesis, Judgement
 from proofs_check.recorded import constant
 from proofs_check.recorded.files import row_of
 from proofs_check.recorded.steps import Steps, shifts_of, worst
@@ -22,7 +22,7 @@ from proofs_check.theory.consistency.error_feedback import minkowski_constant
 from proofs_check.trajectory import max_norm, norm, norms
 
 
-class Sides(NamedTuple):
+class StepSides(NamedTuple):
     """The two sides of a check in one step. For an equality, they are the residual and the largest rounding error."""
 
     measured: float
@@ -35,10 +35,10 @@ class Sides(NamedTuple):
     """The largest rounding error of any entry, if it is larger than `claimed`."""
 
 
-LEFT_OUT = Sides(0.0, 0.0)
+LEFT_OUT = StepSides(0.0, 0.0)
 """The placeholder for a step in which the check could not have failed."""
 
-Measure = Callable[[Steps, int], Sides]
+Measure = Callable[[Steps, int], StepSides]
 """`measure(steps, t)`."""
 
 _NO_FACTOR = "a memory is longer than its message, but without `contraction_factor` the compressor may do that"
@@ -52,7 +52,7 @@ def outcomes(steps: Steps, *, setting: str = "the recorded run") -> list[Outcome
         steps: the steps of the run.
         setting: name of the run in the records.
     """
-    checks_by_id: dict[str, list[Check]] = {}
+    checks_by_id: dict[str, list[Judgement]] = {}
     started_at = time.perf_counter()
     for id, name, kind, missing, measure in _applicable_statements(steps):
         hypotheses = [Hypothesis(array, False, "not in the file") for array in missing]
@@ -128,7 +128,7 @@ def _specific_hypotheses(steps: Steps, measure: Measure) -> Iterator[Hypothesis]
 
 def _judge_statement(
     steps: Steps, measure: Measure, names: tuple[str, str, str, str], hypotheses: list[Hypothesis]
-) -> Check:
+) -> Judgement:
     """Judge one statement, and return its check with the number of steps that it covers.
 
     `names` is (id, form, kind, setting).
@@ -158,23 +158,23 @@ def _compare_sides(steps: Steps, measured: np.ndarray, claimed: np.ndarray, roun
     return comparison
 
 
-def _equality_sides(errors: np.ndarray, allowed: np.ndarray, effects: np.ndarray) -> Sides:
+def _equality_sides(errors: np.ndarray, allowed: np.ndarray, effects: np.ndarray) -> StepSides:
     """Return the sides of an equality, or `LEFT_OUT` if it holds but rounding hides the `effects` that it tests."""
-    sides = Sides(*worst(errors, allowed), effect=max_norm(effects), coarsest=float(np.max(allowed)))
+    sides = StepSides(*worst(errors, allowed), effect=max_norm(effects), coarsest=float(np.max(allowed)))
     return LEFT_OUT if sides.measured <= sides.claimed and np.all(np.abs(effects) <= allowed) else sides
 
 
-def _worst_worker_sides(measured: np.ndarray, claimed: np.ndarray, rounding: np.ndarray) -> Sides:
+def _worst_worker_sides(measured: np.ndarray, claimed: np.ndarray, rounding: np.ndarray) -> StepSides:
     """Return the sides of the worker that exceeds its bound the most, after allowing for rounding.
 
     If no worker exceeds its bound, use the worker with the largest measured value.
     """
     excess = measured - claimed - rounding
     worker = int(np.argmax(excess if np.any(excess > 0) else measured))
-    return Sides(float(measured[worker]), float(claimed[worker]), float(rounding[worker]))
+    return StepSides(float(measured[worker]), float(claimed[worker]), float(rounding[worker]))
 
 
-def _moves_by_updates(steps: Steps, t: int) -> Sides:
+def _moves_by_updates(steps: Steps, t: int) -> StepSides:
     """Check x_{t+1} + Σ_i w^i e_{t+1}^i = x_t + Σ_i w^i (e_t^i + u_t^i) + shift, with e = 0 without memories."""
     old = steps.params(t)
     new = steps.params(t + 1)
@@ -199,7 +199,7 @@ def _active_memories(steps: Steps, t: int) -> tuple[np.ndarray, np.ndarray]:
     return row_of(memories, (t, workers)), row_of(memories, (t + 1, workers))
 
 
-def _memory_contracts(steps: Steps, t: int) -> Sides:
+def _memory_contracts(steps: Steps, t: int) -> StepSides:
     """Check ‖e_{t+1}^i‖ <= √γ ‖e_t^i + u_t^i‖ for the worker closest to violating it; γ = 1 if it is not given."""
     before, after = _active_memories(steps, t)
     updates = steps.updates(t)
@@ -210,7 +210,7 @@ def _memory_contracts(steps: Steps, t: int) -> Sides:
     return _worst_worker_sides(measured, lost**0.5 * uncompressed, slack)
 
 
-def _view_has_age(steps: Steps, t: int) -> Sides:
+def _view_has_age(steps: Steps, t: int) -> StepSides:
     """Check v_t^i = x_{t-s}, where s is the staleness in the file."""
     run = steps.run
     assert run.staleness is not None
@@ -218,7 +218,7 @@ def _view_has_age(steps: Steps, t: int) -> Sides:
     views = steps.views(t)
     assert views is not None
     if np.any(ages < 0):
-        return Sides(float("inf"), 0.0)
+        return StepSides(float("inf"), 0.0)
     if np.all(ages > t):
         return LEFT_OUT
 
@@ -230,7 +230,7 @@ def _view_has_age(steps: Steps, t: int) -> Sides:
     return _equality_sides(views - expected, steps.rounding(views=views, params=expected), later - expected)
 
 
-def _is_within_ages(steps: Steps, t: int) -> Sides:
+def _is_within_ages(steps: Steps, t: int) -> StepSides:
     """Check ‖x_t - v_t^i‖ <= Σ_{r=t-s}^{t-1} α_r M, plus the memories at step t - s and the shifts since then."""
     run = steps.run
     assert run.staleness is not None
@@ -247,24 +247,24 @@ def _is_within_ages(steps: Steps, t: int) -> Sides:
     )
 
 
-def _view_has_writes(steps: Steps, t: int) -> Sides:
+def _view_has_writes(steps: Steps, t: int) -> StepSides:
     """Check v_t = x_{t-s} + Σ_r D_{t,r} w_r, summed over the writes that overlap the read; see `shared_memory`."""
     read = steps.shared_reads[t]
-    sides = Sides(*read.error)
+    sides = StepSides(*read.error)
     write = norm(steps.weights(t) @ steps.updates(t))
     return LEFT_OUT if sides.measured <= sides.claimed and write <= read.slack else sides._replace(effect=float(write))
 
 
-def _is_within_window(steps: Steps, t: int) -> Sides:
+def _is_within_window(steps: Steps, t: int) -> StepSides:
     """Check ‖x_t - v_t‖ <= Σ_r ‖w_r‖, summed over the τ writes that the read may have missed."""
     read = steps.shared_reads[t]
-    return Sides(read.distance, read.window, read.slack)
+    return StepSides(read.distance, read.window, read.slack)
 
 
-def _is_within_writes(steps: Steps, t: int) -> Sides:
+def _is_within_writes(steps: Steps, t: int) -> StepSides:
     """Check ‖x_t - v_t‖ <= α τ M with the τ of this read. This implies the recalled √d τ M with the largest τ."""
     read = steps.shared_reads[t]
-    return Sides(read.distance, read.num_unseen * steps.longest_update, read.slack)
+    return StepSides(read.distance, read.num_unseen * steps.longest_update, read.slack)
 
 
 def _memory_constant(steps: Steps) -> float:
@@ -274,7 +274,7 @@ def _memory_constant(steps: Steps) -> float:
     return float(minkowski_constant(1 - contraction))
 
 
-def _is_within_memories(steps: Steps, t: int) -> Sides:
+def _is_within_memories(steps: Steps, t: int) -> StepSides:
     """Check ‖x_t - v_t‖ <= b(γ) α M, where x_t - v_t is the mean of the memories.
 
     If workers take turns, the bound is multiplied by n/k.
@@ -286,7 +286,7 @@ def _is_within_memories(steps: Steps, t: int) -> Sides:
     claimed = share * (factor * steps.longest_update)
     # the rounding error of each step is in the memory, like an update
     rounding = steps.rounding(memories=claimed, updates=share * steps.longest_update) * (1 + factor)
-    return Sides(norm(constant.held_back(steps, t)), claimed, float(rounding))
+    return StepSides(norm(constant.held_back(steps, t)), claimed, float(rounding))
 
 
 def _distance_tolerance(steps: Steps, t: int) -> float:
@@ -295,7 +295,7 @@ def _distance_tolerance(steps: Steps, t: int) -> float:
     return norm(np.maximum(steps.rounding(params=params), steps.rounding(views=params)))
 
 
-def _is_mean(steps: Steps, t: int) -> Sides:
+def _is_mean(steps: Steps, t: int) -> StepSides:
     """Check x_t = (1/n) Σ_i x_t^i."""
     rows = steps.rows(t)
     params = steps.params(t)
@@ -303,7 +303,7 @@ def _is_mean(steps: Steps, t: int) -> Sides:
     return _equality_sides(params - rows.mean(axis=0), allowed, rows)
 
 
-def _keeps_mean(steps: Steps, t: int) -> Sides:
+def _keeps_mean(steps: Steps, t: int) -> StepSides:
     """Check x_{t+1} = x_t + (1/n) Σ_i u_t^i, where x is the mean over all workers."""
     old = steps.params(t)
     new = steps.params(t + 1)
@@ -318,7 +318,7 @@ def _mixing_error(steps: Steps, t: int, sizes: np.ndarray) -> np.ndarray:
     return steps.rounding(views=sizes, updates=np.abs(steps.updates(t)).max(axis=0))
 
 
-def _is_mixed(steps: Steps, t: int) -> Sides:
+def _is_mixed(steps: Steps, t: int) -> StepSides:
     """Check X_{t+1} = W_t (X_t + U_t), or W_t X_t + U_t if `Steps.combines_first`. All steps use the same form."""
     if t + 1 == steps.run.num_steps:  # the file does not have X_T
         return LEFT_OUT
@@ -327,7 +327,7 @@ def _is_mixed(steps: Steps, t: int) -> Sides:
     return _equality_sides(steps.rows(t + 1) - expected, _mixing_error(steps, t, sizes), expected - steps.rows(t))
 
 
-def _spread_contracts(steps: Steps, t: int) -> Sides:
+def _spread_contracts(steps: Steps, t: int) -> StepSides:
     """Check ‖(I - J) X_{t+1}‖ <= ζ ‖(I - J) X_t‖ + y ‖(I - J) U_t‖, with ζ = ‖W_t - J‖.
 
     y = ζ, or 1 if mixing comes first.
@@ -340,4 +340,4 @@ def _spread_contracts(steps: Steps, t: int) -> Sides:
     update_spread = constant.spread(steps.updates(t))
     claimed = spectral_norm * spread + (1.0 if steps.combines_first else spectral_norm) * update_spread
     rounding = norm(_mixing_error(steps, t, steps.mixed(t)[2]))
-    return Sides(constant.spread(steps.rows(t + 1)), claimed, rounding)
+    return StepSides(constant.spread(steps.rows(t + 1)), claimed, rounding)

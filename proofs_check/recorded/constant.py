@@ -13,7 +13,7 @@ from proofs_check.recorded.steps import Steps
 from proofs_check.trajectory import norm, norms
 
 
-class Measured(NamedTuple):
+class MeasuredConstant(NamedTuple):
     """Result of `measure`."""
 
     largest: float
@@ -31,7 +31,7 @@ class Measured(NamedTuple):
     """True if distances are divided by α."""
 
 
-def measure(steps: Steps) -> Measured | None:
+def measure(steps: Steps) -> MeasuredConstant | None:
     """Measure B and its growth. Return None if the run has none of views, staleness and memories.
 
     Non-finite distances are ignored. The growth is measured on the steps before the
@@ -49,7 +49,7 @@ def measure(steps: Steps) -> Measured | None:
         (finite_prefix[quarter : 2 * quarter].max(), finite_prefix[-quarter:].max()) if quarter >= 2 else (0.0, 0.0)
     )
     worst_step = int(np.argmax(np.where(np.isfinite(by_step), by_step, -1.0)))
-    return Measured(
+    return MeasuredConstant(
         largest=float(by_step[worst_step]),
         where=worst_step,
         growth=float(late / early) if early > 0 else None,

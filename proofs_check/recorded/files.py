@@ -17,7 +17,7 @@ import numpy as np
 from elastic_jax._io import files
 
 
-class Recording(NamedTuple):
+class RecordedArrays(NamedTuple):
     """The arrays of a run. Missing arrays are None. Float arrays keep their dtype until they are used."""
 
     params: np.ndarray
@@ -104,11 +104,11 @@ WHOLE = ("workers", "staleness", *WITHOUT_LOCKS)
 """Arrays that must have integer values."""
 
 
-def load(path: str | Path) -> Recording:
+def load(path: str | Path) -> RecordedArrays:
     """Read a run that was saved by `numpy.savez`.
 
     Args:
-        path: the file, with arrays named like the fields of `Recording`; `params` is required.
+        path: the file, with arrays named like the fields of `RecordedArrays`; `params` is required.
 
     Raises:
         FileNotFoundError: if the file does not exist.
@@ -144,8 +144,8 @@ def row_of(array: np.ndarray | None, t: Any) -> np.ndarray:
     return array[t].astype(np.float64)
 
 
-def of_arrays(arrays: dict[str, Any], *, name: str = "the run") -> Recording:
-    """Make a `Recording` from arrays with the names of its fields.
+def of_arrays(arrays: dict[str, Any], *, name: str = "the run") -> RecordedArrays:
+    """Make a `RecordedArrays` from arrays with the names of its fields.
 
     Raises:
         ValueError: if `params` is missing, a name is misspelt, or an array does not fit the others.
@@ -166,12 +166,12 @@ def of_arrays(arrays: dict[str, Any], *, name: str = "the run") -> Recording:
     defaults = {"weights": np.broadcast_to(1 / shape[1], shape), "workers": np.broadcast_to(np.arange(shape[1]), shape)}
     fitted = {key: _fit_to_axes(key, value, sizes, name) for key, value in known.items()}
     other_arrays = {other: np.asarray(arrays[other]) for other in others}
-    run = Recording(**{**defaults, **fitted}, ignored=others, others=other_arrays)
+    run = RecordedArrays(**{**defaults, **fitted}, ignored=others, others=other_arrays)
     _check_shared_memory(run, name)
     return run
 
 
-def _check_shared_memory(run: Recording, name: str) -> None:
+def _check_shared_memory(run: RecordedArrays, name: str) -> None:
     """Raise a ValueError if the arrays that describe lock-free reads and writes are inconsistent with the others."""
     overlaps = run.overlapped_writes
     if overlaps is None:

@@ -22,7 +22,7 @@ import numpy as np
 from proofs_check import claims, evidence, record
 from proofs_check.own import evaluation, runs
 from proofs_check.own.statements import Statement
-from proofs_check.record import Check, Comparison, Hypothesis
+from proofs_check.record import Comparison, Hypothesis, Judgement
 from proofs_check.recorded import as_run, shaken
 from proofs_check.recorded.as_run import RecordedRun
 from proofs_check.recorded.noise import Noise, has_exact_gradients
@@ -55,7 +55,7 @@ def outcome(statement: Statement, steps: Steps, noise: Noise | str, *, setting: 
     return Outcome(statement.name, [check], [], time.perf_counter() - started_at)
 
 
-def _judge_statement(statement: Statement, steps: Steps, noise: Noise | str, setting: str) -> Check:
+def _judge_statement(statement: Statement, steps: Steps, noise: Noise | str, setting: str) -> Judgement:
     run = RecordedRun(steps, noise)
 
     def compare(*, adds_up: bool = False) -> Comparison:

@@ -27,7 +27,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from proofs_check.recorded.files import Recording
+from proofs_check.recorded.files import RecordedArrays
 from proofs_check.trajectory import norm
 
 MOST_TRIED = 6
@@ -52,7 +52,7 @@ class Read(NamedTuple):
     """The number of entries in which this read is the first to show that a write was lost."""
 
 
-def follow(run: Recording, write: Callable[[int], np.ndarray], *, eps: float, allowance: int) -> Iterator[Read]:
+def follow(run: RecordedArrays, write: Callable[[int], np.ndarray], *, eps: float, allowance: int) -> Iterator[Read]:
     """Yield the reads of all steps, in the order in which they began.
 
     Args:

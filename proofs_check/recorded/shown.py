@@ -6,10 +6,10 @@ from typing import Any
 
 from elastic_jax import bands
 from proofs_check.page import plots
-from proofs_check.record import Check
+from proofs_check.record import Judgement
 from proofs_check.recorded.bounds import Bound
-from proofs_check.recorded.constant import Measured
-from proofs_check.recorded.files import Recording
+from proofs_check.recorded.constant import MeasuredConstant
+from proofs_check.recorded.files import RecordedArrays
 from proofs_check.recorded.noise import NUM_BLOCKS, Noise, num_equal_steps
 from proofs_check.recorded.steps import Steps, shifts_of
 
@@ -17,7 +17,7 @@ STEADY = 1.3
 """B counts as steady up to this growth. If B grows like √t, its growth is 1.5; if it grows like t, 2.3."""
 
 
-def lines(run: Recording, measured: Measured | None) -> list[str]:
+def lines(run: RecordedArrays, measured: MeasuredConstant | None) -> list[str]:
     """Return sentences about B, and about arrays in the file that were ignored."""
     if measured is None:
         sentences = ["B is unknown: the file does not have views, staleness or memories."]
@@ -29,14 +29,14 @@ def lines(run: Recording, measured: Measured | None) -> list[str]:
     return sentences
 
 
-def coverage(steps: Steps, checks: Sequence[Check], own: Sequence[Check] = ()) -> list[str]:
+def coverage(steps: Steps, checks: Sequence[Judgement], own: Sequence[Judgement] = ()) -> list[str]:
     """Return sentences on what the verdicts cover. Each check in `own`, of a user-defined statement, adds one."""
     sentences = [f"These verdicts are about this run alone: {steps.sizes}, in {steps.limits('params').dtype.name}."]
     sentences += [f"{check.id} is undecided: {check.reason}." for check in checks if check.verdict == "undecided"]
     return sentences + [f"{check.id} covers {check.covers}." for check in own if check.verdict != "skipped"]
 
 
-def warnings(steps: Steps, checks: Sequence[Check]) -> list[str]:
+def warnings(steps: Steps, checks: Sequence[Judgement]) -> list[str]:
     """Return likely causes of a misleading result, in the recorded program or in its arrays, each with its remedy."""
     run = steps.run
     messages = []
@@ -130,8 +130,8 @@ def noise_as_data(noise: Noise | str, bounds: Sequence[Bound]) -> dict[str, Any]
 
 
 def lead(
-    run: Recording,
-    measured: Measured | None,
+    run: RecordedArrays,
+    measured: MeasuredConstant | None,
     setting: str,
     noise: Noise | str = "",
     bounds: Sequence[Bound] = (),

@@ -8,7 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from proofs_check.recorded import shared_memory
-from proofs_check.recorded.files import Recording, row_of
+from proofs_check.recorded.files import RecordedArrays, row_of
 from proofs_check.trajectory import norm, norms
 
 PRECISIONS = (jnp.bfloat16, np.float16, np.float32, np.float64)
@@ -24,7 +24,7 @@ _SOURCES = {"updates": ("updates", "weights"), "grads": ("grads", "step_size", "
 """{name: the arrays whose rounding errors affect a term of that name}."""
 
 
-def shifts_of(run: Recording) -> np.ndarray | None:
+def shifts_of(run: RecordedArrays) -> np.ndarray | None:
     """Return `shift`, [T, d], the change of x in addition to the updates; None if the file has no usable `shift`."""
     shifts = run.others.get("shift")
     if shifts is None or shifts.dtype.kind != "f" or shifts.shape[:1] != (run.num_steps,) or run.mixing is not None:
@@ -32,7 +32,7 @@ def shifts_of(run: Recording) -> np.ndarray | None:
     return shifts.reshape(run.num_steps, -1) if shifts.size == run.params[1:].size else None
 
 
-def _run_finfo(run: Recording) -> Any:
+def _run_finfo(run: RecordedArrays) -> Any:
     arrays = (run.params, run.views, run.updates, run.grads, run.memories)
     return _coarsest_exact_finfo(*(array for array in arrays if array is not None))
 
@@ -72,7 +72,7 @@ class SharedRead(NamedTuple):
 class Steps:
     """Access to a run in float64. It converts single steps, so that a long run is not copied in memory."""
 
-    def __init__(self, run: Recording) -> None:
+    def __init__(self, run: RecordedArrays) -> None:
         """Determine the precision of the run."""
         self.run = run
         self.num_active = run.weights.shape[1]

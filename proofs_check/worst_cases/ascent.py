@@ -42,7 +42,7 @@ WORK = 40_000_000
 """Budget for the total number of gradient entries in all ascent steps. Larger problems get fewer steps."""
 
 
-class Sizes(NamedTuple):
+class AscentSizes(NamedTuple):
     """The size of a search."""
 
     num_screened: int | None = None
@@ -53,7 +53,7 @@ class Sizes(NamedTuple):
     """Number of ascent steps for each of these problems."""
 
 
-def search(statement: Statement, method: Method, *, sizes: Sizes | None = None, seed: int = 0) -> Found | str:
+def search(statement: Statement, method: Method, *, sizes: AscentSizes | None = None, seed: int = 0) -> Found | str:
     """Search for the problem on which a method comes closest to violating a statement.
 
     Args:
@@ -105,11 +105,11 @@ def search(statement: Statement, method: Method, *, sizes: Sizes | None = None, 
     return measured(statement, method, family, scans.rows(batch, best), int(seeds[best]))
 
 
-def _default_sizes(statement: Statement, paths: Paths) -> Sizes:
-    largest = Sizes(None, 64, 300) if paths.num_runs == 1 else Sizes()
+def _default_sizes(statement: Statement, paths: Paths) -> AscentSizes:
+    largest = AscentSizes(None, 64, 300) if paths.num_runs == 1 else AscentSizes()
     affordable_steps = WORK // scans.work(statement, paths._replace(num_runs=min(paths.num_runs, BATCH)))
     num_climbed = int(np.clip(affordable_steps // largest.num_ascents, 4, largest.num_climbed))
-    return Sizes(None, num_climbed, int(np.clip(affordable_steps // num_climbed, 32, largest.num_ascents)))
+    return AscentSizes(None, num_climbed, int(np.clip(affordable_steps // num_climbed, 32, largest.num_ascents)))
 
 
 def _choose_starts(scanned: Scan, num_starts: int) -> tuple[np.ndarray, np.ndarray]:

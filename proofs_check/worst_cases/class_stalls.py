@@ -30,11 +30,11 @@ from proofs_check.own import evaluation, functions
 from proofs_check.own.functions import Member
 from proofs_check.own.statements import Method, Statement
 from proofs_check.worst_cases import cycles, interpolation, lasting, ledger, similar, stalls, steepest
-from proofs_check.worst_cases.cycles import Cycle
+from proofs_check.worst_cases.cycles import CycleWeights
 from proofs_check.worst_cases.saved import Instance
 from proofs_check.worst_cases.similar import SIMILAR
 from proofs_check.worst_cases.stalls import NoStall
-from proofs_check.worst_cases.steepest import Class, Data
+from proofs_check.worst_cases.steepest import Class, CycleData
 
 NUM_REPEATS = 50
 """Number of cycles in a new run."""
@@ -49,7 +49,7 @@ CLOSED = 1e-6
 """A repetition has to start this close to an earlier one, or the cycle may be slow convergence."""
 
 
-class Stall(NamedTuple):
+class ClassStall(NamedTuple):
     """Functions on which a method repeats a cycle where ∇f is not zero."""
 
     grad_norm_sq: float
@@ -72,7 +72,7 @@ class Stall(NamedTuple):
     """The functions and x_0, to be saved by `saved`."""
 
 
-def search(statement: Statement, method: Method, *, seed: int = 0) -> Stall | NoStall:
+def search(statement: Statement, method: Method, *, seed: int = 0) -> ClassStall | NoStall:
     """Search for functions on which `method` stalls with a large ‖∇f‖²; return the reason as text if none is found.
 
     Cycles are one round long. If the workers always agree, or never do, each of
@@ -145,7 +145,9 @@ def class_of(statement: Statement) -> Class | str:
     return Class(L - δ, c + δ, δ)
 
 
-def run_again(statement: Statement, method: Method, chosen: Class, cycle: Cycle, data: Data) -> Stall | NoStall:
+def run_again(
+    statement: Statement, method: Method, chosen: Class, cycle: CycleWeights, data: CycleData
+) -> ClassStall | NoStall:
     """Run the method on functions that interpolate the points of a cycle, and measure where it ends.
 
     The run starts at the first point. If the method's state in the cycle holds more
@@ -176,7 +178,7 @@ def run_again(statement: Statement, method: Method, chosen: Class, cycle: Cycle,
                 return stall if stall.verdict == "undecided" else NoStall(unreached, "undecided")
             instance = _padded_instance(statement, method, member._replace(start=stall.start))
             point = _pad_to_dimension(stall.point, statement.dim)
-            return Stall(stall.grad_norm_sq, stall.value, point, stall.length, None, stall.radius, instance)
+            return ClassStall(stall.grad_norm_sq, stall.value, point, stall.length, None, stall.radius, instance)
 
         starts = params[::length]
         extent = np.ptp(params[: length + 1], axis=0).max()
@@ -191,7 +193,7 @@ def run_again(statement: Statement, method: Method, chosen: Class, cycle: Cycle,
         if doubt := lasting.doubt(algorithm, inputs, state, step=0, length=length, window=2 * length, is_closed=False):
             return stalls.undecided(slope_sq, doubt)
     instance = _padded_instance(statement, method, member)
-    return Stall(slope_sq, float(value), np.asarray(instance.member.start), length, num_repeats, None, instance)
+    return ClassStall(slope_sq, float(value), np.asarray(instance.member.start), length, num_repeats, None, instance)
 
 
 def _padded_instance(statement: Statement, method: Method, member: Member) -> Instance:
@@ -208,7 +210,7 @@ def _pad_to_dimension(points: Any, dim: int) -> Any:
 
 @partial(jit_fast_compile, static_argnames=("chosen", "algorithm", "length"))
 def _run_on_interpolants(
-    data: Data, *, chosen: Class, algorithm: Algorithm, length: int
+    data: CycleData, *, chosen: Class, algorithm: Algorithm, length: int
 ) -> tuple[Member, Array, Array, Array]:
     """Return the interpolating functions, x_t as float64[NUM_REPEATS c + 1, d], and f - f* and ∇f at x_0."""
     mean = interpolation.through(data.points, data.slopes[0], data.values[0], chosen.smoothness, chosen.convexity)

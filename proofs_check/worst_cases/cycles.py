@@ -32,7 +32,7 @@ ROUNDING = 1e-9
 """Weights are equal if they differ by at most this fraction of the largest."""
 
 
-class Cycle(NamedTuple):
+class CycleWeights(NamedTuple):
     """The P points of a cycle in terms of the gradients of n workers at these points."""
 
     weights: np.ndarray
@@ -69,7 +69,7 @@ def round_length(algorithm: Algorithm) -> int | str:
     return int(lengths[0]) if np.all(lengths == lengths[0]) else "its workers meet at irregular times"
 
 
-def of(algorithm: Algorithm, length: int) -> Cycle | str:
+def of(algorithm: Algorithm, length: int) -> CycleWeights | str:
     """Return the cycle of c = `length` >= 1 steps, or a string that says why the method is not suitable.
 
     Args:
@@ -102,7 +102,7 @@ def of(algorithm: Algorithm, length: int) -> Cycle | str:
 
     points = np.unique(point_ids)
     closing = _sum_by_point(_cycle_weights(run, num_cycles - 1, num_cycles - 2, length) - last, point_ids, n)
-    return Cycle(
+    return CycleWeights(
         weights=sums[points][..., points],
         closing=closing[..., points],
         first=int(np.searchsorted(points, point_ids[-1])),

@@ -45,7 +45,7 @@ SAME = 1000 * ROUNDING
 """Points are the same if they differ by at most this fraction of the numbers that they are computed from."""
 
 
-class Cycle(NamedTuple):
+class EndCycle(NamedTuple):
     """A cycle of x_t where ∇f is not zero."""
 
     points: np.ndarray
@@ -61,7 +61,7 @@ class Ends(NamedTuple):
 
     places: np.ndarray
     """float64[K, d], parameter units. The last x_t; not finite if the run diverges."""
-    cycles: tuple[Cycle | None, ...]
+    cycles: tuple[EndCycle | None, ...]
     """For each run, its cycle if ∇f is not zero there."""
     has_settled: np.ndarray
     """bool[K]. True if the run diverges, repeats a cycle, or stays where ∇f is zero."""
@@ -71,7 +71,7 @@ class Ends(NamedTuple):
     """Number of steps taken to reach `states`."""
 
 
-class Seen(NamedTuple):
+class KeptSteps(NamedTuple):
     """The data kept from each of W steps."""
 
     params: Any
@@ -119,7 +119,8 @@ def run(
         )
         history = jax.device_get(history)
         verdicts = [
-            _detect_cycle(Seen(*rows), smallest=smallest, is_strict=is_strict) for rows in zip(*history, strict=True)
+            _detect_cycle(KeptSteps(*rows), smallest=smallest, is_strict=is_strict)
+            for rows in zip(*history, strict=True)
         ]
         if all(has_settled for has_settled, _ in verdicts):
             break
@@ -127,7 +128,7 @@ def run(
     return Ends(history.params[:, -1], cycles, np.array(have_settled), states, first_step + window)
 
 
-def _detect_cycle(history: Seen, *, smallest: float, is_strict: bool) -> tuple[bool, Cycle | None]:
+def _detect_cycle(history: KeptSteps, *, smallest: float, is_strict: bool) -> tuple[bool, EndCycle | None]:
     """Return whether a run has settled in its last W steps, and its cycle if ∇f is not zero there."""
     if not (np.isfinite(history.params).all() and np.isfinite(history.slopes_sq).all()):
         return True, None
@@ -152,7 +153,7 @@ def _detect_cycle(history: Seen, *, smallest: float, is_strict: bool) -> tuple[b
     if cycle_slopes_sq.min() <= smallest:
         return True, None
     points = np.roll(history.params[-length:], len(is_counted) - first, axis=0)
-    return True, Cycle(points, float(history.slopes_sq[first]), float(history.values[first]))
+    return True, EndCycle(points, float(history.slopes_sq[first]), float(history.values[first]))
 
 
 def _counted_steps(agree: np.ndarray) -> np.ndarray:
@@ -187,8 +188,8 @@ def _advance(
     algorithm: Algorithm,
     unravel: Callable[[Array], Params],
     num_steps: int,
-) -> tuple[Any, Seen]:
-    """Take `num_steps` steps from every state; leaves of `Seen` are [K, W, ...]."""
+) -> tuple[Any, KeptSteps]:
+    """Take `num_steps` steps from every state; leaves of `KeptSteps` are [K, W, ...]."""
 
     def advance(state: Any, step: Array) -> tuple[Any, tuple[Array, ...]]:
         params = algorithm.global_params(state)
@@ -202,7 +203,7 @@ def _advance(
     steps = first_step + jnp.arange(num_steps, dtype=jnp.int32)
     states, history = jax.vmap(lambda state: lax.scan(advance, state, steps))(states)
     evaluate = partial(_evaluate, data=data, seed=jnp.uint32(0), algorithm=algorithm, unravel=unravel)
-    return states, Seen(*history, *jax.vmap(evaluate)(history[0]))
+    return states, KeptSteps(*history, *jax.vmap(evaluate)(history[0]))
 
 
 def slopes_sq(

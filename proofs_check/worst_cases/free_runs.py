@@ -20,7 +20,7 @@ from proofs_check.own.statements import Method, Statement
 from proofs_check.trajectory import sum_of_squares
 from proofs_check.worst_cases import interpolation, kinks
 from proofs_check.worst_cases.kinks import Change
-from proofs_check.worst_cases.queries import Layout
+from proofs_check.worst_cases.queries import QueryLayout
 
 Numbers: TypeAlias = Array | np.ndarray
 
@@ -31,9 +31,9 @@ class Variables(NamedTuple):
     start: Numbers
     """float[d]. x_0."""
     slopes: Numbers
-    """float[m, d]. The gradients, one for each row of the `Layout`."""
+    """float[m, d]. The gradients, one for each row of the `QueryLayout`."""
     values: Numbers
-    """float[m]. The function values, one for each row of the `Layout`."""
+    """float[m]. The function values, one for each row of the `QueryLayout`."""
     tilts: Numbers
     """float[n - 1, d]. ∇f_i(x*) of all workers but the last, since their sum is 0; float[0, d] if all are 0."""
 
@@ -42,7 +42,7 @@ class Variables(NamedTuple):
         return Variables(scale * self.start, scale * self.slopes, scale**2 * self.values, scale * self.tilts)
 
 
-class Problem(NamedTuple):
+class FreeProblem(NamedTuple):
     """A method and a statement under one schedule."""
 
     statement: Statement
@@ -51,12 +51,12 @@ class Problem(NamedTuple):
     signs: Array
     workers: np.ndarray
     """int[T, k]. The active workers."""
-    layout: Layout
+    layout: QueryLayout
     places: np.ndarray
     """int[places]. Indices of the entries of the flattened sides at which something is claimed."""
 
 
-class Data(NamedTuple):
+class FunctionData(NamedTuple):
     """The points of one function, and its values and gradients there. The last point is x*."""
 
     points: Array
@@ -64,15 +64,15 @@ class Data(NamedTuple):
     values: Array
 
 
-class Outcome(NamedTuple):
+class FreeRun(NamedTuple):
     """A run on free values and gradients."""
 
     start: Array
     """float[d]. x_0."""
     left: Array
-    """float[places]. The left side at `Problem.places`. `right` has the same shape."""
+    """float[places]. The left side at `FreeProblem.places`. `right` has the same shape."""
     right: Array
-    functions: tuple[Data, ...]
+    functions: tuple[FunctionData, ...]
     """The data of f, or of each f_i."""
     tilts: Array
     """float[n, d]. b_i if the workers share f, else 0."""
@@ -101,7 +101,7 @@ def limit(statement: Statement) -> float:
     return np.inf if heterogeneity is None else heterogeneity
 
 
-def run(problem: Problem, variables: Variables, change: Change) -> Outcome:
+def run(problem: FreeProblem, variables: Variables, change: Change) -> FreeRun:
     """Run the method on the free gradients, and evaluate the sides on the free values; `change` is as in `kinks`."""
     statement = problem.statement
     layout = problem.layout
@@ -146,7 +146,7 @@ def run(problem: Problem, variables: Variables, change: Change) -> Outcome:
     for index, point_indices in enumerate(layout.functions):
         rows = np.append(np.arange(first, first + len(point_indices)), layout.num_rows + index)
         first += len(point_indices)
-        data = Data(jnp.concatenate([points[point_indices], jnp.zeros((1, dim))]), slopes[rows], values[rows])
+        data = FunctionData(jnp.concatenate([points[point_indices], jnp.zeros((1, dim))]), slopes[rows], values[rows])
         functions.append(data)
         margins.append(interpolation.conditions(*data, L, c))
         if not statement.is_convex:  # a step of length 1/L from any point does not lead below f* = 0
@@ -158,4 +158,4 @@ def run(problem: Problem, variables: Variables, change: Change) -> Outcome:
     if constants.grad_second_moment is not None:
         margins.append(constants.grad_second_moment - sum_of_squares(slopes[:, None] + tilts).ravel())
     left, right = (side.ravel()[problem.places] for side in (left, right))
-    return Outcome(start, left, right, tuple(functions), tilts, jnp.concatenate(margins))
+    return FreeRun(start, left, right, tuple(functions), tilts, jnp.concatenate(margins))

@@ -12,7 +12,7 @@ from proofs_check import evidence
 from proofs_check.own import accuracy, checks, facts, noise
 from proofs_check.own.evaluation import Sides
 from proofs_check.own.statements import Statement
-from proofs_check.record import Check, Hypothesis
+from proofs_check.record import Hypothesis, Judgement
 from proofs_check.report import Outcome
 from proofs_check.worst_cases import properties, saved, scans
 from proofs_check.worst_cases.saved import Instance
@@ -26,7 +26,7 @@ or reaches this budget.
 """
 
 
-def judged(statement: Statement, instance: Instance, setting: str, tests: Sequence[Hypothesis] = ()) -> Check:
+def judged(statement: Statement, instance: Instance, setting: str, tests: Sequence[Hypothesis] = ()) -> Judgement:
     """Run an instance in its own dimension, and return its check. `tests` are additional hypotheses."""
     sides = saved.run(statement, instance)
     statement = saved.sized(statement, instance)
@@ -55,7 +55,7 @@ def judged(statement: Statement, instance: Instance, setting: str, tests: Sequen
     return check
 
 
-def _needs_more_seeds(check: Check) -> bool:
+def _needs_more_seeds(check: Judgement) -> bool:
     """Return whether a sample exceeds the claim by two standard errors, so that a larger one could refute it."""
     return not check.is_exact and check.verdict in ("holds", "undecided") and (check.slack or 0.0) < -2
 

@@ -27,7 +27,7 @@ DISTANCE = 1e-3
 """Smallest distance in a pair, relative to the extent of the points; rounding errors of f are divided by its square."""
 
 
-class Measured(NamedTuple):
+class MeasuredProperties(NamedTuple):
     """The properties of a function that `measure` observes."""
 
     least: float
@@ -40,7 +40,7 @@ class Measured(NamedTuple):
     """The largest distance of the given points from their mean."""
 
 
-def measure(evaluate: Evaluate, given: np.ndarray, *, smoothness: float) -> Measured:
+def measure(evaluate: Evaluate, given: np.ndarray, *, smoothness: float) -> MeasuredProperties:
     """Return the curvature of a function and its smallest value, as seen around given points.
 
     Args:
@@ -54,14 +54,14 @@ def measure(evaluate: Evaluate, given: np.ndarray, *, smoothness: float) -> Meas
     extent = max(float(np.linalg.norm(given - given.mean(0), axis=1).max()), np.finfo(float).tiny)
     starts = _sample_points(given, extent, np.random.default_rng(0))
     if not all(np.isfinite(array).all() for array in evaluate(np.concatenate([given, starts]))):
-        return Measured(np.nan, np.nan, np.nan, extent)
+        return MeasuredProperties(np.nan, np.nan, np.nan, extent)
 
     points = np.concatenate([given, starts, _extreme_curvature_partners(evaluate, starts, 2 * DISTANCE * extent)])
     values, slopes = evaluate(points)
     curvatures = _curvatures(points, values, slopes, DISTANCE * extent)
     # f falls by at least ‖∇f‖²/(2L) in a gradient step from any point
     reachable = float((values - np.sum(slopes**2, axis=1) / (2 * smoothness)).min())
-    return Measured(float(curvatures.min()), float(curvatures.max()), reachable, extent)
+    return MeasuredProperties(float(curvatures.min()), float(curvatures.max()), reachable, extent)
 
 
 def _sample_points(points: np.ndarray, extent: float, generator: np.random.Generator) -> np.ndarray:

@@ -16,7 +16,7 @@ from elastic_jax import figures
 from elastic_jax._io import texts
 from proofs_check import claims, report
 from proofs_check.worst_cases import shown
-from proofs_check.worst_cases.shown import Case, Gradients
+from proofs_check.worst_cases.shown import GradientTable, ShownCase
 
 LINE = 0.15
 """Height of a line of text, and of a row of gradients, inches."""
@@ -31,14 +31,14 @@ Line = tuple[str, dict[str, Any]]
 """A line of text with its style."""
 
 
-def draw(case: Case, path: Path, *, headline: str) -> list[Path]:
+def draw(case: ShownCase, path: Path, *, headline: str) -> list[Path]:
     """Save `figure` as PNG and PDF, at `path` with the matching suffix. Return both paths."""
     with figures.paper(), warnings.catch_warnings():
         warnings.filterwarnings("ignore", "no installed font has")  # the terminal shows the user's text as well
         return figures.save_twice(figure(case, headline=headline), path)
 
 
-def figure(case: Case, *, headline: str) -> Figure:
+def figure(case: ShownCase, *, headline: str) -> Figure:
     """Return the figure of a worst case.
 
     From top to bottom, the figure shows `headline`, a sentence with the verdict; the
@@ -70,7 +70,7 @@ def _wrap_text(text: str, width: int, **style: Any) -> list[Line]:
     return [(line, style) for line in lines]
 
 
-def _header_lines(case: Case, headline: str) -> list[Line]:
+def _header_lines(case: ShownCase, headline: str) -> list[Line]:
     statement = case.statement
     color = RED if case.check.verdict == "violated" else "black"
     lines = _wrap_text(headline, 100, weight="bold", color=color) + _wrap_text(f"Claim: {statement.claim}", 110)
@@ -81,7 +81,7 @@ def _header_lines(case: Case, headline: str) -> list[Line]:
     return lines
 
 
-def _footer_lines(case: Case, table: Gradients) -> list[Line]:
+def _footer_lines(case: ShownCase, table: GradientTable) -> list[Line]:
     file = "" if case.file is None else f"The whole problem is in {case.file.name}."
     return _wrap_text(f"{table.note} {file}".strip(), 120, color=figures.GREY, size=7) or [("", {})]
 
@@ -95,7 +95,7 @@ def _draw_text(axis: Axes, lines: list[Line]) -> None:
         axis.text(0.015, height, line, transform=transform, va="top", parse_math=False, in_layout=False, **style)
 
 
-def _draw_sides(axis: Axes, case: Case) -> None:
+def _draw_sides(axis: Axes, case: ShownCase) -> None:
     curves = case.curves()
     check = case.check
     names = ["measured", "claimed bound"]
@@ -139,7 +139,7 @@ def _use_full_tick_labels(scale: Any) -> None:
     )
 
 
-def _draw_function(axis: Axes, case: Case) -> None:
+def _draw_function(axis: Axes, case: ShownCase) -> None:
     """Draw f on a line, with the points of the run projected onto it."""
     instance = case.instance
     params = case.params[np.isfinite(case.params).all(axis=1)]
@@ -166,7 +166,7 @@ def _draw_function(axis: Axes, case: Case) -> None:
     _use_full_tick_labels(axis.yaxis)
 
 
-def _draw_gradients(axis: Axes, table: Gradients) -> None:
+def _draw_gradients(axis: Axes, table: GradientTable) -> None:
     """Draw a table of numbers, shaded by sign and size."""
     axis.set_title("The gradients g that the method got")
     if not table.steps.size:

@@ -18,7 +18,7 @@ from proofs_check.own.functions import Member
 from proofs_check.own.statements import Method, Statement
 from proofs_check.trajectory import sum_of_squares
 from proofs_check.worst_cases import Found, free_runs, interpolants, interpolation, queries, quotients, scans
-from proofs_check.worst_cases.free_runs import Outcome, Problem, Variables
+from proofs_check.worst_cases.free_runs import FreeProblem, FreeRun, Variables
 from proofs_check.worst_cases.interpolants import INTERPOLANTS
 from proofs_check.worst_cases.queries import Queries
 
@@ -72,7 +72,7 @@ def search(statement: Statement, method: Method, *, seed: int = 0) -> Found | st
         if not len(places):
             return "the sides are 0 or not finite on random functions"
         random_runs = random_runs._replace(ratios=random_runs.ratios[:, places])
-        problem = Problem(statement, method, keys, signs, random_runs.workers[0], layout, places)
+        problem = FreeProblem(statement, method, keys, signs, random_runs.workers[0], layout, places)
 
         structure = quotients.examine(problem, next(_starts(problem, random_runs)))
         if not structure.is_needed.any():
@@ -82,7 +82,7 @@ def search(statement: Statement, method: Method, *, seed: int = 0) -> Found | st
             return f"a function is evaluated at more than {MAX_POINTS} points"
 
         climb = quotients.climber(problem, structure.kinks)
-        outcomes: list[Outcome] = []
+        outcomes: list[FreeRun] = []
         for start, distance in zip(_starts(problem, random_runs), DISTANCES, strict=True):
             if distance > 1 and not outcomes:
                 break
@@ -97,7 +97,7 @@ def search(statement: Statement, method: Method, *, seed: int = 0) -> Found | st
         return _run_on_interpolants(problem, max(outcomes, key=quotients.height), seed)
 
 
-def _starts(problem: Problem, random_runs: Queries) -> Iterator[Variables]:
+def _starts(problem: FreeProblem, random_runs: Queries) -> Iterator[Variables]:
     """Yield a start from the worst random function of each kind: general, Huber and quadratic."""
     heights = np.nan_to_num(random_runs.ratios.max(axis=1), nan=-np.inf, posinf=-np.inf)
     kinds = np.arange(len(heights)) % 4
@@ -106,7 +106,7 @@ def _starts(problem: Problem, random_runs: Queries) -> Iterator[Variables]:
         yield _perturbed_start(problem, random_runs, int(indices[heights[indices].argmax()]))
 
 
-def _perturbed_start(problem: Problem, random_runs: Queries, number: int) -> Variables:
+def _perturbed_start(problem: FreeProblem, random_runs: Queries, number: int) -> Variables:
     """Return the values and gradients of a random function, slightly perturbed."""
     L, c = problem.statement.curvatures
     layout = problem.layout
@@ -139,7 +139,7 @@ def _perturbed_start(problem: Problem, random_runs: Queries, number: int) -> Var
     )
 
 
-def _run_on_interpolants(problem: Problem, outcome: Outcome, seed: int) -> Found:
+def _run_on_interpolants(problem: FreeProblem, outcome: FreeRun, seed: int) -> Found:
     """Run the method on functions that interpolate the points that were found."""
     functions = [interpolation.through(*data, *problem.statement.curvatures) for data in outcome.functions]
     zeros = jnp.zeros_like(outcome.start)

@@ -71,7 +71,7 @@ def random(statement: Statement, method: Method, keys: Array, signs: Array, *, n
     return Queries(*jax.device_get(jit_fast_compile(jax.vmap(run_member))(batch)))
 
 
-class Layout(NamedTuple):
+class QueryLayout(NamedTuple):
     """The m variables of a search: values and gradients of K functions at U distinct points.
 
     Row m + i belongs to function i at x* = 0, where f* = 0.
@@ -92,7 +92,7 @@ class Layout(NamedTuple):
         return sum(map(len, self.functions))
 
 
-def lay_out(queries: Queries, num_functions: int, is_needed: np.ndarray | None = None) -> Layout:
+def lay_out(queries: Queries, num_functions: int, is_needed: np.ndarray | None = None) -> QueryLayout:
     """Return the variables for K = 1 function, or one for each worker.
 
     Args:
@@ -123,4 +123,4 @@ def lay_out(queries: Queries, num_functions: int, is_needed: np.ndarray | None =
     view_rows = np.zeros((num_steps, queries.tilts.shape[1]), int)
     steps = np.nonzero(active)[0]
     view_rows[steps, workers[active]] = rows[view_entries]
-    return Layout(distinct, tuple(map(np.flatnonzero, is_used)), view_rows, rows[:, query_ids])
+    return QueryLayout(distinct, tuple(map(np.flatnonzero, is_used)), view_rows, rows[:, query_ids])

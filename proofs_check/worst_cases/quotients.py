@@ -23,7 +23,7 @@ from scipy import optimize
 from elastic_jax._engine.xla import jit_fast_compile
 from proofs_check.trajectory import norm
 from proofs_check.worst_cases import free_runs
-from proofs_check.worst_cases.free_runs import Outcome, Problem, Variables
+from proofs_check.worst_cases.free_runs import FreeProblem, FreeRun, Variables
 
 NUM_ROUNDS = 8
 """Maximum number of values of q for each start."""
@@ -81,12 +81,12 @@ class Numbers(NamedTuple):
     """Units of the minima and maxima that are variables."""
 
 
-def height(outcome: Outcome) -> float:
+def height(outcome: FreeRun) -> float:
     """Return the largest entry of left / right."""
     return float(_ratios(outcome).max())
 
 
-def examine(problem: Problem, variables: Variables) -> Structure:
+def examine(problem: FreeProblem, variables: Variables) -> Structure:
     """Find out what the sides depend on, by perturbing the data of a random function and rerunning."""
     signs: list[int] = []
 
@@ -121,7 +121,7 @@ def examine(problem: Problem, variables: Variables) -> Structure:
     return Structure(is_needed, kinks, _plateau_edge(heights) is not None)
 
 
-def climber(problem: Problem, kinks: Sequence[Kink]) -> Callable[[Variables, float], Outcome | None]:
+def climber(problem: FreeProblem, kinks: Sequence[Kink]) -> Callable[[Variables, float], FreeRun | None]:
     """Return `climb(start, distance)`, which maximises left / right near a start, or returns None if SLSQP fails.
 
     If left / right depends on the scale, the start is rescaled to `distance` times the
@@ -139,7 +139,7 @@ def climber(problem: Problem, kinks: Sequence[Kink]) -> Callable[[Variables, flo
         slopes, results = jax.jacfwd(evaluate, has_aux=True)(flat)
         return results, slopes
 
-    def climb(start: Variables, distance: float) -> Outcome | None:
+    def climb(start: Variables, distance: float) -> FreeRun | None:
         candidates = _scaled_copies(start)
         growth = GROWTH
         edge = _plateau_edge([height(run(candidate)[0]) for candidate in candidates])
@@ -184,8 +184,8 @@ def climber(problem: Problem, kinks: Sequence[Kink]) -> Callable[[Variables, flo
 
 
 def _run_with_extrema(
-    problem: Problem, variables: Variables, additions: Array | None = None
-) -> tuple[Outcome, list[Array]]:
+    problem: FreeProblem, variables: Variables, additions: Array | None = None
+) -> tuple[FreeRun, list[Array]]:
     """Return a run and the minima and maxima in its sides; `additions` float[kinks] are added to them."""
     extrema: list[Array] = []
 
@@ -197,14 +197,14 @@ def _run_with_extrema(
     return free_runs.run(problem, variables, change), extrema
 
 
-def _oriented_sides(outcome: Outcome) -> tuple[Array, Array]:
+def _oriented_sides(outcome: FreeRun) -> tuple[Array, Array]:
     """Return both sides with right >= 0: the claim left <= right is also -right <= -left."""
     left = outcome.left
     right = outcome.right
     return jnp.where(right < 0, -right, left), jnp.where(right < 0, -left, right)
 
 
-def _ratios(outcome: Outcome) -> np.ndarray:
+def _ratios(outcome: FreeRun) -> np.ndarray:
     """Return left / right for all entries; -inf where it is not a number."""
     left, right = map(np.asarray, _oriented_sides(outcome))
     with np.errstate(all="ignore"):
@@ -225,7 +225,7 @@ def _plateau_edge(heights: Sequence[float]) -> int | None:
 
 
 def _objective_and_margins(
-    problem: Problem, kinks: Sequence[Kink], variables: Variables, free: Sequence[Array], numbers: Numbers
+    problem: FreeProblem, kinks: Sequence[Kink], variables: Variables, free: Sequence[Array], numbers: Numbers
 ) -> Array:
     """Return the scaled objective left - q right, followed by all quantities that must be >= 0."""
     extrema = zip(free, numbers.extrema, strict=True)

@@ -28,7 +28,7 @@ from proofs_check.theory.cooperative_rates import heterogeneous_sharp, instances
 from proofs_check.theory.rates.nonconvex import mean_slope_sq
 
 
-class Rate(NamedTuple):
+class AttackedRate(NamedTuple):
     """A claim of the theory, with the setting in which it is attacked."""
 
     id: str
@@ -41,7 +41,7 @@ class Rate(NamedTuple):
     num_workers: int = 2
     num_steps: int | None = None
     left: Side | None = None
-    """The left side as a function of a `runs.Run`, for statements that are checked in another way.
+    """The left side as a function of a `runs.FunctionRun`, for statements that are checked in another way.
 
     If it is None, the sides of the claim are used. The same holds for `right`.
     """
@@ -58,7 +58,7 @@ class Rate(NamedTuple):
 class Named(claims.Run):
     """A run that also has the names that the theory's claims read, beyond those of user-defined statements."""
 
-    def __init__(self, run: runs.Run, declared: Callable[[str], Any]) -> None:
+    def __init__(self, run: runs.FunctionRun, declared: Callable[[str], Any]) -> None:
         """`declared(name)` returns a value that the arguments of the method declare, or None."""
 
         def read(name: str) -> Any:
@@ -69,11 +69,11 @@ class Named(claims.Run):
 
         super().__init__(read)
 
-    distances_sq = runs.Run.distances_sq
+    distances_sq = runs.FunctionRun.distances_sq
 
 
 @functools.cache  # what is found out about a method, such as its number of gradients, is kept with its statement
-def statement(rate: Rate) -> Statement:
+def statement(rate: AttackedRate) -> Statement:
     """Return a rate as a `Statement` with a single method."""
     method = Method(f"{rate.variant}, n = {rate.num_workers}", algorithms.variant(rate.variant), rate.given)
     left = rate.left
@@ -101,7 +101,7 @@ def statement(rate: Rate) -> Statement:
     )
 
 
-def form(rate: Rate) -> str:
+def form(rate: AttackedRate) -> str:
     """Return the name of a rate's form, as the proof reports show it when all gradients arrive."""
     if isinstance(rate.form, str):
         return rate.form
@@ -114,11 +114,11 @@ def form(rate: Rate) -> str:
     return str(name(SimpleNamespace(is_single=is_single, trajectory=SimpleNamespace(weights=np.ones(1)))))
 
 
-def _named_side(side: Side, method: Method, rate: Rate, run: runs.Run) -> Any:
+def _named_side(side: Side, method: Method, rate: AttackedRate, run: runs.FunctionRun) -> Any:
     return side(Named(run, partial(_declared_value, method, rate)))
 
 
-def _declared_value(method: Method, rate: Rate, name: str) -> Any:
+def _declared_value(method: Method, rate: AttackedRate, name: str) -> Any:
     """Return a value that the arguments of a method declare, such as the contraction of its mixing, or None."""
     if name in rate.known:
         return rate.known[name]
@@ -145,12 +145,12 @@ _FUNCTION_CLASS_NAMES = frozenset(
 # The sides of statements that the library checks on exact means or on whole states.
 
 
-def last_value(run: runs.Run) -> Array:
+def last_value(run: runs.FunctionRun) -> Array:
     """Return f(x_T) - f*."""
     return run.values[-1]
 
 
-def contracted_value(run: runs.Run) -> Array:
+def contracted_value(run: runs.FunctionRun) -> Array:
     """Return E + (1 - α c)^T (f(x_0) - f* - E), E = α L σ²/(2 c K), for K = n."""
     a = run.step_size
     c = run.c
@@ -158,18 +158,18 @@ def contracted_value(run: runs.Run) -> Array:
     return floor + (1 - a * c) ** run.num_steps * (run.values[0] - floor)
 
 
-def mean_square(run: runs.Run) -> Array:
+def mean_square(run: runs.FunctionRun) -> Array:
     """Return 2 (f(x_0) - f*)/(α T) + α L σ²/K, for K = n."""
     a = run.step_size
     return 2 * run.values[0] / (a * run.num_steps) + a * run.L * run.variance / run.num_workers
 
 
-def spread(run: runs.Run) -> Array:
+def spread(run: runs.FunctionRun) -> Array:
     """Return Γ_t = Σ_i ‖x_t^i - x_t‖² for every t."""
     return ((run.local_params - run.params[:-1, None]) ** 2).sum((1, 2))
 
 
-def spread_bound(run: runs.Run, *, square: float, linear: float) -> Array:
+def spread_bound(run: runs.FunctionRun, *, square: float, linear: float) -> Array:
     """Return (`square` r²/λ₂² + `linear` r/λ₂) n (α H M)² for a complete graph, where r = n - 1 and λ₂ = n."""
     n = run.num_workers
     ratio = (n - 1) / n
@@ -181,19 +181,19 @@ closed_spread = partial(spread_bound, square=16, linear=4)
 spread_of_paper = partial(spread_bound, square=80, linear=40)
 
 
-def swarm(run: runs.Run) -> Array:
+def swarm(run: runs.FunctionRun) -> Array:
     """Return n (f(x_0) - f*)/(α T) + α² M² L² (32 r²/λ₂² + 8 r/λ₂ + 2) + 2 α L M²/n, for H = 1 and a complete graph."""
     ratio = (run.num_workers - 1) / run.num_workers
     return fallen(run) + run.step_size**2 * run.second_moment * run.L**2 * (32 * ratio**2 + 8 * ratio + 2)
 
 
-def swarm_measured(run: runs.Run) -> Array:
+def swarm_measured(run: runs.FunctionRun) -> Array:
     """Return the bound of `swarm` with (2 L²/n) (1/T) Σ_t Γ_t + 2 α² M² L² as the middle term."""
     drift = 2 * run.step_size**2 * run.second_moment * run.L**2
     return fallen(run) + 2 * run.L**2 / run.num_workers * spread(run).mean() + drift
 
 
-def fallen(run: runs.Run) -> Array:
+def fallen(run: runs.FunctionRun) -> Array:
     """Return n (f(x_0) - f*)/(α T) + 2 α L M²/n."""
     a = run.step_size
     n = run.num_workers
@@ -221,10 +221,10 @@ def _prescribed_step_size(num_steps: int, num_gradients: int = 1) -> float:
 
 def _rates_for_claims(
     id: str, variant: str, arguments: Mapping[str, Any], *forms: tuple[int, float, Constants]
-) -> list[Rate]:
+) -> list[AttackedRate]:
     """Return a rate for each (index in CLAIMS, α, class of functions)."""
     return [
-        Rate(id, form, variant, {**arguments, "step_size": step_size}, constants)
+        AttackedRate(id, form, variant, {**arguments, "step_size": step_size}, constants)
         for form, step_size, constants in forms
     ]
 
@@ -241,7 +241,7 @@ _MEMORY = {"compressor": compressors.top_k(0.25), "error_feedback": True}
 _SYNC = {"num_awaited": 2, "step_size": 0.5}
 _PAIRS = {"topology": topologies.complete(4), "local_steps": 1, "step_size": 0.1}
 _ELASTIC = _configure_step_size("elastic_averaging_sgd", {"period": 2}, network_error.largest_step_size)
-_swarm_rate = partial(Rate, num_workers=4, averages_schedules=True)
+_swarm_rate = partial(AttackedRate, num_workers=4, averages_schedules=True)
 
 RATES = (
     *_rates_for_claims("EC:T2.1", "parameter_server_sgd", _SINGLE, (0, 1.0, _NONCONVEX), (1, 1 / 6, _NONCONVEX)),
@@ -262,14 +262,14 @@ RATES = (
     ),
     # the shortest horizons for which the prescribed step sizes are within their limits
     *(
-        Rate("EC:T2.1", form, "parameter_server_sgd", {**_SINGLE, "step_size": 1 / 6}, _NONCONVEX, num_steps=36)
+        AttackedRate("EC:T2.1", form, "parameter_server_sgd", {**_SINGLE, "step_size": 1 / 6}, _NONCONVEX, num_steps=36)
         for form in (2, 3)
     ),
     *(
-        Rate("EC:T2.2", form, "delayed_sgd", {**_LATE, "step_size": 1 / 8}, _NONCONVEX, num_steps=128)
+        AttackedRate("EC:T2.2", form, "delayed_sgd", {**_LATE, "step_size": 1 / 8}, _NONCONVEX, num_steps=128)
         for form in (2, 3)
     ),
-    Rate(
+    AttackedRate(
         "EC:T2.3",
         4,
         "parameter_server_sgd",
@@ -277,7 +277,7 @@ RATES = (
         _WELL_CONDITIONED,
         num_steps=24,
     ),
-    Rate(
+    AttackedRate(
         "EC:T2.4",
         4,
         "delayed_sgd",
@@ -285,9 +285,11 @@ RATES = (
         _WELL_CONDITIONED,
         num_steps=106,
     ),
-    Rate("EC:E1'", 0, "parameter_server_sgd", {**_SINGLE, "step_size": 0.5}, _NONCONVEX, known={"oldest": 1}),
-    Rate("EC:E1'", 1, "asynchronous_sgd", {**_LATE, "step_size": 0.5}, _NONCONVEX, known={"most_missing": 1}),
-    Rate("EC:E1'", 2, "synchronous_sgd", {**_MEMORY, "step_size": 0.1}, _NONCONVEX, known={"fraction_lost": 0.75}),
+    AttackedRate("EC:E1'", 0, "parameter_server_sgd", {**_SINGLE, "step_size": 0.5}, _NONCONVEX, known={"oldest": 1}),
+    AttackedRate("EC:E1'", 1, "asynchronous_sgd", {**_LATE, "step_size": 0.5}, _NONCONVEX, known={"most_missing": 1}),
+    AttackedRate(
+        "EC:E1'", 2, "synchronous_sgd", {**_MEMORY, "step_size": 0.1}, _NONCONVEX, known={"fraction_lost": 0.75}
+    ),
     *_rates_for_claims("CO:T1", "local_sgd", {"period": 2}, (1, 1.0, _NONCONVEX)),
     *_rates_for_claims(
         "CO:T2", "local_sgd", {"period": 2}, (1, 0.5, _NONCONVEX), (2, 0.2, _NONCONVEX), (3, 0.5, _NONCONVEX)
@@ -306,7 +308,7 @@ RATES = (
         "CO:T6", "local_sgd", {"period": 2}, (1, 0.125, _HETEROGENEOUS_CONVEX), (2, 0.125, _HETEROGENEOUS_CONVEX)
     ),
     *(
-        Rate(
+        AttackedRate(
             "CO:T7",
             form,
             *_configure_step_size(variant, arguments, heterogeneous_sharp.largest_step_size),
@@ -322,11 +324,11 @@ RATES = (
     ),
     *(
         # both forms are the same without noise
-        Rate("CO:T8", form, *_ELASTIC, _NONCONVEX._replace(grad_variance=1.0), num_steps=4)
+        AttackedRate("CO:T8", form, *_ELASTIC, _NONCONVEX._replace(grad_variance=1.0), num_steps=4)
         for form in (1, 2)
     ),
     *(
-        Rate(
+        AttackedRate(
             "CO:T9",
             0,
             *_configure_step_size(variant, arguments, partial(linear_speedup.step_size, num_steps=80)),
@@ -338,8 +340,8 @@ RATES = (
             ("gossip_sgd", {"period": 1, "mixing": instances.lazy}),
         )
     ),
-    Rate("SG:T1", "K-sync", "k_sync_sgd", _SYNC, _STRONG, left=last_value, right=contracted_value),
-    Rate("SG:T2", "K-sync", "k_sync_sgd", _SYNC, _NONCONVEX, left=mean_slope_sq, right=mean_square),
+    AttackedRate("SG:T1", "K-sync", "k_sync_sgd", _SYNC, _STRONG, left=last_value, right=contracted_value),
+    AttackedRate("SG:T2", "K-sync", "k_sync_sgd", _SYNC, _NONCONVEX, left=mean_slope_sq, right=mean_square),
     _swarm_rate("SW:E1", "closed form", "swarm_sgd", _PAIRS, _ONLY_BOUNDED, left=spread, right=closed_spread),
     _swarm_rate("SW:E1", "of the paper", "swarm_sgd", _PAIRS, _ONLY_BOUNDED, left=spread, right=spread_of_paper),
     _swarm_rate("SW:T1", "closed form", "swarm_sgd", _PAIRS, _BOUNDED, num_steps=16, left=mean_slope_sq, right=swarm),

@@ -7,14 +7,14 @@ import numpy as np
 from proofs_check import report
 from proofs_check.page import plots
 from proofs_check.worst_cases import shown
-from proofs_check.worst_cases.shown import Case
+from proofs_check.worst_cases.shown import ShownCase
 
 MOST_ROWS = 20
 MOST_COLUMNS = 8
 """Maximum size of the table of gradients."""
 
 
-def section(case: Case) -> str:
+def section(case: ShownCase) -> str:
     """Return a counterexample as HTML. The verdict of its check must be "violated"."""
     check = case.check
     plot = ""
@@ -33,7 +33,7 @@ def section(case: Case) -> str:
     )
 
 
-def _inequality_html(case: Case) -> str:
+def _inequality_html(case: ShownCase) -> str:
     """Return the code of both sides with the claimed inequality, above their values with the observed one."""
     statement = case.statement
     measured, claimed = report.apart(case.check.measured, case.check.claimed)
@@ -50,7 +50,7 @@ def _inequality_html(case: Case) -> str:
     )
 
 
-def _gradients_html(case: Case) -> str:
+def _gradients_html(case: ShownCase) -> str:
     table = case.gradients(most_rows=MOST_ROWS, most_columns=MOST_COLUMNS)
     labels = {"step t": table.steps, "worker": table.workers, "age of the view": table.ages}
     labels = {name: column for name, column in labels.items() if column.any() or column is table.steps}

@@ -19,8 +19,8 @@ from elastic_jax._engine.xla import jit_fast_compile
 from proofs_check import claims
 from proofs_check.own import evaluation, functions, noise, objectives, paths
 from proofs_check.own.statements import Statement
-from proofs_check.record import Check
-from proofs_check.report import Problem
+from proofs_check.record import Judgement
+from proofs_check.report import TriedProblem
 from proofs_check.worst_cases import saved
 from proofs_check.worst_cases.saved import Instance
 
@@ -32,7 +32,7 @@ DEPTH = 1e-3
 """A logarithmic axis ends at this fraction of the smaller marked side, instead of reaching down to rounding."""
 
 
-class Gradients(NamedTuple):
+class GradientTable(NamedTuple):
     """A table of gradients, shortened if there are many."""
 
     steps: np.ndarray
@@ -56,12 +56,12 @@ class Gradients(NamedTuple):
         return np.flatnonzero(np.diff(self.steps) > 1) + 1
 
 
-class Case(NamedTuple):
+class ShownCase(NamedTuple):
     """A problem with its check, both sides, and the run in which left / right is largest at `place`."""
 
     statement: Statement
     instance: Instance
-    check: Check
+    check: Judgement
     left: np.ndarray
     """E left, with shape [], [T] or [T, k]. Entries that are left out are infinite or NaN."""
     right: np.ndarray
@@ -104,7 +104,7 @@ class Case(NamedTuple):
             return None
         return float(max(values.min(), DEPTH * marked[marked > 0].min()))
 
-    def saved_as(self, file: Path) -> Case:
+    def saved_as(self, file: Path) -> ShownCase:
         """Save the problem with its run, as "run.grads" and so on; return the case with the name of its file."""
         with TemporaryDirectory() as folder, np.load(saved.save(self.instance, Path(folder))) as stored:
             arrays = dict(stored)
@@ -115,7 +115,7 @@ class Case(NamedTuple):
         np.savez_compressed(file, **arrays)
         return self._replace(file=file)
 
-    def gradients(self, *, most_rows: int, most_columns: int) -> Gradients:
+    def gradients(self, *, most_rows: int, most_columns: int) -> GradientTable:
         """Tabulate the gradients of the first steps and of the steps up to `place`, in their largest coordinates."""
         num_steps, num_active, dim = self.grads.shape
         place = (*self.place, None, None)
@@ -149,10 +149,10 @@ class Case(NamedTuple):
 
         ages = self.staleness[t, slot]
         norms = np.linalg.norm(rows, axis=1)
-        return Gradients(t, self.workers[t, slot], ages, coordinates, rows[:, coordinates], norms, " ".join(notes))
+        return GradientTable(t, self.workers[t, slot], ages, coordinates, rows[:, coordinates], norms, " ".join(notes))
 
 
-def case(statement: Statement, instance: Instance, check: Check, sides: tuple[Any, Any] | None = None) -> Case:
+def case(statement: Statement, instance: Instance, check: Judgement, sides: tuple[Any, Any] | None = None) -> ShownCase:
     """Run a problem again to show it.
 
     Args:
@@ -170,7 +170,7 @@ def case(statement: Statement, instance: Instance, check: Check, sides: tuple[An
         ratios = evaluation.ratios(*rerun(num_seeds=paths.NUM_SEEDS)[:2])
         worst = int(ratios[:, *_parse_place(check, left.ndim)].argmax())
     params, grads, workers, staleness = saved.first_steps(statement, instance, worst)
-    return Case(statement, instance, check, left, right, params, grads, workers, staleness)
+    return ShownCase(statement, instance, check, left, right, params, grads, workers, staleness)
 
 
 def start_text(instance: Instance) -> str:
@@ -187,12 +187,12 @@ def start_text(instance: Instance) -> str:
 evaluate_mean = jit_fast_compile(functions.mean, static_argnames="family")
 
 
-def _parse_place(check: Check, ndim: int) -> tuple[int, ...]:
+def _parse_place(check: Judgement, ndim: int) -> tuple[int, ...]:
     indices = [int(index) for index in re.findall(r"\b[tij] = (\d+)", check.where)]
     return (*indices, *[0] * ndim)[:ndim]
 
 
-def of_problem(statement: Statement, problem: Problem, check: Check) -> Case:
+def of_problem(statement: Statement, problem: TriedProblem, check: Judgement) -> ShownCase:
     """Return the case for a problem that `prove` tried, with its check."""
     family = problem.family
     member = pytrees.take(problem.batch, problem.place)

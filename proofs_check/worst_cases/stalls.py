@@ -44,7 +44,7 @@ from elastic_jax.base import Algorithm, Params, PyTree
 from proofs_check.own.statements import Method, Statement
 from proofs_check.trajectory import max_norm, norms
 from proofs_check.worst_cases import ends, lasting
-from proofs_check.worst_cases.ends import Cycle
+from proofs_check.worst_cases.ends import EndCycle
 
 SAME_PLACE = 1e-3
 """Runs end at the same place if the distance between their ends is at most this fraction of the box's diagonal."""
@@ -184,7 +184,7 @@ def search(
                 if proposed is None or len(doubts) >= MOST_DOUBTS:
                     continue
                 cycle = _confirm_cycle(run, start, proposed)
-                if isinstance(cycle, Cycle):
+                if isinstance(cycle, EndCycle):
                     radius = _basin_radius(run, start, diagonal * np.geomspace(1e-12, 0.1, num_starts), generator)
                     return _unravel_stall(start, cycle, unravel, radius=radius, num_runs=num_runs + num_starts)
                 if cycle is not None:
@@ -206,7 +206,7 @@ def search(
     return doubts[0] if doubts else NoStall(f"{reason}; ‖∇f‖² <= {smallest:.2g} counts as 0")
 
 
-def _confirm_cycle(run: partial[ends.Ends], start: np.ndarray, proposed: Cycle) -> Cycle | NoStall | None:
+def _confirm_cycle(run: partial[ends.Ends], start: np.ndarray, proposed: EndCycle) -> EndCycle | NoStall | None:
     """Return the cycle that a run from `start` stays in, or the reason to doubt it; None if the run has no cycle."""
     algorithm, data = run.args
     options = run.keywords
@@ -319,7 +319,7 @@ def _bisect_pairs(pairs: Pairs, middles: np.ndarray, end_points: np.ndarray) -> 
 
 
 def _unravel_stall(
-    start: np.ndarray, cycle: Cycle, unravel: Callable[[Array], Params], *, radius: float, num_runs: int
+    start: np.ndarray, cycle: EndCycle, unravel: Callable[[Array], Params], *, radius: float, num_runs: int
 ) -> Stall:
     """Build the `Stall`, with the flat vectors converted to the method's parameter structure."""
     points = jax.device_get(jax.vmap(unravel)(jnp.asarray(cycle.points)))

@@ -1,6 +1,6 @@
 """Search for the functions of a class that have the largest gradient at the start of a closed cycle.
 
-    maximise ‖∇F(x_0)‖²    over the values and gradients of F and h at the P points of a `cycles.Cycle`
+    maximise ‖∇F(x_0)‖²    over the values and gradients of F and h at the P points of a `cycles.CycleWeights`
     subject to             the conditions of `interpolation` for F in F(c, L) and h in F(-δ, δ)
                            F(x_0) - inf F <= 1
 
@@ -21,7 +21,7 @@ from jax import Array
 from elastic_jax._engine.xla import jit_fast_compile
 from proofs_check.trajectory import sum_of_squares
 from proofs_check.worst_cases import interpolation, similar
-from proofs_check.worst_cases.cycles import Cycle
+from proofs_check.worst_cases.cycles import CycleWeights
 
 DIM = 3
 """The dimension d. Stalls with d = 4 were not steeper, and those with d = 2 were up to 1 % less steep."""
@@ -47,7 +47,7 @@ class Class(NamedTuple):
     """δ; 0 for equal functions."""
 
 
-class Data(NamedTuple):
+class CycleData(NamedTuple):
     """F and h at the P points of a cycle."""
 
     points: Array
@@ -60,7 +60,7 @@ class Data(NamedTuple):
     """float64[]. ‖∇F(x_0)‖²."""
 
 
-class Layout(NamedTuple):
+class CycleLayout(NamedTuple):
     """The map from the variables of the search to the data of a cycle."""
 
     weights: np.ndarray
@@ -77,14 +77,14 @@ class Layout(NamedTuple):
         """The size of the flat array."""
         return self.basis.shape[1] * self.dim + self.basis.shape[0]
 
-    def data(self, variables: Array) -> Data:
+    def data(self, variables: Array) -> CycleData:
         """Unpack the flat variables, float64[num_variables], into the data of the cycle."""
         num_points = self.weights.shape[0]
         rank = self.basis.shape[1]
         slopes = jnp.asarray(self.basis) @ variables[: rank * self.dim].reshape(rank, self.dim)
         values = variables[rank * self.dim :].reshape(2, num_points)
         first = slopes[self.first]
-        return Data(
+        return CycleData(
             points=jnp.asarray(self.weights) @ slopes,
             slopes=slopes.reshape(2, num_points, self.dim),
             values=values - values[:, self.first, None],
@@ -92,7 +92,7 @@ class Layout(NamedTuple):
         )
 
 
-def search(cycle: Cycle, chosen: Class, generator: np.random.Generator, *, dim: int = DIM) -> Data | None:
+def search(cycle: CycleWeights, chosen: Class, generator: np.random.Generator, *, dim: int = DIM) -> CycleData | None:
     """Return the data in d = `dim` with the largest gradient at x_0; None if it is 0 from every start."""
     from scipy.optimize import minimize
 
@@ -123,7 +123,7 @@ def search(cycle: Cycle, chosen: Class, generator: np.random.Generator, *, dim: 
     return best
 
 
-def _layout(cycle: Cycle, *, has_difference: bool) -> Layout:
+def _layout(cycle: CycleWeights, *, has_difference: bool) -> CycleLayout:
     """Replace the gradients of the workers by ∇F + s_i ∇h; without h, its gradients get no variables."""
     signs = similar.signs(cycle.weights.shape[1])
     num_points = len(cycle.weights)
@@ -134,10 +134,10 @@ def _layout(cycle: Cycle, *, has_difference: bool) -> Layout:
     if not has_difference:
         closing = np.concatenate([closing, np.eye(2 * num_points)[num_points:]])
     _, singular_values, rows = np.linalg.svd(closing)
-    return Layout(weights, rows[int(np.sum(singular_values > 1e-9 * singular_values.max())) :].T, cycle.first)
+    return CycleLayout(weights, rows[int(np.sum(singular_values > 1e-9 * singular_values.max())) :].T, cycle.first)
 
 
-def _margins(variables: Array, *, layout: Layout, chosen: Class) -> Array:
+def _margins(variables: Array, *, layout: CycleLayout, chosen: Class) -> Array:
     """Return numbers that are all >= 0 if F and h exist and F(x_0) - inf F <= 1."""
     points, slopes, values, _ = layout.data(variables)
     L, c, δ = chosen

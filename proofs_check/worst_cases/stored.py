@@ -12,9 +12,9 @@ from typing import NamedTuple
 
 from proofs_check import evidence
 from proofs_check.own import checks
-from proofs_check.record import Check
+from proofs_check.record import Judgement
 from proofs_check.worst_cases import attack, judging, rates, saved
-from proofs_check.worst_cases.rates import Rate
+from proofs_check.worst_cases.rates import AttackedRate
 
 FOUND = Path(__file__).with_name("found")
 """Folder with one file for each rate."""
@@ -23,10 +23,10 @@ FOUND = Path(__file__).with_name("found")
 class Closest(NamedTuple):
     """The worst case found for a rate."""
 
-    rate: Rate
+    rate: AttackedRate
     form: str
     method: str
-    check: Check
+    check: Judgement
     """The check from a fresh run on this worst case."""
     path: Path
     limit: float | None = None
@@ -38,7 +38,7 @@ class Closest(NamedTuple):
         return evidence.is_exact(self.check.ratio, self.limit)
 
 
-def closest(rate: Rate) -> Closest | None:
+def closest(rate: AttackedRate) -> Closest | None:
     """Run the stored worst case of a rate again; None if there is none."""
     statement = rates.statement(rate)
     [method] = statement.methods.values()
@@ -50,7 +50,7 @@ def closest(rate: Rate) -> Closest | None:
     return Closest(rate, rates.form(rate), method.name, check, path, instance.notes.get("limit"))
 
 
-def search(rate: Rate, *, seed: int = 0) -> str:
+def search(rate: AttackedRate, *, seed: int = 0) -> str:
     """Search for the worst case of a rate, store it if it beats the stored one, and return a summary line."""
     stored = closest(rate)
     statement = rates.statement(rate)

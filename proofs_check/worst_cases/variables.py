@@ -30,7 +30,7 @@ class Evaluation(NamedTuple):
     """Index of the value among the free values; None if the value is 0."""
 
 
-class Layout(NamedTuple):
+class VariableLayout(NamedTuple):
     """l free vectors, of which the first is x_0, and v free values."""
 
     functions: Sequence[Sequence[Evaluation]]
@@ -51,7 +51,7 @@ class Layout(NamedTuple):
         return Form(quadratic, form.linear @ self.values, form.constant)
 
 
-def lay_out(found: Forms, of_forms: Sequence[Form], constants: Constants, num_workers: int) -> Layout:
+def lay_out(found: Forms, of_forms: Sequence[Form], constants: Constants, num_workers: int) -> VariableLayout:
     """Return the variables that `of_forms` depend on, for the function class of a statement."""
     needed = np.flatnonzero(_needed_evaluations(found, of_forms))
     is_tilted = num_workers > 1 and bool(constants.heterogeneity)
@@ -101,7 +101,7 @@ def lay_out(found: Forms, of_forms: Sequence[Form], constants: Constants, num_wo
         [Evaluation(point[:num_free], slope[:num_free], value) for point, slope, value in function]
         for function in functions
     ]
-    return Layout(
+    return VariableLayout(
         trimmed, tilts[:, :num_free], vectors[:, :num_free], products[:, :num_free, :num_free], values[:, :num_values]
     )
 

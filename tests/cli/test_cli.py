@@ -20,7 +20,7 @@ from elastic_jax._core import by_name, descriptions, hints
 from elastic_jax._reports import provenance
 from elastic_jax.cli.flags import Distributed
 from proofs_check.live import steps as steps_of_live
-from proofs_check.worst_cases.bounds.instances import Instance
+from proofs_check.worst_cases.bounds.instances import HardestInstance
 from proofs_check.worst_cases.bounds.verdicts import Judged
 
 
@@ -255,7 +255,7 @@ def test_tighten_saves_instances_and_replays_them(tmp_path, monkeypatch):
 @pytest.mark.slow
 def test_tighten_reports_an_exceeded_bound_and_the_reasons_for_omitted_settings(tmp_path, monkeypatch, capsys):
     """A ratio above 1 refutes the bound, so it is not tight. Without any instance there is no table."""
-    refuted = Instance(
+    refuted = HardestInstance(
         "gradients",
         "my_sgd",
         0.1,

@@ -89,7 +89,7 @@ def test_prove(variant):
 
 def test_tighten(variant):
     with settings.only(str(variant)) as name:
-        found = verdicts.judged(search.best("gradients", name, sizes=search.Sizes(6, 2, 5)))
+        found = verdicts.judged(search.best("gradients", name, sizes=search.SearchSizes(6, 2, 5)))
     assert found.verdict == ("not refuted" if variant.stem == "correct" else "exceeded")
 
 

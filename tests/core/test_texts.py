@@ -355,13 +355,15 @@ def test_a_path_may_begin_with_a_tilde(tmp_path, monkeypatch):
     assert arguments.folder("run_dir", "~/run") == pathlib.Path("~/run")
 
 
-@pytest.mark.parametrize("text", ["β₂,№\n1,2\n", "x→y\n", "name,€\né,1\n", "α;β₁;β₂\n0,1;0,9;0,99\n", "‖x‖² ≤ α²B²\n"])
+@pytest.mark.parametrize("text", ["№,x\n1,2\n", "€,£\n1,2\n", "x,→\n1,2\n"])
 def test_short_utf_8_is_never_taken_for_windows_1252(text, tmp_path):
     (path := tmp_path / "short.txt").write_bytes(text.encode())
     assert texts.read(path) == text
 
 
 def test_utf_8_that_was_cut_within_a_character_is_refused_and_not_garbled(tmp_path):
-    (path := tmp_path / "cut.txt").write_bytes(("Die Größe der Schritte für alle Arbeiter. " * 50 + "Grö").encode()[:-1])
+    (path := tmp_path / "cut.txt").write_bytes(
+        ("Die Größe der Schritte für alle Arbeiter. " * 50 + "Grö").encode()[:-1]
+    )
     with pytest.raises(ValueError, match="damaged"):
         texts.read(path)

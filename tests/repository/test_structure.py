@@ -1,6 +1,7 @@
 """The source tree is in order: imports only point down, modules keep the contract, and docstrings are complete."""
 
 import ast
+import collections
 import dataclasses
 import functools
 import inspect
@@ -444,3 +445,9 @@ def test_names_of_files_are_ascii():
     folders = ("docs", "elastic_jax", "experiments", "proofs_check", "tests")
     others = [path for folder in folders for path in (ROOT / folder).rglob("*") if not path.name.isascii()]
     assert [path for path in others if not path.is_relative_to(ROOT / "docs" / "runs")] == []  # notebooks write there
+
+
+def test_the_classes_of_proofs_check_have_distinct_names():
+    trees = (ast.parse(path.read_text()) for name, path in PROJECT.items() if name.startswith("proofs_check"))
+    counts = collections.Counter(node.name for tree in trees for node in tree.body if isinstance(node, ast.ClassDef))
+    assert [name for name, count in counts.items() if count > 1] == []

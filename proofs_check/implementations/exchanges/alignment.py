@@ -7,13 +7,13 @@ from collections.abc import Sequence
 from itertools import pairwise
 from typing import Any
 
-from proofs_check.implementations.rank_files import Record
+from proofs_check.implementations.rank_files import RankRecord
 
-Slot = list[Record]
+Slot = list[RankRecord]
 """A worker's step: a record from each of its ranks."""
 
 
-def line_up(workers: Sequence[Sequence[list[Record]]]) -> tuple[list[list[Slot]], list[str]]:
+def line_up(workers: Sequence[Sequence[list[RankRecord]]]) -> tuple[list[list[Slot]], list[str]]:
     """Return the aligned records, [worker][step], with the same length for all workers, and a list of warnings.
 
     Workers that begin a step with equal parameters are in the same step. A worker that
@@ -44,7 +44,7 @@ def line_up(workers: Sequence[Sequence[list[Record]]]) -> tuple[list[list[Slot]]
     return [own[:short] for own in lined_up], [warning] * (short < long)
 
 
-def _without_extra_passes(records: list[Record]) -> list[Record]:
+def _without_extra_passes(records: list[RankRecord]) -> list[RankRecord]:
     """Leave out backward passes that were not meant as steps.
 
     These are trial passes before the first step, and extra passes in every step, as in

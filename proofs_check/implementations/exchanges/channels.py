@@ -4,7 +4,7 @@ from typing import NamedTuple, Protocol
 
 import numpy as np
 
-from proofs_check.implementations.exchanges.recordings import Rounds, Steps
+from proofs_check.implementations.exchanges.recordings import Rounds, WorkerSteps
 from proofs_check.implementations.exchanges.tensors import Tensors
 
 
@@ -41,7 +41,7 @@ class Parameters:
 
     is_scaled = False
 
-    def __init__(self, steps: Steps) -> None:
+    def __init__(self, steps: WorkerSteps) -> None:
         """Create a channel that reads from `steps`."""
         self.steps = steps
         self.tensors = steps.tensors
@@ -70,7 +70,7 @@ class EarlierParameters:
 
     is_scaled = False
 
-    def __init__(self, steps: Steps) -> None:
+    def __init__(self, steps: WorkerSteps) -> None:
         """Create a channel that reads from `steps`."""
         self.steps = steps
         self.tensors = steps.tensors
@@ -87,7 +87,7 @@ class Gradients:
 
     is_scaled = True
 
-    def __init__(self, steps: Steps) -> None:
+    def __init__(self, steps: WorkerSteps) -> None:
         """Create a channel that reads from `steps`."""
         self.steps = steps
         self.tensors = steps.tensors

@@ -10,7 +10,7 @@ import numpy as np
 from proofs_check.implementations import rank_files
 from proofs_check.implementations.exchanges import channels, groups, recordings, timetables
 from proofs_check.implementations.exchanges.groups import Group
-from proofs_check.implementations.exchanges.recordings import Rounds, Steps
+from proofs_check.implementations.exchanges.recordings import Rounds, WorkerSteps
 
 Progress = Callable[[str, int, int], None]
 """A progress callback: `progress(activity, steps done, total steps)`."""
@@ -43,7 +43,7 @@ class Factor(NamedTuple):
 class Description:
     """The exchanges and the trajectory statistics of a job with T steps or rounds."""
 
-    job: Steps | Rounds
+    job: WorkerSteps | Rounds
     course: timetables.Course
     parameters: list[Group]
     """The groups of all tensors that ever change or differ between workers. Large, trained ones come first."""
@@ -95,7 +95,7 @@ class Description:
     @property
     def step_sizes(self) -> np.ndarray:
         """float[T, n, parameter groups]. The recorded step sizes; NaN where a worker did not record one."""
-        notes = self.job.notes[: self.num_steps] if isinstance(self.job, Steps) else []
+        notes = self.job.notes[: self.num_steps] if isinstance(self.job, WorkerSteps) else []
         num_groups = max(map(len, self.find_notes("step_sizes")), default=0)
         sizes = np.full((len(notes), self.job.num_workers, num_groups), np.nan)
         for t, workers in enumerate(notes if num_groups else ()):
@@ -105,17 +105,17 @@ class Description:
 
     def find_notes(self, key: str) -> list[Any]:
         """Return the values of one of the recorder's notes, in the order of steps and workers."""
-        notes = self.job.notes[: self.num_steps] if isinstance(self.job, Steps) else []
+        notes = self.job.notes[: self.num_steps] if isinstance(self.job, WorkerSteps) else []
         return [noted[key] for workers in notes for noted in workers if key in noted]
 
     def find_steps(self, *keys: str) -> dict[int, list[int]]:
         """Return {step: the workers for which any of the notes `keys` is true}."""
-        notes = self.job.notes[: self.num_steps] if isinstance(self.job, Steps) else []
+        notes = self.job.notes[: self.num_steps] if isinstance(self.job, WorkerSteps) else []
         found = ([i for i, noted in enumerate(workers) if any(map(noted.get, keys))] for workers in notes)
         return {t: workers for t, workers in enumerate(found) if workers}
 
 
-def describe(recording: rank_files.Recording, progress: Progress = lambda *_: None) -> Description:
+def describe(recording: rank_files.RankRecording, progress: Progress = lambda *_: None) -> Description:
     """Describe a recording of steps or rounds.
 
     Raises:
@@ -123,7 +123,7 @@ def describe(recording: rank_files.Recording, progress: Progress = lambda *_: No
     """
     job, warnings = recordings.load(recording)
     description = fit(job, progress)
-    noun, length = ("step", len(job.notes)) if isinstance(job, Steps) else ("round", len(job.sizes))
+    noun, length = ("step", len(job.notes)) if isinstance(job, WorkerSteps) else ("round", len(job.sizes))
     if description.num_steps < length:
         warnings.append(
             f"the parameters are not finite in {noun} {description.num_steps}. Only earlier {noun}s are described."
@@ -131,7 +131,7 @@ def describe(recording: rank_files.Recording, progress: Progress = lambda *_: No
     return replace(description, restarts=recording.restarts, warnings=warnings)
 
 
-def fit(job: Steps | Rounds, progress: Progress = lambda *_: None) -> Description:
+def fit(job: WorkerSteps | Rounds, progress: Progress = lambda *_: None) -> Description:
     """Fit the exchanges of a loaded job, and return its description."""
     reading, fitting = partial(progress, "Reading parameters"), partial(progress, "Fitting parameters")
     with np.errstate(invalid="ignore", over="ignore"):
@@ -146,10 +146,10 @@ def fit(job: Steps | Rounds, progress: Progress = lambda *_: None) -> Descriptio
         parts = (np.flatnonzero(is_part & ~course.is_constant) for is_part in (~is_apart, is_apart))
         parameters = [group for numbers in parts for group in groups.explain(channel, evidence, numbers, fitting)]
         description = Description(job, course, _sort(parameters, job))
-        return _add_gradients(description, job, progress) if isinstance(job, Steps) else description
+        return _add_gradients(description, job, progress) if isinstance(job, WorkerSteps) else description
 
 
-def _sort(found: list[Group], job: Steps | Rounds) -> list[Group]:
+def _sort(found: list[Group], job: WorkerSteps | Rounds) -> list[Group]:
     """Put trained tensors first, and among those the largest group."""
     is_trained = job.tensors.have_role("parameter")
     sizes = np.array([tensor.size for tensor in job.tensors.listed])
@@ -162,7 +162,7 @@ def _find_always_equal(evidence: timetables.Evidence, course: timetables.Course,
     return is_blind & (course.is_shared | is_blind[~is_buffer].all())
 
 
-def _add_gradients(description: Description, steps: Steps, progress: Progress) -> Description:
+def _add_gradients(description: Description, steps: WorkerSteps, progress: Progress) -> Description:
     """Fit the gradients that the optimisers receive. If no mixing fits, try those from right after `backward()`."""
     found = _fit_gradients(description, steps, progress)
     if (
@@ -176,7 +176,7 @@ def _add_gradients(description: Description, steps: Steps, progress: Progress) -
     return found
 
 
-def _fit_gradients(description: Description, steps: Steps, progress: Progress) -> Description:
+def _fit_gradients(description: Description, steps: WorkerSteps, progress: Progress) -> Description:
     reading, fitting = partial(progress, "Reading gradients"), partial(progress, "Fitting gradients")
     evidence, is_seen, are_equal = timetables.scan_gradients(steps, description.num_steps, reading)
     numbers = np.flatnonzero((evidence.moved | evidence.kept).any(0))
@@ -192,7 +192,7 @@ def _fit_gradients(description: Description, steps: Steps, progress: Progress) -
     )
 
 
-def _read_factor(group: Group, steps: Steps) -> Factor | None:
+def _read_factor(group: Group, steps: WorkerSteps) -> Factor | None:
     """Distinguish a sum from a mean. Clipping and loss scaling only shrink gradients, and only after `backward()`."""
     fitted = [r for r, matrix in enumerate(group.matrices) if matrix is not None]
     if not fitted:

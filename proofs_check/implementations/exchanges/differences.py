@@ -8,13 +8,13 @@ from proofs_check.implementations.exchanges import matrices, outer, words
 from proofs_check.implementations.exchanges.channels import Models, Parameters
 from proofs_check.implementations.exchanges.description import Description
 from proofs_check.implementations.exchanges.groups import Group
-from proofs_check.implementations.exchanges.recordings import Rounds, Steps
+from proofs_check.implementations.exchanges.recordings import Rounds, WorkerSteps
 
 CHANGED_GRADIENTS = "how the method changes the gradients"
 
 
 @dataclass
-class Outcome:
+class ExchangeFindings:
     """The findings of a comparison."""
 
     differences: list[tuple[int, str]] = field(default_factory=list)
@@ -29,7 +29,7 @@ class Outcome:
     """True if no fit explains how the method exchanges parameters."""
     steps_needed: int | None = None
 
-    def add(self, other: "Outcome") -> None:
+    def add(self, other: "ExchangeFindings") -> None:
         """Merge in the findings about another group."""
         self.differences += other.differences
         self.doubts += other.doubts
@@ -38,12 +38,12 @@ class Outcome:
         self.is_unexplained |= other.is_unexplained
 
 
-def between_steps(job: Description, method: Description) -> Outcome:
+def between_steps(job: Description, method: Description) -> ExchangeFindings:
     """Compare a job with the same number of steps of a method. Each group of the job may match any fragment."""
     if _averages_elsewhere(job, method) or _averages_elsewhere(method, job):
         reason = "one of the job and the method exchanges gradients, and the other updates"
-        return Outcome(doubts=[f"{reason}; those are the same only for a linear optimiser, such as SGD"])
-    outcome = Outcome()
+        return ExchangeFindings(doubts=[f"{reason}; those are the same only for a linear optimiser, such as SGD"])
+    outcome = ExchangeFindings()
     matched = set()
     for found in job.trained:
         group = _as_before_step(found) if job.mixes_before_step else found
@@ -60,14 +60,14 @@ def between_steps(job: Description, method: Description) -> Outcome:
     return outcome
 
 
-def between_rounds(description: Description, job: Rounds, server: Group, shares: list[np.ndarray]) -> Outcome:
+def between_rounds(description: Description, job: Rounds, server: Group, shares: list[np.ndarray]) -> ExchangeFindings:
     """Compare a job's rounds with a method's server, which weights the clients of round r by `shares[r]`."""
-    outcome = Outcome()
+    outcome = ExchangeFindings()
     rounds = range(description.num_steps)
     expected = replace(server, steps=[*rounds], matrices=[] if server.outer else [shares[r][None] for r in rounds])
     for group in description.trained:
         kept = sorted(set(np.flatnonzero(~group.is_blind).tolist()) - set(group.steps))
-        found = Outcome([(r, "the server keeps its own values") for r in kept])
+        found = ExchangeFindings([(r, "the server keeps its own values") for r in kept])
         if group.outer and server.outer:
             weights = group.outer.form.weights
             for r in group.steps:
@@ -112,22 +112,24 @@ def _as_before_step(group: Group) -> Group:
     )
 
 
-def _name_group(outcome: Outcome, group: Group, groups: list[Group], job: Description) -> Outcome:
+def _name_group(outcome: ExchangeFindings, group: Group, groups: list[Group], job: Description) -> ExchangeFindings:
     if len(groups) == 1:
         return outcome
     names = words.list_some(job.job.tensors.names(group.numbers), 2)
     return replace(outcome, differences=[(t, f"for {names}, {text}") for t, text in outcome.differences])
 
 
-def _compare_parameters(group: Group, other: Group, job: Description) -> Outcome:
+def _compare_parameters(group: Group, other: Group, job: Description) -> ExchangeFindings:
     if group.is_local and other.steps:
-        return Outcome(doubts=["the workers never differ, so the job's steps look the same without any exchange"])
+        return ExchangeFindings(
+            doubts=["the workers never differ, so the job's steps look the same without any exchange"]
+        )
     if group.is_local:
-        return Outcome(unchecked=["the changes that all workers make alike between steps"])
+        return ExchangeFindings(unchecked=["the changes that all workers make alike between steps"])
     if other.unexplained or other.undetermined:
-        return Outcome(is_unexplained=True)
-    outcome = Outcome(_compare_timetables(group, other, "parameters"))
-    if isinstance(job.job, Steps):
+        return ExchangeFindings(is_unexplained=True)
+    outcome = ExchangeFindings(_compare_timetables(group, other, "parameters"))
+    if isinstance(job.job, WorkerSteps):
         outcome.differences += _test_undetermined(group, other, Parameters(job.job), delay=1)
     group = _doubt_if_coarse(group, other, job, is_late=job.begins_late)
     outcome.add(_compare_rules(group, other, job.job.num_workers, is_late=job.begins_late, delay=1))
@@ -159,7 +161,7 @@ def _doubt_if_coarse(group: Group, other: Group, job: Description, *, is_late: b
         return group
     if isinstance(job.job, Rounds):
         channel: Models | Parameters = Models(job.job)
-        known = other.outer._replace(form=outer.Form("sizes"))
+        known = other.outer._replace(form=outer.OuterForm("sizes"))
     else:
         channel, known = Parameters(job.job), other.outer
     if not outer.holds(channel, other.steps, job.job.tensors.columns(group.numbers), known, is_late=is_late):
@@ -167,11 +169,11 @@ def _doubt_if_coarse(group: Group, other: Group, job: Description, *, is_late: b
     return replace(group, unexplained=[], undetermined=group.steps)
 
 
-def _compare_gradients(job: Description, method: Description) -> Outcome:
+def _compare_gradients(job: Description, method: Description) -> ExchangeFindings:
     other = method.gradients[0] if method.gradients else None
     if other is None or not other.is_explained:
-        return Outcome(unchecked=[CHANGED_GRADIENTS])
-    outcome = Outcome()
+        return ExchangeFindings(unchecked=[CHANGED_GRADIENTS])
+    outcome = ExchangeFindings()
     for group in job.gradients:
         if not other.steps:  # a job may clip single entries or add a term, which is its optimiser's business
             fitted = [
@@ -179,9 +181,9 @@ def _compare_gradients(job: Description, method: Description) -> Outcome:
                 for t, matrix in zip(group.steps, group.matrices, strict=True)
                 if matrix is not None or group.is_equal[t]
             ]
-            found = Outcome(_compare_timetables(replace(group, steps=fitted), other, "gradients"))
+            found = ExchangeFindings(_compare_timetables(replace(group, steps=fitted), other, "gradients"))
         else:
-            found = Outcome(_compare_timetables(group, other, "gradients"))
+            found = ExchangeFindings(_compare_timetables(group, other, "gradients"))
             stay_equal = all(each.is_equal.all() for each in job.trained)
             if group.unexplained and (stay_equal or group.is_equal[group.unexplained].all()):
                 found.doubts.append("the workers stay in step, but no mixing fits their gradients, as with compression")
@@ -213,16 +215,18 @@ def _compare_timetables(group: Group, other: Group, what: str) -> list[tuple[int
     ]
 
 
-def _compare_rules(group: Group, other: Group, n: int, *, is_late: bool, delay: int) -> Outcome:
+def _compare_rules(group: Group, other: Group, n: int, *, is_late: bool, delay: int) -> ExchangeFindings:
     """Compare the exchanges that job and method share. `delay` is 1 if an exchange first affects the next step."""
     expected = dict(zip(other.steps, other.matrices or [None] * len(other.steps), strict=True))
     undetermined = set(group.undetermined)
     common = [t for t in group.steps if t in expected and t not in undetermined]
     if not common:
         reason = "they lie inside the optimiser's step" if group.is_inside else "the sample does not determine them"
-        return Outcome(doubts=[f"the exchanges are in the right steps, but {reason}"] * bool(undetermined))
+        return ExchangeFindings(doubts=[f"the exchanges are in the right steps, but {reason}"] * bool(undetermined))
     misfit = ", but near the mean, as in a lower precision" * words.is_near_mean(group)
-    outcome = Outcome(has_seen_exchange=True, unchecked=["the exchanges that are undetermined"] * bool(undetermined))
+    outcome = ExchangeFindings(
+        has_seen_exchange=True, unchecked=["the exchanges that are undetermined"] * bool(undetermined)
+    )
     outcome.differences += [
         (t + delay, f"its exchange is unexplained{misfit}") for t in group.unexplained[:1] if t in expected
     ]
@@ -258,24 +262,24 @@ def _compare_rules(group: Group, other: Group, n: int, *, is_late: bool, delay: 
     return outcome
 
 
-def _compare_outer(found: outer.Outer, expected: outer.Outer, n: int, steps: list[int]) -> Outcome:
+def _compare_outer(found: outer.Outer, expected: outer.Outer, n: int, steps: list[int]) -> ExchangeFindings:
     error = 2 * (found.error + expected.error)
     forms = found.form, expected.form
     if forms[0]._replace(merge=0) != forms[1]._replace(merge=0) or abs(forms[0].merge - forms[1].merge) > error:
         is_own = forms[0].weights == "own"
         reason = "is on each worker's own change" if is_own else "has other weights, another overlap or another merge"
-        return Outcome([(steps[0], f"its outer step {reason}")])
+        return ExchangeFindings([(steps[0], f"its outer step {reason}")])
 
     def are_close(first: outer.Optimizer, second: outer.Optimizer) -> bool:
         is_sized = abs(first.step_size - second.step_size) <= error * max(abs(second.step_size), 0.1)
         return is_sized and abs(first.momentum - second.momentum) <= error and first.is_nesterov == second.is_nesterov
 
     if any(are_close(first, second) for first in found.optimizers for second in expected.optimizers):
-        return Outcome(unchecked=["the kind of outer momentum"] * (len(found.optimizers) > 1))
+        return ExchangeFindings(unchecked=["the kind of outer momentum"] * (len(found.optimizers) > 1))
     ratio = found.fitted.coefficients()[0] / expected.fitted.coefficients()[0]
     if abs(ratio - 1) > 2 * error:
         hint = ", as with the sum over workers instead of their mean" * bool(abs(ratio / n - 1) <= 2 * error)
-        return Outcome([(steps[0], f"its first outer step is {ratio:.3g} times the method's{hint}")])
+        return ExchangeFindings([(steps[0], f"its first outer step is {ratio:.3g} times the method's{hint}")])
     if found.optimizers and expected.optimizers:
-        return Outcome([(steps[min(1, len(steps) - 1)], "its outer step has another momentum")])
-    return Outcome(unchecked=["the outer momentum"])
+        return ExchangeFindings([(steps[min(1, len(steps) - 1)], "its outer step has another momentum")])
+    return ExchangeFindings(unchecked=["the outer momentum"])

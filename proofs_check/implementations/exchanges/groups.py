@@ -88,7 +88,7 @@ class Group:
         return timetables.find_period(self.steps, self.is_blind)
 
 
-class _Rule(NamedTuple):
+class _FittedRule(NamedTuple):
     """A rule that fits the tensors `core` in the probed exchanges: an outer step, or else mixings in `channel`."""
 
     channel: Channel
@@ -127,7 +127,7 @@ def explain(channel: Channel, evidence: Evidence, numbers: np.ndarray, progress:
 
 def _describe_rest(channel: Channel, group: Group, progress: Progress) -> Group:
     """For tensors without a rule, find the individual steps that a mixing explains."""
-    group = _apply_mixings(_Rule(channel, group.numbers, None, [], np.inf), group, progress, keeps_all=True)
+    group = _apply_mixings(_FittedRule(channel, group.numbers, None, [], np.inf), group, progress, keeps_all=True)
     probed = group.steps[:NUM_PROBED]
     if not isinstance(channel, Parameters | Models) or not set(probed) & set(group.unexplained):
         return group
@@ -181,7 +181,7 @@ def _are_twins(first: Group, second: Group) -> bool:
     )
 
 
-def _search(channel: Channel, group: Group) -> _Rule | None:
+def _search(channel: Channel, group: Group) -> _FittedRule | None:
     """Return a rule that fits some tensors of a group, using its first exchanges or else its last ones."""
     pairs = list(zip(group.steps, [-1, *group.steps], strict=False))
     for probed in dict.fromkeys((tuple(pairs[:NUM_PROBED]), tuple(pairs[-NUM_PROBED:]))):
@@ -209,7 +209,7 @@ def _search(channel: Channel, group: Group) -> _Rule | None:
 
 def _try(
     channel: Channel, probed: Sequence[tuple[int, int]], numbers: np.ndarray, *, is_thorough: bool
-) -> tuple[_Rule | None, np.ndarray]:
+) -> tuple[_FittedRule | None, np.ndarray]:
     """Return a rule that fits all tensors `numbers` in the probed exchanges, and each tensor's misfit to a mixing."""
     columns = channel.tensors.columns(numbers)
     matrices, error, misfits = _try_mixings(channel, probed, columns)
@@ -221,14 +221,14 @@ def _try(
         found = outer.fit(channel, steps, previous, columns, is_thorough=is_thorough and not matrices)
         # In half precision, a mixing may be within rounding of an outer step that the data still tell from it.
         if found and not found.is_mixing:
-            return _Rule(channel, numbers, found, [], found.error), by_tensor
+            return _FittedRule(channel, numbers, found, [], found.error), by_tensor
     if matrices:
-        return _Rule(channel, numbers, None, matrices, error), by_tensor
+        return _FittedRule(channel, numbers, None, matrices, error), by_tensor
     if isinstance(channel, Parameters | Models):
         other = EarlierParameters(channel.steps) if isinstance(channel, Parameters) else Changes(channel.rounds)
         matrices, error, _ = _try_mixings(other, probed, columns)
         if matrices:
-            return _Rule(other, numbers, None, matrices, error), by_tensor
+            return _FittedRule(other, numbers, None, matrices, error), by_tensor
     return None, by_tensor
 
 
@@ -255,7 +255,7 @@ def _try_mixings(
     return list(distinct.values()), min((fit.error for fit, _ in fitted), default=np.inf), fits[-1].misfits
 
 
-def _apply(rule: _Rule, group: Group, progress: Progress) -> Group:
+def _apply(rule: _FittedRule, group: Group, progress: Progress) -> Group:
     """Return the group of those tensors that follow a rule in all exchanges that it explains."""
     if not rule.outer:
         return _apply_mixings(rule, group, progress, keeps_all=False)
@@ -281,7 +281,7 @@ def _apply(rule: _Rule, group: Group, progress: Progress) -> Group:
     )
 
 
-def _apply_mixings(rule: _Rule, group: Group, progress: Progress, *, keeps_all: bool) -> Group:
+def _apply_mixings(rule: _FittedRule, group: Group, progress: Progress, *, keeps_all: bool) -> Group:
     """Fit a matrix to each exchange. With `keeps_all`, a tensor that does not fit leaves the step unexplained."""
     channel, tensors = rule.channel, rule.channel.tensors
     core = tensors.columns(rule.core)

@@ -18,7 +18,7 @@ LONGEST_ARGUMENT = 400
 Arguments = dict[str, object]
 
 
-class Method(NamedTuple):
+class NamedMethod(NamedTuple):
     """The values of `--algorithm` and `--set`."""
 
     name: str
@@ -30,7 +30,7 @@ class Method(NamedTuple):
         return shlex.join(["--algorithm", self.name, *(["--set", *shown] if shown else [])])
 
 
-def find(description: Description) -> Method | None:
+def find(description: Description) -> NamedMethod | None:
     """Return the method that exchanges all trained tensors as the job does, if the library has one."""
     job = description.job
     groups = [
@@ -45,7 +45,7 @@ def find(description: Description) -> Method | None:
         return None
     if not any(group.steps for group in groups):
         is_always_shared = sharing.get("warmup_steps") == description.num_steps
-        return Method("DDP", {}) if is_always_shared and groups[0].is_equal.all() else None
+        return NamedMethod("DDP", {}) if is_always_shared and groups[0].is_equal.all() else None
 
     periods = [group.period for group in groups if group.period]
     if len(periods) < len(groups):
@@ -82,7 +82,7 @@ def _find_gradient_sharing(description: Description) -> Arguments | None:
     return _without_defaults({"warmup_steps": (warmup_steps, 0), "group_size": (later_sizes.pop(), 1)})
 
 
-def _find_outer(groups: list[Group], periods: list[Period], description: Description) -> Method | None:
+def _find_outer(groups: list[Group], periods: list[Period], description: Description) -> NamedMethod | None:
     """Return DiLoCo with matching arguments, or None. Its fragment f of F is sent ⌊f H / F⌋ steps into a round."""
     found, (first, length), count = groups[0].outer, min(periods), len(groups)
     if not found or found.form.weights != "equal":
@@ -104,10 +104,10 @@ def _find_outer(groups: list[Group], periods: list[Period], description: Descrip
         "merge": (found.form.merge, 0),
         "outer_optimizer": (_as_optax(found.optimizers[0]), "sgd(0.7,momentum=0.9,nesterov=True)"),
     }
-    return Method("DiLoCo", _without_defaults(arguments))
+    return NamedMethod("DiLoCo", _without_defaults(arguments))
 
 
-def _find_mixing(group: Group, period: Period, sharing: Arguments, description: Description) -> Method | None:
+def _find_mixing(group: Group, period: Period, sharing: Arguments, description: Description) -> NamedMethod | None:
     error = matrices.largest_error(group)
     distinct = [matrix for matrix, _ in matrices.count(group.matrices)]
     mixes_earlier = group.mixes_earlier or description.mixes_before_step
@@ -120,7 +120,7 @@ def _find_mixing(group: Group, period: Period, sharing: Arguments, description: 
         if weights.min() <= 0 or abs(weights.sum() - 1) > len(weights) * error:
             return None
         unequal = {"worker_weights": _as_list(weights)} if np.ptp(weights) > 2 * error else {}
-        return Method("local_sgd", timetable | sharing | unequal)
+        return NamedMethod("local_sgd", timetable | sharing | unequal)
     if sharing or not all(matrices.keeps_mean(matrix, error) and matrix.min() >= 0 for matrix in distinct):
         return None
 
@@ -128,13 +128,13 @@ def _find_mixing(group: Group, period: Period, sharing: Arguments, description: 
     if not cycle:
         sizes = {tuple(map(len, matrices.find_parties(matrix, error) or ())) for matrix in distinct}
         is_sampled = len(sizes) == 1 and len(min(sizes)) == 1 and not mixes_earlier
-        return Method("local_sgd", timetable | {"num_sampled": min(sizes)[0]}) if is_sampled else None
+        return NamedMethod("local_sgd", timetable | {"num_sampled": min(sizes)[0]}) if is_sampled else None
     if matrices.spectral_gap(cycle) <= error:
         return None
     num_unseen = (group.steps[0] + shift - first) // period.length
     mixing = _name_mixing(np.roll(cycle, num_unseen, axis=0), error)
     arguments = {name: value for name, value in timetable.items() if (name, value) != ("period", 1)}
-    return Method(
+    return NamedMethod(
         "gossip_sgd", {"mixing": mixing} | arguments | _without_defaults({"combine_first": (mixes_earlier, False)})
     )
 
@@ -155,7 +155,7 @@ def _without_defaults(arguments: Mapping[str, tuple[object, object]]) -> Argumen
     return {name: value for name, (value, default) in arguments.items() if value != default}
 
 
-def _find_federated(group: Group, rounds: Rounds) -> Method | None:
+def _find_federated(group: Group, rounds: Rounds) -> NamedMethod | None:
     kind = group.outer.form.weights if group.outer else matrices.name_weights(group, rounds)
     if group.period != (0, 1) or kind not in ("sizes", "equal"):
         return None
@@ -163,8 +163,8 @@ def _find_federated(group: Group, rounds: Rounds) -> Method | None:
     if len(counts := set(map(len, rounds.sizes))) == 1 and min(counts) < rounds.num_workers:
         arguments["num_sampled"] = min(counts)
     if not group.outer:
-        return Method("FedAvg", arguments)
-    return Method("FedOpt", arguments | {"server_optimizer": _as_optax(group.outer.optimizers[0])})
+        return NamedMethod("FedAvg", arguments)
+    return NamedMethod("FedOpt", arguments | {"server_optimizer": _as_optax(group.outer.optimizers[0])})
 
 
 def _balance(matrix: np.ndarray) -> np.ndarray:

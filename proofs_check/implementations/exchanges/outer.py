@@ -30,7 +30,7 @@ UNKNOWN_ROUNDS = 2
 """Number of initial rounds that depend on unrecorded state, if the recording begins in the middle of a job."""
 
 
-class Form(NamedTuple):
+class OuterForm(NamedTuple):
     """The weights in the mean change of a round, and the way that the result reaches the workers."""
 
     weights: str | tuple[float, ...] = "equal"
@@ -55,7 +55,7 @@ class Optimizer(NamedTuple):
 class Outer(NamedTuple):
     """An outer step that fits."""
 
-    form: Form
+    form: OuterForm
     optimizers: list[Optimizer]
     """All optimisers that fit. If it is empty, the rounds determine only the factor in `fitted`."""
     fitted: Optimizer
@@ -109,7 +109,7 @@ def fit(
 
 def may_fit(channel: Parameters | Models, steps: Sequence[int], columns: np.ndarray | slice) -> bool:
     """Return whether some outer step fits the first rounds within rounding, even if they do not determine it."""
-    rounds = list(equations(channel, steps, -1, columns, Form("sizes")))
+    rounds = list(equations(channel, steps, -1, columns, OuterForm("sizes")))
     triangle = _triangulate(np.hstack([(each.terms / each.rounding)[:, 0] for each in rounds]))
     optimizers = (_minimize(triangle, is_nesterov=kind).optimizer for kind in (False, True))
     return any(all(np.all(misfits(each, optimizer) <= 1) for each in rounds) for optimizer in optimizers)
@@ -124,7 +124,7 @@ def holds(
 
 
 def equations(
-    channel: Parameters | Models, steps: Sequence[int], previous: int, columns: np.ndarray | slice, form: Form
+    channel: Parameters | Models, steps: Sequence[int], previous: int, columns: np.ndarray | slice, form: OuterForm
 ) -> Iterator[Equation]:
     """Yield the equation of each round, as if the momentum were 0 before the first."""
     last_terms: np.ndarray | None = None
@@ -155,7 +155,7 @@ def misfits(equation: Equation, optimizer: Optimizer) -> np.ndarray:
 
 
 def _read_rounds(
-    channel: Parameters | Models, steps: Sequence[int], previous: int, columns: np.ndarray | slice, form: Form
+    channel: Parameters | Models, steps: Sequence[int], previous: int, columns: np.ndarray | slice, form: OuterForm
 ) -> Iterator[tuple[np.ndarray, np.ndarray, np.ndarray, np.ndarray | None]]:
     """Yield y_r - z_{r-1} [k, d], s_r [m, d], the rounding error [d] and the size-based weights [k] of each round."""
     anchors = channel.start(previous + 1)[:, columns]
@@ -179,24 +179,24 @@ def _read_rounds(
 
 def _list_forms(
     channel: Parameters | Models, steps: Sequence[int], previous: int, columns: np.ndarray | slice, *, is_thorough: bool
-) -> Iterator[Form]:
+) -> Iterator[OuterForm]:
     """Yield the forms that could fit, the usual ones first."""
     if isinstance(channel, Models):
-        yield from (Form("sizes"), Form("equal"))
+        yield from (OuterForm("sizes"), OuterForm("equal"))
         if is_thorough and all(
             channel.rounds.clients[r] == [*range(channel.rounds.num_workers)] for r in range(len(channel.rounds.sizes))
         ):
             yield from _fit_weights(channel, steps, previous, columns)
         return
 
-    yield Form()
-    yield Form("own")
+    yield OuterForm()
+    yield OuterForm("own")
     if not is_thorough:
         return
     merge = _fit_merge(channel.read(steps[-1], previous).take(columns))
     if merge is not None:
         longest = min(LONGEST_OVERLAP, int(np.diff([previous, *steps]).min()) - 1)
-        yield from (Form("equal", merge, overlap) for overlap in range(not merge, longest + 1))
+        yield from (OuterForm("equal", merge, overlap) for overlap in range(not merge, longest + 1))
     if merge == 0:
         yield from _fit_weights(channel, steps, previous, columns)
 
@@ -212,18 +212,18 @@ def _fit_merge(exchange: Exchange) -> float | None:
 
 def _fit_weights(
     channel: Parameters | Models, steps: Sequence[int], previous: int, columns: np.ndarray | slice
-) -> Iterator[Form]:
+) -> Iterator[OuterForm]:
     """Yield a form with the least-squares weights p of the last round. The previous round gets free coefficients."""
-    *earlier, (changes, move, rounding, _) = _read_rounds(channel, steps, previous, columns, Form())
+    *earlier, (changes, move, rounding, _) = _read_rounds(channel, steps, previous, columns, OuterForm())
     memory = [*earlier[-1][0], earlier[-1][1][0]] if earlier else []
     terms = np.array([*changes, *memory]) / rounding
     if terms.shape[1] > 2 * len(terms):
         weights = np.linalg.lstsq(terms.T, move[0] / rounding)[0][: len(changes)]
         if weights.sum():
-            yield Form(tuple(mixing.simplify(weights / weights.sum(), 1e-5).tolist()))
+            yield OuterForm(tuple(mixing.simplify(weights / weights.sum(), 1e-5).tolist()))
 
 
-def _fit_optimizers(rounds: Sequence[Equation], form: Form) -> Outer | None:
+def _fit_optimizers(rounds: Sequence[Equation], form: OuterForm) -> Outer | None:
     """Return the optimisers that fit all rounds; None if none fits, or if rounding dominates the rounds."""
     rows = slice(None if form.weights == "own" else 1)  # otherwise the workers repeat one equation
     terms = np.hstack([(each.terms[:, rows] / each.rounding).reshape(4, -1) for each in rounds])

@@ -10,13 +10,13 @@ import numpy as np
 from proofs_check.implementations import rank_files
 from proofs_check.implementations.exchanges import alignment
 from proofs_check.implementations.exchanges.tensors import PRECISIONS, Tensor, Tensors
-from proofs_check.implementations.rank_files import Layout, Record
+from proofs_check.implementations.rank_files import RankRecord, RowLayout
 
 CACHED_BYTES = 2**28
 """Memory limit, in bytes, for the cache of recently read steps."""
 
 
-class Steps(NamedTuple):
+class WorkerSteps(NamedTuple):
     """T steps of n workers, with d entries."""
 
     tensors: Tensors
@@ -56,13 +56,13 @@ class Rounds(NamedTuple):
     """The rounds that do not start from the result of the previous round."""
 
 
-def load(recording: rank_files.Recording) -> tuple[Steps | Rounds, list[str]]:
+def load(recording: rank_files.RankRecording) -> tuple[WorkerSteps | Rounds, list[str]]:
     """Return a recording of steps or rounds, and warnings."""
     job, warnings = _load_rounds(recording) if recording.kind == "round" else _load_steps(recording)
     return job, [*recording.warnings, *warnings]
 
 
-def _load_steps(recording: rank_files.Recording) -> tuple[Steps, list[str]]:
+def _load_steps(recording: rank_files.RankRecording) -> tuple[WorkerSteps, list[str]]:
     workers = rank_files.group_by_worker(recording.ranks)
     slots, warnings = alignment.line_up([[recording.ranks[rank] for rank in ranks] for ranks in workers])
     num_shards = len(workers[0])
@@ -98,11 +98,11 @@ def _load_steps(recording: rank_files.Recording) -> tuple[Steps, list[str]]:
     probed = {len(notes) * quarter // 4 for quarter in range(4)} | {len(notes) - 1}
     tensors = tensors.with_dtypes_of(np.nan_to_num(np.vstack([params(t)[1] for t in probed])))
     cache = _cache(2 * len(slots) * len(tensors.eps))
-    steps = Steps(tensors, notes, cache(params), cache(grads), num_shards, cache(reduced_grads))
+    steps = WorkerSteps(tensors, notes, cache(params), cache(grads), num_shards, cache(reduced_grads))
     return steps, warnings + _list_left_out(shards)
 
 
-def _load_rounds(recording: rank_files.Recording) -> tuple[Rounds, list[str]]:
+def _load_rounds(recording: rank_files.RankRecording) -> tuple[Rounds, list[str]]:
     (records,) = recording.ranks
     reader = _Reader(records)
     named = [record.notes["clients"] for record in records]
@@ -148,9 +148,9 @@ def _load_rounds(recording: rank_files.Recording) -> tuple[Rounds, list[str]]:
 class _Reader:
     """Reads the tensors that all of the given records have in common."""
 
-    def __init__(self, records: Iterable[Record]) -> None:
+    def __init__(self, records: Iterable[RankRecord]) -> None:
         layouts = list(dict.fromkeys(record.layout for record in records))
-        self.tensors: dict[str, rank_files.Tensor] = {}
+        self.tensors: dict[str, rank_files.HeldTensor] = {}
         self.left_out: list[str] = []
         for name in dict.fromkeys(name for layout in layouts for name in layout.tensors):
             found = [layout.tensors[name] for layout in layouts if name in layout.tensors]
@@ -168,9 +168,9 @@ class _Reader:
                 f"no tensor has the same name, shape and sample in all ranks and steps, such as {self.left_out[:1]}; "
                 "the files must be of one job, whose workers have the same model and `num_entries`"
             )
-        self._columns: dict[Layout, Any] = {layout: layout.columns(list(self.tensors)) for layout in layouts}
+        self._columns: dict[RowLayout, Any] = {layout: layout.columns(list(self.tensors)) for layout in layouts}
 
-    def read(self, record: Record, first: int, stop: int | None) -> np.ndarray:
+    def read(self, record: RankRecord, first: int, stop: int | None) -> np.ndarray:
         if record.notes.get("is_idle"):
             first, stop = record.notes["row"], record.notes["row"] + 1
         return record.read(first, stop)[:, self._columns[record.layout]]

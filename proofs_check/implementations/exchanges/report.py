@@ -9,7 +9,7 @@ from elastic_jax._io.units import as_count
 from proofs_check.implementations.exchanges import matrices, methods, words
 from proofs_check.implementations.exchanges.description import Description, Factor
 from proofs_check.implementations.exchanges.groups import Group
-from proofs_check.implementations.exchanges.recordings import Rounds, Steps
+from proofs_check.implementations.exchanges.recordings import Rounds, WorkerSteps
 
 MOST_GROUPS = 8
 """Maximum number of groups that get their own line."""
@@ -36,7 +36,7 @@ def as_lines(description: Description, *, names_method: bool = True) -> list[str
 def list_warnings(description: Description) -> list[str]:
     """Return the problems of the recording itself."""
     warnings = list(description.warnings)
-    if isinstance(description.job, Steps) and not description.course.updates_sq.any():
+    if isinstance(description.job, WorkerSteps) and not description.course.updates_sq.any():
         warnings.append("no step changes the parameters. If the optimiser works in place, `before` must be a copy.")
     if states := [tensor.name for tensor in description.job.tensors.listed if "opt_state" in tensor.name]:
         warnings.append(f"{states[0]} looks like a part of an optimiser's state. Record only the parameters.")
@@ -46,7 +46,7 @@ def list_warnings(description: Description) -> list[str]:
 def describe_exchanges(description: Description) -> Iterator[str]:
     """Yield a line for each group of parameters, buffers and gradients."""
     job = description.job
-    if job.num_workers == 1 and isinstance(job, Steps):
+    if job.num_workers == 1 and isinstance(job, WorkerSteps):
         if job.num_shards > 1:
             yield "The ranks are parts of one worker, as in FSDP. How they reduce their gradients is not seen."
         else:
@@ -57,14 +57,16 @@ def describe_exchanges(description: Description) -> Iterator[str]:
     is_buffer = job.tensors.have_role("buffer")
     buffers = [group for group in description.parameters if is_buffer[group.numbers].all()]
     params = [group for group in description.parameters if group not in buffers]
-    yield from _describe_groups("Parameters" if isinstance(job, Steps) else "The server", params, description)
+    yield from _describe_groups("Parameters" if isinstance(job, WorkerSteps) else "The server", params, description)
     yield from _describe_groups("Buffers", buffers, description)
     yield from _describe_groups("Gradients", description.gradients, description)
 
     if description.num_equal_grads:
         share = f"{description.num_equal_grads} of {description.num_seen_grads} steps"
         yield f"The workers' own gradients are equal in {share}, as if they read the same data. That hides any mean."
-    elif isinstance(job, Steps) and not description.num_seen_grads and all(each.is_blind.all() for each in params):
+    elif (
+        isinstance(job, WorkerSteps) and not description.num_seen_grads and all(each.is_blind.all() for each in params)
+    ):
         yield "The workers' own gradients were not recorded, so an exchange before the optimiser's step is not seen."
 
 
@@ -120,12 +122,12 @@ def spread_out(row: np.ndarray, clients: list[int], num_workers: int) -> np.ndar
     return np.bincount(clients, row[0], num_workers)
 
 
-def _group_as_data(group: Group, job: Steps | Rounds) -> dict[str, Any]:
+def _group_as_data(group: Group, job: WorkerSteps | Rounds) -> dict[str, Any]:
     n = job.num_workers
     known = [matrix for matrix in group.matrices if matrix is not None]
     mixings = None
     if len(known) == len(group.steps) and not group.mixes_changes and len(known) * n * n <= MOST_WEIGHTS:
-        if isinstance(job, Steps):
+        if isinstance(job, WorkerSteps):
             listed = {id(matrix): matrix.tolist() for matrix, _ in matrices.count(known)}
             mixings = [listed[id(matrix)] for matrix in known]
         elif all(job.clients[r] for r in group.steps):
@@ -153,7 +155,7 @@ def _describe_size(description: Description) -> str:
     tensors = as_count(len(job.tensors), "tensor")
     if num_constant:
         tensors += f", of which {num_constant} never {'changes' if num_constant == 1 else 'change'}"
-    if isinstance(job, Steps):
+    if isinstance(job, WorkerSteps):
         shards = f" of {job.num_shards} ranks" * (job.num_shards > 1)
         return f"{as_count(job.num_workers, 'worker')}{shards}, {as_count(description.num_steps, 'step')}, {tensors}."
     return f"{as_count(job.num_workers, 'client')}, {as_count(description.num_steps, 'round')}, {tensors}."
@@ -181,7 +183,7 @@ def _describe_groups(label: str, groups: list[Group], description: Description) 
 
 def _list_oddities(description: Description) -> Iterator[str]:
     job = description.job
-    noun = "step" if isinstance(job, Steps) else "round"
+    noun = "step" if isinstance(job, WorkerSteps) else "round"
     if description.restarts:
         yield f"The job was restarted before {words.list_steps(description.restarts, noun)}; its files are joined."
     if isinstance(job, Rounds):

@@ -14,7 +14,7 @@ from elastic_jax import base
 from elastic_jax.base import Algorithm
 from proofs_check.implementations.exchanges import differences, simulation, updates, words
 from proofs_check.implementations.exchanges.description import Description, fit
-from proofs_check.implementations.exchanges.differences import Outcome
+from proofs_check.implementations.exchanges.differences import ExchangeFindings
 from proofs_check.implementations.exchanges.recordings import Rounds
 
 NUM_CLIENTS = 3
@@ -27,13 +27,15 @@ def compare(
     algorithm: Algorithm,
     build: Callable[..., Algorithm],
     arguments: dict[str, Any],
-) -> Outcome:
+) -> ExchangeFindings:
     """Compare the job's server results with the method's. `algorithm` is `build` applied to `arguments`."""
     bound = base.hyper_parameters(algorithm)
     if arguments.get("worker_weights") is not None:
         weights = np.array(bound["worker_weights"], float)
         if np.ptp(weights) and not all(job.clients):
-            return Outcome(doubts=["the job does not name its clients, so they cannot be given `worker_weights`"])
+            return ExchangeFindings(
+                doubts=["the job does not name its clients, so they cannot be given `worker_weights`"]
+            )
         by, rows = (
             "with `worker_weights`",
             [weights[each or slice(len(job.sizes[r]))] for r, each in enumerate(job.clients)],
@@ -70,11 +72,13 @@ def compare(
 
 def _replay(
     description: Description, job: Rounds, server: Callable[..., Algorithm], shares: list[np.ndarray]
-) -> Outcome:
+) -> ExchangeFindings:
     """Replay the clients' mean change as the update of a single client."""
     num_rounds = description.num_steps
     if job.lacks_starts or job.jumps:
-        return Outcome(doubts=["no fit describes the method, and a replay needs every round's start and result"])
+        return ExchangeFindings(
+            doubts=["no fit describes the method, and a replay needs every round's start and result"]
+        )
 
     def read(r: int) -> tuple[np.ndarray, np.ndarray]:
         if r == num_rounds:

@@ -16,7 +16,7 @@ from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax._methods import given
 from elastic_jax._methods.start import init_key
 from elastic_jax.base import Algorithm, PyTree
-from proofs_check.implementations.exchanges.recordings import Steps
+from proofs_check.implementations.exchanges.recordings import WorkerSteps
 from proofs_check.implementations.exchanges.tensors import Tensor, Tensors
 
 MOST_BYTES = 2**30
@@ -46,11 +46,11 @@ class Simulation(NamedTuple):
     is_random: bool
     """True if a different key gives different steps."""
 
-    def take(self, first: int, num_steps: int) -> Steps:
+    def take(self, first: int, num_steps: int) -> WorkerSteps:
         """Return `num_steps` consecutive steps, starting at `first`."""
         rows = self.rows[first : first + num_steps]
         notes: list[list[dict[str, Any]]] = [[{}] * rows.shape[2]] * len(rows)
-        return Steps(
+        return WorkerSteps(
             self.tensors, notes, lambda t: np.stack([rows[t, 0], rows[t, 0] - rows[t, 1]]), lambda t: rows[t, 1:]
         )
 

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from proofs_check.implementations.exchanges.recordings import Rounds, Steps
+from proofs_check.implementations.exchanges.recordings import Rounds, WorkerSteps
 
 SEVERAL = 4
 """This many entries do not become equal on all workers by chance."""
@@ -56,7 +56,7 @@ class Period(NamedTuple):
     length: int
 
 
-def scan_parameters(steps: Steps, progress: Progress) -> tuple[Evidence, Course]:
+def scan_parameters(steps: WorkerSteps, progress: Progress) -> tuple[Evidence, Course]:
     """Compare y_t with v_{t+1} in every step, until the parameters are not finite. The last step shows no exchange."""
     tensors, num_steps = steps.tensors, len(steps.notes)
     evidence = _no_evidence(num_steps - 1, len(tensors))
@@ -106,7 +106,7 @@ def scan_parameters(steps: Steps, progress: Progress) -> tuple[Evidence, Course]
     return evidence, Course(distances_sq, updates_sq, is_constant, is_shared, starts_equal)
 
 
-def scan_gradients(steps: Steps, num_steps: int, progress: Progress) -> tuple[Evidence, np.ndarray, np.ndarray]:
+def scan_gradients(steps: WorkerSteps, num_steps: int, progress: Progress) -> tuple[Evidence, np.ndarray, np.ndarray]:
     """Compare each worker's local gradient with the applied one. A mere rescaling does not count as an exchange.
 
     Besides the evidence, return two masks, bool[T]: the steps in which all workers have
@@ -198,7 +198,7 @@ def _no_evidence(num_steps: int, num_tensors: int) -> Evidence:
     return Evidence(*np.zeros((5, num_steps, num_tensors), bool))
 
 
-def _scale_up(job: Steps | Rounds) -> np.ndarray:
+def _scale_up(job: WorkerSteps | Rounds) -> np.ndarray:
     """Return the number of parameters that each sampled entry stands for, [d]."""
     tensors = job.tensors
     sizes = np.array([tensor.size for tensor in tensors.listed]) * ~tensors.have_role("buffer")

@@ -10,14 +10,16 @@ import optax
 from elastic_jax.base import Algorithm
 from proofs_check.implementations import gradients, jobs
 from proofs_check.implementations.exchanges.description import Description
-from proofs_check.implementations.exchanges.differences import CHANGED_GRADIENTS, Outcome
-from proofs_check.implementations.exchanges.recordings import Steps
+from proofs_check.implementations.exchanges.differences import CHANGED_GRADIENTS, ExchangeFindings
+from proofs_check.implementations.exchanges.recordings import WorkerSteps
 
 Read = Callable[[int], tuple[np.ndarray, np.ndarray]]
 """Returns the parameters before a step, and the amount that the local optimisers subtract from them; both [n, d]."""
 
 
-def replay_steps(description: Description, job: Steps, build: Callable[..., Algorithm], outcome: Outcome) -> Outcome:
+def replay_steps(
+    description: Description, job: WorkerSteps, build: Callable[..., Algorithm], outcome: ExchangeFindings
+) -> ExchangeFindings:
     """Continue a comparison in which no fit explains how the method exchanges parameters."""
     if description.begins_late:
         return replace(
@@ -35,13 +37,15 @@ def replay_steps(description: Description, job: Steps, build: Callable[..., Algo
     return replay(description, build, read, description.num_steps)
 
 
-def replay(description: Description, build: Callable[..., Algorithm], read: Read, num_steps: int) -> Outcome:
+def replay(description: Description, build: Callable[..., Algorithm], read: Read, num_steps: int) -> ExchangeFindings:
     """Compare a job's trained parameters with the parameters that a method computes from the job's updates."""
     tensors = description.job.tensors
     numbers = np.flatnonzero(tensors.have_role("parameter") & ~description.course.is_constant)
     listed = [tensors.listed[number] for number in numbers]
     if {tensor.dtype for tensor in listed} not in ({"float32"}, {"float64"}):
-        return Outcome(doubts=["no fit describes the method, and a replay needs parameters in float32 or float64"])
+        return ExchangeFindings(
+            doubts=["no fit describes the method, and a replay needs parameters in float32 or float64"]
+        )
     columns = tensors.columns(numbers)
 
     def rows() -> Iterator[tuple[np.ndarray, ...]]:
@@ -54,10 +58,12 @@ def replay(description: Description, build: Callable[..., Algorithm], read: Read
     *lines, last = finding.lines
     if finding.verdict == "differs":
         reason = "a replay of the workers' updates gives other parameters"
-        return Outcome([(finding.first_differing_step or 0, reason)], lines=lines)
+        return ExchangeFindings([(finding.first_differing_step or 0, reason)], lines=lines)
     if finding.verdict == "undecided":
-        return Outcome(doubts=[last.removeprefix("Undecided: ").removesuffix(".")], steps_needed=finding.steps_needed)
-    return Outcome(
+        return ExchangeFindings(
+            doubts=[last.removeprefix("Undecided: ").removesuffix(".")], steps_needed=finding.steps_needed
+        )
+    return ExchangeFindings(
         has_seen_exchange=True,
         lines=["A replay of the workers' updates through the method gives the job's parameters."],
     )

@@ -23,15 +23,15 @@ from elastic_jax.base import Algorithm
 from proofs_check.implementations import replay
 from proofs_check.implementations.exchanges import differences, report, servers, simulation, updates
 from proofs_check.implementations.exchanges.description import Description, fit
-from proofs_check.implementations.exchanges.differences import Outcome
-from proofs_check.implementations.exchanges.recordings import Rounds, Steps
+from proofs_check.implementations.exchanges.differences import ExchangeFindings
+from proofs_check.implementations.exchanges.recordings import Rounds, WorkerSteps
 from proofs_check.implementations.finding import Finding
 
 UNCHECKED = "The workers' own optimiser was not checked"
 
 
 @dataclass(frozen=True, repr=False, eq=False)
-class Verdict(Finding):
+class JobVerdict(Finding):
     """The verdict on a watched job, with its description."""
 
     description: Description = field(kw_only=True)
@@ -51,7 +51,7 @@ class Verdict(Finding):
 
 def compare(
     description: Description, build: Callable[..., Algorithm], arguments: dict[str, Any], name: str | None = None
-) -> Verdict:
+) -> JobVerdict:
     """Return whether a job exchanges as a method does. The method's own `optimizer` and `step_size` are ignored.
 
     Raises:
@@ -66,17 +66,17 @@ def compare(
     if isinstance(job, Rounds):
         outcome = servers.compare(description, job, algorithm, build, arguments)
     elif job.num_workers == 1:
-        outcome = Outcome(doubts=["the recording has one worker, so it shows no exchange"])
+        outcome = ExchangeFindings(doubts=["the recording has one worker, so it shows no exchange"])
     elif not description.course.updates_sq.any():
-        outcome = Outcome(doubts=["the recording does not show the steps of the optimiser"])
+        outcome = ExchangeFindings(doubts=["the recording does not show the steps of the optimiser"])
     else:
         outcome = _compare_steps(description, job, algorithm, partial(build, **arguments))
     return _conclude(description, name or algorithm.name, outcome)
 
 
 def _compare_steps(
-    description: Description, job: Steps, algorithm: Algorithm, build: Callable[..., Algorithm]
-) -> Outcome:
+    description: Description, job: WorkerSteps, algorithm: Algorithm, build: Callable[..., Algorithm]
+) -> ExchangeFindings:
     bound, num_steps = base.hyper_parameters(algorithm), description.num_steps
     names = [f"fragment {number}" for number in range(bound.get("num_fragments", 1))]
     if bound.get("fragments") is not None:
@@ -86,17 +86,19 @@ def _compare_steps(
     num_shown = (bound.get("first_exchange") or 0) + 5 * period + 1
     simulated = simulation.simulate(build, job.num_workers, names, prior + num_steps + num_shown)
     if prior + 1 >= len(simulated.rows):
-        return Outcome(doubts=[f"the recording begins after {prior} steps, too late to run the method that far"])
+        return ExchangeFindings(
+            doubts=[f"the recording begins after {prior} steps, too late to run the method that far"]
+        )
     first_rounds = fit(simulated.take(0, num_shown))
     is_compressed = replay.is_compressed(algorithm)
     lines = [f"The method's {line[0].lower()}{line[1:]}" for line in report.describe_exchanges(first_rounds)]
     lines = [] if is_compressed else lines  # its small stand-ins for the tensors may be sent whole
     if simulated.is_random:
-        return Outcome(
+        return ExchangeFindings(
             doubts=["the method draws at random, so its exchanges cannot be compared one by one"], lines=lines
         )
 
-    def compare_from(first: int) -> Outcome:
+    def compare_from(first: int) -> ExchangeFindings:
         method = fit(simulated.take(first, num_steps))
         outcome = differences.between_steps(description, _as_unexplained(method) if is_compressed else method)
         outcome.unchecked += [f"the steps from {method.num_steps} on"] * (method.num_steps < num_steps)
@@ -127,7 +129,7 @@ def _list_places(description: Description, method: Description) -> list[int]:
     return sorted(t - min(seen) for group in method.parameters for t in group.steps if seen and t > min(seen))[:8]
 
 
-def _explain_no_exchange(description: Description, method: Description, outcome: Outcome) -> Outcome:
+def _explain_no_exchange(description: Description, method: Description, outcome: ExchangeFindings) -> ExchangeFindings:
     needed = min((group.steps[0] + 2 for group in method.parameters if group.steps), default=0)
     if needed > description.num_steps:
         reason = f"the recording ends before the first exchange; it needs {needed} steps"
@@ -138,7 +140,7 @@ def _explain_no_exchange(description: Description, method: Description, outcome:
     return replace(outcome, doubts=["no step shows an exchange, since the workers are equal anyway"])
 
 
-def _conclude(description: Description, name: str, outcome: Outcome) -> Verdict:
+def _conclude(description: Description, name: str, outcome: ExchangeFindings) -> JobVerdict:
     noun = "round" if isinstance(description.job, Rounds) else "step"
     first = instead = None
     if outcome.differences:
@@ -152,7 +154,7 @@ def _conclude(description: Description, name: str, outcome: Outcome) -> Verdict:
         unchecked = [UNCHECKED, *outcome.unchecked, *["tensors outside that optimiser, such as buffers"] * has_others]
         passed = f"Passed: the exchanges of all {description.num_steps} {noun}s agree with {name}"
         verdict, last = "agrees", f"{', but '.join([passed, *_list_caveats(description)])}. {', nor '.join(unchecked)}."
-    return Verdict(
+    return JobVerdict(
         verdict,
         [*report.as_lines(description, names_method=verdict != "agrees"), *outcome.lines, last],
         np.empty((0, 2)),

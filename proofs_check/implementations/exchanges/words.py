@@ -7,14 +7,14 @@ import numpy as np
 from elastic_jax._io.units import as_count
 from proofs_check.implementations.exchanges import matrices, outer
 from proofs_check.implementations.exchanges.groups import Group
-from proofs_check.implementations.exchanges.recordings import Rounds, Steps
+from proofs_check.implementations.exchanges.recordings import Rounds, WorkerSteps
 
 MOST_LISTED = 8
 """Maximum number of steps, workers or weights in a list."""
 NEAR_MEAN = 0.05
 
 
-def describe_group(group: Group, job: Steps | Rounds, *, of_gradients: bool = False) -> str:
+def describe_group(group: Group, job: WorkerSteps | Rounds, *, of_gradients: bool = False) -> str:
     """Return a clause such as "every 8 steps, the mean"."""
     if not group.steps:
         return _describe_no_exchange(group, job, of_gradients=of_gradients)
@@ -71,7 +71,7 @@ def describe_optimizer(optimizer: outer.Optimizer) -> str:
     return f"size {optimizer.step_size:.4g}, {momentum}"
 
 
-def _describe_no_exchange(group: Group, job: Steps | Rounds, *, of_gradients: bool) -> str:
+def _describe_no_exchange(group: Group, job: WorkerSteps | Rounds, *, of_gradients: bool) -> str:
     if isinstance(job, Rounds):
         return "never exchanged: the server keeps its own values"
     if of_gradients:
@@ -122,7 +122,7 @@ def _explain_misfit(group: Group, *, of_gradients: bool) -> str:
     return "no mixing fits" if of_gradients else "no mixing fits, and no outer step with a fixed size and momentum"
 
 
-def _describe_outer(found: outer.Outer, job: Steps | Rounds, num_rounds: int) -> str:
+def _describe_outer(found: outer.Outer, job: WorkerSteps | Rounds, num_rounds: int) -> str:
     form = found.form
     text = f"an outer step of {', or of '.join(map(describe_optimizer, found.optimizers))}"
     if len(found.optimizers) > 1:

@@ -57,7 +57,7 @@ from proofs_check import cases
 from proofs_check.claims import Bug, Bugs, Claim, Plant, Recording
 from proofs_check.record import Hypothesis
 from proofs_check.theory.assignments import planted, runs
-from proofs_check.theory.assignments.runs import SMOOTHNESS, Runs
+from proofs_check.theory.assignments.runs import SMOOTHNESS, AssignedRuns
 from proofs_check.trajectory import norms, norms_sq
 
 ID = "AS:T2"
@@ -70,7 +70,7 @@ NUM_JOBS = 2000
 UNLIKE = clocks.per_worker(clocks.exponential(), (1.0, 1.5, 2.0, 4.0))
 
 
-class Setting(NamedTuple):
+class BlockSetting(NamedTuple):
     """A schedule with its clock and noise."""
 
     label: str
@@ -81,13 +81,13 @@ class Setting(NamedTuple):
 
 
 SETTINGS = (
-    Setting("shuffled"),
-    Setting("shuffled", noise=0.0),
-    Setting("pure", clocks.constant()),
-    Setting("shuffled, one out"),
-    Setting("shuffled_once, one out"),
-    Setting("pure", is_in_turn=False),
-    Setting("random", is_in_turn=False),
+    BlockSetting("shuffled"),
+    BlockSetting("shuffled", noise=0.0),
+    BlockSetting("pure", clocks.constant()),
+    BlockSetting("shuffled, one out"),
+    BlockSetting("shuffled_once, one out"),
+    BlockSetting("pure", is_in_turn=False),
+    BlockSetting("random", is_in_turn=False),
 )
 """Shuffled assignment with one or more jobs in flight, pure with equal and unequal speeds, and random assignment."""
 
@@ -98,7 +98,9 @@ def tried() -> Iterator[Recording]:
         yield _case(setting)
 
 
-def _case(setting: Setting, *, plant: Plant | None = None, factor: float = 1.0, num_jobs: int = NUM_JOBS) -> Recording:
+def _case(
+    setting: BlockSetting, *, plant: Plant | None = None, factor: float = 1.0, num_jobs: int = NUM_JOBS
+) -> Recording:
     """Run a setting with α at `factor` times its limit. The runs store C as `most` and D as `longest`."""
     run_setting = partial(
         runs.case,
@@ -125,7 +127,7 @@ def _case(setting: Setting, *, plant: Plant | None = None, factor: float = 1.0, 
     return case._replace(setting=label, is_exact=not setting.noise)
 
 
-def concurrency(run: Runs) -> tuple[int, int]:
+def concurrency(run: AssignedRuns) -> tuple[int, int]:
     """Return C and D for the first T jobs.
 
     With b = 1, the first a_m arrivals have been applied when job m is assigned.
@@ -142,35 +144,35 @@ def largest_step_size(most: int, longest: int) -> float:
     return float(1 / (14 * SMOOTHNESS * np.sqrt(most * longest + NUM_WORKERS**2)))
 
 
-def starts(run: Runs) -> np.ndarray:
+def starts(run: AssignedRuns) -> np.ndarray:
     """Return z_b, the virtual iterate at the start of each block, [S, B, d]."""
     return run.virtual[:, :-1:NUM_WORKERS]
 
 
-def biases(run: Runs, points: np.ndarray) -> np.ndarray:
+def biases(run: AssignedRuns, points: np.ndarray) -> np.ndarray:
     """Return the bias ∇f_{k_m} - ∇F of each measured job, evaluated at that job's entry of `points`."""
     return runs.slope(points, run.targets[run.job_workers[:, run.first]]) - runs.mean_slope(points, run.targets)
 
 
-def biases_in_blocks(run: Runs) -> np.ndarray:
+def biases_in_blocks(run: AssignedRuns) -> np.ndarray:
     """Return the biases of each block at its z_b, [S, B, τ, d]."""
     job_biases = biases(run, np.repeat(starts(run), NUM_WORKERS, axis=1))
     return job_biases.reshape(len(job_biases), -1, NUM_WORKERS, job_biases.shape[2])
 
 
-def mean_slope_sq(run: Runs) -> np.ndarray:
+def mean_slope_sq(run: AssignedRuns) -> np.ndarray:
     """Return mean_b ‖∇F(z_b)‖²."""
     return norms_sq(runs.mean_slope(starts(run), run.targets)).mean(axis=1)
 
 
-def measured(run: Runs) -> np.ndarray:
+def measured(run: AssignedRuns) -> np.ndarray:
     """Return the right side of the form "distances measured"."""
     distances_sq = norms_sq(run.read - np.repeat(starts(run), NUM_WORKERS, axis=1)).mean(axis=1)
     sums_sq = norms_sq(biases_in_blocks(run).mean(axis=2)).mean(axis=1)
     return 2 * (_gain_and_noise(run) + SMOOTHNESS**2 * distances_sq + sums_sq)
 
 
-def theorem(run: Runs) -> np.ndarray:
+def theorem(run: AssignedRuns) -> np.ndarray:
     """Return the right side of the form "theorem", with the measured Φ, s and ν."""
     block_biases = biases_in_blocks(run)
     prefixes_sq = norms_sq(np.cumsum(block_biases, axis=2) - block_biases).mean(axis=(1, 2))
@@ -178,7 +180,7 @@ def theorem(run: Runs) -> np.ndarray:
     return _closed_form_bound(run, norms_sq(block_biases.mean(axis=2)).mean(axis=1), prefixes_sq + in_flight_sq)
 
 
-def in_turn(run: Runs) -> np.ndarray:
+def in_turn(run: AssignedRuns) -> np.ndarray:
     """Return the right side of the form "in turn", with Φ = 0 and upper bounds on s and ν."""
     n = NUM_WORKERS
     steps = np.arange(NUM_WORKERS)
@@ -187,13 +189,13 @@ def in_turn(run: Runs) -> np.ndarray:
     return _closed_form_bound(run, 0.0, prefixes_sq + norms_sq(run.in_flight(largest)).mean(axis=1))
 
 
-def _closed_form_bound(run: Runs, sums_sq: np.ndarray | float, others_sq: np.ndarray) -> np.ndarray:
+def _closed_form_bound(run: AssignedRuns, sums_sq: np.ndarray | float, others_sq: np.ndarray) -> np.ndarray:
     """Return (12/5) [Δ/(α T) + L α σ² + mean ‖Φ_b/τ‖²] + 15 L² α² [(C + τ) σ² + mean (ν_m² + s_m²)]."""
     rest = (run.most + NUM_WORKERS) * run.noise**2 + others_sq
     return 12 / 5 * (_gain_and_noise(run) + sums_sq) + 15 * (SMOOTHNESS * run.step_size) ** 2 * rest
 
 
-def _gain_and_noise(run: Runs) -> float:
+def _gain_and_noise(run: AssignedRuns) -> float:
     """Return Δ/(α T) + L α σ²."""
     return runs.fallen(run) / (run.step_size * run.first.stop) + SMOOTHNESS * run.step_size * run.noise**2
 
@@ -208,7 +210,7 @@ def largest_biases(targets: np.ndarray) -> np.ndarray:
     return norms(2 * np.tanh(distances / 2).mean(axis=1) / np.sqrt(targets.shape[1]))
 
 
-def is_slow(run: Runs) -> Hypothesis:
+def is_slow(run: AssignedRuns) -> Hypothesis:
     """Check that α is at most `largest_step_size`."""
     factor = run.step_size / largest_step_size(run.most, run.longest)
     return Hypothesis("α <= 1/(14 L √(C D + τ²))", factor <= 1, f"α = {factor:g} of it")

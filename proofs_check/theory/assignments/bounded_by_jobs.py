@@ -28,7 +28,7 @@ import numpy as np
 from proofs_check import cases
 from proofs_check.claims import Bug, Bugs, Claim, Plant, Recording
 from proofs_check.theory.assignments import planted, runs
-from proofs_check.theory.assignments.runs import Runs
+from proofs_check.theory.assignments.runs import AssignedRuns
 from proofs_check.trajectory import norms
 
 ID = "AS:E1"
@@ -47,28 +47,28 @@ def _equal_grads(label: str, plant: Plant | None = None) -> Recording:
     return case._replace(setting=f"{case.setting}, gradients all the same")
 
 
-def distances_by_jobs(run: Runs) -> np.ndarray:
+def distances_by_jobs(run: AssignedRuns) -> np.ndarray:
     """Return ‖x_{a_m} - y_m‖."""
     return norms(run.read - run.virtual[:, :-1])
 
 
-def bound_by_jobs(run: Runs) -> float:
+def bound_by_jobs(run: AssignedRuns) -> float:
     """Return α (c - 1) M/b."""
     return run.step_size * (run.num_jobs - 1) * largest_grad(run) / run.num_awaited
 
 
-def distances_by_arrival(run: Runs) -> np.ndarray:
+def distances_by_arrival(run: AssignedRuns) -> np.ndarray:
     """Return ‖x_t - v_t‖."""
     return norms(run.params[:, :-1, None] - run.views)
 
 
-def bound_by_delays(run: Runs) -> float:
+def bound_by_delays(run: AssignedRuns) -> float:
     """Return α τ M."""
     delays = np.where(run.entered < run.elapsed.shape[1], run.entered - run.read_steps, 0)
     return run.step_size * float(delays.max()) * largest_grad(run)
 
 
-def largest_grad(run: Runs) -> float:
+def largest_grad(run: AssignedRuns) -> float:
     """Return M, the bound on the norm of every gradient."""
     return runs.LARGEST_SLOPE + run.noise
 

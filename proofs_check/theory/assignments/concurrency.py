@@ -35,7 +35,7 @@ from elastic_jax import clocks
 from proofs_check import cases
 from proofs_check.claims import Bug, Bugs, Claim, Plant, Recording
 from proofs_check.theory.assignments import planted, runs
-from proofs_check.theory.assignments.runs import Runs
+from proofs_check.theory.assignments.runs import AssignedRuns
 
 ID = "AS:I2"
 NAME = "mean delay from concurrency"
@@ -62,13 +62,13 @@ def _case(label: str, plant: Plant | None = None) -> Recording:
     return runs.case(label, plant=plant, clock=clocks.recorded(times()))
 
 
-def num_in_flight(run: Runs) -> np.ndarray:
+def num_in_flight(run: AssignedRuns) -> np.ndarray:
     """Return, for each job m, the number of earlier jobs still in flight when m is assigned."""
     is_out = run.entered[:, None, :] >= run.read_steps[:, :, None]
     return np.tril(is_out, -1).sum(axis=2)
 
 
-def declared_in_flight(run: Runs) -> np.ndarray:
+def declared_in_flight(run: AssignedRuns) -> np.ndarray:
     """Return m for the first c jobs and c - b + (m - c) mod b for the others."""
     numbers = np.arange(run.job_workers.shape[1])
     c = run.num_jobs
@@ -76,7 +76,7 @@ def declared_in_flight(run: Runs) -> np.ndarray:
     return np.where(numbers < c, numbers, c - b + (numbers - c) % b)
 
 
-def sum_of_delays(run: Runs) -> np.ndarray:
+def sum_of_delays(run: AssignedRuns) -> np.ndarray:
     """Return Σ_{entered} (e_m - a_m) + Σ_{out} (T - a_m) + T for T = 1, 2, ....
 
     Both sides include the extra T so that the check is not vacuous.
@@ -86,17 +86,17 @@ def sum_of_delays(run: Runs) -> np.ndarray:
     return np.maximum(ages, 0).sum(axis=2) + ends
 
 
-def sum_of_concurrency(run: Runs) -> np.ndarray:
+def sum_of_concurrency(run: AssignedRuns) -> np.ndarray:
     """Return T (c - b) + T."""
     return np.arange(1, run.elapsed.shape[1] + 1) * (run.num_jobs - run.num_awaited + 1)
 
 
-def moments(run: Runs) -> np.ndarray:
+def moments(run: AssignedRuns) -> np.ndarray:
     """Return the update times S_0, ..., S_T."""
     return np.pad(np.cumsum(run.elapsed, axis=1, dtype=np.float64), [(0, 0), (1, 0)])
 
 
-def finished(run: Runs) -> np.ndarray:
+def finished(run: AssignedRuns) -> np.ndarray:
     """Return C_m, the time at which each job finishes."""
     finish_times = np.zeros(run.job_workers.shape)
     assignment_times = np.take_along_axis(moments(run), run.read_steps, axis=1)
@@ -108,7 +108,7 @@ def finished(run: Runs) -> np.ndarray:
     return finish_times
 
 
-def last_finished(run: Runs) -> np.ndarray:
+def last_finished(run: AssignedRuns) -> np.ndarray:
     """Return max C_m over the jobs that enter each update."""
     latest = np.zeros((len(run.elapsed), run.elapsed.shape[1] + 1))
     np.maximum.at(latest, (np.arange(len(latest))[:, None], run.entered), finished(run))

@@ -33,7 +33,7 @@ from elastic_jax import clocks
 from proofs_check import cases
 from proofs_check.claims import Bug, Bugs, Claim, Plant, Recording
 from proofs_check.theory.assignments import planted, runs
-from proofs_check.theory.assignments.runs import NUM_WORKERS, Runs
+from proofs_check.theory.assignments.runs import NUM_WORKERS, AssignedRuns
 from proofs_check.trajectory import norms_sq
 
 ID = "AS:P1"
@@ -88,7 +88,7 @@ def law(_: object) -> np.ndarray:
     return STEPS * (NUM_WORKERS - STEPS) / (NUM_WORKERS - 1) * SPREAD_SQ
 
 
-def _one_job_each_claim(job_order: Callable[[Runs], np.ndarray]) -> Claim:
+def _one_job_each_claim(job_order: Callable[[AssignedRuns], np.ndarray]) -> Claim:
     return Claim("each has one", "equality", lambda run: counts(job_order(run)), lambda _: 1, axes=("block", "worker"))
 
 

@@ -33,7 +33,7 @@ from proofs_check import cases
 from proofs_check.claims import Bug, Bugs, Claim, Plant, Recording
 from proofs_check.record import Hypothesis
 from proofs_check.theory.assignments import planted, runs
-from proofs_check.theory.assignments.runs import SMOOTHNESS, Runs
+from proofs_check.theory.assignments.runs import SMOOTHNESS, AssignedRuns
 from proofs_check.trajectory import norms_sq
 
 ID = "AS:T1"
@@ -62,29 +62,29 @@ def _case(noise: float, *, plant: Plant | None = None, step_size: float = 0.03) 
     return case._replace(setting=f"{case.setting}, σ = {noise}")
 
 
-def mean_slope_sq(run: Runs) -> np.ndarray:
+def mean_slope_sq(run: AssignedRuns) -> np.ndarray:
     """Return (1/T) Σ_m ‖∇F(y_m)‖²."""
     return norms_sq(runs.mean_slope(run.virtual[:, :-1], run.targets)).mean(axis=1)
 
 
-def measured(run: Runs) -> np.ndarray:
+def measured(run: AssignedRuns) -> np.ndarray:
     """Return the right side of the form "distances measured"."""
     return _bound(run, norms_sq(run.read - run.virtual[:, :-1]).mean(axis=1))
 
 
-def closed_form(run: Runs) -> np.ndarray:
+def closed_form(run: AssignedRuns) -> np.ndarray:
     """Return the bound with (α (c - 1) M)² instead of the mean squared distance."""
     second_moment = runs.LARGEST_SLOPE**2 + run.noise**2
     return _bound(run, (run.step_size * (run.num_jobs - 1)) ** 2 * second_moment)
 
 
-def _bound(run: Runs, distances_sq: np.ndarray | float) -> np.ndarray:
+def _bound(run: AssignedRuns, distances_sq: np.ndarray | float) -> np.ndarray:
     gain = 2 * runs.fallen(run) / (run.step_size * run.first.stop)
     noise = run.step_size * SMOOTHNESS * (run.noise**2 + runs.heterogeneity(run.targets))
     return gain + SMOOTHNESS**2 * distances_sq + noise
 
 
-def is_slow(run: Runs) -> Hypothesis:
+def is_slow(run: AssignedRuns) -> Hypothesis:
     """Check α <= 1/L."""
     return Hypothesis("α <= 1/L", run.step_size <= 1 / SMOOTHNESS, f"α = {run.step_size}, 1/L = {1 / SMOOTHNESS}")
 

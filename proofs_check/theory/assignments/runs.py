@@ -36,7 +36,7 @@ SPEEDS = (1.0, 3.0, 10.0, 30.0, 100.0)
 UNLIKE = clocks.per_worker(clocks.exponential(), SPEEDS)
 
 
-class Setting(NamedTuple):
+class AssignmentSetting(NamedTuple):
     """An assignment rule with its job counts."""
 
     rule: str
@@ -47,26 +47,26 @@ class Setting(NamedTuple):
     """c, the number of jobs in flight; None means one per worker."""
 
 
-SETTINGS: Mapping[str, Setting] = {
-    "pure": Setting("pure"),
-    "pure, b = 3": Setting("pure", 3),
-    "random": Setting("random"),
-    "random, b = 3": Setting("random", 3),
-    "random, b = 3 of c = 8": Setting("random", 3, 8),
-    "shuffled": Setting("shuffled"),
-    "shuffled, b = 3": Setting("shuffled", 3),
-    "shuffled_once, b = 2 of c = 3": Setting("shuffled_once", 2, 3),
+SETTINGS: Mapping[str, AssignmentSetting] = {
+    "pure": AssignmentSetting("pure"),
+    "pure, b = 3": AssignmentSetting("pure", 3),
+    "random": AssignmentSetting("random"),
+    "random, b = 3": AssignmentSetting("random", 3),
+    "random, b = 3 of c = 8": AssignmentSetting("random", 3, 8),
+    "shuffled": AssignmentSetting("shuffled"),
+    "shuffled, b = 3": AssignmentSetting("shuffled", 3),
+    "shuffled_once, b = 2 of c = 3": AssignmentSetting("shuffled_once", 2, 3),
 }
 
 
-ALONE: Mapping[str, Setting] = {
-    "shuffled, one out": Setting("shuffled", 1, 1),
-    "shuffled_once, one out": Setting("shuffled_once", 1, 1),
+ALONE: Mapping[str, AssignmentSetting] = {
+    "shuffled, one out": AssignmentSetting("shuffled", 1, 1),
+    "shuffled_once, one out": AssignmentSetting("shuffled_once", 1, 1),
 }
 """Random reshuffling and shuffle-once, with one job at a time, so that no gradient is stale."""
 
 
-class Data(NamedTuple):
+class LogCoshData(NamedTuple):
     """Data of f_i(x) = (1/√d) Σ_c log cosh(x_c - target_ic), with gradients tanh(x - target)/√d, plus noise."""
 
     targets: Any
@@ -75,12 +75,12 @@ class Data(NamedTuple):
     """float64[]. σ: norm of the noise, whose direction is random."""
 
 
-class Runs(Watched):
+class AssignedRuns(Watched):
     """S runs of T updates. The server assigns c jobs at the start and b after each update, M jobs in all.
 
     Attributes in addition to those of `Watched`:
 
-        targets, noise      the fields of `Data`, with σ as a Python float
+        targets, noise      the fields of `LogCoshData`, with σ as a Python float
         num_jobs            c, the declared number of jobs in flight
     """
 
@@ -187,7 +187,7 @@ def case(
     seed: int = 0,
     **known: Any,
 ) -> Recording:
-    """Run `scheduled_sgd` in one setting, and return a `Recording` that holds the `Runs`.
+    """Run `scheduled_sgd` in one setting, and return a `Recording` that holds the `AssignedRuns`.
 
     Args:
         label: key of `SETTINGS` or `ALONE`.
@@ -219,18 +219,18 @@ def case(
         algorithm if plant is None else plant(algorithm),
         np.full((num_seeds, DIM), start),
         keys,
-        watched.repeated(Data(targets, np.float64(noise)), keys),
+        watched.repeated(LogCoshData(targets, np.float64(noise)), keys),
         targets=targets,
         noise=noise,
         num_jobs=setting.num_jobs or len(targets),
         **known,
     )
-    return recorded._replace(runs=Runs(**vars(recorded.runs)))
+    return recorded._replace(runs=AssignedRuns(**vars(recorded.runs)))
 
 
 @functools.cache
 def _cached_algorithm(
-    setting: Setting, clock: Clock, oracle: Any, num_workers: int, step_size: float
+    setting: AssignmentSetting, clock: Clock, oracle: Any, num_workers: int, step_size: float
 ) -> base.Algorithm:
     """Build and cache an algorithm, so that cases with other seeds, data or x_0 reuse its compiled program."""
     make_schedule = getattr(schedules, setting.rule)
@@ -271,7 +271,7 @@ def heterogeneity(targets: np.ndarray) -> float:
     return float((4 * np.tanh(distances / 2) ** 2).sum(axis=2).mean() / 2 / targets.shape[1])
 
 
-def fallen(run: Runs) -> float:
+def fallen(run: AssignedRuns) -> float:
     """Return the initial suboptimality Δ = F(x_0) - F*, plus a margin of 1e-9."""
 
     def objective(point: np.ndarray) -> float:
@@ -284,12 +284,12 @@ def fallen(run: Runs) -> float:
     )
 
 
-def is_complete(run: Runs) -> Hypothesis:
+def is_complete(run: AssignedRuns) -> Hypothesis:
     """Check that the gradients of all measured jobs have been applied."""
     return Hypothesis("the jobs have entered", run.num_complete >= run.first.stop, f"{run.num_complete} have")
 
 
-def bounded_grads(keys: Array, views: PyTree, data: Data, workers: Array) -> tuple[Array, PyTree]:
+def bounded_grads(keys: Array, views: PyTree, data: LogCoshData, workers: Array) -> tuple[Array, PyTree]:
     """Return the gradients tanh(v - target)/√d + σ z/‖z‖, whose norm is at most 1 + σ. The noise has mean zero."""
     z = watched.normal_rows(keys, views)
     noise = data.noise * z / jnp.linalg.norm(z, axis=1, keepdims=True)
@@ -301,7 +301,7 @@ equal_grads = partial(watched.constant_grads, DIM**-0.5)
 """An oracle whose gradients are all the same, of norm 1."""
 
 
-def linear_grads(keys: Array, views: PyTree, data: Data, workers: Array) -> tuple[Array, PyTree]:
+def linear_grads(keys: Array, views: PyTree, data: LogCoshData, workers: Array) -> tuple[Array, PyTree]:
     """Return v - target, the gradient of ½ ‖x - target‖²."""
     del keys
     return jnp.zeros(workers.shape[0], views.dtype), views - data.targets[workers]

@@ -34,7 +34,7 @@ import numpy as np
 from elastic_jax import clocks
 from proofs_check.claims import Bug, Bugs, Claim, Plant, Recording
 from proofs_check.theory.assignments import planted, runs
-from proofs_check.theory.assignments.runs import Runs
+from proofs_check.theory.assignments.runs import AssignedRuns
 from proofs_check.trajectory import norm, norms, norms_sq
 
 ID = "AS:F1"
@@ -80,38 +80,38 @@ def _paired_case(smaller: str, larger: str, plant: Plant | None = None) -> Recor
     return first._replace(runs=(first.runs, second.runs), claims=("order",))
 
 
-def slopes(run: Runs) -> np.ndarray:
+def slopes(run: AssignedRuns) -> np.ndarray:
     """Return ∇F(x_{a_m}) for the W jobs."""
     return run.read[:, FIRST:] - run.targets.mean(axis=0)
 
 
-def moved(run: Runs) -> np.ndarray:
+def moved(run: AssignedRuns) -> np.ndarray:
     """Return ‖y_s - y_e‖/(α W)."""
     return norms(run.virtual[:, FIRST] - run.virtual[:, -1]) / (run.step_size * (LAST - FIRST))
 
 
-def distances_of_shares(run: Runs) -> np.ndarray:
+def distances_of_shares(run: AssignedRuns) -> np.ndarray:
     """Return |w_i - v_i/V|."""
     return np.abs((run.job_workers[:, FIRST:LAST, None] == np.arange(len(SPEEDS))).mean(axis=1) - SHARES)
 
 
-def mean_square(run: Runs) -> np.ndarray:
+def mean_square(run: AssignedRuns) -> np.ndarray:
     """Return the mean of ‖∇F(x_{a_m})‖²."""
     return norms_sq(slopes(run)).mean(axis=1)
 
 
-def floor(run: Runs) -> np.ndarray:
+def floor(run: AssignedRuns) -> np.ndarray:
     """Return (‖Σ_i (v_i/V - 1/n) c_i‖ - r)², or 0 if r is larger."""
     bias = norm((SHARES - 1 / len(SPEEDS)) @ run.targets)
     return np.maximum(bias - moved(run) - WIDTHS @ norms(run.targets), 0.0) ** 2
 
 
-def norm_of_mean(run: Runs) -> np.ndarray:
+def norm_of_mean(run: AssignedRuns) -> np.ndarray:
     """Return ‖mean of ∇F(x_{a_m})‖."""
     return norms(slopes(run).mean(axis=1))
 
 
-def no_floor(run: Runs) -> np.ndarray:
+def no_floor(run: AssignedRuns) -> np.ndarray:
     """Return ‖y_s - y_e‖/(α W) + Σ_i ‖c_i‖ 2/W."""
     return moved(run) + 2 * norms(run.targets).sum() / (LAST - FIRST)
 

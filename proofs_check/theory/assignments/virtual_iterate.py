@@ -28,7 +28,7 @@ import numpy as np
 from proofs_check import cases
 from proofs_check.claims import Bug, Bugs, Claim, Recording
 from proofs_check.theory.assignments import planted, runs
-from proofs_check.theory.assignments.runs import Runs
+from proofs_check.theory.assignments.runs import AssignedRuns
 from proofs_check.theory.stale_gradients.planted import fresh_views
 
 ID = "AS:I1"
@@ -42,22 +42,22 @@ def tried() -> Iterator[Recording]:
         yield runs.case(label)
 
 
-def is_noisy(run: Runs) -> bool:
+def is_noisy(run: AssignedRuns) -> bool:
     """Return whether gradients have noise."""
     return run.noise > 0
 
 
-def distances(run: Runs) -> np.ndarray:
+def distances(run: AssignedRuns) -> np.ndarray:
     """Return x_{a_m} - y_m."""
     return run.read - run.virtual[:, :-1]
 
 
-def in_flight(run: Runs) -> np.ndarray:
+def in_flight(run: AssignedRuns) -> np.ndarray:
     """Return (α/b) Σ g_j over the jobs in flight."""
     return run.step_size / run.num_awaited * run.in_flight(run.of_jobs(run.grads))
 
 
-def largest_entry(run: Runs) -> float:
+def largest_entry(run: AssignedRuns) -> float:
     """Return the largest entry of any x_t, as the scale of rounding errors."""
     return float(np.abs(run.params).max())
 

@@ -45,7 +45,7 @@ from elastic_jax import compressors
 from elastic_jax.compressors import Compressor
 from proofs_check import claims, record
 from proofs_check.claims import Claim, Recording
-from proofs_check.record import Check
+from proofs_check.record import Judgement
 from proofs_check.theory.compression.specimens import NUM_ENTRIES, NUM_MILD, sent, stacked_messages
 from proofs_check.trajectory import norms_sq
 
@@ -198,12 +198,12 @@ MISTAKEN = {
 """{compressor: another compressor that replaces it as a planted bug}."""
 
 
-def check() -> list[Check]:
+def check() -> list[Judgement]:
     """Test every identity of every compressor."""
     return [result for label, compressor in COMPRESSORS.items() for result in judged(label, compressor)]
 
 
-def control() -> list[Check]:
+def control() -> list[Judgement]:
     """Plant a wrong compressor for each label, sign(0) = 0, and nearest instead of stochastic rounding."""
     bugs = {f"{other} taken for {label}": (label, COMPRESSORS[other]) for label, other in MISTAKEN.items()}
     for label in ("scaled_sign", "sign_l2"):
@@ -212,7 +212,7 @@ def control() -> list[Check]:
     return [record.planted(worst(judged(*arguments)), bug) for bug, arguments in bugs.items()]
 
 
-def judged(label: str, compressor: Compressor) -> list[Check]:
+def judged(label: str, compressor: Compressor) -> list[Judgement]:
     """Test `compressor` against all identities listed under `label`, and return the checks."""
     num_draws = 1 if compressor.is_pathwise else NUM_DRAWS
     setting = f"{label}, " + (f"{num_draws} draws" if num_draws > 1 else "for every draw")
@@ -221,7 +221,7 @@ def judged(label: str, compressor: Compressor) -> list[Check]:
     return [result._replace(name=f"{label}: {result.name}") for result in claims.judged(ID, IDENTITIES[label], case)]
 
 
-def worst(checks: list[Check]) -> Check:
+def worst(checks: list[Judgement]) -> Judgement:
     """Return the first violated check, or the first check if none is violated."""
     return next((check for check in checks if check.verdict == "violated"), checks[0])
 

@@ -85,7 +85,7 @@ class Unfolded(NamedTuple):
     """float64[S, T, d], parameter units. Σ_{s=1}^{t} (α_s - α_{s-1}) ê̄_s."""
 
 
-class Runs(NamedTuple):
+class FoldedRuns(NamedTuple):
     """Runs of the folded form, and of the unfolded form on the same samples."""
 
     folded: Trajectory
@@ -135,40 +135,40 @@ def slope(x: np.ndarray, objective: str) -> np.ndarray:
     return mean_grad(x, two_samples.objectives()[objective].coefficients, coin=0.0)
 
 
-def views(runs: Runs) -> np.ndarray:
+def views(runs: FoldedRuns) -> np.ndarray:
     """Return the shared view v_t, read from worker 0."""
     return runs.folded.views[:, :, 0]
 
 
-def memories(runs: Runs) -> np.ndarray:
+def memories(runs: FoldedRuns) -> np.ndarray:
     """Return ē_t, the mean of the workers' memories."""
     assert runs.folded.memories is not None
     return runs.folded.memories.mean(axis=2)
 
 
-def folded_gap(runs: Runs) -> np.ndarray:
+def folded_gap(runs: FoldedRuns) -> np.ndarray:
     """Return x_t - v_t, with x_t = x_0 - Σ_{s<t} α_s Ḡ_s."""
     moves = runs.step_sizes * runs.folded.grads.mean(axis=2)
     return runs.folded.params[:, :1] - (np.cumsum(moves, axis=1) - moves) - views(runs)
 
 
-def held_back(runs: Runs) -> np.ndarray:
+def held_back(runs: FoldedRuns) -> np.ndarray:
     """Return -α_t ê̄_t + Σ_{s=1}^{t} (α_s - α_{s-1}) ê̄_s."""
     return runs.unfolded.changes - runs.step_sizes * runs.unfolded.memories
 
 
-def held_back_by_both(runs: Runs) -> np.ndarray:
+def held_back_by_both(runs: FoldedRuns) -> np.ndarray:
     """Return α_t ê̄_t + ē_t - Σ_{s=1}^{t} (α_s - α_{s-1}) ê̄_s."""
     return runs.step_sizes * runs.same_grads.memories + memories(runs) - runs.same_grads.changes
 
 
-def is_shared(runs: Runs) -> Hypothesis:
+def is_shared(runs: FoldedRuns) -> Hypothesis:
     """Check that all workers compute at one view."""
     shared = bool(np.all(runs.folded.views == runs.folded.views[:, :, :1]))
     return Hypothesis("all workers at one view", shared, "synchronous")
 
 
-def is_homogeneous(runs: Runs) -> Hypothesis:
+def is_homogeneous(runs: FoldedRuns) -> Hypothesis:
     """Check C(λ w) = λ C(w)."""
     holds = specimens.is_homogeneous(specimens.PATHWISE[runs.compressor])
     return Hypothesis("positively homogeneous", holds, runs.compressor)
@@ -195,7 +195,7 @@ def cases_with(step_size: StepSize, *labels: str) -> Iterator[Recording]:
             steps = np.arange(run.num_steps)[:, None]
             step_sizes = step_size(steps) if callable(step_size) else np.full(steps.shape, step_size)
             unfolded_runs = unfold(run, step_sizes, label, objective), unfold(run, step_sizes, label)
-            yield at_once(case)._replace(runs=Runs(run, step_sizes, *unfolded_runs, label), claims=claims)
+            yield at_once(case)._replace(runs=FoldedRuns(run, step_sizes, *unfolded_runs, label), claims=claims)
 
 
 def tried() -> Iterator[Recording]:

@@ -27,7 +27,7 @@ from functools import partial
 
 from proofs_check import _other_arguments, cases, claims, kinds, record, settings
 from proofs_check.claims import Array, Claim, Run, distances_sq
-from proofs_check.record import Check
+from proofs_check.record import Judgement
 from proofs_check.settings import Setting
 
 ID = "EC:X1"
@@ -44,7 +44,7 @@ def right(run: Run) -> Array:
 CLAIMS = (Claim("at every step", "upper", distances_sq, right, ("plain", "oblivious", "identical", "promised")),)
 
 
-def check() -> list[Check]:
+def check() -> list[Judgement]:
     """Test the declared bound of every variant.
 
     Every setting is tested over all sample paths, and the default settings over seeds.
@@ -63,7 +63,7 @@ def check() -> list[Check]:
     ]
 
 
-def control() -> list[Check]:
+def control() -> list[Judgement]:
     """Plant a bound a tenth too small where it is nearly attained, and one that ignores messages in flight."""
     tightest = claims.closest(CLAIMS[0], cases.exact(("linear",)))
     late = next(setting for setting in _other_arguments.non_default_settings() if "overlap" in setting.arguments)
@@ -74,7 +74,7 @@ def control() -> list[Check]:
     ]
 
 
-def _judge_on_fixed_gradients(setting: Setting, **understated: int) -> Check:
+def _judge_on_fixed_gradients(setting: Setting, **understated: int) -> Judgement:
     """Test the bound that is declared when only M is known, on fixed gradients that are opposed or uneven.
 
     `understated` overrides arguments of `consistency_bound`, to plant a bug.

@@ -36,7 +36,7 @@ from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax.problems import finite_sum
 from proofs_check import cases, hypotheses, record, statistics
 from proofs_check.cases import Case
-from proofs_check.record import Check, Comparison
+from proofs_check.record import Comparison, Judgement
 from proofs_check.theory.identities.missing_gradients import reads_are_stale
 
 ID = "EC:X6"
@@ -49,14 +49,14 @@ NUM_RUNS_ENUMERATED = 4
 _AXES = ("run", "t", "i", "coordinate")
 
 
-def check() -> list[Check]:
+def check() -> list[Judgement]:
     """Test every setting conditional on every past, and the default settings on all examples of a finite sum."""
     sampled = cases.sampled((FINITE_SUM,), **cases.MANY_SHORT_RUNS)
     case_groups = (cases.exact(("rational",)), cases.dropping(("rational",)), sampled)
     return [result for runs in case_groups for case in runs for result in _judge(case)]
 
 
-def control() -> list[Check]:
+def control() -> list[Judgement]:
     """Plant schedules and views that depend on the sample, an omitted example, and misplaced or inflated gradients."""
     adaptive = next(cases.dropping(("at_optimum",), is_adaptive=True))
     run = adaptive.trajectory
@@ -76,7 +76,7 @@ def control() -> list[Check]:
     ]
 
 
-def _judge(case: Case, num_hidden: int = 0) -> list[Check]:
+def _judge(case: Case, num_hidden: int = 0) -> list[Judgement]:
     """Check the forms conditional on the past if the runs are exact, and the finite-sum forms otherwise.
 
     `num_hidden` leaves that many trailing examples out of the enumeration, to plant a

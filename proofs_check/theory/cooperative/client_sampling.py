@@ -36,7 +36,7 @@ from elastic_jax._core.platforms import float64_on_cpu
 from elastic_jax._engine.xla import jit_fast_compile
 from elastic_jax.base import Algorithm
 from proofs_check import cases, mixed, record, statistics
-from proofs_check.record import Check, Comparison
+from proofs_check.record import Comparison, Judgement
 from proofs_check.theory.cooperative import planted, rows, runs
 
 ID = "CO:S2"
@@ -49,7 +49,7 @@ NUM_RUNS = 16
 SIZES = [(n, c) for n in NUMBERS for c in range(1, n + 1)]
 
 
-def check() -> list[Check]:
+def check() -> list[Judgement]:
     """Test all subsets for several n and c, and every variant that samples workers."""
     sampling = cases.subset(runs.every(_samples_workers))
     return [
@@ -59,7 +59,7 @@ def check() -> list[Check]:
     ]
 
 
-def control() -> list[Check]:
+def control() -> list[Judgement]:
     """Plant sampled rows that copy the first one, (n - c)/n instead of (n - c)/(n - 1), and wrong mixing steps."""
     setting, algorithm = runs.every(_samples_workers)[0]
     return [
@@ -99,12 +99,12 @@ def _subset_matrices(num_rows: int, size: int, make_matrix: Draw = _averaging_ma
     return np.array([make_matrix(num_rows, sample) for sample in combinations(range(num_rows), size)])
 
 
-def _judge_subsets(form: str, measured: list[float], claimed: list[float]) -> Check:
+def _judge_subsets(form: str, measured: list[float], claimed: list[float]) -> Judgement:
     compare = partial(statistics.equal, measured, claimed)
     return record.judge(ID, form, "equality", f"all subsets, n in {NUMBERS}", [], compare)
 
 
-def _check_factor(make_matrix: Draw = _averaging_matrix, *, num_others: int = 1) -> Check:
+def _check_factor(make_matrix: Draw = _averaging_matrix, *, num_others: int = 1) -> Judgement:
     """Compare the mean contraction over all subsets, and the library's 1 - p, with (n - c)/(n - `num_others`)."""
     measured = []
     claimed = []
@@ -121,7 +121,7 @@ def _check_factor(make_matrix: Draw = _averaging_matrix, *, num_others: int = 1)
     return _judge_subsets("factor", measured, claimed)
 
 
-def _check_projection(make_matrix: Draw = _averaging_matrix) -> Check:
+def _check_projection(make_matrix: Draw = _averaging_matrix) -> Judgement:
     """Compare W_S with its transpose and its square, and the sums of its rows and columns with 1."""
     measured = []
     claimed = []
@@ -131,7 +131,7 @@ def _check_projection(make_matrix: Draw = _averaging_matrix) -> Check:
     return _judge_subsets("projection", measured, claimed)
 
 
-def _check_run(name: str, algorithm: Algorithm) -> Check:
+def _check_run(name: str, algorithm: Algorithm) -> Judgement:
     steps = 3 * mixed.known(algorithm).period
     setting = f"{name} without gradients, n = {algorithm.num_workers}"
     compare = partial(_compare_applied_matrices, algorithm, steps)

@@ -33,7 +33,7 @@ import numpy as np
 from elastic_jax import mixings
 from elastic_jax.base import Algorithm
 from proofs_check import cases, mixed, record, statistics
-from proofs_check.record import Check, Comparison
+from proofs_check.record import Comparison, Judgement
 from proofs_check.theory.cooperative import planted, rows, runs
 from proofs_check.theory.cooperative.anchored_gossip import zeta_of
 
@@ -48,7 +48,7 @@ MARGIN = 1e-6
 """Offset in (n + 1) a at which each end of the stable range is tested, from inside and from outside."""
 
 
-def check() -> list[Check]:
+def check() -> list[Judgement]:
     """Test matrices of several sizes, and every variant with an anchor."""
     checks = [_check_matrices(form) for form in FORMS]
     # the matrix is W_a, whatever the name of the argument
@@ -56,7 +56,7 @@ def check() -> list[Check]:
     return [*checks, *(_check_run(setting.name, algorithm) for setting, algorithm in cases.subset(tied))]
 
 
-def control() -> list[Check]:
+def control() -> list[Judgement]:
     """Plant an anchor pulled to already updated workers, a wrong stable range or best a, and late or wrong mixing."""
     setting, algorithm = runs.every(runs.has_springs)[0]
     bug = "the anchor is drawn to workers that have moved already"
@@ -139,7 +139,7 @@ FORMS: Mapping[str, Callable[..., Comparison]] = {
 }
 
 
-def _check_matrices(form: str, **bug: float) -> Check:
+def _check_matrices(form: str, **bug: float) -> Judgement:
     setting = f"mixings.elastic, n in {NUMBERS}"
     return record.judge(ID, form, "equality", setting, [], partial(FORMS[form], **bug))
 
@@ -152,7 +152,7 @@ def _accepts_elasticity(num_workers: int, a: float) -> bool:
     return True
 
 
-def _check_run(name: str, algorithm: Algorithm) -> Check:
+def _check_run(name: str, algorithm: Algorithm) -> Judgement:
     setting = f"{name} without gradients, n = {algorithm.num_workers}"
     steps = 2 * mixed.known(algorithm).period
     return record.judge(

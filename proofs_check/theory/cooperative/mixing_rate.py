@@ -37,7 +37,7 @@ from elastic_jax.base import Algorithm
 from elastic_jax.laws.quick_keys import quick_key
 from elastic_jax.mixings import Mixing
 from proofs_check import cases, mixed, record, statistics
-from proofs_check.record import Check, Comparison
+from proofs_check.record import Comparison, Judgement
 from proofs_check.theory.cooperative import planted, rows, runs
 
 ID = "CO:P1"
@@ -90,7 +90,7 @@ NEED_CVXPY = ("matcha, optimal",)
 """Labels in `MIXINGS` that need the optional dependency cvxpy."""
 
 
-def check() -> list[Check]:
+def check() -> list[Judgement]:
     """Test every mixing, and every variant that mixes rows."""
     checks = [result for name in cases.subset(MIXINGS, number=2) for result in _check_mixing(name)]
     return [
@@ -99,7 +99,7 @@ def check() -> list[Check]:
     ]
 
 
-def control() -> list[Check]:
+def control() -> list[Judgement]:
     """Plant a p or a 1 - p that is too small by a tenth, missing and late mixings, and growing rows."""
     checks = []
     for name in ("around_ring", "hierarchical", "sampled"):
@@ -118,7 +118,7 @@ def control() -> list[Check]:
     return checks
 
 
-def _check_mixing(name: str, *, contraction: float | None = None) -> list[Check]:
+def _check_mixing(name: str, *, contraction: float | None = None) -> list[Judgement]:
     """Test one of `MIXINGS` against its declared p, or against `contraction`. Skip it if its solver is missing."""
     if name in NEED_CVXPY and importlib.util.find_spec("cvxpy") is None:
         forms = {"any rows": "upper", "the worst rows": "equality"}
@@ -183,7 +183,7 @@ def _compare_worst_rows(p: float, products: np.ndarray, held_out: np.ndarray) ->
     return statistics.same_mean(worst, 1 - p, scale=1.0, axes=("k",))
 
 
-def _check_run(name: str, algorithm: Algorithm) -> Check:
+def _check_run(name: str, algorithm: Algorithm) -> Judgement:
     setting = f"{name} without gradients, n = {algorithm.num_workers}"
     compare = partial(_compare_decay, algorithm)
     return record.judge(ID, "decay", "upper", setting, [], compare, seeds=NUM_RUNS, is_exact=False, steps=NUM_STEPS)

@@ -36,7 +36,7 @@ import numpy as np
 
 from elastic_jax.base import Algorithm
 from proofs_check import cases, mixed, record, statistics
-from proofs_check.record import Check, Comparison, Hypothesis
+from proofs_check.record import Comparison, Hypothesis, Judgement
 from proofs_check.theory.cooperative import noise, planted, runs
 
 ID = "CO:I5"
@@ -51,7 +51,7 @@ LARGEST_ERROR = 0.05
 EXACT = ("covariance", "since the average", "mean over a period")
 
 
-def check() -> list[Check]:
+def check() -> list[Judgement]:
     """Test every variant that mixes rows, with four workers."""
     return [
         result
@@ -60,7 +60,7 @@ def check() -> list[Check]:
     ]
 
 
-def control() -> list[Check]:
+def control() -> list[Judgement]:
     """Plant late, too frequent, wrong or missing mixing, an anchor pulled to updated workers, and |λ| instead of λ²."""
     checks = []
     for bug, plant, applies_to, noticed_by in (
@@ -95,7 +95,7 @@ def _has_modes(algorithm: Algorithm) -> bool:
     return runs.has_mixing(algorithm) and not runs.is_average(algorithm) and _is_symmetric(algorithm)
 
 
-def _judge(name: str, algorithm: Algorithm) -> list[Check]:
+def _judge(name: str, algorithm: Algorithm) -> list[Judgement]:
     """Compare both sides of all forms, in units of α² σ²."""
     H = mixed.known(algorithm).period
     n = algorithm.num_workers
@@ -106,7 +106,7 @@ def _judge(name: str, algorithm: Algorithm) -> list[Check]:
     is_average = Hypothesis("W = J, v = 0", runs.is_average(algorithm), "matrices of the arguments")
     has_modes = Hypothesis("W symmetric, the same each time, updates mixed at once", _is_symmetric(algorithm))
 
-    def judge(form: str, assumed: list[Hypothesis], compare: Callable[[], Comparison]) -> Check:
+    def judge(form: str, assumed: list[Hypothesis], compare: Callable[[], Comparison]) -> Judgement:
         return case.judge(ID, form, "equality", assumed, lambda _: compare())
 
     equal = partial(statistics.equal, scale=1.0, axes=("t",))

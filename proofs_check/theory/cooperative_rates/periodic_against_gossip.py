@@ -45,7 +45,7 @@ from proofs_check import cases, mixed, record, statistics, watched
 from proofs_check.cases import Case
 from proofs_check.claims import Plant
 from proofs_check.planted import with_arguments
-from proofs_check.record import Check, Hypothesis
+from proofs_check.record import Hypothesis, Judgement
 from proofs_check.theory.cooperative import noise, planted, runs
 from proofs_check.theory.cooperative_rates import instances, mixed_runs
 from proofs_check.theory.cooperative_rates.network import noise_of
@@ -64,7 +64,7 @@ SHARES = (0.4, 0.6, 0.75)
 _judge = partial(record.judge, ID, steps=NUM_STEPS)
 
 
-def check() -> list[Check]:
+def check() -> list[Judgement]:
     """Test the formulas, the floors of lazy, ring and torus gossip against three periods, and x_t on quadratics."""
     local = [_local_sgd_case(period) for period in cases.subset(PERIODS)]
     lazy = [_lazy_gossip_case(share) for share in cases.subset(SHARES, number=2)]
@@ -82,7 +82,7 @@ def check() -> list[Check]:
     ]
 
 
-def control() -> list[Check]:
+def control() -> list[Judgement]:
     """Plant H instead of H - 1, frequent, rare or late mixing, ζ used for every mode, and a non-quadratic objective."""
     ring = _gossip_case("", mixings.around_ring)
     quick = _lazy_gossip_case(0.4)
@@ -130,7 +130,7 @@ def _lazy_gossip_case(share: float, plant: Plant = watched.unchanged) -> Case:
     return _gossip_case(f"lazy, ζ = {share}", partial(instances.lazy, share=share), plant)
 
 
-def _check_formulas(*, extra: int = 0) -> list[Check]:
+def _check_formulas(*, extra: int = 0) -> list[Judgement]:
     """Test the criterion on the formulas of CO:T2, for H up to 50."""
     H = np.arange(2, 51)[:, None]
     crossing = (H - 1) / (H + 1)
@@ -157,7 +157,7 @@ def _last_period_spread(case: Case) -> float:
     return float(noise.spread(case)[-mixed.known(case.algorithm).period :].mean()) / NUM_WORKERS
 
 
-def _check_floor(case: Case, *, is_slowest: bool = False) -> Check:
+def _check_floor(case: Case, *, is_slowest: bool = False) -> Judgement:
     """Compare the measured C with its formula. Local SGD uses the mean over all periods, and gossip its last step."""
     declared = mixed.known(case.algorithm)
     modes_sq = _modes_sq(case)
@@ -172,7 +172,7 @@ def _check_floor(case: Case, *, is_slowest: bool = False) -> Check:
     return _judge("floors", "equality", case.setting, [], partial(statistics.equal, [measured], [claimed]))
 
 
-def _check_floor_order(form: str, gossip: Case, averaging: Case) -> Check:
+def _check_floor_order(form: str, gossip: Case, averaging: Case) -> Judgement:
     """Compare the floor of gossip with that of averaging, in the order that the form claims."""
     modes_sq = _modes_sq(gossip)
     period = mixed.known(averaging.algorithm).period
@@ -193,7 +193,7 @@ def _check_floor_order(form: str, gossip: Case, averaging: Case) -> Check:
     return _judge(f"floors, {form}", "upper", f"{gossip.setting}, H = {period}, noise alone", assumed, compare)
 
 
-def _check_means(*names: str) -> Iterator[Check]:
+def _check_means(*names: str) -> Iterator[Judgement]:
     """Compare the mean iterates x_t of gossip and of periodic averaging, on the same samples."""
     for name in names:
         averaging, gossip = (

@@ -32,7 +32,7 @@ def biased_moments(step: Taken) -> Any:
     return step.misreading("num_steps", step.state.num_steps + LATE)
 
 
-class _State(NamedTuple):
+class _KeptState(NamedTuple):
     """The algorithm's own state, and an array `kept` that the bug stores: [n, d], initially x_0."""
 
     right: Any
@@ -40,11 +40,13 @@ class _State(NamedTuple):
 
 
 def _add_bug_memory(plant: Plant) -> Plant:
-    """Wrap `plant` so that the algorithm's state becomes a `_State`, in which the bug can store an array."""
+    """Wrap `plant` so that the algorithm's state becomes a `_KeptState`, in which the bug can store an array."""
 
     def plant_with_memory(algorithm: Algorithm) -> Algorithm:
-        def init(key: Array, params: Params) -> _State:
-            return _State(algorithm.init(key, params), jnp.broadcast_to(params, (algorithm.num_workers, *params.shape)))
+        def init(key: Array, params: Params) -> _KeptState:
+            return _KeptState(
+                algorithm.init(key, params), jnp.broadcast_to(params, (algorithm.num_workers, *params.shape))
+            )
 
         return plant(algorithm)._replace(init=init, global_params=lambda state: algorithm.global_params(state.right))
 
@@ -64,7 +66,7 @@ def at_own_params(step: Taken) -> Any:
 
     new_state, info = step.again(state.right, oracle=local_oracle)
     local_params = state.right.params[None] + (new_state.duals - state.right.duals) / step.bound["penalty"]
-    return _State(new_state, local_params), info
+    return _KeptState(new_state, local_params), info
 
 
 @_add_bug_memory
@@ -73,4 +75,4 @@ def mean_first(step: Taken) -> Any:
     """Take the global step before the local steps, so that x lags by one round."""
     new_state, info = step.again(step.state.right)
     late = new_state._replace(params=step.state.kept[0])
-    return _State(late, jnp.broadcast_to(new_state.params, step.state.kept.shape)), info
+    return _KeptState(late, jnp.broadcast_to(new_state.params, step.state.kept.shape)), info

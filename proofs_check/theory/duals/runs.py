@@ -38,7 +38,7 @@ SIMPLE = {label: PARTS[label] for label in ("plain", "weighted")}
 """The entries of `PARTS` that use neither second moments nor weight decay λ."""
 
 
-class Data(NamedTuple):
+class DualData(NamedTuple):
     """The data that the oracle reads. Recorded runs have attributes with the same names."""
 
     curvature: Any
@@ -109,17 +109,19 @@ def run(
     return watched.record(setting, algorithm, starts, keys, step_data, fields=fields, **data._asdict())
 
 
-def draw(*, num_steps: int, num_runs: int, noise: float, bend: float) -> tuple[Data, np.ndarray]:
+def draw(*, num_steps: int, num_runs: int, noise: float, bend: float) -> tuple[DualData, np.ndarray]:
     """Draw the workers' objectives, the noise of all steps, [S, T, n, d], and starting points, [S, d]; see `run`."""
     generator = np.random.default_rng(0)
     shape = (NUM_WORKERS, DIM)
     curvature = generator.uniform(0.5, 1.5, shape)
     centre = generator.standard_normal(shape)
-    data = Data(curvature, centre, np.float64(bend), noise * generator.standard_normal((num_runs, num_steps, *shape)))
+    data = DualData(
+        curvature, centre, np.float64(bend), noise * generator.standard_normal((num_runs, num_steps, *shape))
+    )
     return data, generator.standard_normal((num_runs, DIM))
 
 
-def oracle(keys: Array, views: PyTree, data: Data, workers: Array) -> tuple[Array, PyTree]:
+def oracle(keys: Array, views: PyTree, data: DualData, workers: Array) -> tuple[Array, PyTree]:
     """Return zero losses and the stacked gradients of `workers`. The noise comes from `data`, so `keys` is unused."""
     del keys
     offsets = views - data.centre[workers]

@@ -30,7 +30,7 @@ from elastic_jax._methods import declarations
 from proofs_check import cases, claims, record, settings, trajectory, two_samples
 from proofs_check.cases import Case
 from proofs_check.claims import Bug, Bugs, Claim, Recording
-from proofs_check.record import Check
+from proofs_check.record import Judgement
 from proofs_check.theory.identities.missing_gradients import reads_are_stale
 from proofs_check.trajectory import Trajectory
 from proofs_check.two_samples import Coefficients
@@ -63,7 +63,7 @@ CLAIMS = (
 )
 
 
-def check() -> list[Check]:
+def check() -> list[Judgement]:
     """Test every registered variant, with linear and non-linear gradients."""
     limits = {name: declarations.read(module).sgd_limit for name, module in settings.variants().items()}
     names = cases.subset([name for name, limit in limits.items() if limit is not None], number=4)

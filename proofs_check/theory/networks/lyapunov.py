@@ -67,7 +67,7 @@ PARTS: Mapping[str, tuple[Compressor, Callable[[int], Topology], int]] = {
 """{label: (compressor C, graph, number of workers n)}."""
 
 
-class Known(NamedTuple):
+class NetworkConstants(NamedTuple):
     """The constants in the statement: numbers, or arrays of the same shape."""
 
     rho: Any
@@ -90,13 +90,13 @@ class Known(NamedTuple):
         return 1.0 if s == 0 else min(1.0, rho * (1 - s) / (2 * s * beta * (rho + beta)))
 
 
-def known(label: str, num_workers: int | None = None) -> Known:
+def known(label: str, num_workers: int | None = None) -> NetworkConstants:
     """Return the constants for an entry of `PARTS`. `num_workers` overrides the entry's number of workers."""
     compressor, graph, n = PARTS[label]
     topology = graph(num_workers or n)
     delta = compressor.contraction_factor(np.zeros(NUM_COORDINATES))
     beta = float(1 - np.linalg.eigvalsh(topology.mixing_matrix)[0])
-    return Known(topologies.spectral_gap(topology), beta, delta)
+    return NetworkConstants(topologies.spectral_gap(topology), beta, delta)
 
 
 def grid() -> Recording:
@@ -104,7 +104,7 @@ def grid() -> Recording:
     rho = np.geomspace(0.01, 1, 25)
     delta = np.geomspace(0.01, 1, 25)[:, None, None]
     points = map(np.ravel, np.broadcast_arrays(rho, np.geomspace(rho, 2, 25), delta))
-    return Recording("a grid of ρ, β, δ", Watched(known=Known(*points)), claims=["factors"])
+    return Recording("a grid of ρ, β, δ", Watched(known=NetworkConstants(*points)), claims=["factors"])
 
 
 def tried() -> Iterator[Recording]:

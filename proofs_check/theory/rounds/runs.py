@@ -21,7 +21,7 @@ PERIOD = 3
 NUM_ROUNDS = 10
 
 
-class Data(NamedTuple):
+class RoundData(NamedTuple):
     """Data of the oracle, whose gradients are v - c_i + noise."""
 
     centre: Any
@@ -45,11 +45,11 @@ def run(setting: str, algorithm: Algorithm) -> Recording:
     centre = random.standard_normal((NUM_WORKERS, DIM))[:n]
     noise = random.standard_normal((NUM_RUNS, num_steps, NUM_WORKERS, DIM))[:, :, :n]
     keys = watched.keys(num_runs=NUM_RUNS, num_steps=num_steps)
-    data = Data(watched.repeated(centre, keys), noise)
+    data = RoundData(watched.repeated(centre, keys), noise)
     return watched.record(setting, algorithm, random.standard_normal((NUM_RUNS, DIM)), keys, data)
 
 
-def _oracle(keys: Array, views: PyTree, data: Data, workers: Array) -> tuple[Array, PyTree]:
+def _oracle(keys: Array, views: PyTree, data: RoundData, workers: Array) -> tuple[Array, PyTree]:
     del keys
     return jnp.zeros(workers.shape[0], views.dtype), views - data.centre[workers] + data.noise[workers]
 

@@ -46,7 +46,7 @@ from elastic_jax.laws.quick_keys import quick_key
 from proofs_check import cases
 from proofs_check.claims import Bug, Bugs, Claim, Recording
 from proofs_check.theory.stale_gradients import runs
-from proofs_check.theory.stale_gradients.settings import Setting
+from proofs_check.theory.stale_gradients.settings import StaleSetting
 from proofs_check.watched import Watched
 
 ID = "SG:I2"
@@ -55,7 +55,7 @@ NAME = "special cases of K-async"
 NUM_WORKERS = 4
 NUM_RUNS = 4
 NUM_STEPS = 40
-SETTING = Setting("", NUM_WORKERS, 1, 0.3, curvature=(1.0, 0.2), rational=0.5)
+SETTING = StaleSetting("", NUM_WORKERS, 1, 0.3, curvature=(1.0, 0.2), rational=0.5)
 SILENT = SETTING._replace(noise=0.0, growth=0.0)
 RECORDED = clocks.recorded(np.random.default_rng(0).exponential(size=(NUM_WORKERS, 4 * NUM_STEPS)) + 0.01)
 

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from proofs_check.theory.stale_gradients.settings import Setting
+from proofs_check.theory.stale_gradients.settings import StaleSetting
 
 
 class Moments(NamedTuple):
@@ -35,7 +35,7 @@ def outcomes(variant: str, num_workers: int, num_awaited: int) -> Iterator[tuple
     """Yield all possible rounds, which are equally likely.
 
     Args:
-        variant: one of the four variants that `Setting.variant` allows.
+        variant: one of the four variants that `StaleSetting.variant` allows.
         num_workers: n.
         num_awaited: K.
 
@@ -59,7 +59,7 @@ def outcomes(variant: str, num_workers: int, num_awaited: int) -> Iterator[tuple
             yield views, next_entries
 
 
-def run(setting: Setting, *, num_steps: int) -> Moments:
+def run(setting: StaleSetting, *, num_steps: int) -> Moments:
     """Return the second moments of x and of the views, for a quadratic objective with exponential compute times."""
     rounds = outcomes(setting.variant, setting.num_workers, setting.num_awaited)
     views, next_entries = map(np.array, zip(*rounds, strict=True))

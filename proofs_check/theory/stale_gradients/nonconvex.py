@@ -28,14 +28,14 @@ from proofs_check import cases
 from proofs_check.claims import Bug, Bugs, Recording
 from proofs_check.theory.stale_gradients import planted, runs
 from proofs_check.theory.stale_gradients.runs import Levels
-from proofs_check.theory.stale_gradients.settings import QUADRATICS, Setting
+from proofs_check.theory.stale_gradients.settings import QUADRATICS, StaleSetting
 
 ID = "SG:T2"
 NAME = "non-convex rate, K of n"
 
 LABELS = ("K-sync, twice as fast", "asynchronous", "K-async", "K-batch-async", "asynchronous, from the optimum")
 NONCONVEX = tuple(
-    Setting(*arguments, curvature=(0.0, 0.0), rational=1.0)
+    StaleSetting(*arguments, curvature=(0.0, 0.0), rational=1.0)
     for arguments in (
         ("k_sync_sgd", 8, 4, 0.5),
         ("k_async_sgd", 4, 1, 0.1),

@@ -31,7 +31,7 @@ from proofs_check.claims import Bug, Bugs, Claim, Recording
 from proofs_check.record import Hypothesis
 from proofs_check.theory.stale_gradients import runs
 from proofs_check.theory.stale_gradients.runs import Levels
-from proofs_check.theory.stale_gradients.settings import Setting
+from proofs_check.theory.stale_gradients.settings import StaleSetting
 from proofs_check.theory.stale_gradients.strongly_convex import after, unrolled
 
 ID = "SG:X1"
@@ -84,7 +84,7 @@ def bugs() -> Bugs:
 
 def _run_without_noise(variant: str, n: int, step_size: float, believed: float | None = None) -> Recording:
     """Run a variant with K = n without noise; the runs are all the same. `believed` replaces α in the claims."""
-    setting = Setting(variant, n, n, step_size, curvature=(1.0, 1.0), noise=0.0, growth=0.0)
+    setting = StaleSetting(variant, n, n, step_size, curvature=(1.0, 1.0), noise=0.0, growth=0.0)
     levels = runs.sampled(setting, num_seeds=2, num_steps=12)
     text = f"{variant}, K = n = {n}, α = {step_size:g}/L"
     claimed = levels._replace(setting=setting._replace(share=believed or step_size))

@@ -23,7 +23,7 @@ from proofs_check import _stash, cases, statistics, trajectory, watched
 from proofs_check.claims import Claim, Plant, Recording, Side
 from proofs_check.record import Hypothesis
 from proofs_check.theory.stale_gradients import moments
-from proofs_check.theory.stale_gradients.settings import OTHER_CLOCKS, QUADRATICS, Setting
+from proofs_check.theory.stale_gradients.settings import OTHER_CLOCKS, QUADRATICS, StaleSetting
 from proofs_check.trajectory import Trajectory, norms_sq
 
 NUM_SEEDS = 6000
@@ -35,7 +35,7 @@ NUM_STEPS = 40
 class Levels(NamedTuple):
     """The quantities in the theorems, for S runs or as one row of exact means."""
 
-    setting: Setting
+    setting: StaleSetting
     values: np.ndarray
     """float64[S, T + 1]. f(x_t) - f*."""
     slopes_sq: np.ndarray
@@ -62,7 +62,7 @@ class Levels(NamedTuple):
 
 
 @functools.cache
-def exact(setting: Setting) -> Levels:
+def exact(setting: StaleSetting) -> Levels:
     """Return the exact means for a quadratic with exponential times, over all schedules and samples."""
     means = moments.run(setting, num_steps=NUM_STEPS)
     curvature = np.array(setting.curvature)
@@ -80,7 +80,7 @@ def exact(setting: Setting) -> Levels:
 
 
 @_stash.cache
-def sampled(setting: Setting, plant: Plant | None = None, **given: int) -> Levels:
+def sampled(setting: StaleSetting, plant: Plant | None = None, **given: int) -> Levels:
     """Sample runs of a setting; `given` is passed to `run`. γ is exact for the quadratic with exponential times."""
     history = run(setting, plant, **given)
     return Levels(
@@ -95,7 +95,7 @@ def sampled(setting: Setting, plant: Plant | None = None, **given: int) -> Level
 
 
 def run(
-    setting: Setting,
+    setting: StaleSetting,
     plant: Plant | None = None,
     *,
     seed: int = 0,
@@ -116,7 +116,7 @@ def run(
     )
 
 
-def watch(text: str, algorithm: Algorithm, setting: Setting, *, num_runs: int, num_steps: int) -> Recording:
+def watch(text: str, algorithm: Algorithm, setting: StaleSetting, *, num_runs: int, num_steps: int) -> Recording:
     """Record whole states of an algorithm on the problem of a setting; each run has its own schedule."""
     keys = watched.keys(num_runs=num_runs, num_steps=num_steps)
     starts = np.tile(setting.start, (num_runs, 1))
@@ -124,7 +124,7 @@ def watch(text: str, algorithm: Algorithm, setting: Setting, *, num_runs: int, n
 
 
 @functools.cache
-def built(setting: Setting, **given: Any) -> Algorithm:
+def built(setting: StaleSetting, **given: Any) -> Algorithm:
     """Build a setting's variant. `given` holds all arguments of its `build` that are specific to the variant."""
     with float64_on_cpu():
         return algorithms.variants()[setting.variant].build(
@@ -132,7 +132,7 @@ def built(setting: Setting, **given: Any) -> Algorithm:
         )
 
 
-def problem(setting: Setting) -> Problem:
+def problem(setting: StaleSetting) -> Problem:
     """Return the problem of a setting, see `settings`."""
     return Problem(
         oracle=partial(gradients, noise=setting.noise, growth=setting.growth),
@@ -167,7 +167,7 @@ def gradients(
     return losses, (1 + np.sqrt(growth) * signs) * slopes + noise / np.sqrt(views.shape[1]) * normals
 
 
-def with_other_seeds(setting: Setting) -> Levels:
+def with_other_seeds(setting: StaleSetting) -> Levels:
     """Sample runs of a setting, and estimate γ_t from a second, independent set of seeds.
 
     γ_t is the upper end of its confidence band: the upper confidence limit of the
@@ -183,7 +183,7 @@ def with_other_seeds(setting: Setting) -> Levels:
     return levels._replace(gammas=np.where(largest > 0, ratios, 0.0))
 
 
-def with_other_clocks(several: Sequence[Setting]) -> Iterator[Recording]:
+def with_other_clocks(several: Sequence[StaleSetting]) -> Iterator[Recording]:
     """Yield runs of these settings with each of `OTHER_CLOCKS`."""
     for setting, (name, clock) in cases.subset(product(several, OTHER_CLOCKS.items())):
         yield with_other_seeds(setting._replace(clock=clock)).recorded(f" with {name} times")

@@ -23,7 +23,7 @@ OTHER_CLOCKS = {"shifted exponential": SHIFTED, "Pareto": clocks.pareto(2.0)}
 """Clocks with unbounded, non-exponential times. The Pareto times have infinite variance."""
 
 
-class Setting(NamedTuple):
+class StaleSetting(NamedTuple):
     """A variant with its objective and clock."""
 
     variant: str
@@ -96,22 +96,22 @@ class Setting(NamedTuple):
         )
 
 
-QUADRATICS: Mapping[str, Setting] = {
-    "K-sync": Setting("k_sync_sgd", 8, 4, 0.5),
-    "K-sync, twice as fast": Setting("k_sync_sgd", 8, 4, 1.0),
-    "K-sync, one curvature": Setting("k_sync_sgd", 4, 2, 0.5, curvature=(1.0, 1.0)),
-    "K-sync, one curvature, twice as fast": Setting("k_sync_sgd", 4, 2, 1.0, curvature=(1.0, 1.0)),
-    "K-batch-sync": Setting("k_batch_sync_sgd", 4, 3, 0.4),
-    "asynchronous": Setting("k_async_sgd", 4, 1, 0.125),
-    "asynchronous, without noise": Setting("k_async_sgd", 4, 1, 0.06, noise=0.0, growth=0.0),
-    "asynchronous, one direction": Setting("k_async_sgd", 2, 1, 0.25, curvature=(1.0, 1.0)),
-    "K-async": Setting("k_async_sgd", 4, 2, 0.25),
-    "K-async, all": Setting("k_async_sgd", 3, 3, 0.5),
-    "K-async, slow directions": Setting("k_async_sgd", 6, 3, 0.2, curvature=(1.0, 0.1)),
-    "K-async, at the limit": Setting("k_async_sgd", 8, 2, 0.5),
-    "K-batch-async": Setting("k_batch_async_sgd", 4, 3, 0.25),
-    "K-batch-async, more than there are": Setting("k_batch_async_sgd", 2, 4, 0.3),
-    "K-batch-async, at the limit": Setting("k_batch_async_sgd", 6, 2, 0.5),
-    "asynchronous, from the optimum": Setting("k_batch_async_sgd", 4, 1, 0.25, start=(0.0, 0.0), growth=0.0),
+QUADRATICS: Mapping[str, StaleSetting] = {
+    "K-sync": StaleSetting("k_sync_sgd", 8, 4, 0.5),
+    "K-sync, twice as fast": StaleSetting("k_sync_sgd", 8, 4, 1.0),
+    "K-sync, one curvature": StaleSetting("k_sync_sgd", 4, 2, 0.5, curvature=(1.0, 1.0)),
+    "K-sync, one curvature, twice as fast": StaleSetting("k_sync_sgd", 4, 2, 1.0, curvature=(1.0, 1.0)),
+    "K-batch-sync": StaleSetting("k_batch_sync_sgd", 4, 3, 0.4),
+    "asynchronous": StaleSetting("k_async_sgd", 4, 1, 0.125),
+    "asynchronous, without noise": StaleSetting("k_async_sgd", 4, 1, 0.06, noise=0.0, growth=0.0),
+    "asynchronous, one direction": StaleSetting("k_async_sgd", 2, 1, 0.25, curvature=(1.0, 1.0)),
+    "K-async": StaleSetting("k_async_sgd", 4, 2, 0.25),
+    "K-async, all": StaleSetting("k_async_sgd", 3, 3, 0.5),
+    "K-async, slow directions": StaleSetting("k_async_sgd", 6, 3, 0.2, curvature=(1.0, 0.1)),
+    "K-async, at the limit": StaleSetting("k_async_sgd", 8, 2, 0.5),
+    "K-batch-async": StaleSetting("k_batch_async_sgd", 4, 3, 0.25),
+    "K-batch-async, more than there are": StaleSetting("k_batch_async_sgd", 2, 4, 0.3),
+    "K-batch-async, at the limit": StaleSetting("k_batch_async_sgd", 6, 2, 0.5),
+    "asynchronous, from the optimum": StaleSetting("k_batch_async_sgd", 4, 1, 0.25, start=(0.0, 0.0), growth=0.0),
 }
 """{label: setting} of quadratics, q = 0, with exponential times."""

@@ -35,14 +35,14 @@ from proofs_check import cases, planted, watched
 from proofs_check.claims import Bug, Bugs, Claim, Plant, Recording
 from proofs_check.record import Hypothesis
 from proofs_check.theory.stale_gradients import runs
-from proofs_check.theory.stale_gradients.settings import Setting
+from proofs_check.theory.stale_gradients.settings import StaleSetting
 from proofs_check.watched import Watched
 
 ID = "SG:I3"
 NAME = "staleness thresholds"
 
 NUM_WORKERS = 6
-SETTING = Setting("ringmaster_sgd", NUM_WORKERS, 1, 0.15)
+SETTING = StaleSetting("ringmaster_sgd", NUM_WORKERS, 1, 0.15)
 HEAVY = clocks.pareto(1.5)
 
 SETTINGS: Mapping[str, Mapping[str, Any]] = {

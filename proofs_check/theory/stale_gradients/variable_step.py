@@ -45,19 +45,22 @@ from proofs_check.claims import Bug, Bugs, Claim, Plant, Recording
 from proofs_check.planted import Taken, bug
 from proofs_check.record import Hypothesis
 from proofs_check.theory.stale_gradients import planted, runs
-from proofs_check.theory.stale_gradients.settings import Setting
+from proofs_check.theory.stale_gradients.settings import StaleSetting
 from proofs_check.trajectory import Trajectory, norms_sq
 
 ID = "SG:T3"
 NAME = "variable step size"
 
-SETTINGS: Mapping[str, tuple[Setting, float]] = {
-    "asynchronous": (Setting("k_async_sgd", 8, 1, 0.5), 0.02),
-    "asynchronous, hardly ever cut": (Setting("k_batch_async_sgd", 4, 1, 0.2), 0.5),
-    "asynchronous, without noise": (Setting("k_batch_async_sgd", 8, 1, 0.5, noise=0.0, growth=0.0), 0.002),
-    "K-async": (Setting("k_async_sgd", 6, 3, 0.5, curvature=(1.0, 0.1)), 0.02),
-    "K-batch-async": (Setting("k_batch_async_sgd", 6, 2, 0.5), 0.01),
-    "K-batch-async, not convex": (Setting("k_batch_async_sgd", 4, 2, 0.5, curvature=(0.0, 0.0), rational=1.0), 0.02),
+SETTINGS: Mapping[str, tuple[StaleSetting, float]] = {
+    "asynchronous": (StaleSetting("k_async_sgd", 8, 1, 0.5), 0.02),
+    "asynchronous, hardly ever cut": (StaleSetting("k_batch_async_sgd", 4, 1, 0.2), 0.5),
+    "asynchronous, without noise": (StaleSetting("k_batch_async_sgd", 8, 1, 0.5, noise=0.0, growth=0.0), 0.002),
+    "K-async": (StaleSetting("k_async_sgd", 6, 3, 0.5, curvature=(1.0, 0.1)), 0.02),
+    "K-batch-async": (StaleSetting("k_batch_async_sgd", 6, 2, 0.5), 0.01),
+    "K-batch-async, not convex": (
+        StaleSetting("k_batch_async_sgd", 4, 2, 0.5, curvature=(0.0, 0.0), rational=1.0),
+        0.02,
+    ),
 }
 """{label: (setting, C)}. The compensation reduces the step size often in some settings and rarely in others."""
 
@@ -65,7 +68,7 @@ SETTINGS: Mapping[str, tuple[Setting, float]] = {
 class Compensated(NamedTuple):
     """A setting, its compensation constant C (`limit`), and its runs (`found`)."""
 
-    setting: Setting
+    setting: StaleSetting
     limit: float
     found: Trajectory
 

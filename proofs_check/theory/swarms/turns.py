@@ -104,7 +104,9 @@ def every(parts: Parts = PARTS, *, plant: Plant = unchanged) -> Iterator[Recordi
 
 def bounded_grads(keys: Array, views: PyTree, data: PyTree, workers: Array) -> tuple[Array, PyTree]:
     """Return tanh(v - target)/√d + z/‖z‖. Both terms have norms of at most 1; the second is noise with mean zero."""
-    return assignment_runs.bounded_grads(keys, views, assignment_runs.Data(jnp.asarray(data), noise=1.0), workers)
+    return assignment_runs.bounded_grads(
+        keys, views, assignment_runs.LogCoshData(jnp.asarray(data), noise=1.0), workers
+    )
 
 
 def noisy_pushes(keys: Array, views: PyTree, data: PyTree, workers: Array) -> tuple[Array, PyTree]:

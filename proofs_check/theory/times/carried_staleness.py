@@ -62,7 +62,7 @@ KEPT = ("snapshots", "downloaded_params")
 """Names of the state fields that hold the views of jobs in flight."""
 
 
-class Seen(NamedTuple):
+class SeenUpdates(NamedTuple):
     """S runs of T updates."""
 
     params: Array
@@ -88,12 +88,12 @@ class Seen(NamedTuple):
         return np.asarray(self.params[:, :-1, None] - self.views + 1)
 
 
-def declared_ages(seen: Seen) -> np.ndarray:
+def declared_ages(seen: SeenUpdates) -> np.ndarray:
     """Return staleness + 1 as the algorithm declares it and as the schedule gives it, stacked to [S, 2, T, K]."""
     return np.stack([seen.staleness + 1, np.arange(NUM_STEPS)[:, None] - seen.read_steps + 1], axis=1)
 
 
-def all_ages(seen: Seen) -> np.ndarray:
+def all_ages(seen: SeenUpdates) -> np.ndarray:
     """Return the total age of applied gradients and jobs in flight, Σ_{came} (x_t - v + 1) + Σ_{out} (x_J - s)."""
     return np.cumsum(seen.ages.sum(axis=2), axis=1) + (seen.params[:, 1:, None] - seen.kept).sum(axis=2)
 
@@ -154,10 +154,10 @@ def bugs() -> Bugs:
     yield Bug("messages are counted twice", run(label, by_label[label], _double_elapsed_time), ["seconds"])
 
 
-def _scan_with_schedule(key: Array, *, algorithm: Algorithm, schedule: Schedule) -> Seen:
+def _scan_with_schedule(key: Array, *, algorithm: Algorithm, schedule: Schedule) -> SeenUpdates:
     keys = jax.vmap(partial(base.step_key, key))(jnp.arange(NUM_STEPS + 1, dtype=jnp.int32))
 
-    def advance(carry: Any, key: Array) -> tuple[Any, Seen]:
+    def advance(carry: Any, key: Array) -> tuple[Any, SeenUpdates]:
         state, schedule_state = carry
         new_state, info = algorithm.step(key, state, ())
         new_schedule_state, this_round = schedule.next_round(
@@ -165,7 +165,7 @@ def _scan_with_schedule(key: Array, *, algorithm: Algorithm, schedule: Schedule)
         )
         slots = [getattr(new_state, field) for field in KEPT if hasattr(new_state, field)]
         in_flight_views = slots[0][:, 0] if schedule.num_slots else jnp.zeros(0, state.params.dtype)
-        seen = Seen(
+        seen = SeenUpdates(
             state.params[0],
             info.views[:, 0],
             info.staleness,

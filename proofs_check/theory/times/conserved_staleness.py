@@ -45,7 +45,7 @@ from elastic_jax.laws.quick_keys import quick_key
 from proofs_check import _stash, cases
 from proofs_check.claims import Bug, Bugs, Claim, Recording
 from proofs_check.theory.times import machine, planted
-from proofs_check.theory.times.machine import NUM_WORKERS, Run
+from proofs_check.theory.times.machine import NUM_WORKERS, ScheduleRun
 
 ID = "TI:I1"
 NAME = "conservation of staleness"
@@ -77,7 +77,7 @@ RULES: Mapping[str, tuple[str, int, Mapping[str, int]]] = {
 LONG = (("k_async", 1), ("k_async", 3), ("k_batch_async", 1), ("k_batch_async", 3))
 
 
-def num_each(run: Run) -> int:
+def num_each(run: ScheduleRun) -> int:
     """Return A, the amount by which the total age grows in each update."""
     if run.rule in ("k_sync", "k_batch_sync"):
         return run.num_awaited
@@ -86,27 +86,27 @@ def num_each(run: Run) -> int:
     return num_jobs(run)
 
 
-def num_jobs(run: Run) -> int:
+def num_jobs(run: ScheduleRun) -> int:
     """Return the number of jobs c. For a replayed schedule this is the number of slots."""
     return run.out.shape[2] or 1 + int(run.kept_slots.max())
 
 
-def updates(run: Run) -> np.ndarray:
+def updates(run: ScheduleRun) -> np.ndarray:
     """Return J = 1, 2, ..."""
     return np.arange(1, run.elapsed.shape[1] + 1)
 
 
-def all_ages(run: Run) -> np.ndarray:
+def all_ages(run: ScheduleRun) -> np.ndarray:
     """Return J A, the claimed total age after each update J."""
     return num_each(run) * updates(run)
 
 
-def came(run: Run) -> np.ndarray:
+def came(run: ScheduleRun) -> np.ndarray:
     """Return Σ (a - r + 1) over all gradients applied up to each update: int64[S, J]."""
     return np.cumsum((run.staleness + 1).sum(axis=2), axis=1)
 
 
-def with_jobs(run: Run) -> np.ndarray:
+def with_jobs(run: ScheduleRun) -> np.ndarray:
     """Return the total age of the gradients that were applied or discarded, and of the jobs in flight."""
     in_flight_ages = (updates(run)[:, None] - run.out[:, 1:]).sum(axis=2)
     if run.rule != "k_batch_fresh":
@@ -117,7 +117,7 @@ def with_jobs(run: Run) -> np.ndarray:
     return came(run) + in_flight_ages + np.cumsum(np.where(has_delivered, ages, 0).sum(axis=2), axis=1)
 
 
-def with_slots(run: Run) -> np.ndarray:
+def with_slots(run: ScheduleRun) -> np.ndarray:
     """Return the total age of the applied gradients and of the parameters that are stored in the slots."""
     num_runs, num_rounds = run.elapsed.shape
     slot_steps = np.zeros((num_runs, num_jobs(run)), np.int64)
@@ -129,22 +129,22 @@ def with_slots(run: Run) -> np.ndarray:
     return came(run) + slot_ages
 
 
-def means(run: Run) -> np.ndarray:
+def means(run: ScheduleRun) -> np.ndarray:
     """Return the mean staleness up to each J, [S, J]."""
     return np.cumsum(run.staleness.mean(axis=2), axis=1) / updates(run)
 
 
-def limit(run: Run) -> float:
+def limit(run: ScheduleRun) -> float:
     """Return (A - K)/K."""
     return (num_each(run) - run.num_awaited) / run.num_awaited
 
 
-def has_slots(run: Run) -> bool:
+def has_slots(run: ScheduleRun) -> bool:
     """Return whether the rule stores the parameters that jobs in flight have read."""
     return run.rule in ("k_async", "k_batch_async", "pure", "random", "shuffled", "shuffled_once")
 
 
-def has_limit(run: Run) -> bool:
+def has_limit(run: ScheduleRun) -> bool:
     """Return whether the statement limits the mean staleness of the rule."""
     return run.rule.endswith("async")
 
@@ -175,7 +175,7 @@ def recorded(plant: machine.Plant = machine.right) -> Iterator[Recording]:
     yield case.claiming(replace(JOBS, name="recorded"))
 
 
-def from_file(plant: machine.Plant) -> Run:
+def from_file(plant: machine.Plant) -> ScheduleRun:
     """Write arrivals to a file line by line, and derive the jobs in flight and their ages from the lines alone."""
     times = machine.tables(("exponential",), num_numbers=200, num_seeds=1)
     single_arrivals = machine.on_tables("k_batch_async", 1, times, 3 * NUM_ROUNDS)

@@ -30,7 +30,7 @@ import numpy as np
 from proofs_check import cases
 from proofs_check.claims import Bug, Bugs, Recording
 from proofs_check.theory.times import machine, planted
-from proofs_check.theory.times.machine import NUM_WORKERS, Run
+from proofs_check.theory.times.machine import NUM_WORKERS, ScheduleRun
 
 ID = "TI:S2"
 NAME = "share of fresh gradients"
@@ -38,12 +38,12 @@ NAME = "share of fresh gradients"
 CLOCKS = ("exponential", "shifted exponential", "gamma", "uniform", "hyper-exponential", "Weibull, new shorter")
 
 
-def share_of_fresh(run: Run) -> np.ndarray:
+def share_of_fresh(run: ScheduleRun) -> np.ndarray:
     """Return the share of fresh gradients after the first update, [S, 1]."""
     return (run.staleness[:, 1:] == 0).mean(axis=(1, 2))[:, None]
 
 
-def share_awaited(run: Run) -> float:
+def share_awaited(run: ScheduleRun) -> float:
     """Return K/n."""
     return run.num_awaited / NUM_WORKERS
 

@@ -1,7 +1,7 @@
 """Run schedules round by round, without any model parameters, to test the statements on time and staleness.
 
 A run records the jobs that are out (in flight) before each round and after the last. A bug is planted in the schedule
-itself; the rule and the clock that the `Run` declares do not change.
+itself; the rule and the clock that the `ScheduleRun` declares do not change.
 """
 
 from collections.abc import Callable, Mapping
@@ -45,7 +45,7 @@ CLOCKS: Mapping[str, Clock] = {
 Plant = Callable[[Schedule], Schedule]
 
 
-class Run(NamedTuple):
+class ScheduleRun(NamedTuple):
     """S runs of a schedule, each with J rounds of K gradients and with c jobs in flight.
 
     The fields from `workers` to `elapsed` are those of `schedules.Round`, stacked over
@@ -108,8 +108,8 @@ def case(rule: str, num_awaited: int, clock: str, plant: Plant = right) -> Recor
     return recording(f"{rule}, K = {num_awaited} of {NUM_WORKERS}, {clock}", run)
 
 
-def recording(setting: str, run: Run) -> Recording:
-    """Wrap a `Run` in a `Recording` to test claims on."""
+def recording(setting: str, run: ScheduleRun) -> Recording:
+    """Wrap a `ScheduleRun` in a `Recording` to test claims on."""
     return Recording(setting, run, *run.elapsed.shape)
 
 
@@ -122,7 +122,7 @@ def by_clock(names: tuple[str, str, str], left: Side, right: Side) -> tuple[Clai
         right: the bound, which exponential times attain.
     """
 
-    def has_kind(run: Run, kind: str) -> bool:
+    def has_kind(run: ScheduleRun, kind: str) -> bool:
         if run.rule != "k_async":
             return False
         if run.clock.order == "uniform":
@@ -140,14 +140,14 @@ def make(rule: str, num_awaited: int, clock: Clock, **given: int) -> Schedule:
     return getattr(schedules, rule)(NUM_WORKERS, num_awaited=num_awaited, clock=clock, **given)
 
 
-def roll(schedule: Schedule, num_rounds: int, num_seeds: int = 1) -> Run:
+def roll(schedule: Schedule, num_rounds: int, num_seeds: int = 1) -> ScheduleRun:
     """Run a schedule several times, each time with its own key."""
     return _run_schedules(lambda _: schedule, jnp.zeros(num_seeds), num_rounds)
 
 
 def on_tables(
     rule: str, num_awaited: int, times: np.ndarray, num_rounds: int, plant: Plant = right, **given: int
-) -> Run:
+) -> ScheduleRun:
     """Run a rule once for each table of compute times in `times` (see `tables`), with the bug of `plant`."""
 
     def schedule(table: Array) -> Schedule:
@@ -156,7 +156,7 @@ def on_tables(
     return _run_schedules(schedule, jnp.asarray(times), num_rounds)._replace(rule=rule)
 
 
-def _run_schedules(make_schedule: Callable[[Array], Schedule], inputs: Array, num_rounds: int) -> Run:
+def _run_schedules(make_schedule: Callable[[Array], Schedule], inputs: Array, num_rounds: int) -> ScheduleRun:
     """Run `make_schedule(row)` for each row of `inputs`, each with its own key."""
 
     def scan_rounds(key: Array, row: Array) -> Any:
@@ -171,7 +171,7 @@ def _run_schedules(make_schedule: Callable[[Array], Schedule], inputs: Array, nu
         return rounds, pytrees.append(jobs, seen(state))
 
     rounds, jobs = trajectory.for_each_key(scan_rounds, len(inputs), rows=[inputs])
-    return Run(*(leaf.astype(float if leaf.dtype.kind == "f" else int) for leaf in (*rounds, *jobs)))
+    return ScheduleRun(*(leaf.astype(float if leaf.dtype.kind == "f" else int) for leaf in (*rounds, *jobs)))
 
 
 def seen(state: Any) -> tuple[Array, Array, Array]:

@@ -42,7 +42,7 @@ from elastic_jax import clocks
 from proofs_check import cases
 from proofs_check.claims import Bug, Bugs, Claim, Recording
 from proofs_check.theory.times import machine, planted
-from proofs_check.theory.times.machine import NUM_WORKERS, Plant, Run
+from proofs_check.theory.times.machine import NUM_WORKERS, Plant, ScheduleRun
 
 ID = "TI:R1"
 NAME = "time per update"
@@ -56,49 +56,49 @@ CLOCKS = {
 """{rule: clocks for K = 3}."""
 
 
-def seconds(run: Run) -> np.ndarray:
+def seconds(run: ScheduleRun) -> np.ndarray:
     """Return the mean of T_j in each run, [S, 1]."""
     return run.elapsed.mean(axis=1, keepdims=True)
 
 
-def closed_form(run: Run) -> float:
+def closed_form(run: ScheduleRun) -> float:
     """Return E X_{K:n}, or K E X/n for the rules that wait for the first K gradients."""
     if run.rule in ("k_batch_sync", "k_batch_async"):
         return run.num_awaited * mean_time(run) / NUM_WORKERS
     return clocks.mean_of_kth(run.clock, run.num_awaited, NUM_WORKERS)
 
 
-def mean_time(run: Run) -> float:
+def mean_time(run: ScheduleRun) -> float:
     """Return E X."""
     return float(run.clock.means(NUM_WORKERS)[0])
 
 
-def relative_error(run: Run) -> np.ndarray:
+def relative_error(run: ScheduleRun) -> np.ndarray:
     """Return the relative difference between the mean over all runs and the closed form, [1, 1]."""
     return np.abs(seconds(run).mean(keepdims=True) / closed_form(run) - 1)
 
 
-def places(run: Run) -> np.ndarray:
+def places(run: ScheduleRun) -> np.ndarray:
     """Return the three values of J to test: a tenth, half and all of the updates."""
     return run.elapsed.shape[1] // np.array([10, 2, 1])
 
 
-def seconds_and_rest(run: Run) -> np.ndarray:
+def seconds_and_rest(run: ScheduleRun) -> np.ndarray:
     """Return S_J + (1/n) Σ_i R_i."""
     return np.cumsum(run.elapsed, axis=1)[:, places(run) - 1] + run.remaining[:, places(run)].mean(axis=2)
 
 
-def started(run: Run) -> np.ndarray:
+def started(run: ScheduleRun) -> np.ndarray:
     """Return (1 + J K/n) E X."""
     return (1 + places(run) * run.num_awaited / NUM_WORKERS) * mean_time(run)
 
 
-def of(rule: str) -> Callable[[Run], bool]:
+def of(rule: str) -> Callable[[ScheduleRun], bool]:
     """Return a predicate that accepts the runs of this rule."""
     return lambda run: run.rule == rule
 
 
-def is_close(run: Run) -> bool:
+def is_close(run: ScheduleRun) -> bool:
     """Return whether the closed form holds for this run's rule and clock, at least in the long run."""
     return run.rule != "k_async" or run.clock.order == "uniform"
 

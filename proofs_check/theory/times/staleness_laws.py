@@ -34,7 +34,7 @@ from elastic_jax import clocks
 from proofs_check import cases
 from proofs_check.claims import Bug, Bugs, Claim, Recording
 from proofs_check.theory.times import machine, planted
-from proofs_check.theory.times.machine import NUM_AWAITED, NUM_ROUNDS, NUM_SEEDS, NUM_WORKERS, Plant, Run
+from proofs_check.theory.times.machine import NUM_AWAITED, NUM_ROUNDS, NUM_SEEDS, NUM_WORKERS, Plant, ScheduleRun
 
 ID = "TI:S1"
 NAME = "distribution of staleness"
@@ -47,18 +47,18 @@ AGES = np.arange(1, 5)
 """Values of m."""
 
 
-def ages(run: Run) -> np.ndarray:
+def ages(run: ScheduleRun) -> np.ndarray:
     """Return the ages whose probability is at least `RAREST` for this run's K."""
     chance = run.num_awaited / NUM_WORKERS
     return np.arange(1 + int(np.log(RAREST / chance) / np.log(1 - chance)))
 
 
-def shares(run: Run) -> np.ndarray:
+def shares(run: ScheduleRun) -> np.ndarray:
     """Return the frequency of each age."""
     return np.stack([(run.staleness == age).mean(axis=(1, 2)) for age in ages(run)], axis=1)
 
 
-def geometric(run: Run) -> np.ndarray:
+def geometric(run: ScheduleRun) -> np.ndarray:
     """Return the probability of each age, averaged over t."""
     chance = run.num_awaited / NUM_WORKERS
     steps = np.arange(NUM_ROUNDS)[:, None]
@@ -66,7 +66,7 @@ def geometric(run: Run) -> np.ndarray:
     return np.where(ages(run) < steps, chance * survival, np.where(ages(run) == steps, survival, 0.0)).mean(axis=0)
 
 
-def in_order(run: Run, alone: Run) -> np.ndarray:
+def in_order(run: ScheduleRun, alone: ScheduleRun) -> np.ndarray:
     """Return the staleness of each update's gradients in order of arrival: int64[S, J, K].
 
     `alone` is a run with K = 1 on the same compute times, which gives the order.
@@ -81,19 +81,19 @@ def in_order(run: Run, alone: Run) -> np.ndarray:
     return ordered
 
 
-def shares_of_older(runs: tuple[Run, Run]) -> np.ndarray:
+def shares_of_older(runs: tuple[ScheduleRun, ScheduleRun]) -> np.ndarray:
     """Return how often the k-th gradient has staleness >= m, [S, k, m]. The first max(m) updates are skipped."""
     staleness = in_order(*runs)[:, AGES[-1] :]
     return np.stack([(staleness >= age).mean(axis=1) for age in AGES], axis=2)
 
 
-def chance_of_older(runs: tuple[Run, Run]) -> np.ndarray:
+def chance_of_older(runs: tuple[ScheduleRun, ScheduleRun]) -> np.ndarray:
     """Return (1 - 1/n)^{k + (m - 1) K}, [k, m]."""
     num_awaited = runs[0].num_awaited
     return (1 - 1 / NUM_WORKERS) ** (np.arange(1, num_awaited + 1)[:, None] + (AGES - 1) * num_awaited)
 
 
-def in_turn(run: Run) -> np.ndarray:
+def in_turn(run: ScheduleRun) -> np.ndarray:
     """Return t - ⌊(a - n + 1)/K⌋ for a >= n, and t before that, [1, J, K], with each round sorted by worker."""
     num_rounds, k = run.workers.shape[1:]
     arrivals = np.arange(num_rounds * k).reshape(num_rounds, k)
@@ -102,7 +102,7 @@ def in_turn(run: Run) -> np.ndarray:
     return np.take_along_axis(law, np.argsort(arrivals % NUM_WORKERS, axis=1, kind="stable"), axis=1)[None]
 
 
-def form(run: Run) -> str:
+def form(run: ScheduleRun) -> str:
     """Return the name of the form of the geometric law."""
     return "one by one" if run.num_awaited == 1 else "K workers"
 

@@ -18,14 +18,14 @@ from proofs_check import kinds, traced
 from proofs_check.own import evaluation
 from proofs_check.worst_cases import ledger
 from proofs_check.worst_cases.bounds import instances
-from proofs_check.worst_cases.bounds.instances import Instance
+from proofs_check.worst_cases.bounds.instances import HardestInstance
 from proofs_check.worst_cases.ledger import Ledger
 
 KIND = "gradients"
 """The kind of instances that ledgers apply to."""
 
 
-class Worst(NamedTuple):
+class WorstSchedule(NamedTuple):
     """The schedule with the largest ‖x_t - v_t^i‖ for gradients of norm 1."""
 
     seed: int
@@ -34,7 +34,7 @@ class Worst(NamedTuple):
     """The largest staleness in any of the schedules, steps."""
 
 
-def worst(algorithm: Algorithm, seeds: Sequence[int]) -> Worst | str:
+def worst(algorithm: Algorithm, seeds: Sequence[int]) -> WorstSchedule | str:
     """Return the worst schedule, or why an algorithm, built with `ledger.oracle`, is not linear."""
     ledgers: list[Ledger] = []
     for seed in seeds:
@@ -44,10 +44,10 @@ def worst(algorithm: Algorithm, seeds: Sequence[int]) -> Worst | str:
         ledgers.append(weights)
     distances = np.array([weights.largest_distances.max() for weights in ledgers])
     index = _first_largest(distances)
-    return Worst(seeds[index], ledgers[index], max(int(weights.staleness.max()) for weights in ledgers))
+    return WorstSchedule(seeds[index], ledgers[index], max(int(weights.staleness.max()) for weights in ledgers))
 
 
-def instance(setting: str, step_size: float, found: Worst) -> Instance | None:
+def instance(setting: str, step_size: float, found: WorstSchedule) -> HardestInstance | None:
     """Run and return the instance with the worst gradients; None if an instance cannot represent them.
 
     An instance has one gradient for each worker and step, which is not enough if a worker computes two gradients in a
@@ -61,14 +61,14 @@ def instance(setting: str, step_size: float, found: Worst) -> Instance | None:
 
     direction = np.full(kinds.NUM_COORDINATES, kinds.NUM_COORDINATES**-0.5)  # the same norm in each layer
     variables = {"gradients": signs[..., None] * direction}
-    untested = Instance(KIND, setting, step_size, found.seed, np.nan, step, slot, variables)
+    untested = HardestInstance(KIND, setting, step_size, found.seed, np.nan, step, slot, variables)
     tested = untested._replace(ratio=instances.replay(untested))
     algorithm = instances.build(KIND, setting, step_size)
     predicted = distances[step, slot] ** 2 / instances.bound(kinds.KINDS[KIND], algorithm)
     return with_tree_distances(tested) if np.isclose(tested.ratio, predicted, rtol=ledger.ROUNDING, atol=0) else None
 
 
-def limit(instance: Instance) -> float | tuple[str, ...]:
+def limit(instance: HardestInstance) -> float | tuple[str, ...]:
     """Return the largest ratio of any gradients in the setting of an instance, or all reasons why it is unknown."""
     if instance.kind != KIND:
         return ("only given gradients have an exact search",)
@@ -110,7 +110,7 @@ def _ledger_predicts_run(algorithm: Algorithm, weights: Ledger) -> bool:
     return is_same and max(jax.tree.leaves((degrees.params, degrees.info.views))) <= 1
 
 
-def with_tree_distances(instance: Instance) -> Instance:
+def with_tree_distances(instance: HardestInstance) -> HardestInstance:
     """Return an instance with the largest and the mean tree distance of its schedule; None where it is not defined."""
     if instance.kind != KIND:
         return instance

@@ -28,7 +28,7 @@ STEP_SIZE = cases.STEP_SIZE
 """α for bounds that hold for any step size."""
 
 
-class Instance(NamedTuple):
+class HardestInstance(NamedTuple):
     """The instance of a setting that comes closest to its bound."""
 
     kind: str
@@ -64,13 +64,17 @@ class Instance(NamedTuple):
         return saved.save(self.as_saved(), folder)
 
 
-def load(path: Path) -> Instance:
-    """Load an instance that was saved by `Instance.save`. Raises `ValueError` for any other file."""
-    instance = saved.load(path, without_format=lambda fields, arrays: Instance(**fields, variables=arrays).as_saved())
+def load(path: Path) -> HardestInstance:
+    """Load an instance that was saved by `HardestInstance.save`. Raises `ValueError` for any other file."""
+    instance = saved.load(
+        path, without_format=lambda fields, arrays: HardestInstance(**fields, variables=arrays).as_saved()
+    )
     if not instance.notes:
         raise ValueError(f"{path} is a counterexample to the statement {instance.statement!r}, not to a declared bound")
     variables = KINDS[instance.statement].variables(instance.member)
-    return Instance(instance.statement, instance.method, seed=instance.seed, variables=variables, **instance.notes)
+    return HardestInstance(
+        instance.statement, instance.method, seed=instance.seed, variables=variables, **instance.notes
+    )
 
 
 def statement(kind: str, setting: str, step_size: float) -> Statement:
@@ -91,7 +95,7 @@ def _cached_statement(kind: str, setting: Setting, step_size: float) -> Statemen
     )
 
 
-def problem(instance: Instance) -> tuple[Statement, saved.Instance]:
+def problem(instance: HardestInstance) -> tuple[Statement, saved.Instance]:
     """Return the arguments of `saved.run` for an instance, projected onto the constraints of its kind."""
     claim = statement(instance.kind, instance.setting, instance.step_size)
     with float64_on_cpu():
@@ -99,12 +103,12 @@ def problem(instance: Instance) -> tuple[Statement, saved.Instance]:
     return claim, instance._replace(variables=variables).as_saved()
 
 
-def replay(instance: Instance) -> float:
+def replay(instance: HardestInstance) -> float:
     """Run an instance again, and return E‖x_t - v_t^i‖² / bound at its recorded step and worker."""
     return float(_ratios(instance)[instance.step, instance.worker])
 
 
-def measured(instance: Instance) -> Instance:
+def measured(instance: HardestInstance) -> HardestInstance:
     """Rerun an instance, and return it with its largest ratio. Its step and worker change only if others are worse."""
     ratios = _ratios(instance)
     step = instance.step
@@ -114,7 +118,7 @@ def measured(instance: Instance) -> Instance:
     return instance._replace(ratio=float(ratios[step, worker]), step=step, worker=worker)
 
 
-def _ratios(instance: Instance) -> np.ndarray:
+def _ratios(instance: HardestInstance) -> np.ndarray:
     sides = saved.run(*problem(instance))
     return np.asarray(np.mean(sides.left, axis=0) / np.mean(sides.right, axis=0))
 
@@ -125,6 +129,6 @@ def bound(kind: Kind, algorithm: Algorithm) -> float:
     return float("inf") if declared is None else float(declared)
 
 
-def rerun(instance: Instance) -> Case:
+def rerun(instance: HardestInstance) -> Case:
     """Run an instance again, as a case for statements."""
     return as_case(instance.kind, instance.setting, instance.step_size, instance.variables, instance.seed)

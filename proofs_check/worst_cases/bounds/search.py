@@ -26,7 +26,7 @@ from proofs_check.own import evaluation
 from proofs_check.settings import made
 from proofs_check.worst_cases import ledger
 from proofs_check.worst_cases.bounds import exact, instances, verdicts
-from proofs_check.worst_cases.bounds.instances import Instance
+from proofs_check.worst_cases.bounds.instances import HardestInstance
 from proofs_check.worst_cases.climbing import FAST, climb, highest_first
 
 TIGHT = evidence.TIGHT
@@ -38,7 +38,7 @@ LARGEST_SEED = 2**62
 """The largest allowed seed; the seeds that follow it still fit into 64 bits."""
 
 
-class Sizes(NamedTuple):
+class SearchSizes(NamedTuple):
     """The size of a search."""
 
     num_screened: int = 192
@@ -49,7 +49,7 @@ class Sizes(NamedTuple):
     """Number of ascent steps from each of them."""
 
 
-SIZES = Sizes()
+SIZES = SearchSizes()
 
 
 def settings(kind: str) -> Iterator[str]:
@@ -62,7 +62,7 @@ def settings(kind: str) -> Iterator[str]:
                 yield setting.name
 
 
-def best(kind: str, setting: str, *, sizes: Sizes = SIZES, seed: int = 0) -> Instance | str:
+def best(kind: str, setting: str, *, sizes: SearchSizes = SIZES, seed: int = 0) -> HardestInstance | str:
     """Return the instance that comes closest to the bound of a setting.
 
     For the kind "gradients", the worst gradients are exact for each schedule if the variant is linear in them; see
@@ -92,18 +92,20 @@ def best(kind: str, setting: str, *, sizes: Sizes = SIZES, seed: int = 0) -> Ins
     return uneven if uneven.ratio > instance.ratio * (1 + ROUNDING) else instance
 
 
-def _worst_uneven(setting: str, seed: int) -> Instance:
+def _worst_uneven(setting: str, seed: int) -> HardestInstance:
     """Return the worst of `kinds.uneven_sequences` for one schedule. Ascent steps are too coarse to find them."""
     with float64_on_cpu():
         step_size = _largest_step_size(exact.KIND, setting)
     candidates = [
-        instances.measured(Instance(exact.KIND, setting, step_size, seed, np.nan, 0, 0, {"gradients": gradients}))
+        instances.measured(
+            HardestInstance(exact.KIND, setting, step_size, seed, np.nan, 0, 0, {"gradients": gradients})
+        )
         for gradients in kinds.uneven_sequences()
     ]
     return max(candidates, key=lambda instance: np.nan_to_num(instance.ratio))
 
 
-def _search(kind: str, setting: str, sizes: Sizes, seed: int) -> Instance | str:
+def _search(kind: str, setting: str, sizes: SearchSizes, seed: int) -> HardestInstance | str:
     """Return the exact worst instance, or else the result of gradient ascent, or the reason why there is none."""
     spec = KINDS[kind]
     with float64_on_cpu():
@@ -134,7 +136,7 @@ def _search(kind: str, setting: str, sizes: Sizes, seed: int) -> Instance | str:
 
     index = int(np.argmax(final_heights))
     variables = pytrees.take(climbed, index)
-    return instances.measured(Instance(kind, setting, step_size, int(seeds[index]), np.nan, 0, 0, variables))
+    return instances.measured(HardestInstance(kind, setting, step_size, int(seeds[index]), np.nan, 0, 0, variables))
 
 
 def _reason_to_skip(algorithm: Algorithm, distances: Any, staleness: int) -> str | None:

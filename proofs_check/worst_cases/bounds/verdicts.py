@@ -7,13 +7,13 @@ from proofs_check.own import evaluation
 from proofs_check.record import Hypothesis
 from proofs_check.worst_cases import judging, saved
 from proofs_check.worst_cases.bounds import exact, instances
-from proofs_check.worst_cases.bounds.instances import Instance
+from proofs_check.worst_cases.bounds.instances import HardestInstance
 
 
 class Judged(NamedTuple):
     """An instance with its verdict."""
 
-    instance: Instance
+    instance: HardestInstance
     """The instance, with its ratio measured in a fresh run."""
     verdict: str
     """The verdict, as returned by `evidence.verdict`."""
@@ -32,7 +32,7 @@ class Judged(NamedTuple):
         return evidence.is_exact(self.instance.ratio, self.limit)
 
 
-def judged(instance: Instance) -> Judged:
+def judged(instance: HardestInstance) -> Judged:
     """Rerun an instance, and return its verdict."""
     instance = exact.with_tree_distances(instances.measured(instance))
     statement, problem = instances.problem(instance)

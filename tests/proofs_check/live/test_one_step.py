@@ -46,7 +46,7 @@ def evaluate(function):
 
 def test_the_sizes_of_a_step():
     def sizes():
-        found = step(rounding.Sizes(sent=("memories",), num_memories=2), state={"memories": -3 * GRADS})
+        found = step(rounding.RoundingFields(sent=("memories",), num_memories=2), state={"memories": -3 * GRADS})
         return found.sizes, found.largest_grad, found.largest_update, found.drift / EPS
 
     assert evaluate(sizes) == pytest.approx((12, 16, 2, 5 + 4 + (2 + 2) * 12))
@@ -101,7 +101,7 @@ def test_audits_follow_each_period_and_x_is_carried_between_them():
     @jax.jit
     def audit(t, is_known, is_last):
         now = moment(state={"local_params": X[None]}, shift=X / 2)._replace(num_steps=t, is_last=is_last)
-        seen, new = tables.measure_step(plan, ledger.Ledger(is_known, {}, X, [X[1]], ()), now, 0.0, 0.0)
+        seen, new = tables.measure_step(plan, ledger.TableLedger(is_known, {}, X, [X[1]], ()), now, 0.0, 0.0)
         return seen.params, seen.new_params, new.params
 
     move = X / 2 - 1.5 * ALONG[0]

@@ -13,7 +13,7 @@ from elastic_jax import algorithms, base, compressors, delays
 from elastic_jax.laws import settings
 from proofs_check import live
 from proofs_check.live import carried, rounding, steps, sums
-from proofs_check.live.answer import Answer, Measured
+from proofs_check.live.answer import Answer, MeasuredRun
 from proofs_check.live.summary import of_run
 from proofs_check.live.variant import Variant
 from proofs_check.live.verdict import Verdict, verdict
@@ -27,7 +27,7 @@ def record_of(ratios):
     """None is a step in which nothing was measured, whose ratio must not count."""
     record = carried.start(measures={"id": print})["id"]
     for t, ratio in enumerate(ratios):
-        comparison = rounding.Comparison(np.float32(99 if ratio is None else ratio), np.bool_(ratio is not None))
+        comparison = rounding.StepComparison(np.float32(99 if ratio is None else ratio), np.bool_(ratio is not None))
         record = update_record(record, comparison, np.int32(t))
     return record
 
@@ -117,7 +117,7 @@ def answer(name="local", given=(), words=(), smoothness=None, steps=STEPS, objec
     history = {live.NAME: (steps, {"largest_grad": np.ones(len(steps)), "sums": totals})}
     if objective:
         history["objective"] = steps[[0, -1]], np.array(objective)
-    measured = Measured(state=None, params=None, history=history, num_steps=steps[-1] + 1)
+    measured = MeasuredRun(state=None, params=None, history=history, num_steps=steps[-1] + 1)
     return Answer(variant, measured, verdicts_of({"route": "holds", **dict(words)}), 0.3, base.Constants(smoothness))
 
 

@@ -311,7 +311,7 @@ def test_the_documentation_lists_what_a_run_has():
     table = page.partition("## What a run has")[2].partition("\n## ")[0]
     rows = [row.split("|")[1] for row in table.splitlines() if row.startswith("| `")]
     names = {name.partition("(")[0] for row in rows for name in re.findall(r"`([^`]+)`", row)}
-    assert names - {"value", "given"} == names_in_table(runs.Run.__doc__)
+    assert names - {"value", "given"} == names_in_table(runs.FunctionRun.__doc__)
     statement = SimpleNamespace(names_of_methods=frozenset())
     for name in names:
         runs.check_name(name, statement)

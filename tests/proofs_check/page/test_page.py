@@ -21,7 +21,7 @@ from proofs_check.own import functions
 from proofs_check.page import articles, plots
 from proofs_check.page.tables import TABLES
 from proofs_check.page.words import anchor, file_of, typeset
-from proofs_check.record import Check
+from proofs_check.record import Judgement
 from proofs_check.report import Outcome
 from proofs_check.worst_cases import Found, attack, pictures, refutations, saved, shown
 
@@ -69,7 +69,7 @@ def made(id, name="a form", kind="upper", **given):
     """Return a record like those of a statement's `check`."""
     setting = given.pop("setting", "synchronous_sgd on <linear>, all 1024 paths")
     values = {"ratio": 0.5, "verdict": "holds", "control_tripped": True, "is_exact": True, "ratios": (None, 0.25, 0.5)}
-    return Check(id, name, kind, setting, (), 0.5, 1.0, **(values | given))
+    return Judgement(id, name, kind, setting, (), 0.5, 1.0, **(values | given))
 
 
 def outcome(id, *checks, is_noticed=True):
@@ -245,7 +245,7 @@ def test_the_json_data_have_the_content_of_the_page():
     """They include records, planted bugs, and the machine and versions that were used."""
     data = report.as_data([outcome("EC:E3")], seconds=2.0)
     assert data["controls"] == [{"id": "EC:E3", "bug": "a bug & another", "is_noticed": True}]
-    assert set(data["statements"][0]) == set(Check._fields)
+    assert set(data["statements"][0]) == set(Judgement._fields)
     assert {"machine", "commit", "versions", "seconds"} <= set(data)
 
 
@@ -273,7 +273,7 @@ def case(measured, claimed, where, *, sizes=(4, 1, 3), **given):
     t, i, j = np.indices(sizes)
     statement = SimpleNamespace(claim=CLAIM, left=left, right=right)
     arrays = np.ones((sizes[0] + 1, sizes[2])), t + i / 10 + 100 * j, i[..., 0], 0 * t[..., 0]
-    return shown.Case(statement, SimpleNamespace(family=functions.GRADIENTS), check, measured, claimed, *arrays)
+    return shown.ShownCase(statement, SimpleNamespace(family=functions.GRADIENTS), check, measured, claimed, *arrays)
 
 
 CASES = {

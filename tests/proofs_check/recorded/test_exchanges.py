@@ -339,7 +339,7 @@ def with_gradients(apply, *, is_same_data=False, rescaled_by=None):
     views = np.cumsum([np.ones((4, 48)), *(-applied / 100)], axis=0, dtype="f4").astype(float)
     tensors = Tensors([Tensor(name, "parameter", "float32", (24,), 24, 24, None) for name in "ab"])
     notes = [[{"rescaled_by": rescaled_by and rescaled_by(t)}] * 4 for t in range(12)]
-    steps = recordings.Steps(
+    steps = recordings.WorkerSteps(
         tensors, notes, lambda t: views[t : t + 2], lambda t: np.array([applied[t], own[t]], float)
     )
     return report.as_data(description.fit(steps))

@@ -354,7 +354,7 @@ def test_prove_reports_what_it_found():
     assert documented.lacking("prove", written) == []
     written = written["statements"]
     assert len(written) == len(found)
-    assert set(written[0]) == set(record.Check._fields)
+    assert set(written[0]) == set(record.Judgement._fields)
     assert report.exit_status(found) == 0
     assert report.table(found).row_count == 1
     assert report.exit_status([found[0]._replace(verdict="violated")]) == 1

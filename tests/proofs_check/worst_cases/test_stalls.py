@@ -155,7 +155,7 @@ def test_the_period_is_found_although_x_rests_for_most_of_it():
 def test_a_run_that_explodes_with_bounded_gradients_has_no_cycle():
     """The square of its rounding error overflows before x_t or ‖∇f‖² does."""
     ones = np.ones(8)
-    history = ends.Seen(1e200 * 2.0 ** np.arange(8)[:, None], 0 * ones, ones, ones, ones, ones)
+    history = ends.KeptSteps(1e200 * 2.0 ** np.arange(8)[:, None], 0 * ones, ones, ones, ones, ones)
     with np.errstate(over="ignore"):
         assert ends._detect_cycle(history, smallest=1e-10, is_strict=False) == (False, None)
 

@@ -17,13 +17,13 @@ from proofs_check.theory.consistency import error_feedback, late_messages
 from proofs_check.theory.identities.unsent_memory import has_error_feedback
 from proofs_check.worst_cases import saved
 from proofs_check.worst_cases.bounds import instances, kinds, search, verdicts
-from proofs_check.worst_cases.bounds.search import Sizes
+from proofs_check.worst_cases.bounds.search import SearchSizes
 
 pytestmark = pytest.mark.slow
 
 
 FILES = sorted(instances.FOUND.glob("*.npz"))
-SMALL = Sizes(num_screened=6, num_climbed=2, num_ascents=30)
+SMALL = SearchSizes(num_screened=6, num_climbed=2, num_ascents=30)
 LATE = "asynchronous_sgd (a constant delay)"
 
 
@@ -227,7 +227,7 @@ def build(oracle, *, num_workers, step_size=0.1):
 '''
 NUMBERS = itertools.count()
 """Each file is a module, and needs a name of its own."""
-FEW = search.Sizes(num_screened=3, num_climbed=1, num_ascents=2)
+FEW = search.SearchSizes(num_screened=3, num_climbed=1, num_ascents=2)
 
 
 def written(folder, factor="1", shift="0"):

@@ -65,7 +65,7 @@ def left(run):
 def right(run):
     return 1.0
 """
-SIZES = ascent.Sizes(num_screened=256, num_climbed=4, num_ascents=150)
+SIZES = ascent.AscentSizes(num_screened=256, num_climbed=4, num_ascents=150)
 
 
 @pytest.fixture
