@@ -21,7 +21,8 @@ IN_CI = {"local_sgd", "outer_optimizer_sgd", *(next(iter(family)) for family in 
 @pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.ci] * (name in IN_CI)) for name in TYPED])
 def test_a_variant_passes(name, tmp_path):
     program = shutil.which("elastic-jax", path=Path(sys.executable).parent)
-    environment = {key: value for key, value in os.environ.items() if key != "XLA_FLAGS"}
+    # Users have none of the flags with which the tests compile faster.
+    environment = {key: value for key, value in os.environ.items() if key != "XLA_FLAGS" or name not in IN_CI}
     command = [program, "check", TYPED[name], "--json", "found.json"]
     ran = subprocess.run(command, capture_output=True, encoding="utf-8", cwd=tmp_path, env=environment, check=False)
     assert ran.returncode == 0, ran.stdout + ran.stderr
