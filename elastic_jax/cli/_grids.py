@@ -151,9 +151,8 @@ def method_of(variant: Variant, clock: str | None, link: str | None, num_workers
     for name in over:
         if name in bound or (name == "step_size" and variant.step_size is not None):
             raise ValueError(f"--over {name}: another flag gives {name} a value, too; leave that one out")
-    return run.Method(
-        partial(_inputs.build_variant, variant.algorithm, variant.step_size), over, bound, times, num_seeds
-    )
+    build = partial(_inputs.build_variant, variant.algorithm, variant.step_size)
+    return run.Method(build, over, bound, times, num_seeds)
 
 
 def config_of(

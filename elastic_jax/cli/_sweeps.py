@@ -7,7 +7,7 @@ import re
 from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 from jax.sharding import Mesh
@@ -20,6 +20,7 @@ from elastic_jax._io import texts, units
 from elastic_jax._migrations.sweeps import add_earlier_points
 from elastic_jax._reports import abridged
 from elastic_jax._reports.console import counting_seconds, page, print_line
+from elastic_jax.base import Problem
 from elastic_jax.cli import _comparing, _grids, _inputs, _training
 from elastic_jax.comparisons._distances import BOUNDS
 from elastic_jax.comparisons._runs import GAP, gaps
@@ -65,10 +66,16 @@ def _prepare(job: Job, run_dir: Path) -> partial[run.Tuning]:
     methods = {}
     for (name, method), source in zip(job.methods.items(), sources, strict=True):
         stored = [*_stored_grids(job, name, run_dir), run_dir / "best" / name]
-        weights = _inputs.sizes_as_weights(source, {*method.arguments, *method.over}, problem, stored)
-        methods[name] = method._replace(arguments={**method.arguments, **weights})
+        given = dict(cast(Mapping[str, Any], method.arguments))
+        weigh = partial(_inputs.sizes_as_weights, source, {*given, *method.over}, folders=stored)
+        by_problem = [(each, given | weigh(each)) for each in (validation, problem) if each is not None]
+        methods[name] = method._replace(arguments=partial(_arguments_for, by_problem))
     options: dict[str, Any] = {"validation": validation, "mesh": job.mesh, "run_dir": run_dir, "announce": print_line}
     return partial(run.tune, methods, problem, **options, **job.options)
+
+
+def _arguments_for(by_problem: Sequence[tuple[Problem, Mapping[str, Any]]], problem: Problem) -> Mapping[str, Any]:
+    return next(given for each, given in by_problem if each is problem)
 
 
 def _stored_grids(job: Job, name: str, run_dir: Path) -> list[Path]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import importlib
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from functools import partial
@@ -51,7 +51,9 @@ class Prepared(NamedTuple):
 
 
 def prepare(
-    method: run.Method,
+    build: Callable[..., Algorithm],
+    bound: Mapping[str, Any],
+    times: Mapping[str, Any],
     problem: Problem,
     *,
     num_steps: int,
@@ -66,12 +68,16 @@ def prepare(
     is_dry: bool,
     **options: Any,
 ) -> Prepared:
-    """Build the algorithm and its metrics; `options` are further arguments of `run.run`."""
-    build = partial(method.build, problem.oracle, num_workers=problem.num_workers)
+    """Build the algorithm and its metrics.
+
+    `bound` are the arguments of `build`, `times` those of `metrics.total_seconds`, and
+    `options` further ones of `run.run`.
+    """
+    build = partial(build, problem.oracle, num_workers=problem.num_workers)
     if not is_dry:
-        _launch.check_state_fits(build(**method.arguments), problem.init, mesh)
+        _launch.check_state_fits(build(**bound), problem.init, mesh)
     params, key = _usual.params_and_key(problem, seed, is_dry=is_dry)
-    algorithm = with_num_updates(build, params, problem, None if is_dry else num_steps)(**method.arguments)
+    algorithm = with_num_updates(build, params, problem, None if is_dry else num_steps)(**bound)
     chosen_mesh = None
     if may_choose_mesh:
         chosen_mesh = _cores.choose_mesh(algorithm, params, problem, run_folder.read_run_record(run_dir))
@@ -80,7 +86,7 @@ def prepare(
     rarely = _intervals.choose_for_objective(*planned)
     sample_every = None if needs_whole_objective else _final_pass.choose_interval(*planned, rarely)
     measured = _usual.metrics_of_run(
-        algorithm, params, problem, interval.every, None if sample_every else rarely, method.times, measure
+        algorithm, params, problem, interval.every, None if sample_every else rarely, times, measure
     )
     if sample_every:
         intensity = _final_pass.flops_per_parameter(problem, params)

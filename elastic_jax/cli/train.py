@@ -107,7 +107,6 @@ class Train(Engine, DryRun, Distributed, Flags):
 
     def prepared(self) -> tuple[Prepared, Guess | None]:
         """Check the flags, and return the run that they name, with the guess that it should beat."""
-        from elastic_jax import run
         from elastic_jax._core import arguments
         from elastic_jax._reports.console import counting_seconds
         from elastic_jax.cli import _guessing, _inputs, _training
@@ -127,7 +126,9 @@ class Train(Engine, DryRun, Distributed, Flags):
         bound |= _inputs.sizes_as_weights(self.algorithm, bound, problem, [run_dir])
 
         prepared = _training.prepare(
-            run.Method(partial(_inputs.build_variant, self.algorithm, self.step_size), arguments=bound, times=times),
+            partial(_inputs.build_variant, self.algorithm, self.step_size),
+            bound,
+            times,
             problem,
             num_steps=self.num_steps,
             run_dir=run_dir,

@@ -8,6 +8,7 @@ from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
+from types import MappingProxyType
 from typing import Any, NamedTuple
 
 import jax
@@ -60,8 +61,12 @@ class Method(NamedTuple):
     """The `build` of a variant, or a preset: `build(oracle, num_workers=n, ...)`."""
     over: Mapping[str, Any] = {}
     """The arguments to tune, {name: values}, as in `run.sweep`."""
-    arguments: Mapping[str, Any] = {}
-    """Further arguments of `build`. Both kinds can be a `run.OfUpdates`."""
+    arguments: Mapping[str, Any] | Callable[[Problem], Mapping[str, Any]] = MappingProxyType({})
+    """Further arguments of `build`, or a function of the problem that returns them.
+
+    Use a function for weights by the sizes of the shards, which differ in a validation
+    split. Here and in `over`, a value can be a `run.OfUpdates`.
+    """
     times: Mapping[str, Any] = {}
     """The `clock` and the `link` of `metrics.total_seconds`, if `build` does not take them."""
     seeds: int | None = None
@@ -193,9 +198,11 @@ class _Part:
     fixed: tuple[str, ...] = ()
     """The names of the grid that have been cut down to one value."""
 
-    def build(self, problem: Problem, /, **given: Any) -> Algorithm:
-        """Build the method at a point."""
-        return self.method.build(problem.oracle, **{"num_workers": problem.num_workers} | given)
+    def builder(self, problem: Problem, params: Params, *, counts_updates: bool) -> Callable[..., Algorithm]:
+        """Return the function that builds the method at a point."""
+        build = partial(self.method.build, problem.oracle, num_workers=problem.num_workers)
+        given = self.method.arguments(problem) if callable(self.method.arguments) else self.method.arguments
+        return partial(with_num_updates(build, params, problem, self.num_steps if counts_updates else None), **given)
 
     def config(self, stage: Stage) -> Mapping[str, Any] | None:
         return self.method.config and self.method.config(stage)
@@ -228,10 +235,7 @@ class _Tuner:
         problem, is_dry = self.tuning_problem, dry_run.recorder() is not None
         over = part.method.over or {"num_workers": [problem.num_workers]}
         params, key = _usual.params_and_key(problem, self.seed, is_dry=is_dry)
-        build = partial(part.build, problem)
-        build = partial(
-            with_num_updates(build, params, problem, None if is_dry else part.num_steps), **part.method.arguments
-        )
+        build = part.builder(problem, params, counts_updates=not is_dry)
         algorithms = [point.algorithm for point in _sweeps.grid_points(build, _sweeps.labelled_values(over))]
         if self.metric == "consistency_constant":
             for algorithm in algorithms:
@@ -357,8 +361,7 @@ class _Tuner:
 
         params, key = _usual.params_and_key(problem, stage.seed, is_dry=is_dry)
         point = {name: _sweeps.value_of(part.method.over[name], label) for name, label in labels.items()}
-        build = with_num_updates(partial(part.build, problem), params, problem, None if is_dry else part.num_steps)
-        algorithm = build(**part.method.arguments, **point)
+        algorithm = part.builder(problem, params, counts_updates=not is_dry)(**point)
         rarely = _intervals.choose_for_objective(interval, part.num_steps, algorithm, params, problem, folder)
         measured = _usual.metrics_of_run(algorithm, params, problem, interval.every, rarely, part.method.times, measure)
         with platforms.tracing_for_mesh(self.options["mesh"]):
@@ -415,7 +418,7 @@ def _with_equal_gradients(part: _Part, problem: Problem, params: Params) -> Iter
     """
     over = part.method.over
     grid = _sweeps.labelled_values(over) if over else {}
-    build = partial(with_num_updates(partial(part.build, problem), params, problem, None), **part.method.arguments)
+    build = part.builder(problem, params, counts_updates=False)
     _sweeps.grid_points(build, grid)  # refuses invalid values
     build = partial(build, **{name: pairs[0][1] for name, pairs in grid.items()})
     stored = (run_folder.read_run_record(file.parent) for file in part.folder.glob(f"**/0/{run_folder.CONFIG}"))

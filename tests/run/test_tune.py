@@ -64,3 +64,14 @@ def test_a_wrong_argument_is_named_before_any_training(methods, options, name, t
     with pytest.raises((TypeError, ValueError), match=name):
         run.tune(methods, quadratic.build(num_workers=2), num_steps=4, run_dir=tmp_path, **options)
     assert list(tmp_path.iterdir()) == []
+
+
+def test_the_command_weights_clients_by_the_shards_that_each_stage_trains_on(tmp_path):
+    words = (
+        "sweep --algorithm ddp,fedavg --problem logistic --data digits --num-workers 4 --num-steps 10 --final-seeds 1"
+    )
+    words += " --over fedavg.step_size=0.1 --metric validation_accuracy"
+    assert exit_status(*words.split(), "--run-dir", tmp_path) == 0
+    tuned, final = (run.read(tmp_path / each).config["objective_weights"] for each in ("fedavg/0", "best/fedavg"))
+    assert max(tuned) / min(tuned) == pytest.approx(289 / 288)
+    assert max(final) / min(final) == pytest.approx(361 / 360)
