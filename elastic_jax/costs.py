@@ -25,7 +25,7 @@ from elastic_jax._engine.jaxpr_cost import (
 
 UTILISATION = 0.3
 """Assumed fraction of the peak rate that matrix products reach."""
-SECONDS_TO_BEGIN = LAUNCH_OVERHEAD = 5e-6
+LAUNCH_OVERHEAD = 5e-6
 """Assumed minimum duration of an operation, in seconds."""
 
 

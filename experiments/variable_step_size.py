@@ -71,8 +71,6 @@ class Config(Softmax):
     """Updates between two measurements."""
     fine: int = 10
     """Updates between two measurements with the paper's α; it divides `every`."""
-    other_top: float | None = None
-    """Ignored; accepted for programs that still pass it. Pixels are in [0, 1], as in the paper."""
 
 
 SIZES: Mapping[str, Config] = {

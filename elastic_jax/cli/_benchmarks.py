@@ -28,8 +28,6 @@ from elastic_jax.cli.flags import check_layout
 
 PART = re.compile(r"\n<!-- ([^:\n]+): begin .*?<!-- \1: end -->\n", re.DOTALL)
 """A section of a page that one command replaces and all others keep."""
-BEGIN = "<!-- peers: begin (made by `make bench-peers`) -->"
-END = "<!-- peers: end -->"
 FOLDER = Path(".peers")
 COLUMNS = ("work", "compared with", "elastic_jax (ms)", "the other (ms)", "times as fast")
 _SECTIONS = {
@@ -381,11 +379,6 @@ def read_parts(file: Path) -> dict[str, str]:
     """
     text = file.read_text(encoding="utf-8") if file.is_file() else ""  # a device such as /dev/zero never ends
     return {part[1]: part[0] for part in PART.finditer(text)}
-
-
-def part_of(file: Path) -> str:
-    """Return the table of peers in a page; "" if there is none."""
-    return read_parts(file).get("peers", "")
 
 
 def write_part(file: Path, name: str, command: str, lines: Iterable[str]) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ast
-import inspect
 import pkgutil
 import re
 from dataclasses import dataclass
@@ -135,11 +134,6 @@ def _parse_variant(package: str, name: str) -> Variant:
 def idea(module: ModuleType) -> str:
     """Return the first line of a variant's docstring without the variant's name."""
     return _idea(module.__doc__)
-
-
-def own_arguments(module: ModuleType) -> list[str]:
-    """Return the arguments of a variant's `build` beyond `COMMON`, in backquotes."""
-    return [f"`{name}`" for name in inspect.signature(module.build).parameters if name not in COMMON]
 
 
 def _idea(docstring: str | None) -> str:

@@ -23,7 +23,6 @@ they have that, and otherwise by the loss.
 
 from __future__ import annotations
 
-from elastic_jax import figures
 from elastic_jax.comparisons._distances import draw_distances as draw_distances
 from elastic_jax.comparisons._figures import (
     LOG as LOG,
@@ -52,6 +51,3 @@ from elastic_jax.comparisons._studies import (
     study_rows as study_rows,
     study_table as study_table,
 )
-
-STYLES = tuple((curve["color"], curve["linestyle"]) for curve in figures.CURVES)
-"""Colours and line styles, one pair for each curve."""

@@ -25,6 +25,8 @@ FORMER_SMOKE = "former_smoke"
 """Metadata key for a field's earlier value at size smoke, with which existing smoke folders resume."""
 
 Config = TypeVar("Config")
+REMOVED = {"other_top"}
+"""Fields of stored configurations that had no effect, and that no experiment has any more."""
 Values = dict[str, Any]
 """{field: its value in JSON}; nested fields have names such as "network.dataset"."""
 
@@ -43,7 +45,9 @@ def reconcile(path: Path, config: Config, size: str) -> tuple[Config, bool]:
         stored = _flatten(json.loads(path.read_text(encoding="utf-8")))
     except (ValueError, AttributeError) as error:
         raise ValueError(f"{path} is damaged ({error}); give another --run-dir") from error
-    stored = {name: defaults.get(name) for name in requested} | stored
+    stored = {name: defaults.get(name) for name in requested} | {
+        name: value for name, value in stored.items() if name not in REMOVED
+    }
     if stored == requested:
         return config, False
 

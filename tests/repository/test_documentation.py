@@ -34,7 +34,8 @@ def test_the_table_from_the_source_files_agrees_with_the_modules():
     for name, module in algorithms.variants().items():
         assert found[name].module == module.__name__
         assert found[name].idea == list_command.idea(module)
-        assert [f"`{each}`" for each in found[name].arguments] == list_command.own_arguments(module)
+        own = [each for each in inspect.signature(module.build).parameters if each not in list_command.COMMON]
+        assert list(found[name].arguments) == own
         assert found[name].limit == (None if module.SGD_LIMIT is None else list(module.SGD_LIMIT))
 
 
