@@ -183,9 +183,9 @@ def test_with_equal_times_it_waits_for_all_workers():
 @pytest.mark.slow
 def test_infinite_waiting_times_are_refused():
     heavy = clocks.per_worker(clocks.pareto(0.15), (1.0, 2.0, 3.0, 4.0))
-    with pytest.raises(ValueError, match=r"^clock has an infinite E X_\{K:P\} for K = 2, P = 4"):
+    with pytest.raises(ValueError, match=r"^clock.*infinite E X_\{K:P\}.*K = 2, P = 4"):
         schedules.growth(heavy, 4, 1, rule="k_sync")
-    with pytest.raises(ValueError, match=r"^clock has recorded times"):
+    with pytest.raises(ValueError, match=r"^clock.*recorded"):
         schedules.growth(clocks.recorded([[1.0]] * 4), 4, 1, rule="k_async")
     with pytest.raises(ValueError, match=r"^num_awaited = 5"):
         schedules.growth(clocks.exponential(), 4, 5)

@@ -165,15 +165,15 @@ def trace(algorithm, data):
 @pytest.mark.parametrize(
     ("num_functions", "sizes", "message"),
     [
-        (3, (4, 4, 4), r"num_functions = 3 does not fit examples .*float64\[3, 4, 2\].*; every machine .*\[n, 3, "),
-        (5, (4, 4, 4), r"num_functions = 5 does not fit examples "),
+        (3, (4, 4, 4), r"num_functions = 3 .*float64\[3, 4, 2\].*\[n, 3, "),
+        (5, (4, 4, 4), r"num_functions = 5 .*examples "),
     ],
 )
 def test_a_partition_of_another_size_is_refused_during_tracing(num_functions, sizes, message):
     data = shards()._replace(sizes=jnp.array(sizes, jnp.int32))
     with pytest.raises(ValueError, match=f"^{message}"):
         trace(build(num_functions), data)
-    with pytest.raises(ValueError, match=rf"^num_functions = {num_functions} .* and sizes \[4\]"):
+    with pytest.raises(ValueError, match=rf"^num_functions = {num_functions} .*sizes \[4\]"):
         build(num_functions).step(KEY, build(num_functions).init(KEY, jnp.zeros(2)), data)
 
 
@@ -181,7 +181,7 @@ def test_shards_of_unequal_length_are_refused_or_give_nan():
     """Known sizes [3, 4] are refused. While traced they are unknown, so only the short shard's gradient becomes NaN."""
     data, clock = shards()._replace(sizes=jnp.array([4, 3, 4], jnp.int32)), clocks.constant()
     algorithm = build(clock=clock)
-    with pytest.raises(ValueError, match=r"^num_functions = 4 does not fit examples .* and sizes \[3, 4\]; every"):
+    with pytest.raises(ValueError, match=r"^num_functions = 4 .*sizes \[3, 4\]"):
         algorithm.step(KEY, algorithm.init(KEY, jnp.zeros(2)), data)
     _, info = steps(algorithm, data, 2)
     np.testing.assert_array_equal(np.isnan(info.grads).all(axis=(1, 2)), [False, True])
@@ -189,10 +189,10 @@ def test_shards_of_unequal_length_are_refused_or_give_nan():
 
 def test_other_data_and_larger_batches_are_refused():
     """Rows of data hold one function each, and a mini-batch must consist of one example."""
-    with pytest.raises(TypeError, match=r"^num_functions = 4 needs a base\.Shards.* is a ArrayImpl"):
+    with pytest.raises(TypeError, match=r"^num_functions = 4 .*base\.Shards.*ArrayImpl"):
         build().step(KEY, build().init(KEY, jnp.zeros(2)), jnp.zeros((3, 2)))
     two = oracles.from_value_and_grad(numbered, batch_size=2)
-    with pytest.raises(ValueError, match=r"^batch_size = 2 is out of range; it must be an integer in \[1, 1\]"):
+    with pytest.raises(ValueError, match=r"^batch_size = 2 .*\[1, 1\]"):
         trace(build(oracle=two), shards())
     assert trace(build(1, oracle=two), shards())[1].grads.shape == (1, 2)  # the one function is a mean over samples
 

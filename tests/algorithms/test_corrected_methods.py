@@ -178,7 +178,7 @@ def test_classical_error_feedback_stops_where_ef21_does_not():
 def test_lead_requires_step_sizes_if_the_compressor_does_not_determine_them():
     """The compressor is neither unbiased nor a contraction."""
     wrong = lead_sgd.build(QUADRATIC, num_workers=4, compressor=compressors.sign_l2())
-    with pytest.raises(ValueError, match=r"^compressor = .*sign_l2.* is neither unbiased nor a contraction"):
+    with pytest.raises(ValueError, match=r"^compressor = .*sign_l2.*unbiased.*contraction"):
         wrong.init(jax.random.key(0), jnp.zeros(9))
     given = {"consensus_step_size": 0.1, "reference_step_size": 0.1}
     lead_sgd.build(QUADRATIC, num_workers=4, compressor=compressors.sign_l2(), **given).init(

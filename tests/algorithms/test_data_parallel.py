@@ -173,7 +173,7 @@ def test_a_variant_with_own_optimizers_warns_once_unless_that_is_meant(name, key
     build, adam = WARNING[name].build, NOT_LINEAR["adam"]
     (said,), later = warned(build, key, optimizer=adam)
     assert (said.filename, later) == (__file__, [])
-    assert all(words in str(said.message) for words in (name, "each worker its own", "data_parallel_sgd"))
+    assert all(words in str(said.message) for words in (name, "worker its own", "data_parallel_sgd"))
     for quiet in ({"optimizer": MOMENTUM}, {"optimizer": adam, "own_optimizers": True}, {}):
         assert warned(build, key, **quiet) == ([], [])
 

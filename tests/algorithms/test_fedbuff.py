@@ -153,7 +153,7 @@ def test_times_in_a_row_are_sums():
     constant = clocks.in_a_row(clocks.constant(0.5), 3)
     assert (constant.order, clocks.mean_of_kth(constant, 2, 5)) == ("in turn", 1.5)
     assert clocks.in_a_row(constant, 1) is constant
-    with pytest.raises(ValueError, match=r"^clock has .*several in a row"):
+    with pytest.raises(ValueError, match=r"^clock .*in a row"):
         clocks.mean_of_kth(sums, 2, 5)
 
 

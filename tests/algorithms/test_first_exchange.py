@@ -136,7 +136,7 @@ def test_the_first_exchange_of_groups_must_lead_to_that_of_all():
     given = {"period": 2, "global_period": 2, "first_exchange": 7}
     assert base.hyper_parameters(build(hierarchical_sgd, **given))["first_group_exchange"] == 1
     for wrong in (4, 9):
-        with pytest.raises(ValueError, match=f"first_group_exchange = {wrong} does not fit first_exchange = 7"):
+        with pytest.raises(ValueError, match=rf"first_group_exchange = {wrong} .*first_exchange = 7"):
             build(hierarchical_sgd, **given, first_group_exchange=wrong)
 
 

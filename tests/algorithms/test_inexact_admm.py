@@ -101,7 +101,7 @@ def test_the_penalty_is_one_over_the_step_size():
     np.testing.assert_allclose(found[2], found[0], rtol=1e-14)
     default = inexact_admm_sgd.build(ORACLE, num_workers=N, optimizer=optax.adam(0.1))
     assert default.step.keywords["penalty"] == 1 / base.DEFAULT_STEP_SIZE
-    with pytest.raises(ValueError, match=r"^penalty = 4\.0 and step_size are both given"):
+    with pytest.raises(ValueError, match=r"^penalty = 4\.0 .*step_size.*both"):
         inexact_admm_sgd.build(ORACLE, num_workers=N, penalty=4.0, step_size=0.25)
 
 

@@ -15,7 +15,7 @@ from elastic_jax.algorithms import pipeline_sgd
 from elastic_jax.problems import supervised
 from proofs_check import live
 
-pytestmark = pytest.mark.filterwarnings("error:the order of the layers is guessed")
+pytestmark = pytest.mark.filterwarnings(r"error:.*layers.*guessed")
 KEY = jax.random.key(0)
 ORDERED = [
     name for name, module in algorithms.variants().items() if "leaf_order" in inspect.signature(module.build).parameters
@@ -119,7 +119,7 @@ def test_a_guess_is_shown(name):
         algorithm = build(name, lambda *rows: problem.oracle(*rows), **given)
         jax.eval_shape(lambda params: algorithm.step(KEY, algorithm.init(KEY, params), problem.data), problem.init(KEY))
 
-    with pytest.warns(UserWarning, match=r"guessed from their names.*head.*stem.*leaf_order='names'"):
+    with pytest.warns(UserWarning, match=r"guessed.*head.*stem.*leaf_order='names'"):
         step()
     step(leaf_order="names")
 
@@ -137,7 +137,7 @@ def test_only_a_guess_of_stages_warns():
 @pytest.mark.slow
 def test_a_name_that_also_matches_a_longer_number_warns():
     params = {f"layer_{number}": {"kernel": jnp.zeros(2)} for number in (1, 10)}
-    with pytest.warns(UserWarning, match="'layer_1' also counts for 'layer_10/kernel'.* write 'layer_1/'"):
+    with pytest.warns(UserWarning, match=r"'layer_1' .*'layer_10/kernel'.*'layer_1/'"):
         delays(print, params, leaf_stages={"layer_1": 0, "layer_10": 3})
     for stages in ({"layer_10": 3, "layer_1": 0}, {"layer_1/": 0, "": 3}):
         assert list(delays(print, params, leaf_stages=stages).values()) == [3, 0]

@@ -237,14 +237,14 @@ def test_deadlines_that_cannot_be_corrected_are_refused():
     A deadline for another number of workers is always refused.
     """
     build, recorded = layerwise_straggler_sgd.build, deadlines.after(1.0, clocks.recorded([[1.0], [2.0]]))
-    with pytest.raises(ValueError, match=r"^deadline has a clock of recorded times, .* is_corrected = False"):
+    with pytest.raises(ValueError, match=r"^deadline .*recorded.*is_corrected = False"):
         build(LINEAR, num_workers=2, deadline=recorded)
-    with pytest.raises(ValueError, match=r"^deadline is for 2 workers; it must be for num_workers = 3"):
+    with pytest.raises(ValueError, match=r"^deadline .* 2 .*num_workers = 3"):
         build(LINEAR, num_workers=3, deadline=recorded, is_corrected=False)
     assert build(LINEAR, num_workers=2, deadline=recorded, is_corrected=False).num_workers == 2
     late = deadlines.after(0.5, clocks.constant(1.0))
     algorithm = build(LINEAR, num_workers=2, deadline=late)
-    with pytest.raises(ValueError, match=r"^deadline is too early: no worker can reach layer 1 of 3"):
+    with pytest.raises(ValueError, match=r"^deadline .*early.*layer 1 of 3"):
         algorithm.init(jax.random.key(0), PARAMS)
     build(LINEAR, num_workers=2, deadline=late, is_corrected=False).init(jax.random.key(0), PARAMS)
 

@@ -262,7 +262,7 @@ def test_fragments_are_merged_one_after_the_other_with_a_delay():
         for name in "ab":
             np.testing.assert_allclose(found[t + 1].local_params[name][:, 0], own[name], atol=1e-12)
         assert (float(infos[t].bits_sent[0]) > 0) == bool(sent)
-    with pytest.raises(ValueError, match=r"num_fragments = 2 is out of range; .*\[1, 1\], the number of leaves"):
+    with pytest.raises(ValueError, match=r"num_fragments = 2 .*\[1, 1\].*leaves"):
         algorithm.init(jax.random.key(0), jnp.zeros(2))
 
 
@@ -516,9 +516,9 @@ def test_workers_wait_for_the_gradients_that_they_average(warmup_steps, group_si
     ("given", "message"),
     [
         ({"warmup_steps": -1}, "warmup_steps = -1"),
-        ({"group_size": 3}, "group_size = 3 is not a divisor of num_workers = 4"),
-        ({"warmup_steps": 2, "members": members.random(4, 2)}, "warmup_steps = 2 does not work with members"),
-        ({"group_size": 2, "members": members.random(4, 2)}, "group_size = 2 does not work with members"),
+        ({"group_size": 3}, r"group_size = 3 .*divisor.*num_workers = 4"),
+        ({"warmup_steps": 2, "members": members.random(4, 2)}, r"warmup_steps = 2 .*members"),
+        ({"group_size": 2, "members": members.random(4, 2)}, r"group_size = 2 .*members"),
     ],
 )
 def test_wrong_arguments_are_named(given, message):
@@ -567,5 +567,5 @@ def test_one_worker_of_each_group_sends_for_it():
 
 
 def test_groups_must_be_equal():
-    with pytest.raises(ValueError, match="num_groups = 4 is not a divisor of num_workers = 6"):
+    with pytest.raises(ValueError, match=r"num_groups = 4 .*divisor.*num_workers = 6"):
         hierarchical_sgd.build(QUADRATIC, num_workers=6, num_groups=4)

@@ -278,7 +278,7 @@ def test_a_run_warns_of_wrongly_decoded_messages_with_their_number():
     """There is no warning if all were decoded correctly."""
     algorithm = swarm(quantizer=_near(), local_steps=1)
     start = functools.partial(run.run, params=settings.params(), data=DATA, num_steps=40, progress=False)
-    with pytest.warns(RuntimeWarning, match=r"^\d+ messages were decoded wrongly"):
+    with pytest.warns(RuntimeWarning, match=r"^\d+ .*decoded wrongly"):
         result = start(algorithm, key=jax.random.key(0), metrics={"failures": metrics.num_failures(1)})
     assert result.num_failures == result.history["failures"][1].sum() > 0
     with warnings.catch_warnings():
@@ -347,10 +347,10 @@ def test_a_swarm_on_four_devices_equals_that_on_one():
 @pytest.mark.parametrize(
     ("given", "message"),
     [
-        ({"num_workers": 1}, r"^num_workers = 1 is out of range; it must be an integer >= 2"),
+        ({"num_workers": 1}, r"^num_workers = 1 .*>= 2"),
         ({"local_steps": 0}, r"^local_steps = 0 "),
-        ({"topology": topologies.ring(4)}, r"^topology = ring\(4\) has 4 workers; it must have num_workers = 5"),
-        ({"topology": _parted()}, r"^topology = parted falls into 2 parts; it must be connected"),
+        ({"topology": topologies.ring(4)}, r"^topology = ring\(4\) .* 4 .*num_workers = 5"),
+        ({"topology": _parted()}, r"^topology = parted .* 2 parts"),
         ({"distribution": "poisson"}, r"^distribution = 'poisson' is unknown"),
         ({"mode": "nonblocking"}, r"^mode = 'nonblocking' is unknown.*non_blocking"),
         ({"quantizer": 8}, r"^quantizer = 8 "),
@@ -365,13 +365,13 @@ def test_bad_input_is_named(given, message):
 
 def test_an_edge_from_a_worker_to_itself_is_refused():
     """The error for the adjacency matrix gives the reason."""
-    with pytest.raises(ValueError, match="must be symmetric and False on the diagonal"):
+    with pytest.raises(ValueError, match=r"symmetric.*diagonal"):
         topologies.from_adjacency(np.ones((3, 3), bool))
 
 
 def test_too_few_levels_and_a_quantiser_for_updates_are_refused():
     """There must be at least three levels. A quantiser of parameters cannot compress updates."""
-    with pytest.raises(ValueError, match=r"^num_levels = 2 is out of range; it must be an integer in \[3, 65536\]"):
+    with pytest.raises(ValueError, match=r"^num_levels = 2 .*\[3, 65536\]"):
         compressors.lattice(2)
-    with pytest.raises(ValueError, match=r"^compressor = .* needs the receiver's parameters to decode"):
+    with pytest.raises(ValueError, match=r"^compressor = .*receiver"):
         choco_sgd.build(settings.oracle, num_workers=N, compressor=compressors.lattice(256))

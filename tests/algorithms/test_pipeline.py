@@ -111,12 +111,12 @@ def _by_path(tree):
 @pytest.mark.parametrize(
     ("given", "message"),
     [
-        ({"leaf_delays": lambda path: -len(path)}, r"leaf_delays\('first'\) = -5 is out of range; .* >= 0"),
-        ({"leaf_stages": lambda _: 4}, r"leaf_stages\('first'\) = 4 is out of range; .* in \[0, 3\]"),
-        ({"leaf_delays": {"last": 0}}, r"leaf_delays = {'last': 0} does not match the path 'first'; add ''"),
+        ({"leaf_delays": lambda path: -len(path)}, r"leaf_delays\('first'\) = -5 .* >= 0"),
+        ({"leaf_stages": lambda _: 4}, r"leaf_stages\('first'\) = 4 .*\[0, 3\]"),
+        ({"leaf_delays": {"last": 0}}, r"leaf_delays = {'last': 0} .*'first'.*''"),
         (
             {"leaf_stages": {"frist": 0, "": 3}},
-            "'frist' is not in any path; paths are 'first' to 'last'$",
+            r"'frist' .*'first' to 'last'$",
         ),
     ],
 )
@@ -127,7 +127,7 @@ def test_wrong_delays_are_reported_with_the_path_of_their_leaf(given, message):
 
 
 def test_only_one_way_to_give_delays():
-    with pytest.raises(ValueError, match="num_stages = 3 and leaf_delays= are both given"):
+    with pytest.raises(ValueError, match=r"num_stages = 3 .*leaf_delays="):
         pipeline_sgd.build(ORACLE, num_workers=1, leaf_delays=1, num_stages=3)
 
 

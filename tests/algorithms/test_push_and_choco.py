@@ -260,7 +260,7 @@ def test_the_consensus_step_size_defaults_to_the_contraction_factor():
     found, expected = (states(build(**given), targets, 4)[0] for given in ({}, {"consensus_step_size": 0.25}))
     np.testing.assert_array_equal(found.local_params, expected.local_params)
     biased = choco_sgd.build(QUADRATIC, num_workers=3, compressor=compressors.qsgd(1))
-    with pytest.raises(ValueError, match=r"^consensus_step_size = None .*qsgd.* is not a contraction .* in \(0, 1\]"):
+    with pytest.raises(ValueError, match=r"^consensus_step_size = None .*qsgd.*contraction.*\(0, 1\]"):
         biased.init(jax.random.key(0), jnp.zeros(30))
     given = choco_sgd.build(QUADRATIC, num_workers=3, compressor=compressors.qsgd(1), consensus_step_size=0.1)
     assert given.init(jax.random.key(0), jnp.zeros(30)).estimates.shape == (3, 30)

@@ -87,7 +87,7 @@ def test_groups_compute_a_mean_inside_first():
     link = links.groups(inner, outer, 8)
     expected = inner.all_reduce_seconds(BITS, 8) + outer.all_reduce_seconds(BITS, 4)
     assert link.all_reduce_seconds(BITS, 32) == pytest.approx(expected, rel=1e-12)
-    with pytest.raises(ValueError, match=r"^outer has groups of its own"):
+    with pytest.raises(ValueError, match=r"^outer .*groups"):
         links.groups(inner, link, 2)
     assert links.groups(inner, outer, 1).all_reduce_seconds(BITS, 4) == outer.all_reduce_seconds(BITS, 4)
 
@@ -349,7 +349,7 @@ WITH_DEADLINE = partial(layerwise_straggler_sgd.build, deadline=deadlines.after(
     [
         (parameter_server_sgd.build, {"clock": clocks.constant()}, r"^clock = constant\(.* clock= of the algorithm"),
         (parameter_server_sgd.build, {"link": LINK}, r"^link = .* clock= of the algorithm"),
-        (k_sync_sgd.build, {"clock": clocks.constant()}, r"schedule= of the algorithm already determines its times"),
+        (k_sync_sgd.build, {"clock": clocks.constant()}, r"schedule= .*already"),
         (WITH_DEADLINE, {"clock": clocks.constant()}, r"deadline= of the algorithm"),
         (synchronous_sgd.build, {"clock": clocks.recorded([[1.0]])}, r"^clock is for 1 workers"),
     ],

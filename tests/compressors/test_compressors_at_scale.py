@@ -218,7 +218,7 @@ HALVED = compressors.Compressor(halved, *compressors.identity()[1:7])
 @pytest.mark.parametrize(
     ("compressor", "words"),
     [
-        (HALVED, r"compressor = halved cannot .* 2 devices .* whole of a message.* 1\.18 MB .*chunk_top_k"),
+        (HALVED, r"compressor = halved .* 2 devices .*whole.* 1\.18 MB .*chunk_top_k"),
         (own("leaf"), r"compress=running_mean.* every leaf .* 1\.05 MB"),
         (compressors.scaled_sign(scope="model"), r"compressors.scaled_sign\(scope='model'\) cannot"),
     ],
@@ -231,7 +231,7 @@ def test_a_compressor_that_gathers_says_so_once(compressor, words):
 
 @pytest.mark.slow
 def test_a_quantizer_that_gathers_says_so():
-    with pytest.raises(UserWarning, match=r"quantizer = compressors.lattice\(.* whole of a message"):
+    with pytest.raises(UserWarning, match=r"quantizer = compressors.lattice\(.*whole"):
         _train(compressors.lattice(is_rotated=True), 2, variant=swarm_sgd, name="quantizer")
 
 

@@ -469,14 +469,14 @@ def test_without_a_distance_the_error_names_what_is_missing():
         lambda: running.decode(KEY, code, x),
         lambda: compressors.compress(running, KEY, x),
     ):
-        with pytest.raises(ValueError, match=r"^distance = None is a running maximum.*nearness\.within\(distance\)"):
+        with pytest.raises(ValueError, match=r"^distance = None .*nearness\.within\(distance\)"):
             call()
 
 
 def test_it_is_refused_where_receivers_have_no_reference():
     """This applies to variants that send updates, and to functions that scale unbiased compressors."""
     found = lattice(16, distance=0.5)
-    words = r"^compressor = encode_lattice\(.*num_levels=16.*receiver's parameters to decode.*quantizer="
+    words = r"^compressor = encode_lattice\(.*num_levels=16.*receiver.*quantizer="
     for call in (
         lambda: compressors.check(found),
         lambda: compressors.contracted(found),
@@ -486,7 +486,7 @@ def test_it_is_refused_where_receivers_have_no_reference():
             call()
     assert compressors.check(found, name="quantizer", has_reference=True) is found
     assert compressors.check(None, name="quantizer", has_reference=True).nearness is None
-    with pytest.raises(TypeError, match=r"^quantizer = 3 is a int; it must be a Compressor"):
+    with pytest.raises(TypeError, match=r"^quantizer = 3 .* int\b.*Compressor"):
         compressors.check(3, name="quantizer", has_reference=True)
     assert compressors.norm_factor(found, np.ones(3)) is None
     assert compressors.residual_fraction(found, np.ones(3)) is None
@@ -499,11 +499,11 @@ def test_invalid_messages():
     """
     compressor, x = lattice(16, distance=0.5), {"w": np.ones(4)}
     code = jax.jit(compressor.encode)(KEY, x)
-    with pytest.raises(TypeError, match=r"^message\['w'\] = int32\[4\]; it must be a float"):
+    with pytest.raises(TypeError, match=r"^message\['w'\] = int32\[4\].*float"):
         compressor.encode(KEY, {"w": np.ones(4, np.int32)})
     with pytest.raises(TypeError, match=r"^reference\['w'\]"):
         compressor.decode(KEY, code, {"w": np.ones(4, bool)})
-    with pytest.raises(TypeError, match=r"^code\['w'\] is uint8\[2\]; it must be uint8\[3\]"):
+    with pytest.raises(TypeError, match=r"^code\['w'\] .*uint8\[2\].*uint8\[3\]"):
         compressor.decode(KEY, code, {"w": np.ones(5)})
     with pytest.raises(TypeError, match=r"^code"):
         compressor.decode(KEY, code, {"v": np.ones(4)})

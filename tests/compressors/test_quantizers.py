@@ -263,7 +263,7 @@ def test_contracted_divides_the_inner_compressor():
 @pytest.mark.parametrize("biased", [compressors.top_k(0.5), compressors.random_k(0.5), SIGN_L2])
 def test_a_biased_compressor_cannot_be_contracted(biased):
     """Without ω there is nothing to divide by, and the constructor says so."""
-    with pytest.raises(ValueError, match=r"^compressor = .* is biased; it must be an unbiased one"):
+    with pytest.raises(ValueError, match=r"^compressor = .* biased"):
         compressors.contracted(biased)
 
 

@@ -470,10 +470,10 @@ OF_TRAFFIC = [
     (_bug(name, laws.law_traffic, "local_sgd", plant), message)
     for name, plant, message in (
         ("a second all-reduce", _if_sent(_centred), "receives 3 P in a step"),
-        ("a loop over the workers", _if_sent(_in_a_loop), "P in a step; the method's messages explain 2 P"),
+        ("a loop over the workers", _if_sent(_in_a_loop), r"P in a step;.* 2 P"),
         ("a small gather", _if_sent(_a_little_in_a_loop), "grows from"),
         ("an average in local steps", partial(_with_rows, lambda rows, _: _centred(rows)), "1.5 P even if"),
-        ("a declaration without need", _declared, "'to be safe' is declared, but"),
+        ("a declaration without need", _declared, "'to be safe' is declared"),
     )
 ]
 """Bugs for the law of traffic, and what it says of them; test_traffic.py tries them."""

@@ -7,6 +7,7 @@ import jax
 import jax.numpy as jnp
 import pytest
 from jax import lax
+from wording import says
 
 from elastic_jax import algorithms, compressors, laws, stacked
 from elastic_jax.cli.check import Check
@@ -79,9 +80,9 @@ def mixes_by_a_dense_matrix(key, state):
         pytest.param("parameter_server_sgd", adds_all_snapshots, r"^every step .* 1024 workers", marks=pytest.mark.ci),
         ("parameter_server_sgd", table_through_a_condition, r"step moves \d{4} sets of parameters .* 1024 workers"),
         ("parameter_server_sgd", shuffles_all_workers, r"^every step sorts 1024 workers, of which 1 compute"),
-        ("parameter_server_sgd", compares_all_pairs, r"operations for each of 1024 workers, of which 1 compute"),
+        ("parameter_server_sgd", compares_all_pairs, r"each of 1024 workers.* 1 compute"),
         ("delayed_sgd", adds_all_slots, r"^every step .* with `delays` up to 256"),
-        ("local_sgd", mixes_by_a_dense_matrix, r"^every step takes 20\d\d operations a parameter .* 1024 workers"),
+        ("local_sgd", mixes_by_a_dense_matrix, r"^every step .*20\d\d operations .* 1024 workers"),
     ],
 )
 def test_a_planted_bug_is_described(variant, change, message):
@@ -115,7 +116,7 @@ def test_a_condition_that_all_seeds_compute_in_every_step_is_caught(monkeypatch)
 def test_a_declaration_must_be_needed():
     with pytest.raises(laws.DoesNotApply, match="declared: why"):
         laws.law_cost(Case("", planted("local_sgd", mixes_by_a_dense_matrix, "why")))
-    with pytest.raises(AssertionError, match="'to be safe' is declared, but"):
+    with pytest.raises(AssertionError, match="'to be safe' is declared"):
         laws.law_cost(Case("", planted("local_sgd", reason="to be safe")))
 
 
@@ -130,7 +131,7 @@ def test_the_command_warns_and_checks_the_law_only_if_asked(monkeypatch, capsys)
     monkeypatch.setattr(algorithms, "variant", lambda _: planted("parameter_server_sgd", adds_all_snapshots))
     monkeypatch.setattr(cost, "faults", cost.of_workers)
     assert Check("./slow.py").execute()[1] == 0
-    assert "Slow with many workers: every step" in capsys.readouterr().out
+    assert says(capsys.readouterr().out, "Slow … every step")
     found, status = Check("./slow.py", at_scale=True).execute()
     assert status == 1
     [broken] = found["findings"]

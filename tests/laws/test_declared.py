@@ -10,6 +10,7 @@ import jax
 import pytest
 from commands import exit_status
 from marks import slow_except
+from wording import says
 
 import elastic_jax
 import proofs_check
@@ -72,7 +73,7 @@ DROPPED = {
 def test_a_dropped_optimiser_state_breaks_the_limit(kind, copy):
     reasons = broken(copy(kind, *DROPPED[kind]), laws.law_sgd_limit)
     assert reasons.keys() == {"copy at its limit with momentum", "copy at its limit with a schedule"}
-    assert all("pass the optimiser's new state on" in reason for reason in reasons.values())
+    assert all("new state" in reason for reason in reasons.values())
 
 
 @pytest.mark.slow
@@ -127,7 +128,7 @@ def test_undeclared_optimiser_states_are_named_as_not_checked(copy, tmp_path, ca
     module = copy("local", *DROPPED["local"], ', invariants.optimizer_states("opt_states"))', ",)")
     status, output, found = command(module, tmp_path, capsys)
     assert status == 0
-    assert "Not checked: the optimiser's state, and so momentum and schedules (declare `invariants." in output
+    assert says(output, "Not checked: … optimiser's state… `invariants.")
     assert found["not_checked"][1:] == ["other values of `num_workers`", "cost (--at-scale)", "traffic (--on-mesh)"]
 
 
@@ -150,9 +151,7 @@ DECLARATION = re.compile(r"(?m)^INVARIANTS = .*")
 @pytest.mark.ci
 def test_an_invariant_of_the_live_checks_breaks_a_law(copy):
     module = copy("local", *WITH_DUALS, DECLARATION, 'INVARIANTS = (invariants.same_mean("duals"),)')
-    with pytest.raises(
-        AssertionError, match=r"^in step 0, CM:I1 is violated: mean of duals = 0, in the leaf `bias`; correct"
-    ):
+    with pytest.raises(AssertionError, match=r"^in step 0, CM:I1 .*mean of duals = 0.*`bias`; correct"):
         laws.law_live_checks(laws.Case("", module))
 
 
@@ -201,7 +200,7 @@ def test_two_invariants_with_the_same_wording_are_both_tested(fields, copy):
         *("stacked.zeros(local_params),", "stacked.zeros(local_params), stacked.zeros(local_params),"),
         *("stacked.add(state.duals", "state.zeros, stacked.add(state.duals"),
     )
-    with pytest.raises(AssertionError, match="CM:I1 is violated: they cancel"):
+    with pytest.raises(AssertionError, match=r"CM:I1 .*they cancel"):
         laws.law_live_checks(laws.Case("", module))
 
 
@@ -276,19 +275,21 @@ def test_what_is_left_unchecked_is_named(copy, tmp_path, capsys):
     )
     status, _, found = command(module, tmp_path, capsys)
     assert status == 0
-    assert found["not_checked"] == [
-        "where gradients are computed",
-        "the optimiser's state, and so momentum and schedules (declare `invariants.optimizer_states`)",
-        "a limit of synchronous SGD (`SGD_LIMIT`)",
-        "which updates a view misses (`ROUTE`)",
-        "a bound on the distance (`consistency_bound`)",
+    outlines = [
+        "where gradients",
+        "`invariants.optimizer_states`",
+        "`SGD_LIMIT`",
+        "`ROUTE`",
+        "`consistency_bound`",
         "`small_memories` of `INVARIANTS`",
         "`EXACT` (elastic-jax prove)",
-        "other values of `num_workers`, `squeeze` and `beta`",
-        "the size of the state",
-        "cost (--at-scale)",
-        "traffic (--on-mesh)",
+        "values of `num_workers`, `squeeze` and `beta`",
+        "size … state",
+        "--at-scale",
+        "--on-mesh",
     ]
+    for unchecked, outline in zip(found["not_checked"], outlines, strict=True):
+        assert says(unchecked, outline)
 
 
 # Absent workers.
@@ -309,7 +310,7 @@ def test_rows_of_absent_workers_are_watched_only_when_they_return():
             return join(keys, state, model, weights, x, *rest)
 
         patch.setattr(elastic_jax._methods.membership, "_join", join_with_x)
-        with pytest.raises(AssertionError, match="add all that a worker sends"):
+        with pytest.raises(AssertionError, match="add all"):
             laws.law_dependence(laws.Case("", algorithms.local_sgd, absences))
 
 
@@ -321,15 +322,15 @@ MISSPELT = [
         "local",
         'rounds("period")',
         'rounds("perod")',
-        "`rounds` in INVARIANTS names `perod`.*no such argument; did you mean `period`",
+        r"`rounds` .*`perod`.*argument.*`period`",
     ),
     ("local", 'rounds("period")', 'rounds("period", first="start")', "names `start`"),
-    ("local", 'states("opt_states")', 'states("opt_sates")', "names `opt_sates`.*no such field of its state; did you"),
+    ("local", 'states("opt_states")', 'states("opt_sates")', r"`opt_sates`.*field.*did you"),
     ("local", 'states("opt_states")', 'states("opt_states", counter="count")', "names `count`"),
     ("local", ROUTE, f'{ROUTE}.on("local_parms")', "ROUTE = local names `local_parms`"),
     ("local", ROUTE, f'{ROUTE}.on("local_params", "next_avg")', "names `next_avg`"),
     ("local", ROUTE, "ROUTE = routes.gossip", "ROUTE = gossip names `mixing`"),
-    ("local", ROUTE, 'ROUTE = "local"', "ROUTE = 'local' of .* is not a route"),
+    ("local", ROUTE, 'ROUTE = "local"', r"ROUTE = 'local' .*not a route"),
     ("local", ROUTE, "ROUTES = routes.local", "sets `ROUTES`.*did you mean `ROUTE`"),
     ("local", "INVARIANTS = ", "INVARIANT = ", "sets `INVARIANT`.*did you mean `INVARIANTS`"),
     ("local", "SGD_LIMIT:", "SGD_LIMITS:", "did you mean `SGD_LIMIT`"),

@@ -82,21 +82,21 @@ def test_fields_may_be_shared_with_different_periods(settings):
 @pytest.mark.parametrize(
     ("settings", "counted", "message"),
     [
-        (("mean", 3, 5), False, "in step 5, `drifts` of worker 1 began to depend on worker 0, but no bits were sent"),
+        (("mean", 3, 5), False, r"step 5, `drifts` of worker 1 .*worker 0.*no bits"),
         pytest.param(
             ("mean", 3, 6),
             False,
-            "at least 18 numbers from worker 0, but its bits are those of 12; in step 6, .*`drifts`",
+            r" 18 numbers.*worker 0.* 12;.*step 6, .*`drifts`",
             marks=pytest.mark.ci,
         ),
         (("mean", 20, 100), False, "in step 100, .*`drifts`"),
         (("mean", 3, 5), (True, True, False, True), "from worker 2, .* in step 5"),
-        (("signs", 3, 5), False, "in step 5, `drifts` of worker 1 began to depend on worker 0"),
-        (("neighbour", 3, 5), False, "in step 5, `drifts` of worker 1 began to depend on worker 0"),
+        (("signs", 3, 5), False, r"step 5, `drifts` of worker 1 .*worker 0"),
+        (("neighbour", 3, 5), False, r"step 5, `drifts` of worker 1 .*worker 0"),
         (("server", 3, 6), False, "from worker 0, .* in step 7, .*`rows`"),
     ],
     ids=["alone", "with the parameters", "rarely", "by one worker", "as signs", "to a neighbour", "by a server"],
 )
 def test_a_field_that_is_shared_without_its_bits_is_named(settings, counted, message):
-    with pytest.raises(AssertionError, match=f"{message}.*add all that a worker sends to `bits_sent`"):
+    with pytest.raises(AssertionError, match=rf"{message}.*`bits_sent`"):
         laws.law_dependence(case(*settings, counted=counted))

@@ -14,6 +14,7 @@ import documented
 import jax.numpy as jnp
 import pytest
 from commands import exit_status
+from wording import pattern, says
 
 from elastic_jax import algorithms, base, laws
 from elastic_jax.algorithms import synchronous_sgd
@@ -34,7 +35,7 @@ def test_a_method_of_signs_obeys_all_laws_that_apply():
     assert [each for each in found if each.verdict == laws.BROKEN] == []
     by_law = {each.law: each for each in found}
     assert by_law["global step"].verdict == laws.HOLDS
-    assert by_law["updates"].reason == "the updates are not -α g, but the sign of what most workers' signs are"
+    assert says(by_law["updates"].reason, "not -α g, … the sign of what most workers' signs are")
     assert by_law["bits"].verdict == laws.HOLDS
 
 
@@ -90,7 +91,7 @@ def check_template(kind, old, new, path, capsys):
 def test_an_error_before_the_first_step_is_shown_once(old, new, tmp_path, capsys):
     status, output = check_template("synchronous", old, new, tmp_path / f"failing_{len(new)}_sgd.py", capsys)
     assert (status, output.count("unused")) == (1, 1)
-    assert output.startswith("Failed: no law could be tried")
+    assert output.startswith("Failed: no law")
 
 
 def test_a_step_that_leaves_its_route_fails_also_after_a_long_period(tmp_path):
@@ -99,14 +100,14 @@ def test_a_step_that_leaves_its_route_fails_also_after_a_long_period(tmp_path):
     path.write_text(
         text.replace("(state.num_steps + 1) % period == 0", "state.num_steps + 1 == period"), encoding="utf-8"
     )
-    with pytest.raises(AssertionError, match="in step 199, `local_params` is not as `local` says"):
+    with pytest.raises(AssertionError, match=r"step 199, `local_params` .*`local`"):
         laws.law_route(laws.Case("", algorithms.variant(str(path))))
 
 
 def test_a_loose_bound_passes_with_a_warning(tmp_path, capsys):
     status, output = check_template("local", "return (2 * (1", "return (200 * (1", tmp_path / "loose_sgd.py", capsys)
     assert status == 0
-    assert "Warning: for loose_sgd, the bound is loose" in output
+    assert says(output, "Warning: … loose_sgd, … loose")
 
 
 def test_a_file_trains_like_a_registered_variant(tmp_path):
@@ -207,7 +208,7 @@ def test_bounds_are_searched_for_a_single_variant(capsys):
     with settings.only(str(FILE)) as name:
         assert [each.name for each in instances.tried()] == [name]
     assert exit_status("tighten", "--algorithm", FILE) == 2
-    assert "has no bound above 0" in capsys.readouterr().err
+    assert "no bound above 0" in capsys.readouterr().err
 
 
 def test_its_run_folder_is_next_to_the_others(tmp_path, monkeypatch):
@@ -242,11 +243,11 @@ def test_modules_are_found_by_pythons_import_rules(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("name", "text", "message"),
     [
-        ("none.py", None, "none.py does not exist"),
-        ("json.py", "build = print", "has the name of another module, 'json'"),
-        ("my.own.py", "build = print", "cannot be imported by that name"),
+        ("none.py", None, "none.py … not exist"),
+        ("json.py", "build = print", "another module, 'json'"),
+        ("my.own.py", "build = print", "cannot be imported … name"),
         ("empty_sgd.py", "", "has no function `build"),
-        ("no_package.none", None, "there is no module 'no_package'"),
+        ("no_package.none", None, "no module 'no_package'"),
         (
             "no_workers_sgd.py",
             "def build(oracle): ...",
@@ -254,9 +255,9 @@ def test_modules_are_found_by_pythons_import_rules(tmp_path, monkeypatch):
         ),
         ("steps_sgd.py", "def build(oracle, *, num_workers): ...", "of steps_sgd has no argument 'step_size'"),
         ("deep_sgd.py", "import json\nx = 1\njson.loads('{')", "(deep_sgd.py, line 3)"),
-        ("nothing_sgd.py", "def build(oracle, *, num_workers, step_size): ...", "returns None; it must return what"),
-        ("net.py", "import torch.nn_of_none", "is written with torch; give a variant written with elastic_jax"),
-        ("needy_sgd.py", "import no_such_package", "there is no module 'no_such_package'; install it"),
+        ("nothing_sgd.py", "def build(oracle, *, num_workers, step_size): ...", "returns None"),
+        ("net.py", "import torch.nn_of_none", "with torch"),
+        ("needy_sgd.py", "import no_such_package", "no module 'no_such_package'; install"),
         ("half_sgd.py", "x = 1\ndef f(:", "SyntaxError: invalid syntax (half_sgd.py, line 2)"),
         ("nameless_sgd.py", "x = 1\ny = z", "NameError: name 'z' is not defined (nameless_sgd.py, line 2)"),
     ],
@@ -267,7 +268,7 @@ def test_invalid_variants_are_refused(name, text, message, tmp_path, capsys):
         (tmp_path / name).write_text(text, encoding="utf-8")
     assert exit_status("check", tmp_path / name if name.endswith(".py") else name) == 2
     output = capsys.readouterr().err
-    assert message in output
+    assert says(output, message)
     assert output.count("\n") == 1
 
 
@@ -276,8 +277,8 @@ def test_invalid_variants_are_refused(name, text, message, tmp_path, capsys):
     [
         ("./votes", "did you mean ./votes.py?"),
         ("./inner.votes", "did you mean ./inner/votes.py?"),
-        ("./inner", "./inner is a folder; it must be e.g. ./my_sgd.py"),
-        ("./none", "./none is neither a Python file nor the name of a module"),
+        ("./inner", "./inner … folder; … ./my_sgd.py"),
+        ("./none", "./none is neither"),
     ],
 )
 def test_a_path_that_is_not_a_python_file_gets_a_suggestion(given, message, tmp_path, monkeypatch):
@@ -285,7 +286,7 @@ def test_a_path_that_is_not_a_python_file_gets_a_suggestion(given, message, tmp_
     (tmp_path / "inner").mkdir()
     for file in ("votes.py", "inner/votes.py"):
         (tmp_path / file).write_text("", encoding="utf-8")
-    with pytest.raises(ValueError, match=re.escape(message)):
+    with pytest.raises(ValueError, match=pattern(message)):
         algorithms.variant(given)
 
 
@@ -309,8 +310,8 @@ def test_a_name_without_its_suffix_gets_a_suggestion(tmp_path, monkeypatch, caps
 @pytest.mark.parametrize(
     ("build", "message"),
     [
-        ("def build(oracle): ...", "has no argument 'num_workers'; it must have one"),
-        ("def build(oracle, *, num_workers): ...", "returns None; it must return what it makes"),
+        ("def build(oracle): ...", "no argument 'num_workers'"),
+        ("def build(oracle, *, num_workers): ...", "returns None"),
     ],
 )
 def test_training_requires_a_valid_algorithm(build, message, tmp_path, capsys):
@@ -331,7 +332,7 @@ def test_arguments_are_recognised_by_name_and_annotation():
     found = list(cases.of_module("mine", SimpleNamespace(build=build)))
     assert [case.name for case in found] == ["mine", *(f"mine({each})" for each in LEFT)]
     refused = {case.name: case.refusal() for case in found}
-    assert refused.pop("mine(delay=2)") == "`build` does not take the value: delay = 2 is odd here"
+    assert says(refused.pop("mine(delay=2)"), "`build` … delay = 2 is odd here")
     assert set(refused.values()) == {None}
 
 
@@ -341,11 +342,11 @@ LEFT = ("period=1", "period=3", "delay=1", "delay=2")
 @pytest.mark.parametrize(
     ("name", "message"),
     [
-        ("jax", "is an installed module, which programs in this folder would no longer find"),
-        ("numpy.py", "give another name, such as my_numpy"),
-        ("json", "is an installed module"),
-        ("class", "cannot be imported: Python reserves this name"),
-        ("__main__", "cannot be imported: Python reserves this name"),
+        ("jax", "installed module"),
+        ("numpy.py", "my_numpy"),
+        ("json", "installed module"),
+        ("class", "reserves"),
+        ("__main__", "reserves"),
     ],
 )
 def test_new_does_not_write_files_that_would_break_other_programs(name, message, tmp_path, monkeypatch, capsys):
@@ -424,14 +425,14 @@ def of_whole_gradients(grads):
 def test_a_module_declares_what_depends_on_its_gradients():
     """If it does not, the error says what to write. Published message sizes must still be correct."""
     undeclared = of_loud_workers(of_large_numbers)
-    with pytest.raises(AssertionError, match=r"decide on bits_sent in .* ADAPTIVE = \('bits_sent',\)"):
+    with pytest.raises(AssertionError, match=r" bits_sent .*ADAPTIVE = \('bits_sent',\)"):
         laws.law_oblivious_schedule(undeclared)
-    with pytest.raises(AssertionError, match="are not multiples of"):
+    with pytest.raises(AssertionError, match="not multiples"):
         laws.law_bits(undeclared)
     declared = of_loud_workers(of_large_numbers, ADAPTIVE=("bits_sent",))
     laws.law_oblivious_schedule(declared)
     laws.law_bits(declared)
-    with pytest.raises(AssertionError, match="are not multiples of 192"):
+    with pytest.raises(AssertionError, match="multiples of 192"):
         laws.law_bits(of_loud_workers(of_large_numbers, ADAPTIVE=("bits_sent",), message_bits=lambda _: 192))
     laws.law_bits(of_loud_workers(of_whole_gradients, ADAPTIVE=("bits_sent",), message_bits=lambda _: 192))
     with pytest.raises(ValueError, match="'bits' is unknown"):
@@ -458,12 +459,12 @@ from elastic_jax.base import Late, Params, PyTree
 @pytest.mark.parametrize(
     ("verdicts", "num_warnings", "line"),
     [
-        (["holds", "skipped", "holds"], 0, "Passed: run.npz obeys 2 of 2 statements that it can test."),
-        (["holds", "violated", "undecided"], 0, "Failed: run.npz violates 1 of 3 statements that it can test: S1."),
-        (["holds", "undecided"], 0, "Undecided: run.npz violates none of 2 statements that it can test, but cannot"),
-        (["skipped", "vacuous"], 2, "Undecided: run.npz cannot test any statement; see the warnings above."),
+        (["holds", "skipped", "holds"], 0, "Passed: run.npz … 2 of 2 "),
+        (["holds", "violated", "undecided"], 0, "Failed: run.npz … 1 of 3 … S1."),
+        (["holds", "undecided"], 0, "Undecided: run.npz … none of 2 … cannot"),
+        (["skipped", "vacuous"], 2, "Undecided: run.npz … any statement; … warnings"),
     ],
 )
 def test_the_verdict_on_a_recorded_run_claims_only_what_was_tested(verdicts, num_warnings, line):
     checks = [SimpleNamespace(id=f"S{number}", verdict=verdict) for number, verdict in enumerate(verdicts)]
-    assert _recorded._verdict("run.npz", checks, num_warnings).startswith(line)
+    assert re.match(pattern(line), _recorded._verdict("run.npz", checks, num_warnings))

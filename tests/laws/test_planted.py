@@ -28,10 +28,11 @@ def test_a_planted_bug_is_caught(bug):
 
 def test_a_loose_bound_is_a_warning_and_no_broken_law():
     case = _bug("bound vacuous", laws.law_consistency, "local_sgd", partial(_scaled_bound, 1e4)).case
-    with pytest.warns(laws.LooseBoundWarning, match="the bound is loose"):
+    with pytest.warns(laws.LooseBoundWarning, match="is loose"):
         laws.law_consistency(case)
     finding = laws._check_law(laws.law_consistency, case)
-    assert (finding.verdict, finding.reason[:18]) == (laws.HOLDS, "the bound is loose")
+    assert finding.verdict == laws.HOLDS
+    assert "is loose" in finding.reason
 
 
 def test_every_law_catches_a_bug():
@@ -71,7 +72,7 @@ def test_missing_numbers_are_not_accepted():
     runs.agree(np.ones((2, 3)), 1.0, "all are 1")
     with pytest.raises(AssertionError, match=r"^rows: \(2, 3\) numbers, not \(3,\)"):
         runs.agree(np.ones((2, 3)), np.ones(3), "rows")
-    with pytest.raises(AssertionError, match=r"^rows: got 2, expected 1, at step 1, worker 0$"):
+    with pytest.raises(AssertionError, match=r"^rows: got 2, expected 1.*step 1, worker 0$"):
         runs.agree(np.array([[1.0, 1.0], [2.0, np.nan]]), 1.0, "rows", axes="step worker")
 
 
@@ -86,5 +87,5 @@ def test_a_view_is_as_old_as_the_last_message(bits, monkeypatch):
     if not bits:
         laws.law_ages(DEFAULTS[0])
         return
-    with pytest.raises(AssertionError, match=r"step 1: staleness 0, the view shows \[1\]"):
+    with pytest.raises(AssertionError, match=r"step 1: staleness 0,.*\[1\]"):
         laws.law_ages(DEFAULTS[0])

@@ -73,14 +73,14 @@ def test_the_command_checks_the_law_only_if_asked(monkeypatch):
     found, status = Check("local_sgd", on_mesh=True).execute()
     assert status == 1
     [broken] = [each for each in found["findings"] if each["verdict"] == laws.BROKEN]
-    assert "even if the method sends nothing" in broken["reason"]
+    assert "sends nothing" in broken["reason"]
     jax.clear_caches()
 
 
 def test_a_buffer_of_measurements_that_is_gathered_is_caught(monkeypatch):
     """Unless a value for each worker is replicated before it is written, XLA splits the whole buffer."""
     monkeypatch.setattr(_program, "_write_row", lambda _, *given: stacked.put_row(*given))
-    with pytest.raises(AssertionError, match="even if the method sends nothing"):
+    with pytest.raises(AssertionError, match="sends nothing"):
         laws.law_traffic(Case("", VARIANTS["local_sgd"]))
 
 

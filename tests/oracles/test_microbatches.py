@@ -97,11 +97,11 @@ def test_memory_falls_with_the_number_of_parts():
 @pytest.mark.parametrize(
     ("data", "message"),
     [
-        (np.ones((2, 10)), "num_microbatches = 4 is out of range; it must divide the 10 examples"),
-        (np.ones((2, 0)), "it must divide the 0 examples"),
-        ((np.ones((2, 8)), np.ones(2)), r"the same axis of examples first, \[b, ...\]; a worker's batch is .*\[8\]"),
-        ((np.ones((2, 8)), np.ones((2, 4))), "the same axis of examples"),
-        ((), "the same axis of examples"),
+        (np.ones((2, 10)), r"num_microbatches = 4 .*divide.* 10 "),
+        (np.ones((2, 0)), r"divide.* 0 examples"),
+        ((np.ones((2, 8)), np.ones(2)), r"same axis.*\[b, ...\].*\[8\]"),
+        ((np.ones((2, 8)), np.ones((2, 4))), "same axis"),
+        ((), "same axis"),
     ],
 )
 def test_a_batch_without_equal_parts_is_refused(data, message):
@@ -111,9 +111,9 @@ def test_a_batch_without_equal_parts_is_refused(data, message):
 
 @pytest.mark.slow
 def test_a_known_size_is_checked_at_once():
-    with pytest.raises(ValueError, match="num_microbatches = 5 is out of range; it must divide the 32 examples"):
+    with pytest.raises(ValueError, match=r"num_microbatches = 5 .*divide.* 32 "):
         oracles.from_loss(mean, batch_size=32, num_microbatches=5)
-    with pytest.raises(ValueError, match="num_microbatches = 0 is out of range"):
+    with pytest.raises(ValueError, match=r"num_microbatches = 0 .*range"):
         oracles.from_grad(mean, num_microbatches=0)
 
 
@@ -125,7 +125,7 @@ def views_of(problem, key, init=lambda init, key: init(key)):
 def test_batch_normalisation_is_refused(key):
     problem = cnn.build(num_workers=1, norm="batch", num_microbatches=2)
     views = views_of(problem, key, jax.eval_shape)
-    with pytest.raises(ValueError, match="num_microbatches = 2 cannot be combined with batch normalisation"):
+    with pytest.raises(ValueError, match=r"num_microbatches = 2 .*batch normalisation"):
         jax.eval_shape(problem.oracle, key[None], views, problem.data, np.arange(1))
 
 

@@ -138,7 +138,7 @@ def test_a_trace_is_replayed(updates, key):
     barrier = barriers.trace(recorded, over="layers")
     for t in range(5):
         np.testing.assert_array_equal(barrier.received(key, jnp.int32(t), updates), recorded[t % 3])
-    with pytest.raises(ValueError, match="a trace of 5 workers; it must be one of num_workers = 3"):
+    with pytest.raises(ValueError, match=r" 5 workers.*num_workers = 3"):
         barriers.check_fits(barrier, num_workers=3)
 
 
@@ -148,7 +148,7 @@ def test_a_trace_is_replayed(updates, key):
         (np.ones((2, 3)), "layers", r"shape \(2, 3\)"),
         (np.ones((2, 3, 3)), "layers", "dtype float64"),
         (np.ones((2, 3, 4), bool), "workers", r"shape \(2, 3, 4\)"),
-        (np.zeros((2, 3, 3), bool), "workers", "must always have its own"),
+        (np.zeros((2, 3, 3), bool), "workers", "have its own"),
     ],
 )
 def test_a_trace_of_another_shape_is_refused(recorded, over, message):

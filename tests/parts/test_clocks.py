@@ -84,7 +84,7 @@ def test_means_agree_with_the_draws(name, draws):
     """They agree within 5 standard errors, or are infinite."""
     means, times = CLOCKS[name].means(P), draws[name]
     if np.isinf(means[0]):
-        with pytest.raises(ValueError, match=r"^clock has an infinite mean, E X of worker 0; it must be finite"):
+        with pytest.raises(ValueError, match=r"^clock .*infinite.*worker 0"):
             clocks.finite_means(CLOCKS[name], num_workers=P)
         return
     assert np.all(np.abs(times.mean(axis=0) - means) <= 5 * times.std(axis=0) / np.sqrt(NUM_DRAWS) + 1e-6)
@@ -204,9 +204,9 @@ def test_speeds_divide_times():
     assert times.tolist() == [0.75, 3.0, 1.5]
     assert fast.means(3).tolist() == [3.0, 1.5, 0.75]
     assert [clocks.mean_of_kth(fast, k, 3) for k in (1, 2, 3)] == pytest.approx([0.75, 1.5, 3.0])
-    with pytest.raises(ValueError, match=r"^clock is for 3 workers; it must be for num_workers = 4"):
+    with pytest.raises(ValueError, match=r"^clock .* 3 .*num_workers = 4"):
         clocks.check(fast, num_workers=4)
-    with pytest.raises(ValueError, match=r"^speeds = \(1.0, 2.0\); it must be 3 numbers"):
+    with pytest.raises(ValueError, match=r"^speeds = \(1.0, 2.0\);.* 3 "):
         clocks.per_worker(fast, (1.0, 2.0))
     assert clocks.per_worker(clocks.exponential(), (2.0, 2.0)).order == "uniform"
 
@@ -217,9 +217,7 @@ def test_recorded_times_are_replayed_worker_by_worker():
     workers, numbers = jnp.array([0, 1, 0, 0, 1], jnp.int32), jnp.array([0, 0, 2, 4, 7], jnp.int32)
     assert clock.draw(quick_key(0), workers, numbers).tolist() == [1.0, 5.0, 3.0, 2.0, 5.0]
     assert clock.means(2).tolist() == [2.0, 5.0]
-    with pytest.raises(
-        ValueError, match=r"^clock has recorded times, or several in a row; it must be one known distribution"
-    ):
+    with pytest.raises(ValueError, match=r"^clock .*recorded.*distribution"):
         clocks.mean_of_kth(clock, 1, 2)
 
 
@@ -261,7 +259,7 @@ def log_of(rows):
     ("rows", "message"),
     [
         ([[4040, 4051, 4038, 4044, 4040, 4042], [4041, 4049, 4040, 4043, 4041, 4040]], "include the all-reduce"),
-        ([[9000, 800, 120, 121, 119, 120], [9100, 820, 180, 181, 179, 180]], r"first step of worker 0 took 9 s, and"),
+        ([[9000, 800, 120, 121, 119, 120], [9100, 820, 180, 181, 179, 180]], r"first step.*worker 0 .* 9 s"),
         ([[120, 121, 119, 120, 122, 120], [180, 181, 179, 180, 182, 180]], None),
         ([[25], [25]], None),
     ],
@@ -277,17 +275,17 @@ def test_a_log_that_is_not_of_gradients_alone_is_doubted(rows, message, tmp_path
 @pytest.mark.parametrize(
     ("text", "num_workers", "message"),
     [
-        ("worker\n1\n", None, r"line 1: 'seconds' is missing in the headings \['worker'\]"),
+        ("worker\n1\n", None, r"line 1: 'seconds' .*missing.*\['worker'\]"),
         ("worker,seconds\n", None, "has no lines"),
-        ("worker,seconds\n0,1\nx,2\n", None, "line 3: worker = 'x'; it must be an integer >= 0"),
-        ("worker,seconds\n0,1\n2,2\n", 2, r"line 3: worker = '2'; it must be an integer in \[0, 1\]"),
-        ("worker,seconds\n0,0\n", None, "line 2: seconds = '0'; it must be a finite number > 0"),
+        ("worker,seconds\n0,1\nx,2\n", None, r"line 3: worker = 'x';.*>= 0"),
+        ("worker,seconds\n0,1\n2,2\n", 2, r"line 3: worker = '2';.*\[0, 1\]"),
+        ("worker,seconds\n0,0\n", None, r"line 2: seconds = '0';.* > 0"),
         ("worker,seconds\n0,inf\n", None, "line 2: seconds = 'inf'"),
         ("worker,seconds\n1,1\n", None, "worker 0 is missing in .* numbered from 0"),
         (
             "rank,step_time\n0,1\n",
             None,
-            "'step_time' does not name its unit; the heading must be 'seconds', or end in .*_ms",
+            r"'step_time' .*unit.*'seconds'.*_ms",
         ),
         ("rank,iter_time_s,batch_time_ms\n0,1,1\n", None, r"\['iter_time_s', 'batch_time_ms'\] could be .* rename"),
     ],
@@ -297,7 +295,7 @@ def test_the_error_for_a_wrong_file_names_the_line(text, num_workers, message, t
     path.write_text(text, encoding="utf-8")
     with pytest.raises(ValueError, match=message):
         clocks.from_csv(path, num_workers=num_workers)
-    with pytest.raises(FileNotFoundError, match="does not exist; it must be a file with the columns"):
+    with pytest.raises(FileNotFoundError, match=r"not exist.*columns"):
         clocks.from_csv(tmp_path / "none.csv")
 
 

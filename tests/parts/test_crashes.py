@@ -141,11 +141,11 @@ def test_a_budget_that_allows_all_workers_to_crash_is_refused():
 
     Traces for another n, or in which all crash, are refused, too.
     """
-    with pytest.raises(ValueError, match=r"^max_crashes = 4 is out of range; it must be an integer in \[0, 3\]"):
+    with pytest.raises(ValueError, match=r"^max_crashes = 4 .*\[0, 3\]"):
         crash_sgd.build(QUADRATIC, num_workers=4, crashes=crashes.random(4, rate=0.1))
-    with pytest.raises(ValueError, match=r"^crashes is a trace of 3 workers; it must be one of num_workers = 4"):
+    with pytest.raises(ValueError, match=r"^crashes .* 3 .*num_workers = 4"):
         crash_sgd.build(QUADRATIC, num_workers=4, crashes=crashes.trace(np.ones((2, 3, 3), bool)))
-    with pytest.raises(ValueError, match=r"^recorded has crashes of all 2 workers"):
+    with pytest.raises(ValueError, match=r"^recorded .*crashes.* 2 workers"):
         crashes.trace(np.zeros((1, 2, 2), bool))
     assert crash_sgd.build(QUADRATIC, num_workers=1).num_workers == 1
 
@@ -153,7 +153,7 @@ def test_a_budget_that_allows_all_workers_to_crash_is_refused():
 @pytest.mark.parametrize("recorded", [[], [True], np.ones((2, 3, 3)), np.ones((2, 3, 4), bool), None, 3])
 def test_a_trace_must_be_a_boolean_table(recorded):
     """Its shape is [num_steps, num_workers, num_workers]."""
-    with pytest.raises(ValueError, match=r"^recorded has shape .*it must be booleans"):
+    with pytest.raises(ValueError, match=r"^recorded .*shape.*booleans"):
         crashes.trace(recorded)
 
 

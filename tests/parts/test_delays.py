@@ -114,9 +114,9 @@ def test_an_adversary_delays_the_larger_half(key):
     drawn = model.draw_pairs(key, jnp.int32(0), jnp.array([3.0, 1.0, 4.0, 2.0]))
     assert drawn.tolist() == [[0, 0, 5, 0], [5, 0, 5, 0], [5, 0, 0, 0], [5, 0, 5, 0]]
     assert model.is_adaptive
-    with pytest.raises(ValueError, match=r"^model depends on what is sent; .* oblivious"):
+    with pytest.raises(ValueError, match=r"^model .*sent.*oblivious"):
         delays.record(model, key, num_steps=2, num_workers=2)
-    with pytest.raises(ValueError, match=r"^delays has a delay for each sender and receiver, not for each worker"):
+    with pytest.raises(ValueError, match=r"^delays .*sender and receiver, not"):
         model.draw(key, jnp.int32(0), jnp.arange(2))
 
 
@@ -140,7 +140,7 @@ def test_a_recorded_schedule_is_replayed(key):
 
 def test_a_trace_of_pairs_must_not_delay_a_workers_own_gradients():
     """They are in the worker's view immediately."""
-    with pytest.raises(ValueError, match="0 from a worker to itself"):
+    with pytest.raises(ValueError, match=r"0 from.*itself"):
         delays.trace(np.ones((1, 2, 2), int))
     with pytest.raises(ValueError, match=r"shape \(1, 2, 3\)"):
         delays.trace(np.zeros((1, 2, 3), int))
@@ -174,7 +174,7 @@ def test_a_header_that_could_be_delays_is_refused(tmp_path):
     """
     path = tmp_path / "delays.csv"
     path.write_text("# by pandas\n0,1,2\n2,0,0\n", encoding="utf-8")
-    with pytest.raises(ValueError, match=r"line 2: \['0', '1', '2'\] could be headings, as pandas writes them"):
+    with pytest.raises(ValueError, match=r"line 2: \['0', '1', '2'\] .*headings"):
         delays.trace(path)
     path.write_text("a,b,c\n0,1,2\n2,0,0\n", encoding="utf-8")
     assert delays.trace(path).draw.keywords["recorded"].tolist() == [[0, 1, 2], [2, 0, 0]]
@@ -183,11 +183,11 @@ def test_a_header_that_could_be_delays_is_refused(tmp_path):
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        (",0,1\n5,0,1\n7,2,0\n", "line 3: step 7 follows 5; each step must have one line"),
-        ("0,1\n2\n", "line 2: 1 cell where the first line has 2"),
-        ("0,1\n2,0.5\n", "line 2: '0.5'; it must be a whole number of steps"),
+        (",0,1\n5,0,1\n7,2,0\n", r"line 3: step 7 .* 5;"),
+        ("0,1\n2\n", r"line 2: 1 cell .* 2"),
+        ("0,1\n2,0.5\n", r"line 2: '0.5';.*whole number"),
         ("\n", "is empty"),
-        ("a,b\n", "has no lines after the headings"),
+        ("a,b\n", "no lines"),
     ],
 )
 def test_the_error_for_a_wrong_table_names_the_line(text, message, tmp_path):

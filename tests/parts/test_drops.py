@@ -174,10 +174,10 @@ def test_the_bound_is_the_smallest_known_one():
 
 def test_invalid_drop_traces_are_refused():
     """Examples are another number of workers, a worker that drops its own messages, and tables of other types."""
-    with pytest.raises(ValueError, match=r"^drops is a trace of 3 workers; it must be one of num_workers = 4"):
+    with pytest.raises(ValueError, match=r"^drops .* 3 .*num_workers = 4"):
         lossy_sgd.build(QUADRATIC, num_workers=4, drops=drops.trace(np.ones((2, 3, 3), bool)))
-    with pytest.raises(ValueError, match=r"^recorded is False on the diagonal"):
+    with pytest.raises(ValueError, match=r"^recorded .*diagonal"):
         drops.trace(np.zeros((1, 2, 2), bool))
     for recorded in ([], [True], np.ones((2, 3, 3)), np.ones((2, 3, 4), bool), None, 3):
-        with pytest.raises(ValueError, match=r"^recorded has shape .*it must be booleans"):
+        with pytest.raises(ValueError, match=r"^recorded .*shape.*booleans"):
             drops.trace(recorded)

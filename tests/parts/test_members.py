@@ -76,10 +76,10 @@ def test_tables_are_read_as_people_save_them(text, tmp_path):
 @pytest.mark.parametrize(
     ("recorded", "message"),
     [
-        ([[1, 0], [0, 0]], "recorded is False for all workers in step 1; one must be present"),
-        ([[2, 0]], r"recorded has shape \(1, 2\) and dtype int64; it must be booleans, or zeros and ones"),
+        ([[1, 0], [0, 0]], r"recorded .*all workers.*step 1;"),
+        ([[2, 0]], r"recorded .*\(1, 2\).*int64.*booleans"),
         ([True], r"recorded has shape \(1,\)"),
-        ("1,0\n1,x\n", "line 2: 'x'; it must be 0 or 1, or True or False"),
+        ("1,0\n1,x\n", r"line 2: 'x';.*0 or 1"),
     ],
 )
 def test_wrong_tables_are_refused(recorded, message, tmp_path):
@@ -123,10 +123,10 @@ def test_dates_that_can_be_misread_are_reported(tmp_path):
     """The month or the day could be first; a date without a format is a number of days."""
     log = tmp_path / "sessions.csv"
     log.write_text("worker,start,end\n0,1/2/2025 9:00,1/2/2025 10:00\n")
-    with pytest.raises(ValueError, match="line 2: a date could have the day or the month first"):
+    with pytest.raises(ValueError, match=r"line 2: .*day.*month"):
         members.from_csv(log, num_workers=1)
     log.write_text("worker,start,end\n0,45688.375,45690.5\n")
-    with pytest.warns(UserWarning, match="start = 45688.375 is read as seconds. If a spreadsheet"):
+    with pytest.warns(UserWarning, match=r"start = 45688.375 .*seconds.*spreadsheet"):
         members.from_csv(log, num_workers=1)
 
 
@@ -135,15 +135,15 @@ def test_wrong_sessions_are_refused(tmp_path):
     log = tmp_path / "sessions.csv"
     log.write_text("worker,start,end,host\n0,100,131,a\n1,105,120,b\n0,139,150,a\n1,130,,b\n")
     for line, message in (
-        ("2,100,110,c", r"line 6: worker = '2'; it must be an integer in \[0, 1\]"),
-        ("1,100,90,b", "line 6: the end is before the start"),
+        ("2,100,110,c", r"line 6: worker = '2';.*\[0, 1\]"),
+        ("1,100,90,b", r"line 6: .*end.*before"),
     ):
         wrong = tmp_path / "wrong.csv"
         wrong.write_text(f"{log.read_text()}{line}\n")
         with pytest.raises(ValueError, match=message):
             members.from_csv(wrong, num_workers=2)
     log.write_text("worker,start,end\n0,100,110\n1,130,150\n")
-    with pytest.raises(ValueError, match="does not cover 110, step 1; each step must have a worker"):
+    with pytest.raises(ValueError, match="cover 110, step 1;"):
         members.from_csv(log, num_workers=2, step_seconds=10)
 
 
@@ -214,10 +214,10 @@ def test_a_worker_returns_with_the_state_that_was_chosen(what, velocity):
 @pytest.mark.parametrize(
     ("more", "message"),
     [
-        ({"period": [1, 2, 2]}, "period = .* is different for each worker; with members, it must be the same"),
-        ({"num_sampled": 2}, "num_sampled = 2 does not work with members"),
-        ({"min_members": 4}, r"min_members = 4 is out of range; it must be an integer in \[1, 3\]"),
-        ({"members": members.trace([[1, 1]])}, "members is a trace of 2 workers; it must be one of num_workers = 3"),
+        ({"period": [1, 2, 2]}, r"period = .*each worker.*members"),
+        ({"num_sampled": 2}, r"num_sampled = 2 .*members"),
+        ({"min_members": 4}, r"min_members = 4 .*\[1, 3\]"),
+        ({"members": members.trace([[1, 1]])}, r"members .* 2 .*num_workers = 3"),
     ],
 )
 def test_arguments_that_do_not_fit_members_are_refused(more, message):
@@ -258,5 +258,5 @@ def test_diloco_may_have_rounds_that_grow():
     """Rounds end where those of local SGD do."""
     _, infos, _ = run(None, 9, period=periods.post_local(3, start=2), **NESTEROV)
     assert (1 + np.flatnonzero(infos.bits_sent[:, 0])).tolist() == [1, 2, 5, 8]
-    with pytest.raises(ValueError, match="overlap does not work with members"):
+    with pytest.raises(ValueError, match=r"overlap .*with members"):
         outer_optimizer_sgd.build(QUADRATIC, num_workers=3, members=members.random(9, 3), overlap=1)

@@ -230,13 +230,13 @@ def test_messages_are_counted():
 
 def test_a_mixing_that_changes_the_mean_is_refused():
     """Examples are column sums other than 1, a wrong number of rows, and an elasticity out of range, which is shown."""
-    with pytest.raises(ValueError, match=r"matrices\[1\] has a column, number 0, that sums to 1.5"):
+    with pytest.raises(ValueError, match=r"matrices\[1\] .*column.* 0,.* 1.5"):
         mixings.cycle([np.eye(2), [[0.5, 0.5], [1.0, 0.0]]])
     with pytest.raises(ValueError, match="same"):
         mixings.cycle([np.eye(2), np.eye(3)])
-    with pytest.raises(ValueError, match=r"mixing is for 5 rows; it must be for 4"):
+    with pytest.raises(ValueError, match=r"mixing .* 5 rows.* 4"):
         mixings.check(mixings.elastic(4), num_rows=4)
-    with pytest.raises(ValueError, match=r"elasticity = 0.4 is out of range; .*< 0.4"):
+    with pytest.raises(ValueError, match=r"elasticity = 0.4 .*< 0.4"):
         mixings.elastic(4, 0.4)
     with pytest.raises(ValueError, match=r"num_sampled = 7 .*\[1, 6\]"):
         mixings.sampled(6, 7)

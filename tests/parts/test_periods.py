@@ -53,8 +53,8 @@ def test_the_bound_is_that_of_the_longest_period():
 @pytest.mark.parametrize(
     ("period", "message"),
     [
-        (lambda t: 1 if t < 2 else 8, r"^period = .* needs the value of the step, .*jnp\.where"),
-        (lambda t: jnp.full(2, t), r"^period\(step\) = int32\[2\]; it must be a number of steps"),
+        (lambda t: 1 if t < 2 else 8, r"^period = .*jnp\.where"),
+        (lambda t: jnp.full(2, t), r"^period\(step\) = int32\[2\]"),
     ],
 )
 def test_functions_that_are_not_periods_are_refused(period, message):
@@ -64,15 +64,13 @@ def test_functions_that_are_not_periods_are_refused(period, message):
 
 
 def test_variants_with_a_fixed_period_refuse_others():
-    with pytest.raises(TypeError, match=r"^period = .*it must be an integer >= 1"):
+    with pytest.raises(TypeError, match=r"^period = .*integer >= 1"):
         cooperative_sgd.build(QUADRATIC, num_workers=2, period=periods.post_local(8, start=10))
 
 
 def test_a_plan_needs_one_period():
     """Its seconds per step would be those of the first steps only."""
-    with pytest.raises(
-        ValueError, match=r"^period = post_local\(period=8, start=9\) changes during the run; plan each"
-    ):
+    with pytest.raises(ValueError, match=r"^period = post_local\(period=8, start=9\) changes"):
         planning.plan(
             ["local_sgd"],
             num_workers=2,

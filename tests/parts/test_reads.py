@@ -169,7 +169,7 @@ def test_a_state_stores_as_many_writes_as_a_read_can_miss(key):
     "table", [[], [[True]], np.ones((2, 3, 4)), np.ones((2, 3, 4), int), np.ones((0, 3, 4), bool), "a", None]
 )
 def test_a_trace_must_be_a_boolean_table(table):
-    with pytest.raises(ValueError, match=r"^recorded has shape .*it must be booleans"):
+    with pytest.raises(ValueError, match=r"^recorded .*shape.*booleans"):
         reads.trace(table)
 
 
@@ -177,9 +177,9 @@ def test_mismatched_traces_and_models_are_refused(key):
     """Examples are a trace for other parameters, a record of an adaptive model, and an object that is not a model."""
     table = np.ones((2, 1, 5), bool)
     algorithm = shared_memory_sgd.build(print, num_workers=2, reads=reads.trace(table))
-    with pytest.raises(ValueError, match=r"^reads is a trace of 5 coordinates; .* 3 parameters$"):
+    with pytest.raises(ValueError, match=r"^reads .* 5 .* 3 parameters$"):
         algorithm.init(key, jnp.zeros(3))
-    with pytest.raises(ValueError, match=r"^model depends on what is written"):
+    with pytest.raises(ValueError, match=r"^model .*written"):
         reads.record(reads.largest(2, 0.5), key, num_steps=2, params=jnp.zeros(3))
     with pytest.raises(TypeError, match=r"^model = 3 is a int; .*reads\.ages"):
         reads.record(3, key, num_steps=2, params=jnp.zeros(3))

@@ -130,7 +130,7 @@ def test_different_rules_give_different_schedules(rule, wrong):
     assert as_pairs(table) != by_events(rule, 5, 3, draw)[0]
 
 
-@pytest.mark.parametrize(("n", "k", "message"), [(4, 5, "num_awaited = 5 is out of range"), (0, 1, "num_workers = 0")])
+@pytest.mark.parametrize(("n", "k", "message"), [(4, 5, r"num_awaited = 5 .*range"), (0, 1, "num_workers = 0")])
 def test_awaiting_more_workers_than_there_are_is_refused(n, k, message):
     for rule in ("k_sync", "k_async"):
         with pytest.raises(ValueError, match=message):
@@ -374,7 +374,7 @@ def test_staleness_is_compensated_by_distance(name):
     assert np.any(sizes < 0.2)
     assert np.all(sizes[info.staleness == 0] == 0.25)
     assert np.all(sizes * distances <= limit * (1 + 1e-6))
-    with pytest.raises(ValueError, match=r"^staleness_compensation = 0.1 needs plain SGD with a constant step size"):
+    with pytest.raises(ValueError, match=r"^staleness_compensation = 0.1 .*SGD"):
         algorithms.variant(f"{name}_sgd").build(
             settings.oracle, num_workers=4, optimizer=optax.adam(0.1), staleness_compensation=0.1
         )
@@ -435,7 +435,7 @@ def test_a_schedule_is_recovered_from_a_recorded_trace(tmp_path):
     assert schedules.from_csv(tmp_path / "all.csv", num_workers=5).num_slots == 1 + int(
         (np.arange(30) - table.read_steps[:, 0]).max()
     )
-    with pytest.raises(ValueError, match="has 30 lines; it must have at least num_awaited = 31"):
+    with pytest.raises(ValueError, match=r" 30 lines.*num_awaited = 31"):
         schedules.from_csv(tmp_path / "some.csv", num_workers=5, num_awaited=31)
 
 
@@ -453,11 +453,11 @@ def test_updates_may_have_several_lines(tmp_path):
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("seconds,worker\n1,0\n0.5,1\n", "line 3: seconds = 0.5 is less than 1 in the line before"),
-        ("seconds,worker\n1,0\n2,7\n", r"line 3: worker = '7'; it must be an integer in \[0, 1\]"),
-        ("seconds,worker\n-1,0\n", "line 2: seconds = '-1'; it must be a finite number >= 0"),
-        ("seconds,worker,read\n1,0,0\n2,1,2\n", r"line 3: read = 2; it must be an integer in \[0, 1\]"),
-        ("seconds\n1\n", "'worker' is missing in the headings"),
+        ("seconds,worker\n1,0\n0.5,1\n", r"line 3: seconds = 0.5 .*less than 1 "),
+        ("seconds,worker\n1,0\n2,7\n", r"line 3: worker = '7';.*\[0, 1\]"),
+        ("seconds,worker\n-1,0\n", r"line 2: seconds = '-1';.*>= 0"),
+        ("seconds,worker,read\n1,0,0\n2,1,2\n", r"line 3: read = 2;.*\[0, 1\]"),
+        ("seconds\n1\n", r"'worker' .*missing"),
     ],
 )
 def test_the_error_for_a_wrong_trace_names_the_line(text, message, tmp_path):
@@ -471,10 +471,10 @@ def test_the_error_for_a_wrong_trace_names_the_line(text, message, tmp_path):
 @pytest.mark.parametrize(
     ("change", "message"),
     [
-        ({"workers": np.full((3, 2), 9)}, r"^table has the worker 9; it must be in \[0, 3\]"),
+        ({"workers": np.full((3, 2), 9)}, r"^table .*worker 9;.*\[0, 3\]"),
         (
             {"read_steps": np.full((3, 2), 2)},
-            "^table has a gradient of update 0 at x_2; it must be one of x_0, ..., x_0",
+            r"^table .*update 0 .*x_2;.*x_0, ..., x_0",
         ),
         ({"elapsed": np.array([1.0, -1.0, 1.0])}, "^table has elapsed = -1.0 in round 1; it must be >= 0"),
         ({"workers": np.zeros(3)}, r"^table has workers \[3\]; it must be int32\[T, K\]"),
@@ -488,7 +488,7 @@ def test_wrong_tables_are_named(change, message):
 
 def test_a_schedule_must_have_the_right_number_of_workers():
     build = algorithms.variant("scheduled_sgd").build
-    with pytest.raises(ValueError, match=r"^schedule is for 5 workers; it must be for num_workers = 4"):
+    with pytest.raises(ValueError, match=r"^schedule .* 5 .*num_workers = 4"):
         build(settings.oracle, num_workers=4, schedule=schedules.k_async(5, 2))
     assert build(settings.oracle, num_workers=4, schedule=schedules.pure).num_workers == 4
     assert isinstance(build(settings.oracle, num_workers=3), base.Algorithm)

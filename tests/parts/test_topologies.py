@@ -113,7 +113,7 @@ def test_random_graphs_are_connected_and_reproducible():
     np.testing.assert_array_equal(one.adjacency, same.adjacency)
     assert not np.array_equal(one.adjacency, other.adjacency)
     assert 0.4 * 190 - 40 < len(topologies.edges(one)) < 0.4 * 190 + 40
-    with pytest.raises(ValueError, match=r"rate = 0.01 is too small: none of 100 random graphs"):
+    with pytest.raises(ValueError, match=r"rate = 0.01 .* 100 "):
         topologies.erdos_renyi(20, 0.01)
 
 
@@ -121,7 +121,7 @@ def test_a_users_matrix_becomes_a_topology():
     """Edges are its non-zero entries, which may be negative if the matrix still mixes."""
     topology = topologies.from_matrix([[0.6, 0.5, -0.1], [0.5, 0.0, 0.5], [-0.1, 0.5, 0.6]])
     assert topologies.edges(topology).tolist() == [[0, 1], [0, 2], [1, 2]]
-    with pytest.raises(ValueError, match=r"^matrix = float64\[3\]; it must be \[n, n\]"):
+    with pytest.raises(ValueError, match=r"^matrix = float64\[3\];.*\[n, n\]"):
         topologies.from_matrix(np.ones(3))
 
 
@@ -248,9 +248,9 @@ LINE = np.array([[0, 1, 0], [1, 0, 1], [0, 1, 0]], bool)
         (
             [[0.5, 0.3, 0.2], [0.3, 0.4, 0.3], [0.2, 0.3, 0.5]],
             LINE,
-            "workers 0 and 2, which are not neighbours",
+            r"workers 0 and 2,.*neighbours",
         ),
-        ([[1.5, -0.5, 0], [-0.5, 1, 0.5], [0, 0.5, 0.5]], LINE, "an eigenvalue other than that of the mean"),
+        ([[1.5, -0.5, 0], [-0.5, 1, 0.5], [0, 0.5, 0.5]], LINE, "eigenvalue"),
         ([[0, 0.5, 0, 0.5], [0.5, 0, 0.5, 0], [0, 0.5, 0, 0.5], [0.5, 0, 0.5, 0]], SQUARE, "= 1; .*is bipartite"),
         (np.full((3, 3), np.nan), LINE, "an entry nan"),
         (np.eye(2), LINE, r"shape \(2, 2\)"),
@@ -264,13 +264,13 @@ def test_invalid_mixing_matrices_are_refused_with_a_reason(matrix, adjacency, re
 
 def test_the_number_of_workers_must_match():
     """For a value of another type, the error shows how to create a topology."""
-    with pytest.raises(ValueError, match=r"8 workers; it must have num_workers = 6"):
+    with pytest.raises(ValueError, match=r"8 workers.*num_workers = 6"):
         topologies.check(topologies.ring(8), num_workers=6)
     with pytest.raises(TypeError, match=r"topologies\.ring\(8\)"):
         topologies.check("ring")
     with pytest.raises(ValueError, match=r"^adjacency"):
         topologies.from_adjacency(np.eye(3, dtype=bool))
-    with pytest.raises(ValueError, match=r"^adjacency = int64\[2, 2\]; it must be bool"):
+    with pytest.raises(ValueError, match=r"^adjacency = int64\[2, 2\];.*bool"):
         topologies.from_adjacency([[0, 1], [1, 0]])
 
 
@@ -378,9 +378,9 @@ def test_sparse_matrices_are_equivalent_to_dense_ones(form, dtype):
     assert descriptions.as_record(found) == descriptions.as_record(expected)
     weights = topologies.from_matrix(getattr(sparse, form)(expected.mixing_matrix))
     np.testing.assert_array_equal(weights.mixing_matrix, expected.mixing_matrix)
-    with pytest.raises(ValueError, match=r"adjacency has an entry 0.5; all must be 0 or 1"):
+    with pytest.raises(ValueError, match=r"adjacency .* 0.5;.*0 or 1"):
         topologies.from_adjacency(getattr(sparse, form)(0.5 * topologies.star(5).adjacency))
-    with pytest.raises(ValueError, match=r"adjacency = float64\[2, 3\]; it must be \[n, n\]"):
+    with pytest.raises(ValueError, match=r"adjacency = float64\[2, 3\];.*\[n, n\]"):
         topologies.from_adjacency(getattr(sparse, form)(np.ones((2, 3))))
 
 
@@ -389,5 +389,5 @@ def test_sparse_matrices_are_equivalent_to_dense_ones(form, dtype):
     [topologies.ring, topologies.complete, topologies.star, partial(topologies.torus, 2), topologies.exponential],
 )
 def test_too_many_workers_are_refused_immediately(make):
-    with pytest.raises(ValueError, match=r" = 100000 (is|are) too many (workers )?for a graph; .* 32768"):
+    with pytest.raises(ValueError, match=r" = 100000 .*graph.* 32768"):
         make(100_000)

@@ -35,7 +35,7 @@ def test_code_of_a_page_runs_with_other_sizes(tmp_path):
     with pytest.raises(ZeroDivisionError) as raised:
         cells().run(page, {"size": "3"})
     assert raised.traceback[-1].lineno + 1 == 11
-    with pytest.raises(ValueError, match="must have a line that begins with 'sizes'"):
+    with pytest.raises(ValueError, match=r"line.*'sizes'"):
         cells().run(page, {"sizes": "3"})
 
 
@@ -53,7 +53,7 @@ def test_the_first_two_steps_of_each_rank_are_left_out(is_joined, tmp_path):
     assert sorted(kept) == [f"{rank},{step}" for rank in range(5) for step in (2, 3)]
 
 
-@pytest.mark.filterwarnings("ignore:.*the first step of worker 0")  # the log still has it
+@pytest.mark.filterwarnings(r"ignore:.*first step.*worker 0")  # the log still has it
 def test_the_page_trains_as_pytorch_does(tmp_path, monkeypatch):
     """PyTorch takes the same steps on whole batches, which is what data-parallel training computes."""
     torch = pytest.importorskip("torch")

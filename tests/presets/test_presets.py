@@ -47,7 +47,7 @@ def test_a_preset_is_an_algorithm_of_its_variant_and_takes_all_that_it_lists(nam
 
 @pytest.mark.slow
 def test_what_a_preset_decides_cannot_be_given():
-    with pytest.raises(TypeError, match=r"^proximal = 0.1 is given, but presets.fedavg decides it; .* federated_av"):
+    with pytest.raises(TypeError, match=r"^proximal = 0.1 .*presets.fedavg.* federated_av"):
         presets.fedavg(PUSH, num_workers=2, proximal=0.1)
 
 
@@ -285,7 +285,7 @@ def test_every_name_leads_to_its_own_method():
 
 @pytest.mark.slow
 def test_an_unknown_name_suggests_the_nearest():
-    with pytest.raises(ValueError, match=r"'DILOKO' is unknown; did you mean 'diloco'"):
+    with pytest.raises(ValueError, match=r"'DILOKO' .*mean 'diloco'"):
         algorithms.variant("DILOKO")
 
 

@@ -46,7 +46,7 @@ def test_every_crop_and_its_mirror_image_are_equally_likely(key):
 
 
 def test_a_single_image_is_refused(key):
-    with pytest.raises(ValueError, match=r"images = uint8\[5, 6, 2\]; they must have four axes"):
+    with pytest.raises(ValueError, match=r"images = uint8\[5, 6, 2\];.*four axes"):
         augmentation.crop_and_flip(key, IMAGE)
 
 

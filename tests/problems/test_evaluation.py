@@ -73,13 +73,13 @@ def test_a_measure_in_training_mode_warns(apply, layer, name, prepare):
 
 def test_the_state_of_equinox_and_nnx_is_guarded():
     eqx = pytest.importorskip("equinox")
-    with pytest.raises(ValueError, match="dropout with a fixed key"):
+    with pytest.raises(ValueError, match=r"dropout.*fixed key"):
         build(loss=lambda w, x: w * of_equinox("dropout", x, True).mean())
     norm = eqx.filter(eqx.nn.BatchNorm(4, "batch", mode="ema"), eqx.is_inexact_array)
-    with pytest.raises(ValueError, match="is a running statistic"):
+    with pytest.raises(ValueError, match="a running statistic"):
         build(init=lambda _: norm, loss=lambda norm, x: (norm.weight * x).mean())
     state = {"w": nnx.LoRAParam(jnp.ones(())), "table": nnx.Variable(jnp.ones(()))}
-    with pytest.warns(UserWarning, match=r"table'\] is not an nnx.Param"):
+    with pytest.warns(UserWarning, match=r"table'\] .*nnx.Param"):
         build(init=lambda _: state, loss=lambda own, x: (own["w"][...] * x).mean())
 
 

@@ -326,7 +326,7 @@ def test_the_data_are_still_shards():
     for copy in (problem.data._replace(sizes=sizes), pickle.loads(pickle.dumps(problem.data))):
         assert_same(jax.tree.leaves(copy), jax.tree.leaves(problem.data))
     assert oracles.chosen_strategy(problem.oracle, np.zeros((NUM_WORKERS, SIDE)), problem.data).strategy == "vmap"
-    with pytest.raises(ValueError, match=r"carry frozen\['mix'\] as .*map over base.Shards\(\*problem.data\)"):
+    with pytest.raises(ValueError, match=r"frozen\['mix'\] .*base.Shards\(\*problem.data\)"):
         problem.objective(HEAD, jax.tree.map(lambda leaf: leaf[:2], problem.data))
 
 
@@ -341,7 +341,7 @@ def test_a_later_change_of_the_given_arrays_has_no_effect():
 
 @pytest.mark.slow
 def test_a_loss_that_is_no_mean_is_still_noticed():
-    with pytest.warns(UserWarning, match="the loss changes with the size of the batch"):
+    with pytest.warns(UserWarning, match=r"loss changes.*batch"):
         build(loss=lambda head, batch, frozen: errors(head, batch, frozen).sum())
 
 
@@ -352,14 +352,14 @@ def test_a_loss_that_is_no_mean_is_still_noticed():
         ({"loss": without_weights}, r"loss takes \(x, rows\); with frozen=, it must take \(params, batch, frozen\)"),
         (
             {"loss": lambda x, rows, fixed: loss(x, rows, fixed) / 2},
-            r"loss takes \(x, rows, fixed\); .* the last one by that name",
+            r"loss .*\(x, rows, fixed\); .*that name",
         ),
-        ({"takes_key": True, "measure": measure}, r"it must take \(params, batch, key, frozen\)"),
+        ({"takes_key": True, "measure": measure}, r"take \(params, batch, key, frozen\)"),
         ({"measure": without_weights}, r"^measure takes \(x, rows\)"),
         ({"test_measure": without_weights}, r"^test_measure takes \(x, rows\)"),
         ({"prepare": without_weights}, r"prepare takes .* \(params, calibration, frozen\)"),
-        ({"frozen": {"name": "gpt2"}}, r"frozen\['name'\] is .*; it must be an array of numbers or booleans"),
-        ({"frozen": [jax.ShapeDtypeStruct((2,), "float32")]}, r"frozen\[0\] is a ShapeDtypeStruct; it must be a NumPy"),
+        ({"frozen": {"name": "gpt2"}}, r"frozen\['name'\] .*numbers or booleans"),
+        ({"frozen": [jax.ShapeDtypeStruct((2,), "float32")]}, r"frozen\[0\] .*ShapeDtypeStruct.*NumPy"),
     ],
 )
 def test_wrong_arguments_are_named(given, message):

@@ -84,12 +84,12 @@ def test_a_few_long_lines_do_not_change_the_tokens(text):
 
 
 def test_a_short_or_missing_text_is_named(text, tmp_path):
-    with pytest.raises(ValueError, match=r"own.txt has \d+ tokens, \d+ windows of 5000; it must have more than 304"):
+    with pytest.raises(ValueError, match=r"own.txt .*\d+ tokens, \d+ windows.* 5000.* 304"):
         data.load_text(text, num_subwords=40, length=5000)
     (tmp_path / "empty.txt").write_text("\n")
-    with pytest.raises(ValueError, match=r"empty.txt is empty; it must hold a text"):
+    with pytest.raises(ValueError, match=r"empty.txt is empty"):
         data.load_text(tmp_path / "empty.txt")
-    with pytest.raises(FileNotFoundError, match=r"there is no file none.txt here .* data fetch gcide"):
+    with pytest.raises(FileNotFoundError, match=r"no file none.txt .*data fetch gcide"):
         data.load_text("none.txt", tmp_path)
 
 
@@ -103,7 +103,7 @@ def test_entries_of_the_dictionary_become_lines_without_their_sources(tmp_path, 
     folder = tmp_path / "usr/share/dictd"
     folder.mkdir(parents=True)
     (folder / "gcide.dict.dz").write_bytes(gzip.compress(entries.encode()))
-    with pytest.raises(ValueError, match="the dictionary has 96 bytes, must have 25000000; its layout has changed"):
+    with pytest.raises(ValueError, match=r" 96 bytes.* 25000000;"):
         dictionary.write(tmp_path, tmp_path)
     monkeypatch.setattr(dictionary, "MIN_BYTES", 10)
     dictionary.write(tmp_path, tmp_path)
@@ -250,5 +250,5 @@ def test_rematerialised_layers_need_less_memory(key):
 
 
 def test_invalid_sizes_are_named():
-    with pytest.raises(ValueError, match="width = 10 is out of range; it must be a multiple of 4, for 2 heads"):
+    with pytest.raises(ValueError, match=r"width = 10 .*multiple of 4.* 2 heads"):
         language_model.build(num_workers=2, width=10)

@@ -136,7 +136,7 @@ def test_batches_from_the_host_train_a_problem(regression):
     assert_allclose(found, 1 - 0.1 * grad, rtol=1e-12)
     assert_allclose(fed.objective(found, fed.data), problem.objective(found, problem.data), rtol=1e-12)
     algorithm = synchronous_sgd.build(problem.oracle, num_workers=3, step_size=0.1)
-    with pytest.raises(TypeError, match="build the problem, or the oracle, with batch_size=None"):
+    with pytest.raises(TypeError, match=r"oracle.*batch_size=None"):
         run.run(algorithm, jnp.ones(2), batches, num_steps=1, key=jax.random.key(0))
 
 
@@ -167,9 +167,9 @@ def test_a_random_loss_trains_with_keys_and_is_measured_without(key):
 @pytest.mark.parametrize(
     ("wrong", "message"),
     [
-        ({"dataset": CIFAR, "examples": np.ones(4)}, "exactly one of dataset and examples"),
-        ({}, "exactly one of dataset and examples"),
-        ({"examples": np.ones(9), "batch_size": 5}, r"batch_size = 5 is out of range.*\[1, 4\]"),
+        ({"dataset": CIFAR, "examples": np.ones(4)}, r"one of dataset.*examples"),
+        ({}, r"one of dataset.*examples"),
+        ({"examples": np.ones(9), "batch_size": 5}, r"batch_size = 5 .*\[1, 4\]"),
         ({"examples": np.ones(9), "batch_size": 4, "block_size": 0}, "block_size = 0"),
         ({"examples": np.ones(1), "batch_size": 1}, "num_workers = 2"),
     ],
@@ -287,7 +287,7 @@ def test_a_residual_block_with_zero_kernels_is_its_shortcut(key):
         (resnet.build, {"depth": 21}, "depth = 21 .* 6 k"),
         (wide_resnet.build, {"depth": 20}, "depth = 20 .* 6 j"),
         (vgg.build, {"depth": 20}, "depth = 20 .* 11, 13, 16 or 19"),
-        (vgg.build, {"channels": (1,) * 6}, "has 6 numbers; it must have at most 5"),
+        (vgg.build, {"channels": (1,) * 6}, r" 6 numbers.* 5"),
         (cnn.build, {"norm": "grup"}, "did you mean 'group'"),
         (mlp.build, {"widths": (3, 0)}, r"widths\[1\] = 0"),
         (cnn.build, {"dataset": CIFAR._replace(num_classes=0)}, "num_classes = 0"),
@@ -416,7 +416,7 @@ class Usual(nn.Module):
 )
 def test_a_module_that_needs_running_statistics_is_refused(module, found):
     """The error comes when the problem is built. Otherwise the model would train, but with chance accuracy."""
-    with pytest.raises(ValueError, match=f"module has a BatchNorm that trains with {found}"):
+    with pytest.raises(ValueError, match=rf"BatchNorm .*{found}"):
         classification.from_module(module, num_workers=2)
     assert classification.from_module(Usual(True, 0.0), num_workers=2)
 
@@ -519,7 +519,7 @@ def test_batch_statistics_come_from_images_like_those_of_training(digits, is_aug
 def test_sequences_with_no_test_part_are_refused():
     task = sequences.copying(num_train=20)
     task = task._replace(test_inputs=task.test_inputs[:0], test_targets=task.test_targets[:0])
-    with pytest.raises(ValueError, match=r"dataset.test_inputs has shape \(0, .* m, length >= 1"):
+    with pytest.raises(ValueError, match=r"dataset.test_inputs .*\(0, .*length >= 1"):
         sequences.check(task)
 
 

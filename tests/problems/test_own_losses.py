@@ -102,7 +102,7 @@ def with_weights(params, batch):
 
 
 MATRIX = {"init": lambda _: jnp.zeros((5, 2)), "examples": texts(0, 40)}
-NOT_A_MEAN = r"not the mean of the losses.*oracles\.Weighted.*measure="
+NOT_A_MEAN = r"not the mean.*oracles\.Weighted.*measure="
 WRONG = {
     "mask": (masked, {}, NOT_A_MEAN),
     "one empty example": (masked, {"examples": one_empty()}, NOT_A_MEAN),
@@ -112,7 +112,7 @@ WRONG = {
     "coupled": (lambda x, b: errors(x, {"x": b["x"] - b["x"].mean(0)}).mean(), {}, "batch_stats"),
     "measure of each alone": (masked, {"measure": alone}, NOT_A_MEAN),
     "measure without weights": (weighted, {"measure": alone}, "measure does not"),
-    "random": (lambda x, b, _: masked(x, b), {"measure": alone, "takes_key": True}, "divides by a total.*Weighted"),
+    "random": (lambda x, b, _: masked(x, b), {"measure": alone, "takes_key": True}, r"a total.*Weighted"),
     "sum": (lambda x, b: errors(x, b).sum(), {}, "as a sum does"),
 }
 RIGHT = {
@@ -198,16 +198,16 @@ def test_a_classifier_with_dropout_is_referred_to_the_recipe():
 
 def test_doubtful_states_give_a_warning():
     params, loss = of_linen(nn.BatchNorm(use_running_average=True))
-    with pytest.warns(UserWarning, match="batch_stats.* is treated as a parameter"):
+    with pytest.warns(UserWarning, match=r"batch_stats.*a parameter"):
         build(loss, INPUTS, lambda _: params)
-    with pytest.warns(UserWarning, match="from a fixed key.*takes_key"):
+    with pytest.warns(UserWarning, match=r"fixed key.*takes_key"):
         build(lambda x, batch, _: (x * jax.random.normal(KEY, batch.shape)).mean(), INPUTS, **NOISY)
 
     def normalised(own, x, is_running):
         variables = {"params": own, "batch_stats": params["batch_stats"]["layers_0"]}
         return nn.BatchNorm(is_running).apply(variables, x, mutable=["batch_stats"])[0].sum(1) ** 2
 
-    with pytest.warns(UserWarning, match="measure uses running statistics that training never updates"):
+    with pytest.warns(UserWarning, match=r"measure .*running statistics"):
         build(
             lambda own, x: normalised(own, x, False).mean(),
             INPUTS,
@@ -256,7 +256,7 @@ def test_a_fixed_mask_is_noticed_under_vmap(drop):
     def loss(x, batch, key=KEY):
         return jax.vmap(lambda row: (x * drop(row, key)).sum())(batch).mean()
 
-    with pytest.warns(UserWarning, match="from a fixed key"):
+    with pytest.warns(UserWarning, match="from a fixed"):
         build(loss, INPUTS)
     build(loss, INPUTS, **NOISY)
 

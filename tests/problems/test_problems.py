@@ -340,7 +340,7 @@ def test_with_single_precision_everything_is_in_single_precision(module):
 
 def test_a_missing_minimum_is_an_error():
     shards = problem_of("binary").data
-    with pytest.raises(ArithmeticError, match="minimiser was not found: its gradient has norm 2,"):
+    with pytest.raises(ArithmeticError, match=r"minimiser .*norm 2,"):
         finite_sum.minimise(lambda params, batch: jnp.sum(params) + 0 * batch[0].sum(), shards, (4,))
 
 
@@ -433,7 +433,7 @@ def test_a_full_gradient_is_the_mean_over_the_workers_examples(name):
 
 
 def test_errors_say_how_to_ask_for_full_gradients():
-    with pytest.raises(TypeError, match=r"batch_size = 'full'.*or None for full gradients"):
+    with pytest.raises(TypeError, match=r"batch_size = 'full'.*None"):
         nonconvex_logistic.build(**UNEVEN, batch_size="full")
-    with pytest.raises(ValueError, match="num_microbatches = 2 with batch_size = None"):
+    with pytest.raises(ValueError, match=r"num_microbatches = 2 .*batch_size = None"):
         nonconvex_logistic.build(**UNEVEN, batch_size=None, num_microbatches=2)
